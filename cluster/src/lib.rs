@@ -19,6 +19,7 @@ pub mod catalog;
 pub mod client;
 mod error;
 mod handle;
+mod locate;
 mod node;
 mod pending;
 pub mod placement;

@@ -3,8 +3,10 @@
 use super::message::{Action, Cause, Failure, Reply, Request};
 use super::route::{Lease, Route};
 use super::server::{Server, decode, is_ready};
-use crate::rpc::Rpc;
+use crate::locate::{Located, locate};
+use crate::rpc::{Call, Rpc};
 use ahash::AHashMap;
+use bytes::Bytes;
 use longboat_engine::calls::Service;
 use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
@@ -163,15 +165,15 @@ impl Path {
 
     /// Returns a reply with one outcome per result, or with one failure.
     async fn ask(&self, target: HostId, request: Request, timeout: Duration) -> Reply {
-        let Router { name, server, .. } = &*self.router;
+        let Router { name, server, rpc, .. } = &*self.router;
         let mut reply = if target == server.host.config.host {
             server.execute(name, request, timeout).await
         } else {
             let results = request.items.len().max(1);
             let is_complete = |reply: &Reply| reply.outcomes.len() == results || matches!(reply.outcomes[..], [Err(_)]);
             let malformed = || Failure { may_have_applied: true, ..Failure::new(Cause::Failed, "malformed reply") };
-            match server.host.calls.call(target, Service::Client, request.encode(name), timeout).await {
-                Ok(reply) => Reply::decode(&reply).filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),
+            match rpc.call(target, &(name.as_str(), &request), timeout).await {
+                Ok(reply) => reply.filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),
                 Err(error) => Reply::failure(Failure::of_call(error)),
             }
         };
@@ -180,11 +182,7 @@ impl Path {
     }
 
     async fn search(&self, timeout: Duration) -> Result<(), Failure> {
-        let mut found = self.ask_all(timeout).await;
-        // Hosts answer at different moments, so one pass can miss a replica that is moving.
-        if found.as_ref().is_err_and(|failure| failure.cause == Cause::UnknownGroup) {
-            found = self.ask_all(timeout).await;
-        }
+        let found = self.choose_host(timeout).await;
         let mut route = self.route.lock();
         match &found {
             Ok((host, history)) => route.found(*host, *history),
@@ -194,42 +192,51 @@ impl Path {
         found.map(drop)
     }
 
-    /// Asks all known hosts for the group. Takes the leader as soon as it answers, unless it is avoided, and otherwise
-    /// the best of all answers.
-    async fn ask_all(&self, timeout: Duration) -> Result<(HostId, History), Failure> {
-        let hosts = self.router.rpc.hosts();
-        let ask = |host: &HostId| (*host, Box::pin(self.ask(*host, self.request(Action::Locate), timeout)));
-        let mut asked: Vec<_> = hosts.iter().map(ask).collect();
+    /// Takes the leader as soon as it answers, unless it is avoided, and otherwise the best of all answers.
+    async fn choose_host(&self, timeout: Duration) -> Result<(HostId, History), Failure> {
         let (mut fallback, mut failures) = (None, Vec::new());
-        while !asked.is_empty() {
-            let first_ready = poll_fn(|cx| {
-                let mut polls = asked.iter_mut().map(|(_, reply)| reply.as_mut().poll(cx)).enumerate();
-                let ready =
-                    polls.find_map(|(at, poll)| if let Poll::Ready(reply) = poll { Some((at, reply)) } else { None });
-                ready.map_or(Poll::Pending, Poll::Ready)
-            });
-            let (at, reply) = first_ready.await;
-            let (host, history, leader) = (asked.remove(at).0, reply.history, reply.leader);
+        let ask = |host| self.ask(host, self.request(Action::Locate), timeout);
+        let judge = |host, reply: Reply| {
+            let (history, leader) = (reply.history, reply.leader);
             match reply.single() {
                 Ok(_) => {
                     let (route, now) = (self.route.lock(), self.now());
                     let rank = (!route.avoids(host, now), leader.is_some());
                     if rank.0 && leader.is_some_and(|leader| leader == host || route.avoids(leader, now)) {
-                        return Ok((host, history));
+                        return Located::Found(Ok((host, history)));
                     }
                     fallback = fallback.max(Some((history.epoch(), rank, host, history.0)));
                 }
-                Err(failure) if failure.cause == Cause::NoReplica => {}
+                Err(failure) if failure.cause == Cause::NoReplica => return Located::Absent,
                 Err(failure) if failure.cause.is_transient() => failures.push(failure),
-                Err(failure) => return Err(Failure { may_have_applied: false, ..failure }),
+                Err(failure) => return Located::Found(Err(Failure { may_have_applied: false, ..failure })),
             }
+            Located::Unavailable
+        };
+        if let Located::Found(found) = locate(&self.router.rpc, ask, judge).await {
+            return found;
         }
         if let Some((_, _, host, history)) = fallback {
             return Ok((host, History(history)));
         }
+        let hosts = self.router.rpc.hosts().len();
         Err(match failures.iter().find(|failure| failure.cause == Cause::NotServed).or(failures.first()) {
             Some(failure) => Failure::new(failure.cause, format!("no replica is available; {}", failure.detail)),
-            None => Failure::new(Cause::UnknownGroup, format!("none of the {} known hosts has a replica", hosts.len())),
+            None => Failure::new(Cause::UnknownGroup, format!("none of the {hosts} known hosts has a replica")),
         })
+    }
+}
+
+/// A request for the state machine type of this name. Its reply is `None` if it is malformed.
+impl Call for (&str, &Request) {
+    const SERVICE: Service = Service::Client;
+    type Reply = Option<Reply>;
+
+    fn encode(&self) -> Bytes {
+        self.1.encode(self.0)
+    }
+
+    fn decode_reply(bytes: Bytes) -> Option<Self::Reply> {
+        Some(Reply::decode(&bytes))
     }
 }

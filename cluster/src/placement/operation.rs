@@ -1,24 +1,22 @@
 //! What all operations share: their deadline, retries, and the search for a group's leader.
 
-use super::protocol::{Ask, Inspection, Role, View, decode, encode};
+use super::protocol::{Ask, Encoded, Inspection, Role, View, decode, encode};
 use super::{Placement, PlacementError, Result};
+use crate::locate::{Located, backoff, locate};
 use crate::pending::pending_task;
-use longboat_engine::calls::{CallError, Service, nanos};
+use crate::rpc::FanOut;
+use longboat_engine::calls::{CallError, nanos};
 use longboat_raft::{ChangeError, GroupEpoch, GroupId, History, HostId, Membership, ReplicaId, Time};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 /// The longest wait for one reply. The request is then repeated.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an operation that has changed nothing waits for a host that is unreachable, or unknown to the leader.
 const CONNECT_GRACE: Duration = Duration::from_secs(5);
-/// The bounds of the pause between attempts. Within them it is an eighth of the operation's age.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 pending_task! {
     /// The result of a placement operation. `.await` it on any executor, or [`wait`](Self::wait).
@@ -132,7 +130,7 @@ impl Operation {
         request: &Ask,
     ) -> impl Future<Output = Result<T>> + use<T> {
         let timeout = self.remaining().min(CALL_TIMEOUT);
-        let call = self.placement.host.calls.call(host, Service::Placement, encode(request), timeout);
+        let call = self.placement.rpc.call(host, &Encoded(encode(request)), timeout);
         async move {
             let reply = call.await.map_err(|error| match error {
                 CallError::Unreachable | CallError::Disconnected => PlacementError::Unreachable(host),
@@ -151,13 +149,7 @@ impl Operation {
         hosts: Vec<HostId>,
         request: &Ask,
     ) -> BTreeMap<HostId, Result<T>> {
-        let calls: Vec<_> = hosts.into_iter().map(|host| (host, self.ask::<T>(host, request))).collect();
-        let mut replies = BTreeMap::new();
-        for (host, call) in calls {
-            let reply = call.await;
-            replies.insert(host, reply);
-        }
-        replies
+        FanOut::new(hosts, |host| self.ask(host, request)).all().await
     }
 
     /// Inspects the group on all known hosts, and on `also`.
@@ -169,7 +161,7 @@ impl Operation {
     }
 
     fn pause_length(&self) -> Duration {
-        (self.age() / 8).clamp(PAUSE_MIN, PAUSE_MAX)
+        backoff(self.age())
     }
 
     /// Waits before the next attempt, or fails if the deadline would pass.
@@ -204,25 +196,21 @@ impl Operation {
             self.leader = Some(host);
             return Search::Found(host, view);
         }
-        let ask = |host| (host, Box::pin(self.ask::<Role>(host, &request)));
-        let mut calls: Vec<_> = self.placement.hosts().into_iter().map(ask).collect();
         let (mut epoch, mut deleted, mut failure) = (None, None, None);
-        let found = std::future::poll_fn(|cx| {
-            let mut found = None;
-            calls.retain_mut(|(host, call)| {
-                match call.as_mut().poll(cx) {
-                    Poll::Pending => return true,
-                    Poll::Ready(Ok(Role::Leader(view))) => found = Some((*host, view)),
-                    Poll::Ready(Ok(Role::Member(of))) => epoch = epoch.max(Some(of)),
-                    Poll::Ready(Ok(Role::Deleted(history))) => deleted = Some(History(history)),
-                    Poll::Ready(Ok(Role::Absent)) => {}
-                    Poll::Ready(Err(error)) => failure = Some(error),
-                }
-                false
-            });
-            if found.is_some() || calls.is_empty() { Poll::Ready(found) } else { Poll::Pending }
-        });
-        let found = found.await;
+        let judge = |host, reply| {
+            match reply {
+                Ok(Role::Leader(view)) => return Located::Found((host, view)),
+                Ok(Role::Absent) => return Located::Absent,
+                Ok(Role::Member(of)) => epoch = epoch.max(Some(of)),
+                Ok(Role::Deleted(history)) => deleted = Some(History(history)),
+                Err(error) => failure = Some(error),
+            }
+            Located::Unavailable
+        };
+        let found = match locate(&self.placement.rpc, |host| self.ask::<Role>(host, &request), judge).await {
+            Located::Found(found) => Some(found),
+            Located::Unavailable | Located::Absent => None,
+        };
         // An import may bring a deleted group back in a later epoch.
         let (has_member, deleted) = (epoch.is_some(), deleted.filter(|history| Some(history.epoch()) >= epoch));
         self.leader = found.as_ref().map(|(host, _)| *host);

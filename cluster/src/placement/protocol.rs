@@ -4,6 +4,7 @@
 
 use super::{PlacementError, Result};
 use bytes::Bytes;
+use longboat_engine::calls::Service;
 use longboat_engine::mailbox::deletion::LastState;
 use longboat_engine::state::registry::hosted::HostedReplica;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
@@ -114,8 +115,24 @@ pub(super) struct View {
     pub(super) removals_confirmed: bool,
 }
 
+/// An encoded [`Ask`]. The type of its reply depends on its variant, so the caller decodes that.
+pub(super) struct Encoded(pub(super) Bytes);
+
+impl crate::rpc::Call for Encoded {
+    const SERVICE: Service = Service::Placement;
+    type Reply = Bytes;
+
+    fn encode(&self) -> Bytes {
+        self.0.clone()
+    }
+
+    fn decode_reply(bytes: Bytes) -> Option<Bytes> {
+        Some(bytes)
+    }
+}
+
 pub(super) fn encode(message: &impl Serialize) -> Bytes {
-    postcard::to_extend(message, vec![VERSION]).expect("placement messages are serializable").into()
+    crate::rpc::encode(vec![VERSION], message)
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {

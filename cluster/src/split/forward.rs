@@ -1,17 +1,18 @@
 //! Forwards a split to a host that has a replica of the parent.
 
 use super::propose::{UnknownOnDrop, split};
-use super::protocol::{Call, SplitRequest};
+use super::protocol::{Answer, Call, SplitRequest};
 use super::service::splittable;
-use crate::rpc::{self, Rpc};
-use longboat_engine::{HostShared, Reply};
+use crate::locate::{Located, backoff, locate};
+use crate::rpc::Rpc;
+use longboat_engine::Reply;
+use longboat_engine::calls::CallError;
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
 use std::time::Duration;
 
-/// How long to look for a replica of the parent while some hosts do not answer, and the pause between two rounds.
+/// How long to look for a replica of the parent while some hosts do not answer.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
-const SEARCH_PAUSE: Duration = Duration::from_millis(20);
 
 /// Splits `child` off `parent` through a replica on any host.
 ///
@@ -32,8 +33,7 @@ pub fn split_group(
     let (mut outcome, host, rpc) = (UnknownOnDrop(reply), rpc.host(), rpc.clone());
     host.calls.spawn(async move {
         let result = async {
-            let hosts = Vec::from_iter(rpc.hosts());
-            let to = find_parent(rpc.host(), parent, &hosts, (timeout / 2).min(SEARCH_TIMEOUT)).await?;
+            let to = find_parent(&rpc, parent, (timeout / 2).min(SEARCH_TIMEOUT)).await?;
             let answer = rpc.call(to, &call, rpc.until(deadline)).await;
             answer.unwrap_or_else(|error| match error.may_have_run() {
                 true => Err(RequestError::OutcomeUnknown),
@@ -46,29 +46,29 @@ pub fn split_group(
     Ok(pending)
 }
 
-async fn find_parent(
-    host: &HostShared,
-    parent: GroupId,
-    hosts: &[HostId],
-    timeout: Duration,
-) -> Result<HostId, RequestError> {
-    let end = host.clock.now().plus_nanos(timeout.as_nanos() as u64);
+async fn find_parent(rpc: &Rpc, parent: GroupId, timeout: Duration) -> Result<HostId, RequestError> {
+    let end = rpc.after(timeout);
     loop {
-        let ask = |&to| (to, rpc::call(host, to, &Call::Find { parent }, timeout));
-        // A host that does not answer may have the parent.
-        let (mut silent, mut may_answer) = (hosts.iter().copied().find(|to| host.peers.is_suspected(*to)), false);
-        for (to, call) in hosts.iter().filter(|to| !host.peers.is_suspected(**to)).map(ask).collect::<Vec<_>>() {
-            match call.await {
-                Ok(Ok(_)) => return Ok(to),
-                Ok(Err(_)) => {}
-                Err(error) if error.is_transient() => (silent, may_answer) = (Some(to), true),
-                Err(_) => {}
+        let ask = |to| {
+            let call = (!rpc.host().peers.is_suspected(to)).then(|| rpc.call(to, &Call::Find { parent }, timeout));
+            async move { Some(call?.await) }
+        };
+        let (mut unreachable, mut may_answer) = (rpc.id(), false);
+        let judge = |to, reply: Option<Result<Answer, CallError>>| match reply {
+            Some(Ok(Ok(_))) => Located::Found(to),
+            Some(Ok(Err(_))) => Located::Absent,
+            failed => {
+                may_answer |= failed.and_then(Result::err).is_some_and(|error| error.is_transient());
+                unreachable = to;
+                Located::Unavailable
             }
+        };
+        match locate(rpc, ask, judge).await {
+            Located::Found(to) => return Ok(to),
+            Located::Absent => return Err(RequestError::NotHere(parent)),
+            Located::Unavailable if may_answer && rpc.now() < end => {}
+            Located::Unavailable => return Err(RequestError::SplitRefused(SplitError::Unreachable(unreachable))),
         }
-        if !may_answer || host.clock.now() >= end {
-            let unreachable = |host| RequestError::SplitRefused(SplitError::Unreachable(host));
-            return Err(silent.map_or(RequestError::NotHere(parent), unreachable));
-        }
-        host.calls.sleep(SEARCH_PAUSE).await?;
+        rpc.host().calls.sleep(backoff(timeout.saturating_sub(rpc.until(end)))).await?;
     }
 }

@@ -4,8 +4,9 @@
 //! name the state that they were prepared on. Below feature level 2 they cannot, and such a deletion is not repeated.
 
 use super::{CursorCall, Gap, StreamError};
-use crate::rpc::Rpc;
-use longboat_engine::HostShared;
+use crate::locate::{ABSENT_PASSES, backoff};
+use crate::rpc::{Call, Rpc};
+use bytes::Bytes;
 use longboat_engine::calls::{CallError, Service};
 use longboat_raft::{GroupId, HostId, Time};
 use longboat_rsm::cursor::wire::{Read, Request, Response};
@@ -19,16 +20,10 @@ use std::time::Duration;
 const FIRST_ATTEMPT: Duration = Duration::from_secs(1);
 /// The most time that one host has to respond.
 const ATTEMPT_MAX: Duration = Duration::from_secs(8);
-/// The first and the longest pause between two passes.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// A group is unknown once this many passes in a row have found no replica. One pass can miss a group that moves.
-const ABSENT_PASSES: u32 = 3;
 
 /// The way from this host to one group.
 #[derive(Clone)]
 pub(crate) struct Route {
-    host: Arc<HostShared>,
     rpc: Rpc,
     group: GroupId,
     /// The host that responded last.
@@ -40,7 +35,7 @@ pub(crate) struct Route {
 /// The state of one request across its attempts.
 struct Attempts {
     deadline: Time,
-    patience: Duration,
+    timeout: Duration,
     last_error: String,
     /// An update that failed may have taken effect.
     may_have_applied: bool,
@@ -80,7 +75,7 @@ impl Pass {
 
 impl Route {
     pub(crate) fn new(rpc: &Rpc, group: GroupId) -> Self {
-        Self { host: Arc::clone(rpc.host()), rpc: rpc.clone(), group, hint: Arc::default(), remains: Arc::default() }
+        Self { rpc: rpc.clone(), group, hint: Arc::default(), remains: Arc::default() }
     }
 
     pub(super) fn group(&self) -> GroupId {
@@ -102,7 +97,7 @@ impl Route {
         &self,
         task: impl Future<Output = Result<T, StreamError>> + Send + 'static,
     ) -> CursorCall<T> {
-        CursorCall::spawn(&self.host, task)
+        CursorCall::spawn(self.rpc.host(), task)
     }
 
     pub(crate) async fn list(&self, timeout: Duration) -> Result<Vec<CursorInfo>, StreamError> {
@@ -195,8 +190,8 @@ impl Route {
 
     fn attempts(&self, timeout: Duration) -> Attempts {
         Attempts {
-            deadline: self.host.clock.now().plus_nanos(timeout.as_nanos().try_into().unwrap_or(u64::MAX)),
-            patience: FIRST_ATTEMPT,
+            deadline: self.rpc.after(timeout),
+            timeout: FIRST_ATTEMPT,
             last_error: "no host was tried".to_owned(),
             may_have_applied: false,
             absent_passes: 0,
@@ -212,7 +207,7 @@ impl Route {
         request: impl Fn(bool) -> Request,
         accept: impl Fn(Response) -> Option<T>,
     ) -> Result<T, StreamError> {
-        let mut backoff = BACKOFF_MIN;
+        let began = self.rpc.now();
         let timeout =
             |attempts: &Attempts| StreamError::Timeout { group: self.group, reason: attempts.last_error.clone() };
         attempts.absent_passes = 0;
@@ -244,8 +239,8 @@ impl Route {
             if is_late {
                 return Err(timeout(attempts));
             }
-            self.host.calls.sleep(backoff.min(self.remaining(attempts))).await.map_err(|_| StreamError::Closed)?;
-            backoff = BACKOFF_MAX.min(2 * backoff);
+            let pause = backoff(Duration::from_nanos(self.rpc.now().nanos_since(began))).min(self.remaining(attempts));
+            self.rpc.host().calls.sleep(pause).await.map_err(|_| StreamError::Closed)?;
         }
     }
 
@@ -257,11 +252,10 @@ impl Route {
         attempts: &mut Attempts,
     ) -> Result<Option<Response>, StreamError> {
         let wait = if let Request::Read(_, read) = request { read.wait } else { Duration::ZERO };
-        let start = self.host.clock.now();
-        let patience = if attempts.is_single { Duration::MAX } else { wait + attempts.patience };
-        let timeout = self.remaining(attempts).min(patience);
-        let reply = self.host.calls.call(host, Service::ChangeStream, request.encode(self.group), timeout).await;
-        let response = reply.map(Response::decode);
+        let start = self.rpc.now();
+        let limit = if attempts.is_single { Duration::MAX } else { wait + attempts.timeout };
+        let timeout = self.remaining(attempts).min(limit);
+        let response = self.rpc.call(host, &(self.group, request), timeout).await;
         let (reason, may_have_run) = match &response {
             Ok(Some(Response::NotFinalized)) => return Err(StreamError::NotFinalized),
             Ok(Some(Response::Unavailable { reason, may_have_applied })) => (reason.clone(), *may_have_applied),
@@ -270,8 +264,8 @@ impl Route {
             Err(CallError::Closed) => return Err(StreamError::Closed),
             Err(error) => (error.to_string(), error.may_have_run()),
         };
-        if Duration::from_nanos(self.host.clock.now().nanos_since(start)) > attempts.patience / 2 {
-            attempts.patience = ATTEMPT_MAX.min(2 * attempts.patience);
+        if Duration::from_nanos(self.rpc.now().nanos_since(start)) > attempts.timeout / 2 {
+            attempts.timeout = ATTEMPT_MAX.min(2 * attempts.timeout);
         }
         // A last attempt that ran out of time says nothing about the group.
         if !self.remaining(attempts).is_zero() || attempts.absent_passes <= ABSENT_PASSES {
@@ -283,17 +277,31 @@ impl Route {
     }
 
     fn remaining(&self, attempts: &Attempts) -> Duration {
-        Duration::from_nanos(attempts.deadline.nanos_since(self.host.clock.now()))
+        self.rpc.until(attempts.deadline)
     }
 
     /// The host that responded last, then this one, then the others in an order that spreads the groups over them.
     fn candidates(&self) -> Vec<HostId> {
-        let (hint, local) = (*self.hint.lock(), self.host.config.host);
+        let (hint, local) = (*self.hint.lock(), self.rpc.id());
         let mut hosts = Vec::from_iter(self.rpc.hosts());
         let first = self.group.0.checked_rem(hosts.len() as u64).unwrap_or(0);
         hosts.rotate_left(first as usize);
         hosts.sort_by_key(|&host| (Some(host) != hint, host != local));
         hosts
+    }
+}
+
+/// A request about a group. Its reply is `None` if it is malformed.
+impl Call for (GroupId, &Request) {
+    const SERVICE: Service = Service::ChangeStream;
+    type Reply = Option<Response>;
+
+    fn encode(&self) -> Bytes {
+        self.1.encode(self.0)
+    }
+
+    fn decode_reply(bytes: Bytes) -> Option<Self::Reply> {
+        Some(Response::decode(bytes))
     }
 }
 

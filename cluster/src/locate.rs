@@ -1,0 +1,50 @@
+//! Finds a host that has a group, for the client, placement, splits and streams.
+//!
+//! Invariant: a group is absent only if every known host has denied having it, in several passes in a row. A host that
+//! gives no answer may have it.
+
+use crate::rpc::{FanOut, Rpc};
+use longboat_raft::HostId;
+use std::time::Duration;
+
+/// Hosts answer at different moments, so one pass can miss a replica that is moving.
+pub(crate) const ABSENT_PASSES: u32 = 3;
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
+
+/// What one host, or a search of all, says about a group.
+pub(crate) enum Located<T> {
+    /// What the caller is looking for.
+    Found(T),
+    /// The group may exist, but cannot be used now.
+    Unavailable,
+    /// There is no replica.
+    Absent,
+}
+
+/// Asks all known hosts at once, and returns as soon as `judge` finds what it needs in a reply.
+pub(crate) async fn locate<F: Future, T>(
+    rpc: &Rpc,
+    mut ask: impl FnMut(HostId) -> F,
+    mut judge: impl FnMut(HostId, F::Output) -> Located<T>,
+) -> Located<T> {
+    for _ in 0..ABSENT_PASSES {
+        let (mut replies, mut is_absent) = (FanOut::new(rpc.hosts(), &mut ask), true);
+        while let Some((host, reply)) = replies.next().await {
+            match judge(host, reply) {
+                Located::Found(found) => return Located::Found(found),
+                Located::Unavailable => is_absent = false,
+                Located::Absent => {}
+            }
+        }
+        if !is_absent {
+            return Located::Unavailable;
+        }
+    }
+    Located::Absent
+}
+
+/// The pause before the next search of an operation that has run for `age`.
+pub(crate) fn backoff(age: Duration) -> Duration {
+    (age / 8).clamp(BACKOFF_MIN, BACKOFF_MAX)
+}
