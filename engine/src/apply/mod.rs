@@ -350,14 +350,14 @@ impl ApplyWorker {
                 } else if run.is_control() {
                     shared.publish_tables(machine);
                 }
-                publish_applied(shared, last, run.is_check());
+                shared.publish_applied(last, run.is_check());
             }
             machine.deliver(waiter.as_ref().map(|w| (&*w.results, w.first_slot + resolved)));
             applied
         };
         match std::panic::catch_unwind(AssertUnwindSafe(apply)) {
             Ok(Ok(last)) if last < run.last() => return Some(ApplyItem::Resume(Box::new((run, waiter, last)))),
-            Ok(Ok(last)) => check_snapshot_due(shared, last),
+            Ok(Ok(last)) => shared.check_snapshot_due(last),
             Ok(Err(error)) => self.apply_failed(shared, &error.to_string(), waiter, &run),
             Err(panic) => self.apply_failed(shared, &panic_text(&*panic), waiter, &run),
         }
@@ -372,26 +372,6 @@ impl ApplyWorker {
         shared.emit(|| ReplicaEvent::MachineFailed { reason: text.to_owned() });
         fail_waiter(waiter, run.count() as u32, &error);
         shared.ready(reason::MACHINE_FAILED);
-    }
-}
-
-/// Advances the applied index, and notifies the replica if it waits for that.
-fn publish_applied(shared: &GroupShared, last: Index, is_check: bool) {
-    shared.published.applied.store(last.0, Ordering::SeqCst);
-    if is_check {
-        shared.ready(reason::CHECKED);
-    }
-    if last.0 >= shared.reads_on_at.load(Ordering::SeqCst) {
-        shared.reads_on_at.store(u64::MAX, Ordering::Relaxed);
-        shared.ready(reason::APPLIED);
-    }
-}
-
-/// Requests a periodic snapshot if one is due at the end of a run.
-fn check_snapshot_due(shared: &GroupShared, last: Index) {
-    if last.0 >= shared.snapshot_due.load(Ordering::Relaxed) {
-        shared.snapshot_due.store(last.0.saturating_add(shared.snapshot_entries), Ordering::Relaxed);
-        shared.ready(reason::SNAPSHOT_DUE);
     }
 }
 

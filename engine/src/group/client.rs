@@ -503,8 +503,7 @@ impl GroupShared {
         make: impl FnOnce(Reply<T>) -> AdminRequest,
     ) -> Result<Pending<T>, RequestError> {
         self.check_open()?;
-        if self.admin_waiting.fetch_add(1, Ordering::Relaxed) >= ADMIN_WAITING_MAX {
-            self.admin_waiting.fetch_sub(1, Ordering::Relaxed);
+        if !self.admit_admin_request(ADMIN_WAITING_MAX) {
             return Err(RequestError::Busy);
         }
         let (pending, reply) = Reply::new(deadline);

@@ -16,6 +16,7 @@ mod membership_read;
 pub mod queue;
 mod sessions;
 pub mod snapshot;
+mod triggers;
 pub mod verify;
 
 use crate::events::{HostEvent, ReplicaEvent};
@@ -23,6 +24,7 @@ use crate::group::backlog::Backlog;
 use crate::group::machine::MachineHandle;
 use crate::group::machine_close::MachineUsers;
 use crate::group::queue::Inbox;
+use crate::group::triggers::Triggers;
 use crate::state::HostShared;
 use crate::util::{ClientQueue, ReadyFlags, SlotRef};
 use longboat_raft::prefetch::prefetch;
@@ -112,9 +114,9 @@ pub struct GroupShared {
     /// Admission control under overload.
     pub(crate) backlog: Backlog,
     /// The number of queued admin requests.
-    pub admin_waiting: AtomicU32,
+    admin_waiting: AtomicU32,
     /// The next proposal's sequence number.
-    pub sequence: AtomicU64,
+    sequence: AtomicU64,
     /// The published status.
     pub published: Published,
     /// The effective membership.
@@ -125,20 +127,15 @@ pub struct GroupShared {
     pub machine: MachineHandle,
     machine_users: MachineUsers,
     /// Set once the replica is asked to stop or is removed.
-    pub stopping: AtomicBool,
+    stopping: AtomicBool,
     /// The session limit that registrations from this replica carry.
-    pub sessions_max: u32,
+    sessions_max: u32,
     cold: Mutex<Option<Box<ColdShared>>>,
     /// How its snapshots are compressed.
-    pub compression: Compression,
+    pub(crate) compression: Compression,
     /// How the commands that are proposed here are compressed.
-    pub entry_compression: Compression,
-    /// Applied entries between periodic snapshots; 0 for none.
-    pub snapshot_entries: u64,
-    /// The applied index at which the next periodic snapshot is due.
-    pub snapshot_due: AtomicU64,
-    /// The applied index at which the apply worker notifies the replica.
-    pub reads_on_at: AtomicU64,
+    entry_compression: Compression,
+    triggers: Triggers,
     /// The host.
     pub host: Arc<HostShared>,
 }
@@ -254,9 +251,7 @@ impl GroupShared {
             cold: Mutex::new(cold),
             compression: parts.compression,
             entry_compression: parts.entry_compression,
-            snapshot_entries: parts.snapshot_entries,
-            snapshot_due: AtomicU64::new(u64::MAX),
-            reads_on_at: AtomicU64::new(u64::MAX),
+            triggers: Triggers::new(parts.snapshot_entries),
             host: Arc::clone(host),
         })
     }
@@ -351,9 +346,33 @@ impl GroupShared {
         self.inbox.is_closed()
     }
 
+    /// Marks the replica as stopping. Returns whether this call was the first to do so.
+    pub(crate) fn begin_stopping(&self) -> bool {
+        !self.stopping.swap(true, Ordering::SeqCst)
+    }
+
+    /// Whether [`Self::begin_stopping`] was called.
+    pub(crate) fn is_asked_to_stop(&self) -> bool {
+        self.stopping.load(Ordering::SeqCst)
+    }
+
+    /// Counts an admin request that is about to be queued, unless `queued_max` are.
+    pub(crate) fn admit_admin_request(&self, queued_max: u32) -> bool {
+        let admits = self.admin_waiting.fetch_add(1, Ordering::Relaxed) < queued_max;
+        if !admits {
+            self.admin_waiting.fetch_sub(1, Ordering::Relaxed);
+        }
+        admits
+    }
+
+    /// Records that the step worker has dequeued an admin request.
+    pub(crate) fn admin_request_dequeued(&self) {
+        self.admin_waiting.fetch_sub(1, Ordering::SeqCst);
+    }
+
     /// Whether the replica was asked to stop, or stops by itself.
     pub fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::SeqCst) || self.is_closed()
+        self.is_asked_to_stop() || self.is_closed()
     }
 
     /// Whether no request is queued or in flight. If one seems to be in flight, has the step worker count again: the

@@ -355,9 +355,7 @@ impl Starter {
             shared.emit(|| ReplicaEvent::BootstrapIgnored { remedy: HOW_TO_GROW });
         }
         shared.published.snapshot.store(applied.0, Ordering::Relaxed);
-        if snapshot_entries > 0 {
-            shared.snapshot_due.store(applied.0.saturating_add(snapshot_entries), Ordering::Relaxed);
-        }
+        shared.schedule_snapshot(applied);
         if start_point.is_current {
             shared.published.applied.store(applied.0, Ordering::Release);
         }
@@ -453,7 +451,7 @@ impl Starter {
 
     /// Stops this incarnation of a replica, unless it has stopped already.
     pub fn stop_incarnation(&self, shared: Arc<GroupShared>) {
-        shared.stopping.store(true, Ordering::SeqCst);
+        shared.begin_stopping();
         self.host.workers[shared.worker()].command(Command::Stop(shared));
     }
 }

@@ -42,9 +42,7 @@ impl Replica {
         }
         self.core.trim();
         if let Some(index) = self.core.reads_on_when_applied() {
-            // Store, then load: the apply worker does the reverse, so one of the two sees the other.
-            self.shared.reads_on_at.store(index.0, Ordering::SeqCst);
-            again |= self.shared.published.applied.load(Ordering::SeqCst) >= index.0;
+            again |= self.shared.notify_when_applied(index);
         }
         self.publish_catch_up();
         self.publish();

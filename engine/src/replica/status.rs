@@ -179,7 +179,7 @@ impl Replica {
 
     fn is_log_overgrown(&self) -> bool {
         let held = self.applied().0.saturating_sub(self.core.start().index.0);
-        let every = self.shared.snapshot_entries;
+        let every = self.shared.snapshot_entries();
         // One interval per kept snapshot, and one for a save in progress.
         let expected = every.saturating_mul(u64::from(self.config.snapshots_kept) + 1);
         held.saturating_sub(expected).saturating_sub(self.config.compaction_overhead) >= EXCESS_ENTRIES_MAX
@@ -332,7 +332,7 @@ impl Replica {
             (self.core.start().index.0, self.core.last().index.0, self.snapshots.recorded().0);
         let lacks_snapshot = last.saturating_sub(snapshot) >= snapshot.saturating_sub(start);
         let (why, remedy) = match self.held_by() {
-            _ if lacks_snapshot && self.shared.snapshot_entries == 0 => (
+            _ if lacks_snapshot && self.shared.snapshot_entries() == 0 => (
                 "snapshot_entries is 0, so no snapshot is taken automatically".into(),
                 Problem::LogNotCompacted.remedy(),
             ),

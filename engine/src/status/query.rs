@@ -13,7 +13,6 @@ use longboat_raft::GroupId;
 use longboat_rsm::{Pending, RequestError};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -29,8 +28,7 @@ impl GroupShared {
         let (pending, mut reply) = Reply::new(NEVER);
         if self.is_closed() {
             reply.resolve(Ok(self.unloaded_status()));
-        } else if self.admin_waiting.fetch_add(1, Ordering::Relaxed) >= QUEUED_MAX {
-            self.admin_waiting.fetch_sub(1, Ordering::Relaxed);
+        } else if !self.admit_admin_request(QUEUED_MAX) {
             return Err(RequestError::Busy);
         } else {
             self.host.command(self.worker(), Command::Status(Arc::clone(self), reply));

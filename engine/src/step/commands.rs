@@ -10,7 +10,6 @@ use crate::step::StepWorker;
 use longboat_raft::{Body, Time};
 use longboat_rsm::RequestError;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 impl StepWorker {
     pub(super) fn run_command(&mut self, now: Time, command: Command) {
@@ -22,7 +21,7 @@ impl StepWorker {
             Command::StopDeleted { shared, may_defer, mut reply } => self.with_slot(&shared, |w, slot| {
                 let state = w.table.replica(slot).state_for_deletion(may_defer);
                 if state.is_some() {
-                    shared.stopping.store(true, Ordering::SeqCst);
+                    shared.begin_stopping();
                     w.stop(now, slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);
                 }
                 reply.resolve(state.ok_or(RequestError::Busy));
@@ -31,7 +30,7 @@ impl StepWorker {
             Command::Survey(mut reply) => reply.resolve(Ok(self.survey(now))),
             Command::Request(shared, request) => {
                 self.with_replica(&shared, |replica, cx| replica.admin_request(cx, now, request));
-                shared.admin_waiting.fetch_sub(1, Ordering::SeqCst);
+                shared.admin_request_dequeued();
             }
             Command::Status(shared, reply) => self.report_status(now, &shared, reply),
             Command::Summarize(first_slot, reply) => self.summarize(first_slot, reply),

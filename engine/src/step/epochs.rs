@@ -9,7 +9,6 @@ use longboat_raft::{GroupEpoch, History, HostId, Message, ReplicaId, Time, somet
 use longboat_rsm::RequestError;
 use longboat_transport::wire::{OriginNotice, StoppedReplica};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 impl StepWorker {
     /// Handles a message whose history is not exactly the replica's. Returns whether to step it anyway.
@@ -54,7 +53,7 @@ impl StepWorker {
     fn on_origin_mismatch(&mut self, now: Time, slot: u32, from: HostId, theirs: &OriginNotice, is_message: bool) {
         let replica = self.table.replica(slot);
         let must_stop = replica.on_origin_mismatch(&mut self.cx, now, from, theirs, is_message);
-        if !must_stop || replica.shared.stopping.swap(true, Ordering::SeqCst) {
+        if !must_stop || !replica.shared.begin_stopping() {
             return;
         }
         let (shared, error) = (Arc::clone(&replica.shared), RequestError::OriginMismatch);
@@ -80,7 +79,7 @@ impl StepWorker {
     pub(super) fn on_superseded(&mut self, now: Time, slot: u32, from: HostId, by: GroupEpoch) {
         let replica = self.table.replica(slot);
         let known = replica.core.membership().hosts.values().any(|m| m.host == from);
-        if !known || replica.shared.stopping.swap(true, Ordering::SeqCst) {
+        if !known || !replica.shared.begin_stopping() {
             return;
         }
         let shared = Arc::clone(&replica.shared);

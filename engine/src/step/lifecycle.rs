@@ -61,7 +61,7 @@ impl StepWorker {
         replica.advance(now, 0);
         self.table.activate(slot);
         // A stop was accepted after the replica was registered, and its command arrived before the load.
-        if shared.stopping.load(Ordering::SeqCst) {
+        if shared.is_asked_to_stop() {
             self.guarded(slot, |w| w.stop(now, slot, &RequestError::Stopped, &RequestError::OutcomeUnknown));
         }
     }
@@ -136,7 +136,7 @@ impl StepWorker {
         let Some(change) = replica.removed_by() else { return };
         let shared = Arc::clone(&replica.shared);
         tracing::info!(group = %shared.group, replica = %shared.replica, %change, "replica was removed from its group; stopping it");
-        shared.stopping.store(true, Ordering::SeqCst);
+        shared.begin_stopping();
         self.stop(now, slot, &RequestError::Removed, &RequestError::Removed);
         shared.emit(|| ReplicaEvent::Removed { change });
         if let Some(placement) = self.host.hooks.get() {

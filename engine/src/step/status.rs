@@ -16,7 +16,6 @@ use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
 use longboat_raft::Time;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// The replicas examined at a time, which takes about as long as a round may.
 const PAGE_REPLICAS: u32 = 1024;
@@ -55,7 +54,7 @@ impl StepWorker {
     pub(super) fn report_status(&self, now: Time, shared: &Arc<GroupShared>, mut reply: Reply<ReplicaStatus>) {
         let replica = self.table.slot_of(shared).and_then(|slot| self.table.get(slot)).filter(|_| !shared.is_closed());
         let status = replica.map(|replica| replica.status(now, &mut HostView::new(&self.cx)));
-        shared.admin_waiting.fetch_sub(1, Ordering::SeqCst);
+        shared.admin_request_dequeued();
         reply.resolve(Ok(status.unwrap_or_else(|| shared.unloaded_status())));
     }
 

@@ -56,9 +56,7 @@ impl Replica {
         shared.host.metrics.count(Counted::SnapshotInstalled);
         shared.published.counters.installed.fetch_add(1, Ordering::Relaxed);
         shared.published.snapshot.store(index.0, Ordering::Relaxed);
-        if shared.snapshot_entries > 0 {
-            shared.snapshot_due.store(index.0.saturating_add(shared.snapshot_entries), Ordering::Relaxed);
-        }
+        shared.schedule_snapshot(index);
         sometimes!("snapshot-installed");
         tracing::info!(%group, %replica, %index, "snapshot installed");
         shared.emit(|| ReplicaEvent::SnapshotInstalled { index });
