@@ -116,6 +116,8 @@ fn section<const N: usize>(
 pub(crate) fn state(status: &Value) -> String {
     if !status["failed"].is_null() {
         format!("failed: {}", cell(&status["failed"]))
+    } else if !status["fenced"].is_null() {
+        format!("fenced: {}", cell(&status["fenced"]["message"]))
     } else if !status["excluded"].is_null() {
         cell(&status["excluded"])
     } else if number(&status["no_quorum"]) > 0.0 {

@@ -10,6 +10,7 @@
 //! - [`split`]: requests a split. Its rules for the log are in the engine.
 //! - [`stream`]: change streams.
 //! - [`backup`]: backups of a host or of the cluster.
+//! - [`controller`]: repairs and balances without an operator.
 //! - [`planner`], [`rebalance`]: decide where replicas belong, and move them there.
 //! - [`view`]: the health, hosts and groups of the whole cluster.
 #![forbid(unsafe_code)]
@@ -17,6 +18,7 @@
 pub mod backup;
 pub mod catalog;
 pub mod client;
+pub mod controller;
 mod error;
 mod handle;
 mod locate;

@@ -22,6 +22,8 @@ pub struct Node {
     clients: OnceLock<Clients>,
     methods: Mutex<BTreeMap<u8, Handler>>,
     pub(crate) catalog: OnceLock<crate::catalog::Local>,
+    pub(crate) sizes: crate::rebalance::Sizes,
+    pub(crate) controller: crate::controller::Published,
 }
 
 impl Node {
@@ -37,7 +39,11 @@ impl Node {
             clients: OnceLock::new(),
             methods: Mutex::default(),
             catalog: OnceLock::new(),
+            sizes: Default::default(),
+            controller: Default::default(),
         });
+        crate::controller::serve(&node);
+        crate::rebalance::serve(&node);
         let serving = Arc::clone(&node);
         host.shared.calls.serve(Service::Cluster, move |request| {
             let handler = request.payload().first().and_then(|id| serving.methods.lock().get(id).cloned());

@@ -144,6 +144,7 @@ pub use longboat_cluster::catalog::{
 pub use longboat_cluster::client::{
     Client, ClientError, ClientErrorKind, PendingRequest, PendingRequests, RemoteMachine,
 };
+pub use longboat_cluster::controller::{ControllerStatus, ControllerWait, Fenced};
 pub use longboat_cluster::placement::{GroupLocation, NewGroup, PendingPlacement, PlacementError, ReplicaChange};
 pub use longboat_cluster::rebalance::{
     HostReport, HostState, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport,

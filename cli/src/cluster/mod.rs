@@ -8,7 +8,9 @@ mod groups;
 pub(crate) mod health;
 pub(crate) mod hosts;
 mod init;
+mod replace;
 mod session;
+mod set;
 
 use crate::Outcome;
 use clap::error::ErrorKind;
@@ -48,6 +50,10 @@ subcommands! {
     Hosts(hosts::Hosts),
     /// Create the catalog, and record the existing groups in it. Repeating this is harmless.
     Init(init::Init),
+    /// Give a host's ID to a new machine at a new address, and rebuild its replicas there. Start the machine first.
+    Replace(replace::Replace),
+    /// Show or change how the cluster repairs and balances itself.
+    Set(set::Set),
 }
 
 #[derive(Debug, Args)]

@@ -7,6 +7,7 @@
 //! | voter | Add a non-voting member that replaces the old one. The leader swaps them once it has caught up. |
 //! | non-voting | Add the new member, wait until it has caught up, and remove the old one. |
 //! | witness | Swap them through a joint configuration: a witness can join only as a voter, and needs no state. |
+//! | fenced, and still stored on the target | Swap it for the new one, and delete it once its removal is confirmed. |
 
 use super::protocol::Inspection;
 use super::{PlacementError, Result};
@@ -76,6 +77,13 @@ pub(super) fn next(group: &HostedReplica, wanted: Wanted, to: HostId, target: &I
             return Ok(Step::Discard(hosted.replica));
         } else if hosted.state == HostedState::Quarantined {
             return Err(PlacementError::Quarantined(to));
+        } else if Some(hosted.replica) == old && is_fenced_on(group, hosted, to, target) {
+            match new {
+                None => {}
+                Some(_) if m.is_joint() => return Ok(Step::AwaitOther),
+                // It was started after its replacement was added, which therefore cannot start.
+                Some(new) => return Ok(Step::Remove(new)),
+            }
         } else if Some(hosted.replica) != new || !hosted.may_share(group.history()) {
             return Err(PlacementError::HostOccupied { host: to, replica: hosted.replica });
         }
@@ -87,11 +95,21 @@ pub(super) fn next(group: &HostedReplica, wanted: Wanted, to: HostId, target: &I
     }
 }
 
+/// Whether a host stores a managed replica that is a member there, but can never take part again. That happens if it
+/// was bootstrapped after a wipe, or if its host has run on another directory.
+fn is_fenced_on(group: &HostedReplica, hosted: &HostedReplica, host: HostId, target: &Inspection) -> bool {
+    group.membership.host_of(hosted.replica) == Some(host)
+        && hosted.machine.is_some()
+        && hosted.may_share(group.history())
+        && is_lost(group, hosted.replica, target)
+}
+
 /// Whether the member that a host has is, or may be, the result of this request.
 fn is_result(m: &Membership, wanted: Wanted, new: ReplicaId) -> bool {
     match (wanted, m.promotions.get(&new)) {
         (Wanted::Additional(kind), Some(replaced)) => kind == ReplicaKind::Voter && replaced.is_none(),
         (Wanted::Additional(kind), None) => m.kind(new) == Some(kind),
+        (Wanted::InPlaceOf(old), Some(None)) => !m.voters.contains(&old) && !m.learners.contains(&old),
         (Wanted::InPlaceOf(old), Some(replaced)) => *replaced == Some(old),
         (Wanted::InPlaceOf(old), None) if !m.contains(old) => true,
         (Wanted::InPlaceOf(old), None) if m.is_voter(old) => !m.voters.contains(&old) && !m.outgoing.contains(&new),
@@ -117,15 +135,18 @@ fn begin(m: &Membership, wanted: Wanted, host: HostId, target: &Inspection) -> R
         changes: [add.changes, ConfigChange::remove(old).changes].concat(),
         ..ConfigChange::default()
     };
+    let add_voter = || {
+        let mut change = ConfigChange::add_learner(new, member);
+        change.changes[0].promotion = Promotion::WhenCaughtUp;
+        change
+    };
     let change = match wanted {
         Wanted::Additional(ReplicaKind::Witness) => ConfigChange::add_witness(new, member),
         Wanted::Additional(ReplicaKind::NonVoting) => ConfigChange::add_learner(new, member),
-        Wanted::Additional(ReplicaKind::Voter) => {
-            let mut change = ConfigChange::add_learner(new, member);
-            change.changes[0].promotion = Promotion::WhenCaughtUp;
-            change
-        }
+        Wanted::Additional(ReplicaKind::Voter) => add_voter(),
         Wanted::InPlaceOf(old) if m.is_witness(old) => swap(ConfigChange::add_witness(new, member), old),
+        // The fenced replica must be deleted before the new one can start, and so must be removed first.
+        Wanted::InPlaceOf(old) if m.is_voter(old) && target.replica.is_some() => swap(add_voter(), old),
         Wanted::InPlaceOf(old) if m.is_voter(old) => ConfigChange::replace(old, new, member),
         // The host has lost the old member's data, so there is nothing to keep meanwhile.
         Wanted::InPlaceOf(old) if m.host_of(old) == Some(host) => swap(ConfigChange::add_learner(new, member), old),

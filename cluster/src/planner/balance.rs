@@ -1,7 +1,7 @@
 //! Evens out the hosts by moving replicas from the most loaded host to the least loaded one that can take them.
 //!
-//! A move needs a difference of at least two, so it lowers the sum of the squares of the loads. Balancing therefore
-//! ends, and leaves a cluster in which it would move nothing.
+//! A move needs a difference above the replica's weight, so it lowers the sum of the squares of the loads. Balancing
+//! therefore ends, and leaves a cluster in which it would move nothing.
 
 use super::Reason;
 use super::draft::Draft;
@@ -12,37 +12,40 @@ use std::collections::BinaryHeap;
 /// First redirects the replicas that move anyway, which costs no step. Then moves others, if `may_add_steps`.
 pub(super) fn run(drafts: &mut [Draft<'_>], hosts: &mut Hosts, may_add_steps: bool) {
     while pass(drafts, hosts, false, usize::MAX) {}
-    let (targets, replicas) = (hosts.targets().count(), hosts.targets().map(|at| hosts.load(at)).sum::<usize>());
+    let (targets, load) = (hosts.targets().count(), hosts.targets().map(|at| hosts.load(at)).sum::<usize>());
     if may_add_steps && targets > 0 {
         // Hosts are filled to the mean first, so that none receives a replica and then has to give one away.
-        pass(drafts, hosts, true, replicas / targets);
-        pass(drafts, hosts, true, replicas.div_ceil(targets));
+        pass(drafts, hosts, true, load / targets);
+        pass(drafts, hosts, true, load.div_ceil(targets));
         while pass(drafts, hosts, true, usize::MAX) {}
     }
 }
 
-/// Offers each replica once to the hosts with fewer than `load_max`. Returns whether any moved.
+/// Offers each replica once to the hosts that stay within `load_max`. Returns whether any moved.
 fn pass(drafts: &mut [Draft<'_>], hosts: &mut Hosts, may_add_steps: bool, load_max: usize) -> bool {
     let loads = || hosts.targets().map(|at| hosts.load(at));
     let (lowest, highest) = (loads().min().unwrap_or(0), loads().max().unwrap_or(0));
-    if highest < lowest + 2 || lowest >= load_max {
+    let tolerance = hosts.weights().tolerance(highest);
+    if highest <= lowest + tolerance || lowest >= load_max {
         return false;
     }
     let mut offers = offers(drafts, hosts, may_add_steps);
     let mut sources: BinaryHeap<_> = hosts.targets().map(|at| (hosts.load(at), at)).collect();
     let mut has_moved = false;
     while let Some((_, from)) = sources.pop() {
-        // A host at the limit gives nothing away, and neither does one within one replica of the lightest.
-        let floor = if load_max == usize::MAX { lowest + 1 } else { load_max };
+        // A host at the limit gives nothing away, and neither does one within the tolerance of the lightest.
+        let floor = if load_max == usize::MAX { lowest + tolerance } else { load_max };
         let load = hosts.load(from);
         while let Some((_, _, group)) = offers[from].pop().filter(|_| load > floor) {
             let draft = &mut drafts[group];
             let Some((seat, _)) = draft.movable_on(from) else { continue };
-            let is_lighter = |to: &HostIndex| hosts.load(*to) < load_max.min(load - 1);
+            let weight = draft.weight(seat, hosts);
+            let is_lighter =
+                |to: &HostIndex| hosts.load(*to) + weight <= load_max && hosts.load(*to) + weight.max(tolerance) < load;
             if let Some(to) = draft.alternative(seat, hosts).filter(is_lighter) {
                 draft.relocate(seat, to, Reason::Balance);
-                hosts.shift(Some(from), Some(to));
-                sources.push((load - 1, from));
+                hosts.shift(weight, Some(from), Some(to));
+                sources.push((load - weight, from));
                 has_moved = true;
                 break;
             }

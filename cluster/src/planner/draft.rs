@@ -24,6 +24,9 @@ pub(super) enum Outcome<'a> {
 pub(super) struct Draft<'a> {
     id: GroupId,
     machine_type: &'a str,
+    size: Option<u64>,
+    /// It needs more hosts than it can get.
+    is_short: bool,
     seats: Vec<Seat>,
     removals: Vec<(ReplicaId, HostIndex, Reason)>,
 }
@@ -50,16 +53,20 @@ pub(super) fn place(
     options: &PlanOptions,
     hosts: &mut Hosts,
 ) -> Result<Vec<HostId>, PlanError> {
-    let mut draft = Draft { id, machine_type, seats: Vec::new(), removals: Vec::new() };
+    let mut draft = Draft::new(id, machine_type, None);
     let zones = options.min_zones.unwrap_or(1).min(replicas);
     if draft.resize(replicas, hosts).is_err() || draft.zones(hosts) < zones {
         hosts.check_room(replicas, zones, Some(machine_type))?;
     }
-    draft.seats.iter().for_each(|seat| hosts.shift(None, Some(seat.host)));
+    draft.add_load(hosts);
     Ok(draft.seats.iter().map(|seat| hosts.id(seat.host)).collect())
 }
 
 impl<'a> Draft<'a> {
+    fn new(id: GroupId, machine_type: &'a str, size: Option<u64>) -> Self {
+        Self { id, machine_type, size, is_short: false, seats: Vec::new(), removals: Vec::new() }
+    }
+
     /// Makes every change but those for balance, and updates the load of `hosts` unless it fails.
     pub(super) fn prepare(
         id: GroupId,
@@ -69,11 +76,11 @@ impl<'a> Draft<'a> {
         hosts: &mut Hosts,
     ) -> Result<Outcome<'a>, SkipReason> {
         let machine_type = group.machine_type.as_deref();
-        let mut draft = Self { id, machine_type: machine_type.unwrap_or(""), seats: Vec::new(), removals: Vec::new() };
+        let mut draft = Self::new(id, machine_type.unwrap_or(""), group.size);
         let is_pending = draft.read(group, goal, hosts);
         let has_witness = draft.seats.iter().any(|seat| seat.kind == ReplicaKind::Witness);
         let voters = draft.voters().count();
-        let wanted = options.replicas.filter(|_| !has_witness && machine_type.is_some()).unwrap_or(voters);
+        let wanted = if has_witness { voters } else { options.replicas.unwrap_or(voters.max(group.voters_min)) };
         match machine_type {
             None if draft.priority().is_some() => return Err(SkipReason::Unmanaged),
             _ if !has_quorum(group, hosts) => return Err(SkipReason::NoQuorum),
@@ -84,9 +91,18 @@ impl<'a> Draft<'a> {
         // The zone of a host that is down may be unknown.
         let is_known = |seat: &&Seat| hosts.layout(seat.host).up || hosts.layout(seat.host).zone.is_some();
         let zones = options.min_zones.unwrap_or_else(|| count_zones(draft.voters().filter(is_known), hosts));
-        draft.resize(wanted, hosts)?;
-        draft.evacuate(hosts)?;
-        if draft.is_healthy() && !matches!(goal, Goal::Repair(_)) {
+        if goal == Goal::Maintain {
+            draft.restore(wanted, hosts);
+        } else {
+            draft.resize(wanted, hosts)?;
+            draft.evacuate(hosts)?;
+        }
+        let spreads = match goal {
+            Goal::Rebalance | Goal::Decommission(_) => true,
+            Goal::Repair(_) => false,
+            Goal::Maintain => options.balance,
+        };
+        if draft.is_healthy() && spreads {
             draft.spread(hosts);
         }
         if draft.zones(hosts) < zones.min(wanted) {
@@ -94,8 +110,10 @@ impl<'a> Draft<'a> {
         }
         if draft.priority().is_some() {
             let counted = group.members.iter().filter(|member| !group.is_outgoing(member));
-            counted.for_each(|member| hosts.shift(Some(hosts.index(member.host)), None));
-            draft.seats.iter().for_each(|seat| hosts.shift(None, Some(seat.host)));
+            for member in counted {
+                hosts.shift(hosts.weights().weight(group.size, member.kind), Some(hosts.index(member.host)), None);
+            }
+            draft.add_load(hosts);
         }
         Ok(Outcome::Draft(draft))
     }
@@ -108,7 +126,7 @@ impl<'a> Draft<'a> {
             let host = hosts.layout(at);
             let forced = match (goal, member.state) {
                 (Goal::Repair(repaired), _) if repaired != member.host => None,
-                _ if host.leaving => Some(Reason::Decommission),
+                _ if host.leaving && goal != Goal::Maintain => Some(Reason::Decommission),
                 (_, MemberState::Lost) => Some(Reason::Repair),
                 _ => None,
             };
@@ -159,6 +177,34 @@ impl<'a> Draft<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Like `resize` and `evacuate`, as far as there are hosts. A lost member is replaced before a voter is added.
+    fn restore(&mut self, wanted: usize, hosts: &Hosts) {
+        self.resize(wanted.min(self.voters().count()), hosts).expect("removals need no host");
+        if self.evacuate(hosts).is_err() {
+            for at in 0..self.seats.len() {
+                if self.must_leave(&self.seats[at], hosts) {
+                    (self.seats[at].forced, self.is_short) = (None, true);
+                }
+            }
+        }
+        self.is_short |= self.resize(wanted, hosts).is_err();
+    }
+
+    fn add_load(&self, hosts: &mut Hosts) {
+        for (at, seat) in self.seats.iter().enumerate() {
+            hosts.shift(self.weight(at, hosts), None, Some(seat.host));
+        }
+    }
+
+    /// The load that a seat puts on its host.
+    pub(super) fn weight(&self, at: usize, hosts: &Hosts) -> usize {
+        hosts.weights().weight(self.size, self.seats[at].kind)
+    }
+
+    pub(super) fn is_short(&self) -> bool {
+        self.is_short
     }
 
     fn must_leave(&self, seat: &Seat, hosts: &Hosts) -> bool {

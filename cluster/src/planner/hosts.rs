@@ -2,6 +2,7 @@
 //!
 //! Invariant: `zones` holds exactly the hosts that can take replicas, each under its current load.
 
+use super::weights::Weights;
 use super::{HostLayout, Layout, PlanError};
 use longboat_raft::HostId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ pub(super) struct Hosts {
     hosts: Vec<Host>,
     /// For each zone, its targets by load.
     zones: Vec<BTreeSet<(usize, HostIndex)>>,
+    weights: Weights,
 }
 
 struct Host {
@@ -32,14 +34,19 @@ impl Hosts {
             let next = zones.len();
             Host { id, zone: *zones.entry(layout.zone.clone()).or_insert(next), layout, load }
         };
-        let hosts: Vec<_> = layout.replica_counts().into_iter().map(host).collect();
+        let weights = Weights::of(layout);
+        let hosts: Vec<_> = weights.loads(layout).into_iter().map(host).collect();
         let mut zones = vec![BTreeSet::new(); zones.len()];
         for (at, host) in hosts.iter().enumerate() {
             if host.layout.up && !host.layout.leaving && !host.layout.machine_types.is_empty() {
                 zones[host.zone].insert((host.load, at));
             }
         }
-        Self { hosts, zones }
+        Self { hosts, zones, weights }
+    }
+
+    pub(super) fn weights(&self) -> Weights {
+        self.weights
     }
 
     pub(super) fn len(&self) -> usize {
@@ -47,7 +54,7 @@ impl Hosts {
     }
 
     pub(super) fn index(&self, id: HostId) -> HostIndex {
-        self.hosts.binary_search_by_key(&id, |host| host.id).expect("the replica counts list every member's host")
+        self.hosts.binary_search_by_key(&id, |host| host.id).expect("the loads list every member's host")
     }
 
     pub(super) fn id(&self, at: HostIndex) -> HostId {
@@ -101,9 +108,9 @@ impl Hosts {
         self.zones.iter().enumerate().filter_map(lightest).min().map(|(_, _, at)| at)
     }
 
-    /// Records that a replica leaves `from` and arrives at `to`.
-    pub(super) fn shift(&mut self, from: Option<HostIndex>, to: Option<HostIndex>) {
-        for (at, change) in [(to, 1), (from, -1)] {
+    /// Records that a replica of this weight leaves `from` and arrives at `to`.
+    pub(super) fn shift(&mut self, weight: usize, from: Option<HostIndex>, to: Option<HostIndex>) {
+        for (at, change) in [(to, weight as isize), (from, -(weight as isize))] {
             let Some(at) = at else { continue };
             let host = &mut self.hosts[at];
             let is_target = self.zones[host.zone].remove(&(host.load, at));

@@ -38,6 +38,10 @@ pub struct GroupLayout {
     pub change_id: Index,
     /// Its members.
     pub members: Vec<MemberLayout>,
+    /// The size that the application has reported, in any unit. A group without one counts as average.
+    pub size: Option<u64>,
+    /// The number of voters that it grows to if [`PlanOptions::replicas`](super::PlanOptions::replicas) is not set.
+    pub(crate) voters_min: usize,
 }
 
 /// A member in a [`GroupLayout`].
@@ -81,10 +85,15 @@ pub enum MemberChange {
 impl Layout {
     /// Returns the number of members on each host, as it will be once the changes under way have finished.
     pub fn replica_counts(&self) -> BTreeMap<HostId, usize> {
+        self.sum_by_host(|_, _| 1)
+    }
+
+    pub(super) fn sum_by_host(&self, weight: impl Fn(&GroupLayout, &MemberLayout) -> usize) -> BTreeMap<HostId, usize> {
         let mut counts: BTreeMap<_, _> = self.hosts.keys().map(|host| (*host, 0)).collect();
         for group in self.groups.values() {
             for member in &group.members {
-                *counts.entry(member.host).or_default() += usize::from(!group.is_outgoing(member));
+                *counts.entry(member.host).or_default() +=
+                    if group.is_outgoing(member) { 0 } else { weight(group, member) };
             }
         }
         counts
@@ -123,7 +132,7 @@ impl GroupLayout {
     /// Describes a group with a running voter on each of `hosts`, with replica IDs from 1.
     pub fn new(machine_type: impl Into<String>, hosts: impl IntoIterator<Item = HostId>) -> Self {
         let members = (1..).zip(hosts).map(|(id, host)| MemberLayout::new(ReplicaId(id), host, ReplicaKind::Voter));
-        Self { machine_type: Some(machine_type.into()), change_id: Index::ZERO, members: members.collect() }
+        Self { machine_type: Some(machine_type.into()), members: members.collect(), ..Self::default() }
     }
 
     /// Whether a change under way removes the member.

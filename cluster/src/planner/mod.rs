@@ -5,6 +5,7 @@ mod draft;
 mod hosts;
 mod layout;
 mod plan;
+mod weights;
 
 pub use layout::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState};
 pub use plan::Goal;
@@ -42,7 +43,7 @@ impl Layout {
         self.plan_for(Goal::Repair(host), &PlanOptions::default())
     }
 
-    /// Chooses the hosts of a new group: in as many zones as possible, then those with the fewest replicas.
+    /// Chooses the hosts of a new group: in as many zones as possible, then those with the least load.
     ///
     /// The group is added to the layout. If it is already there, this returns its members' hosts.
     ///
@@ -89,7 +90,7 @@ impl Layout {
         for (&id, group) in &self.groups {
             let is_on = |host| group.members.iter().any(|member| member.host == host);
             let (in_scope, is_required) = match goal {
-                Goal::Rebalance => (true, false),
+                Goal::Rebalance | Goal::Maintain => (true, false),
                 Goal::Decommission(host) => (options.balance || is_on(host), is_on(host)),
                 Goal::Repair(host) => (is_on(host), false),
             };
@@ -107,6 +108,8 @@ impl Layout {
         if let Some((&Skipped { group, reason }, others)) = blocking.split_first() {
             return Err(PlanError::Group { group, reason, others: others.to_vec() });
         }
+        let short = drafts.iter().filter(|draft| draft.is_short());
+        plan.skipped.extend(short.map(|draft| Skipped { group: draft.id(), reason: SkipReason::TooFewHosts }));
         if let Goal::Repair(host) = goal {
             let is_missing = |member: &MemberLayout| member.host == host && member.state == MemberState::Unavailable;
             plan.unhealthy
@@ -132,7 +135,9 @@ impl Layout {
             }
         }
         let hosts = Hosts::new(self, if let Goal::Decommission(host) = goal { Some(host) } else { None });
-        hosts.check_room(options.replicas.unwrap_or(0), options.min_zones.unwrap_or(0), None)?;
+        if goal != Goal::Maintain {
+            hosts.check_room(options.replicas.unwrap_or(0), options.min_zones.unwrap_or(0), None)?;
+        }
         Ok(hosts)
     }
 }

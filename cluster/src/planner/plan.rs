@@ -1,7 +1,7 @@
 //! The planner's options, output and errors.
 
 use longboat_raft::{GroupId, HostId, ReplicaId};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The most voters, and so the most zones, that a group can be asked to have.
@@ -18,6 +18,9 @@ pub enum Goal {
     Decommission(HostId),
     /// See [`Layout::plan_repair`](super::Layout::plan_repair).
     Repair(HostId),
+    /// The controller's goal. Unlike a rebalance, it leaves leaving hosts to their decommission, moves replicas between
+    /// zones only if it balances, and does what it can for a group that has too few hosts.
+    Maintain,
 }
 
 /// What the planner aims for.
@@ -104,7 +107,7 @@ pub enum Reason {
     Replicas,
     /// The group can be spread over the zones more evenly.
     Zones,
-    /// The member's host has at least two replicas more than the target.
+    /// The member's host has more load than the target would have with it.
     Balance,
 }
 
@@ -119,7 +122,7 @@ pub struct Skipped {
 }
 
 /// Why a group cannot be changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum SkipReason {

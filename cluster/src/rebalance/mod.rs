@@ -14,6 +14,7 @@ mod marks;
 mod options;
 mod report;
 mod service;
+mod sizes;
 mod steps;
 mod survey;
 
@@ -23,12 +24,15 @@ pub use options::RebalanceOptions;
 pub use report::{HostReport, HostState, RebalanceProgress, RebalanceReport};
 pub use service::PlannerService;
 pub use service::verify_marks;
+pub(crate) use sizes::{Sizes, serve};
+pub(crate) use steps::{Steps, TICK};
+pub(crate) use survey::Survey;
 pub use survey::Surveyor;
 
 use longboat_engine::HostShared;
 use std::time::Duration;
 
 /// The time on the host's clock.
-fn now(host: &HostShared) -> Duration {
+pub(crate) fn now(host: &HostShared) -> Duration {
     Duration::from_nanos(host.clock.now().0)
 }

@@ -14,10 +14,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 /// How often the steps are polled. The rate limit allows the starts of one tick at once.
-pub(super) const TICK: Duration = Duration::from_millis(10);
+pub(crate) const TICK: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
-pub(super) struct Steps {
+pub(crate) struct Steps {
     /// By target host, each step with its rank in the plan and its group's change ID.
     queued: BTreeMap<Option<HostId>, VecDeque<(usize, Step, Index)>>,
     running: Vec<Running>,
@@ -40,7 +40,7 @@ struct Running {
 
 impl Steps {
     /// Adds the running steps that the survey does not show.
-    pub(super) fn overlay(&self, layout: &mut Layout) {
+    pub(crate) fn overlay(&self, layout: &mut Layout) {
         for Running { step, change_id, .. } in &self.running {
             let Some(group) = layout.groups.get_mut(&step.group) else { continue };
             if group.change_id == *change_id {
@@ -56,7 +56,7 @@ impl Steps {
     }
 
     /// Replaces the queue.
-    pub(super) fn follow(&mut self, plan: &Plan, layout: &Layout) {
+    pub(crate) fn follow(&mut self, plan: &Plan, layout: &Layout) {
         let busy: BTreeSet<_> = self.running.iter().map(|running| running.step.group).collect();
         let mut firsts: Vec<_> = plan.steps.chunk_by(|a, b| a.group == b.group).map(|steps| steps[0]).collect();
         firsts.sort_by_key(|step| self.failed.contains(&step.group));
@@ -80,11 +80,11 @@ impl Steps {
     }
 
     /// Drops the queue, because its plan is stale.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.queued.clear();
     }
 
-    pub(super) fn start(&mut self, placement: &Arc<Placement>, options: &RebalanceOptions, now: Duration) {
+    pub(crate) fn start(&mut self, placement: &Arc<Placement>, options: &RebalanceOptions, now: Duration) {
         self.next_start = self.next_start.max(now.saturating_sub(TICK));
         while self.next_start <= now
             && let Some((_, step, change_id)) = self.next(options)
@@ -118,7 +118,7 @@ impl Steps {
     }
 
     /// Collects the results, and returns whether a step succeeded.
-    pub(super) fn collect(&mut self) -> bool {
+    pub(crate) fn collect(&mut self) -> bool {
         let before = self.done.len();
         self.running.retain_mut(|Running { step, result, .. }| {
             match Pin::new(result).poll(&mut Context::from_waker(Waker::noop())) {
@@ -146,21 +146,21 @@ impl Steps {
     }
 
     /// Whether only a new survey can bring news.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.running.is_empty() && (self.queued.values().all(VecDeque::is_empty) || !self.others.is_empty())
     }
 
-    pub(super) fn progress(&self) -> RebalanceProgress {
+    pub(crate) fn progress(&self) -> RebalanceProgress {
         let running = self.running.len() + self.others.len();
         RebalanceProgress { done: self.done.len(), running, remaining: self.remaining, problem: self.problem.clone() }
     }
 
     /// Describes the oldest running step.
-    pub(super) fn oldest(&self) -> Option<String> {
+    pub(crate) fn oldest(&self) -> Option<String> {
         self.running.first().map(|running| format!("still trying to {}", running.step))
     }
 
-    pub(super) fn take_done(&mut self) -> Vec<Step> {
+    pub(crate) fn take_done(&mut self) -> Vec<Step> {
         std::mem::take(&mut self.done)
     }
 }

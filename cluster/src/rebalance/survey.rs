@@ -4,12 +4,13 @@
 
 use super::marks::Marks;
 use super::service::{Answer, CALL_TIMEOUT, Call, call};
-use super::{RebalanceError, now};
+use super::{RebalanceError, now, sizes};
 use crate::Node;
 use crate::catalog::{Catalog, HostState};
 use crate::placement::{Placement, PlacementError};
 use crate::planner::{Goal, GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, PlanError};
 use crate::rpc::{HostEntry, Rpc};
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{HostShared, HostedReplica, HostedState, STORE_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,10 +36,12 @@ pub struct Surveyor {
 }
 
 /// The result of a survey.
-pub(super) struct Survey {
-    pub(super) layout: Layout,
+pub(crate) struct Survey {
+    pub(crate) layout: Layout,
+    /// The groups that an import or a recovery has left without some of their members.
+    pub(crate) reduced: Vec<GroupId>,
     /// Removed replicas that still have data.
-    pub(super) leftovers: Vec<(GroupId, ReplicaId)>,
+    pub(crate) leftovers: Vec<(GroupId, ReplicaId)>,
     /// The hosts that any running member's membership names, even if that is stale.
     pub(super) named: BTreeSet<HostId>,
     /// The hosts that did not answer, and are not retired.
@@ -116,16 +119,26 @@ impl Surveyor {
     }
 
     /// With `spread`, also updates the hosts that have missed a decommission.
-    pub(super) async fn survey(&mut self, spread: bool) -> Result<Survey, RebalanceError> {
+    pub(crate) async fn survey(&mut self, spread: bool) -> Result<Survey, RebalanceError> {
         let mut hosts = self.exchange(spread).await?;
         let (stores, groups) = self.list(&mut hosts).await?;
+        let sizes = sizes::collect(&self.rpc, stores.keys().copied().collect()).await;
         let silent = self.rpc.directory().into_iter().filter(|known| !known.retired && self.down.contains(&known.host));
         let silent = silent.map(|known| known.host).collect();
-        let mut survey = Survey { layout: Layout::default(), leftovers: Vec::new(), named: BTreeSet::new(), silent };
+        let mut survey = Survey {
+            layout: Layout::default(),
+            reduced: Vec::new(),
+            leftovers: Vec::new(),
+            named: BTreeSet::new(),
+            silent,
+        };
         survey.layout.hosts = hosts;
         let mut absent = BTreeMap::<HostId, Vec<_>>::new();
         for (id, reports) in groups {
-            let group = reports.layout(&stores);
+            let group = GroupLayout { size: sizes.get(&id).copied(), ..reports.layout(&stores) };
+            if reports.newest.epoch > FIRST_EPOCH && !reports.newest.membership.removed.is_empty() {
+                survey.reduced.push(id);
+            }
             for member in &group.members {
                 survey.layout.hosts.entry(member.host).or_default();
                 if member.state == MemberState::Unavailable && stores.contains_key(&member.host) {
@@ -146,7 +159,7 @@ impl Surveyor {
     }
 
     /// Exchanges the table of decommissions with each host, and so finds out which are up.
-    async fn exchange(&mut self, spread: bool) -> Result<BTreeMap<HostId, HostLayout>, RebalanceError> {
+    pub(crate) async fn exchange(&mut self, spread: bool) -> Result<BTreeMap<HostId, HostLayout>, RebalanceError> {
         let request = Call::Exchange(if spread { self.marks.clone() } else { Marks::default() });
         let known = self.rpc.directory().into_iter();
         let mut hosts: BTreeMap<_, _> = known
@@ -283,7 +296,18 @@ impl Reports {
             let (kind, member) = (membership.kind(replica)?, membership.hosts.get(&replica)?);
             let is_it = |report: &Report| (report.host, report.replica, report.epoch) == (member.host, replica, epoch);
             // A peer that has yet to meet a host's new store takes the members of that store for fenced.
+            let is_in_the_way = |report: &Report| {
+                let is_other = report.replica != replica && membership.contains(report.replica);
+                report.host == member.host && report.epoch == epoch && is_other
+            };
             let is_lost = match stores.get(&member.host) {
+                // A new member cannot start while its host runs the one that it replaces.
+                Some(_)
+                    if membership.promotions.get(&replica).is_some_and(Option::is_some)
+                        && self.replicas.iter().any(is_in_the_way) =>
+                {
+                    true
+                }
                 Some(store) if !member.store.is_zero() && member.store != STORE_NOT_KNOWN => member.store != *store,
                 // Without a recorded store, it cannot be invited either.
                 Some(_) if !self.replicas.iter().any(is_it) => true,
@@ -297,7 +321,12 @@ impl Reports {
             Some(MemberLayout { replica, host: member.host, kind, state, change: change_of(membership, replica) })
         };
         let members = membership.replicas().filter_map(member).collect();
-        GroupLayout { machine_type: self.machine.clone(), change_id: membership.change_id, members }
+        GroupLayout {
+            machine_type: self.machine.clone(),
+            change_id: membership.change_id,
+            members,
+            ..GroupLayout::default()
+        }
     }
 }
 

@@ -249,6 +249,25 @@ impl NodeHost {
         self.gossip()?.approve_store(host, store)
     }
 
+    /// This host's part of [`Cluster::replace_host`](crate::Cluster::replace_host).
+    pub(super) fn admit_replacement(&self, host: HostId, address: Option<Address>) -> Result<(), crate::ClusterError> {
+        let Some(known) = self.hosts().into_iter().find(|known| known.host == host) else { return Ok(()) };
+        let address = address.filter(|address| Some(address) != known.address.as_ref());
+        if let Some(old) = known.address.filter(|_| known.connected && address.is_some()) {
+            return Err(crate::ClusterError::Invalid(format!(
+                "host {host} is still connected at {old}; stop it first"
+            )));
+        }
+        match (address, known.conflict.filter(|_| !known.connected)) {
+            (Some(address), _) => self.set_peer(host, address),
+            (None, Some(claim)) => self
+                .approve_store(host, claim.store)
+                .map_err(|error| crate::ClusterError::Failed { host: self.id(), reason: error.to_string() })?,
+            (None, None) => {}
+        }
+        Ok(())
+    }
+
     fn gossip(&self) -> Result<&Arc<TcpTransport>, DiscoveryError> {
         self.inner.transport.tcp().ok_or(DiscoveryError::GossipOff)
     }

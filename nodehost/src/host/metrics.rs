@@ -44,6 +44,8 @@ impl NodeHost {
         let has_left = shared.factories.refuses_new_replicas() && shared.registry.running_count() == 0;
         if has_left || tcp.is_some_and(|tcp| tcp.is_retired()) {
             Some("retired")
+        } else if self.cluster().fenced().is_some() {
+            Some("fenced")
         } else {
             tcp.is_some_and(|tcp| tcp.awaits_seed()).then_some("seed not reached")
         }

@@ -2,6 +2,7 @@
 
 use super::{NodeHost, OpenError};
 use crate::{DiscoveryError, HostId, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
+use longboat_cluster::controller;
 use longboat_cluster::planner::{Goal, Layout};
 use longboat_cluster::rebalance::{Executor, PlannerService, Surveyor};
 use longboat_engine::PeerFile;
@@ -91,7 +92,7 @@ impl NodeHost {
         Surveyor::new(&self.inner.node)
     }
 
-    /// Starts answering executors. Call this before the handle is cloned.
+    /// Starts answering executors, and the controller. Call this before the handle is cloned.
     pub(super) fn with_planner(mut self, file: PeerFile, zone: Option<String>) -> Result<Self, OpenError> {
         let local = self.internal_handle();
         let retire = move |host| match local.retire_host(host) {
@@ -102,7 +103,11 @@ impl NodeHost {
             Err(error) => Err(error.to_string()),
         };
         let [_, housekeeping] = &self.inner.pools;
-        PlannerService::start(&self.inner.shared, file, Arc::new(housekeeping.clone()), zone, Box::new(retire))?;
+        let pool = Arc::new(housekeeping.clone());
+        PlannerService::start(&self.inner.shared, file, Arc::clone(&pool) as _, zone, Box::new(retire))?;
+        let local = self.internal_handle();
+        controller::serve_replacements(&self.inner.node, move |host, address| local.admit_replacement(host, address));
+        controller::start(&self.inner.node, pool);
         Ok(self)
     }
 }

@@ -1,5 +1,7 @@
 //! Three hosts in one process, on free ports and temporary directories.
 
+mod controller;
+mod replacement;
 mod view;
 
 use crate::machine::List;

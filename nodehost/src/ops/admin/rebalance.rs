@@ -16,7 +16,7 @@ pub(super) fn run(host: &NodeHost, goal: Goal, moves: &Moves, reply: &mut Reply)
         Err(_) => ControlFlow::Break(()),
     };
     let mut report = match goal {
-        Goal::Rebalance => host.rebalance(&options, progress),
+        Goal::Rebalance | Goal::Maintain => host.rebalance(&options, progress),
         Goal::Decommission(target) => host.decommission(target, &options, progress),
         Goal::Repair(target) => host.repair(target, &options, progress),
     }?;

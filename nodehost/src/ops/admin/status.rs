@@ -38,6 +38,7 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "no_quorum": groups.iter().filter(|row| row.problem == Some(crate::Problem::NoQuorum)).count(),
         "leaderless": groups.iter().filter(|row| row.leaderless).count(),
         "excluded": host.exclusion(),
+        "fenced": host.cluster().fenced().map(|fenced| json!({ "count": fenced.count, "groups": fenced.groups, "message": fenced.to_string() })),
         "quarantined": info.quarantined.len(),
         "log": log,
         "transport": transport,

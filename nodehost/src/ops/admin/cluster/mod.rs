@@ -5,6 +5,7 @@
 mod catalog;
 mod failure;
 mod progress;
+mod repair;
 mod view;
 
 pub(super) use failure::Failure;
@@ -31,6 +32,8 @@ pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Repl
         "health" => call.run(view::health),
         "hosts" => call.run(view::hosts),
         "init" => call.run(catalog::init),
+        "replace" => call.run(repair::replace),
+        "set" => call.run(repair::set),
         _ => Err(Failure::invalid(format_args!("this host has no cluster request {name:?}"))),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::super::request::Timeout;
 use super::{Failure, Progress, Reply};
-use crate::view::{DEFAULT_TIMEOUT, GroupFilter, Health, Hosts};
+use crate::view::{DEFAULT_TIMEOUT, GroupFilter, Hosts};
 use crate::{GroupId, HostId, NodeHost};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -30,8 +30,17 @@ fn timeout(timeout_ms: Option<Timeout>) -> Duration {
     timeout_ms.map_or(DEFAULT_TIMEOUT, Timeout::millis)
 }
 
-pub(super) fn health(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Health, Failure> {
-    reply.wait(host.cluster().health(timeout(args.timeout_ms)))
+/// Adds what the controller does, if it answers in time.
+pub(super) fn health(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Value, Failure> {
+    let controller = host.cluster().controller_status(timeout(args.timeout_ms));
+    let mut health = serde_json::to_value(reply.wait(host.cluster().health(timeout(args.timeout_ms)))?)?;
+    let status = controller.wait().ok();
+    let lines = status
+        .iter()
+        .flat_map(|status| std::iter::once(status.to_string()).chain(status.waiting.iter().map(ToString::to_string)));
+    health["controller_report"] = lines.collect();
+    health["controller"] = serde_json::to_value(status)?;
+    Ok(health)
 }
 
 /// Adds the addresses, which the cluster layer does not know.

@@ -1,0 +1,36 @@
+//! `longboat cluster replace`: hands a host ID to a new machine, and rebuilds its replicas there.
+
+use super::Session;
+use crate::text::cell;
+use crate::{Outcome, time_within};
+use longboat::Address;
+use serde_json::json;
+use std::time::Duration;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Replace {
+    /// The ID under which the new machine runs.
+    host: u64,
+    /// The new machine's Raft address, if the hosts have static peers. Update their configuration too.
+    #[arg(long, value_name = "ADDRESS")]
+    address: Option<Address>,
+    /// How long to wait for the new machine to answer, up to 1h.
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = time_within(1, 3_600_000))]
+    timeout: Duration,
+}
+
+impl Replace {
+    pub(super) fn run(self, host: &Session) -> Outcome<bool> {
+        let Self { host: id, address, timeout } = self;
+        let result = host
+            .request("replace", json!({ "host": id, "address": address, "timeout_ms": timeout.as_millis() as u64 }))?;
+        let is_complete = result["complete"] == true;
+        host.print(&result, |out| match is_complete {
+            true => out.line(format!("host {id} has all its replicas; steps done: {}", cell(&result["steps"]))),
+            false => out.line(format!(
+                "host {id} is accepted, but some groups are not repaired; see `longboat cluster health`"
+            )),
+        })?;
+        Ok(is_complete)
+    }
+}

@@ -1,0 +1,46 @@
+//! `longboat cluster set` and `cluster replace`.
+
+use crate::cluster::{json, on, refusal, text};
+use longboat::*;
+use serde_json::json;
+use testkit::{Hosts, Setup, Sum, assert_has, wait_for};
+
+fn start() -> Hosts {
+    let hosts = Hosts::start(3, |s: &mut Setup| {
+        s.options.admin.enabled = true;
+        s.factory::<Sum>("sum");
+    });
+    hosts.finalized();
+    hosts
+}
+
+#[test]
+fn the_policy_is_shown_and_changed_field_by_field() {
+    let hosts = start();
+    assert_has(&refusal(hosts.dir(1), "cluster set --balance"), "cluster init");
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    assert_eq!(text(hosts.dir(2), "cluster set"), "repair after: 10m\nreplicas:     keep\nbalance:      off\n");
+    let health = || serde_json::from_slice::<serde_json::Value>(&on(hosts.dir(2), "cluster health --json").stdout);
+    wait_for("an idle controller", || health().unwrap()["controller_report"] == json!(["idle"]));
+    let policy = json(hosts.dir(3), "cluster set --repair-after off --replicas 3 --balance");
+    assert_eq!(policy, json!({ "repair_after_ms": null, "replicas": 3, "balance": true }));
+    for invalid in ["--repair-after 10", "--repair-after 0s", "--replicas 0", "--replicas 16", "--balance maybe"] {
+        assert_eq!(on(hosts.dir(1), &format!("cluster set {invalid}")).status.code(), Some(2), "{invalid}");
+    }
+    let policy = json(hosts.dir(1), "cluster set --repair-after 90s --replicas keep");
+    assert_eq!(policy, json!({ "repair_after_ms": 90_000, "replicas": null, "balance": true }));
+    assert_eq!(json(hosts.dir(1), "cluster set --balance off")["balance"], false);
+}
+
+#[test]
+fn a_wiped_host_says_that_it_is_fenced_until_it_is_replaced() {
+    let mut hosts = start();
+    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
+    hosts.wipe(3);
+    hosts.open(3);
+    let status = || String::from_utf8(on(hosts.dir(3), "status").stdout).unwrap();
+    wait_for("the status names the fence", || status().contains("host 3 is fenced in 1 of its groups"));
+    assert_has(&refusal(hosts.dir(1), "cluster replace 9"), "unknown");
+    assert_has(&text(hosts.dir(1), "cluster replace 3"), "host 3 has all its replicas; steps done: 1");
+    wait_for("the fence has ended", || !status().contains("fenced"));
+}

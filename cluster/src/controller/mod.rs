@@ -1,0 +1,56 @@
+//! The controller, which keeps every group at its number of replicas without an operator.
+//!
+//! It runs on the catalog's leader, and repeats what an executor does: survey, plan, start steps. It stores nothing.
+//!
+//! Invariants:
+//! - Each step is conditional on a change ID, so a controller that has lost the leadership does no harm.
+//! - It acts only while most of the hosts that have replicas answer, and gives up one host or zone at a time.
+//! - A host is given up only after one controller has missed it for the whole repair delay. It is never retired.
+
+mod decide;
+mod fenced;
+mod pooled;
+mod replace;
+mod status;
+mod term;
+
+pub use fenced::Fenced;
+pub use replace::serve_replacements;
+pub use status::{ControllerStatus, ControllerWait};
+
+use crate::Node;
+use longboat_io::Spawner;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often a host checks whether it leads the catalog.
+const LEADER_POLL: Duration = Duration::from_millis(500);
+
+/// What this host's tasks publish.
+#[derive(Default)]
+pub(crate) struct Published {
+    fenced: fenced::Latest,
+    status: Mutex<ControllerStatus>,
+}
+
+pub(crate) fn serve(node: &Arc<Node>) {
+    fenced::serve(node);
+    status::serve(node);
+}
+
+/// Starts this host's tasks, which end when it closes. Call it once. The controller plans on `pool`.
+pub fn start(node: &Arc<Node>, pool: Arc<dyn Spawner>) {
+    node.spawn(fenced::watch(Arc::clone(node)));
+    node.spawn(run_while_leader(Arc::clone(node), pool));
+}
+
+async fn run_while_leader(node: Arc<Node>, pool: Arc<dyn Spawner>) {
+    while node.sleep(LEADER_POLL).await.is_ok() {
+        if let Ok(catalog) = node.catalog()
+            && let Some(term) = catalog.leader_term()
+        {
+            pooled::run(Arc::clone(&pool), term::Controller::new(Arc::clone(&node), catalog).run(term)).await;
+        }
+    }
+}

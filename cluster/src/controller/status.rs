@@ -1,0 +1,176 @@
+//! What the controller does and why it waits, and how any host asks for that.
+
+use crate::planner::SkipReason;
+use crate::rpc::Method;
+use crate::{Cluster, ClusterError, Node, PendingCluster};
+use longboat_raft::{GroupId, HostId};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The pause before asking again while no host runs the controller.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The longest wait for one round of answers.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What the controller does. Returned by [`Cluster::controller_status`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ControllerStatus {
+    /// The host that runs it: the catalog's leader.
+    pub host: HostId,
+    /// Whether it has surveyed the cluster since it started there. Until then, the other fields are empty.
+    pub surveyed: bool,
+    /// The hosts whose replicas it is rebuilding.
+    pub replacing: Vec<HostId>,
+    /// The number of steps that it has finished since it started there.
+    pub done: usize,
+    /// The number of steps under way.
+    pub running: usize,
+    /// The number of planned steps that have not started.
+    pub remaining: usize,
+    /// What it leaves undone for now, and why.
+    pub waiting: Vec<ControllerWait>,
+    /// The last failure since a step finished. Failed steps are planned again.
+    pub problem: Option<String>,
+}
+
+/// A reason why the controller leaves something undone. Its text names the remedy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ControllerWait {
+    /// Too many hosts are down, which is more likely an outage than a loss.
+    #[non_exhaustive]
+    MostHostsDown {
+        /// The hosts that have replicas and do not answer.
+        down: Vec<HostId>,
+    },
+    /// A host is down, and may return.
+    #[non_exhaustive]
+    RepairDelay {
+        /// The host.
+        host: HostId,
+        /// The seconds until its replicas are rebuilt.
+        remaining_s: u64,
+    },
+    /// A host is down or has lost replicas, and the policy forbids repairs.
+    #[non_exhaustive]
+    RepairOff {
+        /// The host.
+        host: HostId,
+    },
+    /// A host's repair delay is over, but another host is being replaced.
+    #[non_exhaustive]
+    Queued {
+        /// The host.
+        host: HostId,
+    },
+    /// Groups need a step that they cannot have.
+    #[non_exhaustive]
+    Skipped {
+        /// The obstacle.
+        reason: SkipReason,
+        /// The number of groups.
+        count: usize,
+        /// The first ten of them.
+        groups: Vec<GroupId>,
+    },
+}
+
+impl ControllerStatus {
+    /// Whether the last survey found nothing to do and nothing to wait for.
+    pub fn is_idle(&self) -> bool {
+        self.surveyed && self.running + self.remaining == 0 && self.waiting.is_empty() && self.problem.is_none()
+    }
+}
+
+fn list(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+impl fmt::Display for ControllerStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { replacing, running, remaining, .. } = self;
+        match replacing.as_slice() {
+            _ if !self.surveyed => write!(f, "starting"),
+            _ if self.is_idle() => write!(f, "idle"),
+            _ if running + remaining == 0 => write!(f, "waiting"),
+            [] => write!(f, "moving replicas: {running} under way, {remaining} to go"),
+            [host] => write!(f, "replacing host {host}: {running} under way, {remaining} to go"),
+            hosts => write!(f, "replacing hosts {}: {running} under way, {remaining} to go", list(hosts)),
+        }?;
+        self.problem.iter().try_for_each(|problem| write!(f, "; {problem}"))
+    }
+}
+
+impl fmt::Display for ControllerWait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MostHostsDown { down } => write!(
+                f,
+                "nothing is repaired while half of the hosts or more are down ({}); start them, or run `longboat \
+                 decommission` for those that are gone",
+                list(down)
+            ),
+            Self::RepairDelay { host, remaining_s } => {
+                write!(f, "host {host} is down; its replicas are rebuilt in {remaining_s} s unless it returns")
+            }
+            Self::RepairOff { host } => write!(
+                f,
+                "host {host} is down or has lost replicas, and repair is off; run `longboat cluster set --repair-after 10m`"
+            ),
+            Self::Queued { host } => write!(f, "host {host} is down, and is replaced after the current one"),
+            Self::Skipped { reason, count, groups } => {
+                let more =
+                    if *count > groups.len() { format!(" and {} more", count - groups.len()) } else { String::new() };
+                write!(f, "cannot repair group {}{more}: {reason}", list(groups))
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Asks the controller what it does, and why it waits.
+    ///
+    /// Fails with [`ClusterError::NoCatalog`] before the cluster is initialized, and with
+    /// [`ClusterError::CatalogUnavailable`] if the catalog has no leader within `timeout`.
+    pub fn controller_status(&self, timeout: Duration) -> PendingCluster<ControllerStatus> {
+        let node = Arc::clone(&self.node);
+        self.node.run(async move {
+            let (rpc, deadline) = (node.rpc(), node.rpc().after(timeout));
+            node.find_catalog(timeout).await?;
+            loop {
+                let mut answers = rpc.call_all(node.hosts(), &GetStatus, rpc.until(deadline).min(CALL_TIMEOUT));
+                while let Some((_, answer)) = answers.next().await {
+                    if let Ok(Some(status)) = answer {
+                        return Ok(status);
+                    }
+                }
+                if rpc.until(deadline) <= RETRY_PAUSE {
+                    return Err(ClusterError::CatalogUnavailable {
+                        reason: "no host that answers leads it".to_owned(),
+                    });
+                }
+                node.sleep(RETRY_PAUSE).await?;
+            }
+        })
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct GetStatus;
+
+impl Method for GetStatus {
+    const ID: u8 = 80;
+    /// `None` unless the host leads the catalog.
+    type Reply = Option<ControllerStatus>;
+}
+
+pub(super) fn serve(node: &Arc<Node>) {
+    node.serve(|node, GetStatus, _| async move {
+        node.catalog().ok()?.leader_term()?;
+        Some(ControllerStatus { host: node.rpc().id(), ..node.controller.status.lock().clone() })
+    });
+}

@@ -1,0 +1,78 @@
+//! The sizes of groups, which the application reports to its host and a survey collects.
+
+use super::service::CALL_TIMEOUT;
+use crate::rpc::{FanOut, Method, Rpc};
+use crate::{Cluster, Node};
+use longboat_raft::{GroupId, HostId};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// The most sizes in a reply: about 80 KB.
+const PAGE_SIZES: usize = 4096;
+
+/// The sizes that were reported on this host.
+#[derive(Default)]
+pub(crate) struct Sizes(Mutex<BTreeMap<GroupId, u64>>);
+
+impl Cluster {
+    /// Tells the [planner](crate::planner) how large a group is, so that it evens out sizes instead of replica counts.
+    ///
+    /// Use any unit, but the same for all groups. Call this on each host that runs the group, whenever the size has
+    /// changed much. It does not block. The largest report counts, and a group without one counts as average.
+    ///
+    /// A report lasts until the replica or its host stops. One for a group that does not run here is ignored.
+    pub fn report_size(&self, group: GroupId, size: u64) {
+        if self.node.host().group(group).is_some() {
+            self.node.sizes.0.lock().insert(group, size);
+        }
+    }
+}
+
+/// Asks for a page of a host's sizes.
+#[derive(Serialize, Deserialize)]
+struct ListSizes {
+    after: Option<GroupId>,
+}
+
+impl Method for ListSizes {
+    const ID: u8 = 82;
+    /// The sizes, and the group after which the next page starts.
+    type Reply = (Vec<(GroupId, u64)>, Option<GroupId>);
+}
+
+pub(crate) fn serve(node: &Arc<Node>) {
+    node.serve(|node, ListSizes { after }, _| async move {
+        let mut sizes = node.sizes.0.lock();
+        let following = sizes.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let mut page: Vec<_> = following.take(PAGE_SIZES).map(|(group, size)| (*group, *size)).collect();
+        let next = page.get(PAGE_SIZES - 1).map(|(group, _)| *group);
+        for (stopped, _) in page.extract_if(.., |(group, _)| node.host().group(*group).is_none()) {
+            sizes.remove(&stopped);
+        }
+        (page, next)
+    });
+}
+
+/// Returns the largest size that these hosts report for each group. A host that fails to answer reports none.
+pub(super) async fn collect(rpc: &Rpc, hosts: Vec<HostId>) -> BTreeMap<GroupId, u64> {
+    let of_host = |host| async move {
+        let (mut sizes, mut after) = (Vec::new(), None);
+        while let Ok((page, next)) = rpc.call(host, &ListSizes { after }, CALL_TIMEOUT).await {
+            sizes.extend(page);
+            if next <= after {
+                break;
+            }
+            after = next;
+        }
+        sizes
+    };
+    let mut largest = BTreeMap::new();
+    for (group, size) in FanOut::new(hosts, of_host).all().await.into_values().flatten() {
+        let known = largest.entry(group).or_default();
+        *known = size.max(*known);
+    }
+    largest
+}

@@ -1,0 +1,135 @@
+//! The controller on real hosts.
+
+use longboat::*;
+use std::time::Duration;
+use testkit::*;
+
+const GROUPS: [GroupId; 4] = [GroupId(1), GroupId(2), GroupId(3), GroupId(4)];
+
+/// Each group starts on the first three hosts, and holds its own ID.
+fn start(count: u64) -> Hosts {
+    let hosts = Hosts::start(count, |s: &mut Setup| s.factory::<List>("list"));
+    hosts.finalized();
+    for group in GROUPS {
+        hosts.create(group, "list", &[1, 2, 3]).unwrap();
+        hosts.put::<List>(1, group, group.0);
+    }
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts
+}
+
+fn set(hosts: &Hosts, change: PolicyChange) {
+    hosts[1].cluster().set_policy(change, TIMEOUT).wait().unwrap();
+}
+
+fn repair_after(seconds: u64) -> PolicyChange {
+    PolicyChange::default().repair_after(Some(Duration::from_secs(seconds)))
+}
+
+fn status(hosts: &Hosts) -> ControllerStatus {
+    hosts[1].cluster().controller_status(TIMEOUT).wait().unwrap()
+}
+
+fn waits(hosts: &Hosts, text: &str) {
+    wait_for(text, || status(hosts).waiting.iter().any(|wait| wait.to_string().contains(text)));
+}
+
+/// The hosts of a group's voters, if it has no other members.
+fn voters(hosts: &Hosts, group: GroupId) -> Option<Vec<u64>> {
+    let location = hosts[1].locate_group(group, TIMEOUT).wait().ok().filter(|location| location.fenced.is_empty())?;
+    let mut voters: Vec<_> = location.membership.hosts.values().map(|member| member.host.0).collect();
+    voters.sort_unstable();
+    (voters.len() == location.membership.voters.len()).then_some(voters)
+}
+
+fn await_groups_on(hosts: &Hosts, expected: &[u64]) {
+    for group in GROUPS {
+        wait_for("the voters are in place", || voters(hosts, group).is_some_and(|voters| voters == expected));
+        expected.iter().for_each(|id| assert!(hosts.read::<List>(*id, group).contains(&group.0)));
+    }
+}
+
+fn await_catalog(hosts: &Hosts, is_right: impl Fn(&[u64]) -> bool) {
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    wait_for("the catalog's voters are in place", || voters(hosts, catalog).is_some_and(|voters| is_right(&voters)));
+}
+
+#[test]
+fn a_dead_host_is_replaced_after_the_delay_and_cleaned_when_it_returns() {
+    let mut hosts = start(4);
+    hosts.abort(3);
+    waits(&hosts, "host 3 is down; its replicas are rebuilt in");
+    set(&hosts, PolicyChange::default().repair_after(None));
+    waits(&hosts, "repair is off");
+    assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 3]));
+
+    set(&hosts, repair_after(1));
+    await_groups_on(&hosts, &[1, 2, 4]);
+    await_catalog(&hosts, |voters| voters == [1, 2, 4]);
+    wait_for("the controller is idle", || status(&hosts).is_idle());
+    assert!(hosts[1].hosts().iter().any(|known| known.host == HostId(3) && !known.retired));
+
+    hosts.open(3);
+    wait_for("host 3 has deleted its replicas", || hosts[3].replicas().is_empty());
+}
+
+#[test]
+fn a_repair_without_a_spare_host_waits_for_one() {
+    let mut hosts = start(3);
+    set(&hosts, repair_after(1));
+    hosts.abort(3);
+    waits(&hosts, "cannot repair group 1, 2, 3, 4: too few hosts");
+    hosts.open(4);
+    await_groups_on(&hosts, &[1, 2, 4]);
+}
+
+#[test]
+fn a_wiped_host_is_refilled_without_a_delay() {
+    let mut hosts = start(3);
+    hosts.wipe(3);
+    hosts.open(3);
+    wait_for("host 3 has replicas", || hosts[3].replicas().len() == GROUPS.len());
+    await_groups_on(&hosts, &[1, 2, 3]);
+    await_catalog(&hosts, |voters| voters == [1, 2, 3]);
+}
+
+#[test]
+fn new_hosts_join_the_catalog_and_are_filled_only_with_balancing() {
+    let mut hosts = start(3);
+    hosts.open(4);
+    hosts.open(5);
+    await_catalog(&hosts, |voters| voters.len() == 5);
+    wait_for("the controller is idle", || status(&hosts).is_idle());
+    assert_eq!(hosts[4].replicas().len() + hosts[5].replicas().len(), 0);
+
+    set(&hosts, PolicyChange::default().balance(true));
+    wait_for("the hosts are even", || (1..=5).all(|id| (2..=3).contains(&hosts[id].replicas().len())));
+}
+
+#[test]
+fn groups_get_as_many_of_the_policys_replicas_as_there_are_hosts() {
+    let hosts = start(4);
+    set(&hosts, PolicyChange::default().replicas(Some(5)));
+    await_groups_on(&hosts, &[1, 2, 3, 4]);
+    waits(&hosts, "too few hosts");
+    set(&hosts, PolicyChange::default().replicas(Some(3)));
+    wait_for("three voters", || GROUPS.iter().all(|group| voters(&hosts, *group).is_some_and(|on| on.len() == 3)));
+}
+
+#[test]
+fn nothing_is_repaired_while_half_of_the_hosts_with_replicas_are_down() {
+    let mut hosts = start(3);
+    (4..=7).for_each(|id| hosts.open(id));
+    await_catalog(&hosts, |voters| voters.len() == 5);
+    hosts.create(GroupId(9), "list", &[6]).unwrap();
+    hosts.abort(6);
+    waits(&hosts, "host 6 is down");
+    hosts.abort(3);
+    waits(&hosts, "half of the hosts or more are down (3, 6)");
+    set(&hosts, repair_after(1));
+    std::thread::sleep(Duration::from_secs(3));
+    assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 3]));
+
+    hosts.open(6);
+    wait_for("host 3 is replaced", || voters(&hosts, GROUPS[0]).is_some_and(|voters| !voters.contains(&3)));
+}
