@@ -46,7 +46,7 @@ pub struct GroupRecord {
     /// Its number of voters. While a new epoch has fewer than the one before, it is the earlier number.
     pub voters: u8,
     /// `voters` is that of an earlier epoch.
-    pub(super) is_regrowing: bool,
+    pub(crate) is_regrowing: bool,
 }
 
 impl GroupRecord {

@@ -103,8 +103,17 @@ pub(super) enum Cause {
     Stopped(HostId),
     Reported(HostId, Problem),
     CatchingUp,
-    FewVoters { has: usize, needs: usize },
+    FewVoters {
+        has: usize,
+        needs: usize,
+    },
     Electing,
+    /// The host has another group with the same ID.
+    Twin(HostId),
+    /// The host has a replica that is not a member.
+    Outsider(HostId),
+    /// The same, and the catalog has confirmed it.
+    Stray(HostId),
 }
 
 impl Cause {
@@ -122,7 +131,7 @@ impl Cause {
     pub(super) fn host(self) -> Option<HostId> {
         match self {
             Self::Unanswered(host) | Self::Lost(host) | Self::Absent(host) | Self::Stopped(host) => Some(host),
-            Self::Reported(host, _) => Some(host),
+            Self::Reported(host, _) | Self::Twin(host) | Self::Outsider(host) | Self::Stray(host) => Some(host),
             Self::CatchingUp | Self::FewVoters { .. } | Self::Electing => None,
         }
     }
@@ -142,6 +151,12 @@ impl Cause {
             Self::FewVoters { needs, .. } => {
                 format!("wait for the controller, or run `longboat rebalance --replicas {needs}`")
             }
+            Self::Twin(_) => {
+                "have the application stop one of the two, then run `longboat remove-data GROUP` on its hosts"
+                    .to_owned()
+            }
+            Self::Outsider(host) => format!("run `longboat remove-data GROUP` on host {host}"),
+            Self::Stray(_) => "run `longboat cluster cleanup`".to_owned(),
             Self::Electing => Problem::NoLeader.remedy().to_owned(),
         }
     }
@@ -157,6 +172,8 @@ impl fmt::Display for Cause {
             Self::Reported(host, problem) => write!(f, "host {host} reports: {}", problem.description()),
             Self::CatchingUp => f.write_str("a voter is catching up from a snapshot"),
             Self::FewVoters { has, needs } => write!(f, "only {has} of {needs} voters exist"),
+            Self::Twin(host) => write!(f, "host {host} has a different group with the same ID"),
+            Self::Outsider(host) | Self::Stray(host) => write!(f, "host {host} keeps a replica that is not a member"),
             Self::Electing => f.write_str("no election has succeeded yet"),
         }
     }
@@ -285,7 +302,7 @@ impl<'a> Judged<'a> {
     pub(super) fn into_view(self) -> GroupView {
         GroupView {
             group: self.group,
-            is_catalog: super::sources::is_catalog_group(self.group),
+            is_catalog: crate::catalog::is_catalog_group(self.group),
             epoch: self.epoch,
             condition: self.condition,
             causes: self.causes.iter().map(Cause::to_string).collect(),

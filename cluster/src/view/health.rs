@@ -3,6 +3,7 @@
 use super::group::{Cause, Condition, Judged};
 use super::host::{HostCondition, HostView};
 use super::survey::{CatalogAccess, Coverage, Survey};
+use crate::catalog::StrayReason;
 use longboat_engine::{Problem, named_enum};
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
@@ -128,39 +129,21 @@ impl Finding {
     }
 
     fn of_groups(kind: FindingKind, causes: &[Cause]) -> Self {
-        let joined = |texts: Vec<String>| texts.join("; ");
-        let hosts = || causes.iter().filter_map(|cause| cause.host());
-        let named = hosts().map(|host| host.to_string()).collect::<Vec<_>>().join(",");
-        let (cause, remedy) = (joined(causes.iter().map(Cause::to_string).collect()), || {
-            joined(causes.iter().map(|cause| cause.remedy()).collect())
-        });
+        let joined = |text: fn(&Cause) -> String| causes.iter().map(text).collect::<Vec<_>>().join("; ");
         let away = causes.iter().filter(|cause| matches!(cause, Cause::Unanswered(_) | Cause::Lost(_)));
         let away = away.filter_map(|cause| Some(cause.host()?.to_string())).collect::<Vec<_>>().join(",");
-        let (cause, remedy) = match kind {
-            _ if causes.is_empty() => {
-                ("various causes".to_owned(), "run `longboat cluster groups --unhealthy`".to_owned())
-            }
+        let cause = if causes.is_empty() { "various causes".to_owned() } else { joined(Cause::to_string) };
+        let remedy = match kind {
+            _ if causes.is_empty() => "run `longboat cluster groups --unhealthy`".to_owned(),
             FindingKind::Missing => {
-                (cause, "start the missing hosts; if the data is lost, run `longboat restore` with a backup".to_owned())
+                "start the missing hosts; if the data is lost, run `longboat restore` with a backup".to_owned()
             }
-            FindingKind::NoQuorum if !away.is_empty() => (
-                cause,
-                format!(
-                    "start or reconnect the missing hosts; if they are lost for good, run `longboat cluster recover \
-                     --lost {away}`"
-                ),
+            FindingKind::NoQuorum if !away.is_empty() => format!(
+                "start or reconnect the missing hosts; if they are lost for good, run `longboat cluster recover --lost {away}`"
             ),
-            FindingKind::Clash => (
-                format!("host {named} has a different group with the same ID"),
-                "keep one of the two, and run `longboat remove-data GROUP` on the hosts of the other".to_owned(),
-            ),
-            FindingKind::StaleReplica => (
-                format!("host {named} keeps replicas that are no longer members"),
-                format!("run `longboat remove-data GROUP` on host {named}"),
-            ),
-            _ => (cause, remedy()),
+            _ => joined(|cause| cause.remedy()),
         };
-        Self::new(kind, hosts(), cause, remedy)
+        Self::new(kind, causes.iter().filter_map(|cause| cause.host()), cause, remedy)
     }
 }
 
@@ -200,8 +183,10 @@ impl Tally {
         for outsider in judged.outsiders.iter().filter(|_| judged.condition != Condition::Changing) {
             let is_shared = |host| judged.members.iter().any(|member| member.host == host);
             let is_twin = outsider.leads() && !outsider.seats().iter().any(|seat| is_shared(seat.host));
-            let kind = if is_twin { FindingKind::Clash } else { FindingKind::StaleReplica };
-            self.add(kind, vec![Cause::Stopped(outsider.host)], group);
+            match is_twin {
+                true => self.add(FindingKind::Clash, vec![Cause::Twin(outsider.host)], group),
+                false => self.add(FindingKind::StaleReplica, vec![Cause::Outsider(outsider.host)], group),
+            }
         }
         for member in judged.members.iter().filter(|member| member.problem == Some(Problem::LogNotCompacted)) {
             self.add(FindingKind::LogNotCompacted, vec![Cause::Reported(member.host, Problem::LogNotCompacted)], group);
@@ -228,6 +213,14 @@ impl Health {
             tally.add_group(judged);
         });
         counting.await;
+        for (host, report) in survey.answers() {
+            for &(group, reason) in &report.strays {
+                match reason {
+                    StrayReason::Clash => tally.add(FindingKind::Clash, vec![Cause::Twin(host)], group),
+                    _ => tally.add(FindingKind::StaleReplica, vec![Cause::Stray(host)], group),
+                }
+            }
+        }
         let view = |host| HostView::new(survey, host, members.get(&host).copied().unwrap_or(0));
         let hosts: Vec<_> = survey.hosts().into_iter().map(view).collect();
         let mut findings: Vec<_> = tally.0.into_values().collect();

@@ -5,6 +5,7 @@
 //! Invariant: a report sends no Raft message and wakes no quiesced group.
 
 use super::{SLICE_GROUPS, yield_now};
+use crate::catalog::StrayReason;
 use crate::{Node, rpc};
 use longboat_engine::{GroupSummary, Problem, ReplicaRole, STORE_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, Term};
@@ -48,6 +49,8 @@ pub(super) struct Report {
     pub(super) layouts: Vec<Vec<Seat>>,
     /// Sorted by group.
     pub(super) rows: Vec<Row>,
+    /// The replicas that the catalog has disowned. They have no rows.
+    pub(super) strays: Vec<(GroupId, StrayReason)>,
     pub(super) next: Option<GroupId>,
 }
 
@@ -129,6 +132,7 @@ impl Report {
         let first = self.layouts.len();
         self.layouts.extend(page.layouts);
         self.rows.extend(page.rows.into_iter().map(|row| Row { layout: row.layout.saturating_add(first), ..row }));
+        self.strays.extend(page.strays);
         self.next = page.next;
     }
 
@@ -159,14 +163,19 @@ async fn describe(node: &Node, Describe { after, budget }: Describe) -> Report {
         disk_free_bytes: host.budgets.disk_free_bytes(),
         unexamined: unexamined as u64,
     };
-    let mut report = Report { facts, layouts: Vec::new(), rows: Vec::new(), next: None };
+    let mut report = Report { facts, layouts: Vec::new(), rows: Vec::new(), strays: Vec::new(), next: None };
     let (mut known, mut seats, mut members_sent) = (BTreeMap::<Vec<Seat>, usize>::new(), Vec::new(), 0);
-    for slice in summaries.chunks(SLICE_GROUPS) {
-        if report.rows.len() >= PAGE_REPLICAS || members_sent >= PAGE_MEMBERS {
-            report.next = report.rows.last().map(|row| row.group);
+    let strays: BTreeMap<_, _> = node.stray_replicas().into_iter().map(|stray| (stray.group, stray.reason)).collect();
+    for (done, slice) in (0..).step_by(SLICE_GROUPS).zip(summaries.chunks(SLICE_GROUPS)) {
+        if done >= PAGE_REPLICAS || members_sent >= PAGE_MEMBERS {
+            report.next = Some(summaries[done - 1].group);
             break;
         }
         for summary in slice {
+            if let Some(reason) = strays.get(&summary.group) {
+                report.strays.push((summary.group, *reason));
+                continue;
+            }
             // Its data may have been removed since.
             let Some((epoch, members)) = host.registry.membership(summary.group) else { continue };
             seats.clear();

@@ -1,6 +1,7 @@
 //! What the catalog adds to a view.
 
 use super::survey::{CatalogAccess, Expected};
+use crate::catalog::{Catalog, GroupState, HostState};
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupId, HostId};
 use std::collections::BTreeSet;
@@ -16,10 +17,39 @@ pub(super) struct Listing {
     pub(super) groups: Vec<(GroupId, Expected)>,
 }
 
-pub(super) async fn read(_: Arc<Node>, _: Duration) -> Result<Listing, ClusterError> {
-    Ok(Listing { access: CatalogAccess::Absent, hosts: BTreeSet::new(), retired: BTreeSet::new(), groups: Vec::new() })
+impl Listing {
+    fn empty(access: CatalogAccess) -> Self {
+        Self { access, hosts: BTreeSet::new(), retired: BTreeSet::new(), groups: Vec::new() }
+    }
 }
 
-pub(super) fn is_catalog_group(_: GroupId) -> bool {
-    false
+/// Reads the catalog, if there is one and it answers within `timeout`.
+pub(super) async fn read(node: Arc<Node>, timeout: Duration) -> Result<Listing, ClusterError> {
+    let Ok(catalog) = node.catalog() else { return Ok(Listing::empty(CatalogAccess::Absent)) };
+    match list(&node, &catalog, timeout).await {
+        Err(ClusterError::Closed) => Err(ClusterError::Closed),
+        listing => Ok(listing.unwrap_or_else(|_| Listing::empty(CatalogAccess::Unavailable))),
+    }
+}
+
+async fn list(node: &Node, catalog: &Catalog, timeout: Duration) -> Result<Listing, ClusterError> {
+    let deadline = node.rpc().after(timeout);
+    let (summary, mut listing) = (catalog.summary(timeout).await?, Listing::empty(CatalogAccess::Available));
+    listing.hosts.extend(summary.hosts.keys());
+    listing.retired.extend(summary.hosts.iter().filter(|(_, host)| host.state == HostState::Retired).map(|(id, _)| id));
+    let mut after = None;
+    loop {
+        let page = catalog.groups(after, node.rpc().until(deadline)).await?;
+        for (group, record) in page.groups.into_iter().filter(|(_, record)| record.state != GroupState::Deleted) {
+            // Only a factory can add a replica.
+            let former = record.is_regrowing.then_some(record.voters.into());
+            let voters = summary.policy.replicas.or(former).filter(|_| record.factory.is_some());
+            let is_changing = record.state != GroupState::Live;
+            listing.groups.push((group, Expected { hosts: record.hosts, voters, is_changing }));
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(listing);
+        }
+    }
 }

@@ -71,11 +71,14 @@ impl HostShared {
     pub fn group_summaries(&self, timeout: Option<Duration>) -> Vec<GroupSummary> {
         let mut rows = Vec::with_capacity(self.registry.running_count());
         let stalled = timeout.map_or_else(Vec::new, |timeout| self.ask_workers(timeout, &mut rows));
-        self.complete(rows, &stalled)
+        let mut rows = self.complete(rows, &stalled);
+        rows.retain(|row| !crate::is_catalog_group(row.group));
+        rows
     }
 
-    /// Like [`Self::group_summaries`], for a task on the poller. The workers have `budget` for all their pages, and
-    /// only one that sends none counts as stalled. Also returns the number of replicas that they did not get to.
+    /// Like [`Self::group_summaries`], for a task on the poller, and with the catalog's replica. The workers have
+    /// `budget` for all their pages, and only one that sends none counts as stalled. Also returns the number of
+    /// replicas that they did not get to.
     pub async fn summarize(&self, budget: Duration) -> (Vec<GroupSummary>, usize) {
         let mut asked: Vec<_> = (0..self.workers.len()).map(|worker| (worker, 0, self.ask(worker, 0))).collect();
         let (mut rows, mut timer) = (Vec::with_capacity(self.registry.running_count()), self.calls.sleep(budget));
@@ -119,7 +122,6 @@ impl HostShared {
             rows.sort_by_key(|row| row.group);
         }
         rows.dedup_by_key(|row| row.group);
-        rows.retain(|row| !crate::is_catalog_group(row.group));
         rows
     }
 

@@ -70,6 +70,40 @@ fn a_group_that_is_stopped_everywhere_is_found_although_no_replica_complains() {
     });
 }
 
+/// Hosts with a catalog. Group 7 is only on the last host.
+fn with_catalog(count: u64) -> Hosts {
+    let hosts = Hosts::in_memory(count, |setup| setup.factory::<Sum>("sum"));
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(GroupId(7), "sum", &[count]).unwrap();
+    hosts
+}
+
+#[test]
+fn the_catalog_reveals_a_group_whose_only_host_is_down_and_its_own_outage_is_reported() {
+    let mut hosts = with_catalog(3);
+    let healthy = health(&hosts[1], &[]);
+    assert_eq!((healthy.coverage.catalog, healthy.groups[&Condition::Healthy]), (CatalogAccess::Available, 2));
+
+    hosts.abort(3);
+    let found = health(&hosts[1], &[FindingKind::Missing, FindingKind::HostDown, FindingKind::UnderReplicated]);
+    assert_eq!((&found.findings[0].groups[..], &found.findings[0].hosts[..]), (&[GroupId(7)][..], &[HostId(3)][..]));
+
+    hosts.abort(2);
+    let kinds = [FindingKind::NoQuorum, FindingKind::CatalogUnavailable, FindingKind::HostDown, FindingKind::HostDown];
+    assert_eq!(health(&hosts[1], &kinds).coverage.catalog, CatalogAccess::Unavailable);
+}
+
+#[test]
+fn a_clash_that_the_catalog_finds_leaves_the_recorded_group_healthy() {
+    let hosts = with_catalog(3);
+    let alone = ReplicaStart::bootstrap([(ReplicaId(9), HostId(1))]);
+    hosts[1].start_replica(alone, group_config(7, 9), Sum::default).unwrap();
+    wait_for("the stray", || !hosts[2].cluster().stray_replicas(TIMEOUT).wait().unwrap().remaining.is_empty());
+    let found = health(&hosts[2], &[FindingKind::Clash]);
+    assert_eq!((&found.findings[0].hosts[..], found.groups[&Condition::Healthy]), (&[HostId(1)][..], 2));
+}
+
 #[test]
 fn two_groups_with_one_id_clash() {
     let hosts = Hosts::in_memory(2, |_| {});
