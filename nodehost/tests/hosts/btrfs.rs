@@ -1,8 +1,6 @@
 //! Hosts on a loop-mounted btrfs volume. Without the right to mount one, the tests say so and check nothing.
 #![cfg(target_os = "linux")]
 
-use crate::cluster::{PATIENCE, config, until};
-use crate::machine::List;
 use crate::tls::{LOG, unique_id};
 use longboat::*;
 use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags};
@@ -10,6 +8,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
+use testkit::*;
 
 struct Volume(TempDir);
 
@@ -20,7 +19,7 @@ fn shell(dir: &Path, command: &str) -> bool {
 
 impl Volume {
     fn mount() -> Option<Self> {
-        let dir = TempDir::new().unwrap();
+        let dir = temp_dir();
         let command = "truncate -s 256M image && mkfs.btrfs image && mkdir volume && mount -o loop image volume";
         if !shell(dir.path(), command) {
             eprintln!("skipped: mounting btrfs needs root, btrfs-progs and a kernel with btrfs");
@@ -34,16 +33,20 @@ impl Volume {
     }
 
     fn open(&self, id: HostId) -> NodeHost {
-        NodeHost::open(NodeHostConfig { data_dir: self.data_dir(), disk_reserve_bytes: 1, ..config(&self.0, id.0) })
-            .unwrap()
+        NodeHost::open(NodeHostConfig {
+            data_dir: self.data_dir(),
+            disk_reserve_bytes: 1,
+            ..host_config(&self.0, id.0)
+        })
+        .unwrap()
     }
 
     /// Copies in a store with the value 7, whose files are copy-on-write like those that earlier releases created.
     fn add_old_store(&self, id: HostId) {
-        let dir = TempDir::new().unwrap();
-        let host = NodeHost::open(config(&dir, id.0)).unwrap();
-        start(&host, 1).propose(7, PATIENCE).unwrap().wait().unwrap();
-        host.close(PATIENCE).unwrap();
+        let dir = temp_dir();
+        let host = NodeHost::open(host_config(&dir, id.0)).unwrap();
+        start_alone(&host, 1, List::default()).propose(7, TIMEOUT).unwrap().wait().unwrap();
+        host.close(TIMEOUT).unwrap();
         assert!(shell(dir.path(), &format!("cp -r --sparse=never . {} && sync -f {0}", self.data_dir().display())));
     }
 
@@ -79,24 +82,18 @@ impl Drop for Volume {
     }
 }
 
-fn start(host: &NodeHost, group: u64) -> Group<List> {
-    let config = GroupConfig { group: GroupId(group), replica: ReplicaId(1), ..Default::default() };
-    host.start_replica(ReplicaStart::bootstrap([(ReplicaId(1), host.info().host)]), config, List::default).unwrap()
-}
-
 /// Elections write to the journal even while proposals are refused.
 fn survives_a_full_volume(volume: &Volume, host: &NodeHost) {
     let mut fillers = Vec::new();
     for group in 2..20 {
         // Again each time, because the host frees what it can.
         fillers.push(volume.fill(0));
-        start(host, group).read((), PATIENCE).unwrap().wait().unwrap();
+        start_alone(host, group, List::default()).read((), TIMEOUT).unwrap().wait().unwrap();
     }
     drop(fillers);
-    let group = start(host, 20);
-    until("a write", || group.propose(1, PATIENCE).ok()?.wait().ok());
+    write(&start_alone(host, 20, List::default()), 1);
     assert_eq!(host.info().failed, None);
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
     assert!(volume.segments_are_nocow());
 }
 
@@ -115,13 +112,13 @@ fn an_old_journal_is_converted_once_there_is_space_and_until_then_the_host_warns
     let (Some(volume), id) = (Volume::mount(), unique_id()) else { return };
     volume.add_old_store(id);
     let filler = volume.fill(3 << 20);
-    volume.open(id).close(PATIENCE).unwrap();
+    volume.open(id).close(TIMEOUT).unwrap();
     assert!(volume.has_warned() && !volume.segments_are_nocow());
     drop(filler);
     assert!(shell(volume.0.path(), "sync -f volume"));
 
     fs::write(volume.data_dir().join("journal/.segment.tmp"), "left by a crash").unwrap();
     let host = volume.open(id);
-    assert_eq!(start(&host, 1).read((), PATIENCE).unwrap().wait().unwrap(), [7]);
+    assert_eq!(start_alone(&host, 1, List::default()).read((), TIMEOUT).unwrap().wait().unwrap(), [7]);
     survives_a_full_volume(&volume, &host);
 }

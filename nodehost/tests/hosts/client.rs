@@ -4,43 +4,38 @@ mod machines;
 mod messages;
 mod splits;
 
-use crate::cluster::{Cluster, PATIENCE, members, until};
 use longboat::*;
-use machines::{ALL, Bag, DiskBag, FAILS, PANICS, Texts};
+use machines::{ALL, Bag, FAILS, PANICS, Texts};
 use std::time::Duration;
+use testkit::*;
 
 const GROUP: GroupId = GroupId(1);
 /// The host without replicas.
-const OUTSIDE: usize = 3;
+const OUTSIDE: u64 = 4;
 
 /// Four hosts, of which the first three run [`GROUP`].
-fn unserved<S: Machine>(machine: fn() -> S, change: fn(GroupConfig) -> GroupConfig) -> Cluster {
-    let mut cluster = Cluster::start(0, 0);
+fn unserved<S: Machine>(machine: fn() -> S, change: fn(GroupConfig) -> GroupConfig) -> Groups {
+    let mut cluster = Groups::start(0, 0);
     cluster.add_host();
-    for i in 0..3 {
+    for i in 1..=3 {
         let config = change(cluster.config(i, 1));
-        cluster.host(i).start_replica(ReplicaStart::bootstrap(members()), config, machine).unwrap();
+        cluster.host(i).start_replica(bootstrap(1..=3), config, machine).unwrap();
     }
     cluster
 }
 
-fn clients<S: RemoteMachine>(cluster: &Cluster) -> Vec<Client<S>> {
-    cluster.hosts.iter().flatten().map(|host| host.client("bag").unwrap()).collect()
+fn clients<S: RemoteMachine>(cluster: &Groups) -> Vec<Client<S>> {
+    cluster.iter().map(|host| host.client("bag").unwrap()).collect()
 }
 
-fn start() -> (Cluster, Vec<Client<Bag>>) {
+fn start() -> (Groups, Vec<Client<Bag>>) {
     let cluster = unserved(Bag::default, |config| config);
     let clients = clients(&cluster);
     (cluster, clients)
 }
 
-fn leader(cluster: &Cluster) -> usize {
-    let leads = |host: &Option<NodeHost>| host.iter().any(|host| host.replica(GROUP).is_ok_and(|r| r.is_leader()));
-    until("a leader", || cluster.hosts.iter().position(leads))
-}
-
 fn count<S: RemoteMachine<Query = u64, Answer = u64>>(client: &Client<S>, value: u64) -> u64 {
-    client.read(GROUP, &value, PATIENCE).wait().unwrap()
+    client.read(GROUP, &value, TIMEOUT).wait().unwrap()
 }
 
 fn failure<T: Codec + std::fmt::Debug>(pending: PendingRequest<T>) -> (ClientErrorKind, bool) {
@@ -53,8 +48,8 @@ fn every_host_writes_and_reads_blocking_or_async() {
     let (_cluster, clients) = start();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     for (round, client) in (0..).zip(&clients) {
-        assert_eq!(client.propose(GROUP, &7, PATIENCE).wait(), Ok(2 * round + 1));
-        let spawned = runtime.spawn(client.clone().propose(GROUP, &7, PATIENCE));
+        assert_eq!(client.propose(GROUP, &7, TIMEOUT).wait(), Ok(2 * round + 1));
+        let spawned = runtime.spawn(client.clone().propose(GROUP, &7, TIMEOUT));
         assert_eq!(runtime.block_on(spawned).unwrap(), Ok(2 * round + 2));
         clients.iter().for_each(|reader| assert_eq!(count(reader, 7), 2 * round + 2));
     }
@@ -63,11 +58,10 @@ fn every_host_writes_and_reads_blocking_or_async() {
 #[test]
 fn concurrent_commands_are_applied_once_although_the_leader_crashes() {
     let (mut cluster, clients) = start();
-    let client = &clients[OUTSIDE];
-    let propose =
-        |values: std::ops::Range<u64>| values.map(|v| client.propose(GROUP, &v, PATIENCE)).collect::<Vec<_>>();
+    let client = &clients[3];
+    let propose = |values: std::ops::Range<u64>| values.map(|v| client.propose(GROUP, &v, TIMEOUT)).collect::<Vec<_>>();
     let mut positions: Vec<_> = propose(1..200).into_iter().map(|pending| pending.wait().unwrap()).collect();
-    let leader = leader(&cluster);
+    let leader = cluster.leader(1);
     // More than the pool of sessions carries at once.
     let pending = propose(200..1500);
     cluster.abort(leader);
@@ -80,20 +74,20 @@ fn concurrent_commands_are_applied_once_although_the_leader_crashes() {
 #[test]
 fn a_client_follows_its_group_to_other_hosts() {
     let (mut cluster, clients) = start();
-    let client = &clients[OUTSIDE];
-    assert_eq!(client.propose(GROUP, &1, PATIENCE).wait(), Ok(1));
-    for old in 0..3 {
+    let client = &clients[3];
+    assert_eq!(client.propose(GROUP, &1, TIMEOUT).wait(), Ok(1));
+    for old in 1..=3 {
         let new = cluster.add_host();
-        let (config, id) = (cluster.config(new, 1), new as u64 + 1);
+        let config = cluster.config(new, 1);
         cluster.host(new).serve_clients::<Bag>("bag").unwrap();
         let joined = cluster.host(new).start_replica(ReplicaStart::Join, config, Bag::default).unwrap();
-        let stays = cluster.host(if old < 2 { 2 } else { new - 1 }).replica(GROUP).unwrap();
-        let replace = || stays.replace_replica(ReplicaId(old as u64 + 1), ReplicaId(id), HostId(id), PATIENCE);
+        let stays = cluster.host(if old < 3 { 3 } else { new - 1 }).replica(GROUP).unwrap();
+        let replace = || stays.replace_replica(ReplicaId(old), ReplicaId(new), HostId(new), TIMEOUT);
         until("the replacement", || replace().unwrap().wait().inspect_err(|error| println!("{error}")).ok());
-        until("the promotion", || joined.membership().voters.contains(&ReplicaId(id)).then_some(()));
-        assert_eq!(client.propose(GROUP, &1, PATIENCE).wait(), Ok(old as u64 + 2));
+        wait_for("the promotion", || joined.membership().voters.contains(&ReplicaId(new)));
+        assert_eq!(client.propose(GROUP, &1, TIMEOUT).wait(), Ok(old + 1));
     }
-    (0..3).for_each(|old| cluster.close(old));
+    (1..=3).for_each(|old| cluster.close(old));
     assert_eq!(count(client, 1), 4);
 }
 
@@ -101,8 +95,8 @@ fn a_client_follows_its_group_to_other_hosts() {
 fn a_local_replica_is_used_without_calling_other_hosts() {
     let cluster = unserved(Bag::default, |config| config);
     // No other host serves the type, so only the local path can succeed.
-    let client = cluster.host(leader(&cluster)).client::<Bag>("bag").unwrap();
-    assert_eq!(client.propose(GROUP, &1, PATIENCE).wait(), Ok(1));
+    let client = cluster.host(cluster.leader(1)).client::<Bag>("bag").unwrap();
+    assert_eq!(client.propose(GROUP, &1, TIMEOUT).wait(), Ok(1));
     assert_eq!(count(&client, 1), 1);
 }
 
@@ -112,7 +106,7 @@ fn an_evicted_session_is_replaced() {
     let clients = clients::<Bag>(&cluster);
     for (value, client) in (1..=8).zip(clients.iter().cycle()) {
         // On a slow machine an attempt may time out, and a late registration evict its session.
-        match client.propose(GROUP, &value, PATIENCE).wait() {
+        match client.propose(GROUP, &value, TIMEOUT).wait() {
             Ok(_) => assert_eq!(count(client, value), 1),
             Err(error) => assert_eq!((error.kind, error.may_have_applied), (ClientErrorKind::SessionExpired, true)),
         }
@@ -122,34 +116,34 @@ fn an_evicted_session_is_replaced() {
 #[test]
 fn batches_keep_their_order_in_a_compressed_on_disk_group() {
     let compressed = |config| GroupConfig { entry_compression: Compression::Lz4, ..config };
-    let cluster = unserved(|| OnDisk(DiskBag::default()), compressed);
-    for (value, client) in (1..).zip(clients::<OnDisk<DiskBag>>(&cluster)) {
+    let cluster = unserved(|| Filed::<Bag>::probed(&Probe::default()), compressed);
+    for (value, client) in (1..).zip(clients::<Filed<Bag>>(&cluster)) {
         // An election can leave a command without a session unknown.
         let propose =
-            || client.propose_batch(GROUP, &[value; 100], PATIENCE).wait().into_iter().collect::<Result<Vec<_>, _>>();
+            || client.propose_batch(GROUP, &[value; 100], TIMEOUT).wait().into_iter().collect::<Result<Vec<_>, _>>();
         let positions = until("a whole batch", || propose().ok());
         assert!(positions.len() == 100 && positions.is_sorted_by(|a, b| a < b), "{positions:?}");
-        assert!(until("a command", || client.propose(GROUP, &value, PATIENCE).wait().ok()) > positions[99]);
-        let answers = client.read_batch(GROUP, &[value, 99], PATIENCE).wait();
+        assert!(until("a command", || client.propose(GROUP, &value, TIMEOUT).wait().ok()) > positions[99]);
+        let answers = client.read_batch(GROUP, &[value, 99], TIMEOUT).wait();
         assert!(matches!(answers[..], [Ok(101..), Ok(0)]), "{answers:?}");
-        assert_eq!(client.propose_batch(GROUP, [], PATIENCE).wait(), []);
+        assert_eq!(client.propose_batch(GROUP, [], TIMEOUT).wait(), []);
     }
 }
 
 #[test]
 fn a_group_is_unknown_only_if_every_host_says_so() {
     let (mut cluster, clients) = start();
-    let (client, other) = (&clients[OUTSIDE], GroupId(2));
-    assert_eq!(failure(client.propose(other, &1, PATIENCE)), (ClientErrorKind::UnknownGroup, false));
-    assert_eq!(failure(client.read(other, &1, PATIENCE)), (ClientErrorKind::UnknownGroup, false));
-    let alone = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]);
-    cluster.host(0).start_replica(alone, cluster.config(0, 2), Bag::default).unwrap();
-    assert_eq!(client.propose(other, &1, PATIENCE).wait(), Ok(1), "the absence is not cached");
-    cluster.host(0).stop_replica(other).unwrap();
-    until("the replica to stop", || cluster.host(0).stopped_groups().contains(&other).then_some(()));
+    let (client, other) = (&clients[3], GroupId(2));
+    assert_eq!(failure(client.propose(other, &1, TIMEOUT)), (ClientErrorKind::UnknownGroup, false));
+    assert_eq!(failure(client.read(other, &1, TIMEOUT)), (ClientErrorKind::UnknownGroup, false));
+    let alone = bootstrap([1]);
+    cluster.host(1).start_replica(alone, cluster.config(1, 2), Bag::default).unwrap();
+    assert_eq!(client.propose(other, &1, TIMEOUT).wait(), Ok(1), "the absence is not cached");
+    cluster.host(1).stop_replica(other).unwrap();
+    wait_for("the replica to stop", || cluster.host(1).stopped_groups().contains(&other));
     let brief = Duration::from_millis(300);
     assert_eq!(failure(client.read(other, &1, brief)), (ClientErrorKind::Timeout, false));
-    cluster.close(0);
+    cluster.close(1);
     assert_eq!(failure(client.propose(GroupId(3), &1, brief)), (ClientErrorKind::Timeout, false));
 }
 
@@ -158,15 +152,15 @@ fn a_wrong_or_unserved_type_is_reported_and_nothing_is_applied() {
     let cluster = unserved(Bag::default, |config| config);
     let client = cluster.host(OUTSIDE).client::<Bag>("bag").unwrap();
     let unserved = || failure(client.propose(GROUP, &1, Duration::from_millis(200)));
-    until("a typed error", || (unserved() == (ClientErrorKind::NotServed, false)).then_some(()));
+    wait_for("a typed error", || unserved() == (ClientErrorKind::NotServed, false));
     clients::<Bag>(&cluster);
-    for i in [0, OUTSIDE] {
+    for i in [1, OUTSIDE] {
         let wrong = cluster.host(i).client::<Texts>("texts").unwrap();
-        assert_eq!(failure(wrong.propose(GROUP, &"eight by".into(), PATIENCE)), (ClientErrorKind::WrongMachine, false));
-        assert_eq!(failure(wrong.read(GROUP, &(), PATIENCE)), (ClientErrorKind::WrongMachine, false));
+        assert_eq!(failure(wrong.propose(GROUP, &"eight by".into(), TIMEOUT)), (ClientErrorKind::WrongMachine, false));
+        assert_eq!(failure(wrong.read(GROUP, &(), TIMEOUT)), (ClientErrorKind::WrongMachine, false));
     }
     assert_eq!(count(&client, ALL), 0);
-    let host = cluster.host(1);
+    let host = cluster.host(2);
     for name in ["", &"x".repeat(65), "bag"] {
         assert!(host.serve_clients::<Texts>(name).is_err(), "{name}");
     }
@@ -176,16 +170,16 @@ fn a_wrong_or_unserved_type_is_reported_and_nothing_is_applied() {
 #[test]
 fn bad_requests_fail_alone_and_the_group_continues() {
     let cluster = unserved(Bag::default, |config| config);
-    let client = cluster.host(0).client::<Bag>("bag").unwrap();
+    let client = cluster.host(1).client::<Bag>("bag").unwrap();
     // The same name for a type with other commands.
     let skewed = cluster.host(OUTSIDE).client::<Texts>("bag").unwrap();
-    assert_eq!(failure(skewed.propose(GROUP, &"short".into(), PATIENCE)), (ClientErrorKind::Codec, false));
-    assert_eq!(failure(skewed.read(GROUP, &(), PATIENCE)), (ClientErrorKind::Codec, false));
-    assert_eq!(failure(skewed.propose(GROUP, &"x".repeat(17 << 20), PATIENCE)), (ClientErrorKind::TooLarge, false));
-    let too_many = client.read_batch(GROUP, std::iter::repeat_n(&1, 65_537), PATIENCE).wait();
+    assert_eq!(failure(skewed.propose(GROUP, &"short".into(), TIMEOUT)), (ClientErrorKind::Codec, false));
+    assert_eq!(failure(skewed.read(GROUP, &(), TIMEOUT)), (ClientErrorKind::Codec, false));
+    assert_eq!(failure(skewed.propose(GROUP, &"x".repeat(17 << 20), TIMEOUT)), (ClientErrorKind::TooLarge, false));
+    let too_many = client.read_batch(GROUP, std::iter::repeat_n(&1, 65_537), TIMEOUT).wait();
     assert!(too_many.iter().all(|answer| answer.as_ref().is_err_and(|e| e.kind == ClientErrorKind::TooLarge)));
     for query in [FAILS, PANICS] {
-        assert_eq!(failure(client.read(GROUP, &query, PATIENCE)), (ClientErrorKind::Failed, false));
+        assert_eq!(failure(client.read(GROUP, &query, TIMEOUT)), (ClientErrorKind::Failed, false));
     }
     assert_eq!(failure(client.propose(GROUP, &1, Duration::ZERO)), (ClientErrorKind::Timeout, false));
     assert_eq!(client.propose(GROUP, &1, Duration::MAX).wait(), Ok(1));
@@ -194,25 +188,25 @@ fn bad_requests_fail_alone_and_the_group_continues() {
 #[test]
 fn large_commands_travel_up_to_the_payload_limit() {
     let cluster = unserved(Texts::default, |config| GroupConfig { entry_compression: Compression::Zstd, ..config });
-    let client = clients::<Texts>(&cluster).remove(OUTSIDE);
+    let client = clients::<Texts>(&cluster).remove(3);
     let (largest, oversized) = ("x".repeat(1 << 20), "x".repeat((1 << 20) + 1));
-    until("a large command", || client.propose(GROUP, &largest, PATIENCE).wait().ok());
-    assert_eq!(failure(client.propose(GROUP, &oversized, PATIENCE)), (ClientErrorKind::TooLarge, false));
-    assert!(client.read(GROUP, &(), PATIENCE).wait() == Ok(largest));
+    until("a large command", || client.propose(GROUP, &largest, TIMEOUT).wait().ok());
+    assert_eq!(failure(client.propose(GROUP, &oversized, TIMEOUT)), (ClientErrorKind::TooLarge, false));
+    assert!(client.read(GROUP, &(), TIMEOUT).wait() == Ok(largest));
 }
 
 #[test]
 fn closing_the_host_resolves_its_requests() {
     let (mut cluster, clients) = start();
-    let client = &clients[OUTSIDE];
-    assert_eq!(client.propose(GROUP, &1, PATIENCE).wait(), Ok(1));
-    (0..3).for_each(|i| cluster.abort(i));
+    let client = &clients[3];
+    assert_eq!(client.propose(GROUP, &1, TIMEOUT).wait(), Ok(1));
+    (1..=3).for_each(|i| cluster.abort(i));
     let pending = client.propose(GROUP, &2, Duration::MAX);
     cluster.close(OUTSIDE);
     assert_eq!(failure(pending).0, ClientErrorKind::Closed);
-    assert_eq!(failure(client.propose(GROUP, &3, PATIENCE)), (ClientErrorKind::Closed, false));
+    assert_eq!(failure(client.propose(GROUP, &3, TIMEOUT)), (ClientErrorKind::Closed, false));
     // The old client does not hold the directory or the port.
-    cluster.open_empty(OUTSIDE);
+    cluster.hosts.open(OUTSIDE);
 }
 
 #[test]
@@ -220,10 +214,10 @@ fn a_cut_off_host_reaches_the_group_after_the_partition_heals() {
     let cluster = testing::Cluster::start(3, |_| Bag::default()).unwrap();
     let client = |host| cluster.host(host).unwrap().client::<Bag>("bag").unwrap();
     let clients: Vec<_> = cluster.host_ids().into_iter().map(client).collect();
-    assert_eq!(clients[0].propose(GROUP, &1, PATIENCE).wait(), Ok(1));
+    assert_eq!(clients[0].propose(GROUP, &1, TIMEOUT).wait(), Ok(1));
     cluster.partition([HostId(1)]).unwrap();
-    let pending = clients[0].propose(GROUP, &2, PATIENCE);
-    assert_eq!(clients[1].propose(GROUP, &3, PATIENCE).wait(), Ok(2));
+    let pending = clients[0].propose(GROUP, &2, TIMEOUT);
+    assert_eq!(clients[1].propose(GROUP, &3, TIMEOUT).wait(), Ok(2));
     let stale = clients[0].read(GROUP, &3, Duration::from_millis(200));
     assert_eq!(failure(stale), (ClientErrorKind::Timeout, false));
     cluster.heal();
@@ -233,24 +227,20 @@ fn a_cut_off_host_reaches_the_group_after_the_partition_heals() {
 #[test]
 fn replicas_that_an_import_left_behind_refuse_clients() {
     let (mut cluster, clients) = start();
-    assert_eq!(clients[0].propose(GROUP, &7, PATIENCE).wait(), Ok(1));
-    let target = tempfile::TempDir::new().unwrap();
-    let exported =
-        cluster.host(0).replica(GROUP).unwrap().request_snapshot(SnapshotOptions::export_to(target.path()), PATIENCE);
-    let Ok(SnapshotOutcome::Exported { dir, .. }) = exported.unwrap().wait() else { panic!("not exported") };
+    assert_eq!(clients[0].propose(GROUP, &7, TIMEOUT).wait(), Ok(1));
+    let target = temp_dir();
+    let dir = export(&cluster[1].replica(GROUP).unwrap(), &target);
 
     // The new epoch shares no host with the old one, which keeps its quorum.
     let new = cluster.add_closed();
-    let (replica, host) = (ReplicaId(new as u64 + 1), HostId(new as u64 + 1));
-    import_snapshots(&cluster.host_config(new), [Import::new(dir, replica, FirstMembers::voters([(replica, host)]))])
-        .unwrap();
-    cluster.open_empty(new);
+    import_snapshots(&cluster.hosts.config(new), [Import::new(dir, ReplicaId(new), voters([new]))]).unwrap();
+    cluster.hosts.open(new);
     let imported = cluster.host(new).client::<Bag>("bag").unwrap();
     cluster.host(new).start_replica(ReplicaStart::Restart, cluster.config(new, 1), Bag::default).unwrap();
-    assert_eq!(imported.propose(GROUP, &9, PATIENCE).wait(), Ok(2));
+    assert_eq!(imported.propose(GROUP, &9, TIMEOUT).wait(), Ok(2));
     for (position, client) in (3..).zip(&clients) {
-        until("the new epoch", || (count(client, 9) == 1).then_some(()));
-        assert_eq!(client.propose(GROUP, &8, PATIENCE).wait(), Ok(position));
+        wait_for("the new epoch", || count(client, 9) == 1);
+        assert_eq!(client.propose(GROUP, &8, TIMEOUT).wait(), Ok(position));
     }
     assert_eq!(count(&imported, 8), clients.len() as u64);
 }

@@ -1,12 +1,12 @@
 //! The postcard and prost codecs, and saved serde state.
 
-use crate::cluster::{PATIENCE, config, until};
 use longboat::bytes::BytesMut;
 use longboat::*;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use testkit::*;
 
 const FORMAT: StateFormat = StateFormat::new(7);
 
@@ -66,37 +66,35 @@ fn saved<T: Serialize>(format: StateFormat, state: &T) -> Vec<u8> {
 
 #[test]
 fn a_serde_machine_survives_an_undecodable_command_and_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir();
     let start = || {
-        let host = NodeHost::open(config(&dir, 1)).unwrap();
-        let config = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..Default::default() };
-        let group = host.start_replica(ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]), config, Map::default);
-        let group = group.unwrap();
+        let host = NodeHost::open(host_config(&dir, 1)).unwrap();
+        let group = start_alone(&host, 1, Map::default());
         until("a leader", || group.leader());
         (host, group)
     };
     let put = |value| Postcard(Command::Put("key".to_owned(), value));
     let (host, group) = start();
-    assert_eq!(group.propose(put(1), PATIENCE).unwrap().wait(), Ok(Postcard(None)));
+    assert_eq!(group.propose(put(1), TIMEOUT).unwrap().wait(), Ok(Postcard(None)));
 
     let undecodable = Postcard(Command::Undecodable(Untagged::Number(1)));
     assert!(undecodable.validate().unwrap_err().0.contains("self-describing"));
-    catch_unwind(AssertUnwindSafe(|| group.propose(undecodable, PATIENCE))).expect_err("the proposer panics");
+    catch_unwind(AssertUnwindSafe(|| group.propose(undecodable, TIMEOUT))).expect_err("the proposer panics");
 
-    let mut session = group.register_session(PATIENCE).unwrap().wait().unwrap();
+    let mut session = group.register_session(TIMEOUT).unwrap().wait().unwrap();
     let series = session.begin().unwrap();
     let client_state = serde_json::to_string(&session).unwrap();
-    assert_eq!(group.propose_in(&session, series, put(2), PATIENCE).unwrap().wait(), Ok(Postcard(Some(1))));
-    group.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().unwrap();
-    host.close(PATIENCE).unwrap();
+    assert_eq!(group.propose_in(&session, series, put(2), TIMEOUT).unwrap().wait(), Ok(Postcard(Some(1))));
+    group.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
+    host.close(TIMEOUT).unwrap();
 
     let (_host, group) = start();
     assert!(!group.info().snapshot_index.is_zero());
     let session: ClientSession = serde_json::from_str(&client_state).unwrap();
     assert_eq!(session.outstanding(), [series]);
-    let retried = group.propose_in(&session, series, put(2), PATIENCE).unwrap().wait();
+    let retried = group.propose_in(&session, series, put(2), TIMEOUT).unwrap().wait();
     assert_eq!(retried, Ok(Postcard(Some(1))), "the cached output, not that of a second apply");
-    assert_eq!(group.read((), PATIENCE).unwrap().wait().unwrap(), [("key".to_owned(), 2)].into());
+    assert_eq!(group.read((), TIMEOUT).unwrap().wait().unwrap(), [("key".to_owned(), 2)].into());
 }
 
 #[test]

@@ -1,11 +1,10 @@
 //! Hosts that are short of file descriptors. Each test runs in a child process with a lowered limit.
 
-use crate::cluster::{PATIENCE, config, until};
-use crate::machine::List;
 use longboat::*;
 use std::fs::File;
 use std::process::Command;
 use tempfile::TempDir;
+use testkit::*;
 
 const LIMIT: u64 = 160;
 
@@ -17,7 +16,7 @@ fn with_few_descriptors(test: fn(&TempDir)) {
 pub(crate) fn with_descriptors(limit: u64, test: fn(&TempDir)) {
     const CHILD: &str = "LONGBOAT_TEST_FEW_DESCRIPTORS";
     if std::env::var_os(CHILD).is_some() {
-        return test(&TempDir::new().unwrap());
+        return test(&temp_dir());
     }
     let output = Command::new("sh")
         .args(["-c", &format!("ulimit -n {limit} && exec \"$@\""), "sh"])
@@ -32,10 +31,8 @@ pub(crate) fn with_descriptors(limit: u64, test: fn(&TempDir)) {
 }
 
 fn start(host: &NodeHost, groups: u64) -> Vec<Group<List>> {
-    let spec = |group| {
-        let config = GroupConfig { group: GroupId(group), replica: ReplicaId(1), ..GroupConfig::default() };
-        (ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]), config, List::default())
-    };
+    let config = |group| GroupConfig { group: GroupId(group), replica: ReplicaId(1), ..GroupConfig::default() };
+    let spec = |group| (bootstrap([1]), config(group), List::default());
     host.start_replicas((1..=groups).map(spec)).unwrap()
 }
 
@@ -51,16 +48,16 @@ fn on_all<T: Send + 'static>(
 #[test]
 fn more_groups_than_descriptors_save_export_and_recover_at_once() {
     with_few_descriptors(|dir| {
-        let (host, exports) = (NodeHost::open(config(dir, 1)).unwrap(), TempDir::new().unwrap());
+        let (host, exports) = (NodeHost::open(host_config(dir, 1)).unwrap(), temp_dir());
         let groups = start(&host, 2 * LIMIT);
-        on_all(&groups, |group| group.propose(7, PATIENCE));
+        on_all(&groups, |group| group.propose(7, TIMEOUT));
         for options in [SnapshotOptions::default(), SnapshotOptions::export_to(exports.path())] {
-            let outcomes = on_all(&groups, |group| group.request_snapshot(options.clone(), PATIENCE));
+            let outcomes = on_all(&groups, |group| group.request_snapshot(options.clone(), TIMEOUT));
             assert!(!outcomes.contains(&SnapshotOutcome::Ignored));
         }
-        host.close(PATIENCE).unwrap();
-        let host = NodeHost::open(config(dir, 1)).unwrap();
-        let states = on_all(&start(&host, 2 * LIMIT), |group| group.read((), PATIENCE));
+        host.close(TIMEOUT).unwrap();
+        let host = NodeHost::open(host_config(dir, 1)).unwrap();
+        let states = on_all(&start(&host, 2 * LIMIT), |group| group.read((), TIMEOUT));
         assert!(states.iter().all(|state| state == &[7]));
     });
 }
@@ -69,10 +66,11 @@ fn more_groups_than_descriptors_save_export_and_recover_at_once() {
 fn the_journal_grows_while_the_application_holds_every_descriptor() {
     with_few_descriptors(|dir| {
         let (journal_segment_bytes, journal_bytes_max, payload_bytes_max) = (1 << 20, 12 << 20, 1 << 10);
-        let config = NodeHostConfig { journal_segment_bytes, journal_bytes_max, payload_bytes_max, ..config(dir, 1) };
+        let config =
+            NodeHostConfig { journal_segment_bytes, journal_bytes_max, payload_bytes_max, ..host_config(dir, 1) };
         let host = NodeHost::open(config).unwrap();
         let group = start(&host, 1).remove(0);
-        let write = || assert_eq!(group.propose_batch([7; 2000], PATIENCE).unwrap().wait().remove(1999).err(), None);
+        let write = || assert_eq!(group.propose_batch([7; 2000], TIMEOUT).unwrap().wait().remove(1999).err(), None);
         let mut held = Vec::new();
         // Past half of the journal's limit, where a checkpoint is due.
         while host.info().log.live_bytes < 8 << 20 {
@@ -80,10 +78,10 @@ fn the_journal_grows_while_the_application_holds_every_descriptor() {
             write();
         }
         drop(held);
-        until("a checkpoint", || {
-            group.propose(7, PATIENCE).unwrap().wait().unwrap();
-            (host.info().log.live_bytes < 8 << 20).then_some(())
+        wait_for("a checkpoint", || {
+            group.propose(7, TIMEOUT).unwrap().wait().unwrap();
+            host.info().log.live_bytes < 8 << 20
         });
-        host.close(PATIENCE).unwrap();
+        host.close(TIMEOUT).unwrap();
     });
 }

@@ -6,12 +6,12 @@ macro_rules! in_both_modes {
         mod $scenario {
             #[test]
             fn plaintext() {
-                super::$scenario(super::Hosts::new(false));
+                super::$scenario(super::Deployment::new(false));
             }
 
             #[test]
             fn tls() {
-                super::$scenario(super::Hosts::new(true));
+                super::$scenario(super::Deployment::new(true));
             }
         }
     )*};
@@ -22,8 +22,7 @@ mod identity;
 mod names;
 mod settings;
 
-use crate::cluster::{PATIENCE, config, members, until};
-use crate::machine::List;
+use crate::tls::pki::Authority;
 use longboat::*;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -31,8 +30,8 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 use tempfile::TempDir;
+use testkit::*;
 
 /// A resolver whose records the test sets.
 #[derive(Default)]
@@ -52,7 +51,7 @@ impl Resolver for Names {
 }
 
 /// The hosts of one deployment. Each has a slot, whose last digit is its host ID: slot 12 is a second host 2.
-struct Hosts {
+struct Deployment {
     running: BTreeMap<u64, NodeHost>,
     dirs: BTreeMap<u64, TempDir>,
     /// Listeners that never answer. They keep other tests off the ports of closed hosts.
@@ -69,24 +68,7 @@ struct Settings {
     resolver: Option<Arc<dyn Resolver>>,
 }
 
-/// A directory with a new CA and the files of hosts 1 to 5.
-fn certificates(deployment_id: u64) -> TempDir {
-    let (dir, ca_key) = (TempDir::new().unwrap(), rcgen::KeyPair::generate().unwrap());
-    let mut ca = rcgen::CertificateParams::default();
-    ca.distinguished_name.push(rcgen::DnType::CommonName, "CA");
-    ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    std::fs::write(dir.path().join("ca.pem"), ca.self_signed(&ca_key).unwrap().pem()).unwrap();
-    for host in (1..=5).map(HostId) {
-        let (files, key) = (TlsOptions::in_dir(dir.path(), host), rcgen::KeyPair::generate().unwrap());
-        let params = rcgen::CertificateParams::new([certificate_name(host, deployment_id)]).unwrap();
-        let certificate = params.signed_by(&key, &rcgen::Issuer::from_params(&ca, &ca_key)).unwrap();
-        std::fs::write(files.certificate_file, certificate.pem()).unwrap();
-        std::fs::write(files.key_file, key.serialize_pem()).unwrap();
-    }
-    dir
-}
-
-impl Hosts {
+impl Deployment {
     fn new(tls: bool) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let deployment_id = u64::from(std::process::id()) << 16 | NEXT.fetch_add(1, Ordering::Relaxed);
@@ -95,15 +77,15 @@ impl Hosts {
             dirs: BTreeMap::new(),
             vacated: BTreeMap::new(),
             deployment_id,
-            certificates: tls.then(|| certificates(deployment_id)),
+            certificates: tls.then(|| Authority::new().directory_for(5, deployment_id)),
             names: Arc::default(),
         }
     }
 
     /// Opens a host that gossips, on a free port and without seeds unless `change` says otherwise.
     fn try_open(&mut self, slot: u64, change: impl FnOnce(&mut Settings)) -> Result<(), OpenError> {
-        let dir = self.dirs.entry(slot).or_insert_with(|| TempDir::new().unwrap());
-        let config = NodeHostConfig { deployment_id: self.deployment_id, ..config(dir, slot % 10) };
+        let dir = self.dirs.entry(slot).or_insert_with(|| temp_dir());
+        let config = NodeHostConfig { deployment_id: self.deployment_id, ..host_config(dir, slot % 10) };
         let mut options = HostOptions::default();
         options.tls = self.certificates.as_ref().map(|dir| TlsOptions::in_dir(dir, config.host_id));
         options.discovery.gossip = true;
@@ -141,7 +123,7 @@ impl Hosts {
     /// Closes a host, and returns the address that it had.
     fn close(&mut self, slot: u64) -> SocketAddr {
         let host = self.running.remove(&slot).unwrap();
-        host.close(PATIENCE).unwrap();
+        host.close(TIMEOUT).unwrap();
         let address = host.local_address();
         self.vacated.extend(TcpListener::bind(address).map(|listener| (address, listener)));
         address
@@ -150,11 +132,10 @@ impl Hosts {
     /// Starts the missing replicas of group 1, and checks that a write through each of `slots` is applied there.
     fn replicate(&self, slots: &[u64]) {
         for &slot in slots.iter().filter(|slot| self[**slot].replica(GroupId(1)).is_err()) {
-            self[slot].start_replica(ReplicaStart::bootstrap(members()), group(slot), List::default).unwrap();
+            self[slot].start_replica(bootstrap(1..=3), group_config(1, slot), List::default).unwrap();
         }
         for &slot in slots {
-            let group = self[slot].group::<List>(GroupId(1)).unwrap();
-            until("write", || group.propose(slot, Duration::from_secs(2)).ok()?.wait().ok());
+            write(&self[slot].group::<List>(GroupId(1)).unwrap(), slot);
         }
     }
 
@@ -176,7 +157,7 @@ impl Hosts {
     fn expect_refusals(&self, slot: u64) {
         let refusals = || self[slot].info().transport.closed_bad;
         let before = refusals();
-        until("refusals", || (refusals() >= before + 4).then_some(()));
+        wait_for("refusals", || refusals() >= before + 4);
     }
 
     fn ids(&self, slot: u64) -> Vec<u64> {
@@ -184,20 +165,10 @@ impl Hosts {
     }
 }
 
-impl std::ops::Index<u64> for Hosts {
+impl std::ops::Index<u64> for Deployment {
     type Output = NodeHost;
 
     fn index(&self, slot: u64) -> &NodeHost {
         &self.running[&slot]
-    }
-}
-
-fn group(replica: u64) -> GroupConfig {
-    GroupConfig {
-        group: GroupId(1),
-        replica: ReplicaId(replica),
-        election_timeout_ms: 500,
-        heartbeat_interval_ms: 100,
-        ..GroupConfig::default()
     }
 }

@@ -1,419 +1,194 @@
 //! On-disk state machines: restarts, streaming to followers, and lost or unopenable storage.
 
-use crate::cluster::{PATIENCE, members, until};
 use longboat::*;
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::sync::Arc;
-use std::time::Duration;
-use tempfile::TempDir;
+use testkit::*;
 
-/// What the storage of one replica holds.
-#[derive(Debug, Default)]
-struct Stored {
-    values: Vec<u64>,
-    applied: u64,
-    syncs: usize,
-    /// A state machine has it open: nobody else may.
-    open: bool,
-    /// It can't be opened.
-    broken: bool,
-    panics: bool,
+type Disks = Groups<Filed<List>>;
+
+fn start(groups: u64, snapshot_entries: u64) -> Disks {
+    Groups::of_kind(groups, snapshot_entries, |_| {})
 }
 
-type Storage = Arc<Mutex<Stored>>;
-
-/// A list on such storage. Fails when it is given an entry twice.
-#[derive(Debug, Default)]
-struct Shelf {
-    storage: Storage,
-    opened: bool,
+/// The file of a replica's state machine.
+fn storage(disks: &Disks, id: u64, group: u64) -> std::path::PathBuf {
+    disks.storage(id).join(group.to_string())
 }
 
-impl Drop for Shelf {
-    fn drop(&mut self) {
-        if self.opened {
-            self.storage.lock().open = false;
-        }
-    }
+/// The bytes of all files below a directory.
+fn bytes(dir: &std::path::Path) -> u64 {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.map(|e| if e.path().is_dir() { bytes(&e.path()) } else { e.metadata().map_or(0, |m| m.len()) }).sum()
 }
 
-impl DiskMachine for Shelf {
-    type Command = u64;
-    type Output = usize;
-    type Query = ();
-    type Answer = Vec<u64>;
-    type Reader = Storage;
-    type View = (Vec<u64>, u64, usize);
-
-    fn open(&mut self, _stop: &StopSignal) -> Result<Index, MachineError> {
-        let mut storage = self.storage.lock();
-        assert!(!storage.panics, "planned");
-        if storage.broken || storage.open {
-            return Err(MachineError::user(if storage.open { "in use" } else { "broken" }));
-        }
-        storage.open = true;
-        self.opened = true;
-        Ok(Index(storage.applied))
-    }
-
-    fn reader(&self) -> Storage {
-        Arc::clone(&self.storage)
-    }
-
-    fn lookup(reader: &Storage, (): ()) -> Result<Vec<u64>, MachineError> {
-        Ok(reader.lock().values.clone())
-    }
-
-    fn apply_batch(&mut self, commands: &mut Commands<'_, u64>, outputs: &mut Vec<usize>) -> Result<(), MachineError> {
-        let mut storage = self.storage.lock();
-        for (index, command) in commands {
-            assert!(index.0 > storage.applied, "{index} is given after {}", storage.applied);
-            storage.values.push(command);
-            storage.applied = index.0;
-            outputs.push(storage.values.len());
-        }
-        Ok(())
-    }
-
-    fn sync(&mut self) -> Result<(), MachineError> {
-        self.storage.lock().syncs += 1;
-        Ok(())
-    }
-
-    fn state_hash(&self) -> Option<u64> {
-        Some(self.storage.lock().values.iter().fold(0, |hash: u64, v| hash.rotate_left(5).wrapping_mul(31) ^ v))
-    }
-
-    fn prepare(&mut self) -> Result<Self::View, MachineError> {
-        let storage = self.storage.lock();
-        Ok((storage.values.clone(), storage.applied, 0))
-    }
-
-    fn save_part((values, applied, at): &mut Self::View, out: &mut dyn Write) -> Result<SavePart, MachineError> {
-        if *at == 0 {
-            out.write_all(&applied.to_le_bytes())?;
-        }
-        let end = values.len().min(*at + 100);
-        for value in &values[*at..end] {
-            out.write_all(&value.to_le_bytes())?;
-        }
-        *at = end;
-        Ok(if end == values.len() { SavePart::Done } else { SavePart::More })
-    }
-
-    fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
-        let mut bytes = Vec::new();
-        input.read_to_end(&mut bytes)?;
-        let mut words = bytes.chunks_exact(8).map(|b| u64::from_le_bytes(b.try_into().unwrap()));
-        let mut storage = self.storage.lock();
-        storage.applied = words.next().unwrap();
-        storage.values = words.collect();
-        Ok(())
-    }
-}
-
-/// Three hosts with on-disk groups; the storages outlive the hosts.
-struct Disks {
-    dirs: Vec<TempDir>,
-    hosts: Vec<Option<NodeHost>>,
-    storages: BTreeMap<(usize, u64), Storage>,
-    groups: u64,
-    snapshot_entries: u64,
-    threads: Threads,
-}
-
-impl Disks {
-    fn start(groups: u64, snapshot_entries: u64) -> Self {
-        Self::start_with(Threads::Auto, groups, snapshot_entries)
-    }
-
-    fn start_with(threads: Threads, groups: u64, snapshot_entries: u64) -> Self {
-        let dirs = (0..3).map(|_| TempDir::new().unwrap()).collect();
-        let (hosts, storages) = (vec![None, None, None], BTreeMap::new());
-        let mut disks = Self { dirs, hosts, storages, groups, snapshot_entries, threads };
-        (0..3).for_each(|i| disks.open(i));
-        disks
-    }
-
-    fn open(&mut self, i: usize) {
-        let config = NodeHostConfig {
-            data_dir: self.dirs[i].path().to_path_buf(),
-            host_id: HostId(i as u64 + 1),
-            journal_segment_bytes: 4 << 20,
-            journal_bytes_max: 64 << 20,
-            payload_bytes_max: 1 << 20,
-            threads: self.threads,
-            ..NodeHostConfig::default()
-        };
-        let host = NodeHost::open(config).expect("opens");
-        let specs: Vec<_> = (1..=self.groups)
-            .map(|g| (ReplicaStart::bootstrap(members()), self.config(i, g), self.machine(i, g)))
-            .collect();
-        host.start_replicas(specs).expect("replicas start");
-        self.hosts[i] = Some(host);
-        for a in self.hosts.iter().flatten() {
-            for b in self.hosts.iter().flatten() {
-                a.set_peer_address(b.info().host, b.local_address());
-            }
-        }
-    }
-
-    fn close(&mut self, i: usize) {
-        self.hosts[i].take().unwrap().close(Duration::from_secs(5)).expect("closes in order");
-    }
-
-    fn storage(&mut self, i: usize, group: u64) -> Storage {
-        Arc::clone(self.storages.entry((i, group)).or_default())
-    }
-
-    fn machine(&mut self, i: usize, group: u64) -> OnDisk<Shelf> {
-        OnDisk(Shelf { storage: self.storage(i, group), opened: false })
-    }
-
-    fn config(&self, i: usize, group: u64) -> GroupConfig {
-        GroupConfig {
-            group: GroupId(group),
-            replica: ReplicaId(i as u64 + 1),
-            election_timeout_ms: 200,
-            heartbeat_interval_ms: 30,
-            snapshot_entries: self.snapshot_entries,
-            compaction_overhead: 5,
-            ..GroupConfig::default()
-        }
-    }
-
-    fn group(&self, i: usize, group: u64) -> Group<OnDisk<Shelf>> {
-        self.hosts[i].as_ref().unwrap().group(GroupId(group)).unwrap()
-    }
-
-    /// Proposes each value once, whoever leads.
-    fn put(&self, i: usize, group: u64, values: std::ops::Range<u64>) {
-        for value in values {
-            until("a proposal", || match self.group(i, group).propose(value, PATIENCE).unwrap().wait() {
-                Ok(_) => Some(()),
-                Err(e) if !e.may_have_applied() => None,
-                Err(e) => panic!("proposal of {value}: {e}"),
-            });
-        }
-    }
-
-    fn read(&self, i: usize, group: u64) -> Vec<u64> {
-        self.group(i, group).read((), PATIENCE).unwrap().wait().expect("a read")
-    }
-
-    fn snapshot(&self, i: usize, group: u64) -> Index {
-        let asked = self.group(i, group).request_snapshot(SnapshotOptions::default(), PATIENCE);
-        match asked.unwrap().wait().expect("saved") {
-            SnapshotOutcome::Saved { index } => index,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    /// Bytes of the snapshot files of a host.
-    fn snapshot_bytes(&self, i: usize) -> u64 {
-        fn bytes(dir: &std::path::Path) -> u64 {
-            let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-            entries
-                .map(|e| if e.path().is_dir() { bytes(&e.path()) } else { e.metadata().map_or(0, |m| m.len()) })
-                .sum()
-        }
-        bytes(&self.dirs[i].path().join("snapshots"))
-    }
+fn snapshot_bytes(disks: &Disks, id: u64) -> u64 {
+    bytes(&disks.dir(id).join("snapshots"))
 }
 
 #[test]
 fn on_disk_machine_resumes_from_its_storage_and_its_snapshots_hold_no_state() {
-    let mut disks = Disks::start(1, 0);
-    disks.put(0, 1, 0..500);
-    disks.put(0, 1, 500..510);
-    let index = disks.snapshot(0, 1);
+    let mut disks = start(1, 0);
+    disks.put_all(1, 1, 0..500);
+    disks.put_all(1, 1, 500..510);
+    let index = snapshot(&disks.group(1, 1));
     assert!(index.0 >= 510);
-    assert_eq!(disks.group(0, 1).info().first_index.0, index.0 - 5 + 1, "compaction_overhead is 5");
-    assert!(disks.storage(0, 1).lock().syncs >= 1, "the log went only behind what is durable");
-    assert!((1..2000).contains(&disks.snapshot_bytes(0)), "{} bytes", disks.snapshot_bytes(0));
-    disks.put(0, 1, 510..520);
-    (0..3).for_each(|i| disks.close(i));
-    (0..3).for_each(|i| disks.open(i));
-    assert_eq!(disks.read(0, 1), (0..520).collect::<Vec<_>>());
-    disks.put(1, 1, 520..530);
-    (0..3).for_each(|i| assert_eq!(disks.read(i, 1), (0..530).collect::<Vec<_>>()));
-    assert_eq!(disks.group(0, 1).info().snapshots_installed, 0);
+    assert_eq!(disks.group(1, 1).info().first_index.0, index.0 - 5 + 1, "compaction_overhead is 5");
+    assert!(disks.probe(1).count(Call::Sync) >= 1, "the log is compacted only after a sync");
+    assert!((1..2000).contains(&snapshot_bytes(&disks, 1)), "{} bytes", snapshot_bytes(&disks, 1));
+    disks.put_all(1, 1, 510..520);
+    disks.reopen_all();
+    assert_eq!(disks.read(1, 1), (0..520).collect::<Vec<_>>());
+    disks.put_all(2, 1, 520..530);
+    (1..=3).for_each(|i| assert_eq!(disks.read(i, 1), (0..530).collect::<Vec<_>>()));
+    assert_eq!(disks.group(1, 1).info().snapshots_installed, 0);
 }
 
 #[test]
 fn on_disk_machines_are_compared_at_one_index() {
-    let mut disks = Disks::start(1, 0);
-    disks.put(0, 1, 0..50);
-    let verify =
-        |disks: &Disks, i: usize| until("a verdict", || disks.group(i, 1).verify(PATIENCE).unwrap().wait().ok());
-    let verdict = verify(&disks, 0);
-    assert!(verdict.is_equal() && verdict.hashes.len() == 3, "{verdict:?}");
-    disks.put(0, 1, 50..60);
-    disks.close(2);
-    disks.storage(2, 1).lock().values[7] = 1000;
-    disks.open(2);
-    // What its storage had is not taken for its state at an earlier index.
+    let mut disks = start(1, 0);
+    disks.put_all(1, 1, 0..50);
+    let verify = |disks: &Disks, i: u64| until("a verdict", || disks.group(i, 1).verify(TIMEOUT).unwrap().wait().ok());
     let verdict = verify(&disks, 1);
+    assert!(verdict.is_equal() && verdict.hashes.len() == 3, "{verdict:?}");
+    disks.put_all(1, 1, 50..60);
+    disks.close(3);
+    flip_a_bit(&storage(&disks, 3, 1));
+    disks.open(3);
+    // What its storage had is not taken for its state at an earlier index.
+    let verdict = verify(&disks, 2);
     assert!(!verdict.is_equal() && verdict.hashes.len() == 3, "{verdict:?}");
     assert_eq!(verdict.hashes[&ReplicaId(1)], verdict.hashes[&ReplicaId(2)]);
 }
 
 #[test]
 fn an_exported_snapshot_of_an_on_disk_machine_holds_its_state() {
-    let disks = Disks::start(1, 0);
-    disks.put(0, 1, 0..500);
-    let dir = TempDir::new().unwrap();
-    let asked = disks.group(0, 1).request_snapshot(SnapshotOptions::export_to(dir.path()), PATIENCE);
-    let SnapshotOutcome::Exported { dir, .. } = asked.unwrap().wait().expect("exported") else { panic!() };
-    let bytes: u64 = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().metadata().unwrap().len()).sum();
+    let disks = start(1, 0);
+    disks.put_all(1, 1, 0..500);
+    let dir = temp_dir();
+    let bytes = bytes(&export(&disks.group(1, 1), &dir));
     assert!(bytes > 500 * 8, "{bytes} bytes");
 }
 
 #[test]
 fn a_lagging_follower_is_streamed_the_state_without_a_copy_at_the_leader() {
-    let mut disks = Disks::start(2, 40);
+    let mut disks = start(2, 40);
     for g in 1..=2 {
-        disks.put(0, g, 0..10);
+        disks.put_all(1, g, 0..10);
     }
-    disks.close(2);
+    disks.close(3);
     for g in 1..=2 {
-        disks.put(0, g, 10..300);
+        disks.put_all(1, g, 10..300);
     }
-    until("truncated logs", || {
-        (1..=2).all(|g| (0..2).all(|i| disks.group(i, g).info().first_index.0 > 100)).then_some(())
-    });
-    disks.open(2);
+    wait_for("truncated logs", || (1..=2).all(|g| (1..=2).all(|i| disks.group(i, g).info().first_index.0 > 100)));
+    disks.open(3);
     for g in 1..=2 {
-        assert_eq!(disks.read(2, g), (0..300).collect::<Vec<_>>());
-        assert!(disks.group(2, g).info().snapshots_installed >= 1);
+        assert_eq!(disks.read(3, g), (0..300).collect::<Vec<_>>());
+        assert!(disks.group(3, g).info().snapshots_installed >= 1);
     }
-    assert!(disks.snapshot_bytes(0) + disks.snapshot_bytes(1) < 4000, "only metadata is kept here");
-    disks.close(2);
-    disks.open(2);
+    assert!(snapshot_bytes(&disks, 1) + snapshot_bytes(&disks, 2) < 4000, "only metadata is kept here");
+    disks.close(3);
+    disks.open(3);
     for g in 1..=2 {
-        assert_eq!(disks.read(2, g), (0..300).collect::<Vec<_>>());
+        assert_eq!(disks.read(3, g), (0..300).collect::<Vec<_>>());
     }
 }
 
 #[test]
 fn a_replica_whose_storage_was_lost_gets_a_full_snapshot() {
-    let mut disks = Disks::start(1, 0);
-    disks.put(0, 1, 0..200);
-    for i in 0..3 {
-        until("all applied", || (disks.read(i, 1).len() == 200).then_some(()));
-        disks.snapshot(i, 1);
+    let mut disks = start(1, 0);
+    disks.put_all(1, 1, 0..200);
+    for i in 1..=3 {
+        wait_for("all applied", || disks.read(i, 1).len() == 200);
+        snapshot(&disks.group(i, 1));
     }
-    disks.close(2);
-    *disks.storage(2, 1).lock() = Stored::default();
-    disks.open(2);
-    assert_eq!(disks.read(2, 1), (0..200).collect::<Vec<_>>());
-    disks.put(2, 1, 200..210);
-    assert_eq!(disks.read(2, 1), (0..210).collect::<Vec<_>>());
+    disks.close(3);
+    std::fs::remove_file(storage(&disks, 3, 1)).unwrap();
+    disks.open(3);
+    assert_eq!(disks.read(3, 1), (0..200).collect::<Vec<_>>());
+    disks.put_all(3, 1, 200..210);
+    assert_eq!(disks.read(3, 1), (0..210).collect::<Vec<_>>());
     // It goes on from what it was sent.
-    disks.close(2);
-    disks.open(2);
-    assert_eq!(disks.read(2, 1), (0..210).collect::<Vec<_>>());
-    assert_eq!(disks.group(2, 1).info().snapshots_installed, 0);
+    disks.close(3);
+    disks.open(3);
+    assert_eq!(disks.read(3, 1), (0..210).collect::<Vec<_>>());
+    assert_eq!(disks.group(3, 1).info().snapshots_installed, 0);
 }
 
 #[test]
 fn storage_that_can_not_be_opened_stops_its_replica_and_no_other() {
-    let mut disks = Disks::start(3, 0);
-    disks.put(0, 1, 0..5);
-    disks.close(2);
-    disks.storage(2, 2).lock().broken = true;
-    disks.storage(2, 3).lock().panics = true;
-    disks.open(2);
-    assert_eq!(disks.read(2, 1), (0..5).collect::<Vec<_>>());
-    let host = disks.hosts[2].clone().unwrap();
+    let mut disks = start(3, 0);
+    disks.put_all(1, 1, 0..5);
+    disks.close(3);
+    disks.hosts.open(3);
+    let (host, probes) = (disks[3].clone(), [(); 3].map(|()| Probe::default()));
+    probes[1].fail(Call::Open);
+    probes[2].panic(Call::Open);
+    let machine = |g: u64| Filed::<List>::new(&probes[g as usize - 1], Some(storage(&disks, 3, g)));
+    host.start_replicas((1..=3).map(|g| (bootstrap(1..=3), disks.config(3, g), machine(g)))).unwrap();
+    assert_eq!(disks.read(3, 1), (0..5).collect::<Vec<_>>());
     for g in [2, 3] {
-        until("the replica to stop", || host.replica(GroupId(g)).is_err().then_some(()));
-        disks.put(0, g, 0..5);
-        let (config, machine) = (disks.config(2, g), disks.machine(2, g));
-        let error = host.start_replica(ReplicaStart::Restart, config, || machine).expect_err("still broken");
+        wait_for("the replica to stop", || host.replica(GroupId(g)).is_err());
+        disks.put_all(1, g, 0..5);
+        let error =
+            host.start_replica(ReplicaStart::Restart, disks.config(3, g), || machine(g)).expect_err("still broken");
         assert!(matches!(&error, StartError::Machine { group: GroupId(n), .. } if *n == g), "{error}");
-        *disks.storage(2, g).lock() = Stored::default();
-        let (config, machine) = (disks.config(2, g), disks.machine(2, g));
-        host.start_replica(ReplicaStart::Restart, config, || machine).expect("mended");
-        assert_eq!(disks.read(2, g), (0..5).collect::<Vec<_>>());
+        disks.start_replica(3, g).expect("repaired");
+        assert_eq!(disks.read(3, g), (0..5).collect::<Vec<_>>());
     }
 }
 
 #[test]
 fn stopped_replica_closes_its_storage_before_it_can_restart() {
-    let mut disks = Disks::start(1, 0);
-    disks.put(0, 1, 0..5);
-    let host = disks.hosts[2].clone().unwrap();
-    let handle = disks.group(2, 1);
+    let disks = start(1, 0);
+    disks.put_all(1, 1, 0..5);
+    let host = &disks[3];
+    let handle = disks.group(3, 1);
     for round in 1..=5 {
         host.stop_replica(GroupId(1)).expect("runs");
-        let group = until("another start", || {
-            let (config, machine) = (disks.config(2, 1), disks.machine(2, 1));
-            match host.start_replica(ReplicaStart::Restart, config, || machine) {
-                Ok(group) => Some(group),
-                Err(StartError::AlreadyStarted(_)) => None,
-                Err(error) => panic!("{error}"),
-            }
+        let group = until("another start", || match disks.start_replica(3, 1) {
+            Err(StartError::AlreadyStarted(_)) => None,
+            started => Some(started.unwrap()),
         });
-        disks.put(0, 1, round * 5..round * 5 + 5);
-        assert_eq!(group.read((), PATIENCE).unwrap().wait().expect("a read").len() as u64, round * 5 + 5);
+        disks.put_all(1, 1, round * 5..round * 5 + 5);
+        assert_eq!(group.read((), TIMEOUT).unwrap().wait().expect("a read").len() as u64, round * 5 + 5);
     }
-    assert!(handle.stale_read(()).is_err(), "a handle on a former life reads nothing");
+    assert!(handle.stale_read(()).is_err(), "a handle of a stopped replica reads nothing");
 }
 
 #[test]
 fn an_on_disk_machine_has_no_sessions() {
-    let disks = Disks::start(1, 0);
-    disks.put(0, 1, 0..1);
-    let refused = disks.group(0, 1).register_session(PATIENCE).expect_err("refused");
+    let disks = start(1, 0);
+    disks.put_all(1, 1, 0..1);
+    let refused = disks.group(1, 1).register_session(TIMEOUT).expect_err("refused");
     assert_eq!(refused, RequestError::SessionsUnsupported);
 }
 
 #[test]
 fn an_import_rolls_the_storage_back_once() {
-    let mut disks = Disks::start(1, 0);
-    disks.put(0, 1, 0..100);
-    let target = TempDir::new().unwrap();
-    let asked = disks.group(0, 1).request_snapshot(SnapshotOptions::export_to(target.path()), PATIENCE);
-    let SnapshotOutcome::Exported { dir, .. } = asked.unwrap().wait().expect("exported") else { panic!("no export") };
-    disks.put(0, 1, 100..150);
-    (0..3).for_each(|i| disks.close(i));
-    assert!(disks.storage(0, 1).lock().values.len() >= 100);
-    let alone = FirstMembers::voters([(ReplicaId(1), HostId(1))]);
-    let config = NodeHostConfig {
-        journal_segment_bytes: 4 << 20,
-        journal_bytes_max: 64 << 20,
-        payload_bytes_max: 1 << 20,
-        ..host_config(&disks, 0)
-    };
-    import_snapshots(&config, [Import::new(&dir, ReplicaId(1), alone)]).expect("imported");
-    for round in 0..3u64 {
-        let host = NodeHost::open(config.clone()).expect("opens");
-        let machine = disks.machine(0, 1);
-        let group = host.start_replica(ReplicaStart::Restart, disks.config(0, 1), move || machine).expect("starts");
-        until("a proposal", || group.propose(1000 + round, PATIENCE).unwrap().wait().ok());
-        let expected: Vec<u64> = (0..100).chain(1000..=1000 + round).collect();
-        assert_eq!(group.read((), PATIENCE).unwrap().wait(), Ok(expected), "round {round}");
-        drop(group);
-        host.close(Duration::from_secs(5)).expect("closes in order");
+    let mut disks = start(1, 0);
+    disks.put_all(1, 1, 0..100);
+    let target = temp_dir();
+    let dir = export(&disks.group(1, 1), &target);
+    disks.put_all(1, 1, 100..150);
+    (1..=3).for_each(|i| disks.close(i));
+    assert!(bytes(disks.storage(1)) > 100 * 8);
+    import_snapshots(&disks.hosts.config(1), [Import::new(&dir, ReplicaId(1), voters([1]))]).expect("imported");
+    for round in 0..3 {
+        disks.hosts.open(1);
+        put(&disks.start_replica(1, 1).expect("starts"), 1000 + round);
+        assert_eq!(disks.read(1, 1), Vec::from_iter((0..100).chain(1000..=1000 + round)), "round {round}");
+        disks.close(1);
     }
-}
-
-fn host_config(disks: &Disks, i: usize) -> NodeHostConfig {
-    NodeHostConfig { data_dir: disks.dirs[i].path().to_path_buf(), host_id: HostId(i as u64 + 1), ..Default::default() }
 }
 
 #[test]
 fn closed_host_has_closed_all_storage() {
     for threads in [Threads::Separate, Threads::Compact] {
-        let mut disks = Disks::start_with(threads, 3, 0);
-        (1..=3).for_each(|g| disks.put(0, g, 0..5));
-        let handles: Vec<_> = (1..=3).map(|g| disks.group(0, g)).collect();
-        (0..3).for_each(|i| disks.close(i));
-        for (place, storage) in &disks.storages {
-            assert!(!storage.lock().open, "{place:?} is open, with threads {threads:?}");
+        let mut disks = Disks::of_kind(3, 0, move |host| host.config.threads = threads);
+        (1..=3).for_each(|g| disks.put_all(1, g, 0..5));
+        let handles: Vec<_> = (1..=3).map(|g| disks.group(1, g)).collect();
+        (1..=3).for_each(|i| disks.close(i));
+        for file in (1..=3).flat_map(|id| [1, 2, 3].map(|g| storage(&disks, id, g))) {
+            assert!(file.exists() && !file.with_extension("open").exists(), "{file:?} is open, with {threads:?}");
         }
         assert!(
             handles.iter().all(|group| group.stale_read(()).is_err()),
@@ -424,16 +199,15 @@ fn closed_host_has_closed_all_storage() {
 
 #[test]
 fn a_restored_backup_replaces_storage_that_is_ahead_of_it_or_empty() {
-    let mut disks = Disks::start(1, 0);
-    disks.put(0, 1, 0..10);
-    let backup = crate::backup::back_up(disks.hosts[1].as_ref().unwrap());
-    disks.put(0, 1, 10..20);
-    (0..3).for_each(|i| disks.close(i));
-    disks.storages.remove(&(2, 1));
-    for i in 0..3 {
-        let config = crate::cluster::config(&disks.dirs[i], i as u64 + 1);
-        restore_backup(&config, &backup, RestoreOptions::default(), crate::backup::proceed).unwrap();
+    let mut disks = start(1, 0);
+    disks.put_all(1, 1, 0..10);
+    let backup = crate::backup::back_up(&disks[2]);
+    disks.put_all(1, 1, 10..20);
+    (1..=3).for_each(|i| disks.close(i));
+    std::fs::remove_file(storage(&disks, 3, 1)).unwrap();
+    for i in 1..=3 {
+        restore_backup(&disks.hosts.config(i), &backup, RestoreOptions::default(), crate::backup::proceed).unwrap();
         disks.open(i);
     }
-    (0..3).for_each(|i| assert_eq!(disks.read(i, 1), Vec::from_iter(0..10)));
+    (1..=3).for_each(|i| assert_eq!(disks.read(i, 1), Vec::from_iter(0..10)));
 }

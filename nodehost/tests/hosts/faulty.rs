@@ -1,10 +1,8 @@
 //! A state machine error or panic stops at most its own replica, among a thousand others.
 
-use crate::cluster::{PATIENCE, until};
-use crate::stalls::Told;
-use crate::trap::{At, Beside, Counter, GROUPS, Hall, Stored, Trap, Trapped};
+use crate::many_groups::{GROUPS, ManyGroups, Summing};
 use longboat::*;
-use std::sync::Arc;
+use testkit::*;
 
 /// Groups whose state machines fail here or there.
 const APPLY: u64 = 1;
@@ -15,64 +13,64 @@ const RECOVER: u64 = 4;
 const NEW: u64 = GROUPS + 1;
 
 /// `fails` says how: with an error, or with a panic.
-fn fails_anywhere_and_reaches_no_other_group<M: Trapped>(fails: fn(&Trap, At)) {
-    let told = Arc::<Told>::default();
-    let hall = Hall::<M>::open_with(Threads::Auto, told.listeners());
-    assert!(hall.add_one(1..=GROUPS).into_iter().all(|count| count == 1));
+fn fails_anywhere_and_reaches_no_other_group<M: Summing>(fails: fn(&Probe, Call)) {
+    let events = Events::default();
+    let many = ManyGroups::<M>::open(Threads::Auto, |host| host.listeners = events.listeners());
+    assert!(many.add_one(1..=GROUPS).into_iter().all(|count| count == 1));
 
-    fails(hall.trap(APPLY), At::Apply);
-    let group = hall.group(APPLY);
-    let error = group.propose(1, PATIENCE).unwrap().wait().expect_err("it fails");
+    fails(many.probe(APPLY), Call::Apply);
+    let group = many.group(APPLY);
+    let error = group.propose(1, TIMEOUT).unwrap().wait().expect_err("it fails");
     assert!(matches!(error, RequestError::MachineFailed { .. }) && error.may_have_applied(), "{error}");
-    until("the replica to stop", || hall.host.replica(group.id()).is_err().then_some(()));
+    wait_for("the replica to stop", || many.host.replica(group.id()).is_err());
 
-    fails(hall.trap(LOOKUP), At::Lookup);
-    let group = hall.group(LOOKUP);
-    let error = group.read((), PATIENCE).unwrap().wait().expect_err("it fails");
+    fails(many.probe(LOOKUP), Call::Lookup);
+    let group = many.group(LOOKUP);
+    let error = group.read((), TIMEOUT).unwrap().wait().expect_err("it fails");
     assert!(matches!(error, RequestError::LookupFailed(_)), "{error}");
-    fails(hall.trap(LOOKUP), At::Nowhere);
-    assert_eq!(group.read((), PATIENCE).unwrap().wait(), Ok(1));
+    many.probe(LOOKUP).clear();
+    assert_eq!(group.read((), TIMEOUT).unwrap().wait(), Ok(1));
 
-    fails(hall.trap(SAVE), At::Save);
-    let error = hall.export(SAVE).expect_err("it fails");
+    fails(many.probe(SAVE), Call::Save);
+    let error = many.export(SAVE).expect_err("it fails");
     assert!(matches!(error, RequestError::Snapshot(_)), "{error}");
-    fails(hall.trap(SAVE), At::Nowhere);
-    let saved = hall.group(SAVE).request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait();
-    assert!(matches!(saved, Ok(SnapshotOutcome::Saved { .. })), "{saved:?}");
+    many.probe(SAVE).clear();
+    snapshot(&many.group(SAVE));
 
-    hall.export(RECOVER).expect("exported");
-    fails(hall.trap(NEW), At::Recover);
-    let group = hall.begin_from(RECOVER, NEW);
-    until("the replica to stop", || hall.host.replica(group.id()).is_err().then_some(()));
+    many.export(RECOVER).expect("exported");
+    fails(many.probe(NEW), Call::Recover);
+    let group = many.begin_from(RECOVER, NEW);
+    wait_for("the replica to stop", || many.host.replica(group.id()).is_err());
 
-    assert_eq!(hall.host.info().machine_failures, 2);
-    until("events", || (told.failed(APPLY) && told.failed(NEW)).then_some(()));
-    let counts = hall.add_one((1..=GROUPS).filter(|&g| g != APPLY));
+    assert_eq!(many.host.info().machine_failures, 2);
+    let failed = |group| events.of(group).iter().any(|event| matches!(event, ReplicaEvent::MachineFailed { .. }));
+    wait_for("events", || failed(APPLY) && failed(NEW));
+    let counts = many.add_one((1..=GROUPS).filter(|&g| g != APPLY));
     assert_eq!(counts, vec![2; GROUPS as usize - 1]);
-    hall.close();
+    many.close();
 }
 
 #[test]
 fn a_state_machine_that_returns_an_error_anywhere_reaches_no_other_group() {
-    fails_anywhere_and_reaches_no_other_group::<Counter>(Trap::fails);
+    fails_anywhere_and_reaches_no_other_group::<Sum>(Probe::fail);
 }
 
 #[test]
 fn a_state_machine_on_disk_that_returns_an_error_anywhere_reaches_no_other_group() {
-    fails_anywhere_and_reaches_no_other_group::<OnDisk<Stored>>(Trap::fails);
+    fails_anywhere_and_reaches_no_other_group::<Filed<Sum>>(Probe::fail);
 }
 
 #[test]
 fn a_state_machine_that_panics_anywhere_reaches_no_other_group() {
-    fails_anywhere_and_reaches_no_other_group::<Counter>(Trap::panics);
+    fails_anywhere_and_reaches_no_other_group::<Sum>(Probe::panic);
 }
 
 #[test]
 fn a_concurrent_state_machine_that_panics_anywhere_reaches_no_other_group() {
-    fails_anywhere_and_reaches_no_other_group::<Concurrent<Beside>>(Trap::panics);
+    fails_anywhere_and_reaches_no_other_group::<Viewed<Sum>>(Probe::panic);
 }
 
 #[test]
 fn a_state_machine_on_disk_that_panics_anywhere_reaches_no_other_group() {
-    fails_anywhere_and_reaches_no_other_group::<OnDisk<Stored>>(Trap::panics);
+    fails_anywhere_and_reaches_no_other_group::<Filed<Sum>>(Probe::panic);
 }

@@ -1,11 +1,9 @@
 //! Stray files in a host's directories, and files that cannot be examined.
 
-use crate::cluster::{PATIENCE, config};
-use crate::machine::List;
 use longboat::*;
 use std::fs;
 use std::path::{Path, PathBuf};
-use tempfile::TempDir;
+use testkit::*;
 
 fn add_strays(dir: &Path, names: &[&str]) -> Vec<PathBuf> {
     let paths: Vec<_> = names.iter().map(|name| dir.join(name)).collect();
@@ -16,38 +14,33 @@ fn add_strays(dir: &Path, names: &[&str]) -> Vec<PathBuf> {
     paths
 }
 
-fn start(host: &NodeHost) -> Group<List> {
-    let config = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..GroupConfig::default() };
-    host.start_replica(ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]), config, List::default).unwrap()
-}
-
 #[test]
 fn stray_files_are_ignored_and_kept() {
-    let (dir, exports) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (dir, exports) = (temp_dir(), temp_dir());
     let system = [".nfs0001", ".DS_Store", "lost+found/#12", "Thumbs.db"];
     let mut strays = add_strays(exports.path(), &system);
     for sub in ["", "journal"] {
         strays.extend(add_strays(&dir.path().join(sub), &system));
     }
-    let host = NodeHost::open(config(&dir, 1)).unwrap();
-    let group = start(&host);
-    group.propose(7, PATIENCE).unwrap().wait().unwrap();
-    group.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().unwrap();
+    let host = NodeHost::open(host_config(&dir, 1)).unwrap();
+    let group = start_alone(&host, 1, List::default());
+    group.propose(7, TIMEOUT).unwrap().wait().unwrap();
+    group.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
     host.stop_replica(GroupId(1)).unwrap();
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
 
     for sub in ["", "journal", "kv", "snapshots", "snapshots/1", "snapshots/1/1", "snapshots/8/1"] {
         strays.extend(add_strays(&dir.path().join(sub), &system));
         strays.extend(add_strays(&dir.path().join(sub), &["notes.txt", "2024", "00000001.seg.bak"]));
     }
     let orphan = add_strays(dir.path(), &["snapshots/8/1/snapshot-3/snapshot.bin"]).remove(0);
-    export_snapshot(&config(&dir, 1), GroupId(1), exports.path()).unwrap();
-    let host = NodeHost::open(config(&dir, 1)).unwrap();
+    export_snapshot(&host_config(&dir, 1), GroupId(1), exports.path()).unwrap();
+    let host = NodeHost::open(host_config(&dir, 1)).unwrap();
     assert!(!orphan.exists(), "stray files must not stop the cleanup");
-    assert_eq!(start(&host).read((), PATIENCE).unwrap().wait().unwrap(), [7]);
+    assert_eq!(start_alone(&host, 1, List::default()).read((), TIMEOUT).unwrap().wait().unwrap(), [7]);
     host.stop_replica(GroupId(1)).unwrap();
     host.remove_data(GroupId(1)).unwrap().wait().unwrap();
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
     strays.retain(|path| !path.exists());
     assert!(strays.is_empty(), "deleted: {strays:?}");
 }
@@ -58,12 +51,12 @@ fn a_file_that_cannot_be_examined_is_not_taken_for_absent() {
     for (name, target) in
         [("peers", "peers"), ("peers", "unmounted/peers"), ("openings", "openings"), ("store", "store")]
     {
-        let dir = TempDir::new().unwrap();
-        NodeHost::open(config(&dir, 1)).unwrap().close(PATIENCE).unwrap();
+        let dir = temp_dir();
+        NodeHost::open(host_config(&dir, 1)).unwrap().close(TIMEOUT).unwrap();
         let (link, path) = (dir.path().join("link"), dir.path().join(name));
         std::os::unix::fs::symlink(target, &link).unwrap();
         fs::rename(link, &path).unwrap();
-        assert!(NodeHost::open(config(&dir, 1)).is_err(), "opened without `{name}`");
+        assert!(NodeHost::open(host_config(&dir, 1)).is_err(), "opened without `{name}`");
         assert!(path.is_symlink());
     }
 }

@@ -1,21 +1,19 @@
 //! Files attached to snapshots survive restarts, transfers and exports.
 
-use crate::cluster::{PATIENCE, members, until};
 use longboat::*;
 use std::io::{Read, Write};
 use std::path::PathBuf;
-use std::time::Duration;
-use tempfile::TempDir;
+use testkit::*;
 
 /// Keeps the length of its list in its snapshot, and the list itself in a file beside it.
 #[derive(Debug)]
-struct Filed {
+struct Attached {
     dir: PathBuf,
     values: Vec<u8>,
     expected: u64,
 }
 
-impl StateMachine for Filed {
+impl StateMachine for Attached {
     type Command = u64;
     type Output = u64;
     type Query = ();
@@ -54,90 +52,27 @@ impl StateMachine for Filed {
     }
 }
 
-struct Hosts {
-    dirs: Vec<TempDir>,
-    hosts: Vec<Option<NodeHost>>,
-}
-
-impl Hosts {
-    fn config(&self, i: usize, id: u64) -> NodeHostConfig {
-        NodeHostConfig { data_dir: self.dirs[i].path().join("host"), host_id: HostId(id), ..Default::default() }
-    }
-
-    fn open(&mut self, i: usize) {
-        let host = NodeHost::open(self.config(i, i as u64 + 1)).unwrap();
-        self.start(&host, i, ReplicaStart::bootstrap(members()), 1);
-        self.hosts[i] = Some(host);
-        for a in self.hosts.iter().flatten() {
-            for b in self.hosts.iter().flatten() {
-                a.set_peer_address(b.info().host, b.local_address());
-            }
-        }
-    }
-
-    fn start(&self, host: &NodeHost, i: usize, start: ReplicaStart, group: u64) -> Group<Filed> {
-        let config = GroupConfig {
-            group: GroupId(group),
-            replica: ReplicaId(i as u64 + 1),
-            election_timeout_ms: 200,
-            heartbeat_interval_ms: 30,
-            compaction_overhead: 1,
-            ..GroupConfig::default()
-        };
-        let dir = self.dirs[i].path().to_path_buf();
-        host.start_replica(start, config, || Filed { dir, values: Vec::new(), expected: 0 }).unwrap()
-    }
-
-    fn group(&self, i: usize) -> Group<Filed> {
-        self.hosts[i].as_ref().unwrap().group(GroupId(1)).unwrap()
-    }
-
-    fn read(&self, i: usize) -> Vec<u8> {
-        self.group(i).read((), PATIENCE).unwrap().wait().unwrap()
-    }
-
-    fn put(&self, i: usize, values: std::ops::Range<u64>) {
-        for v in values {
-            until("a proposal", || match self.group(i).propose(v, PATIENCE).unwrap().wait() {
-                Ok(_) => Some(()),
-                Err(e) if !e.may_have_applied() => None,
-                Err(e) => panic!("{e}"),
-            });
-        }
-    }
-
-    fn close(&mut self, i: usize) {
-        self.hosts[i].take().unwrap().close(Duration::from_secs(5)).unwrap();
-    }
-}
-
 #[test]
 fn files_of_a_state_machine_travel_in_its_snapshots() {
-    let dirs = (0..3).map(|_| TempDir::new().unwrap()).collect();
-    let mut hosts = Hosts { dirs, hosts: vec![None, None, None] };
-    (0..3).for_each(|i| hosts.open(i));
-    hosts.put(0, 0..20);
-    hosts.close(2);
-    hosts.put(0, 20..60);
-    for i in 0..2 {
-        let saved = hosts.group(i).request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait();
-        assert!(matches!(saved, Ok(SnapshotOutcome::Saved { .. })), "{saved:?}");
-    }
-    // To a follower whose entries are gone, and to itself.
-    hosts.open(2);
+    let machine =
+        |hosts: &Hosts, id, _| Attached { dir: hosts.storage(id).to_owned(), values: Vec::new(), expected: 0 };
+    let mut cluster = Groups::new(Hosts::start(3, |_| {}), machine).with_groups(1);
+    cluster.put_all(1, 1, 0..20);
+    cluster.close(3);
+    cluster.put_all(1, 1, 20..60);
+    (1..=2).for_each(|id| _ = snapshot(&cluster.group(id, 1)));
+    // To a follower whose entries are compacted, and to a restarted replica.
+    cluster.open(3);
     let expected: Vec<u8> = (0..60).collect();
-    assert_eq!(hosts.read(2), expected);
-    assert!(hosts.group(2).info().snapshots_installed >= 1);
-    (0..2).for_each(|i| hosts.close(i));
-    (0..2).for_each(|i| hosts.open(i));
-    (0..2).for_each(|i| assert_eq!(hosts.read(i), expected));
-    // And through an export, to a group that begins with it.
-    let target = TempDir::new().unwrap();
-    let asked = hosts.group(0).request_snapshot(SnapshotOptions::export_to(target.path()), PATIENCE).unwrap().wait();
-    let Ok(SnapshotOutcome::Exported { dir, .. }) = asked else { panic!("{asked:?}") };
+    assert_eq!(cluster.read(3, 1), expected);
+    assert!(cluster.group(3, 1).info().snapshots_installed >= 1);
+    (1..=2).for_each(|id| cluster.close(id));
+    (1..=2).for_each(|id| cluster.open(id));
+    (1..=2).for_each(|id| assert_eq!(cluster.read(id, 1), expected));
+    // Through an export, to a group that starts from it.
+    let target = temp_dir();
+    let dir = export(&cluster.group(1, 1), &target);
     assert_eq!(inspect_snapshot(&dir).unwrap().files, [(7, 60)]);
-    let alone = FirstMembers::voters([(ReplicaId(1), HostId(1))]);
-    let host = hosts.hosts[0].as_ref().unwrap();
-    let split = hosts.start(host, 0, ReplicaStart::from_snapshot(&dir, alone), 2);
-    assert_eq!(split.read((), PATIENCE).unwrap().wait().unwrap(), expected);
+    cluster.start_as(1, 2, ReplicaStart::from_snapshot(&dir, voters([1]))).unwrap();
+    assert_eq!(cluster.read(1, 2), expected);
 }

@@ -1,65 +1,47 @@
 //! Stop signals of saves and recoveries, and the close of a state machine, for all three kinds.
 
-use crate::cluster::{Cluster, PATIENCE, config, until};
+use crate::many_groups::Summing;
 use crate::placement::change;
-use crate::probe::{Call, POISON, Probe, Probed, Sum};
-use crate::stopping::sole;
-use crossbeam_channel::{Receiver, Sender, unbounded};
 use longboat::*;
-use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
+use testkit::*;
 
-macro_rules! for_each_kind {
+macro_rules! with_each_kind {
     ($test:ident) => {
         $test::<Sum>();
-        $test::<Concurrent<Sum>>();
-        $test::<OnDisk<Sum>>();
+        $test::<Viewed<Sum>>();
+        $test::<Filed<Sum>>();
     };
-}
-
-struct CloseFailures(Sender<(GroupId, String)>);
-
-impl SystemEventListener for CloseFailures {
-    fn event(&self, event: &HostEvent) {
-        if let HostEvent::Replica { group, what: ReplicaEvent::MachineCloseFailed { reason, .. }, .. } = event {
-            let _ = self.0.send((*group, reason.clone()));
-        }
-    }
 }
 
 /// One host whose groups have a single member.
 struct Single {
     host: NodeHost,
-    failures: Receiver<(GroupId, String)>,
+    events: Events,
     exports: TempDir,
     _dir: TempDir,
 }
 
-fn settings(group: u64) -> GroupConfig {
-    GroupConfig { group: GroupId(group), replica: ReplicaId(1), ..GroupConfig::default() }
-}
-
 impl Single {
     fn open(threads: Threads) -> Self {
-        let (dir, (tell, failures)) = (TempDir::new().unwrap(), unbounded());
-        let listeners = Listeners { system: Some(Arc::new(CloseFailures(tell))), raft: None };
-        let host = NodeHost::open_with(NodeHostConfig { threads, ..config(&dir, 1) }, listeners).unwrap();
-        Self { host, failures, exports: TempDir::new().unwrap(), _dir: dir }
+        let (dir, events) = (temp_dir(), Events::default());
+        let host = NodeHost::open_with(NodeHostConfig { threads, ..host_config(&dir, 1) }, events.listeners()).unwrap();
+        Self { host, events, exports: temp_dir(), _dir: dir }
     }
 
-    fn start<M: Probed>(&self, group: u64, probe: &Arc<Probe>) -> Group<M> {
-        let group = self.host.start_replica(sole(), settings(group), || M::with(probe)).unwrap();
-        assert_eq!(group.propose(7, PATIENCE).unwrap().wait(), Ok(7));
+    fn start<M: Summing>(&self, group: u64, probe: &Probe) -> Group<M> {
+        let group = start_alone(&self.host, group, M::probed(probe));
+        assert_eq!(group.propose(7, TIMEOUT).unwrap().wait(), Ok(7));
         group
     }
 
     fn export(&self, group: &Replica) -> Pending<SnapshotOutcome> {
-        group.request_snapshot(SnapshotOptions::export_to(self.exports.path()), PATIENCE).unwrap()
+        group.request_snapshot(SnapshotOptions::export_to(self.exports.path()), TIMEOUT).unwrap()
     }
 
     fn close_replica(&self, group: u64) -> Result<(), RequestError> {
-        self.host.close_replica(GroupId(group)).unwrap().wait_timeout(PATIENCE).expect("the close returns")
+        self.host.close_replica(GroupId(group)).unwrap().wait_timeout(TIMEOUT).expect("the close returns")
     }
 }
 
@@ -69,15 +51,15 @@ fn assert_closed_once_and_last(probe: &Probe) {
 
 #[test]
 fn a_save_is_interrupted_by_an_abort_and_by_a_stop() {
-    fn test<M: Probed>() {
-        let (single, probe) = (Single::open(Threads::Auto), Probe::new());
+    fn test<M: Summing>() {
+        let (single, probe) = (Single::open(Threads::Auto), Probe::default());
         let group = single.start::<M>(1, &probe);
         probe.hold(Call::Save);
         let export = single.export(&group);
         probe.wait_for(Call::Save, 1);
         assert!(group.abort_snapshots());
         assert_eq!(export.wait(), Err(RequestError::SnapshotAborted));
-        assert_eq!(group.propose(1, PATIENCE).unwrap().wait(), Ok(8));
+        assert_eq!(group.propose(1, TIMEOUT).unwrap().wait(), Ok(8));
 
         let export = single.export(&group);
         probe.wait_for(Call::Save, 2);
@@ -87,121 +69,133 @@ fn a_save_is_interrupted_by_an_abort_and_by_a_stop() {
         assert_eq!(probe.calls(), [&round[..], &round, &[Call::Close]].concat());
         assert_eq!(single.exports.path().read_dir().unwrap().count(), 0, "an interrupted save is discarded");
     }
-    for_each_kind!(test);
+    with_each_kind!(test);
 }
 
 #[test]
 fn a_recovery_is_interrupted_by_a_stop_and_can_be_repeated() {
-    fn test<M: Probed>() {
+    fn test<M: Summing>() {
         let single = Single::open(Threads::Auto);
-        single.export(&single.start::<M>(1, &Probe::new())).wait().unwrap();
+        single.export(&single.start::<M>(1, &Probe::default())).wait().unwrap();
         let export = single.exports.path().read_dir().unwrap().next().unwrap().unwrap().path();
-        let start = ReplicaStart::from_snapshot(export, InitialMembers::voters([(ReplicaId(1), HostId(1))]));
-        let probe = Probe::new();
+        let start = ReplicaStart::from_snapshot(export, voters([1]));
+        let probe = Probe::default();
         probe.hold(Call::Recover);
-        let _handle = single.host.start_replica(start, settings(2), || M::with(&probe)).unwrap();
+        let _handle = single.host.start_replica(start, group_config(2, 1), || M::probed(&probe)).unwrap();
         probe.wait_for(Call::Recover, 1);
         assert_eq!(single.close_replica(2), Ok(()));
         assert_eq!(probe.calls(), [Call::Recover, Call::Interrupted, Call::Close]);
         assert_eq!(single.host.info().machine_failures, 0);
 
-        let group = single.host.start_replica(ReplicaStart::Restart, settings(2), || M::with(&Probe::new())).unwrap();
-        assert_eq!(group.propose(1, PATIENCE).unwrap().wait(), Ok(8));
+        let group = single
+            .host
+            .start_replica(ReplicaStart::Restart, group_config(2, 1), || M::probed(&Probe::default()))
+            .unwrap();
+        assert_eq!(group.propose(1, TIMEOUT).unwrap().wait(), Ok(8));
     }
-    for_each_kind!(test);
+    with_each_kind!(test);
 }
 
 #[test]
 fn a_stream_to_a_follower_is_interrupted_when_the_host_closes() {
-    let (cluster, probe) = (Cluster::start(0, 0), Probe::new());
-    let group = cluster.host(0).start_replica(sole(), cluster.config(0, 1), || OnDisk::<Sum>::with(&probe)).unwrap();
-    group.propose(7, PATIENCE).unwrap().wait().unwrap();
-    group.request_snapshot(SnapshotOptions::default().with_compaction_overhead(0), PATIENCE).unwrap().wait().unwrap();
-    until("a compacted log", || (group.info().first_index > Index(1)).then_some(()));
+    let (cluster, probe) = (Groups::start(0, 0), Probe::default());
+    let group =
+        cluster.host(1).start_replica(bootstrap([1]), cluster.config(1, 1), || Filed::<Sum>::probed(&probe)).unwrap();
+    group.propose(7, TIMEOUT).unwrap().wait().unwrap();
+    group.request_snapshot(SnapshotOptions::default().with_compaction_overhead(0), TIMEOUT).unwrap().wait().unwrap();
+    wait_for("a compacted log", || group.info().first_index > Index(1));
     probe.hold(Call::Save);
-    let joining = || OnDisk::<Sum>::with(&Probe::new());
-    cluster.host(1).start_replica(ReplicaStart::Join, cluster.config(1, 1), joining).unwrap();
+    let joining = || Filed::<Sum>::probed(&Probe::default());
+    cluster.host(2).start_replica(ReplicaStart::Join, cluster.config(2, 1), joining).unwrap();
     change(&group, ConfigChange::new().add_non_voting(ReplicaId(2), HostId(2))).unwrap();
     probe.wait_for(Call::Save, 1);
-    cluster.host(0).close(PATIENCE).unwrap();
+    cluster.host(1).close(TIMEOUT).unwrap();
     assert_eq!(probe.calls(), [Call::Apply, Call::Save, Call::Interrupted, Call::Close]);
 }
 
 #[test]
 fn every_kind_of_stop_closes_the_state_machine_once() {
-    fn test<M: Probed>() {
+    fn test<M: Summing>() {
         for threads in [Threads::Compact, Threads::Separate] {
             let single = Single::open(threads);
-            let probes = [(); 4].map(|()| Probe::new());
+            let probes = [(); 4].map(|()| Probe::default());
             let groups: Vec<Group<M>> = (1..).zip(&probes).map(|(id, probe)| single.start(id, probe)).collect();
             assert_eq!(single.close_replica(1), Ok(()));
             assert_closed_once_and_last(&probes[0]);
-            groups[1].propose(POISON, PATIENCE).unwrap().wait().unwrap_err();
+            probes[1].fail(Call::Apply);
+            groups[1].propose(1, TIMEOUT).unwrap().wait().unwrap_err();
             probes[1].wait_for(Call::Close, 1);
             single.host.stop_replica(GroupId(3)).unwrap();
-            single.host.close(PATIENCE).unwrap();
+            single.host.close(TIMEOUT).unwrap();
             assert!(groups.iter().all(|group| group.stale_read(()).is_err()));
             probes.iter().for_each(|probe| assert_closed_once_and_last(probe));
             drop((groups, single));
             probes.iter().for_each(|probe| assert_closed_once_and_last(probe));
         }
     }
-    for_each_kind!(test);
+    with_each_kind!(test);
 }
 
 #[test]
 fn the_close_waits_for_a_lookup_on_a_client_thread() {
-    fn test<M: Probed>() {
-        let (single, probe) = (Single::open(Threads::Separate), Probe::new());
+    fn test<M: Summing>() {
+        let (single, probe) = (Single::open(Threads::Separate), Probe::default());
         let group = single.start::<M>(1, &probe);
         probe.hold(Call::Lookup);
         let reader = group.clone();
         let read = std::thread::spawn(move || reader.stale_read(()));
         probe.wait_for(Call::Lookup, 1);
         let closed = single.host.close_replica(GroupId(1)).unwrap();
-        until("the stop", || group.leader().is_none().then_some(()));
+        wait_for("the stop", || group.leader().is_none());
         // The apply worker handles this group after the stop of the first.
-        single.start::<Sum>(2, &Probe::new());
+        single.start::<Sum>(2, &Probe::default());
         let closed = closed.wait_timeout(Duration::ZERO).expect_err("the lookup is still running");
         probe.release();
         assert_eq!(closed.wait(), Ok(()));
         read.join().unwrap().unwrap();
         assert_eq!(probe.calls(), [Call::Apply, Call::Lookup, Call::Released, Call::Close]);
     }
-    for_each_kind!(test);
+    with_each_kind!(test);
 }
 
 #[test]
 fn a_close_error_reaches_one_caller_and_the_listener() {
-    fn test<M: Probed>() {
+    fn test<M: Summing>() {
         let single = Single::open(Threads::Auto);
-        let fails = || Probe::failing_close(|| MachineError::user("flush failed"));
-        let probes = [fails(), Probe::failing_close(|| panic!("broken")), fails(), fails()];
+        let probes = [(); 4].map(|()| Probe::default());
+        probes[1].on(Call::Close, || panic!("broken"));
+        probes.iter().for_each(|probe| probe.on(Call::Close, || Err(MachineError::user("flush failed"))));
         let _handles: Vec<Group<M>> = (1..).zip(&probes).map(|(id, probe)| single.start(id, probe)).collect();
         let failed = |reason: &str| RequestError::MachineCloseFailed { replica: ReplicaId(1), reason: reason.into() };
         assert_eq!(single.close_replica(1), Err(failed("flush failed")));
         assert_eq!(single.close_replica(2), Err(failed("broken")));
-        let again = single.host.start_replica(ReplicaStart::Restart, settings(1), || M::with(&Probe::new())).unwrap();
-        assert_eq!(again.propose(1, PATIENCE).unwrap().wait(), Ok(8));
+        let again = single
+            .host
+            .start_replica(ReplicaStart::Restart, group_config(1, 1), || M::probed(&Probe::default()))
+            .unwrap();
+        assert_eq!(again.propose(1, TIMEOUT).unwrap().wait(), Ok(8));
 
         // Nobody waits for group 3, and group 4 stops with the host.
         single.host.stop_replica(GroupId(3)).unwrap();
-        let error = single.host.close(PATIENCE).unwrap_err();
+        let error = single.host.close(TIMEOUT).unwrap_err();
         assert!(matches!(error, CloseError::MachineCloseFailed { group: GroupId(3 | 4), others: 1, .. }), "{error}");
         assert!(error.to_string().contains("flush failed"), "{error}");
-        let mut events: Vec<_> = probes.iter().map(|_| single.failures.recv_timeout(PATIENCE).unwrap()).collect();
-        events.sort();
-        let expected = [(1, "flush failed"), (2, "broken"), (3, "flush failed"), (4, "flush failed")];
-        assert_eq!(events, expected.map(|(group, reason)| (GroupId(group), reason.to_owned())));
+        for (group, expected) in (1..).zip(["flush failed", "broken", "flush failed", "flush failed"]) {
+            let reason = |event| match event {
+                ReplicaEvent::MachineCloseFailed { reason, .. } => Some(reason),
+                _ => None,
+            };
+            assert_eq!(until("the event", || single.events.of(group).into_iter().find_map(reason)), expected);
+        }
         probes.iter().for_each(|probe| assert_closed_once_and_last(probe));
     }
-    for_each_kind!(test);
+    with_each_kind!(test);
 }
 
 #[test]
 fn a_state_machine_that_outlasts_its_host_is_closed_by_its_last_call() {
-    let (single, probe) = (Single::open(Threads::Auto), Probe::new());
-    let group = single.start::<Concurrent<Sum>>(1, &probe);
+    let (single, probe) = (Single::open(Threads::Auto), Probe::default());
+    let group = single.start::<Viewed<Sum>>(1, &probe);
     probe.hold(Call::Lookup);
     let reader = group.clone();
     let read = std::thread::spawn(move || reader.stale_read(()));
@@ -217,8 +211,8 @@ fn a_state_machine_that_outlasts_its_host_is_closed_by_its_last_call() {
 
 #[test]
 fn storage_that_was_opened_for_a_refused_start_is_closed() {
-    let (single, probe) = (Single::open(Threads::Auto), Probe::new());
-    let refused = single.host.start_replica(ReplicaStart::Restart, settings(1), || OnDisk::<Sum>::with(&probe));
+    let (single, probe) = (Single::open(Threads::Auto), Probe::default());
+    let refused = single.host.start_replica(ReplicaStart::Restart, group_config(1, 1), || Filed::<Sum>::probed(&probe));
     assert!(matches!(refused, Err(StartError::NotFound(_))), "{refused:?}");
     assert_eq!(probe.calls(), [Call::Close]);
     assert_eq!(single.host.close_replica(GroupId(1)).err(), Some(RequestError::NotHere(GroupId(1))));

@@ -1,6 +1,28 @@
 //! Whole hosts over loopback TCP and real directories.
 #![allow(clippy::unwrap_used)]
 
+/// Defines a module for each generic test, which runs it with each kind of a test machine.
+macro_rules! for_each_kind {
+    ($machine:ident: $($test:ident,)*) => {$(
+        mod $test {
+            #[test]
+            fn exclusive() {
+                super::$test::<testkit::$machine>();
+            }
+
+            #[test]
+            fn concurrent() {
+                super::$test::<testkit::Viewed<testkit::$machine>>();
+            }
+
+            #[test]
+            fn on_disk() {
+                super::$test::<testkit::Filed<testkit::$machine>>();
+            }
+        }
+    )*};
+}
+
 mod admission;
 mod aliases;
 mod backup;
@@ -13,6 +35,7 @@ mod codecs;
 mod commit_notices;
 mod compressed;
 mod connections;
+mod corruption;
 mod descriptors;
 mod discovery;
 mod disk;
@@ -26,9 +49,9 @@ mod journal;
 mod leaders;
 mod lifecycle;
 mod log_text;
-mod machine;
 mod machine_stops;
 mod managed;
+mod many_groups;
 mod members;
 mod membership_reads;
 mod metrics;
@@ -39,7 +62,6 @@ mod own_network;
 mod own_storage;
 mod placement;
 mod planner;
-mod probe;
 mod queues;
 mod rebalance;
 mod reclaim;
@@ -47,7 +69,6 @@ mod refusals;
 mod replication;
 mod reports;
 mod restarts;
-mod rot;
 mod serde_types;
 mod sessions;
 mod snapshots;
@@ -58,7 +79,6 @@ mod stopping;
 mod stores;
 mod testing;
 mod tls;
-mod trap;
 mod upgrades;
 mod verify;
 mod wakers;

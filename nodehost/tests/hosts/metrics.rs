@@ -4,13 +4,12 @@ mod listener;
 mod prometheus;
 mod values;
 
-use crate::cluster::{PATIENCE, config, until};
-use crate::machine::List;
 use longboat::*;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use tempfile::TempDir;
+use testkit::*;
 
 pub(crate) fn listening() -> HostOptions {
     let mut options = HostOptions::default();
@@ -20,23 +19,21 @@ pub(crate) fn listening() -> HostOptions {
 }
 
 fn open(dir: &TempDir, id: u64, options: HostOptions) -> NodeHost {
-    NodeHost::builder(config(dir, id)).options(options).open().unwrap()
+    NodeHost::builder(host_config(dir, id)).options(options).open().unwrap()
 }
 
-/// Starts a group whose only member is on host 1, and waits until it leads.
+/// Starts a group with one member, and waits until it leads.
 fn start_alone<S: Machine>(host: &NodeHost, group: u64, machine: S) -> Group<S> {
-    let config = GroupConfig { group: GroupId(group), replica: ReplicaId(1), ..Default::default() };
-    let group = host.start_replica(ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]), config, || machine).unwrap();
+    let group = testkit::start_alone(host, group, machine);
     until("leader", || group.leader());
     group
 }
 
 /// Starts a group that never has a quorum, because its other member is on a host that does not exist.
 fn start_without_quorum(host: &NodeHost, group: u64) -> Group<List> {
-    crate::cluster::add_absent_peer(host, 2);
+    add_absent_peer(host, 2);
     let config = GroupConfig { group: GroupId(group), replica: ReplicaId(1), ..Default::default() };
-    host.start_replica(ReplicaStart::bootstrap([1, 2].map(|id| (ReplicaId(id), HostId(id)))), config, List::default)
-        .unwrap()
+    host.start_replica(bootstrap(1..=2), config, List::default).unwrap()
 }
 
 /// The value of each series, by its name and labels without the common prefix.
@@ -47,12 +44,12 @@ fn series(host: &NodeHost) -> BTreeMap<String, f64> {
 }
 
 fn await_value(host: &NodeHost, name: &str, value: u64) {
-    until(&format!("{name} of {value}"), || (series(host)[name] == value as f64).then_some(()));
+    wait_for(&format!("{name} of {value}"), || series(host)[name] == value as f64);
 }
 
 fn connect(address: SocketAddr) -> TcpStream {
     let socket = TcpStream::connect(address).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
 

@@ -1,164 +1,71 @@
 //! A group with slow commands or queries shares its apply worker with other groups.
 
-use crate::cluster::{PATIENCE, config, until};
-use crate::machine::List;
 use longboat::*;
-use std::io::{Read, Write};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
-use tempfile::TempDir;
+use testkit::*;
 
-const BATCH: u32 = 2000;
+const BATCH: u64 = 2000;
 
-/// Numbers its calls. They are slow until the test has seen the other group's write.
+/// Numbers its commands and queries. Clones share the count, so that views continue it.
 #[derive(Clone, Default)]
-struct Slow {
-    calls: Arc<AtomicU32>,
-    fast: Arc<AtomicBool>,
-}
+struct Numbers(Arc<AtomicU64>);
 
-impl Slow {
-    fn call(&self) -> Result<u32, MachineError> {
-        if !self.fast.load(SeqCst) {
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        Ok(self.calls.fetch_add(1, SeqCst))
-    }
-}
-
-impl StateMachine for Slow {
-    type Command = u64;
-    type Output = u32;
+impl State for Numbers {
     type Query = ();
-    type Answer = u32;
+    type Answer = u64;
 
-    fn apply(&mut self, _: Index, _: u64) -> Result<u32, MachineError> {
-        self.call()
+    fn apply(&mut self, _: u64) -> u64 {
+        self.0.fetch_add(1, SeqCst)
     }
 
-    fn lookup(&self, (): ()) -> Result<u32, MachineError> {
-        self.call()
+    fn lookup(&self, (): ()) -> Result<u64, MachineError> {
+        Ok(self.0.fetch_add(1, SeqCst))
     }
 
-    fn save(&self, _: &mut dyn Write) -> Result<(), MachineError> {
-        Ok(())
+    fn to_words(&self) -> Vec<u64> {
+        Vec::new()
     }
 
-    fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
-        Ok(())
-    }
-}
-
-impl ConcurrentMachine for Slow {
-    type Command = u64;
-    type Output = u32;
-    type Query = ();
-    type Answer = u32;
-    type View = Self;
-
-    fn apply(&mut self, _: Index, _: u64) -> Result<u32, MachineError> {
-        self.call()
-    }
-
-    fn view(&self) -> Self {
-        self.clone()
-    }
-
-    fn lookup(view: &Self, (): ()) -> Result<u32, MachineError> {
-        view.call()
-    }
-
-    fn save(_: &Self, _: &mut dyn Write) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
-        Ok(())
+    fn from_words(_: &[u64]) -> Self {
+        Self::default()
     }
 }
 
-impl DiskMachine for Slow {
-    type Command = u64;
-    type Output = u32;
-    type Query = ();
-    type Answer = u32;
-    type Reader = Self;
-    type View = ();
-
-    fn open(&mut self, _: &StopSignal) -> Result<Index, MachineError> {
-        Ok(Index::ZERO)
-    }
-
-    fn reader(&self) -> Self {
-        self.clone()
-    }
-
-    fn lookup(reader: &Self, (): ()) -> Result<u32, MachineError> {
-        reader.call()
-    }
-
-    /// Consumes the commands before it does their work, like a storage engine's write batch.
-    fn apply_batch(&mut self, commands: &mut Commands<'_, u64>, outputs: &mut Vec<u32>) -> Result<(), MachineError> {
-        (0..commands.count()).try_for_each(|_| self.call().map(|number| outputs.push(number)))
-    }
-
-    fn sync(&mut self) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn prepare(&mut self) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn save_part((): &mut (), _: &mut dyn Write) -> Result<SavePart, MachineError> {
-        Ok(SavePart::Done)
-    }
-
-    fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
-        Ok(())
-    }
-}
-
-fn start<S: Machine>(host: &NodeHost, group: u64, machine: S) -> Group<S> {
-    let config = GroupConfig { group: GroupId(group), replica: ReplicaId(1), ..GroupConfig::default() };
-    host.start_replica(ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]), config, || machine).unwrap()
-}
-
-fn is_overtaken<S: Machine<Command = u64, Output = u32, Query = (), Answer = u32>>(wrap: fn(Slow) -> S) {
+fn is_overtaken<S: TestMachine<Query = (), Answer = u64>>() {
     for threads in [Threads::Compact, Threads::Separate] {
-        let (dir, slow) = (TempDir::new().unwrap(), Slow::default());
+        let (dir, probe) = (temp_dir(), Probe::default());
         // The watchdog must not come to the rescue.
-        let config = NodeHostConfig { threads, apply_workers: 1, apply_stall_ms: 60_000, ..config(&dir, 1) };
+        let config = NodeHostConfig { threads, apply_workers: 1, apply_stall_ms: 60_000, ..host_config(&dir, 1) };
         let host = NodeHost::open(config).unwrap();
-        let (busy, other) = (start(&host, 1, wrap(slow.clone())), start(&host, 2, List::default()));
-        for reads in [false, true] {
-            slow.calls.store(0, SeqCst);
-            slow.fast.store(false, SeqCst);
-            let batch = match reads {
-                false => busy.propose_batch((0..BATCH).map(u64::from), PATIENCE),
-                true => busy.read_batch((0..BATCH).map(|_| ()), PATIENCE),
+        let (busy, other) = (start_alone(&host, 1, S::probed(&probe)), start_alone(&host, 2, List::default()));
+        for (call, first) in [(Call::Apply, 0), (Call::Lookup, BATCH)] {
+            probe.delay(call, Duration::from_millis(10));
+            let batch = match call {
+                Call::Apply => busy.propose_batch(vec![0; BATCH as usize], TIMEOUT),
+                _ => busy.read_batch([(); BATCH as usize], TIMEOUT),
             };
-            until("a slow call", || (slow.calls.load(SeqCst) > 0).then_some(()));
-            other.propose(1, PATIENCE).unwrap().wait().unwrap();
-            assert!(slow.calls.load(SeqCst) < BATCH, "waited for the whole batch: {threads:?}, reads: {reads}");
-            slow.fast.store(true, SeqCst);
-            assert_eq!(batch.unwrap().wait(), (0..BATCH).map(Ok).collect::<Vec<_>>());
+            probe.wait_for(call, 2);
+            other.propose(1, TIMEOUT).unwrap().wait().unwrap();
+            assert!(probe.count(call) < BATCH as usize, "waited for the whole batch: {threads:?}, {call:?}");
+            probe.clear();
+            assert_eq!(batch.unwrap().wait(), (first..first + BATCH).map(Ok).collect::<Vec<_>>());
         }
     }
 }
 
 #[test]
 fn a_write_overtakes_the_slow_batch_of_an_exclusive_machine() {
-    is_overtaken(|slow| slow);
+    is_overtaken::<InMemory<Numbers>>();
 }
 
 #[test]
 fn a_write_overtakes_the_slow_batch_of_a_concurrent_machine() {
-    is_overtaken(Concurrent);
+    is_overtaken::<Viewed<InMemory<Numbers>>>();
 }
 
 #[test]
 fn a_write_overtakes_the_slow_batch_of_an_on_disk_machine() {
-    is_overtaken(OnDisk);
+    is_overtaken::<Filed<InMemory<Numbers>>>();
 }

@@ -1,41 +1,27 @@
 //! Replicas that were created from different members or different exports never form one group.
 
-use crate::cluster::{PATIENCE, config, until};
-use crate::machine::List;
 use longboat::*;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
 use tempfile::TempDir;
+use testkit::*;
 
 const GROUP: GroupId = GroupId(1);
-
-#[derive(Default)]
-struct Events(Mutex<Vec<ReplicaEvent>>);
-
-impl SystemEventListener for Events {
-    fn event(&self, event: &HostEvent) {
-        if let HostEvent::Replica { what, .. } = event {
-            self.0.lock().unwrap().push(what.clone());
-        }
-    }
-}
 
 struct Node {
     id: u64,
     host: NodeHost,
-    events: Arc<Events>,
+    events: Events,
     dir: TempDir,
 }
 
 impl Node {
     fn new(id: u64) -> Self {
-        Self::open(id, TempDir::new().unwrap())
+        Self::open(id, temp_dir())
     }
 
     fn open(id: u64, dir: TempDir) -> Self {
-        let events = Arc::new(Events::default());
-        let listeners = Listeners { system: Some(events.clone()), raft: None };
-        Self { id, host: NodeHost::open_with(config(&dir, id), listeners).unwrap(), events, dir }
+        let events = Events::default();
+        Self { id, host: NodeHost::open_with(host_config(&dir, id), events.listeners()).unwrap(), events, dir }
     }
 
     /// Restarts the host without peers.
@@ -49,19 +35,12 @@ impl Node {
     }
 
     fn start_as(&self, replica: u64, start: ReplicaStart) -> Result<Group<List>, StartError> {
-        let config = GroupConfig {
-            group: GROUP,
-            replica: ReplicaId(replica),
-            election_timeout_ms: 300,
-            heartbeat_interval_ms: 30,
-            quiesce_after_ms: 600,
-            ..GroupConfig::default()
-        };
+        let config = GroupConfig { quiesce_after_ms: 600, election_timeout_ms: 300, ..group_config(GROUP.0, replica) };
         self.host.start_replica(start, config, List::default)
     }
 
     fn count(&self, is: impl Fn(&ReplicaEvent) -> bool) -> usize {
-        self.events.0.lock().unwrap().iter().filter(|event| is(event)).count()
+        self.events.of(GROUP.0).iter().filter(|event| is(event)).count()
     }
 
     fn expect_mismatch_with(&self, other: u64) {
@@ -70,55 +49,38 @@ impl Node {
     }
 
     fn expect_rejected(&self, group: &Group<List>) {
-        until("rejection", || (self.count(|event| *event == ReplicaEvent::OriginRejected) == 1).then_some(()));
-        let reads = [group.stale_read(()).err(), group.local_read(Index(0), ()).err(), group.read((), PATIENCE).err()];
-        for error in reads.into_iter().chain([group.propose(0, PATIENCE).err()]) {
+        wait_for("rejection", || self.count(|event| *event == ReplicaEvent::OriginRejected) == 1);
+        let reads = [group.stale_read(()).err(), group.local_read(Index(0), ()).err(), group.read((), TIMEOUT).err()];
+        for error in reads.into_iter().chain([group.propose(0, TIMEOUT).err()]) {
             assert_eq!(error, Some(RequestError::OriginMismatch));
         }
     }
 }
 
-fn connect<'a>(nodes: impl IntoIterator<Item = &'a Node> + Copy) {
-    for a in nodes {
-        nodes.into_iter().for_each(|b| a.host.set_peer_address(HostId(b.id), b.host.local_address()));
-    }
-}
-
-fn voters(ids: impl IntoIterator<Item = u64>) -> InitialMembers {
-    InitialMembers::voters(ids.into_iter().map(|id| (ReplicaId(id), HostId(id))))
-}
-
-fn bootstrap(ids: impl IntoIterator<Item = u64>) -> ReplicaStart {
-    ReplicaStart::Bootstrap(voters(ids))
+fn connect<'a>(nodes: impl IntoIterator<Item = &'a Node>) {
+    testkit::connect(nodes.into_iter().map(|node| &node.host));
 }
 
 fn read(group: &Group<List>) -> Vec<u64> {
-    let mut values = group.read((), PATIENCE).unwrap().wait().unwrap();
-    // `put` may apply a value twice.
+    let mut values = group.read((), TIMEOUT).unwrap().wait().unwrap();
+    // `write` may apply a value twice.
     values.dedup();
     values
 }
 
-fn put(group: &Group<List>, value: u64) {
-    until("write", || group.propose(value, PATIENCE).unwrap().wait().ok());
-}
-
 /// Exports a new one-member group that holds `values`.
 fn export(values: &[u64]) -> (PathBuf, TempDir) {
-    let (node, to) = (Node::new(1), TempDir::new().unwrap());
+    let (node, to) = (Node::new(1), temp_dir());
     let group = node.start(bootstrap([1]));
-    values.iter().for_each(|value| put(&group, *value));
-    match group.request_snapshot(SnapshotOptions::export_to(to.path()), PATIENCE).unwrap().wait().unwrap() {
-        SnapshotOutcome::Exported { dir, .. } => (dir, to),
-        other => panic!("{other:?}"),
-    }
+    values.iter().for_each(|value| write(&group, *value));
+    (testkit::export(&group, &to), to)
 }
 
 type Restore = fn(u64, &[u64], InitialMembers) -> (Node, Group<List>);
 
 fn imported(id: u64, values: &[u64], members: InitialMembers) -> (Node, Group<List>) {
-    let (dir, export) = (TempDir::new().unwrap(), export(values));
-    import_snapshots(&config(&dir, id), [Import::new(&export.0, ReplicaId(id), members)]).unwrap();
+    let (dir, export) = (temp_dir(), export(values));
+    import_snapshots(&host_config(&dir, id), [Import::new(&export.0, ReplicaId(id), members)]).unwrap();
     let node = Node::open(id, dir);
     let group = node.start(ReplicaStart::Restart);
     (node, group)
@@ -134,7 +96,7 @@ fn only_the_third_stops(restore: Restore, odd: &[u64], members: &InitialMembers)
     let [(one, a), (two, b)] = [1, 2].map(|id| restore(id, &[1], members.clone()));
     let (three, c) = restore(3, odd, members.clone());
     connect([&one, &two, &three]);
-    put(&a, 9);
+    write(&a, 9);
     three.expect_rejected(&c);
     // It stops as soon as the remaining voters are no quorum.
     let needed = c.membership().voters.len().div_ceil(2);
@@ -144,7 +106,7 @@ fn only_the_third_stops(restore: Restore, odd: &[u64], members: &InitialMembers)
         assert_eq!(read(group), [1, 9]);
     }
     // A quiesced group sends no messages.
-    until("quiescence", || (one.host.info().silent + two.host.info().silent == 2).then_some(()));
+    wait_for("quiescence", || one.host.info().silent + two.host.info().silent == 2);
     let three = three.reopen();
     let c = three.start(ReplicaStart::Restart);
     until("intact data", || c.stale_read(()).ok().filter(|values| values == odd));
@@ -172,7 +134,7 @@ fn stale_reads_wait_until_a_quorum_settles_a_mismatch() {
     let [(one, a), (two, _), (three, c)] = [1, 2, 3].map(|id| from_snapshot(id, &[id / 3], voters(1..=3)));
     connect([&one, &three]);
     for group in [&a, &c] {
-        until("refusal", || (group.stale_read(()) == Err(RequestError::NoLeader)).then_some(()));
+        wait_for("refusal", || group.stale_read(()) == Err(RequestError::NoLeader));
     }
     connect([&one, &two, &three]);
     three.expect_rejected(&c);
@@ -182,7 +144,7 @@ fn stale_reads_wait_until_a_quorum_settles_a_mismatch() {
 #[test]
 fn extending_the_bootstrap_list_is_refused_and_the_new_hosts_serve_nothing() {
     let one = Node::new(1);
-    put(&one.start(bootstrap([1])), 7);
+    write(&one.start(bootstrap([1])), 7);
     let [one, two, three] = [one.reopen(), Node::new(2), Node::new(3)];
     let error = one.start_as(1, bootstrap(1..=3)).unwrap_err();
     assert!(matches!(error, StartError::MembersMismatch { .. }) && error.to_string().contains("add_voter"), "{error}");
@@ -197,7 +159,7 @@ fn extending_the_bootstrap_list_is_refused_and_the_new_hosts_serve_nothing() {
     until("removal", || two.host.remove_data(GROUP).ok()?.wait().ok());
     let joined = two.start_as(12, ReplicaStart::Join).unwrap();
     assert_eq!(read(&group), [7]);
-    group.add_voter(ReplicaId(12), HostId(2), PATIENCE).unwrap().wait().unwrap();
+    group.add_voter(ReplicaId(12), HostId(2), TIMEOUT).unwrap().wait().unwrap();
     assert_eq!(read(&joined), [7]);
 
     // The initial and the current members are both accepted.
@@ -218,13 +180,13 @@ fn extending_the_bootstrap_list_is_refused_and_the_new_hosts_serve_nothing() {
 fn a_list_that_cannot_be_proved_wrong_causes_an_event_on_every_host() {
     let old = [1, 2, 3].map(Node::new);
     connect(&old);
-    put(&old.each_ref().map(|node| node.start(bootstrap(1..=3)))[0], 7);
+    write(&old.each_ref().map(|node| node.start(bootstrap(1..=3)))[0], 7);
     let nodes: Vec<_> = old.map(Node::reopen).into_iter().chain([4, 5].map(Node::new)).collect();
     connect(&nodes);
     let groups: Vec<_> = nodes.iter().map(|node| node.start(bootstrap(1..=5))).collect();
     (3..5).for_each(|i| nodes[i].expect_rejected(&groups[i]));
     for (node, group) in nodes.iter().zip(&groups).take(3) {
-        until("event", || (node.count(|e| matches!(e, ReplicaEvent::BootstrapIgnored { .. })) == 1).then_some(()));
+        wait_for("event", || node.count(|e| matches!(e, ReplicaEvent::BootstrapIgnored { .. })) == 1);
         assert_eq!(read(group), [7]);
     }
 }
@@ -235,15 +197,15 @@ fn a_peer_that_bootstrapped_alone_does_not_stop_a_majority_with_data() {
         let [one, two, three] = [1, 2, 3].map(Node::new);
         connect([&one, &two]);
         let [a, b] = [&one, &two].map(|node| node.start(bootstrap(1..=3)));
-        put(&a, 1);
+        write(&a, 1);
         let alone = three.start(bootstrap([3]));
         if has_data {
-            put(&alone, 5);
+            write(&alone, 5);
         }
         connect([&one, &two, &three]);
         let mismatches = |node: &Node| node.count(|event| matches!(event, ReplicaEvent::OriginMismatch { .. }));
-        until("events", || (read(&a) == [1] && mismatches(&one) + mismatches(&two) > 0).then_some(()));
-        put(&b, 2);
+        wait_for("events", || read(&a) == [1] && mismatches(&one) + mismatches(&two) > 0);
+        write(&b, 2);
         assert_eq!(read(&a), [1, 2]);
         if has_data { assert_eq!(read(&alone), [5]) } else { three.expect_rejected(&alone) }
     }
@@ -253,14 +215,14 @@ fn a_peer_that_bootstrapped_alone_does_not_stop_a_majority_with_data() {
 fn a_replica_with_another_origin_is_not_added() {
     let [one, two] = [1, 2].map(Node::new);
     let group = one.start(bootstrap([1]));
-    put(&group, 7);
+    write(&group, 7);
     connect([&one, &two]);
     two.expect_rejected(&two.start(bootstrap(1..=2)));
     one.expect_mismatch_with(2);
     let (replica, host) = (ReplicaId(2), HostId(2));
-    let error = group.add_voter(replica, host, PATIENCE).unwrap().wait().err();
+    let error = group.add_voter(replica, host, TIMEOUT).unwrap().wait().err();
     assert_eq!(error, Some(RequestError::ConfigRefused(ChangeError::HostOccupied { replica, host })));
-    put(&group, 8);
+    write(&group, 8);
     assert_eq!(read(&group), [7, 8]);
 }
 
@@ -270,14 +232,14 @@ fn an_added_voter_that_was_bootstrapped_joins_under_the_same_id() {
         let [one, mut two] = [1, 2].map(Node::new);
         connect([&one, &two]);
         let group = one.start(bootstrap([1]));
-        put(&group, 7);
-        group.add_voter(ReplicaId(2), HostId(2), PATIENCE).unwrap().wait().unwrap();
+        write(&group, 7);
+        group.add_voter(ReplicaId(2), HostId(2), TIMEOUT).unwrap().wait().unwrap();
         two.expect_rejected(&two.start(bootstrap(1..=2)));
         one.expect_mismatch_with(2);
 
         let joined = if restarts_host {
             // The next election needs the vote of the joining replica.
-            until("loss of the leader", || group.leader().is_none().then_some(()));
+            wait_for("loss of the leader", || group.leader().is_none());
             two = two.reopen();
             two.start(ReplicaStart::Join);
             two = two.reopen();
@@ -286,7 +248,7 @@ fn an_added_voter_that_was_bootstrapped_joins_under_the_same_id() {
         } else {
             until("start", || two.start_as(2, ReplicaStart::Join).ok())
         };
-        put(&group, 8);
+        write(&group, 8);
         assert_eq!(read(&joined), [7, 8]);
         assert_eq!(one.count(|event| *event == ReplicaEvent::OriginRejected), 0);
 
@@ -294,7 +256,7 @@ fn an_added_voter_that_was_bootstrapped_joins_under_the_same_id() {
         let one = one.reopen();
         let group = one.start(ReplicaStart::Join);
         connect([&one, &two]);
-        put(&group, 9);
+        write(&group, 9);
         assert_eq!(read(&group), [7, 8, 9]);
     }
 }

@@ -1,7 +1,5 @@
 //! Hosts with a registry or a transport of the application's own.
 
-use crate::cluster::{PATIENCE, config, members, until};
-use crate::machine::List;
 use crossbeam_channel::{Receiver, Sender};
 use longboat::bytes::Bytes;
 use longboat::*;
@@ -12,8 +10,7 @@ use std::net::SocketAddr;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
-use tempfile::TempDir;
+use testkit::*;
 
 /// A service catalog that all hosts share.
 #[derive(Default)]
@@ -154,39 +151,24 @@ impl CustomTransport for Manual {
 }
 
 fn start(host: &NodeHost, start: ReplicaStart, replica: u64) -> Group<List> {
-    let config = GroupConfig {
-        group: GroupId(1),
-        replica: ReplicaId(replica),
-        election_timeout_ms: 500,
-        heartbeat_interval_ms: 100,
-        compaction_overhead: 1,
-        ..GroupConfig::default()
-    };
+    let config = GroupConfig { compaction_overhead: 1, ..group_config(1, replica) };
     host.start_replica(start, config, List::default).unwrap()
-}
-
-fn write(group: &Group<List>, value: u64) {
-    until("write", || group.propose(value, Duration::from_secs(2)).ok()?.wait().ok());
-}
-
-fn read(group: &Group<List>) -> Vec<u64> {
-    until("read", || group.read((), Duration::from_secs(2)).ok()?.wait().ok())
 }
 
 #[test]
 fn hosts_follow_a_registry_of_the_application() {
-    let (catalog, dirs) = (Arc::new(Catalog::default()), [(); 3].map(|()| TempDir::new().unwrap()));
+    let (catalog, dirs) = (Arc::new(Catalog::default()), [(); 3].map(|()| temp_dir()));
     let open = |id: u64| {
-        let host = NodeHost::builder(config(&dirs[id as usize - 1], id)).registry(catalog.clone()).open().unwrap();
+        let host = NodeHost::builder(host_config(&dirs[id as usize - 1], id)).registry(catalog.clone()).open().unwrap();
         catalog.update(HostId(id), Some(host.local_address()));
-        (start(&host, ReplicaStart::bootstrap(members()), id), host)
+        (start(&host, bootstrap(1..=3), id), host)
     };
     let [(first, one), _two, (_, three)] = [1, 2, 3].map(open);
     write(&first, 10);
     catalog.update(HostId(3), None);
-    until("refusal of the removed host", || (three.hosts().iter().filter(|h| h.connected).count() == 1).then_some(()));
+    wait_for("refusal of the removed host", || three.hosts().iter().filter(|h| h.connected).count() == 1);
     assert_eq!(one.hosts().len(), 2);
-    three.close(PATIENCE).unwrap();
+    three.close(TIMEOUT).unwrap();
     write(&first, 11);
     let (third, three) = open(3);
     assert!(read(&third).contains(&11));
@@ -198,30 +180,30 @@ fn hosts_follow_a_registry_of_the_application() {
 
 #[test]
 fn a_transport_of_the_application_carries_entries_and_snapshots_and_keeps_fencing() {
-    let (sockets, dirs) = (TempDir::new().unwrap(), [(); 4].map(|()| TempDir::new().unwrap()));
+    let (sockets, dirs) = (temp_dir(), [(); 4].map(|()| temp_dir()));
     let open = |id: u64, dir: usize| {
-        NodeHost::builder(config(&dirs[dir], id)).transport(UnixTransport::new(sockets.path(), id)).open().unwrap()
+        NodeHost::builder(host_config(&dirs[dir], id)).transport(UnixTransport::new(sockets.path(), id)).open().unwrap()
     };
     let hosts = [1, 2, 3].map(|id| open(id, id as usize - 1));
-    let groups = [1, 2, 3].map(|id| start(&hosts[id as usize - 1], ReplicaStart::bootstrap(members()), id));
+    let groups = [1, 2, 3].map(|id| start(&hosts[id as usize - 1], bootstrap(1..=3), id));
     groups.iter().for_each(|group| write(group, 1));
-    until("finalization", || hosts.iter().all(|host| host.info().upgrade_finalized).then_some(()));
-    until("list of hosts", || (hosts[0].hosts().iter().filter(|host| host.connected).count() == 3).then_some(()));
-    assert!(groups[0].add_voter(ReplicaId(9), HostId(9), PATIENCE).and_then(Pending::wait).is_err());
+    wait_for("finalization", || hosts.iter().all(|host| host.info().upgrade_finalized));
+    wait_for("list of hosts", || hosts[0].hosts().iter().filter(|host| host.connected).count() == 3);
+    assert!(groups[0].add_voter(ReplicaId(9), HostId(9), TIMEOUT).and_then(Pending::wait).is_err());
 
     // Host 3 loses its directory, and the log is compacted.
-    hosts[2].close(PATIENCE).unwrap();
+    hosts[2].close(TIMEOUT).unwrap();
     (2..20).for_each(|value| write(&groups[0], value));
     for group in &groups[..2] {
         read(group);
-        group.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().unwrap();
+        group.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
     }
     let wiped = open(3, 3);
     for host in &hosts[..2] {
-        until("new store", || (host.peer_store(HostId(3)) == Some(wiped.info().store)).then_some(()));
+        wait_for("new store", || host.peer_store(HostId(3)) == Some(wiped.info().store));
     }
     let joined = start(&wiped, ReplicaStart::Join, 4);
-    groups[0].replace_replica(ReplicaId(3), ReplicaId(4), HostId(3), PATIENCE).unwrap().wait().unwrap();
+    groups[0].replace_replica(ReplicaId(3), ReplicaId(4), HostId(3), TIMEOUT).unwrap().wait().unwrap();
     assert_eq!(read(&joined), read(&groups[0]));
     assert!(joined.info().snapshots_installed > 0);
 }
@@ -230,8 +212,8 @@ fn a_transport_of_the_application_carries_entries_and_snapshots_and_keeps_fencin
 fn corrupt_misrouted_and_superseded_frames_are_dropped() {
     // The first frame that a new store of this host sends to host 1.
     let first_frame = |id, deployment_id| {
-        let (dir, transport) = (TempDir::new().unwrap(), Arc::new(Manual::default()));
-        let config = NodeHostConfig { deployment_id, ..config(&dir, id) };
+        let (dir, transport) = (temp_dir(), Arc::new(Manual::default()));
+        let config = NodeHostConfig { deployment_id, ..host_config(&dir, id) };
         let host = NodeHost::builder(config).transport(transport.clone()).open().unwrap();
         let members = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1)), (ReplicaId(id), HostId(id))]);
         start(&host, members, id);
@@ -239,8 +221,8 @@ fn corrupt_misrouted_and_superseded_frames_are_dropped() {
     };
     let [(old, _), (new, store), (other, _), (unknown, _), (foreign, _)] =
         [(2, 0), (2, 0), (3, 0), (4, 0), (2, 7)].map(|(id, deployment_id)| first_frame(id, deployment_id));
-    let (dir, transport) = (TempDir::new().unwrap(), Arc::new(Manual::default()));
-    let host = NodeHost::builder(config(&dir, 1)).transport(transport.clone()).open().unwrap();
+    let (dir, transport) = (temp_dir(), Arc::new(Manual::default()));
+    let host = NodeHost::builder(host_config(&dir, 1)).transport(transport.clone()).open().unwrap();
     let inbox = transport.inbox.lock().clone().unwrap();
     assert_eq!(inbox.deliver(HostId(2), old.slice(..old.len() - 1)), Err(DeliverError::Corrupt));
     assert!(matches!(inbox.deliver(HostId(3), old.clone()), Err(DeliverError::Misrouted { from: HostId(2), .. })));
@@ -250,14 +232,14 @@ fn corrupt_misrouted_and_superseded_frames_are_dropped() {
     }
     until("last frame", || host.peer_store(HostId(3)));
     assert_eq!((host.peer_store(HostId(2)), host.peer_store(HostId(4))), (Some(store), None));
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
     assert_eq!(inbox.deliver(HostId(2), new), Err(DeliverError::Closed));
 }
 
 #[test]
 fn a_custom_transport_refuses_settings_that_it_would_ignore_and_reports_its_failure() {
-    let dir = TempDir::new().unwrap();
-    let builder = || NodeHost::builder(config(&dir, 1)).transport(Arc::new(Manual::default()));
+    let dir = temp_dir();
+    let builder = || NodeHost::builder(host_config(&dir, 1)).transport(Arc::new(Manual::default()));
     let tls = TlsOptions::in_dir(&dir, HostId(1));
     assert!(matches!(builder().tls(tls.clone()).open(), Err(OpenError::Config(error)) if error.field == "tls"));
     let missing = UnixTransport::new(&dir.path().join("missing"), 1);

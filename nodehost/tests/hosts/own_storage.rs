@@ -3,10 +3,7 @@
 mod image_backend;
 mod memory_fs;
 
-use crate::cluster::{Cluster, PATIENCE, members, until};
-use crate::machine::List;
 use crate::metrics::{get, listening};
-use crate::stopping::sole;
 use image_backend::ImageBackend;
 use longboat::*;
 use memory_fs::MemoryFs;
@@ -14,17 +11,15 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tempfile::TempDir;
+use testkit::*;
+
+fn small_config(dir: &Path, host: u64) -> NodeHostConfig {
+    let (journal_segment_bytes, journal_bytes_max, payload_bytes_max) = (1 << 20, 2 << 20, 1 << 16);
+    NodeHostConfig { journal_segment_bytes, journal_bytes_max, payload_bytes_max, ..host_config(dir, host) }
+}
 
 fn builder(dir: &Path, host: u64) -> NodeHostBuilder {
-    NodeHost::builder(NodeHostConfig {
-        data_dir: dir.to_owned(),
-        host_id: HostId(host),
-        journal_segment_bytes: 1 << 20,
-        journal_bytes_max: 2 << 20,
-        payload_bytes_max: 1 << 16,
-        ..NodeHostConfig::default()
-    })
+    NodeHost::builder(small_config(dir, host))
 }
 
 fn backend(fs: impl FileSystem, data_dir: &Path) -> Arc<ImageBackend> {
@@ -35,18 +30,13 @@ fn in_memory(fs: &MemoryFs, dir: &Path, host: u64) -> NodeHostBuilder {
     builder(dir, host).file_system(Arc::new(fs.clone())).log_backend(backend(fs.clone(), dir))
 }
 
-fn start(host: &NodeHost) -> Group<List> {
-    let config = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..GroupConfig::default() };
-    host.start_replica(sole(), config, List::default).unwrap()
-}
-
 /// Opens a host, adds `value` to its only group and closes it. Returns all values.
 fn append(builder: NodeHostBuilder, value: u64) -> Vec<u64> {
     let host = builder.open().unwrap();
-    let group = start(&host);
-    group.propose(value, PATIENCE).unwrap().wait().unwrap();
-    let values = group.read((), PATIENCE).unwrap().wait().unwrap();
-    host.close(PATIENCE).unwrap();
+    let group = start_alone(&host, 1, List::default());
+    group.propose(value, TIMEOUT).unwrap().wait().unwrap();
+    let values = group.read((), TIMEOUT).unwrap().wait().unwrap();
+    host.close(TIMEOUT).unwrap();
     values
 }
 
@@ -67,48 +57,46 @@ fn assert_mismatch(builder: NodeHostBuilder, reason: &str) {
 
 #[test]
 fn a_cluster_in_memory_survives_a_power_loss() {
-    let (root, fs) = (TempDir::new().unwrap(), MemoryFs::new());
-    let mut cluster = Cluster::start(0, 0);
-    let open = |cluster: &mut Cluster, fs: &MemoryFs, i: usize| {
-        let host = in_memory(fs, &root.path().join(i.to_string()), i as u64 + 1).open().unwrap();
+    let (root, fs) = (temp_dir(), MemoryFs::new());
+    let mut cluster: Groups = Groups::new(Hosts::start(0, |_| {}), Hosts::machine);
+    let open = |cluster: &mut Groups, fs: &MemoryFs, i: u64| {
+        let builder = in_memory(fs, &root.path().join(i.to_string()), i);
+        cluster.open_with(i, |host| host.builder(|_| builder));
         for (group, snapshot_entries) in [(1, 0), (2, 10)] {
             let config = GroupConfig { snapshot_entries, election_timeout_ms: 1000, ..cluster.config(i, group) };
-            host.start_replica(ReplicaStart::bootstrap(members()), config, List::default).unwrap();
+            cluster[i].start_replica(bootstrap(1..=3), config, List::default).unwrap();
         }
-        cluster.hosts[i] = Some(host);
-        cluster.introduce();
     };
-    (0..3).for_each(|i| cluster.close(i));
-    (0..2).for_each(|i| open(&mut cluster, &fs, i));
+    (1..=2).for_each(|i| open(&mut cluster, &fs, i));
     let mut snapshotted: Vec<u64> = (0..50).collect();
-    snapshotted.iter().for_each(|&value| assert!(cluster.put(0, 2, value) > 0));
-    until("compacted logs", || (0..2).all(|i| cluster.group(i, 2).info().first_index > Index(10)).then_some(()));
-    open(&mut cluster, &fs, 2);
-    assert_eq!(cluster.read(2, 2), snapshotted);
-    let logged = fill(cluster.host(0), |value| assert!(cluster.put(0, 1, value) > 0));
-    assert!(cluster.host(0).info().log.settled_entries > 0);
+    snapshotted.iter().for_each(|&value| assert!(cluster.put(1, 2, value) > 0));
+    wait_for("compacted logs", || (1..=2).all(|i| cluster.group(i, 2).info().first_index > Index(10)));
+    open(&mut cluster, &fs, 3);
+    assert_eq!(cluster.read(3, 2), snapshotted);
+    let logged = fill(cluster.host(1), |value| assert!(cluster.put(1, 1, value) > 0));
+    assert!(cluster.host(1).info().log.settled_entries > 0);
     snapshotted.push(50);
-    cluster.put(1, 2, 50);
+    cluster.put(2, 2, 50);
 
     let fs = fs.after_power_loss();
-    (0..3).for_each(|i| cluster.close(i));
-    (0..3).for_each(|i| open(&mut cluster, &fs, i));
-    for i in 0..3 {
+    (1..=3).for_each(|i| cluster.close(i));
+    (1..=3).for_each(|i| open(&mut cluster, &fs, i));
+    for i in 1..=3 {
         assert_eq!((&cluster.read(i, 1), &cluster.read(i, 2)), (&logged, &snapshotted));
     }
-    (0..3).for_each(|i| cluster.close(i));
+    (1..=3).for_each(|i| cluster.close(i));
     assert_eq!(root.path().read_dir().unwrap().count(), 0, "nothing bypassed the file system");
 }
 
 #[test]
 fn a_custom_back_end_replaces_rocksdb_on_the_real_disk() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let custom = || builder(dir.path(), 1).log_backend(backend(OsFileSystem::default(), dir.path()));
     let host = custom().open().unwrap();
-    let group = start(&host);
-    let mut values = fill(&host, |value| assert!(group.propose(value, PATIENCE).unwrap().wait().is_ok()));
+    let group = start_alone(&host, 1, List::default());
+    let mut values = fill(&host, |value| assert!(group.propose(value, TIMEOUT).unwrap().wait().is_ok()));
     assert!(host.info().log.settled_entries > 0);
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
 
     // The stored keys are those of docs/internals/log-format.md.
     let (rows, mut keys) = (backend(OsFileSystem::default(), dir.path()), Vec::new());
@@ -132,7 +120,7 @@ fn a_custom_back_end_replaces_rocksdb_on_the_real_disk() {
 
 #[test]
 fn a_default_store_refuses_other_storage() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let default = || builder(dir.path(), 1);
     append(default(), 1);
     assert_mismatch(default().log_backend(backend(OsFileSystem::default(), dir.path())), "created with RocksDB");
@@ -144,14 +132,14 @@ fn a_default_store_refuses_other_storage() {
 
 #[test]
 fn a_back_end_refuses_a_file_system_without_its_journal() {
-    let (dir, fs) = (TempDir::new().unwrap(), MemoryFs::new());
+    let (dir, fs) = (temp_dir(), MemoryFs::new());
     let on = |fs: &MemoryFs| builder(dir.path(), 1).file_system(Arc::new(fs.clone()));
     append(on(&fs), 1);
     assert_mismatch(builder(dir.path(), 1), "not on this file system");
     assert_mismatch(on(&MemoryFs::new()), "not on this file system");
     assert_eq!(append(on(&fs), 2), [1, 2]);
 
-    let (dir, wiped) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (dir, wiped) = (temp_dir(), temp_dir());
     let rows = backend(MemoryFs::new(), dir.path());
     append(builder(dir.path(), 1).log_backend(rows.clone()), 1);
     assert_mismatch(builder(wiped.path(), 1).log_backend(rows.clone()), "not on this file system");
@@ -160,19 +148,19 @@ fn a_back_end_refuses_a_file_system_without_its_journal() {
 
 #[test]
 fn exports_are_real_files_and_can_be_imported() {
-    let (root, fs) = (TempDir::new().unwrap(), MemoryFs::new());
+    let (root, fs) = (temp_dir(), MemoryFs::new());
     let (old, new) = (root.path().join("old"), root.path().join("new"));
     let host = in_memory(&fs, &old, 1).open().unwrap();
     let second = builder(&old, 1).file_system(Arc::new(fs.clone())).open();
     assert!(matches!(second, Err(OpenError::Log(StoreError::Locked(_)))), "{second:?}");
-    let group = start(&host);
-    group.propose(1, PATIENCE).unwrap().wait().unwrap();
-    group.request_snapshot(SnapshotOptions::export_to(root.path()), PATIENCE).unwrap().wait().unwrap();
-    host.close(PATIENCE).unwrap();
+    let group = start_alone(&host, 1, List::default());
+    group.propose(1, TIMEOUT).unwrap().wait().unwrap();
+    group.request_snapshot(SnapshotOptions::export_to(root.path()), TIMEOUT).unwrap().wait().unwrap();
+    host.close(TIMEOUT).unwrap();
 
     let export = root.path().read_dir().unwrap().next().unwrap().unwrap().path();
     assert_eq!(inspect_snapshot(&export).unwrap().group, GroupId(1));
-    let import = Import::new(export, ReplicaId(1), InitialMembers::voters([(ReplicaId(1), HostId(1))]));
+    let import = Import::new(export, ReplicaId(1), voters([1]));
     let file = root.path().join("file");
     std::fs::write(&file, "").unwrap();
     let refused = builder(&file.join("data"), 1).import_snapshots([import.clone()]).unwrap_err().to_string();
@@ -209,15 +197,15 @@ fn a_failing_back_end_stops_the_host_and_loses_nothing() {
     let breaking = Arc::new(Breaking(backend(fs.clone(), dir), AtomicBool::new(false)));
     let host = builder(dir, 1).file_system(Arc::new(fs.clone())).log_backend(breaking.clone());
     let host = host.options(listening()).open().unwrap();
-    let group = start(&host);
+    let group = start_alone(&host, 1, List::default());
     breaking.1.store(true, Ordering::SeqCst);
     let acknowledged: Vec<u64> =
-        (0..20_000).take_while(|&value| group.propose(value, PATIENCE).and_then(Pending::wait).is_ok()).collect();
+        (0..20_000).take_while(|&value| group.propose(value, TIMEOUT).and_then(Pending::wait).is_ok()).collect();
     let failure = host.info().failed.expect("the checkpoint failed");
     assert!(failure.contains("cannot flush the log back end") && failure.contains("out of order"), "{failure}");
     let ask = |path| get(host.metrics_address().unwrap(), path);
     assert!(["/healthz", "/readyz"].into_iter().all(|path| ask(path) == (503, "failed\n".to_owned())));
     assert!(ask("/metrics").1.contains("\nlongboat_host_failed 1\n"));
-    assert!(matches!(host.close(PATIENCE), Err(CloseError::Log(_))));
+    assert!(matches!(host.close(TIMEOUT), Err(CloseError::Log(_))));
     assert!(append(in_memory(&fs.after_power_loss(), dir, 1), 0).starts_with(&acknowledged));
 }

@@ -1,19 +1,13 @@
 //! Bad input: a typed error that names the field or id, the value and the limit.
 
-use crate::cluster::{Cluster, PATIENCE, members};
-use crate::machine::List;
-use crate::trap::{At, Counter, Hall};
+use crate::many_groups::ManyGroups;
 use longboat::*;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tempfile::TempDir;
-
-fn config(dir: &TempDir, id: u64) -> NodeHostConfig {
-    NodeHostConfig { data_dir: dir.path().to_path_buf(), host_id: HostId(id), ..NodeHostConfig::default() }
-}
+use testkit::*;
 
 fn group(group: u64, replica: u64) -> GroupConfig {
     GroupConfig { group: GroupId(group), replica: ReplicaId(replica), ..GroupConfig::default() }
@@ -21,9 +15,8 @@ fn group(group: u64, replica: u64) -> GroupConfig {
 
 #[test]
 fn a_directory_in_use_or_of_another_host_is_refused() {
-    let dir = TempDir::new().unwrap();
-    let journal = |config| NodeHostConfig { journal_segment_bytes: 4 << 20, journal_bytes_max: 64 << 20, ..config };
-    let small = |id| journal(NodeHostConfig { payload_bytes_max: 1 << 20, ..config(&dir, id) });
+    let dir = temp_dir();
+    let small = |id| host_config(&dir, id);
     let host = NodeHost::open(small(1)).unwrap();
     let error = NodeHost::open(small(1)).expect_err("in use");
     assert!(error.to_string().contains("in use"), "{error}");
@@ -51,17 +44,17 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[test]
 fn an_address_that_cannot_be_bound_is_named() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let address = taken.local_addr().unwrap();
-    let error = NodeHost::open(NodeHostConfig { listen_address: address, ..config(&dir, 1) }).expect_err("taken");
+    let error = NodeHost::open(NodeHostConfig { listen_address: address, ..host_config(&dir, 1) }).expect_err("taken");
     assert!(error.to_string().contains(&address.to_string()), "{error}");
 }
 
 #[test]
 fn groups_are_refused_with_their_id() {
-    let dir = TempDir::new().unwrap();
-    let host = NodeHost::open(config(&dir, 1)).unwrap();
-    let start = |c| host.start_replica(ReplicaStart::bootstrap(members()), c, List::default).map(|_| ());
+    let dir = temp_dir();
+    let host = NodeHost::open(host_config(&dir, 1)).unwrap();
+    let start = |c| host.start_replica(bootstrap(1..=3), c, List::default).map(|_| ());
     start(group(7, 1)).unwrap();
     let said = |r: Result<(), StartError>| r.expect_err("refused").to_string();
     assert_eq!(said(start(group(7, 1))), "group 7 is already started on this host");
@@ -75,10 +68,9 @@ fn groups_are_refused_with_their_id() {
 
 #[test]
 fn a_payload_above_the_limit_is_refused_and_leaves_the_batch_untouched() {
-    let dir = TempDir::new().unwrap();
-    let host = NodeHost::open(NodeHostConfig { payload_bytes_max: 4, ..config(&dir, 1) }).unwrap();
-    let members = [(ReplicaId(1), HostId(1))];
-    let group = host.start_replica(ReplicaStart::bootstrap(members), group(1, 1), List::default).unwrap();
+    let dir = temp_dir();
+    let host = NodeHost::open(NodeHostConfig { payload_bytes_max: 4, ..host_config(&dir, 1) }).unwrap();
+    let group = start_alone(&host, 1, List::default());
     let error = group.propose(1, Duration::from_secs(5)).map(|_| ()).expect_err("eight bytes");
     assert_eq!(error, RequestError::PayloadTooLarge { bytes: 8, limit: 4 });
 }
@@ -87,7 +79,7 @@ fn a_payload_above_the_limit_is_refused_and_leaves_the_batch_untouched() {
 fn fill<M: Machine<Command = u64>>(group: &Group<M>) -> (Vec<Pending<M::Output>>, RequestError) {
     let mut taken = Vec::new();
     loop {
-        match group.propose(1, PATIENCE) {
+        match group.propose(1, TIMEOUT) {
             Ok(pending) => taken.push(pending),
             Err(error) => return (taken, error),
         }
@@ -97,10 +89,10 @@ fn fill<M: Machine<Command = u64>>(group: &Group<M>) -> (Vec<Pending<M::Output>>
 
 #[test]
 fn full_queue_returns_busy_at_once() {
-    let dir = TempDir::new().unwrap();
-    let host = NodeHost::open(NodeHostConfig { queue_entries_max: 10, ..config(&dir, 1) }).unwrap();
+    let dir = temp_dir();
+    let host = NodeHost::open(NodeHostConfig { queue_entries_max: 10, ..host_config(&dir, 1) }).unwrap();
     // Two of three members are nowhere: no leader will ever take what is queued.
-    let group = host.start_replica(ReplicaStart::bootstrap(members()), group(1, 1), List::default).unwrap();
+    let group = host.start_replica(bootstrap(1..=3), group(1, 1), List::default).unwrap();
     let (_taken, error) = fill(&group);
     assert_eq!(error, RequestError::Busy);
     assert!(!error.may_have_applied());
@@ -108,28 +100,28 @@ fn full_queue_returns_busy_at_once() {
 
 #[test]
 fn overloaded_group_returns_busy_without_affecting_others() {
-    let hall = Hall::<Counter>::open_set(Threads::Auto, Listeners::default(), |config| config.queue_entries_max = 10);
-    hall.add_one(1..=3);
+    let many = ManyGroups::<Sum>::open(Threads::Auto, |host| host.config.queue_entries_max = 10);
+    many.add_one(1..=3);
     // The leader's state machine is slow: what is proposed meanwhile waits.
-    hall.trap(1).hangs(At::Apply);
-    let first = hall.group(1).propose(1, PATIENCE).unwrap();
-    hall.trap(1).caught();
-    let (taken, error) = fill(&hall.group(1));
+    many.probe(1).hang(Call::Apply);
+    let first = many.group(1).propose(1, TIMEOUT).unwrap();
+    many.probe(1).wait_until_held();
+    let (taken, error) = fill(&many.group(1));
     assert_eq!(error, RequestError::Busy);
-    assert_eq!(hall.add_one(2..=3), [2, 2]);
-    hall.trap(1).hangs(At::Nowhere);
+    assert_eq!(many.add_one(2..=3), [2, 2]);
+    many.probe(1).release();
     assert_eq!(first.wait(), Ok(2));
     let counts: Vec<u64> = taken.into_iter().map(|pending| pending.wait().expect("it was taken")).collect();
     assert!(counts.iter().copied().eq(3..3 + counts.len() as u64), "{counts:?}");
-    hall.close();
+    many.close();
 }
 
 #[test]
 fn overloaded_follower_returns_busy_without_affecting_others() {
-    let cluster = Cluster::start_with(2, |config| NodeHostConfig { queue_entries_max: 10, ..config });
-    cluster.put(0, 1, 1);
+    let cluster = Groups::start_with(2, |host| host.config.queue_entries_max = 10);
+    cluster.put(1, 1, 1);
     let leader = cluster.leader(1);
-    let follower = (leader + 1) % 3;
+    let follower = nth_after(leader, 1);
     let (taken, error) = fill(&cluster.group(follower, 1));
     assert_eq!(error, RequestError::Busy);
     cluster.put(leader, 1, 2);
@@ -140,15 +132,15 @@ fn overloaded_follower_returns_busy_without_affecting_others() {
 
 #[test]
 fn host_at_its_log_memory_limit_returns_busy_until_entries_are_applied() {
-    let mut cluster = Cluster::start_with(1, |config| NodeHostConfig { log_memory_bytes_max: 1 << 20, ..config });
-    cluster.put(0, 1, 1);
+    let mut cluster = Groups::start_with(1, |host| host.config.log_memory_bytes_max = 1 << 20);
+    cluster.put(1, 1, 1);
     let leader = cluster.leader(1);
-    (0..3).filter(|&i| i != leader).for_each(|i| cluster.close(i));
+    (1..=3).filter(|&i| i != leader).for_each(|i| cluster.close(i));
     // Nobody else is there: what is proposed stays in memory, neither committed nor applied.
     let group = cluster.group(leader, 1);
     let mut pending = Vec::new();
     let error = loop {
-        match group.propose_batch((0..10_000).collect::<Vec<u64>>(), PATIENCE) {
+        match group.propose_batch((0..10_000).collect::<Vec<u64>>(), TIMEOUT) {
             Ok(batch) => pending.push(batch),
             Err(error) => break error,
         }
@@ -156,24 +148,22 @@ fn host_at_its_log_memory_limit_returns_busy_until_entries_are_applied() {
         std::thread::sleep(Duration::from_millis(1));
     };
     assert_eq!(error, RequestError::Busy);
-    (0..3).filter(|&i| i != leader).for_each(|i| cluster.open(i));
-    crate::cluster::until("room again", || group.propose(2, PATIENCE).ok()?.wait().ok());
-    crate::cluster::until("less in memory", || (cluster.host(leader).info().log_memory_bytes <= 1 << 20).then_some(()));
+    (1..=3).filter(|&i| i != leader).for_each(|i| cluster.open(i));
+    until("free memory", || group.propose(2, TIMEOUT).ok()?.wait().ok());
+    wait_for("less in memory", || cluster.host(leader).info().log_memory_bytes <= 1 << 20);
 }
 
 #[test]
 fn garbage_on_the_raft_port_closes_that_connection_and_nothing_else() {
-    let cluster = Cluster::start(1, 0);
-    cluster.put(0, 1, 1);
-    let address = cluster.hosts[0].as_ref().unwrap().local_address();
-    let before = cluster.hosts[0].as_ref().unwrap().info().transport.closed_bad;
+    let cluster = Groups::start(1, 0);
+    cluster.put(1, 1, 1);
+    let address = cluster.host(1).local_address();
+    let before = cluster.host(1).info().transport.closed_bad;
     for garbage in [&b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"[..], &[0xff; 4096], &[0; 64]] {
         let mut socket = TcpStream::connect(address).unwrap();
         let _ = socket.write_all(garbage);
         let _ = socket.shutdown(std::net::Shutdown::Write);
     }
-    crate::cluster::until("closed connections", || {
-        (cluster.hosts[0].as_ref().unwrap().info().transport.closed_bad >= before + 3).then_some(())
-    });
-    assert_eq!(cluster.put(0, 1, 2), 2);
+    wait_for("closed connections", || cluster.host(1).info().transport.closed_bad >= before + 3);
+    assert_eq!(cluster.put(1, 1, 2), 2);
 }

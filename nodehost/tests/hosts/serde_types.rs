@@ -1,12 +1,12 @@
 //! Serde for IDs, membership, client sessions and status.
 
-use crate::cluster::Cluster;
 use longboat::bytes::BytesMut;
 use longboat::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, from_value, json, to_value};
 use std::fmt::Debug;
+use testkit::*;
 
 /// Checks that `value` survives JSON and postcard, and returns its JSON.
 fn round_trip<T: Serialize + DeserializeOwned + Debug + Send + 'static>(value: T) -> Value {
@@ -32,7 +32,7 @@ fn ids_are_numbers_and_a_store_id_is_a_string() {
 
 #[test]
 fn the_status_of_a_running_host_round_trips() {
-    let cluster = Cluster::start(1, 0);
+    let cluster = Groups::start(1, 0);
     let leader = cluster.leader(1);
     cluster.put(leader, 1, 5);
     let (host, group) = (cluster.host(leader), cluster.group(leader, 1));

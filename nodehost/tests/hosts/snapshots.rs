@@ -1,43 +1,34 @@
 //! Requested, periodic and installed snapshots.
 
-use crate::cluster::{Cluster, PATIENCE, until};
 use longboat::*;
+use testkit::*;
 
 #[test]
 fn a_user_requested_snapshot_truncates_the_log_and_survives_a_restart() {
-    let mut cluster = Cluster::start(1, 0);
-    let batch = cluster.group(0, 1).propose_batch((0..100u64).collect::<Vec<_>>(), PATIENCE).unwrap();
-    assert!(batch.wait().into_iter().all(|r| r.is_ok()));
-    let group = cluster.group(0, 1);
-    let outcome = group.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().expect("saved");
-    let SnapshotOutcome::Saved { index } = outcome else { panic!("{outcome:?}") };
+    let mut cluster = Groups::start(1, 0);
+    put_batch(&cluster.group(1, 1), 0..100);
+    let group = cluster.group(1, 1);
+    let index = snapshot(&group);
     assert!(index.0 >= 100);
     assert_eq!(group.info().first_index.0, index.0 - 5 + 1, "compaction_overhead is 5");
-    let again = group.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().expect("answered");
+    let again = group.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().expect("answered");
     assert_eq!(again, SnapshotOutcome::Ignored);
-    (0..3).for_each(|i| cluster.close(i));
-    (0..3).for_each(|i| cluster.open(i));
-    assert_eq!(cluster.read(0, 1), (0..100).collect::<Vec<_>>());
-    assert_eq!(cluster.group(0, 1).info().snapshot_index, index);
+    cluster.reopen_all();
+    assert_eq!(cluster.read(1, 1), (0..100).collect::<Vec<_>>());
+    assert_eq!(cluster.group(1, 1).info().snapshot_index, index);
 }
 
 #[test]
 fn a_follower_that_fell_behind_the_log_gets_a_snapshot() {
-    let mut cluster = Cluster::start(2, 50);
-    let down = (cluster.leader(1) + 1) % 3;
+    let mut cluster = Groups::start(2, 50);
+    let down = nth_after(cluster.leader(1), 1);
     cluster.close(down);
-    let up = (down + 1) % 3;
+    let up = nth_after(down, 1);
     for g in 1..=2 {
         cluster.leader(g);
-        for round in 0..20u64 {
-            let batch =
-                cluster.group(up, g).propose_batch((0..20).map(|i| round * 20 + i).collect::<Vec<_>>(), PATIENCE);
-            assert!(batch.unwrap().wait().into_iter().all(|r| r.is_ok()));
-        }
+        (0..20).for_each(|round| put_batch(&cluster.group(up, g), round * 20..round * 20 + 20));
     }
-    until("truncated logs", || {
-        (1..=2).all(|g| cluster.group(cluster.leader(g), g).info().first_index.0 > 100).then_some(())
-    });
+    wait_for("truncated logs", || (1..=2).all(|g| cluster.group(cluster.leader(g), g).info().first_index.0 > 100));
     cluster.open(down);
     for g in 1..=2 {
         assert_eq!(cluster.read(down, g), (0..400).collect::<Vec<_>>());
@@ -53,13 +44,12 @@ fn a_follower_that_fell_behind_the_log_gets_a_snapshot() {
 
 #[test]
 fn an_export_is_the_whole_state_and_changes_nothing_of_the_replica() {
-    let mut cluster = Cluster::start(1, 0);
-    let batch = cluster.group(0, 1).propose_batch((0..100u64).collect::<Vec<_>>(), PATIENCE).unwrap();
-    assert!(batch.wait().into_iter().all(|r| r.is_ok()));
-    let (group, target) = (cluster.group(0, 1), tempfile::tempdir().unwrap());
+    let mut cluster = Groups::start(1, 0);
+    put_batch(&cluster.group(1, 1), 0..100);
+    let (group, target) = (cluster.group(1, 1), temp_dir());
     let before = group.info();
     let options = SnapshotOptions::export_to(target.path());
-    let outcome = group.request_snapshot(options.clone(), PATIENCE).unwrap().wait().expect("exported");
+    let outcome = group.request_snapshot(options.clone(), TIMEOUT).unwrap().wait().expect("exported");
     let SnapshotOutcome::Exported { index, dir } = outcome else { panic!("{outcome:?}") };
     let disk: longboat_io::SharedDisk = std::sync::Arc::new(longboat_io::RealDisk);
     let header = longboat_rsm::snapshot::verify_export(&disk, &dir).expect("whole");
@@ -70,29 +60,26 @@ fn an_export_is_the_whole_state_and_changes_nothing_of_the_replica() {
         (before.snapshot_index, before.first_index, 0, 0)
     );
     // A snapshot of its own has something new to save all the same, and after that an export still yields one.
-    let own = group.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().expect("saved");
+    let own = group.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().expect("saved");
     assert_eq!(own, SnapshotOutcome::Saved { index });
-    let other = tempfile::tempdir().unwrap();
-    let again = group.request_snapshot(SnapshotOptions::export_to(other.path()), PATIENCE).unwrap().wait();
+    let other = temp_dir();
+    let again = group.request_snapshot(SnapshotOptions::export_to(other.path()), TIMEOUT).unwrap().wait();
     assert!(matches!(again, Ok(SnapshotOutcome::Exported { index: i, .. }) if i == index), "{again:?}");
-    (0..3).for_each(|i| cluster.close(i));
+    (1..=3).for_each(|i| cluster.close(i));
 }
 
 #[test]
 fn snapshot_requests_that_make_no_sense_are_refused_with_the_reason() {
-    let cluster = Cluster::start(1, 0);
-    cluster.put(0, 1, 7);
-    let group = cluster.group(0, 1);
-    let ask = |options: SnapshotOptions| match group.request_snapshot(options, PATIENCE) {
-        Ok(pending) => pending.wait(),
-        Err(error) => Err(error),
-    };
+    let cluster = Groups::start(1, 0);
+    cluster.put(1, 1, 7);
+    let group = cluster.group(1, 1);
+    let ask = |options| group.request_snapshot(options, TIMEOUT).and_then(Pending::wait);
     let refused = |refusal| Err(RequestError::SnapshotRefused(refusal));
     let both = SnapshotOptions::default().with_compaction_overhead(1).with_compaction_index(Index(1));
     assert_eq!(ask(both), refused(SnapshotRefusal::TwoOverrides));
     let mixed = SnapshotOptions::export_to("/").with_compaction_overhead(1);
     assert_eq!(ask(mixed), refused(SnapshotRefusal::ExportKeepsLog));
-    let nowhere = cluster.dirs[0].path().join("not-there");
+    let nowhere = cluster.dir(1).join("not-there");
     let missing = refused(SnapshotRefusal::ExportDirectory(nowhere.clone()));
     assert_eq!(ask(SnapshotOptions::export_to(nowhere)), missing);
     let beyond = SnapshotOptions::default().with_compaction_index(Index(1_000));
@@ -101,22 +88,16 @@ fn snapshot_requests_that_make_no_sense_are_refused_with_the_reason() {
 
 #[test]
 fn replica_whose_only_snapshot_is_corrupt_requests_one_from_the_leader() {
-    let mut cluster = Cluster::start(1, 0);
-    let batch = cluster.group(0, 1).propose_batch((0..100u64).collect::<Vec<_>>(), PATIENCE).unwrap();
-    assert!(batch.wait().into_iter().all(|r| r.is_ok()));
+    let mut cluster = Groups::start(1, 0);
+    put_batch(&cluster.group(1, 1), 0..100);
     let down = cluster.leader(1);
     assert_eq!(cluster.read(down, 1).len(), 100);
-    let outcome = cluster.group(down, 1).request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait();
-    let Ok(SnapshotOutcome::Saved { index }) = outcome else { panic!("{outcome:?}") };
+    let index = snapshot(&cluster.group(down, 1));
     cluster.close(down);
-    let file = cluster.dirs[down].path().join(format!("snapshots/1/{}/snapshot-{index}/snapshot.bin", down + 1));
-    let mut bytes = std::fs::read(&file).expect("it was saved");
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    std::fs::write(&file, bytes).unwrap();
+    flip_a_bit(&cluster.dir(down).join(format!("snapshots/1/{down}/snapshot-{index}/snapshot.bin")));
     cluster.open(down);
     // Its log is whole and begins behind the snapshot: it goes on from one of the leader's, and answers.
-    until("an install", || (cluster.group(down, 1).info().snapshots_installed > 0).then_some(()));
+    wait_for("an install", || cluster.group(down, 1).info().snapshots_installed > 0);
     assert_eq!(cluster.read(down, 1), (0..100).collect::<Vec<_>>());
     cluster.put(down, 1, 100);
     cluster.close(down);
@@ -126,24 +107,23 @@ fn replica_whose_only_snapshot_is_corrupt_requests_one_from_the_leader() {
 
 #[test]
 fn the_log_is_read_held_and_truncated_through_the_group() {
-    let cluster = Cluster::start(1, 0);
-    let batch = cluster.group(0, 1).propose_batch((0..100u64).collect::<Vec<_>>(), PATIENCE).unwrap();
-    assert!(batch.wait().into_iter().all(|r| r.is_ok()));
-    let group = cluster.group(0, 1);
+    let cluster = Groups::start(1, 0);
+    put_batch(&cluster.group(1, 1), 0..100);
+    let group = cluster.group(1, 1);
     let lease = std::time::Duration::from_secs(600);
-    let pin = group.pin_log(Index(50), lease, PATIENCE).unwrap().wait().expect("it is there");
-    group.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().expect("saved");
-    let info = group.log_info(PATIENCE).unwrap().wait().unwrap();
+    let pin = group.pin_log(Index(50), lease, TIMEOUT).unwrap().wait().expect("it is there");
+    group.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().expect("saved");
+    let info = group.log_info(TIMEOUT).unwrap().wait().unwrap();
     assert_eq!((info.first, info.held_by), (Index(50), LogHold::Pinned { index: Index(50) }));
-    let read = group.query_entries(Index(50)..Index(60), EntryLimits::default(), PATIENCE).unwrap().wait().unwrap();
+    let read = group.query_entries(Index(50)..Index(60), EntryLimits::default(), TIMEOUT).unwrap().wait().unwrap();
     assert_eq!((read.entries.len(), read.next), (10, Index(60)));
-    pin.renew(lease, PATIENCE).unwrap().wait().expect("it is held");
+    pin.renew(lease, TIMEOUT).unwrap().wait().expect("it is held");
     drop(pin);
     let through = until("the end of the pin", || {
-        let done = group.request_compaction(None, PATIENCE).unwrap().wait().expect("truncated");
+        let done = group.request_compaction(None, TIMEOUT).unwrap().wait().expect("truncated");
         (done.held_by == LogHold::Overhead).then_some(done.through)
     });
     assert_eq!(group.info().first_index, through.next());
-    let gone = group.query_entries(Index(50)..Index(60), EntryLimits::default(), PATIENCE).unwrap().wait();
+    let gone = group.query_entries(Index(50)..Index(60), EntryLimits::default(), TIMEOUT).unwrap().wait();
     assert!(matches!(gone, Err(RequestError::LogRange { first, .. }) if first == through.next()), "{gone:?}");
 }

@@ -4,30 +4,18 @@ mod diagnoses;
 mod events;
 mod reports;
 
-use crate::cluster::{PATIENCE, config, until};
-use crate::machine::List;
 use crate::tls::{LOG, unique_id};
 use longboat::*;
-use parking_lot::Mutex;
-use std::sync::Arc;
 use tempfile::TempDir;
+use testkit::*;
 
 const GROUP: GroupId = GroupId(1);
-
-#[derive(Default)]
-struct Events(Mutex<Vec<HostEvent>>);
-
-impl SystemEventListener for Events {
-    fn event(&self, event: &HostEvent) {
-        self.0.lock().push(event.clone());
-    }
-}
 
 /// A host whose log lines and events can be inspected. Its replicas have its ID.
 struct Node {
     id: HostId,
     host: NodeHost,
-    events: Arc<Events>,
+    events: Events,
     dir: TempDir,
 }
 
@@ -37,14 +25,13 @@ impl Node {
     }
 
     fn with(change: fn(&mut NodeHostConfig)) -> Self {
-        Self::open(unique_id(), TempDir::new().unwrap(), change)
+        Self::open(unique_id(), temp_dir(), change)
     }
 
     fn open(id: HostId, dir: TempDir, change: fn(&mut NodeHostConfig)) -> Self {
-        let (events, mut config) = (Arc::<Events>::default(), config(&dir, id.0));
+        let (events, mut config) = (Events::default(), host_config(&dir, id.0));
         change(&mut config);
-        let listeners = Listeners { system: Some(events.clone()), raft: None };
-        Self { id, host: NodeHost::open_with(config, listeners).unwrap(), events, dir }
+        Self { id, host: NodeHost::open_with(config, events.listeners()).unwrap(), events, dir }
     }
 
     fn replica(&self) -> ReplicaId {
@@ -52,15 +39,8 @@ impl Node {
     }
 
     fn config(&self) -> GroupConfig {
-        GroupConfig {
-            group: GROUP,
-            replica: self.replica(),
-            election_timeout_ms: 500,
-            heartbeat_interval_ms: 50,
-            quiesce_after_ms: 1000,
-            compaction_overhead: 0,
-            ..GroupConfig::default()
-        }
+        let config = group_config(GROUP.0, self.id.0);
+        GroupConfig { heartbeat_interval_ms: 50, quiesce_after_ms: 1000, compaction_overhead: 0, ..config }
     }
 
     fn start(&self, start: ReplicaStart) -> Group<List> {
@@ -74,7 +54,7 @@ impl Node {
     }
 
     fn close(&self) {
-        self.host.close(PATIENCE).unwrap();
+        self.host.close(TIMEOUT).unwrap();
     }
 
     fn status(&self) -> ReplicaStatus {
@@ -119,9 +99,7 @@ impl Node {
 }
 
 fn connect(nodes: &[&Node]) {
-    for a in nodes {
-        nodes.iter().filter(|b| b.id != a.id).for_each(|b| a.host.set_peer_address(b.id, b.host.local_address()));
-    }
+    testkit::connect(nodes.iter().map(|node| &node.host));
 }
 
 fn bootstrap(nodes: &[&Node]) -> ReplicaStart {
@@ -129,7 +107,7 @@ fn bootstrap(nodes: &[&Node]) -> ReplicaStart {
 }
 
 /// Starts a group on three new hosts. The first is its preferred leader, and leads.
-fn trio() -> [Node; 3] {
+fn three_hosts() -> [Node; 3] {
     let nodes = [(); 3].map(|()| Node::new());
     let all = nodes.each_ref();
     connect(&all);
@@ -144,17 +122,6 @@ fn trio() -> [Node; 3] {
 fn is_settled(status: &ReplicaStatus, followers: usize) -> bool {
     let is_level = |f: &&FollowerStatus| f.state == FollowerState::Replicating && f.lag == 0;
     status.quiesced && status.followers.iter().filter(is_level).count() == followers
-}
-
-fn put(group: &Group<List>, value: u64) {
-    until("a proposal", || group.propose(value, PATIENCE).unwrap().wait().ok());
-}
-
-fn snapshot(replica: &Replica) -> Index {
-    match replica.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait() {
-        Ok(SnapshotOutcome::Saved { index }) => index,
-        other => panic!("{other:?}"),
-    }
 }
 
 /// Waits until `problem` is the replica's main one in both its status and its summary, and returns its diagnosis.

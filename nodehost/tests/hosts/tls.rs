@@ -2,11 +2,10 @@
 
 mod changes;
 mod files;
-mod pki;
+pub(crate) mod pki;
 mod refusals;
 mod reload;
 
-use crate::cluster::{Cluster, PATIENCE, config, until};
 use longboat::*;
 use parking_lot::Mutex;
 use std::io::Write;
@@ -14,13 +13,9 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
+use testkit::*;
 
 pub(crate) static LOG: Mutex<Vec<String>> = Mutex::new(Vec::new());
-
-/// A directory with valid files for hosts 1 to 3.
-pub(crate) fn certificates() -> TempDir {
-    pki::Authority::new().directory()
-}
 
 struct LogWriter;
 
@@ -64,9 +59,9 @@ impl Single {
     }
 
     fn with(options: HostOptions) -> Self {
-        let (id, data) = (unique_id(), TempDir::new().unwrap());
-        let host = NodeHost::builder(config(&data, id.0)).options(options).open().unwrap();
-        Self { id, host, files: TempDir::new().unwrap(), _data: data }
+        let (id, data) = (unique_id(), temp_dir());
+        let host = NodeHost::builder(host_config(&data, id.0)).options(options).open().unwrap();
+        Self { id, host, files: temp_dir(), _data: data }
     }
 
     /// Turns TLS on, with a certificate from the first of `trusted`.
@@ -77,8 +72,7 @@ impl Single {
     }
 
     fn introduce(&self, other: &Self) {
-        self.host.set_peer_address(other.id, other.host.local_address());
-        other.host.set_peer_address(self.id, self.host.local_address());
+        connect([&self.host, &other.host]);
     }
 
     /// Whether it has had the control and bulk lanes in both directions.
@@ -89,41 +83,42 @@ impl Single {
     /// Waits until one of its threads logs a warning with all of `words`.
     fn expect_warning(&self, words: &[&str]) {
         let thread = format!("lb{}-", self.id);
-        until(&format!("warning with {words:?}"), || is_logged(&[words, &[&thread]].concat()).then_some(()));
+        wait_for(&format!("warning with {words:?}"), || is_logged(&[words, &[&thread]].concat()));
     }
 }
 
-/// Retries, since a proposal can be lost with its connection.
-fn write(cluster: &Cluster, host: usize) {
-    until("a write", || cluster.group(host, 1).propose(1, Duration::from_secs(1)).ok()?.wait().ok());
+/// Three hosts with one group, which require TLS with the files in `dir`.
+fn start_tls(dir: &std::path::Path) -> Groups {
+    let dir = dir.to_owned();
+    Groups::start_with(1, move |host| host.options.tls = Some(TlsOptions::in_dir(&dir, HostId(host.id))))
 }
 
 /// Waits until no host has a connection with previous settings.
-fn settle(cluster: &Cluster) {
-    let statuses = || cluster.hosts.iter().flatten().filter_map(NodeHost::tls_status);
-    until("the end of reconnecting", || statuses().all(|status| !status.reconnecting).then_some(()));
+fn settle(cluster: &Groups) {
+    let statuses = || cluster.iter().filter_map(NodeHost::tls_status);
+    wait_for("the end of reconnecting", || statuses().all(|status| !status.reconnecting));
 }
 
 /// Runs `work` while a client appends 0, 1, 2, ... and checks that every host ends with exactly the acknowledged values.
 /// `work` gets a function that waits for further writes.
-fn under_load(cluster: &Cluster, work: impl FnOnce(&dyn Fn())) {
+fn under_load(cluster: &Groups, work: impl FnOnce(&dyn Fn())) {
     let written = AtomicU64::new(0);
     let (running, stopped) = crossbeam_channel::bounded::<()>(0);
     std::thread::scope(|scope| {
-        let client = RetryingClient::<crate::machine::List>::new(cluster.hosts.iter().flatten().cloned(), GroupId(1));
+        let client = RetryingClient::<List>::new(cluster.iter().cloned(), GroupId(1));
         let (mut client, written) = (client.attempt_timeout(Duration::from_secs(1)), &written);
         scope.spawn(move || {
             while stopped.recv_timeout(Duration::from_millis(1)).is_err_and(|error| error.is_timeout()) {
-                client.execute(&written.load(Ordering::SeqCst), PATIENCE).unwrap();
+                client.execute(&written.load(Ordering::SeqCst), TIMEOUT).unwrap();
                 written.fetch_add(1, Ordering::SeqCst);
             }
         });
         let _running = running;
         work(&|| {
             let before = written.load(Ordering::SeqCst);
-            until("further writes", || (written.load(Ordering::SeqCst) > before + 2).then_some(()));
+            wait_for("further writes", || written.load(Ordering::SeqCst) > before + 2);
         });
     });
     let expected: Vec<_> = (0..written.into_inner()).collect();
-    (0..3).for_each(|host| assert_eq!(cluster.read(host, 1), expected));
+    (1..=3).for_each(|host| assert_eq!(cluster.read(host, 1), expected));
 }

@@ -1,29 +1,28 @@
 //! Crashes a backup and a restore at every file operation.
 
-use super::{Node, assert_names, back_up, patient, proceed, template};
-use crate::cluster::{PATIENCE, config};
-use crate::machine::List;
+use super::{Node, assert_names, back_up, patient, proceed};
 use longboat::driven::{backup_on, restore_on};
 use longboat::*;
 use longboat_io::sim::StoppingDisk;
 use longboat_io::{RealDisk, SharedDisk};
 use std::sync::Arc;
 use tempfile::TempDir;
+use testkit::*;
 
 /// Calls `attempt` with disks that stop after 0, 1, 2... changes, until one lasts. Returns the number of crashes.
 fn crash_everywhere(mut attempt: impl FnMut(&SharedDisk, &TempDir)) -> usize {
     let crashes = (0..).take_while(|changes| {
         let disk = StoppingDisk::new(Arc::new(RealDisk));
         disk.stop_after(*changes);
-        attempt(&(Arc::new(disk.clone()) as SharedDisk), &TempDir::new().unwrap());
+        attempt(&(Arc::new(disk.clone()) as SharedDisk), &temp_dir());
         disk.is_stopped()
     });
     crashes.count()
 }
 
 fn states(host: &NodeHost) -> Vec<u64> {
-    let groups = host.resume_all(&template(), |_, _| List::default()).groups;
-    groups.iter().flat_map(|group| group.read((), PATIENCE).unwrap().wait().unwrap()).collect()
+    let groups = host.resume_all(&group_config(0, 0), |_, _| List::default()).groups;
+    groups.iter().flat_map(|group| group.read((), TIMEOUT).unwrap().wait().unwrap()).collect()
 }
 
 #[test]
@@ -53,7 +52,8 @@ fn a_restore_that_crashed_at_any_step_is_finished_by_the_same_call_and_never_ope
     let crashes = crash_everywhere(|disk, dir| {
         // Small segments, because preparing them takes most of the steps and of the time.
         let (journal_segment_bytes, journal_bytes_max, payload_bytes_max) = (1 << 20, 16 << 20, 64 << 10);
-        let config = NodeHostConfig { journal_segment_bytes, journal_bytes_max, payload_bytes_max, ..config(dir, 1) };
+        let config =
+            NodeHostConfig { journal_segment_bytes, journal_bytes_max, payload_bytes_max, ..host_config(dir, 1) };
         let options = RestoreOptions::default();
         let error = restore_on(disk, &config, backup.path(), &options, &mut proceed).err();
         let error = error.inspect(|error| assert_names(error, dir));

@@ -1,13 +1,13 @@
 //! The manifest's format.
 
 use longboat::*;
-use tempfile::TempDir;
+use testkit::*;
 
 const FIXTURE: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-1");
 const FIXTURE_2: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-2");
 
 fn decode(bytes: &[u8]) -> Result<BackupManifest, String> {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     std::fs::write(dir.path().join("manifest"), bytes).unwrap();
     inspect_backup(&dir).map_err(|error| error.to_string()).inspect_err(|error| super::assert_names(error, &dir))
 }
@@ -58,7 +58,7 @@ fn an_invalid_manifest_with_a_valid_checksum_is_rejected() {
 
 #[test]
 fn an_oversized_manifest_is_rejected() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     std::fs::File::create(dir.path().join("manifest")).unwrap().set_len((256 << 20) + 1).unwrap();
     assert!(inspect_backup(&dir).unwrap_err().to_string().contains("exceeds the limit"));
 }

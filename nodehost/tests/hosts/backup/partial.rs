@@ -1,11 +1,10 @@
 //! Backups of a host that has only some of its cluster's groups.
 
-use super::{Node, assert_names, back_up, causes, connect, patient, proceed, template};
-use crate::cluster::{PATIENCE, config, until};
-use crate::machine::List;
+use super::{Node, assert_names, back_up, causes, connect, patient, proceed};
 use longboat::*;
 use std::time::Duration;
 use tempfile::TempDir;
+use testkit::*;
 
 const UNRESTORED: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/unrestored-1");
 
@@ -15,16 +14,11 @@ fn hosts_of(group: u64) -> [u64; 3] {
 }
 
 fn bootstrap(host: &NodeHost, group: u64, hosts: &[u64]) -> Result<Group<List>, StartError> {
-    let config = GroupConfig { group: GroupId(group), replica: ReplicaId(host.info().host.0), ..template() };
-    host.start_replica(
-        ReplicaStart::bootstrap(hosts.iter().map(|&id| (ReplicaId(id), HostId(id)))),
-        config,
-        List::default,
-    )
+    host.start_replica(testkit::bootstrap(hosts.to_vec()), group_config(group, host.info().host.0), List::default)
 }
 
 fn empty(id: u64) -> Node {
-    Node::resume(TempDir::new().unwrap(), id)
+    Node::resume(temp_dir(), id)
 }
 
 /// Five hosts and five groups, each of which holds its own ID.
@@ -41,7 +35,7 @@ fn five_hosts() -> [Node; 5] {
 }
 
 fn back_up_partly(node: &Node) -> (TempDir, BackupManifest) {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let manifest = node.host.backup(&dir, patient(), proceed).unwrap().manifest;
     (dir, manifest)
 }
@@ -60,7 +54,7 @@ fn groups_of_other_hosts_are_named_and_never_bootstrapped_until_another_backup_r
     assert!(!manifest.is_complete() && manifest.skipped[1].reason.contains("hosts 3, 4, 5"), "{manifest:?}");
     assert_eq!(verify_backup(&first, proceed).unwrap().manifest, manifest);
     drop(nodes);
-    let refused = restore_backup(&config(&TempDir::new().unwrap(), 3), &first, RestoreOptions::default(), proceed);
+    let refused = restore_backup(&host_config(&temp_dir(), 3), &first, RestoreOptions::default(), proceed);
     assert!(refused.unwrap_err().to_string().contains("lacks these groups: 2, 3"));
 
     let third = Node::restored(&first, 3, partial());
@@ -75,9 +69,9 @@ fn groups_of_other_hosts_are_named_and_never_bootstrapped_until_another_backup_r
     let mut rest = RestoreOptions::default();
     rest.groups = Some([GroupId(2), GroupId(3)].into());
     let nodes = [2, 3, 4].map(|id| {
-        let dir = TempDir::new().unwrap();
-        restore_backup(&config(&dir, id), &first, partial(), proceed).unwrap();
-        let report = restore_backup(&config(&dir, id), &second, rest.clone(), proceed).unwrap();
+        let dir = temp_dir();
+        restore_backup(&host_config(&dir, id), &first, partial(), proceed).unwrap();
+        let report = restore_backup(&host_config(&dir, id), &second, rest.clone(), proceed).unwrap();
         assert_eq!(report.unrestored, Vec::from_iter((1..=5).filter(|g| !hosts_of(*g).contains(&id)).map(GroupId)));
         Node::resume(dir, id)
     });
@@ -94,13 +88,13 @@ fn hosts_that_could_hide_a_group_make_the_backup_incomplete_until_they_answer() 
         node.put(id, id);
     }
     let [first, second] = nodes;
-    let (backup, down, mut options) = (TempDir::new().unwrap(), second.close(), patient());
+    let (backup, down, mut options) = (temp_dir(), second.close(), patient());
     options.barrier_timeout = Duration::from_millis(300);
     let manifest = until("group 1", || {
         Some(first.host.backup(&backup, options.clone(), proceed).unwrap().manifest).filter(|m| m.skipped.is_empty())
     });
     assert!(!manifest.is_complete() && manifest.unreachable == [HostId(2)], "{manifest:?}");
-    let refused = restore_backup(&config(&TempDir::new().unwrap(), 1), &backup, RestoreOptions::default(), proceed);
+    let refused = restore_backup(&host_config(&temp_dir(), 1), &backup, RestoreOptions::default(), proceed);
     assert!(matches!(refused, Err(BackupError::Unreachable(_))), "{refused:?}");
 
     let nodes = [first, Node::resume(down, 2)];
@@ -117,14 +111,14 @@ fn an_unrestored_group_is_named_by_later_backups_until_it_is_abandoned() {
     options.groups = Some([GroupId(1)].into());
     let node = Node::restored(&back_up(&Node::with_groups(2).host), 1, options);
     assert_eq!(causes(&back_up_partly(&node).1), [(2, SkipCause::Missing)]);
-    let own = config(&node.dir, 1);
+    let own = host_config(&node.dir, 1);
     assert!(abandon_groups(&own, [GroupId(2)]).unwrap_err().to_string().contains("in use"));
     let dir = node.close();
     assert!(matches!(abandon_groups(&own, [1, 2].map(GroupId)), Err(BackupError::NotUnrestored(GroupId(1)))));
     assert_eq!(abandon_groups(&own, [GroupId(2)]).unwrap(), []);
     let node = Node::resume(dir, 1);
     back_up(&node.host);
-    assert_eq!(bootstrap(&node.host, 2, &[1]).unwrap().read((), PATIENCE).unwrap().wait(), Ok(vec![]));
+    assert_eq!(bootstrap(&node.host, 2, &[1]).unwrap().read((), TIMEOUT).unwrap().wait(), Ok(vec![]));
 }
 
 #[test]
@@ -132,7 +126,7 @@ fn the_version_1_list_of_unrestored_groups_is_read_and_a_corrupt_one_keeps_the_h
     let dir = empty(1).close();
     let file = dir.path().join("unrestored");
     std::fs::write(&file, &UNRESTORED[..UNRESTORED.len() - 2]).unwrap();
-    assert_names(NodeHost::open(config(&dir, 1)).unwrap_err(), &file);
+    assert_names(NodeHost::open(host_config(&dir, 1)).unwrap_err(), &file);
     std::fs::write(&file, UNRESTORED).unwrap();
     assert_eq!(Node::resume(dir, 1).host.unrestored_groups(), [2, 7, 65_536].map(GroupId));
 }

@@ -1,65 +1,29 @@
 //! Requests and handles of a deleted cursor do not affect the one that replaces it.
-
-use super::machines::Plain;
 use super::{GROUP, created, expect, kinds, next, put, single};
-use crate::cluster::{PATIENCE, config, members, until};
-use crate::machine::List;
 use crate::older_store::older_store;
 use longboat::bytes::Bytes;
 use longboat::*;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tempfile::TempDir;
+use testkit::*;
 
 const NAME: &str = "stalled-feed";
 /// The host without a replica.
-const CONSUMER: HostId = HostId(4);
+const CONSUMER: u64 = 4;
 
 #[derive(Default)]
-struct Links {
-    inboxes: BTreeMap<HostId, TransportInbox>,
+struct Link {
     /// The consumer's next frame that names the cursor stalls its link.
     is_armed: bool,
     /// The other end of the stalled link, and the frames that wait on it.
-    stalled: Option<(HostId, Vec<Bytes>)>,
-}
-
-struct Port(HostId, Arc<Mutex<Links>>);
-
-impl CustomTransport for Port {
-    fn start(&self, inbox: TransportInbox) -> std::io::Result<()> {
-        self.1.lock().inboxes.insert(self.0, inbox);
-        Ok(())
-    }
-
-    fn send(&self, to: HostId, _: TrafficClass, frame: Bytes) -> Result<(), SendError> {
-        let links = &mut *self.1.lock();
-        if self.0 == CONSUMER && links.is_armed && frame.windows(NAME.len()).any(|bytes| bytes == NAME.as_bytes()) {
-            (links.is_armed, links.stalled) = (false, Some((to, Vec::new())));
-        }
-        match &mut links.stalled {
-            Some((end, frames)) if (self.0, to) == (CONSUMER, *end) => frames.push(frame),
-            _ => drop(links.inboxes.get(&to).ok_or(SendError::Unreachable)?.deliver(self.0, frame)),
-        }
-        Ok(())
-    }
-
-    fn knows(&self, host: HostId) -> bool {
-        (1..=CONSUMER.0).contains(&host.0)
-    }
-
-    fn close(&self) {
-        self.1.lock().inboxes.remove(&self.0);
-    }
+    stalled: Option<(u64, Vec<Bytes>)>,
 }
 
 /// A group on three hosts, and a consumer's host.
 struct Stalling {
-    hosts: Vec<NodeHost>,
-    links: Arc<Mutex<Links>>,
-    _dirs: [TempDir; 4],
+    hosts: Hosts,
+    link: Arc<Mutex<Link>>,
 }
 
 impl Stalling {
@@ -68,40 +32,47 @@ impl Stalling {
     }
 
     fn start_on(prepare_store: fn(&NodeHostConfig)) -> Self {
-        let (links, dirs) = (Arc::<Mutex<Links>>::default(), [(); 4].map(|()| TempDir::new().unwrap()));
-        let open = |(dir, id)| {
-            prepare_store(&config(dir, id));
-            let port = Arc::new(Port(HostId(id), Arc::clone(&links)));
-            NodeHost::builder(config(dir, id)).transport(port).open().unwrap()
-        };
-        let hosts: Vec<NodeHost> = dirs.iter().zip(1..).map(open).collect();
-        // Only makes the hosts known: a custom transport uses no addresses.
-        members().into_values().for_each(|peer| hosts[3].set_peer_address(peer, hosts[3].local_address()));
-        for (host, replica) in hosts.iter().zip(members().into_keys()) {
-            let config = GroupConfig { group: GROUP, replica, ..GroupConfig::default() };
-            host.start_replica(ReplicaStart::bootstrap(members()), config, List::default).unwrap();
+        let hosts = Hosts::in_memory(4, move |host| {
+            prepare_store(&host.config);
+            host.is_introduced = false;
+        });
+        let link = Arc::<Mutex<Link>>::default();
+        let cluster = Self { hosts, link: Arc::clone(&link) };
+        cluster.hosts.network().intercept(move |from, to, frame| {
+            let link = &mut *link.lock();
+            if from == CONSUMER && link.is_armed && frame.windows(NAME.len()).any(|bytes| bytes == NAME.as_bytes()) {
+                (link.is_armed, link.stalled) = (false, Some((to, Vec::new())));
+            }
+            let stalled = link.stalled.as_mut().filter(|(end, _)| (from, to) == (CONSUMER, *end));
+            stalled.map(|(_, frames)| frames.push(frame.clone())).is_some()
+        });
+        for id in 1..=3 {
+            // Only makes the host known: a custom transport uses no addresses.
+            add_absent_peer(&cluster.hosts[CONSUMER], id);
+            let config = GroupConfig { group: GROUP, replica: ReplicaId(id), ..GroupConfig::default() };
+            cluster.hosts[id].start_replica(bootstrap(1..=3), config, List::default).unwrap();
         }
-        let cluster = Self { hosts, links, _dirs: dirs };
         put(&cluster.group(), 100);
         cluster
     }
 
     fn group(&self) -> Group<List> {
-        self.hosts[0].group(GROUP).unwrap()
+        self.hosts[1].group(GROUP).unwrap()
     }
 
     fn cursor(&self) -> Cursor {
-        self.hosts[3].cursor(GROUP, NAME).unwrap()
+        self.hosts[CONSUMER].cursor(GROUP, NAME).unwrap()
     }
 
     /// Delivers the stalled request, and waits until its entry is applied.
     fn release(&self) {
-        let before = until("a read index", || self.group().read_index(PATIENCE).unwrap().wait().ok());
-        let mut links = self.links.lock();
-        let (to, frames) = links.stalled.take().expect("a request has stalled");
-        frames.into_iter().for_each(|frame| links.inboxes[&to].deliver(CONSUMER, frame).unwrap());
-        drop(links);
-        until("the late entry", || (self.group().info().applied > before).then_some(()));
+        let before = until("a read index", || self.group().read_index(TIMEOUT).unwrap().wait().ok());
+        // The lock keeps later frames behind these.
+        let mut link = self.link.lock();
+        let (to, frames) = link.stalled.take().expect("a request has stalled");
+        frames.into_iter().for_each(|frame| self.hosts.network().deliver(CONSUMER, to, frame));
+        drop(link);
+        wait_for("the late entry", || self.group().info().applied > before);
     }
 }
 
@@ -109,14 +80,14 @@ impl Stalling {
 fn a_late_delete_spares_the_new_cursor() {
     let cluster = Stalling::start();
     let cursor = cluster.cursor();
-    cursor.create(CursorOptions::default(), PATIENCE).wait().unwrap();
-    cluster.links.lock().is_armed = true;
-    cursor.delete(PATIENCE).wait().unwrap();
-    cursor.create(CursorOptions::default(), PATIENCE).wait().unwrap();
+    cursor.create(CursorOptions::default(), TIMEOUT).wait().unwrap();
+    cluster.link.lock().is_armed = true;
+    cursor.delete(TIMEOUT).wait().unwrap();
+    cursor.create(CursorOptions::default(), TIMEOUT).wait().unwrap();
     put(&cluster.group(), 1);
     cluster.release();
     put(&cluster.group(), 2);
-    let page = cursor.read(None, 10, PATIENCE).wait();
+    let page = cursor.read(None, 10, TIMEOUT).wait();
     assert_eq!(page.map(kinds), Ok(vec![ChangeKind::Command(1), ChangeKind::Command(2)]));
 }
 
@@ -124,46 +95,46 @@ fn a_late_delete_spares_the_new_cursor() {
 fn without_generations_a_delete_that_may_still_arrive_reports_no_success() {
     let cluster = Stalling::start_on(|config| older_store(config, 1));
     let cursor = cluster.cursor();
-    cursor.create(CursorOptions::default(), PATIENCE).wait().unwrap();
-    cluster.links.lock().is_armed = true;
+    cursor.create(CursorOptions::default(), TIMEOUT).wait().unwrap();
+    cluster.link.lock().is_armed = true;
     until("a stalled request", || {
         let deleted = cursor.delete(Duration::from_secs(3)).wait();
         assert!(matches!(deleted, Err(StreamError::Timeout { .. })), "{deleted:?}");
-        cluster.links.lock().stalled.is_some().then_some(())
+        cluster.link.lock().stalled.is_some().then_some(())
     });
     cluster.release();
-    assert_eq!(cluster.hosts[0].cursors(GROUP, PATIENCE).wait(), Ok(Vec::new()));
+    assert_eq!(cluster.hosts[1].cursors(GROUP, TIMEOUT).wait(), Ok(Vec::new()));
 }
 
 #[test]
 fn a_late_create_does_not_bring_back_a_deleted_cursor() {
     let cluster = Stalling::start();
     let cursor = cluster.cursor();
-    cluster.links.lock().is_armed = true;
-    cursor.create(CursorOptions::default(), PATIENCE).wait().unwrap();
-    cursor.delete(PATIENCE).wait().unwrap();
+    cluster.link.lock().is_armed = true;
+    cursor.create(CursorOptions::default(), TIMEOUT).wait().unwrap();
+    cursor.delete(TIMEOUT).wait().unwrap();
     cluster.release();
-    assert_eq!(cluster.hosts[0].cursors(GROUP, PATIENCE).wait(), Ok(Vec::new()));
-    cursor.create(CursorOptions::default(), PATIENCE).wait().unwrap();
+    assert_eq!(cluster.hosts[1].cursors(GROUP, TIMEOUT).wait(), Ok(Vec::new()));
+    cursor.create(CursorOptions::default(), TIMEOUT).wait().unwrap();
 }
 
 #[test]
 fn a_handle_of_the_old_cursor_reports_the_gap_once() {
-    let (host, group, _dir) = single::<Plain>();
+    let (host, group, _dir) = single::<List>();
     let [reader, streamer, acker] = [(); 3].map(|()| created(&host, NAME, CursorOptions::default()));
-    let old = reader.info(PATIENCE).wait().unwrap().position;
+    let old = reader.info(TIMEOUT).wait().unwrap().position;
     put(&group, 1);
     let other = host.cursor(GROUP, NAME).unwrap();
-    other.delete(PATIENCE).wait().unwrap();
-    let new = other.create(CursorOptions::default(), PATIENCE).wait().unwrap().position;
+    other.delete(TIMEOUT).wait().unwrap();
+    let new = other.create(CursorOptions::default(), TIMEOUT).wait().unwrap().position;
     put(&group, 2);
     let is_gap = |error| matches!(error, Some(StreamError::Gap(gap)) if (gap.after, gap.resume) == (old, Some(new)));
 
-    assert!(is_gap(reader.read::<u64>(None, 10, PATIENCE).wait().err()));
-    let page = reader.read(None, 10, PATIENCE).wait().unwrap();
-    assert!(is_gap(acker.ack(page.next, PATIENCE).wait().err()));
+    assert!(is_gap(reader.read::<u64>(None, 10, TIMEOUT).wait().err()));
+    let page = reader.read(None, 10, TIMEOUT).wait().unwrap();
+    assert!(is_gap(acker.ack(page.next, TIMEOUT).wait().err()));
     assert_eq!(kinds(page), [ChangeKind::Command(2)]);
-    let mut stream = streamer.changes(PATIENCE);
+    let mut stream = streamer.changes(TIMEOUT);
     assert!(is_gap(next(&mut stream).err()));
     expect(&mut stream, 2..3);
     stream.ack().wait().unwrap();
@@ -171,11 +142,11 @@ fn a_handle_of_the_old_cursor_reports_the_gap_once() {
 
 #[test]
 fn a_stream_reports_one_gap_if_another_handle_recreates_its_cursor() {
-    let (host, group, _dir) = single::<Plain>();
-    let mut stream = created(&host, NAME, CursorOptions::default()).changes(PATIENCE);
+    let (host, group, _dir) = single::<List>();
+    let mut stream = created(&host, NAME, CursorOptions::default()).changes(TIMEOUT);
     put(&group, 0);
     expect(&mut stream, 0..1);
-    host.cursor(GROUP, NAME).unwrap().delete(PATIENCE).wait().unwrap();
+    host.cursor(GROUP, NAME).unwrap().delete(TIMEOUT).wait().unwrap();
     created(&host, NAME, CursorOptions::default());
     put(&group, 1);
     assert!(matches!(next(&mut stream), Err(StreamError::Gap(Gap { resume: Some(_), .. }))));

@@ -13,7 +13,7 @@ in_both_modes!(
     a_peer_that_does_not_offer_gossip_receives_none,
 );
 
-fn a_new_host_needs_one_seed_and_no_change_on_the_others(mut hosts: Hosts) {
+fn a_new_host_needs_one_seed_and_no_change_on_the_others(mut hosts: Deployment) {
     hosts.start_three();
     let metadata = |port: &str| BTreeMap::from([("client".to_owned(), port.to_owned())]);
     let seed = hosts[3].local_address().into();
@@ -23,10 +23,10 @@ fn a_new_host_needs_one_seed_and_no_change_on_the_others(mut hosts: Hosts) {
     });
     hosts.expect_mesh(&[1, 2, 3, 4]);
     assert_eq!(hosts.expect(1, 4, |host| host.zone.as_deref() == Some("west")).metadata, metadata("6379"));
-    let joined = hosts[4].start_replica(ReplicaStart::Join, group(4), List::default).unwrap();
+    let joined = hosts[4].start_replica(ReplicaStart::Join, group_config(1, 4), List::default).unwrap();
     let first = hosts[1].replica(GroupId(1)).unwrap();
-    first.add_voter(ReplicaId(4), HostId(4), PATIENCE).unwrap().wait().unwrap();
-    assert!(until("read", || joined.read((), Duration::from_secs(2)).ok()?.wait().ok()).contains(&3));
+    first.add_voter(ReplicaId(4), HostId(4), TIMEOUT).unwrap().wait().unwrap();
+    assert!(read(&joined).contains(&3));
 
     let oversized = hosts[4].set_host_metadata(metadata(&"x".repeat(1_019)));
     assert!(matches!(oversized, Err(DiscoveryError::Metadata(_))), "{oversized:?}");
@@ -37,7 +37,7 @@ fn a_new_host_needs_one_seed_and_no_change_on_the_others(mut hosts: Hosts) {
     }
 }
 
-fn all_hosts_return_at_new_addresses_given_one_seed_that_resolves(mut hosts: Hosts) {
+fn all_hosts_return_at_new_addresses_given_one_seed_that_resolves(mut hosts: Deployment) {
     hosts.start_three();
     let old = [1, 2, 3].map(|slot| hosts.close(slot));
     let seeds = vec!["missing.test:7000".parse().unwrap(), old[0].into(), hosts.names.set("seed.test", &[old[2]])];
@@ -47,7 +47,7 @@ fn all_hosts_return_at_new_addresses_given_one_seed_that_resolves(mut hosts: Hos
     hosts.replicate(&[1, 2, 3]);
 }
 
-fn hosts_swap_addresses(mut hosts: Hosts) {
+fn hosts_swap_addresses(mut hosts: Deployment) {
     hosts.start_three();
     hosts.expect_mesh(&[1, 2, 3]);
     // First beside a host that stays, then with no correct address left. Neither needs a seed.
@@ -63,7 +63,7 @@ fn hosts_swap_addresses(mut hosts: Hosts) {
     (1..=3).for_each(|slot| assert_eq!(hosts[slot].info().dropped_fenced, 0));
 }
 
-fn a_restart_needs_no_seeds_and_silence_deletes_nothing(mut hosts: Hosts) {
+fn a_restart_needs_no_seeds_and_silence_deletes_nothing(mut hosts: Deployment) {
     hosts.start_three();
     let metadata = BTreeMap::from([("rack".to_owned(), "7".to_owned())]);
     hosts[3].set_host_metadata(metadata.clone()).unwrap();
@@ -79,7 +79,7 @@ fn a_restart_needs_no_seeds_and_silence_deletes_nothing(mut hosts: Hosts) {
     assert_eq!((absent.address, absent.connected, absent.metadata), (Some(old[2].into()), false, metadata));
 }
 
-fn a_static_address_wins(mut hosts: Hosts) {
+fn a_static_address_wins(mut hosts: Deployment) {
     hosts.open(1, |_| {});
     let (first, advertised) = (hosts[1].local_address(), hosts.names.set("elsewhere.test", &[]));
     hosts.open(2, |host| {
@@ -96,7 +96,7 @@ fn a_static_address_wins(mut hosts: Hosts) {
 }
 
 /// Such a peer's handshake lacks the advertised address, like that of an older build.
-fn a_peer_that_does_not_offer_gossip_receives_none(mut hosts: Hosts) {
+fn a_peer_that_does_not_offer_gossip_receives_none(mut hosts: Deployment) {
     hosts.open(3, |host| host.options.discovery.gossip = false);
     hosts.join(1, 3);
     hosts.join(2, 1);
@@ -105,7 +105,7 @@ fn a_peer_that_does_not_offer_gossip_receives_none(mut hosts: Hosts) {
     hosts.expect_mesh(&[1, 3]);
     hosts[1].set_host_metadata(BTreeMap::new()).unwrap();
     let before = hosts[2].info().transport.frames_received;
-    until("rounds of gossip", || (hosts[2].info().transport.frames_received > before + 20).then_some(()));
+    wait_for("rounds of gossip", || hosts[2].info().transport.frames_received > before + 20);
     assert_eq!(hosts[3].info().transport.frames_received, 0);
     assert_eq!((hosts.ids(2), hosts.ids(3)), (vec![1, 2], vec![1, 3]));
     assert!(matches!(hosts[3].retire_host(HostId(1)), Err(DiscoveryError::GossipOff)));
@@ -127,7 +127,7 @@ fn relay(listener: TcpListener, target: SocketAddr) -> Arc<Mutex<Vec<TcpStream>>
     kept
 }
 
-fn a_host_moves_although_its_old_connections_stay_open(mut hosts: Hosts) {
+fn a_host_moves_although_its_old_connections_stay_open(mut hosts: Deployment) {
     hosts.open(1, |_| {});
     let (listener, seed) = (TcpListener::bind("127.0.0.1:0").unwrap(), hosts[1].local_address().into());
     let advertised = listener.local_addr().unwrap().into();

@@ -1,7 +1,6 @@
 //! Who may use a host ID: duplicates, wiped hosts, retired hosts and strangers.
 
 use super::*;
-use std::path::Path;
 
 in_both_modes!(
     a_duplicate_id_does_not_fence_its_owner_while_that_is_down,
@@ -11,7 +10,7 @@ in_both_modes!(
     a_retired_host_stays_out_when_it_returns,
 );
 
-fn a_duplicate_id_does_not_fence_its_owner_while_that_is_down(mut hosts: Hosts) {
+fn a_duplicate_id_does_not_fence_its_owner_while_that_is_down(mut hosts: Deployment) {
     hosts.start_three();
     hosts.expect_mesh(&[1, 2, 3]);
     let (owner, address) = (hosts[2].info().store, hosts.close(2));
@@ -30,12 +29,12 @@ fn a_duplicate_id_does_not_fence_its_owner_while_that_is_down(mut hosts: Hosts) 
     hosts.replicate(&[1, 2, 3]);
 }
 
-fn a_store_that_was_met_before_gossip_keeps_its_id(mut hosts: Hosts) {
+fn a_store_that_was_met_before_gossip_keeps_its_id(mut hosts: Deployment) {
     (1..=2).for_each(|slot| hosts.open(slot, |host| host.options.discovery.gossip = false));
     hosts[1].set_peer_address(HostId(2), hosts[2].local_address());
     hosts[2].set_peer_address(HostId(1), hosts[1].local_address());
     hosts.replicate(&[1, 2]);
-    until("table of stores", || hosts.dirs[&1].path().join("peers").exists().then_some(()));
+    wait_for("table of stores", || hosts.dirs[&1].path().join("peers").exists());
     let owner = hosts[2].info().store;
     (1..=2).for_each(|slot| _ = hosts.close(slot));
     hosts.open(1, |_| {});
@@ -45,7 +44,7 @@ fn a_store_that_was_met_before_gossip_keeps_its_id(mut hosts: Hosts) {
     hosts.replicate(&[1, 2]);
 }
 
-fn a_new_store_needs_approval_only_at_a_new_address(mut hosts: Hosts) {
+fn a_new_store_needs_approval_only_at_a_new_address(mut hosts: Deployment) {
     hosts.start_three();
     hosts.expect_mesh(&[1, 2, 3]);
     let (address, seed) = (hosts.close(2), hosts[1].local_address().into());
@@ -63,30 +62,18 @@ fn a_new_store_needs_approval_only_at_a_new_address(mut hosts: Hosts) {
     hosts.open(3, |_| {});
     hosts.expect_mesh(&[1, 22, 3]);
     for slot in [1, 3] {
-        until("new store", || (hosts[slot].peer_store(HostId(2)) == Some(store)).then_some(()));
+        wait_for("new store", || hosts[slot].peer_store(HostId(2)) == Some(store));
         assert_eq!(hosts.expect(slot, 2, |_| true).conflict, None);
     }
 }
 
-fn copy(from: &Path, to: &Path) {
-    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            std::fs::create_dir(&target).unwrap();
-            copy(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
-        }
-    }
-}
-
-fn a_copied_directory_does_not_displace_a_running_host(mut hosts: Hosts) {
+fn a_copied_directory_does_not_displace_a_running_host(mut hosts: Deployment) {
     hosts.open(1, |_| {});
     hosts.join(2, 1);
     hosts.expect_mesh(&[1, 2]);
     hosts.close(2);
-    hosts.dirs.insert(12, TempDir::new().unwrap());
-    copy(hosts.dirs[&2].path(), hosts.dirs[&12].path());
+    hosts.dirs.insert(12, temp_dir());
+    copy_dir(hosts.dirs[&2].path(), hosts.dirs[&12].path());
     hosts.open(2, |_| {});
     hosts.expect_mesh(&[1, 2]);
     hosts.open(12, |_| {});
@@ -94,7 +81,7 @@ fn a_copied_directory_does_not_displace_a_running_host(mut hosts: Hosts) {
     assert_eq!(hosts.expect(1, 2, |host| host.connected).address, Some(hosts[2].local_address().into()));
 }
 
-fn a_retired_host_stays_out_when_it_returns(mut hosts: Hosts) {
+fn a_retired_host_stays_out_when_it_returns(mut hosts: Deployment) {
     hosts.start_three();
     hosts.join(4, 1);
     hosts.expect_mesh(&[1, 2, 3, 4]);
@@ -123,7 +110,7 @@ fn a_retired_host_stays_out_when_it_returns(mut hosts: Hosts) {
 
 #[test]
 fn a_stranger_needs_a_certificate_of_the_deployment() {
-    let mut hosts = Hosts::new(true);
+    let mut hosts = Deployment::new(true);
     hosts.open(1, |host| host.options.tls = host.options.tls.take().map(|tls| tls.with_mode(TlsMode::Dial)));
     let first = hosts[1].local_address();
     let stranger = |host: &mut Settings| {
@@ -135,12 +122,12 @@ fn a_stranger_needs_a_certificate_of_the_deployment() {
         stranger(host);
         (host.options.tls, host.options.discovery.insecure) = (None, true);
     });
-    let other_ca = certificates(hosts.deployment_id);
+    let other_ca = Authority::new().directory_for(5, hosts.deployment_id);
     hosts.open(3, |host| {
         stranger(host);
         host.options.tls = Some(TlsOptions::in_dir(&other_ca, HostId(3)));
     });
-    let other_deployment = certificates(1);
+    let other_deployment = Authority::new().directory_for(5, 1);
     hosts.open(4, |host| {
         stranger(host);
         (host.config.deployment_id, host.options.tls) = (1, Some(TlsOptions::in_dir(&other_deployment, HostId(4))));

@@ -8,7 +8,7 @@ fn localhost(address: SocketAddr) -> Address {
     format!("localhost:{}", address.port()).parse().unwrap()
 }
 
-fn localhost_works_for_peers_seeds_and_the_advertised_address(mut hosts: Hosts) {
+fn localhost_works_for_peers_seeds_and_the_advertised_address(mut hosts: Deployment) {
     hosts.open(1, |_| {});
     let first = hosts.close(1);
     hosts.open(1, |host| {
@@ -29,9 +29,9 @@ fn localhost_works_for_peers_seeds_and_the_advertised_address(mut hosts: Hosts) 
     }
 }
 
-fn a_name_is_resolved_again_on_reconnect(mut hosts: Hosts) {
+fn a_name_is_resolved_again_on_reconnect(mut hosts: Deployment) {
     let address = |id| format!("host-{id}.test:7000").parse().unwrap();
-    let open = |hosts: &mut Hosts, slot| {
+    let open = |hosts: &mut Deployment, slot| {
         hosts.open(slot, |host| {
             (host.options.discovery.gossip, host.options.transport) = (false, TransportOptions::default());
             host.options.discovery.peers = (1..=3).map(|id| (HostId(id), address(id))).collect();
@@ -72,7 +72,7 @@ fn a_lookup_that_hangs_or_panics_delays_neither_other_names_nor_closing() {
         }
     }
 
-    let (mut hosts, (_release, blocked)) = (Hosts::new(false), crossbeam_channel::bounded(0));
+    let (mut hosts, (_release, blocked)) = (Deployment::new(false), crossbeam_channel::bounded(0));
     let resolver = Arc::new(Faulty(hosts.names.clone(), blocked, AtomicU64::new(0)));
     hosts.open(1, |_| {});
     let seed = hosts.names.set("seed.test", &[hosts[1].local_address()]);

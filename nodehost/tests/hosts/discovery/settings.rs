@@ -5,7 +5,7 @@ use super::*;
 const SAMPLE: &str = include_str!("../../../../fuzz/corpus/config_file/discovery.toml");
 
 fn load(text: &str) -> Result<ConfigFile, String> {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let path = dir.path().join("host.toml");
     std::fs::write(&path, text).unwrap();
     ConfigFile::load(&path).map_err(|error| error.to_string().replace(path.to_str().unwrap(), ""))
@@ -45,7 +45,7 @@ fn an_invalid_setting_is_reported_with_its_line() {
 
 #[test]
 fn a_wildcard_listen_address_needs_an_advertised_one() {
-    let mut hosts = Hosts::new(false);
+    let mut hosts = Deployment::new(false);
     let error = hosts.try_open(1, |host| host.config.listen_address = "0.0.0.0:0".parse().unwrap()).unwrap_err();
     assert!(matches!(error, OpenError::Config(error) if error.field == "discovery.advertised_address"));
     assert_eq!(std::fs::read_dir(&hosts.dirs[&1]).unwrap().count(), 0);
@@ -53,7 +53,7 @@ fn a_wildcard_listen_address_needs_an_advertised_one() {
 
 #[test]
 fn a_failed_write_of_the_table_is_retried_and_a_corrupt_table_is_reported() {
-    let mut hosts = Hosts::new(false);
+    let mut hosts = Deployment::new(false);
     hosts.open(1, |_| {});
     let (file, obstacle) = (hosts.dirs[&1].path().join("hosts"), hosts.dirs[&1].path().join("hosts.tmp"));
     std::fs::create_dir(&obstacle).unwrap();
@@ -63,7 +63,7 @@ fn a_failed_write_of_the_table_is_retried_and_a_corrupt_table_is_reported() {
     assert!(matches!(hosts[1].retire_host(HostId(3)), Err(DiscoveryError::Io(_))));
     hosts.expect(2, 3, |host| host.retired);
     std::fs::remove_dir(&obstacle).unwrap();
-    until("table", || file.exists().then_some(()));
+    wait_for("table", || file.exists());
 
     hosts.close(1);
     std::fs::write(&file, &std::fs::read(&file).unwrap()[..20]).unwrap();

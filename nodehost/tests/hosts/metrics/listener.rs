@@ -1,29 +1,27 @@
 //! The HTTP listener: its answers, its limits and its shutdown.
 
 use super::{connect, get, listening, open, response, send, start_alone, start_without_quorum};
-use crate::cluster::{PATIENCE, config, until};
-use crate::machine::List;
 use longboat::*;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use tempfile::TempDir;
+use testkit::*;
 
 fn is_closed(mut socket: &TcpStream) -> bool {
     socket.read(&mut [0]).map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |count| count == 0)
 }
 
 fn await_readiness(address: SocketAddr, status: u16, body: &str) {
-    until(body, || (get(address, "/readyz") == (status, format!("{body}\n"))).then_some(()));
+    wait_for(body, || get(address, "/readyz") == (status, format!("{body}\n")));
 }
 
 #[test]
 fn probes_follow_the_state_of_the_host() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let host = open(&dir, 1, listening());
     let address = host.metrics_address().unwrap();
     start_alone(&host, 1, List::default());
     await_readiness(address, 200, "ok");
-    let _ = host.drain(PATIENCE / 600);
+    let _ = host.drain(TIMEOUT / 600);
     await_readiness(address, 503, "draining");
     assert!(get(address, "/metrics").1.contains("\nlongboat_host_draining 1\n"));
     host.undrain();
@@ -33,9 +31,9 @@ fn probes_follow_the_state_of_the_host() {
     assert_eq!(get(address, "/healthz"), (200, "ok\n".to_owned()));
 
     // The request keeps the host closing until its replica is stopped.
-    let _pending = group.read((), PATIENCE * 2).unwrap();
+    let _pending = group.read((), TIMEOUT * 2).unwrap();
     std::thread::scope(|scope| {
-        scope.spawn(|| host.close(PATIENCE * 2).unwrap());
+        scope.spawn(|| host.close(TIMEOUT * 2).unwrap());
         await_readiness(address, 503, "closing");
         assert_eq!(get(address, "/healthz").0, 200);
         host.stop_replica(GroupId(2)).unwrap();
@@ -46,7 +44,7 @@ fn probes_follow_the_state_of_the_host() {
 
 #[test]
 fn bad_requests_are_rejected_and_split_ones_are_served() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let host = open(&dir, 1, listening());
     let address = host.metrics_address().unwrap();
     let status = |request: &[u8]| response(send(address, request)).0;
@@ -67,7 +65,7 @@ fn bad_requests_are_rejected_and_split_ones_are_served() {
 
 #[test]
 fn the_fuzz_corpus_is_answered() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let host = open(&dir, 1, listening());
     for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus/http_request")).unwrap() {
         // Completes a partial request.
@@ -79,7 +77,7 @@ fn the_fuzz_corpus_is_answered() {
 
 #[test]
 fn slow_clients_block_neither_probes_nor_close() {
-    let (dir, mut options) = (TempDir::new().unwrap(), listening());
+    let (dir, mut options) = (temp_dir(), listening());
     options.metrics.connections_max = 4;
     let host = open(&dir, 1, options);
     let address = host.metrics_address().unwrap();
@@ -87,13 +85,13 @@ fn slow_clients_block_neither_probes_nor_close() {
     assert!(slow[..16].iter().all(is_closed), "the oldest connections make way");
     assert_eq!([get(address, "/healthz").0, get(address, "/readyz").0, get(address, "/metrics").0], [200; 3]);
     let (_unread, idle) = (send(address, "GET /metrics HTTP/1.1\r\n\r\n"), connect(address));
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
     assert!(slow.iter().chain([&idle]).all(is_closed));
 }
 
 #[test]
 fn a_connection_is_closed_at_its_deadline() {
-    let (dir, mut options) = (TempDir::new().unwrap(), listening());
+    let (dir, mut options) = (temp_dir(), listening());
     options.metrics.request_timeout_ms = 10;
     let host = open(&dir, 1, options);
     assert!(is_closed(&connect(host.metrics_address().unwrap())));
@@ -101,7 +99,7 @@ fn a_connection_is_closed_at_its_deadline() {
 
 #[test]
 fn dropping_the_last_handle_closes_the_host_during_scrapes() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     for _ in 0..3 {
         let host = open(&dir, 1, listening());
         let address = host.metrics_address().unwrap();
@@ -114,7 +112,7 @@ fn dropping_the_last_handle_closes_the_host_during_scrapes() {
 
 #[test]
 fn bad_settings_are_refused_before_anything_is_created() {
-    let (dir, taken) = (TempDir::new().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (dir, taken) = (temp_dir(), TcpListener::bind("127.0.0.1:0").unwrap());
     let (address, path) = (taken.local_addr().unwrap(), dir.path().join("host.toml"));
     let load = |metrics: &str| {
         std::fs::write(&path, format!("[host]\nhost_id = 1\ndata_dir = \"data\"\n[metrics]\n{metrics}")).unwrap();
@@ -125,7 +123,7 @@ fn bad_settings_are_refused_before_anything_is_created() {
 
     let options = load(&format!("listen_address = \"{address}\"\nrequest_timeout_ms = \"3s\"")).unwrap().options;
     assert_eq!(options.metrics.request_timeout_ms, 3_000);
-    let error = NodeHost::builder(config(&dir, 1)).options(options).open().unwrap_err();
+    let error = NodeHost::builder(host_config(&dir, 1)).options(options).open().unwrap_err();
     assert!(matches!(error, OpenError::Metrics { .. }) && error.to_string().contains(&address.to_string()), "{error}");
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1);
 }

@@ -1,17 +1,16 @@
 //! The metrics, alert rules and dashboard, checked by `promtool` and a Prometheus server on loopback.
 
-use super::{get, listening, open};
-use crate::cluster::{PATIENCE, members, until};
-use crate::machine::List;
+use super::{get, listening};
 use longboat::*;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
+use testkit::*;
 
 const ALERTS: &str = include_str!("../../../../monitoring/alerts.yml");
 const ALERT_TESTS: &str = include_str!("../../../../monitoring/alerts.test.yml");
@@ -45,49 +44,34 @@ fn names(text: &str) -> BTreeSet<&str> {
 }
 
 /// Three hosts with TLS and listeners, which share one group.
-struct Hosts {
-    hosts: Vec<NodeHost>,
-    groups: Vec<Group<List>>,
-    _dirs: Vec<TempDir>,
+fn start() -> Groups {
+    let certificates = crate::tls::pki::Authority::new().directory();
+    let hosts = Hosts::start(3, move |host| {
+        host.options = listening();
+        host.options.tls = Some(TlsOptions::in_dir(&certificates, HostId(host.id)));
+    });
+    let cluster = Groups { template: GroupConfig::default(), ..Groups::new(hosts, Hosts::machine) }.with_groups(1);
+    work(&cluster);
+    cluster
 }
 
-impl Hosts {
-    fn start() -> Self {
-        let (certificates, dirs) = (crate::tls::certificates(), (0..3).map(|_| TempDir::new().unwrap()));
-        let (dirs, mut hosts, mut groups) = (Vec::from_iter(dirs), Vec::new(), Vec::new());
-        for (dir, id) in dirs.iter().zip(1..) {
-            let mut options = listening();
-            options.tls = Some(TlsOptions::in_dir(&certificates, HostId(id)));
-            hosts.push(open(dir, id, options));
-        }
-        for (host, id) in hosts.iter().zip(1..) {
-            hosts.iter().for_each(|peer| host.set_peer_address(peer.info().host, peer.local_address()));
-            let config = GroupConfig { group: GroupId(1), replica: ReplicaId(id), ..Default::default() };
-            groups.push(host.start_replica(ReplicaStart::bootstrap(members()), config, List::default).unwrap());
-        }
-        let started = Self { hosts, groups, _dirs: dirs };
-        started.work();
-        started
-    }
-
-    /// Proposes and reads on each host.
-    fn work(&self) {
-        for group in &self.groups {
-            until("proposal", || group.propose(1, PATIENCE).unwrap().wait().ok());
-            group.read((), PATIENCE).unwrap().wait().unwrap();
-        }
+/// Proposes and reads on each host.
+fn work(cluster: &Groups) {
+    for id in 1..=3 {
+        write(&cluster.group(id, 1), 1);
+        cluster.read(id, 1);
     }
 }
 
 struct Prometheus {
-    process: Child,
+    process: Process,
     dir: TempDir,
 }
 
 impl Prometheus {
     /// Scrapes `targets` every second. Alerts fire without their delay, which `promtool test rules` covers.
     fn start(targets: &[String]) -> Self {
-        let dir = TempDir::new().unwrap();
+        let dir = temp_dir();
         let rules: Vec<_> = ALERTS.lines().filter(|line| !line.trim_start().starts_with("for:")).collect();
         fs::write(dir.path().join("alerts.yml"), rules.join("\n")).unwrap();
         let config = format!(
@@ -102,23 +86,17 @@ impl Prometheus {
             .stderr(File::create(dir.path().join("log")).unwrap())
             .spawn()
             .expect(MISSING);
-        Self { process, dir }
+        Self { process: Process(process), dir }
     }
 
     /// Waits until the server is ready, and returns the address from its log.
     fn address(&mut self) -> SocketAddr {
         until("Prometheus", || {
             let log = fs::read_to_string(self.dir.path().join("log")).unwrap();
-            assert!(self.process.try_wait().unwrap().is_none(), "{log}");
+            assert!(self.process.0.try_wait().unwrap().is_none(), "{log}");
             let line = log.lines().find(|line| line.contains("\"Listening on\"") && log.contains("Server is ready"))?;
             line.split(' ').find_map(|field| field.strip_prefix("address=")?.parse().ok())
         })
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        let _ = (self.process.kill(), self.process.wait());
     }
 }
 
@@ -144,8 +122,8 @@ fn await_data(server: SocketAddr, query: &str, meanwhile: impl Fn()) {
 
 #[test]
 fn the_text_passes_promtool_and_has_the_documented_metrics() {
-    let (hosts, file) = (Hosts::start(), tempfile::NamedTempFile::new().unwrap());
-    let (_, text) = get(hosts.hosts[0].metrics_address().unwrap(), "/metrics");
+    let (hosts, file) = (start(), tempfile::NamedTempFile::new().unwrap());
+    let (_, text) = get(hosts[1].metrics_address().unwrap(), "/metrics");
     fs::write(&file, &text).unwrap();
     assert_eq!(promtool(&["check", "metrics"], file.reopen().unwrap()).trim(), "");
     assert_eq!(names(MANUAL), names(&text));
@@ -162,8 +140,8 @@ fn every_alert_fires_for_a_sick_host_and_none_for_a_healthy_one() {
 
 #[test]
 fn dashboard_queries_return_data_and_a_lost_host_fires_its_alerts() {
-    let mut hosts = Hosts::start();
-    let targets: Vec<_> = hosts.hosts.iter().map(|host| host.metrics_address().unwrap().to_string()).collect();
+    let mut hosts = start();
+    let targets: Vec<_> = hosts.iter().map(|host| host.metrics_address().unwrap().to_string()).collect();
     let mut prometheus = Prometheus::start(&targets);
     let server = prometheus.address();
 
@@ -173,16 +151,16 @@ fn dashboard_queries_return_data_and_a_lost_host_fires_its_alerts() {
     assert_eq!(queries.len(), DASHBOARD.matches("\"expr\"").count());
     for query in queries.iter().map(|target| target["expr"].as_str().unwrap()) {
         let query = query.replace("$instance", &targets.join("|")).replace("$__rate_interval", "1m");
-        await_data(server, &query, || hosts.work());
+        await_data(server, &query, || work(&hosts));
     }
 
     let firing = |alert: &str, labels: &str| format!(r#"ALERTS{{alertstate="firing",alertname=~"{alert}",{labels}}}"#);
     let outages = "Longboat(HostDown|PeerUnreachable|UnderReplicatedGroups|LeaderlessGroups)";
     await_data(server, &format!("absent({})", firing(outages, "")), || ());
-    hosts.hosts.pop().unwrap().abort().unwrap();
+    hosts.abort(3);
     await_data(server, &firing("LongboatHostDown", &format!("instance={:?}", targets[2])), || ());
     await_data(server, &firing("LongboatPeerUnreachable", r#"peer="3""#), || ());
     await_data(server, &firing("LongboatUnderReplicatedGroups", ""), || ());
-    hosts.hosts.pop().unwrap().abort().unwrap();
+    hosts.abort(2);
     await_data(server, &firing("LongboatLeaderlessGroups", &format!("instance={:?}", targets[0])), || ());
 }

@@ -1,22 +1,20 @@
 //! The values that a host reports.
 
 use super::{await_value, open, series, start_alone, start_without_quorum};
-use crate::cluster::{Cluster, PATIENCE, until};
-use crate::machine::List;
 use longboat::*;
 use std::time::Duration;
-use tempfile::TempDir;
+use testkit::*;
 
 #[test]
 fn each_request_is_counted_once_on_the_host_that_submitted_it() {
-    let cluster = Cluster::start(1, 0);
-    let at = (cluster.leader(1) + 1) % 3;
+    let cluster = Groups::start(1, 0);
+    let at = nth_after(cluster.leader(1), 1);
     let (host, group) = (cluster.host(at), cluster.group(at, 1));
-    let results = group.propose_batch(vec![7; 100], PATIENCE).unwrap().wait();
+    let results = group.propose_batch(vec![7; 100], TIMEOUT).unwrap().wait();
     let dropped = results.iter().filter(|result| result.is_err()).count() as u64;
     cluster.put(at, 1, 8);
-    group.read_batch([(); 5], PATIENCE).unwrap().wait();
-    group.read_index(PATIENCE).unwrap().wait().unwrap();
+    group.read_batch([(); 5], TIMEOUT).unwrap().wait();
+    group.read_index(TIMEOUT).unwrap().wait().unwrap();
     group.stale_read(()).unwrap();
 
     await_value(host, "proposal_duration_seconds_count", 101 - dropped);
@@ -27,38 +25,38 @@ fn each_request_is_counted_once_on_the_host_that_submitted_it() {
     assert!(activity.proposals.sum_micros > 0 && activity.fsyncs.count > 0 && activity.applies.count > 0);
     assert_eq!(serde_json::from_value::<Activity>(serde_json::to_value(&activity).unwrap()).unwrap(), activity);
 
-    let other = cluster.host((at + 1) % 3);
-    until("applied entries", || (other.activity().applied_entries > 101 - dropped).then_some(()));
+    let other = cluster.host(nth_after(at, 1));
+    wait_for("applied entries", || other.activity().applied_entries > 101 - dropped);
     assert_eq!(other.activity().proposals.count, 0);
 }
 
 #[test]
 fn latency_includes_the_wait_for_a_quorum() {
     const OUTAGE: Duration = Duration::from_millis(300);
-    let mut cluster = Cluster::start(1, 0);
-    cluster.close(1);
+    let mut cluster = Groups::start(1, 0);
     cluster.close(2);
-    until("loss of the leader", || cluster.group(0, 1).leader().is_none().then_some(()));
-    let read = cluster.group(0, 1).read((), PATIENCE).unwrap();
+    cluster.close(3);
+    wait_for("loss of the leader", || cluster.group(1, 1).leader().is_none());
+    let read = cluster.group(1, 1).read((), TIMEOUT).unwrap();
     std::thread::sleep(OUTAGE);
-    cluster.open(1);
+    cluster.open(2);
     read.wait().unwrap();
-    let reads = until("sample", || Some(cluster.host(0).activity().reads).filter(|r| r.count > 0 && r.sum_micros > 0));
+    let reads = until("sample", || Some(cluster.host(1).activity().reads).filter(|r| r.count > 0 && r.sum_micros > 0));
     assert!(u128::from(reads.sum_micros) >= OUTAGE.as_micros(), "{reads:?}");
     assert!(reads.buckets.contains(&(250_000, 0)), "{reads:?}");
 }
 
 #[test]
 fn refusals_and_failures_are_counted_by_cause() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let host = open(&dir, 1, HostOptions::default());
     let (group, soon) = (start_without_quorum(&host, 1), Duration::from_millis(20));
     assert!(group.propose_batch([1, 2, 3], soon).unwrap().wait().iter().all(Result::is_err));
     group.read((), soon).unwrap().wait().unwrap_err();
     group.read_batch(vec![(); 10_000_000], soon).unwrap_err();
-    let poisoned = start_alone(&host, 2, List { poison: Some(9), ..List::default() });
-    poisoned.propose(9, PATIENCE).unwrap().wait().unwrap_err();
-    poisoned.propose(1, PATIENCE).unwrap_err();
+    let poisoned = start_alone(&host, 2, List::failing_at(9));
+    poisoned.propose(9, TIMEOUT).unwrap().wait().unwrap_err();
+    poisoned.propose(1, TIMEOUT).unwrap_err();
 
     let values = series(&host);
     let failed = |cause: &str, operation: &str| {
@@ -77,13 +75,13 @@ fn refusals_and_failures_are_counted_by_cause() {
 
 #[test]
 fn recording_can_be_turned_off() {
-    let (dir, mut options) = (TempDir::new().unwrap(), HostOptions::default());
+    let (dir, mut options) = (temp_dir(), HostOptions::default());
     options.metrics.record_requests = false;
     let host = open(&dir, 1, options);
     let group = start_alone(&host, 1, List::default());
-    group.propose(1, PATIENCE).unwrap().wait().unwrap();
-    group.read((), PATIENCE).unwrap().wait().unwrap();
-    group.read_batch(vec![(); 10_000_000], PATIENCE).unwrap_err();
+    group.propose(1, TIMEOUT).unwrap().wait().unwrap();
+    group.read((), TIMEOUT).unwrap().wait().unwrap();
+    group.read_batch(vec![(); 10_000_000], TIMEOUT).unwrap_err();
     let a = host.activity();
     assert_eq!([a.proposals.count, a.reads.count, a.fsyncs.count, a.applied_entries, a.failed_reads], [0; 5]);
     assert!(!a.recording && !host.metrics().contains("_duration_"));
@@ -93,24 +91,24 @@ fn recording_can_be_turned_off() {
 
 #[test]
 fn a_lost_host_shows_in_groups_peers_lag_and_snapshots() {
-    let mut cluster = Cluster::start(1, 10);
+    let mut cluster = Groups::start(1, 10);
     let lost = cluster.leader(1);
     cluster.put(lost, 1, 0);
     cluster.close(lost);
     let leader = cluster.leader(1);
-    let (host, peer) = (cluster.host(leader).clone(), format!(r#"{{peer="{}"}}"#, lost + 1));
-    (1..=40).for_each(|value| _ = cluster.put(leader, 1, value));
+    let (host, peer) = (cluster.host(leader).clone(), format!(r#"{{peer="{}"}}"#, lost));
+    cluster.put_all(leader, 1, 1..=40);
     await_value(&host, "under_replicated_groups", 1);
     await_value(&host, &format!("peer_up{peer}"), 0);
     await_value(&host, &format!("peer_connected{peer}"), 0);
-    until("compaction", || (series(&host)[r#"snapshots_total{operation="save"}"#] > 0.0).then_some(()));
+    wait_for("compaction", || series(&host)[r#"snapshots_total{operation="save"}"#] > 0.0);
     let values = series(&host);
     assert!(values["elections_total"] >= 1.0 && values["elections_won_total"] >= 1.0, "{values:?}");
-    until("lag", || cluster.hosts.iter().flatten().find(|host| series(host)["follower_lag_max_entries"] >= 40.0));
+    until("lag", || cluster.iter().find(|host| series(host)["follower_lag_max_entries"] >= 40.0));
 
     cluster.open(lost);
     await_value(cluster.host(lost), r#"snapshots_total{operation="install"}"#, 1);
-    until("send", || cluster.hosts.iter().flatten().find(|h| series(h)[r#"snapshots_total{operation="send"}"#] > 0.0));
+    until("send", || cluster.iter().find(|h| series(h)[r#"snapshots_total{operation="send"}"#] > 0.0));
     await_value(&host, &format!("peer_up{peer}"), 1);
     await_value(&host, "under_replicated_groups", 0);
     await_value(&host, "follower_lag_max_entries", 0);
@@ -120,16 +118,16 @@ fn a_lost_host_shows_in_groups_peers_lag_and_snapshots() {
 #[test]
 fn series_do_not_grow_with_groups_and_a_scrape_wakes_none() {
     const GROUPS: u64 = 200;
-    let mut cluster = Cluster::start(0, 0);
-    let start = |cluster: &mut Cluster, groups: std::ops::RangeInclusive<u64>| {
-        for i in 0..3 {
+    let mut cluster = Groups::start(0, 0);
+    let start = |cluster: &mut Groups, groups: std::ops::RangeInclusive<u64>| {
+        for i in 1..=3 {
             let config =
                 |group| GroupConfig { election_timeout_ms: 5_000, quiesce_after_ms: 100, ..cluster.config(i, group) };
-            let spec = |group| (ReplicaStart::bootstrap(crate::cluster::members()), config(group), List::default());
+            let spec = |group| (bootstrap(1..=3), config(group), List::default());
             cluster.host(i).start_replicas(groups.clone().map(spec)).unwrap();
         }
-        (0..3).for_each(|i| await_value(cluster.host(i), "quiesced_replicas", *groups.end()));
-        let (named, others): (Vec<_>, Vec<_>) = series(cluster.host(0))
+        (1..=3).for_each(|i| await_value(cluster.host(i), "quiesced_replicas", *groups.end()));
+        let (named, others): (Vec<_>, Vec<_>) = series(cluster.host(1))
             .into_keys()
             .partition(|name| name.starts_with("hottest_group") || name.starts_with("unhealthy_group"));
         assert!(named.len() <= 20, "{named:?}");
@@ -138,8 +136,8 @@ fn series_do_not_grow_with_groups_and_a_scrape_wakes_none() {
     assert_eq!(start(&mut cluster, 1..=1), start(&mut cluster, 2..=GROUPS));
 
     // A woken group would stay awake for `quiesce_after_ms`. A starved host may wake some too, hence the retries.
-    until("series of scrapes that all find every group quiesced", || {
-        let is_quiesced = |i: usize| series(cluster.host(i % 3))["quiesced_replicas"] == GROUPS as f64;
-        (0..30).all(is_quiesced).then_some(())
+    wait_for("series of scrapes that all find every group quiesced", || {
+        let is_quiesced = |i: u64| series(cluster.host(i % 3 + 1))["quiesced_replicas"] == GROUPS as f64;
+        (0..30).all(is_quiesced)
     });
 }

@@ -1,27 +1,24 @@
 //! Replicas, snapshots and exports name a group's parent and children.
-
-use super::machines::{Counters, Kind, Shard};
-use super::shards::{CHILD, PARENT, Shards, TYPE, config};
+use super::shards::{CHILD, Kind, PARENT, Shards, TYPE, config};
 use super::survivors::lose_two_hosts;
 use super::with_counts;
-use crate::cluster::{PATIENCE, until};
 use crate::older_store::older_store;
 use longboat::*;
 use std::path::{Path, PathBuf};
-use tempfile::TempDir;
+use testkit::*;
 
 fn links(children: Vec<SplitChild>) -> Vec<(GroupId, Index)> {
     children.into_iter().map(|split| (split.child, split.index)).collect()
 }
 
 /// The children that host `i` knows once it has caught up.
-fn children<M: Kind>(shards: &Shards<M>, i: usize, group: GroupId) -> Vec<(GroupId, Index)> {
+fn children<M: Kind>(shards: &Shards<M>, i: u64, group: GroupId) -> Vec<(GroupId, Index)> {
     shards.read(i, group);
     links(shards.group(i, group).children())
 }
 
 fn export(replica: &Replica, options: SnapshotOptions) -> PathBuf {
-    match until("an export", || replica.request_snapshot(options.clone(), PATIENCE).ok()?.wait().ok()) {
+    match until("an export", || replica.request_snapshot(options.clone(), TIMEOUT).ok()?.wait().ok()) {
         SnapshotOutcome::Exported { dir, .. } => dir,
         other => panic!("{other:?}"),
     }
@@ -33,40 +30,40 @@ fn stored(dir: &Path) -> Vec<(GroupId, Index)> {
 
 pub(super) fn replicas_know_their_children_after_replays_and_snapshots<M: Kind>() {
     let mut shards = with_counts::<M>();
-    shards.cluster.abort(2);
-    shards.leader();
-    shards.split(0, PARENT, GroupId(9), 200).unwrap_err();
-    shards.increment(0, PARENT, 10);
-    let expected = [(CHILD, 50), (GroupId(3), 20)].map(|(id, at)| (id, shards.split(0, PARENT, id, at).unwrap().index));
-    shards.increment(0, PARENT, 10);
-    assert_eq!((children(&shards, 1, PARENT), children(&shards, 1, CHILD)), (expected.to_vec(), vec![]));
+    shards.abort(3);
+    shards.leader(PARENT);
+    shards.split(1, PARENT, GroupId(9), 200).unwrap_err();
+    shards.increment(1, PARENT, 10);
+    let expected = [(CHILD, 50), (GroupId(3), 20)].map(|(id, at)| (id, shards.split(1, PARENT, id, at).unwrap().index));
+    shards.increment(1, PARENT, 10);
+    assert_eq!((children(&shards, 2, PARENT), children(&shards, 2, CHILD)), (expected.to_vec(), vec![]));
 
     // From the log.
-    shards.cluster.close(1);
-    assert_eq!(stored(shards.cluster.dirs[1].path()), expected);
-    shards.open(1);
-    assert_eq!(children(&shards, 1, PARENT), expected);
-    // From the leader's snapshot.
-    (0..2).for_each(|i| shards.compact(i, PARENT));
+    shards.close(2);
+    assert_eq!(stored(shards.dir(2)), expected);
     shards.open(2);
     assert_eq!(children(&shards, 2, PARENT), expected);
-    assert!(shards.group(2, PARENT).info().snapshots_installed > 0);
+    // From the leader's snapshot.
+    (1..=2).for_each(|i| shards.compact(i, PARENT));
+    shards.open(3);
+    assert_eq!(children(&shards, 3, PARENT), expected);
+    assert!(shards.group(3, PARENT).info().snapshots_installed > 0);
     // From the local snapshots, also of a deleted child.
-    shards.read(2, CHILD);
-    shards.host(0).delete_group(CHILD, PATIENCE).wait().unwrap();
+    shards.read(3, CHILD);
+    shards.host(1).delete_group(CHILD, TIMEOUT).wait().unwrap();
     shards.crash_all();
-    (0..3).for_each(|i| assert_eq!(children(&shards, i, PARENT), expected));
-    shards.cluster.close(0);
-    assert_eq!(stored(shards.cluster.dirs[0].path()), expected);
+    (1..=3).for_each(|i| assert_eq!(children(&shards, i, PARENT), expected));
+    shards.close(1);
+    assert_eq!(stored(shards.dir(1)), expected);
 }
 
 #[test]
 fn an_import_keeps_the_lineage_and_a_new_group_has_none() {
     let mut shards = with_counts::<Counters>();
-    let (index, dir) = (shards.split(0, PARENT, CHILD, 50).unwrap().index, TempDir::new().unwrap());
-    shards.read(0, PARENT);
+    let (index, dir) = (shards.split(1, PARENT, CHILD, 50).unwrap().index, temp_dir());
+    shards.read(1, PARENT);
     let [parent, child] =
-        [PARENT, CHILD].map(|id| export(&shards.group(0, id), SnapshotOptions::export_to(dir.path())));
+        [PARENT, CHILD].map(|id| export(&shards.group(1, id), SnapshotOptions::export_to(dir.path())));
     let [of_parent, of_child] = [&parent, &child].map(|dir| inspect_snapshot(dir).unwrap());
     assert_eq!((of_parent.parent, links(of_parent.children)), (None, vec![(CHILD, index)]));
     assert_eq!(
@@ -74,32 +71,32 @@ fn an_import_keeps_the_lineage_and_a_new_group_has_none() {
         (Some((PARENT, index)), vec![])
     );
 
-    let (alone, copy) = (InitialMembers::voters([(ReplicaId(1), HostId(1))]), GroupId(7));
+    let (alone, copy) = (voters([1]), GroupId(7));
     let start = ReplicaStart::from_snapshot(&parent, alone.clone());
-    shards.host(0).start_replica(start, config(copy, 0), || Counters::new(&shards.envs[0])).unwrap();
-    assert_eq!(children(&shards, 0, copy), []);
+    shards.start_replica(1, copy, start);
+    assert_eq!(children(&shards, 1, copy), []);
 
-    (0..3).for_each(|i| shards.cluster.close(i));
+    (1..=3).for_each(|i| shards.close(i));
     let import = || [Import::new(&parent, ReplicaId(1), alone.clone())];
-    import_snapshots(&shards.cluster.host_config(0), import()).unwrap();
-    shards.open(0);
-    assert_eq!(children(&shards, 0, PARENT), [(CHILD, index)]);
-    let new = TempDir::new().unwrap();
-    import_snapshots(&crate::cluster::config(&new, 1), import()).unwrap();
+    import_snapshots(&shards.config(1), import()).unwrap();
+    shards.open(1);
+    assert_eq!(children(&shards, 1, PARENT), [(CHILD, index)]);
+    let new = temp_dir();
+    import_snapshots(&host_config(&new, 1), import()).unwrap();
     assert_eq!(stored(new.path()), [(CHILD, index)]);
 }
 
 #[test]
 fn a_survivors_exports_name_the_unfinished_split() {
     let mut shards = with_counts::<Counters>();
-    (0..3).for_each(|i| shards.compact(i, PARENT));
-    let (survivor, dir) = (lose_two_hosts(&mut shards), TempDir::new().unwrap());
+    (1..=3).for_each(|i| shards.compact(i, PARENT));
+    let (survivor, dir) = (lose_two_hosts(&mut shards), temp_dir());
     let stale = export(&shards.group(survivor, PARENT), SnapshotOptions::export_to(dir.path()).allow_stale(true));
     let named = inspect_snapshot(&stale).unwrap().children;
     assert!(matches!(named[..], [SplitChild { child: CHILD, .. }]), "{named:?}");
 
-    shards.cluster.abort(survivor);
-    let offline = export_latest_snapshot(&shards.cluster.host_config(survivor), PARENT, dir.path()).unwrap();
+    shards.abort(survivor);
+    let offline = export_latest_snapshot(&shards.config(survivor), PARENT, dir.path()).unwrap();
     assert_eq!((offline.later_splits, inspect_snapshot(&offline.dir).unwrap().children), (named, vec![]));
 }
 
@@ -130,48 +127,45 @@ impl Machine for Crowded {
 #[test]
 fn a_group_with_the_most_children_refuses_to_split() {
     let shards = Shards::<Counters>::without_groups(500);
-    let start = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]);
-    let parent = shards.host(0).start_replica(start, config(PARENT, 0), || Crowded(Counters::new(&shards.envs[0])));
-    let parent = parent.unwrap();
-    let split = |child, at| parent.split(GroupId(child), TYPE, &[at], PATIENCE).unwrap().wait();
+    let parent = shards[1].start_replica(bootstrap([1]), config(PARENT, 1), || Crowded(Counters::default())).unwrap();
+    let split = |child, at| parent.split(GroupId(child), TYPE, &[at], TIMEOUT).unwrap().wait();
     split(2, 50).unwrap();
     let error = split(3, 20).unwrap_err();
     assert!(matches!(&error, RequestError::SplitRefused(SplitError::Invalid(why)) if why.contains("65536")), "{error}");
-    assert_eq!((parent.children().len(), shards.host(0).has_replica(GroupId(3))), (65_536, false));
+    assert_eq!((parent.children().len(), shards.host(1).has_replica(GroupId(3))), (65_536, false));
 }
 
 #[test]
 fn a_store_that_may_be_rolled_back_gets_no_lineage() {
-    let (shards, dir) = (with_counts::<Counters>(), TempDir::new().unwrap());
-    shards.host(0).cursor(PARENT, "feed").unwrap().create(CursorOptions::default(), PATIENCE).wait().unwrap();
-    shards.split(0, PARENT, CHILD, 50).unwrap();
-    shards.read(0, PARENT);
-    let exported = export(&shards.group(0, PARENT), SnapshotOptions::export_to(dir.path()));
+    let (shards, dir) = (with_counts::<Counters>(), temp_dir());
+    shards.host(1).cursor(PARENT, "feed").unwrap().create(CursorOptions::default(), TIMEOUT).wait().unwrap();
+    shards.split(1, PARENT, CHILD, 50).unwrap();
+    shards.read(1, PARENT);
+    let exported = export(&shards.group(1, PARENT), SnapshotOptions::export_to(dir.path()));
     for level in [0, 1] {
-        let data = TempDir::new().unwrap();
-        let own = crate::cluster::config(&data, 1);
+        let data = temp_dir();
+        let own = host_config(&data, 1);
         older_store(&own, level);
-        let import = Import::new(&exported, ReplicaId(1), InitialMembers::voters([(ReplicaId(1), HostId(1))]));
+        let import = Import::new(&exported, ReplicaId(1), voters([1]));
         let imported = import_snapshots(&own, [import]).unwrap()[0];
         assert_eq!((imported.lineage_dropped, imported.prevents_rollback), (true, level == 0));
         assert_eq!(stored(data.path()), []);
 
-        let env = std::sync::Arc::clone(&shards.envs[0]);
-        let factory = Factory::new(TYPE, move |_, _| Ok(Counters::new(&env))).adopts(|_| true);
+        let factory = Factory::new(TYPE, |_, _| Ok(Counters::default())).adopts(|_| true);
         let host = NodeHost::builder(own).factory(factory).open().unwrap();
         let cursor = host.cursor(PARENT, "feed").unwrap();
-        assert_eq!(until("the cursor", || cursor.info(PATIENCE).wait().ok()).lag_changes, 2, "a split and an epoch");
+        assert_eq!(until("the cursor", || cursor.info(TIMEOUT).wait().ok()).lag_changes, 2, "a split and an epoch");
         if level == 0 {
             continue;
         }
         // Level 1 has cursors without generations, and a lineage only in memory.
-        cursor.delete(PATIENCE).wait().unwrap();
-        let created = cursor.create(CursorOptions::default(), PATIENCE).wait().unwrap();
+        cursor.delete(TIMEOUT).wait().unwrap();
+        let created = cursor.create(CursorOptions::default(), TIMEOUT).wait().unwrap();
         assert_eq!(created.generation, StreamPosition::default());
         let parent = host.replica(PARENT).unwrap();
-        let split = parent.split(GroupId(3), TYPE, &[20], PATIENCE).unwrap().wait().unwrap();
+        let split = parent.split(GroupId(3), TYPE, &[20], TIMEOUT).unwrap().wait().unwrap();
         let inspect = |replica: &Replica| {
-            let to = TempDir::new().unwrap();
+            let to = temp_dir();
             inspect_snapshot(&export(replica, SnapshotOptions::export_to(to.path()))).unwrap()
         };
         assert_eq!((inspect(&parent).children, inspect(&host.replica(split.child).unwrap()).parent), (vec![], None));

@@ -1,147 +1,101 @@
 //! A cluster whose hosts have a factory for one kind of state machine, and a parent group on the first three.
-
-use super::machines::{Env, Kind, Shard};
-use crate::cluster::{Cluster, PATIENCE, members, until};
 use longboat::*;
 use std::marker::PhantomData;
-use std::sync::Arc;
-use tempfile::TempDir;
+use testkit::*;
 
 pub(crate) const PARENT: GroupId = GroupId(1);
 pub(crate) const CHILD: GroupId = GroupId(2);
 pub(crate) const TYPE: &str = "counters";
 
-pub(crate) struct Shards<M> {
-    pub(crate) cluster: Cluster,
-    pub(crate) envs: Vec<Arc<Env>>,
-    /// The election timeout of all groups but the parent.
-    child_timeout_ms: u64,
-    storage: TempDir,
-    kind: PhantomData<fn() -> M>,
-}
+/// [`Counters`] as any kind of state machine.
+pub(crate) trait Kind: TestMachine<Query = (), Answer = Shard> {}
 
-pub(crate) fn config(group: GroupId, i: usize) -> GroupConfig {
-    GroupConfig {
-        group,
-        replica: ReplicaId(i as u64 + 1),
-        election_timeout_ms: 500,
-        heartbeat_interval_ms: 30,
-        compaction_overhead: 0,
-        ..GroupConfig::default()
-    }
+impl<M: TestMachine<Query = (), Answer = Shard>> Kind for M {}
+
+pub(crate) struct Shards<M>(Hosts, PhantomData<fn() -> M>);
+
+pub(crate) fn config(group: GroupId, id: u64) -> GroupConfig {
+    GroupConfig { compaction_overhead: 0, ..group_config(group.0, id) }
 }
 
 impl<M: Kind> Shards<M> {
     pub(crate) fn start() -> Self {
         let shards = Self::without_groups(500);
-        shards.bootstrap(ReplicaStart::bootstrap(members()), 0..3);
+        shards.bootstrap(bootstrap(1..=3), 1..=3);
         shards
     }
 
-    pub(crate) fn without_groups(child_timeout_ms: u64) -> Self {
-        let (cluster, storage) = (Cluster::start(0, 0), TempDir::new().unwrap());
-        let mut shards = Self { cluster, envs: Vec::new(), child_timeout_ms, storage, kind: PhantomData };
-        for i in 0..3 {
-            shards.cluster.close(i);
-            shards.add_env(i);
-        }
-        (0..3).for_each(|i| shards.open(i));
-        shards
+    /// All groups but the parent will have this election timeout.
+    pub(crate) fn without_groups(election_timeout_ms: u64) -> Self {
+        let config = move |group| match group {
+            PARENT => config(group, 0),
+            _ => GroupConfig { election_timeout_ms, ..config(group, 0) },
+        };
+        let change = move |factory: Factory| factory.config(config).adopts(|group| group == PARENT);
+        Self(Hosts::start(3, move |host| host.factory_with::<M>(TYPE, change)), PhantomData)
     }
 
     /// Starts the parent by hand, and waits until the new cluster is finalized.
-    pub(crate) fn bootstrap(&self, start: ReplicaStart, hosts: std::ops::Range<usize>) {
-        for i in hosts {
-            let machine = || M::build(&self.envs[i], PARENT);
-            self.host(i).start_replica(start.clone(), config(PARENT, i), machine).unwrap();
-        }
-        until("finalization", || (0..3).all(|i| self.host(i).info().upgrade_finalized).then_some(()));
+    pub(crate) fn bootstrap(&self, start: ReplicaStart, hosts: std::ops::RangeInclusive<u64>) {
+        hosts.for_each(|id| drop(self.start_replica(id, PARENT, start.clone())));
+        wait_for("finalization", || (1..=3).all(|id| self[id].info().upgrade_finalized));
     }
 
-    fn add_env(&mut self, i: usize) {
-        let dir = self.storage.path().join(i.to_string());
-        std::fs::create_dir(&dir).unwrap();
-        self.envs.push(Env::in_dir(dir));
+    pub(crate) fn start_replica(&self, id: u64, group: GroupId, start: ReplicaStart) -> Group<M> {
+        self[id].start_replica(start, config(group, id), || self.machine(id, group)).unwrap()
     }
 
-    pub(crate) fn add_host(&mut self) -> usize {
-        let i = self.cluster.add_closed();
-        self.add_env(i);
-        self.open(i);
-        i
-    }
-
-    /// Opens host `i`, which resumes its replicas.
-    pub(crate) fn open(&mut self, i: usize) {
-        let (env, timeout_ms) = (Arc::clone(&self.envs[i]), self.child_timeout_ms);
-        let factory = Factory::new(TYPE, move |group, _| Ok(M::build(&env, group)))
-            .config(move |group| match group {
-                PARENT => config(group, i),
-                _ => GroupConfig { election_timeout_ms: timeout_ms, ..config(group, i) },
-            })
-            .adopts(|group| group == PARENT)
-            .on_delete(|_, _| Ok(()));
-        self.cluster.hosts[i] = Some(NodeHost::builder(self.cluster.host_config(i)).factory(factory).open().unwrap());
-        self.cluster.introduce();
-    }
-
+    /// Crashes and restarts the first three hosts, whose state machines then stop failing.
     pub(crate) fn crash_all(&mut self) {
-        (0..3).for_each(|i| self.cluster.abort(i));
-        self.envs.iter().for_each(|env| *env.fails_at.lock().unwrap() = None);
-        (0..3).for_each(|i| self.open(i));
+        (1..=3).for_each(|id| self.abort(id));
+        (1..=3).for_each(|id| self.probe(id).clear());
+        (1..=3).for_each(|id| self.open(id));
     }
 
-    pub(crate) fn host(&self, i: usize) -> &NodeHost {
-        self.cluster.host(i)
-    }
-
-    pub(crate) fn group(&self, i: usize, group: GroupId) -> Group<M> {
-        until("the replica", || self.host(i).group(group).ok())
-    }
-
-    pub(crate) fn leader(&self) -> usize {
-        self.leader_of(PARENT)
-    }
-
-    /// The host that leads `group`, once all running replicas agree on it.
-    pub(crate) fn leader_of(&self, group: GroupId) -> usize {
-        until("a leader", || {
-            let replicas: Vec<_> = self.cluster.hosts.iter().flatten().filter_map(|h| h.replica(group).ok()).collect();
-            let leader = replicas.iter().find(|replica| replica.is_leader())?.leader()?;
-            replicas.iter().all(|replica| replica.leader() == Some(leader)).then_some(leader.replica.0 as usize - 1)
-        })
+    pub(crate) fn group(&self, id: u64, group: GroupId) -> Group<M> {
+        self.0.group(id, group)
     }
 
     /// Increments a key. Returns its count, or zero if the group does not own it.
-    pub(crate) fn increment(&self, i: usize, group: GroupId, key: u64) -> u64 {
-        until("a write", || match self.group(i, group).propose(key, PATIENCE).ok()?.wait() {
-            Ok(count) => Some(count),
-            Err(error) if !error.may_have_applied() => None,
-            Err(error) => panic!("increment of {key}: {error}"),
-        })
+    pub(crate) fn increment(&self, id: u64, group: GroupId, key: u64) -> u64 {
+        self.put::<M>(id, group, key)
     }
 
-    pub(crate) fn read(&self, i: usize, group: GroupId) -> Shard {
-        until("a read", || self.group(i, group).read((), PATIENCE).ok()?.wait().ok())
+    pub(crate) fn read(&self, id: u64, group: GroupId) -> Shard {
+        self.0.read::<M>(id, group)
     }
 
-    /// Asserts a group's range and counts, as host `i` reads them.
-    pub(crate) fn expect(&self, i: usize, group: GroupId, keys: std::ops::Range<u64>, counts: &[(u64, u64)]) {
-        let shard = self.read(i, group);
-        assert_eq!((shard.from..shard.to, Vec::from_iter(shard.counts)), (keys, counts.to_vec()), "{group} on {i}");
+    /// Asserts a group's range and counts, as a host reads them.
+    pub(crate) fn expect(&self, id: u64, group: GroupId, keys: std::ops::Range<u64>, counts: &[(u64, u64)]) {
+        let shard = self.read(id, group);
+        assert_eq!((shard.from..shard.to, Vec::from_iter(shard.counts)), (keys, counts.to_vec()), "{group} on {id}");
     }
 
-    pub(crate) fn split(&self, i: usize, parent: GroupId, child: GroupId, at: u8) -> Result<SplitDone, RequestError> {
-        self.host(i).split_group(parent, child, TYPE, &[at], PATIENCE)?.wait()
+    pub(crate) fn split(&self, id: u64, parent: GroupId, child: GroupId, at: u8) -> Result<SplitDone, RequestError> {
+        self[id].split_group(parent, child, TYPE, &[at], TIMEOUT)?.wait()
     }
 
     /// Saves a snapshot of all that the replica has applied, and compacts its log.
-    pub(crate) fn compact(&self, i: usize, group: GroupId) {
-        let replica = self.group(i, group);
+    pub(crate) fn compact(&self, id: u64, group: GroupId) {
+        let replica = self.group(id, group);
         let applied = replica.info().applied;
         until("a snapshot", || {
-            replica.request_snapshot(SnapshotOptions::default(), PATIENCE).ok()?.wait().ok()?;
+            replica.request_snapshot(SnapshotOptions::default(), TIMEOUT).ok()?.wait().ok()?;
             (replica.info().first_index > applied).then_some(())
         });
+    }
+}
+
+impl<M> std::ops::Deref for Shards<M> {
+    type Target = Hosts;
+
+    fn deref(&self) -> &Hosts {
+        &self.0
+    }
+}
+
+impl<M> std::ops::DerefMut for Shards<M> {
+    fn deref_mut(&mut self) -> &mut Hosts {
+        &mut self.0
     }
 }

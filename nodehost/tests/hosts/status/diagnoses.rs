@@ -4,12 +4,11 @@
 //! of those subjects, with [`await_problem`].
 
 use super::*;
-use crate::trap::{At, Counter, Trap, Trapped};
 use std::time::Duration;
 
 #[test]
 fn lost_majority_is_no_quorum_and_names_the_missing_voters() {
-    let [a, b, c] = trio();
+    let [a, b, c] = three_hosts();
     b.close();
     c.close();
     let line = a.await_warning(Problem::NoQuorum);
@@ -41,7 +40,7 @@ fn voters_that_never_started_on_live_hosts_are_no_quorum() {
 #[test]
 fn member_that_was_never_started_is_named_while_writes_succeed() {
     for runs_other_groups in [false, true] {
-        let ([a, b, c], new) = (trio(), Node::new());
+        let ([a, b, c], new) = (three_hosts(), Node::new());
         connect(&[&a, &b, &c, &new]);
         if runs_other_groups {
             new.keep_busy();
@@ -51,7 +50,7 @@ fn member_that_was_never_started_is_named_while_writes_succeed() {
         let is_catch_up = |error: &RequestError| matches!(error, RequestError::Timeout { stage: Stage::CatchUp, .. });
         let error = until("the timeout", || replace(Duration::from_millis(500)).err().filter(is_catch_up));
         assert!(error.to_string().contains("check that it was started"), "{error}");
-        put(&group, 1);
+        write(&group, 1);
 
         let diagnosis = a.expect(Problem::MemberNotStarted, "has never answered");
         assert_eq!((diagnosis.member, diagnosis.host), (Some(new.replica()), Some(new.id)));
@@ -64,7 +63,7 @@ fn member_that_was_never_started_is_named_while_writes_succeed() {
         }
 
         new.start(ReplicaStart::Join);
-        replace(PATIENCE).unwrap();
+        replace(TIMEOUT).unwrap();
         a.await_healthy();
     }
 }
@@ -91,11 +90,11 @@ fn peer_without_an_address_is_not_called_suspected() {
 #[test]
 fn failed_state_machine_is_named_until_its_replica_restarts() {
     let node = Node::new();
-    let machine = || List { poison: Some(13), ..List::default() };
+    let machine = || List::failing_at(13);
     let group = node.host.start_replica(bootstrap(&[&node]), node.config(), machine).unwrap();
-    put(&group, 1);
+    write(&group, 1);
     let applied = group.info().applied;
-    group.propose(13, PATIENCE).unwrap().wait().unwrap_err();
+    group.propose(13, TIMEOUT).unwrap().wait().unwrap_err();
     assert!(node.await_warning(Problem::MachineFailed).contains("poisoned"));
     let diagnosis = await_problem(&node.host, GROUP, Problem::MachineFailed);
     assert!(diagnosis.cause.contains("poisoned"), "{diagnosis}");
@@ -113,21 +112,17 @@ fn uncompacted_log_is_diagnosed_with_its_cause() {
     let node = Node::new();
     let config = GroupConfig { disable_auto_compaction: true, ..node.config() };
     let group = node.host.start_replica(bootstrap(&[&node]), config, List::default).unwrap();
-    let write = |batches| {
-        for _ in 0..batches {
-            assert!(group.propose_batch([0; 1000], PATIENCE).unwrap().wait().iter().all(Result::is_ok));
-        }
-    };
-    put(&group, 1);
-    write(99);
+    let fill = |batches| (0..batches).for_each(|_| put_batch(&group, [0; 1000]));
+    write(&group, 1);
+    fill(99);
     assert_eq!(node.status().problem, None);
-    write(1);
+    fill(1);
     assert!(node.await_warning(Problem::LogNotCompacted).contains("snapshot_entries is 0"));
     node.expect(Problem::LogNotCompacted, "holds 10000");
     snapshot(&group);
     node.expect(Problem::LogNotCompacted, "disable_auto_compaction is set");
-    let pin = group.pin_log(Index(1), 10 * PATIENCE, PATIENCE).unwrap().wait().unwrap();
-    group.request_compaction(None, PATIENCE).unwrap().wait().unwrap();
+    let pin = group.pin_log(Index(1), 10 * TIMEOUT, TIMEOUT).unwrap().wait().unwrap();
+    group.request_compaction(None, TIMEOUT).unwrap().wait().unwrap();
     assert!(node.expect(Problem::LogNotCompacted, "pinned it from index 1").remedy.contains("release the pin"));
     drop(pin);
     node.await_healthy();
@@ -139,10 +134,10 @@ fn log_is_held_by_an_older_snapshot_while_a_follower_is_sent_the_newer() {
     connect(&[&a, &b]);
     let config = GroupConfig { snapshots_kept: 2, ..a.config() };
     let group = a.host.start_replica(bootstrap(&[&a]), config, List::default).unwrap();
-    put(&group, 1);
-    group.add_non_voting(b.replica(), b.id, PATIENCE).unwrap().wait().unwrap();
+    write(&group, 1);
+    group.add_non_voting(b.replica(), b.id, TIMEOUT).unwrap().wait().unwrap();
     let older = snapshot(&group);
-    (0..101).for_each(|_| assert!(group.propose_batch([0; 1000], PATIENCE).unwrap().wait().iter().all(Result::is_ok)));
+    (0..101).for_each(|_| put_batch(&group, [0; 1000]));
     snapshot(&group);
     a.expect(Problem::LogNotCompacted, &format!("the older snapshot at index {older} is kept"));
     b.start(ReplicaStart::Join);
@@ -151,21 +146,21 @@ fn log_is_held_by_an_older_snapshot_while_a_follower_is_sent_the_newer() {
 
 #[test]
 fn log_is_not_compacted_because_saves_fail() {
-    let (node, trap) = (Node::new(), Arc::<Trap>::default());
-    trap.fails(At::Save);
+    let (node, probe) = (Node::new(), Probe::default());
+    probe.fail(Call::Save);
     let config = GroupConfig { snapshot_entries: 5000, ..node.config() };
-    let group = node.host.start_replica(bootstrap(&[&node]), config, || Counter::with(&trap)).unwrap();
-    (0..111).for_each(|_| assert!(group.propose_batch([0; 1000], PATIENCE).unwrap().wait().iter().all(Result::is_ok)));
+    let group = node.host.start_replica(bootstrap(&[&node]), config, || Sum::probed(&probe)).unwrap();
+    (0..111).for_each(|_| put_batch(&group, [0; 1000]));
     node.expect(Problem::LogNotCompacted, "no snapshot has been saved");
 }
 
 #[test]
 fn member_is_stopped_then_unreachable_then_fenced() {
-    let [a, b, c] = trio();
+    let [a, b, c] = three_hosts();
     let state = || a.status().followers.get(1).map(|follower| follower.state);
     c.host.stop_replica(GROUP).unwrap();
     assert_eq!(a.expect(Problem::MemberStopped, "is not running").member, Some(c.replica()));
-    until("its state", || (state() == Some(FollowerState::Stopped)).then_some(()));
+    wait_for("its state", || state() == Some(FollowerState::Stopped));
     a.await_status("under-replication", |s| s.under_replicated && !s.leaderless);
 
     c.close();
@@ -173,10 +168,10 @@ fn member_is_stopped_then_unreachable_then_fenced() {
     let is_old = |f: &FollowerStatus| f.state == FollowerState::Unreachable && f.last_contact.unwrap().as_secs() >= 2;
     a.await_status("an old last contact", |s| s.followers.iter().any(is_old));
 
-    let wiped = Node::open(c.id, TempDir::new().unwrap(), |_| {});
+    let wiped = Node::open(c.id, temp_dir(), |_| {});
     connect(&[&a, &b, &wiped]);
     a.expect(Problem::MemberFenced, "lost its data directory");
-    until("its state", || (state() == Some(FollowerState::Fenced)).then_some(()));
+    wait_for("its state", || state() == Some(FollowerState::Fenced));
 }
 
 #[test]
@@ -192,11 +187,11 @@ fn non_voting_member_without_its_state_or_a_leader_reports_both() {
     connect(&[&a, &b]);
     a.keep_busy();
     let group = a.start(bootstrap(&[&a]));
-    put(&group, 1);
+    write(&group, 1);
     snapshot(&group);
     let member = b.start(ReplicaStart::Join);
-    group.add_non_voting(b.replica(), b.id, PATIENCE).unwrap().wait().unwrap();
-    until("the snapshot", || member.read((), PATIENCE).ok()?.wait().ok());
+    group.add_non_voting(b.replica(), b.id, TIMEOUT).unwrap().wait().unwrap();
+    until("the snapshot", || member.read((), TIMEOUT).ok()?.wait().ok());
     b.close();
     a.host.stop_replica(GROUP).unwrap();
     until("the stop", || a.host.replica(GROUP).err());
@@ -216,11 +211,11 @@ fn replica_with_another_origin_is_named_on_both_sides() {
     let [a, b, c] = [(); 3].map(|()| Node::new());
     connect(&[&a, &b, &c]);
     let groups = [&a, &b].map(|node| node.start(bootstrap(&[&a, &b, &c])));
-    put(&groups[0], 1);
+    write(&groups[0], 1);
     c.start(bootstrap(&[&b, &c]));
     c.expect(Problem::OriginMismatch, "other members");
     let names_it = |node: &Node| node.status().diagnoses.iter().any(|d| d.member == Some(c.replica()));
-    until("the leader's diagnosis", || (names_it(&a) || names_it(&b)).then_some(()));
+    wait_for("the leader's diagnosis", || names_it(&a) || names_it(&b));
 }
 
 #[test]
@@ -232,13 +227,13 @@ fn full_disk_is_diagnosed() {
 
 #[test]
 fn stalled_state_machine_is_diagnosed_until_it_resumes() {
-    let (node, trap) = (Node::with(|config| config.apply_stall_ms = 200), Arc::<Trap>::default());
-    let group = node.host.start_replica(bootstrap(&[&node]), node.config(), || Counter::with(&trap)).unwrap();
-    group.propose(1, PATIENCE).unwrap().wait().unwrap();
-    trap.hangs(At::Apply);
-    let write = group.propose(1, PATIENCE).unwrap();
+    let (node, probe) = (Node::with(|config| config.apply_stall_ms = 200), Probe::default());
+    let group = node.host.start_replica(bootstrap(&[&node]), node.config(), || Sum::probed(&probe)).unwrap();
+    group.propose(1, TIMEOUT).unwrap().wait().unwrap();
+    probe.hang(Call::Apply);
+    let write = group.propose(1, TIMEOUT).unwrap();
     node.expect(Problem::MachineStalled, "an apply or lookup has not returned");
-    trap.hangs(At::Nowhere);
+    probe.release();
     write.wait().unwrap();
     node.await_healthy();
 }

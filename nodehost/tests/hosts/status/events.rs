@@ -5,7 +5,7 @@ use super::*;
 impl Node {
     /// Waits for an event, and returns its position.
     fn await_event(&self, what: &str, is: impl Fn(&HostEvent) -> bool) -> usize {
-        until(what, || self.events.0.lock().iter().position(&is))
+        until(what, || self.events.all().iter().position(&is))
     }
 
     fn await_replica_event(&self, what: &str, is: impl Fn(&ReplicaEvent) -> bool) -> usize {
@@ -22,17 +22,17 @@ fn connections_are_reported_when_their_state_changes() {
     let is_refusal = |event: &HostEvent| matches!(event, HostEvent::ConnectionFailed { host, reason, .. } if *host == b.id && reason.contains("handshake failed"));
     // The peer does not know this host yet, and refuses every attempt.
     a.host.set_peer_address(b.id, b.host.local_address());
-    until("several attempts", || (a.host.info().transport.closed_bad >= 5).then_some(()));
+    wait_for("several attempts", || a.host.info().transport.closed_bad >= 5);
     connect(&[&a, &b]);
     let made =
         a.await_event("a connection", |e| matches!(e, HostEvent::ConnectionEstablished { host, .. } if *host == b.id));
     b.await_event("a connection", |e| matches!(e, HostEvent::ConnectionEstablished { host, .. } if *host == a.id));
-    let before = a.events.0.lock()[..made].to_vec();
+    let before = a.events.all()[..made].to_vec();
     assert!(before.iter().any(is_refusal) && before.windows(2).all(|pair| pair[0] != pair[1]), "{before:?}");
 
     b.close();
     let is_failure = |e: &HostEvent| matches!(e, HostEvent::ConnectionFailed { host, .. } if *host == b.id);
-    until("a failure after the close", || a.events.0.lock()[made..].iter().any(is_failure).then_some(()));
+    wait_for("a failure after the close", || a.events.all()[made..].iter().any(is_failure));
 }
 
 #[test]
@@ -41,11 +41,11 @@ fn snapshots_and_compactions_are_reported_on_both_hosts() {
     let [a, b] = [(); 2].map(|()| Node::new());
     connect(&[&a, &b]);
     let group = a.start(bootstrap(&[&a]));
-    put(&group, 1);
+    write(&group, 1);
     let first = snapshot(&group);
     a.await_replica_event("the compaction", |e| matches!(e, LogCompacted { through, .. } if *through == first));
-    group.add_non_voting(b.replica(), b.id, PATIENCE).unwrap().wait().unwrap();
-    put(&group, 2);
+    group.add_non_voting(b.replica(), b.id, TIMEOUT).unwrap().wait().unwrap();
+    write(&group, 2);
     let second = snapshot(&group);
     a.await_replica_event("the deletion", |e| matches!(e, SnapshotCompacted { index, .. } if *index == first));
 
@@ -78,11 +78,11 @@ fn snapshots_and_compactions_are_reported_on_both_hosts() {
 #[test]
 fn shutdown_is_reported_once_and_before_replicas_stop() {
     let node = Node::new();
-    put(&node.start(bootstrap(&[&node])), 1);
+    write(&node.start(bootstrap(&[&node])), 1);
     node.close();
     node.close();
     let at = node.await_event("the shutdown", |event| *event == HostEvent::ShuttingDown);
-    let events = node.events.0.lock();
+    let events = node.events.all();
     let is_stop = |event: &HostEvent| matches!(event, HostEvent::Replica { what: ReplicaEvent::Stopped, .. });
     assert!(!events[..at].iter().any(is_stop) && !events[at + 1..].contains(&HostEvent::ShuttingDown), "{events:?}");
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 #[test]
 fn leader_reports_each_follower_and_followers_report_none() {
-    let [a, b, c] = trio();
+    let [a, b, c] = three_hosts();
     let group = a.host.group::<List>(GROUP).unwrap();
-    (0..5).for_each(|value| put(&group, value));
+    (0..5).for_each(|value| write(&group, value));
     let status = until("level followers", || group.status().unwrap().wait().ok().filter(|s| is_settled(s, 2)));
     assert_eq!((status.role, status.leader, status.lag), (ReplicaRole::Leader, Some(a.replica()), 0));
     assert!(
@@ -20,15 +20,15 @@ fn leader_reports_each_follower_and_followers_report_none() {
     assert_eq!((other.role, other.followers.len(), other.problem), (ReplicaRole::Follower, 0, None));
 
     c.close();
-    (0..3).for_each(|value| put(&group, value));
+    (0..3).for_each(|value| write(&group, value));
     let status = a.await_status("lag", |s| s.under_replicated && s.followers[0].lag == 0);
     assert!(status.lag >= 3 && status.lag == status.followers[1].lag, "{status:?}");
-    until("the same summary", || (a.host.group_summaries() == [a.status().summary]).then_some(()));
+    wait_for("the same summary", || a.host.group_summaries() == [a.status().summary]);
 }
 
 #[test]
 fn status_wakes_no_quiesced_group_and_host_heartbeats_count_as_contact() {
-    let nodes = trio();
+    let nodes = three_hosts();
     // An overloaded machine may suspect a host, which wakes the group. A waking request would do so in every attempt.
     until("two seconds of quiescence", || {
         let since = Instant::now();
@@ -50,12 +50,12 @@ fn roles_of_members_and_stopped_replicas_are_reported() {
     let [a, b, c] = [(); 3].map(|()| Node::new());
     connect(&[&a, &b, &c]);
     let group = a.start(bootstrap(&[&a]));
-    put(&group, 1);
+    write(&group, 1);
     b.start(ReplicaStart::Join);
     c.host.start_witness(ReplicaStart::Join, c.config()).unwrap();
     assert_eq!(b.status().role, ReplicaRole::Joining);
-    group.add_non_voting(b.replica(), b.id, PATIENCE).unwrap().wait().unwrap();
-    group.add_witness(c.replica(), c.id, PATIENCE).unwrap().wait().unwrap();
+    group.add_non_voting(b.replica(), b.id, TIMEOUT).unwrap().wait().unwrap();
+    group.add_witness(c.replica(), c.id, TIMEOUT).unwrap().wait().unwrap();
     b.await_status("a non-voting member", |s| s.role == ReplicaRole::NonVoting);
     c.await_status("a witness", |s| s.role == ReplicaRole::Witness);
     let status = a.await_status("level followers", |s| is_settled(s, 2));
@@ -76,8 +76,8 @@ fn roles_of_members_and_stopped_replicas_are_reported() {
 fn status_serializes_with_plain_numbers_and_stable_names() {
     let node = Node::new();
     let group = node.start(bootstrap(&[&node]));
-    put(&group, 1);
-    group.add_non_voting(ReplicaId(7), HostId(8), PATIENCE).unwrap().wait().unwrap();
+    write(&group, 1);
+    group.add_non_voting(ReplicaId(7), HostId(8), TIMEOUT).unwrap().wait().unwrap();
     let status = node.await_status("the change", |s| s.applied == s.last_index);
     let (id, last, diagnosis) = (node.id.0, status.last_index.0, &status.diagnoses[0]);
     let expected = serde_json::json!({
@@ -122,12 +122,12 @@ fn thousands_of_groups_get_a_row_each_and_share_one_log_line() {
 fn failures_of_many_state_machines_are_logged_within_a_limit_and_counted() {
     let (began, node) = (Instant::now(), Node::new());
     let spec = |g| {
-        let machine = List { poison: Some(13), ..List::default() };
+        let machine = List::failing_at(13);
         (bootstrap(&[&node]), GroupConfig { group: GroupId(g), ..node.config() }, machine)
     };
     let groups = node.host.start_replicas((1..=100).map(spec)).unwrap();
-    groups.iter().for_each(|group| put(group, 1));
-    let failing: Vec<_> = groups.iter().map(|group| group.propose(13, PATIENCE).unwrap()).collect();
+    groups.iter().for_each(|group| write(group, 1));
+    let failing: Vec<_> = groups.iter().map(|group| group.propose(13, TIMEOUT).unwrap()).collect();
     assert!(failing.into_iter().all(|write| matches!(write.wait(), Err(RequestError::MachineFailed { .. }))));
     let errors = node.lines("state machine failed; stopping its replica").len();
     assert!((10..=allowed(began, 10)).contains(&errors), "{errors}");

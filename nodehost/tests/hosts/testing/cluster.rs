@@ -1,8 +1,8 @@
 use super::machines::{Bug, Command, Exclusive, Query, Stored};
-use crate::cluster::until;
 use longboat::testing::{Cluster, ClusterError};
 use longboat::*;
 use std::time::Duration;
+use testkit::{until, wait_for};
 
 const GROUP: GroupId = GroupId(1);
 
@@ -47,17 +47,15 @@ fn a_crashed_host_restarts_into_its_partition_and_then_installs_a_snapshot() {
     cluster.restart(host).unwrap();
     let others: Vec<_> = cluster.host_ids().into_iter().filter(|other| *other != host).collect();
     let last = cluster.group(host, GROUP).unwrap().info().last_index;
-    until("compaction", || {
+    wait_for("compaction", || {
         open_account(&cluster, GROUP, 1);
-        others.iter().all(|other| cluster.group(*other, GROUP).unwrap().info().first_index > last.next()).then_some(())
+        others.iter().all(|other| cluster.group(*other, GROUP).unwrap().info().first_index > last.next())
     });
     assert!(!has_account(&cluster, host, 1));
     cluster.heal();
     cluster.converge(GROUP).unwrap();
     assert!(has_account(&cluster, host, 1));
-    until("an installed snapshot", || {
-        (cluster.group(host, GROUP).unwrap().info().snapshots_installed > 0).then_some(())
-    });
+    wait_for("an installed snapshot", || cluster.group(host, GROUP).unwrap().info().snapshots_installed > 0);
 }
 
 #[test]

@@ -1,31 +1,31 @@
 //! Changes of mode, certificate and CA on running hosts, and certificates that expire.
 
 use super::pki::{Authority, expiring, of, trust};
-use super::{Single, settle, under_load, write};
-use crate::cluster::{Cluster, PATIENCE, until};
+use super::{Single, settle, start_tls, under_load};
 use longboat::*;
 use std::io::Read;
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
+use testkit::*;
 
 #[test]
 fn a_cluster_migrates_to_tls_and_back_host_by_host_under_load() {
-    let (cluster, files) = (Cluster::start(1, 0), Authority::new().directory());
+    let (cluster, files) = (Groups::start(1, 0), Authority::new().directory());
     let (accept, dial, require) = (Some(TlsMode::Accept), Some(TlsMode::Dial), Some(TlsMode::Require));
     under_load(&cluster, |await_writes| {
         for mode in [accept, dial, require, dial, accept, None] {
-            for host in cluster.hosts.iter().flatten() {
+            for host in cluster.iter() {
                 let options = TlsOptions::in_dir(files.path(), host.info().host);
                 host.set_tls(mode.map(|mode| options.with_mode(mode))).unwrap();
                 settle(&cluster);
                 await_writes();
             }
-            for host in cluster.hosts.iter().flatten() {
+            for host in cluster.iter() {
                 let expected = mode.map(|mode| (mode, mode == TlsMode::Accept));
                 let found = || host.tls_status().map(|status| (status.mode, status.plaintext_connections > 0));
-                until("the step's connections", || (found() == expected).then_some(()));
+                wait_for("the step's connections", || found() == expected);
             }
         }
     });
@@ -38,15 +38,15 @@ fn hosts_in_adjacent_modes_connect() {
     for pair in [None, Some(TlsMode::Accept), Some(TlsMode::Dial), Some(TlsMode::Require)].windows(2) {
         let (one, other) = (host(pair[0]), host(pair[1]));
         one.introduce(&other);
-        until("connections", || (one.has_connected() && other.has_connected()).then_some(()));
+        wait_for("connections", || one.has_connected() && other.has_connected());
     }
 }
 
 /// The three steps of replacing a CA, host by host. `between` runs after each reload.
-fn rotate(cluster: &Cluster, dir: &Path, old: &Authority, between: &dyn Fn()) {
+fn rotate(cluster: &Groups, dir: &Path, old: &Authority, between: &dyn Fn()) {
     let new = Authority::new();
     let step = |change: &dyn Fn(HostId)| {
-        for host in cluster.hosts.iter().flatten() {
+        for host in cluster.iter() {
             change(host.info().host);
             host.reload_tls().unwrap();
             between();
@@ -62,66 +62,54 @@ fn rotate(cluster: &Cluster, dir: &Path, old: &Authority, between: &dyn Fn()) {
 fn the_ca_is_rotated_under_load_and_a_restarted_host_returns() {
     let ca = Authority::new();
     let files = ca.directory();
-    let mut cluster = Cluster::start_tls(files.path());
+    let mut cluster = start_tls(files.path());
     under_load(&cluster, |await_writes| rotate(&cluster, files.path(), &ca, await_writes));
-    cluster.close(0);
-    cluster.open(0);
     cluster.close(1);
-    write(&cluster, 0);
+    cluster.open(1);
+    cluster.close(2);
+    write(&cluster.group(1, 1), 1);
 }
 
 /// Forwards connections to `target`. Until `is_open`, each one stops after half a full TLS record towards it.
 fn narrow_relay(target: SocketAddr, is_open: Arc<OnceLock<()>>) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    std::thread::spawn(move || {
-        for near in listener.incoming().flatten() {
-            let Ok(far) = TcpStream::connect(target) else { return };
-            let directions = [(near.try_clone().unwrap(), far.try_clone().unwrap(), 8 << 10), (far, near, u64::MAX)];
-            for (mut from, mut to, budget) in directions {
-                let is_open = Arc::clone(&is_open);
-                std::thread::spawn(move || {
-                    if std::io::copy(&mut (&from).take(budget), &mut to).is_ok_and(|copied| copied == budget) {
-                        is_open.wait();
-                        let _ = std::io::copy(&mut from, &mut to);
-                    }
-                    let _ = to.shutdown(Shutdown::Both);
-                });
-            }
+    relay(target, move |mut from, mut to| {
+        let budget = if to.peer_addr().is_ok_and(|peer| peer == target) { 8 << 10 } else { u64::MAX };
+        if std::io::copy(&mut (&from).take(budget), &mut to).is_ok_and(|copied| copied == budget) {
+            is_open.wait();
+            let _ = std::io::copy(&mut from, &mut to);
         }
-    });
-    address
+        let _ = to.shutdown(Shutdown::Both);
+    })
 }
 
 #[test]
 fn a_snapshot_transfer_survives_a_ca_rotation() {
     let ca = Authority::new();
     let files = ca.directory();
-    let mut cluster = Cluster::start_tls(files.path());
-    cluster.close(2);
+    let mut cluster = start_tls(files.path());
+    cluster.close(3);
     until("a state of many records", || {
-        let batch = cluster.group(0, 1).propose_batch((0..30_000).collect::<Vec<_>>(), PATIENCE).ok()?;
+        let batch = cluster.group(1, 1).propose_batch((0..30_000).collect::<Vec<_>>(), TIMEOUT).ok()?;
         batch.wait().iter().all(Result::is_ok).then_some(())
     });
-    for host in 0..2 {
+    for host in 1..=2 {
         cluster.read(host, 1);
-        cluster.group(host, 1).request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().unwrap();
+        cluster.group(host, 1).request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
     }
-    let follower = NodeHost::builder(cluster.host_config(2)).tls(TlsOptions::in_dir(files.path(), HostId(3)));
-    let (follower, is_open) = (follower.open().unwrap(), Arc::new(OnceLock::new()));
-    for host in cluster.hosts.iter().flatten() {
-        host.set_peer_address(HostId(3), narrow_relay(follower.local_address(), Arc::clone(&is_open)));
-        follower.set_peer_address(host.info().host, host.local_address());
+    cluster.open_with(3, |host| host.is_introduced = false);
+    let is_open = Arc::new(OnceLock::new());
+    for id in 1..=2 {
+        cluster[id].set_peer_address(HostId(3), narrow_relay(cluster[3].local_address(), Arc::clone(&is_open)));
+        cluster[3].set_peer_address(HostId(id), cluster[id].local_address());
     }
-    cluster.hosts[2] = Some(follower);
-    let replica = cluster.start_replica(2, 1).unwrap();
-    until("a transfer", || (0..2).find(|host| !cluster.host(*host).snapshot_transfers().is_empty()));
+    let replica = cluster.start_replica(3, 1).unwrap();
+    until("a transfer", || (1..=2).find(|host| !cluster.host(*host).snapshot_transfers().is_empty()));
 
     rotate(&cluster, files.path(), &ca, &|| ());
     assert_eq!(replica.info().snapshots_installed, 0, "the transfer ended before the rotation");
     is_open.set(()).unwrap();
-    until("the snapshot", || (replica.info().snapshots_installed > 0).then_some(()));
-    assert!(cluster.read(2, 1) == cluster.read(0, 1));
+    wait_for("the snapshot", || replica.info().snapshots_installed > 0);
+    assert!(cluster.read(3, 1) == cluster.read(1, 1));
 }
 
 impl Single {
@@ -134,7 +122,7 @@ impl Single {
 
 fn connected(host: Single, peer: Single) -> (Single, Single) {
     host.introduce(&peer);
-    until("connections", || (host.has_connected() && peer.has_connected()).then_some(()));
+    wait_for("connections", || host.has_connected() && peer.has_connected());
     (host, peer)
 }
 
@@ -181,12 +169,12 @@ fn connect_for(lifetime: Duration, part: Expiring, theirs: &Authority, ours: &Au
         Expiring::Root => theirs.issue_to(peer.id),
     };
     let host = host
-        .secure(&[ours, &theirs.until(if part == Expiring::Root { at } else { at + PATIENCE * 10 })], TlsMode::Require);
+        .secure(&[ours, &theirs.until(if part == Expiring::Root { at } else { at + TIMEOUT * 10 })], TlsMode::Require);
     peer.host.set_tls(Some(identity.install(peer.files.path(), peer.id, &[theirs, ours]))).ok()?;
     assert_eq!(peer.host.tls_status().unwrap().expires <= at, part != Expiring::Root);
     host.introduce(&peer);
     let is_late = || SystemTime::now() + Duration::from_secs(1) > at;
-    until("connections", || (host.has_connected() || is_late()).then_some(()));
+    wait_for("connections", || host.has_connected() || is_late());
     (!is_late()).then_some((host, peer))
 }
 
@@ -201,6 +189,6 @@ fn no_connection_outlives_a_certificate_of_its_chain_and_a_renewal_restores_it()
         host.expect_closed(&peer, if part == Expiring::Root { "unexpired CA" } else { "has expired" });
         let before = host.host.info().transport.connected;
         let _peer = peer.secure(&[&ours], TlsMode::Require);
-        until("new connections", || (host.host.info().transport.connected >= before + 4).then_some(()));
+        wait_for("new connections", || host.host.info().transport.connected >= before + 4);
     }
 }

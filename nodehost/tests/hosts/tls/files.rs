@@ -1,14 +1,13 @@
 //! TLS files as openssl and other systems write them, and files that are unusable.
 
 use super::pki::{Authority, expiring, of};
-use super::{Single, write};
-use crate::cluster::{Cluster, config, until};
+use super::{Single, start_tls};
 use longboat::*;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
-use tempfile::TempDir;
+use testkit::*;
 
 fn openssl(dir: &Path, args: &str) {
     let output = Command::new("openssl").current_dir(dir).args(args.split(' ')).output().expect("openssl is installed");
@@ -39,7 +38,7 @@ fn certificates_from_openssl_work_with_rsa_ec_and_an_intermediate_ca() {
     for (ca, intermediate, hosts) in
         [(RSA, RSA, [RSA, RSA_PKCS1, P256_SEC1]), (P384, P256_SEC1, [P256_SEC1, P384, ED25519])]
     {
-        let files = TempDir::new().unwrap();
+        let files = temp_dir();
         let (dir, is_ca) = (files.path(), "basicConstraints=critical,CA:TRUE\nkeyUsage=keyCertSign");
         issue(dir, "ca", ca, "ca", is_ca);
         issue(dir, "intermediate", intermediate, "ca", is_ca);
@@ -54,8 +53,8 @@ fn certificates_from_openssl_work_with_rsa_ec_and_an_intermediate_ca() {
             let chain = read(options.certificate_file.clone()) + &read(dir.join("intermediate.pem"));
             fs::write(&options.certificate_file, chain).unwrap();
         }
-        let cluster = Cluster::start_tls(dir);
-        (0..3).for_each(|host| write(&cluster, host));
+        let cluster = start_tls(dir);
+        (1..=3).for_each(|host| write(&cluster.group(host, 1), 1));
 
         for (convert, reason) in [
             ("pkey -in host-1.key -aes128 -passout pass:secret -out bad.key", "without a passphrase"),
@@ -94,11 +93,11 @@ fn a_bad_file_is_named_and_changes_nothing() {
     ] {
         let good = fs::read(path).unwrap();
         contents.map_or_else(|| fs::remove_file(path), |contents| fs::write(path, contents)).unwrap();
-        let data = TempDir::new().unwrap();
+        let data = temp_dir();
         let errors = [
             host.host.reload_tls().unwrap_err().to_string(),
             host.host.set_tls(Some(options.clone().with_mode(TlsMode::Accept))).unwrap_err().to_string(),
-            NodeHost::builder(config(&data, host.id.0)).tls(options.clone()).open().unwrap_err().to_string(),
+            NodeHost::builder(host_config(&data, host.id.0)).tls(options.clone()).open().unwrap_err().to_string(),
         ];
         assert!(
             errors.iter().all(|e| e.contains(path.to_str().unwrap()) && e.contains(reason)),
@@ -109,14 +108,14 @@ fn a_bad_file_is_named_and_changes_nothing() {
     }
     let peer = Single::plaintext().secure(&[&ca], TlsMode::Require);
     host.introduce(&peer);
-    until("connections", || host.has_connected().then_some(()));
+    wait_for("connections", || host.has_connected());
     host.host.reload_tls().unwrap();
     assert_eq!(until("the reload", || host.host.tls_status().filter(|status| !status.reconnecting)), status);
 }
 
 #[test]
 fn no_certificate_of_a_joined_file_is_dropped_silently() {
-    let (first, second, dir) = (Authority::new(), Authority::new(), TempDir::new().unwrap());
+    let (first, second, dir) = (Authority::new(), Authority::new(), temp_dir());
     let options = second.issue_to(HostId(1)).install(dir.path(), HostId(1), &[]);
     let check = |ca: &[u8]| {
         fs::write(&options.ca_file, ca).unwrap();
@@ -159,7 +158,7 @@ fn no_certificate_of_a_joined_file_is_dropped_silently() {
 
 #[test]
 fn a_chain_and_its_key_may_share_a_file_without_newlines_between_them() {
-    let (ca, dir) = (Authority::new(), TempDir::new().unwrap());
+    let (ca, dir) = (Authority::new(), temp_dir());
     let identity = ca.intermediate(SystemTime::now() + Duration::from_secs(86_400)).issue_to(HostId(1));
     let options = identity.install(dir.path(), HostId(1), &[&ca]);
     let joined = (identity.chain + &identity.key).replace("-\n-", "--");
@@ -171,7 +170,7 @@ fn a_chain_and_its_key_may_share_a_file_without_newlines_between_them() {
 fn an_unsupported_key_or_signature_is_named_in_a_short_message() {
     let curve = |name| format!("ecparam -name {name} -genkey -out KEY");
     let (p521, k256, ed448) = (curve("secp521r1"), curve("secp256k1"), "genpkey -algorithm ED448 -out KEY");
-    let files = TempDir::new().unwrap();
+    let files = temp_dir();
     let (dir, name) = (files.path(), format!("subjectAltName=DNS:{}", certificate_name(HostId(1), 0)));
     let expect = |file: &str, reason: &str| {
         let error = TlsOptions::in_dir(dir, HostId(1)).check(HostId(1), 0).unwrap_err().to_string();

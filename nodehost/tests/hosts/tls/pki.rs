@@ -6,8 +6,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
+use testkit::*;
 
-pub(super) struct Authority {
+pub(crate) struct Authority {
     /// The root's certificate.
     pub(super) pem: String,
     /// The certificates between the root and those that this CA issues.
@@ -37,7 +38,7 @@ pub(super) fn expiring(mut params: CertificateParams, at: SystemTime) -> Certifi
 }
 
 impl Authority {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
         params.distinguished_name.push(DnType::CommonName, format!("CA {}", NEXT.fetch_add(1, Ordering::Relaxed)));
@@ -71,10 +72,15 @@ impl Authority {
     }
 
     /// A directory with the files of hosts 1 to 3.
-    pub(super) fn directory(&self) -> TempDir {
-        let dir = TempDir::new().unwrap();
-        for host in (1..=3).map(HostId) {
-            self.issue_to(host).install(dir.path(), host, &[self]);
+    pub(crate) fn directory(&self) -> TempDir {
+        self.directory_for(3, 0)
+    }
+
+    /// A directory with the files of hosts 1 to `hosts` of a deployment.
+    pub(crate) fn directory_for(&self, hosts: u64, deployment_id: u64) -> TempDir {
+        let dir = temp_dir();
+        for host in (1..=hosts).map(HostId) {
+            self.issue(&named(&certificate_name(host, deployment_id))).install(dir.path(), host, &[self]);
         }
         dir
     }

@@ -2,18 +2,16 @@
 //! present one.
 
 use super::pki::{Authority, Identity, expiring, named, of};
-use super::{Single, is_logged, unique_id, write};
-use crate::cluster::{Cluster, PATIENCE, config, members, until};
-use crate::machine::List;
+use super::{Single, is_logged, start_tls, unique_id};
 use longboat::*;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tempfile::TempDir;
+use testkit::*;
 
 #[allow(deprecated, reason = "ring has no post-quantum key exchange")]
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
@@ -23,22 +21,6 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 fn decode(identity: &Identity) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
     let chain = CertificateDer::pem_slice_iter(identity.chain.as_bytes()).map(Result::unwrap).collect();
     (chain, PrivateKeyDer::from_pem_slice(identity.key.as_bytes()).unwrap())
-}
-
-/// Calls `serve` with each accepted connection and a new one to `target`.
-fn tunnel(
-    target: SocketAddr,
-    serve: impl Fn(TcpStream, TcpStream) -> io::Result<()> + Clone + Send + 'static,
-) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    std::thread::spawn(move || {
-        for near in listener.incoming().flatten() {
-            let (Ok(far), serve) = (TcpStream::connect(target), serve.clone()) else { return };
-            std::thread::spawn(move || serve(near, far));
-        }
-    });
-    address
 }
 
 /// Copies in both directions until one side closes. Reads must time out.
@@ -157,7 +139,7 @@ fn a_host_that_dials_tls_never_falls_back_to_plaintext() {
     host.introduce(&peer);
     host.expect_warning(&["handshake failed", "check that it has TLS settings"]);
     peer.expect_warning(&["this host has no TLS settings"]);
-    until("further attempts", || (peer.host.info().transport.closed_bad >= 6).then_some(()));
+    wait_for("further attempts", || peer.host.info().transport.closed_bad >= 6);
     assert_untouched(&host, &peer);
 }
 
@@ -165,28 +147,28 @@ fn a_host_that_dials_tls_never_falls_back_to_plaintext() {
 fn another_hosts_valid_certificate_does_not_fence_a_host() {
     let ca = Authority::new();
     let files = ca.directory();
-    let mut cluster = Cluster::start_tls(files.path());
-    (0..3).for_each(|host| write(&cluster, host));
-    let store = Some(cluster.host(2).info().store);
-    until("host 3 to be known", || (cluster.host(0).peer_store(HostId(3)) == store).then_some(()));
-    cluster.close(2);
+    let mut cluster = start_tls(files.path());
+    (1..=3).for_each(|host| write(&cluster.group(host, 1), 1));
+    let store = Some(cluster.host(3).info().store);
+    wait_for("host 3 to be known", || cluster.host(1).peer_store(HostId(3)) == store);
+    cluster.close(3);
 
     // An empty store answers at host 3's registered address, which without TLS would fence it.
-    let (dir, identity, host) = (TempDir::new().unwrap(), ca.issue_to(HostId(2)), cluster.host(0));
-    let impostor = NodeHost::open(config(&dir, 3)).unwrap();
-    impostor.start_replica(ReplicaStart::bootstrap(members()), cluster.config(2, 1), List::default).unwrap();
+    let (dir, identity, host) = (temp_dir(), ca.issue_to(HostId(2)), cluster.host(1));
+    let impostor = NodeHost::open(host_config(&dir, 3)).unwrap();
+    impostor.start_replica(bootstrap(1..=3), cluster.config(3, 1), List::default).unwrap();
     let refused = host.info().transport.closed_bad;
     host.set_peer_address(HostId(3), decrypting(&impostor, &identity));
     impostor.set_peer_address(HostId(1), encrypting(host, &ca, Some(&identity)));
     let are_refused = || impostor.info().transport.closed_bad >= 4 && host.info().transport.closed_bad >= refused + 8;
-    until("refusals", || are_refused().then_some(()));
+    wait_for("refusals", || are_refused());
     assert_eq!((host.peer_store(HostId(3)), impostor.info().transport.connected), (store, 0));
-    impostor.close(PATIENCE).unwrap();
+    impostor.close(TIMEOUT).unwrap();
 
-    cluster.open(2);
-    cluster.close(1);
-    write(&cluster, 2);
-    assert_eq!(cluster.host(0).info().dropped_fenced, 0);
+    cluster.open(3);
+    cluster.close(2);
+    write(&cluster.group(3, 1), 1);
+    assert_eq!(cluster.host(1).info().dropped_fenced, 0);
 }
 
 /// A host with this handshake timeout, and connections to it that stop within their first TLS record.
@@ -208,11 +190,11 @@ fn with_unfinished_handshakes(ca: &Authority, timeout_ms: u64, count: usize) -> 
 fn unfinished_handshakes_are_bounded_in_number_and_keep_no_peer_out() {
     let ca = Authority::new();
     let (host, _sockets) = with_unfinished_handshakes(&ca, 600_000, 100);
-    until("evictions", || (host.host.info().transport.closed_bad == 100 - 64).then_some(()));
+    wait_for("evictions", || host.host.info().transport.closed_bad == 100 - 64);
     host.expect_warning(&["too many connections are awaiting a handshake"]);
     let peer = Single::plaintext().secure(&[&ca], TlsMode::Require);
     host.introduce(&peer);
-    until("the peer", || peer.has_connected().then_some(()));
+    wait_for("the peer", || peer.has_connected());
 }
 
 #[test]
@@ -224,7 +206,7 @@ fn an_unfinished_handshake_times_out() {
 
 #[test]
 fn plaintext_warns_unless_the_address_is_loopback() {
-    let (ca, dir) = (Authority::new(), TempDir::new().unwrap());
+    let (ca, dir) = (Authority::new(), temp_dir());
     // The warning precedes binding, so an address that no machine has will do.
     for (address, mode, warns) in [
         ("192.0.2.1:0", None, true),
@@ -232,9 +214,9 @@ fn plaintext_warns_unless_the_address_is_loopback() {
         ("192.0.2.1:0", Some(TlsMode::Require), false),
         ("127.0.0.1:0", None, false),
     ] {
-        let (id, data, mut options) = (unique_id(), TempDir::new().unwrap(), HostOptions::default());
+        let (id, data, mut options) = (unique_id(), temp_dir(), HostOptions::default());
         options.tls = mode.map(|mode| ca.issue_to(id).install(dir.path(), id, &[&ca]).with_mode(mode));
-        let config = NodeHostConfig { listen_address: address.parse().unwrap(), ..config(&data, id.0) };
+        let config = NodeHostConfig { listen_address: address.parse().unwrap(), ..host_config(&data, id.0) };
         drop(NodeHost::builder(config).options(options).open());
         assert_eq!(is_logged(&["accepts plaintext", &format!("host={id} ")]), warns, "{address} {mode:?}");
     }

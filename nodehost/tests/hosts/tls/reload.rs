@@ -1,13 +1,12 @@
 //! A running host loads changed TLS files by itself.
 
 use super::pki::{Authority, Identity, expiring, of, trust};
-use super::{Single, is_logged, settle, under_load};
-use crate::cluster::{Cluster, config, until};
+use super::{Single, is_logged, settle, start_tls, under_load};
 use longboat::*;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tempfile::TempDir;
+use testkit::*;
 
 /// A certificate that the host's status identifies by its expiry.
 fn lasting(ca: &Authority, host: HostId, days: u64) -> (Identity, SystemTime) {
@@ -16,7 +15,7 @@ fn lasting(ca: &Authority, host: HostId, days: u64) -> (Identity, SystemTime) {
 }
 
 fn await_expiry(host: &NodeHost, at: SystemTime) {
-    until("the reload", || (host.tls_status().unwrap().expires == at).then_some(()));
+    wait_for("the reload", || host.tls_status().unwrap().expires == at);
 }
 
 #[test]
@@ -33,7 +32,7 @@ fn a_renewal_is_loaded_only_when_both_of_its_files_are_in_place() {
 
     let peer = Single::plaintext().secure(&[&ca], TlsMode::Require);
     host.introduce(&peer);
-    until("connections with the old certificate", || host.has_connected().then_some(()));
+    wait_for("connections with the old certificate", || host.has_connected());
     fs::write(&options.key_file, &renewed.key).unwrap();
     await_expiry(&host.host, at);
 }
@@ -41,8 +40,7 @@ fn a_renewal_is_loaded_only_when_both_of_its_files_are_in_place() {
 /// Kubernetes writes a new directory and renames the link `..data`, through which each file's own link leads.
 #[test]
 fn files_behind_a_swapped_link_are_loaded() {
-    let (ca, id, files, data) =
-        (Authority::new(), super::unique_id(), TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (ca, id, files, data) = (Authority::new(), super::unique_id(), temp_dir(), temp_dir());
     let publish = |days: u64| {
         let (version, (identity, at)) = (files.path().join(format!("..{days}")), lasting(&ca, id, days));
         fs::create_dir(&version).unwrap();
@@ -56,7 +54,7 @@ fn files_behind_a_swapped_link_are_loaded() {
     for link in [&options.ca_file, &options.certificate_file, &options.key_file] {
         symlink(std::path::Path::new("..data").join(link.file_name().unwrap()), link).unwrap();
     }
-    let host = NodeHost::builder(config(&data, id.0)).tls(options).open().unwrap();
+    let host = NodeHost::builder(host_config(&data, id.0)).tls(options).open().unwrap();
     await_expiry(&host, publish(20));
     await_expiry(&host, publish(30));
     assert!(!is_logged(&["cannot reload", &format!("lb{id}-")]));
@@ -66,7 +64,7 @@ fn files_behind_a_swapped_link_are_loaded() {
 fn the_ca_is_rotated_under_load_by_replacing_files_alone() {
     let (old, new) = (Authority::new(), Authority::new());
     let files = old.directory();
-    let cluster = Cluster::start_tls(files.path());
+    let cluster = start_tls(files.path());
     under_load(&cluster, |await_writes| {
         // Each step also renews the certificates, so that the status shows when it has been loaded.
         for (days, issuer, trusted) in [(10, &old, &[&old, &new][..]), (20, &new, &[&old, &new]), (30, &new, &[&new])] {
@@ -76,7 +74,7 @@ fn the_ca_is_rotated_under_load_by_replacing_files_alone() {
                 identity.install(files.path(), host.info().host, trusted);
                 at
             };
-            let renewed: Vec<_> = cluster.hosts.iter().flatten().map(|host| (host, renew(host))).collect();
+            let renewed: Vec<_> = cluster.iter().map(|host| (host, renew(host))).collect();
             renewed.into_iter().for_each(|(host, at)| await_expiry(host, at));
             settle(&cluster);
             await_writes();
