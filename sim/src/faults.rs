@@ -162,7 +162,7 @@ impl World {
                 }
                 Deferred::PutBack { host } => self.plan.made += u64::from(self.causes_loss(|w| w.put_back(host))),
                 Deferred::AbandonCorrupt { host } => self.lose(host),
-                Deferred::LiftDiskLimits { host } => self.make_room(host),
+                Deferred::LiftDiskLimits { host } => self.lift_disk_limits(host),
             }
         }
         if self.plan.next <= now {
@@ -268,8 +268,8 @@ impl World {
                 // Counted when the copy replaces the directory.
                 false
             }
-            FaultKind::Rot => {
-                let rots = self.rot(host, now);
+            FaultKind::Corruption => {
+                let rots = self.corrupt(host, now);
                 self.plan.deferred.extend(rots.map(|at| (at, Deferred::AbandonCorrupt { host })));
                 rots.is_some()
             }
@@ -432,10 +432,10 @@ impl World {
     }
 
     /// Lifts the space and access limits of the host's disk, and restarts the host if they made something fail.
-    pub(crate) fn make_room(&mut self, host: HostId) {
+    pub(crate) fn lift_disk_limits(&mut self, host: HostId) {
         let (now, limited) = (self.now(), &mut self.hosts[host.0 as usize - 1]);
         let gives_up = limited.limited;
-        limited.make_room();
+        limited.lift_disk_limits();
         if gives_up.is_some_and(|at| at <= now) {
             self.kill(host);
         }

@@ -49,7 +49,7 @@ pub enum Fault {
     /// Power is lost during a journal write, and part of the last record survives.
     TornTail,
     /// A byte that the store needs is corrupted in the journal while the process is down.
-    Rot,
+    Corruption,
     /// The directory is lost.
     Wiped,
     /// The directory is rolled back to an older copy.
@@ -147,7 +147,7 @@ fn run_seed(seed: u64, fault: Fault, place: Place) {
     if fault.is_limit() {
         run_with_fault(&mut world, &expected, begun.plus_nanos(LIMITED_NANOS));
         expected.while_limited(&world);
-        world.hosts[target.0 as usize - 1].make_room();
+        world.hosts[target.0 as usize - 1].lift_disk_limits();
         world.clients.expect_progress();
     }
     run_with_fault(&mut world, &expected, begun.plus_nanos(OBSERVED_NANOS));
@@ -211,7 +211,7 @@ fn inject(world: &mut World, fault: Fault, target: HostId) -> Time {
             world.stop(target, true, 2 * SECOND);
             assert!(aim::has_torn_journal(&world.hosts[at].disk), "nothing is torn");
         }
-        Fault::Rot => aim::rot(world, target),
+        Fault::Corruption => aim::corrupt(world, target),
         Fault::Wiped => world.wipe(target),
         Fault::PutBack => {
             world.put_back(target);

@@ -65,7 +65,7 @@ pub enum FaultKind {
     /// A host's directory is rolled back to an older copy.
     PutBack,
     /// A byte of a host's journal is corrupted.
-    Rot,
+    Corruption,
     /// A byte of one of a host's snapshots is corrupted.
     RotSnapshot,
     /// A write fails. Either only that operation fails, or the host stops serving and is restarted.
@@ -115,7 +115,7 @@ impl FaultKind {
         Self::SlowLink,
         Self::Wipe,
         Self::PutBack,
-        Self::Rot,
+        Self::Corruption,
         Self::RotSnapshot,
         Self::FailedWrite,
         Self::FailedRead,

@@ -16,7 +16,7 @@ use crate::runner::timeline;
 use crate::swarm::Swarm;
 use crate::workload::client::{Clients, Outcomes};
 use crate::workload::consumers::Consumers;
-use crate::workload::operator::Desk;
+use crate::workload::operator::Operator;
 use crate::workload::sessions::Sessions;
 use crate::workload::splits::Splits;
 use longboat_engine::GroupShared;
@@ -88,7 +88,7 @@ pub struct World {
     pub clients: Clients,
     pub(crate) consumers: Consumers,
     pub(crate) plan: FaultPlan,
-    pub(crate) desk: Desk,
+    pub(crate) operator: Operator,
     pub(crate) loss: Option<Loss>,
     pub(crate) splits: Option<Splits>,
     schedule: Rng,
@@ -197,7 +197,7 @@ impl World {
             around,
             hosts,
             plan,
-            desk: Desk::new(operators.fork(), &operations, started),
+            operator: Operator::new(operators.fork(), &operations, started),
             loss: None,
             splits,
             schedule: rng.fork(),
@@ -265,7 +265,7 @@ impl World {
 
     /// Runs until `until`, a violation, or a step after which `stop` is true. Returns whether `stop` ended it.
     pub fn run_until(&mut self, until: Time, mut stop: impl FnMut(&Self) -> bool) -> bool {
-        self.stir();
+        self.rescan();
         while self.now() < until && !self.around.oracle.is_violated() {
             self.turn(until);
             if stop(self) {
@@ -302,7 +302,7 @@ impl World {
         self.around.oracle.planned.clear();
         self.around.network.set_faults(self.around.swarm.healed_network());
         let now = self.now();
-        (1..=self.hosts.len() as u64).for_each(|host| self.make_room(HostId(host)));
+        (1..=self.hosts.len() as u64).for_each(|host| self.lift_disk_limits(HostId(host)));
         for host in &mut self.hosts {
             host.disk.clear_faults();
             host.spare();
@@ -311,7 +311,7 @@ impl World {
         }
         self.busy = false;
         self.consumers.stop();
-        self.desk.settling = Some(now);
+        self.operator.settling = Some(now);
         self.clients.expect_progress();
     }
 
@@ -330,8 +330,8 @@ impl World {
     }
 
     /// Makes every host rescan its workers, after an action that may have notified them.
-    fn stir(&mut self) {
-        self.hosts.iter_mut().filter_map(|host| host.life.as_mut()).for_each(|life| life.stir());
+    fn rescan(&mut self) {
+        self.hosts.iter_mut().filter_map(|host| host.life.as_mut()).for_each(|life| life.rescan());
     }
 
     /// Runs one round of a random runnable worker, or advances time if there is none.
@@ -386,9 +386,9 @@ impl World {
 
     fn after_round(&mut self, at: usize) {
         if self.clients.collect() {
-            self.stir();
+            self.rescan();
         }
-        self.bury(HostId(at as u64 + 1));
+        self.reap(HostId(at as u64 + 1));
         let host = &mut self.hosts[at];
         if let Some(complaint) = host.complaint() {
             self.around.oracle.violate(complaint);
@@ -422,7 +422,7 @@ impl World {
 
     /// The time of the next event.
     fn next(&self) -> Time {
-        let mut next = self.plan.next().min(self.consumers.next).min(self.desk.next);
+        let mut next = self.plan.next().min(self.consumers.next).min(self.operator.next);
         if self.busy {
             next = next.min(self.next_request);
         }
@@ -457,7 +457,7 @@ impl World {
                 self.stamp(id);
                 self.hosts[at].start();
                 self.say(|_| format!("host {id}: started"));
-                self.bury(id);
+                self.reap(id);
             }
         }
         if self.next_traffic_check <= now {
@@ -469,24 +469,24 @@ impl World {
         }
         if self.consumers.next <= now {
             self.consume(now);
-            self.stir();
+            self.rescan();
         }
         if self.plan.next() <= now {
             self.make_faults(now);
-            self.stir();
+            self.rescan();
         }
-        if self.desk.next <= now {
+        if self.operator.next <= now {
             self.operate(now);
-            self.stir();
+            self.rescan();
         }
         if self.poll_splits(now) {
-            self.stir();
+            self.rescan();
         }
         if self.busy && self.next_request <= now {
             let every = self.around.swarm.request_every_nanos;
             self.next_request = now.plus_nanos(1 + self.requests.below(2 * every));
             self.request();
-            self.stir();
+            self.rescan();
         }
     }
 
@@ -526,7 +526,7 @@ impl World {
         if self.requests.chance(swarm.snapshot_permille) {
             return self.clients.snapshot(host, &shared, deadline);
         }
-        if swarm.operations.index_read_permille > 0 && self.desk.rng.chance(swarm.operations.index_read_permille) {
+        if swarm.operations.index_read_permille > 0 && self.operator.rng.chance(swarm.operations.index_read_permille) {
             return self.clients.read_index(host, &shared, deadline);
         }
         if self.requests.chance(swarm.read_permille) {
@@ -546,7 +546,7 @@ impl World {
 
     /// Draws the options of a write.
     fn options(&mut self, shared: &GroupShared) -> ProposeOptions {
-        let (permille, rng) = (self.around.swarm.operations.options_permille, &mut self.desk.rng);
+        let (permille, rng) = (self.around.swarm.operations.options_permille, &mut self.operator.rng);
         if permille == 0 || !rng.chance(permille) {
             return ProposeOptions::default();
         }

@@ -4,7 +4,7 @@
 //! Each is compared with its configured limit plus the slack of one round, regardless of how the engine enforces it.
 //! Expensive counts are taken every [`CHECK_EVERY_ROUNDS`] rounds, which still detects unbounded growth.
 
-use crate::env::host::{Life, SimHost};
+use crate::env::host::{Incarnation, SimHost};
 use crate::swarm::Swarm;
 use longboat_engine::events::Direction;
 use longboat_io::SharedDisk;
@@ -55,7 +55,7 @@ impl SimHost {
         beyond.map(|what| format!("host {id} exceeds a resource limit: {what}"))
     }
 
-    fn exceeded_limit(&self, life: &Life) -> Option<String> {
+    fn exceeded_limit(&self, life: &Incarnation) -> Option<String> {
         let (shared, swarm) = (&life.host.shared, &self.around.swarm);
         let config = &shared.config;
         let over =
@@ -95,7 +95,7 @@ impl SimHost {
         found.map(|what| format!("host {}: {what}", self.id))
     }
 
-    fn leftover_snapshot(&self, life: &Life) -> Option<String> {
+    fn leftover_snapshot(&self, life: &Incarnation) -> Option<String> {
         let store = life.host.snapshots.store();
         let replicas = match store.replicas() {
             Ok(replicas) => replicas,
@@ -112,7 +112,7 @@ impl SimHost {
     }
 }
 
-impl Life {
+impl Incarnation {
     /// Whether the replica is running on this host, or is stopped and can be restarted.
     fn has(&self, group: GroupId, replica: ReplicaId) -> bool {
         let shared = &self.host.shared;
@@ -126,7 +126,7 @@ impl Life {
 /// A single step worker ends each round within the limit, or with nothing durable and applied left to evict. With
 /// several workers, each evicts only in its own rounds. The total may then reach what the other hosts' limits allow,
 /// plus the client proposals queued on each forwarding host.
-fn log_in_memory(life: &Life, swarm: &Swarm) -> (u64, u64) {
+fn log_in_memory(life: &Incarnation, swarm: &Swarm) -> (u64, u64) {
     let cores = || life.host.steps.iter().flat_map(|step| step.replicas()).map(|replica| &replica.core);
     let held = cores().map(Core::cached_bytes).sum::<usize>() as u64;
     let bound = life.host.shared.config.log_memory_bytes_max;
@@ -140,7 +140,7 @@ fn log_in_memory(life: &Life, swarm: &Swarm) -> (u64, u64) {
 
 /// Checks the log's memory and journal limits, and that the archive exceeds its allowance by at most four times the
 /// live log.
-fn leftover_log(life: &Life, swarm: &Swarm) -> Option<String> {
+fn leftover_log(life: &Incarnation, swarm: &Swarm) -> Option<String> {
     let log = life.host.writer.log().stats();
     let archive_max = swarm.journal_bytes_max() / 2 + 4 * log.log_bytes + swarm.segment_bytes;
     let (memory, memory_max) =

@@ -39,7 +39,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The outcome of a write, as known to its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Fate {
+enum WriteOutcome {
     Open,
     Refused(RequestError),
 }
@@ -71,7 +71,7 @@ struct Group {
     /// The serial numbers that the committed entries append, in order.
     list: Vec<u64>,
     listed: HashSet<u64>,
-    writes: HashMap<u64, Fate>,
+    writes: HashMap<u64, WriteOutcome>,
     /// The client sessions, derived from the log.
     sessions: Table,
     /// The longest list that a completed operation has seen.
@@ -271,12 +271,12 @@ impl Group {
         }
         match self.writes.get(&serial) {
             None => return Err(format!("write {serial} is applied, and nobody proposed it")),
-            Some(Fate::Refused(error)) => {
+            Some(WriteOutcome::Refused(error)) => {
                 return Err(format!(
                     "write {serial} is applied, and its client was told that it never will be: {error}"
                 ));
             }
-            Some(Fate::Open) => {}
+            Some(WriteOutcome::Open) => {}
         }
         self.list.push(serial);
         if self.listed.insert(serial) { Ok(()) } else { Err(format!("write {serial} is applied twice")) }
@@ -536,7 +536,7 @@ impl Oracle {
     pub fn write_begins(&self, group: GroupId, serial: u64, only_in: Option<Term>) -> u64 {
         let mut floor = 0;
         self.with(group, |g| {
-            g.writes.insert(serial, Fate::Open);
+            g.writes.insert(serial, WriteOutcome::Open);
             g.terms.extend(only_in.map(|term| (serial, term)));
             floor = g.floor;
             Ok(())
@@ -564,7 +564,7 @@ impl Oracle {
     pub fn write_refused(&self, group: GroupId, serial: u64, error: &RequestError) {
         self.note(&[group.0, serial]);
         self.with(group, |g| {
-            g.writes.insert(serial, Fate::Refused(error.clone()));
+            g.writes.insert(serial, WriteOutcome::Refused(error.clone()));
             if !g.listed.contains(&serial) {
                 return Ok(());
             }

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The true history of all keys.
+/// The reference history of all keys, against which replicas and clients are checked.
 #[derive(Debug)]
 pub(crate) struct SplitOracle {
     oracle: Arc<Oracle>,
@@ -33,9 +33,9 @@ struct State {
     hashes: BTreeMap<(GroupId, Index), u64>,
     /// The keys that each committed split moved, or `None` if the state machine refused it.
     decisions: BTreeMap<(GroupId, Index), Option<Range<u8>>>,
-    /// The index at which each child began.
+    /// The index of the split that created each child.
     children: BTreeMap<GroupId, Index>,
-    /// Children whose requesters were told that nothing changed.
+    /// Children whose split was reported as refused.
     refused: BTreeSet<GroupId>,
     /// How often each host has dropped each child's keys.
     drops: BTreeMap<(HostId, GroupId), u64>,
@@ -49,11 +49,11 @@ struct State {
 /// What the callers of `delete_group` have learned, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Deletion {
-    /// Nothing.
+    /// No call has returned.
     Requested,
-    /// It is incomplete.
+    /// A call reported an incomplete deletion.
     Recorded,
-    /// It has succeeded, and writes with higher serial numbers began after that.
+    /// A call succeeded. Writes with higher serial numbers began after it.
     Done { last_serial: u64 },
 }
 
@@ -82,7 +82,7 @@ impl SplitOracle {
         self.oracle.violate(format!("split: {what}"));
     }
 
-    /// A replica appended to a list.
+    /// Records that a replica appended to a list.
     pub(crate) fn appended(&self, group: GroupId, index: Index, Append { key, serial }: Append, position: u64) {
         self.check(|state| {
             let (known, write) = (&mut state.keys[usize::from(key)], (serial, group, index));
@@ -105,7 +105,7 @@ impl SplitOracle {
         });
     }
 
-    /// A replica has this state at `index`.
+    /// Records the state of a replica at `index`.
     pub(crate) fn state(&self, host: HostId, group: GroupId, index: Index, hash: u64) {
         self.oracle.note(&[host.0, group.0, index.0, hash]);
         self.check(|state| match *state.hashes.entry((group, index)).or_insert(hash) == hash {
@@ -114,7 +114,7 @@ impl SplitOracle {
         });
     }
 
-    /// A replica accepted a committed split that moves these keys, or refused it.
+    /// Records that a replica accepted a committed split that moves these keys, or refused it.
     pub(crate) fn decided(&self, parent: GroupId, split: &Split, moved: Option<Range<u8>>) {
         let (child, index) = (split.child(), split.index());
         self.check(|state| {
@@ -138,19 +138,19 @@ impl SplitOracle {
         });
     }
 
-    /// A parent replica dropped the keys of `child`.
+    /// Records that a parent replica dropped the keys of `child`.
     pub(crate) fn dropped(&self, host: HostId, child: GroupId) {
         *self.state.lock().drops.entry((host, child)).or_default() += 1;
     }
 
-    /// A factory builds a replica.
+    /// Records that a factory built a replica.
     pub(crate) fn built(&self, host: HostId, group: GroupId) {
         if !self.groups().contains(&group) {
             self.violate(format!("host {host} starts group {group}, which no accepted split has created"));
         }
     }
 
-    /// The requester of a split learned that it happened at this index, or with `None` that it never will.
+    /// Records the outcome that the requester of a split got: its index, or `None` if it was refused.
     pub(crate) fn split_ended(&self, child: GroupId, index: Option<Index>) {
         self.check(|state| {
             state.refused.extend(index.is_none().then_some(child));
@@ -161,12 +161,12 @@ impl SplitOracle {
         });
     }
 
-    /// The length that a request must see if it begins now.
+    /// The minimum list length that a request which begins now must see.
     pub(crate) fn floor(&self, key: u8) -> u64 {
         self.state.lock().keys[usize::from(key)].floor
     }
 
-    /// A write was acknowledged.
+    /// Records an acknowledged write.
     pub(crate) fn written(&self, Append { key, serial }: Append, position: u64, floor: u64) {
         self.check(|state| {
             let known = &mut state.keys[usize::from(key)];
@@ -178,7 +178,7 @@ impl SplitOracle {
         });
     }
 
-    /// A write's requester learned that it was not applied, and will not be.
+    /// Records that a write was reported as not applied.
     pub(crate) fn not_applied(&self, Append { serial, .. }: Append) {
         self.check(|state| {
             state.unapplied.insert(serial);
@@ -186,7 +186,7 @@ impl SplitOracle {
         });
     }
 
-    /// The deletion of a group has come this far.
+    /// Records the progress of a group's deletion.
     pub(crate) fn deletes(&self, group: GroupId, deletion: Deletion) {
         let mut state = self.state.lock();
         let known = state.deletions.entry(group).or_insert(deletion);
@@ -216,7 +216,7 @@ impl SplitOracle {
         is_orphan && state.drops.keys().all(|(_, dropped)| *dropped != child)
     }
 
-    /// A linearizable read saw a list of this length.
+    /// Records the list length that a linearizable read saw.
     pub(crate) fn read(&self, key: u8, len: u64, floor: u64) {
         self.check(|state| {
             let known = &mut state.keys[usize::from(key)];

@@ -13,7 +13,7 @@ use crate::env::clock::{HostClock, SimClock};
 use crate::env::jobs::SimSpawner;
 use crate::env::network::{Network, ShippedTransport};
 use crate::env::placement::Placed;
-use crate::faults::data_loss::Rot;
+use crate::faults::data_loss::Corruption;
 use crate::faults::disk_counter::FaultCounter;
 use crate::faults::shutdown::{Closing, Midway};
 use crate::machines::in_memory::Watched;
@@ -56,7 +56,7 @@ pub struct Surroundings {
 }
 
 /// An incarnation of a host.
-pub struct Life {
+pub struct Incarnation {
     pub(crate) host: Host<Recorder<SharedLog>>,
     pub(crate) node: Arc<Node>,
     notifiers: Notifiers,
@@ -138,7 +138,7 @@ pub struct SimHost {
     /// Its directory was rolled back to an earlier copy.
     pub(crate) is_put_back: bool,
     /// The corruption state of its journal.
-    pub(crate) rot: Rot,
+    pub(crate) corrupt: Corruption,
     /// Groups whose entries were found damaged when their replicas started.
     pub(crate) unreadable: BTreeSet<GroupId>,
     /// Its store refuses to open.
@@ -146,7 +146,7 @@ pub struct SimHost {
     /// It was wiped, and runs with its former replica IDs.
     as_before: bool,
     /// Its process, while it runs.
-    pub life: Option<Box<Life>>,
+    pub life: Option<Box<Incarnation>>,
     /// The state of past incarnations, released when the run ends: groups and jobs form reference cycles within a host.
     lived: Vec<(Arc<HostShared>, Arc<SimSpawner>)>,
     /// When its stopped process restarts.
@@ -183,7 +183,7 @@ impl SimHost {
             copy: None,
             store: StoreId::ZERO,
             is_put_back: false,
-            rot: Rot::None,
+            corrupt: Corruption::None,
             unreadable: BTreeSet::new(),
             is_refused: false,
             as_before: false,
@@ -209,7 +209,7 @@ impl SimHost {
             Ok(opened) => opened,
             Err(error) => return self.not_opened(error),
         };
-        sometimes!(self.rot == Rot::Unseen, "rotten-host-opened");
+        sometimes!(self.corrupt == Corruption::Unseen, "rotten-host-opened");
         self.store = opened.store;
         // A replica with a durable tombstone is gone, even if its removal was never acknowledged.
         for state in &opened.groups {
@@ -218,7 +218,7 @@ impl SimHost {
                 self.replicas.remove(&state.group);
             }
         }
-        let found = self.note_rot(&opened.groups);
+        let found = self.note_corruption(&opened.groups);
         let around = &self.around;
         around.oracle.recovered_store(self.id, &found);
         // The operator may forget a removal notice too. The replica must then be notified again.
@@ -311,7 +311,7 @@ impl SimHost {
         }
         let (disk, jobs, looks) = (self.disk.clone(), Vec::new(), vec![Vec::new(); host.steps.len()]);
         let (clock, clock_sets, pace) = (Arc::clone(&self.clock), self.clock.sets(), Rng::new(life_seed));
-        self.life = Some(Box::new(Life {
+        self.life = Some(Box::new(Incarnation {
             host,
             node,
             notifiers,
@@ -346,7 +346,7 @@ impl SimHost {
             // recur after a restart.
             OpenError::Corrupt(_) if self.is_worn => self.try_again(),
             OpenError::RolledBack(_) => self.refuse("host-refused-as-an-older-copy"),
-            OpenError::Corrupt(_) | OpenError::Format(_) if self.rot == Rot::Unseen => {
+            OpenError::Corrupt(_) | OpenError::Format(_) if self.corrupt == Corruption::Unseen => {
                 self.refuse("host-refused-as-rotten")
             }
             error => self.around.oracle.violate(format!("host {} can't open its store: {error}", self.id)),
@@ -373,10 +373,10 @@ impl SimHost {
             self.replicas.clear();
         }
         // Replicas that keep their IDs run on a new store, which is not corrupt.
-        self.replicas.values_mut().for_each(|placed| placed.rotten = false);
+        self.replicas.values_mut().for_each(|placed| placed.corrupted = false);
         self.copy = None;
         self.unreadable.clear();
-        (self.rot, self.is_put_back, self.is_refused, self.as_before) = (Rot::None, false, false, as_before);
+        (self.corrupt, self.is_put_back, self.is_refused, self.as_before) = (Corruption::None, false, false, as_before);
         if self.restart_at.is_none() {
             self.restart_at = Some(self.around.clock.now());
         }
@@ -395,7 +395,7 @@ impl SimHost {
 
     fn specs(&self) -> Vec<StartSpec> {
         let runs = |group: &GroupId, p: &Placed| {
-            p.wanted && !p.told && !p.useless && !p.rotten && !self.unreadable.contains(group)
+            p.wanted && !p.told && !p.useless && !p.corrupted && !self.unreadable.contains(group)
         };
         let wanted = self.replicas.iter().filter(|(group, placed)| runs(group, placed));
         wanted.map(|(group, placed)| self.spec(*group, *placed)).collect()
@@ -472,7 +472,7 @@ impl SimHost {
     }
 }
 
-impl Life {
+impl Incarnation {
     /// The host's quarantined replicas.
     pub(crate) fn quarantined(&self) -> Vec<QuarantinedReplica> {
         self.host.starter.quarantined()

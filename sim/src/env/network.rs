@@ -64,13 +64,13 @@ struct Flight {
     to: HostId,
     lane: u8,
     /// The sender's incarnation.
-    life: Incarnation,
+    life: PeerIncarnation,
     frame: Bytes,
 }
 
 /// One incarnation of a host: its handshake data and its global sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Incarnation {
+struct PeerIncarnation {
     /// Increases with every start of any host. Incarnation numbers increase only within one store.
     number: u64,
     store: StoreId,
@@ -95,7 +95,7 @@ struct Net {
     flying: BinaryHeap<Reverse<Flight>>,
     number: u64,
     ports: BTreeMap<HostId, Arc<Port>>,
-    lives: BTreeMap<HostId, Incarnation>,
+    lives: BTreeMap<HostId, PeerIncarnation>,
     /// The number of host starts so far.
     joined: u64,
     cuts: BTreeSet<(HostId, HostId)>,
@@ -112,7 +112,7 @@ pub struct Port {
     arrived: Mutex<VecDeque<(HostId, Lane, Bytes)>>,
     connected: Mutex<Vec<(HostId, StoreId, u64)>>,
     /// The newest incarnation of each peer that has completed a handshake.
-    introduced: Mutex<BTreeMap<HostId, Incarnation>>,
+    introduced: Mutex<BTreeMap<HostId, PeerIncarnation>>,
 }
 
 /// The network.
@@ -220,7 +220,7 @@ impl Network {
         let mut net = self.net.lock();
         net.ports.insert(host, Arc::clone(&port));
         net.joined += 1;
-        let life = Incarnation { number: net.joined, store, incarnation };
+        let life = PeerIncarnation { number: net.joined, store, incarnation };
         net.lives.insert(host, life);
         let others: Vec<HostId> = net.ports.keys().copied().filter(|other| *other != host).collect();
         others.into_iter().for_each(|other| net.shake_hands(host, other));
@@ -391,7 +391,7 @@ impl Network {
 
 impl Port {
     /// Records a handshake from this incarnation. Returns whether it is new.
-    fn introduce(&self, host: HostId, life: Incarnation) -> bool {
+    fn introduce(&self, host: HostId, life: PeerIncarnation) -> bool {
         let mut introduced = self.introduced.lock();
         // A late frame from a previous incarnation is not a handshake.
         let is_new = introduced.get(&host).is_none_or(|known| known.number < life.number);
@@ -404,7 +404,7 @@ impl Port {
 
     /// Whether the incarnation ran on a store that its host has since lost. The production transport closes such
     /// connections.
-    fn is_of_lost_store(&self, host: HostId, life: Incarnation) -> bool {
+    fn is_of_lost_store(&self, host: HostId, life: PeerIncarnation) -> bool {
         let introduced = self.introduced.lock();
         introduced.get(&host).is_some_and(|newest| newest.number > life.number && newest.store != life.store)
     }

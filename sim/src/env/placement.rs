@@ -1,6 +1,6 @@
 //! The replicas placed on a host, tracked across restarts, and starting, stopping and removing them individually.
 
-use crate::env::host::{Life, SimHost};
+use crate::env::host::{Incarnation, SimHost};
 use longboat_engine::StartError;
 use longboat_raft::{GroupId, Membership, ReplicaId};
 use longboat_rsm::{Pending, RequestError};
@@ -23,14 +23,14 @@ pub struct Placed {
     /// It was imported, and has its membership from the import.
     pub imported: bool,
     /// It is quarantined because of corruption, and never runs again.
-    pub rotten: bool,
+    pub corrupted: bool,
 }
 
 impl Placed {
     /// An initial member.
     pub fn first(replica: ReplicaId) -> Self {
-        let (told, useless, imported, rotten) = (false, false, false, false);
-        Self { replica, joins: false, witness: false, wanted: true, told, useless, imported, rotten }
+        let (told, useless, imported, corrupted) = (false, false, false, false);
+        Self { replica, joins: false, witness: false, wanted: true, told, useless, imported, corrupted }
     }
 
     /// A replica that joins later.
@@ -57,8 +57,9 @@ impl SimHost {
 
     /// Starts a replica that should run, unless it is running or still stopping.
     pub fn start_wanted(&mut self, group: GroupId) {
-        let down =
-            |l: &Life| l.closing.is_none() && l.host.shared.group(group).is_none() && !self.unreadable.contains(&group);
+        let down = |l: &Incarnation| {
+            l.closing.is_none() && l.host.shared.group(group).is_none() && !self.unreadable.contains(&group)
+        };
         if self.life.as_deref().is_some_and(down) {
             self.start_replica(group);
         }

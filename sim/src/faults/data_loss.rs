@@ -42,7 +42,7 @@ pub(crate) const FLIPPED: u8 = 0x10;
 
 /// The corruption state of a host's journal, which determines the failures allowed there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rot {
+pub(crate) enum Corruption {
     /// The journal is intact.
     None,
     /// The store has not opened since the corruption. It may refuse to open, or quarantine groups.
@@ -75,7 +75,7 @@ impl Swarm {
         if !safe || self.operations.is_on() || !rng.chance(350) {
             return;
         }
-        let kinds = [FaultKind::Wipe, FaultKind::PutBack, FaultKind::Rot];
+        let kinds = [FaultKind::Wipe, FaultKind::PutBack, FaultKind::Corruption];
         self.faults.extend((0..rng.between(1, 3)).map(|_| *rng.pick(&kinds)));
         self.operations = Operations { every_nanos: rng.between(20, 200) * MILLI, ..Operations::default() };
     }
@@ -95,7 +95,7 @@ impl World {
         };
         let operated = !self.around.swarm.operations.kinds.is_empty();
         let spared = spared && !(operated && self.hosts[self.at(host)].replicas.iter().any(joins));
-        spared && self.loss.is_none() && self.desk.settling.is_none() && self.around.swarm.operations.is_on()
+        spared && self.loss.is_none() && self.operator.settling.is_none() && self.around.swarm.operations.is_on()
     }
 
     fn at(&self, host: HostId) -> usize {
@@ -161,17 +161,17 @@ impl World {
     }
 
     /// Stops the process and corrupts a byte of its journal. Returns the time at which to abandon the damaged data.
-    pub(crate) fn rot(&mut self, host: HostId, now: Time) -> Option<Time> {
-        if !self.begin_to_rot(host) {
+    pub(crate) fn corrupt(&mut self, host: HostId, now: Time) -> Option<Time> {
+        if !self.stop_for_corruption(host) {
             return None;
         }
-        let (path, byte) = self.rottable(host)?;
+        let (path, byte) = self.corruptible(host)?;
         self.rot_at(host, &path, byte);
         Some(now.plus_nanos(self.plan_rng().magnitude(100, CORRUPT_MILLIS_MAX) * MILLI))
     }
 
     /// Stops the process if the groups can tolerate the loss of its data. Returns whether they can.
-    pub(crate) fn begin_to_rot(&mut self, host: HostId) -> bool {
+    pub(crate) fn stop_for_corruption(&mut self, host: HostId) -> bool {
         let may = self.may_lose(host);
         if may {
             let nanos = self.plan.downtime_nanos();
@@ -181,9 +181,9 @@ impl World {
     }
 
     /// Picks a journal file and an offset in it at which corruption is detectable.
-    pub(crate) fn rottable(&mut self, host: HostId) -> Option<(PathBuf, usize)> {
+    pub(crate) fn corruptible(&mut self, host: HostId) -> Option<(PathBuf, usize)> {
         let at = self.at(host);
-        let (path, places) = self.hosts[at].rottable(self.plan.rng_mut())?;
+        let (path, places) = self.hosts[at].corruptible(self.plan.rng_mut())?;
         Some((path, *self.plan.rng_mut().pick(&places)))
     }
 
@@ -192,7 +192,7 @@ impl World {
         let at = self.at(host);
         self.say(|_| format!("host {host}: byte {byte} of {} is corrupted", path.display()));
         self.hosts[at].disk.damage(path, |bytes| bytes[byte] ^= FLIPPED).expect("just listed");
-        self.hosts[at].rot = Rot::Unseen;
+        self.hosts[at].corrupt = Corruption::Unseen;
         self.reserve(host, false);
     }
 
@@ -240,15 +240,15 @@ impl World {
         if self.abandon_quarantined(host) {
             return;
         }
-        let as_before = self.desk.rng.chance(300) && self.all_know_store_of(host);
-        let until = now.plus_nanos(self.desk.rng.magnitude(50, UNNOTICED_MILLIS_MAX) * MILLI);
+        let as_before = self.operator.rng.chance(300) && self.all_know_store_of(host);
+        let until = now.plus_nanos(self.operator.rng.magnitude(50, UNNOTICED_MILLIS_MAX) * MILLI);
         let nanos = self.plan.downtime_nanos();
         self.say(|_| {
             format!("host {host}: its directory is lost{}", if as_before { ", unnoticed by the operator" } else { "" })
         });
         self.stop(host, false, nanos);
         self.clients.exports.retain(|export| export.host != host);
-        let fresh = self.desk.rng.next();
+        let fresh = self.operator.rng.next();
         self.hosts[at].wipe(fresh, as_before);
         self.around.oracle.forgot(host);
         let loss = self.loss.as_mut().expect("it is reserved");
@@ -264,7 +264,7 @@ impl World {
         let Some(life) = &self.hosts[at].life else { return false };
         let quarantined = life.quarantined();
         // A quarantined replica with an unknown ID can be cleared only by wiping the directory.
-        if quarantined.is_empty() || quarantined.iter().any(|q| q.replica.is_none()) || !self.desk.rng.chance(700) {
+        if quarantined.is_empty() || quarantined.iter().any(|q| q.replica.is_none()) || !self.operator.rng.chance(700) {
             return false;
         }
         self.say(|_| format!("host {host}: abandoning the quarantined replicas {quarantined:?}"));
@@ -299,14 +299,15 @@ impl World {
     pub(crate) fn tend_losses(&mut self, now: Time) {
         let Some(loss) = &self.loss else { return };
         let (host, at) = (loss.host, self.at(loss.host));
-        if self.hosts[at].is_refused || (self.hosts[at].rot != Rot::None && self.desk.settling.is_some()) {
+        if self.hosts[at].is_refused || (self.hosts[at].corrupt != Corruption::None && self.operator.settling.is_some())
+        {
             self.lose(host);
         }
         if self.loss.as_ref().is_some_and(|loss| !loss.wiped) {
             return;
         }
         let unnoticed_until = self.loss.as_ref().and_then(|loss| loss.unnoticed_until);
-        if unnoticed_until.is_some_and(|until| until <= now || self.desk.settling.is_some()) {
+        if unnoticed_until.is_some_and(|until| until <= now || self.operator.settling.is_some()) {
             self.restart_empty(host);
         }
         let groups: Vec<GroupId> = self.loss.as_ref().expect("just seen").replicas.keys().copied().collect();
@@ -316,7 +317,7 @@ impl World {
         if self.loss.as_ref().is_some_and(|loss| loss.replicas.is_empty()) {
             self.loss = None;
             // From now on no corruption is expected on this host, including in the replacement replicas.
-            self.hosts[at].rot = Rot::None;
+            self.hosts[at].corrupt = Corruption::None;
         }
     }
 
@@ -326,7 +327,7 @@ impl World {
         self.say(|_| format!("host {host}: restarts without replicas"));
         self.stop(host, false, nanos);
         self.clients.exports.retain(|export| export.host != host);
-        let fresh = self.desk.rng.next();
+        let fresh = self.operator.rng.next();
         self.hosts[at].wipe(fresh, false);
         self.around.oracle.forgot(host);
         self.loss.as_mut().expect("it is lost").unnoticed_until = None;
@@ -348,7 +349,7 @@ impl World {
         }
         let host = loss.host;
         // The quarantined data must be removed first.
-        if self.hosts[at].replicas.get(&group).is_some_and(|placed| placed.rotten) {
+        if self.hosts[at].replicas.get(&group).is_some_and(|placed| placed.corrupted) {
             return;
         }
         // The new replica may have become a voter alongside the old one.
@@ -358,7 +359,7 @@ impl World {
         let new = match new {
             Some(new) => new,
             None => {
-                let new = self.desk.next_replica();
+                let new = self.operator.next_replica();
                 self.around.oracle.placed(host, group, false);
                 self.hosts[at].replicas.insert(group, Placed::joining(new, false));
                 self.loss.as_mut().expect("just seen").replicas.insert(group, (old, Some(new)));
@@ -378,7 +379,7 @@ impl World {
         if others.is_empty() {
             return;
         }
-        let asked = *self.desk.rng.pick(&others);
+        let asked = *self.operator.rng.pick(&others);
         let Some(shared) = self.replica(asked, group) else { return };
         let what = Replacement { old, new, member: Member { host, store: StoreId::ZERO } };
         let deadline = self.now_at(asked).plus_nanos(REPLACE_NANOS);
@@ -403,7 +404,7 @@ impl World {
         if self.clients.asks(group) || others.is_empty() {
             return;
         }
-        let asked = *self.desk.rng.pick(&others);
+        let asked = *self.operator.rng.pick(&others);
         let Some(shared) = self.replica(asked, group) else { return };
         let deadline = self.now_at(asked).plus_nanos(REPLACE_NANOS);
         self.ask_change(asked, &shared, ConfigChange::remove(old), deadline);
@@ -432,10 +433,10 @@ impl World {
 impl crate::env::host::SimHost {
     /// Checks the quarantined groups of a reopened store, and returns the other groups. A quarantined replica counts as
     /// lost, and must stay quarantined until its data is removed.
-    pub(crate) fn note_rot(&mut self, found: &[GroupState]) -> Vec<GroupState> {
+    pub(crate) fn note_corruption(&mut self, found: &[GroupState]) -> Vec<GroupState> {
         let (quarantined, others): (Vec<_>, Vec<_>) = found.iter().cloned().partition(|s| s.quarantined.is_some());
         let is_quarantined = |group: &GroupId| quarantined.iter().any(|s| s.group == *group);
-        let forgotten = self.replicas.iter().find(|(group, placed)| placed.rotten && !is_quarantined(group));
+        let forgotten = self.replicas.iter().find(|(group, placed)| placed.corrupted && !is_quarantined(group));
         let oracle = &self.around.oracle;
         if let Some((group, placed)) = forgotten {
             oracle.violate(format!(
@@ -443,33 +444,33 @@ impl crate::env::host::SimHost {
                 self.id, placed.replica
             ));
         }
-        let is_new = |s: &&GroupState| self.replicas.get(&s.group).is_some_and(|placed| !placed.rotten);
-        if let Some(state) = quarantined.iter().find(is_new).filter(|_| self.rot != Rot::Unseen) {
+        let is_new = |s: &&GroupState| self.replicas.get(&s.group).is_some_and(|placed| !placed.corrupted);
+        if let Some(state) = quarantined.iter().find(is_new).filter(|_| self.corrupt != Corruption::Unseen) {
             oracle.violate(format!("host {} has lost a part of {state:?}, and nothing was damaged", self.id));
         }
         for state in &quarantined {
             oracle.quarantined(self.id, state.group);
             if let Some(placed) = self.replicas.get_mut(&state.group) {
-                placed.rotten = true;
+                placed.corrupted = true;
             }
         }
-        if self.rot == Rot::Unseen {
-            self.rot = Rot::Seen;
+        if self.corrupt == Corruption::Unseen {
+            self.corrupt = Corruption::Seen;
         }
         others
     }
 
     /// Whether the single corrupt byte may be in entries of this group that have not been read yet.
     pub(crate) fn may_be_unreadable(&self, group: GroupId) -> bool {
-        self.rot == Rot::Seen
-            && !self.replicas.values().any(|placed| placed.rotten)
+        self.corrupt == Corruption::Seen
+            && !self.replicas.values().any(|placed| placed.corrupted)
             && !self.unreadable.contains(&group)
     }
 
     /// Picks a journal file and lists the offsets at which corruption is detectable. Damage to the last durable record
     /// is indistinguishable from a torn write, so that record is excluded. Unsynced records after it do not help, since
     /// a power loss may remove them.
-    fn rottable(&self, rng: &mut Rng) -> Option<(PathBuf, Vec<usize>)> {
+    fn corruptible(&self, rng: &mut Rng) -> Option<(PathBuf, Vec<usize>)> {
         let files: Vec<PathBuf> =
             self.disk.files().into_iter().filter(|path| path.extension().is_some_and(|e| e == "seg")).collect();
         let mut last = (0, PathBuf::new(), 0..0);

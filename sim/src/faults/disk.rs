@@ -1,6 +1,6 @@
 //! Disk faults, and how a simulated host responds to them.
 
-use crate::env::host::{Life, SimHost};
+use crate::env::host::{Incarnation, SimHost};
 use longboat_io::sim::{SimDisk, SimOp};
 use longboat_raft::Time;
 use std::io;
@@ -49,7 +49,7 @@ impl SimHost {
     }
 
     /// Lifts the space and access limits of the disk.
-    pub fn make_room(&mut self) {
+    pub fn lift_disk_limits(&mut self) {
         (self.tight, self.limited) = (false, None);
         self.disk.lift_limits();
     }
@@ -81,11 +81,11 @@ impl SimHost {
 
     /// Whether the process must be restarted: its log store has failed, or a state machine could not read its snapshot.
     pub fn has_failed(&self) -> bool {
-        let machines = |l: &Life| {
+        let machines = |l: &Incarnation| {
             let failures = l.host.shared.counters.machine_failures.load(Ordering::Relaxed);
             failures.saturating_sub(self.around.oracle.planned.struck(self.id))
         };
-        let failed = |l: &Life| l.host.shared.health.has_failed() || (self.disk_fails && machines(l) > 0);
+        let failed = |l: &Incarnation| l.host.shared.health.has_failed() || (self.disk_fails && machines(l) > 0);
         self.life.as_deref().is_some_and(failed)
     }
 }

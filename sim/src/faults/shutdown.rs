@@ -1,7 +1,7 @@
 //! Process exits other than a kill between rounds: a crash during a disk operation, including at startup, and a clean
 //! shutdown.
 
-use crate::env::host::{Life, SimHost};
+use crate::env::host::{Incarnation, SimHost};
 use crate::world::World;
 use longboat_io::Clock;
 use longboat_raft::{HostId, Time, sometimes};
@@ -68,7 +68,7 @@ impl SimHost {
     }
 }
 
-impl Life {
+impl Incarnation {
     /// Starts a clean shutdown: refuse new requests, drain pending ones, stop the replicas and exit.
     pub(crate) fn close(&mut self, now: Time) {
         self.host.shared.health.begin_closing();
@@ -128,7 +128,7 @@ impl World {
     }
 
     /// Stops the host if it has hit a planned crash, or if its shutdown has finished or timed out.
-    pub(crate) fn bury(&mut self, host: HostId) {
+    pub(crate) fn reap(&mut self, host: HostId) {
         let (now, at) = (self.now(), host.0 as usize - 1);
         if self.hosts[at].dies.is_some()
             && self.hosts[at].disk.is_stopped()

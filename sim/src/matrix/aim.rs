@@ -29,10 +29,10 @@ pub(super) fn has_torn_journal(disk: &SimDisk) -> bool {
 }
 
 /// Corrupts a byte of the host's journal that its store needs.
-pub(super) fn rot(world: &mut World, host: HostId) {
-    assert!(world.begin_to_rot(host), "host {host} may not lose anything");
+pub(super) fn corrupt(world: &mut World, host: HostId) {
+    assert!(world.stop_for_corruption(host), "host {host} may not lose anything");
     for _ in 0..BYTES_MAX {
-        let (path, byte) = world.rottable(host).expect("it has a journal");
+        let (path, byte) = world.corruptible(host).expect("it has a journal");
         if is_needed(world, host, &path, byte) {
             return world.rot_at(host, &path, byte);
         }

@@ -35,7 +35,7 @@ impl Fault {
             Self::Kill | Self::TornTail | Self::Wiped | Self::PutBack | Self::ReadOnly => true,
             Self::Stall | Self::Suspended | Self::CutOff | Self::Unheard | Self::Deaf | Self::RotSnapshot => true,
             // A host that restarts quickly may be elected again.
-            Self::Rot | Self::FailedSync | Self::NoRoom | Self::NoHandles => false,
+            Self::Corruption | Self::FailedSync | Self::NoRoom | Self::NoHandles => false,
             Self::LittleRoom | Self::ClockForward | Self::ClockBack => false,
             Self::Flapping | Self::SlowLink | Self::Resets => false,
             // The replica may be elected again after its restart.
@@ -48,7 +48,7 @@ impl Fault {
         match self {
             Self::Kill | Self::TornTail | Self::FailedSync | Self::ReadOnly | Self::RotSnapshot => Some(true),
             // The host restarts with a different directory, or fails to start.
-            Self::Rot | Self::Wiped | Self::PutBack => None,
+            Self::Corruption | Self::Wiped | Self::PutBack => None,
             // The outcome depends on which disk operations the host attempts.
             Self::NoRoom | Self::NoHandles => None,
             _ => Some(false),
@@ -62,9 +62,9 @@ impl Fault {
             Self::FailedSync | Self::Stall | Self::NoHandles | Self::ReadOnly => Woken::None,
             Self::SlowLink => Woken::None,
             // The host transfers its leaders.
-            Self::LittleRoom | Self::NoRoom => Woken::Led,
+            Self::LittleRoom | Self::NoRoom => Woken::Leaders,
             // Peers hear nothing from the host for longer than this check runs.
-            Self::Kill | Self::TornTail | Self::Suspended | Self::CutOff | Self::Unheard => Woken::Led,
+            Self::Kill | Self::TornTail | Self::Suspended | Self::CutOff | Self::Unheard => Woken::Leaders,
             // The host may come back, or suspect all of its peers.
             _ => Woken::Any,
         }
@@ -81,7 +81,7 @@ impl Fault {
 enum Woken {
     None,
     /// Those that the faulty host led.
-    Led,
+    Leaders,
     Any,
 }
 
@@ -194,7 +194,7 @@ impl Expected {
         {
             let may_wake = match self.fault.may_wake_groups() {
                 Woken::None => false,
-                Woken::Led => self.led.contains(&group) || host == self.target,
+                Woken::Leaders => self.led.contains(&group) || host == self.target,
                 Woken::Any => true,
             };
             assert!(
@@ -290,7 +290,7 @@ impl Expected {
             let here = world.replica(self.target, GROUP).map(|shared| shared.replica);
             assert!(here.is_some() && here != self.replica, "{here:?} is not replaced: {self}");
         }
-        if self.fault == Fault::Rot {
+        if self.fault == Fault::Corruption {
             let now = replicas(world, self.target);
             assert_ne!(now, self.replicas, "no corrupt replica was replaced: {self}");
         }

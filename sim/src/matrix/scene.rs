@@ -112,7 +112,7 @@ impl Scene {
 
     /// Requests the addition of a voter on the free host.
     fn add_member(&self, world: &mut World) {
-        let new = world.desk.next_replica();
+        let new = world.operator.next_replica();
         world.around.oracle.placed(FREE, GROUP, false);
         let free = &mut world.hosts[FREE.0 as usize - 1];
         free.replicas.insert(GROUP, Placed::joining(new, false));

@@ -108,7 +108,7 @@ fn store_rows() -> Vec<Row> {
         )
         .not(QUIESCED, "Not a separate case: it writes nothing."),
         inject(
-            Fault::Rot,
+            Fault::Corruption,
             "bit rot in the middle of the journal",
             "a_corrupt_journal",
             "opens with the affected groups quarantined until they are replaced under new IDs, or refuses to open if \

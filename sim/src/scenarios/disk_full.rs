@@ -62,7 +62,7 @@ pub fn a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else() {
             assert!(world.clients.has_progressed(*group), "group {group} makes no progress");
         }
         assert!(world.clients.outcomes.reads > reads || world.around.swarm.read_permille == 0, "reads are answered");
-        world.hosts[tight.0 as usize - 1].make_room();
+        world.hosts[tight.0 as usize - 1].lift_disk_limits();
         pass(&mut world, SECOND);
         groups.iter().for_each(|group| assert_eq!(command(&world, tight, *group), Ok(())));
         end(world);
@@ -88,7 +88,7 @@ pub fn a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up() {
             assert!(world.clients.has_progressed(*group), "group {group} makes no progress");
             assert_eq!(applied(&world, *group), before, "group {group} accepts entries although the disk is full");
         }
-        world.hosts[tight.0 as usize - 1].make_room();
+        world.hosts[tight.0 as usize - 1].lift_disk_limits();
         end(world);
     }
 }

@@ -123,7 +123,7 @@ pub fn entries_are_not_resent_to_a_full_follower() {
     limit(&cluster, FOLLOWER, 12 * MIB);
     cluster.write(&cluster.groups(), MIB / 4);
     let sent = sent_percent(&mut cluster, MIB);
-    cluster.world.hosts[2].make_room();
+    cluster.world.hosts[2].lift_disk_limits();
     cluster.catch_up();
     cluster.finish(&[(SENT, sent, SENT_PERCENT_MAX)]);
 }

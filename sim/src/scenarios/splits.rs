@@ -487,7 +487,7 @@ pub fn a_full_disk_delays_a_split_and_loses_nothing() {
         store.fill_disk(full);
         let refused = store.try_split(GroupId(CHILD.0 + 1), KEY);
         assert_eq!(refused, Err(RequestError::SplitRefused(SplitError::DiskFull(full))));
-        store.host(full).make_room();
+        store.host(full).lift_disk_limits();
         store.pass(2 * SECOND);
         store.pause_applies(full, true);
         store.commit_split();

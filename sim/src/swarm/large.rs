@@ -130,7 +130,7 @@ impl Swarm {
         self.operations.kinds.retain(|kind| !excluded.contains(kind));
         // Data lost from one host's snapshots must survive elsewhere, so a run corrupts snapshots or loses hosts, never
         // both.
-        let kinds = [FaultKind::Wipe, FaultKind::PutBack, FaultKind::Rot];
+        let kinds = [FaultKind::Wipe, FaultKind::PutBack, FaultKind::Corruption];
         let corrupts_snapshots = rng.chance(250);
         let kinds = if corrupts_snapshots { &[FaultKind::RotSnapshot][..] } else { &kinds[..] };
         self.faults.extend((0..rng.between(1, 3)).map(|_| *rng.pick(kinds)));

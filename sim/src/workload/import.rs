@@ -267,8 +267,8 @@ impl World {
     fn replace_omitted_member(&mut self, group: GroupId, host: HostId, former: ReplicaId) {
         let at = host.0 as usize - 1;
         self.hosts[at].replicas.insert(group, Placed { wanted: false, told: true, ..Placed::first(former) });
-        self.desk.settling = Some(self.now());
-        self.desk.next = self.now();
+        self.operator.settling = Some(self.now());
+        self.operator.next = self.now();
         self.run_until(self.now().plus_nanos(REMOVED_NANOS), |w| !w.hosts[at].replicas.contains_key(&group));
         let Some((new, member)) = self.place(group, false) else {
             return self

@@ -44,8 +44,8 @@ impl Swarm {
 impl World {
     /// Runs before each of the operator's operations.
     pub(crate) fn move_leaders(&mut self) {
-        let is_healed = self.desk.settling.is_some();
-        let Some(plan) = &mut self.desk.leadership else { return };
+        let is_healed = self.operator.settling.is_some();
+        let Some(plan) = &mut self.operator.leadership else { return };
         let toggled = (!is_healed && plan.rng.chance(plan.toggle_permille)).then(|| plan.rng.pick(&self.hosts).id);
         let (balancing, undrains) = (plan.balancing, is_healed && plan.undrains);
         let running: Vec<_> = self.hosts.iter().filter_map(|h| Some(h.life.as_ref()?.host.shared.clone())).collect();

@@ -188,9 +188,9 @@ impl World {
     pub(crate) fn keep(&mut self, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
         let now = self.around.clock.now();
         let group = shared.group;
-        match self.desk.rng.below(6) {
+        match self.operator.rng.below(6) {
             0 => self.export(host, shared, deadline),
-            1 if self.desk.rng.chance(300) => {
+            1 if self.operator.rng.chance(300) => {
                 self.say(|_| format!("group {group} on host {host}: snapshots are aborted"));
                 shared.abort_snapshots();
             }
@@ -203,11 +203,11 @@ impl World {
             }
             3 => {
                 let applied = shared.published.applied.load(Ordering::Relaxed);
-                let index = Index(applied.saturating_sub(self.desk.rng.below(PINNED_BEHIND)));
+                let index = Index(applied.saturating_sub(self.operator.rng.below(PINNED_BEHIND)));
                 if index.is_zero() {
                     return;
                 }
-                let until = now.plus_nanos(1 + self.desk.rng.below(LEASE_NANOS_MAX));
+                let until = now.plus_nanos(1 + self.operator.rng.below(LEASE_NANOS_MAX));
                 let installed = installed(shared);
                 self.say(|_| format!("group {group} on host {host}: the log is pinned at {index}"));
                 let pinned = shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Pin(index, until, reply)));
@@ -221,12 +221,12 @@ impl World {
                     self.clients.ask(host, group, Asked::Kept(Kept::Verify(pending)));
                 }
             }
-            _ => self.clients.read_pinned(&mut self.desk.rng, now, deadline),
+            _ => self.clients.read_pinned(&mut self.operator.rng, now, deadline),
         }
     }
 
     fn export(&mut self, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
-        let dir = format!("/data/exports/{}", self.desk.next_export());
+        let dir = format!("/data/exports/{}", self.operator.next_export());
         let disk = self.hosts[host.0 as usize - 1].disk.process();
         // Creating the directory fails on a full disk.
         if disk.create_dir_all(Path::new(&dir)).is_err() {

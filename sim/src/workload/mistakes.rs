@@ -13,7 +13,8 @@ impl Swarm {
     /// Half of the operators make mistakes.
     pub(crate) fn draw_mistakes(&mut self, rng: &mut Rng) {
         // A host that has lost its data may take a new voter beside its fenced one.
-        let loses_data = [FaultKind::Wipe, FaultKind::PutBack, FaultKind::Rot].iter().any(|f| self.faults.contains(f));
+        let loses_data =
+            [FaultKind::Wipe, FaultKind::PutBack, FaultKind::Corruption].iter().any(|f| self.faults.contains(f));
         if !self.operations.kinds.is_empty() && !loses_data && rng.chance(500) {
             self.operations.kinds.push(Operation::MisplaceVoter);
         }
@@ -25,15 +26,15 @@ impl World {
         let members = Arc::clone(&shared.membership.lock());
         let occupied: Vec<HostId> = members.voters.iter().filter_map(|voter| members.host_of(*voter)).collect();
         // Only the production transport has addresses.
-        let (host, after, why) = if self.around.swarm.streams.is_some() && self.desk.rng.chance(500) {
+        let (host, after, why) = if self.around.swarm.streams.is_some() && self.operator.rng.chance(500) {
             (HostId(self.around.swarm.hosts + 1), None, "its host is unknown")
         } else if occupied.is_empty() {
             return;
         } else {
             // Conditional, because the host may be free in a later membership.
-            (*self.desk.rng.pick(&occupied), Some(members.change_id), "its host has another voter")
+            (*self.operator.rng.pick(&occupied), Some(members.change_id), "its host has another voter")
         };
-        let replica = self.desk.next_replica();
+        let replica = self.operator.next_replica();
         self.around.oracle.forbid_member(shared.group, replica, why);
         let change = ConfigChange { after, ..ConfigChange::add_voter(replica, Member { host, store: StoreId::ZERO }) };
         self.ask_change(asked, shared, change, deadline);

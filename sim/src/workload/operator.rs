@@ -120,7 +120,7 @@ impl Operations {
 
 /// The operator's state.
 #[derive(Debug)]
-pub(crate) struct Desk {
+pub(crate) struct Operator {
     pub(crate) rng: Rng,
     pub(crate) next: Time,
     /// When the faults healed. No new operation starts after that.
@@ -132,7 +132,7 @@ pub(crate) struct Desk {
     replacements: BTreeMap<GroupId, Replacement>,
 }
 
-impl Desk {
+impl Operator {
     pub(crate) fn new(rng: Rng, operations: &Operations, now: Time) -> Self {
         let leadership = operations.leadership.clone();
         let next = if operations.is_on() { now } else { Time(u64::MAX) };
@@ -148,7 +148,7 @@ impl Desk {
     }
 }
 
-impl Desk {
+impl Operator {
     /// An unused replica ID.
     pub(crate) fn next_replica(&mut self) -> ReplicaId {
         self.replicas += 1;
@@ -182,29 +182,30 @@ impl World {
         self.maintain_replicas();
         self.tend_losses(now);
         self.move_leaders();
-        if let Some(since) = self.desk.settling {
-            self.desk.next = now.plus_nanos(POLL_NANOS);
+        if let Some(since) = self.operator.settling {
+            self.operator.next = now.plus_nanos(POLL_NANOS);
             return self.settle(now, since);
         }
-        self.desk.next = now.plus_nanos(1 + self.desk.rng.below(2 * operations.every_nanos));
+        self.operator.next = now.plus_nanos(1 + self.operator.rng.below(2 * operations.every_nanos));
         if operations.kinds.is_empty() {
             return;
         }
         let swarm = Arc::clone(&self.around.swarm);
-        let group = self.desk.rng.pick(&swarm.groups).0;
+        let group = self.operator.rng.pick(&swarm.groups).0;
         let hosts = self.hosts_of(group);
         if hosts.is_empty() {
             return;
         }
-        let host = *self.desk.rng.pick(&hosts);
-        let kind = *self.desk.rng.pick(&operations.kinds);
+        let host = *self.operator.rng.pick(&hosts);
+        let kind = *self.operator.rng.pick(&operations.kinds);
         // A lost host is repaired first: another membership change could leave too few live voters.
         let is_change = !matches!(kind, Operation::Transfer | Operation::Prefer | Operation::Keep | Operation::Stop);
         if is_change && self.describe_loss().is_some() {
             return;
         }
         let Some(shared) = self.replica(host, group) else { return };
-        let deadline = self.now_at(host).plus_nanos(swarm.timeout_nanos + self.desk.rng.below(2 * swarm.timeout_nanos));
+        let deadline =
+            self.now_at(host).plus_nanos(swarm.timeout_nanos + self.operator.rng.below(2 * swarm.timeout_nanos));
         match kind {
             Operation::Transfer => self.transfer(host, &shared, deadline),
             Operation::Prefer => self.prefer(host, &shared),
@@ -245,17 +246,17 @@ impl World {
                         format!("host {id}: replica {} of group {group} was notified of its removal", placed.replica)
                     });
                 }
-                if placed.rotten {
+                if placed.corrupted {
                     if self.is_mended(id) && !self.clients.asks(group) {
                         self.remove_data(at, group, placed.replica);
                     }
                 } else if placed.told || placed.useless {
-                    if self.desk.rng.chance(300) {
+                    if self.operator.rng.chance(300) {
                         self.remove_data(at, group, placed.replica);
                     }
                 } else if placed.wanted {
                     self.hosts[at].start_wanted(group);
-                } else if self.desk.settling.is_some() || self.desk.rng.chance(150) {
+                } else if self.operator.settling.is_some() || self.operator.rng.chance(150) {
                     self.hosts[at].replicas.get_mut(&group).expect("just seen").wanted = true;
                 }
             }
@@ -307,7 +308,7 @@ impl World {
             }
             if members.is_joint() && !members.auto_leave && !asked {
                 let hosts = self.hosts_of(group);
-                let host = *self.desk.rng.pick(&hosts);
+                let host = *self.operator.rng.pick(&hosts);
                 if let Some(shared) = self.replica(host, group) {
                     let by = self.now_at(host).plus_nanos(GIVE_UP_NANOS);
                     self.ask_change(host, &shared, ConfigChange::leave_joint(), by);
@@ -340,7 +341,7 @@ impl World {
 
     fn any_member(&mut self, members: &Membership) -> Option<ReplicaId> {
         let all: Vec<ReplicaId> = members.replicas().collect();
-        (!all.is_empty()).then(|| *self.desk.rng.pick(&all))
+        (!all.is_empty()).then(|| *self.operator.rng.pick(&all))
     }
 
     fn transfer(&mut self, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
@@ -354,7 +355,7 @@ impl World {
 
     fn prefer(&mut self, host: HostId, shared: &Arc<GroupShared>) {
         let members = Arc::clone(&shared.membership.lock());
-        let preferred = if self.desk.rng.chance(300) { None } else { self.any_member(&members) };
+        let preferred = if self.operator.rng.chance(300) { None } else { self.any_member(&members) };
         self.say(|_| format!("group {} on host {host}: {preferred:?} is preferred", shared.group));
         if let Ok(pending) = shared.request(Time(u64::MAX), |reply| AdminRequest::Prefer(preferred, reply)) {
             self.clients.ask(host, shared.group, Asked::Prefer { pending });
@@ -387,18 +388,18 @@ impl World {
         if free.is_empty() {
             return None;
         }
-        let at = *self.desk.rng.pick(&free);
-        let replica = self.desk.next_replica();
+        let at = *self.operator.rng.pick(&free);
+        let replica = self.operator.next_replica();
         let host = &mut self.hosts[at];
         self.around.oracle.placed(host.id, group, witness);
-        let wanted = self.desk.rng.chance(700);
+        let wanted = self.operator.rng.chance(700);
         host.replicas.insert(group, Placed { wanted, ..Placed::joining(replica, witness) });
         Some((replica, Member { host: host.id, store: StoreId::ZERO }))
     }
 
     fn replace(&mut self, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
         let group = shared.group;
-        let known = self.desk.replacements.get(&group).copied().filter(|_| self.desk.rng.chance(400));
+        let known = self.operator.replacements.get(&group).copied().filter(|_| self.operator.rng.chance(400));
         let what = match known {
             Some(known) => known,
             None => {
@@ -406,12 +407,12 @@ impl World {
                 if voters.is_empty() {
                     return;
                 }
-                let old = *self.desk.rng.pick(&voters);
+                let old = *self.operator.rng.pick(&voters);
                 let Some((new, member)) = self.place(group, false) else { return };
                 Replacement { old, new, member }
             }
         };
-        self.desk.replacements.insert(group, what);
+        self.operator.replacements.insert(group, what);
         self.say(|_| format!("group {group}: {} replaces {}", what.new, what.old));
         if let Ok(pending) = shared.request(deadline, |reply| AdminRequest::Replace(what, reply)) {
             let asked = Asked::Change { adds: vec![what.new], removes: vec![what.old], one_step: false, pending };
@@ -422,10 +423,10 @@ impl World {
     fn change(&mut self, kind: Operation, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
         let members = Arc::clone(&shared.membership.lock());
         let mut change = if kind == Operation::Joint {
-            let count = self.desk.rng.between(1, 3);
+            let count = self.operator.rng.between(1, 3);
             let kinds = [Operation::AddVoter, Operation::AddNonVoting, Operation::Promote, Operation::Remove];
             let steps = (0..count).filter_map(|_| {
-                let kind = *self.desk.rng.pick(&kinds);
+                let kind = *self.operator.rng.pick(&kinds);
                 self.step(kind, shared.group, &members)
             });
             let mut change = ConfigChange { changes: steps.collect(), ..ConfigChange::default() };
@@ -433,8 +434,8 @@ impl World {
             // A change may name each member only once.
             let mut named = BTreeSet::new();
             change.changes.retain(|c| named.insert(c.replica));
-            change.transition = *self.desk.rng.pick(&ways);
-            if members.is_joint() && self.desk.rng.chance(700) {
+            change.transition = *self.operator.rng.pick(&ways);
+            if members.is_joint() && self.operator.rng.chance(700) {
                 change = ConfigChange::leave_joint();
             }
             change
@@ -442,7 +443,7 @@ impl World {
             let Some(step) = self.step(kind, shared.group, &members) else { return };
             ConfigChange { changes: vec![step], ..ConfigChange::default() }
         };
-        if self.desk.rng.chance(300) {
+        if self.operator.rng.chance(300) {
             change.after = Some(members.change_id);
         }
         self.ask_change(host, shared, change, deadline);

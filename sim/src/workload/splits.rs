@@ -57,7 +57,7 @@ const BACKUP_OPERATORS: usize = 2;
 const EXCLUDED_FAULTS: [FaultKind; 6] = [
     FaultKind::Wipe,
     FaultKind::PutBack,
-    FaultKind::Rot,
+    FaultKind::Corruption,
     FaultKind::RotSnapshot,
     FaultKind::LostRead,
     FaultKind::MachineFails,

@@ -79,27 +79,27 @@ fn a_torn_tail_at_the_leader_of_a_change() {
 
 #[test]
 fn a_corrupt_journal_at_the_leader() {
-    strike(Rot, Leader);
+    strike(Corruption, Leader);
 }
 
 #[test]
 fn a_corrupt_journal_at_a_follower() {
-    strike(Rot, Follower);
+    strike(Corruption, Follower);
 }
 
 #[test]
 fn a_corrupt_journal_at_a_quiesced_host() {
-    strike(Rot, Quiesced);
+    strike(Corruption, Quiesced);
 }
 
 #[test]
 fn a_corrupt_journal_at_a_saving_host() {
-    strike(Rot, Snapshotting);
+    strike(Corruption, Snapshotting);
 }
 
 #[test]
 fn a_corrupt_journal_at_the_leader_of_a_change() {
-    strike(Rot, Change);
+    strike(Corruption, Change);
 }
 
 #[test]

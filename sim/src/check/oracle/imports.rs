@@ -2,7 +2,7 @@
 //!
 //! Imported replicas must be at the export's position, in the same epoch, with the given members.
 
-use super::{Fate, Group, Oracle};
+use super::{Group, Oracle, WriteOutcome};
 use crate::check::membership::History;
 use crate::check::shadow::{Fold, Shadow};
 use crate::workload::import;
@@ -28,7 +28,7 @@ impl Group {
         sometimes!(exported.listed < self.list.len(), "import-rolled-back");
         for serial in self.list.split_off(exported.listed) {
             self.listed.remove(&serial);
-            self.writes.insert(serial, Fate::Refused(RequestError::Superseded));
+            self.writes.insert(serial, WriteOutcome::Refused(RequestError::Superseded));
         }
         self.floor = self.floor.min(exported.listed as u64);
         self.sessions = exported.sessions;

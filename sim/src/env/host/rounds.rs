@@ -1,6 +1,6 @@
 //! Scheduling within a host: finds the runnable workers and jobs, and runs one round of one of them.
 
-use super::{Life, Surroundings};
+use super::{Incarnation, Surroundings};
 use crate::check::changes;
 use crate::env::clock::HostClock;
 use longboat_engine::{Work, Worker};
@@ -68,11 +68,11 @@ fn due(clock: &HostClock, next: Option<Time>) -> Time {
     next.map_or(NEVER, |next| clock.in_world(next))
 }
 
-impl Life {
+impl Incarnation {
     /// The workers that are runnable now.
     ///
     /// They are rescanned only when that may have changed. Invariant: every notification comes from a round of this
-    /// host, an arrival or a driver action, each of which calls [`Self::stir`]. [`Self::is_surprised`] checks this.
+    /// host, an arrival or a driver action, each of which calls [`Self::rescan`]. [`Self::is_surprised`] checks this.
     pub fn runnable(&mut self, now: Time, job_step_nanos: u64) -> &[Role] {
         if self.stirred || self.next <= now || self.shipped.as_ref().is_some_and(|shipped| shipped.is_pending()) {
             self.scan_workers(now, job_step_nanos);
@@ -86,7 +86,7 @@ impl Life {
     }
 
     /// Forces a rescan, because a worker may have been notified.
-    pub fn stir(&mut self) {
+    pub fn rescan(&mut self) {
         self.stirred = true;
     }
 
@@ -175,7 +175,7 @@ impl Life {
     /// Notifies the poller that frames have arrived.
     pub fn arrived(&mut self) {
         self.wakes[0].pending = true;
-        self.stir();
+        self.rescan();
     }
 
     /// Pauses one worker's thread until `until`.
@@ -194,7 +194,7 @@ impl Life {
     pub fn run(&mut self, role: Role, now: Time, around: &Surroundings, id: HostId) {
         self.disk.set_now(now);
         self.rounds += 1;
-        self.stir();
+        self.rescan();
         let at = match role {
             Role::Job(i) => return self.run_job(i, now, around.swarm.job_step_nanos),
             Role::Poller => 0,
@@ -278,7 +278,7 @@ mod tests {
         life.notifiers.step[0].notify();
         assert!(life.is_surprised(now, 0));
         life.notifiers.writer.notify();
-        life.stir();
+        life.rescan();
         assert!(!life.is_surprised(now, 0), "this time it was said");
     }
 }
