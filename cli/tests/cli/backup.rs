@@ -1,10 +1,11 @@
 //! `longboat backup` against a running host, `backup verify` and `restore`.
 
-use crate::{PATIENCE, Sum, host, longboat, made, names, said, start};
+use crate::{host, longboat, made, said, start};
 use longboat::*;
 use serde_json::{Value, json};
 use std::process::{Command, Output};
 use tempfile::TempDir;
+use testkit::*;
 
 /// Runs a command line in `dir`.
 fn run_in(dir: &TempDir, line: &str) -> Output {
@@ -27,13 +28,13 @@ fn serving(dir: &TempDir) -> NodeHost {
     let config = NodeHostConfig { data_dir: dir.path().join("data"), host_id: HostId(1), ..Default::default() };
     let host = NodeHost::builder(config).options(options).open().unwrap();
     let group = start(&host, ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]), 1);
-    assert_eq!(group.propose(42, PATIENCE).unwrap().wait(), Ok(42));
+    assert_eq!(group.propose(42, TIMEOUT).unwrap().wait(), Ok(42));
     host
 }
 
 #[test]
 fn a_running_host_is_backed_up_verified_and_restored_under_another_id() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     expect(&run_in(&dir, "backup --data-dir data --to copy"), false, "no host listens");
     let _source = serving(&dir);
     expect(&run_in(&dir, "backup --data-dir data --to copy --timeout 2h"), false, "from 1ms to 1h");
@@ -44,13 +45,13 @@ fn a_running_host_is_backed_up_verified_and_restored_under_another_id() {
     expect(&run_in(&dir, "backup inspect copy"), true, "group 3: index");
 
     expect(&run_in(&dir, "restore --from copy --data-dir new --host-id 5"), false, "--hosts");
-    assert_eq!(names(dir.path()), 2);
+    assert_eq!(count_files(dir.path()), 2);
     let restore = "restore --from copy --data-dir new --host-id 5 --hosts 1=5";
     let restored = json_of(&run_in(&dir, &format!("{restore} --json")));
     assert_eq!((&restored["id"], &restored["restored"][0]["replica"]), (&created["id"], &json!(5)));
     expect(&run_in(&dir, restore), true, "already been restored");
     let new = host(&dir.path().join("new"), 5);
-    assert_eq!(start(&new, ReplicaStart::Restart, 5).read((), PATIENCE).unwrap().wait(), Ok(42));
+    assert_eq!(start(&new, ReplicaStart::Restart, 5).read((), TIMEOUT).unwrap().wait(), Ok(42));
 
     let copy = dir.path().join("copy");
     std::fs::remove_file(inspect_backup(&copy).unwrap().groups[0].export_dir(&copy).join("snapshot.meta")).unwrap();
@@ -60,7 +61,7 @@ fn a_running_host_is_backed_up_verified_and_restored_under_another_id() {
 
 #[test]
 fn skipped_groups_fail_the_backup_and_the_restore_unless_they_are_allowed() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let source = serving(&dir);
     let config = |group| GroupConfig { group: GroupId(group), replica: ReplicaId(1), ..Default::default() };
     let others = ReplicaStart::bootstrap([(ReplicaId(2), HostId(2))]);
@@ -70,7 +71,7 @@ fn skipped_groups_fail_the_backup_and_the_restore_unless_they_are_allowed() {
     expect(&run_in(&dir, "restore --from b --data-dir new --host-id 1"), false, "--allow-partial");
     expect(&run_in(&dir, "restore --from b --data-dir new --host-id 1 --allow-partial"), true, "restored 1 groups");
 
-    source.start_replica(others.and_voter(ReplicaId(1), HostId(1)), config(5), || Sum(0)).unwrap();
+    source.start_replica(others.and_voter(ReplicaId(1), HostId(1)), config(5), Sum::default).unwrap();
     let output = run_in(&dir, "backup --data-dir data --to c --allow-witnesses --timeout 1s --json");
     expect(&output, false, "the backup is incomplete");
     assert_eq!(json_of(&output)["skipped"].as_array().unwrap().last().unwrap()["group"], 5);
@@ -78,14 +79,14 @@ fn skipped_groups_fail_the_backup_and_the_restore_unless_they_are_allowed() {
 
 #[test]
 fn restoring_a_backup_again_after_its_groups_have_run_names_the_epoch_flag() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let _source = serving(&dir);
     expect(&run_in(&dir, "backup --data-dir data --to copy"), true, "1 groups");
     let restore = "restore --from copy --data-dir new --host-id 1";
     let add_one = || {
         let host = host(&dir.path().join("new"), 1);
-        let sum = start(&host, ReplicaStart::Restart, 1).propose(1, PATIENCE).unwrap().wait();
-        host.close(PATIENCE).unwrap();
+        let sum = start(&host, ReplicaStart::Restart, 1).propose(1, TIMEOUT).unwrap().wait();
+        host.close(TIMEOUT).unwrap();
         sum
     };
     expect(&run_in(&dir, restore), true, "restored 1 groups");
@@ -97,10 +98,10 @@ fn restoring_a_backup_again_after_its_groups_have_run_names_the_epoch_flag() {
 
 #[test]
 fn every_command_names_the_groups_of_other_hosts() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let (source, other) = (serving(&dir), host(&dir.path().join("other"), 2));
     let config = GroupConfig { group: GroupId(7), replica: ReplicaId(2), ..Default::default() };
-    other.start_replica(ReplicaStart::bootstrap([(ReplicaId(2), HostId(2))]), config, || Sum(0)).unwrap();
+    other.start_replica(ReplicaStart::bootstrap([(ReplicaId(2), HostId(2))]), config, Sum::default).unwrap();
     source.set_peer_address(HostId(2), other.local_address());
     other.set_peer_address(HostId(1), source.local_address());
     let lacks = "group 7 is not in the backup: it is on hosts 2";
@@ -119,7 +120,7 @@ fn every_command_names_the_groups_of_other_hosts() {
     expect(&run_in(&dir, &format!("{abandon} 7,8")), false, "group 8 is not recorded");
     assert_eq!(json_of(&run_in(&dir, &format!("{abandon} 7")))["unrestored"], json!([]));
 
-    other.close(PATIENCE).unwrap();
+    other.close(TIMEOUT).unwrap();
     let output = run_in(&dir, "backup --data-dir data --to c --allow-partial --timeout 1s --json");
     expect(&output, false, "host 2 did not list its groups");
     assert_eq!(json_of(&output)["unreachable"], json!([2]));
@@ -127,7 +128,7 @@ fn every_command_names_the_groups_of_other_hosts() {
 
 #[test]
 fn offline_export_warns_when_the_log_extends_past_the_snapshot() {
-    let (data, to) = (made(), TempDir::new().unwrap());
+    let (data, to) = (made(), temp_dir());
     let (data_dir, to) = (data.path().to_str().unwrap(), to.path().to_str().unwrap());
     let export =
         || longboat(&["export", "--data-dir", data_dir, "--host-id", "1", "--group", "3", "--to", to, "--json"]);
@@ -137,9 +138,9 @@ fn offline_export_warns_when_the_log_extends_past_the_snapshot() {
 
     let host = host(data.path(), 1);
     let group = start(&host, ReplicaStart::Restart, 1);
-    group.propose(1, PATIENCE).unwrap().wait().unwrap();
-    group.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().unwrap();
-    host.close(PATIENCE).unwrap();
+    group.propose(1, TIMEOUT).unwrap().wait().unwrap();
+    group.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
+    host.close(TIMEOUT).unwrap();
     let output = export();
     assert!(output.status.success() && output.stderr.is_empty(), "{}", said(&output));
 }

@@ -1,6 +1,6 @@
 //! `longboat cert`, and `longboat config check` with its files.
 
-use crate::cluster::{config, json_lines, refusal, text, until};
+use crate::cluster::{config, json_lines, refusal, text};
 use crate::run;
 use longboat::{HostId, HostOptions, NodeHost, TlsOptions};
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
-use tempfile::TempDir;
+use testkit::*;
 
 /// Runs `longboat cert` in `dir`, and returns what it printed to stderr if it failed.
 fn cert(dir: &Path, args: &str) -> Result<(), String> {
@@ -29,7 +29,7 @@ fn days_left(dir: &Path, host: u64, deployment_id: u64) -> Option<u64> {
 
 #[test]
 fn init_creates_private_keys_and_certificates_for_the_deployment() {
-    let temp = TempDir::new().unwrap();
+    let temp = temp_dir();
     let dir = temp.path().join("new/tls");
     cert(&dir, "init --hosts 1,2,3").unwrap();
     assert_eq!(contents(&dir).len(), 8);
@@ -45,7 +45,7 @@ fn init_creates_private_keys_and_certificates_for_the_deployment() {
 
 #[test]
 fn a_refused_command_changes_nothing() {
-    let (dir, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (dir, other) = (temp_dir(), temp_dir());
     assert!(cert(other.path(), "issue --hosts 1 --deployment-id 0").unwrap_err().contains("ca.key"));
     [&dir, &other].iter().for_each(|dir| cert(dir.path(), "init --hosts 1").unwrap());
     fs::copy(dir.path().join("ca.key"), other.path().join("ca.key")).unwrap();
@@ -65,7 +65,7 @@ fn a_refused_command_changes_nothing() {
 
 #[test]
 fn config_check_validates_the_tls_files_and_warns_of_plaintext() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     cert(dir.path(), "init --hosts 1").unwrap();
     let tls = "[tls]\nca_file = 'ca.pem'\ncertificate_file = 'host-1.pem'\nkey_file = 'host-1.key'\n";
     for (host, tls, code, expected) in [
@@ -87,7 +87,7 @@ fn config_check_validates_the_tls_files_and_warns_of_plaintext() {
 
 #[test]
 fn reload_loads_a_renewed_certificate_and_refuses_a_bad_one() {
-    let (files, data) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (files, data) = (temp_dir(), temp_dir());
     cert(files.path(), "init --hosts 1").unwrap();
     let (mut options, mut tls) = (HostOptions::default(), TlsOptions::in_dir(files.path(), HostId(1)));
     options.admin.enabled = true;
@@ -108,8 +108,8 @@ fn reload_loads_a_renewed_certificate_and_refuses_a_bad_one() {
     let key = fs::read(&tls.key_file).unwrap();
     fs::write(&tls.key_file, "").unwrap();
     assert!(refusal(data.path(), "cert reload").contains("host-1.key: found no private key"));
-    until("the error", || text(data.path(), "status").contains("not reloaded: cannot use"));
+    wait_for("the error", || text(data.path(), "status").contains("not reloaded: cannot use"));
     assert_eq!(host.tls_status().unwrap().expires, expires);
     fs::write(&tls.key_file, key).unwrap();
-    until("no error", || host.tls_reload_error().is_none());
+    wait_for("no error", || host.tls_reload_error().is_none());
 }

@@ -1,12 +1,11 @@
 //! Hosts with an admin socket in this process, and the `longboat` binary run against them.
 
-use crate::{PATIENCE, Sum, run, said};
+use crate::{run, said};
 use longboat::*;
 use serde_json::Value;
 use std::path::Path;
 use std::process::Output;
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
+use testkit::*;
 
 pub(crate) fn config(dir: &Path, id: u64) -> NodeHostConfig {
     NodeHostConfig {
@@ -36,26 +35,19 @@ pub(crate) fn spec<S>(group: u64, host: u64, members: u64, machine: S) -> Replic
     (start, GroupConfig { group: GroupId(group), replica: ReplicaId(10 + host), ..Default::default() }, machine)
 }
 
-/// Hosts 1 to 3.
-pub(crate) struct Cluster {
-    pub(crate) hosts: [NodeHost; 3],
-    pub(crate) dirs: [TempDir; 3],
+/// Hosts with an admin socket and a small journal.
+pub(crate) fn administered(host: &mut Setup) {
+    (host.config, host.options.admin.enabled) = (config(&host.config.data_dir, host.id), true);
 }
 
-impl Cluster {
-    /// Starts groups 1 to `groups`, and waits until each has a leader.
-    pub(crate) fn start(groups: u64) -> Self {
-        let dirs = [(); 3].map(|()| TempDir::new().unwrap());
-        let hosts = [0, 1, 2].map(|at| open(dirs[at].path(), at as u64 + 1));
-        for (id, host) in (1..).zip(&hosts) {
-            for (peer, other) in (1..).zip(&hosts).filter(|(peer, _)| *peer != id) {
-                host.set_peer_address(HostId(peer), other.local_address());
-            }
-            host.start_replicas((1..=groups).map(|group| spec(group, id, 3, Sum(0)))).unwrap();
-        }
-        hosts.iter().for_each(|host| host.wait_ready(PATIENCE).unwrap());
-        Self { hosts, dirs }
+/// Starts groups 1 to `groups` on hosts 1 to 3, and waits until each has a leader.
+pub(crate) fn three_hosts(groups: u64) -> Hosts {
+    let hosts = Hosts::start(3, administered);
+    for id in 1..=3 {
+        hosts[id].start_replicas((1..=groups).map(|group| spec(group, id, 3, Sum::default()))).unwrap();
     }
+    hosts.iter().for_each(|host| host.wait_ready(TIMEOUT).unwrap());
+    hosts
 }
 
 /// Runs `longboat` with the words of `command`, on a data directory.
@@ -87,20 +79,6 @@ pub(crate) fn json(dir: &Path, command: &str) -> Value {
 }
 
 #[track_caller]
-pub(crate) fn assert_has(text: &str, part: &str) {
-    assert!(text.contains(part), "no {part:?} in:\n{text}");
-}
-
-#[track_caller]
 pub(crate) fn assert_printable(text: &str) {
     assert!(!text.contains(|c: char| c.is_control() && c != '\n'), "{text:?}");
-}
-
-#[track_caller]
-pub(crate) fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !is_so() {
-        assert!(start.elapsed() < PATIENCE, "no {what} in {PATIENCE:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }

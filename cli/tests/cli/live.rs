@@ -1,19 +1,19 @@
 //! The commands for a running host, on a cluster of three.
 
-use crate::PATIENCE;
-use crate::cluster::{Cluster, assert_has, assert_printable, json, json_lines, on, open, refusal, spec, text, until};
+use crate::cluster::{assert_printable, json, json_lines, on, open, refusal, spec, text, three_hosts};
 use longboat::*;
+use testkit::*;
 
 #[test]
 fn status_shows_groups_and_a_lost_peer() {
-    let cluster = Cluster::start(2);
-    let (host, dir) = (&cluster.hosts[0], cluster.dirs[0].path());
+    let cluster = three_hosts(2);
+    let (host, dir) = (&cluster[1], cluster.dir(1));
     let status = json(dir, "status");
     assert_eq!((&status["host"], &status["groups"]), (&1.into(), &2.into()));
     assert_eq!(status["store"], host.info().store.to_string());
     assert_eq!((&status["peers"][1]["host"], &status["peers"][1]["shared_groups"]), (&3.into(), &2.into()));
-    cluster.hosts[2].close(PATIENCE).unwrap();
-    until("suspicion", || json(dir, "status")["peers"][1]["suspected"] == true);
+    cluster[3].close(TIMEOUT).unwrap();
+    wait_for("suspicion", || json(dir, "status")["peers"][1]["suspected"] == true);
     let status = text(dir, "status");
     for part in [&format!("host 1 at {}", host.local_address()), "2 running", "3     suspected"] {
         assert_has(&status, part);
@@ -22,11 +22,11 @@ fn status_shows_groups_and_a_lost_peer() {
 
 #[test]
 fn transfer_moves_leadership_to_a_replica_or_a_host() {
-    let cluster = Cluster::start(1);
-    let dir = cluster.dirs[0].path();
+    let cluster = three_hosts(1);
+    let dir = cluster.dir(1);
     for (target, at) in [("--to 12", 1), ("--to-host 3", 2), ("--to 11", 0)] {
-        let leads = || cluster.hosts[at].replica(GroupId(1)).unwrap().is_leader();
-        until("transfer", || on(dir, &format!("transfer 1 {target}")).status.success() && leads());
+        let leads = || cluster[at + 1].replica(GroupId(1)).unwrap().is_leader();
+        wait_for("transfer", || on(dir, &format!("transfer 1 {target}")).status.success() && leads());
     }
     assert_has(&refusal(dir, "transfer 9 --to 12"), "group 9");
     assert_has(&refusal(dir, "transfer 1 --to-host 7"), "no voter on host 7");
@@ -36,18 +36,18 @@ fn transfer_moves_leadership_to_a_replica_or_a_host() {
 
 #[test]
 fn upgrade_finalize_needs_every_known_host() {
-    let cluster = Cluster::start(0);
-    let (host, dir) = (&cluster.hosts[0], cluster.dirs[0].path());
+    let cluster = three_hosts(0);
+    let (host, dir) = (&cluster[1], cluster.dir(1));
     let mute = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     host.set_peer_address(HostId(9), mute.local_addr().unwrap());
-    until("refusal", || refusal(dir, "upgrade finalize").contains("host 9 is not connected"));
+    wait_for("refusal", || refusal(dir, "upgrade finalize").contains("host 9 is not connected"));
     assert_eq!(json(dir, "status")["upgrade_finalized"], false);
     host.remove_peer(HostId(9));
-    until("finalization", || on(dir, "upgrade finalize").status.success());
+    wait_for("finalization", || on(dir, "upgrade finalize").status.success());
     assert!(host.info().upgrade_finalized);
     let level = format!("finalized at level {FEATURE_LEVEL}");
     assert!(text(dir, "upgrade finalize").contains(&level) && text(dir, "status").contains(&level));
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
     assert!(text(dir, "store inspect").contains(&level));
     assert_eq!(json(dir, "store inspect")["finalized_level"], FEATURE_LEVEL);
     let version = format!("longboat {} (feature level {FEATURE_LEVEL})\n", env!("CARGO_PKG_VERSION"));
@@ -56,59 +56,36 @@ fn upgrade_finalize_needs_every_known_host() {
 
 #[test]
 fn groups_and_group_name_a_lost_quorum() {
-    let cluster = Cluster::start(2);
-    let dir = cluster.dirs[0].path();
-    until("health", || text(dir, "groups --unhealthy").contains("no unhealthy groups among 2"));
+    let cluster = three_hosts(2);
+    let dir = cluster.dir(1);
+    wait_for("health", || text(dir, "groups --unhealthy").contains("no unhealthy groups among 2"));
     assert_eq!(text(dir, "groups").lines().count(), 3);
-    until("followers", || {
+    wait_for("followers", || {
         on(dir, "transfer 2 --to 11");
         let group = text(dir, "group 2");
         group.contains("group 2: replica 11, leader") && group.matches("replicating").count() == 2
     });
     assert_has(&refusal(dir, "group 9"), "group 9");
 
-    cluster.hosts[1..].iter().for_each(|host| host.close(PATIENCE).unwrap());
-    until("diagnosis", || text(dir, "groups --unhealthy").matches("no_quorum").count() == 2);
+    cluster.iter().skip(1).for_each(|host| host.close(TIMEOUT).unwrap());
+    wait_for("diagnosis", || text(dir, "groups --unhealthy").matches("no_quorum").count() == 2);
     let diagnosis = &json(dir, "group 1")["diagnoses"][0];
     assert_has(&text(dir, "group 1"), diagnosis["remedy"].as_str().unwrap());
     assert_eq!(json(dir, "status")["unhealthy"], 2);
 }
 
-/// Fails with a message that would clear a terminal.
-struct Hostile;
-
-impl StateMachine for Hostile {
-    type Command = u64;
-    type Output = u64;
-    type Query = ();
-    type Answer = ();
-
-    fn apply(&mut self, _: Index, _: u64) -> Result<u64, MachineError> {
-        Err(std::io::Error::other("bad\x1b[2J\u{9b}\x7f").into())
-    }
-
-    fn lookup(&self, (): ()) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn save(&self, _: &mut dyn std::io::Write) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn recover(&mut self, _: &mut dyn std::io::Read) -> Result<(), MachineError> {
-        Ok(())
-    }
-}
-
 #[test]
 fn a_failed_state_machine_is_listed_and_its_message_stays_text() {
-    let dir = tempfile::TempDir::new().unwrap();
+    let dir = temp_dir();
     let dir = dir.path();
     let host = open(dir, 1);
-    let groups = host.start_replicas([1, 2].map(|group| spec(group, 1, 1, Hostile))).unwrap();
-    host.wait_ready(PATIENCE).unwrap();
-    groups[1].propose(1, PATIENCE).unwrap().wait().unwrap_err();
-    until("failure", || json_lines(dir, "groups --unhealthy").iter().any(|row| row["problem"] == "machine_failed"));
+    let probe = Probe::default();
+    // This message would clear a terminal.
+    probe.on(Call::Apply, || Err(std::io::Error::other("bad\x1b[2J\u{9b}\x7f").into()));
+    let groups = host.start_replicas([1, 2].map(|group| spec(group, 1, 1, Sum::probed(&probe)))).unwrap();
+    host.wait_ready(TIMEOUT).unwrap();
+    groups[1].propose(1, TIMEOUT).unwrap().wait().unwrap_err();
+    wait_for("failure", || json_lines(dir, "groups --unhealthy").iter().any(|row| row["problem"] == "machine_failed"));
     assert_eq!(json(dir, "groups --unhealthy")["group"], 2);
     assert_eq!(json(dir, "top --interval 100ms")["lagging"][0]["group"], 2);
     for command in ["group 2", "group 2 --json", "transfer 2 --to 11"] {
@@ -121,18 +98,18 @@ fn a_failed_state_machine_is_listed_and_its_message_stays_text() {
 
 #[test]
 fn drain_moves_the_leaders_until_it_is_undone_and_fails_if_a_quorum_needs_the_host() {
-    let cluster = Cluster::start(4);
-    let (host, dir) = (&cluster.hosts[0], cluster.dirs[0].path());
-    let lead = || until("transfer", || on(dir, "transfer 1 --to 11").status.success());
+    let cluster = three_hosts(4);
+    let (host, dir) = (&cluster[1], cluster.dir(1));
+    let lead = || wait_for("transfer", || on(dir, "transfer 1 --to 11").status.success());
     lead();
-    until("drain", || on(dir, "drain").status.success());
+    wait_for("drain", || on(dir, "drain").status.success());
     assert_eq!(host.info().leaders, 0);
     assert_has(&text(dir, "status"), "draining");
     text(dir, "drain --undo");
     assert!(!host.is_draining());
     lead();
 
-    cluster.hosts[2].close(PATIENCE).unwrap();
-    until("suspicion", || host.info().suspected_hosts.contains(&HostId(3)));
+    cluster[3].close(TIMEOUT).unwrap();
+    wait_for("suspicion", || host.info().suspected_hosts.contains(&HostId(3)));
     assert_has(&refusal(dir, "drain --timeout 1s"), "without a quorum if this host stops: 4 (1, 2, 3, 4)");
 }

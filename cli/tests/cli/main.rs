@@ -20,40 +20,8 @@ mod view;
 use longboat::*;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::Duration;
 use tempfile::TempDir;
-
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Adds up what it is given.
-struct Sum(u64);
-
-impl StateMachine for Sum {
-    type Command = u64;
-    type Output = u64;
-    type Query = ();
-    type Answer = u64;
-
-    fn apply(&mut self, _: Index, add: u64) -> Result<u64, MachineError> {
-        self.0 += add;
-        Ok(self.0)
-    }
-
-    fn lookup(&self, (): ()) -> Result<u64, MachineError> {
-        Ok(self.0)
-    }
-
-    fn save(&self, out: &mut dyn std::io::Write) -> Result<(), MachineError> {
-        Ok(out.write_all(&self.0.to_le_bytes())?)
-    }
-
-    fn recover(&mut self, input: &mut dyn std::io::Read) -> Result<(), MachineError> {
-        let mut bytes = [0; 8];
-        input.read_exact(&mut bytes)?;
-        self.0 = u64::from_le_bytes(bytes);
-        Ok(())
-    }
-}
+use testkit::*;
 
 fn host(dir: &Path, id: u64) -> NodeHost {
     NodeHost::open(NodeHostConfig { data_dir: dir.to_path_buf(), host_id: HostId(id), ..Default::default() }).unwrap()
@@ -61,20 +29,19 @@ fn host(dir: &Path, id: u64) -> NodeHost {
 
 fn start(host: &NodeHost, start: ReplicaStart, replica: u64) -> Group<Sum> {
     let config = GroupConfig { group: GroupId(3), replica: ReplicaId(replica), ..Default::default() };
-    host.start_replica(start, config, || Sum(0)).unwrap()
+    host.start_replica(start, config, Sum::default).unwrap()
 }
 
 /// A directory of host 1 with a group of one member, whose sum is 42 in the snapshot and 50 in the log.
 fn made() -> TempDir {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let host = host(dir.path(), 1);
     let group = start(&host, ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]), 1);
-    assert_eq!(group.propose(42, PATIENCE).unwrap().wait(), Ok(42));
-    let saved = group.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait();
-    assert!(matches!(saved, Ok(SnapshotOutcome::Saved { .. })), "{saved:?}");
-    assert_eq!(group.propose(8, PATIENCE).unwrap().wait(), Ok(50));
+    assert_eq!(group.propose(42, TIMEOUT).unwrap().wait(), Ok(42));
+    snapshot(&group);
+    assert_eq!(group.propose(8, TIMEOUT).unwrap().wait(), Ok(50));
     drop(group);
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
     dir
 }
 
@@ -102,7 +69,7 @@ fn export(data: &Path, to: &Path) -> PathBuf {
 
 #[test]
 fn snapshot_is_exported_inspected_verified_and_imported_elsewhere() {
-    let (data, to, other) = (made(), TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (data, to, other) = (made(), temp_dir(), temp_dir());
     let dir = export(data.path(), to.path());
     let dir = dir.to_str().unwrap();
     let inspected = longboat(&["inspect", dir]);
@@ -124,21 +91,16 @@ fn snapshot_is_exported_inspected_verified_and_imported_elsewhere() {
     assert!(again.status.success() && said(&again).contains("already imported"), "{}", said(&again));
     let host = host(other.path(), 2);
     let group = start(&host, ReplicaStart::Restart, 2);
-    assert_eq!(group.read((), PATIENCE).unwrap().wait(), Ok(42), "what the snapshot stands for");
+    assert_eq!(group.read((), TIMEOUT).unwrap().wait(), Ok(42), "what the snapshot stands for");
     let in_use = longboat(&import);
     assert!(!in_use.status.success() && said(&in_use).contains("in use"), "{}", said(&in_use));
     drop(group);
-    host.close(PATIENCE).unwrap();
-}
-
-/// How many names there are in a directory.
-fn names(dir: &Path) -> usize {
-    std::fs::read_dir(dir).unwrap().count()
+    host.close(TIMEOUT).unwrap();
 }
 
 #[test]
 fn a_directory_that_is_no_host_s_is_refused_and_left_as_it_was() {
-    let (empty, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (empty, to) = (temp_dir(), temp_dir());
     let to = to.path().to_str().unwrap();
     for data in [empty.path().to_owned(), empty.path().join("mistyped")] {
         let data = data.to_str().unwrap();
@@ -149,14 +111,14 @@ fn a_directory_that_is_no_host_s_is_refused_and_left_as_it_was() {
             said(&refused)
         );
     }
-    assert_eq!((names(empty.path()), names(Path::new(to))), (0, 0), "nothing is made");
+    assert_eq!((count_files(empty.path()), count_files(Path::new(to))), (0, 0), "nothing is made");
 }
 
 #[test]
 fn corruption_and_mistakes_are_refused_with_their_cause() {
-    let (data, to) = (made(), TempDir::new().unwrap());
+    let (data, to) = (made(), temp_dir());
     let dir = export(data.path(), to.path());
-    let into = TempDir::new().unwrap();
+    let into = temp_dir();
     let (into, data) = (into.path().to_str().unwrap(), data.path().to_str().unwrap());
     let path = dir.as_path();
     let dir = path.to_str().unwrap();
@@ -169,7 +131,7 @@ fn corruption_and_mistakes_are_refused_with_their_cause() {
         "{}",
         said(&refused)
     );
-    assert_eq!(names(Path::new(into)), 0, "no store is made for whom it was not meant");
+    assert_eq!(count_files(Path::new(into)), 0, "no store is made for whom it was not meant");
     let refused = import("two");
     assert!(!refused.status.success() && said(&refused).contains("ID=HOST"), "{}", said(&refused));
     let file = path.join("snapshot.bin");

@@ -1,7 +1,6 @@
 //! The admin socket: its file, its lifetime and its limits.
 
-use crate::PATIENCE;
-use crate::cluster::{assert_has, config, json, on, open, open_with, refusal, until};
+use crate::cluster::{config, json, on, open, open_with, refusal};
 use longboat::{ConfigFile, NodeHost, OpenError};
 use serde_json::Value;
 use std::fs;
@@ -9,11 +8,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use tempfile::TempDir;
+use testkit::*;
 
 fn connect(dir: &Path) -> UnixStream {
     let stream = UnixStream::connect(dir.join("admin.sock")).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream
 }
 
@@ -32,12 +31,12 @@ fn exchange(dir: &Path, request: &[u8]) -> Value {
 
 #[test]
 fn the_socket_is_opt_in_private_and_removed_on_close() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let socket = dir.path().join("admin.sock");
     let host = NodeHost::open(config(dir.path(), 1)).unwrap();
     assert!(!socket.exists());
     assert_has(&refusal(dir.path(), "status"), "admin.enabled");
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
 
     let file = dir.path().join("host.toml");
     fs::write(&file, "[host]\nhost_id = 1\ndata_dir = '.'\n[admin]\nenabled = true\nio_timeout_ms = '1m'").unwrap();
@@ -46,13 +45,13 @@ fn the_socket_is_opt_in_private_and_removed_on_close() {
     assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);
     assert!(matches!(open_with(dir.path(), 1, |_| {}), Err(OpenError::Log(_))));
     assert_eq!(json(dir.path(), "status")["host"], 1, "a refused second host leaves the socket alone");
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
     assert!(!socket.exists());
 }
 
 #[test]
 fn a_stale_socket_is_replaced_and_another_file_is_not() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let socket = dir.path().join("admin.sock");
     drop(open(dir.path(), 1));
     drop(UnixListener::bind(&socket).unwrap());
@@ -68,7 +67,7 @@ fn a_stale_socket_is_replaced_and_another_file_is_not() {
 
 #[test]
 fn a_data_directory_may_be_longer_than_a_socket_address() {
-    let root = TempDir::new().unwrap();
+    let root = temp_dir();
     let dir = root.path().join("d".repeat(200));
     let host = open(&dir, 4);
     assert_eq!(json(&dir, "status")["host"], 4);
@@ -78,7 +77,7 @@ fn a_data_directory_may_be_longer_than_a_socket_address() {
 
 #[test]
 fn bad_requests_get_an_error_and_the_fuzz_corpus_gets_an_answer() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let _host = open(dir.path(), 1);
     for (request, expected) in [
         (&b"\xff\n"[..], "invalid request"),
@@ -97,12 +96,12 @@ fn bad_requests_get_an_error_and_the_fuzz_corpus_gets_an_answer() {
 
 #[test]
 fn connections_are_limited_and_do_not_keep_the_host_open() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let host = open_with(dir.path(), 1, |admin| (admin.connections_max, admin.io_timeout_ms) = (2, 600_000)).unwrap();
     let (mut first, second) = (connect(dir.path()), connect(dir.path()));
     assert_has(&refusal(dir.path(), "status"), "has 2 connections");
     drop(second);
-    until("free connection", || on(dir.path(), "status").status.success());
+    wait_for("free connection", || on(dir.path(), "status").status.success());
 
     drop(host);
     let _reopened = open(dir.path(), 1);
@@ -112,16 +111,16 @@ fn connections_are_limited_and_do_not_keep_the_host_open() {
 
 #[test]
 fn a_request_that_never_ends_times_out_although_bytes_arrive() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let _host = open_with(dir.path(), 1, |admin| admin.io_timeout_ms = 500).unwrap();
     let mut stream = connect(dir.path());
-    until("disconnection", || stream.write_all(b" ").is_err());
+    wait_for("disconnection", || stream.write_all(b" ").is_err());
     assert_has(outcome(&stream)["error"].as_str().unwrap(), "timed out");
 }
 
 #[test]
 fn the_command_gives_up_on_a_host_that_does_not_answer() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let _mute = UnixListener::bind(dir.path().join("admin.sock")).unwrap();
     assert_has(&refusal(dir.path(), "status --timeout 50ms"), "timed out");
     assert_has(&refusal(dir.path(), "status --timeout 2h"), "from 1ms to 1h");

@@ -1,7 +1,7 @@
 //! `store inspect`, `store verify`, `log dump` and `checkdisk`.
 
-use crate::cluster::{assert_has, assert_printable, config, json, json_lines, on, open, refusal, spec, text, until};
-use crate::{PATIENCE, run, said};
+use crate::cluster::{assert_printable, config, json, json_lines, on, open, refusal, spec, text};
+use crate::{run, said};
 use longboat::*;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -9,42 +9,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use tempfile::TempDir;
-
-/// Ignores its commands.
-struct Sink;
-
-impl StateMachine for Sink {
-    type Command = Vec<u8>;
-    type Output = u64;
-    type Query = ();
-    type Answer = ();
-
-    fn apply(&mut self, index: Index, _: Vec<u8>) -> Result<u64, MachineError> {
-        Ok(index.0)
-    }
-
-    fn lookup(&self, (): ()) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn save(&self, out: &mut dyn std::io::Write) -> Result<(), MachineError> {
-        Ok(out.write_all(b"saved state")?)
-    }
-
-    fn recover(&mut self, _: &mut dyn std::io::Read) -> Result<(), MachineError> {
-        Ok(())
-    }
-}
+use testkit::*;
 
 const ESCAPES: &[u8] = b"\x1b[2J\xc2\x9b\n";
 
 fn put(group: &Group<Sink>, command: &[u8]) -> u64 {
-    group.propose(command.to_vec(), PATIENCE).unwrap().wait().unwrap()
+    group.propose(command.to_vec(), TIMEOUT).unwrap().wait().unwrap()
 }
 
 /// A stopped host. Group 1 has a snapshot, compressed entries and a membership change.
 fn stopped(change: impl FnOnce(NodeHostConfig) -> NodeHostConfig) -> TempDir {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let host = NodeHost::open(change(config(dir.path(), 1))).unwrap();
     let mut specs = [1, 2].map(|group| spec(group, 1, 1, Sink));
     specs[0].1.entry_compression = Compression::Lz4;
@@ -52,9 +27,9 @@ fn stopped(change: impl FnOnce(NodeHostConfig) -> NodeHostConfig) -> TempDir {
     put(&groups[1], b"early entry");
     put(&groups[0], ESCAPES);
     put(&groups[0], &[b'a'; 5000]);
-    groups[0].request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().unwrap();
-    groups[0].add_non_voting(ReplicaId(12), HostId(2), PATIENCE).unwrap().wait().unwrap();
-    host.close(PATIENCE).unwrap();
+    groups[0].request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
+    groups[0].add_non_voting(ReplicaId(12), HostId(2), TIMEOUT).unwrap().wait().unwrap();
+    host.close(TIMEOUT).unwrap();
     dir
 }
 
@@ -160,21 +135,21 @@ fn each_host_file_is_verified() {
 
 #[test]
 fn checkpointed_entries_are_read_and_their_corruption_starts_no_rebuild() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let dir = dir.path();
     let host = NodeHost::open(NodeHostConfig { journal_bytes_max: 4 << 20, ..config(dir, 1) }).unwrap();
     let groups = host.start_replicas([1, 2].map(|group| spec(group, 1, 1, Sink))).unwrap();
     put(&groups[1], b"early entry");
     // Compacting these leaves so little of each segment that it is copied into RocksDB, not archived.
-    until("checkpoint", || {
+    wait_for("checkpoint", || {
         put(&groups[0], &[7; 100 << 10]);
-        let saved = groups[0].request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait();
+        let saved = groups[0].request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait();
         if let Ok(SnapshotOutcome::Saved { .. }) = saved {
-            let _ = groups[0].request_compaction(Some(groups[0].info().snapshot_index), PATIENCE).unwrap().wait();
+            let _ = groups[0].request_compaction(Some(groups[0].info().snapshot_index), TIMEOUT).unwrap().wait();
         }
         host.info().log.settled_entries > 0
     });
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
     assert_eq!(problems(dir), [""; 0]);
     assert_ne!(json(dir, "store inspect")["checkpoint_record"], 0);
     assert_has(&text(dir, "log dump --group 2"), "early entry");
@@ -185,16 +160,16 @@ fn checkpointed_entries_are_read_and_their_corruption_starts_no_rebuild() {
 
 #[test]
 fn a_running_host_and_a_wrong_directory_are_refused() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let commands = ["store inspect", "store verify", "log dump --group 1"];
     for command in commands {
         assert_has(&refusal(dir.path(), command), "not a Longboat data directory");
         assert_has(&refusal(&dir.path().join("mistyped"), command), "not a Longboat data directory");
     }
-    assert_eq!(crate::names(dir.path()), 0);
+    assert_eq!(count_files(dir.path()), 0);
     let host = open(dir.path(), 1);
     commands.iter().for_each(|command| assert_has(&refusal(dir.path(), command), "in use by a running host"));
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
 
     let _reader = StoreReader::open(dir.path(), None).unwrap();
     text(dir.path(), "store verify");
@@ -203,7 +178,7 @@ fn a_running_host_and_a_wrong_directory_are_refused() {
 
 #[test]
 fn a_separate_journal_directory_is_read() {
-    let journal = TempDir::new().unwrap();
+    let journal = temp_dir();
     let dir = stopped(|config| NodeHostConfig { journal_dir: Some(journal.path().to_owned()), ..config });
     assert_has(&refusal(dir.path(), "store verify"), "--journal-dir");
     assert_eq!(json(dir.path(), &format!("store verify --journal-dir {}", journal.path().display()))["groups"], 2);
@@ -211,14 +186,14 @@ fn a_separate_journal_directory_is_read() {
 
 #[test]
 fn checkdisk_measures_and_leaves_no_file() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let output = run(&["checkdisk", dir.path().to_str().unwrap(), "--duration", "100ms", "--json"]);
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", said(&output)));
     let number = |name: &str| report[name].as_u64().unwrap();
     assert!(number("syncs") > 0 && number("bytes_per_s") > 0, "{report}");
     assert!(["sync_p50_us", "sync_p99_us", "sync_max_us"].map(number).is_sorted(), "{report}");
     assert_eq!(output.status.success(), report["verdict"] == "good" || report["verdict"] == "usable");
-    assert_eq!(crate::names(dir.path()), 0);
+    assert_eq!(count_files(dir.path()), 0);
     let missing = run(&["checkdisk", dir.path().join("missing").to_str().unwrap()]);
     assert!(!missing.status.success() && said(&missing).contains("cannot check"), "{}", said(&missing));
 }

@@ -1,7 +1,5 @@
 //! Runs `longboat` on a pseudo-terminal, and emulates the screen that it draws.
 
-use crate::PATIENCE;
-use crate::cluster::until;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -11,6 +9,7 @@ use std::process::{Child, Command, ExitStatus};
 use std::ptr::null_mut;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use testkit::*;
 
 pub(crate) struct Terminal {
     child: Child,
@@ -80,7 +79,7 @@ impl Terminal {
             if parts.iter().all(|part| text.contains(part)) {
                 return;
             }
-            assert!(start.elapsed() < PATIENCE, "no {parts:?} in:\n{text}");
+            assert!(start.elapsed() < TIMEOUT, "no {parts:?} in:\n{text}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -110,8 +109,8 @@ impl Terminal {
 
     /// Waits for the exit, and checks that the terminal is as it was.
     pub(crate) fn exit_restored(&mut self) -> ExitStatus {
-        until("exit", || self.child.try_wait().unwrap().is_some());
-        until("normal screen", || !self.screen().alternate_screen() && !self.screen().hide_cursor());
+        wait_for("exit", || self.child.try_wait().unwrap().is_some());
+        wait_for("normal screen", || !self.screen().alternate_screen() && !self.screen().hide_cursor());
         assert!(!self.is_raw());
         self.child.wait().unwrap()
     }

@@ -1,13 +1,12 @@
 //! `longboat top`, on a pseudo-terminal and as JSON.
 
-use crate::cluster::{Cluster, assert_has, json, json_lines, open, refusal, spec, until};
+use crate::cluster::{json, json_lines, open, refusal, spec, three_hosts};
 use crate::terminal::{Terminal, svg};
-use crate::{PATIENCE, Sum};
 use longboat::*;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tempfile::TempDir;
+use testkit::*;
 
 fn top(dir: &Path, interval: &str) -> Terminal {
     Terminal::run(&["top", "--data-dir", dir.to_str().unwrap(), "--interval", interval], 28, 110)
@@ -21,8 +20,8 @@ fn load(host: &NodeHost, groups: &[u64]) -> Arc<()> {
     std::thread::spawn(move || {
         while watched.strong_count() > 0 {
             let each = groups.iter().enumerate().flat_map(|(rank, group)| std::iter::repeat_n(group, 64 >> rank));
-            let pending: Vec<_> = each.filter_map(|group| group.propose(1, PATIENCE).ok()).collect();
-            pending.into_iter().chain(groups[0].read((), PATIENCE)).for_each(|pending| drop(pending.wait()));
+            let pending: Vec<_> = each.filter_map(|group| group.propose(1, TIMEOUT).ok()).collect();
+            pending.into_iter().chain(groups[0].read((), TIMEOUT)).for_each(|pending| drop(pending.wait()));
             std::thread::sleep(Duration::from_millis(5));
         }
     });
@@ -32,12 +31,12 @@ fn load(host: &NodeHost, groups: &[u64]) -> Arc<()> {
 /// With `LONGBOAT_TOP_SVG=FILE`, this also saves the screen for the manual.
 #[test]
 fn top_shows_load_and_a_lost_peer_and_follows_keys_and_size() {
-    let cluster = Cluster::start(12);
-    let _load = load(&cluster.hosts[0], &[7, 3, 11, 1, 9, 4]);
+    let cluster = three_hosts(12);
+    let _load = load(&cluster[1], &[7, 3, 11, 1, 9, 4]);
     let picture = std::env::var_os("LONGBOAT_TOP_SVG");
-    let mut terminal = top(cluster.dirs[0].path(), "500ms");
+    let mut terminal = top(cluster.dir(1), "500ms");
     terminal.wait_for(&["host 1 at 127.0.0.1", "12 running", "proposals", "Peers (2)", "Snapshot transfers (0)"]);
-    until("hottest group", || {
+    wait_for("hottest group", || {
         terminal
             .screen()
             .contents()
@@ -48,9 +47,9 @@ fn top_shows_load_and_a_lost_peer_and_follows_keys_and_size() {
     });
     assert!(terminal.is_raw() && terminal.screen().alternate_screen());
 
-    let led = cluster.hosts[0].replica(GroupId(7)).unwrap();
-    until("transfer", || led.transfer_leader(ReplicaId(11), PATIENCE).unwrap().wait().is_ok());
-    cluster.hosts[2].close(PATIENCE).unwrap();
+    let led = cluster[1].replica(GroupId(7)).unwrap();
+    wait_for("transfer", || led.transfer_leader(ReplicaId(11), TIMEOUT).unwrap().wait().is_ok());
+    cluster[3].close(TIMEOUT).unwrap();
     terminal.wait_for(&["suspected", "member_"]);
     if let Some(path) = picture {
         // Fills the chart.
@@ -61,7 +60,7 @@ fn top_shows_load_and_a_lost_peer_and_follows_keys_and_size() {
     terminal.press("p");
     terminal.wait_for(&["PAUSED"]);
     terminal.resize(24, 80);
-    until("redraw", || terminal.screen().contents().lines().nth(23).is_some_and(|line| line.contains("PAUSED")));
+    wait_for("redraw", || terminal.screen().contents().lines().nth(23).is_some_and(|line| line.contains("PAUSED")));
     terminal.press("p");
     terminal.wait_for(&["p pause", "Hottest groups"]);
     terminal.press("q");
@@ -70,7 +69,7 @@ fn top_shows_load_and_a_lost_peer_and_follows_keys_and_size() {
 
 #[test]
 fn top_survives_a_restart_and_restores_the_terminal_on_every_exit() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let mut terminal = top(dir.path(), "100ms");
     assert!(!terminal.exit_restored().success());
     terminal.wait_for(&["no host listens"]);
@@ -100,12 +99,12 @@ fn top_survives_a_restart_and_restores_the_terminal_on_every_exit() {
 #[test]
 fn the_host_ranks_many_groups_and_lists_them_all() {
     let groups: u64 = std::env::var("LONGBOAT_TOP_GROUPS").map_or(2_500, |groups| groups.parse().unwrap());
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let host = open(dir.path(), 1);
-    host.start_replicas((1..=groups).map(|group| spec(group, 1, 1, Sum(0)))).unwrap();
-    host.wait_ready(5 * PATIENCE).unwrap();
+    host.start_replicas((1..=groups).map(|group| spec(group, 1, 1, Sum::default()))).unwrap();
+    host.wait_ready(5 * TIMEOUT).unwrap();
     let _load = load(&host, &[groups, 5, 1000]);
-    until("ranking", || {
+    wait_for("ranking", || {
         let start = Instant::now();
         let sample = json(dir.path(), "top --rows 2 --interval 500ms");
         println!("top: {:?} beyond its interval", start.elapsed() - Duration::from_millis(500));

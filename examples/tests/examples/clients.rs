@@ -1,6 +1,6 @@
 //! What Redis clients rely on: answers before their timeout, no effects after they have closed, and long pipelines.
 
-use crate::cluster::{PATIENCE, until};
+use crate::cluster::{TIMEOUT, until};
 use crate::processes::{is_error, pipeline, send, word};
 use longboat::{GroupId, Index, StateMachine};
 use longboat_examples::client::{Client, Reply};
@@ -73,7 +73,7 @@ fn serve_by_hand() -> (Server, crossbeam_channel::Receiver<Attempt>) {
 }
 
 fn connect(server: &Server) -> Client {
-    Client::connect(server.address(), PATIENCE).unwrap()
+    Client::connect(server.address(), TIMEOUT).unwrap()
 }
 
 fn ask(client: &mut Client, command: &str) -> Reply {

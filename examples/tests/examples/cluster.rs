@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+pub(crate) use testkit::TIMEOUT;
 
 fn settings(host_id: u64, peers: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Settings {
     Settings {
@@ -26,17 +27,9 @@ fn settings(host_id: u64, peers: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Sett
     }
 }
 
-/// Ports below those that the system gives to outgoing connections: one of ours, of a client, can't take them between this and
-/// the host's own bind, nor while a host is down.
+/// A free address for each of the hosts 1 to `count`.
 pub(crate) fn free_addresses(count: u64) -> BTreeMap<u64, SocketAddr> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let first = std::process::id() * 64 % 16_384;
-    let mut free = std::iter::repeat_with(|| {
-        let port = 12_000 + (first + NEXT.fetch_add(1, Ordering::Relaxed)) % 16_384;
-        SocketAddr::from(([127, 0, 0, 1], u16::try_from(port).unwrap()))
-    })
-    .filter(|address| TcpListener::bind(address).is_ok());
-    (1..=count).map(|id| (id, free.next().unwrap())).collect()
+    (1..).zip(longboat_examples::drivers::process::free_addresses(count as usize).unwrap()).collect()
 }
 
 struct Cluster {
@@ -44,9 +37,6 @@ struct Cluster {
     peers: BTreeMap<u64, SocketAddr>,
     dir: TempDir,
 }
-
-/// Longer than any machine takes on which tests are worth running. Nothing that holds waits for it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Asks until the answer will do. Elections of 200 ms on a busy machine move leaders at any time: no request answers at the first
 /// try for certain, and no host has heard yet what another one knows.
@@ -61,7 +51,7 @@ pub(crate) fn until<T: std::fmt::Debug>(
         if will_do(&answer) {
             return answer;
         }
-        assert!(begun.elapsed() < PATIENCE, "{what}: {answer:?}");
+        assert!(begun.elapsed() < TIMEOUT, "{what}: {answer:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -203,7 +193,7 @@ fn settings_that_make_no_sense_are_refused_by_name() {
 fn another_group_count_is_refused() {
     let dir = TempDir::new().unwrap();
     let good = settings(1, &free_addresses(1), dir.path());
-    let open = |groups| KvHost::open(&Settings { groups, ..good.clone() }).and_then(|host| host.close(PATIENCE));
+    let open = |groups| KvHost::open(&Settings { groups, ..good.clone() }).and_then(|host| host.close(TIMEOUT));
     let assert_only_eight_opens = || {
         for groups in [64, 9, 7, 1] {
             let error = open(groups).unwrap_err().to_string();
@@ -219,7 +209,7 @@ fn another_group_count_is_refused() {
     let config = NodeHostConfig { data_dir: good.data.clone(), host_id: HostId(1), ..NodeHostConfig::default() };
     let host = NodeHost::open(config).unwrap();
     host.remove_data(GroupId(8)).unwrap().wait().unwrap();
-    host.close(PATIENCE).unwrap();
+    host.close(TIMEOUT).unwrap();
     assert_only_eight_opens();
 }
 

@@ -1,29 +1,24 @@
 //! A cluster of `sharded_kv` processes, and helpers for their replies.
 
-use crate::cluster::{PATIENCE, free_addresses, until};
+use crate::cluster::{TIMEOUT, free_addresses, until};
 use longboat_examples::client::{Client, Reply};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use tempfile::TempDir;
+use testkit::Process;
 
 pub type Keys = BTreeMap<String, String>;
 
 /// Hosts with two initial groups. The hosts after the first `members` join by a seed.
 pub struct Cluster {
+    /// First, so that they are killed before their directory is deleted.
+    hosts: BTreeMap<u64, (Process, SocketAddr)>,
     pub dir: TempDir,
     pub raft: BTreeMap<u64, SocketAddr>,
     members: u64,
     flags: &'static str,
-    hosts: BTreeMap<u64, (Child, SocketAddr)>,
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.kill_all();
-    }
 }
 
 impl Cluster {
@@ -79,8 +74,8 @@ impl Cluster {
     }
 
     fn spawn(&mut self, id: u64, mut command: Command) -> String {
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let line = BufReader::new(child.stdout.take().unwrap()).lines().next().expect("it starts").unwrap();
+        let mut child = Process::spawn(command.stdout(Stdio::piped()));
+        let line = child.read_line().expect("it starts");
         self.hosts.insert(id, (child, line.rsplit(' ').next().unwrap().parse().unwrap()));
         line
     }
@@ -89,14 +84,13 @@ impl Cluster {
     pub fn assert_refused(&self, flags: &str, expected: &str) {
         let log = self.dir.path().join("refused.log");
         let mut command = self.sharded_kv(flags);
-        let mut child = command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
-        let line = BufReader::new(child.stdout.take().unwrap()).lines().next();
-        let address = line.map(|line| line.unwrap().rsplit(' ').next().unwrap().parse().unwrap());
+        let mut child = Process::spawn(command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()));
+        let address = child.read_line().map(|line| line.rsplit(' ').next().unwrap().parse().unwrap());
         let write_and_poll = || {
-            let client = address.and_then(|address| Client::connect(address, PATIENCE).ok());
+            let client = address.and_then(|address| Client::connect(address, TIMEOUT).ok());
             let reply = client.and_then(|mut client| client.ask(&[b"SET", b"bar", b"guessed"]).ok());
             assert!(matches!(reply, None | Some(Reply::Error(_))), "{flags}: {reply:?}");
-            child.try_wait().unwrap()
+            child.0.try_wait().unwrap()
         };
         let status = until("the host to exit", write_and_poll, Option::is_some).unwrap();
         let said = std::fs::read_to_string(log).unwrap();
@@ -105,18 +99,15 @@ impl Cluster {
     }
 
     pub fn kill(&mut self, id: u64) {
-        let (mut child, _) = self.hosts.remove(&id).unwrap();
-        child.kill().and_then(|()| child.wait()).unwrap();
+        self.hosts.remove(&id).unwrap();
     }
 
     pub fn kill_all(&mut self) {
-        while let Some(id) = self.hosts.keys().next().copied() {
-            self.kill(id);
-        }
+        self.hosts.clear();
     }
 
     pub fn connect(&self, id: u64) -> Client {
-        Client::connect(self.hosts[&id].1, 2 * PATIENCE).unwrap()
+        Client::connect(self.hosts[&id].1, 2 * TIMEOUT).unwrap()
     }
 
     pub fn ask(&self, id: u64, command: &str) -> Reply {

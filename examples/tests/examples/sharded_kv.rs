@@ -1,17 +1,16 @@
 //! `sharded_kv` as processes, configured by files and flags.
 
-use crate::cluster::{PATIENCE, free_addresses, until};
+use crate::cluster::{TIMEOUT, free_addresses, until};
 use longboat::{HostId, TlsOptions, certificate_name};
 use longboat_examples::client::{Client, Reply};
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 struct Process {
-    child: Child,
+    _child: testkit::Process,
     client: Client,
 }
 
@@ -23,21 +22,14 @@ fn sharded_kv(dir: &Path, args: &str) -> Command {
 
 impl Process {
     fn start(dir: &Path, args: &str) -> Self {
-        let mut child = sharded_kv(dir, args).stdout(Stdio::piped()).spawn().unwrap();
-        let line = BufReader::new(child.stdout.take().unwrap()).lines().next().expect("it starts").unwrap();
+        let mut child = testkit::Process::spawn(sharded_kv(dir, args).stdout(Stdio::piped()));
+        let line = child.read_line().expect("it starts");
         let address = line.rsplit(' ').next().unwrap().parse().unwrap();
-        Self { child, client: Client::connect(address, PATIENCE).unwrap() }
+        Self { _child: child, client: Client::connect(address, TIMEOUT).unwrap() }
     }
 
     fn ask(&mut self, command: &str) -> Reply {
         self.client.ask(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>()).unwrap()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
