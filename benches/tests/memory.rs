@@ -19,8 +19,8 @@ const REPLICAS: usize = 3 * GROUPS;
 /// Bytes that one takes, with its state machine, its share of what three hosts have in any case, and what tables of twice the room
 /// leave empty.
 const REPLICA_BYTES_MAX: usize = 2_700;
-/// For how long all are given to fall silent, and their hosts to let go of buffers.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// How long the groups may take to quiesce, and their hosts to free their buffers.
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -39,7 +39,7 @@ fn quiesced_replica_uses_little_heap() {
     let busy = (live_bytes() - before) / REPLICAS;
     let begun = Instant::now();
     let (mut silent, mut each) = (0, busy);
-    while begun.elapsed() < PATIENCE && !(silent == REPLICAS as u64 && each <= REPLICA_BYTES_MAX) {
+    while begun.elapsed() < TIMEOUT && !(silent == REPLICAS as u64 && each <= REPLICA_BYTES_MAX) {
         thread::sleep(LOOK);
         silent = cluster.host_figures().silent;
         each = (live_bytes() - before) / REPLICAS;

@@ -17,9 +17,9 @@ pub const HOSTS: usize = 3;
 /// Between two looks for leaders that are not elected yet.
 const LEADER_LOOK: Duration = Duration::from_millis(2);
 /// After this long without a leader somewhere, the run is given up.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(120);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long hosts may take to close.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What can fail around a run. Shown to a person, never matched on.
 pub type BoxError = Box<dyn Error + Send + Sync>;
@@ -169,9 +169,9 @@ impl<S: StateMachine + Default> Cluster<S> {
     }
 
     fn require_leaders(&self) -> Result<(), BoxError> {
-        match self.await_leaders(Instant::now() + ELECTION_PATIENCE) {
+        match self.await_leaders(Instant::now() + ELECTION_TIMEOUT) {
             0 => Ok(()),
-            count => Err(format!("{count} groups have no leader after {ELECTION_PATIENCE:?}").into()),
+            count => Err(format!("{count} groups have no leader after {ELECTION_TIMEOUT:?}").into()),
         }
     }
 
@@ -237,7 +237,7 @@ impl<S: StateMachine + Default> Cluster<S> {
     pub fn stop(self) -> Result<(), BoxError> {
         drop(self.groups);
         // All at once, or the remaining hosts would hold elections.
-        on_each(&self.hosts, |_, host| host.close(CLOSE_PATIENCE)).into_iter().collect::<Result<(), _>>()?;
+        on_each(&self.hosts, |_, host| host.close(CLOSE_TIMEOUT)).into_iter().collect::<Result<(), _>>()?;
         Ok(())
     }
 

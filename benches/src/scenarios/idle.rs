@@ -15,7 +15,7 @@ const QUIESCE_AFTER_MS: u64 = 2_000;
 /// The time between two polls for quiescence.
 const LOOK: Duration = Duration::from_millis(50);
 /// After this long with a group awake the run is given up.
-const SILENCE_PATIENCE: Duration = Duration::from_secs(120);
+const QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Awake groups are left alone for this long before they are measured.
 const SETTLE: Duration = Duration::from_secs(2);
 
@@ -161,8 +161,8 @@ fn await_silence(cluster: &Cluster<Counter>, replicas: u64) -> Result<(), BoxErr
         if silent == replicas {
             return Ok(());
         }
-        if begun.elapsed() > SILENCE_PATIENCE {
-            return Err(format!("only {silent} of {replicas} replicas quiesced within {SILENCE_PATIENCE:?}").into());
+        if begun.elapsed() > QUIESCENCE_TIMEOUT {
+            return Err(format!("only {silent} of {replicas} replicas quiesced within {QUIESCENCE_TIMEOUT:?}").into());
         }
         thread::sleep(LOOK);
     }

@@ -32,7 +32,7 @@ const TOP_SECONDS: f64 = 3.0;
 const BURST: Duration = Duration::from_micros(250);
 /// Bytes of a proposal.
 static NOISE: [u8; 16] = [7; 16];
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The two measurements.
 #[derive(Clone, Debug, Serialize)]
@@ -136,7 +136,7 @@ fn leader(group: &[Group<Bulk>; HOSTS]) -> &Group<Bulk> {
 }
 
 fn propose(group: &[Group<Bulk>; HOSTS], command: BulkCommand) -> Result<(), BoxError> {
-    leader(group).propose(command, PATIENCE)?.wait()?;
+    leader(group).propose(command, TIMEOUT)?.wait()?;
     Ok(())
 }
 
@@ -148,7 +148,7 @@ fn save_until(groups: &[[Group<Bulk>; HOSTS]], stop: &AtomicBool, saved: &Atomic
         for (group, here) in groups.iter().zip(&here) {
             propose(group, BulkCommand::Noise(&NOISE))?;
             // A read that is linearizable here: what was proposed is applied, so there is something new to save.
-            last.push(here.read((), PATIENCE)?);
+            last.push(here.read((), TIMEOUT)?);
         }
         for read in last.drain(..) {
             read.wait()?;
@@ -176,7 +176,7 @@ fn top(groups: &[[Group<Bulk>; HOSTS]]) -> f64 {
 }
 
 fn batch(group: &Group<Bulk>, count: usize) -> Option<PendingBatch<u64>> {
-    group.propose_batch(vec![BulkCommand::Noise(&NOISE); count], PATIENCE).ok()
+    group.propose_batch(vec![BulkCommand::Noise(&NOISE); count], TIMEOUT).ok()
 }
 
 /// The results of an open-loop load.

@@ -105,7 +105,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<KillReport, BoxError> {
     for round in 1..=options.rounds {
         chance = crate::machines::chain::chained(chance, u64::from(round));
         let life = Duration::from_millis(LIFE_MS.start + chance % (LIFE_MS.end - LIFE_MS.start));
-        report.acknowledged += one_life(dir, life, &mut newest)?;
+        report.acknowledged += run_until_killed(dir, life, &mut newest)?;
         let begun = Instant::now();
         report.lost += look(dir, &newest)?;
         report.reopen_s_max = report.reopen_s_max.max(begun.elapsed().as_secs_f64());
@@ -121,7 +121,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<KillReport, BoxError> {
 
 /// Runs one child and kills it `life` after it is ready. Records each group's newest acknowledged link, and returns the
 /// number of acknowledged proposals.
-fn one_life(dir: &Path, life: Duration, newest: &mut [Link]) -> Result<u64, BoxError> {
+fn run_until_killed(dir: &Path, life: Duration, newest: &mut [Link]) -> Result<u64, BoxError> {
     let mut child = Command::new(std::env::current_exe()?)
         .args(["kill", "--child", "--dir"])
         .arg(dir)

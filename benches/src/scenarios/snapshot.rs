@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 const SAVER: u64 = 1;
 const RECEIVER: u64 = 2;
 /// How long any step may take.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 /// Between two looks at whether a step is done.
 const LOOK: Duration = Duration::from_millis(1);
 
@@ -130,8 +130,8 @@ pub fn run(options: &Options, dir: &Path) -> Result<SnapshotReport, BoxError> {
     let each = options.bytes / options.groups;
     for group in &saver {
         wait("a leader", || group.is_leader())?;
-        group.propose(BulkCommand::Resize(each), PATIENCE)?.wait()?;
-        group.add_non_voting(ReplicaId(RECEIVER), HostId(RECEIVER), PATIENCE)?.wait()?;
+        group.propose(BulkCommand::Resize(each), TIMEOUT)?.wait()?;
+        group.add_non_voting(ReplicaId(RECEIVER), HostId(RECEIVER), TIMEOUT)?.wait()?;
     }
     let idle_rss_mb = megabytes(process::memory().resident_kb);
     process::forget_peak();
@@ -154,7 +154,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<SnapshotReport, BoxError> {
     })?;
     drop(receiver);
     let [first, second] = hosts;
-    second.close(PATIENCE)?;
+    second.close(TIMEOUT)?;
     let recover_probe = probes.around(probe::recover, || {
         let host = open(dir, RECEIVER)?;
         cache_files(&host_dir(dir, RECEIVER).join("snapshots"))?;
@@ -162,12 +162,12 @@ pub fn run(options: &Options, dir: &Path) -> Result<SnapshotReport, BoxError> {
         let groups = start(&host, options, RECEIVER, ReplicaStart::Restart)?;
         wait("recoveries", || groups.iter().all(|g| g.info().applied >= g.info().snapshot_index))?;
         let rate = rate(begun);
-        host.close(PATIENCE)?;
+        host.close(TIMEOUT)?;
         Ok(rate)
     })?;
     let peak_rss_mb = megabytes(probes.peak_kb);
     drop(saver);
-    first.close(PATIENCE)?;
+    first.close(TIMEOUT)?;
     for host in [SAVER, RECEIVER] {
         fs::remove_dir_all(host_dir(dir, host))?;
     }
@@ -234,7 +234,7 @@ fn megabytes(kb: u64) -> f64 {
 /// Snapshots of all groups, all asked for at once.
 pub(crate) fn save_all(groups: &[Group<Bulk>]) -> Result<(), BoxError> {
     let options = || SnapshotOptions::default().with_compaction_overhead(0);
-    let asked: Vec<_> = groups.iter().map(|g| g.request_snapshot(options(), PATIENCE)).collect::<Result<_, _>>()?;
+    let asked: Vec<_> = groups.iter().map(|g| g.request_snapshot(options(), TIMEOUT)).collect::<Result<_, _>>()?;
     for pending in asked {
         match pending.wait()? {
             SnapshotOutcome::Saved { .. } => {}
@@ -287,8 +287,8 @@ fn start(host: &NodeHost, options: &Options, replica: u64, start: ReplicaStart) 
 pub(crate) fn wait(what: &str, mut done: impl FnMut() -> bool) -> Result<(), BoxError> {
     let begun = Instant::now();
     while !done() {
-        if begun.elapsed() > PATIENCE {
-            return Err(format!("timed out after {PATIENCE:?} waiting for: {what}").into());
+        if begun.elapsed() > TIMEOUT {
+            return Err(format!("timed out after {TIMEOUT:?} waiting for: {what}").into());
         }
         thread::sleep(LOOK);
     }

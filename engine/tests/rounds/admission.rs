@@ -1,6 +1,6 @@
 //! Admission control, with a state machine that needs one millisecond of the test's clock per request.
 
-use crate::alone::{Alone, MILLI, voters};
+use crate::single_host::{MILLI, SingleHost, voters};
 use crate::slices::{Style, Timed};
 use longboat_engine::config::BACKLOG_REQUESTS_MIN;
 use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, Worker};
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 const NEVER: Time = Time(u64::MAX);
 
 struct Host {
-    alone: Alone,
+    single: SingleHost,
     _dir: TempDir,
 }
 
@@ -26,32 +26,32 @@ impl Host {
             queue_reads_max: 1 << 16,
             backlog_nanos_max: backlog_ms_max * MILLI,
             backlog_requests_min: BACKLOG_REQUESTS_MIN,
-            ..Alone::engine()
+            ..SingleHost::engine()
         };
-        Self { alone: Alone::open_set(dir.path(), config), _dir: dir }
+        Self { single: SingleHost::open_set(dir.path(), config), _dir: dir }
     }
 
     fn start(&mut self, group: u64, members: u64) -> Arc<GroupShared> {
-        let config = ReplicaConfig { group: GroupId(group), unapplied_bytes_max: 64 << 20, ..Alone::config(1) };
-        let machine = Timed(Arc::clone(&self.alone.clock), Style::Iterates);
-        let group = self.alone.start_machine(config, voters(members), machine);
-        self.alone.pass(300);
+        let config = ReplicaConfig { group: GroupId(group), unapplied_bytes_max: 64 << 20, ..SingleHost::config(1) };
+        let machine = Timed(Arc::clone(&self.single.clock), Style::Iterates);
+        let group = self.single.start_machine(config, voters(members), machine);
+        self.single.pass(300);
         group
     }
 
     fn millis(&self) -> u64 {
-        self.alone.clock.now().0 / MILLI
+        self.single.clock.now().0 / MILLI
     }
 
     /// Calls `send` once for each of the next `millis` milliseconds, while the workers run.
     fn run(&mut self, millis: u64, mut send: impl FnMut()) {
         let (end, mut sent_through) = (self.millis() + millis, self.millis());
         while sent_through < end {
-            self.alone.step();
-            self.alone.write();
-            self.alone.step();
+            self.single.step();
+            self.single.write();
+            self.single.step();
             if !self.apply() {
-                self.alone.clock.0.fetch_add(MILLI, Ordering::Relaxed);
+                self.single.clock.0.fetch_add(MILLI, Ordering::Relaxed);
             }
             let now = self.millis().min(end);
             (std::mem::replace(&mut sent_through, now)..now).for_each(|_| send());
@@ -67,7 +67,7 @@ impl Host {
     }
 
     fn apply(&mut self) -> bool {
-        self.alone.host.applies[0].run_round(self.alone.clock.now()).did
+        self.single.host.applies[0].run_round(self.single.clock.now()).did
     }
 
     /// Applies the backlog, and returns how many milliseconds that took.

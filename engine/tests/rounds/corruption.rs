@@ -1,8 +1,8 @@
 //! Replicas that are quarantined because of corruption on disk or an invariant violation.
 
-use crate::alone::{Alone, GROUP, MILLI, voters};
+use crate::disk_list::{DiskList, Storage};
 use crate::list::List;
-use crate::shelf::{Shelf, Storage};
+use crate::single_host::{GROUP, MILLI, SingleHost, voters};
 use longboat_engine::{EngineConfig, QuarantinedReplica, ReplicaConfig, StartError};
 use longboat_io::Clock;
 use longboat_logdb::{Bootstrap, GroupState, REPLICA_NOT_KNOWN};
@@ -14,81 +14,81 @@ use smallvec::smallvec;
 use tempfile::TempDir;
 
 /// A host whose store lists the group as quarantined, with this replica id.
-fn quarantined(dir: &TempDir, replica: ReplicaId) -> Alone {
-    let alone = Alone::open(dir.path());
+fn quarantined(dir: &TempDir, replica: ReplicaId) -> SingleHost {
+    let single = SingleHost::open(dir.path());
     let bootstrap = Bootstrap { replica, ..Bootstrap::default() };
     let state = GroupState { group: GROUP, bootstrap, quarantined: Some(7), ..GroupState::default() };
-    alone.host.shared.registry.restore([state]);
-    alone
+    single.host.shared.registry.restore([state]);
+    single
 }
 
 #[test]
 fn a_quarantined_replica_is_not_started() {
     let dir = TempDir::new().unwrap();
-    let alone = quarantined(&dir, ReplicaId(1));
+    let single = quarantined(&dir, ReplicaId(1));
     let known = QuarantinedReplica { group: GROUP, replica: Some(ReplicaId(1)), record: 7 };
-    assert_eq!(alone.host.starter.quarantined(), [known]);
-    assert!(alone.host.starter.stored().is_empty(), "a quarantined replica was listed for restart");
+    assert_eq!(single.host.starter.quarantined(), [known]);
+    assert!(single.host.starter.stored().is_empty(), "a quarantined replica was listed for restart");
     // The group starts neither with the same replica id nor with another.
     for id in [1, 2] {
-        let refused = alone.start(id, voters(3)).expect_err("a quarantined group must not start");
+        let refused = single.start(id, voters(3)).expect_err("a quarantined group must not start");
         assert!(matches!(refused, StartError::Rotten { replica: ReplicaId(1), record: 7, .. }), "{refused}");
     }
-    assert!(alone.host.starter.remove_data(GROUP).is_ok(), "a quarantined replica must be removable");
+    assert!(single.host.starter.remove_data(GROUP).is_ok(), "a quarantined replica must be removable");
 }
 
 #[test]
 fn unknown_replica_is_not_removed() {
     let dir = TempDir::new().unwrap();
-    let alone = quarantined(&dir, REPLICA_NOT_KNOWN);
-    let refused = alone.start(1, voters(3)).expect_err("the quarantined replica may have had this id");
+    let single = quarantined(&dir, REPLICA_NOT_KNOWN);
+    let refused = single.start(1, voters(3)).expect_err("the quarantined replica may have had this id");
     assert!(matches!(refused, StartError::RottenUnknown { record: 7, .. }), "{refused}");
     let refused =
-        alone.host.starter.remove_data(GROUP).map(|_| ()).expect_err("the replica id for the tombstone is unknown");
+        single.host.starter.remove_data(GROUP).map(|_| ()).expect_err("the replica id for the tombstone is unknown");
     assert_eq!(refused, RequestError::ReplicaNotKnown(GROUP));
 }
 
 /// Settings with a small journal.
 fn small_journal(apply_workers: usize) -> EngineConfig {
-    EngineConfig { payload_bytes_max: 8 << 10, apply_workers, ..Alone::engine() }
+    EngineConfig { payload_bytes_max: 8 << 10, apply_workers, ..SingleHost::engine() }
 }
 
 /// Makes the replica vote in term 6 and append three entries, of which the first is committed.
-fn vote_and_append(alone: &mut Alone) {
+fn vote_and_append(single: &mut SingleHost) {
     let mut entries = RunBuilder::new();
     (0..3).for_each(|_| entries.push(EntryKind::Empty, 0, b""));
     let runs = smallvec![entries.seal(Term(6), Index(1), Origin::default())];
-    hear(alone, Body::RequestVote { pre: false, transfer: true, last: LogPos::ZERO });
-    hear(alone, Body::Append { prev: LogPos::ZERO, commit: Index(1), runs });
+    hear(single, Body::RequestVote { pre: false, transfer: true, last: LogPos::ZERO });
+    hear(single, Body::Append { prev: LogPos::ZERO, commit: Index(1), runs });
 }
 
-fn hear(alone: &mut Alone, body: Body) {
-    alone.hear(3, GroupEpoch(1), 3, 6, body);
-    alone.poll();
-    alone.pass(2);
+fn hear(single: &mut SingleHost, body: Body) {
+    single.hear(3, GroupEpoch(1), 3, 6, body);
+    single.poll();
+    single.pass(2);
 }
 
 /// Writes several times the journal's capacity in another group, which forces segments to be reused.
-fn wrap_journal(alone: &mut Alone, group: GroupId) {
-    let config = ReplicaConfig { group, ..Alone::config(1) };
-    let other = alone.start_machine(config, voters(1), List::default());
-    alone.pass(300);
+fn wrap_journal(single: &mut SingleHost, group: GroupId) {
+    let config = ReplicaConfig { group, ..SingleHost::config(1) };
+    let other = single.start_machine(config, voters(1), List::default());
+    single.pass(300);
     for _ in 0..300 {
-        let deadline = alone.clock.now().plus_nanos(1000 * MILLI);
+        let deadline = single.clock.now().plus_nanos(1000 * MILLI);
         let values = vec![7; 200].into_iter();
         drop(other.enqueue::<List>(values, ProposeOptions::default(), deadline).expect("the host accepts proposals"));
-        alone.pass(5);
-        alone.run_jobs();
+        single.pass(5);
+        single.run_jobs();
     }
-    let stats = alone.host.writer_inbox.stats();
+    let stats = single.host.writer_inbox.stats();
     assert!(stats.journal_bytes_written > 4 * 64 * (8 << 10), "{stats:?}");
     assert!(stats.pressure_percent < 100, "{stats:?}");
 }
 
 /// Reopens the host and checks that the vote and entries from [`vote_and_append`] survived.
 fn assert_vote_and_entries_survived(dir: &TempDir, config: EngineConfig) {
-    let alone = Alone::open_set(dir.path(), config);
-    let found = alone.found.iter().find(|state| state.group == GROUP).expect("the group is stored");
+    let single = SingleHost::open_set(dir.path(), config);
+    let found = single.found.iter().find(|state| state.group == GROUP).expect("the group is stored");
     let voted = HardState { term: Term(6), vote: ReplicaId(3), commit: Index(1) };
     assert_eq!((found.hard_state, found.last.index), (voted, Index(3)));
 }
@@ -98,16 +98,16 @@ fn assert_vote_and_entries_survived(dir: &TempDir, config: EngineConfig) {
 fn stopped_replica_with_a_stalled_machine_does_not_pin_the_journal() {
     let dir = TempDir::new().unwrap();
     // The test runs only the first of the two apply workers.
-    let mut alone = Alone::open_set(dir.path(), small_journal(2));
-    let shared = alone.start_machine(Alone::config(1), voters(3), OnDisk(Shelf::on(&Storage::default())));
+    let mut single = SingleHost::open_set(dir.path(), small_journal(2));
+    let shared = single.start_machine(SingleHost::config(1), voters(3), OnDisk(DiskList::on(&Storage::default())));
     assert_eq!(shared.apply_worker(), 1);
-    alone.pass(5);
-    vote_and_append(&mut alone);
-    assert!(alone.host.starter.stop(GROUP));
-    alone.pass(5);
-    assert!(alone.host.shared.group(GROUP).is_some(), "the replica must stay registered while its storage is in use");
-    wrap_journal(&mut alone, GroupId(2));
-    drop((alone, shared));
+    single.pass(5);
+    vote_and_append(&mut single);
+    assert!(single.host.starter.stop(GROUP));
+    single.pass(5);
+    assert!(single.host.shared.group(GROUP).is_some(), "the replica must stay registered while its storage is in use");
+    wrap_journal(&mut single, GroupId(2));
+    drop((single, shared));
     assert_vote_and_entries_survived(&dir, small_journal(2));
 }
 
@@ -115,15 +115,15 @@ fn stopped_replica_with_a_stalled_machine_does_not_pin_the_journal() {
 #[test]
 fn replica_stopped_by_a_protocol_violation_does_not_pin_the_journal() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open_set(dir.path(), small_journal(1));
-    alone.start(1, voters(3)).unwrap();
-    alone.pass(5);
-    vote_and_append(&mut alone);
+    let mut single = SingleHost::open_set(dir.path(), small_journal(1));
+    single.start(1, voters(3)).unwrap();
+    single.pass(5);
+    vote_and_append(&mut single);
     // The leader claims a commit index beyond the entries that the replica has acknowledged.
-    hear(&mut alone, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
-    assert!(alone.host.shared.registry.is_quarantined(GROUP));
-    wrap_journal(&mut alone, GroupId(2));
-    drop(alone);
+    hear(&mut single, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
+    assert!(single.host.shared.registry.is_quarantined(GROUP));
+    wrap_journal(&mut single, GroupId(2));
+    drop(single);
     assert_vote_and_entries_survived(&dir, small_journal(1));
 }
 
@@ -131,24 +131,25 @@ fn replica_stopped_by_a_protocol_violation_does_not_pin_the_journal() {
 fn a_quarantined_replica_whose_tail_is_corrupt_does_not_pin_the_journal() {
     const PAYLOAD: &[u8] = b"an uncommitted command";
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open_set(dir.path(), small_journal(1));
-    alone.start(1, voters(3)).unwrap();
-    alone.pass(5);
+    let mut single = SingleHost::open_set(dir.path(), small_journal(1));
+    single.start(1, voters(3)).unwrap();
+    single.pass(5);
     let mut entries = RunBuilder::new();
     entries.push(EntryKind::Command, 0, PAYLOAD);
     let runs = smallvec![entries.seal(Term(6), Index(1), Origin::default())];
-    hear(&mut alone, Body::Append { prev: LogPos::ZERO, commit: Index::ZERO, runs });
-    hear(&mut alone, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
-    assert!(alone.host.shared.registry.is_quarantined(GROUP));
+    hear(&mut single, Body::Append { prev: LogPos::ZERO, commit: Index::ZERO, runs });
+    hear(&mut single, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
+    assert!(single.host.shared.registry.is_quarantined(GROUP));
     let path = dir.path().join("journal/00000001.seg");
     let mut bytes = std::fs::read(&path).unwrap();
     let at = bytes.windows(PAYLOAD.len()).position(|window| window == PAYLOAD).unwrap();
     bytes[at] ^= 1;
     std::fs::write(&path, bytes).unwrap();
-    wrap_journal(&mut alone, GroupId(2));
-    drop(alone);
-    let refused =
-        Alone::open_set(dir.path(), small_journal(1)).start(1, voters(3)).expect_err("the replica has lost an entry");
+    wrap_journal(&mut single, GroupId(2));
+    drop(single);
+    let refused = SingleHost::open_set(dir.path(), small_journal(1))
+        .start(1, voters(3))
+        .expect_err("the replica has lost an entry");
     assert!(matches!(refused, StartError::Rotten { replica: ReplicaId(1), .. }), "{refused}");
 }
 
@@ -157,21 +158,22 @@ fn tails_that_fill_most_of_the_journal_are_rewritten_at_a_bounded_rate() {
     const MIB: u64 = 1 << 20;
     let dir = TempDir::new().unwrap();
     // The journal's bound is 4 MiB.
-    let mut alone = Alone::open_set(dir.path(), EngineConfig { payload_bytes_max: 64 << 10, ..Alone::engine() });
-    alone.start_with(ReplicaConfig { unapplied_bytes_max: 64 << 20, ..Alone::config(1) }, voters(3)).unwrap();
-    alone.pass(5);
+    let mut single =
+        SingleHost::open_set(dir.path(), EngineConfig { payload_bytes_max: 64 << 10, ..SingleHost::engine() });
+    single.start_with(ReplicaConfig { unapplied_bytes_max: 64 << 20, ..SingleHost::config(1) }, voters(3)).unwrap();
+    single.pass(5);
     let mut prev = LogPos::ZERO;
     for _ in 0..60 {
         let mut entries = RunBuilder::new();
         entries.push(EntryKind::Command, 0, &[7; 60 << 10]);
         let runs = smallvec![entries.seal(Term(6), prev.index.next(), Origin::default())];
-        hear(&mut alone, Body::Append { prev, commit: Index(0), runs });
+        hear(&mut single, Body::Append { prev, commit: Index(0), runs });
         prev = LogPos::new(Term(6), prev.index.next());
     }
     for _ in 0..300 {
-        alone.pass(10);
-        alone.run_jobs();
+        single.pass(10);
+        single.run_jobs();
     }
-    let stats = alone.host.writer_inbox.stats();
+    let stats = single.host.writer_inbox.stats();
     assert!((16 * MIB..80 * MIB).contains(&stats.journal_bytes_written), "{stats:?}");
 }

@@ -1,10 +1,10 @@
 //! Crashes a host at every step of saving a snapshot: while it is written, between its rename and its record, between
 //! the record and log compaction, and while older snapshots are deleted.
 
-use crate::alone::{Alone, voters};
-use crate::guards::Led;
+use crate::guards::SoleLeader;
 use crate::list::List;
 use crate::log::log_goes_on_from_a_snapshot;
+use crate::single_host::{SingleHost, voters};
 use longboat_engine::{HostEvent, ReplicaConfig, ReplicaEvent, SnapshotOptions, SnapshotOutcome, Start};
 use longboat_io::sim::{SimDisk, SimDiskConfig, SimOp, StoppingDisk};
 use longboat_io::{RealDisk, SharedDisk};
@@ -22,7 +22,7 @@ fn prepared(kept: u32) -> SimDisk {
     let disk = SimDisk::new(kept.into(), SimDiskConfig::default());
     disk.process().create_dir_all(Path::new("/data")).unwrap();
     disk.process().sync_dir(Path::new("/")).unwrap();
-    let mut led = Led::on(Alone::open_simulated(&disk).unwrap(), voters(1), keeping(kept));
+    let mut led = SoleLeader::on(SingleHost::open_simulated(&disk).unwrap(), voters(1), keeping(kept));
     led.put(0..10);
     led.saved();
     disk.kill();
@@ -37,22 +37,22 @@ fn keeping(kept: u32) -> impl Fn(&mut ReplicaConfig) {
 #[test]
 fn a_snapshot_that_the_disk_cannot_read_is_replaced() {
     let disk = prepared(2);
-    let mut led = Led::on(Alone::open_simulated(&disk).unwrap(), Start::Restart, keeping(2));
+    let mut led = SoleLeader::on(SingleHost::open_simulated(&disk).unwrap(), Start::Restart, keeping(2));
     led.put(10..20);
     let newest = led.saved();
     led.put(20..25);
     disk.kill();
     drop(led);
-    let alone = Alone::open_simulated(&disk).unwrap();
-    alone.host.shared.events.listen();
-    let events = Arc::clone(&alone.host.shared);
-    let config = ReplicaConfig { snapshots_kept: 2, ..Alone::config(1) };
-    let shared = alone.start_machine(config, Start::Restart, List::default());
+    let single = SingleHost::open_simulated(&disk).unwrap();
+    single.host.shared.events.listen();
+    let events = Arc::clone(&single.host.shared);
+    let config = ReplicaConfig { snapshots_kept: 2, ..SingleHost::config(1) };
+    let shared = single.start_machine(config, Start::Restart, List::default());
     // The log was read at startup, so the next read is of the snapshot.
     disk.inject_code(SimOp::Read, 0, 5);
-    let mut led = Led { dir: None, alone, shared, fails: Arc::default() };
+    let mut led = SoleLeader { dir: None, single, shared, fails: Arc::default() };
     led.settle();
-    led.alone.pass(300);
+    led.single.pass(300);
     led.settle();
     assert!(disk.has_faulted());
     assert_eq!(led.values(), (0..25).collect::<Vec<_>>());
@@ -71,7 +71,7 @@ fn a_snapshot_that_the_disk_cannot_read_is_replaced() {
 /// Crashes after `changes` disk changes while saving a second snapshot. Returns whether the crash point was reached.
 fn crash_after(disk: &SimDisk, changes: u64, kept: u32, power: bool) -> bool {
     let context = format!("{changes} changes, {kept} kept, power loss: {power}");
-    let mut led = Led::on(Alone::open_simulated(disk).unwrap(), Start::Restart, keeping(kept));
+    let mut led = SoleLeader::on(SingleHost::open_simulated(disk).unwrap(), Start::Restart, keeping(kept));
     led.put(10..20);
     assert_eq!(led.values(), (0..20).collect::<Vec<_>>(), "{context}");
     let pending = led.ask(SnapshotOptions::default()).unwrap();
@@ -88,7 +88,7 @@ fn crash_after(disk: &SimDisk, changes: u64, kept: u32, power: bool) -> bool {
         disk.kill()
     };
     drop(led);
-    let mut led = Led::on(Alone::open_simulated(disk).unwrap(), Start::Restart, keeping(kept));
+    let mut led = SoleLeader::on(SingleHost::open_simulated(disk).unwrap(), Start::Restart, keeping(kept));
     assert_eq!(led.values(), (0..20).collect::<Vec<_>>(), "{context}");
     let files = led.files();
     assert!(files.last().is_some_and(|&newest| newest >= reported), "{context}: {files:?}, {reported} was reported");
@@ -141,8 +141,10 @@ fn snapshot_survives_a_crash_at_every_step_on_a_real_disk_with_rocksdb() {
 fn crash_on_real_disk_after(changes: u64, kept: u32) -> bool {
     let (dir, context) = (TempDir::new().unwrap(), format!("{changes} changes, {kept} kept"));
     let disk = StoppingDisk::new(Arc::new(RealDisk));
-    let open = |disk: SharedDisk| Alone::open_with(disk, dir.path(), None, KeyValue::RocksDb, Alone::engine()).unwrap();
-    let mut led = Led::on(open(Arc::new(disk.clone())), voters(1), keeping(kept));
+    let open = |disk: SharedDisk| {
+        SingleHost::open_with(disk, dir.path(), None, KeyValue::RocksDb, SingleHost::engine()).unwrap()
+    };
+    let mut led = SoleLeader::on(open(Arc::new(disk.clone())), voters(1), keeping(kept));
     led.put(0..10);
     led.saved();
     led.put(10..20);
@@ -156,7 +158,7 @@ fn crash_on_real_disk_after(changes: u64, kept: u32) -> bool {
     let stopped = disk.is_stopped();
     disk.stop_after(0);
     drop(led);
-    let mut led = Led::on(open(Arc::new(RealDisk)), Start::Restart, keeping(kept));
+    let mut led = SoleLeader::on(open(Arc::new(RealDisk)), Start::Restart, keeping(kept));
     assert_eq!(led.values(), (0..20).collect::<Vec<_>>(), "{context}");
     let files = led.files();
     assert!(files.last().is_some_and(|&newest| newest >= reported), "{context}: {files:?}, {reported} was reported");

@@ -45,11 +45,11 @@ pub fn hash_of(values: &[u64]) -> u64 {
 }
 
 /// A state machine that appends each command to its [`Storage`].
-pub struct Shelf {
+pub struct DiskList {
     storage: Storage,
 }
 
-impl Shelf {
+impl DiskList {
     pub fn on(storage: &Storage) -> Self {
         Self { storage: Arc::clone(storage) }
     }
@@ -70,7 +70,7 @@ impl Drop for View {
     }
 }
 
-impl DiskMachine for Shelf {
+impl DiskMachine for DiskList {
     type Command = u64;
     type Output = usize;
     type Query = ();

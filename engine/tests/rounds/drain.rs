@@ -1,6 +1,6 @@
 //! How much of the client queue the step worker takes in one round.
 
-use crate::alone::{Alone, MILLI, voters};
+use crate::single_host::{MILLI, SingleHost, voters};
 use longboat_engine::Worker;
 use longboat_io::Clock;
 use longboat_raft::{Index, ProposeOptions};
@@ -44,27 +44,27 @@ impl StateMachine for Firsts {
 #[test]
 fn large_backlog_is_taken_over_several_rounds_and_applied_in_order() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open(dir.path());
-    let shared = alone.start_machine(Alone::config(1), voters(1), Firsts::default());
-    alone.pass(300);
-    let deadline = alone.clock.now().plus_nanos(60_000 * MILLI);
+    let mut single = SingleHost::open(dir.path());
+    let shared = single.start_machine(SingleHost::config(1), voters(1), Firsts::default());
+    single.pass(300);
+    let deadline = single.clock.now().plus_nanos(60_000 * MILLI);
     let propose = |numbers: std::ops::Range<u8>| {
         let commands: Vec<_> = numbers.map(|n| vec![n; COMMAND_BYTES]).collect();
         shared.enqueue::<Firsts>(commands.into_iter(), ProposeOptions::default(), deadline).unwrap();
     };
-    let last = |alone: &Alone| alone.host.steps[0].replicas().next().unwrap().core.last().index.0;
-    let before = last(&alone);
+    let last = |single: &SingleHost| single.host.steps[0].replicas().next().unwrap().core.last().index.0;
+    let before = last(&single);
     propose(0..60);
-    let now = alone.clock.now();
-    alone.host.steps[0].run_round(now);
-    let taken = last(&alone) - before;
+    let now = single.clock.now();
+    single.host.steps[0].run_round(now);
+    let taken = last(&single) - before;
     assert!((1..60).contains(&taken), "{taken} entries in one round");
     // New commands queue behind the remaining ones.
     propose(60..66);
-    alone.pass(20);
-    assert_eq!(last(&alone) - before, 66);
+    single.pass(20);
+    assert_eq!(last(&single) - before, 66);
     let (results, slots) = shared.enqueue_reads::<Firsts>([()].into_iter(), deadline).unwrap();
-    alone.pass(5);
+    single.pass(5);
     let applied = Pending::new(results, slots.start).wait_timeout(Duration::ZERO).ok();
     assert_eq!(applied, Some(Ok((0..66).collect::<Vec<u8>>())));
 }

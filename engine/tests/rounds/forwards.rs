@@ -1,8 +1,8 @@
-//! Proposals that are made at a follower and lost, delayed or taken while their leader goes on leading.
+//! Proposals that a follower forwards, and that are lost, delayed or accepted under a stable leader.
 
-use crate::alone::MILLI;
-use crate::shelf::Shelf;
-use crate::trio::{Frame, Trio};
+use crate::disk_list::DiskList;
+use crate::single_host::MILLI;
+use crate::three_hosts::{Frame, ThreeHosts};
 use longboat_engine::{AdminRequest, Changed, GroupShared};
 use longboat_io::Clock;
 use longboat_raft::{Body, ConfigChange, HostId, Member, ProposeOptions, ReplicaId, Term, Time};
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 const ELECTION_MS: u64 = 100;
-/// What a request may take: far longer than anything here waits.
+/// The timeout of a request, far longer than any test runs.
 const DEADLINE_MS: u64 = 60_000;
 
 fn bodies(frame: &Frame) -> Vec<Body> {
@@ -37,21 +37,21 @@ fn is_answer(body: &Body) -> bool {
     matches!(body, Body::ForwardsClosed { .. })
 }
 
-/// Three hosts that have a leader, and one of the others.
-struct Led {
-    trio: Trio,
+/// Three hosts with a leader, and the follower that forwards.
+struct Forwarding {
+    three: ThreeHosts,
     follower: u64,
 }
 
-impl Led {
+impl Forwarding {
     fn new() -> Self {
-        let mut trio = Trio::voters();
-        let leader = trio.leader();
-        Self { trio, follower: 1 + leader % 3 }
+        let mut three = ThreeHosts::voters();
+        let leader = three.leader();
+        Self { three, follower: 1 + leader % 3 }
     }
 
     fn shared(&mut self) -> Arc<GroupShared> {
-        Arc::clone(&self.trio.one(self.follower).shared)
+        Arc::clone(&self.three.one(self.follower).shared)
     }
 
     fn term(&mut self) -> (Term, ReplicaId) {
@@ -59,22 +59,23 @@ impl Led {
     }
 
     fn deadline(&self) -> Time {
-        self.trio.clock.now().plus_nanos(DEADLINE_MS * MILLI)
+        self.three.clock.now().plus_nanos(DEADLINE_MS * MILLI)
     }
 
     /// Proposes at the follower.
     fn propose(&mut self, value: u64) -> Pending<usize> {
         let (deadline, shared) = (self.deadline(), self.shared());
-        let parts = shared.enqueue::<OnDisk<Shelf>>([value].into_iter(), ProposeOptions::default(), deadline).unwrap();
+        let parts =
+            shared.enqueue::<OnDisk<DiskList>>([value].into_iter(), ProposeOptions::default(), deadline).unwrap();
         let (completion, slots) = parts.into_iter().next().unwrap();
         Pending::new(completion, slots.start)
     }
 
-    /// Keeps the frames with such messages, and lets all others through.
+    /// Holds back the frames with matching messages, and delivers all others.
     fn keep(&self, of: fn(&Body) -> bool) -> Arc<Mutex<Vec<Frame>>> {
         let kept = Arc::<Mutex<Vec<Frame>>>::default();
         let keeps = Arc::clone(&kept);
-        self.trio.wires.filter(move |frame| {
+        self.three.wires.filter(move |frame| {
             if has(&frame, of) {
                 keeps.lock().push(frame);
                 return None;
@@ -84,19 +85,19 @@ impl Led {
         kept
     }
 
-    /// What is kept arrives, and nothing is kept any more.
+    /// Delivers the held frames, and stops holding frames back.
     fn let_go(&mut self, kept: &Mutex<Vec<Frame>>) {
-        self.trio.wires.open();
-        kept.lock().drain(..).for_each(|frame| self.trio.wires.inject(frame));
+        self.three.wires.open();
+        kept.lock().drain(..).for_each(|frame| self.three.wires.inject(frame));
     }
 }
 
-/// The outcome, or the request back while it is open.
+/// Returns the outcome, or the request itself while it is pending.
 fn end<T: std::fmt::Debug + Send + 'static>(pending: Pending<T>) -> Result<Result<T, RequestError>, Pending<T>> {
     pending.wait_timeout(Duration::ZERO)
 }
 
-/// A frame with answers, as if they were about commands with any number: each life's begin anywhere.
+/// Rewrites a frame's answers to cover all command numbers, since each incarnation starts at a random one.
 fn of_all_commands(frame: &Frame) -> Frame {
     let mut builder = FrameBuilder::new();
     for incoming in wire::messages(frame.bytes.clone()) {
@@ -111,137 +112,137 @@ fn of_all_commands(frame: &Frame) -> Frame {
 
 #[test]
 fn a_lost_proposal_ends_although_its_leader_stays() {
-    let mut led = Led::new();
-    let before = led.term();
-    let kept = led.keep(is_forward);
-    let pending = led.propose(7);
-    led.trio.pass(ELECTION_MS / 2);
+    let mut setup = Forwarding::new();
+    let before = setup.term();
+    let kept = setup.keep(is_forward);
+    let pending = setup.propose(7);
+    setup.three.pass(ELECTION_MS / 2);
     let pending = end(pending).expect_err("an answer may come yet");
-    led.trio.pass(2 * ELECTION_MS);
+    setup.three.pass(2 * ELECTION_MS);
     assert_eq!(end(pending).expect("an election timeout has passed"), Err(RequestError::Dropped));
-    assert_eq!((led.term(), kept.lock().len()), (before, 1));
-    // The frame arrives in the end.
-    led.let_go(&kept);
-    led.trio.pass(ELECTION_MS);
+    assert_eq!((setup.term(), kept.lock().len()), (before, 1));
+    // The delayed frame arrives.
+    setup.let_go(&kept);
+    setup.three.pass(ELECTION_MS);
     for host in 1..=3 {
-        assert_eq!(led.trio.values(host), [], "it was said not to have been applied");
+        assert_eq!(setup.three.values(host), [], "it was said not to have been applied");
     }
-    let again = led.propose(8);
-    led.trio.pass(ELECTION_MS);
+    let again = setup.propose(8);
+    setup.three.pass(ELECTION_MS);
     assert_eq!(end(again).expect("the leader hears again"), Ok(1));
-    led.trio.check();
+    setup.three.check();
 }
 
 #[test]
 fn a_proposal_that_is_in_the_log_stays_open_until_it_is_applied() {
-    let mut led = Led::new();
-    let before = led.term();
+    let mut setup = Forwarding::new();
+    let before = setup.term();
     let asked = Arc::<AtomicUsize>::default();
     let counts = Arc::clone(&asked);
-    // The leader's entries reach nobody; its heartbeats do.
-    led.trio.wires.filter(move |frame| {
+    // Only the leader's heartbeats are delivered, not its entries.
+    setup.three.wires.filter(move |frame| {
         counts.fetch_add(usize::from(has(&frame, is_question)), Ordering::Relaxed);
         let is_append = |body: &Body| matches!(body, Body::Append { runs, .. } if !runs.is_empty());
         (!has(&frame, is_append)).then_some(frame)
     });
-    let pending = led.propose(7);
-    led.trio.pass(5 * ELECTION_MS);
+    let pending = setup.propose(7);
+    setup.three.pass(5 * ELECTION_MS);
     let pending = end(pending).expect_err("it is in the leader's log");
     assert_eq!(asked.load(Ordering::Relaxed), 1, "one answer is enough");
-    led.trio.wires.open();
-    led.trio.pass(2 * ELECTION_MS);
+    setup.three.wires.open();
+    setup.three.pass(2 * ELECTION_MS);
     assert_eq!(end(pending).expect("the followers hear again"), Ok(1));
-    assert_eq!(led.term(), before);
-    led.trio.check();
+    assert_eq!(setup.term(), before);
+    setup.three.check();
 }
 
 #[test]
-fn an_answer_to_an_earlier_life_ends_nothing() {
-    let mut led = Led::new();
-    let before = led.term();
-    // Lost, and the answer about it is on its way when the host dies.
-    let lost = led.keep(is_forward);
-    let first = led.propose(7);
-    led.trio.pass(ELECTION_MS / 2);
+fn an_answer_to_an_earlier_incarnation_ends_nothing() {
+    let mut setup = Forwarding::new();
+    let before = setup.term();
+    // The proposal is lost, and the answer is in flight when the host crashes.
+    let lost = setup.keep(is_forward);
+    let first = setup.propose(7);
+    setup.three.pass(ELECTION_MS / 2);
     assert_eq!(lost.lock().len(), 1);
-    let answers = led.keep(is_answer);
-    led.trio.pass(2 * ELECTION_MS);
+    let answers = setup.keep(is_answer);
+    setup.three.pass(2 * ELECTION_MS);
     assert!(!answers.lock().is_empty());
-    led.trio.restart(led.follower, |storage| storage);
+    setup.three.restart(setup.follower, |storage| storage);
     drop(first);
-    led.trio.wires.open();
-    led.trio.until("the leader that there was", |trio| trio.one(before.1.0).shared.leader() == Some(before));
-    led.trio.pass(2 * ELECTION_MS);
-    assert_eq!(led.term(), before);
-    // The new life's first proposal is in the leader's log, and may have a number that the answer covers.
-    led.trio.wires.filter(|frame| {
+    setup.three.wires.open();
+    setup.three.until("the previous leader", |three| three.one(before.1.0).shared.leader() == Some(before));
+    setup.three.pass(2 * ELECTION_MS);
+    assert_eq!(setup.term(), before);
+    // The new incarnation's first proposal is in the leader's log, and may have a number that the answer covers.
+    setup.three.wires.filter(|frame| {
         let is_append = |body: &Body| matches!(body, Body::Append { runs, .. } if !runs.is_empty());
         (!has(&frame, is_append)).then_some(frame)
     });
-    let second = led.propose(8);
-    led.trio.pass(5);
-    answers.lock().drain(..).for_each(|frame| led.trio.wires.inject(of_all_commands(&frame)));
-    led.trio.pass(5);
+    let second = setup.propose(8);
+    setup.three.pass(5);
+    answers.lock().drain(..).for_each(|frame| setup.three.wires.inject(of_all_commands(&frame)));
+    setup.three.pass(5);
     let second = end(second).expect_err("it is in the leader's log");
-    led.trio.wires.open();
-    led.trio.pass(2 * ELECTION_MS);
+    setup.three.wires.open();
+    setup.three.pass(2 * ELECTION_MS);
     assert_eq!(end(second).expect("the followers hear again"), Ok(1));
 }
 
-/// Seed 2077 of the simulator: a replica stopped and started twice on a host whose clock had been set back, so that it stood.
+/// Seed 2077 of the simulator: a replica restarted twice while its clock stood still after being set back.
 #[test]
-fn a_proposal_of_an_earlier_life_completes_nothing_in_one_moment_of_the_clock() {
-    let mut led = Led::new();
-    let (follower, before, at) = (led.follower, led.term(), led.trio.clock.now());
-    let again = |led: &mut Led| {
-        led.trio.next_life(follower, at);
-        led.trio.until("the leader that there was", |trio| trio.one(follower).shared.leader() == Some(before));
+fn a_proposal_of_an_earlier_incarnation_completes_nothing_if_the_clock_stands_still() {
+    let mut setup = Forwarding::new();
+    let (follower, before, at) = (setup.follower, setup.term(), setup.three.clock.now());
+    let again = |setup: &mut Forwarding| {
+        setup.three.restart_replica_at(follower, at);
+        setup.three.until("the previous leader", |three| three.one(follower).shared.leader() == Some(before));
     };
-    again(&mut led);
-    let appends = led.keep(|body| matches!(body, Body::Append { runs, .. } if !runs.is_empty()));
-    drop(led.propose(7));
-    led.trio.pass(5);
+    again(&mut setup);
+    let appends = setup.keep(|body| matches!(body, Body::Append { runs, .. } if !runs.is_empty()));
+    drop(setup.propose(7));
+    setup.three.pass(5);
     assert!(!appends.lock().is_empty(), "the leader has it");
-    again(&mut led);
-    // The second life's first proposal is lost, and then the first life's comes with the log.
-    let _lost = led.keep(is_forward);
-    let second = led.propose(8);
-    led.trio.until("the first life's value", |trio| trio.values(follower) == [7]);
-    led.trio.pass(3 * ELECTION_MS);
-    assert_eq!(led.term(), before);
+    again(&mut setup);
+    // The second incarnation's first proposal is lost. The first incarnation's then arrives with the log.
+    let _lost = setup.keep(is_forward);
+    let second = setup.propose(8);
+    setup.three.until("the first incarnation's value", |three| three.values(follower) == [7]);
+    setup.three.pass(3 * ELECTION_MS);
+    assert_eq!(setup.term(), before);
     assert_eq!(end(second).expect("its leader was asked"), Err(RequestError::Dropped));
-    assert_eq!(led.trio.values(follower), [7]);
+    assert_eq!(setup.three.values(follower), [7]);
 }
 
 #[test]
 fn a_proposal_that_did_not_leave_ends_at_once() {
-    let mut led = Led::new();
-    led.trio.wires.says_what_is_lost(true);
-    let _kept = led.keep(is_forward);
-    let pending = led.propose(7);
-    led.trio.pass(3);
+    let mut setup = Forwarding::new();
+    setup.three.wires.says_what_is_lost(true);
+    let _kept = setup.keep(is_forward);
+    let pending = setup.propose(7);
+    setup.three.pass(3);
     assert_eq!(end(pending).expect("it is known not to have left"), Err(RequestError::Dropped));
-    led.trio.wires.open();
-    led.trio.pass(2 * ELECTION_MS);
-    assert_eq!(led.trio.values(led.follower), []);
+    setup.three.wires.open();
+    setup.three.pass(2 * ELECTION_MS);
+    assert_eq!(setup.three.values(setup.follower), []);
 }
 
 #[test]
 fn proposals_of_a_deposed_leader_resolve_at_the_next_leaders_first_entry() {
-    let mut led = Led::new();
-    let (before, old) = (led.term(), led.term().1.0);
-    led.follower = old;
-    led.trio.wires.filter(move |frame| (frame.from.0 != old && frame.to.0 != old).then_some(frame));
+    let mut setup = Forwarding::new();
+    let (before, old) = (setup.term(), setup.term().1.0);
+    setup.follower = old;
+    setup.three.wires.filter(move |frame| (frame.from.0 != old && frame.to.0 != old).then_some(frame));
     let mut pending = Vec::new();
     for value in 0..3 {
-        pending.push(led.propose(value));
-        led.trio.pass(2);
+        pending.push(setup.propose(value));
+        setup.three.pass(2);
     }
-    led.trio.pass(5 * ELECTION_MS);
-    led.trio.wires.open();
-    let term = led.trio.leader();
-    assert!(led.term().0 > before.0, "{term} leads");
-    led.trio.pass(2 * ELECTION_MS);
+    setup.three.pass(5 * ELECTION_MS);
+    setup.three.wires.open();
+    let term = setup.three.leader();
+    assert!(setup.term().0 > before.0, "{term} leads");
+    setup.three.pass(2 * ELECTION_MS);
     for pending in pending {
         assert_eq!(end(pending).expect("its place is passed, or never reached"), Err(RequestError::Dropped));
     }
@@ -249,32 +250,32 @@ fn proposals_of_a_deposed_leader_resolve_at_the_next_leaders_first_entry() {
 
 #[test]
 fn a_lost_change_ends_although_its_leader_stays() {
-    let mut led = Led::new();
-    let before = led.term();
-    let kept = led.keep(is_forward);
+    let mut setup = Forwarding::new();
+    let before = setup.term();
+    let kept = setup.keep(is_forward);
     let change = || ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), ..Member::default() });
-    let (deadline, shared) = (led.deadline(), led.shared());
+    let (deadline, shared) = (setup.deadline(), setup.shared());
     let ask = |change| -> Pending<Changed> { shared.request(deadline, |r| AdminRequest::Change(change, r)).unwrap() };
     let pending = ask(change());
-    led.trio.pass(3 * ELECTION_MS);
+    setup.three.pass(3 * ELECTION_MS);
     assert_eq!(end(pending).expect("an election timeout has passed").unwrap_err(), RequestError::Dropped);
-    led.let_go(&kept);
-    led.trio.pass(ELECTION_MS);
-    assert_eq!(led.term(), before);
+    setup.let_go(&kept);
+    setup.three.pass(ELECTION_MS);
+    assert_eq!(setup.term(), before);
     assert!(!shared.membership.lock().contains(ReplicaId(4)));
     let again = ask(change());
-    led.trio.pass(ELECTION_MS);
+    setup.three.pass(ELECTION_MS);
     assert!(end(again).expect("the leader hears again").expect("made").membership.contains(ReplicaId(4)));
 }
 
 #[test]
 fn no_query_is_sent_while_completions_arrive_in_time() {
-    let mut led = Led::new();
-    let kept = led.keep(is_question);
+    let mut setup = Forwarding::new();
+    let kept = setup.keep(is_question);
     let mut open: Vec<Pending<usize>> = Vec::new();
     for value in 0..20 * ELECTION_MS {
-        open.push(led.propose(value));
-        led.trio.pass(1);
+        open.push(setup.propose(value));
+        setup.three.pass(1);
         open = open.into_iter().filter_map(|pending| end(pending).err()).collect();
         assert!(open.len() < 50, "{} are open", open.len());
     }
@@ -284,18 +285,18 @@ fn no_query_is_sent_while_completions_arrive_in_time() {
 #[test]
 fn lost_query_or_response_is_retried() {
     for lost in [is_question as fn(&Body) -> bool, is_answer] {
-        let mut led = Led::new();
-        let forwards = led.keep(is_forward);
-        let pending = led.propose(7);
-        led.trio.pass(ELECTION_MS / 2);
+        let mut setup = Forwarding::new();
+        let forwards = setup.keep(is_forward);
+        let pending = setup.propose(7);
+        setup.three.pass(ELECTION_MS / 2);
         assert_eq!(forwards.lock().len(), 1);
-        let kept = led.keep(lost);
-        led.trio.pass(5 * ELECTION_MS);
+        let kept = setup.keep(lost);
+        setup.three.pass(5 * ELECTION_MS);
         let pending = end(pending).expect_err("nothing is known of it");
         let asked = kept.lock().len();
         assert!((3..=5).contains(&asked), "asked {asked} times in about five election timeouts");
-        led.trio.wires.open();
-        led.trio.pass(2 * ELECTION_MS);
+        setup.three.wires.open();
+        setup.three.pass(2 * ELECTION_MS);
         assert_eq!(end(pending).expect("answered"), Err(RequestError::Dropped));
     }
 }
@@ -303,18 +304,18 @@ fn lost_query_or_response_is_retried() {
 /// Loses the forward of value 1 and delivers those of `later`, then crashes the leader. Returns the outcome of value 1
 /// and the group's values.
 fn lose_a_forward_then_the_leader(later: &[u64]) -> (Result<usize, RequestError>, Vec<u64>) {
-    let mut led = Led::new();
-    let (leader, lost) = (led.trio.leader(), led.keep(is_forward));
-    let first = led.propose(1);
-    led.trio.until("the forward", |_| !lost.lock().is_empty());
-    led.trio.wires.open();
+    let mut setup = Forwarding::new();
+    let (leader, lost) = (setup.three.leader(), setup.keep(is_forward));
+    let first = setup.propose(1);
+    setup.three.until("the forward", |_| !lost.lock().is_empty());
+    setup.three.wires.open();
     for &value in later {
-        drop(led.propose(value));
-        led.trio.until("the later value", |trio| trio.values(led.follower).contains(&value));
+        drop(setup.propose(value));
+        setup.three.until("the later value", |three| three.values(setup.follower).contains(&value));
     }
-    led.trio.kill(leader);
-    led.trio.pass(10 * ELECTION_MS);
-    (end(first).expect("a later term has committed"), led.trio.values(led.follower))
+    setup.three.kill(leader);
+    setup.three.pass(10 * ELECTION_MS);
+    (end(first).expect("a later term has committed"), setup.three.values(setup.follower))
 }
 
 #[test]

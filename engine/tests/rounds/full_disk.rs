@@ -1,8 +1,8 @@
 //! Full disks: reclaiming space, restarting, draining leaders and proposing deletions.
 
-use crate::alone::{Alone, MILLI, outcome, voters};
 use crate::list::List;
-use crate::trio::Trio;
+use crate::single_host::{MILLI, SingleHost, outcome, voters};
+use crate::three_hosts::ThreeHosts;
 use longboat_engine::{EngineConfig, GroupShared, HostEvent, ReplicaConfig, SnapshotOptions, Start};
 use longboat_io::sim::{SimDisk, SimDiskConfig};
 use longboat_logdb::KeyValue;
@@ -56,28 +56,29 @@ impl StateMachine for Count {
 
 /// A host with a one-member group on a small volume.
 struct Small {
-    alone: Alone,
+    single: SingleHost,
     group: Arc<GroupShared>,
 }
 
 impl Small {
     fn open(disk: &SimDisk, start: Start) -> Self {
         let (payload_bytes_max, disk_reserve_bytes) = (SEGMENT_BYTES as usize / 4, RESERVE_BYTES);
-        let config = EngineConfig { payload_bytes_max, disk_reserve_bytes, ..Alone::engine() };
-        let alone = Alone::open_with(disk.process(), Path::new("/data"), Some(disk.clone()), KeyValue::Memory, config);
-        let alone = alone.expect("the host opens");
-        let group = alone.start_machine(Alone::config(1), start, Count(0));
-        let mut small = Self { alone, group };
+        let config = EngineConfig { payload_bytes_max, disk_reserve_bytes, ..SingleHost::engine() };
+        let single =
+            SingleHost::open_with(disk.process(), Path::new("/data"), Some(disk.clone()), KeyValue::Memory, config);
+        let single = single.expect("the host opens");
+        let group = single.start_machine(SingleHost::config(1), start, Count(0));
+        let mut small = Self { single, group };
         small.pass(300);
         small
     }
 
     fn pass(&mut self, millis: u64) {
         for _ in 0..millis {
-            self.alone.pass(1);
-            self.alone.run_jobs();
+            self.single.pass(1);
+            self.single.run_jobs();
         }
-        assert_eq!(self.alone.host.shared.health.failure(), None);
+        assert_eq!(self.single.host.shared.health.failure(), None);
     }
 
     /// Writes about one journal block, and returns the number of values applied so far.
@@ -108,11 +109,11 @@ fn writes_resume_after_the_log_that_filled_the_disk_is_compacted() {
     let disk = disk(1);
     disk.fill_to(12 * SEGMENT_BYTES);
     let mut small = Small::open(&disk, voters(1));
-    small.alone.host.shared.events.listen();
+    small.single.host.shared.events.listen();
     let applied = small.fill();
     small.snapshot();
     assert_eq!(small.write(), Ok(applied + 96));
-    let events = &small.alone.host.shared.events;
+    let events = &small.single.host.shared.events;
     events.close();
     let events: Vec<_> =
         std::iter::from_fn(|| events.next()).filter(|e| !matches!(e, HostEvent::Replica { .. })).collect();
@@ -146,80 +147,80 @@ fn a_host_restarts_without_free_space_and_frees_its_compacted_log() {
 }
 
 /// Three voters, and the id of their leader.
-fn cluster(change: fn(&mut ReplicaConfig)) -> (Trio, u64) {
-    let mut trio = Trio::down(3, change);
-    (trio.disks, trio.in_memory, trio.short) = ((1..=3).map(disk).collect(), true, true);
-    trio.engine = |config| config.disk_reserve_bytes = 8 * RESERVE_BYTES;
-    trio.bootstrap();
-    trio.pass(1500);
-    let leader = trio.leader();
-    (trio, leader)
+fn cluster(change: fn(&mut ReplicaConfig)) -> (ThreeHosts, u64) {
+    let mut three = ThreeHosts::down(3, change);
+    (three.disks, three.in_memory, three.short) = ((1..=3).map(disk).collect(), true, true);
+    three.engine = |config| config.disk_reserve_bytes = 8 * RESERVE_BYTES;
+    three.bootstrap();
+    three.pass(1500);
+    let leader = three.leader();
+    (three, leader)
 }
 
 /// Fills a host's disk until only this percentage of its reserve is free.
-fn leave(trio: &Trio, host: u64, percent: u64) {
-    trio.disks[host as usize - 1].fill_to(8 * RESERVE_BYTES * percent / 100);
+fn leave(three: &ThreeHosts, host: u64, percent: u64) {
+    three.disks[host as usize - 1].fill_to(8 * RESERVE_BYTES * percent / 100);
 }
 
 #[test]
 fn a_leader_without_space_hands_over_even_if_quiesced() {
     for percent in [80, 30] {
-        let (mut trio, full) = cluster(|config| config.quiesce_after_nanos = 500 * MILLI);
-        leave(&trio, full, percent);
-        trio.pass(1000);
-        let leader = trio.leader();
+        let (mut three, full) = cluster(|config| config.quiesce_after_nanos = 500 * MILLI);
+        leave(&three, full, percent);
+        three.pass(1000);
+        let leader = three.leader();
         assert_ne!(leader, full);
-        trio.put_on(leader, 0..10);
+        three.put_on(leader, 0..10);
     }
 }
 
 #[test]
 fn leadership_stays_while_all_hosts_lack_space_and_moves_to_the_first_that_recovers() {
-    let (mut trio, leader) = cluster(|_| {});
-    let before = trio.one(leader).shared.leader();
-    (1..=3).for_each(|host| leave(&trio, host, 80));
-    trio.pass(3000);
-    assert_eq!(trio.one(leader).shared.leader(), before, "the leader or term changed");
+    let (mut three, leader) = cluster(|_| {});
+    let before = three.one(leader).shared.leader();
+    (1..=3).for_each(|host| leave(&three, host, 80));
+    three.pass(3000);
+    assert_eq!(three.one(leader).shared.leader(), before, "the leader or term changed");
     let recovered = leader % 3 + 1;
-    leave(&trio, recovered, 200);
-    trio.pass(1500);
-    assert_eq!(trio.leader(), recovered);
+    leave(&three, recovered, 200);
+    three.pass(1500);
+    assert_eq!(three.leader(), recovered);
 }
 
 #[test]
 fn a_preferred_leader_without_space_neither_leads_nor_delays_proposals() {
-    let (mut trio, preferred) = cluster(|config| config.preferred = Some(ReplicaId(1)));
+    let (mut three, preferred) = cluster(|config| config.preferred = Some(ReplicaId(1)));
     assert_eq!(preferred, 1);
-    leave(&trio, 1, 80);
-    trio.pass(1000);
-    let leader = trio.leader();
+    leave(&three, 1, 80);
+    three.pass(1000);
+    let leader = three.leader();
     assert_ne!(leader, 1);
-    let group = Arc::clone(&trio.one(leader).shared);
+    let group = Arc::clone(&three.one(leader).shared);
     let before = group.leader();
     for value in 0..200 {
         group.enqueue::<List>([value].into_iter(), ProposeOptions::default(), NEVER).unwrap();
-        trio.pass(10);
-        assert_eq!(trio.state(leader).last(), Some(&value));
+        three.pass(10);
+        assert_eq!(three.state(leader).last(), Some(&value));
     }
     assert_eq!(group.leader(), before);
-    leave(&trio, 1, 200);
-    trio.until("transfer to the preferred leader", |trio| trio.leader() == 1);
+    leave(&three, 1, 200);
+    three.until("transfer to the preferred leader", |three| three.leader() == 1);
 }
 
 #[test]
 fn deletions_use_the_upper_half_of_the_reserve_on_leaders_and_followers() {
-    let (mut trio, _) = cluster(|_| {});
-    (1..=3).for_each(|host| leave(&trio, host, 80));
-    trio.pass(150);
+    let (mut three, _) = cluster(|_| {});
+    (1..=3).for_each(|host| leave(&three, host, 80));
+    three.pass(150);
     for host in 1..=3 {
-        let group = Arc::clone(&trio.one(host).shared);
+        let group = Arc::clone(&three.one(host).shared);
         let refused = group.enqueue::<List>([0].into_iter(), ProposeOptions::default(), NEVER);
         assert!(matches!(refused, Err(RequestError::DiskFull { .. })));
         group.enqueue_deletions::<List>([host].into_iter(), NEVER).unwrap();
-        trio.until("applied deletion", |trio| trio.state(host).last() == Some(&host));
+        three.until("applied deletion", |three| three.state(host).last() == Some(&host));
     }
-    leave(&trio, 1, 40);
-    trio.pass(150);
-    let refused = trio.one(1).shared.enqueue_deletions::<List>([0].into_iter(), NEVER);
+    leave(&three, 1, 40);
+    three.pass(150);
+    let refused = three.one(1).shared.enqueue_deletions::<List>([0].into_iter(), NEVER);
     assert!(matches!(refused, Err(RequestError::DiskFull { .. })));
 }

@@ -1,9 +1,9 @@
 //! The safeguards of saving snapshots and compacting the log. Each test fails if its safeguard is removed.
 
-use crate::alone::{Alone, GROUP, MILLI, outcome, voters};
+use crate::disk_list::DiskList;
 use crate::list::List;
-use crate::shelf::Shelf;
-use crate::trio::{Trio, write};
+use crate::single_host::{GROUP, MILLI, SingleHost, outcome, voters};
+use crate::three_hosts::{ThreeHosts, write};
 use longboat_engine::{
     AdminRequest, EntryLimits, GroupShared, LogHold, LogPin, LogRequest, ReplicaConfig, Reply, SnapshotOptions,
     SnapshotOutcome, Start, Worker,
@@ -17,43 +17,43 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tempfile::TempDir;
 
 /// A host that leads a single-voter group.
-pub struct Led {
+pub struct SoleLeader {
     pub dir: Option<TempDir>,
-    pub alone: Alone,
+    pub single: SingleHost,
     pub shared: Arc<GroupShared>,
     pub fails: Arc<AtomicBool>,
 }
 
-impl Led {
+impl SoleLeader {
     pub fn new(change: impl FnOnce(&mut ReplicaConfig)) -> Self {
         let dir = TempDir::new().unwrap();
-        let led = Self::on(Alone::open(dir.path()), voters(1), change);
+        let led = Self::on(SingleHost::open(dir.path()), voters(1), change);
         assert_eq!(led.shared.leader().map(|l| l.1), Some(ReplicaId(1)));
         Self { dir: Some(dir), ..led }
     }
 
     /// Starts or restarts the group on a newly opened host.
-    pub fn on(mut alone: Alone, start: Start, change: impl FnOnce(&mut ReplicaConfig)) -> Self {
-        let mut config = Alone::config(1);
+    pub fn on(mut single: SingleHost, start: Start, change: impl FnOnce(&mut ReplicaConfig)) -> Self {
+        let mut config = SingleHost::config(1);
         change(&mut config);
         let fails = Arc::<AtomicBool>::default();
         let list = List { fails: Arc::clone(&fails), ..List::default() };
-        let shared = alone.start_machine(config, start, list);
+        let shared = single.start_machine(config, start, list);
         for _ in 0..3 {
-            alone.pass(2);
-            alone.run_jobs();
+            single.pass(2);
+            single.run_jobs();
         }
-        alone.pass(300);
-        Self { dir: None, alone, shared, fails }
+        single.pass(300);
+        Self { dir: None, single, shared, fails }
     }
 
     /// Proposes these values, one entry each, and waits until they are applied.
     pub fn put(&mut self, values: std::ops::Range<u64>) {
-        let deadline = self.alone.clock.0.load(Ordering::Relaxed) + 1_000_000_000;
+        let deadline = self.single.clock.0.load(Ordering::Relaxed) + 1_000_000_000;
         let values: Vec<u64> = values.collect();
         let options = ProposeOptions::default();
         self.shared.enqueue::<List>(values.into_iter(), options, longboat_raft::Time(deadline)).unwrap();
-        self.alone.pass(5);
+        self.single.pass(5);
     }
 
     pub fn ask(&self, options: SnapshotOptions) -> Result<Pending<SnapshotOutcome>, RequestError> {
@@ -63,10 +63,10 @@ impl Led {
     /// Runs the workers and jobs long enough to finish pending work.
     pub fn settle(&mut self) {
         for _ in 0..5 {
-            self.alone.pass(2);
-            self.alone.run_jobs();
+            self.single.pass(2);
+            self.single.run_jobs();
         }
-        self.alone.pass(2);
+        self.single.pass(2);
     }
 
     /// Requests a snapshot and returns the outcome.
@@ -81,7 +81,7 @@ impl Led {
         &mut self,
         make: impl FnOnce(Reply<T>) -> LogRequest,
     ) -> Result<T, RequestError> {
-        let deadline = self.alone.clock.now().plus_nanos(10_000 * MILLI);
+        let deadline = self.single.clock.now().plus_nanos(10_000 * MILLI);
         let pending = self.shared.request(deadline, |reply| AdminRequest::Log(make(reply)))?;
         self.settle();
         outcome(pending)
@@ -114,21 +114,21 @@ impl Led {
 
     /// The indexes of the snapshots on disk.
     pub fn files(&self) -> Vec<Index> {
-        self.alone.host.snapshots.store().list(GROUP, ReplicaId(1)).unwrap()
+        self.single.host.snapshots.store().list(GROUP, ReplicaId(1)).unwrap()
     }
 
     /// Drops the host without a clean shutdown, then reopens it and restarts the group.
     pub fn restart(self, change: impl FnOnce(&mut ReplicaConfig)) -> Self {
-        let Self { dir, alone, shared, .. } = self;
-        drop((alone, shared));
-        let alone = Alone::open(dir.as_ref().unwrap().path());
-        Self { dir, ..Self::on(alone, Start::Restart, change) }
+        let Self { dir, single, shared, .. } = self;
+        drop((single, shared));
+        let single = SingleHost::open(dir.as_ref().unwrap().path());
+        Self { dir, ..Self::on(single, Start::Restart, change) }
     }
 }
 
 #[test]
 fn a_second_request_is_busy_while_one_waits() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..3);
     let first = led.ask(SnapshotOptions::default()).unwrap();
     assert_eq!(led.ask(SnapshotOptions::default()).map(drop), Err(RequestError::Busy));
@@ -139,16 +139,16 @@ fn a_second_request_is_busy_while_one_waits() {
 #[test]
 fn witness_refuses_snapshot_requests() {
     let dir = TempDir::new().unwrap();
-    let alone = Alone::open(dir.path());
-    let config = ReplicaConfig { witness: true, ..Alone::config(2) };
-    let shared = alone.start_machine(config, Start::Join, List::default());
+    let single = SingleHost::open(dir.path());
+    let config = ReplicaConfig { witness: true, ..SingleHost::config(2) };
+    let shared = single.start_machine(config, Start::Join, List::default());
     let refused = shared.enqueue_snapshot(SnapshotOptions::default(), longboat_raft::Time(u64::MAX)).map(drop);
     assert_eq!(refused, Err(RequestError::SnapshotRefused(SnapshotRefusal::Witness)));
 }
 
 #[test]
 fn request_without_new_entries_is_ignored() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..3);
     led.saved();
     assert_eq!(led.snapshot(SnapshotOptions::default()), Ok(SnapshotOutcome::Ignored));
@@ -158,7 +158,7 @@ fn request_without_new_entries_is_ignored() {
 
 #[test]
 fn a_request_after_a_failed_save_is_not_ignored() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..3);
     led.fails.store(true, Ordering::Relaxed);
     let failed = led.snapshot(SnapshotOptions::default());
@@ -168,7 +168,7 @@ fn a_request_after_a_failed_save_is_not_ignored() {
 
 #[test]
 fn export_is_written_even_without_new_entries() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..3);
     let index = led.saved();
     let target = TempDir::new().unwrap();
@@ -183,7 +183,7 @@ fn export_is_written_even_without_new_entries() {
 
 #[test]
 fn export_changes_neither_the_snapshot_record_nor_the_log() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..3);
     let target = TempDir::new().unwrap();
     let exported = led.snapshot(SnapshotOptions::export_to(target.path()));
@@ -195,7 +195,7 @@ fn export_changes_neither_the_snapshot_record_nor_the_log() {
 
 #[test]
 fn log_shorter_than_the_overhead_is_not_compacted() {
-    let mut led = Led::new(|config| config.compaction_overhead = 100);
+    let mut led = SoleLeader::new(|config| config.compaction_overhead = 100);
     led.put(0..3);
     led.saved();
     assert_eq!(led.start(), Index::ZERO);
@@ -206,7 +206,7 @@ fn log_shorter_than_the_overhead_is_not_compacted() {
 
 #[test]
 fn log_is_not_compacted_past_its_snapshot() {
-    let mut led = Led::new(|config| config.compaction_overhead = 100);
+    let mut led = SoleLeader::new(|config| config.compaction_overhead = 100);
     led.put(0..10);
     let (asked, index) = (Index(1000), led.applied());
     let refused = Err(RequestError::SnapshotRefused(SnapshotRefusal::CompactionIndex { asked, index }));
@@ -221,9 +221,9 @@ fn log_is_not_compacted_past_its_snapshot() {
 
 #[test]
 fn pinned_log_stays_until_its_lease_ends() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..20);
-    let lease = led.alone.clock.now().plus_nanos(1_000 * MILLI);
+    let lease = led.single.clock.now().plus_nanos(1_000 * MILLI);
     let pin: LogPin = led.log(|reply| LogRequest::Pin(Index(7), lease, reply)).unwrap();
     let index = led.saved();
     assert_eq!(led.start(), Index(6), "pinned entries were compacted");
@@ -234,7 +234,7 @@ fn pinned_log_stays_until_its_lease_ends() {
     let done = led.log(|reply| LogRequest::Compact(None, reply)).unwrap();
     assert_eq!((done.through, done.held_by), (Index(6), LogHold::Pinned { index: Index(7) }));
     // When the lease expires, the pinned entries are compacted.
-    led.alone.pass(1_100);
+    led.single.pass(1_100);
     assert_eq!(led.start(), index);
     let gone = led.log(|reply| LogRequest::Pin(Index(7), lease, reply)).map(drop);
     assert_eq!(gone, Err(RequestError::LogRange { first: index.next(), last: index }));
@@ -242,9 +242,9 @@ fn pinned_log_stays_until_its_lease_ends() {
 }
 
 /// Corrupts a snapshot's file.
-fn damage(led: &Led, index: Index) {
+fn damage(led: &SoleLeader, index: Index) {
     let dir = led.dir.as_ref().unwrap().path().join(format!("snapshots/{GROUP}/1/snapshot-{index}"));
-    crate::alone::damage_file(&dir.join("snapshot.bin"));
+    crate::single_host::damage_file(&dir.join("snapshot.bin"));
 }
 
 fn two_kept(config: &mut ReplicaConfig) {
@@ -254,7 +254,7 @@ fn two_kept(config: &mut ReplicaConfig) {
 
 #[test]
 fn the_log_reaches_back_to_the_oldest_snapshot_that_is_kept() {
-    let mut led = Led::new(two_kept);
+    let mut led = SoleLeader::new(two_kept);
     led.put(0..10);
     let first = led.saved();
     assert_eq!(led.start(), first);
@@ -272,7 +272,7 @@ fn the_log_reaches_back_to_the_oldest_snapshot_that_is_kept() {
 
 #[test]
 fn an_older_snapshot_is_brought_up_to_date_by_the_log() {
-    let mut led = Led::new(two_kept);
+    let mut led = SoleLeader::new(two_kept);
     led.put(0..10);
     let first = led.saved();
     led.put(10..20);
@@ -293,14 +293,14 @@ fn an_older_snapshot_is_brought_up_to_date_by_the_log() {
 
 #[test]
 fn machine_without_state_is_not_called() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..10);
     let index = led.saved();
     led.put(10..20);
     damage(&led, index);
     let mut led = led.restart(|_| {});
     // The only voter has no peer to recover from, and must not continue without its lost state.
-    led.alone.pass(2_000);
+    led.single.pass(2_000);
     assert_eq!((led.applied(), led.shared.leader()), (Index::ZERO, None));
     let mut reads = Reads::<List>::new();
     let pending = reads.add(());
@@ -312,47 +312,47 @@ fn machine_without_state_is_not_called() {
 #[test]
 fn snapshots_that_free_most_are_saved_first_and_one_by_one() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open(dir.path());
+    let mut single = SingleHost::open(dir.path());
     let groups: Vec<_> = (1..=3u64)
         .map(|group| {
-            let config = ReplicaConfig { group: GroupId(group), snapshot_entries: 10, ..Alone::config(1) };
-            alone.start_machine(config, voters(1), List::default())
+            let config = ReplicaConfig { group: GroupId(group), snapshot_entries: 10, ..SingleHost::config(1) };
+            single.start_machine(config, voters(1), List::default())
         })
         .collect();
-    alone.pass(300);
+    single.pass(300);
     // Group 1 is due first. Of the others, group 3 would free more log.
     for (shared, count) in groups.iter().zip([20u64, 40, 80]) {
-        let deadline = alone.clock.now().plus_nanos(10_000 * MILLI);
+        let deadline = single.clock.now().plus_nanos(10_000 * MILLI);
         shared
             .enqueue::<List>((0..count).collect::<Vec<_>>().into_iter(), ProposeOptions::default(), deadline)
             .unwrap();
-        alone.pass(5);
+        single.pass(5);
     }
-    let saved = |alone: &Alone| -> Vec<u64> {
-        let list = |group| alone.host.snapshots.store().list(GroupId(group), ReplicaId(1)).unwrap();
+    let saved = |single: &SingleHost| -> Vec<u64> {
+        let list = |group| single.host.snapshots.store().list(GroupId(group), ReplicaId(1)).unwrap();
         (1..=3).filter(|&group| !list(group).is_empty()).collect()
     };
-    assert_eq!(alone.host.snapshots.save_permits.running(), 1);
+    assert_eq!(single.host.snapshots.save_permits.running(), 1);
     for expected in [&[1][..], &[1, 3], &[1, 2, 3]] {
-        alone.run_jobs();
-        assert_eq!(saved(&alone), expected);
-        alone.pass(3);
+        single.run_jobs();
+        assert_eq!(saved(&single), expected);
+        single.pass(3);
     }
-    assert_eq!(alone.host.snapshots.save_permits.running(), 0);
+    assert_eq!(single.host.snapshots.save_permits.running(), 0);
 }
 
 #[test]
 fn an_aborted_save_leaves_nothing() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..3);
     // Abort the save while it is queued, at the apply worker, and in the pool.
     for rounds in [0, 1, 2] {
         let pending = led.ask(SnapshotOptions::default()).unwrap();
         if rounds > 0 {
-            led.alone.step();
+            led.single.step();
         }
         if rounds > 1 {
-            led.alone.pass(2);
+            led.single.pass(2);
         }
         assert!(led.shared.abort_snapshots());
         led.settle();
@@ -365,47 +365,47 @@ fn an_aborted_save_leaves_nothing() {
 
 #[test]
 fn a_leader_is_woken_when_its_entries_are_durable() {
-    let mut led = Led::new(|_| {});
-    let deadline = led.alone.clock.now().plus_nanos(1_000 * MILLI);
+    let mut led = SoleLeader::new(|_| {});
+    let deadline = led.single.clock.now().plus_nanos(1_000 * MILLI);
     led.shared.enqueue::<List>([7].into_iter(), ProposeOptions::default(), deadline).unwrap();
-    led.alone.step();
-    let notifier = Arc::clone(&led.alone.host.shared.workers[0].notifier);
+    led.single.step();
+    let notifier = Arc::clone(&led.single.host.shared.workers[0].notifier);
     notifier.take();
-    led.alone.write();
+    led.single.write();
     assert!(notifier.take(), "the leader was not woken, although its write completes the quorum");
 }
 
 #[test]
 fn a_leader_is_woken_for_its_disk_when_followers_were_faster() {
-    let mut trio = Trio::voters();
-    let leader = trio.leader();
-    let notifier = Arc::clone(&trio.one(leader).host.shared.workers[0].notifier);
-    let propose = |trio: &mut Trio, value: u64| {
-        let deadline = trio.clock.now().plus_nanos(1_000 * MILLI);
+    let mut three = ThreeHosts::voters();
+    let leader = three.leader();
+    let notifier = Arc::clone(&three.one(leader).host.shared.workers[0].notifier);
+    let propose = |three: &mut ThreeHosts, value: u64| {
+        let deadline = three.clock.now().plus_nanos(1_000 * MILLI);
         let options = ProposeOptions::default();
-        trio.one(leader).shared.enqueue::<OnDisk<Shelf>>([value].into_iter(), options, deadline).unwrap();
+        three.one(leader).shared.enqueue::<OnDisk<DiskList>>([value].into_iter(), options, deadline).unwrap();
     };
     // The leader's write completes before any follower responds, so there is no quorum yet.
-    propose(&mut trio, 1);
-    let now = trio.clock.now();
-    trio.one(leader).host.steps[0].run_round(now);
+    propose(&mut three, 1);
+    let now = three.clock.now();
+    three.one(leader).host.steps[0].run_round(now);
     notifier.take();
-    write(trio.one(leader), None, now);
+    write(three.one(leader), None, now);
     assert!(!notifier.take(), "the leader was woken, although its write alone commits nothing");
-    trio.until("the value", |trio| trio.values(leader) == [1]);
+    three.until("the value", |three| three.values(leader) == [1]);
     // One follower acknowledges before the leader's write completes, and the other's responses are dropped.
     let muted = HostId(leader % 3 + 1);
-    trio.wires.filter(move |frame| (frame.from != muted).then_some(frame));
-    trio.one(leader).writer_stands = true;
-    propose(&mut trio, 2);
+    three.wires.filter(move |frame| (frame.from != muted).then_some(frame));
+    three.one(leader).writer_paused = true;
+    propose(&mut three, 2);
     for _ in 0..4 {
-        trio.round();
+        three.round();
     }
     notifier.take();
-    let now = trio.clock.now();
-    write(trio.one(leader), None, now);
+    let now = three.clock.now();
+    write(three.one(leader), None, now);
     assert!(notifier.take(), "the leader was not woken, although its write completes the quorum");
-    trio.one(leader).writer_stands = false;
-    trio.until("both values", |trio| trio.values(leader) == [1, 2]);
-    trio.check();
+    three.one(leader).writer_paused = false;
+    three.until("both values", |three| three.values(leader) == [1, 2]);
+    three.check();
 }

@@ -3,8 +3,8 @@
 //! Peers are authenticated but otherwise untrusted. An invariant violation may stop the addressed replica, but a failed
 //! assertion is a bug. The same holds for the host's metadata files, given arbitrary contents with valid checksums.
 
-use crate::alone::{Alone, MILLI, voters};
 use crate::anything::{Input, any_message};
+use crate::single_host::{MILLI, SingleHost, voters};
 use bytes::{Bytes, BytesMut};
 use longboat_engine::{
     EngineConfig, GroupShared, HostEvent, Incarnations, PeerFile, PeerStores, ReplicaConfig, ReplicaEvent,
@@ -84,25 +84,25 @@ fn disk() -> SimDisk {
 }
 
 /// Opens a host with minimal segments, because the fuzzer opens thousands a minute.
-fn open(disk: &SimDisk) -> Option<Alone> {
-    let config = EngineConfig { payload_bytes_max: 8 << 10, ..Alone::engine() };
-    Alone::open_with(disk.process(), Path::new(DIR), Some(disk.clone()), KeyValue::Memory, config)
+fn open(disk: &SimDisk) -> Option<SingleHost> {
+    let config = EngineConfig { payload_bytes_max: 8 << 10, ..SingleHost::engine() };
+    SingleHost::open_with(disk.process(), Path::new(DIR), Some(disk.clone()), KeyValue::Memory, config)
 }
 
-fn start(alone: &Alone, group: u64, start: Start) -> Arc<GroupShared> {
+fn start(single: &SingleHost, group: u64, start: Start) -> Arc<GroupShared> {
     let config = ReplicaConfig {
         group: GroupId(group),
         snapshot_entries: 8,
         quiesce_after_nanos: 50 * MILLI,
-        ..Alone::config(1)
+        ..SingleHost::config(1)
     };
-    alone.start_machine(config, start, Sum::default())
+    single.start_machine(config, start, Sum::default())
 }
 
 /// Drops the workers and jobs as closing a host does, and checks that no input has leaked a reference to the host.
-fn end(alone: Alone) {
-    let shared = Arc::clone(&alone.host.shared);
-    drop(alone);
+fn end(single: SingleHost) {
+    let shared = Arc::clone(&single.host.shared);
+    drop(single);
     shared.release_replicas();
     shared.close_mailboxes();
     let host = Arc::downgrade(&shared);
@@ -115,20 +115,20 @@ fn snapshot() -> &'static (SnapshotMeta, Bytes) {
     static SNAPSHOT: OnceLock<(SnapshotMeta, Bytes)> = OnceLock::new();
     SNAPSHOT.get_or_init(|| {
         let disk = disk();
-        let mut alone = open(&disk).expect("an empty disk");
-        let group = start(&alone, 3, voters(1));
-        alone.pass(300);
+        let mut single = open(&disk).expect("an empty disk");
+        let group = start(&single, 3, voters(1));
+        single.pass(300);
         propose(&group, b"a command");
-        alone.pass(5);
+        single.pass(5);
         let _saved =
             group.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).expect("the replica is running");
         for _ in 0..5 {
-            alone.pass(2);
-            alone.run_jobs();
+            single.pass(2);
+            single.run_jobs();
         }
         let is_snapshot = |path: &std::path::PathBuf| path.ends_with("snapshot.bin");
         let path = disk.files().into_iter().find(is_snapshot).expect("the snapshot is saved");
-        let replica = alone.host.steps[0].replicas().next().expect("the replica is running");
+        let replica = single.host.steps[0].replicas().next().expect("the replica is running");
         let meta = replica.snapshots().newest().expect("the snapshot is recorded").meta.clone();
         (meta, disk.contents(&path).expect("the file exists").into())
     })
@@ -148,63 +148,63 @@ pub fn prepare() {
 /// what hosts 2 and 3 send.
 pub fn host(data: &[u8]) {
     let disk = disk();
-    let mut alone = open(&disk).expect("an empty disk");
-    alone.host.shared.events.listen();
-    let groups = [(1, voters(3)), (2, voters(1)), (3, Start::Join)].map(|(group, how)| start(&alone, group, how));
+    let mut single = open(&disk).expect("an empty disk");
+    single.host.shared.events.listen();
+    let groups = [(1, voters(3)), (2, voters(1)), (3, Start::Join)].map(|(group, how)| start(&single, group, how));
     for from in [2, 3] {
-        alone.connect(from, StoreId(from.into()));
+        single.connect(from, StoreId(from.into()));
     }
     // Long enough for the single voter to elect itself.
-    alone.sleep(300);
-    alone.listen(2);
+    single.sleep(300);
+    single.listen(2);
     let mut b = Input(data);
     while !b.0.is_empty() {
-        act(&mut alone, &groups, &mut b);
-        alone.listen(1);
-        alone.step_jobs();
+        act(&mut single, &groups, &mut b);
+        single.listen(1);
+        single.step_jobs();
     }
-    alone.sleep(1_000);
-    alone.listen(3);
-    alone.host.shared.events.close();
-    while let Some(event) = alone.host.shared.events.next() {
+    single.sleep(1_000);
+    single.listen(3);
+    single.host.shared.events.close();
+    while let Some(event) = single.host.shared.events.next() {
         if let HostEvent::Replica { what: ReplicaEvent::Quarantined { reason }, .. } = &event {
             assert!(VIOLATIONS.iter().any(|words| reason.contains(words)), "{event:?}");
         }
     }
     drop(groups);
-    end(alone);
+    end(single);
 }
 
-fn act(alone: &mut Alone, groups: &[Arc<GroupShared>; 3], b: &mut Input<'_>) {
+fn act(single: &mut SingleHost, groups: &[Arc<GroupShared>; 3], b: &mut Input<'_>) {
     let from = 2 + b.roll(2);
     match b.roll(16) {
-        0..7 => send_raft_message(alone, from, b),
+        0..7 => send_raft_message(single, from, b),
         7 => {
             let lane = b.pick(&[Lane::Control, Lane::Bulk]);
-            alone.arrive_on(from, lane, frame(b));
+            single.arrive_on(from, lane, frame(b));
         }
-        8 | 9 => alone.arrive(from, host_message(b).encode()),
-        10 | 11 => alone.arrive_on(from, Lane::Snapshot, chunk(b)),
+        8 | 9 => single.arrive(from, host_message(b).encode()),
+        10 | 11 => single.arrive_on(from, Lane::Snapshot, chunk(b)),
         12 => match b.byte() {
-            0..64 => alone.disconnect(from),
-            _ => alone.connect_as(from, StoreId(b.near(from).into()), b.near(1)),
+            0..64 => single.disconnect(from),
+            _ => single.connect_as(from, StoreId(b.near(from).into()), b.near(1)),
         },
         13 => {
-            let (group, deadline) = (&groups[b.roll(3) as usize], alone.clock.now().plus_nanos(100 * MILLI));
+            let (group, deadline) = (&groups[b.roll(3) as usize], single.clock.now().plus_nanos(100 * MILLI));
             match b.roll(4) {
                 0 => drop(group.enqueue_read_index(deadline)),
                 1 => drop(group.enqueue_snapshot(SnapshotOptions::default(), deadline)),
                 _ => propose(group, &[b.byte()]),
             }
         }
-        _ => alone.sleep(u64::from(b.byte())),
+        _ => single.sleep(u64::from(b.byte())),
     }
 }
 
 /// Delivers an arbitrary Raft message to one of the host's replicas.
-fn send_raft_message(alone: &Alone, from: u64, b: &mut Input<'_>) {
+fn send_raft_message(single: &SingleHost, from: u64, b: &mut Input<'_>) {
     let which = b.roll(3) as usize;
-    let Some(replica) = alone.host.steps[0].replicas().nth(which) else { return };
+    let Some(replica) = single.host.steps[0].replicas().nth(which) else { return };
     let message = any_message(b, &replica.core);
     let epoch = if b.byte() < 240 { replica.history } else { History(b.near(1)) };
     let mut builder = FrameBuilder::new();
@@ -212,7 +212,7 @@ fn send_raft_message(alone: &Alone, from: u64, b: &mut Input<'_>) {
     // Replica n runs on host n.
     let from = if matches!(message.from.0, 2 | 3) { message.from.0 } else { from };
     let lane = if b.flag() { Lane::Control } else { Lane::Bulk };
-    alone.arrive_on(from, lane, builder.finish().concat().into());
+    single.arrive_on(from, lane, builder.finish().concat().into());
 }
 
 /// Arbitrary bytes, with valid checksums on anything that looks like a run.
@@ -343,22 +343,22 @@ pub fn peers(data: &[u8]) {
     let read = || PeerStores::open(PeerFile::new(disk.process(), DIR));
     let Ok(stores) = read() else { return };
     let known = [2, 3].map(|host| stores.standing(HostId(host)));
-    let mut alone = open(&disk).expect("the peers file is valid");
-    start(&alone, 1, voters(3));
-    alone.pass(1);
+    let mut single = open(&disk).expect("the peers file is valid");
+    start(&single, 1, voters(3));
+    single.pass(1);
     // Host 2 connects with its known store, and host 3 with a different one.
     let before = known[0].map_or(STORE, |standing| standing.store);
     let incarnation = known[0].map_or(1, |standing| standing.incarnation);
-    alone.connect_as(2, before, incarnation);
-    alone.connect_as(3, StoreId(77), 1);
-    alone.arrive(
+    single.connect_as(2, before, incarnation);
+    single.connect_as(3, StoreId(77), 1);
+    single.arrive(
         2,
         HostMessage::Heartbeat(HostHeartbeat { incarnation, place: 9, ..HostHeartbeat::default() }).encode(),
     );
-    alone.listen(2);
-    alone.run_jobs();
+    single.listen(2);
+    single.run_jobs();
     disk.kill();
-    end(alone);
+    end(single);
     let kept = read().expect("a host can read what it wrote");
     assert_eq!(kept.standing(HostId(3)).map(|standing| standing.store), Some(StoreId(77)));
 }
@@ -367,7 +367,7 @@ pub fn peers(data: &[u8]) {
 pub fn placement(data: &[u8]) {
     let magic = if data.first().is_some_and(|mode| mode & 2 != 0) { b"LBPLACE2" } else { b"LBPLACE1" };
     let disk = with_file("placement", magic, data);
-    if let Err(error) = longboat_cluster::placement::PlacementFile::open(PeerFile::new(disk.process(), DIR)) {
+    if let Err(error) = longboat_engine::PlacementFile::open(PeerFile::new(disk.process(), DIR)) {
         assert_eq!(error.kind(), std::io::ErrorKind::InvalidData, "{error}");
     }
 }
@@ -429,16 +429,16 @@ mod tests {
     #[test]
     fn generated_snapshot_chunk_is_installed() {
         let disk = disk();
-        let mut alone = open(&disk).expect("an empty disk");
-        let group = start(&alone, 3, Start::Join);
-        alone.connect(2, StoreId(2));
-        alone.listen(2);
+        let mut single = open(&disk).expect("an empty disk");
+        let group = start(&single, 3, Start::Join);
+        single.connect(2, StoreId(2));
+        single.listen(2);
         // A complete snapshot in one chunk, from replica 2 in term 1, on stream 0.
         let input = [0, 2, 165, 0, 255, 255, 0, 1, 1, 0, 0, 0];
-        alone.arrive_on(2, Lane::Snapshot, chunk(&mut Input(&input)));
+        single.arrive_on(2, Lane::Snapshot, chunk(&mut Input(&input)));
         for _ in 0..10 {
-            alone.listen(2);
-            alone.run_jobs();
+            single.listen(2);
+            single.run_jobs();
         }
         assert_eq!(group.published.snapshot.load(Ordering::Relaxed), snapshot().0.pos.index.0);
     }

@@ -1,6 +1,6 @@
 //! Which peers a host trusts, and how a replica is stopped and removed.
 
-use crate::alone::{Alone, GROUP, MILLI, outcome, voters};
+use crate::single_host::{GROUP, MILLI, SingleHost, outcome, voters};
 use longboat_engine::{AdminRequest, Changed, Replacement, ReplicaConfig, Start, StartError, Transferred, Worker};
 use longboat_io::Clock;
 use longboat_raft::{
@@ -16,9 +16,9 @@ use std::time::Duration;
 /// The smallest election timeout of the replicas, in milliseconds.
 const ELECTION_MS: u64 = 100;
 
-pub fn alone(scenario: impl FnOnce(Alone)) {
+pub fn with_single_host(scenario: impl FnOnce(SingleHost)) {
     let dir = tempfile::tempdir().expect("a directory");
-    scenario(Alone::open(dir.path()));
+    scenario(SingleHost::open(dir.path()));
 }
 
 fn heartbeat() -> Body {
@@ -26,14 +26,14 @@ fn heartbeat() -> Body {
 }
 
 /// The ids of the leader transfer requests sent since the last call.
-fn transfer_requests(lone: &Alone) -> Vec<u64> {
+fn transfer_requests(lone: &SingleHost) -> Vec<u64> {
     let question = |body| if let Body::Transfer { question, .. } = body { Some(question) } else { None };
     lone.said().into_iter().filter_map(|m| question(m.body)).collect()
 }
 
 #[test]
 fn response_to_an_earlier_request_does_not_end_a_later_transfer() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let (three, shared) = (ReplicaId(3), lone.start(1, voters(3)).expect("starts"));
         lone.hear(2, shared.epoch(), 2, 5, heartbeat());
         lone.listen(2);
@@ -42,7 +42,7 @@ fn response_to_an_earlier_request_does_not_end_a_later_transfer() {
         let ask = || -> Pending<Transferred> {
             shared.request(deadline, |reply| AdminRequest::Transfer(three, reply)).expect("taken")
         };
-        let answer = |lone: &Alone, question, outcome| {
+        let answer = |lone: &SingleHost, question, outcome| {
             let answer = TransferAnswer::Ended(outcome);
             lone.hear(2, shared.epoch(), 2, 0, Body::TransferAnswer { to: three, question, answer });
         };
@@ -73,9 +73,9 @@ fn response_to_an_earlier_request_does_not_end_a_later_transfer() {
 
 #[test]
 fn host_with_a_late_poller_still_suspects_dead_peers() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
-        let suspected = |lone: &Alone, host| lone.host.shared.peers.is_suspected(HostId(host));
+        let suspected = |lone: &SingleHost, host| lone.host.shared.peers.is_suspected(HostId(host));
         lone.listen(5);
         // A long pause of this host must not make it suspect its peers.
         lone.sleep(100 * ELECTION_MS);
@@ -93,13 +93,13 @@ fn host_with_a_late_poller_still_suspects_dead_peers() {
 
 #[test]
 fn host_with_a_stalled_disk_stops_sending_heartbeats() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
         lone.listen(3 * ELECTION_MS);
         assert!(lone.beats() > 8, "expected four heartbeats per election timeout to each of two hosts");
         // Mark a write as started, as the log writer does. The writer does not run, so the write never completes.
         lone.host.shared.peers.writing_since.store(lone.clock.now().0, Ordering::Relaxed);
-        let idle = |lone: &mut Alone, millis| {
+        let idle = |lone: &mut SingleHost, millis| {
             for _ in 0..millis {
                 lone.sleep(1);
                 lone.poll();
@@ -120,7 +120,7 @@ fn host_with_a_stalled_disk_stops_sending_heartbeats() {
 /// Otherwise its peers would consider it alive, and would never wake the quiesced groups that it led.
 #[test]
 fn host_with_a_failed_store_answers_only_rollback_checks() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
         lone.listen(ELECTION_MS);
         lone.host.shared.fail("planned");
@@ -147,16 +147,16 @@ fn host_with_a_failed_store_answers_only_rollback_checks() {
 
 #[test]
 fn peer_is_not_suspected_for_the_time_before_it_shared_a_group() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
         lone.connect(4, StoreId(44));
         lone.listen(20 * ELECTION_MS);
         let member = |i| (ReplicaId(i), Member { host: HostId(i), store: StoreId::ZERO });
         let members = Arc::new(Membership::from_voters([1, 4].map(member)));
-        let config = ReplicaConfig { group: GroupId(2), ..Alone::config(1) };
+        let config = ReplicaConfig { group: GroupId(2), ..SingleHost::config(1) };
         lone.start_with(config, Start::Bootstrap(members)).expect("starts");
         lone.listen(ELECTION_MS / 2);
-        let suspected = |lone: &Alone| lone.host.shared.peers.is_suspected(HostId(4));
+        let suspected = |lone: &SingleHost| lone.host.shared.peers.is_suspected(HostId(4));
         assert!(!suspected(&lone), "suspected a host for the time before it shared a group");
         lone.listen(2 * ELECTION_MS);
         assert!(suspected(&lone), "a host that shares a group must send heartbeats");
@@ -166,7 +166,7 @@ fn peer_is_not_suspected_for_the_time_before_it_shared_a_group() {
 /// The peer's clock used to be ahead, and so were its incarnation numbers.
 #[test]
 fn wiped_host_is_accepted_regardless_of_its_clock() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
         lone.connect_as(2, StoreId(20), 1000);
         lone.connect_as(2, StoreId(21), 5);
@@ -185,7 +185,7 @@ fn wiped_host_is_accepted_regardless_of_its_clock() {
 
 #[test]
 fn transfer_waiting_for_a_leader_does_not_spin_the_worker() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
         lone.hear(2, shared.epoch(), 2, 5, heartbeat());
         lone.listen(2);
@@ -208,7 +208,7 @@ fn transfer_waiting_for_a_leader_does_not_spin_the_worker() {
 
 #[test]
 fn message_is_accepted_only_from_its_senders_host() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
         lone.hear(3, shared.epoch(), 2, 5, heartbeat());
         lone.listen(2);
@@ -221,7 +221,7 @@ fn message_is_accepted_only_from_its_senders_host() {
 
 #[test]
 fn a_message_of_another_history_is_dropped() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
         lone.hear(2, GroupEpoch(shared.epoch().0 + 1), 2, 5, heartbeat());
         lone.listen(2);
@@ -234,9 +234,9 @@ fn a_message_of_another_history_is_dropped() {
 
 #[test]
 fn joining_replica_adopts_the_epoch_of_its_first_message() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let shared = lone.start(1, Start::Join).expect("starts");
-        let hear = |lone: &mut Alone, epoch: u64, term| {
+        let hear = |lone: &mut SingleHost, epoch: u64, term| {
             let from = epoch.min(4) + 1;
             lone.hear(from, GroupEpoch(epoch), from, term, heartbeat());
             lone.listen(2);
@@ -258,7 +258,7 @@ fn joining_replica_adopts_the_epoch_of_its_first_message() {
 /// Simulator seed 2161: while stopping, a replica appended a config change after its last sealed batch.
 #[test]
 fn replica_stopped_while_proposing_a_change_can_restart() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let shared = lone.start(1, voters(1)).expect("starts");
         lone.listen(300);
         let deadline = lone.clock.now().plus_nanos(5000 * MILLI);
@@ -281,8 +281,8 @@ fn gone(epoch: GroupEpoch, replica: u64, count: u64) -> bytes::Bytes {
 }
 
 /// Starts a follower of replica 2 and quiesces it.
-fn quiesced_follower(lone: &mut Alone) -> GroupEpoch {
-    let config = ReplicaConfig { quiesce_after_nanos: 50 * MILLI, ..Alone::config(1) };
+fn quiesced_follower(lone: &mut SingleHost) -> GroupEpoch {
+    let config = ReplicaConfig { quiesce_after_nanos: 50 * MILLI, ..SingleHost::config(1) };
     let epoch = lone.start_with(config, voters(3)).expect("starts").epoch();
     let mut empty = RunBuilder::new();
     empty.push(EntryKind::Empty, 0, b"");
@@ -299,9 +299,9 @@ fn quiesced_follower(lone: &mut Alone) -> GroupEpoch {
 
 #[test]
 fn stop_notice_is_accepted_only_from_the_replicas_host() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let epoch = quiesced_follower(&mut lone);
-        let quiesced = |lone: &Alone| lone.host.shared.peers.quiesced.load(Ordering::Relaxed) == 1;
+        let quiesced = |lone: &SingleHost| lone.host.shared.peers.quiesced.load(Ordering::Relaxed) == 1;
         lone.arrive(3, gone(epoch, 2, 0));
         lone.arrive(2, gone(GroupEpoch(epoch.0 + 1), 2, 0));
         lone.listen(5);
@@ -320,7 +320,7 @@ fn host_heartbeat(count: u64) -> bytes::Bytes {
 }
 
 /// Advances time while host 2 sends heartbeats. Returns the host messages sent meanwhile.
-fn run_with_heartbeats(lone: &mut Alone, count: u64, millis: u64) -> Vec<HostMessage> {
+fn run_with_heartbeats(lone: &mut SingleHost, count: u64, millis: u64) -> Vec<HostMessage> {
     let mut said = Vec::new();
     for _ in 0..millis.div_ceil(25) {
         lone.arrive(2, host_heartbeat(count));
@@ -331,8 +331,8 @@ fn run_with_heartbeats(lone: &mut Alone, count: u64, millis: u64) -> Vec<HostMes
 }
 
 /// Starts a single voter with a learner on host 2. That host reports the learner as stopped, so the group quiesces.
-fn leader_without_its_learner(lone: &mut Alone) -> GroupEpoch {
-    let config = ReplicaConfig { quiesce_after_nanos: 50 * MILLI, ..Alone::config(1) };
+fn leader_without_its_learner(lone: &mut SingleHost) -> GroupEpoch {
+    let config = ReplicaConfig { quiesce_after_nanos: 50 * MILLI, ..SingleHost::config(1) };
     let shared = lone.start_with(config, voters(1)).expect("starts");
     run_with_heartbeats(lone, 5, 300);
     let member = Member { host: HostId(2), store: StoreId::ZERO };
@@ -348,7 +348,7 @@ fn leader_without_its_learner(lone: &mut Alone) -> GroupEpoch {
     shared.epoch()
 }
 
-fn is_quiesced(lone: &Alone) -> bool {
+fn is_quiesced(lone: &SingleHost) -> bool {
     lone.host.shared.peers.quiesced.load(Ordering::Relaxed) == 1
 }
 
@@ -356,10 +356,10 @@ fn is_quiesced(lone: &Alone) -> bool {
 /// wake. It then quiesced without the learner, which knew no member to contact.
 #[test]
 fn leader_wakes_for_a_member_that_started_while_it_quiesced() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let epoch = leader_without_its_learner(&mut lone);
         let asks = |said: &[HostMessage]| said.iter().any(|m| matches!(m, HostMessage::Digest(_)));
-        let tell = |lone: &mut Alone, notice| {
+        let tell = |lone: &mut SingleHost, notice| {
             lone.arrive(2, notice);
             lone.listen(5);
             assert!(!is_quiesced(lone), "a stop notice must wake the leader");
@@ -393,7 +393,7 @@ fn leader_wakes_for_a_member_that_started_while_it_quiesced() {
 /// An import was interrupted, or abandoned when the other hosts came back. Its replica is empty but has the next epoch.
 #[test]
 fn replica_without_a_membership_supersedes_no_epoch() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let shared = lone.start(1, Start::Join).expect("starts");
         lone.hear(2, GroupEpoch(2), 2, 5, heartbeat());
         lone.listen(2);
@@ -408,7 +408,7 @@ fn replica_without_a_membership_supersedes_no_epoch() {
 
 #[test]
 fn end_of_an_epoch_is_accepted_only_from_a_members_host() {
-    alone(|mut lone| {
+    with_single_host(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
         let gone = |epoch: u64| gone(GroupEpoch(epoch), 1, 0);
         lone.arrive(9, gone(shared.epoch().0 + 1));
@@ -425,7 +425,7 @@ fn end_of_an_epoch_is_accepted_only_from_a_members_host() {
 #[test]
 fn group_cannot_restart_until_its_removal_completes() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut lone = Alone::open(dir.path());
+    let mut lone = SingleHost::open(dir.path());
     lone.start(1, voters(1)).expect("starts");
     lone.listen(300);
     assert!(lone.host.starter.stop(GROUP));
@@ -444,6 +444,6 @@ fn group_cannot_restart_until_its_removal_completes() {
     lone.start(2, Start::Join).expect("starts with another replica id");
     lone.listen(10);
     drop(lone);
-    let found = Alone::open(dir.path()).found.clone();
+    let found = SingleHost::open(dir.path()).found.clone();
     assert_eq!((found[0].removed, found[0].bootstrap.replica), (false, ReplicaId(2)));
 }

@@ -1,7 +1,7 @@
 //! State machines that stall in the snapshot pool. The work of the other threads runs inside the stalled call, so the
 //! tests do not depend on timing.
 
-use crate::alone::{Alone, Jobs, MILLI, outcome, voters};
+use crate::single_host::{Jobs, MILLI, SingleHost, outcome, voters};
 use longboat_engine::{GroupShared, HostEvent, ReplicaConfig, ReplicaEvent, SnapshotOptions, StalledMachine};
 use longboat_io::{Clock, Replaced};
 use longboat_raft::{GroupId, Index, ProposeOptions, ReplicaId, Time};
@@ -69,7 +69,7 @@ impl StateMachine for Hooked {
 /// A host with one save permit, and two groups that snapshot every ten entries.
 struct Fixture {
     _dir: TempDir,
-    alone: Mutex<Alone>,
+    single: Mutex<SingleHost>,
     jobs: Arc<Jobs>,
     groups: [(Arc<GroupShared>, HookSlot); 2],
 }
@@ -77,33 +77,33 @@ struct Fixture {
 impl Fixture {
     fn new() -> Arc<Self> {
         let dir = TempDir::new().unwrap();
-        let mut alone = Alone::open(dir.path());
-        alone.host.shared.events.listen();
+        let mut single = SingleHost::open(dir.path());
+        single.host.shared.events.listen();
         let groups = [1, 2].map(|group| {
-            let config = ReplicaConfig { group: GroupId(group), snapshot_entries: 10, ..Alone::config(1) };
+            let config = ReplicaConfig { group: GroupId(group), snapshot_entries: 10, ..SingleHost::config(1) };
             let machine = Hooked::default();
             let hook = Arc::clone(&machine.hook);
-            (alone.start_machine(config, voters(1), machine), hook)
+            (single.start_machine(config, voters(1), machine), hook)
         });
-        alone.pass(300);
-        let jobs = alone.jobs();
-        Arc::new(Self { _dir: dir, alone: Mutex::new(alone), jobs, groups })
+        single.pass(300);
+        let jobs = single.jobs();
+        Arc::new(Self { _dir: dir, single: Mutex::new(single), jobs, groups })
     }
 
     /// Applies `count` entries in the group at this position.
     fn put(&self, group: usize, count: u64) {
         let values: Vec<_> = (0..count).collect();
         self.groups[group].0.enqueue::<Hooked>(values.into_iter(), ProposeOptions::default(), Time(u64::MAX)).unwrap();
-        self.alone.lock().pass(5);
+        self.single.lock().pass(5);
     }
 
     /// Runs the workers, and all jobs except one that is currently in a step.
     fn settle(&self) {
         for _ in 0..20 {
-            self.alone.lock().pass(2);
+            self.single.lock().pass(2);
             self.jobs.step_all();
         }
-        self.alone.lock().pass(2);
+        self.single.lock().pass(2);
     }
 
     fn hook(self: &Arc<Self>, group: usize, mut hook: impl FnMut(&Arc<Self>) + Send + 'static) {
@@ -113,17 +113,17 @@ impl Fixture {
 
     /// Advances the clock and checks for stalls. Returns each stalled group and whether it is isolated.
     fn check_stalls(&self, after_millis: u64) -> Vec<(u64, bool)> {
-        let alone = self.alone.lock();
-        alone.clock.0.fetch_add(after_millis * MILLI, Ordering::Relaxed);
-        alone.host.snapshots.check_stalls(alone.clock.now());
-        let stalled = alone.host.shared.snapshot_stalls.list();
+        let single = self.single.lock();
+        single.clock.0.fetch_add(after_millis * MILLI, Ordering::Relaxed);
+        single.host.snapshots.check_stalls(single.clock.now());
+        let stalled = single.host.shared.snapshot_stalls.list();
         assert!(stalled.iter().all(|s| s.in_snapshot));
         stalled.iter().map(|s: &StalledMachine| (s.group.0, s.others_go_on)).collect()
     }
 
     fn saved(&self, group: usize) -> Vec<Index> {
         let shared = &self.groups[group].0;
-        self.alone.lock().host.snapshots.store().list(shared.group, ReplicaId(1)).unwrap()
+        self.single.lock().host.snapshots.store().list(shared.group, ReplicaId(1)).unwrap()
     }
 
     fn log_begins_at(&self, group: usize) -> u64 {
@@ -131,12 +131,12 @@ impl Fixture {
     }
 
     fn running(&self) -> usize {
-        self.alone.lock().host.snapshots.save_permits.running()
+        self.single.lock().host.snapshots.save_permits.running()
     }
 
     /// The stall and resume events reported so far.
     fn reported(&self) -> Vec<(u64, ReplicaEvent)> {
-        let events = &self.alone.lock().host.shared.events;
+        let events = &self.single.lock().host.shared.events;
         events.close();
         let reported = std::iter::from_fn(|| events.next()).filter_map(|event| match event {
             HostEvent::Replica { group, what, .. } => Some((group.0, what)),
@@ -225,11 +225,11 @@ fn no_save_starts_while_all_pool_threads_are_stalled() {
     let ask = |options| fixture.groups[0].0.enqueue_snapshot(options, Time(u64::MAX)).unwrap();
     let (saved, exported) =
         (ask(SnapshotOptions::default()), SnapshotOptions::export_to(std::env::temp_dir().join("nowhere")));
-    fixture.alone.lock().pass(2);
+    fixture.single.lock().pass(2);
     let refused = Err(RequestError::SnapshotRefused(SnapshotRefusal::PoolStalled));
     assert_eq!(outcome(saved), refused);
     let exported = ask(exported);
-    fixture.alone.lock().pass(2);
+    fixture.single.lock().pass(2);
     assert_eq!(outcome(exported), refused);
     assert_eq!(fixture.check_stalls(1), []);
     fixture.settle();
@@ -248,18 +248,18 @@ fn stalled_recovery_is_reported_and_continues() {
     fixture.put(0, 20);
     fixture.settle();
     assert_eq!(fixture.saved(0).len(), 1);
-    assert!(fixture.alone.lock().host.starter.stop(GroupId(1)));
-    fixture.alone.lock().pass(5);
+    assert!(fixture.single.lock().host.starter.stop(GroupId(1)));
+    fixture.single.lock().pass(5);
     let machine = Hooked::default();
     let within = Arc::downgrade(&fixture);
     *machine.hook.lock() = Some(Box::new(move || {
         let fixture = within.upgrade().expect("the fixture is alive");
         assert_eq!((fixture.check_stalls(0), fixture.check_stalls(5000)), (vec![], vec![(1, true)]));
     }));
-    let config = ReplicaConfig { group: GroupId(1), ..Alone::config(1) };
-    let again = fixture.alone.lock().start_machine(config, longboat_engine::Start::Restart, machine);
+    let config = ReplicaConfig { group: GroupId(1), ..SingleHost::config(1) };
+    let again = fixture.single.lock().start_machine(config, longboat_engine::Start::Restart, machine);
     fixture.settle();
-    fixture.alone.lock().pass(300);
+    fixture.single.lock().pass(300);
     assert!(again.leader().is_some(), "the replica must finish its recovery");
     assert_eq!(fixture.reported().len(), 2);
 }

@@ -1,9 +1,9 @@
 //! Snapshot transfers of two groups between the same hosts, and state machines that stall while their view is sent. The
 //! work of the other threads runs inside the stalled call, so the tests do not depend on timing.
 
-use crate::alone::{Alone, GROUP, Jobs, outcome};
-use crate::shelf::{Shelf, Storage};
-use crate::trio::{Trio, member};
+use crate::disk_list::{DiskList, Storage};
+use crate::single_host::{GROUP, Jobs, SingleHost, outcome};
+use crate::three_hosts::{ThreeHosts, member};
 use longboat_engine::{
     AdminRequest, Changed, EngineConfig, GroupShared, HostEvent, ReplicaConfig, ReplicaEvent, SnapshotOptions, Start,
     StartError, StartSpec,
@@ -22,29 +22,29 @@ const OTHER: GroupId = GroupId(2);
 /// Two hosts. The first leads a group with a compacted log. Its pool is stepped separately, so that the hosts keep
 /// running while a job is stalled.
 struct Fixture {
-    trio: Mutex<Trio>,
+    three: Mutex<ThreeHosts>,
     jobs: Arc<Jobs>,
     has_stalled: AtomicBool,
 }
 
 fn spec(group: GroupId, id: u64, start: Start, storage: &Storage) -> StartSpec {
-    let config = ReplicaConfig { group, ..Alone::config(id) };
-    let machine = OnDisk(Shelf::on(storage)).into_dyn();
-    StartSpec { start, config, machine, machine_type: TypeId::of::<OnDisk<Shelf>>() }
+    let config = ReplicaConfig { group, ..SingleHost::config(id) };
+    let machine = OnDisk(DiskList::on(storage)).into_dyn();
+    StartSpec { start, config, machine, machine_type: TypeId::of::<OnDisk<DiskList>>() }
 }
 
 impl Fixture {
     fn new(engine: fn(&mut EngineConfig)) -> Arc<Self> {
-        let mut trio = Trio::down(2, |_| {});
-        trio.engine = engine;
-        trio.begin();
-        trio.put(0..300);
-        trio.save(1).unwrap();
-        let one = trio.one(1);
+        let mut three = ThreeHosts::down(2, |_| {});
+        three.engine = engine;
+        three.begin();
+        three.put(0..300);
+        three.save(1).unwrap();
+        let one = three.one(1);
         one.host.shared.events.listen();
         let jobs = Arc::clone(&one.jobs);
         jobs.replaces(Replaced::Yes);
-        Arc::new(Self { trio: Mutex::new(trio), jobs, has_stalled: AtomicBool::new(false) })
+        Arc::new(Self { three: Mutex::new(three), jobs, has_stalled: AtomicBool::new(false) })
     }
 
     /// Joins the follower, and stalls the view being sent to it while `meanwhile` runs.
@@ -56,35 +56,35 @@ impl Fixture {
             fixture.has_stalled.store(true, Ordering::Relaxed);
         };
         {
-            let mut trio = self.trio.lock();
-            let one = trio.one(1);
-            one.pool_stands = true;
+            let mut three = self.three.lock();
+            let one = three.one(1);
+            one.pool_paused = true;
             *one.storage.lock().when_halfway.lock() = Some(Box::new(hook));
-            trio.join(2);
+            three.join(2);
         }
         self.until("a stalled view", |_| self.has_stalled.load(Ordering::Relaxed));
     }
 
     fn pass(&self, millis: u64) {
         for _ in 0..millis {
-            self.trio.lock().pass(1);
+            self.three.lock().pass(1);
             self.jobs.step_all();
         }
     }
 
-    fn until(&self, what: &str, mut done: impl FnMut(&mut Trio) -> bool) {
+    fn until(&self, what: &str, mut done: impl FnMut(&mut ThreeHosts) -> bool) {
         let found = (0..50_000).any(|_| {
             self.pass(1);
-            done(&mut self.trio.lock())
+            done(&mut self.three.lock())
         });
         assert!(found, "timed out waiting for {what}");
     }
 
     /// Checks for stalls. Returns each stalled group and whether it is isolated.
     fn check_stalls(&self) -> Vec<(GroupId, bool)> {
-        let mut trio = self.trio.lock();
-        let now = trio.clock.now();
-        let host = &trio.one(1).host;
+        let mut three = self.three.lock();
+        let now = three.clock.now();
+        let host = &three.one(1).host;
         host.snapshots.check_stalls(now);
         host.shared.snapshot_stalls.list().iter().map(|s| (s.group, s.others_go_on)).collect()
     }
@@ -102,7 +102,7 @@ impl Fixture {
     fn start_other(&self, id: u64, start: Start) -> (Arc<GroupShared>, Storage) {
         let storage = Storage::default();
         let spec = spec(OTHER, id, start, &storage);
-        let started = self.trio.lock().one(id).host.starter.start(vec![spec]).expect("starts");
+        let started = self.three.lock().one(id).host.starter.start(vec![spec]).expect("starts");
         (started.into_iter().next().expect("one replica"), storage)
     }
 
@@ -114,7 +114,7 @@ impl Fixture {
         let values: Vec<u64> = (0..300).collect();
         for values in values.chunks(100) {
             let (last, options) = (values[99], ProposeOptions::default());
-            shared.enqueue::<OnDisk<Shelf>>(values.iter().copied(), options, Time(u64::MAX)).unwrap();
+            shared.enqueue::<OnDisk<DiskList>>(values.iter().copied(), options, Time(u64::MAX)).unwrap();
             self.until("applied values", |_| storage.lock().values.last() == Some(&last));
         }
         let saved = shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap();
@@ -136,16 +136,16 @@ fn stalled_stream_releases_its_permits() {
         let (_, storage) = fixture.start_other(2, Start::Join);
         fixture.wait_for_stall_report();
         assert!(storage.lock().values.is_empty(), "the stalled stream must still hold the receive permit");
-        fixture.trio.lock().put(300..310);
+        fixture.three.lock().put(300..310);
         let all: Vec<u64> = (0..300).collect();
         fixture.until("the other group's transfer", |_| storage.lock().values == all);
         assert_eq!(fixture.check_stalls(), [(GROUP, true)]);
     });
     let all: Vec<u64> = (0..310).collect();
-    fixture.until("another view", |trio| trio.values(2) == all);
-    let mut trio = fixture.trio.lock();
-    trio.check();
-    let one = trio.one(1);
+    fixture.until("another view", |three| three.values(2) == all);
+    let mut three = fixture.three.lock();
+    three.check();
+    let one = three.one(1);
     assert_eq!(one.storage.lock().live_max, 1);
     one.host.shared.events.close();
     let reported: Vec<_> = std::iter::from_fn(|| one.host.shared.events.next()).collect();
@@ -156,8 +156,8 @@ fn stalled_stream_releases_its_permits() {
 #[test]
 fn stopped_replica_with_a_stalled_view_blocks_no_other() {
     let fixture = Fixture::new(|config| config.snapshot_sends_max = 1);
-    let starter = Arc::clone(&fixture.trio.lock().one(1).host.starter);
-    let (again, storage) = (Arc::clone(&starter), Arc::clone(&fixture.trio.lock().one(1).storage));
+    let starter = Arc::clone(&fixture.three.lock().one(1).host.starter);
+    let (again, storage) = (Arc::clone(&starter), Arc::clone(&fixture.three.lock().one(1).storage));
     fixture.stall_view(move |fixture| {
         assert!(again.stop(GROUP));
         let removal = again.remove_data(GROUP).expect("the replica is stopping");
@@ -175,7 +175,7 @@ fn stopped_replica_with_a_stalled_view_blocks_no_other() {
         fixture.pass(5);
         assert_eq!(outcome(removal), Err(RequestError::MachineHangs(GROUP)));
     });
-    fixture.until("the replica to stop", |trio| trio.one(1).host.shared.group(GROUP).is_none());
+    fixture.until("the replica to stop", |three| three.one(1).host.shared.group(GROUP).is_none());
     let removal = starter.remove_data(GROUP).expect("the replica has stopped");
     fixture.pass(20);
     outcome(removal).expect("removed");
@@ -188,15 +188,15 @@ fn concurrent_receives_share_the_rate_limit() {
     });
     fixture.prepare_other();
     {
-        let mut trio = fixture.trio.lock();
-        trio.one(1).pool_stands = true;
-        trio.join(2);
+        let mut three = fixture.three.lock();
+        three.one(1).pool_paused = true;
+        three.join(2);
     }
     fixture.start_other(2, Start::Join);
     let mut in_flight = 0;
     let mut left = 0;
-    fixture.until("the first transfer to end", |trio| {
-        let list = trio.one(2).host.shared.transfers.list();
+    fixture.until("the first transfer to end", |three| {
+        let list = three.one(2).host.shared.transfers.list();
         in_flight = in_flight.max(list.len());
         left = list.first().map_or(0, |transfer| transfer.bytes);
         in_flight == 2 && list.len() == 1

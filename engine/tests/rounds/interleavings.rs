@@ -2,10 +2,10 @@
 //! Acknowledged writes must survive, refused writes must not appear, replicas must converge, every request must
 //! complete once, and the counters must match the reported outcomes.
 
-use crate::alone::MILLI;
+use crate::disk_list::{DiskList, Storage};
 use crate::list::List;
-use crate::shelf::{Shelf, Storage};
-use crate::trio::{Trio, write};
+use crate::single_host::MILLI;
+use crate::three_hosts::{ThreeHosts, write};
 use longboat_engine::{AdminRequest, Compacted, LogRequest, SnapshotOptions, SnapshotOutcome, Start, Worker};
 use longboat_io::sim::{SimDisk, SimDiskConfig};
 use longboat_io::{Clock, SharedDisk};
@@ -73,7 +73,7 @@ impl Values {
 }
 
 struct Simulation {
-    trio: Trio,
+    three: ThreeHosts,
     rng: Rng,
     context: String,
     values: Values,
@@ -89,7 +89,7 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64, hosts: u64) -> Self {
         let (kept, in_memory) = (1 + seed % 3, !seed.is_multiple_of(2));
-        let mut trio = Trio::down(
+        let mut three = ThreeHosts::down(
             hosts,
             match kept {
                 1 => |config| (config.snapshots_kept, config.compaction_overhead) = (1, 0),
@@ -97,17 +97,17 @@ impl Simulation {
                 _ => |config| (config.snapshots_kept, config.compaction_overhead) = (3, 3),
             },
         );
-        trio.in_memory = in_memory;
+        three.in_memory = in_memory;
         for host in 0..hosts {
             let disk = SimDisk::new(seed << 8 | host, SimDiskConfig::default());
             disk.process().create_dir_all(Path::new("/data")).unwrap();
             disk.process().sync_dir(Path::new("/")).unwrap();
-            trio.disks.push(disk);
+            three.disks.push(disk);
         }
-        trio.bootstrap();
-        trio.leader();
+        three.bootstrap();
+        three.leader();
         Self {
-            trio,
+            three,
             rng: Rng::new(seed),
             context: format!("seed {seed}, {hosts} hosts"),
             values: Values::default(),
@@ -120,16 +120,16 @@ impl Simulation {
     }
 
     fn is_up(&self, id: u64) -> bool {
-        self.trio.hosts[id as usize - 1].is_some()
+        self.three.hosts[id as usize - 1].is_some()
     }
 
     /// Performs one random action on a random host.
     fn act(&mut self) {
-        let id = 1 + self.rng.below(self.trio.hosts.len() as u64);
+        let id = 1 + self.rng.below(self.three.hosts.len() as u64);
         if !self.is_up(id) {
             return match self.rng.below(12) {
                 0 => self.restart(id),
-                _ => self.trio.pass(1),
+                _ => self.three.pass(1),
             };
         }
         match self.rng.below(30) {
@@ -140,51 +140,51 @@ impl Simulation {
                 self.ask(id, SnapshotOptions::default().with_compaction_overhead(kept));
             }
             7 => {
-                let applied = self.trio.one(id).shared.published.applied.load(Ordering::Relaxed);
+                let applied = self.three.one(id).shared.published.applied.load(Ordering::Relaxed);
                 let index = Index(self.rng.below(applied + 3));
                 self.ask(id, SnapshotOptions::default().with_compaction_index(index));
             }
             8 => {
                 self.exports += 1;
                 let dir = format!("/data/exports/{}", self.exports);
-                self.trio.disks[id as usize - 1].process().create_dir_all(Path::new(&dir)).unwrap();
+                self.three.disks[id as usize - 1].process().create_dir_all(Path::new(&dir)).unwrap();
                 self.ask(id, SnapshotOptions::export_to(dir));
             }
-            9 => drop(self.trio.one(id).shared.abort_snapshots()),
+            9 => drop(self.three.one(id).shared.abort_snapshots()),
             10 => self.compact(id),
             11..24 => self.work(id),
             24..26 => {
                 let millis = 1 + self.rng.below(30);
-                self.trio.pass(millis);
+                self.three.pass(millis);
             }
             26 => self.leave_behind(id),
-            27..29 => self.trio.wires.open(),
+            27..29 => self.three.wires.open(),
             _ => self.die(id),
         }
         self.collect_results();
-        self.trio.check();
+        self.three.check();
     }
 
     /// Partitions a host, while the others write and compact their logs.
     fn leave_behind(&mut self, id: u64) {
         let cut = HostId(id);
-        self.trio.wires.filter(move |frame| (frame.to != cut && frame.from != cut).then_some(frame));
-        let others: Vec<u64> = (1..=self.trio.hosts.len() as u64).filter(|&n| n != id && self.is_up(n)).collect();
+        self.three.wires.filter(move |frame| (frame.to != cut && frame.from != cut).then_some(frame));
+        let others: Vec<u64> = (1..=self.three.hosts.len() as u64).filter(|&n| n != id && self.is_up(n)).collect();
         for &other in &others {
-            self.trio.pass(150);
+            self.three.pass(150);
             self.propose(other);
         }
-        self.trio.pass(20);
+        self.three.pass(20);
         for other in others {
             self.ask(other, SnapshotOptions::default().with_compaction_overhead(0));
         }
-        self.trio.pass(5);
+        self.three.pass(5);
     }
 
     /// Runs one round of a random worker of a host.
     fn work(&mut self, id: u64) {
-        let (kind, now) = (self.rng.below(6), self.trio.clock.now());
-        let Trio { hosts, disks, .. } = &mut self.trio;
+        let (kind, now) = (self.rng.below(6), self.three.clock.now());
+        let ThreeHosts { hosts, disks, .. } = &mut self.three;
         let (one, disk) = (hosts[id as usize - 1].as_mut().unwrap(), &disks[id as usize - 1]);
         match kind {
             0 => drop(one.host.poller.run_round(now)),
@@ -199,13 +199,13 @@ impl Simulation {
         let count = 1 + self.rng.below(9);
         let values: Vec<u64> = (self.values.next..self.values.next + count).collect();
         self.values.next += count;
-        let deadline = self.trio.clock.now().plus_nanos(TIMEOUT_NANOS);
-        let in_memory = self.trio.in_memory;
-        let shared = &self.trio.one(id).shared;
+        let deadline = self.three.clock.now().plus_nanos(TIMEOUT_NANOS);
+        let in_memory = self.three.in_memory;
+        let shared = &self.three.one(id).shared;
         let (each, options) = (values.iter().copied(), ProposeOptions::default());
         let parts = match in_memory {
             true => shared.enqueue::<List>(each, options, deadline),
-            false => shared.enqueue::<OnDisk<Shelf>>(each, options, deadline),
+            false => shared.enqueue::<OnDisk<DiskList>>(each, options, deadline),
         };
         let Ok(parts) = parts else { return };
         let slots = parts.into_iter().flat_map(|(c, slots)| slots.map(move |slot| Pending::new(Arc::clone(&c), slot)));
@@ -215,16 +215,16 @@ impl Simulation {
     }
 
     fn ask(&mut self, id: u64, options: SnapshotOptions) {
-        match self.trio.one(id).shared.enqueue_snapshot(options, Time(u64::MAX)) {
+        match self.three.one(id).shared.enqueue_snapshot(options, Time(u64::MAX)) {
             Ok(pending) => self.incarnations[id as usize - 1].snapshots.push(pending),
             Err(error) => assert_eq!(error, RequestError::Busy, "{}", self.context),
         }
     }
 
     fn compact(&mut self, id: u64) {
-        let deadline = self.trio.clock.now().plus_nanos(TIMEOUT_NANOS);
+        let deadline = self.three.clock.now().plus_nanos(TIMEOUT_NANOS);
         let asked =
-            self.trio.one(id).shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Compact(None, reply)));
+            self.three.one(id).shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Compact(None, reply)));
         self.incarnations[id as usize - 1].compactions.push(asked.unwrap());
     }
 
@@ -246,7 +246,7 @@ impl Simulation {
                         (self.newest[at], incarnation.saved) = (index, incarnation.saved + 1);
                     }
                     Ok(Ok(SnapshotOutcome::Exported { index, dir })) => {
-                        let disk: SharedDisk = self.trio.disks[at].process();
+                        let disk: SharedDisk = self.three.disks[at].process();
                         assert_eq!(verify_export(&disk, &dir).unwrap().meta.pos.index, index, "{context}");
                     }
                     Ok(Ok(_) | Err(RequestError::SnapshotAborted | RequestError::SnapshotRefused(_))) => {}
@@ -260,7 +260,7 @@ impl Simulation {
                     Err(open) => incarnation.compactions.push(open),
                     Ok(Ok(done)) => {
                         let snapshot =
-                            self.trio.hosts[at].as_ref().unwrap().shared.published.snapshot.load(Ordering::Relaxed);
+                            self.three.hosts[at].as_ref().unwrap().shared.published.snapshot.load(Ordering::Relaxed);
                         assert!(
                             done.through.0 <= snapshot,
                             "{context}: {done:?}, the newest snapshot is at {snapshot}"
@@ -278,20 +278,20 @@ impl Simulation {
         let power = self.rng.below(2) == 0;
         let at = id as usize - 1;
         self.installs += self.installed(id);
-        self.left[at] = Some(self.trio.die(id, power));
+        self.left[at] = Some(self.three.die(id, power));
         self.incarnations[at] = Incarnation::default();
     }
 
     fn installed(&mut self, id: u64) -> u64 {
-        self.trio.one(id).shared.published.counters.installed.load(Ordering::Relaxed)
+        self.three.one(id).shared.published.counters.installed.load(Ordering::Relaxed)
     }
 
     /// Restarts a crashed host.
     fn restart(&mut self, id: u64) {
         let at = id as usize - 1;
         let (dir, storage) = self.left[at].take().unwrap();
-        self.trio.start_on(id, Start::Restart, dir, storage);
-        let newest = self.trio.files(id).last().copied().unwrap_or_default();
+        self.three.start_on(id, Start::Restart, dir, storage);
+        let newest = self.three.files(id).last().copied().unwrap_or_default();
         assert!(
             newest >= self.newest[at],
             "{}: host {id} reported snapshot {}, but its newest is {newest}",
@@ -302,21 +302,21 @@ impl Simulation {
 
     /// Heals all faults, waits for convergence and checks the result. Returns the final values.
     fn converge(&mut self) -> Vec<u64> {
-        self.trio.wires.open();
-        let hosts = self.trio.hosts.len() as u64;
+        self.three.wires.open();
+        let hosts = self.three.hosts.len() as u64;
         for id in 1..=hosts {
             if !self.is_up(id) {
                 self.restart(id);
             }
         }
         for _ in 0..CONVERGENCE_MS / 100 {
-            self.trio.pass(100);
+            self.three.pass(100);
             self.collect_results();
             if self.has_converged() {
                 break;
             }
         }
-        let (context, first) = (self.context.clone(), self.trio.state(1));
+        let (context, first) = (self.context.clone(), self.three.state(1));
         if !self.has_converged() {
             let hosts: Vec<_> = (1..=hosts).map(|id| self.describe(id)).collect();
             panic!("{context}: a request never completed, or the replicas did not converge:\n{}", hosts.join("\n"));
@@ -324,19 +324,19 @@ impl Simulation {
         self.values.check(&first, &context);
         for id in 1..=hosts {
             let at = id as usize - 1;
-            let counted = self.trio.one(id).shared.published.counters.saved.load(Ordering::Relaxed);
+            let counted = self.three.one(id).shared.published.counters.saved.load(Ordering::Relaxed);
             assert_eq!(
                 counted, self.incarnations[at].saved,
                 "{context}: host {id}'s save counter differs from the reported saves"
             );
-            let (files, start, recorded) = (self.trio.files(id), self.trio.start_index(id), self.trio.recorded(id));
+            let (files, start, recorded) = (self.three.files(id), self.three.start_index(id), self.three.recorded(id));
             assert_eq!(files.last().copied().unwrap_or_default(), recorded, "{context}: host {id} has {files:?}");
             assert!(recorded >= self.newest[at], "{context}: host {id} reported {}", self.newest[at]);
             assert!(files.len() as u64 <= 3, "{context}: host {id} has {files:?}");
             let oldest = files.first().copied().unwrap_or_default();
             assert!(start <= oldest, "{context}: host {id} has {files:?}, and its log begins after {start}");
         }
-        self.trio.check();
+        self.three.check();
         first
     }
 
@@ -344,8 +344,8 @@ impl Simulation {
     fn describe(&mut self, id: u64) -> String {
         let incarnation = &self.incarnations[id as usize - 1];
         let open = (incarnation.proposals.len(), incarnation.snapshots.len(), incarnation.compactions.len());
-        let (count, files) = (self.trio.state(id).len(), self.trio.files(id));
-        let one = self.trio.one(id);
+        let (count, files) = (self.three.state(id).len(), self.three.files(id));
+        let one = self.three.one(id);
         let (shared, jobs) = (&one.shared, one.jobs.len());
         let transfers = one.host.shared.transfers.list();
         format!(
@@ -360,14 +360,15 @@ impl Simulation {
         if self.incarnations.iter().any(open) {
             return false;
         }
-        let first = self.trio.state(1);
-        (1..=self.trio.hosts.len() as u64).all(|id| self.trio.state(id) == first && self.old_snapshots_are_deleted(id))
+        let first = self.three.state(1);
+        (1..=self.three.hosts.len() as u64)
+            .all(|id| self.three.state(id) == first && self.old_snapshots_are_deleted(id))
     }
 
     /// Whether the background job has deleted the obsolete snapshots.
     fn old_snapshots_are_deleted(&mut self, id: u64) -> bool {
-        let recorded = self.trio.recorded(id);
-        let files = self.trio.files(id);
+        let recorded = self.three.recorded(id);
+        let files = self.three.files(id);
         files.last().copied().unwrap_or_default() == recorded && files.len() <= 3
     }
 }
@@ -382,7 +383,7 @@ fn run(seed: u64, hosts: u64) -> u64 {
     // Everything must survive a simultaneous power loss on all hosts.
     for id in 1..=hosts {
         sim.installs += sim.installed(id);
-        sim.left[id as usize - 1] = Some(sim.trio.die(id, true));
+        sim.left[id as usize - 1] = Some(sim.three.die(id, true));
         sim.incarnations[id as usize - 1] = Incarnation::default();
     }
     assert_eq!(sim.converge(), before, "{}", sim.context);

@@ -77,40 +77,40 @@ impl tracing::Subscriber for Recorder {
 
 fn run_lifecycle() {
     let options = SnapshotOptions::default;
-    let (mut trio, index) = crate::transfers::led(1);
-    let shared = Arc::clone(&trio.one(1).shared);
+    let (mut three, index) = crate::transfers::led(1);
+    let shared = Arc::clone(&three.one(1).shared);
     let ask = |options: SnapshotOptions| shared.enqueue_snapshot(options, Time(u64::MAX)).unwrap();
     let ignored = ask(options());
-    trio.pass(5);
-    trio.put(300..301);
+    three.pass(5);
+    three.put(300..301);
     let mut beyond = options();
     beyond.compaction_index = Some(longboat_raft::Index(index.0 + 100));
     let refused = ask(beyond);
-    trio.pass(5);
-    trio.put(301..310);
-    trio.save(1).expect("saved");
-    trio.pass(20);
+    three.pass(5);
+    three.put(301..310);
+    three.save(1).expect("saved");
+    three.pass(20);
     let dir = tempfile::TempDir::new().unwrap();
     let export = || SnapshotOptions::export_to(dir.path());
-    trio.one(1).storage.lock().fails = 1;
+    three.one(1).storage.lock().fails = 1;
     let failed = ask(export());
-    trio.pass(20);
-    trio.one(1).pool_stands = true;
+    three.pass(20);
+    three.one(1).pool_paused = true;
     let aborted = ask(export());
-    trio.pass(5);
+    three.pass(5);
     assert!(shared.abort_snapshots());
-    trio.one(1).pool_stands = false;
-    trio.pass(20);
+    three.one(1).pool_paused = false;
+    three.pass(20);
     let exported = ask(export());
-    trio.pass(50);
+    three.pass(50);
     // The first transfer fails because the state machine is not ready, and the second loses its chunks for a while.
-    trio.one(1).storage.lock().fails = 1;
-    let held = crate::transfers::hold_chunks(&trio, 1);
-    trio.join(2);
-    trio.until("chunks", |_| !held.lock().is_empty());
-    trio.pass(1500);
-    trio.wires.open();
-    trio.until_values(2, 0..310);
+    three.one(1).storage.lock().fails = 1;
+    let held = crate::transfers::hold_chunks(&three, 1);
+    three.join(2);
+    three.until("chunks", |_| !held.lock().is_empty());
+    three.pass(1500);
+    three.wires.open();
+    three.until_values(2, 0..310);
     drop((ignored, refused, failed, aborted, exported));
 }
 

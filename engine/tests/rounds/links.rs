@@ -1,7 +1,7 @@
 //! Many groups on several workers replicate over one link with a finite rate, in simulated time.
 
-use crate::alone::Alone;
-use crate::trio::{Frame, Trio, member};
+use crate::single_host::SingleHost;
+use crate::three_hosts::{Frame, ThreeHosts, member};
 use bytes::Bytes;
 use longboat_engine::{GroupShared, ReplicaConfig, Start, StartSpec, Worker};
 use longboat_io::Clock;
@@ -87,7 +87,7 @@ struct Group {
 }
 
 struct Cluster {
-    trio: Trio,
+    three: ThreeHosts,
     link: Arc<Mutex<Link>>,
     groups: Vec<Group>,
     needed: usize,
@@ -96,17 +96,18 @@ struct Cluster {
 
 impl Cluster {
     fn new(groups: u64) -> Self {
-        let mut trio = Trio::down(3, |_| {});
-        trio.engine = |config| (config.step_workers, config.log_cache_bytes_max) = (3, 64 << 10);
-        trio.disks = (1..=3).map(|seed| SimDisk::new(seed, SimDiskConfig::default())).collect();
-        trio.bootstrap();
+        let mut three = ThreeHosts::down(3, |_| {});
+        three.engine = |config| (config.step_workers, config.log_cache_bytes_max) = (3, 64 << 10);
+        three.disks = (1..=3).map(|seed| SimDisk::new(seed, SimDiskConfig::default())).collect();
+        three.bootstrap();
         let members = Arc::new(Membership::from_voters((1..=3).map(|id| (ReplicaId(id), member(id)))));
         let mut start = |group, id| {
             let applied = Arc::new(AtomicUsize::new(0));
-            let config = ReplicaConfig { group: GroupId(group), preferred: Some(ReplicaId(1)), ..Alone::config(id) };
+            let config =
+                ReplicaConfig { group: GroupId(group), preferred: Some(ReplicaId(1)), ..SingleHost::config(id) };
             let (machine, machine_type) = (Count(Arc::clone(&applied)).into_dyn(), std::any::TypeId::of::<Count>());
             let spec = StartSpec { start: Start::Bootstrap(Arc::clone(&members)), config, machine, machine_type };
-            (trio.one(id).host.starter.start(vec![spec]).unwrap().remove(0), applied)
+            (three.one(id).host.starter.start(vec![spec]).unwrap().remove(0), applied)
         };
         let group = |group| {
             let [(leader, _), _, (_, applied)] = [1, 2, 3].map(|id| start(group, id));
@@ -115,8 +116,8 @@ impl Cluster {
         let groups = (100..100 + groups).map(group).collect();
         let link = Arc::new(Mutex::new(Link::default()));
         let shared = Arc::clone(&link);
-        trio.wires.filter(move |frame| shared.lock().send(frame));
-        let mut c = Self { trio, link, groups, needed: 0, millis: 0 };
+        three.wires.filter(move |frame| shared.lock().send(frame));
+        let mut c = Self { three, link, groups, needed: 0, millis: 0 };
         c.until(|c| c.groups.iter().all(|group| group.leader.leader().is_some_and(|(_, id)| id == ReplicaId(1))));
         c.pass(50);
         c
@@ -125,14 +126,14 @@ impl Cluster {
     fn pass(&mut self, millis: usize) {
         for _ in 0..millis {
             self.millis += 1;
-            self.trio.pass(1);
-            for worker in self.trio.hosts.iter_mut().flatten().flat_map(|one| &mut one.host.steps) {
-                worker.run_round(self.trio.clock.now());
+            self.three.pass(1);
+            for worker in self.three.hosts.iter_mut().flatten().flat_map(|one| &mut one.host.steps) {
+                worker.run_round(self.three.clock.now());
             }
             let link = &mut *self.link.lock();
             link.carried = link.accepted.min(link.carried + RATE);
             while link.queue.front().is_some_and(|(end, _)| *end <= link.carried) {
-                self.trio.wires.inject(link.queue.pop_front().unwrap().1);
+                self.three.wires.inject(link.queue.pop_front().unwrap().1);
             }
         }
     }
@@ -173,7 +174,7 @@ impl Cluster {
             self.until(|c| c.has_caught_up(0));
             waits.push(self.link.lock().carried - before);
         }
-        self.trio.check();
+        self.three.check();
         waits.into_iter().skip(1).max().unwrap()
     }
 
@@ -221,7 +222,7 @@ fn catch_up_fills_the_link_without_starving_other_groups() {
 #[test]
 fn only_the_frames_that_the_transport_dropped_are_sent_again() {
     let mut c = Cluster::new(3);
-    c.trio.wires.says_what_is_lost(true);
+    c.three.wires.says_what_is_lost(true);
     c.link.lock().drop_every = 4;
     c.load(30, 64 << 10);
     c.finish(10);
@@ -244,7 +245,7 @@ fn a_replica_that_stops_on_either_host_frees_the_window() {
     for host in [1, 3] {
         let mut c = Cluster::new(2);
         c.load(2, 900 << 10);
-        assert!(c.trio.one(host).host.starter.stop(c.groups.pop().unwrap().leader.group));
+        assert!(c.three.one(host).host.starter.stop(c.groups.pop().unwrap().leader.group));
         c.finish(100 << 10);
     }
 }

@@ -1,12 +1,12 @@
 //! The log API: compaction on request, and paginated reads.
 
-use crate::guards::Led;
+use crate::guards::SoleLeader;
 use longboat_engine::{EntryLimits, LogHold, LogRequest, SnapshotOptions, SnapshotOutcome};
 use longboat_raft::{EntryKind, Index};
 use longboat_rsm::{RequestError, SnapshotRefusal};
 
 /// Asserts that at most `kept` snapshots exist, and that the log has every entry after the oldest.
-pub fn log_goes_on_from_a_snapshot(led: &Led, kept: u32, context: &str) {
+pub fn log_goes_on_from_a_snapshot(led: &SoleLeader, kept: u32, context: &str) {
     let (files, start) = (led.files(), led.start());
     assert!(!files.is_empty() && files.len() <= kept as usize, "{context}: {files:?}");
     assert!(start <= files[0], "{context}: {files:?}, the log begins after {start}");
@@ -14,7 +14,7 @@ pub fn log_goes_on_from_a_snapshot(led: &Led, kept: u32, context: &str) {
 
 #[test]
 fn without_automatic_compaction_the_log_is_compacted_on_request() {
-    let mut led = Led::new(|config| (config.auto_compaction, config.compaction_overhead) = (false, 4));
+    let mut led = SoleLeader::new(|config| (config.auto_compaction, config.compaction_overhead) = (false, 4));
     led.put(0..20);
     assert_eq!(led.log(LogRequest::Info).unwrap().held_by, LogHold::NoSnapshot);
     let index = led.saved();
@@ -34,7 +34,7 @@ fn without_automatic_compaction_the_log_is_compacted_on_request() {
 
 #[test]
 fn entries_are_read_in_parts_within_their_limits() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..50);
     let last = led.applied();
     let (mut next, mut commands, mut parts) = (Index(1), Vec::new(), 0);
@@ -58,7 +58,7 @@ fn entries_are_read_in_parts_within_their_limits() {
 /// The first response may have been lost, or a periodic export may find an idle group unchanged.
 #[test]
 fn repeated_export_succeeds_if_the_existing_one_is_intact() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..3);
     let target = tempfile::tempdir().unwrap();
     let left = target.path().join("snapshot-1-2-1-9.tmp");
@@ -69,7 +69,7 @@ fn repeated_export_succeeds_if_the_existing_one_is_intact() {
     assert!(!left.exists() && of_another.exists(), "only this replica's temporary directory must be deleted");
     assert_eq!(export(), Ok(SnapshotOutcome::Exported { dir: dir.clone(), index }));
     let file = dir.join("snapshot.bin");
-    crate::alone::damage_file(&file);
+    crate::single_host::damage_file(&file);
     let bytes = std::fs::read(&file).unwrap();
     assert!(matches!(export(), Err(RequestError::Snapshot(text)) if text.contains("there already")));
     assert!(std::fs::read(&file).unwrap() == bytes, "an existing export was overwritten");

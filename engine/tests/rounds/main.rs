@@ -3,11 +3,12 @@
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
 mod admission;
-mod alone;
 #[path = "../../../raft/tests/scenarios/anything.rs"]
 mod anything;
+mod corruption;
 mod crashes;
 mod damaged;
+mod disk_list;
 mod drain;
 mod forwards;
 mod full_disk;
@@ -18,7 +19,7 @@ mod hung_saves;
 mod hung_streams;
 mod interleavings;
 mod layers;
-mod life;
+mod lifecycle;
 mod links;
 mod list;
 mod log;
@@ -28,21 +29,19 @@ mod panics;
 mod pipeline;
 mod reads;
 mod replace;
-mod rotten;
 mod save_queue;
-mod shelf;
+mod single_host;
 mod slices;
 mod stalls;
 mod storage;
 mod stores;
 mod strays;
+mod three_hosts;
 mod transfer_limits;
 mod transfers;
-mod trio;
 mod verify;
 mod wire;
 
-use alone::{Alone, GROUP, MILLI, outcome, voters};
 use longboat_engine::mailbox::Command;
 use longboat_engine::{AdminRequest, Changed};
 use longboat_io::Clock;
@@ -51,6 +50,7 @@ use longboat_raft::{
     Term, Time,
 };
 use longboat_rsm::{Pending, RequestError, Stage};
+use single_host::{GROUP, MILLI, SingleHost, outcome, voters};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -58,9 +58,9 @@ use std::time::Duration;
 #[test]
 fn batch_larger_than_the_queue_is_not_retryable() {
     let dir = tempfile::tempdir().expect("a directory");
-    let alone = Alone::open(dir.path());
-    let shared = alone.start_machine(Alone::config(1), voters(1), list::List::default());
-    let limit = Alone::engine().queue_entries_max;
+    let single = SingleHost::open(dir.path());
+    let shared = single.start_machine(SingleHost::config(1), voters(1), list::List::default());
+    let limit = SingleHost::engine().queue_entries_max;
     let propose = |count| shared.enqueue::<list::List>(vec![7; count].into_iter(), Default::default(), Time(u64::MAX));
     let refused = propose(limit + 1).map(|_| ()).expect_err("the batch exceeds the queue limit");
     assert_eq!(refused, RequestError::TooMany { asked: limit + 1, limit });
@@ -71,17 +71,17 @@ fn batch_larger_than_the_queue_is_not_retryable() {
 #[test]
 fn change_waiting_for_a_leader_does_not_spin_the_worker() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut alone = Alone::open(dir.path());
+    let mut single = SingleHost::open(dir.path());
     // The other two voters are unreachable, so no leader is ever elected.
-    let shared = alone.start(1, voters(3)).expect("starts");
-    alone.pass(300);
-    let deadline = alone.clock.now().plus_nanos(500 * MILLI);
+    let shared = single.start(1, voters(3)).expect("starts");
+    single.pass(300);
+    let deadline = single.clock.now().plus_nanos(500 * MILLI);
     let change = ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), store: StoreId::ZERO });
     let pending: Pending<Changed> =
         shared.request(deadline, |reply| AdminRequest::Change(change, reply)).expect("taken");
-    alone.pass(400);
-    assert_eq!(alone.step(), 1);
-    alone.pass(200);
+    single.pass(400);
+    assert_eq!(single.step(), 1);
+    single.pass(200);
     let error = outcome(pending).expect_err("there is no leader");
     assert_eq!(error, RequestError::Timeout { stage: Stage::NoLeader, may_have_applied: false });
 }
@@ -89,13 +89,13 @@ fn change_waiting_for_a_leader_does_not_spin_the_worker() {
 #[test]
 fn a_change_that_waited_is_made_as_soon_as_there_is_a_leader() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut alone = Alone::open(dir.path());
-    let shared = alone.start(1, voters(1)).expect("starts");
-    let deadline = alone.clock.now().plus_nanos(5000 * MILLI);
+    let mut single = SingleHost::open(dir.path());
+    let shared = single.start(1, voters(1)).expect("starts");
+    let deadline = single.clock.now().plus_nanos(5000 * MILLI);
     let change = ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), store: StoreId::ZERO });
     let pending: Pending<Changed> =
         shared.request(deadline, |reply| AdminRequest::Change(change, reply)).expect("taken");
-    alone.pass(500);
+    single.pass(500);
     assert!(outcome(pending).expect("the change is applied").membership.learners.contains(&ReplicaId(4)));
 }
 
@@ -103,32 +103,32 @@ fn a_change_that_waited_is_made_as_soon_as_there_is_a_leader() {
 #[test]
 fn repeated_removal_resolves_with_the_first() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut alone = Alone::open(dir.path());
-    let shared = alone.start(1, voters(1)).expect("starts");
-    alone.pass(300);
-    assert!(alone.host.starter.stop(GROUP));
-    let before = alone.host.starter.remove_data(GROUP).expect("the replica is stopping");
-    let twice = alone.host.starter.remove_data(GROUP).expect("the replica is stopping");
-    alone.pass(2);
-    alone.step();
-    let later = alone.host.starter.remove_data(GROUP).expect("the removal is in progress");
+    let mut single = SingleHost::open(dir.path());
+    let shared = single.start(1, voters(1)).expect("starts");
+    single.pass(300);
+    assert!(single.host.starter.stop(GROUP));
+    let before = single.host.starter.remove_data(GROUP).expect("the replica is stopping");
+    let twice = single.host.starter.remove_data(GROUP).expect("the replica is stopping");
+    single.pass(2);
+    single.step();
+    let later = single.host.starter.remove_data(GROUP).expect("the removal is in progress");
     let later = later.wait_timeout(Duration::ZERO).expect_err("the files are not deleted yet");
-    alone.run_jobs();
+    single.run_jobs();
     for removal in [before, twice, later] {
         outcome(removal).expect("removed");
     }
-    assert!(matches!(alone.host.starter.remove_data(GROUP), Err(RequestError::NotHere(GROUP))));
+    assert!(matches!(single.host.starter.remove_data(GROUP), Err(RequestError::NotHere(GROUP))));
     assert_eq!(Arc::strong_count(&shared), 1, "a reference to the removed replica was leaked");
 }
 
 #[test]
 fn a_follower_is_woken_for_a_disk_only_when_it_has_something_to_apply() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut alone = Alone::open(dir.path());
-    let shared = alone.start(1, voters(3)).expect("starts");
-    alone.step();
-    alone.write();
-    let notifier = Arc::clone(&alone.host.shared.workers[0].notifier);
+    let mut single = SingleHost::open(dir.path());
+    let shared = single.start(1, voters(3)).expect("starts");
+    single.step();
+    single.write();
+    let notifier = Arc::clone(&single.host.shared.workers[0].notifier);
     for (index, commit) in [(1, 0), (2, 2)] {
         let mut chunk = RunBuilder::new();
         chunk.push(EntryKind::Empty, 0, b"");
@@ -137,15 +137,15 @@ fn a_follower_is_woken_for_a_disk_only_when_it_has_something_to_apply() {
         let body = Body::Append { prev, commit: Index(commit), runs };
         let message = Box::new(Message { from: ReplicaId(2), to: ReplicaId(1), term: Term(1), body });
         let from = HostId(2);
-        alone
+        single
             .host
             .shared
             .command(0, Command::Deliver { shared: Arc::clone(&shared), history: shared.history(), from, message });
-        alone.step();
+        single.step();
         notifier.take();
-        alone.write();
+        single.write();
         assert_eq!(notifier.take(), commit > 0, "entry {index}, committed through {commit}");
     }
-    alone.step();
+    single.step();
     assert_eq!(shared.published.commit.load(Ordering::Relaxed), 2);
 }

@@ -1,8 +1,8 @@
 //! The host's log memory limit: a full host accepts proposals again as soon as it can.
 
-use crate::alone::{Alone, MILLI, voters};
-use crate::guards::Led;
+use crate::guards::SoleLeader;
 use crate::list::List;
+use crate::single_host::{MILLI, SingleHost, voters};
 use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, Start, Worker};
 use longboat_io::Clock;
 use longboat_raft::{Body, EntryKind, GroupEpoch, GroupId, Index, LogPos, Origin, ProposeOptions, RunBuilder, Term};
@@ -20,7 +20,7 @@ const ENTRY_BYTES: u64 = 24;
 
 /// Single-voter groups on a host whose log memory limit is below each group's own cache limit.
 struct Crowd {
-    alone: Alone,
+    single: SingleHost,
     groups: Vec<Arc<GroupShared>>,
     _dir: TempDir,
 }
@@ -28,17 +28,17 @@ struct Crowd {
 impl Crowd {
     fn new(groups: u64) -> Self {
         let dir = TempDir::new().unwrap();
-        let config = EngineConfig { log_memory_bytes_max: LOG_MEMORY_BYTES_MAX, ..Alone::engine() };
+        let config = EngineConfig { log_memory_bytes_max: LOG_MEMORY_BYTES_MAX, ..SingleHost::engine() };
         assert!(config.log_cache_bytes_max as u64 > LOG_MEMORY_BYTES_MAX);
-        let mut alone = Alone::open_set(dir.path(), config);
-        let config = |group| ReplicaConfig { group: GroupId(group), ..Alone::config(1) };
-        let groups = (1..=groups).map(|g| alone.start_machine(config(g), voters(1), List::default())).collect();
-        alone.pass(300);
-        Self { alone, groups, _dir: dir }
+        let mut single = SingleHost::open_set(dir.path(), config);
+        let config = |group| ReplicaConfig { group: GroupId(group), ..SingleHost::config(1) };
+        let groups = (1..=groups).map(|g| single.start_machine(config(g), voters(1), List::default())).collect();
+        single.pass(300);
+        Self { single, groups, _dir: dir }
     }
 
     fn propose(&self, group: usize) -> Result<(), RequestError> {
-        let deadline = self.alone.clock.now().plus_nanos(60_000 * MILLI);
+        let deadline = self.single.clock.now().plus_nanos(60_000 * MILLI);
         self.groups[group].enqueue::<List>(vec![7; ENTRIES].into_iter(), ProposeOptions::default(), deadline).map(drop)
     }
 }
@@ -53,8 +53,8 @@ fn many_small_replicas_do_not_exhaust_the_hosts_log_memory() {
             let taken = crowd.propose(group);
             assert_eq!(taken, Ok(()), "refused after {proposed} entries, although all are applied");
             proposed += ENTRIES as u64;
-            crowd.alone.pass(5);
-            most = crowd.alone.host.shared.budgets.memory().bytes().max(most);
+            crowd.single.pass(5);
+            most = crowd.single.host.shared.budgets.memory().bytes().max(most);
         }
     }
     assert_eq!(most, 0, "applied entries are cached although no follower needs them");
@@ -71,41 +71,41 @@ fn refusal_for_memory_makes_the_worker_reclaim_some() {
         taken += 1;
         assert!(taken < 100, "the memory limit was not enforced");
         for _ in 0..2 {
-            crowd.alone.step();
-            crowd.alone.write();
+            crowd.single.step();
+            crowd.single.write();
         }
     }
-    crowd.alone.step();
-    let now = crowd.alone.clock.now();
-    crowd.alone.host.applies[0].run_round(now);
-    let notifier = Arc::clone(&crowd.alone.host.shared.workers[0].notifier);
+    crowd.single.step();
+    let now = crowd.single.clock.now();
+    crowd.single.host.applies[0].run_round(now);
+    let notifier = Arc::clone(&crowd.single.host.shared.workers[0].notifier);
     notifier.take();
     assert_eq!(crowd.propose(0), Err(RequestError::Busy), "the worker has not reclaimed any memory yet");
     assert!(notifier.take(), "the refusal did not wake the worker");
-    crowd.alone.step();
+    crowd.single.step();
     assert_eq!(crowd.propose(0), Ok(()));
 }
 
 fn little_memory() -> EngineConfig {
-    EngineConfig { log_memory_bytes_max: LOG_MEMORY_BYTES_MAX, ..Alone::engine() }
+    EngineConfig { log_memory_bytes_max: LOG_MEMORY_BYTES_MAX, ..SingleHost::engine() }
 }
 
 #[test]
 fn a_long_log_is_not_read_into_memory_at_a_start() {
     let dir = TempDir::new().unwrap();
-    let mut led = Led::on(Alone::open_set(dir.path(), little_memory()), voters(1), |_| {});
+    let mut led = SoleLeader::on(SingleHost::open_set(dir.path(), little_memory()), voters(1), |_| {});
     let values = 6 * LOG_MEMORY_BYTES_MAX / ENTRY_BYTES;
     (0..values).step_by(ENTRIES).for_each(|at| led.put(at..at + ENTRIES as u64));
     let applied = led.applied();
     drop(led);
-    let mut alone = Alone::open_set(dir.path(), little_memory());
-    let shared = alone.start_machine(Alone::config(1), Start::Restart, List::default());
-    alone.step();
-    let held = alone.host.steps[0].replicas().next().expect("the replica is loaded").core.cached_bytes() as u64;
+    let mut single = SingleHost::open_set(dir.path(), little_memory());
+    let shared = single.start_machine(SingleHost::config(1), Start::Restart, List::default());
+    single.step();
+    let held = single.host.steps[0].replicas().next().expect("the replica is loaded").core.cached_bytes() as u64;
     assert!(held < LOG_MEMORY_BYTES_MAX, "{held} bytes");
     for _ in 0..100 {
-        alone.pass(5);
-        alone.run_jobs();
+        single.pass(5);
+        single.run_jobs();
     }
     assert!(
         shared.published.applied.load(Ordering::Relaxed) > applied.0,
@@ -117,23 +117,23 @@ fn a_long_log_is_not_read_into_memory_at_a_start() {
 #[test]
 fn a_follower_that_applies_nothing_leaves_memory_to_others() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open_set(dir.path(), little_memory());
-    alone.start_machine(Alone::config(1), voters(3), List::default());
-    alone.pass(5);
+    let mut single = SingleHost::open_set(dir.path(), little_memory());
+    single.start_machine(SingleHost::config(1), voters(3), List::default());
+    single.pass(5);
     let is_pause = |body: &Body| matches!(body, Body::AppendPaused { .. });
     let paused = (0..200).any(|at| {
         let mut entry = RunBuilder::new();
         entry.push(EntryKind::Command, 0, &[7; 1000]);
         let runs = smallvec![entry.seal(Term(1), Index(at + 1), Origin::default())];
         let prev = if at == 0 { LogPos::ZERO } else { LogPos::new(Term(1), Index(at)) };
-        alone.hear(3, GroupEpoch(1), 3, 1, Body::Append { prev, commit: Index(at), runs });
-        alone.poll();
-        alone.step();
-        alone.write();
-        alone.step();
-        alone.said().iter().any(|message| is_pause(&message.body))
+        single.hear(3, GroupEpoch(1), 3, 1, Body::Append { prev, commit: Index(at), runs });
+        single.poll();
+        single.step();
+        single.write();
+        single.step();
+        single.said().iter().any(|message| is_pause(&message.body))
     });
-    let held = alone.host.shared.budgets.memory().bytes();
+    let held = single.host.shared.budgets.memory().bytes();
     assert!(paused && held < LOG_MEMORY_BYTES_MAX / 2, "{held} bytes");
 }
 
@@ -141,29 +141,29 @@ fn a_follower_that_applies_nothing_leaves_memory_to_others() {
 #[test]
 fn follower_pauses_appends_while_the_journal_is_far_over_its_limit() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open(dir.path());
-    alone.start_machine(Alone::config(1), voters(3), List::default());
-    alone.pass(5);
-    let append = |alone: &mut Alone, index: u64, flooded| {
-        alone.host.shared.budgets.set_journal_pressure(false, flooded);
+    let mut single = SingleHost::open(dir.path());
+    single.start_machine(SingleHost::config(1), voters(3), List::default());
+    single.pass(5);
+    let append = |single: &mut SingleHost, index: u64, flooded| {
+        single.host.shared.budgets.set_journal_pressure(false, flooded);
         let mut entry = RunBuilder::new();
         entry.push(EntryKind::Command, 0, &[7; 8]);
         let runs = smallvec![entry.seal(Term(1), Index(index), Origin::default())];
         let prev = if index == 1 { LogPos::ZERO } else { LogPos::new(Term(1), Index(index - 1)) };
-        alone.hear(3, GroupEpoch(1), 3, 1, Body::Append { prev, commit: Index::ZERO, runs });
-        alone.poll();
-        alone.step();
-        let said = alone.said();
-        alone.write();
-        alone.step();
-        said.into_iter().chain(alone.said()).map(|message| message.body).collect::<Vec<_>>()
+        single.hear(3, GroupEpoch(1), 3, 1, Body::Append { prev, commit: Index::ZERO, runs });
+        single.poll();
+        single.step();
+        let said = single.said();
+        single.write();
+        single.step();
+        said.into_iter().chain(single.said()).map(|message| message.body).collect::<Vec<_>>()
     };
     let accepted = |index| Body::AppendAccepted { matched: Index(index) };
-    assert!(append(&mut alone, 1, false).contains(&accepted(1)));
+    assert!(append(&mut single, 1, false).contains(&accepted(1)));
     // The pressure is sampled once per round, so it affects only the next append.
-    assert!(append(&mut alone, 2, true).contains(&accepted(2)));
-    assert!(append(&mut alone, 3, true).contains(&Body::AppendPaused { matched: Index(2) }));
-    alone.host.shared.budgets.set_journal_pressure(false, false);
-    alone.pass(5);
-    assert!(append(&mut alone, 3, false).contains(&accepted(3)), "appends must resume when the pressure ends");
+    assert!(append(&mut single, 2, true).contains(&accepted(2)));
+    assert!(append(&mut single, 3, true).contains(&Body::AppendPaused { matched: Index(2) }));
+    single.host.shared.budgets.set_journal_pressure(false, false);
+    single.pass(5);
+    assert!(append(&mut single, 3, false).contains(&accepted(3)), "appends must resume when the pressure ends");
 }

@@ -1,7 +1,7 @@
 //! What a newer snapshot supersedes: pending commands, an unfinished recovery, and log that a state machine still
 //! needs.
 
-use crate::trio::Trio;
+use crate::three_hosts::ThreeHosts;
 use longboat_engine::group::queue::Deadlines;
 use longboat_engine::mailbox::{Command, Recovery};
 use longboat_engine::replica::tracker::{Ticket, Tracker};
@@ -38,61 +38,61 @@ fn command_covered_by_a_snapshot_is_not_reported_dropped() {
 /// A follower whose own snapshot is corrupt. It has recorded a newer one from its leader, but has not recovered from it
 /// yet. With `behind`, it also lacks the log up to that snapshot. Returns the cluster, the follower, and the corrupt
 /// snapshot's index.
-fn recovering(behind: bool) -> (Trio, u64, Index) {
-    let mut trio = Trio::down(3, |config| config.auto_compaction = false);
-    trio.in_memory = true;
-    trio.bootstrap();
-    let leader = trio.leader();
+fn recovering(behind: bool) -> (ThreeHosts, u64, Index) {
+    let mut three = ThreeHosts::down(3, |config| config.auto_compaction = false);
+    three.in_memory = true;
+    three.bootstrap();
+    let leader = three.leader();
     let victim = leader % 3 + 1;
-    trio.put_on(leader, 0..10);
-    trio.until_values(victim, 0..10);
-    let own = trio.save(victim).unwrap();
+    three.put_on(leader, 0..10);
+    three.until_values(victim, 0..10);
+    let own = three.save(victim).unwrap();
     if behind {
-        trio.wires.filter(move |frame| (frame.from != HostId(victim) && frame.to != HostId(victim)).then_some(frame));
+        three.wires.filter(move |frame| (frame.from != HostId(victim) && frame.to != HostId(victim)).then_some(frame));
     }
-    trio.put_on(leader, 10..60);
+    three.put_on(leader, 10..60);
     if !behind {
-        trio.until_values(victim, 0..60);
+        three.until_values(victim, 0..60);
     }
-    let newer = trio.save(leader).unwrap();
+    let newer = three.save(leader).unwrap();
     if behind {
-        trio.compact(leader);
+        three.compact(leader);
     }
-    trio.damage_snapshot(victim, own);
-    trio.restart(victim, |storage| storage);
-    trio.wires.open();
-    trio.one(victim).pool_stands = true;
+    three.damage_snapshot(victim, own);
+    three.restart(victim, |storage| storage);
+    three.wires.open();
+    three.one(victim).pool_paused = true;
     for _ in 0..5000 {
-        if trio.recorded(victim) >= newer {
-            return (trio, victim, own);
+        if three.recorded(victim) >= newer {
+            return (three, victim, own);
         }
-        trio.one(victim).jobs.step_all();
-        trio.pass(3);
+        three.one(victim).jobs.step_all();
+        three.pass(3);
     }
     panic!("the follower never received the leader's snapshot");
 }
 
 #[test]
 fn log_is_retained_while_a_recovery_needs_it() {
-    let (mut trio, victim, _) = recovering(false);
-    trio.compact(victim);
-    trio.check();
-    trio.one(victim).pool_stands = false;
-    trio.until_values(victim, 0..60);
-    trio.compact(victim);
-    assert_eq!(trio.start_index(victim), trio.recorded(victim), "the log must be compacted after the recovery");
+    let (mut three, victim, _) = recovering(false);
+    three.compact(victim);
+    three.check();
+    three.one(victim).pool_paused = false;
+    three.until_values(victim, 0..60);
+    three.compact(victim);
+    assert_eq!(three.start_index(victim), three.recorded(victim), "the log must be compacted after the recovery");
 }
 
 #[test]
 fn result_of_a_superseded_recovery_is_ignored() {
-    let (mut trio, victim, own) = recovering(true);
-    let shared = Arc::clone(&trio.one(victim).shared);
-    trio.one(victim).host.shared.workers[0].command(Command::Recovered(Arc::clone(&shared), own, Recovery::Lost));
-    trio.pass(5);
+    let (mut three, victim, own) = recovering(true);
+    let shared = Arc::clone(&three.one(victim).shared);
+    three.one(victim).host.shared.workers[0].command(Command::Recovered(Arc::clone(&shared), own, Recovery::Lost));
+    three.pass(5);
     assert!(
         !shared.published.needs_snapshot.load(Ordering::Relaxed),
         "a stale recovery failure discarded the newer snapshot"
     );
-    trio.one(victim).pool_stands = false;
-    trio.until_values(victim, 0..60);
+    three.one(victim).pool_paused = false;
+    three.until_values(victim, 0..60);
 }

@@ -1,7 +1,7 @@
 //! Panics outside any group's panic boundary, on a thread that runs all workers, and panics in user code other than
 //! `apply`.
 
-use crate::alone::{Alone, Jobs, MILLI, TestClock, outcome, parts, voters};
+use crate::single_host::{Jobs, MILLI, SingleHost, TestClock, outcome, parts, voters};
 use crate::wire::Wire;
 use bytes::{BufMut, BytesMut};
 use longboat_engine::host::threads::{ThreadLayout, Threads};
@@ -75,10 +75,10 @@ impl StateMachine for Brittle {
 #[test]
 fn batch_with_a_command_that_panics_in_encode_queues_nothing() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open(dir.path());
-    let shared = alone.start_machine(Alone::config(1), voters(1), Brittle::default());
-    alone.pass(300);
-    let deadline = alone.clock.now().plus_nanos(60_000 * MILLI);
+    let mut single = SingleHost::open(dir.path());
+    let shared = single.start_machine(SingleHost::config(1), voters(1), Brittle::default());
+    single.pass(300);
+    let deadline = single.clock.now().plus_nanos(60_000 * MILLI);
     let propose = |words: Vec<Word>| {
         let parts = shared.enqueue::<Brittle>(words.into_iter(), ProposeOptions::default(), deadline).unwrap();
         let (completion, slots) = parts.into_iter().next().unwrap();
@@ -91,22 +91,22 @@ fn batch_with_a_command_that_panics_in_encode_queues_nothing() {
         "the failed batch left commands in the inbox"
     );
     let next = propose(vec![Word(2)]);
-    alone.pass(5);
+    single.pass(5);
     assert_eq!(outcome(next), Ok(1), "half of the batch was applied");
     // A consistency check only reads, so its panic must not stop the replica. Otherwise every replica would stop again
     // at each restart.
     let report = shared.enqueue_check(deadline).unwrap();
-    alone.pass(50);
+    single.pass(50);
     assert_eq!((outcome(report).unwrap().hashes.len(), shared.refusal()), (0, None));
     // The state machine's panic on drop must not reach whoever drops the last handle.
-    drop((alone, shared));
+    drop((single, shared));
 }
 
 #[test]
 fn worker_panic_fails_pending_requests() {
     let dir = TempDir::new().unwrap();
     let (clock, jobs) = (Arc::new(TestClock(AtomicU64::new(1000 * MILLI))), Arc::new(Jobs::default()));
-    let (wire, config) = (Arc::new(Wire::default()), Alone::engine());
+    let (wire, config) = (Arc::new(Wire::default()), SingleHost::engine());
     let notifiers = ThreadLayout::Compact.notifiers(&config);
     let parts = parts(Arc::new(RealDisk), dir.path(), KeyValue::Memory, config, (&clock, &jobs, &wire));
     let host = Host::new(parts.expect("opens"), &notifiers);
@@ -114,7 +114,7 @@ fn worker_panic_fails_pending_requests() {
     let threads = Threads::start(host, &notifiers, ThreadLayout::Compact, Arc::clone(&wire) as Arc<_>).unwrap();
     // The group never elects a leader, so the request stays pending.
     let (machine, machine_type) = (Box::new(WitnessMachine), TypeId::of::<WitnessMachine>());
-    let spec = StartSpec { start: voters(3), config: Alone::config(1), machine, machine_type };
+    let spec = StartSpec { start: voters(3), config: SingleHost::config(1), machine, machine_type };
     let group = starter.start(vec![spec]).unwrap().remove(0);
     let change = ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), store: StoreId::ZERO });
     let waits: Pending<Changed> = group.request(Time(u64::MAX), |reply| AdminRequest::Change(change, reply)).unwrap();

@@ -1,10 +1,10 @@
 //! Snapshot requests that are refused or ignored, races with stopping a replica, and joint configurations in snapshots.
 
-use crate::alone::{Alone, GROUP, MILLI, outcome, voters};
-use crate::guards::Led;
+use crate::guards::SoleLeader;
 use crate::list::{List, Open};
+use crate::single_host::{GROUP, MILLI, SingleHost, outcome, voters};
+use crate::three_hosts::ThreeHosts;
 use crate::transfers::led;
-use crate::trio::Trio;
 use longboat_engine::config::UNSYNCED_BYTES_MAX;
 use longboat_engine::mailbox::Command;
 use longboat_engine::{AdminRequest, Changed, EngineConfig, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start};
@@ -24,7 +24,7 @@ use tempfile::TempDir;
 fn a_replica_that_has_applied_nothing_saves_nothing() {
     let dir = TempDir::new().unwrap();
     // The other voters are absent, so there is no leader and nothing is applied.
-    let mut led = Led::on(Alone::open(dir.path()), voters(3), |_| {});
+    let mut led = SoleLeader::on(SingleHost::open(dir.path()), voters(3), |_| {});
     assert_eq!(led.applied(), Index::ZERO);
     let refused = Err(RequestError::SnapshotRefused(SnapshotRefusal::NothingApplied));
     assert_eq!(led.snapshot(SnapshotOptions::default()), refused);
@@ -36,30 +36,30 @@ fn a_replica_that_has_applied_nothing_saves_nothing() {
 /// Simulator seed 13315: the next incarnation pinned an entry that had been compacted from its store.
 #[test]
 fn replica_stopped_during_compaction_restarts_with_the_compacted_log() {
-    let mut trio = Trio::new(0, |_| {});
-    trio.put(0..30);
-    trio.one(1).writer_stands = true;
+    let mut three = ThreeHosts::new(0, |_| {});
+    three.put(0..30);
+    three.one(1).writer_paused = true;
     let options = SnapshotOptions::default().with_compaction_overhead(3);
-    let asked = trio.one(1).shared.enqueue_snapshot(options, Time(u64::MAX)).unwrap();
-    trio.pass(20);
-    let before = trio.start_index(1);
+    let asked = three.one(1).shared.enqueue_snapshot(options, Time(u64::MAX)).unwrap();
+    three.pass(20);
+    let before = three.start_index(1);
     let open = asked.wait_timeout(Duration::ZERO);
     drop(open.expect_err("the snapshot record and the compaction are not durable yet"));
-    assert!(trio.one(1).host.starter.stop(GROUP));
-    trio.pass(1);
-    trio.one(1).writer_stands = false;
-    let now = trio.clock.now();
-    trio.next_life(1, now);
-    trio.pass(300);
-    let (start, index) = (trio.start_index(1), trio.recorded(1));
+    assert!(three.one(1).host.starter.stop(GROUP));
+    three.pass(1);
+    three.one(1).writer_paused = false;
+    let now = three.clock.now();
+    three.restart_replica_at(1, now);
+    three.pass(300);
+    let (start, index) = (three.start_index(1), three.recorded(1));
     assert!(start > before && start.0 == index.0 - 3, "{start} of {index}");
-    trio.put(30..40);
-    trio.until_values(1, 0..40);
+    three.put(30..40);
+    three.until_values(1, 0..40);
 }
 
 #[test]
 fn snapshot_request_sets_log_retention_in_only_one_way() {
-    let mut led = Led::new(|_| {});
+    let mut led = SoleLeader::new(|_| {});
     led.put(0..10);
     let both = SnapshotOptions::default().with_compaction_overhead(1).with_compaction_index(Index(3));
     let refused = led.ask(both).map(drop);
@@ -74,33 +74,33 @@ fn snapshot_request_sets_log_retention_in_only_one_way() {
 #[test]
 fn request_during_another_save_is_ignored() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open(dir.path());
-    let shared = alone.start_machine(Alone::config(1), voters(1), Concurrent(Open::default()));
-    alone.pass(300);
-    let put = |alone: &mut Alone, values: std::ops::Range<u64>| {
+    let mut single = SingleHost::open(dir.path());
+    let shared = single.start_machine(SingleHost::config(1), voters(1), Concurrent(Open::default()));
+    single.pass(300);
+    let put = |single: &mut SingleHost, values: std::ops::Range<u64>| {
         let values: Vec<u64> = values.collect();
-        let deadline = alone.clock.now().plus_nanos(1_000 * MILLI);
+        let deadline = single.clock.now().plus_nanos(1_000 * MILLI);
         shared.enqueue::<Concurrent<Open>>(values.into_iter(), ProposeOptions::default(), deadline).unwrap();
-        alone.pass(5);
+        single.pass(5);
         Index(shared.published.applied.load(Ordering::Relaxed))
     };
     let ask = || shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap();
     // Applies continue during the save, which stays pending because the pool is not stepped.
-    let index = put(&mut alone, 0..10);
+    let index = put(&mut single, 0..10);
     let first = ask();
-    assert!(put(&mut alone, 10..20) > index);
+    assert!(put(&mut single, 10..20) > index);
     let second = ask();
-    alone.pass(5);
+    single.pass(5);
     let early = second.wait_timeout(Duration::ZERO).expect("the second request completes at once");
     assert_eq!(early, Ok(SnapshotOutcome::Ignored));
-    alone.run_jobs();
-    alone.pass(5);
+    single.run_jobs();
+    single.pass(5);
     assert_eq!(outcome(first), Ok(SnapshotOutcome::Saved { index }));
     // The ignored request does not count as a save.
     let third = ask();
-    alone.pass(5);
-    alone.run_jobs();
-    alone.pass(5);
+    single.pass(5);
+    single.run_jobs();
+    single.pass(5);
     assert!(matches!(outcome(third), Ok(SnapshotOutcome::Saved { index: later }) if later > index));
 }
 
@@ -108,22 +108,22 @@ fn request_during_another_save_is_ignored() {
 #[test]
 fn host_closed_during_saves_is_freed() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open(dir.path());
-    let config = |group| ReplicaConfig { group: GroupId(group), ..Alone::config(1) };
+    let mut single = SingleHost::open(dir.path());
+    let config = |group| ReplicaConfig { group: GroupId(group), ..SingleHost::config(1) };
     let groups = [
-        alone.start_machine(config(1), voters(1), Concurrent(Open::default())),
-        alone.start_machine(config(2), voters(1), List::default()),
+        single.start_machine(config(1), voters(1), Concurrent(Open::default())),
+        single.start_machine(config(2), voters(1), List::default()),
     ];
-    alone.pass(300);
+    single.pass(300);
     groups[0].enqueue::<Concurrent<Open>>(std::iter::once(7), ProposeOptions::default(), Time(u64::MAX)).unwrap();
     groups[1].enqueue::<List>(std::iter::once(7), ProposeOptions::default(), Time(u64::MAX)).unwrap();
-    alone.pass(5);
+    single.pass(5);
     let asked = groups.map(|shared| shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap());
-    alone.pass(5);
-    assert_eq!(alone.host.shared.apply[0].in_use().len(), 2);
+    single.pass(5);
+    assert_eq!(single.host.shared.apply[0].in_use().len(), 2);
     // Drop the workers and jobs, as closing the host does.
-    let shared = Arc::clone(&alone.host.shared);
-    drop(alone);
+    let shared = Arc::clone(&single.host.shared);
+    drop(single);
     shared.release_replicas();
     shared.close_mailboxes();
     for asked in asked {
@@ -138,78 +138,78 @@ fn host_closed_during_saves_is_freed() {
 /// leaves the joint configuration with the others.
 #[test]
 fn a_joint_configuration_comes_with_a_snapshot() {
-    let (mut trio, _) = led(1);
+    let (mut three, _) = led(1);
     let member = Member { host: HostId(9), store: StoreId::ZERO };
     let (kind, promotion) = (ChangeKind::AddLearner, Promotion::Never);
     let changes = vec![Change { kind, replica: ReplicaId(9), member, promotion }];
     let enter = ConfigChange { transition: Transition::JointExplicit, changes, after: None };
-    let ask = |trio: &mut Trio, change| -> Pending<Changed> {
-        let deadline = trio.clock.now().plus_nanos(20_000 * MILLI);
-        let shared = Arc::clone(&trio.one(1).shared);
+    let ask = |three: &mut ThreeHosts, change| -> Pending<Changed> {
+        let deadline = three.clock.now().plus_nanos(20_000 * MILLI);
+        let shared = Arc::clone(&three.one(1).shared);
         shared.request(deadline, |reply| AdminRequest::Change(change, reply)).unwrap()
     };
-    let joint = ask(&mut trio, enter);
-    trio.until("a joint configuration", |trio| trio.one(1).shared.membership.lock().is_joint());
+    let joint = ask(&mut three, enter);
+    three.until("a joint configuration", |three| three.one(1).shared.membership.lock().is_joint());
     joint.wait_timeout(Duration::ZERO).expect("resolved").expect("in effect");
-    let index = trio.save(1).unwrap();
-    assert_eq!(trio.start_index(1), index, "the entry that entered the joint configuration must be compacted");
-    trio.join(2);
-    trio.until("an install", |trio| trio.one(2).storage.lock().recovered > 0);
-    let membership = |trio: &mut Trio, id| trio.one(id).shared.membership.lock().clone();
-    let (here, there) = (membership(&mut trio, 2), membership(&mut trio, 1));
+    let index = three.save(1).unwrap();
+    assert_eq!(three.start_index(1), index, "the entry that entered the joint configuration must be compacted");
+    three.join(2);
+    three.until("an install", |three| three.one(2).storage.lock().recovered > 0);
+    let membership = |three: &mut ThreeHosts, id| three.one(id).shared.membership.lock().clone();
+    let (here, there) = (membership(&mut three, 2), membership(&mut three, 1));
     assert!(here.is_joint() && here == there, "{here:?}, {there:?}");
     // The joint configuration survives a restart.
-    trio.restart(2, |storage| storage);
-    assert!(trio.one(2).shared.membership.lock().is_joint());
-    trio.wires.open();
-    let left = ask(&mut trio, ConfigChange::leave_joint());
-    trio.until("the end of the joint configuration", |trio| !trio.one(2).shared.membership.lock().is_joint());
-    trio.pass(50);
+    three.restart(2, |storage| storage);
+    assert!(three.one(2).shared.membership.lock().is_joint());
+    three.wires.open();
+    let left = ask(&mut three, ConfigChange::leave_joint());
+    three.until("the end of the joint configuration", |three| !three.one(2).shared.membership.lock().is_joint());
+    three.pass(50);
     left.wait_timeout(Duration::ZERO).expect("resolved").expect("left");
-    trio.put(300..310);
-    trio.until_values(2, 0..310);
+    three.put(300..310);
+    three.until_values(2, 0..310);
 }
 
 /// Takes the step worker's queued commands, so that the test can requeue them later.
-fn take_commands(alone: &Alone) -> Vec<Command> {
-    alone.host.shared.workers[0].take_commands()
+fn take_commands(single: &SingleHost) -> Vec<Command> {
+    single.host.shared.workers[0].take_commands()
 }
 
-fn requeue(alone: &Alone, commands: Vec<Command>) {
-    commands.into_iter().for_each(|command| alone.host.shared.workers[0].command(command));
+fn requeue(single: &SingleHost, commands: Vec<Command>) {
+    commands.into_iter().for_each(|command| single.host.shared.workers[0].command(command));
 }
 
 /// A replica is registered before its worker loads it, which can take a while when thousands start.
 #[test]
 fn replica_stopped_while_starting_does_not_keep_running() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open(dir.path());
-    alone.start(1, voters(1)).unwrap();
-    let load = take_commands(&alone);
-    assert!(alone.host.starter.stop(GROUP));
-    alone.step();
-    requeue(&alone, load);
-    alone.pass(5);
-    assert!(alone.host.shared.group(GROUP).is_none(), "the replica did not stop");
-    alone.start(1, Start::Restart).unwrap();
+    let mut single = SingleHost::open(dir.path());
+    single.start(1, voters(1)).unwrap();
+    let load = take_commands(&single);
+    assert!(single.host.starter.stop(GROUP));
+    single.step();
+    requeue(&single, load);
+    single.pass(5);
+    assert!(single.host.shared.group(GROUP).is_none(), "the replica did not stop");
+    single.start(1, Start::Restart).unwrap();
 }
 
 #[test]
 fn late_removal_does_not_affect_the_next_incarnation() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open(dir.path());
-    alone.start(1, voters(1)).unwrap();
-    alone.pass(300);
-    assert!(alone.host.starter.stop(GROUP));
-    let stop = take_commands(&alone);
-    let removal = alone.host.starter.remove_data(GROUP).expect("the replica is stopping");
-    let remove = take_commands(&alone);
-    requeue(&alone, stop);
-    alone.pass(5);
-    alone.start(1, Start::Restart).unwrap();
-    alone.pass(5);
-    requeue(&alone, remove);
-    alone.pass(5);
+    let mut single = SingleHost::open(dir.path());
+    single.start(1, voters(1)).unwrap();
+    single.pass(300);
+    assert!(single.host.starter.stop(GROUP));
+    let stop = take_commands(&single);
+    let removal = single.host.starter.remove_data(GROUP).expect("the replica is stopping");
+    let remove = take_commands(&single);
+    requeue(&single, stop);
+    single.pass(5);
+    single.start(1, Start::Restart).unwrap();
+    single.pass(5);
+    requeue(&single, remove);
+    single.pass(5);
     assert_eq!(outcome(removal), Err(RequestError::StillRunning(GROUP)));
 }
 
@@ -217,22 +217,22 @@ fn late_removal_does_not_affect_the_next_incarnation() {
 #[test]
 fn all_workers_are_woken_when_the_unsynced_budget_frees_up() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open_set(dir.path(), EngineConfig { step_workers: 2, ..Alone::engine() });
+    let mut single = SingleHost::open_set(dir.path(), EngineConfig { step_workers: 2, ..SingleHost::engine() });
     let of_the_first = |group: &u64| {
-        let config = ReplicaConfig { group: GroupId(*group), ..Alone::config(1) };
-        let shared = alone.start_machine(config, voters(1), List::default());
+        let config = ReplicaConfig { group: GroupId(*group), ..SingleHost::config(1) };
+        let shared = single.start_machine(config, voters(1), List::default());
         (shared.worker() == 0).then_some(shared)
     };
     let shared = (1..100).find_map(|group| of_the_first(&group)).expect("each worker has some groups");
-    alone.pass(300);
+    single.pass(300);
     shared.enqueue::<List>(std::iter::once(7), ProposeOptions::default(), Time(u64::MAX)).unwrap();
-    alone.step();
-    let host = Arc::clone(&alone.host.shared);
+    single.step();
+    let host = Arc::clone(&single.host.shared);
     assert!(host.budgets.unsynced_bytes() > 0);
     host.budgets.add_unsynced(UNSYNCED_BYTES_MAX - host.budgets.unsynced_bytes());
     host.workers[1].notifier.take();
-    alone.write();
-    alone.step();
+    single.write();
+    single.step();
     assert!(host.workers[1].notifier.take(), "the other worker was not woken");
 }
 
@@ -240,15 +240,15 @@ fn all_workers_are_woken_when_the_unsynced_budget_frees_up() {
 #[test]
 fn replica_accepts_a_new_sender_after_many_unknown_ones() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open(dir.path());
-    alone.start(1, voters(3)).unwrap();
-    alone.pass(5);
+    let mut single = SingleHost::open(dir.path());
+    single.start(1, voters(3)).unwrap();
+    single.pass(5);
     let mut ask = |replica, term, pre| {
         let body = Body::RequestVote { pre, transfer: !pre, last: LogPos::new(Term(5), Index(100)) };
-        alone.hear(3, GroupEpoch(1), replica, term, body);
-        alone.poll();
-        alone.step();
-        alone.host.steps[0].replicas().next().expect("the replica is running").core.term()
+        single.hear(3, GroupEpoch(1), replica, term, body);
+        single.poll();
+        single.step();
+        single.host.steps[0].replicas().next().expect("the replica is running").core.term()
     };
     for unknown in 1000..1400 {
         ask(unknown, 1, true);
@@ -260,24 +260,30 @@ fn replica_accepts_a_new_sender_after_many_unknown_ones() {
 fn reads_complete_when_responses_are_slower_than_heartbeats() {
     const TAKES_MILLIS: u64 = 80;
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open(dir.path());
-    let shared = alone.start_machine(Alone::config(1), voters(3), List::default());
-    alone.pass(5);
-    let deadline = alone.clock.now().plus_nanos(60_000 * MILLI);
+    let mut single = SingleHost::open(dir.path());
+    let shared = single.start_machine(SingleHost::config(1), voters(3), List::default());
+    single.pass(5);
+    let deadline = single.clock.now().plus_nanos(60_000 * MILLI);
     let (completion, slots) = shared.enqueue_reads::<List>(std::iter::once(()), deadline).unwrap();
     let mut read = Some(Pending::new(completion, slots.start));
     let mut answers = VecDeque::new();
     for now in 0..3000 {
         if now % 20 == 0 {
-            alone.hear(3, GroupEpoch(1), 3, 1, Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: false });
+            single.hear(
+                3,
+                GroupEpoch(1),
+                3,
+                1,
+                Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: false },
+            );
         }
         while answers.front().is_some_and(|(at, _)| *at <= now) {
             let (_, context) = answers.pop_front().unwrap();
-            alone.hear(3, GroupEpoch(1), 3, 0, Body::ReadIndexResponse { context, index: Some(Index::ZERO) });
+            single.hear(3, GroupEpoch(1), 3, 0, Body::ReadIndexResponse { context, index: Some(Index::ZERO) });
         }
-        alone.poll();
-        alone.pass(1);
-        for message in alone.said() {
+        single.poll();
+        single.pass(1);
+        for message in single.said() {
             if let Body::ReadIndex { context } = message.body {
                 answers.push_back((now + TAKES_MILLIS, context));
             }

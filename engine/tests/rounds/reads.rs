@@ -1,9 +1,9 @@
 //! Reads behind a backlog of writes, and reads whose responses are lost.
 
-use crate::alone::{Alone, MILLI, voters};
+use crate::disk_list::DiskList;
 use crate::list::List;
-use crate::shelf::Shelf;
-use crate::trio::Trio;
+use crate::single_host::{MILLI, SingleHost, voters};
+use crate::three_hosts::ThreeHosts;
 use longboat_io::Clock;
 use longboat_raft::{Body, GroupEpoch, Index, ProposeOptions};
 use longboat_rsm::{OnDisk, Pending};
@@ -14,28 +14,28 @@ use std::time::Duration;
 #[test]
 fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
     const WRITES: u64 = 4500;
-    let mut trio = Trio::voters();
-    let leader = trio.leader();
-    trio.put_on(leader, 0..1);
+    let mut three = ThreeHosts::voters();
+    let leader = three.leader();
+    three.put_on(leader, 0..1);
     // Drop appends with entries, but deliver heartbeats.
-    trio.wires.filter(|frame| {
+    three.wires.filter(|frame| {
         let is_append = |body: &Body| matches!(body, Body::Append { runs, .. } if !runs.is_empty());
         let has_entries = wire::messages(frame.bytes.clone()).flatten().any(|m| is_append(&m.message.body));
         (!has_entries).then_some(frame)
     });
-    let shared = Arc::clone(&trio.one(leader).shared);
-    let deadline = trio.clock.now().plus_nanos(60_000 * MILLI);
+    let shared = Arc::clone(&three.one(leader).shared);
+    let deadline = three.clock.now().plus_nanos(60_000 * MILLI);
     for value in 0..WRITES {
         // Alternate the options, so that each proposal gets its own chunk.
         let options = ProposeOptions { forward: value % 2 == 0, ..ProposeOptions::default() };
-        shared.enqueue::<OnDisk<Shelf>>([value].into_iter(), options, deadline).expect("the queue has capacity");
+        shared.enqueue::<OnDisk<DiskList>>([value].into_iter(), options, deadline).expect("the queue has capacity");
         if value % 200 == 199 {
-            trio.round();
+            three.round();
         }
     }
-    trio.round();
-    let (completion, slots) = shared.enqueue_reads::<OnDisk<Shelf>>(std::iter::once(()), deadline).expect("taken");
-    trio.pass(50);
+    three.round();
+    let (completion, slots) = shared.enqueue_reads::<OnDisk<DiskList>>(std::iter::once(()), deadline).expect("taken");
+    three.pass(50);
     let read = Pending::new(completion, slots.start).wait_timeout(Duration::ZERO).expect("answered");
     assert_eq!(read, Ok(vec![0]));
 }
@@ -45,21 +45,27 @@ fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
 fn reads_lost_together_are_retried_promptly() {
     const READS: u64 = 6;
     let dir = tempfile::tempdir().unwrap();
-    let mut alone = Alone::open(dir.path());
-    let shared = alone.start_machine(Alone::config(1), voters(3), List::default());
-    alone.pass(5);
-    let deadline = alone.clock.now().plus_nanos(60_000 * MILLI);
+    let mut single = SingleHost::open(dir.path());
+    let shared = single.start_machine(SingleHost::config(1), voters(3), List::default());
+    single.pass(5);
+    let deadline = single.clock.now().plus_nanos(60_000 * MILLI);
     let mut asked = 0;
     for now in 0..400 {
         if now % 20 == 0 {
-            alone.hear(3, GroupEpoch(1), 3, 1, Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: false });
+            single.hear(
+                3,
+                GroupEpoch(1),
+                3,
+                1,
+                Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: false },
+            );
         }
         if (10..10 + READS).contains(&now) {
             drop(shared.enqueue_reads::<List>(std::iter::once(()), deadline).expect("taken"));
         }
-        alone.poll();
-        alone.pass(1);
-        asked += alone.said().iter().filter(|m| matches!(m.body, Body::ReadIndex { .. })).count() as u64;
+        single.poll();
+        single.pass(1);
+        asked += single.said().iter().filter(|m| matches!(m.body, Body::ReadIndex { .. })).count() as u64;
     }
     assert!(asked > 2 * READS, "only {asked} requests for {READS} reads in 16 heartbeat intervals");
 }

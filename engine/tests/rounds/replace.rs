@@ -1,7 +1,7 @@
 //! The guarantees of a replacement once it is reported as complete.
 
-use crate::alone::MILLI;
-use crate::trio::{Trio, member};
+use crate::single_host::MILLI;
+use crate::three_hosts::{ThreeHosts, member};
 use longboat_engine::{AdminRequest, Changed, Replacement, Start};
 use longboat_io::Clock;
 use longboat_raft::{Membership, ReplicaId};
@@ -15,19 +15,19 @@ use std::time::Duration;
 /// Simulator seed 7462.
 #[test]
 fn group_survives_a_host_loss_as_soon_as_a_replacement_completes() {
-    let mut trio = Trio::down(4, |_| {});
+    let mut three = ThreeHosts::down(4, |_| {});
     let all = Arc::new(Membership::from_voters((1..=3).map(|id| (ReplicaId(id), member(id)))));
-    (1..=3).for_each(|id| trio.start(id, Start::Bootstrap(Arc::clone(&all))));
-    let leader = trio.leader();
-    trio.put_on(leader, 0..20);
+    (1..=3).for_each(|id| three.start(id, Start::Bootstrap(Arc::clone(&all))));
+    let leader = three.leader();
+    three.put_on(leader, 0..20);
     let (old, other) = (1 + leader % 3, 1 + (leader + 1) % 3);
-    trio.kill(old);
-    trio.start(4, Start::Join);
-    let (shared, deadline) = (Arc::clone(&trio.one(leader).shared), trio.clock.now().plus_nanos(20_000 * MILLI));
+    three.kill(old);
+    three.start(4, Start::Join);
+    let (shared, deadline) = (Arc::clone(&three.one(leader).shared), three.clock.now().plus_nanos(20_000 * MILLI));
     let what = Replacement { old: ReplicaId(old), new: ReplicaId(4), member: member(4) };
     let mut asked: Pending<Changed> = shared.request(deadline, |reply| AdminRequest::Replace(what, reply)).unwrap();
     let done = loop {
-        trio.pass(1);
+        three.pass(1);
         match asked.wait_timeout(Duration::ZERO) {
             Ok(done) => break done.expect("a majority is up"),
             Err(open) => asked = open,
@@ -35,9 +35,9 @@ fn group_survives_a_host_loss_as_soon_as_a_replacement_completes() {
     };
     assert!(done.membership.removed.contains(&ReplicaId(old)));
     drop(shared);
-    trio.kill(other);
-    trio.restart(leader, |storage| storage);
-    trio.restart(4, |storage| storage);
-    trio.leader();
-    trio.put_on(4, 20..40);
+    three.kill(other);
+    three.restart(leader, |storage| storage);
+    three.restart(4, |storage| storage);
+    three.leader();
+    three.put_on(4, 20..40);
 }

@@ -126,7 +126,7 @@ pub fn parts(
 }
 
 /// A host without running peers.
-pub struct Alone {
+pub struct SingleHost {
     pub host: Host<SharedLog>,
     pub clock: Arc<TestClock>,
     pub wire: Arc<Wire>,
@@ -136,24 +136,24 @@ pub struct Alone {
     pub store: StoreId,
 }
 
-impl Drop for Alone {
+impl Drop for SingleHost {
     /// The jobs and the host refer to each other, so break the cycle.
     fn drop(&mut self) {
         self.jobs.clear();
     }
 }
 
-impl Alone {
+impl SingleHost {
     pub fn open(dir: &Path) -> Self {
         Self::open_on(Arc::new(RealDisk), dir, None).expect("opens")
     }
 
-    /// Like [`Alone::open`], with these settings.
+    /// Like [`SingleHost::open`], with these settings.
     pub fn open_set(dir: &Path, config: EngineConfig) -> Self {
         Self::open_with(Arc::new(RealDisk), dir, None, KeyValue::Memory, config).expect("opens")
     }
 
-    /// Like [`Alone::open`], but returns `None` on failure.
+    /// Like [`SingleHost::open`], but returns `None` on failure.
     pub fn try_open(dir: &Path) -> Option<Self> {
         Self::open_on(Arc::new(RealDisk), dir, None)
     }
@@ -216,7 +216,7 @@ impl Alone {
         self.start_with(Self::config(replica), start)
     }
 
-    /// Like [`Alone::start`], with these settings.
+    /// Like [`SingleHost::start`], with these settings.
     pub fn start_with(&self, config: ReplicaConfig, start: Start) -> Result<Arc<GroupShared>, StartError> {
         let (machine, machine_type) = (Box::new(WitnessMachine), std::any::TypeId::of::<WitnessMachine>());
         let spec = StartSpec { start, config, machine, machine_type };

@@ -1,6 +1,6 @@
 //! Time slices of the apply worker, with state machines that advance the test's clock.
 
-use crate::alone::{Alone, MILLI, TestClock, voters};
+use crate::single_host::{MILLI, SingleHost, TestClock, voters};
 use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, Worker};
 use longboat_io::Clock;
 use longboat_raft::{GroupId, Index, Time};
@@ -62,7 +62,7 @@ impl StateMachine for Timed {
 }
 
 struct Groups {
-    alone: Alone,
+    single: SingleHost,
     groups: Vec<Arc<GroupShared>>,
     _dir: TempDir,
 }
@@ -74,31 +74,31 @@ impl Groups {
             chunk_entries_max: BATCH,
             queue_entries_max: BATCH,
             queue_reads_max: BATCH,
-            ..Alone::engine()
+            ..SingleHost::engine()
         };
-        let mut alone = Alone::open_set(dir.path(), config);
-        let config = |group| ReplicaConfig { group: GroupId(group), ..Alone::config(1) };
-        let start = |group| alone.start_machine(config(group), voters(1), Timed(Arc::clone(&alone.clock), style));
+        let mut single = SingleHost::open_set(dir.path(), config);
+        let config = |group| ReplicaConfig { group: GroupId(group), ..SingleHost::config(1) };
+        let start = |group| single.start_machine(config(group), voters(1), Timed(Arc::clone(&single.clock), style));
         let groups = (1..=count).map(start).collect();
-        alone.pass(300);
-        Self { alone, groups, _dir: dir }
+        single.pass(300);
+        Self { single, groups, _dir: dir }
     }
 
     /// Commits commands and hands them to the apply worker.
     fn commit(&mut self, group: usize, commands: &[u64]) -> PendingBatch<Index> {
         let parts = self.groups[group].enqueue::<Timed>(commands.iter().copied(), Default::default(), Time(u64::MAX));
-        self.alone.step();
-        self.alone.write();
-        self.alone.step();
+        self.single.step();
+        self.single.write();
+        self.single.step();
         PendingBatch::new(parts.unwrap().into_vec())
     }
 
     /// The duration of each apply round in milliseconds, until the worker is idle.
     fn rounds(&mut self) -> impl Iterator<Item = u64> {
         std::iter::from_fn(|| {
-            let start = self.alone.clock.now();
-            let work = self.alone.host.applies[0].run_round(start);
-            work.did.then(|| self.alone.clock.now().nanos_since(start) / MILLI)
+            let start = self.single.clock.now();
+            let work = self.single.host.applies[0].run_round(start);
+            work.did.then(|| self.single.clock.now().nanos_since(start) / MILLI)
         })
     }
 
@@ -138,7 +138,7 @@ fn a_fixed_cost_per_batch_does_not_keep_batches_small() {
 fn a_sliced_read_batch_is_answered_at_one_index() {
     let mut host = Groups::start(1, Style::Iterates);
     let reads = host.groups[0].enqueue_reads::<Timed>([1; BATCH].into_iter(), Time(u64::MAX)).unwrap();
-    host.alone.step();
+    host.single.step();
     let before = host.applied(0);
     drop(host.commit(0, &[0]));
     assert_eq!(host.rounds().take(900).max(), Some(4));

@@ -1,7 +1,7 @@
 //! A stalled state machine call keeps its thread, but blocks no other group. The work of the other threads runs inside
 //! the stalled call, so the tests do not depend on timing.
 
-use crate::alone::{Alone, GROUP, MILLI, voters};
+use crate::single_host::{GROUP, MILLI, SingleHost, voters};
 use longboat_engine::apply::ApplyWorker;
 use longboat_engine::state::stalls::StallWatch;
 use longboat_engine::{GroupShared, HostEvent, ReplicaEvent, SnapshotOptions, SnapshotOutcome, Worker};
@@ -60,7 +60,7 @@ struct Member {
 /// A host whose groups share one apply worker.
 struct Fixture {
     _dir: TempDir,
-    alone: Mutex<Alone>,
+    single: Mutex<SingleHost>,
     members: Vec<Member>,
     watch: Mutex<StallWatch>,
 }
@@ -68,34 +68,34 @@ struct Fixture {
 impl Fixture {
     fn new(groups: u64) -> Arc<Self> {
         let dir = TempDir::new().unwrap();
-        let mut alone = Alone::open(dir.path());
-        alone.host.shared.events.listen();
+        let mut single = SingleHost::open(dir.path());
+        single.host.shared.events.listen();
         let start = |g: u64| {
             let machine = Hooked::default();
             let (values, hook) = (Arc::clone(&machine.values), Arc::clone(&machine.hook));
-            let mut config = Alone::config(1);
+            let mut config = SingleHost::config(1);
             config.group = GroupId(g);
-            Member { shared: alone.start_machine(config, voters(1), machine), values, hook }
+            Member { shared: single.start_machine(config, voters(1), machine), values, hook }
         };
         let members: Vec<_> = (1..=groups).map(start).collect();
-        alone.pass(500);
+        single.pass(500);
         assert!(members.iter().all(|m| m.shared.leader().is_some()), "every group must have a leader");
-        let watch = Mutex::new(StallWatch::new(&alone.host.shared));
-        Arc::new(Self { _dir: dir, alone: Mutex::new(alone), members, watch })
+        let watch = Mutex::new(StallWatch::new(&single.host.shared));
+        Arc::new(Self { _dir: dir, single: Mutex::new(single), members, watch })
     }
 
     /// The host's original apply worker.
     fn first(&self) -> ApplyWorker {
-        let alone = self.alone.lock();
-        ApplyWorker::new(0, Arc::clone(&alone.host.shared), Arc::clone(&alone.host.snapshots))
+        let single = self.single.lock();
+        ApplyWorker::new(0, Arc::clone(&single.host.shared), Arc::clone(&single.host.snapshots))
     }
 
     fn now(&self) -> Time {
-        self.alone.lock().clock.now()
+        self.single.lock().clock.now()
     }
 
     fn later(&self, millis: u64) {
-        self.alone.lock().clock.0.fetch_add(millis * MILLI, Ordering::Relaxed);
+        self.single.lock().clock.0.fetch_add(millis * MILLI, Ordering::Relaxed);
     }
 
     /// Proposes and commits a value in the groups at these positions, without applying it.
@@ -109,12 +109,12 @@ impl Fixture {
     }
 
     fn commit(&self) {
-        let mut alone = self.alone.lock();
+        let mut single = self.single.lock();
         for _ in 0..2 {
-            alone.step();
-            alone.write();
+            single.step();
+            single.write();
         }
-        alone.step();
+        single.step();
     }
 
     fn values(&self, group: usize) -> Vec<u64> {
@@ -143,12 +143,12 @@ impl Fixture {
     }
 
     fn stalled(&self) -> Vec<(GroupId, bool)> {
-        self.alone.lock().host.shared.stalls.list().iter().map(|s| (s.group, s.others_go_on)).collect()
+        self.single.lock().host.shared.stalls.list().iter().map(|s| (s.group, s.others_go_on)).collect()
     }
 
     /// The stall and resume events reported so far.
     fn reported(&self) -> Vec<(GroupId, ReplicaEvent)> {
-        let events = &self.alone.lock().host.shared.events;
+        let events = &self.single.lock().host.shared.events;
         events.close();
         let reported = std::iter::from_fn(|| events.next()).filter_map(|event| match event {
             HostEvent::Replica { group, what, .. } => Some((group, what)),
@@ -173,7 +173,7 @@ fn stalled_call_blocks_only_its_own_group() {
         assert!(fixture.spare().is_none(), "replaced a call before the stall timeout");
         fixture.later(1);
         let mut next = fixture.spare().expect("a spare is available");
-        let in_use = fixture.alone.lock().host.shared.apply[0].in_use();
+        let in_use = fixture.single.lock().host.shared.apply[0].in_use();
         assert!(in_use.iter().any(|u| u.0 == GROUP), "the stalled call must still own its group");
         next.run_round(fixture.now());
         reported.lock().push((fixture.values(0), fixture.values(1), fixture.values(2)));
@@ -291,11 +291,11 @@ fn group_continues_with_a_save_after_its_stalled_call_returns() {
     next.run_round(fixture.now());
     assert_eq!(fixture.values(0), [1], "applied a value during an exclusive save");
     for _ in 0..4 {
-        fixture.alone.lock().run_jobs();
+        fixture.single.lock().run_jobs();
         fixture.commit();
         next.run_round(fixture.now());
     }
-    let saved = crate::alone::outcome(asked);
+    let saved = crate::single_host::outcome(asked);
     assert!(matches!(saved, Ok(SnapshotOutcome::Saved { .. })), "{saved:?}");
     assert_eq!(fixture.values(0), [1, 2]);
     fixture.put(0..2, 3);
@@ -313,8 +313,8 @@ fn replica_restarted_during_a_stall_can_stall_again() {
     let reported = Arc::clone(&seen);
     fixture.hook(0, move |fixture| {
         let mut spare = fixture.spare_after_timeout().expect("a spare is available");
-        assert!(fixture.alone.lock().host.starter.stop(GROUP));
-        fixture.alone.lock().pass(20);
+        assert!(fixture.single.lock().host.starter.stop(GROUP));
+        fixture.single.lock().pass(20);
         let again = Hooked::default();
         let (weak, within) = (Arc::downgrade(fixture), Arc::clone(&reported));
         *again.hook.lock() = Some(Box::new(move || {
@@ -322,8 +322,8 @@ fn replica_restarted_during_a_stall_can_stall_again() {
             drop(fixture.spare_after_timeout().expect("a spare is available"));
             within.lock().push(fixture.stalled().len());
         }));
-        let shared = fixture.alone.lock().start_machine(Alone::config(1), longboat_engine::Start::Restart, again);
-        fixture.alone.lock().pass(500);
+        let shared = fixture.single.lock().start_machine(SingleHost::config(1), longboat_engine::Start::Restart, again);
+        fixture.single.lock().pass(500);
         assert!(shared.leader().is_some());
         spare.run_round(fixture.now());
         reported.lock().push(fixture.stalled().len());

@@ -1,9 +1,9 @@
 //! The storage of on-disk state machines: when it is opened, when it is trusted, and what may be saved from it.
 
-use crate::alone::{Alone, GROUP, MILLI, voters};
-use crate::shelf::{Shelf, Storage};
+use crate::disk_list::{DiskList, Storage};
+use crate::single_host::{GROUP, MILLI, SingleHost, voters};
+use crate::three_hosts::ThreeHosts;
 use crate::transfers::led;
-use crate::trio::Trio;
 use longboat_engine::group::snapshot::{SaveTask, SnapshotRequest};
 use longboat_engine::mailbox::{ApplyItem, ApplyTask, Command};
 use longboat_engine::{GroupShared, ReplicaConfig, SnapshotOptions, Start, StartError, StartSpec, Worker};
@@ -15,162 +15,162 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tempfile::TempDir;
 
-fn start(alone: &Alone, storage: &Storage) -> Result<Arc<GroupShared>, StartError> {
-    let machine = OnDisk(Shelf::on(storage)).into_dyn();
-    let machine_type = std::any::TypeId::of::<OnDisk<Shelf>>();
-    let spec = StartSpec { start: voters(1), config: Alone::config(1), machine, machine_type };
-    Ok(alone.host.starter.start(vec![spec])?.remove(0))
+fn start(single: &SingleHost, storage: &Storage) -> Result<Arc<GroupShared>, StartError> {
+    let machine = OnDisk(DiskList::on(storage)).into_dyn();
+    let machine_type = std::any::TypeId::of::<OnDisk<DiskList>>();
+    let spec = StartSpec { start: voters(1), config: SingleHost::config(1), machine, machine_type };
+    Ok(single.host.starter.start(vec![spec])?.remove(0))
 }
 
 #[test]
 fn storage_that_may_be_in_use_is_not_opened() {
     let dir = TempDir::new().unwrap();
-    let (alone, storage) = (Alone::open(dir.path()), Storage::default());
+    let (single, storage) = (SingleHost::open(dir.path()), Storage::default());
     // A replica stopped by an invariant violation is unregistered at once, but its jobs may still be running.
-    alone.host.shared.registry.quarantine(GROUP, Default::default(), Arc::default());
-    assert!(matches!(start(&alone, &storage), Err(StartError::Quarantined(GROUP))));
+    single.host.shared.registry.quarantine(GROUP, Default::default(), Arc::default());
+    assert!(matches!(start(&single, &storage), Err(StartError::Quarantined(GROUP))));
     assert!(!storage.lock().open, "opened storage that the previous incarnation may be using");
 }
 
 /// Joins together with group 2, so that the replica is recorded even if its storage fails to open.
-fn join_with_another(alone: &Alone, storage: &Storage) {
-    let started = start_with_another(alone, storage, || Start::Join);
+fn join_with_another(single: &SingleHost, storage: &Storage) {
+    let started = start_with_another(single, storage, || Start::Join);
     assert_eq!(started.expect("one of the groups starts").len(), 2);
 }
 
 fn start_with_another(
-    alone: &Alone,
+    single: &SingleHost,
     storage: &Storage,
     start: impl Fn() -> Start,
 ) -> Result<Vec<Arc<GroupShared>>, StartError> {
     let spec = |group, storage: &Storage| StartSpec {
         start: start(),
-        config: ReplicaConfig { group: GroupId(group), ..Alone::config(1) },
-        machine: OnDisk(Shelf::on(storage)).into_dyn(),
-        machine_type: std::any::TypeId::of::<OnDisk<Shelf>>(),
+        config: ReplicaConfig { group: GroupId(group), ..SingleHost::config(1) },
+        machine: OnDisk(DiskList::on(storage)).into_dyn(),
+        machine_type: std::any::TypeId::of::<OnDisk<DiskList>>(),
     };
-    alone.host.starter.start(vec![spec(GROUP.0, storage), spec(2, &Storage::default())])
+    single.host.starter.start(vec![spec(GROUP.0, storage), spec(2, &Storage::default())])
 }
 
 #[test]
 fn storage_that_can_not_be_opened_when_its_replica_joins_is_not_trusted_later() {
     let dir = TempDir::new().unwrap();
-    let (mut alone, storage) = (Alone::open(dir.path()), Storage::default());
+    let (mut single, storage) = (SingleHost::open(dir.path()), Storage::default());
     // An earlier replica with an unknown history is still using the storage.
     (storage.lock().open, storage.lock().applied) = (true, 50);
-    join_with_another(&alone, &storage);
-    alone.listen(5);
+    join_with_another(&single, &storage);
+    single.listen(5);
     storage.lock().open = false;
-    let machine = OnDisk(Shelf::on(&storage));
-    let shared = alone.start_machine(Alone::config(1), Start::Restart, machine);
+    let machine = OnDisk(DiskList::on(&storage));
+    let shared = single.start_machine(SingleHost::config(1), Start::Restart, machine);
     assert!(shared.machine.is_lost(), "the replica must wait for its leader's state");
 }
 
 #[test]
 fn a_new_group_does_not_begin_on_storage_that_can_not_be_opened() {
     let dir = TempDir::new().unwrap();
-    let (alone, storage) = (Alone::open(dir.path()), Storage::default());
+    let (single, storage) = (SingleHost::open(dir.path()), Storage::default());
     // The storage holds an earlier group's commands, and that group's replica is still using it.
     (storage.lock().open, storage.lock().applied) = (true, 50);
-    let refused = start_with_another(&alone, &storage, || voters(1));
+    let refused = start_with_another(&single, &storage, || voters(1));
     let refused = refused.map(|_| ()).expect_err("the group would later skip its first 50 commands");
     assert!(matches!(&refused, StartError::Machine { group: GROUP, .. }), "{refused}");
-    assert!(alone.host.shared.group(GroupId(2)).is_none(), "either all groups must start or none");
+    assert!(single.host.shared.group(GroupId(2)).is_none(), "either all groups must start or none");
     (storage.lock().open, storage.lock().applied) = (false, 0);
-    start_with_another(&alone, &storage, || voters(1)).expect("nothing was recorded, and its storage is empty");
+    start_with_another(&single, &storage, || voters(1)).expect("nothing was recorded, and its storage is empty");
 }
 
 #[test]
 fn a_new_group_does_not_begin_on_storage_that_has_commands() {
     let dir = TempDir::new().unwrap();
-    let (alone, storage) = (Alone::open(dir.path()), Storage::default());
+    let (single, storage) = (SingleHost::open(dir.path()), Storage::default());
     storage.lock().applied = 50;
-    let refused = start(&alone, &storage).expect_err("the group's first 50 commands would be skipped");
+    let refused = start(&single, &storage).expect_err("the group's first 50 commands would be skipped");
     assert!(matches!(&refused, StartError::Machine { group: GROUP, .. }), "{refused}");
     (storage.lock().open, storage.lock().applied) = (false, 0);
-    start(&alone, &storage).expect("nothing was recorded, and its storage is empty");
+    start(&single, &storage).expect("nothing was recorded, and its storage is empty");
 }
 
 #[test]
 fn a_replica_whose_storage_took_too_long_to_open_is_not_started() {
     let dir = TempDir::new().unwrap();
-    let (alone, storage) = (Alone::open(dir.path()), Storage::default());
-    let shared = Arc::clone(&alone.host.shared);
+    let (single, storage) = (SingleHost::open(dir.path()), Storage::default());
+    let shared = Arc::clone(&single.host.shared);
     storage.lock().when_opened = Some(Box::new(move || shared.health.begin_closing()));
-    assert!(matches!(start(&alone, &storage), Err(StartError::Closed(_))));
+    assert!(matches!(start(&single, &storage), Err(StartError::Closed(_))));
     assert!(storage.lock().told_to_stop, "the state machine's open was not signalled to stop");
-    assert!(alone.host.shared.group(GROUP).is_none(), "a replica started on a closed host");
+    assert!(single.host.shared.group(GROUP).is_none(), "a replica started on a closed host");
 }
 
 /// A follower that has applied 0..305, restarted in isolation with `by` more commands in its storage than in its log.
-fn ahead(by: u64) -> (Trio, Index) {
-    let (mut trio, _) = led(1);
-    trio.join(2);
-    trio.until_values(2, 0..300);
+fn ahead(by: u64) -> (ThreeHosts, Index) {
+    let (mut three, _) = led(1);
+    three.join(2);
+    three.until_values(2, 0..300);
     // The leader sends the commit index to a forwarding host at once, so it is persisted with the entries.
-    trio.put_on(2, 300..305);
-    trio.until_values(2, 0..305);
-    trio.wires.filter(|_| None);
-    let applied = Index(trio.one(2).shared.published.applied.load(Ordering::Relaxed));
-    trio.restart(2, |storage| {
+    three.put_on(2, 300..305);
+    three.until_values(2, 0..305);
+    three.wires.filter(|_| None);
+    let applied = Index(three.one(2).shared.published.applied.load(Ordering::Relaxed));
+    three.restart(2, |storage| {
         let mut stored = storage.lock();
         stored.values.extend(305..305 + by);
         stored.applied = applied.0 + by;
         drop(stored);
         storage
     });
-    trio.pass(20);
-    (trio, applied)
+    three.pass(20);
+    (three, applied)
 }
 
 #[test]
 fn storage_that_is_ahead_of_the_log_is_not_exported() {
-    let (mut trio, _) = ahead(50);
+    let (mut three, _) = ahead(50);
     let target = TempDir::new().unwrap();
     let options = SnapshotOptions::export_to(target.path());
-    let asked = trio.one(2).shared.enqueue_snapshot(options, Time(u64::MAX)).unwrap();
-    trio.pass(100);
+    let asked = three.one(2).shared.enqueue_snapshot(options, Time(u64::MAX)).unwrap();
+    three.pass(100);
     let outcome = asked.wait_timeout(Duration::ZERO).expect("resolved");
     assert!(matches!(&outcome, Err(RequestError::Snapshot(text)) if text.contains("ahead")), "{outcome:?}");
 }
 
 #[test]
 fn snapshot_needs_no_later_command() {
-    let (mut trio, applied) = ahead(50);
-    assert_eq!(trio.save(2), Ok(applied));
+    let (mut three, applied) = ahead(50);
+    assert_eq!(three.save(2), Ok(applied));
     // A power loss drops the unsynced commands, all of which are after the snapshot.
-    trio.restart(2, |storage| {
+    three.restart(2, |storage| {
         let mut stored = storage.lock();
         stored.values.truncate(305);
         stored.applied = applied.0;
         drop(stored);
         storage
     });
-    trio.pass(20);
+    three.pass(20);
     assert!(
-        !trio.one(2).shared.published.needs_snapshot.load(Ordering::Relaxed),
+        !three.one(2).shared.published.needs_snapshot.load(Ordering::Relaxed),
         "requested a snapshot although nothing it needs was lost"
     );
 }
 
 /// An isolated follower that has lost its storage. Its log is compacted through the returned index.
-fn lost() -> (Trio, Index) {
-    let (mut trio, _) = led(1);
-    trio.join(2);
-    trio.until_values(2, 0..300);
-    trio.put(300..305);
-    trio.until_values(2, 0..305);
-    let index = trio.save(2).unwrap();
-    trio.wires.filter(|_| None);
-    trio.restart(2, |_| Storage::default());
-    trio.pass(20);
-    (trio, index)
+fn lost() -> (ThreeHosts, Index) {
+    let (mut three, _) = led(1);
+    three.join(2);
+    three.until_values(2, 0..300);
+    three.put(300..305);
+    three.until_values(2, 0..305);
+    let index = three.save(2).unwrap();
+    three.wires.filter(|_| None);
+    three.restart(2, |_| Storage::default());
+    three.pass(20);
+    (three, index)
 }
 
 #[test]
 fn a_snapshot_without_files_brings_no_state_back() {
-    let (mut trio, index) = lost();
-    let shared = Arc::clone(&trio.one(2).shared);
+    let (mut three, index) = lost();
+    let shared = Arc::clone(&three.one(2).shared);
     let term = Term(shared.published.term.load(Ordering::Relaxed));
     // The transfer was declined as redundant before the state was lost, but its Raft message arrives afterwards.
     let membership = Membership::clone(&shared.membership.lock());
@@ -180,47 +180,47 @@ fn a_snapshot_without_files_brings_no_state_back() {
     let watched = Arc::clone(&shared);
     let installed = || watched.published.counters.installed.load(Ordering::Relaxed);
     let before = installed();
-    trio.one(2).host.shared.workers[0].command(Command::Deliver {
+    three.one(2).host.shared.workers[0].command(Command::Deliver {
         history: shared.history(),
         shared,
         from: HostId(1),
         message,
     });
-    trio.pass(50);
+    three.pass(50);
     assert_eq!(installed(), before, "installed a snapshot that has no files");
-    trio.check();
-    trio.wires.open();
-    trio.until_values(2, 0..305);
+    three.check();
+    three.wires.open();
+    three.until_values(2, 0..305);
 }
 
 #[test]
 fn wait_applied_does_not_resolve_on_lost_state() {
-    let (mut trio, index) = lost();
-    let deadline = trio.clock.now().plus_nanos(60_000 * MILLI);
-    let waits = trio.one(2).shared.enqueue_wait(index, deadline).unwrap();
-    trio.pass(50);
+    let (mut three, index) = lost();
+    let deadline = three.clock.now().plus_nanos(60_000 * MILLI);
+    let waits = three.one(2).shared.enqueue_wait(index, deadline).unwrap();
+    three.pass(50);
     let waits = waits.wait_timeout(Duration::ZERO).expect_err("the replica has applied nothing");
-    trio.wires.open();
-    trio.until_values(2, 0..305);
-    trio.pass(20);
+    three.wires.open();
+    three.until_values(2, 0..305);
+    three.pass(20);
     assert!(waits.wait_timeout(Duration::ZERO).expect("resolved").expect("reached") >= index);
 }
 
 #[test]
 fn an_assertion_in_an_apply_worker_stops_one_replica() {
     let dir = TempDir::new().unwrap();
-    let (mut alone, storage) = (Alone::open(dir.path()), Storage::default());
-    let shared = start(&alone, &storage).expect("starts");
-    alone.pass(300);
+    let (mut single, storage) = (SingleHost::open(dir.path()), Storage::default());
+    let shared = start(&single, &storage).expect("starts");
+    single.pass(300);
     assert_eq!(shared.leader().map(|l| l.1), Some(ReplicaId(1)));
     // Queue a save whose index differs from the state machine's applied index.
     let meta = SnapshotMeta { pos: LogPos::new(Term(1), Index(999)), membership: Default::default() };
     let request = SnapshotRequest::periodic(&shared);
     let save = Box::new(SaveTask { meta, previous: Index::ZERO, request });
     let task = ApplyTask { shared: Arc::clone(&shared), items: [ApplyItem::Save(save)].into() };
-    alone.host.shared.apply[0].push(&mut vec![task]);
-    alone.host.applies[0].run_round(alone.clock.now());
-    alone.pass(10);
+    single.host.shared.apply[0].push(&mut vec![task]);
+    single.host.applies[0].run_round(single.clock.now());
+    single.pass(10);
     assert!(matches!(shared.refusal(), Some(RequestError::MachineFailed { .. })), "{:?}", shared.refusal());
-    assert!(alone.host.shared.group(GROUP).is_none(), "the replica must stop cleanly");
+    assert!(single.host.shared.group(GROUP).is_none(), "the replica must stop cleanly");
 }

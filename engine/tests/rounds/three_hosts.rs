@@ -1,8 +1,8 @@
 //! Several hosts that the test drives. It can drop, hold, modify and replay their frames.
 
-use crate::alone::{Alone, GROUP, Jobs, MILLI, TestClock, damage_file};
+use crate::disk_list::{DiskList, Storage};
 use crate::list::List;
-use crate::shelf::{Shelf, Storage};
+use crate::single_host::{GROUP, Jobs, MILLI, SingleHost, TestClock, damage_file};
 use bytes::{Bytes, BytesMut};
 use longboat_engine::{
     AdminRequest, Changed, Compacted, EngineConfig, GroupShared, Host, HostParts, Incarnations, LogRequest, Notifiers,
@@ -118,9 +118,9 @@ pub struct One {
     pub shared: Arc<GroupShared>,
     pub storage: Storage,
     /// Pauses the log writer.
-    pub writer_stands: bool,
+    pub writer_paused: bool,
     /// Pauses the snapshot pool.
-    pub pool_stands: bool,
+    pub pool_paused: bool,
 }
 
 /// Runs the log writer until it is idle, completing its writes if the disk is simulated.
@@ -136,7 +136,7 @@ pub fn write(one: &mut One, disk: Option<&SimDisk>, now: Time) {
 }
 
 /// Hosts that share one group, by default with an on-disk state machine.
-pub struct Trio {
+pub struct ThreeHosts {
     pub clock: Arc<TestClock>,
     pub wires: Arc<Wires>,
     /// The hosts by position; `None` if not running.
@@ -144,7 +144,7 @@ pub struct Trio {
     pub change: fn(&mut ReplicaConfig),
     /// The hosts' disks, if they are simulated.
     pub disks: Vec<SimDisk>,
-    /// Use an in-memory [`List`] as the state machine instead of a [`Shelf`].
+    /// Use an in-memory [`List`] as the state machine instead of a [`DiskList`].
     pub in_memory: bool,
     /// Adjusts each host's settings.
     pub engine: fn(&mut EngineConfig),
@@ -156,12 +156,12 @@ pub fn member(host: u64) -> Member {
     Member { host: HostId(host), store: StoreId::ZERO }
 }
 
-impl Trio {
+impl ThreeHosts {
     /// The first host leads. The others are learners that have not started yet.
     pub fn new(others: u64, change: fn(&mut ReplicaConfig)) -> Self {
-        let mut trio = Self::down(others + 1, change);
-        trio.begin();
-        trio
+        let mut three = Self::down(others + 1, change);
+        three.begin();
+        three
     }
 
     /// Starts the first host as the only voter, and adds the others as learners.
@@ -176,9 +176,9 @@ impl Trio {
 
     /// Three hosts, each with a voter.
     pub fn voters() -> Self {
-        let mut trio = Self::down(3, |_| {});
-        trio.bootstrap();
-        trio
+        let mut three = Self::down(3, |_| {});
+        three.bootstrap();
+        three
     }
 
     /// A cluster of `count` hosts, none of which has started.
@@ -201,13 +201,13 @@ impl Trio {
 
     /// Waits until all running hosts agree on a running leader, and returns its host.
     pub fn leader(&mut self) -> u64 {
-        let agreed = |trio: &Self| {
-            let mut up = trio.hosts.iter().flatten().map(|one| one.shared.leader());
+        let agreed = |three: &Self| {
+            let mut up = three.hosts.iter().flatten().map(|one| one.shared.leader());
             let first = up.next().flatten()?;
-            let is_up = trio.hosts[first.1.0 as usize - 1].is_some();
+            let is_up = three.hosts[first.1.0 as usize - 1].is_some();
             (is_up && up.all(|leader| leader == Some(first))).then_some(first.1.0)
         };
-        self.until("a leader", |trio| agreed(trio).is_some());
+        self.until("a leader", |three| agreed(three).is_some());
         agreed(self).expect("just found")
     }
 
@@ -265,7 +265,7 @@ impl Trio {
             snapshot_sends_max: 4,
             log_cache_bytes_max: if self.short { 0 } else { 1 << 20 },
             incarnation: self.clock.now().0,
-            ..Alone::engine()
+            ..SingleHost::engine()
         };
         (self.engine)(&mut config);
         let jobs = Arc::new(Jobs::default());
@@ -284,22 +284,22 @@ impl Trio {
         };
         let host = Host::new(parts, &notifiers);
         let shared = host.starter.start(vec![self.spec(id, start, &storage)]).expect("starts").remove(0);
-        let one = One { host, jobs, dir, shared, storage, writer_stands: false, pool_stands: false };
+        let one = One { host, jobs, dir, shared, storage, writer_paused: false, pool_paused: false };
         self.hosts[id as usize - 1] = Some(one);
     }
 
     fn spec(&self, id: u64, start: Start, storage: &Storage) -> StartSpec {
-        let mut config = Alone::config(id);
+        let mut config = SingleHost::config(id);
         (self.change)(&mut config);
         let (machine, machine_type) = match self.in_memory {
             true => (List::default().into_dyn(), std::any::TypeId::of::<List>()),
-            false => (OnDisk(Shelf::on(storage)).into_dyn(), std::any::TypeId::of::<OnDisk<Shelf>>()),
+            false => (OnDisk(DiskList::on(storage)).into_dyn(), std::any::TypeId::of::<OnDisk<DiskList>>()),
         };
         StartSpec { start, config, machine, machine_type }
     }
 
     /// Stops the replica on host `id`, and restarts it with the clock temporarily set to `at`.
-    pub fn next_life(&mut self, id: u64, at: Time) {
+    pub fn restart_replica_at(&mut self, id: u64, at: Time) {
         let storage = Arc::clone(&self.one(id).storage);
         assert!(self.one(id).host.starter.stop(GROUP));
         (0..ROUNDS_MAX).find(|_| {
@@ -347,12 +347,12 @@ impl Trio {
             let Some(one) = one else { continue };
             one.host.poller.run_round(now);
             one.host.steps[0].run_round(now);
-            if !one.writer_stands {
+            if !one.writer_paused {
                 write(one, self.disks.get(at), now);
             }
             one.host.steps[0].run_round(now);
             one.host.applies[0].run_round(now);
-            if !one.pool_stands {
+            if !one.pool_paused {
                 one.jobs.step_all();
             }
         }
@@ -405,10 +405,10 @@ impl Trio {
             let each = values.iter().copied();
             let taken = match self.in_memory {
                 true => shared.enqueue::<List>(each, options, deadline),
-                false => shared.enqueue::<OnDisk<Shelf>>(each, options, deadline),
+                false => shared.enqueue::<OnDisk<DiskList>>(each, options, deadline),
             };
             taken.unwrap();
-            self.until("applied values", |trio| trio.state(id).last() == Some(&last));
+            self.until("applied values", |three| three.state(id).last() == Some(&last));
         }
     }
 
@@ -455,7 +455,7 @@ impl Trio {
     /// Waits until a host has these values.
     pub fn until_values(&mut self, id: u64, values: std::ops::Range<u64>) {
         let values: Vec<u64> = values.collect();
-        self.until("equal values", |trio| trio.state(id) == values);
+        self.until("equal values", |three| three.state(id) == values);
         self.check();
     }
 

@@ -1,9 +1,9 @@
 //! Snapshot transfers over links of finite speed, and onto disks of finite size.
 
-use crate::alone::{Alone, MILLI};
 use crate::list::List;
+use crate::single_host::{MILLI, SingleHost};
+use crate::three_hosts::{Frame, ThreeHosts};
 use crate::transfers::{decoded, hold_chunks, led};
-use crate::trio::{Frame, Trio};
 use longboat_engine::{ReplicaConfig, Start, StartSpec};
 use longboat_io::Clock;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
@@ -28,23 +28,23 @@ struct Traffic {
 
 /// Sends a state of `values` times 4 KiB over a link with a round trip of 150 simulated milliseconds.
 fn transfer(values: u64, bytes_per_s: u64, is_released_receiver: bool) -> Traffic {
-    let mut trio = Trio::new(1, |_| {});
-    trio.put(0..values);
-    trio.save(1).unwrap();
+    let mut three = ThreeHosts::new(1, |_| {});
+    three.put(0..values);
+    three.save(1).unwrap();
     let taken = Arc::new(Mutex::new(Vec::new()));
     let takes = Arc::clone(&taken);
-    trio.wires.filter(move |frame| {
+    three.wires.filter(move |frame| {
         if frame.lane != Lane::Snapshot {
             return Some(frame);
         }
         takes.lock().push(frame);
         None
     });
-    trio.join(2);
+    three.join(2);
     let (mut chunks, mut statuses) = (VecDeque::<(u64, Frame)>::new(), VecDeque::<(u64, Frame)>::new());
     let (mut traffic, mut busy_until) = (Traffic::default(), 0);
-    trio.until("a recovery", |trio| {
-        let now = trio.clock.now().0;
+    three.until("a recovery", |three| {
+        let now = three.clock.now().0;
         for frame in taken.lock().drain(..) {
             let Some(chunk) = decoded(&frame) else {
                 statuses.push_back((now + 75 * MILLI, frame));
@@ -57,7 +57,7 @@ fn transfer(values: u64, bytes_per_s: u64, is_released_receiver: bool) -> Traffi
             chunks.push_back((busy_until + 75 * MILLI, frame));
         }
         while chunks.front().is_some_and(|(at, _)| *at <= now) {
-            trio.wires.inject(chunks.pop_front().unwrap().1);
+            three.wires.inject(chunks.pop_front().unwrap().1);
         }
         while statuses.front().is_some_and(|(at, _)| *at <= now) {
             let frame = statuses.pop_front().unwrap().1;
@@ -66,11 +66,11 @@ fn transfer(values: u64, bytes_per_s: u64, is_released_receiver: bool) -> Traffi
             if is_released_receiver {
                 bytes[3..8].fill(0);
             }
-            trio.wires.inject(Frame { bytes: bytes.into(), ..frame });
+            three.wires.inject(Frame { bytes: bytes.into(), ..frame });
         }
-        trio.one(2).storage.lock().recovered == 1
+        three.one(2).storage.lock().recovered == 1
     });
-    trio.until_values(2, 0..values);
+    three.until_values(2, 0..values);
     assert_eq!(traffic.sent, traffic.size, "chunks were repeated");
     traffic
 }
@@ -97,47 +97,47 @@ fn a_slow_link_carries_no_chunk_twice() {
 
 #[test]
 fn a_lost_final_response_is_requested_again() {
-    let (mut trio, _) = led(1);
+    let (mut three, _) = led(1);
     let responses = Arc::new(Mutex::new(0));
     let counts = Arc::clone(&responses);
-    trio.wires.filter(move |frame| match SnapshotFrame::decode(frame.bytes.clone()) {
+    three.wires.filter(move |frame| match SnapshotFrame::decode(frame.bytes.clone()) {
         Ok(SnapshotFrame::Status(status)) if status.outcome == ChunkOutcome::Done => {
             *counts.lock() += 1;
             None
         }
         _ => Some(frame),
     });
-    trio.join(2);
-    trio.until("a second final response", |_| *responses.lock() == 2);
+    three.join(2);
+    three.until("a second final response", |_| *responses.lock() == 2);
 }
 
 /// Host 2 is cut off and needs a snapshot of over 2 MiB. It has 1 MiB of space beyond its reserve.
-fn short_of_space() -> Trio {
-    let mut trio = Trio::down(2, |_| {});
-    trio.engine = |config| (config.disk_reserve_bytes, config.snapshot_receives_max) = (MIB, 8);
-    trio.disks = (0..2).map(|seed| SimDisk::new(seed, SimDiskConfig::default())).collect();
-    trio.disks.iter().for_each(|disk| disk.process().create_dir_all(Path::new("/data")).unwrap());
-    trio.begin();
-    trio.put(0..600);
-    trio.save(1).unwrap();
-    trio.wires.filter(|_| None);
-    trio.join(2);
-    trio.pass(200);
-    trio.disks[1].fill_to(2 * MIB);
-    trio
+fn short_of_space() -> ThreeHosts {
+    let mut three = ThreeHosts::down(2, |_| {});
+    three.engine = |config| (config.disk_reserve_bytes, config.snapshot_receives_max) = (MIB, 8);
+    three.disks = (0..2).map(|seed| SimDisk::new(seed, SimDiskConfig::default())).collect();
+    three.disks.iter().for_each(|disk| disk.process().create_dir_all(Path::new("/data")).unwrap());
+    three.begin();
+    three.put(0..600);
+    three.save(1).unwrap();
+    three.wires.filter(|_| None);
+    three.join(2);
+    three.pass(200);
+    three.disks[1].fill_to(2 * MIB);
+    three
 }
 
 #[test]
 fn snapshots_of_known_size_are_admitted_only_if_they_fit_together() {
-    let mut trio = short_of_space();
-    let held = hold_chunks(&trio, 0);
-    trio.until("a chunk", |_| !held.lock().is_empty());
+    let mut three = short_of_space();
+    let held = hold_chunks(&three, 0);
+    three.until("a chunk", |_| !held.lock().is_empty());
     let first = decoded(&held.lock()[0]).unwrap();
-    let host = &trio.one(2).host;
+    let host = &three.one(2).host;
     for (id, total, is_admitted) in [(101, MIB, false), (102, MIB / 2, true), (103, MIB / 2, false), (104, 1000, true)]
     {
         let group = GroupId(id);
-        let config = ReplicaConfig { group, ..Alone::config(2) };
+        let config = ReplicaConfig { group, ..SingleHost::config(2) };
         let (machine, machine_type) = (List::default().into_dyn(), std::any::TypeId::of::<List>());
         host.starter.start(vec![StartSpec { start: Start::Join, config, machine, machine_type }]).unwrap();
         let chunk = Chunk { group, total, stream_id: id, ..first.clone() };
@@ -148,14 +148,14 @@ fn snapshots_of_known_size_are_admitted_only_if_they_fit_together() {
 
 #[test]
 fn a_stream_larger_than_the_free_space_spares_the_reserve_and_backs_off() {
-    let mut trio = short_of_space();
-    trio.wires.open();
+    let mut three = short_of_space();
+    three.wires.open();
     for _ in 0..5000 {
-        trio.pass(1);
-        let free = trio.one(2).host.snapshots.store().free_bytes().unwrap();
+        three.pass(1);
+        let free = three.one(2).host.snapshots.store().free_bytes().unwrap();
         assert!(free >= MIB, "{free} bytes are free, so other groups' proposals are refused");
     }
-    assert_eq!(trio.one(1).storage.lock().views, 3, "attempts after 0, 1 and 3 seconds");
-    trio.disks[1].lift_limits();
-    trio.until_values(2, 0..600);
+    assert_eq!(three.one(1).storage.lock().views, 3, "attempts after 0, 1 and 3 seconds");
+    three.disks[1].lift_limits();
+    three.until_values(2, 0..600);
 }

@@ -1,8 +1,8 @@
 //! Consistency checks: comparing replicas at one index, and reporting the members that were not compared.
 
-use crate::alone::{Alone, MILLI, outcome, voters};
-use crate::shelf::{Shelf, hash_of};
-use crate::trio::{Frame, Trio};
+use crate::disk_list::{DiskList, hash_of};
+use crate::single_host::{MILLI, SingleHost, outcome, voters};
+use crate::three_hosts::{Frame, ThreeHosts};
 use bytes::Bytes;
 use longboat_engine::{NotCompared, ReplicaConfig, Verdict};
 use longboat_io::Clock;
@@ -16,20 +16,20 @@ use std::time::Duration;
 const ALL: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 
 /// Starts a consistency check on host `id`, with this timeout.
-fn compare(trio: &mut Trio, id: u64, millis: u64) -> Pending<Verdict> {
-    let deadline = trio.clock.now().plus_nanos(millis * MILLI);
-    trio.one(id).shared.enqueue_check(deadline).expect("taken")
+fn compare(three: &mut ThreeHosts, id: u64, millis: u64) -> Pending<Verdict> {
+    let deadline = three.clock.now().plus_nanos(millis * MILLI);
+    three.one(id).shared.enqueue_check(deadline).expect("taken")
 }
 
 /// Advances time until the consistency report is ready.
-fn verdict(trio: &mut Trio, pending: Pending<Verdict>) -> Verdict {
+fn verdict(three: &mut ThreeHosts, pending: Pending<Verdict>) -> Verdict {
     let mut pending = Some(pending);
     for _ in 0..20_000 {
         match pending.take().expect("put back").wait_timeout(Duration::ZERO) {
             Ok(verdict) => return verdict.expect("the check is committed"),
             Err(waits) => pending = Some(waits),
         }
-        trio.pass(1);
+        three.pass(1);
     }
     panic!("the consistency check never completed");
 }
@@ -44,42 +44,42 @@ fn has(frame: &Frame, is: fn(&Body) -> bool) -> bool {
 }
 
 /// Three voters that have applied 0..100.
-fn filled() -> Trio {
-    let mut trio = Trio::voters();
-    let leader = trio.leader();
-    trio.put_on(leader, 0..100);
-    (1..=3).for_each(|id| trio.until_values(id, 0..100));
-    trio
+fn filled() -> ThreeHosts {
+    let mut three = ThreeHosts::voters();
+    let leader = three.leader();
+    three.put_on(leader, 0..100);
+    (1..=3).for_each(|id| three.until_values(id, 0..100));
+    three
 }
 
 #[test]
 fn replicas_are_compared_at_the_check_index_despite_later_writes() {
-    let mut trio = filled();
+    let mut three = filled();
     for (round, asked) in (1..=3).enumerate() {
-        let before = trio.values(asked);
-        let pending = compare(&mut trio, asked, 5000);
+        let before = three.values(asked);
+        let pending = compare(&mut three, asked, 5000);
         // Keep writing while the check runs.
         let first = 100 + 100 * round as u64;
-        let shared = Arc::clone(&trio.one(asked).shared);
+        let shared = Arc::clone(&three.one(asked).shared);
         for value in first..first + 100 {
-            let deadline = trio.clock.now().plus_nanos(5000 * MILLI);
+            let deadline = three.clock.now().plus_nanos(5000 * MILLI);
             let options = ProposeOptions::default();
-            shared.enqueue::<OnDisk<Shelf>>([value].into_iter(), options, deadline).expect("taken");
-            trio.pass(1);
+            shared.enqueue::<OnDisk<DiskList>>([value].into_iter(), options, deadline).expect("taken");
+            three.pass(1);
         }
-        let verdict = verdict(&mut trio, pending);
+        let verdict = verdict(&mut three, pending);
         assert_eq!(hashes(&verdict), ALL.map(|id| (id, hash_of(&before))), "asked on {asked}");
         assert!(verdict.is_equal() && verdict.not_compared.is_empty(), "{verdict:?}");
-        (1..=3).for_each(|id| trio.until_values(id, 0..first + 100));
+        (1..=3).for_each(|id| three.until_values(id, 0..first + 100));
     }
 }
 
 #[test]
 fn a_replica_that_differs_is_named() {
-    let mut trio = filled();
-    trio.one(2).storage.lock().values[7] += 1;
-    let pending = compare(&mut trio, 1, 5000);
-    let verdict = verdict(&mut trio, pending);
+    let mut three = filled();
+    three.one(2).storage.lock().values[7] += 1;
+    let pending = compare(&mut three, 1, 5000);
+    let verdict = verdict(&mut three, pending);
     assert!(!verdict.is_equal() && verdict.not_compared.is_empty(), "{verdict:?}");
     assert_eq!(verdict.hashes[&ReplicaId(1)], verdict.hashes[&ReplicaId(3)]);
     assert_ne!(verdict.hashes[&ReplicaId(1)], verdict.hashes[&ReplicaId(2)]);
@@ -87,57 +87,57 @@ fn a_replica_that_differs_is_named() {
 
 #[test]
 fn storage_that_is_ahead_of_a_check_is_not_compared() {
-    let mut trio = filled();
-    let leader = trio.leader();
+    let mut three = filled();
+    let leader = three.leader();
     let third = leader % 3 + 1;
-    trio.wires.filter(move |frame| {
+    three.wires.filter(move |frame| {
         let asks = frame.to.0 == third && has(&frame, |body| matches!(body, Body::Check { .. }));
         (!asks).then_some(frame)
     });
-    let pending = compare(&mut trio, leader, 5000);
-    trio.put_on(leader, 100..200);
-    trio.until_values(third, 0..200);
+    let pending = compare(&mut three, leader, 5000);
+    three.put_on(leader, 100..200);
+    three.until_values(third, 0..200);
     // After the restart, the log is handed out again from its start.
-    trio.restart(third, |storage| storage);
-    trio.pass(50);
-    trio.wires.open();
-    let verdict = verdict(&mut trio, pending);
+    three.restart(third, |storage| storage);
+    three.pass(50);
+    three.wires.open();
+    let verdict = verdict(&mut three, pending);
     assert_eq!(verdict.not_compared, BTreeMap::from([(ReplicaId(third), NotCompared::Skipped)]));
     assert!(verdict.is_equal() && verdict.hashes.len() == 2, "{verdict:?}");
 }
 
 #[test]
 fn a_replica_that_lags_is_compared_once_it_has_caught_up() {
-    let mut trio = filled();
-    let leader = trio.leader();
+    let mut three = filled();
+    let leader = three.leader();
     let third = leader % 3 + 1;
-    trio.wires.filter(move |frame| (frame.to.0 != third || frame.lane != Lane::Bulk).then_some(frame));
-    let pending = compare(&mut trio, leader, 5000);
-    trio.pass(100);
+    three.wires.filter(move |frame| (frame.to.0 != third || frame.lane != Lane::Bulk).then_some(frame));
+    let pending = compare(&mut three, leader, 5000);
+    three.pass(100);
     let pending = pending.wait_timeout(Duration::ZERO).expect_err("the lagging replica has not been compared yet");
-    trio.wires.open();
-    let verdict = verdict(&mut trio, pending);
+    three.wires.open();
+    let verdict = verdict(&mut three, pending);
     assert_eq!(hashes(&verdict).len(), 3, "{verdict:?}");
     assert!(verdict.is_equal());
 }
 
 #[test]
 fn partial_report_is_returned_at_the_deadline() {
-    let mut trio = filled();
-    let leader = trio.leader();
+    let mut three = filled();
+    let leader = three.leader();
     let (lags, down) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let applied = Index(trio.one(lags).shared.published.applied.load(std::sync::atomic::Ordering::Relaxed));
-    let pending = compare(&mut trio, leader, 500);
+    let applied = Index(three.one(lags).shared.published.applied.load(std::sync::atomic::Ordering::Relaxed));
+    let pending = compare(&mut three, leader, 500);
     // One follower helps commit the check and then crashes. The other never receives it.
-    trio.wires.filter(move |frame| (frame.to.0 != lags || frame.lane != Lane::Bulk).then_some(frame));
-    let before = trio.clock.now();
-    trio.until("the check to be committed", |trio| {
-        trio.one(leader).shared.published.commit.load(std::sync::atomic::Ordering::Relaxed) > applied.0
+    three.wires.filter(move |frame| (frame.to.0 != lags || frame.lane != Lane::Bulk).then_some(frame));
+    let before = three.clock.now();
+    three.until("the check to be committed", |three| {
+        three.one(leader).shared.published.commit.load(std::sync::atomic::Ordering::Relaxed) > applied.0
     });
-    trio.kill(down);
-    let verdict = verdict(&mut trio, pending);
+    three.kill(down);
+    let verdict = verdict(&mut three, pending);
     assert!(
-        trio.clock.now().nanos_since(before) >= 490 * MILLI,
+        three.clock.now().nanos_since(before) >= 490 * MILLI,
         "the check must wait for the missing replicas until its deadline"
     );
     let why = BTreeMap::from([(ReplicaId(lags), NotCompared::Behind(applied)), (ReplicaId(down), NotCompared::Silent)]);
@@ -147,46 +147,46 @@ fn partial_report_is_returned_at_the_deadline() {
 
 #[test]
 fn replica_that_skipped_the_check_by_snapshot_reports_it() {
-    let mut trio = filled();
-    let leader = trio.leader();
+    let mut three = filled();
+    let leader = three.leader();
     let third = leader % 3 + 1;
-    trio.wires.filter(move |frame| (frame.to.0 != third && frame.from.0 != third).then_some(frame));
-    let pending = compare(&mut trio, leader, 60_000);
-    trio.put_on(leader, 100..200);
+    three.wires.filter(move |frame| (frame.to.0 != third && frame.from.0 != third).then_some(frame));
+    let pending = compare(&mut three, leader, 60_000);
+    three.put_on(leader, 100..200);
     for id in (1..=3).filter(|id| *id != third) {
-        trio.until_values(id, 0..200);
-        trio.save(id).expect("saved");
+        three.until_values(id, 0..200);
+        three.save(id).expect("saved");
     }
-    trio.wires.open();
-    let verdict = verdict(&mut trio, pending);
+    three.wires.open();
+    let verdict = verdict(&mut three, pending);
     assert_eq!(verdict.not_compared, BTreeMap::from([(ReplicaId(third), NotCompared::Skipped)]));
     assert!(verdict.is_equal() && verdict.hashes.len() == 2, "{verdict:?}");
-    trio.until_values(third, 0..200);
+    three.until_values(third, 0..200);
 }
 
 #[test]
 fn lost_queries_and_responses_are_retried() {
-    let mut trio = filled();
-    let leader = trio.leader();
+    let mut three = filled();
+    let leader = three.leader();
     let mut seen = 0;
-    trio.wires.filter(move |frame| {
+    three.wires.filter(move |frame| {
         let lost = has(&frame, |body| matches!(body, Body::Check { .. } | Body::CheckAnswer { .. }));
         seen += u32::from(lost);
         (!lost || seen > 6).then_some(frame)
     });
-    let pending = compare(&mut trio, leader, 5000);
-    let verdict = verdict(&mut trio, pending);
+    let pending = compare(&mut three, leader, 5000);
+    let verdict = verdict(&mut three, pending);
     assert!(verdict.is_equal() && verdict.hashes.len() == 3, "{verdict:?}");
 }
 
 #[test]
 fn quiesced_replica_keeps_no_hashes() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut lone = Alone::open(dir.path());
-    let config = ReplicaConfig { quiesce_after_nanos: 200 * MILLI, ..Alone::config(1) };
-    let storage = crate::shelf::Storage::default();
-    let shared = lone.start_machine(config, voters(1), OnDisk(Shelf::on(&storage)));
-    let answer = |lone: &mut Alone, index| {
+    let mut lone = SingleHost::open(dir.path());
+    let config = ReplicaConfig { quiesce_after_nanos: 200 * MILLI, ..SingleHost::config(1) };
+    let storage = crate::disk_list::Storage::default();
+    let shared = lone.start_machine(config, voters(1), OnDisk(DiskList::on(&storage)));
+    let answer = |lone: &mut SingleHost, index| {
         lone.hear(2, shared.epoch(), 2, 0, Body::Check { index });
         lone.listen(1);
         let answer = |body| if let Body::CheckAnswer { answer, .. } = body { Some(answer) } else { None };

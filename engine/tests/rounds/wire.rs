@@ -1,6 +1,6 @@
-//! Simulated peers for [`Alone`]: the test injects their messages and inspects what the host sends to them.
+//! Simulated peers for [`SingleHost`]: the test injects their messages and inspects what the host sends to them.
 
-use crate::alone::{Alone, GROUP, MILLI};
+use crate::single_host::{GROUP, MILLI, SingleHost};
 use bytes::{Bytes, BytesMut};
 use longboat_engine::Worker;
 use longboat_io::Clock;
@@ -52,7 +52,7 @@ impl Transport for Wire {
     fn close(&self) {}
 }
 
-impl Alone {
+impl SingleHost {
     /// Advances the clock without running any worker.
     pub fn sleep(&self, millis: u64) {
         self.clock.0.fetch_add(millis * MILLI, Ordering::Relaxed);
@@ -63,7 +63,7 @@ impl Alone {
         self.host.poller.run_round(self.clock.now());
     }
 
-    /// Like [`Alone::pass`], but also polls the network.
+    /// Like [`SingleHost::pass`], but also polls the network.
     pub fn listen(&mut self, millis: u64) {
         for _ in 0..millis {
             self.poll();
@@ -84,7 +84,7 @@ impl Alone {
         self.poll();
     }
 
-    /// Like [`Alone::connect`], with this incarnation.
+    /// Like [`SingleHost::connect`], with this incarnation.
     pub fn connect_as(&mut self, from: u64, store: StoreId, incarnation: u64) {
         self.wire.connected.lock().push((HostId(from), store, incarnation));
         self.poll();
@@ -96,7 +96,7 @@ impl Alone {
         self.arrive_on(from, Lane::Control, frame);
     }
 
-    /// Like [`Alone::arrive`], on this lane.
+    /// Like [`SingleHost::arrive`], on this lane.
     pub fn arrive_on(&self, from: u64, lane: Lane, frame: Bytes) {
         self.wire.arriving.lock().push_back((HostId(from), lane, frame));
     }

@@ -3,12 +3,12 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../engine/tests/rounds/alone.rs"]
-mod alone;
 #[path = "../../../raft/tests/scenarios/anything.rs"]
 mod anything;
 #[path = "../../../engine/tests/rounds/hostile.rs"]
 mod hostile;
+#[path = "../../../engine/tests/rounds/single_host.rs"]
+mod single_host;
 #[path = "../../../engine/tests/rounds/wire.rs"]
 mod wire;
 

@@ -243,7 +243,7 @@ fn damaged(groups: &ModelGroups, found: &[GroupState], hit: &BTreeSet<GroupId>) 
 }
 
 /// A store that went through random steps and then had bytes of one or two frames changed, and what it holds then.
-fn rotten(seed: u64) -> (SimHost, ModelGroups) {
+fn corrupted(seed: u64) -> (SimHost, ModelGroups) {
     let mut host = if seed.is_multiple_of(2) { SimHost::new(seed) } else { SimHost::tiny(seed) };
     let mut driver = Driver::new(&mut host);
     driver.open().expect("opens");
@@ -283,7 +283,7 @@ fn rotten(seed: u64) -> (SimHost, ModelGroups) {
 pub(crate) fn rot_and_go_on(seeds: Range<u64>) -> usize {
     let mut quarantined = 0;
     for seed in seeds {
-        let (mut host, groups) = rotten(seed);
+        let (mut host, groups) = corrupted(seed);
         quarantined += groups.values().filter(|g| g.state.quarantined.is_some()).count();
         let disk = host.disk.clone();
         let mut driver = Driver::resumed(&mut host, groups);
@@ -306,7 +306,7 @@ pub(crate) fn rot_and_go_on(seeds: Range<u64>) -> usize {
 /// Opens a damaged store with the machine stopped after every change that this and a few steps make. Whether the damage was
 /// anywhere that matters.
 pub(crate) fn rot_and_stop_everywhere(seed: u64) -> bool {
-    let (host, groups) = rotten(seed);
+    let (host, groups) = corrupted(seed);
     if groups.values().all(|g| g.state.quarantined.is_none()) {
         return false;
     }

@@ -3,11 +3,11 @@
 use std::ops::{Deref, DerefMut};
 use std::time::Instant;
 
-/// As the mutex of `parking_lot`.
+/// A mutex with the API of `parking_lot`.
 #[derive(Debug, Default)]
 pub struct Mutex<T>(shuttle::sync::Mutex<T>);
 
-/// Holds the lock. It is away only while a condition is waited for.
+/// Holds the lock. The inner guard is `None` only during a wait on a condition variable.
 #[derive(Debug)]
 pub struct Guard<'a, T>(&'a Mutex<T>, Option<shuttle::sync::MutexGuard<'a, T>>);
 
@@ -35,11 +35,11 @@ impl<T> DerefMut for Guard<'_, T> {
     }
 }
 
-/// As the condition variable of `parking_lot`.
+/// A condition variable with the API of `parking_lot`.
 #[derive(Debug, Default)]
 pub struct Condvar(shuttle::sync::Condvar);
 
-/// Whether a wait ended by its time.
+/// Whether a wait timed out.
 #[derive(Clone, Copy, Debug)]
 pub struct Waited(bool);
 
@@ -63,7 +63,7 @@ impl Condvar {
         guard.1 = Some(self.0.wait(held).expect("nobody panics while holding it"));
     }
 
-    /// Time passes or does not, as chance has it: a wait either ends by a notification, or at once.
+    /// Chooses at random between timing out at once and waiting for a notification.
     pub fn wait_until<T>(&self, guard: &mut Guard<'_, T>, _: Instant) -> Waited {
         use shuttle::rand::Rng;
         if shuttle::rand::thread_rng().gen_bool(0.5) {

@@ -5,7 +5,7 @@
 
 mod locks;
 
-/// What the source names from its crate.
+/// Stand-ins for the items that `completion.rs` imports from its crate.
 mod error {
     pub use longboat_rsm::RequestError;
 }
@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Orders that are tried of each case.
+/// The number of schedules to try for each case.
 const ORDERS: usize = 3000;
 
 /// A case, and the planted bugs that it finds.
@@ -123,7 +123,7 @@ fn main() {
     planted(orders);
 }
 
-/// Each bug is found by each case that names it.
+/// Checks that each case finds the planted bugs that it lists.
 #[cfg(feature = "plant")]
 fn planted(orders: usize) {
     use longboat_raft::plant;

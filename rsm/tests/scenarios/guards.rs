@@ -221,7 +221,7 @@ fn an_on_disk_machine_is_fed_no_entry_twice() {
     let mut machine = machine.lock();
     machine.apply_run(&commands(1, &[50, 51]), None).unwrap();
     machine.apply_run(&commands(3, &[52, 53]), None).unwrap();
-    assert_eq!(listed::<OnDisk<Shelf>>(&**machine), Ok(vec![50, 51, 52, 53]));
+    assert_eq!(listed::<OnDisk<DiskList>>(&**machine), Ok(vec![50, 51, 52, 53]));
 }
 
 #[test]
@@ -267,7 +267,7 @@ fn a_snapshot_without_state_waits_for_the_storage() {
     disk.lock().seen = durable;
     let machine = opened(&disk, false);
     recover(&store(&dir), &machine, 3).unwrap();
-    assert_eq!(listed::<OnDisk<Shelf>>(&**machine.lock()), Ok(vec![50, 51, 52]));
+    assert_eq!(listed::<OnDisk<DiskList>>(&**machine.lock()), Ok(vec![50, 51, 52]));
 }
 
 #[test]
@@ -537,11 +537,11 @@ fn an_import_rolls_storage_back_once() {
     }
     let machine = opened(&disk, false);
     recover(&store(&dir), &machine, 3).unwrap();
-    assert_eq!(listed::<OnDisk<Shelf>>(&**machine.lock()), Ok(vec![50, 51, 52]));
+    assert_eq!(listed::<OnDisk<DiskList>>(&**machine.lock()), Ok(vec![50, 51, 52]));
     assert!(!store(&dir).distrusts_storage(GROUP, REPLICA, epoch).unwrap(), "from now on the storage counts");
     // What the new history adds stays after a restart.
     machine.lock().apply_run(&commands(4, &[70]), None).unwrap();
     let machine = opened(&disk, false);
     recover(&store(&dir), &machine, 3).unwrap();
-    assert_eq!(listed::<OnDisk<Shelf>>(&**machine.lock()), Ok(vec![50, 51, 52, 70]));
+    assert_eq!(listed::<OnDisk<DiskList>>(&**machine.lock()), Ok(vec![50, 51, 52, 70]));
 }

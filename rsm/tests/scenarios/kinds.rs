@@ -13,7 +13,7 @@ use tempfile::TempDir;
 fn each_machine_reports_its_kind() {
     assert_eq!(List::default().into_dyn().kind(), MachineKind::Exclusive);
     assert_eq!(Concurrent(Versions::default()).into_dyn().kind(), MachineKind::Concurrent);
-    assert_eq!(OnDisk(Shelf::default()).into_dyn().kind(), MachineKind::OnDisk);
+    assert_eq!(OnDisk(DiskList::default()).into_dyn().kind(), MachineKind::OnDisk);
     assert!(List::default().into_dyn().lookups().is_none());
 }
 
@@ -66,20 +66,20 @@ fn an_on_disk_machine_has_no_sessions() {
     let machine = opened(&Arc::default(), false);
     let entry = run_of(1, &[Entry::Session { session: 1, series: 1, command: 50 }]);
     assert!(matches!(machine.lock().apply_run(&entry, None), Err(MachineError::Sessions(_))));
-    assert!(<OnDisk<Shelf> as Machine>::session_results().is_none());
+    assert!(<OnDisk<DiskList> as Machine>::session_results().is_none());
 }
 
 #[test]
 fn an_on_disk_machine_must_be_opened_once_and_misses_no_entry() {
-    let mut machine = OnDisk(Shelf::default()).into_dyn();
+    let mut machine = OnDisk(DiskList::default()).into_dyn();
     assert!(machine.apply_run(&commands(1, &[50]), None).is_err());
-    assert!(listed::<OnDisk<Shelf>>(&*machine).is_err());
+    assert!(listed::<OnDisk<DiskList>>(&*machine).is_err());
     assert_eq!(machine.open(&StopSignal::default()).unwrap(), Index::ZERO);
     assert!(machine.open(&StopSignal::default()).is_err());
     let gap = machine.apply_run(&commands(2, &[50]), None);
     assert!(matches!(gap, Err(MachineError::Behind { needed: Index(1), .. })), "{gap:?}");
     machine.apply_run(&commands(1, &[50]), None).unwrap();
-    assert_eq!(listed::<OnDisk<Shelf>>(&*machine), Ok(vec![50]));
+    assert_eq!(listed::<OnDisk<DiskList>>(&*machine), Ok(vec![50]));
 }
 
 #[test]

@@ -57,7 +57,7 @@ fn lookups_see_the_view_of_before_until_a_recovery_is_whole() {
 #[test]
 fn lookups_keep_their_reader_when_a_recovery_fails() {
     let machine = half_recovered(&TempDir::new().unwrap(), on_disk);
-    assert_eq!(listed::<OnDisk<Shelf>>(&**machine.lock()).unwrap(), BEFORE);
+    assert_eq!(listed::<OnDisk<DiskList>>(&**machine.lock()).unwrap(), BEFORE);
 }
 
 #[test]
@@ -73,5 +73,5 @@ fn storage_whose_recovery_failed_resumes_only_from_a_full_snapshot() {
     // It had all of this one, and is given it all the same.
     recover(&store(&dir), &machine, 3).unwrap();
     machine.lock().apply_run(&commands(4, &[53]), None).unwrap();
-    assert_eq!(listed::<OnDisk<Shelf>>(&**machine.lock()).unwrap(), [50, 51, 52, 53]);
+    assert_eq!(listed::<OnDisk<DiskList>>(&**machine.lock()).unwrap(), [50, 51, 52, 53]);
 }

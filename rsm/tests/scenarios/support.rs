@@ -123,13 +123,13 @@ pub struct Stored {
 
 /// The same list on such a disk.
 #[derive(Debug, Default)]
-pub struct Shelf {
+pub struct DiskList {
     pub disk: Arc<Mutex<Stored>>,
     /// Whether the disk tells what it holds durably.
     pub tells_durable: bool,
 }
 
-impl DiskMachine for Shelf {
+impl DiskMachine for DiskList {
     type Command = u64;
     type Output = u64;
     type Query = ();
@@ -339,7 +339,7 @@ pub fn damage_last_block(dir: &TempDir, index: u64) {
 
 /// Opens an on-disk machine on `disk`.
 pub fn opened(disk: &Arc<Mutex<Stored>>, tells_durable: bool) -> SharedMachine {
-    let machine = shared(OnDisk(Shelf { disk: Arc::clone(disk), tells_durable }));
+    let machine = shared(OnDisk(DiskList { disk: Arc::clone(disk), tells_durable }));
     machine.lock().open(&StopSignal::default()).unwrap();
     machine
 }
