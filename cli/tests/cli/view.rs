@@ -28,16 +28,16 @@ fn the_views_and_status_tell_of_a_lost_quorum() {
     let mut hosts = start();
     let dir = hosts.dir(1).to_owned();
     assert_has(&text(&dir, "cluster hosts"), &hosts[3].local_address().to_string());
-    assert_has(&text(&dir, "cluster groups --limit 1"), "1 more; add --after 1");
-    assert_eq!(json(&dir, "cluster groups --after 1")["groups"][0]["members"][2]["host"], 3);
+    assert_has(&text(&dir, "cluster groups --limit 1 --timeout 30s"), "1 more; add --after 1");
+    assert_eq!(json(&dir, "cluster groups --after 1 --timeout 30s")["groups"][0]["members"][2]["host"], 3);
     wait_for("a serving host", || on(&dir, "status --check").status.success());
 
     (2..=3).for_each(|id| hosts.abort(id));
-    let health = refusal(&dir, "cluster health");
+    let health = refusal(&dir, "cluster health --timeout 30s");
     for part in ["UNHEALTHY", "error: no_quorum", "2 (1, 2)", "recover --lost 2,3", "`longboat cluster init`"] {
         assert_has(&health, part);
     }
-    assert_has(&text(&dir, "cluster groups --unhealthy"), "only on hosts 2, 3 are not seen");
+    assert_has(&text(&dir, "cluster groups --unhealthy --timeout 30s"), "only on hosts 2, 3 are not seen");
     wait_for("the diagnosis", || text(&dir, "status").contains(": no quorum in 2 of 2 groups"));
     assert_eq!(on(&dir, "status --check").status.code(), Some(1));
 
@@ -47,6 +47,16 @@ fn the_views_and_status_tell_of_a_lost_quorum() {
     terminal.wait_for(&["Hottest groups"]);
     terminal.press("q");
     assert!(terminal.exit_restored().success());
+}
+
+#[test]
+fn health_says_what_the_controller_waits_for() {
+    let mut hosts = start();
+    hosts.finalized();
+    text(hosts.dir(1), "cluster init");
+    hosts.abort(3);
+    wait_for("the controller", || refusal(hosts.dir(1), "cluster health").contains("its replicas are rebuilt in"));
+    assert_has(&text(hosts.dir(1), "cluster groups --timeout 30s"), "(catalog)");
 }
 
 #[test]
@@ -77,7 +87,7 @@ fn errors_are_json_and_the_data_directory_may_come_from_the_environment() {
     assert_eq!(error(&mut longboat("cluster hosts --json")), "2 usage");
     assert_eq!(error(&mut longboat("cluster groups --json --limit 0")), "2 usage");
     assert_eq!(error(longboat("cluster hosts --json").env("LONGBOAT_DATA_DIR", empty.path())), "1 not_listening");
-    for words in ["cluster health", "status"] {
+    for words in ["cluster health --timeout 30s", "status"] {
         assert!(longboat(words).env("LONGBOAT_DATA_DIR", hosts.dir(1)).output().unwrap().status.success(), "{words}");
     }
     for (args, expected) in

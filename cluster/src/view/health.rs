@@ -4,6 +4,7 @@ use super::group::{Cause, Condition, Judged};
 use super::host::{HostCondition, HostView};
 use super::survey::{CatalogAccess, Coverage, Survey};
 use crate::catalog::StrayReason;
+use crate::controller::ControllerStatus;
 use longboat_engine::{Problem, named_enum};
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
@@ -161,6 +162,8 @@ pub struct Health {
     pub groups: BTreeMap<Condition, u64>,
     /// All hosts, including retired ones, sorted by ID.
     pub hosts: Vec<HostView>,
+    /// What the controller does or waits for, if there is a catalog and its leader answered.
+    pub controller: Option<ControllerStatus>,
 }
 
 /// The findings about groups, by kind and causes.
@@ -204,7 +207,7 @@ impl Tally {
 }
 
 impl Health {
-    pub(super) async fn of(survey: &Survey) -> Self {
+    pub(super) async fn of(survey: &Survey, controller: Option<ControllerStatus>) -> Self {
         let mut groups: BTreeMap<_, _> = Condition::ALL.iter().map(|condition| (*condition, 0)).collect();
         let (mut tally, mut members) = (Tally::default(), BTreeMap::<HostId, u64>::new());
         let counting = survey.each_group(|judged| {
@@ -232,6 +235,6 @@ impl Health {
         }
         findings.sort_by_key(|finding| (finding.kind, std::cmp::Reverse(finding.group_count)));
         let healthy = findings.iter().all(|finding| finding.severity != Severity::Error);
-        Self { healthy, coverage: survey.coverage(), findings, groups, hosts }
+        Self { healthy, coverage: survey.coverage(), findings, groups, hosts, controller }
     }
 }

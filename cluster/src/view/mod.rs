@@ -92,7 +92,15 @@ impl Cluster {
     /// Fails if `timeout` is out of range, or this host closes.
     pub fn health(&self, timeout: Duration) -> PendingCluster<Health> {
         let node = Arc::clone(&self.node);
-        self.node.run(async move { Ok(Health::of(&Survey::take(&node, timeout).await?).await) })
+        let controller = node.catalog_record().map(|_| self.controller_status(timeout.min(survey::TIMEOUT_MAX)));
+        self.node.run(async move {
+            let survey = Survey::take(&node, timeout).await?;
+            let controller = match controller {
+                Some(status) => status.await.ok(),
+                None => None,
+            };
+            Ok(Health::of(&survey, controller).await)
+        })
     }
 
     /// Lists the hosts, with their condition and the replicas that they hold.

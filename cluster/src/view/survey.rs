@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// The most groups that are looked for again.
 const RECHECKED_MAX: usize = 10_000;
 

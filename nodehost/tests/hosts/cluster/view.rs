@@ -190,6 +190,21 @@ fn a_host_is_not_ready_before_it_reaches_a_seed_or_after_it_is_retired() {
     assert_eq!(health(&first, &[]).hosts[1].condition, HostCondition::Retired);
 }
 
+#[test]
+fn the_refusals_of_a_retired_host_are_logged_once_per_interval() {
+    let (dirs, id) = ([(); 2].map(|()| temp_dir()), crate::tls::unique_id());
+    let first = gossiping(dirs[0].path(), 1, None);
+    let _second = gossiping(dirs[1].path(), id.0, Some(first.local_address()));
+    wait_for("the second host", || first.hosts().iter().any(|known| known.host == id && known.connected));
+    let start = Instant::now();
+    first.retire_host(id).unwrap();
+    wait_for("repeated refusals", || first.info().transport.closed_bad >= 6);
+    let refusal = format!("host {id} is refused");
+    let logged = crate::tls::LOG.lock().iter().filter(|line| line.contains(&refusal)).count() as u64;
+    // Each side logs one.
+    assert!((1..=2 * (1 + start.elapsed().as_secs() / 30)).contains(&logged), "{logged}");
+}
+
 /// Prints the time of each view while one of three hosts receives nothing. `LONGBOAT_VIEW_GROUPS` sets the size.
 #[test]
 #[ignore = "a measurement, which needs an optimized build and an idle machine"]

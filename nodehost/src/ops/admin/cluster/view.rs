@@ -30,17 +30,16 @@ fn timeout(timeout_ms: Option<Timeout>) -> Duration {
     timeout_ms.map_or(DEFAULT_TIMEOUT, Timeout::millis)
 }
 
-/// Adds what the controller does, if it answers in time.
+/// Adds what the controller does and waits for, as lines of text.
 pub(super) fn health(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Value, Failure> {
-    let controller = host.cluster().controller_status(timeout(args.timeout_ms));
-    let mut health = serde_json::to_value(reply.wait(host.cluster().health(timeout(args.timeout_ms)))?)?;
-    let status = controller.wait().ok();
-    let lines = status
+    let health = reply.wait(host.cluster().health(timeout(args.timeout_ms)))?;
+    let mut result = serde_json::to_value(&health)?;
+    let lines = health
+        .controller
         .iter()
         .flat_map(|status| std::iter::once(status.to_string()).chain(status.waiting.iter().map(ToString::to_string)));
-    health["controller_report"] = lines.collect();
-    health["controller"] = serde_json::to_value(status)?;
-    Ok(health)
+    result["controller_report"] = lines.collect();
+    Ok(result)
 }
 
 /// Adds the addresses, which the cluster layer does not know.
