@@ -44,7 +44,7 @@ pub enum ClusterError {
     NoCatalog,
     /// The catalog has no quorum. Nothing was changed.
     #[error(
-        "the cluster's catalog is unavailable: {reason}; start its hosts or, if they are lost, run `longboat cluster init --rebuild`"
+        "the cluster's catalog is unavailable: {reason}; start its hosts or, if they are lost, run `longboat cluster recover`, or `longboat cluster init --rebuild` if all are"
     )]
     CatalogUnavailable {
         /// Why the last request failed.
@@ -75,6 +75,9 @@ pub enum ClusterError {
     /// The catalog's lock was lost, so what it excluded may have run.
     #[error("the catalog's lock expired, because this host could not renew it in time")]
     LockLost,
+    /// A host that a recovery was told is lost still runs.
+    #[error("host {0} is named as lost but still answers; stop it, or leave it out of `--lost`")]
+    LostHostAnswers(HostId),
 }
 
 impl ClusterError {

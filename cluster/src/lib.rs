@@ -13,6 +13,7 @@
 //! - [`controller`]: repairs and balances without an operator.
 //! - [`planner`], [`rebalance`]: decide where replicas belong, and move them there.
 //! - [`view`]: the health, hosts and groups of the whole cluster.
+//! - [`recovery`]: brings back groups that have lost their quorum.
 #![forbid(unsafe_code)]
 
 pub mod backup;
@@ -27,6 +28,7 @@ mod pending;
 pub mod placement;
 pub mod planner;
 pub mod rebalance;
+pub mod recovery;
 pub mod rpc;
 pub mod split;
 pub mod stream;

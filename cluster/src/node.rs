@@ -53,6 +53,7 @@ impl Node {
             }
         });
         crate::view::serve(&node);
+        crate::recovery::serve(&node);
         node
     }
 

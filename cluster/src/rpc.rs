@@ -107,12 +107,14 @@ impl Rpc {
         (self.directory)()
     }
 
-    /// The hosts that may have replicas: those that discovery knows or that share a group with this one, unless retired.
+    /// The hosts that may have replicas: those that discovery knows or that share a group with this one, unless they
+    /// are retired or a recovery has declared them lost.
     pub fn hosts(&self) -> BTreeSet<HostId> {
         let (directory, mut hosts) = (self.directory(), BTreeSet::from_iter(self.host.peers.sharing()));
         for HostEntry { host, retired, .. } in directory {
             let _ = if retired { hosts.remove(&host) } else { hosts.insert(host) };
         }
+        hosts.retain(|host| !self.host.is_banned(*host));
         hosts.insert(self.id());
         hosts
     }

@@ -149,6 +149,7 @@ pub use longboat_cluster::placement::{GroupLocation, NewGroup, PendingPlacement,
 pub use longboat_cluster::rebalance::{
     HostReport, HostState, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport,
 };
+pub use longboat_cluster::recovery::{GroupRecovery, RecoverOptions, RecoveryOutcome, RecoveryReport};
 pub use longboat_cluster::stream::{
     Change, ChangePage, ChangeStream, Cursor, CursorCall, CursorOptions, Gap, StreamError,
 };

@@ -8,6 +8,7 @@ mod groups;
 pub(crate) mod health;
 pub(crate) mod hosts;
 mod init;
+mod recover;
 mod replace;
 mod session;
 mod set;
@@ -54,6 +55,8 @@ subcommands! {
     Replace(replace::Replace),
     /// Show or change how the cluster repairs and balances itself.
     Set(set::Set),
+    /// Bring back the groups that have lost their quorum for good. Acknowledged writes may be lost.
+    Recover(recover::Recover),
 }
 
 #[derive(Debug, Args)]

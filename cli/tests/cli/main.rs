@@ -9,6 +9,7 @@ mod config_file;
 mod live;
 mod paths;
 mod rebalance;
+mod recover;
 mod repair;
 mod socket;
 mod splits;

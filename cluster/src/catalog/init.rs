@@ -78,7 +78,7 @@ struct Init {
 
 pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitReport> {
     let rpc = node.rpc();
-    if let Some(host) = options.lost.difference(&node.hosts()).next() {
+    if let Some(host) = options.lost.difference(&node.hosts()).find(|host| !node.host().is_banned(**host)) {
         return Err(PlacementError::UnknownHost(*host).into());
     }
     let (grace, deadline) = (rpc.after(GRACE.min(options.timeout / 2)), rpc.after(options.timeout));

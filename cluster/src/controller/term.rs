@@ -241,5 +241,5 @@ impl Controller {
 
 /// Whether an operator has said that the host will not return.
 fn is_declared_lost(node: &Node, host: HostId) -> bool {
-    node.rpc().directory().iter().any(|entry| entry.host == host && entry.retired)
+    node.host().is_banned(host) || node.rpc().directory().iter().any(|entry| entry.host == host && entry.retired)
 }

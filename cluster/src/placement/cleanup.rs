@@ -86,7 +86,7 @@ impl Placement {
     }
 
     /// Returns whether data remains, because no factory manages the replica.
-    async fn discard(self: &Arc<Self>, group: GroupId, replica: ReplicaId, deadline: Time) -> Result<bool> {
+    pub(crate) async fn discard(self: &Arc<Self>, group: GroupId, replica: ReplicaId, deadline: Time) -> Result<bool> {
         let _claim = self.claim(group, deadline).await?;
         let hosted = self.host.hosted_replica(group).filter(|hosted| hosted.replica == replica);
         if hosted.as_ref().is_some_and(|hosted| hosted.machine.is_none()) {

@@ -136,6 +136,8 @@ pub enum LogRequest {
     Release(u64),
     /// Report the log's extent and retention.
     Info(Reply<LogInfo>),
+    /// Report the state that the replica would have if it stopped now.
+    Stored(Reply<longboat_logdb::GroupState>),
     /// Compact through this index, or as configured.
     Compact(Option<Index>, Reply<Compacted>),
 }

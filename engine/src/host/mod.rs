@@ -3,6 +3,7 @@
 pub(crate) mod load_log;
 pub(crate) mod open_machine;
 pub mod poller;
+pub(crate) mod recovery;
 mod restart_check;
 mod split;
 pub mod start;
@@ -155,6 +156,7 @@ impl<L: LogDb> Host<L> {
             splits: Default::default(),
             shrink: Default::default(),
         });
+        shared.fail_if_banned();
         let reader = log.log.reader();
         let writer_inbox = WriterInbox::new(Arc::clone(&notifiers.writer));
         let io = SnapshotIo::new(

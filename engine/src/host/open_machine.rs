@@ -4,7 +4,7 @@
 //! replica at a time. A state machine never starts from incomplete state.
 
 use crate::config::FIRST_EPOCH;
-use longboat_logdb::SnapshotRecord;
+use longboat_logdb::{GroupState, SnapshotRecord};
 use longboat_raft::{GroupEpoch, GroupId, Guard, Index, ReplicaId, SnapshotMeta};
 use longboat_rsm::snapshot::{Content, SnapshotStore, empty_file_bytes};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, StopSignal, panic_text};
@@ -17,13 +17,15 @@ pub(crate) struct Opened {
     pub(crate) has: Index,
     /// The error, if any. A failed state machine must not be called.
     pub(crate) failed: Option<String>,
+    /// The state with which the replica begins a new epoch, after a lost quorum.
+    pub(crate) recovered: Option<Box<GroupState>>,
 }
 
 impl Opened {
     /// Opens the storage, if there is any. An error or panic in user code affects only this replica.
     pub(crate) fn open(mut machine: Box<dyn DynMachine>, stop: &StopSignal) -> Self {
         if machine.kind() != MachineKind::OnDisk {
-            return Self { machine, has: Index::ZERO, failed: None };
+            return Self { machine, has: Index::ZERO, failed: None, recovered: None };
         }
         let opened = std::panic::catch_unwind(AssertUnwindSafe(|| machine.open(stop)));
         let (has, failed) = match opened {
@@ -31,7 +33,7 @@ impl Opened {
             Ok(Err(error)) => (Index::ZERO, Some(format!("cannot open the storage: {error}"))),
             Err(panic) => (Index::ZERO, Some(format!("opening the storage panicked: {}", panic_text(&*panic)))),
         };
-        Self { machine, has, failed }
+        Self { machine, has, failed, recovered: None }
     }
 
     /// Checks a new replica's storage before its first record is written. Existing state is of unknown origin: it must

@@ -42,7 +42,7 @@ fn places(members: &Membership) -> impl Iterator<Item = (ReplicaId, HostId)> + '
 }
 
 /// `base`, then the membership after each change in the log that follows it.
-fn memberships(reader: &dyn LogReader, state: &GroupState, base: &Membership) -> Option<Vec<Membership>> {
+pub(super) fn memberships(reader: &dyn LogReader, state: &GroupState, base: &Membership) -> Option<Vec<Membership>> {
     let mut known = vec![base.clone()];
     let mut read = state.snapshot.as_ref().map_or(state.start, |snapshot| snapshot.meta.pos).index;
     while read < state.last.index {

@@ -166,11 +166,14 @@ impl Starter {
             return Err(StartError::Closed(reason));
         }
         let alone = specs.len() == 1;
-        let (specs, _claim) = self.open_all(specs)?;
+        let (mut specs, _claim) = self.open_all(specs)?;
         if let [(spec, opened)] = &specs[..]
             && let Some(reason) = opened.failed.clone()
         {
             return Err(StartError::Machine { group: spec.config.group, reason });
+        }
+        for (spec, opened) in &mut specs {
+            opened.recovered = self.begin_epoch(&spec.config, opened)?.map(Box::new);
         }
         let _one_at_a_time = self.starting.lock();
         let mut room = self.host.budgets.memory().start_budget();
@@ -274,7 +277,9 @@ impl Starter {
         }
         let from_elsewhere = matches!(start, Start::Join | Start::Snapshot(..));
         let given = if let Start::Bootstrap(members) = &start { Some(Arc::clone(members)) } else { None };
-        let (state, new) = match state {
+        let is_recovered = opened.recovered.is_some();
+        let (state, new) = match opened.recovered.take().map(|recovered| *recovered).or(state) {
+            Some(state) if is_recovered => (state, true),
             // A crash during a start from a snapshot may have left only the first record.
             Some(state) if !(state.removed || matches!(start, Start::Snapshot(..)) && is_blank(&state)) => {
                 (state, false)
@@ -295,7 +300,7 @@ impl Starter {
                 (first, true)
             }
         };
-        if new {
+        if new && !is_recovered {
             let begun = opened.prepare_new(self.snapshots.store(), (group, id), from_elsewhere);
             begun.map_err(|reason| StartError::Machine { group, reason })?;
         }
@@ -350,6 +355,7 @@ impl Starter {
             first_sequence,
         };
         let shared = GroupShared::new(&self.host, parts);
+        self.stop_if_superseded(&shared, &state);
         if !members_known {
             tracing::warn!(%group, replica = %id, remedy = HOW_TO_GROW, "bootstrap list matches no known membership; using the stored members");
             shared.emit(|| ReplicaEvent::BootstrapIgnored { remedy: HOW_TO_GROW });

@@ -26,6 +26,7 @@ impl Replica {
                 self.resume_compaction(cx);
             }
             LogRequest::Info(mut reply) => reply.resolve(Ok(self.log_info(now))),
+            LogRequest::Stored(mut reply) => reply.resolve(Ok(self.stored_state())),
             LogRequest::Compact(through, reply) => self.request_compaction(cx, through, reply),
         }
     }

@@ -36,6 +36,10 @@ pub(crate) fn remove_orphans(snapshots: &SnapshotIo, states: &AHashMap<GroupId, 
             // Kept until the replica's data is removed, since they may be the only copy.
             continue;
         }
+        if snapshots.host.stores.recoveries.pending(group, states.get(&group)).is_some() {
+            // One may be the first snapshot of a recovery's epoch, which has no record yet.
+            continue;
+        }
         let state = states.get(&group).filter(|s| s.bootstrap.replica == replica && !s.removed);
         // A removed replica's directory is deleted too: a power loss may have restored it.
         let removed = match state {

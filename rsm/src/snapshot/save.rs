@@ -10,12 +10,13 @@ use super::live::LiveSnapshot;
 use super::publish::Publication;
 use super::store::SnapshotStore;
 use super::writer::SnapshotWriter;
+use crate::cursor::imported_tables;
 use crate::files::SnapshotFiles;
 use crate::lineage::Lineage;
 use crate::machine::{DynMachine, MachineError, MachineKind, SavePart, SaveView, StopSignal};
 use crate::split::Split;
 use longboat_io::{Job, JobState, Progress};
-use longboat_raft::{GroupId, Index, ReplicaId, SnapshotMeta, plant};
+use longboat_raft::{GroupEpoch, GroupId, Index, ReplicaId, SnapshotMeta, plant};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -101,6 +102,16 @@ impl Prepared {
             self.sessions.drain(..self.sessions.len() - tables.len());
         }
         self
+    }
+
+    /// Continues the change streams in `epoch`, which begins with this snapshot at `index`.
+    ///
+    /// # Errors
+    /// If the cursors have reached that epoch.
+    pub fn in_epoch(mut self, epoch: GroupEpoch, index: Index) -> Result<Self, MachineError> {
+        let (lineage, tables) = Lineage::split_off(&self.sessions)?;
+        self.sessions = lineage.prepend_to(imported_tables(tables.to_vec(), epoch, index)?);
+        Ok(self)
     }
 
     /// Whether applies must wait until the job ends.

@@ -17,6 +17,7 @@
 use crate::events::HostEvent;
 use crate::state::HostShared;
 use crate::state::peers::incarnations::StorePosition;
+use crate::state::peers::recoveries::Recoveries;
 use longboat_io::{Job, JobState, SharedDisk};
 use longboat_raft::{
     ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId, crc, sometimes,
@@ -60,6 +61,8 @@ pub struct PeerFile {
 
 /// The table of other hosts' stores.
 pub struct PeerStores {
+    /// The stores that were declared lost, and the groups that continue without them.
+    pub recoveries: Recoveries,
     table: RwLock<BTreeMap<HostId, PeerRecord>>,
     /// Incremented whenever a member's fencing may change.
     version: AtomicU64,
@@ -215,6 +218,7 @@ impl PeerStores {
         file.forget_next(FILE)?;
         let table = RwLock::new(file.read()?);
         Ok(Self {
+            recoveries: Recoveries::open(file.clone())?,
             table,
             version: AtomicU64::new(1),
             file,

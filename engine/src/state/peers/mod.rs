@@ -7,6 +7,7 @@
 pub mod fencing;
 pub mod incarnations;
 pub mod leadership;
+pub mod recoveries;
 
 use crate::state::flow::append_queue::AppendQueue;
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId};

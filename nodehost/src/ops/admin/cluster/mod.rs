@@ -5,6 +5,7 @@
 mod catalog;
 mod failure;
 mod progress;
+mod recovery;
 mod repair;
 mod view;
 
@@ -34,6 +35,7 @@ pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Repl
         "init" => call.run(catalog::init),
         "replace" => call.run(repair::replace),
         "set" => call.run(repair::set),
+        "recover" => call.run(recovery::recover),
         _ => Err(Failure::invalid(format_args!("this host has no cluster request {name:?}"))),
     }
 }

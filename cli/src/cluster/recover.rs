@@ -1,0 +1,64 @@
+//! `longboat cluster recover`.
+
+use super::Session;
+use crate::text::{Out, cell};
+use crate::{Outcome, time_within};
+use longboat::{RecoveryOutcome, RecoveryReport};
+use serde_json::json;
+use std::time::Duration;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Recover {
+    /// The hosts that are lost for good, and off. Omit hosts that have come back with an empty data directory.
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
+    lost: Vec<u64>,
+    /// Show what would happen to each group, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// How long the recovery may take.
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = time_within(1, 604_800_000))]
+    timeout: Duration,
+}
+
+impl Recover {
+    pub(super) fn run(self, host: &Session) -> Outcome<bool> {
+        if !self.dry_run && !self.yes {
+            let plan = self.request(host, true)?;
+            if !host.is_json() {
+                Out::with(|out| print(out, &plan))?;
+            }
+            host.confirm("Recover these groups, and ban the data directories of the lost hosts for good?")?;
+        }
+        let report = self.request(host, self.dry_run)?;
+        host.print(&serde_json::to_value(&report)?, |out| print(out, &report))?;
+        Ok(report.is_complete())
+    }
+
+    fn request(&self, host: &Session, dry_run: bool) -> Outcome<RecoveryReport> {
+        let args = json!({ "lost": self.lost, "dry_run": dry_run, "timeout_ms": self.timeout.as_millis() as u64 });
+        let (groups, mut report) = host.request_rows("recover", args)?;
+        report["groups"] = groups.into();
+        Ok(serde_json::from_value(report)?)
+    }
+}
+
+fn print(out: &mut Out, report: &RecoveryReport) -> Outcome<()> {
+    let row = |group: &longboat::GroupRecovery| {
+        let [host, epoch, reason] = [json!(group.host), json!(group.epoch), json!(group.reason)].map(|v| cell(&v));
+        [group.group.to_string(), group.outcome.to_string(), host, epoch, reason]
+    };
+    if !report.groups.is_empty() {
+        out.table(["GROUP", "OUTCOME", "HOST", "EPOCH", "REASON"], &report.groups.iter().map(row).collect::<Vec<_>>())?;
+    }
+    use RecoveryOutcome::{Gone, MayHaveLostWrites, NotRecovered, Whole};
+    let count = |outcome| format!("{} {outcome}", report.groups.iter().filter(|g| g.outcome == outcome).count());
+    let counts = [Whole, MayHaveLostWrites, Gone, NotRecovered].map(count).join(", ");
+    out.line(format_args!("groups: {} kept their quorum, {counts}", report.healthy))?;
+    if !report.used_catalog {
+        out.line("no catalog answered, so groups that were only on lost hosts may be missing from this list")?;
+    }
+    if report.dry_run { out.line("dry run: nothing was changed") } else { Ok(()) }
+}

@@ -1,0 +1,32 @@
+//! `longboat cluster recover`.
+
+use crate::cluster::{json, refusal, text};
+use longboat::GroupId;
+use testkit::{Hosts, Sum, assert_has};
+
+#[test]
+fn recover_needs_confirmation_and_reports_each_group() {
+    let mut hosts = Hosts::start(3, |s| {
+        s.options.admin.enabled = true;
+        s.factory::<Sum>("sum");
+    });
+    hosts.finalized();
+    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
+    hosts.put::<Sum>(1, GroupId(1), 5);
+    let dir = hosts.dir(1).to_owned();
+    hosts.abort(3);
+    assert_has(&refusal(&dir, "cluster recover --lost 2,3 --yes"), "host 2 is named as lost but still answers");
+    hosts.abort(2);
+
+    let plan = text(&dir, "cluster recover --lost 2,3 --dry-run");
+    assert_has(&plan, "0 whole, 1 may have lost writes, 0 gone");
+    let unconfirmed = crate::cluster::on(&dir, "cluster recover --lost 2,3");
+    assert_has(&String::from_utf8_lossy(&unconfirmed.stderr), "--yes");
+    assert!(!unconfirmed.status.success() && !dir.join("recovery").exists());
+
+    let report = json(&dir, "cluster recover --lost 2,3 --yes");
+    let group =
+        serde_json::json!({ "group": 1, "outcome": "may_have_lost_writes", "host": 1, "epoch": 2, "reason": null });
+    assert_eq!(report["groups"], serde_json::json!([group]));
+    assert_eq!(hosts.put::<Sum>(1, GroupId(1), 1), 6);
+}

@@ -1,0 +1,302 @@
+//! The calling host's side of a recovery.
+
+use super::RecoverOptions;
+use super::plan::{Listing, Planner, Step};
+use super::report::{GroupRecovery, RecoveryOutcome, RecoveryReport};
+use super::service::{Accept, Ban, Check, Discard, Execute, Inspect, Inspected, List, PAGE_GROUPS};
+use crate::catalog::{Catalog, GroupState};
+use crate::rpc::{FanOut, Method};
+use crate::{ClusterError, Node};
+use longboat_engine::EpochOrder;
+use longboat_raft::{GroupEpoch, GroupId, HostId, Time};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+type Result<T> = std::result::Result<T, ClusterError>;
+
+/// How long a survivor may take for the first request, which includes its wait for the lost hosts.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the catalog may take to list the groups. The report does without it after that.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most rounds of orders. A later round replaces a replica whose state was lost, or recovers a late child.
+const ROUNDS_MAX: usize = 8;
+
+struct Coordinator {
+    node: Arc<Node>,
+    options: RecoverOptions,
+    /// The named hosts, and those that were banned earlier.
+    lost: BTreeSet<HostId>,
+    survivors: BTreeSet<HostId>,
+    deadline: Time,
+    /// The orders that this call has tried to carry out.
+    tried: BTreeSet<(GroupId, GroupEpoch)>,
+    /// Why the last order of a group failed.
+    failures: BTreeMap<GroupId, String>,
+}
+
+pub(super) async fn recover(node: Arc<Node>, options: RecoverOptions) -> Result<RecoveryReport> {
+    let (own, known) = (node.rpc().id(), node.hosts());
+    if options.lost.contains(&own) {
+        return Err(ClusterError::LostHostAnswers(own));
+    }
+    let is_known = |host: &HostId| {
+        known.contains(host)
+            || node.host().is_banned(*host)
+            || node.rpc().directory().iter().any(|entry| entry.host == *host)
+    };
+    if let Some(host) = options.lost.iter().find(|host| !is_known(host) && node.host().last_store_of(**host).is_zero())
+    {
+        return Err(ClusterError::Invalid(format!(
+            "host {host} is not known; `longboat cluster hosts` lists the hosts"
+        )));
+    }
+    let lost = &options.lost | &node.host().banned_hosts();
+    let survivors = &known - &options.lost;
+    let deadline = node.rpc().after(options.timeout);
+    let (tried, failures) = Default::default();
+    Coordinator { node, options, lost, survivors, deadline, tried, failures }.run().await
+}
+
+impl Coordinator {
+    async fn run(mut self) -> Result<RecoveryReport> {
+        let ban = self.check().await?;
+        if !self.options.dry_run {
+            // In order, so that of two coordinators that name each other, the first host that both reach admits one.
+            let own = self.node.rpc().id();
+            for host in self.survivors.iter().copied().filter(|host| *host != own).chain([own]) {
+                self.ask(host, &ban).await?;
+            }
+        }
+        for round in 0.. {
+            let listing = self.list().await?;
+            let suspects = listing.suspects(&self.lost).into_iter().map(|group| (group, None));
+            let steps = self.plan(&listing, suspects.collect()).await?;
+            let is_over = self.options.dry_run || round == ROUNDS_MAX;
+            let orders = if is_over { Vec::new() } else { self.next_orders(&listing, &steps).await? };
+            if orders.is_empty() {
+                return self.finish(&listing, steps).await;
+            }
+            for page in orders.chunks(PAGE_GROUPS) {
+                self.carry_out(page.to_vec()).await?;
+            }
+        }
+        unreachable!("the last round has no orders")
+    }
+
+    async fn ask<T, M: Method<Reply = Result<T>>>(&self, host: HostId, request: &M) -> Result<T> {
+        self.ask_within(host, request, Duration::MAX).await
+    }
+
+    async fn ask_within<T, M: Method<Reply = Result<T>>>(
+        &self,
+        host: HostId,
+        request: &M,
+        limit: Duration,
+    ) -> Result<T> {
+        let rpc = self.node.rpc();
+        match rpc.call(host, request, rpc.until(self.deadline).min(limit)).await {
+            Ok(Err(ClusterError::Closed)) if host != rpc.id() => Err(ClusterError::Unreachable(host)),
+            Ok(reply) => reply,
+            Err(_) if rpc.now() >= self.deadline => {
+                Err(ClusterError::Timeout(format!("waiting for host {host}; repeat the recovery to continue it")))
+            }
+            Err(error) => Err(ClusterError::of_call(host, error)),
+        }
+    }
+
+    /// Checks that exactly the survivors answer, and returns the ban of the lost hosts' stores.
+    async fn check(&self) -> Result<Ban> {
+        let check = Check { lost: self.lost.clone() };
+        let replies = FanOut::new(self.survivors.clone(), |host| self.ask_within(host, &check, CHECK_TIMEOUT));
+        let mut stores = BTreeSet::new();
+        for (host, checked) in replies.all().await {
+            let checked = checked?;
+            if let Some(other) = checked.hosts.iter().find(|h| !self.survivors.contains(h) && !self.lost.contains(h)) {
+                let what = format!("host {host} knows host {other}, and this host does not; run the recovery there");
+                return Err(ClusterError::Invalid(what));
+            }
+            stores.extend(checked.stores);
+        }
+        Ok(Ban { stores: stores.into_iter().collect() })
+    }
+
+    async fn list(&self) -> Result<Listing> {
+        let list = |host| async move {
+            let mut all = Vec::new();
+            loop {
+                let after = all.last().map(|last: &super::service::Listed| last.group);
+                let page = self.ask(host, &List { after }).await?;
+                let is_last = page.len() < PAGE_GROUPS;
+                all.extend(page);
+                if is_last {
+                    return Ok::<_, ClusterError>(all);
+                }
+            }
+        };
+        let mut listing = Listing::default();
+        for (host, all) in FanOut::new(self.survivors.clone(), list).all().await {
+            all?.into_iter().for_each(|listed| listing.add(host, listed));
+        }
+        Ok(listing)
+    }
+
+    fn planner<'a>(&'a self, listing: &'a Listing) -> Planner<'a> {
+        Planner { listing, named: &self.options.lost, lost: &self.lost }
+    }
+
+    /// Inspects groups on all survivors, after stopping their replicas below the given epochs.
+    async fn plan(
+        &self,
+        listing: &Listing,
+        groups: Vec<(GroupId, Option<GroupEpoch>)>,
+    ) -> Result<BTreeMap<GroupId, Step>> {
+        let mut steps = BTreeMap::new();
+        for page in groups.chunks(PAGE_GROUPS) {
+            let inspect = Inspect { groups: page.to_vec() };
+            let mut found: BTreeMap<GroupId, Vec<(HostId, Inspected)>> = BTreeMap::new();
+            for (host, all) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &inspect)).all().await {
+                all?.into_iter().for_each(|one| found.entry(one.group).or_default().push((host, one)));
+            }
+            for &(group, stopped) in page {
+                let found = found.remove(&group).unwrap_or_default();
+                steps.insert(group, self.planner(listing).step(group, found, stopped));
+            }
+        }
+        Ok(steps)
+    }
+
+    /// The orders that this call has not tried. New ones are decided again once their groups' logs cannot change.
+    async fn next_orders(&self, listing: &Listing, steps: &BTreeMap<GroupId, Step>) -> Result<Vec<EpochOrder>> {
+        let (mut orders, mut stops) = (Vec::new(), Vec::new());
+        for step in steps.values() {
+            match step {
+                Step::Propose(order) => stops.push((order.group, Some(order.epoch))),
+                Step::Finish(order) => orders.push(order.clone()),
+                _ => {}
+            }
+        }
+        for step in self.plan(listing, stops).await?.into_values() {
+            if let Step::Propose(order) | Step::Finish(order) = step {
+                orders.push(order);
+            }
+        }
+        // A crash may have come between the start of a parent and that of its child.
+        let is_unborn = |child: &GroupId| matches!(steps.get(child), Some(Step::Gone));
+        let unfinished = listing.orders().filter(|order| self.survivors.contains(&order.host));
+        let unfinished = unfinished.filter(|order| order.children.keys().any(is_unborn));
+        let is_settled = |order: &&EpochOrder| steps.get(&order.group).is_none_or(|step| matches!(step, Step::Nothing));
+        orders.extend(unfinished.filter(is_settled).cloned());
+        orders.retain(|order| !self.tried.contains(&(order.group, order.epoch)));
+        Ok(orders)
+    }
+
+    async fn carry_out(&mut self, mut orders: Vec<EpochOrder>) -> Result<()> {
+        let mut is_unanimous = false;
+        while !is_unanimous {
+            is_unanimous = true;
+            for &host in &self.survivors {
+                let accept = Accept { orders };
+                orders = self.ask(host, &accept).await?;
+                // The hosts before this one must have any later epoch that it has brought up.
+                is_unanimous &= orders.iter().zip(&accept.orders).all(|(now, sent)| now.epoch == sent.epoch);
+            }
+        }
+        let mut by_host: BTreeMap<HostId, Execute> = BTreeMap::new();
+        for order in orders {
+            self.tried.insert((order.group, order.epoch));
+            self.failures.remove(&order.group);
+            by_host.entry(order.host).or_insert_with(|| Execute { orders: Vec::new() }).orders.push(order);
+        }
+        // An adopted order may name a host that is lost now. The next round replaces it.
+        by_host.retain(|host, _| self.survivors.contains(host));
+        let replies = FanOut::new(by_host.keys().copied(), |host| self.ask(host, &by_host[&host])).all().await;
+        for (host, failures) in replies {
+            self.failures
+                .extend(failures?.into_iter().map(|(group, reason)| (group, format!("host {host}: {reason}"))));
+        }
+        Ok(())
+    }
+
+    /// Deletes the superseded replicas, and reports.
+    async fn finish(&self, listing: &Listing, mut steps: BTreeMap<GroupId, Step>) -> Result<RecoveryReport> {
+        let recorded = self.recorded_groups(&steps).await;
+        let listed: BTreeSet<GroupId> = listing.groups().collect();
+        let unlisted = recorded.iter().flatten().filter(|group| !listed.contains(group) && !steps.contains_key(group));
+        let unlisted = self.plan(listing, unlisted.map(|group| (*group, None)).collect()).await?;
+        steps.extend(unlisted);
+        let groups = self.outcomes(listing, &steps);
+        if !self.options.dry_run {
+            let mut by_host: BTreeMap<HostId, Vec<_>> = BTreeMap::new();
+            for (host, replica) in groups.keys().flat_map(|group| listing.superseded(*group)) {
+                by_host.entry(host).or_default().push(replica);
+            }
+            for (host, replicas) in by_host {
+                for page in replicas.chunks(PAGE_GROUPS) {
+                    self.ask(host, &Discard { replicas: page.to_vec() }).await?;
+                }
+            }
+        }
+        Ok(RecoveryReport {
+            dry_run: self.options.dry_run,
+            lost: self.options.lost.iter().copied().collect(),
+            healthy: listed
+                .iter()
+                .filter(|group| !groups.contains_key(group) && listing.newest(**group).is_some())
+                .count(),
+            used_catalog: recorded.is_some(),
+            groups: groups.into_values().collect(),
+        })
+    }
+
+    /// The groups that exist according to the catalog, if there is one that answers.
+    async fn recorded_groups(&self, steps: &BTreeMap<GroupId, Step>) -> Option<Vec<GroupId>> {
+        let has_quorum = |catalog: &Catalog| matches!(steps.get(&catalog.id()), None | Some(Step::Nothing));
+        let catalog = self.node.catalog().ok().filter(has_quorum)?;
+        let contents = catalog.contents(self.node.rpc().until(self.deadline).min(CATALOG_TIMEOUT)).await.ok()?;
+        let live = contents.groups.into_iter().filter(|(_, record)| record.state == GroupState::Live);
+        Some(live.map(|(group, _)| group).collect())
+    }
+
+    fn outcomes(&self, listing: &Listing, steps: &BTreeMap<GroupId, Step>) -> BTreeMap<GroupId, GroupRecovery> {
+        let without = |group, outcome, reason| GroupRecovery { group, outcome, host: None, epoch: None, reason };
+        let failure = |group| self.failures.get(&group).cloned();
+        let has_begun = |group, epoch| listing.newest(group).is_some_and(|newest| newest.epoch >= epoch);
+        let mut groups = BTreeMap::new();
+        for order in listing.orders().filter(|order| self.planner(listing).is_own(order)) {
+            groups.extend(recovered(order).filter(|(group, r)| r.epoch.is_some_and(|epoch| has_begun(*group, epoch))));
+        }
+        for (&group, step) in steps {
+            let (outcome, reason) = match step {
+                Step::Nothing => continue,
+                Step::Gone => {
+                    let reason = "no surviving replica has its state; restore it with `longboat restore`";
+                    (RecoveryOutcome::Gone, Some(reason.to_owned()))
+                }
+                Step::Refuse(reason) => (RecoveryOutcome::NotRecovered, Some(reason.clone())),
+                Step::Propose(_) | Step::Finish(_) => {
+                    (RecoveryOutcome::NotRecovered, failure(group).or(Some("repeat the recovery".to_owned())))
+                }
+            };
+            groups.insert(group, without(group, outcome, reason));
+        }
+        for (&group, reason) in &self.failures {
+            groups.insert(group, without(group, RecoveryOutcome::NotRecovered, Some(reason.clone())));
+        }
+        for step in steps.values().filter(|_| self.options.dry_run) {
+            if let Step::Propose(order) | Step::Finish(order) = step {
+                groups.extend(recovered(order));
+            }
+        }
+        groups
+    }
+}
+
+/// The outcomes of an order that was carried out. A child may have acknowledged writes on the lost hosts.
+fn recovered(order: &EpochOrder) -> impl Iterator<Item = (GroupId, GroupRecovery)> + '_ {
+    let children = order.children.iter().map(|(child, epoch)| (*child, *epoch, false));
+    [(order.group, order.epoch, order.is_whole)].into_iter().chain(children).map(|(group, epoch, is_whole)| {
+        let outcome = if is_whole { RecoveryOutcome::Whole } else { RecoveryOutcome::MayHaveLostWrites };
+        (group, GroupRecovery { group, outcome, host: Some(order.host), epoch: Some(epoch), reason: None })
+    })
+}

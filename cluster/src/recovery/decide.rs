@@ -1,0 +1,97 @@
+//! The decisions of a recovery, as pure functions of the survivors' logs. The model checker calls them too.
+
+use longboat_engine::ReplicaLog;
+use longboat_raft::quorum::is_blocked;
+use longboat_raft::{HostId, Membership, ReplicaId};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+/// What is left of one group.
+#[derive(Clone, Copy, Debug)]
+pub struct Survivors<'a> {
+    /// Its replicas on all hosts that are not lost, except corrupt ones.
+    pub logs: &'a [ReplicaLog],
+    /// The lost hosts.
+    pub lost: &'a BTreeSet<HostId>,
+    /// The replicas on the other hosts that are corrupt or were deleted.
+    pub destroyed: &'a BTreeSet<(HostId, ReplicaId)>,
+}
+
+/// The replica that continues a group.
+#[derive(Clone, Copy, Debug)]
+pub struct Choice<'a> {
+    /// Its log.
+    pub log: &'a ReplicaLog,
+    /// Whether that has every committed entry.
+    pub is_whole: bool,
+}
+
+impl<'a> Survivors<'a> {
+    /// The logs of the latest epoch, without those of joining replicas.
+    pub fn latest(self) -> impl Iterator<Item = &'a ReplicaLog> + Clone {
+        let members = self.logs.iter().filter(|log| !log.memberships.is_empty());
+        let epoch = members.clone().map(|log| log.epoch).max();
+        members.filter(move |log| Some(log.epoch) == epoch)
+    }
+
+    /// Whether the group can continue without a recovery. A member that is only stopped or not started yet counts.
+    pub fn has_quorum(self) -> bool {
+        let committed = self.latest().map(|log| &log.memberships[committed(log)]);
+        let Some(current) = committed.max_by_key(|members| members.change_id) else { return false };
+        // The next leader commits the changes in its log.
+        let next = self.latest().max_by_key(|log| log.last).and_then(|log| log.memberships.last()).unwrap_or(current);
+        if [current, next].iter().any(|members| is_blocked(members, |id| self.is_missing(members, id))) {
+            return false;
+        }
+        // A witness that is ahead of all others votes for nobody.
+        let can_win = |candidate: &ReplicaLog| {
+            let is_ahead = |id| self.latest().any(|log| log.replica == id && log.last > candidate.last);
+            candidate.is_intact && !is_blocked(current, |id| self.is_missing(current, id) || is_ahead(id))
+        };
+        let is_complete = !current.all_voters().any(|id| self.is_missing(current, id));
+        is_complete || self.latest().any(|log| log.has_leader || can_win(log))
+    }
+
+    /// The intact replica with the most advanced log, if there is one.
+    pub fn choose(self) -> Option<Choice<'a>> {
+        let intact = self.logs.iter().filter(|log| log.is_intact && !log.memberships.is_empty());
+        // A deposed leader's entry can end a log in a later term than the committed entry that replaced it.
+        let is_current = |log: &ReplicaLog| intact.clone().all(|other| other.epoch != log.epoch || covers(log, other));
+        let log = intact.clone().max_by_key(|log| (log.epoch, is_current(log), log.last, Reverse(log.host)))?;
+        let is_behind = self.logs.iter().any(|other| (other.epoch, other.last) > (log.epoch, log.last));
+        Some(Choice { log, is_whole: !is_behind && self.were_in_every_quorum(log) })
+    }
+
+    /// Whether no entry can have been committed without a survivor. `log` is the most advanced.
+    fn were_in_every_quorum(self, log: &ReplicaLog) -> bool {
+        let survives = |members: &Membership, id| {
+            !self.is_missing(members, id)
+                && self.latest().any(|log| log.replica == id && members.host_of(id) == Some(log.host))
+        };
+        let intersects = |members: &Membership| is_blocked(members, |id| survives(members, id));
+        let (earlier, in_force) = log.memberships.split_at(committed(log));
+        let current = &in_force[0];
+        // A change takes effect once a leader has committed it, so the previous members may have committed it together
+        // with later entries. Their quorums intersect those of the current members.
+        let covers_previous = current.change_id.is_zero()
+            || earlier.last().is_some_and(intersects)
+            || !is_blocked(current, |id| !survives(current, id));
+        covers_previous && in_force.iter().all(intersects)
+    }
+
+    fn is_missing(self, members: &Membership, id: ReplicaId) -> bool {
+        let is_gone = |host| self.lost.contains(&host) || self.destroyed.contains(&(host, id));
+        members.host_of(id).is_some_and(is_gone) || self.latest().any(|log| log.fenced.contains(&id))
+    }
+}
+
+/// Whether `log` has all entries that `other` knows to be committed.
+fn covers(log: &ReplicaLog, other: &ReplicaLog) -> bool {
+    let term = |of: &ReplicaLog| of.terms.iter().rfind(|(_, first)| *first <= other.commit).map(|(term, _)| *term);
+    log.commit >= other.commit || (log.last.1 >= other.commit && term(log) == term(other))
+}
+
+/// The position of the last membership that a replica knows to be committed.
+fn committed(log: &ReplicaLog) -> usize {
+    log.memberships.iter().rposition(|members| members.change_id <= log.commit).unwrap_or(0)
+}

@@ -1,0 +1,70 @@
+//! Recovery from a lost quorum: one surviving replica continues each such group alone, in a new epoch.
+//!
+//! The calling host coordinates and stores nothing of its own, so repeating the call resumes it.
+//!
+//! 1. Every survivor checks that the lost hosts do not answer, and bans their stores.
+//! 2. The replicas of each group without a quorum stop, and report their logs. [`decide`] chooses one.
+//! 3. Every survivor accepts that order durably, in the order of their IDs.
+//! 4. The chosen replica applies its whole log and starts in the new epoch. The other replicas are deleted.
+//!
+//! Invariants:
+//! - An order is carried out only after all survivors have accepted it. A coordinator adopts any order that it meets,
+//!   so a group has one per epoch.
+//! - A superseded replica is deleted only after the new epoch has had a leader.
+//! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused.
+
+mod coordinator;
+#[doc(hidden)]
+pub mod decide;
+mod plan;
+mod report;
+mod service;
+
+pub use report::{GroupRecovery, RecoveryOutcome, RecoveryReport};
+pub(crate) use service::serve;
+
+use crate::{Cluster, PendingCluster};
+use longboat_raft::HostId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The arguments of [`Cluster::recover`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoverOptions {
+    lost: BTreeSet<HostId>,
+    dry_run: bool,
+    timeout: Duration,
+}
+
+impl RecoverOptions {
+    /// Recovers from the loss of these hosts. Do not name a host that has come back with an empty data directory: its
+    /// former replicas count as lost anyway.
+    pub fn new(lost: impl IntoIterator<Item = HostId>) -> Self {
+        Self { lost: lost.into_iter().collect(), dry_run: false, timeout: Duration::from_secs(600) }
+    }
+
+    /// Changes nothing, and reports the outcomes that a recovery would have.
+    #[must_use]
+    pub fn dry_run(self, dry_run: bool) -> Self {
+        Self { dry_run, ..self }
+    }
+
+    /// Limits the whole call. The default is ten minutes.
+    #[must_use]
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+}
+
+impl Cluster {
+    /// Brings back every group that has lost its quorum for good and has an intact replica. **Acknowledged writes may be
+    /// lost**: the report says in which groups. Other groups keep serving, and no catalog is needed.
+    ///
+    /// The lost hosts must be off, and all others must answer. Their data directories can never rejoin the cluster. Each
+    /// recovered group continues in a new epoch with one voter, so its `Group` handles must be fetched again.
+    /// If the call fails or is interrupted, repeat it at any surviving host.
+    pub fn recover(&self, options: RecoverOptions) -> PendingCluster<RecoveryReport> {
+        self.node.run(coordinator::recover(Arc::clone(&self.node), options))
+    }
+}

@@ -1,0 +1,178 @@
+//! Turns the survivors' replies into the next step for each group. Makes no calls.
+
+use super::decide::Survivors;
+use super::service::{Inspected, Listed};
+use longboat_engine::{EPOCH_MAX, EpochOrder, HostedReplica, HostedState, ReplicaLog};
+use longboat_raft::quorum::is_blocked;
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a group needs.
+#[derive(Debug)]
+pub(super) enum Step {
+    /// It has a quorum, or was deleted.
+    Nothing,
+    /// An order that no survivor has seen.
+    Propose(EpochOrder),
+    /// An order that some survivor has accepted.
+    Finish(EpochOrder),
+    Gone,
+    Refuse(String),
+}
+
+/// The groups of all survivors.
+#[derive(Default)]
+pub(super) struct Listing {
+    groups: BTreeMap<GroupId, Vec<(HostId, Listed)>>,
+    /// The children of each parent that have a replica, with the indexes of their splits.
+    splits: BTreeMap<GroupId, BTreeMap<GroupId, Index>>,
+}
+
+impl Listing {
+    pub(super) fn add(&mut self, host: HostId, listed: Listed) {
+        if let Some((parent, index)) = listed.parent {
+            self.splits.entry(parent).or_default().insert(listed.group, index);
+        }
+        self.groups.entry(listed.group).or_default().push((host, listed));
+    }
+
+    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
+        self.groups.keys().copied()
+    }
+
+    fn replicas(&self, group: GroupId) -> impl Iterator<Item = (HostId, &HostedReplica)> {
+        let listed = self.groups.get(&group).into_iter().flatten();
+        listed.filter_map(|(host, listed)| Some((*host, listed.replica.as_ref()?)))
+    }
+
+    /// The replica with the newest membership.
+    pub(super) fn newest(&self, group: GroupId) -> Option<&HostedReplica> {
+        let members = self.replicas(group).map(|(_, replica)| replica).filter(|r| !r.membership.hosts.is_empty());
+        members.max_by_key(|replica| (replica.epoch, replica.membership.change_id))
+    }
+
+    fn has_leader(&self, group: GroupId, epoch: GroupEpoch) -> bool {
+        self.replicas(group).any(|(_, replica)| replica.epoch == epoch && replica.leader == Some(replica.replica))
+    }
+
+    /// The latest order of each group that has one.
+    pub(super) fn orders(&self) -> impl Iterator<Item = &EpochOrder> {
+        let latest = self.groups.values().map(|all| all.iter().filter_map(|(_, listed)| listed.order.as_ref()));
+        latest.filter_map(|orders| orders.max_by_key(|order| order.epoch))
+    }
+
+    /// The groups that may lack a quorum, and the children of splits that no survivor lists.
+    pub(super) fn suspects(&self, lost: &BTreeSet<HostId>) -> BTreeSet<GroupId> {
+        let serves = |group| {
+            let Some(newest) = self.newest(group) else { return false };
+            let is_lost = |id| newest.membership.host_of(id).is_some_and(|host| lost.contains(&host));
+            self.has_leader(group, newest.epoch)
+                && !is_blocked(&newest.membership, |id| is_lost(id) || newest.fenced.contains(&id))
+        };
+        let children = self.groups.values().flatten().flat_map(|(_, listed)| listed.children.iter().copied());
+        self.groups().chain(children).filter(|group| !serves(*group)).collect()
+    }
+
+    /// The replicas that a recovered group has left behind, if it has a leader.
+    pub(super) fn superseded(&self, group: GroupId) -> Vec<(HostId, (GroupId, ReplicaId, GroupEpoch))> {
+        let Some(newest) = self.newest(group).filter(|newest| self.has_leader(group, newest.epoch)) else {
+            return Vec::new();
+        };
+        // A new member is in the first epoch until it hears from the group.
+        let is_former =
+            |r: &HostedReplica| !r.membership.hosts.is_empty() || newest.membership.removed.contains(&r.replica);
+        let earlier = self.replicas(group).filter(|(_, replica)| replica.epoch < newest.epoch && is_former(replica));
+        earlier.map(|(host, replica)| (host, (group, replica.replica, newest.epoch))).collect()
+    }
+
+    /// Whether a survivor has the group's state.
+    fn has_state(&self, group: GroupId) -> bool {
+        self.replicas(group).any(|(_, HostedReplica { replica, state, membership, .. })| {
+            *state != HostedState::Quarantined && !membership.hosts.is_empty() && !membership.is_witness(*replica)
+        })
+    }
+
+    /// An epoch that the group has not used, as far as the survivors know.
+    fn next_epoch(&self, group: GroupId) -> GroupEpoch {
+        let listed = self.groups.get(&group).into_iter().flatten().map(|(_, listed)| listed);
+        let used =
+            listed.flat_map(|l| l.replica.iter().map(|r| r.epoch).chain(l.order.iter().map(|order| order.epoch)));
+        GroupEpoch(used.max().map_or(1, |epoch| epoch.0.max(1)) + 1)
+    }
+}
+
+/// The inputs of a decision that are the same for all groups.
+pub(super) struct Planner<'a> {
+    pub(super) listing: &'a Listing,
+    /// The hosts that the operator has named.
+    pub(super) named: &'a BTreeSet<HostId>,
+    /// Those, and the hosts that were banned earlier.
+    pub(super) lost: &'a BTreeSet<HostId>,
+}
+
+impl Planner<'_> {
+    /// Whether an order belongs to this recovery, or to an earlier attempt at it.
+    pub(super) fn is_own(&self, order: &EpochOrder) -> bool {
+        order.lost == *self.named || (!order.lost.is_empty() && order.lost.is_subset(self.named))
+    }
+
+    /// Decides on one group. Its replicas below the epoch `stopped` no longer run, so they need an order in any case.
+    pub(super) fn step(&self, group: GroupId, found: Vec<(HostId, Inspected)>, stopped: Option<GroupEpoch>) -> Step {
+        if found.iter().any(|(_, found)| found.is_deleted) {
+            return Step::Nothing;
+        }
+        let order = found.iter().filter_map(|(_, found)| found.order.clone()).max_by_key(|order| order.epoch);
+        let destroyed = found.iter().flat_map(|(host, found)| found.destroyed.iter().map(|id| (*host, *id))).collect();
+        let logs: Vec<ReplicaLog> = found.into_iter().filter_map(|(_, found)| found.log).collect();
+        let survivors = Survivors { logs: &logs, lost: self.lost, destroyed: &destroyed };
+        let latest = survivors.latest().next().map(|log| log.epoch);
+        let open = order.as_ref().filter(|order| Some(order.epoch) > latest);
+        let chosen =
+            open.and_then(|order| logs.iter().find(|log| (log.host, log.replica) == (order.host, order.replica)));
+        match open {
+            Some(order) if chosen.is_some_and(|log| log.is_intact) => return Step::Finish(order.clone()),
+            None if stopped <= latest && survivors.has_quorum() => return Step::Nothing,
+            _ => {}
+        }
+        let Some(choice) = survivors.choose() else { return Step::Gone };
+        let used = logs.iter().map(|log| log.epoch).chain(order.iter().map(|order| order.epoch));
+        let epoch = GroupEpoch(used.fold(choice.log.epoch, GroupEpoch::max).0 + 1);
+        if let Some(reason) = self.refusal(group, choice.log, survivors, epoch) {
+            return Step::Refuse(reason);
+        }
+        // An order whose replica has vanished may have been carried out, and have acknowledged writes.
+        let has_lost_an_epoch = open.is_some() && chosen.is_none();
+        let was_whole = order.as_ref().is_none_or(|order| open.is_some() || order.is_whole || !self.is_own(order));
+        let children = choice.log.splits.iter().filter(|child| !self.listing.has_state(**child));
+        Step::Propose(EpochOrder {
+            group,
+            epoch,
+            host: choice.log.host,
+            replica: choice.log.replica,
+            is_whole: choice.is_whole && was_whole && !has_lost_an_epoch,
+            lost: self.named.clone(),
+            children: children.map(|child| (*child, self.listing.next_epoch(*child).min(EPOCH_MAX))).collect(),
+        })
+    }
+
+    fn refusal(&self, group: GroupId, log: &ReplicaLog, survivors: Survivors<'_>, epoch: GroupEpoch) -> Option<String> {
+        if epoch > EPOCH_MAX {
+            return Some(format!("it has used its last epoch, {EPOCH_MAX}"));
+        }
+        let is_unrelated = |other: &&ReplicaLog| other.epoch == log.epoch && other.origin != log.origin;
+        let has_data = |other: &&ReplicaLog| other.origin != 0 && log.origin != 0 && !other.last.1.is_zero();
+        if let Some(other) = survivors.logs.iter().filter(is_unrelated).find(has_data) {
+            let (one, other) = (log.host, other.host);
+            return Some(format!("hosts {one} and {other} have unrelated groups with this ID; remove the data of one"));
+        }
+        let splits = |parent| self.listing.splits.get(&parent).into_iter().flatten();
+        let unknown = splits(group).filter(|(child, index)| **index > log.commit && !log.splits.contains(child));
+        // A child that is created from the log has none of its own splits.
+        let recreated = log.splits.iter().filter(|child| !self.listing.has_state(**child));
+        let (child, _) = unknown.chain(recreated.flat_map(|child| splits(*child))).next()?;
+        Some(format!(
+            "group {child} was split off after the end of the survivor's log, so both would own its keys; \
+             delete group {child} and repeat the recovery, or restore both with `longboat restore`"
+        ))
+    }
+}

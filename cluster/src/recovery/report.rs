@@ -1,0 +1,70 @@
+//! The result of a recovery.
+
+use longboat_raft::{GroupEpoch, GroupId, HostId};
+use serde::{Deserialize, Serialize};
+
+/// What [`Cluster::recover`](crate::Cluster::recover) did, or would do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RecoveryReport {
+    /// Whether nothing was changed.
+    pub dry_run: bool,
+    /// The hosts that were named as lost.
+    pub lost: Vec<HostId>,
+    /// The number of groups that kept their quorum.
+    pub healthy: usize,
+    /// Whether a catalog listed the groups. If not, a group that was only on lost hosts may be missing from `groups`.
+    pub used_catalog: bool,
+    /// The groups that lost their quorum, sorted. Includes those that an earlier call for these hosts has recovered.
+    pub groups: Vec<GroupRecovery>,
+}
+
+impl RecoveryReport {
+    /// Whether every group in the report serves again, with or without all its writes.
+    pub fn is_complete(&self) -> bool {
+        let serves = |outcome| matches!(outcome, RecoveryOutcome::Whole | RecoveryOutcome::MayHaveLostWrites);
+        self.groups.iter().all(|group| serves(group.outcome))
+    }
+}
+
+/// The fate of a group that lost its quorum.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupRecovery {
+    /// The group.
+    pub group: GroupId,
+    /// Whether it is back, and with what.
+    pub outcome: RecoveryOutcome,
+    /// The host of the replica that continues it.
+    pub host: Option<HostId>,
+    /// Its new epoch.
+    pub epoch: Option<GroupEpoch>,
+    /// Why it is gone or was not recovered, and the remedy.
+    pub reason: Option<String>,
+}
+
+/// The outcome of a recovery for one group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum RecoveryOutcome {
+    /// It has every acknowledged write.
+    Whole,
+    /// It has its survivor's whole log, but the lost hosts may have acknowledged later writes.
+    MayHaveLostWrites,
+    /// No surviving replica has its state.
+    Gone,
+    /// It has a survivor, but does not serve.
+    NotRecovered,
+}
+
+impl std::fmt::Display for RecoveryOutcome {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(match self {
+            Self::Whole => "whole",
+            Self::MayHaveLostWrites => "may have lost writes",
+            Self::Gone => "gone",
+            Self::NotRecovered => "not recovered",
+        })
+    }
+}

@@ -1,0 +1,336 @@
+//! A survivor's side of a recovery. Every request is idempotent.
+
+use crate::placement::PlacementError;
+use crate::rpc::{Context, Method};
+use crate::{ClusterError, Node};
+use longboat_engine::calls::CallError;
+use longboat_engine::{AdminRequest, EpochOrder, HostedReplica, LogRequest, ReplicaLog, StartError, Starter};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId, StoreId, Time};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+type Result<T> = std::result::Result<T, ClusterError>;
+
+/// The most groups in a request or a reply.
+pub(super) const PAGE_GROUPS: usize = 1024;
+/// How long a lost host has to show that it is not.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The polling interval of a wait for a local replica.
+const POLL: Duration = Duration::from_millis(10);
+/// The first pause before a banned host is told so, and the attempts per connection. Each pause doubles.
+const NOTICE_PAUSE: Duration = Duration::from_millis(20);
+const NOTICES_MAX: u32 = 12;
+
+macro_rules! methods {
+    ($($id:literal: $name:ident -> $reply:ty = $handler:ident;)*) => {
+        $(impl Method for $name {
+            const ID: u8 = $id;
+            type Reply = Result<$reply>;
+        })*
+
+        fn serve_methods(node: &Node) {
+            $(node.serve($handler);)*
+        }
+    };
+}
+
+methods! {
+    100: Ping -> () = ping;
+    101: Check -> Checked = check;
+    102: Ban -> () = ban;
+    103: List -> Vec<Listed> = list;
+    104: Inspect -> Vec<Inspected> = inspect;
+    105: Accept -> Vec<EpochOrder> = accept;
+    106: Execute -> Vec<(GroupId, String)> = execute;
+    107: Discard -> () = discard;
+}
+
+#[derive(Serialize, Deserialize)]
+struct Ping;
+
+/// Fails if one of the lost hosts answers the receiver.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Check {
+    pub(super) lost: BTreeSet<HostId>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Checked {
+    /// The hosts that it knows, except banned ones.
+    pub(super) hosts: BTreeSet<HostId>,
+    /// The last stores that it has seen of the lost hosts.
+    pub(super) stores: Vec<(HostId, StoreId)>,
+}
+
+/// Bans stores. This also tells a banned host about its own.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Ban {
+    pub(super) stores: Vec<(HostId, StoreId)>,
+}
+
+/// Lists the next groups that have a replica or an order. An empty reply ends the list.
+#[derive(Serialize, Deserialize)]
+pub(super) struct List {
+    pub(super) after: Option<GroupId>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Listed {
+    pub(super) group: GroupId,
+    pub(super) replica: Option<HostedReplica>,
+    pub(super) order: Option<EpochOrder>,
+    /// The group that it split off, with the index of the split.
+    pub(super) parent: Option<(GroupId, Index)>,
+    pub(super) children: Vec<GroupId>,
+}
+
+/// Describes the logs of groups. With an epoch, first stops the replica if it is in an earlier one.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Inspect {
+    pub(super) groups: Vec<(GroupId, Option<GroupEpoch>)>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Inspected {
+    pub(super) group: GroupId,
+    pub(super) log: Option<ReplicaLog>,
+    /// The replicas that are corrupt or were deleted.
+    pub(super) destroyed: BTreeSet<ReplicaId>,
+    pub(super) is_deleted: bool,
+    pub(super) order: Option<EpochOrder>,
+}
+
+/// Records orders, and stops the replicas that they supersede. The reply has the orders in force, which may be others.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Accept {
+    pub(super) orders: Vec<EpochOrder>,
+}
+
+/// Carries out orders that all survivors have accepted. The reply has the groups that do not serve, with the reasons.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Execute {
+    pub(super) orders: Vec<EpochOrder>,
+}
+
+/// Deletes managed replicas that are in an earlier epoch than the given one, which has a leader.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Discard {
+    pub(super) replicas: Vec<(GroupId, ReplicaId, GroupEpoch)>,
+}
+
+/// Answers recoveries, and tells banned hosts that connect.
+pub(crate) fn serve(node: &Arc<Node>) {
+    serve_methods(node);
+    let weak = Arc::downgrade(node);
+    node.host().calls.on_connect(move |host| weak.upgrade().into_iter().for_each(|node| notify_banned(node, host)));
+}
+
+/// Repeats the notice, since the replies of a banned host are dropped like its other frames.
+fn notify_banned(node: Arc<Node>, host: HostId) {
+    let stores: Vec<_> = node.host().stores.recoveries.bans_of(host).into_iter().map(|store| (host, store)).collect();
+    if stores.is_empty() || host == node.rpc().id() {
+        return;
+    }
+    Arc::clone(&node).spawn(async move {
+        let notice = Ban { stores };
+        for attempt in 0..NOTICES_MAX {
+            if node.sleep(NOTICE_PAUSE * (1 << attempt)).await.is_err() || !node.host().is_banned(host) {
+                return;
+            }
+            let _ = node.rpc().call(host, &notice, NOTICE_PAUSE * (8 << attempt)).await;
+        }
+    });
+}
+
+async fn ping(_: Arc<Node>, _: Ping, _: Context) -> Result<()> {
+    Ok(())
+}
+
+async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Checked> {
+    let host = node.host();
+    let unbanned: Vec<_> = lost.iter().copied().filter(|lost| !host.is_banned(*lost)).collect();
+    for (lost, reply) in node.rpc().call_all(unbanned, &Ping, PING_TIMEOUT).all().await {
+        if matches!(reply, Ok(_) | Err(CallError::OlderBuild | CallError::NoService)) {
+            return Err(ClusterError::LostHostAnswers(lost));
+        }
+    }
+    if let Some(reason) = host.health.failure() {
+        return Err(ClusterError::Failed { host: node.rpc().id(), reason });
+    }
+    if host.finalized_level() < 2 {
+        return Err(ClusterError::NotFinalized);
+    }
+    let hosts = node.hosts();
+    Ok(Checked { hosts, stores: lost.into_iter().map(|lost| (lost, host.last_store_of(lost))).collect() })
+}
+
+async fn ban(node: Arc<Node>, Ban { stores }: Ban, _: Context) -> Result<()> {
+    let (host, banned) = (Arc::clone(node.host()), stores.clone());
+    on_pool(&node, move |_| host.ban(&banned)).await?;
+    // One may have connected since the check.
+    for host in stores.into_iter().map(|(host, _)| host).collect::<BTreeSet<_>>() {
+        notify_banned(Arc::clone(&node), host);
+    }
+    Ok(())
+}
+
+async fn list(node: Arc<Node>, List { after }: List, _: Context) -> Result<Vec<Listed>> {
+    let host = Arc::clone(node.host());
+    let page = move |starter: &Starter| {
+        let all = host.registry.groups().into_iter().chain(host.stores.recoveries.groups());
+        let groups: BTreeSet<GroupId> = all.filter(|group| Some(*group) > after).collect();
+        let describe = |group| {
+            let lineage = starter.known_lineage(group);
+            Listed {
+                group,
+                replica: host.hosted_replica(group),
+                order: host.stores.recoveries.order(group),
+                parent: lineage.parent().map(|split| (split.parent, split.index)),
+                children: lineage.children().iter().map(|split| split.child).collect(),
+            }
+        };
+        Ok(groups.into_iter().take(PAGE_GROUPS).map(describe).collect())
+    };
+    on_pool(&node, page).await
+}
+
+async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) -> Result<Vec<Inspected>> {
+    let host = Arc::clone(node.host());
+    // With an order of that epoch, a replica in an earlier one may be a new member that has yet to hear from the group.
+    let is_new = |group, epoch| host.stores.recoveries.order(group).is_none_or(|order| order.epoch < epoch);
+    let stops =
+        groups.iter().filter_map(|(group, epoch)| Some((*group, epoch.filter(|epoch| is_new(*group, *epoch))?)));
+    stop_earlier(&node, stops.collect(), call.deadline).await?;
+    let mut states = Vec::new();
+    for (group, _) in groups {
+        let state = loop {
+            let Some(running) = host.group(group) else { break host.registry.stored(group) };
+            if let Ok(pending) = running.request(call.deadline, |reply| AdminRequest::Log(LogRequest::Stored(reply)))
+                && let Ok(state) = pending.await
+            {
+                break Some(state);
+            }
+            // A replica whose state machine has failed stays loaded.
+            if running.is_closed() {
+                stop_earlier(&node, vec![(group, GroupEpoch(u64::MAX))], call.deadline).await?;
+            }
+            pause(&node, call.deadline, group).await?;
+        };
+        states.push((group, state));
+    }
+    let describe = move |starter: &Starter| {
+        let one = |(group, state): (GroupId, Option<longboat_logdb::GroupState>)| {
+            let mut destroyed = state.as_ref().map(|state| state.bootstrap.gone.clone()).unwrap_or_default();
+            destroyed.extend(state.iter().filter(|state| state.quarantined.is_some()).map(|s| s.bootstrap.replica));
+            let log = state.filter(|s| !s.removed && s.quarantined.is_none()).map(|state| starter.describe_log(state));
+            let (is_deleted, order) = (host.factories.is_deleted(group), host.stores.recoveries.order(group));
+            Inspected { group, log, destroyed, is_deleted, order }
+        };
+        Ok(states.into_iter().map(one).collect())
+    };
+    on_pool(&node, describe).await
+}
+
+async fn accept(node: Arc<Node>, Accept { orders }: Accept, call: Context) -> Result<Vec<EpochOrder>> {
+    let host = Arc::clone(node.host());
+    let orders = on_pool(&node, move |_| host.stores.recoveries.accept(orders)).await?;
+    // A restart may have started one again since it was inspected.
+    let has_members = |group| node.host().hosted_replica(group).is_some_and(|own| !own.membership.hosts.is_empty());
+    let superseded = orders.iter().filter(|order| has_members(order.group)).map(|order| (order.group, order.epoch));
+    stop_earlier(&node, superseded.collect(), call.deadline).await?;
+    Ok(orders)
+}
+
+async fn execute(node: Arc<Node>, Execute { orders }: Execute, call: Context) -> Result<Vec<(GroupId, String)>> {
+    let (host, confirmed) = (Arc::clone(node.host()), orders.clone());
+    on_pool(&node, move |_| host.stores.recoveries.confirm(&confirmed)).await?;
+    // Parents come before their children, whose snapshots they write.
+    let parents = orders.iter().map(|order| (order.group, order.epoch));
+    let groups: Vec<_> = parents.chain(orders.iter().flat_map(|order| order.children.clone())).collect();
+    let is_joining = |group| node.host().hosted_replica(group).is_some_and(|own| own.membership.hosts.is_empty());
+    let joining = groups[orders.len()..].iter().filter(|(child, _)| is_joining(*child));
+    stop_earlier(&node, groups[..orders.len()].iter().chain(joining).copied().collect(), call.deadline).await?;
+    let mut failures = Vec::new();
+    for &(group, _) in &groups {
+        let reason = match on_pool(&node, move |starter| Ok(starter.start_recovered(group))).await? {
+            Ok(()) => continue,
+            // Another coordinator is at it.
+            Err(StartError::AlreadyStarted(_)) => {
+                while on_pool(&node, move |starter| Ok(is_busy(starter.start_recovered(group)))).await? {
+                    pause(&node, call.deadline, group).await?;
+                }
+                continue;
+            }
+            Err(StartError::NoMachine(_)) => {
+                "no factory manages its replica; restart that replica or its host, then repeat the recovery".to_owned()
+            }
+            Err(error) => error.to_string(),
+        };
+        failures.push((group, reason));
+    }
+    for (group, epoch) in groups {
+        // A leader's election makes the records of its epoch durable.
+        while let Some(replica) = node.host().group(group).filter(|r| r.epoch() == epoch && r.leader().is_none()) {
+            if let Some(error) = replica.refusal() {
+                failures.push((group, error.to_string()));
+                break;
+            }
+            pause(&node, call.deadline, group).await?;
+        }
+    }
+    Ok(failures)
+}
+
+fn is_busy(started: std::result::Result<(), StartError>) -> bool {
+    matches!(started, Err(StartError::AlreadyStarted(_)))
+}
+
+async fn discard(node: Arc<Node>, Discard { replicas }: Discard, call: Context) -> Result<()> {
+    for (group, replica, epoch) in replicas {
+        if node.host().hosted_replica(group).is_some_and(|own| own.replica == replica && own.epoch < epoch)
+            && let Err(error) = node.placement().discard(group, replica, call.deadline).await
+        {
+            tracing::warn!(%group, %replica, %error, "cannot delete a replica that a recovery has superseded");
+        }
+    }
+    Ok(())
+}
+
+/// Stops the replicas that are in an earlier epoch than the given one, and waits until their logs are durable.
+async fn stop_earlier(node: &Arc<Node>, groups: Vec<(GroupId, GroupEpoch)>, deadline: Time) -> Result<()> {
+    let earlier = |(group, epoch): (GroupId, GroupEpoch)| node.host().group(group).filter(|r| r.epoch() < epoch);
+    let replicas: Vec<_> = groups.into_iter().filter_map(earlier).collect();
+    if replicas.is_empty() {
+        return Ok(());
+    }
+    let stopping = replicas.clone();
+    let stop = move |starter: &Starter| {
+        stopping.into_iter().for_each(|replica| starter.stop_incarnation(replica));
+        Ok(())
+    };
+    on_pool(node, stop).await?;
+    for replica in replicas {
+        while node.host().group(replica.group).is_some_and(|now| Arc::ptr_eq(&now, &replica)) {
+            pause(node, deadline, replica.group).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn pause(node: &Node, deadline: Time, group: GroupId) -> Result<()> {
+    if node.rpc().now() >= deadline {
+        return Err(ClusterError::Timeout(format!("host {} waits for its replica of group {group}", node.rpc().id())));
+    }
+    node.sleep(POLL).await
+}
+
+/// Runs blocking work on the snapshot pool.
+async fn on_pool<T: Send + 'static>(
+    node: &Node,
+    work: impl FnOnce(&Starter) -> std::io::Result<T> + Send + 'static,
+) -> Result<T> {
+    let done: std::result::Result<_, PlacementError> = node.placement().on_pool(|_, starter| Ok(work(starter))).await;
+    done?.map_err(|error| ClusterError::Failed { host: node.rpc().id(), reason: error.to_string() })
+}

@@ -1,0 +1,201 @@
+//! Applies a stopped replica's whole log, and saves the first snapshot of its new epoch.
+//!
+//! Entries after the commit index are applied too, since they may have been acknowledged. Membership changes have no
+//! effect: they never reach a state machine, and the snapshot has its own members.
+//!
+//! Invariants:
+//! - A child's snapshot is durable before its parent drops the part.
+//! - An interrupted replay can be repeated: on-disk storage skips the entries that it has.
+
+use crate::config::ReplicaConfig;
+use crate::error::StartError;
+use crate::host::load_log::READ_BYTES;
+use crate::host::open_machine::{Opened, StartPoint};
+use crate::host::restart_check::memberships;
+use crate::host::start::Starter;
+use crate::host::stored::is_blank;
+use crate::state::peers::recoveries::NewEpoch;
+use longboat_io::{Job, JobState, STEP_BYTES};
+use longboat_logdb::{GroupState, ReadError, SnapshotRecord};
+use longboat_raft::{GroupId, Guard, Index, LogPos, Member, Membership, ReplicaId, Run, SnapshotMeta};
+use longboat_rsm::snapshot::{
+    Content, Prepared, RecoverJob, RecoverTask, SaveJob, SaveTask, SharedMachine, SnapshotError, SnapshotHeader,
+};
+use longboat_rsm::split::{SplitEntry, is_stored, replay_run};
+use longboat_rsm::{MachineError, MachineKind, WitnessMachine, panic_text};
+use parking_lot::Mutex;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+/// Why a replay failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReplayError {
+    /// The replica's state is lost, so another survivor must be chosen.
+    #[error("{0}")]
+    Lost(String),
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    Machine(#[from] MachineError),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+}
+
+type Result<T> = std::result::Result<T, ReplayError>;
+type Report<T> = Box<dyn FnOnce(std::result::Result<T, SnapshotError>) + Send>;
+
+struct Replay<'a> {
+    starter: &'a Starter,
+    config: &'a ReplicaConfig,
+    machine: SharedMachine,
+}
+
+impl Starter {
+    /// Returns the record of the saved snapshot. The state machine in `opened` is at that snapshot afterwards.
+    pub(super) fn replay(
+        &self,
+        config: &ReplicaConfig,
+        opened: &mut Opened,
+        old: &GroupState,
+        new: NewEpoch,
+    ) -> Result<SnapshotRecord> {
+        let name = (old.group, new.replica, old.bootstrap.epoch);
+        let start = StartPoint::find(opened, self.snapshots.store(), name, old.snapshot.as_ref());
+        if let Some(reason) = &opened.failed {
+            return Err(ReplayError::Failed(reason.clone()));
+        }
+        let machine = Arc::new(Mutex::new(std::mem::replace(&mut opened.machine, Box::new(WitnessMachine))));
+        let replay = Replay { starter: self, config, machine };
+        let result = std::panic::catch_unwind(AssertUnwindSafe(|| replay.run(start, old, new)));
+        std::mem::swap(&mut opened.machine, &mut *replay.machine.lock());
+        let record = result.unwrap_or_else(|panic| Err(ReplayError::Failed(panic_text(&*panic))));
+        match &record {
+            Ok(_) => opened.has = opened.machine.storage().map_or(Index::ZERO, |storage| storage.applied),
+            Err(ReplayError::Lost(_)) => self.host.stores.recoveries.set_unusable(old.group, new.replica),
+            Err(_) => {}
+        }
+        record
+    }
+}
+
+impl Replay<'_> {
+    fn run(&self, start: StartPoint, old: &GroupState, new: NewEpoch) -> Result<SnapshotRecord> {
+        let mut applied = self.restore(start, old)?;
+        while applied < old.last.index {
+            let runs = self.starter.reader.entries(old.group, applied.next(), old.last.index, READ_BYTES);
+            let runs = runs.map_err(|error| match error {
+                ReadError::Damaged(_) => ReplayError::Lost(error.to_string()),
+                _ => ReplayError::Failed(error.to_string()),
+            })?;
+            for run in runs {
+                self.seed_child(&run)?;
+                replay_run(&mut **self.machine.lock(), &run)?;
+                applied = run.last();
+            }
+        }
+        let mut machine = self.machine.lock();
+        let (kind, storage) = (machine.kind(), machine.storage());
+        // One past the log, so that the file replaces no other.
+        let index = storage.map_or(applied, |storage| storage.applied.max(applied)).next();
+        let content = if kind == MachineKind::OnDisk { Content::Metadata } else { Content::Full };
+        if kind == MachineKind::OnDisk {
+            machine.resume_at(index, Index::ZERO)?;
+        }
+        let prepared = Prepared::new(&self.machine, &mut **machine, content)?;
+        drop(machine);
+        let base = old.snapshot.as_ref().map_or(&old.bootstrap.membership, |snapshot| &snapshot.meta.membership);
+        let former = memberships(&*self.starter.reader, old, base).unwrap_or_else(|| vec![base.clone()]);
+        let pos = LogPos::new(old.hard_state.term.max(old.last.term).next(), index);
+        self.save(prepared, (old.group, new), self.only_voter(pos, &former), (kind, content))
+    }
+
+    /// Brings the state machine to a snapshot, and returns the index after which the log is applied.
+    fn restore(&self, start: StartPoint, old: &GroupState) -> Result<Index> {
+        if start.guard != Guard::None {
+            return Err(ReplayError::Lost("the state machine's storage is behind the replica's snapshot".to_owned()));
+        }
+        let newest = old.snapshot.as_ref().map_or(Index::ZERO, |snapshot| snapshot.meta.pos.index);
+        if start.recover.is_none() {
+            return Ok(newest);
+        }
+        let (store, group, replica) = (self.starter.snapshots.store().clone(), old.group, self.config.replica);
+        let older = store.list(group, replica)?.into_iter().rev().filter(|at| (old.start.index..newest).contains(at));
+        let (machine, older, stop) = (Arc::clone(&self.machine), older.collect(), Arc::default());
+        let task = |on_done| RecoverTask { machine, group, replica, index: newest, older, store, stop, on_done };
+        match self.finish(|on_done| RecoverJob::new(task(on_done))) {
+            Ok(used) => Ok(used.pos.index),
+            Err(error) if error.is_unusable() => Err(ReplayError::Lost(error.to_string())),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Saves the first snapshot of a child that no survivor has, if `run` splits one off.
+    fn seed_child(&self, run: &Run) -> Result<()> {
+        let Some(SplitEntry::Begin(begin)) = SplitEntry::of(run) else { return Ok(()) };
+        let (host, child, split) = (&self.starter.host, begin.child, begin.at(run.first()));
+        let stored = host.registry.stored(child);
+        let new = host.stores.recoveries.pending(child, stored.as_ref()).filter(|new| new.is_child);
+        let has_state = stored.as_ref().is_some_and(|state| !is_blank(state))
+            || host.hosted_replica(child).is_some_and(|hosted| !hosted.membership.hosts.is_empty());
+        let Some(new) = new.filter(|_| !has_state) else { return Ok(()) };
+        let machine = self.machine.lock();
+        if is_stored(&**machine, &split) || machine.check_split(&split).is_err() {
+            return Ok(());
+        }
+        drop(machine);
+        if self.starter.first_snapshot(child, new)?.is_some() {
+            return Ok(());
+        }
+        let kind = match host.prepare_replica(&begin.machine_type, child, new.replica, false) {
+            Ok(built) => built.machine.kind(),
+            // The child was deleted.
+            Err(StartError::Removed { .. }) => return Ok(()),
+            Err(error) => return Err(ReplayError::Failed(format!("cannot split off group {child}: {error}"))),
+        };
+        if kind == MachineKind::OnDisk {
+            self.starter.snapshots.store().distrust_storage(child, new.replica, new.epoch)?;
+        }
+        let prepared = Prepared::of_child(&self.machine, &**self.machine.lock(), self.config.group, &split, kind);
+        let meta = self.only_voter(LogPos::new(run.term(), run.first()), std::slice::from_ref(&begin.members));
+        self.save(prepared, (child, new), meta, (kind, Content::Full)).map(drop)
+    }
+
+    /// The metadata of a snapshot in which this replica has replaced all `former` members.
+    fn only_voter(&self, pos: LogPos, former: &[Membership]) -> SnapshotMeta {
+        let (host, own) = (&self.starter.host, self.config.replica);
+        let member = Member { host: host.config.host, store: host.openings.store() };
+        let used = former.iter().flat_map(|members| members.replicas().chain(members.removed.iter().copied()));
+        let removed = used.filter(|id: &ReplicaId| *id != own).collect();
+        let membership = Membership { removed, change_id: pos.index, ..Membership::from_voters([(own, member)]) };
+        SnapshotMeta { pos, membership }
+    }
+
+    fn save(
+        &self,
+        prepared: Prepared,
+        (group, NewEpoch { epoch, replica, .. }): (GroupId, NewEpoch),
+        meta: SnapshotMeta,
+        (kind, content): (MachineKind, Content),
+    ) -> Result<SnapshotRecord> {
+        let prepared = prepared.in_epoch(epoch, meta.pos.index)?;
+        let compression = self.config.snapshot_compression;
+        let header = SnapshotHeader { group, epoch, meta, kind, content, compression, ..SnapshotHeader::default() };
+        // The group is unavailable until this file exists, so it is not throttled.
+        let (store, stop) = (self.starter.snapshots.store().clone().with_write_limit(0), Arc::default());
+        let task = |on_done| SaveTask { prepared, header, replica, store, export_to: None, stop, on_done };
+        let saved = self.finish(|on_done| SaveJob::new(task(on_done)))?;
+        Ok(SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: true })
+    }
+
+    /// Runs a job of the snapshot pool on this thread.
+    fn finish<T: Send + 'static, J: Job>(
+        &self,
+        job: impl FnOnce(Report<T>) -> J,
+    ) -> std::result::Result<T, SnapshotError> {
+        let (report, outcome) = crossbeam_channel::bounded(1);
+        let mut job = job(Box::new(move |result| drop(report.send(result))));
+        while !self.starter.host.health.is_closing() && job.step(STEP_BYTES) != JobState::Done {}
+        drop(job);
+        outcome.try_recv().unwrap_or(Err(SnapshotError::Stopped))
+    }
+}

@@ -1,0 +1,92 @@
+//! Describes a replica's log, for the choice among a group's survivors.
+
+use crate::host::restart_check::memberships;
+use crate::host::start::Starter;
+use crate::host::stored::is_blank;
+use crate::host::stored_lineage::stored_lineage;
+use longboat_logdb::GroupState;
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, Term};
+use longboat_rsm::lineage::Lineage;
+use serde::{Deserialize, Serialize};
+
+/// What a surviving replica has of its group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaLog {
+    /// Its host.
+    pub host: HostId,
+    /// Its ID.
+    pub replica: ReplicaId,
+    /// Its epoch.
+    pub epoch: GroupEpoch,
+    /// The fingerprint of its origin, or zero.
+    pub origin: u64,
+    /// The position of its last entry.
+    pub last: (Term, Index),
+    /// The start of its log, and the first entry of each later term.
+    pub terms: Vec<(Term, Index)>,
+    /// Its commit index.
+    pub commit: Index,
+    /// The membership of its snapshot, then the one after each later change, committed or not. Empty if it is joining.
+    pub memberships: Vec<Membership>,
+    /// Whether it can rebuild the state as of its last entry.
+    pub is_intact: bool,
+    /// Whether it runs and knows a leader on a host that is not banned.
+    pub has_leader: bool,
+    /// The members whose hosts are known to have lost their stores.
+    pub fenced: Vec<ReplicaId>,
+    /// The children of the splits after its snapshot, committed or not.
+    pub splits: Vec<GroupId>,
+}
+
+impl Starter {
+    /// Describes the replica that has this state. Blocks while it reads the log.
+    pub fn describe_log(&self, mut state: GroupState) -> ReplicaLog {
+        let (host, group, replica) = (&self.host, state.group, state.bootstrap.replica);
+        let (running, last) = (host.group(group), (state.last.term, state.last.index));
+        if let Some(kept) = self.reader.kept(group).filter(|_| running.is_some()) {
+            // Only durable entries can be read.
+            state.last.index = state.last.index.min(kept.last);
+        }
+        let snapshot = state.snapshot.as_ref().map(|snapshot| &snapshot.meta);
+        let base = snapshot.map_or(&state.bootstrap.membership, |meta| &meta.membership);
+        let known = memberships(&*self.reader, &state, base);
+        let lineage = stored_lineage(self.snapshots.store(), &*self.reader, &state).ok();
+        let is_witness = base.is_witness(replica) || state.snapshot.as_ref().is_some_and(|s| s.bytes == 0);
+        let needs_snapshot = running.as_ref().is_some_and(|shared| shared.witness || shared.machine.is_lost());
+        let is_readable = known.is_some() && lineage.is_some() && !is_blank(&state) && !base.voters.is_empty();
+        // The files of the old epoch may be gone once the first snapshot of the new one exists.
+        let is_pending = host.stores.recoveries.pending(group, Some(&state)).is_some_and(|new| !new.is_child);
+        let is_intact = is_pending || (is_readable && !is_witness && !needs_snapshot);
+        let memberships = if base.voters.is_empty() { Vec::new() } else { known.unwrap_or_else(|| vec![base.clone()]) };
+        let covered = snapshot.map_or(Index::ZERO, |meta| meta.pos.index);
+        let splits = lineage.iter().flat_map(Lineage::children).filter(|split| split.index > covered);
+        let leader =
+            running.and_then(|shared| shared.leader().and_then(|(_, id)| shared.membership.lock().host_of(id)));
+        let fenced = memberships.iter().flat_map(|members| host.stores.fenced(group, state.bootstrap.epoch, members));
+        ReplicaLog {
+            host: host.config.host,
+            replica,
+            epoch: state.bootstrap.epoch,
+            origin: state.bootstrap.fingerprint.bits(),
+            last,
+            terms: [&state.start].into_iter().chain(&state.terms).map(|pos| (pos.term, pos.index)).collect(),
+            commit: state.hard_state.commit.max(covered),
+            is_intact: is_intact && !host.stores.recoveries.is_unusable(group, replica),
+            has_leader: leader.is_some_and(|leader| !host.is_banned(leader)),
+            fenced: fenced.collect(),
+            splits: splits.map(|split| split.child).collect(),
+            memberships,
+        }
+    }
+
+    /// The lineage of a running replica, or that in the snapshot of a stopped one, if it is readable. Blocks.
+    pub fn known_lineage(&self, group: GroupId) -> Lineage {
+        let stored = || {
+            let state = self.host.registry.stored(group)?;
+            let index = state.snapshot?.meta.pos.index;
+            self.snapshots.store().open(group, state.bootstrap.replica, index).ok()?.lineage().ok()
+        };
+        let running = self.host.group(group).map(|shared| shared.lineage());
+        running.or_else(stored).unwrap_or_default()
+    }
+}

@@ -1,0 +1,240 @@
+//! What this host has promised in recoveries from a lost quorum: the file `recovery`.
+//!
+//! Invariants:
+//! - A change is durable before it takes effect.
+//! - A ban is permanent.
+//! - A group has one order per epoch: the first one that this host accepted.
+
+use crate::state::HostShared;
+use crate::state::peers::fencing::PeerFile;
+use longboat_logdb::GroupState;
+use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, StoreId, crc};
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+const FILE: &str = "recovery";
+const MAGIC: [u8; 8] = *b"LBRECOV1";
+/// The maximum file size: enough for several million groups.
+const FILE_BYTES_MAX: u64 = 256 << 20;
+/// The failure of a host whose own store is banned.
+const BANNED: &str = "`longboat cluster recover` has declared this host lost, and the cluster has continued without it; \
+    stop it, move its data directory away, and start it with an empty one";
+
+/// The decision that one replica continues a group alone, in a new epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EpochOrder {
+    /// The group.
+    pub group: GroupId,
+    /// Its new epoch.
+    pub epoch: GroupEpoch,
+    /// The host of the replica.
+    pub host: HostId,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Whether the replica's log has every acknowledged write.
+    pub is_whole: bool,
+    /// The hosts that the operator named as lost.
+    pub lost: BTreeSet<HostId>,
+    /// The children of splits in the log that no survivor has, with the epochs in which this host creates them.
+    pub children: BTreeMap<GroupId, GroupEpoch>,
+}
+
+/// An epoch that a local replica begins at its next start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NewEpoch {
+    pub(crate) epoch: GroupEpoch,
+    pub(crate) replica: ReplicaId,
+    /// Its first snapshot is written by its parent, unless that refuses the split.
+    pub(crate) is_child: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Contents {
+    banned: BTreeSet<(HostId, StoreId)>,
+    orders: BTreeMap<GroupId, EpochOrder>,
+    /// The orders for this host that all survivors have accepted, and their children.
+    confirmed: BTreeMap<GroupId, NewEpoch>,
+}
+
+/// The banned stores and the accepted orders. Methods that change them block on the disk.
+pub struct Recoveries {
+    file: PeerFile,
+    contents: RwLock<Contents>,
+    /// Serializes changes.
+    writing: Mutex<()>,
+    /// Spares frames the lock.
+    has_bans: AtomicBool,
+    /// The replicas whose state turned out to be lost when they were to begin an epoch. Not durable.
+    unusable: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
+}
+
+impl Recoveries {
+    pub(super) fn open(file: PeerFile) -> io::Result<Self> {
+        let corrupt = || {
+            let what = format!("{} is corrupt or has an unknown version", file.path(FILE).display());
+            io::Error::new(io::ErrorKind::InvalidData, what)
+        };
+        let bytes = file.read_bytes(FILE, FILE_BYTES_MAX)?;
+        let contents = bytes.map_or(Ok(Contents::default()), |bytes| decode(&bytes).ok_or_else(corrupt))?;
+        let has_bans = AtomicBool::new(!contents.banned.is_empty());
+        Ok(Self {
+            file,
+            contents: RwLock::new(contents),
+            writing: Mutex::default(),
+            has_bans,
+            unusable: Mutex::default(),
+        })
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Contents) -> T) -> io::Result<T> {
+        let _alone = self.writing.lock();
+        let mut next = self.contents.read().clone();
+        let result = change(&mut next);
+        if next != *self.contents.read() {
+            let bytes = encode(&next);
+            if bytes.len() as u64 > FILE_BYTES_MAX {
+                return Err(io::Error::new(io::ErrorKind::FileTooLarge, "too many recovered groups"));
+            }
+            self.file.write(FILE, &bytes)?;
+            let has_bans = !next.banned.is_empty();
+            *self.contents.write() = next;
+            self.has_bans.store(has_bans, Ordering::Release);
+        }
+        Ok(result)
+    }
+
+    /// The banned stores of a host.
+    pub fn bans_of(&self, host: HostId) -> Vec<StoreId> {
+        self.contents.read().banned.iter().filter(|ban| ban.0 == host).map(|ban| ban.1).collect()
+    }
+
+    /// Accepts each order unless its group has one of that epoch or a later one. Returns the orders in force.
+    ///
+    /// # Errors
+    /// If the file cannot be written. Nothing has changed then.
+    pub fn accept(&self, orders: Vec<EpochOrder>) -> io::Result<Vec<EpochOrder>> {
+        self.change(|contents| {
+            let accept = |order: EpochOrder| match contents.orders.get(&order.group) {
+                Some(earlier) if earlier.epoch >= order.epoch => earlier.clone(),
+                _ => {
+                    contents.confirmed.remove(&order.group);
+                    contents.orders.insert(order.group, order.clone());
+                    order
+                }
+            };
+            orders.into_iter().map(accept).collect()
+        })
+    }
+
+    /// Lets the local replicas carry out those of `orders` that are still in force. All survivors must have accepted them.
+    ///
+    /// # Errors
+    /// If the file cannot be written. Nothing has changed then.
+    pub fn confirm(&self, orders: &[EpochOrder]) -> io::Result<()> {
+        self.change(|Contents { orders: accepted, confirmed, .. }| {
+            for order in orders.iter().filter(|order| accepted.get(&order.group) == Some(order)) {
+                let replica = order.replica;
+                confirmed.insert(order.group, NewEpoch { epoch: order.epoch, replica, is_child: false });
+                for (&child, &epoch) in &order.children {
+                    if confirmed.get(&child).is_none_or(|earlier| earlier.epoch < epoch) {
+                        confirmed.insert(child, NewEpoch { epoch, replica, is_child: true });
+                    }
+                }
+            }
+        })
+    }
+
+    /// The group's latest order.
+    pub fn order(&self, group: GroupId) -> Option<EpochOrder> {
+        self.contents.read().orders.get(&group).cloned()
+    }
+
+    /// The groups that have an order, sorted.
+    pub fn groups(&self) -> Vec<GroupId> {
+        self.contents.read().orders.keys().copied().collect()
+    }
+
+    /// The epoch that the group's replica has yet to begin, given its stored state.
+    pub(crate) fn pending(&self, group: GroupId, state: Option<&GroupState>) -> Option<NewEpoch> {
+        let new = *self.contents.read().confirmed.get(&group)?;
+        let is_pending = |state: &GroupState| {
+            let Some(snapshot) = (state.bootstrap.epoch <= new.epoch).then_some(&state.snapshot) else { return false };
+            // A crash may separate the epoch's bootstrap record from that of its snapshot.
+            let has_begun = state.bootstrap.epoch == new.epoch && snapshot.is_some();
+            !has_begun && !state.removed && state.quarantined.is_none() && state.bootstrap.replica == new.replica
+        };
+        state.map_or(new.is_child, is_pending).then_some(new)
+    }
+
+    pub(crate) fn set_unusable(&self, group: GroupId, replica: ReplicaId) {
+        self.unusable.lock().insert((group, replica));
+    }
+
+    pub(crate) fn is_unusable(&self, group: GroupId, replica: ReplicaId) -> bool {
+        self.unusable.lock().contains(&(group, replica))
+    }
+}
+
+impl std::fmt::Debug for Recoveries {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Recoveries").finish_non_exhaustive()
+    }
+}
+
+impl HostShared {
+    /// The last store that a host is known to have, or zero.
+    pub fn last_store_of(&self, host: HostId) -> StoreId {
+        match host == self.config.host {
+            true => self.openings.store(),
+            false => self.stores.standing(host).map_or(StoreId::ZERO, |standing| standing.store),
+        }
+    }
+
+    /// Whether a recovery has declared the host lost, and it has not come back with a new store.
+    pub fn is_banned(&self, host: HostId) -> bool {
+        let recoveries = &self.stores.recoveries;
+        recoveries.has_bans.load(Ordering::Acquire) && {
+            let ban = (host, self.last_store_of(host));
+            recoveries.contents.read().banned.contains(&ban)
+        }
+    }
+
+    /// The hosts for which [`Self::is_banned`] holds.
+    pub fn banned_hosts(&self) -> BTreeSet<HostId> {
+        let named: Vec<HostId> = self.stores.recoveries.contents.read().banned.iter().map(|ban| ban.0).collect();
+        named.into_iter().filter(|host| self.is_banned(*host)).collect()
+    }
+
+    /// Bans stores for good. If this host's own is among them, the host stops serving. Blocks.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn ban(&self, stores: &[(HostId, StoreId)]) -> io::Result<()> {
+        let written = self.stores.recoveries.change(|contents| contents.banned.extend(stores));
+        // Also with a full disk. The peers tell it again after a restart.
+        if stores.contains(&(self.config.host, self.openings.store())) {
+            self.fail(BANNED);
+        }
+        written
+    }
+
+    /// Fails a host that opens a banned store.
+    pub(crate) fn fail_if_banned(&self) {
+        if self.is_banned(self.config.host) {
+            self.fail(BANNED);
+        }
+    }
+}
+
+fn encode(contents: &Contents) -> Vec<u8> {
+    let body = postcard::to_extend(contents, Vec::new()).expect("the contents have only sized collections");
+    [&MAGIC[..], &crc::crc32c(0, &body).to_le_bytes(), &body].concat()
+}
+
+fn decode(bytes: &[u8]) -> Option<Contents> {
+    let (sum, body) = bytes.strip_prefix(&MAGIC)?.split_first_chunk::<4>()?;
+    (crc::crc32c(0, body) == u32::from_le_bytes(*sum)).then(|| postcard::from_bytes(body).ok())?
+}
