@@ -14,7 +14,7 @@ use std::time::Duration;
 impl Cluster {
     /// Creates the catalog, and records the existing groups in it. Any number of hosts may call this, any number of times.
     ///
-    /// It needs a finalized upgrade and an answer from every known host, and otherwise changes nothing.
+    /// The first call needs a finalized upgrade and an answer from every known host, and otherwise changes nothing.
     pub fn init(&self, options: InitOptions) -> PendingCluster<InitReport> {
         self.node.run(super::init::run(Arc::clone(&self.node), options))
     }

@@ -145,7 +145,7 @@ impl Init {
         Ok(InitReport { record, created, hosts: hosts.into_keys().collect(), voters: Vec::from_iter(voters), groups })
     }
 
-    /// Asks every host that any host knows.
+    /// Asks every host that any host knows. All must answer, unless the cluster has a catalog to keep.
     async fn describe(&self) -> Result<BTreeMap<HostId, Description>> {
         let (rpc, lost) = (self.node.rpc(), &self.options.lost);
         let timeout = rpc.until(self.grace).max(REQUEST_TIMEOUT).min(self.remaining());
@@ -163,7 +163,8 @@ impl Init {
         let retired = BTreeSet::from_iter(rpc.directory().iter().filter(|entry| entry.retired).map(|entry| entry.host));
         silent.extend(hosts.values().flat_map(|host| &host.known).filter(|known| !hosts.contains_key(known)));
         silent.retain(|host| !lost.contains(host) && !retired.contains(host));
-        if silent.is_empty() {
+        let is_initialized = !self.options.rebuild && hosts.values().any(|host| host.stored.established.is_some());
+        if silent.is_empty() || is_initialized {
             Ok(hosts)
         } else {
             Err(ClusterError::HostsUnreachable { hosts: Vec::from_iter(silent) })

@@ -170,7 +170,7 @@ impl Node {
 
 pub(super) async fn run(node: Arc<Node>) {
     let (mut reconciler, mut last) = (Reconciler::default(), None);
-    while node.sleep(TICK + PAUSE_PER_REPLICA * reconciler.compared.len() as u32).await.is_ok() {
+    while node.sleep(TICK + PAUSE_PER_REPLICA * reconciler.replicas as u32).await.is_ok() {
         let Ok(catalog) = node.catalog() else { continue };
         if last.replace(catalog.record()) != Some(catalog.record()) {
             reconciler = Reconciler::default();
@@ -189,6 +189,8 @@ struct Reconciler {
     /// The replicas that the catalog has confirmed since its count of retractions last changed.
     compared: BTreeMap<GroupId, Version>,
     retractions: u64,
+    /// The number of replicas in the last scan.
+    replicas: usize,
     has_reported_deletions: bool,
     /// When to search for the group of each replica without a leader, and the pause before that.
     searches: BTreeMap<GroupId, (longboat_raft::Time, Duration)>,
@@ -216,7 +218,7 @@ impl Scan {
             if hosted.leader.is_none() || hosted.state != HostedState::Running {
                 scan.leaderless.push(hosted.group);
             }
-            if compared.get(&hosted.group) == Some(&version(&hosted)) && hosted.state == HostedState::Running {
+            if compared.get(&hosted.group) == Some(&version(&hosted)) {
                 scan.unchanged.insert(hosted.group, version(&hosted));
             } else if !hosted.is_blank() {
                 let record = describe(host, &hosted);
@@ -279,6 +281,7 @@ impl Reconciler {
         }
         let mut scan = node.placement().on_pool(move |placement, _| Ok(Scan::of(placement.host(), &compared))).await?;
         self.compared = std::mem::take(&mut scan.unchanged);
+        self.replicas = self.compared.len() + scan.changed.len();
         for batch in scan.changed.chunks(BATCH_GROUPS) {
             let reports = batch.iter().map(|(hosted, record)| (hosted.group, record.clone())).collect();
             for ((hosted, _), comparison) in batch.iter().zip(report(catalog, reports).await?) {
