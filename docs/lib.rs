@@ -30,6 +30,8 @@ mod pages {
     struct Snapshots;
     #[doc = include_str!("guide/placement.md")]
     struct Placement;
+    #[doc = include_str!("guide/catalog.md")]
+    struct Catalog;
     #[doc = include_str!("operate/rebalancing.md")]
     struct Rebalancing;
     #[doc = include_str!("operate/restarts.md")]

@@ -35,6 +35,8 @@ impl NodeHost {
     /// members, as it does after a move, and to [`GroupDeleted`](crate::PlacementError::GroupDeleted) for a used ID.
     /// Resolves to [`Unreachable`](crate::PlacementError::Unreachable) if the hosts that do not answer are enough to
     /// hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
+    ///
+    /// If the cluster has a [catalog](crate::Cluster::init), that decides the ID and finishes an interrupted creation.
     pub fn create_group(&self, group: NewGroup, timeout: Duration) -> PendingPlacement<GroupLocation> {
         self.inner.node.placement().create_group(group, timeout)
     }
@@ -100,7 +102,7 @@ impl NodeHost {
 
     /// Deletes all replicas of a group, with their state machines' storage. **The data and the group ID are lost for good.**
     ///
-    /// It needs no quorum, and is refused if a reachable host has a replica that no factory manages. Resolves to
+    /// It needs no quorum but the catalog's, and is refused if a reachable host has an unmanaged replica. Resolves to
     /// [`Incomplete`](crate::PlacementError::Incomplete) if an unreachable host may have a member. Such hosts can serve
     /// requests until they are reachable again, and then delete their replicas. Repeating the call is harmless.
     pub fn delete_group(&self, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
