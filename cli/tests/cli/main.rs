@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod backup;
+mod catalog;
 mod cert;
 mod cluster;
 mod config;

@@ -363,3 +363,148 @@ fn merge(known: Option<&GroupRecord>, report: &GroupRecord) -> Result<GroupRecor
     }
     if merged == *known { Err(Comparison::Known) } else { Ok(merged) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use GroupState::{Creating, Deleted, Deleting, Live, Reserved, Splitting};
+    use longboat_raft::GroupEpoch;
+
+    const GROUP: GroupId = GroupId(7);
+
+    fn record(state: GroupState, epoch: u64, origin: u64) -> GroupRecord {
+        GroupRecord { state, ..GroupRecord::deleted(GroupEpoch(epoch), origin) }
+    }
+
+    /// Returns whether the intent was accepted.
+    fn begin(state: &mut State, index: u64, record: GroupRecord, intent: Intent) -> bool {
+        state.begin(Index(index), GROUP, record, intent).is_none()
+    }
+
+    fn split(state: &mut State, parent: u64, token: u64) -> bool {
+        let child = GroupRecord { parent: Some(GroupId(parent)), ..record(Splitting, 1, 0) };
+        begin(state, token, child, Intent::Split { token: Some(token), timeout: Duration::ZERO })
+    }
+
+    fn after(state: &mut State, command: Command) -> Option<GroupState> {
+        state.apply(Index(100), command);
+        state.groups.get(&GROUP).map(|record| record.state)
+    }
+
+    fn mirror(report: GroupRecord) -> Command {
+        Command::Mirror(vec![(GROUP, report)])
+    }
+
+    #[test]
+    fn the_id_of_a_split_that_may_happen_goes_to_no_other_group() {
+        let state = &mut State::default();
+        assert!(split(state, 1, 10) && !split(state, 2, 11) && split(state, 1, 12));
+        assert_eq!(after(state, Command::SplitRefused(GROUP, 12)), Some(Splitting), "the first call may split");
+        assert_eq!(after(state, Command::SplitAbandoned(GROUP, Index(10))), Some(Splitting), "a stale leader");
+        assert_eq!(after(state, Command::SplitAbandoned(GROUP, Index(12))), Some(Reserved));
+        assert!(state.intents.is_empty());
+        assert!(!begin(state, 13, record(Creating, 1, 5), Intent::Create(Vec::new())));
+        assert!(split(state, 1, 14));
+        assert_eq!(after(state, Command::SplitRefused(GROUP, 14)), Some(Splitting));
+        assert_eq!(after(state, mirror(record(Live, 1, 9))), Some(Live));
+        assert_eq!((state.groups[&GROUP].origin, state.intents.len(), state.live), (9, 0, 1));
+    }
+
+    #[test]
+    fn late_outcomes_and_reports_undo_neither_a_deletion_nor_an_import() {
+        let (state, history) = (&mut State::default(), record(Live, 1, 5).history().0);
+        assert!(begin(state, 1, record(Creating, 1, 5), Intent::Create(Vec::new())));
+        assert!(begin(state, 2, record(Deleting, 1, 5), Intent::Delete));
+        assert_eq!(after(state, Command::Created(GROUP, history)), Some(Deleting));
+        assert_eq!(after(state, mirror(record(Live, 1, 5))), Some(Deleting));
+        assert_eq!(after(state, mirror(record(Live, 2, 6))), Some(Live));
+        assert_eq!(after(state, Command::Deleted(GROUP, history)), Some(Live));
+        assert_eq!(after(state, mirror(record(Deleted, 1, 5))), Some(Live));
+        assert!(!begin(state, 3, record(Deleting, 1, 5), Intent::Delete));
+        assert_eq!((state.intents.len(), state.retractions), (0, 2));
+    }
+
+    #[test]
+    fn a_new_epoch_keeps_the_number_of_voters_until_it_has_as_many() {
+        let mut state = State::default();
+        for (epoch, change_id, voters, recorded) in
+            [(1, 9, 5, 5), (2, 0, 1, 5), (2, 3, 4, 5), (2, 4, 5, 5), (2, 5, 3, 3)]
+        {
+            state.mirror(GROUP, &GroupRecord { change_id: Index(change_id), voters, ..record(Live, epoch, 5) });
+            assert_eq!(state.groups[&GROUP].voters, recorded);
+        }
+    }
+
+    #[test]
+    fn a_waiting_backup_is_not_overtaken_and_a_renewal_cancels_an_expiry() {
+        let mut state = State::default();
+        let join = |state: &mut State, kind, token| {
+            let (holder, host) = (String::new(), HostId(1));
+            state
+                .lock(Index(token), LockInfo { kind, holder, host, granted: false, token, renewed: Index::ZERO })
+                .is_none()
+        };
+        assert!(join(&mut state, LockKind::Operation, 1));
+        assert!(!join(&mut state, LockKind::Backup, 2) && !join(&mut state, LockKind::Operation, 3));
+        assert_eq!(state.apply(Index(4), Command::Renew(1)), output(true));
+        state.apply(Index(5), Command::Unlock(1, Index(1)));
+        assert!(!join(&mut state, LockKind::Backup, 2));
+        state.apply(Index(6), Command::Unlock(1, Index(4)));
+        assert!(join(&mut state, LockKind::Backup, 2) && !join(&mut state, LockKind::Operation, 3));
+        assert_eq!(state.apply(Index(7), Command::Renew(1)), output(false));
+    }
+
+    #[test]
+    fn a_hundred_thousand_groups_are_read_in_pages() {
+        let groups = (1..=100_000).chain([u64::MAX]).map(|id| (GroupId(id), record(Live, 1, id >> 16)));
+        let mut state = State::restored(ClusterRecord::default(), Policy::default(), GroupId(1), groups);
+        let (mut after, mut read) = (None, Vec::new());
+        while read.is_empty() || after.is_some() {
+            let page: GroupPage = postcard::from_bytes(&state.lookup(Query::Groups(after))).expect("decodes");
+            assert!(page.groups.len() <= PAGE_GROUPS);
+            after = page.next;
+            read.extend(page.groups.into_iter().map(|(group, _)| group));
+        }
+        assert!(read.iter().eq(state.groups.keys()));
+        assert_eq!((state.live, state.allocate()), (100_001, GroupId(100_001)));
+    }
+
+    #[test]
+    fn the_first_version_of_entries_and_snapshots_is_unchanged() {
+        let (host, child) = (HostId(2), GroupId(8));
+        let lock = LockInfo {
+            kind: LockKind::Operation,
+            holder: "m".to_owned(),
+            host,
+            granted: false,
+            token: 3,
+            renewed: Index(0),
+        };
+        let commands = vec![
+            Command::Init(ClusterRecord::default()),
+            Command::Begin(GROUP, record(Creating, 1, 5), Intent::Create(vec![(host, ReplicaKind::Witness)])),
+            Command::Begin(child, record(Splitting, 1, 0), Intent::Split { token: Some(3), timeout: Duration::ZERO }),
+            Command::Begin(GroupId(9), record(Deleting, 1, 5), Intent::Delete),
+            Command::Created(GROUP, 2),
+            Command::Deleted(GROUP, 2),
+            Command::SplitRefused(child, 4),
+            Command::SplitAbandoned(child, Index(4)),
+            Command::Mirror(vec![(
+                GroupId(1),
+                GroupRecord::live(Some("kv".to_owned()), GroupEpoch(2), None, vec![host]),
+            )]),
+            Command::Allocate(2),
+            Command::SetPolicy(PolicyChange::default().replicas(Some(3))),
+            Command::Register(host, StoreId(6), Some("a".to_owned())),
+            Command::SetHostState(HostId(3), HostState::Retired),
+            Command::Leave(host, BTreeSet::new()),
+            Command::Lock(lock),
+            Command::Renew(3),
+            Command::Unlock(4, Index(1)),
+        ];
+        let (entries, mut state) = (output(&commands), State::default());
+        commands.into_iter().for_each(|command| drop(state.apply(Index(1), command)));
+        let bytes = [entries, output(&state)].concat();
+        assert_eq!(bytes, include_bytes!("../../tests/fixtures/catalog-1"));
+    }
+}

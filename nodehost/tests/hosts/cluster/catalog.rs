@@ -1,0 +1,401 @@
+//! The catalog: initialization, intents, cleanup, decommissions and the lock.
+
+use longboat::*;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::time::Duration;
+use testkit::*;
+
+const BRIEF: Duration = Duration::from_millis(600);
+
+fn start(count: u64) -> Hosts {
+    Hosts::start(count, |s: &mut Setup| {
+        s.factory::<Sum>("sum");
+        s.factory::<Counters>("counters");
+    })
+}
+
+fn init(hosts: &Hosts, id: u64) -> InitReport {
+    hosts[id].cluster().init(InitOptions::default()).wait().expect("initializes")
+}
+
+fn initialized(count: u64) -> Hosts {
+    let hosts = start(count);
+    init(&hosts, 1);
+    hosts
+}
+
+fn state(host: &NodeHost, group: u64) -> Option<GroupState> {
+    host.cluster().group_record(GroupId(group), TIMEOUT).wait().expect("reads").map(|record| record.state)
+}
+
+fn new_group(group: u64, on: &[u64]) -> NewGroup {
+    NewGroup::new(GroupId(group), "sum", on.iter().copied().map(HostId))
+}
+
+fn by_hand(host: &NodeHost, group: u64, replica: u64, on: &[u64]) -> Group<Sum> {
+    let start = ReplicaStart::bootstrap((1..).map(ReplicaId).zip(on.iter().copied().map(HostId)));
+    host.start_replica(start, group_config(group, replica), Sum::default).expect("starts")
+}
+
+fn strays(host: &NodeHost) -> Vec<(u64, u64, StrayReason)> {
+    let report = host.cluster().stray_replicas(TIMEOUT).wait().expect("lists");
+    report.remaining.iter().map(|stray| (stray.host.0, stray.group.0, stray.reason)).collect()
+}
+
+#[test]
+fn init_takes_in_existing_groups_is_repeatable_and_stays_out_of_listings() {
+    let mut hosts = start(3);
+    hosts.create(GroupId(5), "sum", &[1, 2, 3]).expect("creates");
+    hosts.create(GroupId(9), "sum", &[2]).expect("creates");
+    hosts[1].delete_group(GroupId(9), TIMEOUT).wait().expect("deletes");
+    by_hand(&hosts[3], 7, 1, &[3]);
+    assert_eq!(hosts[1].cluster().policy(TIMEOUT).wait(), Err(ClusterError::NoCatalog));
+
+    let first = init(&hosts, 2);
+    assert_eq!((first.created, first.groups, first.voters.len(), first.record.generation), (true, 2, 3, 1));
+    let contents = hosts[1].cluster().catalog(TIMEOUT).wait().expect("reads");
+    let groups = Vec::from_iter(contents.groups.iter().map(|(id, r)| (id.0, r.state, r.factory.as_deref(), r.voters)));
+    let live = GroupState::Live;
+    assert_eq!(groups, [(5, live, Some("sum"), 3), (7, live, None, 1), (9, GroupState::Deleted, None, 0)]);
+    let allocate = |hosts: &Hosts, id| hosts[id].cluster().allocate_group_ids(2, TIMEOUT).wait().expect("allocates");
+    assert_eq!(allocate(&hosts, 1), [GroupId(10), GroupId(11)]);
+
+    (1..=3).for_each(|id| hosts.restart(id));
+    let again = init(&hosts, 3);
+    assert_eq!((again.created, again.record), (false, first.record));
+    assert!(allocate(&hosts, 2)[0] > GroupId(11));
+
+    let (host, catalog) = (&hosts[1], first.record.group);
+    assert_eq!((host.replicas().len(), host.info().groups), (1, 1));
+    let page = host.list_replicas(HostId(1), None, TIMEOUT).wait().expect("lists");
+    assert_eq!((page.replicas.len(), page.machines.len()), (1, 2));
+    assert!(matches!(host.delete_group(catalog, TIMEOUT).wait(), Err(PlacementError::Invalid(_))));
+    assert!(matches!(host.create_group(new_group(catalog.0, &[1]), TIMEOUT).wait(), Err(PlacementError::Invalid(_))));
+    assert!(host.split_group(catalog, GroupId(50), "sum", &[], TIMEOUT).is_err());
+    assert!(host.start_replica(ReplicaStart::Join, group_config(catalog.0 ^ 1, 1), Sum::default).is_err());
+}
+
+#[test]
+fn concurrent_inits_agree_on_hosts_without_factories() {
+    let hosts = Hosts::start(3, |_: &mut Setup| {});
+    let calls = [1, 2, 3].map(|id| hosts[id].cluster().init(InitOptions::default()));
+    let reports = calls.map(|call| call.wait().expect("initializes"));
+    for id in 1..=3 {
+        assert_eq!(hosts[id].cluster().record(), Some(reports[0].record));
+        assert_eq!((reports[id as usize - 1].record, reports[id as usize - 1].voters.len()), (reports[0].record, 3));
+    }
+}
+
+#[test]
+fn init_with_a_host_down_changes_nothing() {
+    let mut hosts = start(3);
+    hosts.finalized();
+    hosts.abort(3);
+    let error = hosts[1].cluster().init(InitOptions::default().timeout(BRIEF)).wait().expect_err("refused");
+    assert!(matches!(&error, ClusterError::HostsUnreachable { hosts } if hosts.contains(&HostId(3))), "{error}");
+    assert!(!hosts.dir(1).join("cluster").exists() && !hosts.dir(2).join("cluster").exists());
+}
+
+#[test]
+fn init_resumes_after_its_caller_is_wiped() {
+    let mut hosts = start(3);
+    let interrupted = hosts[1].cluster().init(InitOptions::default());
+    wait_for("a proposal", || hosts.dir(2).join("cluster").exists());
+    hosts.wipe(1);
+    drop(interrupted);
+    hosts.open(1);
+    let report = init(&hosts, 3);
+    assert_eq!(report.voters.len(), 3);
+    assert_eq!(hosts[1].cluster().record(), Some(report.record));
+    hosts.create(GroupId(1), "sum", &[1, 2, 3]).expect("creates");
+}
+
+#[test]
+fn one_of_two_concurrent_creations_wins_and_the_other_leaves_nothing() {
+    let hosts = initialized(3);
+    for group in 1..=10 {
+        let calls = [1, 2].map(|id| hosts[id].create_group(new_group(group, &[id]), TIMEOUT));
+        let (winner, lost) = match calls.map(PendingPlacement::wait) {
+            [Ok(_), Err(error)] => (1, error),
+            [Err(error), Ok(_)] => (2, error),
+            results => panic!("{results:?}"),
+        };
+        assert!(matches!(lost, PlacementError::GroupExists { .. }), "{lost}");
+        assert_eq!((hosts.holders(GroupId(group)), state(&hosts[3], group)), (vec![winner], Some(GroupState::Live)));
+    }
+    for call in [1, 2, 3].map(|id| hosts[id].create_group(new_group(11, &[1, 2, 3]), TIMEOUT)) {
+        call.wait().expect("equal calls all succeed");
+    }
+}
+
+#[test]
+fn a_group_that_lost_its_data_is_not_created_again_even_by_a_new_host() {
+    let mut hosts = initialized(3);
+    hosts.create(GroupId(1), "sum", &[3]).expect("creates");
+    hosts.wipe(3);
+    hosts.open(3);
+    let again = hosts[3].create_group(new_group(1, &[3]).unreachable_hosts_max(0), TIMEOUT).wait();
+    assert!(matches!(again, Err(PlacementError::GroupExists { .. })), "{again:?}");
+    hosts[3].delete_group(GroupId(1), TIMEOUT).wait().expect("deletes");
+    assert_eq!(state(&hosts[1], 1), Some(GroupState::Deleted));
+}
+
+#[test]
+fn the_leader_finishes_a_creation_that_its_caller_left() {
+    let broken = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
+    let is_broken = std::sync::Arc::clone(&broken);
+    let mut hosts = Hosts::start(3, move |s: &mut Setup| {
+        let is_broken = std::sync::Arc::clone(&is_broken);
+        s.factories.push(Factory::new("sum", move |_, _| match is_broken.load(std::sync::atomic::Ordering::SeqCst) {
+            true => Err(MachineError::user("broken".to_owned())),
+            false => Ok(Sum::default()),
+        }));
+    });
+    init(&hosts, 1);
+    assert!(matches!(hosts[1].create_group(new_group(1, &[2, 3]), TIMEOUT).wait(), Err(PlacementError::Failed { .. })));
+    assert_eq!(state(&hosts[2], 1), Some(GroupState::Creating));
+    hosts.abort(1);
+    broken.store(false, std::sync::atomic::Ordering::SeqCst);
+    wait_for("the creation", || state(&hosts[2], 1) == Some(GroupState::Live));
+    assert_eq!(hosts.holders(GroupId(1)), [2, 3]);
+}
+
+#[test]
+fn a_split_is_recorded_and_a_refused_one_frees_its_id() {
+    let hosts = initialized(3);
+    hosts.create(GroupId(1), "counters", &[1, 2, 3]).expect("creates");
+    let split = |child, factory| hosts[2].split_group(GroupId(1), GroupId(child), factory, &[50], TIMEOUT)?.wait();
+    assert!(matches!(split(2, "missing"), Err(RequestError::SplitRefused(SplitError::NoFactory { .. }))));
+    assert_eq!(state(&hosts[1], 2), None);
+    split(2, "counters").expect("splits");
+    let child = hosts[3].cluster().group_record(GroupId(2), TIMEOUT).wait().expect("reads").expect("is recorded");
+    assert_eq!((child.state, child.parent), (GroupState::Live, Some(GroupId(1))));
+    assert!(matches!(split(2, "counters"), Err(RequestError::SplitRefused(SplitError::ChildExists { .. }))));
+
+    let replica = hosts[1].replica(GroupId(1)).expect("runs");
+    replica.split(GroupId(3), "counters", &[20], TIMEOUT).expect("is valid").wait().expect("splits");
+    wait_for("the mirror", || state(&hosts[1], 3) == Some(GroupState::Live));
+}
+
+#[test]
+fn without_the_catalogs_quorum_data_is_served_and_operations_change_nothing() {
+    let mut hosts = initialized(3);
+    hosts.create(GroupId(1), "counters", &[1]).expect("creates");
+    hosts.abort(2);
+    hosts.abort(3);
+    hosts.restart(1);
+    assert_eq!(hosts.put::<Counters>(1, GroupId(1), 7), 1);
+    let (host, timeout) = (&hosts[1], 4 * BRIEF);
+    let created = host.create_group(new_group(2, &[1]).unreachable_hosts_max(2), timeout);
+    let deleted = host.delete_group(GroupId(1), timeout);
+    let split = host.split_group(GroupId(1), GroupId(3), "counters", &[50], timeout).expect("is valid");
+    let policy = host.cluster().set_policy(PolicyChange::default().balance(true), timeout);
+    assert!(matches!(created.wait(), Err(PlacementError::CatalogUnavailable(_))));
+    assert!(matches!(deleted.wait(), Err(PlacementError::CatalogUnavailable(_))));
+    assert!(matches!(split.wait(), Err(RequestError::SplitRefused(SplitError::CatalogUnavailable(_)))));
+    assert!(matches!(policy.wait(), Err(ClusterError::CatalogUnavailable { .. })));
+    hosts.open(2);
+    let contents = hosts[1].cluster().catalog(TIMEOUT).wait().expect("reads");
+    assert_eq!((contents.groups.len(), contents.summary.groups, contents.summary.policy.balance), (1, 1, false));
+}
+
+#[test]
+fn a_rebuild_takes_in_the_group_of_a_host_that_returns() {
+    let mut hosts = initialized(3);
+    let old = hosts[1].cluster().record().expect("has one");
+    hosts.create(GroupId(1), "sum", &[1]).expect("creates");
+    hosts.create(GroupId(2), "sum", &[3]).expect("creates");
+    let rebuild = |lost: &[u64]| InitOptions::default().rebuild(lost.iter().copied().map(HostId));
+    assert!(matches!(hosts[1].cluster().init(rebuild(&[3])).wait(), Err(ClusterError::Invalid(_))));
+    assert!(!hosts[1].cluster().init(rebuild(&[])).wait().expect("finds the catalog").created);
+    hosts.abort(2);
+    hosts.abort(3);
+    let report = hosts[1].cluster().init(rebuild(&[2, 3])).wait().expect("rebuilds");
+    assert_eq!((report.record.cluster, report.record.generation, report.groups), (old.cluster, 2, 1));
+    assert!(hosts[1].cluster().allocate_group_ids(1, TIMEOUT).wait().expect("allocates")[0] > GroupId(2));
+    hosts.open(2);
+    hosts.open(3);
+    wait_for("the returned group", || state(&hosts[1], 2) == Some(GroupState::Live));
+    wait_for("the old catalog's deletion", || (1..=3).all(|id| !hosts[id].has_replica(old.group)));
+    assert_eq!(hosts[3].cluster().record(), Some(report.record));
+}
+
+#[test]
+fn a_deletion_finishes_when_the_only_host_of_the_group_returns() {
+    let mut hosts = initialized(3);
+    hosts.create(GroupId(1), "sum", &[3]).expect("creates");
+    hosts.abort(3);
+    assert!(hosts[1].cluster().policy(TIMEOUT).wait().is_ok());
+    let deleted = hosts[1].delete_group(GroupId(1), TIMEOUT).wait();
+    assert_eq!(
+        (deleted, state(&hosts[1], 1)),
+        (Err(PlacementError::Incomplete(vec![HostId(3)])), Some(GroupState::Deleting))
+    );
+    hosts.open(3);
+    wait_for("the deletion", || state(&hosts[1], 1) == Some(GroupState::Deleted) && !hosts[3].has_replica(GroupId(1)));
+}
+
+#[test]
+fn strays_keep_their_data_until_they_are_removed_and_a_clash_is_only_reported() {
+    let mut hosts = initialized(3);
+    by_hand(&hosts[1], 1, 1, &[1]);
+    let first = by_hand(&hosts[1], 2, 1, &[1, 2, 3]);
+    drop([2, 3].map(|id| by_hand(&hosts[id], 2, id, &[1, 2, 3])));
+    put(&first, 1);
+    assert_eq!(strays(&hosts[1]), []);
+    by_hand(&hosts[2], 1, 1, &[2]);
+    hosts.abort(3);
+    hosts[1].remove_replica(GroupId(2), ReplicaId(3), None, TIMEOUT).wait().expect("removes");
+    hosts.open(3);
+    let expected = [(2, 1, StrayReason::Clash), (3, 2, StrayReason::Removed)];
+    wait_for("the strays", || strays(&hosts[1]) == expected);
+    assert!(hosts[3].has_replica(GroupId(2)));
+    let report = hosts[2].cluster().remove_stray_replicas(TIMEOUT).wait().expect("removes");
+    assert_eq!((report.removed.len(), report.remaining.len()), (1, 1));
+    assert!(!hosts[3].has_replica(GroupId(2)) && hosts[2].replica(GroupId(1)).is_ok());
+}
+
+#[test]
+fn of_two_decommissions_where_only_one_host_can_go_one_succeeds() {
+    let hosts = initialized(4);
+    hosts.create(GroupId(1), "sum", &[2, 3, 4]).expect("creates");
+    let results = std::thread::scope(|scope| {
+        let calls = [(1, 3), (2, 4)].map(|(at, leaving)| {
+            let (host, options) = (hosts[at].clone(), RebalanceOptions::default());
+            scope.spawn(move || host.decommission(HostId(leaving), &options, |_| ControlFlow::Continue(())))
+        });
+        calls.map(|call| call.join().expect("no panic"))
+    });
+    let (gone, stays) = match &results {
+        [Ok(_), Err(RebalanceError::Plan(_))] => (HostId(3), HostId(4)),
+        [Err(RebalanceError::Plan(_)), Ok(_)] => (HostId(4), HostId(3)),
+        _ => panic!("{results:?}"),
+    };
+    let summary = hosts[1].cluster().catalog(TIMEOUT).wait().expect("reads").summary;
+    assert_eq!([gone, stays].map(|id| summary.hosts[&id].state), [HostStanding::Retired, HostStanding::Active]);
+    let members = hosts[1].locate_group(summary.record.group, TIMEOUT).wait().expect("locates").membership;
+    assert_eq!(BTreeSet::from_iter(members.hosts.values().map(|m| m.host)), [HostId(1), HostId(2), stays].into());
+}
+
+#[test]
+fn the_policy_changes_field_by_field_and_bad_input_changes_nothing() {
+    let hosts = initialized(1);
+    let cluster = hosts[1].cluster();
+    let set = |change| cluster.set_policy(change, TIMEOUT).wait();
+    assert_eq!(cluster.policy(TIMEOUT).wait().expect("reads").repair_after, Some(Duration::from_secs(600)));
+    set(PolicyChange::default().repair_after(None)).expect("sets");
+    let policy = set(PolicyChange::default().replicas(Some(1))).expect("sets");
+    assert_eq!((policy.replicas, policy.repair_after, policy.balance), (Some(1), None, false));
+    let change = PolicyChange::default().balance(true);
+    for bad in [change.replicas(Some(0)), change.repair_after(Some(Duration::ZERO))] {
+        assert!(matches!(set(bad), Err(ClusterError::Invalid(_))));
+    }
+    assert!(matches!(cluster.allocate_group_ids(0, TIMEOUT).wait(), Err(ClusterError::Invalid(_))));
+    assert!(matches!(cluster.exclude_backups("", TIMEOUT).wait(), Err(ClusterError::Invalid(_))));
+    assert_eq!(cluster.policy(TIMEOUT).wait(), Ok(policy));
+}
+
+#[test]
+fn the_lock_excludes_backups_until_it_is_released_or_expires() {
+    let hosts = Hosts::in_memory(3, |_: &mut Setup| {});
+    init(&hosts, 1);
+    let backup = |hosts: &Hosts, timeout| {
+        let node = std::sync::Arc::clone(hosts[1].cluster().node());
+        let catalog = node.catalog().expect("has one");
+        node.run(async move { catalog.lock(LockKind::Backup, "backup", timeout).await })
+    };
+    let [first, second] =
+        [2, 3].map(|id| hosts[id].cluster().exclude_backups("merge", TIMEOUT).wait().expect("shares"));
+    until("a refusal", || matches!(backup(&hosts, BRIEF).wait(), Err(ClusterError::Locked { .. })).then_some(()));
+    first.release(TIMEOUT).wait().expect("was held");
+    hosts.partition(&[3]);
+    let held = backup(&hosts, TIMEOUT).wait().expect("the other hold expires");
+    hosts.partition(&[]);
+    assert_eq!(second.release(TIMEOUT).wait(), Err(ClusterError::LockLost));
+    held.release(TIMEOUT).wait().expect("was held");
+    assert_eq!(hosts[1].cluster().catalog(TIMEOUT).wait().expect("reads").summary.operations, 2);
+}
+
+/// Imports an export on one host, as the only member.
+fn import(hosts: &mut Hosts, id: u64, export: &std::path::Path) {
+    hosts.close(id);
+    import_snapshots(&hosts.config(id), [Import::new(export, ReplicaId(id), voters([id]))]).expect("imports");
+    hosts.open(id);
+}
+
+#[test]
+fn an_import_supersedes_old_replicas_and_brings_a_deleted_group_back() {
+    let mut hosts = Hosts::start(3, |s: &mut Setup| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
+    init(&hosts, 1);
+    // Otherwise the controller grows the imported groups.
+    let policy = PolicyChange::default().replicas(Some(1)).repair_after(None);
+    hosts[1].cluster().set_policy(policy, TIMEOUT).wait().expect("sets");
+    let dir = temp_dir();
+    let exports = [1, 2].map(GroupId).map(|group| {
+        hosts.create(group, "sum", &[1]).expect("creates");
+        hosts.put::<Sum>(1, group, 5);
+        export(&hosts[1].replica(group).expect("runs"), dir.path())
+    });
+    hosts[1].delete_group(GroupId(2), TIMEOUT).wait().expect("deletes");
+    exports.iter().for_each(|export| import(&mut hosts, 2, export));
+    wait_for("the stop", || hosts[1].stopped_groups() == [GroupId(1)]);
+    assert_eq!(strays(&hosts[3]), [(1, 1, StrayReason::Superseded)]);
+    assert_eq!((state(&hosts[1], 2), hosts.read::<Sum>(2, GroupId(2))), (Some(GroupState::Live), 5));
+
+    hosts[2].stop_replica(GroupId(1)).expect("stops");
+    let remove = || hosts[3].cluster().remove_stray_replicas(TIMEOUT).wait().expect("answers").removed.len();
+    assert_eq!(remove(), 0, "the later epoch has no leader");
+    assert!(hosts[2].resume_managed().is_empty());
+    wait_for("the removal", || remove() == 1);
+    assert_eq!((hosts.holders(GroupId(1)), hosts.read::<Sum>(2, GroupId(1))), (vec![2], 5));
+}
+
+#[test]
+fn an_upgraded_cluster_initializes_once_it_is_finalized() {
+    let mut hosts = start(0);
+    for id in [hosts.add_closed(), hosts.add_closed()] {
+        crate::older_store::older_store(&hosts.config(id), 1);
+        hosts.open(id);
+    }
+    hosts.create(GroupId(1), "sum", &[1, 2]).expect("creates");
+    assert_eq!(hosts[1].cluster().init(InitOptions::default()).wait(), Err(ClusterError::NotFinalized));
+    assert!(!hosts.dir(1).join("cluster").exists());
+    hosts[2].finalize_upgrade().expect("finalizes");
+    let report = init(&hosts, 1);
+    assert_eq!((report.groups, report.voters.len()), (1, 1));
+}
+
+#[test]
+fn a_repeated_init_needs_only_the_catalogs_quorum_and_repairs_a_wiped_voter() {
+    let mut hosts = initialized(3);
+    hosts.wipe(3);
+    assert_eq!(init(&hosts, 1).hosts, [HostId(1), HostId(2)]);
+    hosts.open(3);
+    wait_for("the record", || hosts[3].cluster().record().is_some());
+    wait_for("the repair", || hosts[3].has_replica(init(&hosts, 3).record.group));
+    hosts.abort(1);
+    assert!(hosts[3].cluster().allocate_group_ids(1, TIMEOUT).wait().is_ok());
+}
+
+#[test]
+fn init_takes_in_more_groups_than_one_request_holds() {
+    let hosts = start(1);
+    let spec = |group| (bootstrap([1]), group_config(group, 1), Sum::default());
+    hosts[1].start_replicas((1..=2_500).map(spec)).expect("starts");
+    assert_eq!(init(&hosts, 1).groups, 2_500);
+}
+
+#[test]
+fn the_first_version_of_the_cluster_file_is_read_and_a_corrupt_one_is_refused() {
+    let mut hosts = initialized(1);
+    hosts.close(1);
+    let file = hosts.dir(1).join("cluster");
+    std::fs::write(&file, include_bytes!("../../../../cluster/tests/fixtures/cluster-1")).expect("writes");
+    hosts.open(1);
+    let record = hosts[1].cluster().record().expect("has one");
+    assert_eq!((record.cluster.to_string().as_str(), record.generation), ("6595f4123624695b25a4f670bdfb283c", 1));
+    hosts.close(1);
+    flip_a_bit(&file);
+    assert_has(&hosts.try_open_with(1, |_| {}).expect_err("refuses").to_string(), "delete it");
+}
