@@ -205,10 +205,36 @@ fn the_refusals_of_a_retired_host_are_logged_once_per_interval() {
     assert!((1..=2 * (1 + start.elapsed().as_secs() / 30)).contains(&logged), "{logged}");
 }
 
-/// Prints the time of each view while one of three hosts receives nothing. `LONGBOAT_VIEW_GROUPS` sets the size.
+/// Blocks the host's poller until the result is dropped, so that it stays connected and answers nothing.
+fn pause(host: &NodeHost) -> std::sync::mpsc::Sender<()> {
+    let ((resume, resumed), (pausing, paused)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
+    let (cluster, caller) = (host.cluster(), std::thread::current().id());
+    host.cluster().node().spawn(async move {
+        while std::thread::current().id() == caller {
+            cluster.node().sleep(Duration::from_millis(1)).await.unwrap();
+        }
+        pausing.send(()).unwrap();
+        let _ = resumed.recv();
+    });
+    paused.recv().unwrap();
+    resume
+}
+
+#[test]
+fn a_paused_host_is_reported_and_not_waited_for() {
+    let hosts = start(2);
+    health(&hosts[1], &[]);
+    let paused = pause(&hosts[3]);
+    let found = health(&hosts[1], &[FindingKind::HostDown, FindingKind::UnderReplicated]);
+    assert_has(&found.findings[0].cause, "host 3 does not answer");
+    drop(paused);
+    health(&hosts[1], &[]);
+}
+
+/// Prints the time of each view while one of three hosts is paused. `LONGBOAT_VIEW_GROUPS` sets the size.
 #[test]
 #[ignore = "a measurement, which needs an optimized build and an idle machine"]
-fn views_answer_within_two_seconds_with_a_host_cut_off() {
+fn views_answer_within_two_seconds_with_a_host_paused() {
     let count = std::env::var("LONGBOAT_VIEW_GROUPS").map_or(100_000, |groups| groups.parse().unwrap());
     let hosts =
         Hosts::in_memory(3, |setup| setup.config.journal_bytes_max = NodeHostConfig::default().journal_bytes_max);
@@ -216,7 +242,7 @@ fn views_answer_within_two_seconds_with_a_host_cut_off() {
     (1..=3).for_each(|id| start_groups(&hosts[id], id, count, config));
     (1..=3).for_each(|id| hosts[id].wait_ready(10 * TIMEOUT).unwrap());
     health(&hosts[1], &[]);
-    hosts.partition(&[3]);
+    let _paused = pause(&hosts[3]);
     let (cluster, mut slowest) = (hosts[1].cluster(), Duration::ZERO);
     let mut timed = |name: &str, view: &dyn Fn() -> Coverage| {
         let start = Instant::now();

@@ -18,11 +18,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The arguments of a request that has none.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct NoArgs {}
-
 /// Runs the request in `line` on its connection's thread, which it may block.
 pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Reply) -> Result<Value, Failure> {
     let call = Call { host, line, reply };
