@@ -27,6 +27,19 @@ pub(crate) struct Backup {
     /// A new or empty directory, or an interrupted or incomplete backup to resume. The host's process writes it.
     #[arg(long, value_name = "DIR", required = true)]
     to: Option<PathBuf>,
+    #[command(flatten)]
+    limits: Limits,
+    /// Succeed even if groups are skipped because this host has only their witness, or no member.
+    #[arg(long, visible_alias = "allow-partial")]
+    allow_witnesses: bool,
+    /// Print one line of JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// The flags that backups of a host and of a cluster share.
+#[derive(Debug, Args)]
+pub(crate) struct Limits {
     /// How long each group may take to pass its read barrier, at most 1h.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = time_within(1, 3_600_000))]
     timeout: Duration,
@@ -35,13 +48,22 @@ pub(crate) struct Backup {
     export_timeout: Duration,
     /// Export groups whose read barrier times out, such as those without a quorum. They may lack acknowledged writes.
     #[arg(long)]
-    allow_stale: bool,
-    /// Succeed even if groups are skipped because this host has only their witness, or no member.
-    #[arg(long, visible_alias = "allow-partial")]
-    allow_witnesses: bool,
-    /// Print one line of JSON.
-    #[arg(long)]
-    json: bool,
+    pub(crate) allow_stale: bool,
+}
+
+impl Limits {
+    /// Returns the absolute path of `to`, since the host has another working directory, and the request's fields.
+    pub(crate) fn request(&self, to: &Path) -> Outcome<(PathBuf, Value)> {
+        let dir = std::path::absolute(to).map_err(|error| format!("invalid path {to:?}: {error}"))?;
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let request = json!({
+            "dir": dir.to_str().ok_or_else(|| format!("the path {dir:?} is not UTF-8; use another directory"))?,
+            "timeout_ms": millis(self.timeout),
+            "export_timeout_ms": millis(self.export_timeout),
+            "allow_stale": self.allow_stale,
+        });
+        Ok((dir, request))
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -75,32 +97,35 @@ pub(crate) fn run(backup: &Backup) -> Outcome<bool> {
 
 fn create(backup: &Backup) -> Outcome<bool> {
     let (data_dir, to) = backup.data_dir.as_ref().zip(backup.to.as_ref()).expect("required without a subcommand");
-    // The host has another working directory.
-    let dir = std::path::absolute(to).map_err(|error| format!("invalid path {to:?}: {error}"))?;
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let request = json!({
-        "command": "backup",
-        "dir": dir.to_str().ok_or_else(|| format!("the path {dir:?} is not UTF-8; use another directory"))?,
-        "timeout_ms": millis(backup.timeout),
-        "export_timeout_ms": millis(backup.export_timeout),
-        "allow_stale": backup.allow_stale,
-    });
+    let (dir, mut request) = backup.limits.request(to)?;
+    request["command"] = "backup".into();
     let mut bar = Bar::default();
-    let mut result = AdminClient::new(data_dir).request(&request, SILENCE_MAX, |progress| {
+    let result = AdminClient::new(data_dir).request(&request, SILENCE_MAX, |progress| {
         // A newer host may report a phase that this build does not know.
         if let Ok(progress) = serde_json::from_value(progress) {
             bar.show(progress);
         }
     })?;
     drop(bar);
+    report(&dir, result, backup.limits.allow_stale, backup.allow_witnesses, backup.json)
+}
+
+/// Prints the host's answer, and returns whether the backup is good enough.
+pub(crate) fn report(
+    dir: &Path,
+    mut result: Value,
+    allow_stale: bool,
+    allow_partial: bool,
+    json: bool,
+) -> Outcome<bool> {
     let manifest: BackupManifest = serde_json::from_value(result["manifest"].take())?;
     let reused = result["groups_reused"].as_u64().unwrap_or(0);
     // An older host does not report them.
     let silent: Vec<HostId> = serde_json::from_value(result["unreachable"].take()).unwrap_or_default();
     let may_lack_writes = manifest.groups.iter().any(|group| group.stale) || !manifest.unreachable.is_empty();
-    let is_fixable = manifest.skipped.iter().any(|group| !group.cause.needs_other_host())
-        || (may_lack_writes && !backup.allow_stale);
-    let ok = !is_fixable && (backup.allow_witnesses || manifest.skipped.is_empty());
+    let is_fixable =
+        manifest.skipped.iter().any(|group| !group.cause.needs_other_host()) || (may_lack_writes && !allow_stale);
+    let ok = !is_fixable && (allow_partial || manifest.skipped.is_empty());
     warn_of_gaps(&manifest);
     for host in silent.iter().filter(|host| !manifest.unreachable.contains(host)) {
         text::note(format_args!(
@@ -108,12 +133,12 @@ fn create(backup: &Backup) -> Outcome<bool> {
         ));
     }
     Out::with(|out| {
-        if backup.json {
-            let mut fields = fields(&dir, &manifest, ok);
+        if json {
+            let mut fields = fields(dir, &manifest, ok);
             fields["groups_reused"] = reused.into();
             return out.json(&fields);
         }
-        out.line(summary(&dir, &manifest))?;
+        out.line(summary(dir, &manifest))?;
         if reused > 0 {
             out.line(format_args!("resumed: {reused} groups were kept from an earlier attempt"))?;
         }
@@ -191,9 +216,13 @@ fn started(manifest: &BackupManifest) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(manifest.started_unix_s)).to_string()
 }
 
+fn cluster_id(manifest: &BackupManifest) -> Option<String> {
+    manifest.cluster.as_ref().map(|cluster| format!("{:032x}", cluster.id))
+}
+
 fn summary(dir: &Path, manifest: &BackupManifest) -> String {
-    let title =
-        format!("{}: backup {:016x} of host {} as of {}", dir.display(), manifest.id, manifest.host, started(manifest));
+    let subject = cluster_id(manifest).map_or_else(|| format!("host {}", manifest.host), |id| format!("cluster {id}"));
+    let title = format!("{}: backup {:016x} of {subject} as of {}", dir.display(), manifest.id, started(manifest));
     if manifest.finished_unix_s.is_none() {
         return format!("{title}: unfinished");
     }
@@ -210,6 +239,7 @@ fn fields(dir: &Path, manifest: &BackupManifest, ok: bool) -> Value {
         "ok": ok,
         "id": format!("{:016x}", manifest.id),
         "host": manifest.host.0,
+        "cluster": cluster_id(manifest),
         "started": started(manifest),
         "complete": manifest.is_complete(),
         "groups": manifest.groups.len(),

@@ -111,8 +111,8 @@ pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, Stal
 pub use ops::admin::{AdminClient, AdminError};
 pub use ops::backup::{
     BackupError, BackupGroup, BackupManifest, BackupOptions, BackupPhase, BackupProgress, BackupReport,
-    BackupVerification, RestoreOptions, RestorePlacement, RestoreReport, SkipCause, SkippedGroup, abandon_groups,
-    inspect_backup, restore_backup, verify_backup,
+    BackupVerification, ClusterGroup, ClusterManifest, PendingBackup, RestoreOptions, RestorePlacement, RestoreReport,
+    SkipCause, SkippedGroup, abandon_groups, inspect_backup, restore_backup, verify_backup,
 };
 pub use ops::disk_check::{DiskReport, check_disk};
 pub use ops::import::{

@@ -25,6 +25,9 @@ pub(crate) struct Restore {
     /// Give every group these members instead. A replica that moves to another host needs a new ID.
     #[arg(long, value_name = "ID=HOST[:witness|:non-voting],..", value_parser = members::parse)]
     members: Option<InitialMembers>,
+    /// Spread the members over these hosts, which may be more or fewer than before.
+    #[arg(long, value_name = "HOST,..", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..), conflicts_with_all = ["hosts", "members"])]
+    onto: Option<Vec<u64>>,
     /// New epoch, the same on every host. Increase it to restore over an earlier restore [default: each group's epoch + 1]
     #[arg(long)]
     epoch: Option<u64>,
@@ -37,20 +40,25 @@ pub(crate) struct Restore {
     /// Keep groups that the backup does not know, even if they may have been split off a restored group.
     #[arg(long)]
     allow_unknown_groups: bool,
+    /// With a cluster backup, remove the groups that it does not know, with their data.
+    #[arg(long, conflicts_with_all = ["allow_unknown_groups", "groups"])]
+    remove_unknown_groups: bool,
     /// Print one line of JSON.
     #[arg(long)]
     json: bool,
 }
 
 pub(crate) fn run(restore: Restore) -> Outcome<()> {
-    let Restore { host, from, hosts, members, epoch, groups, allow_partial, allow_unknown_groups, json } = restore;
+    let Restore { host, from, hosts, members, epoch, groups, allow_partial, allow_unknown_groups, json, .. } = restore;
+    let onto = restore.onto.map(|hosts| RestorePlacement::Onto(hosts.into_iter().map(HostId).collect()));
     let mut options = RestoreOptions::default();
     options.placement =
-        hosts.map(RestorePlacement::Hosts).or(members.map(RestorePlacement::Members)).unwrap_or_default();
+        hosts.map(RestorePlacement::Hosts).or(members.map(RestorePlacement::Members)).or(onto).unwrap_or_default();
     options.epoch = epoch.map(GroupEpoch);
     options.groups = groups.map(|groups| groups.into_iter().map(GroupId).collect());
     options.allow_partial = allow_partial;
     options.allow_unknown_groups = allow_unknown_groups;
+    options.remove_unknown_groups = restore.remove_unknown_groups;
     let report = longboat::restore_backup(&host.config(), &from, options, Bar::callback()).map_err(|error| {
         if let BackupError::Partial(skipped) = &error {
             super::warn_of_skipped(skipped);
@@ -68,6 +76,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
             fields["restored"] = report.restored.iter().map(crate::show::imported_fields).collect();
             fields["elsewhere"] = report.elsewhere.iter().map(|group| group.0).collect();
             fields["unrestored"] = report.unrestored.iter().map(|group| group.0).collect();
+            fields["hosts"] = report.hosts.iter().map(|host| host.0).collect();
             return out.json(&fields);
         }
         out.line(super::summary(&from, &report.manifest))?;
@@ -78,7 +87,14 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         if !report.elsewhere.is_empty() {
             out.line(format_args!("{} other groups have no member on this host", report.elsewhere.len()))?;
         }
-        if !report.unrestored.is_empty() {
+        if !report.hosts.is_empty() {
+            let hosts: Vec<_> = report.hosts.iter().map(HostId::to_string).collect();
+            out.line(format_args!(
+                "restore hosts {} with the same flags, then start them in any order",
+                hosts.join(",")
+            ))?;
+        }
+        if !report.unrestored.is_empty() && (report.hosts.is_empty() || !report.manifest.skipped.is_empty()) {
             out.line(super::abandon::unrestored_line(&report.unrestored))?;
         }
         Ok(())
@@ -90,6 +106,8 @@ fn remedy(error: &BackupError) -> Option<String> {
     Some(match error {
         BackupError::Partial(_) | BackupError::Unreachable(_) => "--allow-partial".to_owned(),
         BackupError::UnknownGroups(_) => "--allow-unknown-groups".to_owned(),
+        BackupError::NotInBackup(_) => "--remove-unknown-groups".to_owned(),
+        BackupError::TooFewHosts { .. } => "--onto HOST,.., or --members for smaller groups".to_owned(),
         BackupError::NothingToRestore(_) | BackupError::HostMap(_) => "--hosts OLD=NEW,..".to_owned(),
         BackupError::Import { source, .. } => match **source {
             ImportError::EpochTaken { found, .. } => format!("--epoch {}", found.0 + 1),

@@ -2,6 +2,7 @@
 //!
 //! Each subcommand has a file with its arguments and a `run` method, and a line in the list below.
 
+mod backup;
 mod cleanup;
 mod debug_bundle;
 mod groups;
@@ -39,6 +40,8 @@ macro_rules! subcommands {
 }
 
 subcommands! {
+    /// Back up every group and the catalog to a directory, while the cluster serves.
+    Backup(backup::Backup),
     /// List the replicas that no longer belong to the cluster, or delete their data; fail if any remain.
     Cleanup(cleanup::Cleanup),
     /// Collect the status, metrics and settings of all hosts in one archive, without keys or user data.

@@ -144,3 +144,24 @@ fn offline_export_warns_when_the_log_extends_past_the_snapshot() {
     let output = export();
     assert!(output.status.success() && output.stderr.is_empty(), "{}", said(&output));
 }
+
+#[test]
+fn a_cluster_is_backed_up_and_restored_with_its_catalog() {
+    let dir = TempDir::new().unwrap();
+    let source = serving(&dir);
+    let back_up = || json_of(&run_in(&dir, "cluster backup --data-dir data --to copy --json"));
+    assert_eq!(back_up()["error"]["kind"], "no_catalog");
+    expect(&run_in(&dir, "cluster init --data-dir data"), true, "");
+    let id = source.cluster().record().unwrap().cluster.to_string();
+    let created = back_up();
+    assert_eq!((&created["complete"], &created["groups"], &created["cluster"]), (&json!(true), &json!(1), &json!(id)));
+    assert_eq!(back_up()["error"]["kind"], "already_finished");
+    expect(&run_in(&dir, "backup verify copy"), true, &format!("of cluster {id}"));
+
+    let restore = "restore --from copy --data-dir new --host-id 5";
+    expect(&run_in(&dir, restore), false, "no group of the backup has a member on host 5");
+    expect(&run_in(&dir, &format!("{restore} --onto 5,6")), true, "restore hosts 5,6 with the same flags");
+    let config = NodeHostConfig { data_dir: dir.path().join("new"), host_id: HostId(5), ..Default::default() };
+    let restored = NodeHost::open(config).unwrap();
+    assert!(restored.cluster().catalog(TIMEOUT).wait().unwrap().groups.contains_key(&GroupId(3)));
+}

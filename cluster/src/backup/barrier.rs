@@ -2,8 +2,8 @@
 
 use super::wait::{RETRY_DELAY, Waiter};
 use super::{BackupError, BackupPhase, SkipCause, SkippedGroup};
-use longboat_engine::GroupShared;
-use longboat_raft::{GroupId, Index};
+use longboat_engine::{GroupShared, HostShared};
+use longboat_raft::{GroupEpoch, GroupId, Index};
 use longboat_rsm::{RequestError, Stage};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +11,13 @@ use std::time::Duration;
 /// The maximum number of barriers in flight. Groups without a quorum time out together, this many at a time.
 const BARRIERS_MAX: usize = 4096;
 
-/// A replica and the read index that it has applied.
-pub(super) type Outcome = (Arc<GroupShared>, Result<Index, SkippedGroup>);
-
-/// Runs a barrier on each replica, giving each `timeout`.
-pub(super) async fn run(
-    replicas: Vec<Arc<GroupShared>>,
-    timeout: Duration,
-    waiter: &mut Waiter<'_>,
-) -> Result<Vec<Outcome>, BackupError> {
-    waiter.reporter.begin(BackupPhase::Barrier, replicas.len())?;
-    let (mut waiting, mut in_flight, mut outcomes) = (replicas.into_iter(), Vec::new(), Vec::new());
+/// Runs the barriers, which begin when they are first polled.
+pub(super) async fn run<F: Future>(barriers: Vec<F>, waiter: &mut Waiter<'_>) -> Result<Vec<F::Output>, BackupError> {
+    waiter.reporter.begin(BackupPhase::Barrier, barriers.len())?;
+    let (mut waiting, mut in_flight, mut outcomes) = (barriers.into_iter(), Vec::new(), Vec::new());
     loop {
         let room = BARRIERS_MAX - in_flight.len();
-        in_flight.extend(waiting.by_ref().take(room).map(|replica| Box::pin(pass(replica, timeout))));
+        in_flight.extend(waiting.by_ref().take(room).map(Box::pin));
         if in_flight.is_empty() {
             return Ok(outcomes);
         }
@@ -35,18 +28,32 @@ pub(super) async fn run(
     }
 }
 
-async fn pass(replica: Arc<GroupShared>, timeout: Duration) -> Outcome {
+/// The host's running replica of the group, if it has state and is in `epoch` or a later one.
+pub(super) fn full_replica(
+    host: &HostShared,
+    group: GroupId,
+    epoch: GroupEpoch,
+) -> Result<Arc<GroupShared>, SkippedGroup> {
+    let (cause, reason) = match host.group(group).filter(|replica| !replica.is_closed()) {
+        Some(replica) if !replica.witness && replica.epoch() >= epoch => return Ok(replica),
+        None if host.hosted_replica(group).is_some() => (SkipCause::Stopped, "the replica is not running"),
+        _ => (SkipCause::Elsewhere, "the host has no full replica"),
+    };
+    Err(SkippedGroup::new(group, cause, reason))
+}
+
+/// Returns the read index, once the replica has applied it.
+pub(super) async fn pass(replica: &Arc<GroupShared>, timeout: Duration) -> Result<Index, SkippedGroup> {
     use RequestError::{Busy, Dropped, NoLeader, OutcomeUnknown};
     let (host, deadline) = (&replica.host, replica.deadline_after(timeout));
-    let outcome = loop {
+    loop {
         match async { replica.enqueue_read_index(deadline)?.await }.await {
             Err(Busy | Dropped | NoLeader | OutcomeUnknown) if host.clock.now() < deadline => {
                 drop(host.calls.sleep(RETRY_DELAY).await);
             }
             outcome => break outcome.map_err(|error| failed(replica.group, &error)),
         }
-    };
-    (replica, outcome)
+    }
 }
 
 fn failed(group: GroupId, error: &RequestError) -> SkippedGroup {

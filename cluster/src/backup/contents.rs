@@ -5,7 +5,7 @@
 
 use super::directory::{BackupDir, ExportName};
 use super::{BackupGroup, BackupManifest};
-use longboat_raft::GroupId;
+use longboat_raft::{GroupId, HostId};
 use longboat_rsm::lineage::SplitChild;
 use longboat_rsm::snapshot::SnapshotError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,11 +15,20 @@ pub(super) struct Export {
     pub(super) entry: BackupGroup,
     /// The children that it names, until they are accounted for.
     pub(super) children: Vec<SplitChild>,
+    pub(super) parent: Option<GroupId>,
+    /// The hosts of its members.
+    pub(super) hosts: Vec<HostId>,
 }
 
 impl Export {
     pub(super) fn read(dir: &BackupDir, name: ExportName) -> Result<Self, SnapshotError> {
-        Ok(Self { entry: dir.describe(name)?, children: dir.lineage(name)?.children().to_vec() })
+        let ((entry, hosts), lineage) = (dir.describe(name)?, dir.lineage(name)?);
+        Ok(Self {
+            entry,
+            children: lineage.children().to_vec(),
+            parent: lineage.parent().map(|link| link.parent),
+            hosts,
+        })
     }
 }
 
@@ -56,6 +65,10 @@ impl Contents {
 
     pub(super) fn entries(&self) -> impl Iterator<Item = BackupGroup> {
         self.exports.values().map(|export| export.entry)
+    }
+
+    pub(super) fn exports(&self) -> impl Iterator<Item = &Export> {
+        self.exports.values()
     }
 
     /// The known groups that have no export.

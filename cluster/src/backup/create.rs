@@ -1,23 +1,30 @@
-//! Takes or resumes a backup of a running host, and accounts for each group of its cluster.
+//! Takes or resumes a backup of a running host or of its cluster, and accounts for each group of the cluster.
 //!
 //! A pass surveys the hosts, exports the known groups that are here, and then the children that those exports name. If
 //! a later survey finds a group that nothing names, any export may still hold its keys, so all are taken again first.
+//!
+//! A cluster backup differs only in its [scope](ClusterScope): the catalog lists groups too, and any host exports.
 //!
 //! The backup is a future that uses only the host's clock and calls, so that the simulator can run it.
 
 use super::contents::{Contents, Export};
 use super::directory::BackupDir;
-use super::exports::{Exporter, Task};
+use super::exports::{ExportSpec, Exporter, Site, Task};
+use super::manifest::{ClusterGroup, ClusterManifest};
 use super::progress::Reporter;
+use super::remote::nowhere;
+use super::scope::{ClusterScope, check_cluster};
 use super::survey::Survey;
 use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
     BackupError, BackupManifest, BackupPhase, BackupProgress, LINEAGE_LEVEL, SkipCause, SkippedGroup, barrier,
 };
+use crate::catalog::ClusterId;
 use crate::placement::Placement;
+use crate::{ClusterError, Node};
 use longboat_engine::{GroupShared, HostShared, HostedState};
 use longboat_io::SharedDisk;
-use longboat_raft::{GroupId, HostId, StoreId};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -83,6 +90,30 @@ pub struct BackupSource {
 }
 
 impl BackupSource {
+    /// The source of a cluster backup.
+    pub fn of_node(node: &Arc<Node>, disk: SharedDisk, new_id: u64, unix_s: fn() -> u64) -> Self {
+        let (host, placement, node) = (Arc::clone(node.host()), Arc::clone(node.placement()), Arc::clone(node));
+        let (store, hosts) = (host.openings.store(), Box::new(move || Vec::from_iter(node.hosts())));
+        Self { host, store, placement, hosts, unrestored: Vec::new(), disk, new_id, unix_s }
+    }
+
+    /// Runs one attempt at a backup of the cluster.
+    ///
+    /// # Errors
+    /// See [`PendingBackup::wait`](super::PendingBackup::wait).
+    pub async fn back_up_cluster(
+        &self,
+        node: &Arc<Node>,
+        path: &Path,
+        options: &BackupOptions,
+        progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
+    ) -> Result<BackupReport, BackupError> {
+        check_running(&self.host)?;
+        let mut waiter = Waiter::new(&self.host, Reporter::new(progress));
+        let cluster = waiter.one(ClusterScope::open(node, self.new_id, options.barrier_timeout)).await??;
+        self.attempt(Some(cluster), path, options, waiter).await
+    }
+
     /// Runs one attempt.
     ///
     /// # Errors
@@ -94,45 +125,80 @@ impl BackupSource {
         progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
     ) -> Result<BackupReport, BackupError> {
         check_running(&self.host)?;
+        self.attempt(None, path, options, Waiter::new(&self.host, Reporter::new(progress))).await
+    }
+
+    async fn attempt(
+        &self,
+        cluster: Option<ClusterScope>,
+        path: &Path,
+        options: &BackupOptions,
+        mut waiter: Waiter<'_>,
+    ) -> Result<BackupReport, BackupError> {
         let unnamed =
             |error: std::io::Error| std::io::Error::new(error.kind(), format!("invalid path {path:?}: {error}"));
         let dir = &BackupDir::new(&self.disk, &std::path::absolute(path).map_err(unnamed)?);
         let _lock = dir.lock()?;
-        let manifest = self.begin(dir)?;
-        let mut waiter = Waiter::new(&self.host, Reporter::new(progress));
-        let contents = Contents::resume(&manifest, self.earlier_exports(dir, &mut waiter.reporter)?);
+        let manifest = self.begin(dir, cluster.as_ref())?;
+        let contents = Contents::resume(&manifest, self.earlier_exports(dir, cluster.as_ref(), &mut waiter.reporter)?);
         // The others must not be found again once their groups are known.
         dir.remove_unlisted(contents.entries().chain(manifest.groups.iter().copied()))?;
         let earlier: Vec<_> = contents.entries().collect();
-        let mut attempt = Attempt { source: self, options, dir, waiter, manifest, contents, failures: BTreeMap::new() };
+        let (failures, factories) = Default::default();
+        let mut attempt =
+            Attempt { source: self, cluster, options, dir, waiter, manifest, contents, failures, factories };
         let survey = attempt.run().await?;
+        let added = attempt.added(&survey);
+        attempt.read_catalog().await?;
         let groups_reused = earlier.into_iter().filter(|old| attempt.contents.entry(old.group) == Some(*old)).count();
-        Ok(BackupReport { manifest: attempt.finish(&survey)?, groups_reused, unreachable: survey.silent() })
+        Ok(BackupReport { manifest: attempt.finish(&survey, added)?, groups_reused, unreachable: survey.silent() })
     }
 
     /// Claims the directory with an unfinished manifest, or returns the manifest of the backup to resume. That one stays
     /// in place, so that an incomplete backup remains usable if this attempt fails.
-    fn begin(&self, dir: &BackupDir) -> Result<BackupManifest, BackupError> {
-        let (host, store) = (self.host.config.host, self.store);
+    fn begin(&self, dir: &BackupDir, cluster: Option<&ClusterScope>) -> Result<BackupManifest, BackupError> {
+        let new = BackupManifest {
+            id: self.new_id,
+            host: self.host.config.host,
+            store: self.store,
+            started_unix_s: (self.unix_s)(),
+            finished_unix_s: None,
+            groups: Vec::new(),
+            skipped: Vec::new(),
+            unreachable: Vec::new(),
+            lineage: self.host.finalized_level() >= LINEAGE_LEVEL,
+            cluster: cluster.map(|cluster| cluster.manifest(Vec::new())),
+        };
         if !dir.has_manifest()? {
-            dir.write_manifest(&BackupManifest {
-                id: self.new_id,
-                host,
-                store,
-                started_unix_s: (self.unix_s)(),
-                finished_unix_s: None,
-                groups: Vec::new(),
-                skipped: Vec::new(),
-                unreachable: Vec::new(),
-                lineage: self.host.finalized_level() >= LINEAGE_LEVEL,
-            })?;
+            dir.write_manifest(&new)?;
         }
-        let manifest = dir.read_manifest()?;
+        let mut manifest = dir.read_manifest()?;
+        new.cluster.iter().try_for_each(|own| check_cluster(&manifest, ClusterId(own.id)))?;
         if manifest.is_final() {
             return Err(BackupError::AlreadyFinished(dir.path().to_owned()));
         }
-        if (manifest.host, manifest.store) != (host, store) {
-            let reason = format!("it was taken from another data directory, of host {}", manifest.host);
+        let refusal = match (&manifest.cluster, cluster) {
+            (None, None) if (manifest.host, manifest.store) != (new.host, new.store) => {
+                Some(format!("it was taken from another data directory, of host {}", manifest.host))
+            }
+            (None, Some(_)) => Some(format!("it is a backup of host {} alone", manifest.host)),
+            (Some(_), None) => {
+                Some("it is a backup of the cluster, which `longboat cluster backup` resumes".to_owned())
+            }
+            (Some(earlier), Some(cluster)) if cluster.has_operated_since(earlier) => {
+                if manifest.finished_unix_s.is_none() {
+                    // Nothing usable is lost. The exports must be gone before the manifest vouches for them.
+                    dir.sync_exports()?;
+                    dir.remove_unlisted(std::iter::empty())?;
+                    dir.sync_exports()?;
+                    dir.write_manifest(&new)?;
+                    manifest = new;
+                }
+                manifest.finished_unix_s.map(|_| "keys may have moved between groups since it began".to_owned())
+            }
+            _ => None,
+        };
+        if let Some(reason) = refusal {
             return Err(BackupError::CannotResume { dir: dir.path().to_owned(), reason });
         }
         dir.sync_exports()?;
@@ -143,6 +209,7 @@ impl BackupSource {
     fn earlier_exports(
         &self,
         dir: &BackupDir,
+        cluster: Option<&ClusterScope>,
         reporter: &mut Reporter<'_>,
     ) -> Result<BTreeMap<GroupId, Export>, BackupError> {
         let mut names = dir.list_exports()?;
@@ -152,8 +219,12 @@ impl BackupSource {
         for name in names {
             let read = Export::read(dir, name);
             let bytes = read.as_ref().map_or(0, |export| export.entry.bytes);
+            let is_superseded = |epoch| match cluster {
+                Some(cluster) => cluster.record(name.group).is_some_and(|record| record.epoch > epoch),
+                None => self.host.group(name.group).is_some_and(|here| here.epoch() != epoch),
+            };
             match read {
-                Ok(export) if self.host.group(name.group).is_some_and(|here| here.epoch() != export.entry.epoch) => {
+                Ok(export) if is_superseded(export.entry.epoch) => {
                     let reason = format!("group {} has been imported or restored since it began", name.group);
                     return Err(BackupError::CannotResume { dir: dir.path().to_owned(), reason });
                 }
@@ -177,8 +248,12 @@ impl BackupSource {
     }
 
     /// Whether a group that once existed no longer did at the time of the survey.
-    fn is_gone(&self, survey: &Survey, group: GroupId) -> bool {
-        let is_nowhere = || survey.is_exhaustive() && self.unrestored.binary_search(&group).is_err();
+    fn is_gone(&self, cluster: Option<&ClusterScope>, survey: &Survey, group: GroupId) -> bool {
+        if cluster.is_some_and(|cluster| cluster.is_deleted(group, GroupEpoch(0))) && !survey.has(group) {
+            return true;
+        }
+        let is_listed = self.unrestored.binary_search(&group).is_ok() || cluster.is_some_and(|c| c.is_live(group));
+        let is_nowhere = || survey.is_exhaustive() && !is_listed;
         let is_absent = !survey.has(group) && self.host.hosted_replica(group).is_none();
         is_absent && (self.host.factories.is_deleted(group) || is_nowhere())
     }
@@ -191,18 +266,22 @@ impl std::fmt::Debug for BackupSource {
 }
 
 /// One call's work on a backup.
-struct Attempt<'a> {
+struct Attempt<'a, 'w> {
     source: &'a BackupSource,
+    /// `None` in a backup of one host.
+    cluster: Option<ClusterScope>,
     options: &'a BackupOptions,
     dir: &'a BackupDir,
-    waiter: Waiter<'a>,
+    waiter: Waiter<'w>,
     manifest: BackupManifest,
     contents: Contents,
     /// The last failure of each group's barrier or export.
     failures: BTreeMap<GroupId, SkippedGroup>,
+    /// The factories that other hosts have named with their barriers.
+    factories: BTreeMap<GroupId, String>,
 }
 
-impl Attempt<'_> {
+impl Attempt<'_, '_> {
     /// Returns the last survey.
     async fn run(&mut self) -> Result<Survey, BackupError> {
         let (source, host) = (self.source, &self.source.host);
@@ -210,17 +289,18 @@ impl Attempt<'_> {
         let (mut tried, mut passes) = (BTreeSet::new(), 0);
         loop {
             let has_lineage = host.finalized_level() >= LINEAGE_LEVEL;
-            let survey = Survey::run(source, self.options.barrier_timeout, &mut self.waiter).await?;
+            let survey =
+                Survey::run(source, self.cluster.as_ref(), self.options.barrier_timeout, &mut self.waiter).await?;
             // Every export precedes this survey, so a child that it lacks is not yet to come.
-            self.contents.add_children(|_, split| source.is_gone(&survey, split.child));
+            self.contents.add_children(|_, split| source.is_gone(self.cluster.as_ref(), &survey, split.child));
             let added = self.added(&survey);
             if passes == PASSES_MAX || (passes > 0 && added.is_empty()) {
                 return Ok(survey);
             }
             // A group that is deleted during an attempt makes that attempt incomplete. Its keys may have been moved.
-            let is_gone = |group: &GroupId| passes == 0 && source.is_gone(&survey, *group);
+            let is_gone = |group: &GroupId| passes == 0 && source.is_gone(self.cluster.as_ref(), &survey, *group);
             let gone: Vec<_> = self.contents.lacking().filter(is_gone).collect();
-            let is_accepted = self.accept(&added, &gone, &mut tried).await?;
+            let is_accepted = self.accept(&survey, &added, &gone, &mut tried).await?;
             self.export_known(&survey, &mut tried).await?;
             // No group splits before the first finalization.
             let names_all_children = has_lineage || host.finalized_level() == 0;
@@ -230,18 +310,31 @@ impl Attempt<'_> {
                 return Ok(survey);
             }
             passes += 1;
+            self.read_catalog().await?;
         }
+    }
+
+    /// Reads the catalog again, and checks that the backup has not lost its lock to an operation.
+    async fn read_catalog(&mut self) -> Result<(), BackupError> {
+        let Some((cluster, earlier)) = self.cluster.as_mut().zip(self.manifest.cluster.as_ref()) else { return Ok(()) };
+        let read = self.waiter.one(cluster.read_again()).await??;
+        cluster.update(read);
+        if cluster.has_operated_since(earlier) { Err(ClusterError::LockLost.into()) } else { Ok(()) }
     }
 
     /// The groups that exist and are not known, sorted.
     fn added(&self, survey: &Survey) -> Vec<GroupId> {
-        let existing: BTreeSet<_> = survey.groups().chain(self.source.unrestored.iter().copied()).collect();
+        let listed = self.cluster.iter().flat_map(ClusterScope::live);
+        let listed = listed.filter(|group| !self.source.is_gone(self.cluster.as_ref(), survey, *group));
+        let existing: BTreeSet<_> =
+            survey.groups().chain(self.source.unrestored.iter().copied()).chain(listed).collect();
         existing.into_iter().filter(|group| !self.contents.is_known(*group)).collect()
     }
 
     /// Changes the known groups if every export can be renewed first. Returns whether it could.
     async fn accept(
         &mut self,
+        survey: &Survey,
         added: &[GroupId],
         gone: &[GroupId],
         tried: &mut BTreeSet<GroupId>,
@@ -251,7 +344,7 @@ impl Attempt<'_> {
         }
         let exported: Vec<_> = self.contents.entries().map(|entry| entry.group).collect();
         tried.extend(&exported);
-        let is_renewed = self.export(&exported).await?;
+        let is_renewed = self.export(survey, &exported).await?;
         if is_renewed {
             self.contents.update(added, gone);
             self.record_known()?;
@@ -275,14 +368,15 @@ impl Attempt<'_> {
         let (mut children, mut wait_until) = (BTreeSet::new(), None);
         loop {
             children.extend(self.contents.add_children(|parent, split| {
-                split.index <= survey.applied(parent) && source.is_gone(survey, split.child)
+                split.index <= survey.applied(parent) && source.is_gone(self.cluster.as_ref(), survey, split.child)
             }));
             let needs_export = |group: &GroupId| self.contents.entry(*group).is_none_or(|entry| entry.stale);
             let wanted = self.contents.known().filter(|group| !tried.contains(group)).filter(needs_export);
-            let (here, absent): (Vec<_>, Vec<_>) = wanted.partition(|group| source.exportable(*group).is_some());
+            let (here, absent): (Vec<_>, Vec<_>) =
+                wanted.partition(|group| self.cluster.is_some() || source.exportable(*group).is_some());
             if !here.is_empty() {
                 tried.extend(&here);
-                self.export(&here).await?;
+                self.export(survey, &here).await?;
                 wait_until = None;
                 continue;
             }
@@ -303,24 +397,42 @@ impl Attempt<'_> {
     }
 
     /// Brings the exports of `groups` up to a new barrier. Returns whether that succeeded for all.
-    async fn export(&mut self, groups: &[GroupId]) -> Result<bool, BackupError> {
-        let replicas = groups.iter().filter_map(|group| self.source.exportable(*group)).collect();
+    async fn export(&mut self, survey: &Survey, groups: &[GroupId]) -> Result<bool, BackupError> {
+        let (source, options, cluster) = (self.source, self.options, self.cluster.as_ref());
+        let barriers = groups.iter().filter_map(|&group| {
+            let site = match cluster {
+                Some(cluster) => Site::Cluster(&cluster.remote, survey.holders(group, source.host.config.host, false)),
+                None => Site::Local(source.exportable(group)?),
+            };
+            let epoch = survey.epoch(group).max(cluster.and_then(|c| Some(c.record(group)?.epoch))).unwrap_or_default();
+            let (barrier_timeout, timeout) = (options.barrier_timeout, options.export_timeout);
+            Some(pass(Task { spec: ExportSpec { group, epoch, barrier: None, barrier_timeout, timeout }, site }))
+        });
         let (mut tasks, mut current) = (Vec::new(), 0);
-        for (replica, barrier) in barrier::run(replicas, self.options.barrier_timeout, &mut self.waiter).await? {
-            let earlier = self.contents.entry(replica.group);
+        for (mut task, barrier) in barrier::run(barriers.collect(), &mut self.waiter).await? {
+            let (group, earlier) = (task.spec.group, self.contents.entry(task.spec.group));
             match barrier {
-                Ok(index) if earlier.is_some_and(|entry| !entry.stale && entry.index >= index) => current += 1,
-                Ok(index) => tasks.push(Task { replica, barrier: Some(index) }),
+                Ok((index, factory)) => {
+                    self.factories.extend(factory.map(|factory| (group, factory)));
+                    task.spec.barrier = Some(index);
+                    match earlier.is_some_and(|e| !e.stale && (e.epoch, e.index) >= (task.spec.epoch, index)) {
+                        true => current += 1,
+                        false => tasks.push(task),
+                    }
+                }
                 Err(SkippedGroup { cause: SkipCause::NoQuorum | SkipCause::Lagging, .. })
-                    if self.options.allow_stale && earlier.is_none_or(|entry| entry.stale) =>
+                    if options.allow_stale && earlier.is_none_or(|entry| entry.stale) =>
                 {
-                    tasks.push(Task { replica, barrier: None });
+                    if let Site::Cluster(_, hosts) = &mut task.site {
+                        *hosts = survey.holders(group, source.host.config.host, true);
+                    }
+                    tasks.push(task);
                 }
                 Err(skipped) => drop(self.failures.insert(skipped.group, skipped)),
             }
         }
-        let exporter = Exporter::new(self.dir, self.options.export_timeout);
-        for result in exporter.run(tasks, self.source.host.config.snapshot_saves_max, &mut self.waiter).await? {
+        let exporter = Exporter::new(&source.host, self.dir);
+        for result in exporter.run(tasks, source.host.config.snapshot_saves_max, &mut self.waiter).await? {
             match result {
                 Ok(export) => {
                     self.contents.insert(export);
@@ -334,6 +446,9 @@ impl Attempt<'_> {
 
     /// Says why a known group has no export.
     fn explain(&self, survey: &Survey, group: GroupId) -> SkippedGroup {
+        if self.cluster.is_some() {
+            return self.failures.get(&group).cloned().unwrap_or_else(|| nowhere(group));
+        }
         let host = &self.source.host;
         let (cause, reason) = match (host.hosted_replica(group), host.group(group), self.failures.get(&group)) {
             (None, ..) if !survey.has(group) && self.source.unrestored.binary_search(&group).is_ok() => {
@@ -355,9 +470,28 @@ impl Attempt<'_> {
         SkippedGroup::new(group, cause, reason)
     }
 
-    fn finish(self, survey: &Survey) -> Result<BackupManifest, BackupError> {
+    fn cluster_manifest(&self, cluster: &ClusterScope, survey: &Survey) -> ClusterManifest {
+        let earlier = self.manifest.cluster.as_ref().map_or(&[][..], |earlier| &earlier.groups);
+        let factory = |group: GroupId| {
+            let kept = || earlier[earlier.binary_search_by_key(&group, |g| g.group).ok()?].factory.clone();
+            let reported = self.factories.get(&group).cloned().or_else(|| survey.factory(group));
+            reported.or_else(|| cluster.record(group)?.factory.clone()).or_else(kept)
+        };
+        let describe = |export: &Export| {
+            let (group, parent) = (export.entry.group, export.parent);
+            ClusterGroup {
+                group,
+                factory: factory(group).or_else(|| factory(parent?)),
+                parent,
+                hosts: export.hosts.clone(),
+            }
+        };
+        cluster.manifest(self.contents.exports().map(describe).collect())
+    }
+
+    fn finish(self, survey: &Survey, added: Vec<GroupId>) -> Result<BackupManifest, BackupError> {
         let reason = "it appeared during the backup, and the earlier exports could not be renewed; repeat the backup";
-        let added = self.added(survey).into_iter().map(|group| SkippedGroup::new(group, SkipCause::Added, reason));
+        let added = added.into_iter().map(|group| SkippedGroup::new(group, SkipCause::Added, reason));
         let mut skipped: Vec<_> = self.contents.lacking().map(|g| self.explain(survey, g)).chain(added).collect();
         skipped.sort_unstable_by_key(|skipped| skipped.group);
         // A closing host may have listed only some of its groups.
@@ -367,6 +501,7 @@ impl Attempt<'_> {
             groups: self.contents.entries().collect(),
             skipped,
             unreachable: survey.unreachable(),
+            cluster: self.cluster.as_ref().map(|cluster| self.cluster_manifest(cluster, survey)),
             ..self.manifest
         };
         self.dir.write_manifest(&manifest)?;
@@ -376,6 +511,26 @@ impl Attempt<'_> {
         log(self.dir, &manifest);
         Ok(manifest)
     }
+}
+
+/// Runs the task's barrier, and aims the task at the replica that has passed it. Returns the read index and the factory.
+async fn pass(mut task: Task<'_>) -> (Task<'_>, Result<(Index, Option<String>), SkippedGroup>) {
+    let Task { spec, site } = &mut task;
+    let outcome = match site {
+        Site::Local(replica) => {
+            spec.epoch = replica.epoch();
+            barrier::pass(replica, spec.barrier_timeout).await.map(|index| (index, None))
+        }
+        Site::Cluster(remote, hosts) => {
+            remote.barrier((spec.group, spec.epoch), hosts, spec.barrier_timeout).await.map(|(host, passed)| {
+                hosts.retain(|other| *other != host);
+                hosts.insert(0, host);
+                spec.epoch = passed.epoch;
+                (passed.index, passed.factory)
+            })
+        }
+    };
+    (task, outcome)
 }
 
 fn log(dir: &BackupDir, manifest: &BackupManifest) {

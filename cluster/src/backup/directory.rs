@@ -5,8 +5,8 @@
 
 use super::envelope::check_size;
 use super::{BackupError, BackupGroup, BackupManifest};
-use longboat_io::{DiskLock, NamedDisk, SharedDisk};
-use longboat_raft::{GroupId, Index};
+use longboat_io::{DiskFile, DiskLock, NamedDisk, SharedDisk};
+use longboat_raft::{GroupId, HostId, Index};
 use longboat_rsm::lineage::Lineage;
 use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotReader, export_lineage, export_path, open_export};
 use std::collections::BTreeSet;
@@ -152,6 +152,30 @@ impl BackupDir {
         self.disk.remove_dir_all(&self.export(name))
     }
 
+    /// Where an export from another host is written, under a name that is never listed.
+    fn incoming(&self, group: GroupId) -> PathBuf {
+        self.exports(false).join(format!("snapshot-{group}-incoming"))
+    }
+
+    pub(super) fn remove_incoming(&self, group: GroupId) -> io::Result<()> {
+        self.disk.remove_dir_all(&self.incoming(group))
+    }
+
+    pub(super) fn create_incoming(&self, group: GroupId, file: &str) -> io::Result<Box<dyn DiskFile>> {
+        self.disk.create_dir_all(&self.incoming(group))?;
+        self.disk.create(&self.incoming(group).join(file))
+    }
+
+    /// Durably gives an incoming export its name. One that has this name already stays, since a manifest may list it.
+    pub(super) fn publish_incoming(&self, name: ExportName) -> io::Result<()> {
+        if self.disk.exists(&self.export(name))? {
+            return self.remove_incoming(name.group);
+        }
+        self.disk.sync_dir(&self.incoming(name.group))?;
+        self.disk.rename(&self.incoming(name.group), &self.export(name))?;
+        self.disk.sync_dir(&self.exports(name.stale))
+    }
+
     /// Removes partial exports, and those that are not `listed`.
     pub(super) fn remove_unlisted(&self, listed: impl Iterator<Item = BackupGroup>) -> io::Result<()> {
         let listed: BTreeSet<_> = listed.map(|group| self.export(group.name())).collect();
@@ -165,11 +189,12 @@ impl BackupDir {
         Ok(())
     }
 
-    /// Verifies every byte of an export, and returns its manifest entry.
-    pub(super) fn describe(&self, name: ExportName) -> Result<BackupGroup, SnapshotError> {
+    /// Verifies every byte of an export, and returns its manifest entry and the hosts of its members.
+    pub(super) fn describe(&self, name: ExportName) -> Result<(BackupGroup, Vec<HostId>), SnapshotError> {
         let (mut reader, entry) = self.open_named(name)?;
         reader.drain()?;
-        Ok(entry)
+        let hosts: BTreeSet<_> = reader.header().meta.membership.hosts.values().map(|member| member.host).collect();
+        Ok((entry, Vec::from_iter(hosts)))
     }
 
     /// The parent and the children that an export names.

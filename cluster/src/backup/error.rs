@@ -1,6 +1,8 @@
 //! The errors of backup, verification and restore.
 
 use super::{ImportError, SkippedGroup};
+use crate::ClusterError;
+use crate::catalog::ClusterId;
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::snapshot::SnapshotError;
 use std::path::PathBuf;
@@ -121,6 +123,35 @@ pub enum BackupError {
         /// The underlying error.
         source: Box<ImportError>,
     },
+    /// The catalog is missing or unavailable, or an operation holds its lock or took it during the backup.
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+    /// The backup to resume or to restore is one of another cluster.
+    #[error(
+        "the backup is of cluster {backup}, but this host belongs to cluster {found}; use another backup directory, or restore into an empty data directory"
+    )]
+    OtherCluster {
+        /// The cluster in the backup.
+        backup: ClusterId,
+        /// The host's cluster.
+        found: ClusterId,
+    },
+    /// The hosts of a restore cannot hold a group's members.
+    #[error("too few hosts: group {group} needs {needed} and would get {found}; restore onto more hosts")]
+    TooFewHosts {
+        /// The group's ID.
+        group: GroupId,
+        /// The hosts that it needs.
+        needed: usize,
+        /// The hosts that it would get.
+        found: usize,
+    },
+    /// The data directory has groups that a cluster backup lacks, and `remove_unknown_groups` is not set.
+    #[error(
+        "these groups are not in the backup: {}; restore into an empty data directory, or have them removed with their data",
+        list(.0.iter())
+    )]
+    NotInBackup(Vec<GroupId>),
     /// The host closed or failed during the backup.
     #[error("the host stopped during the backup; restart it and run the backup again to resume")]
     HostStopped,

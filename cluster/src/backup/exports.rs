@@ -1,14 +1,18 @@
 //! Exports replicas into a backup directory, a few at a time, and reads each export back.
 
+use super::barrier;
 use super::contents::Export;
 use super::directory::{BackupDir, ExportName};
+use super::remote::Remote;
 use super::wait::{RETRY_DELAY, Waiter};
 use super::{BackupError, BackupPhase, SkipCause, SkippedGroup};
-use longboat_engine::GroupShared;
+use longboat_engine::{GroupShared, HostShared};
 use longboat_engine::{SnapshotOptions, SnapshotOutcome};
-use longboat_raft::{GroupId, Index};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
 use longboat_rsm::RequestError;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,50 +22,69 @@ const EXPORTS_MAX: usize = 16;
 /// The ticks that aborted exports have to remove their files. One whose state machine is stalled never does.
 const ABORT_TICKS: usize = 10;
 
-/// A replica to export.
-#[derive(Clone)]
-pub(super) struct Task {
-    pub(super) replica: Arc<GroupShared>,
-    /// The read index that the replica has applied, or `None` for a stale export.
+/// What to export.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct ExportSpec {
+    pub(super) group: GroupId,
+    /// The earliest epoch that will do.
+    pub(super) epoch: GroupEpoch,
+    /// The read index that the export must cover, or `None` for a stale export.
     pub(super) barrier: Option<Index>,
+    pub(super) barrier_timeout: Duration,
+    pub(super) timeout: Duration,
+}
+
+/// Where to export it.
+#[derive(Clone)]
+pub(super) enum Site<'a> {
+    Local(Arc<GroupShared>),
+    /// On any host, of which these are asked first.
+    Cluster(&'a Remote, Vec<HostId>),
+}
+
+/// A group to export.
+#[derive(Clone)]
+pub(super) struct Task<'a> {
+    pub(super) spec: ExportSpec,
+    pub(super) site: Site<'a>,
 }
 
 /// Runs the exports of one backup.
 pub(super) struct Exporter<'a> {
+    host: &'a HostShared,
     dir: &'a BackupDir,
-    timeout: Duration,
     cancelled: AtomicBool,
 }
 
 impl<'a> Exporter<'a> {
-    pub(super) fn new(dir: &'a BackupDir, timeout: Duration) -> Self {
-        Self { dir, timeout, cancelled: AtomicBool::new(false) }
+    pub(super) fn new(host: &'a HostShared, dir: &'a BackupDir) -> Self {
+        Self { host, dir, cancelled: AtomicBool::new(false) }
     }
 
     /// Returns one result per task, in any order. `at_once` must not exceed the host's concurrent saves, because an
     /// exclusive state machine applies nothing while its export is queued.
     pub(super) async fn run(
         &self,
-        tasks: Vec<Task>,
+        tasks: Vec<Task<'_>>,
         at_once: usize,
         waiter: &mut Waiter<'_>,
     ) -> Result<Vec<Result<Export, SkippedGroup>>, BackupError> {
         waiter.reporter.begin(BackupPhase::Export, tasks.len())?;
         let (mut waiting, mut in_flight, mut results) = (tasks.into_iter(), Vec::new(), Vec::new());
-        let mut running = BTreeMap::<GroupId, Task>::new();
+        let mut running = BTreeMap::<GroupId, Task<'_>>::new();
         let outcome = async {
             loop {
                 for task in waiting.by_ref().take(at_once.clamp(1, EXPORTS_MAX) - in_flight.len()) {
-                    running.insert(task.replica.group, task.clone());
+                    running.insert(task.spec.group, task.clone());
                     in_flight.push(Box::pin(async move { (self.request(&task).await, task) }));
                 }
                 if in_flight.is_empty() {
                     return Ok(results);
                 }
                 let ended = waiter.any(&mut in_flight).await?;
-                running.retain(|group, _| ended.iter().all(|(_, task)| task.replica.group != *group));
+                running.retain(|group, _| ended.iter().all(|(_, task)| task.spec.group != *group));
                 for (outcome, task) in ended {
-                    let result = self.read_back(&task, outcome);
+                    let result = outcome.and_then(|index| self.read_back(&task, index));
                     waiter.reporter.group_done(result.as_ref().map_or(0, |export| export.entry.bytes))?;
                     results.push(result);
                 }
@@ -70,7 +93,12 @@ impl<'a> Exporter<'a> {
         .await;
         self.cancelled.store(true, Ordering::Relaxed);
         for task in running.values() {
-            task.replica.abort_snapshots();
+            match &task.site {
+                Site::Local(replica) => drop(replica.abort_snapshots()),
+                // Another host aborts its export when the fetch ends.
+                Site::Cluster(_, hosts) if hosts.first() != Some(&self.host.config.host) => {}
+                Site::Cluster(..) => drop(self.host.group(task.spec.group).map(|replica| replica.abort_snapshots())),
+            }
         }
         for _ in 0..ABORT_TICKS + in_flight.len() {
             if !in_flight.is_empty() {
@@ -80,38 +108,20 @@ impl<'a> Exporter<'a> {
         outcome
     }
 
-    async fn request(&self, Task { replica, barrier }: &Task) -> Result<SnapshotOutcome, RequestError> {
-        let (stale, deadline) = (barrier.is_none(), replica.deadline_after(self.timeout));
-        while !self.cancelled.load(Ordering::Relaxed) {
-            let options = SnapshotOptions::export_to(self.dir.exports(stale)).allow_stale(stale);
-            match async { replica.enqueue_snapshot(options, deadline)?.await }.await {
-                // Another snapshot request of this replica is queued.
-                Err(RequestError::Busy) if replica.host.clock.now() < deadline => {
-                    replica.host.calls.sleep(RETRY_DELAY).await?;
-                }
-                Err(error @ RequestError::Timeout { .. }) => {
-                    // A timeout alone would leave the export running.
-                    replica.abort_snapshots();
-                    return Err(error);
-                }
-                outcome => return outcome,
+    async fn request(&self, Task { spec, site }: &Task<'_>) -> Result<Index, SkippedGroup> {
+        match site {
+            Site::Local(replica) => {
+                export(replica, *spec, &self.dir.exports(spec.barrier.is_none()), &self.cancelled).await
             }
+            Site::Cluster(remote, hosts) => remote.export(*spec, hosts, self.dir, &self.cancelled).await,
         }
-        Err(RequestError::SnapshotAborted)
     }
 
-    fn read_back(&self, task: &Task, outcome: Result<SnapshotOutcome, RequestError>) -> Result<Export, SkippedGroup> {
-        let (group, stale) = (task.replica.group, task.barrier.is_none());
+    fn read_back(&self, task: &Task<'_>, index: Index) -> Result<Export, SkippedGroup> {
+        let (group, stale) = (task.spec.group, task.spec.barrier.is_none());
         let failed = |reason: String| SkippedGroup::new(group, SkipCause::ExportFailed, reason);
-        let index = match outcome {
-            Ok(SnapshotOutcome::Exported { index, .. }) => index,
-            Ok(other) => unreachable!("the export of group {group} resolved to {other:?}"),
-            Err(error) => {
-                return Err(failed(format!("cannot export to {}: {error}", self.dir.exports(stale).display())));
-            }
-        };
         let name = ExportName { group, index, stale };
-        if let Some(barrier) = task.barrier.filter(|barrier| index < *barrier) {
+        if let Some(barrier) = task.spec.barrier.filter(|barrier| index < *barrier) {
             // The replica fell back to an older snapshot. A later attempt must not take this export for a current one.
             let removal = self.dir.remove_export(name).map_or_else(|error| format!("; {error}"), |()| String::new());
             return Err(failed(format!("the export ends at index {index}, before the barrier at {barrier}{removal}")));
@@ -119,7 +129,60 @@ impl<'a> Exporter<'a> {
         let mut export = Export::read(self.dir, name)
             .map_err(|error| failed(format!("cannot read back {}: {error}", self.dir.export(name).display())))?;
         // Below feature level 2 the file names no children, but the replica remembers some.
-        export.children.extend(task.replica.lineage().children().iter().filter(|split| split.index <= index));
+        if let Site::Local(replica) = &task.site {
+            export.children.extend(replica.lineage().children().iter().filter(|split| split.index <= index));
+        }
         Ok(export)
     }
+}
+
+/// Exports the host's replica to `dir`. It need not be the one that has passed the barrier.
+pub(super) async fn export_here(
+    host: &HostShared,
+    spec: ExportSpec,
+    dir: &Path,
+    cancelled: &AtomicBool,
+) -> Result<Index, SkippedGroup> {
+    let replica = barrier::full_replica(host, spec.group, spec.epoch)?;
+    let applied = host.hosted_replica(spec.group).map(|hosted| hosted.applied);
+    if spec.barrier.is_some() && (applied < spec.barrier || replica.epoch() != spec.epoch) {
+        barrier::pass(&replica, spec.barrier_timeout).await?;
+    }
+    export(&replica, spec, dir, cancelled).await
+}
+
+async fn export(
+    replica: &Arc<GroupShared>,
+    spec: ExportSpec,
+    dir: &Path,
+    cancelled: &AtomicBool,
+) -> Result<Index, SkippedGroup> {
+    let deadline = replica.deadline_after(spec.timeout);
+    let error = loop {
+        if cancelled.load(Ordering::Relaxed) {
+            break RequestError::SnapshotAborted;
+        }
+        let options = SnapshotOptions::export_to(dir).allow_stale(spec.barrier.is_none());
+        match async { replica.enqueue_snapshot(options, deadline)?.await }.await {
+            Ok(SnapshotOutcome::Exported { index, .. }) => return Ok(index),
+            Ok(other) => unreachable!("the export of group {} resolved to {other:?}", spec.group),
+            // Another snapshot request of this replica is queued.
+            Err(RequestError::Busy) if replica.host.clock.now() < deadline => {
+                if let Err(error) = replica.host.calls.sleep(RETRY_DELAY).await {
+                    break error;
+                }
+            }
+            Err(error @ RequestError::Timeout { .. }) => {
+                // A timeout alone would leave the export running.
+                replica.abort_snapshots();
+                break error;
+            }
+            Err(error) => break error,
+        }
+    };
+    Err(SkippedGroup::new(
+        spec.group,
+        SkipCause::ExportFailed,
+        format_args!("cannot export to {}: {error}", dir.display()),
+    ))
 }

@@ -42,6 +42,72 @@ pub struct BackupManifest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[doc(hidden)]
     pub lineage: bool,
+    /// The catalog, if this is a backup of the cluster. `host` is then the host that began it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterManifest>,
+}
+
+/// What a cluster backup holds of the catalog.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClusterManifest {
+    /// The cluster's ID.
+    #[serde(with = "cluster")]
+    pub id: u128,
+    /// The catalog's generation.
+    pub generation: u64,
+    /// The catalog's group.
+    pub catalog: GroupId,
+    /// That group's epoch.
+    pub catalog_epoch: GroupEpoch,
+    /// How often an operation has taken the catalog's lock.
+    pub(crate) operations: u64,
+    /// The hosts that were not retired.
+    pub hosts: Vec<HostId>,
+    /// The next group ID to allocate.
+    pub next_id: GroupId,
+    /// The policy's number of replicas.
+    pub replicas: Option<usize>,
+    /// The policy's repair delay.
+    pub repair_after_ms: Option<u64>,
+    /// Whether the policy balances replicas.
+    pub balance: bool,
+    /// One entry for each of the backup's groups, in the same order.
+    pub groups: Vec<ClusterGroup>,
+    pub(crate) deleted: Vec<DeletedGroup>,
+}
+
+impl ClusterManifest {
+    /// Returns the groups that had been deleted, whose IDs stay used.
+    pub fn deleted_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.deleted.iter().map(|deleted| deleted.group)
+    }
+}
+
+/// A group in a cluster backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClusterGroup {
+    /// The group's ID.
+    pub group: GroupId,
+    /// The factory that manages it, if any does.
+    pub factory: Option<String>,
+    /// The group that it split off.
+    pub parent: Option<GroupId>,
+    /// The hosts of its members in the export.
+    pub hosts: Vec<HostId>,
+}
+
+/// A group whose ID is used up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DeletedGroup {
+    pub(crate) group: GroupId,
+    pub(crate) epoch: GroupEpoch,
+    #[serde(with = "hex")]
+    pub(crate) origin: u64,
 }
 
 /// A group in a backup.
@@ -148,7 +214,7 @@ impl BackupManifest {
     fn version(&self) -> u32 {
         let is_new = |cause| matches!(cause, SkipCause::Elsewhere | SkipCause::Missing | SkipCause::Added);
         let needs_2 = self.lineage || !self.unreachable.is_empty() || self.skipped.iter().any(|g| is_new(g.cause));
-        if needs_2 { 2 } else { 1 }
+        if needs_2 || self.cluster.is_some() { 2 } else { 1 }
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
@@ -174,6 +240,13 @@ impl BackupManifest {
         }
         if !self.unreachable.is_sorted_by(|a, b| a < b) {
             return Err("the hosts are not sorted".to_owned());
+        }
+        if self
+            .cluster
+            .as_ref()
+            .is_some_and(|c| !c.groups.iter().map(|g| g.group).eq(self.groups.iter().map(|g| g.group)))
+        {
+            return Err("the cluster's groups are not the exported ones".to_owned());
         }
         let mut seen = BTreeSet::new();
         let mut all = self.groups.iter().map(|g| g.group).chain(self.skipped.iter().map(|g| g.group));
@@ -213,6 +286,7 @@ stored_as!(epoch, GroupEpoch);
 stored_as!(index, Index);
 // Strings, because many JSON tools round large numbers.
 stored_as!(hex, u64, String, |id: &u64| format!("{id:016x}"), |text: String| u64::from_str_radix(&text, 16));
+stored_as!(cluster, u128, String, |id: &u128| format!("{id:032x}"), |text: String| u128::from_str_radix(&text, 16));
 stored_as!(store, StoreId, String, |id: &StoreId| format!("{:032x}", id.0), |text: String| {
     u128::from_str_radix(&text, 16).map(StoreId)
 });

@@ -14,9 +14,13 @@ mod directory;
 pub mod envelope;
 mod error;
 mod exports;
+mod handle;
 mod import_error;
 mod manifest;
 mod progress;
+mod remote;
+mod scope;
+mod service;
 mod survey;
 mod verify;
 mod wait;
@@ -24,9 +28,15 @@ mod wait;
 pub use create::{BackupOptions, BackupReport, BackupSource};
 pub use directory::{BackupDir, ExportName};
 pub use error::BackupError;
+pub use handle::{PendingBackup, block_on};
 pub use import_error::ImportError;
-pub use manifest::{BackupGroup, BackupManifest, SkipCause, SkippedGroup};
+pub use manifest::{BackupGroup, BackupManifest, ClusterGroup, ClusterManifest, SkipCause, SkippedGroup};
 pub use progress::{BackupPhase, BackupProgress, Reporter};
+pub use scope::{check_cluster, restored_catalog};
+pub use service::serve;
 pub use verify::{BackupVerification, inspect_backup, verify_backup};
+
+/// The directory, within a data directory, of the exports that are in transit.
+pub const SPOOL_DIR: &str = "exports";
 
 use longboat_rsm::lineage::LINEAGE_LEVEL;

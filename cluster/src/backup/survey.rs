@@ -5,11 +5,13 @@
 //! nothing about a silent host that is a member of no group that it has seen.
 
 use super::error::list;
+use super::scope::ClusterScope;
 use super::wait::{TICK, Waiter, deadline};
 use super::{BackupError, BackupSource, SkipCause, SkippedGroup};
 use crate::placement::PlacementError;
-use longboat_engine::HostedReplica;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
+use longboat_engine::{HostedReplica, HostedState};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, stable_hash};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,6 +33,8 @@ pub(super) struct Survey {
     silent: BTreeSet<HostId>,
     /// The members' hosts that have no address: removed and retired ones, or peers that are yet to be added.
     unknown: BTreeSet<HostId>,
+    /// The hosts whose groups the catalog lists.
+    mirrored: BTreeSet<HostId>,
 }
 
 /// What the replicas of one group have reported.
@@ -40,17 +44,32 @@ struct Location {
     /// The age and the hosts of the newest membership.
     age: Option<(GroupEpoch, Index)>,
     hosts: BTreeSet<HostId>,
+    epoch: GroupEpoch,
+    factory: Option<String>,
+    /// The running full replicas of that epoch.
+    holders: Vec<Holder>,
+}
+
+struct Holder {
+    host: HostId,
+    leads: bool,
+    applied: Index,
 }
 
 impl Survey {
     pub(super) async fn run(
         source: &BackupSource,
+        cluster: Option<&ClusterScope>,
         timeout: Duration,
         waiter: &mut Waiter<'_>,
     ) -> Result<Self, BackupError> {
         let (host, mut survey) = (&source.host, Self::default());
         let [retry_until, grace_until] = [RETRY_TIME, GRACE].map(|time| deadline(host, time.min(timeout)));
-        local_replicas(source).iter().for_each(|replica| survey.add(host.config.host, replica));
+        survey.mirrored =
+            (source.hosts)().into_iter().filter(|id| cluster.is_some_and(|c| c.knows_host(*id))).collect();
+        // A host that was away may still have a replica of a deleted group.
+        let exists = |replica: &&HostedReplica| cluster.is_none_or(|c| !c.is_deleted(replica.group, replica.epoch));
+        local_replicas(source).iter().filter(exists).for_each(|replica| survey.add(host.config.host, replica));
         // A replica that has just started may not have recovered its snapshot yet.
         for (group, location) in &mut survey.groups {
             let snapshot = host.group(*group).map_or(0, |replica| replica.published.snapshot.load(Ordering::Relaxed));
@@ -67,7 +86,7 @@ impl Survey {
                 for (to, answer) in waiter.any(&mut calls).await? {
                     match answer {
                         Ok(replicas) => {
-                            replicas.iter().for_each(|replica| survey.add(to, replica));
+                            replicas.iter().filter(exists).for_each(|replica| survey.add(to, replica));
                             answered.insert(to);
                         }
                         Err(PlacementError::UnknownHost(_)) => survey.unknown.extend([to]),
@@ -93,6 +112,23 @@ impl Survey {
         self.members.extend(&hosts);
         let location = self.groups.entry(replica.group).or_default();
         location.applied = location.applied.max(replica.applied);
+        if replica.epoch > location.epoch {
+            (location.epoch, location.factory) = (replica.epoch, None);
+            location.holders.clear();
+        }
+        if replica.epoch == location.epoch {
+            location.factory = location.factory.take().or_else(|| replica.machine.clone());
+            if replica.state == HostedState::Running
+                && members.contains(replica.replica)
+                && !members.is_witness(replica.replica)
+            {
+                location.holders.push(Holder {
+                    host,
+                    leads: replica.leader == Some(replica.replica),
+                    applied: replica.applied,
+                });
+            }
+        }
         if members.voters.is_empty() {
             // It is joining, and knows no members yet.
             location.hosts.extend(location.age.is_none().then_some(host));
@@ -106,7 +142,8 @@ impl Survey {
     }
 
     fn may_hide_groups(&self, hosts: &BTreeSet<HostId>) -> bool {
-        !hosts.is_subset(&self.members) || self.smallest_quorum.is_some_and(|quorum| hosts.len() >= quorum)
+        hosts.difference(&self.members).any(|host| !self.mirrored.contains(host))
+            || self.smallest_quorum.is_some_and(|quorum| hosts.len() >= quorum)
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
@@ -115,6 +152,25 @@ impl Survey {
 
     pub(super) fn has(&self, group: GroupId) -> bool {
         self.groups.contains_key(&group)
+    }
+
+    /// The latest epoch of the group's replicas.
+    pub(super) fn epoch(&self, group: GroupId) -> Option<GroupEpoch> {
+        self.groups.get(&group).map(|location| location.epoch)
+    }
+
+    pub(super) fn factory(&self, group: GroupId) -> Option<String> {
+        self.groups.get(&group)?.factory.clone()
+    }
+
+    /// The hosts that can export the group: `local`, then followers, since an export may pause its replica. For a
+    /// `stale` export, the most advanced ones come first.
+    pub(super) fn holders(&self, group: GroupId, local: HostId, stale: bool) -> Vec<HostId> {
+        let mut holders: Vec<_> = self.groups.get(&group).into_iter().flat_map(|location| &location.holders).collect();
+        holders.sort_by_key(|h| {
+            (Reverse(stale.then_some(h.applied)), h.host != local, h.leads, stable_hash([group.0, h.host.0]))
+        });
+        holders.into_iter().map(|holder| holder.host).collect()
     }
 
     pub(super) fn has_member_on(&self, group: GroupId, host: HostId) -> bool {

@@ -66,6 +66,9 @@ pub struct HostParts<L: LogDb> {
     pub transport: Arc<dyn Transport>,
 }
 
+/// The replica ID in the tombstone of a group that a restore has undone. The host treats the group as never stored.
+pub const FORGOTTEN: longboat_raft::ReplicaId = longboat_raft::ReplicaId(0xFFF2 << 48);
+
 /// One notifier per thread, shared by the workers that it runs.
 #[derive(Debug)]
 pub struct Notifiers {
@@ -168,7 +171,8 @@ impl<L: LogDb> Host<L> {
         );
         let (loaders, arrivals): (Vec<_>, Vec<_>) =
             notifiers.step.iter().map(|_| crossbeam_channel::unbounded()).unzip();
-        let starter = Starter::new(Arc::clone(&writer_inbox), Arc::clone(&io), loaders, log.groups);
+        let stored = log.groups.into_iter().filter(|state| state.bootstrap.replica != FORGOTTEN).collect();
+        let starter = Starter::new(Arc::clone(&writer_inbox), Arc::clone(&io), loaders, stored);
         shared.splits.set_runner(Arc::downgrade(&starter) as _);
         let step = |(i, arrivals)| StepWorker::new(i, arrivals, Arc::clone(&writer_inbox), Arc::clone(&io));
         let steps = arrivals.into_iter().enumerate().map(step).collect();

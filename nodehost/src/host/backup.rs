@@ -1,9 +1,9 @@
 //! The blocking call that backs a host up, and the groups that a restore has left out.
 
 use super::NodeHost;
-use super::rebalance::block_on;
 use crate::ops::backup::BackupSource;
 use crate::{BackupError, BackupOptions, BackupProgress, BackupReport, GroupId};
+use longboat_cluster::backup::block_on;
 use longboat_io::SharedDisk;
 use std::ops::ControlFlow;
 use std::path::Path;

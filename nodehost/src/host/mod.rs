@@ -309,6 +309,7 @@ impl NodeHost {
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
         starter.set_unrestored(unrestored);
         let node = Node::new(&host, discovery.lister(config.host_id, &transport));
+        longboat_cluster::backup::serve(&node, disk.clone(), config.data_dir.join(longboat_cluster::backup::SPOOL_DIR));
         // The catalog's comes first, so that no other factory adopts it.
         shared.factories.install([vec![longboat_cluster::catalog::factory()], factories].concat(), placement_file);
         shared.workers.iter().for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));

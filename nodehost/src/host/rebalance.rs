@@ -2,14 +2,13 @@
 
 use super::{NodeHost, OpenError};
 use crate::{DiscoveryError, HostId, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
+use longboat_cluster::backup::block_on;
 use longboat_cluster::controller;
 use longboat_cluster::planner::{Goal, Layout};
 use longboat_cluster::rebalance::{Executor, PlannerService, Surveyor};
 use longboat_engine::PeerFile;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
 
 impl NodeHost {
     /// Moves replicas until the hosts are even and each group is spread over the zones. Also replaces lost replicas,
@@ -109,24 +108,5 @@ impl NodeHost {
         controller::serve_replacements(&self.inner.node, move |host, address| local.admit_replacement(host, address));
         controller::start(&self.inner.node, pool);
         Ok(self)
-    }
-}
-
-/// Runs a future on the caller's thread, so that planning and the progress callback never delay the poller.
-pub(super) fn block_on<T>(future: impl Future<Output = T>) -> T {
-    struct Unpark(Thread);
-
-    impl Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-
-    let (mut future, waker) = (std::pin::pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(output) => return output,
-            Poll::Pending => thread::park(),
-        }
     }
 }

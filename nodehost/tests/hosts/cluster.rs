@@ -1,5 +1,6 @@
 //! The operations of a whole cluster, one module for each feature.
 
+mod backup;
 mod catalog;
 mod controller;
 mod recovery;

@@ -209,7 +209,9 @@ impl HostShared {
     pub fn delete_leftover_storage(&self, group: GroupId) -> Result<(), String> {
         let Some(managed) = self.factories.catalog().and_then(|catalog| catalog.replica(group)) else { return Ok(()) };
         let tombstone = self.registry.stored(group).filter(|s| s.removed && !self.registry.is_removing(group));
-        match tombstone.is_some_and(|s| s.bootstrap.gone.contains(&managed.replica)) {
+        let is_discarded =
+            managed.deleting == Some(super::placement_file::DISCARDED) && self.hosted_replica(group).is_none();
+        match is_discarded || tombstone.is_some_and(|s| s.bootstrap.gone.contains(&managed.replica)) {
             true => self.factories.delete_storage(group, managed.replica),
             false => Ok(()),
         }

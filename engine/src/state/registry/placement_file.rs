@@ -21,6 +21,9 @@ const ANY_HOST: HostId = HostId(0);
 /// Enough for more than half a million groups with the longest names.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
+/// In [`Managed::deleting`], it marks a replica that a restore has removed without a tombstone.
+pub(crate) const DISCARDED: GroupEpoch = GroupEpoch(0);
+
 /// A replica that a factory manages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Managed {
@@ -211,6 +214,25 @@ impl PlacementFile {
         let mut state = self.state.lock();
         state.records.remains.remove(&group);
         state.version += u64::from(set(&mut state.records.deleted, group, None));
+    }
+
+    /// Records a restored replica, and its factory if it has one.
+    pub fn restore(&self, group: GroupId, replica: ReplicaId, factory: Option<String>, witness: bool) {
+        self.forget_deletion(group);
+        self.set_replica(group, factory.map(|machine| Managed { replica, machine, witness, deleting: None }));
+    }
+
+    /// Has the next start delete the storage of a replica that a restore removes. `adopted` stands in for its record.
+    pub fn discard(&self, group: GroupId, adopted: Option<(ReplicaId, String)>) {
+        let adopted = adopted.map(|(replica, machine)| Managed { replica, machine, witness: false, deleting: None });
+        let managed = self.replica(group).or(adopted);
+        self.set_replica(group, managed.map(|managed| Managed { deleting: Some(DISCARDED), ..managed }));
+    }
+
+    /// Forgets the deletions that a restore undoes.
+    pub fn retain_deletions(&self, keep: impl Fn(GroupId) -> bool) {
+        let groups: Vec<_> = self.state.lock().records.deleted.keys().copied().collect();
+        groups.into_iter().filter(|group| !keep(*group)).for_each(|group| self.forget_deletion(group));
     }
 
     /// Makes all changes durable. Blocks on the disk.

@@ -6,6 +6,7 @@
 //!   directory.
 //! - The number of open files does not depend on the number of groups.
 
+mod cluster;
 mod overlap;
 mod placement;
 mod restore;
@@ -14,7 +15,8 @@ mod unrestored_format;
 
 pub use longboat_cluster::backup::{
     BackupError, BackupGroup, BackupManifest, BackupOptions, BackupPhase, BackupProgress, BackupReport, BackupSource,
-    BackupVerification, SkipCause, SkippedGroup, inspect_backup, verify_backup,
+    BackupVerification, ClusterGroup, ClusterManifest, PendingBackup, SkipCause, SkippedGroup, inspect_backup,
+    verify_backup,
 };
 pub use placement::RestorePlacement;
 pub(crate) use restore::find_restore_marker;

@@ -4,7 +4,7 @@
 
 use super::BackupError;
 use crate::InitialMembers;
-use longboat_raft::{HostId, Membership, ReplicaId};
+use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,15 +22,62 @@ pub enum RestorePlacement {
     Hosts(BTreeMap<HostId, Option<HostId>>),
     /// Every group gets these members. A replica on another host than before needs an ID that its group has not used.
     Members(InitialMembers),
+    /// Spreads the members over these hosts, which may be more or fewer than before. Members keep their roles, and stay
+    /// on their host if it is listed, unless new hosts need their share. Zones are not considered.
+    Onto(BTreeSet<HostId>),
 }
 
-impl RestorePlacement {
+/// Places the groups of one restore, in the order of their IDs.
+pub(super) struct Placer<'a> {
+    placement: &'a RestorePlacement,
+    /// For [`RestorePlacement::Onto`]: each host's members so far, and the number up to which members stay on it.
+    loads: BTreeMap<HostId, usize>,
+    share: usize,
+}
+
+impl<'a> Placer<'a> {
+    /// `groups` are the old memberships.
+    pub(super) fn new(placement: &'a RestorePlacement, groups: &[Membership]) -> Self {
+        let RestorePlacement::Onto(hosts) = placement else {
+            return Self { placement, loads: BTreeMap::new(), share: 0 };
+        };
+        let old: Vec<_> = groups.iter().flat_map(|group| settled_members(group).into_keys()).collect();
+        let has_new_host = !hosts.is_subset(&old.iter().copied().collect());
+        let share = if has_new_host { old.len() / hosts.len() } else { usize::MAX };
+        Self { placement, loads: hosts.iter().map(|host| (*host, 0)).collect(), share }
+    }
+
+    /// Maps each of a group's hosts to a distinct new one.
+    fn spread(&mut self, group: GroupId, old: Vec<HostId>) -> Result<BTreeMap<HostId, Option<HostId>>, BackupError> {
+        if old.len() > self.loads.len() {
+            return Err(BackupError::TooFewHosts { group, needed: old.len(), found: self.loads.len() });
+        }
+        let stays = |host: &HostId| self.loads.get(host).is_some_and(|load| *load < self.share);
+        let (staying, moving): (Vec<_>, Vec<_>) = old.into_iter().partition(stays);
+        let mut free: Vec<_> = self.loads.keys().copied().filter(|host| !staying.contains(host)).collect();
+        free.sort_by_key(|host| self.loads[host]);
+        free.truncate(moving.len());
+        // A member whose own host is among the least loaded stays after all.
+        let (kept, moving): (Vec<_>, Vec<_>) = moving.into_iter().partition(|host| free.contains(host));
+        free.retain(|host| !kept.contains(host));
+        let pairs = staying.into_iter().chain(kept).map(|host| (host, host)).chain(moving.into_iter().zip(free));
+        Ok(pairs
+            .inspect(|(_, to)| *self.loads.entry(*to).or_default() += 1)
+            .map(|(from, to)| (from, Some(to)))
+            .collect())
+    }
+
     /// Returns the new members of a group that had the membership `old`.
-    pub(super) fn members(&self, old: &Membership) -> Result<InitialMembers, BackupError> {
-        let map = match self {
-            Self::Members(members) => return Ok(members.clone()),
-            Self::Hosts(map) => Some(map),
-            Self::SameHosts => None,
+    pub(super) fn members(&mut self, group: GroupId, old: &Membership) -> Result<InitialMembers, BackupError> {
+        let spread;
+        let map = match self.placement {
+            RestorePlacement::Members(members) => return Ok(members.clone()),
+            RestorePlacement::Hosts(map) => Some(map),
+            RestorePlacement::SameHosts => None,
+            RestorePlacement::Onto(_) => {
+                spread = self.spread(group, settled_members(old).into_keys().collect())?;
+                Some(&spread)
+            }
         };
         let mut used: BTreeSet<ReplicaId> = old.replicas().chain(old.removed.iter().copied()).collect();
         let mut members = InitialMembers::default();
@@ -47,6 +94,18 @@ impl RestorePlacement {
             };
         }
         Ok(members)
+    }
+}
+
+impl RestorePlacement {
+    /// The hosts that it names, or that it makes of the `old` ones.
+    pub(super) fn hosts(&self, old: &[HostId]) -> BTreeSet<HostId> {
+        match self {
+            Self::SameHosts => old.iter().copied().collect(),
+            Self::Hosts(map) => map.values().flatten().copied().collect(),
+            Self::Members(members) => members.membership.hosts.values().map(|member| member.host).collect(),
+            Self::Onto(hosts) => hosts.clone(),
+        }
     }
 }
 

@@ -5,16 +5,21 @@
 
 use super::BackupDir;
 use super::Reporter;
+use super::cluster::{Layout, WholeCluster, record_factories};
 use super::overlap::Overlap;
+use super::placement::Placer;
 use super::{
     BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, RestorePlacement, SkipCause, unrestored,
 };
 use crate::ops::import::{self, Planned};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
+use longboat_cluster::backup::check_cluster;
+use longboat_cluster::catalog::read_record;
 use longboat_engine::PeerFile;
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{LogDb, Opened, SharedLog, SharedLogConfig};
-use longboat_raft::{GroupEpoch, GroupId, HostId, stable_hash};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, stable_hash};
+use longboat_rsm::lineage::LINEAGE_LEVEL;
 use longboat_rsm::snapshot::SnapshotStore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -43,6 +48,9 @@ pub struct RestoreOptions {
     /// Whether to keep groups that the backup does not know, even if the data directory cannot show that they were not
     /// split off a restored group. A known child is refused regardless. Default: `false`.
     pub allow_unknown_groups: bool,
+    /// Whether the restore of a cluster backup removes the groups that the backup does not know, **with their data**.
+    /// Otherwise it refuses a data directory that has any. Default: `false`.
+    pub remove_unknown_groups: bool,
 }
 
 /// The result of [`restore_backup`].
@@ -58,6 +66,8 @@ pub struct RestoreReport {
     /// The groups that this or an earlier backup knows and that have no replica here, sorted. The host
     /// [refuses to bootstrap them](crate::NodeHost::unrestored_groups).
     pub unrestored: Vec<GroupId>,
+    /// The hosts on which to run the restore of a whole cluster. Empty for any other restore.
+    pub hosts: Vec<HostId>,
 }
 
 /// Restores the backup in `dir` into the data directory of a new or stopped host. Blocks until that is done.
@@ -69,6 +79,10 @@ pub struct RestoreReport {
 ///
 /// The restore is refused if a group has been [split since](BackupError::SplitSinceBackup), or has changed since an earlier
 /// restore in the same [epoch](RestoreOptions::epoch).
+///
+/// A [cluster backup](crate::Cluster::backup) also brings back the factories and, unless only some
+/// [groups](RestoreOptions::groups) are restored, the catalog. Its restore removes the replicas that no longer belong on
+/// this host, and refuses [groups that it does not know](RestoreOptions::remove_unknown_groups).
 ///
 /// `progress` is called after each group, and cancels the restore by returning `Break`.
 ///
@@ -114,11 +128,17 @@ pub fn restore_into(
     let mut restore = Restore { disk, config, options, dir, reporter };
     config.validate().map_err(|error| restore.failed(error))?;
     let manifest = restore.dir.read_finished_manifest()?;
-    let selection = select(&restore.dir, &manifest, options, config.host_id)?;
+    let record = read_record(&PeerFile::new(Arc::clone(&restore.disk), &config.data_dir));
+    // A corrupt record is a reason to restore.
+    let record =
+        record.or_else(|error| if error.kind() == io::ErrorKind::InvalidData { Ok(None) } else { Err(error) })?;
+    record.iter().try_for_each(|record| check_cluster(&manifest, record.cluster))?;
+    let selection = select(&restore.dir, &manifest, options, config, record.is_some())?;
     let (restored, unrestored) = restore.run(log, &manifest, &selection)?;
     tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
     let elsewhere = selection.elsewhere.iter().map(|export| export.group).collect();
-    Ok(RestoreReport { manifest, restored, elsewhere, unrestored })
+    let hosts = selection.whole.into_iter().flat_map(|whole| whole.hosts).collect();
+    Ok(RestoreReport { manifest, restored, elsewhere, unrestored, hosts })
 }
 
 /// Returns the marker of an interrupted restore in `data_dir`, if there is one.
@@ -135,14 +155,17 @@ struct Selection {
     elsewhere: Vec<BackupGroup>,
     /// Those of `elsewhere` that had no member on this host at their export either.
     foreign: Vec<BackupGroup>,
+    whole: Option<WholeCluster>,
 }
 
 fn select(
     dir: &BackupDir,
     manifest: &BackupManifest,
     options: &RestoreOptions,
-    host: HostId,
+    config: &NodeHostConfig,
+    is_in_cluster: bool,
 ) -> Result<Selection, BackupError> {
+    let host = config.host_id;
     let is_absent = |group: &&GroupId| manifest.groups.binary_search_by_key(*group, |export| export.group).is_err();
     if let Some(&group) = options.groups.iter().flatten().find(is_absent) {
         return Err(BackupError::NoSuchGroup(group));
@@ -157,9 +180,17 @@ fn select(
     }
     let is_selected = |export: &&BackupGroup| options.groups.as_ref().is_none_or(|only| only.contains(&export.group));
     let mut selection = Selection::default();
-    for export in manifest.groups.iter().filter(is_selected) {
-        let exported = dir.open(export)?.header().meta.membership.clone();
-        let members = options.placement.members(&exported)?;
+    let exports: Vec<_> = manifest.groups.iter().filter(is_selected).collect();
+    let membership = |export: &&BackupGroup| Ok(dir.open(export)?.header().meta.membership.clone());
+    let memberships = exports.iter().map(membership).collect::<Result<Vec<_>, BackupError>>()?;
+    let (mut placer, mut layout) = (Placer::new(&options.placement, &memberships), Layout::new());
+    for (export, exported) in exports.into_iter().zip(&memberships) {
+        let (group, members) = (export.group, placer.members(export.group, exported)?);
+        if manifest.cluster.is_some() {
+            // Every host refuses a placement that fails on any.
+            let hosts = check_members(config, group, &members.membership, exported)?;
+            layout.insert(group, (options.epoch.unwrap_or(GroupEpoch(export.epoch.0.saturating_add(1))), hosts));
+        }
         let Some((&replica, _)) = members.membership.hosts.iter().find(|(_, member)| member.host == host) else {
             selection.elsewhere.push(*export);
             selection.foreign.extend(exported.hosts.values().all(|member| member.host != host).then_some(*export));
@@ -170,12 +201,37 @@ fn select(
         selection.imports.push(options.epoch.into_iter().fold(import, Import::in_epoch));
         selection.exports.push(*export);
     }
+    if let Some(cluster) = manifest.cluster.as_ref().filter(|_| options.groups.is_none()) {
+        let idle = options.placement.hosts(&cluster.hosts);
+        let whole = WholeCluster::new(config, (manifest.id, cluster), layout, idle, options.epoch);
+        // A host that has joined since the backup must lose its replicas.
+        if !whole.hosts.contains(&host) && !is_in_cluster {
+            return Err(BackupError::NothingToRestore(host));
+        }
+        return Ok(Selection { whole: Some(whole), ..selection });
+    }
     // A host that had only groups which the backup lacks still needs the record of them.
     let has_other_hosts = manifest.skipped.iter().any(|skipped| skipped.cause == SkipCause::Elsewhere);
     if selection.imports.is_empty() && !(options.allow_partial && has_other_hosts) {
         return Err(BackupError::NothingToRestore(host));
     }
     Ok(selection)
+}
+
+/// Validates a group's new members, and returns their hosts.
+fn check_members(
+    config: &NodeHostConfig,
+    group: GroupId,
+    new: &Membership,
+    old: &Membership,
+) -> Result<Vec<HostId>, BackupError> {
+    let hosts: BTreeSet<_> = new.hosts.values().map(|member| member.host).collect();
+    let needed = new.hosts.len() + usize::from(new.voters.is_subset(&new.witnesses));
+    if hosts.len() < needed {
+        return Err(BackupError::TooFewHosts { group, needed, found: hosts.len() });
+    }
+    import::new_membership(group, new, old).map_err(|error| super::import_failed(config, error))?;
+    Ok(Vec::from_iter(hosts))
 }
 
 struct Restore<'a> {
@@ -192,7 +248,7 @@ impl Restore<'_> {
         &mut self,
         log: SharedLogConfig,
         manifest: &BackupManifest,
-        Selection { exports, imports, elsewhere, foreign }: &Selection,
+        Selection { exports, imports, elsewhere, foreign, whole }: &Selection,
     ) -> Result<(Vec<Imported>, Vec<GroupId>), BackupError> {
         let (host, data_dir) = (self.config.host_id, &self.config.data_dir);
         let is_new = !import::has_store(&self.disk, self.config).map_err(|error| self.failed(error))?;
@@ -204,14 +260,20 @@ impl Restore<'_> {
         }
         let opened = SharedLog::open(Arc::clone(&self.disk), log).map_err(|error| self.failed(error))?;
         let Opened { mut log, groups, store, .. } = opened;
-        let marker = data_dir.join(format!("{MARKER_PREFIX}{:016x}", stable_hash(imports.iter().map(Import::digest))));
+        let marker = data_dir.join(format!(
+            "{MARKER_PREFIX}{:016x}",
+            stable_hash(imports.iter().map(Import::digest).chain(whole.as_ref().map(|_| manifest.id)))
+        ));
         let found_marker = find_restore_marker(&self.disk, data_dir)?;
         if let Some(other) = found_marker.as_ref().filter(|found| **found != marker) {
             return Err(BackupError::OtherRestore(other.clone()));
         }
-        let found = groups.into_iter().map(|state| (state.group, state)).collect();
+        let mut found = import::by_group(groups);
+        let leftovers =
+            whole.as_ref().map(|whole| whole.take_leftovers(self.config, manifest, self.options, &mut found));
+        let leftovers = leftovers.transpose()?.unwrap_or_default();
         let file = PeerFile::new(Arc::clone(&self.disk), data_dir);
-        if found_marker.is_none() {
+        if found_marker.is_none() && whole.is_none() {
             let (store, reader) = (&self.snapshots(), &*log.reader());
             let exports = exports.iter().chain(elsewhere).map(|export| (export.group, export)).collect();
             let level = longboat_logdb::finalized_level(&self.disk, data_dir, host).map_err(|e| self.failed(e))?;
@@ -221,23 +283,42 @@ impl Restore<'_> {
             overlap.check_moves(foreign)?;
         }
         let level = import::storable_level(&self.disk, self.config, store).map_err(|error| self.failed(error))?;
+        // A cluster with a catalog has finalized this level.
+        let level = if whole.is_some() { level.max(LINEAGE_LEVEL) } else { level };
         let imports = imports.iter().map(|import| import.clone().at_level(level));
         let planned = import::plan_all(&self.disk, host, &found, imports).map_err(|error| self.failed(error))?;
-        let mut unrestored = unrestored::read(&file)?;
+        let catalog = whole.iter().filter_map(|whole| whole.catalog.clone());
+        let mut catalog = import::plan_all(&self.disk, host, &found, catalog).map_err(|error| self.failed(error))?;
+        catalog.retain(|plan| !plan.done().was_done);
+        let mut unrestored = if whole.is_some() { BTreeSet::new() } else { unrestored::read(&file)? };
         unrestored.extend(manifest.known_groups());
         unrestored.retain(|group| found.get(group).is_none_or(|state| state.removed));
         unrestored.retain(|group| exports.binary_search_by_key(group, |export| export.group).is_err());
         let restored: Vec<Imported> = planned.iter().map(Planned::done).collect();
-        let remaining: Vec<_> = exports.iter().zip(planned).filter(|(_, plan)| !plan.done().was_done).collect();
         if !is_new {
-            self.verify(remaining.iter().map(|(export, _)| *export).collect())?;
+            self.verify(
+                exports.iter().zip(&restored).filter(|(_, done)| !done.was_done).map(|(export, _)| export).collect(),
+            )?;
         }
         if found_marker.is_none() {
             self.disk.create(&marker)?.sync_data()?;
         }
         self.disk.sync_dir(data_dir)?;
         unrestored::write(&file, &unrestored)?;
-        self.import(&mut log, remaining)?;
+        if let Some(cluster) = &manifest.cluster {
+            record_factories(&file, cluster, whole.is_some(), &planned, &leftovers)?;
+        }
+        if let Some(whole) = whole {
+            longboat_logdb::finalize(&self.disk, data_dir, host, store, level)?;
+            whole.write_record(&file)?;
+            import::forget(&mut log, &leftovers).map_err(|error| self.failed(error))?;
+            for plan in &mut catalog {
+                let staged = whole.export_catalog(&self.snapshots());
+                staged.and_then(|()| import::stage(&self.snapshots(), &self.disk, plan)).map_err(|e| self.failed(e))?;
+            }
+            import::write(&mut log, &mut catalog).map_err(|error| self.failed(error))?;
+        }
+        self.import(&mut log, exports.iter().zip(planned).filter(|(_, plan)| !plan.done().was_done).collect())?;
         self.disk.remove_file(&marker)?;
         self.disk.sync_dir(data_dir)?;
         log.close().map_err(|error| self.failed(error))?;

@@ -12,6 +12,7 @@
 use crate::config::{ConfigError, NodeHostConfig};
 use crate::group::members::{self, InitialMembers, MemberInfo};
 pub use longboat_cluster::backup::ImportError;
+use longboat_engine::host::FORGOTTEN;
 use longboat_engine::{PeerFile, STORE_NOT_KNOWN, stored_lineage};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{
@@ -48,6 +49,8 @@ pub struct Import {
     origin: Option<u64>,
     /// The highest feature level whose formats the store may hold.
     level: u32,
+    /// The header of an export that is written only after the import has been validated.
+    header: Option<SnapshotHeader>,
 }
 
 impl Import {
@@ -56,7 +59,7 @@ impl Import {
 
     /// Creates an import of the export in `dir` as the local `replica`. Use the same export and `members` on all hosts.
     pub fn new(dir: impl Into<PathBuf>, replica: ReplicaId, members: InitialMembers) -> Self {
-        Self { dir: dir.into(), replica, members, epoch: None, origin: None, level: FEATURE_LEVEL }
+        Self { dir: dir.into(), replica, members, epoch: None, origin: None, level: FEATURE_LEVEL, header: None }
     }
 
     /// Sets the group's new epoch, which must be the same on all hosts and higher than any the group has used.
@@ -70,6 +73,10 @@ impl Import {
     /// Identifies the export by `origin`. The caller must verify the export, since that of a witness is then not read.
     pub(crate) fn with_origin(self, origin: u64) -> Self {
         Self { origin: Some(origin), ..self }
+    }
+
+    pub(crate) fn with_header(self, header: SnapshotHeader) -> Self {
+        Self { header: Some(header), ..self }
     }
 
     /// Imports into a store with this [`storable_level`].
@@ -184,7 +191,7 @@ pub fn import_into(
     imports: impl IntoIterator<Item = Import>,
 ) -> Result<Vec<Imported>, ImportError> {
     let Opened { mut log, groups, .. } = opened;
-    let found: BTreeMap<GroupId, GroupState> = groups.into_iter().map(|s| (s.group, s)).collect();
+    let found = by_group(groups);
     let mut planned = plan_all(disk, host, &found, imports)?;
     for plan in planned.iter_mut().filter(|p| !p.was_done) {
         stage(store, disk, plan)?;
@@ -211,7 +218,7 @@ pub(crate) fn plan_all(
     let mut planned: Vec<Planned> = Vec::new();
     let (mut asked, mut taken) = (BTreeSet::new(), None);
     for import in imports {
-        let header = read_header(disk, &import.dir)?;
+        let header = import.header.clone().map_or_else(|| read_header(disk, &import.dir), Ok)?;
         if !asked.insert(header.group) {
             return Err(ImportError::Twice(header.group));
         }
@@ -351,7 +358,7 @@ fn plan(
 }
 
 /// Builds the new membership. Old members that it omits are removed permanently.
-fn new_membership(group: GroupId, new: &Membership, old: &Membership) -> Result<Membership, ImportError> {
+pub(crate) fn new_membership(group: GroupId, new: &Membership, old: &Membership) -> Result<Membership, ImportError> {
     let wrong = |why: String| ImportError::Members { group, why };
     let mut membership = new.clone();
     membership.change_id = old.change_id;
@@ -442,6 +449,26 @@ pub(crate) fn write(log: &mut SharedLog, planned: &mut [Planned]) -> Result<(), 
     Ok(submit(log, stands.collect())?)
 }
 
+/// Removes replicas and tombstones, so that their IDs and those of their groups can be used again.
+pub(crate) fn forget(log: &mut SharedLog, states: &[GroupState]) -> Result<(), LogError> {
+    let updates = |state: &GroupState| {
+        let (group, blank) = (state.group, Bootstrap { replica: FORGOTTEN, ..Bootstrap::default() });
+        // A removal keeps the earlier tombstones, and a bootstrap drops them.
+        [
+            Record::Removed { replica: state.bootstrap.replica },
+            Record::Bootstrap(blank),
+            Record::Removed { replica: FORGOTTEN },
+        ]
+        .map(|record| Update { group, record: Some(Box::new(record)), ..Update::default() })
+    };
+    states.chunks(BATCH_GROUPS).try_for_each(|states| submit(log, states.iter().flat_map(updates).collect()))
+}
+
+/// The stored groups by ID, without the [forgotten](forget) ones.
+pub(crate) fn by_group(groups: Vec<GroupState>) -> BTreeMap<GroupId, GroupState> {
+    groups.into_iter().filter(|s| s.bootstrap.replica != FORGOTTEN).map(|s| (s.group, s)).collect()
+}
+
 /// Writes `batch` and blocks until it is durable.
 fn submit(log: &mut SharedLog, batch: Vec<Update>) -> Result<(), LogError> {
     if batch.is_empty() {
@@ -464,6 +491,10 @@ fn submit(log: &mut SharedLog, batch: Vec<Update>) -> Result<(), LogError> {
 }
 
 impl Planned {
+    pub(crate) fn is_witness(&self) -> bool {
+        self.witness
+    }
+
     pub(crate) fn done(&self) -> Imported {
         Imported {
             group: self.group,

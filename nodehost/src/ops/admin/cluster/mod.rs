@@ -2,6 +2,7 @@
 //!
 //! To add one, write a function that takes the host, its own arguments and the reply, and name it in [`execute`].
 
+mod backup;
 mod catalog;
 mod failure;
 mod progress;
@@ -22,6 +23,7 @@ use serde_json::Value;
 pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Reply) -> Result<Value, Failure> {
     let call = Call { host, line, reply };
     match name {
+        "backup" => call.run(backup::backup),
         "cleanup" => call.run(catalog::cleanup),
         "debug_bundle" => call.run(view::debug_bundle),
         "groups" => call.run(view::groups),

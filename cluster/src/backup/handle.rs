@@ -1,0 +1,105 @@
+//! [`Cluster::backup`]. The backup is a future that blocks on the backup directory, so a thread of its own polls it.
+
+use super::{BackupError, BackupOptions, BackupProgress, BackupReport, BackupSource};
+use crate::Cluster;
+use longboat_engine::Reply;
+use longboat_engine::util::NEVER;
+use longboat_io::RealDisk;
+use longboat_rsm::Pending;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+impl Cluster {
+    /// Backs up every group of the cluster, and its catalog, to `dir` on this host. Writes, splits and moves continue.
+    ///
+    /// Each group passes a read barrier on one of its replicas, whose export is fetched and read back. So a complete
+    /// backup holds every write that was acknowledged before it began, in exactly one export. A group that cannot be
+    /// backed up does not fail the call: check [`is_complete`](super::BackupManifest::is_complete).
+    ///
+    /// `dir` must be new or empty, and its parent must exist. If it holds an interrupted or incomplete backup of this
+    /// cluster, that backup is resumed, whichever host began it.
+    ///
+    /// `progress` is called on another thread, after each group and while waiting. Returning `Break` cancels the
+    /// backup, and so does dropping the result.
+    pub fn backup(
+        &self,
+        dir: impl AsRef<Path>,
+        options: BackupOptions,
+        mut progress: impl FnMut(BackupProgress) -> ControlFlow<()> + Send + 'static,
+    ) -> PendingBackup {
+        let (node, dir, wanted) = (Arc::clone(&self.node), dir.as_ref().to_owned(), Arc::new(()));
+        let ((result, mut reply), caller) = (Reply::new(NEVER), Arc::downgrade(&wanted));
+        let mut run = move || {
+            let mut progress = |at| if caller.strong_count() == 0 { ControlFlow::Break(()) } else { progress(at) };
+            let (id, now) = (u64::from_le_bytes(longboat_io::random()?), unix_s);
+            let source = BackupSource::of_node(&node, Arc::new(RealDisk), id, now);
+            block_on(source.back_up_cluster(&node, &dir, &options, &mut progress))
+        };
+        let thread = thread::Builder::new().name("lb-backup".to_owned());
+        let failure = thread.spawn(move || reply.resolve(Ok(run().map_err(Box::new)))).err();
+        PendingBackup { result, failure, _wanted: wanted }
+    }
+}
+
+/// A running [cluster backup](Cluster::backup). `.await` it on any executor, or [`wait`](Self::wait).
+///
+/// It runs without being polled. Dropping it cancels the backup, which can be resumed.
+#[derive(Debug)]
+#[must_use = "dropping it cancels the backup"]
+pub struct PendingBackup {
+    result: Pending<Result<BackupReport, Box<BackupError>>>,
+    /// Why the thread did not start.
+    failure: Option<std::io::Error>,
+    _wanted: Arc<()>,
+}
+
+impl PendingBackup {
+    /// Blocks until the backup ends. Never call this inside a state machine or a factory.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be used, the catalog is missing or unavailable, an operation holds its lock, the
+    /// host stops, or the backup is cancelled. Repeat the call to resume.
+    pub fn wait(self) -> Result<BackupReport, BackupError> {
+        block_on(self)
+    }
+}
+
+impl Future for PendingBackup {
+    type Output = Result<BackupReport, BackupError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Some(error) = self.failure.take() {
+            return Poll::Ready(Err(error.into()));
+        }
+        let outcome = std::task::ready!(Pin::new(&mut self.result).poll(cx));
+        Poll::Ready(outcome.map_or(Err(BackupError::HostStopped), |result| result.map_err(|error| *error)))
+    }
+}
+
+fn unix_s() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+/// Polls `future` on this thread until it ends.
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
+    struct Unpark(Thread);
+
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+
+    let (mut future, waker) = (std::pin::pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => return output,
+            Poll::Pending => thread::park(),
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! `cluster backup`. The backup is cancelled when its client disconnects.
+
+use super::{Failure, Progress, Reply};
+use crate::{BackupError, BackupOptions, BackupProgress, NodeHost};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Backup {
+    dir: PathBuf,
+    timeout_ms: u32,
+    export_timeout_ms: u32,
+    allow_stale: bool,
+}
+
+pub(super) fn backup(host: &NodeHost, args: Backup, reply: &mut Reply) -> Result<Value, Failure> {
+    if !args.dir.is_absolute() {
+        return Err(Failure::invalid(format_args!("the backup directory {:?} must be an absolute path", args.dir)));
+    }
+    tracing::info!(dir = ?args.dir, "admin request: back up the cluster");
+    let mut options = BackupOptions::default();
+    options.barrier_timeout = Duration::from_millis(args.timeout_ms.into());
+    options.export_timeout = Duration::from_millis(args.export_timeout_ms.into());
+    options.allow_stale = args.allow_stale;
+    let latest = Arc::new(Mutex::new(None));
+    let shown = Arc::clone(&latest);
+    let backup = host.cluster().backup(&args.dir, options, move |progress| {
+        *latest.lock() = Some(progress);
+        ControlFlow::Continue(())
+    });
+    let report = reply.wait_with(backup, || shown.lock().filter(|at| at.groups_total > 0).map(describe))?;
+    Ok(json!({ "manifest": report.manifest, "groups_reused": report.groups_reused, "unreachable": report.unreachable }))
+}
+
+fn describe(at: BackupProgress) -> Progress {
+    let phase = match at.phase {
+        crate::BackupPhase::Verify => "verifying",
+        crate::BackupPhase::Barrier => "barrier",
+        _ => "exporting",
+    };
+    Progress::new(phase, at.groups_done as _, at.groups_total as _).note(format!("{} MiB", at.bytes_done >> 20))
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Self {
+        let kind = match error {
+            BackupError::Cluster(error) => return error.into(),
+            BackupError::Io(error) => return error.into(),
+            BackupError::NoParent(_) => "no_parent",
+            BackupError::NotEmpty(_) => "not_empty",
+            BackupError::InUse(_) => "in_use",
+            BackupError::AlreadyFinished(_) => "already_finished",
+            BackupError::CannotResume { .. } => "cannot_resume",
+            BackupError::OtherCluster { .. } => "other_cluster",
+            BackupError::HostStopped => "closed",
+            _ => "backup",
+        };
+        Self::new(kind, error.to_string())
+    }
+}

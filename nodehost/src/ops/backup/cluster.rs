@@ -1,0 +1,162 @@
+//! The part of a restore that only a cluster backup has: the catalog, the factories, and the removal of other replicas.
+//!
+//! Invariant: a directory that is restored in place ends up with the replicas that an empty one would get, and with no
+//! tombstone of a later move, split or deletion. Only the groups that a partial backup has skipped are left alone.
+
+use super::{BackupError, BackupManifest, ClusterManifest, RestoreOptions};
+use crate::ops::import::Planned;
+use crate::{Import, ImportError, InitialMembers, NodeHostConfig};
+use longboat_cluster::backup::{SPOOL_DIR, restored_catalog};
+use longboat_cluster::catalog::{self, ClusterRecord};
+use longboat_engine::{PeerFile, PlacementFile, is_catalog_group};
+use longboat_io::JobState;
+use longboat_logdb::GroupState;
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, LogPos, ReplicaId, SnapshotMeta, Term};
+use longboat_rsm::MachineKind;
+use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotHeader, SnapshotStore, export_path};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The position of a restored catalog's snapshot.
+const CATALOG_POS: LogPos = LogPos { term: Term(1), index: Index(1) };
+
+/// The new epoch and hosts of each restored group.
+pub(super) type Layout = BTreeMap<GroupId, (GroupEpoch, Vec<HostId>)>;
+
+/// The restore of a whole cluster, on one host.
+pub(super) struct WholeCluster {
+    record: ClusterRecord,
+    state: Vec<u8>,
+    header: SnapshotHeader,
+    spool: PathBuf,
+    layout: Layout,
+    /// The hosts of the restored cluster.
+    pub(super) hosts: BTreeSet<HostId>,
+    /// The catalog's replica on this host.
+    pub(super) catalog: Option<Import>,
+}
+
+impl WholeCluster {
+    /// `idle` are hosts that belong to the cluster even if they get no replica.
+    pub(super) fn new(
+        config: &NodeHostConfig,
+        (backup, cluster): (u64, &ClusterManifest),
+        layout: Layout,
+        idle: BTreeSet<HostId>,
+        epoch: Option<GroupEpoch>,
+    ) -> Self {
+        let used: BTreeSet<_> = layout.values().flat_map(|(_, hosts)| hosts).copied().collect();
+        // A host without replicas may have been dead when the backup was taken.
+        let candidates = if used.is_empty() { &idle } else { &used };
+        let count = [5, 3].into_iter().find(|count| candidates.len() >= *count).unwrap_or(1);
+        let members = InitialMembers::voters(candidates.iter().take(count).map(|host| (ReplicaId(host.0), *host)));
+        let header = SnapshotHeader {
+            group: cluster.catalog,
+            epoch: cluster.catalog_epoch,
+            meta: SnapshotMeta { pos: CATALOG_POS, membership: (*members.membership).clone() },
+            session_bytes: 0,
+            kind: MachineKind::Exclusive,
+            compression: Default::default(),
+            content: Content::Full,
+            last_command: Index::ZERO,
+        };
+        let (spool, replica) = (config.data_dir.join(SPOOL_DIR), ReplicaId(config.host_id.0));
+        let catalog = members.membership.contains(replica).then(|| {
+            let import = Import::new(export_path(&spool, header.group, CATALOG_POS.index), replica, members);
+            let epoch = epoch.unwrap_or_default().max(GroupEpoch(header.epoch.0.saturating_add(1)));
+            import.with_origin(backup).with_header(header.clone()).in_epoch(epoch)
+        });
+        let (record, state) = restored_catalog(cluster, &layout);
+        Self { record, state, header, spool, layout, hosts: &used | &idle, catalog }
+    }
+
+    /// Takes the replicas and tombstones that must go out of `found`, and returns them.
+    pub(super) fn take_leftovers(
+        &self,
+        config: &NodeHostConfig,
+        manifest: &BackupManifest,
+        options: &RestoreOptions,
+        found: &mut BTreeMap<GroupId, GroupState>,
+    ) -> Result<Vec<GroupState>, BackupError> {
+        let (known, mut unknown, mut leftovers) = (manifest.known_groups(), Vec::new(), Vec::new());
+        for (group, mut state) in std::mem::take(found) {
+            let restored = self.layout.get(&group);
+            let is_here = restored.is_some_and(|(_, hosts)| hosts.contains(&config.host_id))
+                || (group == self.record.group && self.catalog.is_some());
+            if is_here && !state.removed && state.quarantined.is_none() {
+                // The new epoch may use the IDs of replicas that were removed after the backup.
+                state.bootstrap.gone.clear();
+                found.insert(group, state);
+                continue;
+            }
+            match restored {
+                _ if state.removed => {}
+                Some(&(asked, _)) if !is_here && state.bootstrap.epoch >= asked => {
+                    let taken =
+                        ImportError::EpochTaken { group, found: state.bootstrap.epoch, asked, others: Vec::new() };
+                    return Err(super::import_failed(config, taken));
+                }
+                None if known.contains(&group) => {
+                    found.insert(group, state);
+                    continue;
+                }
+                None if !is_catalog_group(group) => unknown.push(group),
+                _ => {}
+            }
+            leftovers.push(state);
+        }
+        if unknown.is_empty() || options.remove_unknown_groups {
+            Ok(leftovers)
+        } else {
+            Err(BackupError::NotInBackup(unknown))
+        }
+    }
+
+    /// Writes the export from which the catalog is imported.
+    pub(super) fn export_catalog(&self, store: &SnapshotStore) -> Result<(), ImportError> {
+        let write = || -> Result<(), SnapshotError> {
+            store.export_disk().remove_dir_all(&self.spool)?;
+            store.export_disk().create_dir_all(&self.spool)?;
+            let mut writer = store.begin_export(&self.spool, self.header.clone(), ReplicaId(1), Arc::default())?;
+            writer.write_all(&self.state)?;
+            let mut publication = writer.finish()?;
+            while !matches!(publication.step()?, JobState::Done) {}
+            Ok(())
+        };
+        write().map_err(|source| ImportError::Snapshot { dir: self.spool.clone(), source })
+    }
+
+    pub(super) fn write_record(&self, file: &PeerFile) -> io::Result<()> {
+        catalog::write_record(file, &self.record)
+    }
+}
+
+/// Records the factories of the restored replicas, and has those of the `leftovers` delete their storage.
+pub(super) fn record_factories(
+    file: &PeerFile,
+    cluster: &ClusterManifest,
+    is_whole: bool,
+    planned: &[Planned],
+    leftovers: &[GroupState],
+) -> io::Result<()> {
+    let factory =
+        |group| cluster.groups[cluster.groups.binary_search_by_key(&group, |g| g.group).ok()?].factory.clone();
+    let placement = PlacementFile::open(file.clone())?;
+    for state in leftovers {
+        placement.discard(
+            state.group,
+            factory(state.group).filter(|_| !state.removed).map(|name| (state.bootstrap.replica, name)),
+        );
+    }
+    if is_whole {
+        let deleted: BTreeSet<_> = cluster.deleted_groups().collect();
+        placement.retain_deletions(|group| deleted.contains(&group));
+    }
+    for plan in planned {
+        let done = plan.done();
+        placement.restore(done.group, done.replica, factory(done.group), plan.is_witness());
+    }
+    placement.flush()
+}

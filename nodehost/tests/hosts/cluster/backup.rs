@@ -1,0 +1,284 @@
+//! Backups and restores of a whole cluster.
+
+use longboat::*;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use testkit::*;
+
+const FIXTURE: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-2-cluster");
+
+fn proceed(_: BackupProgress) -> ControlFlow<()> {
+    ControlFlow::Continue(())
+}
+
+fn setup(s: &mut Setup) {
+    s.factory::<Sum>("sum");
+    s.factory::<Filed<Counters>>("counters");
+}
+
+/// An initialized cluster in which group `n` holds `n`, and is on three hosts from host `n` on.
+fn cluster(count: u64, groups: u64) -> Hosts {
+    let hosts = Hosts::start(count, setup);
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    for group in 1..=groups {
+        let on: Vec<_> = (0..count.min(3)).map(|at| (group - 1 + at) % count + 1).collect();
+        hosts.create(GroupId(group), "sum", &on).unwrap();
+        hosts.put::<Sum>(on[0], GroupId(group), group);
+    }
+    hosts
+}
+
+fn back_up(hosts: &Hosts, id: u64, dir: &Path) -> BackupReport {
+    let report = hosts[id].cluster().backup(dir, BackupOptions::default(), proceed).wait().unwrap();
+    assert!(report.manifest.is_complete(), "{:?}", report.manifest);
+    report
+}
+
+fn onto(hosts: &[u64]) -> RestoreOptions {
+    let mut options = RestoreOptions::default();
+    options.placement = RestorePlacement::Onto(hosts.iter().copied().map(HostId).collect());
+    options
+}
+
+/// Restores onto empty disks, and opens the hosts in this order.
+fn restored(dir: &Path, ids: &[u64]) -> Hosts {
+    let mut hosts = Hosts::start(0, setup);
+    for &id in ids {
+        hosts.wipe(id);
+        restore_backup(&hosts.config(id), dir, onto(ids), proceed).unwrap();
+        hosts.open(id);
+    }
+    hosts
+}
+
+fn sum(hosts: &Hosts, group: u64) -> u64 {
+    hosts.read::<Sum>(hosts.leader(GroupId(group)), GroupId(group))
+}
+
+fn live_groups(hosts: &Hosts, id: u64) -> Vec<u64> {
+    let groups = hosts[id].cluster().catalog(TIMEOUT).wait().unwrap().groups;
+    groups.iter().filter(|(_, record)| record.state == GroupState::Live).map(|(group, _)| group.0).collect()
+}
+
+fn split(host: &NodeHost, parent: u64, child: u64, key: u8) {
+    host.split_group(GroupId(parent), GroupId(child), "counters", &[key], TIMEOUT).unwrap().wait().unwrap();
+}
+
+#[test]
+fn a_backup_of_five_hosts_restores_on_four_and_on_six_with_its_catalog() {
+    let (hosts, dir) = (cluster(5, 6), temp_dir());
+    hosts[1].delete_group(GroupId(6), TIMEOUT).wait().unwrap();
+    hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
+    assert_eq!(back_up(&hosts, 1, dir.path()).manifest.groups.len(), 5);
+    assert!(verify_backup(&dir, proceed).unwrap().corrupt.is_empty());
+    drop(hosts);
+    for ids in [&[4, 2, 3, 1][..], &[6, 5, 4, 3, 2, 1]] {
+        let hosts = restored(dir.path(), ids);
+        for group in 1..=5 {
+            assert_eq!((sum(&hosts, group), hosts.holders(GroupId(group)).len()), (group, 3));
+        }
+        assert!(ids.iter().all(|id| !hosts[*id].replicas().is_empty()));
+        assert_eq!(live_groups(&hosts, 4), [1, 2, 3, 4, 5]);
+        assert_eq!(hosts[2].cluster().policy(TIMEOUT).wait().unwrap().repair_after, None);
+        assert!(hosts.create(GroupId(6), "sum", &[1, 2, 3]).is_err(), "the deleted ID stays used");
+        let stranger = *ids.iter().find(|id| !hosts.holders(GroupId(1)).contains(id)).unwrap();
+        let twin = ReplicaStart::bootstrap([(ReplicaId(stranger), HostId(stranger))]);
+        let started = hosts[stranger].start_replica(twin, group_config(1, stranger), Sum::default);
+        assert!(matches!(started, Err(StartError::NotRestored(_))));
+    }
+}
+
+#[test]
+fn a_restore_in_place_undoes_moves_splits_and_deletions() {
+    let (mut hosts, dir) = (cluster(4, 2), temp_dir());
+    hosts.create(GroupId(10), "counters", &[1, 2, 3]).unwrap();
+    hosts.put::<Filed<Counters>>(1, GroupId(10), 70);
+    _ = back_up(&hosts, 4, dir.path());
+    hosts.put::<Sum>(1, GroupId(1), 100);
+    let old = hosts.group::<Sum>(1, GroupId(1)).members().into_iter().find(|m| m.host == HostId(1)).unwrap();
+    hosts[1].move_replica(GroupId(1), old.replica, HostId(4), None, TIMEOUT).wait().unwrap();
+    hosts[1].delete_group(GroupId(2), TIMEOUT).wait().unwrap();
+    split(&hosts[1], 10, 11, 50);
+    wait_for("the child on all hosts", || hosts.holders(GroupId(11)).len() == 3);
+    hosts.close_all();
+
+    let mut options = RestoreOptions::default();
+    let refused = restore_backup(&hosts.config(1), &dir, options.clone(), proceed);
+    assert!(matches!(&refused, Err(BackupError::NotInBackup(groups)) if groups == &[GroupId(11)]), "{refused:?}");
+    options.remove_unknown_groups = true;
+    // One disk is lost.
+    hosts.wipe(3);
+    for id in [4, 3, 2, 1, 1] {
+        restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap();
+    }
+    (1..=4).rev().for_each(|id| hosts.open(id));
+    assert_eq!((sum(&hosts, 1), sum(&hosts, 2)), (1, 2));
+    assert_eq!((hosts.holders(GroupId(1)), hosts.holders(GroupId(11))), (vec![1, 2, 3], vec![]));
+    assert_eq!(live_groups(&hosts, 1), [1, 2, 10]);
+    assert_eq!(hosts.put::<Filed<Counters>>(1, GroupId(10), 70), 2);
+    split(&hosts[1], 10, 11, 50);
+    assert_eq!(hosts.put::<Filed<Counters>>(1, GroupId(11), 70), 3);
+}
+
+#[test]
+fn every_key_is_in_one_export_although_groups_split_and_move_under_load() {
+    let (hosts, dir) = (cluster(4, 1), temp_dir());
+    hosts.create(GroupId(10), "counters", &[1, 2, 3]).unwrap();
+    [10, 40, 70].into_iter().for_each(|key| assert_eq!(hosts.put::<Filed<Counters>>(1, GroupId(10), key), 1));
+    let (host, mut phases, is_done) = (hosts[1].clone(), Vec::new(), AtomicBool::new(false));
+    // The splits and the move come between the barriers and the exports.
+    let interfere = move |at: BackupProgress| {
+        if at.groups_total == 2 && at.groups_done == 0 && !phases.contains(&at.phase) {
+            phases.push(at.phase);
+            if at.phase == BackupPhase::Export {
+                split(&host, 10, 11, 60);
+                split(&host, 11, 12, 65);
+                let members = host.locate_group(GroupId(1), TIMEOUT).wait().unwrap().membership;
+                let old = members.replicas().find(|id| members.host_of(*id) == Some(HostId(2))).unwrap();
+                host.move_replica(GroupId(1), old, HostId(4), None, TIMEOUT).wait().unwrap();
+            }
+        }
+        proceed(at)
+    };
+    let (writer, backing) = (hosts.group::<Filed<Counters>>(1, GroupId(10)), hosts[4].cluster());
+    let report = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                drop(writer.propose(1, TIMEOUT).map(|write| write.wait()));
+            }
+        });
+        let report = backing.backup(dir.path(), BackupOptions::default(), interfere).wait();
+        is_done.store(true, Ordering::Relaxed);
+        report.unwrap()
+    });
+    assert!(report.manifest.is_complete(), "{report:?}");
+    assert_eq!(report.manifest.groups.iter().map(|g| g.group.0).collect::<Vec<_>>(), [1, 10, 11, 12]);
+    drop(hosts);
+    let hosts = restored(dir.path(), &[1, 2, 3]);
+    for key in [10, 40, 70] {
+        let counts = [10, 11, 12].map(|group| hosts.put::<Filed<Counters>>(1, GroupId(group), key));
+        assert_eq!(counts.into_iter().filter(|count| *count > 0).collect::<Vec<_>>(), [2], "key {key}");
+    }
+}
+
+/// Its snapshot takes more chunks than are fetched at once.
+struct Large;
+
+impl StateMachine for Large {
+    type Command = u64;
+    type Output = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: Index, _: u64) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn lookup(&self, (): ()) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn save(&self, out: &mut dyn std::io::Write) -> Result<(), MachineError> {
+        Ok(out.write_all(&vec![7; 2 << 20])?)
+    }
+
+    fn recover(&mut self, input: &mut dyn std::io::Read) -> Result<(), MachineError> {
+        Ok(std::io::copy(input, &mut std::io::sink()).map(drop)?)
+    }
+}
+
+#[test]
+fn a_large_group_that_was_started_by_hand_is_fetched_and_its_spool_is_removed() {
+    let (hosts, dir) = (cluster(2, 0), temp_dir());
+    hosts[2].start_replica(bootstrap(2..=2), group_config(9, 2), || Large).unwrap();
+    hosts.put::<Large>(2, GroupId(9), 1);
+    assert!(back_up(&hosts, 1, dir.path()).manifest.bytes() > 2 << 20);
+    assert!(verify_backup(&dir, proceed).unwrap().corrupt.is_empty());
+    wait_for("an empty spool", || std::fs::read_dir(hosts.dir(2).join("exports")).unwrap().count() == 0);
+}
+
+#[test]
+fn a_group_on_a_host_that_is_down_makes_the_backup_incomplete_until_it_is_resumed() {
+    let (mut hosts, dir) = (cluster(3, 0), temp_dir());
+    hosts.create(GroupId(1), "sum", &[3]).unwrap();
+    hosts.abort(3);
+    let mut hasty = BackupOptions::default();
+    hasty.barrier_timeout = Duration::from_millis(200);
+    // The catalog may be electing a leader.
+    let manifest = until("an attempt", || hosts[1].cluster().backup(&dir, hasty.clone(), proceed).wait().ok()).manifest;
+    assert_eq!(manifest.skipped.iter().map(|g| (g.group.0, g.cause)).collect::<Vec<_>>(), [(1, SkipCause::Missing)]);
+    let refused = restore_backup(&host_config(temp_dir().path(), 3), &dir, RestoreOptions::default(), proceed);
+    assert!(matches!(refused, Err(BackupError::Partial(_))), "{refused:?}");
+    hosts.open(3);
+    assert_eq!(back_up(&hosts, 2, dir.path()).manifest.groups.len(), 1);
+}
+
+fn cancel_after_one_export(hosts: &Hosts, dir: &Path) {
+    let cancel = |at: BackupProgress| match (at.phase, at.groups_done) {
+        (BackupPhase::Export, 1..) => ControlFlow::Break(()),
+        _ => proceed(at),
+    };
+    let cancelled = hosts[1].cluster().backup(dir, BackupOptions::default(), cancel).wait();
+    assert!(matches!(cancelled, Err(BackupError::Cancelled)), "{cancelled:?}");
+}
+
+#[test]
+fn a_backup_resumes_at_another_host_unless_an_operation_has_held_the_lock() {
+    let (mut hosts, dirs) = (cluster(4, 4), [temp_dir(), temp_dir()]);
+    cancel_after_one_export(&hosts, dirs[0].path());
+    let lock = hosts[2].cluster().exclude_backups("a merge", TIMEOUT).wait().unwrap();
+    let mut hasty = BackupOptions::default();
+    hasty.barrier_timeout = Duration::from_millis(1);
+    let locked = hosts[1].cluster().backup(&dirs[1], hasty, proceed).wait();
+    assert!(matches!(locked, Err(BackupError::Cluster(ClusterError::Locked { .. }))), "{locked:?}");
+    lock.release(TIMEOUT).wait().unwrap();
+    assert_eq!(back_up(&hosts, 2, dirs[0].path()).groups_reused, 0);
+
+    cancel_after_one_export(&hosts, dirs[1].path());
+    hosts.abort(1);
+    let report = back_up(&hosts, 3, dirs[1].path());
+    assert!(report.groups_reused > 0 && report.unreachable == [HostId(1)], "{report:?}");
+}
+
+#[test]
+fn too_few_hosts_and_another_cluster_are_refused_without_a_change() {
+    let (hosts, mut other, dir) = (cluster(3, 1), cluster(1, 1), temp_dir());
+    cancel_after_one_export(&hosts, dir.path());
+    let resumed = other[1].cluster().backup(&dir, BackupOptions::default(), proceed).wait();
+    assert!(matches!(resumed, Err(BackupError::OtherCluster { .. })), "{resumed:?}");
+    _ = back_up(&hosts, 2, dir.path());
+
+    let empty = temp_dir();
+    let mut dropping = RestoreOptions::default();
+    dropping.placement = RestorePlacement::Hosts((1..=3).map(|id| (HostId(id), Some(HostId(id.min(2))))).collect());
+    for options in [onto(&[1, 2]), dropping] {
+        let refused = restore_backup(&host_config(empty.path(), 1), &dir, options, proceed);
+        assert!(matches!(refused, Err(BackupError::TooFewHosts { needed: 3, found: 2, .. })), "{refused:?}");
+    }
+    assert_eq!(std::fs::read_dir(&empty).unwrap().count(), 0);
+
+    other.put::<Sum>(1, GroupId(1), 10);
+    other.close(1);
+    let refused = restore_backup(&other.config(1), &dir, RestoreOptions::default(), proceed);
+    assert!(matches!(refused, Err(BackupError::OtherCluster { .. })), "{refused:?}");
+    other.open(1);
+    assert_eq!(sum(&other, 1), 11);
+
+    let bare = Hosts::start(1, setup);
+    let refused = bare[1].cluster().backup(&empty, BackupOptions::default(), proceed).wait();
+    assert!(matches!(refused, Err(BackupError::Cluster(ClusterError::NoCatalog))), "{refused:?}");
+}
+
+#[test]
+fn the_version_2_manifest_of_a_cluster_is_read() {
+    let dir = temp_dir();
+    std::fs::write(dir.path().join("manifest"), FIXTURE).unwrap();
+    let cluster = inspect_backup(&dir).unwrap().cluster.unwrap();
+    assert_eq!((cluster.id, cluster.next_id, cluster.repair_after_ms), (0xabc, GroupId(8), Some(600_000)));
+    assert_eq!((cluster.groups[0].factory.as_deref(), cluster.groups[0].parent), (Some("kv"), Some(GroupId(7))));
+    assert_eq!(cluster.deleted_groups().collect::<BTreeSet<_>>(), [GroupId(7)].into());
+}
