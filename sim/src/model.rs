@@ -29,6 +29,7 @@ mod forwarded;
 mod hash;
 mod node;
 mod read_checks;
+mod recovery;
 pub mod split;
 mod state;
 mod trace;

@@ -103,6 +103,7 @@ impl Model {
         self.check_leaders_logs(now)?;
         self.check_electable(now)?;
         self.check_lost(now)?;
+        self.check_recovery(before, now, at)?;
         self.check_not_stranded(now)?;
         self.check_delegation(now)?;
         self.check_quiescence(now)

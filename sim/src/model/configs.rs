@@ -37,6 +37,8 @@ pub struct Config {
     pub(crate) silent: bool,
     /// Failure detection is left to the hosts, which also confirm reads.
     pub(crate) delegates: bool,
+    /// Every state is also recovered from the loss of each set of replicas.
+    pub(crate) recovers: bool,
     /// The search also starts from a state in which replica 1 leads term 1.
     pub(crate) led: bool,
 }
@@ -73,6 +75,7 @@ impl Config {
             cold: false,
             silent: false,
             delegates: false,
+            recovers: false,
             led: true,
         };
         config.allow(&DEFAULT_BUDGETS);
@@ -139,6 +142,8 @@ pub fn all() -> Vec<Config> {
         host_reads(),
         remove_readd(),
         forwards(),
+        recover_changes(),
+        recover_witness(),
     ]
 }
 
@@ -276,5 +281,23 @@ fn remove_readd() -> Config {
     c.replicas = 4;
     c.allow(&[(Budget::Changes, 3), (Budget::Stalls, 1), (Budget::Compactions, 1)]);
     c.plants = &["two-changes-in-flight", "vote-for-an-older-log"];
+    c
+}
+
+fn recover_changes() -> Config {
+    let mut c = Config::new("recover-changes", "any replicas are lost while voters are added and removed", &[1, 2, 3]);
+    let mut replace = ConfigChange::add_voter(ReplicaId(4), member(4));
+    replace.changes.extend(ConfigChange::remove(ReplicaId(2)).changes);
+    c.changes = vec![ConfigChange::add_voter(ReplicaId(4), member(4)), ConfigChange::remove(ReplicaId(3)), replace];
+    c.allow(&[(Budget::Changes, 2), (Budget::Stalls, 1), (Budget::Compactions, 1)]);
+    (c.replicas, c.single, c.recovers) = (4, true, true);
+    c.plants = &["ack-before-durable", "request-vote-before-durable"];
+    c
+}
+
+fn recover_witness() -> Config {
+    let mut c = Config::new("recover-witness", "any of three voters and a witness are lost", &[1, 2, 3, 4]);
+    (c.witnesses, c.single, c.recovers) = (&[4], true, true);
+    c.plants = &["ack-before-durable", "request-vote-before-durable"];
     c
 }
