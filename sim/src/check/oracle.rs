@@ -293,6 +293,15 @@ impl Group {
     }
 }
 
+impl State {
+    /// A catalog's ID is random, so it cannot be announced. Like a group that splits, its entries are not tracked.
+    fn group(&mut self, group: GroupId) -> &mut Group {
+        self.groups
+            .entry(group)
+            .or_insert_with(|| Group { splits: longboat_engine::is_catalog_group(group), ..Group::default() })
+    }
+}
+
 fn forgets_vote(before: HardState, after: HardState) -> bool {
     after.term < before.term || (after.term == before.term && before.vote.0 != 0 && after.vote != before.vote)
 }
@@ -305,7 +314,7 @@ impl Oracle {
 
     fn with(&self, group: GroupId, check: impl FnOnce(&mut Group) -> Result<(), String>) {
         let mut state = self.state.lock();
-        let model = state.groups.entry(group).or_default();
+        let model = state.group(group);
         if !model.exempt
             && let Err(what) = check(model)
         {
@@ -424,7 +433,7 @@ impl Oracle {
                 .word(hard.vote.0)
                 .word(hard.commit.0);
             state.hash.word(runs.first().map_or(0, |r| r.first().0)).word(runs.last().map_or(0, |r| r.last().0));
-            let group = state.groups.entry(update.group).or_default();
+            let group = state.group(update.group);
             if group.exempt {
                 continue;
             }

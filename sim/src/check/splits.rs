@@ -73,6 +73,11 @@ impl SplitOracle {
         Self { oracle, state: Mutex::new(State { keys, ..State::default() }) }
     }
 
+    /// Has the Raft invariants checked for a group that holds no keys.
+    pub(crate) fn other_group(&self, group: GroupId) {
+        self.oracle.splitting_group(group, Index::ZERO);
+    }
+
     fn check(&self, check: impl FnOnce(&mut State) -> Result<(), String>) {
         let outcome = check(&mut self.state.lock());
         outcome.unwrap_or_else(|what| self.violate(what));

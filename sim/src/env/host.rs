@@ -110,6 +110,8 @@ pub struct SimHost {
     pub factories: Vec<Arc<dyn MachineFactory>>,
     /// Whether it answers rebalancing executors, from its next start on.
     pub(crate) serves_planner: bool,
+    /// Whether it runs the catalog and the controller, from its next start on.
+    pub(crate) runs_controller: bool,
     lives: u64,
     seed: u64,
     /// The storage of its on-disk state machines.
@@ -169,6 +171,7 @@ impl SimHost {
             replicas,
             factories: Vec::new(),
             serves_planner: false,
+            runs_controller: false,
             lives: 0,
             seed,
             cabinets: Mutex::default(),
@@ -290,12 +293,18 @@ impl SimHost {
             }
         };
         if self.serves_planner
-            && let Err(error) = PlannerService::start(&host.shared, file, spawner.clone(), None, Box::new(|_| Ok(())))
+            && let Err(error) =
+                PlannerService::start(&host.shared, file.clone(), spawner.clone(), None, Box::new(|_| Ok(())))
         {
             return self.not_opened(error);
         }
         if let Some(placement_file) = placement_file {
             host.shared.factories.install(self.factories.clone(), placement_file);
+            if self.runs_controller
+                && let Err(error) = node.start_catalog(file, None)
+            {
+                return self.not_opened(error.into());
+            }
             node.placement().subscribe();
             match node.placement().resume().pop() {
                 None => {}
@@ -308,6 +317,9 @@ impl SimHost {
                         .violate(format!("host {} cannot resume group {group}: {error}", self.id));
                 }
             }
+        }
+        if self.runs_controller {
+            longboat_cluster::controller::start(&node, spawner.clone());
         }
         let (disk, jobs, looks) = (self.disk.clone(), Vec::new(), vec![Vec::new(); host.steps.len()]);
         let (clock, clock_sets, pace) = (Arc::clone(&self.clock), self.clock.sets(), Rng::new(life_seed));
@@ -505,10 +517,10 @@ impl Incarnation {
         self.host.shared.peers.is_suspected(other)
     }
 
-    /// Finds a group whose replica on this host is not quiesced.
+    /// Finds a group whose replica on this host is not quiesced. The catalog never is: the controller reads it.
     pub fn awake(&self) -> Option<GroupId> {
-        let mut replicas = self.host.steps.iter().flat_map(|s| s.replicas());
-        replicas.find(|r| !r.core.is_quiesced()).map(|r| r.config.group)
+        let awake = self.host.steps.iter().flat_map(|s| s.replicas()).filter(|r| !r.core.is_quiesced());
+        awake.map(|r| r.config.group).find(|group| !longboat_engine::is_catalog_group(*group))
     }
 
     /// Describes the group's replica on this host.

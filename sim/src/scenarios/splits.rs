@@ -56,6 +56,7 @@ impl Store {
         swarm.splits = Some(SplitPlan {
             deletes: false,
             backs_up: false,
+            mishap: None,
             rng: rng.fork(),
             machines,
             operate_every_nanos: None,

@@ -6,6 +6,7 @@
 //! seeds keep their behaviour.
 
 mod backup;
+mod catalog;
 mod client;
 mod context;
 mod convergence;
@@ -13,6 +14,7 @@ mod deletion;
 mod operator;
 mod remote;
 
+use catalog::{Mishap, VICTIM};
 pub(crate) use client::Client;
 pub(crate) use context::Context;
 
@@ -40,6 +42,9 @@ const DELETION_REMAINDER: u64 = 2;
 /// From this seed on, those that leave this remainder also back up and restore.
 pub const FIRST_BACKUP_SEED: u64 = 3_000_000;
 const BACKUP_REMAINDER: u64 = 1;
+/// From this seed on, those that leave this remainder run the catalog and the controller.
+pub const FIRST_CATALOG_SEED: u64 = 4_000_000;
+const CATALOG_REMAINDER: u64 = 3;
 
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLI;
@@ -76,14 +81,19 @@ pub struct SplitPlan {
     pub(crate) deletes: bool,
     /// Whether hosts are backed up, and the backups restored.
     pub(crate) backs_up: bool,
+    /// Set if the cluster has a catalog and a controller.
+    pub(crate) mishap: Option<Mishap>,
 }
+
+type Task = Pin<Box<dyn Future<Output = ()>>>;
 
 impl Swarm {
     /// Adds a sharded store to some of the high seeds. One ordinary group remains, without an operator.
     pub(crate) fn draw_splits(&mut self, seed: u64) {
         let deletes = seed >= FIRST_DELETION_SEED && seed % SEED_STRIDE == DELETION_REMAINDER;
         let backs_up = seed >= FIRST_BACKUP_SEED && seed % SEED_STRIDE == BACKUP_REMAINDER;
-        if !deletes && !backs_up && (seed < FIRST_SEED || !seed.is_multiple_of(SEED_STRIDE)) {
+        let has_catalog = seed >= FIRST_CATALOG_SEED && seed % SEED_STRIDE == CATALOG_REMAINDER;
+        if !deletes && !backs_up && !has_catalog && (seed < FIRST_SEED || !seed.is_multiple_of(SEED_STRIDE)) {
             return;
         }
         let mut rng = Rng::new(seed.rotate_left(20) ^ 0x5B11_7ED5);
@@ -93,14 +103,19 @@ impl Swarm {
             self.hosts = self.hosts.max(*rng.pick(&[3, 6, 6]));
         }
         self.groups.truncate(1);
+        let mishap = has_catalog.then(|| Mishap::draw(&mut rng));
+        if let Some(mishap) = mishap {
+            self.hosts = if mishap == Mishap::TwoDecommissions { 4 } else { rng.between(4, 5) };
+            self.groups[0].1 = vec![HostId(1), HostId(2)];
+        }
         (self.operations, self.imports, self.is_long) = (Operations::default(), false, false);
         // A split takes several round trips and an election.
         self.timeout_nanos = self.timeout_nanos.max(6 * self.election_timeout_nanos);
         self.fault_nanos = rng.between(6, 14) * SECOND;
         self.fault_every_nanos = rng.magnitude(200, 1_500) * MILLI;
         self.fault_lasts_nanos = rng.magnitude(200, 2_000) * MILLI;
-        if deletes {
-            // The deletions bring their own partitions, and several moves must succeed in a row.
+        if deletes || has_catalog {
+            // These bring their own faults, and several steps must succeed in a row.
             (self.fault_nanos, self.fault_every_nanos) = (2 * self.fault_nanos, 3 * self.fault_every_nanos);
         }
         self.faults.retain(|kind| !EXCLUDED_FAULTS.contains(kind));
@@ -113,12 +128,12 @@ impl Swarm {
         let kind = *rng.pick(&[MachineKind::Exclusive, MachineKind::Concurrent, MachineKind::OnDisk]);
         let machines = ShardSettings { kind, ballast: *rng.pick(&[0, 40_000]), syncs: rng.chance(500) };
         let operate_every_nanos = Some(rng.magnitude(100, 800) * MILLI);
-        let wipe =
-            (self.hosts >= 3 && rng.chance(300)).then(|| (HostId(rng.between(1, 3)), rng.between(1, 4) as usize));
+        let wipe = (self.hosts >= 3 && !has_catalog && rng.chance(300))
+            .then(|| (HostId(rng.between(1, 3)), rng.between(1, 4) as usize));
         if let Some((wiped, _)) = wipe {
             self.groups[0].1 = (1..=self.hosts).map(HostId).filter(|host| *host != wiped).collect();
         }
-        self.splits = Some(SplitPlan { rng, machines, operate_every_nanos, wipe, deletes, backs_up });
+        self.splits = Some(SplitPlan { rng, machines, operate_every_nanos, wipe, deletes, backs_up, mishap });
     }
 }
 
@@ -126,7 +141,7 @@ impl Swarm {
 pub(crate) struct Splits {
     pub(crate) context: Context,
     factories: Vec<Arc<ShardFactory>>,
-    tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
+    tasks: Vec<Task>,
     next: Time,
     /// The wipe that is still to come.
     wipe: Option<(HostId, usize)>,
@@ -140,6 +155,11 @@ impl Splits {
             let factory = ShardFactory::new(host.id, Arc::clone(&around.swarm), Arc::clone(&oracle), plan.machines);
             let factory = Arc::new(factory);
             host.factories.push(Arc::clone(&factory) as Arc<_>);
+            if plan.mishap.is_some() {
+                host.factories.insert(0, longboat_cluster::catalog::factory());
+                host.factories.push(Arc::new(catalog::Ledgers(Arc::clone(&around.swarm))));
+                (host.serves_planner, host.runs_controller) = (true, true);
+            }
             factory
         };
         let factories = hosts.iter_mut().map(register).collect();
@@ -149,7 +169,9 @@ impl Splits {
         for _ in 0..CLIENTS {
             splits.spawn(Client::new(context.clone()).run());
         }
-        if let Some(every_nanos) = plan.operate_every_nanos {
+        if let Some((mishap, every_nanos)) = plan.mishap.zip(plan.operate_every_nanos) {
+            splits.tasks.extend(context.catalog_tasks(mishap, every_nanos));
+        } else if let Some(every_nanos) = plan.operate_every_nanos {
             (0..OPERATORS).for_each(|_| splits.spawn(context.clone().operate(every_nanos)));
         }
         if plan.backs_up {
@@ -194,11 +216,27 @@ impl World {
         let context = splits.context.clone();
         let wipe = splits.wipe.take_if(|(_, count)| context.oracle.children() >= *count && !context.is_stopped());
         context.lines.take().into_iter().for_each(|line| self.say(|_| line));
-        if let Some((host, _)) = wipe {
+        if let Some(host) = wipe.map(|(host, _)| host).or(context.facts.wipes_victim.take().then_some(VICTIM)) {
             self.plan.strike();
             self.wipe_shards(host);
         }
+        if context.has_catalog {
+            self.hold_victim(context.facts.holds_victim.get());
+        }
         true
+    }
+
+    /// Keeps the victim of a mishap down, or lets it restart.
+    fn hold_victim(&mut self, holds: bool) {
+        let (now, at) = (self.now(), VICTIM.0 as usize - 1);
+        if holds && self.hosts[at].life.is_some() {
+            self.plan.strike();
+            self.stop(VICTIM, true, 0);
+        }
+        let victim = &mut self.hosts[at];
+        if victim.life.is_none() {
+            victim.restart_at = if holds { None } else { victim.restart_at.or(Some(now)) };
+        }
     }
 
     /// Restarts a host with a new store. It must have no replica of an ordinary group.

@@ -33,6 +33,8 @@ pub(crate) struct Shared {
     pub(super) host_count: u64,
     /// The host that may lose its directory.
     pub(super) wiped: Option<HostId>,
+    pub(super) has_catalog: bool,
+    pub(super) facts: super::catalog::Facts,
     pub(super) outcomes: RefCell<Outcomes>,
     /// Lines for the timeline.
     pub(super) lines: RefCell<Vec<String>>,
@@ -68,6 +70,8 @@ impl Context {
             kind: plan.machines.kind,
             host_count: around.swarm.hosts,
             wiped: plan.wipe.map(|(host, _)| host),
+            has_catalog: plan.mishap.is_some(),
+            facts: Default::default(),
             outcomes: RefCell::default(),
             lines: RefCell::default(),
             clock: Arc::clone(&around.clock),

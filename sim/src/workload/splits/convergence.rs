@@ -17,6 +17,9 @@ impl Context {
     pub(super) async fn converge(self, waiting_for: Rc<Cell<String>>) {
         self.pause(RETRY_NANOS).await;
         self.hosts().iter().for_each(|host| drop(host.node.placement().resume()));
+        if self.has_catalog {
+            self.await_repairs(&waiting_for).await;
+        }
         while let Err(what) = self.check_store().await {
             waiting_for.set(what);
             self.pause(RETRY_NANOS).await;

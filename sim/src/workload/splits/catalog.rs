@@ -1,0 +1,365 @@
+//! Runs the catalog and the controller beside the sharded store. Two hosts initialize the cluster at once, operators
+//! create, split and delete groups through the catalog, and one [`Mishap`] adds to the run's random faults.
+//!
+//! Checked: all initializations agree; an ID is created once, and never after its deletion; at most one of two hosts
+//! leaves. After the faults, every intent is finished, the catalog lists exactly the groups that exist, and the
+//! controller alone has brought every group back to its voters.
+
+use super::context::RunningHost;
+use super::{Context, MILLI, SECOND};
+use crate::machines::in_memory::Ledger;
+use crate::machines::shard::{KEYS, MACHINE, ROOT};
+use crate::swarm::Swarm;
+use longboat::{Cluster, ClusterRecord, GroupState, InitOptions, NewGroup, PolicyChange, RebalanceOptions};
+use longboat_cluster::planner::Goal;
+use longboat_cluster::rebalance::{Executor, Surveyor};
+use longboat_cluster::split::split_recorded;
+use longboat_engine::{BuiltReplica, MachineFactory};
+use longboat_raft::{GroupId, HostId, Index, ReplicaId, Rng, Time};
+use longboat_rsm::Machine;
+use std::any::TypeId;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The factory of the groups that are created and deleted.
+const LEDGER: &str = "ledger";
+/// Their IDs. There are few, so that requests collide.
+const CONTESTED: [GroupId; 4] = [GroupId(501), GroupId(502), GroupId(503), GroupId(504)];
+/// The host that a mishap strikes. It has a replica of the root, and none of the ordinary group.
+pub(super) const VICTIM: HostId = HostId(3);
+const REPAIR_AFTER: Duration = Duration::from_secs(2);
+/// The mean time between two attempts or checks.
+const RETRY_NANOS: u64 = 200 * MILLI;
+/// The timeout of the calls that take many round trips.
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What happens to [`VICTIM`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mishap {
+    /// It stays down for about the repair delay, and so returns before, during or after its repair.
+    Absence,
+    /// It stays down until the controller has replaced it.
+    Loss,
+    /// It restarts with an empty directory.
+    Wipe,
+    /// It initializes the cluster, and is wiped before any group exists.
+    WipedInitiator,
+    /// It and the fourth of four hosts are decommissioned at once.
+    TwoDecommissions,
+}
+
+impl Mishap {
+    pub(super) fn draw(rng: &mut Rng) -> Self {
+        *rng.pick(&[Self::Absence, Self::Loss, Self::Wipe, Self::WipedInitiator, Self::TwoDecommissions])
+    }
+}
+
+/// What the tasks have learned, and what they ask of the driver.
+#[derive(Default)]
+pub(crate) struct Facts {
+    /// The victim must be kept down.
+    pub(super) holds_victim: Cell<bool>,
+    /// The victim must be wiped.
+    pub(super) wipes_victim: Cell<bool>,
+    record: Cell<Option<ClusterRecord>>,
+    /// A mishap that precedes the operators is over.
+    may_begin: Cell<bool>,
+    creates_root: Cell<bool>,
+    has_root: Cell<bool>,
+    /// The mishap has taken place.
+    has_suffered: Cell<bool>,
+    /// The hosts with which each group was created.
+    created: RefCell<BTreeMap<GroupId, Vec<HostId>>>,
+    /// When each group's deletion first succeeded, if it has been requested.
+    deleted: RefCell<BTreeMap<GroupId, Option<Time>>>,
+    retired: Cell<Option<HostId>>,
+}
+
+pub(super) struct Ledgers(pub(super) Arc<Swarm>);
+
+impl MachineFactory for Ledgers {
+    fn name(&self) -> &str {
+        LEDGER
+    }
+
+    fn build(&self, group: GroupId, replica: ReplicaId, witness: bool) -> Result<BuiltReplica, String> {
+        let config = self.0.replica(group, replica, witness);
+        Ok(BuiltReplica { config, machine: Ledger::new(0).into_dyn(), machine_type: TypeId::of::<Ledger>() })
+    }
+}
+
+impl RunningHost {
+    fn cluster(&self) -> Cluster {
+        Cluster::new(Arc::clone(&self.node))
+    }
+}
+
+impl Context {
+    /// Returns the tasks of a run with a catalog, besides its clients.
+    pub(super) fn catalog_tasks(&self, mishap: Mishap, every_nanos: u64) -> Vec<super::Task> {
+        CONTESTED.into_iter().for_each(|group| self.oracle.other_group(group));
+        let mut tasks: Vec<super::Task> = vec![Box::pin(self.clone().suffer(mishap))];
+        tasks.extend((0..3).map(|_| Box::pin(self.clone().operate_catalog(mishap, every_nanos)) as super::Task));
+        tasks
+    }
+
+    fn any_host(&self) -> Option<RunningHost> {
+        self.pick(&self.hosts())
+    }
+
+    /// Repeats the initialization until it succeeds.
+    async fn initialize(&self) {
+        loop {
+            self.pause(RETRY_NANOS / 4).await;
+            let Some(host) = self.any_host() else { continue };
+            let outcome = self.on(&host.shared, host.cluster().init(InitOptions::default())).await;
+            self.say(format!("host {}: the initialization gave {outcome:?}", host.shared.config.host));
+            if let (Some(Ok(_)), Some(record)) = (outcome, host.cluster().record()) {
+                if let Some(earlier) = self.facts.record.replace(Some(record)).filter(|earlier| *earlier != record) {
+                    self.oracle.violate(format!("two initializations gave {earlier:?} and {record:?}"));
+                }
+                return;
+            }
+        }
+    }
+
+    async fn wait_until(&self, holds: impl Fn() -> bool) {
+        while !holds() {
+            self.pause(RETRY_NANOS / 4).await;
+        }
+    }
+
+    async fn suffer(self, mishap: Mishap) {
+        if mishap == Mishap::WipedInitiator {
+            self.wait_until(|| self.host(VICTIM).is_some_and(|host| host.shared.finalized_level() >= 2)).await;
+            drop(self.host(VICTIM).map(|host| host.cluster().init(InitOptions::default())));
+            let mean_nanos = self.rng().magnitude(2, 200) * MILLI;
+            self.pause(mean_nanos).await;
+            self.facts.wipes_victim.set(true);
+            self.wait_until(|| !self.facts.wipes_victim.get()).await;
+        }
+        self.facts.may_begin.set(true);
+        self.initialize().await;
+        let change = PolicyChange::default().repair_after(Some(REPAIR_AFTER)).balance(self.rng().chance(500));
+        loop {
+            self.pause(RETRY_NANOS).await;
+            let Some(host) = self.any_host() else { continue };
+            if let Some(Ok(_)) = self.on(&host.shared, host.cluster().set_policy(change.clone(), LONG_TIMEOUT)).await {
+                break;
+            }
+        }
+        self.pause(SECOND).await;
+        self.say(format!("host {VICTIM}: {mishap:?}"));
+        match mishap {
+            Mishap::Absence => {
+                self.facts.holds_victim.set(true);
+                self.pause(2 * REPAIR_AFTER.as_nanos() as u64).await;
+                self.facts.holds_victim.set(false);
+            }
+            Mishap::Loss | Mishap::Wipe => {
+                self.wait_until(|| self.can_lose_victim()).await;
+                self.facts.holds_victim.set(mishap == Mishap::Loss);
+                self.facts.wipes_victim.set(mishap == Mishap::Wipe);
+            }
+            Mishap::TwoDecommissions => self.decommission_two().await,
+            Mishap::WipedInitiator => {}
+        }
+        self.facts.has_suffered.set(true);
+    }
+
+    /// Whether the root exists, and the catalog has a quorum without the victim.
+    fn can_lose_victim(&self) -> bool {
+        let catalog = self.facts.record.get().map_or(Vec::new(), |record| self.replicas(record.group));
+        let has_grown = catalog.len() >= 3 && catalog.iter().all(|replica| replica.membership.lock().voters.len() >= 3);
+        has_grown && self.facts.has_root.get()
+    }
+
+    /// Repeats both decommissions until one has succeeded.
+    async fn decommission_two(&self) {
+        self.wait_until(|| self.facts.has_root.get()).await;
+        while self.facts.retired.get().is_none() {
+            let start = |(at, leaving): (u64, u64)| {
+                let (host, mut options) = (self.host(HostId(at))?, RebalanceOptions::default());
+                options.stall_timeout = LONG_TIMEOUT;
+                let executor = Executor::new(Surveyor::new(&host.node), Goal::Decommission(HostId(leaving)), options);
+                let run = host.node.run(async { Ok(executor.run(|_| ControlFlow::Continue(())).await) });
+                Some((HostId(leaving), host, run))
+            };
+            for (leaving, host, run) in [(1, 3), (2, 4)].map(start).into_iter().flatten() {
+                let outcome =
+                    self.on(&host.shared, run).await.map(|run| run.map(|run| run.map(|report| report.retired)));
+                self.say(format!("host {leaving}: its decommission gave {outcome:?}"));
+                if matches!(outcome, Some(Ok(Ok(true)))) && self.facts.retired.replace(Some(leaving)).is_some() {
+                    self.oracle.violate("two hosts were retired, although only one can be spared".to_owned());
+                }
+            }
+            self.pause(RETRY_NANOS).await;
+        }
+    }
+
+    async fn operate_catalog(self, mishap: Mishap, every_nanos: u64) {
+        self.wait_until(|| self.facts.may_begin.get()).await;
+        // Otherwise the initialization finds a group that exists, or is being created.
+        let initializes_first = mishap == Mishap::WipedInitiator || self.rng().chance(500);
+        if initializes_first {
+            self.initialize().await;
+        }
+        if !self.facts.creates_root.replace(true) {
+            self.create(NewGroup::new(ROOT, MACHINE, [1, 2, 3].map(HostId))).await;
+            self.facts.has_root.set(true);
+        }
+        self.wait_until(|| self.facts.record.get().is_some()).await;
+        while !self.is_stopped() {
+            self.request_once().await;
+            self.pause(every_nanos).await;
+        }
+    }
+
+    /// Makes one request and never repeats it, so that the catalog's leader must finish what a fault interrupts.
+    async fn request_once(&self) -> Option<()> {
+        let (host, group, choice) = (self.any_host()?, self.pick(&CONTESTED)?, self.rng().below(10));
+        // A host that knows no catalog does not ask it.
+        host.cluster().record()?;
+        match choice {
+            0..5 => self.split_by_catalog(&host).await,
+            5..9 => self.create_contested(&host, group).await,
+            _ => self.delete_contested(&host, group).await,
+        }
+    }
+
+    /// The state machine refuses the first key of a range, after the intent is committed.
+    async fn split_by_catalog(&self, host: &RunningHost) -> Option<()> {
+        let key = self.rng().below(u64::from(KEYS)) as u8;
+        let (parent, child) = (self.oracle.owner(key), GroupId(self.fresh_number()));
+        let request = split_recorded(&host.node, (parent, child), (MACHINE, &[key]), self.timeout()).ok()?;
+        let outcome = self.on(&host.shared, request).await?;
+        self.say(format!("group {parent}: the split of group {child} at key {key} gave {outcome:?}"));
+        match outcome {
+            Ok(done) => self.oracle.split_ended(child, Some(done.index)),
+            Err(error) if !error.may_have_applied() => self.oracle.split_ended(child, None),
+            Err(_) => {}
+        }
+        Some(())
+    }
+
+    async fn create_contested(&self, host: &RunningHost, group: GroupId) -> Option<()> {
+        let mut voters: Vec<_> = (1..=self.host_count).map(HostId).collect();
+        while voters.len() > 3 {
+            let at = self.rng().below(voters.len() as u64);
+            voters.remove(at as usize);
+        }
+        let (began, new) = (self.now(), NewGroup::new(group, LEDGER, voters.clone()));
+        let outcome = self.on(&host.shared, host.node.placement().create_group(new, self.timeout())).await?;
+        self.say(format!("group {group}: its creation on {voters:?} gave {outcome:?}"));
+        let membership = outcome.ok()?.membership;
+        if self.facts.deleted.borrow().get(&group).is_some_and(|done| done.is_some_and(|done| done < began)) {
+            self.oracle.violate(format!("group {group} was created after its deletion"));
+        }
+        // A repeated creation also succeeds for the hosts that the group has moved to.
+        if membership.change_id == Index::ZERO {
+            let first = self.facts.created.borrow_mut().entry(group).or_insert(voters.clone()).clone();
+            if first != voters {
+                self.oracle.violate(format!("group {group} was created on {first:?} and on {voters:?}"));
+            }
+        }
+        Some(())
+    }
+
+    async fn delete_contested(&self, host: &RunningHost, group: GroupId) -> Option<()> {
+        self.facts.deleted.borrow_mut().entry(group).or_default();
+        let outcome = self.on(&host.shared, host.node.placement().delete_group(group, self.timeout())).await?;
+        self.say(format!("group {group}: its deletion gave {outcome:?}"));
+        outcome.ok()?;
+        self.facts.deleted.borrow_mut().entry(group).or_default().get_or_insert(self.now());
+        Some(())
+    }
+
+    /// Returns once the cluster has repaired itself, first without a lost host and then with it.
+    pub(super) async fn await_repairs(&self, waiting_for: &Rc<Cell<String>>) {
+        loop {
+            match self.check_cluster().await {
+                Err(what) => waiting_for.set(what),
+                Ok(()) if self.facts.holds_victim.replace(false) => {
+                    self.wait_until(|| self.host(VICTIM).is_some()).await
+                }
+                Ok(()) => return,
+            }
+            self.pause(RETRY_NANOS).await;
+        }
+    }
+
+    async fn check_cluster(&self) -> Result<(), String> {
+        let record = self.facts.record.get().ok_or("the initialization does not succeed")?;
+        if !self.facts.has_suffered.get() || !self.facts.has_root.get() {
+            return Err("the root's creation, the policy or the decommissions do not finish".to_owned());
+        }
+        let host = self.host(HostId(1)).ok_or("host 1 does not run")?;
+        let contents = self.on(&host.shared, host.cluster().catalog(LONG_TIMEOUT)).await.ok_or("host 1 stopped")?;
+        let contents = contents.map_err(|error| error.to_string())?;
+        let status = self.on(&host.shared, host.cluster().controller_status(LONG_TIMEOUT)).await;
+        if self.facts.holds_victim.get() {
+            // A creation or deletion waits for all its hosts, so the rest is checked after the victim's return.
+            let groups = self.oracle.groups().into_iter().map(|group| (group, 3));
+            return self
+                .check_all_voters(groups, record.group)
+                .map_err(|what| format!("{what}; controller: {status:?}"));
+        }
+        let is_unfinished =
+            |state| matches!(state, GroupState::Creating | GroupState::Splitting | GroupState::Deleting);
+        if let Some(intent) = contents.groups.iter().find(|(_, record)| is_unfinished(record.state)) {
+            return Err(format!("an intent is not finished: {intent:?}"));
+        }
+        let is_live =
+            |group: &GroupId| contents.groups.get(group).is_some_and(|record| record.state == GroupState::Live);
+        let live: BTreeSet<_> =
+            contents.groups.keys().copied().filter(|group| *group >= CONTESTED[0]).filter(is_live).collect();
+        let stored = |group: &GroupId| self.hosts().iter().any(|host| host.shared.hosted_replica(*group).is_some());
+        let existing: BTreeSet<_> =
+            self.oracle.groups().into_iter().chain(CONTESTED.into_iter().filter(stored)).collect();
+        if live != existing {
+            return Err(format!("the catalog lists {live:?}, but {existing:?} exist"));
+        }
+        for group in CONTESTED {
+            match self.facts.deleted.borrow().get(&group) {
+                Some(Some(_)) if is_live(&group) => return Err(format!("deleted group {group} is live")),
+                None if self.facts.created.borrow().contains_key(&group) && !is_live(&group) => {
+                    return Err(format!("created group {group} is not live"));
+                }
+                _ => {}
+            }
+        }
+        let groups = live.into_iter().map(|group| (group, 3));
+        self.check_all_voters(groups, record.group).map_err(|what| format!("{what}; controller: {status:?}"))?;
+        match status {
+            Some(Ok(status)) if status.is_idle() => Ok(()),
+            status => Err(format!("the controller is not idle: {status:?}")),
+        }
+    }
+
+    fn check_all_voters(&self, groups: impl Iterator<Item = (GroupId, usize)>, catalog: GroupId) -> Result<(), String> {
+        let usable = self.hosts().len() - usize::from(self.facts.retired.get().is_some());
+        let mut wanted = groups.chain([(catalog, if usable >= 5 { 5 } else { 3 })]);
+        wanted.try_for_each(|(group, voters)| {
+            self.check_voters(group, voters).map_err(|what| format!("group {group}: {what}"))
+        })
+    }
+
+    /// Checks that exactly `voters` hosts store the group, and that each runs one of its voters.
+    fn check_voters(&self, group: GroupId, voters: usize) -> Result<(), String> {
+        let hosts = self.hosts();
+        let stored: Vec<_> = hosts.iter().filter_map(|host| host.shared.hosted_replica(group)).collect();
+        let ids: BTreeSet<_> = stored.iter().map(|hosted| hosted.replica).collect();
+        let is_retired = |host| Some(host) == self.facts.retired.get();
+        let is_whole = stored.iter().all(|hosted| {
+            let members = &hosted.membership;
+            let is_in_place =
+                members.hosts.len() == voters && members.hosts.values().all(|member| !is_retired(member.host));
+            is_in_place && members.voters == ids && hosted.fenced.is_empty() && hosted.leader.is_some()
+        });
+        if is_whole && ids.len() == voters { Ok(()) } else { Err(format!("it lacks {voters} voters: {stored:?}")) }
+    }
+}
