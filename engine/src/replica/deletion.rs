@@ -1,4 +1,4 @@
-//! A replica's part in the deletion of its group. See `host::placement::delete`.
+//! A replica's part in the deletion of its group. See `placement::delete` in the cluster crate.
 
 use crate::mailbox::deletion::{LastState, StoppedForDeletion};
 use crate::replica::Replica;

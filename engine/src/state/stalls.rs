@@ -1,4 +1,4 @@
-//! Detects state machines that stall on an apply worker. See [`super::snapshot_stalls`] for the snapshot pool.
+//! Detects state machines that stall on an apply worker. See [`super::snapshots::stalls`] for the snapshot pool.
 //!
 //! The apply queues are checked periodically. A call that lasts for `apply_stall` is *stalled*: its group keeps the
 //! thread, and the worker moves to a spare one (see `mailbox::apply_queue`). Without a spare, the worker's
