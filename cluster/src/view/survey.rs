@@ -131,7 +131,7 @@ impl Survey {
             sightings.clear();
             for (host, report, rows) in &mut unread {
                 if let Some((row, rest)) = rows.split_first().filter(|(row, _)| row.group == group) {
-                    sightings.push(Sighting { host: *host, report: *report, row });
+                    sightings.push(Sighting { host: *host, report, row });
                     *rows = rest;
                 }
             }

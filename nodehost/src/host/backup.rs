@@ -64,7 +64,7 @@ pub fn backup_on(
     let source = BackupSource {
         host: Arc::clone(&host.inner.shared),
         store: host.inner.store,
-        placement: Arc::clone(&host.inner.node.placement()),
+        placement: Arc::clone(host.inner.node.placement()),
         hosts: Box::new(hosts),
         unrestored: host.unrestored_groups(),
         disk: Arc::clone(disk),
