@@ -264,7 +264,7 @@ impl Hosts {
     /// Finalizes this build's feature level, and waits until every running host has it.
     #[track_caller]
     pub fn finalized(&self) {
-        self.iter().for_each(|host| _ = until("finalization", || host.finalize_upgrade().ok()));
+        self.iter().for_each(|host| wait_for("finalization", || host.finalize_upgrade().is_ok()));
     }
 
     /// Creates a managed group through the last running host.

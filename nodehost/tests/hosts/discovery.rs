@@ -84,7 +84,7 @@ impl Deployment {
 
     /// Opens a host that gossips, on a free port and without seeds unless `change` says otherwise.
     fn try_open(&mut self, slot: u64, change: impl FnOnce(&mut Settings)) -> Result<(), OpenError> {
-        let dir = self.dirs.entry(slot).or_insert_with(|| temp_dir());
+        let dir = self.dirs.entry(slot).or_insert_with(temp_dir);
         let config = NodeHostConfig { deployment_id: self.deployment_id, ..host_config(dir, slot % 10) };
         let mut options = HostOptions::default();
         options.tls = self.certificates.as_ref().map(|dir| TlsOptions::in_dir(dir, config.host_id));

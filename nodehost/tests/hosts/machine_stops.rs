@@ -128,9 +128,9 @@ fn every_kind_of_stop_closes_the_state_machine_once() {
             single.host.stop_replica(GroupId(3)).unwrap();
             single.host.close(TIMEOUT).unwrap();
             assert!(groups.iter().all(|group| group.stale_read(()).is_err()));
-            probes.iter().for_each(|probe| assert_closed_once_and_last(probe));
+            probes.iter().for_each(assert_closed_once_and_last);
             drop((groups, single));
-            probes.iter().for_each(|probe| assert_closed_once_and_last(probe));
+            probes.iter().for_each(assert_closed_once_and_last);
         }
     }
     with_each_kind!(test);
@@ -187,7 +187,7 @@ fn a_close_error_reaches_one_caller_and_the_listener() {
             };
             assert_eq!(until("the event", || single.events.of(group).into_iter().find_map(reason)), expected);
         }
-        probes.iter().for_each(|probe| assert_closed_once_and_last(probe));
+        probes.iter().for_each(assert_closed_once_and_last);
     }
     with_each_kind!(test);
 }

@@ -54,7 +54,7 @@ fn groups_of_other_hosts_are_named_and_never_bootstrapped_until_another_backup_r
     assert!(!manifest.is_complete() && manifest.skipped[1].reason.contains("hosts 3, 4, 5"), "{manifest:?}");
     assert_eq!(verify_backup(&first, proceed).unwrap().manifest, manifest);
     drop(nodes);
-    let refused = restore_backup(&host_config(&temp_dir(), 3), &first, RestoreOptions::default(), proceed);
+    let refused = restore_backup(&host_config(temp_dir().path(), 3), &first, RestoreOptions::default(), proceed);
     assert!(refused.unwrap_err().to_string().contains("lacks these groups: 2, 3"));
 
     let third = Node::restored(&first, 3, partial());
@@ -94,7 +94,7 @@ fn hosts_that_could_hide_a_group_make_the_backup_incomplete_until_they_answer() 
         Some(first.host.backup(&backup, options.clone(), proceed).unwrap().manifest).filter(|m| m.skipped.is_empty())
     });
     assert!(!manifest.is_complete() && manifest.unreachable == [HostId(2)], "{manifest:?}");
-    let refused = restore_backup(&host_config(&temp_dir(), 1), &backup, RestoreOptions::default(), proceed);
+    let refused = restore_backup(&host_config(temp_dir().path(), 1), &backup, RestoreOptions::default(), proceed);
     assert!(matches!(refused, Err(BackupError::Unreachable(_))), "{refused:?}");
 
     let nodes = [first, Node::resume(down, 2)];

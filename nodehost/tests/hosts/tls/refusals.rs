@@ -161,7 +161,7 @@ fn another_hosts_valid_certificate_does_not_fence_a_host() {
     host.set_peer_address(HostId(3), decrypting(&impostor, &identity));
     impostor.set_peer_address(HostId(1), encrypting(host, &ca, Some(&identity)));
     let are_refused = || impostor.info().transport.closed_bad >= 4 && host.info().transport.closed_bad >= refused + 8;
-    wait_for("refusals", || are_refused());
+    wait_for("refusals", are_refused);
     assert_eq!((host.peer_store(HostId(3)), impostor.info().transport.connected), (store, 0));
     impostor.close(TIMEOUT).unwrap();
 
