@@ -148,7 +148,7 @@ impl Context {
         loop {
             self.pause(RETRY_NANOS).await;
             let Some(host) = self.any_host() else { continue };
-            if let Some(Ok(_)) = self.on(&host.shared, host.cluster().set_policy(change.clone(), LONG_TIMEOUT)).await {
+            if let Some(Ok(_)) = self.on(&host.shared, host.cluster().set_policy(change, LONG_TIMEOUT)).await {
                 break;
             }
         }
