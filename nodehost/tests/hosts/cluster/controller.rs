@@ -121,7 +121,7 @@ fn nothing_is_repaired_while_half_of_the_hosts_with_replicas_are_down() {
     let mut hosts = start(3);
     (4..=7).for_each(|id| hosts.open(id));
     await_catalog(&hosts, |voters| voters.len() == 5);
-    hosts.create(GroupId(9), "list", &[6]).unwrap();
+    hosts.create(GroupId(9), "list", &[1, 2, 6]).unwrap();
     hosts.abort(6);
     waits(&hosts, "host 6 is down");
     hosts.abort(3);
