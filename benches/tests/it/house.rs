@@ -19,7 +19,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("engine", &["raft", "io", "rsm", "logdb", "transport"]),
     ("cluster", &["raft", "io", "rsm", "logdb", "transport", "engine"]),
     ("nodehost", &["raft", "io", "rsm", "logdb", "transport", "engine", "cluster"]),
-    ("testkit", &[]),
+    ("testkit", &["nodehost"]),
     ("sim", &["nodehost", "raft", "io", "rsm", "logdb", "transport", "engine", "cluster"]),
     ("cli", &["nodehost"]),
     ("docs", &["nodehost"]),
