@@ -253,7 +253,7 @@ const LAST_RESORT: u64 = 1 << 63;
 /// A replica's election timeout as the peer table counts it. The catalog's counts only if no other group runs, since
 /// it would make the host suspect its peers sooner than the application's groups allow.
 pub(crate) fn counted_timeout(group: GroupId, timeout_nanos: u64) -> u64 {
-    if crate::is_catalog_group(group) { timeout_nanos | LAST_RESORT } else { timeout_nanos }
+    if crate::config::is_catalog_group(group) { timeout_nanos | LAST_RESORT } else { timeout_nanos }
 }
 
 /// The hosts of a group's members, without this one.
