@@ -27,6 +27,8 @@ const ADMIN_WITHIN: Duration = Duration::from_secs(2);
 const EXHAUSTION_ERRORS: &[&str] = &["log store failed", "journal write failed", "log store housekeeping failed"];
 /// The error that peers log about a host that lost its directory, followed by that host's ID.
 const STORE_CHANGED_ERROR: &str = "peer's store ID changed; its old replicas are fenced and must be replaced host=";
+/// Part of the error that such a host logs about itself.
+const FENCED_ERROR: &str = "because it has been started on an empty or wrong data directory";
 
 /// One process lifetime of a host.
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +61,8 @@ impl Host {
         let incarnation = self.incarnations.iter().rfind(|incarnation| incarnation.from <= at);
         let exhausted = incarnation.is_some_and(|incarnation| incarnation.exhausted)
             && EXHAUSTION_ERRORS.iter().any(|words| line.contains(words));
-        exhausted || wiped.iter().any(|n| line.contains(&format!("{STORE_CHANGED_ERROR}{} ", n + 1)))
+        let is_fenced = self.is_wiped && line.contains(FENCED_ERROR);
+        exhausted || is_fenced || wiped.iter().any(|n| line.contains(&format!("{STORE_CHANGED_ERROR}{} ", n + 1)))
     }
 }
 
