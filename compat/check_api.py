@@ -152,11 +152,17 @@ class Api:
         if definition not in self.definitions or "module" not in self.definitions[definition][1]["inner"]:
             yield public, definition
             return
-        crate, module = self.definitions[definition]
+        yield from self.walk_module(public, *self.definitions[definition])
+
+    def walk_module(self, public: str, crate: Crate, module: Json) -> Iterator[tuple[str, str]]:
         for item in (crate.items[key] for key in module["inner"]["module"]["items"]):
             target = item["inner"].get("use", item)
             path = public if target.get("is_glob") else f"{public}::{target['name']}"
-            yield from self.walk(path, crate.paths[target["id"]])
+            if target["id"] in crate.paths:
+                yield from self.walk(path, crate.paths[target["id"]])
+            else:
+                # A private module, which a glob re-exports, has no path.
+                yield from self.walk_module(path, crate, crate.items[target["id"]])
 
     def facts(self, definition: str) -> Iterator[Fact]:
         if not definition.startswith(ROOT):
