@@ -10,7 +10,8 @@
 //! - [`config`], [`error`], [`events`], [`plants`]: settings and plain data types.
 //! - [`util`]: scheduling primitives and small helpers.
 //! - [`calls`]: requests and replies between hosts.
-//! - [`group`], [`mailbox`], [`state`], [`status`]: what threads share about a replica, a worker and the host.
+//! - [`status`]: the types of status reports.
+//! - [`group`], [`mailbox`], [`state`]: what threads share about a replica, a worker and the host.
 //! - [`net`]: outgoing messages, host heartbeats and failure detection.
 //! - [`log`]: the write pipeline, the log writer and background reads.
 //! - [`snapshot`]: jobs that save, recover, send, receive and delete snapshots.

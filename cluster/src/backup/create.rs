@@ -93,7 +93,7 @@ impl BackupSource {
     /// The source of a cluster backup.
     pub fn of_node(node: &Arc<Node>, disk: SharedDisk, new_id: u64, unix_s: fn() -> u64) -> Self {
         let (host, placement, node) = (Arc::clone(node.host()), Arc::clone(node.placement()), Arc::clone(node));
-        let (store, hosts) = (host.openings.store(), Box::new(move || Vec::from_iter(node.hosts())));
+        let (store, hosts) = (host.incarnations.store(), Box::new(move || Vec::from_iter(node.hosts())));
         Self { host, store, placement, hosts, unrestored: Vec::new(), disk, new_id, unix_s }
     }
 

@@ -13,7 +13,6 @@ use longboat_engine::{HostedReplica, HostedState};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, stable_hash};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The time for one page of a listing.
@@ -72,7 +71,7 @@ impl Survey {
         local_replicas(source).iter().filter(exists).for_each(|replica| survey.add(host.config.host, replica));
         // A replica that has just started may not have recovered its snapshot yet.
         for (group, location) in &mut survey.groups {
-            let snapshot = host.group(*group).map_or(0, |replica| replica.published.snapshot.load(Ordering::Relaxed));
+            let snapshot = host.group(*group).map_or(0, |replica| replica.published.snapshot().0);
             location.applied = location.applied.max(Index(snapshot));
         }
         let mut answered = BTreeSet::from([host.config.host]);

@@ -63,7 +63,7 @@ impl<'a> Waiter<'a> {
 }
 
 pub(super) fn check_running(host: &HostShared) -> Result<(), BackupError> {
-    if host.health.is_closing() || host.health.has_failed() { Err(BackupError::HostStopped) } else { Ok(()) }
+    if host.lifecycle.is_closing() || host.lifecycle.has_failed() { Err(BackupError::HostStopped) } else { Ok(()) }
 }
 
 /// The time on the host's clock after `timeout`.

@@ -91,7 +91,7 @@ impl CatalogLock {
 impl Drop for CatalogLock {
     fn drop(&mut self) {
         let (catalog, unlock) = (self.catalog.clone(), self.unlock());
-        if !catalog.node.host().health.is_closing() {
+        if !catalog.node.host().lifecycle.is_closing() {
             self.catalog.node.spawn(async move { catalog.finish(unlock).await });
         }
     }

@@ -104,7 +104,7 @@ impl Node {
         stable_hash([
             host.config.seed,
             host.config.host.0,
-            host.openings.store().0 as u64,
+            host.incarnations.store().0 as u64,
             host.config.incarnation,
             count,
         ])

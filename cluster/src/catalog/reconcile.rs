@@ -247,7 +247,7 @@ fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
 impl Reconciler {
     async fn round(&mut self, catalog: &Catalog) -> Result<()> {
         let (node, summary) = (&catalog.node, catalog.summary(REQUEST_TIMEOUT).await?);
-        let (id, store, zone) = (node.rpc().id(), node.host().openings.store(), &node.local().zone);
+        let (id, store, zone) = (node.rpc().id(), node.host().incarnations.store(), &node.local().zone);
         if summary.hosts.get(&id).is_none_or(|known| (known.store, &known.zone) != (store, zone)) {
             catalog.propose::<()>(&Command::Register(id, store, zone.clone()), REQUEST_TIMEOUT).await?;
         }

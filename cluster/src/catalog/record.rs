@@ -195,7 +195,7 @@ pub(super) fn serve(node: &Arc<Node>) {
         accept(&node, offered).await?;
         Ok(Description {
             stored: node.local().records.stored(),
-            store: node.host().openings.store(),
+            store: node.host().incarnations.store(),
             zone: node.local().zone.clone(),
             refuses_new_replicas: node.host().factories.refuses_new_replicas(),
             known: node.hosts(),

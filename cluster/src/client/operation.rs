@@ -91,7 +91,7 @@ impl Operation {
         self.request.check_size()?;
         let mut has_searched = false;
         loop {
-            if self.path.host().health.is_closing() {
+            if self.path.host().lifecycle.is_closing() {
                 return Err(Failure::closed());
             }
             let now = self.path.now();

@@ -19,7 +19,6 @@ use parking_lot::RwLock;
 use smallvec::SmallVec;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long a command without a session waits for a replica to become ready before it is refused.
@@ -150,18 +149,14 @@ async fn run(replica: Arc<GroupShared>, machine: MachineType, request: Request, 
 
 /// Whether the replica leads, or follows a leader and has caught up since it started.
 pub(super) fn is_ready(replica: &GroupShared) -> bool {
-    let published = &replica.published;
-    let has_caught_up = || {
-        let (target, applied) = (&published.catch_up_to, published.applied.load(Ordering::Relaxed));
-        (1..=applied).contains(&target.load(Ordering::Relaxed)) && !published.needs_snapshot.load(Ordering::Relaxed)
-    };
+    let has_caught_up = || replica.published.has_caught_up() && !replica.published.needs_snapshot();
     !replica.witness && replica.leader().is_some_and(|(_, leader)| leader == replica.replica || has_caught_up())
 }
 
 /// Only a ready replica names its leader, so that a search prefers it.
 fn leader_host(replica: &GroupShared) -> Option<HostId> {
     let (_, leader) = replica.leader().filter(|_| is_ready(replica))?;
-    if leader == replica.replica { Some(replica.host.config.host) } else { replica.membership.lock().host_of(leader) }
+    if leader == replica.replica { Some(replica.host.config.host) } else { replica.membership().host_of(leader) }
 }
 
 async fn execute<S: RemoteMachine>(

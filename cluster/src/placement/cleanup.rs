@@ -254,7 +254,7 @@ impl Placement {
     fn take_due(&self) -> Option<Vec<GroupId>> {
         let (now, mut unsettled) = (self.host.clock.now(), self.unsettled.lock());
         unsettled.groups.retain(|group, _| {
-            self.host.group(*group).is_some_and(|s| s.leader().is_none() || !s.membership.lock().contains(s.replica))
+            self.host.group(*group).is_some_and(|s| s.leader().is_none() || !s.membership().contains(s.replica))
         });
         unsettled.is_watching = !unsettled.groups.is_empty();
         let due = unsettled.groups.iter_mut().filter(|(_, (at, _))| *at <= now).take(SEARCHES_PER_INTERVAL);

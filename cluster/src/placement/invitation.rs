@@ -125,7 +125,7 @@ impl Placement {
         {
             return op.ask(from, &Ask::Delete { group, deleted, exact: true }).await;
         }
-        let here = Member { host: self.id(), store: self.host.openings.store() };
+        let here = Member { host: self.id(), store: self.host.incarnations.store() };
         let tombstones = self.host.registry.stored(group).map(|state| state.bootstrap.gone).unwrap_or_default();
         let newest = sender.membership.hosts.iter().rev().find(|(_, member)| member.host == here.host);
         if newest.is_some_and(|(id, _)| tombstones.contains(id)) {

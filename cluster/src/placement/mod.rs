@@ -153,7 +153,7 @@ impl Placement {
     }
 
     fn is_serving(&self) -> bool {
-        !self.host.health.is_closing() && !self.host.health.has_failed()
+        !self.host.lifecycle.is_closing() && !self.host.lifecycle.has_failed()
     }
 
     fn failed(&self, reason: impl ToString) -> PlacementError {

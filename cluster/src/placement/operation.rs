@@ -188,7 +188,7 @@ impl Operation {
     /// Asks the host of the last known leader, and then all hosts. Returns as soon as one leads.
     pub(super) async fn search(&mut self, group: GroupId) -> Search {
         let request = Ask::Lead { group };
-        let local = || self.placement.host.group(group).and_then(|s| s.membership.lock().host_of(s.leader()?.1));
+        let local = || self.placement.host.group(group).and_then(|s| s.membership().host_of(s.leader()?.1));
         let known = self.leader.or_else(local);
         if let Some(host) = known
             && let Ok(Role::Leader(view)) = self.ask(host, &request).await

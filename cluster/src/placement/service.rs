@@ -55,7 +55,7 @@ impl Placement {
 
     pub(super) fn inspect(&self, group: GroupId, machine: Option<String>) -> Inspection {
         Inspection {
-            store: self.host.openings.store(),
+            store: self.host.incarnations.store(),
             replica: self.host.hosted_replica(group),
             tombstones: self.host.registry.stored(group).map(|state| state.bootstrap.gone).unwrap_or_default(),
             deleted: self.host.factories.deleted(group),

@@ -251,7 +251,7 @@ impl Surveyor {
 
     /// Handles a failed call. Unless it may be repeated, its host is down.
     fn may_retry(&mut self, to: HostId, is_transient: bool, until: Duration) -> Result<bool, RebalanceError> {
-        if self.host.health.is_closing() || self.host.health.has_failed() {
+        if self.host.lifecycle.is_closing() || self.host.lifecycle.has_failed() {
             return Err(RebalanceError::Closed);
         }
         if is_transient && !self.down.contains(&to) && now(&self.host) < until {

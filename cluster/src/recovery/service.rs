@@ -156,7 +156,7 @@ async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Che
             return Err(ClusterError::LostHostAnswers(lost));
         }
     }
-    if let Some(reason) = host.health.failure() {
+    if let Some(reason) = host.lifecycle.failure() {
         return Err(ClusterError::Failed { host: node.rpc().id(), reason });
     }
     if host.finalized_level() < 2 {

@@ -87,7 +87,7 @@ async fn attempt_split(
         let reason = format!("group {} has split {CHILDREN_MAX} times, which is the limit", parent.group);
         return Err(refused(SplitError::Invalid(reason)));
     }
-    let members = Arc::clone(&parent.membership.lock());
+    let members = parent.membership();
     child_members(parent, &members)?;
     check_hosts(parent, request, &members, deadline, reserved).await?;
     let SplitRequest { child, machine_type, argument, .. } = request;
@@ -115,7 +115,7 @@ fn child_members(parent: &GroupShared, current: &Membership) -> Result<Membershi
     let mut members = Membership { removed: BTreeSet::new(), ..current.clone() };
     for member in members.hosts.values_mut().filter(|m| m.store.is_zero() || m.store == STORE_NOT_KNOWN) {
         member.store = match host.stores.standing(member.host) {
-            _ if member.host == host.config.host => host.openings.store(),
+            _ if member.host == host.config.host => host.incarnations.store(),
             Some(known) if !known.store.is_zero() => known.store,
             _ => STORE_NOT_KNOWN,
         };

@@ -70,7 +70,7 @@ fn check_child(
 
 /// The local replica of `parent`, if it can split its group.
 pub(super) fn splittable(host: &HostShared, parent: GroupId) -> Option<Arc<GroupShared>> {
-    let is_member = |shared: &GroupShared| shared.membership.lock().contains(shared.replica);
+    let is_member = |shared: &GroupShared| shared.membership().contains(shared.replica);
     host.group(parent).filter(|shared| !shared.witness && !shared.is_stopping() && is_member(shared))
 }
 

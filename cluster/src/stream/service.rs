@@ -6,13 +6,12 @@
 use longboat_engine::calls::Service;
 use longboat_engine::group::GroupShared;
 use longboat_engine::state::HostShared;
-use longboat_raft::{ControlKind, GroupId, Index, Time};
+use longboat_raft::{ControlKind, GroupId, Time};
 use longboat_rsm::RequestError;
 use longboat_rsm::cursor::wire::{self, Read, Request, Response};
 use longboat_rsm::cursor::{CursorInfo, Page, Refusal, StreamPosition, Update, Updated};
 use longboat_rsm::lineage::Remains;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// The feature level of cursor generations.
 const GENERATIONS_LEVEL: u32 = 2;
@@ -53,7 +52,7 @@ async fn respond(shared: &GroupShared, request: Request, deadline: Time) -> Resu
         return Err(RequestError::StateLost);
     }
     // A joining replica does not know its epoch yet.
-    if shared.membership.lock().hosts.is_empty() || shared.published.origin_disputed.load(Ordering::Acquire) {
+    if shared.membership().hosts.is_empty() || shared.published.is_origin_disputed() {
         return Err(RequestError::NoLeader);
     }
     let outcome = match request {
@@ -103,7 +102,7 @@ async fn read(
     let until = shared.deadline_after(wait).min(deadline);
     shared.enqueue_read_index(deadline)?.await?;
     loop {
-        let applied = Index(shared.published.applied.load(Ordering::Acquire));
+        let applied = shared.published.applied();
         let idle = match page() {
             Ok(_) if after > Some(StreamPosition::new(shared.epoch(), applied)) => return Ok(Err(Refusal::Ahead)),
             Ok(page) if !has_advanced(&page) && !wait.is_zero() => page,

@@ -155,9 +155,9 @@ async fn describe(node: &Node, Describe { after, budget }: Describe) -> Report {
     let (summaries, unexamined) = host.summarize(budget).await;
     let summaries = &summaries[summaries.partition_point(|summary| Some(summary.group) <= after)..];
     let facts = Facts {
-        store: host.openings.store(),
+        store: host.incarnations.store(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        has_failed: host.health.has_failed(),
+        has_failed: host.lifecycle.has_failed(),
         is_draining: host.leadership.is_draining(),
         is_leaving: host.factories.refuses_new_replicas(),
         disk_free_bytes: host.budgets.disk_free_bytes(),

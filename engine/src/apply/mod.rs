@@ -83,13 +83,13 @@ impl ApplyWorker {
 
     /// Replaces worker `index`, which is in the `stalled` call. Returns `None` if the call has returned.
     pub fn replacing(&self, index: usize, stalled: &Stalled) -> Option<Self> {
-        let runner = self.host.apply[index].queue.replace(stalled.call)?;
+        let runner = self.host.mailboxes.apply(index).queue.replace(stalled.call)?;
         Some(Self { index, runner, ..self.another() })
     }
 
     /// Replaces worker `index`, which shares a thread with a worker that was just replaced.
     pub fn beside(&self, index: usize) -> Self {
-        Self { index, runner: self.host.apply[index].queue.take_over(), ..self.another() }
+        Self { index, runner: self.host.mailboxes.apply(index).queue.take_over(), ..self.another() }
     }
 
     pub(crate) fn another(&self) -> Self {
@@ -97,7 +97,7 @@ impl ApplyWorker {
     }
 
     fn queue(&self) -> &ApplyQueue {
-        &self.host.apply[self.index].queue
+        &self.host.mailboxes.apply(self.index).queue
     }
 
     /// Runs one group's items. A panic affects only that group.
@@ -180,7 +180,7 @@ impl ApplyWorker {
                     let index = meta.pos.index;
                     shared.published.applied.store(index.0, Ordering::Release);
                     let command = Command::Recovered(Arc::clone(shared), index, Recovery::Done { used: index });
-                    self.host.workers[shared.worker()].command(command);
+                    shared.command(command);
                     false
                 }
                 ApplyItem::Recover(meta) => {
@@ -288,7 +288,7 @@ impl ApplyWorker {
             // Only the position is recorded, so that the log can be compacted.
             let saved = SavedSnapshot { meta: task.meta.clone(), bytes: 0 };
             let outcome = Box::new(task.ended(Ok(saved)));
-            self.host.workers[shared.worker()].command(Command::SnapshotSaved(Arc::clone(shared), outcome));
+            shared.command(Command::SnapshotSaved(Arc::clone(shared), outcome));
             return false;
         }
         if self.queue().is_saving(shared) {
@@ -440,7 +440,7 @@ impl ApplyWorker {
 impl Worker for ApplyWorker {
     fn run_round(&mut self, _now: Time) -> Work {
         let mut round = Round::begin(self.host.clock.now());
-        let inbox = &self.host.apply[self.index];
+        let inbox = self.host.mailboxes.apply(self.index);
         let Some(any) = inbox.refill(self.runner) else {
             self.replaced = true;
             return Work::idle();

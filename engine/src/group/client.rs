@@ -63,10 +63,10 @@ impl GroupShared {
             return Err(error);
         }
         let host = &self.host;
-        if let Some(reason) = host.health.failure() {
+        if let Some(reason) = host.lifecycle.failure() {
             return Err(RequestError::HostFailed(reason));
         }
-        if host.health.is_closing() { Err(RequestError::Stopped) } else { Ok(()) }
+        if host.lifecycle.is_closing() { Err(RequestError::Stopped) } else { Ok(()) }
     }
 
     /// The deadline for a new request, rounded up to a millisecond so that concurrent requests share it.

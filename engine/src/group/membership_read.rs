@@ -56,7 +56,7 @@ impl AnyReads for MembershipReads {
     }
 
     fn answer_applied(&mut self, _applied: Index) -> bool {
-        let membership = self.shared.upgrade().map(|shared| Arc::clone(&shared.membership.lock()));
+        let membership = self.shared.upgrade().map(|shared| shared.membership());
         self.completion.complete(0, (0..self.count).map(|_| membership.clone().ok_or(RequestError::Stopped)));
         true
     }

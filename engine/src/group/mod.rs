@@ -13,9 +13,11 @@ pub mod log;
 pub mod machine;
 pub(crate) mod machine_close;
 mod membership_read;
+mod published;
 pub mod queue;
 mod sessions;
 pub mod snapshot;
+pub(crate) mod status;
 mod triggers;
 pub mod verify;
 
@@ -23,8 +25,10 @@ use crate::events::{HostEvent, ReplicaEvent};
 use crate::group::backlog::Backlog;
 use crate::group::machine::MachineHandle;
 use crate::group::machine_close::MachineUsers;
+use crate::group::published::Published;
 use crate::group::queue::Inbox;
 use crate::group::triggers::Triggers;
+use crate::mailbox::{Command, MachineJob};
 use crate::state::HostShared;
 use crate::util::{ClientQueue, ReadyFlags, SlotRef};
 use longboat_raft::prefetch::prefetch;
@@ -56,50 +60,6 @@ pub mod reason {
     pub const APPLIED: u32 = 128;
 }
 
-/// A replica's status, which clients read without involving its worker.
-#[derive(Debug, Default)]
-pub struct Published {
-    /// The current term.
-    pub term: AtomicU64,
-    /// The leader's replica id; 0 when unknown.
-    pub leader: AtomicU64,
-    /// The commit index.
-    pub commit: AtomicU64,
-    /// The index just before the first kept entry.
-    pub start: AtomicU64,
-    /// The last index.
-    pub last: AtomicU64,
-    /// The applied index.
-    pub applied: AtomicU64,
-    /// The first commit index that the replica learned after it started; 0 until then.
-    pub catch_up_to: AtomicU64,
-    /// The index of the newest snapshot.
-    pub snapshot: AtomicU64,
-    /// Dequeued but unresolved requests, as of the last ready handling.
-    pub under_way: AtomicU64,
-    /// The replica cannot continue without a leader's snapshot.
-    pub needs_snapshot: AtomicBool,
-    /// A member has another origin, and no leader has confirmed this replica's yet.
-    pub origin_disputed: AtomicBool,
-    /// The read chunks dequeued by the step worker, as of the last ready handling.
-    pub reads_taken: AtomicU64,
-    /// The read chunks answered by the apply worker.
-    pub reads_done: AtomicU64,
-    /// Snapshot and compaction counters.
-    pub counters: SnapshotCounters,
-}
-
-/// A replica's snapshot counters since it started.
-#[derive(Debug, Default)]
-pub struct SnapshotCounters {
-    /// Snapshots saved.
-    pub saved: AtomicU64,
-    /// Snapshots installed from a leader.
-    pub installed: AtomicU64,
-    /// Entries compacted from the log.
-    pub truncated: AtomicU64,
-}
-
 /// The part of a replica that is shared between threads.
 pub struct GroupShared {
     /// The group.
@@ -110,7 +70,7 @@ pub struct GroupShared {
     apply_worker: u32,
     flags: ReadyFlags,
     /// The client queue, closed when the replica stops accepting requests.
-    pub inbox: ClientQueue<Inbox, RequestError>,
+    pub(crate) inbox: ClientQueue<Inbox, RequestError>,
     /// Admission control under overload.
     pub(crate) backlog: Backlog,
     /// The number of queued admin requests.
@@ -120,7 +80,7 @@ pub struct GroupShared {
     /// The published status.
     pub published: Published,
     /// The effective membership.
-    pub membership: Mutex<Arc<Membership>>,
+    membership: Mutex<Arc<Membership>>,
     /// It is a witness: nothing is applied, saved or recovered.
     pub witness: bool,
     /// The state machine.
@@ -218,7 +178,7 @@ impl GroupShared {
 
     /// The step worker that the group is assigned to.
     pub fn worker_for(host: &HostShared, group: GroupId) -> usize {
-        Self::worker_among(host.workers.len(), group)
+        Self::worker_among(host.mailboxes.all_step().len(), group)
     }
 
     /// The same, on a host with this many step workers.
@@ -235,8 +195,8 @@ impl GroupShared {
             group: parts.group,
             replica: parts.replica,
             history: AtomicU64::new(parts.history.0),
-            apply_worker: (spread % host.apply.len()) as u32,
-            flags: ReadyFlags::new(spread % host.workers.len()),
+            apply_worker: (spread % host.mailboxes.all_apply().len()) as u32,
+            flags: ReadyFlags::new(spread % host.mailboxes.all_step().len()),
             inbox: ClientQueue::default(),
             backlog: Backlog::default(),
             admin_waiting: AtomicU32::new(0),
@@ -263,13 +223,43 @@ impl GroupShared {
 
     fn enlist(&self, place: Option<(usize, SlotRef)>) {
         if let Some((worker, at)) = place {
-            self.host.workers[worker].ready(at);
+            self.host.mailboxes.step(worker).ready(at);
         }
     }
 
     /// The index of its step worker.
     pub fn worker(&self) -> usize {
         self.flags.worker()
+    }
+
+    /// Sends a command to its step worker.
+    pub(crate) fn command(&self, command: Command) {
+        self.host.command(self.worker(), command);
+    }
+
+    /// Tells its apply worker that a job is done with the state machine.
+    pub(crate) fn job_done(self: &Arc<Self>, job: MachineJob) {
+        self.host.mailboxes.apply(self.apply_worker()).job_done(Arc::clone(self), job);
+    }
+
+    /// The effective membership.
+    pub fn membership(&self) -> Arc<Membership> {
+        Arc::clone(&self.membership.lock())
+    }
+
+    /// Publishes a new membership, and returns the previous one.
+    pub(crate) fn replace_membership(&self, membership: Arc<Membership>) -> Arc<Membership> {
+        std::mem::replace(&mut self.membership.lock(), membership)
+    }
+
+    /// Inspects the client queue, unless it is unallocated.
+    pub fn queued<T>(&self, inspect: impl FnOnce(&Inbox) -> T) -> Option<T> {
+        self.inbox.lock().as_deref().map(inspect)
+    }
+
+    /// Whether the client queue has a request.
+    pub fn has_queued(&self) -> bool {
+        self.queued(Inbox::is_empty) == Some(false)
     }
 
     /// Prefetches the contents of the client queue.
@@ -378,10 +368,9 @@ impl GroupShared {
     /// Whether no request is queued or in flight. If one seems to be in flight, has the step worker count again: the
     /// apply worker completes requests without waking it.
     pub fn poll_drained(&self) -> bool {
-        let queued = self.inbox.lock().as_deref().is_some_and(|inbox| !inbox.is_empty());
-        let queued = queued || self.admin_waiting.load(Ordering::SeqCst) > 0;
+        let queued = self.has_queued() || self.admin_waiting.load(Ordering::SeqCst) > 0;
         // Read last: workers count a request as in flight before they dequeue it.
-        let in_flight = self.published.under_way.load(Ordering::SeqCst) > 0;
+        let in_flight = self.published.has_requests();
         if in_flight {
             self.ready(reason::APPLIED);
         }
@@ -403,13 +392,7 @@ impl GroupShared {
 
     /// The leader's term and replica, if one is known.
     pub fn leader(&self) -> Option<(Term, ReplicaId)> {
-        loop {
-            let term = self.published.term.load(Ordering::Acquire);
-            let leader = ReplicaId(self.published.leader.load(Ordering::Acquire));
-            if self.published.term.load(Ordering::Acquire) == term {
-                return (!leader.is_zero()).then_some((Term(term), leader));
-            }
-        }
+        self.published.leader()
     }
 }
 

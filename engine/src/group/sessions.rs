@@ -20,7 +20,7 @@ impl GroupShared {
     /// # Errors
     /// [`RequestError::NoLeader`] if the replica is joining and does not know the epoch yet.
     pub fn registration(&self) -> Result<SessionCall, RequestError> {
-        if self.membership.lock().hosts.is_empty() {
+        if self.membership().hosts.is_empty() {
             return Err(RequestError::NoLeader);
         }
         let history = self.epoch().0.saturating_sub(FIRST_EPOCH.0);

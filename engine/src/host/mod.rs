@@ -20,22 +20,21 @@ use crate::host::poller::Poller;
 use crate::host::start::Starter;
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::LogWriter;
-use crate::mailbox::apply::ApplyInbox;
-use crate::mailbox::step::WorkerInbox;
+use crate::mailbox::workers::Mailboxes;
 use crate::snapshot::SnapshotIo;
 use crate::state::flow::budgets::Budgets;
-use crate::state::health::Health;
+use crate::state::lifecycle::Lifecycle;
 use crate::state::metrics::Metrics;
 use crate::state::peers::PeerTable;
 use crate::state::peers::fencing::PeerStores;
 use crate::state::peers::incarnations::Incarnations;
 use crate::state::peers::leadership::Leadership;
+use crate::state::problem_log::ProblemLog;
 use crate::state::registry::ReplicaRegistry;
 use crate::state::snapshots::stalls::SnapshotStalls;
 use crate::state::snapshots::transfers::Transfers;
 use crate::state::stalls::Stalls;
 use crate::state::{HostCounters, HostShared};
-use crate::status::problem_log::ProblemLog;
 use crate::step::StepWorker;
 use crate::util::{Interner, Notifier};
 use longboat_io::{Clock, Spawner};
@@ -55,7 +54,7 @@ pub struct HostParts<L: LogDb> {
     /// The peers' known store IDs.
     pub stores: PeerStores,
     /// The incarnations of this host's store.
-    pub openings: Incarnations,
+    pub incarnations: Incarnations,
     /// The snapshots' files.
     pub snapshots: SnapshotStore,
     /// Runs snapshot work.
@@ -125,11 +124,9 @@ pub struct Host<L: LogDb> {
 impl<L: LogDb> Host<L> {
     /// Assembles a host, and deletes orphaned snapshot files.
     pub fn new(parts: HostParts<L>, notifiers: &Notifiers) -> Self {
-        let HostParts { config, clock, log, stores, openings, snapshots, spawner, housekeeping, transport } = parts;
-        let config = EngineConfig { incarnation: openings.incarnation(), ..config };
-        let workers = notifiers.step.iter().map(|n| WorkerInbox::new(Arc::clone(n))).collect();
-        let apply = notifiers.apply.iter().map(|n| ApplyInbox::new(Arc::clone(n))).collect();
-        let identity = (config.host, openings.store(), config.incarnation);
+        let HostParts { config, clock, log, stores, incarnations, snapshots, spawner, housekeeping, transport } = parts;
+        let config = EngineConfig { incarnation: incarnations.incarnation(), ..config };
+        let identity = (config.host, incarnations.store(), config.incarnation);
         let shared = Arc::new(HostShared {
             calls: Calls::new(identity, Arc::clone(&clock), Arc::downgrade(&transport)),
             budgets: Budgets::new(&config),
@@ -137,15 +134,14 @@ impl<L: LogDb> Host<L> {
             factories: Default::default(),
             hooks: Default::default(),
             machine_closes: Default::default(),
-            health: Health::default(),
+            lifecycle: Lifecycle::default(),
             leadership: Leadership::new(notifiers.step.len()),
             stores,
-            openings,
+            incarnations,
             config,
             clock,
             transport: Arc::downgrade(&transport),
-            workers,
-            apply,
+            mailboxes: Mailboxes::new(&notifiers.step, &notifiers.apply),
             interner: Interner::default(),
             counters: HostCounters::default(),
             metrics: Metrics::new(notifiers.step.len(), notifiers.apply.len()),

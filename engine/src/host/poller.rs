@@ -36,7 +36,7 @@ struct Sink {
 impl Poller {
     /// The poller of a host.
     pub fn new(host: Arc<HostShared>, transport: Arc<dyn Transport>, snapshots: Arc<SnapshotIo>) -> Self {
-        let touched = vec![false; host.workers.len()];
+        let touched = vec![false; host.mailboxes.all_step().len()];
         let detector = FailureDetector::new(Arc::clone(&host), Arc::clone(&transport));
         let now = host.clock.now();
         Self {
@@ -51,7 +51,7 @@ impl Poller {
 
 impl Sink {
     fn give(&mut self, worker: usize, frame: InFrame) {
-        if self.host.workers[worker].frame(frame) {
+        if self.host.mailboxes.step(worker).frame(frame) {
             self.touched[worker] = true;
         } else {
             self.host.counters.dropped_full.fetch_add(1, Ordering::Relaxed);
@@ -151,7 +151,7 @@ impl Worker for Poller {
         let frames = self.transport.poll(&mut self.sink);
         for (worker, touched) in self.sink.touched.iter_mut().enumerate() {
             if std::mem::take(touched) {
-                self.sink.host.workers[worker].notifier.notify();
+                self.sink.host.mailboxes.step(worker).notifier.notify();
             }
         }
         // After delivery, so that a peer whose frames just arrived is not suspected.

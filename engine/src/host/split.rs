@@ -129,7 +129,7 @@ impl Seeder {
 
     fn fail(&self, reason: &str) {
         let (child, index) = (self.split.child(), self.split.index());
-        if self.starter.host.health.is_closing() {
+        if self.starter.host.lifecycle.is_closing() {
             self.parent().close(RequestError::Stopped);
         } else if !self.parent().is_closed() {
             self.parent().machine_failed(format!("cannot split off group {child} at index {index}: {reason}"));
@@ -192,7 +192,7 @@ impl Seeder {
     fn names_this_store(&self) -> bool {
         let host = &self.starter.host;
         self.task.begin.members.hosts.get(&self.parent().replica).is_some_and(|member| {
-            member.host == host.config.host && [host.openings.store(), STORE_NOT_KNOWN].contains(&member.store)
+            member.host == host.config.host && [host.incarnations.store(), STORE_NOT_KNOWN].contains(&member.store)
         })
     }
 
@@ -221,7 +221,7 @@ impl Seeder {
                 }
                 (None, Some(shared)) => {
                     // Read first: a joining replica adopts its history before it gets members.
-                    let has_state = !shared.membership.lock().hosts.is_empty();
+                    let has_state = !shared.membership().hosts.is_empty();
                     Some(classify(shared.replica, has_state, shared.history(), true))
                 }
                 (None, None) => None,
@@ -376,7 +376,7 @@ impl Drop for Seeder {
             self.fail("its job was interrupted");
         }
         let parent = self.parent();
-        parent.host.apply[parent.apply_worker()].job_done(Arc::clone(parent), MachineJob::Alone);
+        parent.job_done(MachineJob::Alone);
     }
 }
 

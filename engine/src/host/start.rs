@@ -159,10 +159,10 @@ impl Starter {
     /// # Errors
     /// The error of the first replica that cannot start.
     pub fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
-        if self.host.health.is_closing() {
+        if self.host.lifecycle.is_closing() {
             return Err(StartError::Closed("the host is closing".to_owned()));
         }
-        if let Some(reason) = self.host.health.failure() {
+        if let Some(reason) = self.host.lifecycle.failure() {
             return Err(StartError::Closed(reason));
         }
         let alone = specs.len() == 1;
@@ -204,7 +204,7 @@ impl Starter {
             built.push(replica);
         }
         let started: Vec<_> = built.iter().map(|r| Arc::clone(&r.shared)).collect();
-        self.host.registry.start(&started, &continued, &self.host.health)?;
+        self.host.registry.start(&started, &continued, &self.host.lifecycle)?;
         // Allocated after all replicas: interleaved with thousands of them, these would fragment the heap.
         let first = |record: fn(&Replica) -> Option<Record>| {
             let records =
@@ -251,7 +251,7 @@ impl Starter {
                 claim.groups.push(group);
             }
         }
-        let stop = self.host.health.closing_signal();
+        let stop = self.host.lifecycle.closing_signal();
         let open = |mut spec: StartSpec| {
             let machine = std::mem::replace(&mut spec.machine, Box::new(WitnessMachine));
             (spec, Opened::open(machine, &stop))
@@ -442,7 +442,7 @@ impl Starter {
     /// [`RequestError::ReplicaNotKnown`] if it is quarantined and its ID is unknown.
     pub fn remove_data(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
         let (pending, reply) = Reply::new(NEVER);
-        if let Some(reply) = self.host.registry.request_removal(group, reply, &self.host.health)? {
+        if let Some(reply) = self.host.registry.request_removal(group, reply, &self.host.lifecycle)? {
             self.host.command(GroupShared::worker_for(&self.host, group), Command::RemoveData(group, reply));
         }
         Ok(pending)
@@ -458,7 +458,7 @@ impl Starter {
     /// Stops this incarnation of a replica, unless it has stopped already.
     pub fn stop_incarnation(&self, shared: Arc<GroupShared>) {
         shared.begin_stopping();
-        self.host.workers[shared.worker()].command(Command::Stop(shared));
+        self.host.mailboxes.step(shared.worker()).command(Command::Stop(shared));
     }
 }
 

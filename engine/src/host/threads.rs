@@ -207,7 +207,7 @@ impl Threads {
     /// The error for a state machine that blocks the close, if there is one.
     fn hung(&self) -> Option<CloseError> {
         let stalled = self.shared.stalls.list().into_iter().map(|s| (s.group, s.replica));
-        let called = self.shared.apply.iter().filter_map(|inbox| Some(inbox.call()?.of()));
+        let called = self.shared.mailboxes.all_apply().iter().filter_map(|inbox| Some(inbox.call()?.of()));
         if let Some((group, replica)) = stalled.chain(called).next() {
             return Some(CloseError::Machine { group, replica });
         }

@@ -129,14 +129,14 @@ impl WritePipeline {
         if std::mem::take(&mut self.wants_wake)
             && let Some(newest) = self.sealed.back()
         {
-            host.workers[self.worker].durable.want(newest.seq);
+            host.mailboxes.step(self.worker).durable.want(newest.seq);
         }
     }
 
     /// Whether a batch became durable before the log writer could see the wake request, so that another round is
     /// needed.
     pub(crate) fn missed_wake(&self, host: &HostShared) -> bool {
-        let reached = host.workers[self.worker].durable.wanted_and_reached();
+        let reached = host.mailboxes.step(self.worker).durable.wanted_and_reached();
         self.sealed.front().is_some_and(|batch| batch.seq <= reached)
     }
 
@@ -146,7 +146,7 @@ impl WritePipeline {
         let batch = self.sealed.pop_front()?;
         if host.budgets.release_unsynced(batch.bytes) {
             // Other workers may have paused proposals because of this batch.
-            host.wake_workers();
+            host.mailboxes.wake_step_workers();
         }
         Some(batch)
     }

@@ -96,7 +96,7 @@ impl<L: LogDb> LogWriter<L> {
         inbox: Arc<WriterInbox>,
         spawner: Arc<dyn Spawner>,
     ) -> Self {
-        let touched = vec![false; host.workers.len()];
+        let touched = vec![false; host.mailboxes.all_step().len()];
         Self {
             log,
             host,
@@ -184,7 +184,7 @@ impl<L: LogDb> LogWriter<L> {
         Self::send(&*self.transport, OutFrame::merge(held.collect()));
         for batch in self.waiting.drain(..durable) {
             if let Some(worker) = batch.worker {
-                let inbox = &self.host.workers[worker];
+                let inbox = self.host.mailboxes.step(worker);
                 let wanted = inbox.durable.reached(batch.worker_seq);
                 // Under pressure, other workers wait for this one to release its unsynced bytes.
                 let much = self.host.budgets.unsynced_bytes() > UNSYNCED_BYTES_MAX / 2;
@@ -195,7 +195,7 @@ impl<L: LogDb> LogWriter<L> {
         self.host.peers.writing_since.store(since, Ordering::Relaxed);
         for (worker, touched) in self.touched.iter_mut().enumerate() {
             if std::mem::take(touched) {
-                self.host.workers[worker].notifier.notify();
+                self.host.mailboxes.step(worker).notifier.notify();
             }
         }
     }
@@ -230,7 +230,7 @@ impl<L: LogDb> LogWriter<L> {
         let flooded = stats.pressure_percent >= FLOOD_PERCENT && stats.live_bytes > memory;
         if self.host.budgets.set_journal_pressure(overfull, flooded) {
             // Workers may resume proposals and appends.
-            self.host.wake_workers();
+            self.host.mailboxes.wake_step_workers();
         }
         if !self.stated && !in_flight && now.nanos_since(self.last_submit) >= IDLE_NANOS {
             self.log.idle()?;
@@ -256,7 +256,7 @@ impl<L: LogDb> LogWriter<L> {
     fn round(&mut self, now: Time) -> Result<Work, LogError> {
         let any = self.submit(now);
         let progress = self.log.poll()?;
-        self.host.openings.reached(progress.place);
+        self.host.incarnations.reached(progress.place);
         self.measure_sync(progress.durable_through);
         self.release(progress.durable_through);
         // First, so that no job starts on a full disk without knowing it.
@@ -269,7 +269,7 @@ impl<L: LogDb> LogWriter<L> {
             self.log.shrink();
             self.host.registry.shrink();
             // A host without peers has no heartbeats to wake them.
-            self.host.wake_workers();
+            self.host.mailboxes.wake_step_workers();
             self.inbox.shrink();
             self.taken.shrink_to_fit();
             self.waiting.shrink_to_fit();

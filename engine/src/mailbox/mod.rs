@@ -4,6 +4,7 @@ pub mod apply;
 pub(crate) mod apply_queue;
 pub mod deletion;
 pub mod step;
+pub mod workers;
 
 use crate::group::GroupShared;
 use crate::group::admin::{AdminRequest, Reply};

@@ -66,7 +66,7 @@ impl Outbound {
 
     /// Wakes the groups whose turn in a watched queue has come, on any worker.
     pub(crate) fn wake_queued(&mut self, now: Time, host: &HostShared) {
-        self.watched.retain(|peer| peer.appends.lock().wake(now, |worker, at| host.workers[worker].ready(at)));
+        self.watched.retain(|peer| peer.appends.lock().wake(now, |worker, at| host.mailboxes.step(worker).ready(at)));
         self.poll_at = (!self.watched.is_empty()).then(|| now.plus_nanos(QUEUE_POLL_NANOS));
     }
 

@@ -16,7 +16,7 @@ const RETRY_NANOS: u64 = 10_000_000_000;
 /// thread, so that the store of every connected peer is known.
 pub(crate) fn finalize_new_cluster(host: &HostShared, transport: &dyn Transport, now: Time) -> Option<Time> {
     let levels = transport.finalized_level() + 1..=host.oldest_store_level();
-    if host.health.has_failed() || levels.is_empty() {
+    if host.lifecycle.has_failed() || levels.is_empty() {
         return None;
     }
     let members = host.peers.sharing();

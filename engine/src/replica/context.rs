@@ -57,7 +57,7 @@ pub(crate) enum Deferred {
 
 impl StepContext {
     pub(crate) fn new(worker: usize, writer: Arc<WriterInbox>, io: Arc<SnapshotIo>) -> Self {
-        let apply = io.host.apply.iter().map(|_| Vec::new()).collect();
+        let apply = io.host.mailboxes.all_apply().iter().map(|_| Vec::new()).collect();
         let outbound = Outbound::new(Arc::clone(&io.transport), ReadChecks::new(io.host.config.incarnation, worker));
         let pipeline = WritePipeline::new(worker, writer);
         Self { outbound, io, pipeline, apply, deferred: Vec::new(), spares: Spares::default() }
@@ -72,7 +72,9 @@ impl StepContext {
 
     /// Hands each apply worker its tasks.
     pub(crate) fn flush_apply(&mut self) {
-        for (tasks, inbox) in self.apply.iter_mut().zip(&self.io.host.apply).filter(|(tasks, _)| !tasks.is_empty()) {
+        for (tasks, inbox) in
+            self.apply.iter_mut().zip(self.io.host.mailboxes.all_apply()).filter(|(tasks, _)| !tasks.is_empty())
+        {
             inbox.push(tasks);
         }
     }
@@ -90,7 +92,7 @@ impl StepContext {
         self.outbound.shrink();
         self.pipeline.shrink();
         self.deferred.shrink_to_fit();
-        for (tasks, inbox) in self.apply.iter_mut().zip(&self.io.host.apply) {
+        for (tasks, inbox) in self.apply.iter_mut().zip(self.io.host.mailboxes.all_apply()) {
             tasks.shrink_to_fit();
             inbox.shrink();
         }

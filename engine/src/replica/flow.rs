@@ -2,7 +2,6 @@
 
 use crate::replica::Replica;
 use longboat_raft::Time;
-use std::sync::atomic::Ordering;
 
 /// Tracks which of its worker's queues a replica is in, so that it is in each at most once.
 #[derive(Default)]
@@ -111,8 +110,7 @@ impl Replica {
         {
             self.flow.knows_catch_up = true;
             // A read index may have set it already.
-            let _ =
-                self.shared.published.catch_up_to.compare_exchange(0, commit.0, Ordering::AcqRel, Ordering::Acquire);
+            self.shared.published.learn_commit(commit);
         }
     }
 

@@ -46,7 +46,7 @@ use crate::util::{NEVER, SlotRef};
 use longboat_logdb::Bootstrap;
 use longboat_raft::lazy_box::LazyBox;
 use longboat_raft::prefetch::prefetch;
-use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Membership, Origin, ReplicaId, Time};
+use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Membership, Origin, Time};
 use longboat_rsm::RequestError;
 use smallvec::smallvec;
 use std::sync::Arc;
@@ -261,12 +261,7 @@ impl Replica {
     /// Publishes the replica's status to clients.
     pub fn publish(&self) {
         let (p, core) = (&self.shared.published, &self.core);
-        if p.term.load(Ordering::Relaxed) != core.term().0 {
-            // A reader that sees the same term before and after reading the leader has that term's leader.
-            p.leader.store(0, Ordering::Release);
-            p.term.store(core.term().0, Ordering::Release);
-        }
-        update(&p.leader, core.leader().unwrap_or(ReplicaId::ZERO).0);
+        p.set_leader(core.term(), core.leader());
         update(&p.commit, core.commit().0);
         update(&p.start, core.start().index.0);
         update(&p.last, core.last().index.0);

@@ -142,7 +142,7 @@ impl Replica {
                     let after = self.shared.host.interner.membership(Arc::clone(self.core.shared_membership()));
                     let config = Arc::clone(self.core.shared_config());
                     self.core.share(&after, &config);
-                    let before = std::mem::replace(&mut *self.shared.membership.lock(), Arc::clone(&after));
+                    let before = self.shared.replace_membership(Arc::clone(&after));
                     self.shared.host.stores.bind(self.config.group, self.history.epoch(), &after);
                     let host = &self.shared.host;
                     host.peers.members_changed(host.config.host, &before, &after);

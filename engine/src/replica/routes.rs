@@ -49,7 +49,7 @@ impl Replica {
         }
         // New members must be checked for fencing.
         self.fences = 0;
-        let before = Arc::clone(&self.shared.membership.lock());
+        let before = self.shared.membership();
         let now = Arc::clone(self.core.shared_membership());
         for (&id, member) in before.hosts.iter().filter(|(id, _)| !now.hosts.contains_key(id)) {
             Self::set_route(&mut self.cold.routes, id, member.host);

@@ -217,7 +217,7 @@ impl SnapshotIo {
         let body = Body::Snapshot(Box::new(meta));
         let message = Box::new(Message { from: key.from, to: key.to, term, body });
         let worker = shared.worker();
-        self.host.workers[worker].command(Command::Deliver { shared, history: key.history, from, message });
+        self.host.mailboxes.step(worker).command(Command::Deliver { shared, history: key.history, from, message });
     }
 
     /// Admits a stream of `total` bytes, or of unknown size if that is 0, if it fits beside the `promised` bytes.
@@ -257,7 +257,7 @@ impl SnapshotIo {
         chunk: &Chunk,
     ) -> Result<(), Reply> {
         // Raft would reject it, but only after it had used a receive slot and disk space.
-        let lives_on = shared.membership.lock().host_of(key.from);
+        let lives_on = shared.membership().host_of(key.from);
         if lives_on.is_some_and(|host| host != from) {
             self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
             return Err(ChunkOutcome::Refused.into());
@@ -483,7 +483,7 @@ impl ReceiveJob {
 
 impl Job for ReceiveJob {
     fn step(&mut self, _budget: usize) -> JobState {
-        let gone = self.shared.is_closed() || self.io.host.health.is_closing();
+        let gone = self.shared.is_closed() || self.io.host.lifecycle.is_closing();
         // No chunk has arrived, as opposed to chunks waiting for a busy pool.
         let late = !self.finishing && self.io.host.clock.now().nanos_since(self.moved) > STALL_NANOS;
         let stalled = late && self.stream.chunks.lock().chunks.is_empty();

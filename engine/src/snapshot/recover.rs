@@ -47,7 +47,7 @@ impl SnapshotIo {
                 }
                 Err(error) => shared.machine_failed(format!("recovery at index {index} failed: {error}")),
             }
-            io.host.apply[shared.apply_worker()].job_done(shared, MachineJob::Alone);
+            shared.job_done(MachineJob::Alone);
         };
         let job = RecoverJob::new(RecoverTask {
             machine: Arc::clone(shared.machine.shared()),
@@ -68,8 +68,8 @@ impl SnapshotIo {
         tracing::warn!(group = %shared.group, replica = %shared.replica, %index, %used, "recovered from an older snapshot; replaying the log");
         let reader = RetryingReader::new(Arc::clone(&self.reader), Arc::clone(&self.host.clock));
         let next = used.next();
-        let (io, progress) = (Arc::clone(self), Arc::default());
-        let job = CatchUpJob { io, shared: Arc::clone(&shared), reader, used, next, index, progress };
+        let progress = Arc::default();
+        let job = CatchUpJob { shared: Arc::clone(&shared), reader, used, next, index, progress };
         self.spawn_watched(&shared, HeldPermit::Nothing, job);
     }
 }
@@ -89,12 +89,11 @@ fn recovered(shared: &Arc<GroupShared>, index: Index, how: Recovery) {
     if let Recovery::Done { used } = how {
         shared.emit(|| ReplicaEvent::SnapshotRecovered { index: used });
     }
-    shared.host.workers[shared.worker()].command(Command::Recovered(Arc::clone(shared), index, how));
+    shared.command(Command::Recovered(Arc::clone(shared), index, how));
 }
 
 /// Replays the log between two snapshots.
 struct CatchUpJob {
-    io: Arc<SnapshotIo>,
     shared: Arc<GroupShared>,
     reader: RetryingReader,
     used: Index,
@@ -141,7 +140,7 @@ impl CatchUpJob {
     }
 
     fn done(&self) -> JobState {
-        self.io.host.apply[self.shared.apply_worker()].job_done(Arc::clone(&self.shared), MachineJob::Alone);
+        self.shared.job_done(MachineJob::Alone);
         JobState::Done
     }
 }

@@ -38,8 +38,11 @@ impl SnapshotIo {
                 group_shared.machine_failed(format!("sync at index {index} failed: {error}"));
             }
             let outcome = task.ended(result.map_err(|error| NotSaved::Failed(failure_of(error))));
-            io.host.apply[group_shared.apply_worker()].job_done(Arc::clone(&group_shared), job);
-            io.host.workers[group_shared.worker()].command(Command::SnapshotSaved(group_shared, Box::new(outcome)));
+            group_shared.job_done(job);
+            io.host
+                .mailboxes
+                .step(group_shared.worker())
+                .command(Command::SnapshotSaved(group_shared, Box::new(outcome)));
         };
         let job = SaveJob::new(longboat_rsm::snapshot::SaveTask {
             prepared,
@@ -56,7 +59,7 @@ impl SnapshotIo {
     /// Reports a save that did not start, which ends its request and restores the previous request's index.
     pub fn not_saved(&self, shared: &Arc<GroupShared>, task: SaveTask, why: NotSaved) {
         let outcome = Box::new(task.ended(Err(why)));
-        self.host.workers[shared.worker()].command(Command::SnapshotSaved(Arc::clone(shared), outcome));
+        self.host.mailboxes.step(shared.worker()).command(Command::SnapshotSaved(Arc::clone(shared), outcome));
     }
 }
 

@@ -231,7 +231,7 @@ impl Drop for SendJob {
         if self.stop.is_some() {
             // Drop the view first: reporting its end may close the storage.
             self.source = Source::File(None);
-            io.host.apply[shared.apply_worker()].job_done(Arc::clone(shared), MachineJob::Streamed);
+            shared.job_done(MachineJob::Streamed);
         }
     }
 }
@@ -295,7 +295,7 @@ impl SendJob {
     fn is_over(&self, now: Time) -> Option<Failed> {
         let stopped = self.stop.as_ref().is_some_and(|stop| stop.load(Ordering::Relaxed));
         let closed = self.ticket.shared.is_closed();
-        let closing = self.io.host.health.is_closing();
+        let closing = self.io.host.lifecycle.is_closing();
         let stalled = now.nanos_since(self.moved) > STALL_NANOS;
         sometimes!(stalled, "snapshot-transfer-stalled");
         match (stopped || closed || closing, stalled) {
@@ -518,10 +518,10 @@ impl Job for SendJob {
             Ok(()) => JobState::Again,
             Err(SnapshotError::Stopped) => self.end(Err(Failed::Stopped)),
             Err(error) => {
-                let (io, shared, index) = (&self.io, &self.ticket.shared, self.ticket.meta.pos.index);
+                let (shared, index) = (&self.ticket.shared, self.ticket.meta.pos.index);
                 tracing::warn!(group = %shared.group, replica = %shared.replica, %index, %error, "cannot read the snapshot to send");
                 if error.is_unusable() && matches!(self.source, Source::File(_)) {
-                    io.host.workers[shared.worker()].command(Command::SnapshotDamaged(Arc::clone(shared), index));
+                    shared.command(Command::SnapshotDamaged(Arc::clone(shared), index));
                 }
                 self.end(Err(Failed::Unreadable))
             }

@@ -1,13 +1,15 @@
 //! The state shared by all threads of a host.
 
 pub mod flow;
-pub mod health;
 pub mod hooks;
+pub mod lifecycle;
 pub mod metrics;
 pub mod peers;
+pub(crate) mod problem_log;
 pub mod registry;
 pub mod snapshots;
 pub mod stalls;
+mod status;
 mod upgrade;
 
 use crate::calls::Calls;
@@ -16,15 +18,17 @@ use crate::events::{EventQueue, HostEvent};
 use crate::group::GroupShared;
 use crate::mailbox::Command;
 use crate::mailbox::apply::ApplyInbox;
-use crate::mailbox::step::WorkerInbox;
+use crate::mailbox::workers::Mailboxes;
 use crate::state::flow::budgets::Budgets;
-use crate::state::health::Health;
 use crate::state::hooks::Hooks;
+use crate::state::lifecycle::Lifecycle;
 use crate::state::metrics::Metrics;
 use crate::state::peers::PeerTable;
 use crate::state::peers::fencing::PeerStores;
 use crate::state::peers::incarnations::Incarnations;
 use crate::state::peers::leadership::Leadership;
+use crate::state::peers::links::Links;
+use crate::state::problem_log::ProblemLog;
 use crate::state::registry::ReplicaRegistry;
 use crate::state::registry::factories::Factories;
 use crate::state::registry::machine_closes::MachineCloses;
@@ -32,9 +36,7 @@ use crate::state::registry::splits::Splits;
 use crate::state::snapshots::stalls::SnapshotStalls;
 use crate::state::snapshots::transfers::Transfers;
 use crate::state::stalls::Stalls;
-use crate::status::links::Links;
-use crate::status::problem_log::ProblemLog;
-use crate::util::{Interner, Notifier, ShrinkSignal};
+use crate::util::{Interner, ShrinkSignal};
 use longboat_io::Clock;
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::RequestError;
@@ -53,10 +55,8 @@ pub struct HostShared {
     pub(crate) transport: Weak<dyn Transport>,
     /// Requests and replies between hosts.
     pub calls: Arc<Calls>,
-    /// Inboxes of the step workers.
-    pub workers: Vec<WorkerInbox>,
-    /// Inboxes of the apply workers.
-    pub apply: Vec<ApplyInbox>,
+    /// The inboxes of the step and apply workers.
+    pub mailboxes: Mailboxes,
     /// Values that replicas have in common.
     pub interner: Interner,
     /// The replicas on this host, by lifecycle state.
@@ -70,13 +70,13 @@ pub struct HostShared {
     /// The memory and disk budgets.
     pub budgets: Budgets,
     /// Whether the host has failed or is closing.
-    pub health: Health,
+    pub lifecycle: Lifecycle,
     /// The state of draining and leader balancing.
     pub leadership: Leadership,
     /// The peers' store IDs and fenced members.
     pub stores: PeerStores,
     /// The incarnations of this host's store.
-    pub openings: Incarnations,
+    pub incarnations: Incarnations,
     /// Counters.
     pub counters: HostCounters,
     /// Latencies, request failures and event counts.
@@ -98,22 +98,10 @@ pub struct HostShared {
     /// The children of splits that are reserved or being created.
     pub splits: Splits,
     /// Asks the workers to shrink their buffers.
-    pub shrink: ShrinkSignal,
+    pub(crate) shrink: ShrinkSignal,
 }
 
 impl HostShared {
-    /// How often threads that step or apply were woken. One thread may run several workers.
-    pub fn thread_wakes(&self) -> u64 {
-        let all = self.workers.iter().map(|w| &w.notifier).chain(self.apply.iter().map(|a| &a.notifier));
-        let mut distinct: Vec<&Arc<Notifier>> = Vec::new();
-        for notifier in all {
-            if !distinct.iter().any(|known| Arc::ptr_eq(known, notifier)) {
-                distinct.push(notifier);
-            }
-        }
-        distinct.iter().map(|notifier| notifier.wakes()).sum()
-    }
-
     /// The host's start count. For a stop notice, read it before looking up the replica, so that a later start has a
     /// higher count.
     pub(crate) fn starts(&self) -> Starts {
@@ -134,12 +122,12 @@ impl HostShared {
     pub fn is_about_to_stop(&self, group: GroupId) -> bool {
         let Some(shared) = self.group(group).filter(|shared| shared.is_stopping()) else { return false };
         let is_stuck = shared.is_closed() && shared.machine.holds_storage() && self.is_stalled(&shared);
-        !is_stuck && !self.health.has_failed() && !self.health.is_closing()
+        !is_stuck && !self.lifecycle.has_failed() && !self.lifecycle.is_closing()
     }
 
     /// Sends a command to a worker. If that has exited, the command is dropped, which fails its request.
     pub fn command(&self, worker: usize, command: Command) {
-        self.workers[worker].command(command);
+        self.mailboxes.step(worker).command(command);
     }
 
     /// Drops the remaining replicas after all threads and jobs have ended, so that this process can reopen their
@@ -158,29 +146,19 @@ impl HostShared {
                 shared.release_machine(locked);
             }
         }
-        self.apply.iter().for_each(ApplyInbox::clear);
+        self.mailboxes.all_apply().iter().for_each(ApplyInbox::clear);
         self.registry.abandon_removals();
-    }
-
-    /// Closes the mailboxes after the workers' last rounds.
-    pub fn close_mailboxes(&self) {
-        self.workers.iter().for_each(WorkerInbox::close);
     }
 
     /// Fails the host after a log store failure: held messages are dropped, requests fail, and nothing is retried.
     pub fn fail(&self, reason: &str) {
-        if !self.health.fail(reason) {
+        if !self.lifecycle.fail(reason) {
             return;
         }
         tracing::error!(reason, "log store failed; the host has stopped serving");
         self.events.emit(HostEvent::LogFailed(reason.to_owned()));
-        self.wake_workers();
+        self.mailboxes.wake_step_workers();
         self.registry.abandon_removals();
-    }
-
-    /// Wakes every step worker.
-    pub(crate) fn wake_workers(&self) {
-        self.workers.iter().for_each(|worker| worker.notifier.notify());
     }
 }
 

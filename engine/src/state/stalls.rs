@@ -136,14 +136,14 @@ pub struct StallWatch {
 impl StallWatch {
     /// A watch over all apply workers of the host.
     pub fn new(host: &Arc<HostShared>) -> Self {
-        Self { host: Arc::clone(host), seen: vec![None; host.apply.len()] }
+        Self { host: Arc::clone(host), seen: vec![None; host.mailboxes.all_apply().len()] }
     }
 
     /// Returns the apply workers to replace: those in one call for `apply_stall`, while spares last.
     pub fn look(&mut self, now: Time) -> Vec<(usize, Stalled)> {
         let host = Arc::clone(&self.host);
         let mut stalled = Vec::new();
-        for (at, (inbox, seen)) in host.apply.iter().zip(&mut self.seen).enumerate() {
+        for (at, (inbox, seen)) in host.mailboxes.all_apply().iter().zip(&mut self.seen).enumerate() {
             let call = inbox.call();
             if let Some((before, _)) = seen.filter(|&(before, _)| call != Some(before)) {
                 // A replaced worker reports its own return.

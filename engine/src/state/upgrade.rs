@@ -46,7 +46,7 @@ impl HostShared {
 
     /// The lowest level at which this host's store, or the latest store of any peer that it has met, was created.
     pub(crate) fn oldest_store_level(&self) -> u32 {
-        let own = longboat_logdb::created_level(self.openings.store());
+        let own = longboat_logdb::created_level(self.incarnations.store());
         self.stores.ids().into_iter().map(longboat_logdb::created_level).fold(own, u32::min)
     }
 }

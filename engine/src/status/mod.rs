@@ -1,15 +1,11 @@
 //! Status reports: what a replica is doing, how its followers are, and what is wrong.
 //!
-//! A step worker builds the reports of its running replicas (`replica::status`). This module has their types, and the
-//! reports of replicas that no worker answers for.
+//! This module has their types. A step worker builds the reports of its running replicas (`replica::status`), and
+//! `group::status` those of replicas that no worker answers for.
 //!
 //! Invariant: a report only reads a replica. It sends no message and wakes no quiesced group.
 
-pub(crate) mod links;
 pub(crate) mod problem;
-pub(crate) mod problem_log;
-mod query;
-pub(crate) mod stopped;
 
 use crate::status::problem::{Diagnosis, Problem};
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind, Term};

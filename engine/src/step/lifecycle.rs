@@ -3,11 +3,11 @@
 //! Invariants: an unloaded replica has resolved all its requests. A graceful stop seals everything that it accepted.
 
 use crate::events::ReplicaEvent;
+use crate::group::status::Failure;
 use crate::log::pipeline::AfterDurable;
 use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
 use crate::state::peers::counted_timeout;
-use crate::status::stopped::Failure;
 use crate::step::StepWorker;
 use crate::step::teardown::Teardown;
 use longboat_raft::{Time, sometimes};
@@ -50,7 +50,7 @@ impl StepWorker {
         let (slot, replica) = (at.slot, self.table.replica(at.slot));
         replica.load(&mut self.cx, at);
         let timeout = counted_timeout(replica.config.group, replica.core.shared_config().election_timeout_nanos);
-        let members = Arc::clone(&shared.membership.lock());
+        let members = shared.membership();
         self.host.peers.replica_started(self.host.config.host, &members, timeout);
         self.host.stores.bind(shared.group, shared.epoch(), &members);
         shared.loaded(at);
@@ -73,15 +73,15 @@ impl StepWorker {
         self.handover.count_leader(&self.host, &mut replica, false);
         self.unindex(&mut replica);
         let timeout = counted_timeout(replica.config.group, replica.core.shared_config().election_timeout_nanos);
-        self.host.peers.replica_stopped(self.host.config.host, &replica.shared.membership.lock(), timeout);
-        if !self.host.health.has_failed() {
+        self.host.peers.replica_stopped(self.host.config.host, &replica.shared.membership(), timeout);
+        if !self.host.lifecycle.has_failed() {
             self.announce_stop(&replica);
         }
         replica.shared.close(queued.clone());
         replica.fail_all(queued, under_way);
         let shared = &replica.shared;
         // Handles outlive the replica, and must not keep reporting its last leader.
-        shared.published.leader.store(0, Ordering::Release);
+        shared.published.set_leader(shared.published.term(), None);
         self.host.machine_closes.expect(shared);
         self.cx.apply(shared, smallvec![ApplyItem::Close]);
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica stopped");
@@ -92,7 +92,7 @@ impl StepWorker {
         let replica = self.table.replica(slot);
         let (group, id) = (replica.config.group, replica.config.replica);
         let (term, vote) = replica.core.sealed_vote();
-        let members = Arc::clone(&replica.shared.membership.lock());
+        let members = replica.shared.membership();
         tracing::error!(%group, replica = %id, why, "replica quarantined");
         replica.shared.emit(|| ReplicaEvent::Quarantined { reason: why.to_owned() });
         self.host.counters.violations.fetch_add(1, Ordering::Relaxed);
@@ -108,7 +108,7 @@ impl StepWorker {
     pub(super) fn fail(&mut self) {
         sometimes!("store-failed-under-a-host");
         self.failed = true;
-        let reason = self.host.health.failure().unwrap_or_default();
+        let reason = self.host.lifecycle.failure().unwrap_or_default();
         let error = RequestError::HostFailed(reason);
         for slot in self.table.slots() {
             self.unload(slot, &error, &error);
@@ -121,7 +121,7 @@ impl StepWorker {
 
     /// Rejects arriving replicas after a failure. Other commands are dropped, which fails their requests.
     pub(super) fn refuse_commands(&mut self) {
-        let error = RequestError::HostFailed(self.host.health.failure().unwrap_or_default());
+        let error = RequestError::HostFailed(self.host.lifecycle.failure().unwrap_or_default());
         drop(self.inbox().take_commands());
         self.commands.clear();
         for mut replica in self.arrivals.try_iter() {

@@ -62,7 +62,7 @@ impl StepWorker {
     /// Steps received frames, those of the control lane first, until the round's time is up. Returns whether some are
     /// left.
     pub(super) fn take_frames(&mut self, now: Time) -> bool {
-        self.inbound.refill(now, &self.host.workers[self.index]);
+        self.inbound.refill(now, self.host.mailboxes.step(self.index));
         self.step_lane(now, Lane::Control, ROUND_NANOS_MAX / 2);
         self.step_lane(now, Lane::Bulk, ROUND_NANOS_MAX);
         !self.inbound.is_empty()
@@ -83,7 +83,7 @@ impl StepWorker {
     /// Steps a frame's messages in batches, prefetching their replicas.
     fn step_frame(&mut self, now: Time, frame: InFrame) {
         // A frame reaches every worker that it concerns, and each decodes only its own messages.
-        let (index, workers) = (self.index, self.host.workers.len());
+        let (index, workers) = (self.index, self.host.mailboxes.all_step().len());
         let is_own = |group| workers == 1 || GroupShared::worker_among(workers, group) == index;
         let mut messages = wire::messages_for(frame.frame, is_own);
         let mut ahead = std::mem::take(&mut self.inbound.ahead);

@@ -95,7 +95,7 @@ pub struct StepWorker {
 
 impl Worker for StepWorker {
     fn run_round(&mut self, now: Time) -> Work {
-        if self.host.health.has_failed() {
+        if self.host.lifecycle.has_failed() {
             if !self.failed {
                 self.fail();
             }
@@ -165,7 +165,7 @@ impl StepWorker {
             arrivals,
             table: ReplicaTable::default(),
             timers: Timers::new(io.host.clock.now()),
-            elections: Elections::new(io.host.workers.len()),
+            elections: Elections::new(io.host.mailboxes.all_step().len()),
             applying: Applying::new(),
             commands: VecDeque::new(),
             inbound: Inbound::default(),
@@ -190,7 +190,7 @@ impl StepWorker {
     }
 
     fn inbox(&self) -> &WorkerInbox {
-        &self.host.workers[self.index]
+        self.host.mailboxes.step(self.index)
     }
 
     /// Quarantines the replica on a violation; otherwise schedules its ready handling.
@@ -226,7 +226,7 @@ impl StepWorker {
     }
 
     fn take_ready(&mut self, now: Time, drains_max: usize) {
-        self.host.workers[self.index].take_ready(&mut self.ready);
+        self.host.mailboxes.step(self.index).take_ready(&mut self.ready);
         let take_proposals = self.host.budgets.takes_proposals();
         for nth in 0..self.ready.len().min(drains_max) {
             if nth % PREFETCH_AHEAD == 0 {
@@ -345,7 +345,7 @@ impl StepWorker {
     fn flush(&mut self, now: Time) {
         self.cx.outbound.wake_queued(now, &self.host);
         // A closing host has no later round in which to send delayed messages.
-        let now = if self.host.health.is_closing() { NEVER } else { now };
+        let now = if self.host.lifecycle.is_closing() { NEVER } else { now };
         // A large batch is written while it is being sent. For a small one the network round trip takes longer, so it
         // starts first.
         if self.cx.pipeline.open_bytes() >= WRITE_FIRST_BYTES {

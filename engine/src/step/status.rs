@@ -9,8 +9,8 @@
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
 use crate::replica::status::HostView;
+use crate::state::problem_log::ProblemCounts;
 use crate::status::problem::Problem;
-use crate::status::problem_log::ProblemCounts;
 use crate::status::{GroupSummary, ReplicaStatus};
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;

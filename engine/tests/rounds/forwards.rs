@@ -262,7 +262,7 @@ fn a_lost_change_ends_although_its_leader_stays() {
     setup.let_go(&kept);
     setup.three.pass(ELECTION_MS);
     assert_eq!(setup.term(), before);
-    assert!(!shared.membership.lock().contains(ReplicaId(4)));
+    assert!(!shared.membership().contains(ReplicaId(4)));
     let again = ask(change());
     setup.three.pass(ELECTION_MS);
     assert!(end(again).expect("the leader hears again").expect("made").membership.contains(ReplicaId(4)));

@@ -78,7 +78,7 @@ impl Small {
             self.single.pass(1);
             self.single.run_jobs();
         }
-        assert_eq!(self.single.host.shared.health.failure(), None);
+        assert_eq!(self.single.host.shared.lifecycle.failure(), None);
     }
 
     /// Writes about one journal block, and returns the number of values applied so far.

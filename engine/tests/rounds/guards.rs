@@ -104,12 +104,12 @@ impl SoleLeader {
     }
 
     pub fn applied(&self) -> Index {
-        Index(self.shared.published.applied.load(Ordering::Relaxed))
+        self.shared.published.applied()
     }
 
     /// The index before the first retained entry.
     pub fn start(&self) -> Index {
-        Index(self.shared.published.start.load(Ordering::Relaxed))
+        self.shared.published.start()
     }
 
     /// The indexes of the snapshots on disk.
@@ -369,7 +369,7 @@ fn a_leader_is_woken_when_its_entries_are_durable() {
     let deadline = led.single.clock.now().plus_nanos(1_000 * MILLI);
     led.shared.enqueue::<List>([7].into_iter(), ProposeOptions::default(), deadline).unwrap();
     led.single.step();
-    let notifier = Arc::clone(&led.single.host.shared.workers[0].notifier);
+    let notifier = Arc::clone(&led.single.host.shared.mailboxes.step(0).notifier);
     notifier.take();
     led.single.write();
     assert!(notifier.take(), "the leader was not woken, although its write completes the quorum");
@@ -379,7 +379,7 @@ fn a_leader_is_woken_when_its_entries_are_durable() {
 fn a_leader_is_woken_for_its_disk_when_followers_were_faster() {
     let mut three = ThreeHosts::voters();
     let leader = three.leader();
-    let notifier = Arc::clone(&three.one(leader).host.shared.workers[0].notifier);
+    let notifier = Arc::clone(&three.one(leader).host.shared.mailboxes.step(0).notifier);
     let propose = |three: &mut ThreeHosts, value: u64| {
         let deadline = three.clock.now().plus_nanos(1_000 * MILLI);
         let options = ProposeOptions::default();

@@ -104,7 +104,7 @@ fn end(single: SingleHost) {
     let shared = Arc::clone(&single.host.shared);
     drop(single);
     shared.release_replicas();
-    shared.close_mailboxes();
+    shared.mailboxes.close();
     let host = Arc::downgrade(&shared);
     drop(shared);
     assert_eq!(host.strong_count(), 0, "a reference to the host was leaked");
@@ -396,7 +396,6 @@ pub fn openings(data: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::atomic::Ordering;
 
     #[test]
     fn fuzz_corpus_and_random_inputs_at_worst_quarantine_replicas() {
@@ -440,6 +439,6 @@ mod tests {
             single.listen(2);
             single.run_jobs();
         }
-        assert_eq!(group.published.snapshot.load(Ordering::Relaxed), snapshot().0.pos.index.0);
+        assert_eq!(group.published.snapshot().0, snapshot().0.pos.index.0);
     }
 }

@@ -179,7 +179,7 @@ fn wiped_host_is_accepted_regardless_of_its_clock() {
         let last = LogPos::new(Term(5), Index(100));
         lone.hear(2, shared.epoch(), 2000, 6, Body::RequestVote { pre: false, transfer: true, last });
         lone.listen(2);
-        assert_eq!(shared.published.term.load(Ordering::Relaxed), 6);
+        assert_eq!(shared.published.term().0, 6);
     });
 }
 

@@ -127,7 +127,7 @@ impl Fixture {
     }
 
     fn log_begins_at(&self, group: usize) -> u64 {
-        self.groups[group].0.published.start.load(Ordering::Relaxed)
+        self.groups[group].0.published.start().0
     }
 
     fn running(&self) -> usize {

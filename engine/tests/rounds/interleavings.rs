@@ -140,7 +140,7 @@ impl Simulation {
                 self.ask(id, SnapshotOptions::default().with_compaction_overhead(kept));
             }
             7 => {
-                let applied = self.three.one(id).shared.published.applied.load(Ordering::Relaxed);
+                let applied = self.three.one(id).shared.published.applied().0;
                 let index = Index(self.rng.below(applied + 3));
                 self.ask(id, SnapshotOptions::default().with_compaction_index(index));
             }
@@ -259,8 +259,7 @@ impl Simulation {
                 match pending.wait_timeout(Duration::ZERO) {
                     Err(open) => incarnation.compactions.push(open),
                     Ok(Ok(done)) => {
-                        let snapshot =
-                            self.three.hosts[at].as_ref().unwrap().shared.published.snapshot.load(Ordering::Relaxed);
+                        let snapshot = self.three.hosts[at].as_ref().unwrap().shared.published.snapshot().0;
                         assert!(
                             done.through.0 <= snapshot,
                             "{context}: {done:?}, the newest snapshot is at {snapshot}"

@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// The top-level modules, lowest first.
 const LAYERS: &[&str] = &[
-    "plants", "config", "error", "events", "util", "calls", "group", "mailbox", "state", "status", "net", "log",
+    "plants", "config", "error", "events", "util", "calls", "status", "group", "mailbox", "state", "net", "log",
     "snapshot", "apply", "replica", "step", "host",
 ];
 
@@ -19,8 +19,8 @@ const OWNERS: &[(&str, &str)] = &[
 ];
 
 fn rank(module: &str) -> Option<usize> {
-    // A replica's handle, the mailboxes and the host refer to each other.
-    let module = if ["group", "mailbox", "status"].contains(&module) { "state" } else { module };
+    // The host owns the replicas' handles and the mailboxes, commands carry handles, and a handle refers to its host.
+    let module = if ["group", "mailbox"].contains(&module) { "state" } else { module };
     LAYERS.iter().position(|layer| *layer == module)
 }
 

@@ -52,7 +52,6 @@ use longboat_raft::{
 use longboat_rsm::{Pending, RequestError, Stage};
 use single_host::{GROUP, MILLI, SingleHost, outcome, voters};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[test]
@@ -128,7 +127,7 @@ fn a_follower_is_woken_for_a_disk_only_when_it_has_something_to_apply() {
     let shared = single.start(1, voters(3)).expect("starts");
     single.step();
     single.write();
-    let notifier = Arc::clone(&single.host.shared.workers[0].notifier);
+    let notifier = Arc::clone(&single.host.shared.mailboxes.step(0).notifier);
     for (index, commit) in [(1, 0), (2, 2)] {
         let mut chunk = RunBuilder::new();
         chunk.push(EntryKind::Empty, 0, b"");
@@ -147,5 +146,5 @@ fn a_follower_is_woken_for_a_disk_only_when_it_has_something_to_apply() {
         assert_eq!(notifier.take(), commit > 0, "entry {index}, committed through {commit}");
     }
     single.step();
-    assert_eq!(shared.published.commit.load(Ordering::Relaxed), 2);
+    assert_eq!(shared.published.commit().0, 2);
 }

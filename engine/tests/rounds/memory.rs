@@ -9,7 +9,6 @@ use longboat_raft::{Body, EntryKind, GroupEpoch, GroupId, Index, LogPos, Origin,
 use longboat_rsm::RequestError;
 use smallvec::smallvec;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tempfile::TempDir;
 
 const LOG_MEMORY_BYTES_MAX: u64 = 64 << 10;
@@ -78,7 +77,7 @@ fn refusal_for_memory_makes_the_worker_reclaim_some() {
     crowd.single.step();
     let now = crowd.single.clock.now();
     crowd.single.host.applies[0].run_round(now);
-    let notifier = Arc::clone(&crowd.single.host.shared.workers[0].notifier);
+    let notifier = Arc::clone(&crowd.single.host.shared.mailboxes.step(0).notifier);
     notifier.take();
     assert_eq!(crowd.propose(0), Err(RequestError::Busy), "the worker has not reclaimed any memory yet");
     assert!(notifier.take(), "the refusal did not wake the worker");
@@ -107,10 +106,7 @@ fn a_long_log_is_not_read_into_memory_at_a_start() {
         single.pass(5);
         single.run_jobs();
     }
-    assert!(
-        shared.published.applied.load(Ordering::Relaxed) > applied.0,
-        "the replica must become leader and apply its whole log"
-    );
+    assert!(shared.published.applied() > applied, "the replica must become leader and apply its whole log");
 }
 
 /// The follower's state machine is stalled, so it pauses replication and catches up later.

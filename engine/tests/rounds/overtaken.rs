@@ -8,7 +8,6 @@ use longboat_engine::replica::tracker::{Ticket, Tracker};
 use longboat_raft::{HostId, Index, LogPos, Term, Time};
 use longboat_rsm::{Completion, Pending, RequestError};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The replica led, was partitioned with many uncommitted entries, and led again after another leader truncated them.
@@ -87,12 +86,13 @@ fn log_is_retained_while_a_recovery_needs_it() {
 fn result_of_a_superseded_recovery_is_ignored() {
     let (mut three, victim, own) = recovering(true);
     let shared = Arc::clone(&three.one(victim).shared);
-    three.one(victim).host.shared.workers[0].command(Command::Recovered(Arc::clone(&shared), own, Recovery::Lost));
+    three.one(victim).host.shared.mailboxes.step(0).command(Command::Recovered(
+        Arc::clone(&shared),
+        own,
+        Recovery::Lost,
+    ));
     three.pass(5);
-    assert!(
-        !shared.published.needs_snapshot.load(Ordering::Relaxed),
-        "a stale recovery failure discarded the newer snapshot"
-    );
+    assert!(!shared.published.needs_snapshot(), "a stale recovery failure discarded the newer snapshot");
     three.one(victim).pool_paused = false;
     three.until_values(victim, 0..60);
 }

@@ -86,10 +86,7 @@ fn batch_with_a_command_that_panics_in_encode_queues_nothing() {
     };
     let batch = AssertUnwindSafe(|| propose(vec![Word(1), Word(13)]));
     assert!(std::panic::catch_unwind(batch).is_err());
-    assert!(
-        shared.inbox.lock().as_deref().is_none_or(|inbox| inbox.is_empty()),
-        "the failed batch left commands in the inbox"
-    );
+    assert!(!shared.has_queued(), "the failed batch left commands in the inbox");
     let next = propose(vec![Word(2)]);
     single.pass(5);
     assert_eq!(outcome(next), Ok(1), "half of the batch was applied");

@@ -16,7 +16,6 @@ use longboat_raft::{
 use longboat_rsm::{Concurrent, Pending, RequestError, SnapshotRefusal};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -82,7 +81,7 @@ fn request_during_another_save_is_ignored() {
         let deadline = single.clock.now().plus_nanos(1_000 * MILLI);
         shared.enqueue::<Concurrent<Open>>(values.into_iter(), ProposeOptions::default(), deadline).unwrap();
         single.pass(5);
-        Index(shared.published.applied.load(Ordering::Relaxed))
+        shared.published.applied()
     };
     let ask = || shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap();
     // Applies continue during the save, which stays pending because the pool is not stepped.
@@ -120,12 +119,12 @@ fn host_closed_during_saves_is_freed() {
     single.pass(5);
     let asked = groups.map(|shared| shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap());
     single.pass(5);
-    assert_eq!(single.host.shared.apply[0].in_use().len(), 2);
+    assert_eq!(single.host.shared.mailboxes.apply(0).in_use().len(), 2);
     // Drop the workers and jobs, as closing the host does.
     let shared = Arc::clone(&single.host.shared);
     drop(single);
     shared.release_replicas();
-    shared.close_mailboxes();
+    shared.mailboxes.close();
     for asked in asked {
         assert_eq!(outcome(asked), Err(RequestError::Stopped));
     }
@@ -149,21 +148,21 @@ fn a_joint_configuration_comes_with_a_snapshot() {
         shared.request(deadline, |reply| AdminRequest::Change(change, reply)).unwrap()
     };
     let joint = ask(&mut three, enter);
-    three.until("a joint configuration", |three| three.one(1).shared.membership.lock().is_joint());
+    three.until("a joint configuration", |three| three.one(1).shared.membership().is_joint());
     joint.wait_timeout(Duration::ZERO).expect("resolved").expect("in effect");
     let index = three.save(1).unwrap();
     assert_eq!(three.start_index(1), index, "the entry that entered the joint configuration must be compacted");
     three.join(2);
     three.until("an install", |three| three.one(2).storage.lock().recovered > 0);
-    let membership = |three: &mut ThreeHosts, id| three.one(id).shared.membership.lock().clone();
+    let membership = |three: &mut ThreeHosts, id| three.one(id).shared.membership();
     let (here, there) = (membership(&mut three, 2), membership(&mut three, 1));
     assert!(here.is_joint() && here == there, "{here:?}, {there:?}");
     // The joint configuration survives a restart.
     three.restart(2, |storage| storage);
-    assert!(three.one(2).shared.membership.lock().is_joint());
+    assert!(three.one(2).shared.membership().is_joint());
     three.wires.open();
     let left = ask(&mut three, ConfigChange::leave_joint());
-    three.until("the end of the joint configuration", |three| !three.one(2).shared.membership.lock().is_joint());
+    three.until("the end of the joint configuration", |three| !three.one(2).shared.membership().is_joint());
     three.pass(50);
     left.wait_timeout(Duration::ZERO).expect("resolved").expect("left");
     three.put(300..310);
@@ -172,11 +171,11 @@ fn a_joint_configuration_comes_with_a_snapshot() {
 
 /// Takes the step worker's queued commands, so that the test can requeue them later.
 fn take_commands(single: &SingleHost) -> Vec<Command> {
-    single.host.shared.workers[0].take_commands()
+    single.host.shared.mailboxes.step(0).take_commands()
 }
 
 fn requeue(single: &SingleHost, commands: Vec<Command>) {
-    commands.into_iter().for_each(|command| single.host.shared.workers[0].command(command));
+    commands.into_iter().for_each(|command| single.host.shared.mailboxes.step(0).command(command));
 }
 
 /// A replica is registered before its worker loads it, which can take a while when thousands start.
@@ -230,10 +229,10 @@ fn all_workers_are_woken_when_the_unsynced_budget_frees_up() {
     let host = Arc::clone(&single.host.shared);
     assert!(host.budgets.unsynced_bytes() > 0);
     host.budgets.add_unsynced(UNSYNCED_BYTES_MAX - host.budgets.unsynced_bytes());
-    host.workers[1].notifier.take();
+    host.mailboxes.step(1).notifier.take();
     single.write();
     single.step();
-    assert!(host.workers[1].notifier.take(), "the other worker was not woken");
+    assert!(host.mailboxes.step(1).notifier.take(), "the other worker was not woken");
 }
 
 /// A replica may outlive any number of members, and may not know the current leader.

@@ -6,7 +6,6 @@ use longboat_engine::{ReplicaConfig, SnapshotOptions, SnapshotOutcome};
 use longboat_io::Clock;
 use longboat_raft::{GroupId, Time};
 use longboat_rsm::{PendingBatch, RequestError};
-use std::sync::atomic::Ordering;
 
 #[test]
 fn a_queued_request_can_be_aborted_stopped_or_time_out_and_does_not_pause_its_group() {
@@ -26,7 +25,7 @@ fn a_queued_request_can_be_aborted_stopped_or_time_out_and_does_not_pause_its_gr
     assert_eq!(single.host.snapshots.save_permits.running(), 32);
 
     let repeated = request(34, never);
-    let applied = || groups[34].published.applied.load(Ordering::Relaxed);
+    let applied = || groups[34].published.applied().0;
     let before = applied();
     let write = groups[34].enqueue::<List>([7].into_iter(), Default::default(), never).unwrap();
     assert!(groups[32].abort_snapshots() && single.host.starter.stop(groups[33].group));

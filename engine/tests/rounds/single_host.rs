@@ -115,7 +115,7 @@ pub fn parts(
     Some(HostParts {
         config,
         clock: Arc::clone(clock) as Arc<dyn Clock>,
-        openings: Incarnations::begin(file.clone(), log.store, 1, log.place).ok()?,
+        incarnations: Incarnations::begin(file.clone(), log.store, 1, log.place).ok()?,
         log,
         stores: PeerStores::open(file).ok()?,
         snapshots: SnapshotStore::new(disk, dir.join("snapshots")),

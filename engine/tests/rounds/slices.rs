@@ -103,7 +103,7 @@ impl Groups {
     }
 
     fn applied(&self, group: usize) -> u64 {
-        self.groups[group].published.applied.load(Ordering::Relaxed)
+        self.groups[group].published.applied().0
     }
 }
 

@@ -173,7 +173,7 @@ fn stalled_call_blocks_only_its_own_group() {
         assert!(fixture.spare().is_none(), "replaced a call before the stall timeout");
         fixture.later(1);
         let mut next = fixture.spare().expect("a spare is available");
-        let in_use = fixture.single.lock().host.shared.apply[0].in_use();
+        let in_use = fixture.single.lock().host.shared.mailboxes.apply(0).in_use();
         assert!(in_use.iter().any(|u| u.0 == GROUP), "the stalled call must still own its group");
         next.run_round(fixture.now());
         reported.lock().push((fixture.values(0), fixture.values(1), fixture.values(2)));

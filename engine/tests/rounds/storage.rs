@@ -96,7 +96,7 @@ fn a_replica_whose_storage_took_too_long_to_open_is_not_started() {
     let dir = TempDir::new().unwrap();
     let (single, storage) = (SingleHost::open(dir.path()), Storage::default());
     let shared = Arc::clone(&single.host.shared);
-    storage.lock().when_opened = Some(Box::new(move || shared.health.begin_closing()));
+    storage.lock().when_opened = Some(Box::new(move || shared.lifecycle.begin_closing()));
     assert!(matches!(start(&single, &storage), Err(StartError::Closed(_))));
     assert!(storage.lock().told_to_stop, "the state machine's open was not signalled to stop");
     assert!(single.host.shared.group(GROUP).is_none(), "a replica started on a closed host");
@@ -111,7 +111,7 @@ fn ahead(by: u64) -> (ThreeHosts, Index) {
     three.put_on(2, 300..305);
     three.until_values(2, 0..305);
     three.wires.filter(|_| None);
-    let applied = Index(three.one(2).shared.published.applied.load(Ordering::Relaxed));
+    let applied = three.one(2).shared.published.applied();
     three.restart(2, |storage| {
         let mut stored = storage.lock();
         stored.values.extend(305..305 + by);
@@ -147,10 +147,7 @@ fn snapshot_needs_no_later_command() {
         storage
     });
     three.pass(20);
-    assert!(
-        !three.one(2).shared.published.needs_snapshot.load(Ordering::Relaxed),
-        "requested a snapshot although nothing it needs was lost"
-    );
+    assert!(!three.one(2).shared.published.needs_snapshot(), "requested a snapshot although nothing it needs was lost");
 }
 
 /// An isolated follower that has lost its storage. Its log is compacted through the returned index.
@@ -171,16 +168,16 @@ fn lost() -> (ThreeHosts, Index) {
 fn a_snapshot_without_files_brings_no_state_back() {
     let (mut three, index) = lost();
     let shared = Arc::clone(&three.one(2).shared);
-    let term = Term(shared.published.term.load(Ordering::Relaxed));
+    let term = shared.published.term();
     // The transfer was declined as redundant before the state was lost, but its Raft message arrives afterwards.
-    let membership = Membership::clone(&shared.membership.lock());
+    let membership = Membership::clone(&shared.membership());
     let meta = SnapshotMeta { pos: LogPos::new(term, index), membership };
     let (from, to, body) = (ReplicaId(1), ReplicaId(2), Body::Snapshot(Box::new(meta)));
     let message = Box::new(Message { from, to, term, body });
     let watched = Arc::clone(&shared);
     let installed = || watched.published.counters.installed.load(Ordering::Relaxed);
     let before = installed();
-    three.one(2).host.shared.workers[0].command(Command::Deliver {
+    three.one(2).host.shared.mailboxes.step(0).command(Command::Deliver {
         history: shared.history(),
         shared,
         from: HostId(1),
@@ -218,7 +215,7 @@ fn an_assertion_in_an_apply_worker_stops_one_replica() {
     let request = SnapshotRequest::periodic(&shared);
     let save = Box::new(SaveTask { meta, previous: Index::ZERO, request });
     let task = ApplyTask { shared: Arc::clone(&shared), items: [ApplyItem::Save(save)].into() };
-    single.host.shared.apply[0].push(&mut vec![task]);
+    single.host.shared.mailboxes.apply(0).push(&mut vec![task]);
     single.host.applies[0].run_round(single.clock.now());
     single.pass(10);
     assert!(matches!(shared.refusal(), Some(RequestError::MachineFailed { .. })), "{:?}", shared.refusal());

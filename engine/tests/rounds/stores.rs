@@ -287,7 +287,7 @@ fn a_host_that_was_rolled_back_serves_no_more() {
     single.start(1, voters(1)).expect("starts");
     single.pass(20);
     single.poll();
-    let place = single.host.shared.openings.place();
+    let place = single.host.shared.incarnations.place();
     assert!(place > 0);
     single.said_to_hosts();
     let own = single.store;
@@ -301,12 +301,12 @@ fn a_host_that_was_rolled_back_serves_no_more() {
     };
     assert_eq!(ask(&mut single, own, place), Some(true));
     assert_eq!(ask(&mut single, AFTER, place + 1), None, "replied to a check about another store");
-    assert!(!single.host.shared.health.has_failed());
+    assert!(!single.host.shared.lifecycle.has_failed());
     single.host.shared.events.listen();
     assert_eq!(ask(&mut single, own, place + 1), Some(false), "confirmed a position that it never reached");
     single.host.shared.events.close();
     assert!(reported(&single).contains(&HostEvent::RolledBack { told_by: HostId(2) }));
-    assert!(single.host.shared.health.has_failed(), "the rolled-back host kept running");
+    assert!(single.host.shared.lifecycle.has_failed(), "the rolled-back host kept running");
     drop(single);
     assert!(SingleHost::try_open(dir.path()).is_none(), "the rolled-back directory was reopened");
 }

@@ -55,7 +55,7 @@ fn received_but_not_delivered() -> (ThreeHosts, Index, Vec<Command>) {
     }
     (0..20).for_each(|_| three.pass_without_steps_of(2));
     let [index] = found[..] else { panic!("expected one snapshot: {found:?}") };
-    let commands = three.one(2).host.shared.workers[0].take_commands();
+    let commands = three.one(2).host.shared.mailboxes.step(0).take_commands();
     assert!(commands.iter().any(|c| matches!(c, Command::Deliver { .. })), "the snapshot message must be queued");
     (three, index, commands)
 }
@@ -90,7 +90,7 @@ fn a_failed_save_leaves_no_trace_in_the_request_after_it() {
     three.pass_without_steps_after_apply_of(1);
     assert!(shared.abort_snapshots());
     three.one(1).jobs.step_all();
-    let mut ended = three.one(1).host.shared.workers[0].take_commands();
+    let mut ended = three.one(1).host.shared.mailboxes.step(0).take_commands();
     assert_eq!(
         ended.iter().filter(|c| matches!(c, Command::SnapshotSaved(..))).count(),
         2,

@@ -274,7 +274,7 @@ impl ThreeHosts {
         let parts = HostParts {
             config,
             clock: Arc::clone(&self.clock) as Arc<dyn Clock>,
-            openings: Incarnations::begin(file.clone(), log.store, self.clock.now().0, log.place).expect("written"),
+            incarnations: Incarnations::begin(file.clone(), log.store, self.clock.now().0, log.place).expect("written"),
             log,
             stores: PeerStores::open(file).expect("readable"),
             snapshots: SnapshotStore::new(disk, path.join("snapshots")),
@@ -466,17 +466,17 @@ impl ThreeHosts {
             let (failures, violations) =
                 (counters.machine_failures.load(Ordering::Relaxed), counters.violations.load(Ordering::Relaxed));
             assert_eq!((failures, violations), (0, 0), "host {}", one.host.shared.config.host);
-            assert_eq!(one.host.shared.health.failure(), None, "host {}", one.host.shared.config.host);
+            assert_eq!(one.host.shared.lifecycle.failure(), None, "host {}", one.host.shared.config.host);
         }
     }
 
     /// The index of the newest snapshot that a host has recorded.
     pub fn recorded(&mut self, id: u64) -> Index {
-        Index(self.one(id).shared.published.snapshot.load(Ordering::Relaxed))
+        self.one(id).shared.published.snapshot()
     }
 
     pub fn start_index(&mut self, id: u64) -> Index {
-        Index(self.one(id).shared.published.start.load(Ordering::Relaxed))
+        self.one(id).shared.published.start()
     }
 
     /// The indexes of the snapshots on a host's disk.

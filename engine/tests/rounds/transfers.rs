@@ -128,7 +128,7 @@ fn a_state_is_not_replaced_by_an_older_one() {
     let items = vec![ApplyItem::Recover(Box::new(meta))];
     // Queue another recovery from the installed snapshot, which is now older than the state.
     let shared = Arc::clone(&one.shared);
-    one.host.shared.apply[0].push(&mut vec![ApplyTask { shared, items: items.into() }]);
+    one.host.shared.mailboxes.apply(0).push(&mut vec![ApplyTask { shared, items: items.into() }]);
     three.pass(20);
     let recovered = three.one(2).storage.lock().recovered;
     three.put(310..320);
@@ -293,7 +293,7 @@ fn file_that_differs_from_its_announcement_is_refused() {
     });
     three.join(2);
     three.until_values(2, 0..300);
-    let membership = three.one(2).shared.membership.lock().clone();
+    let membership = three.one(2).shared.membership();
     assert!(!membership.removed.contains(&ReplicaId(99)), "adopted a membership that is not in the snapshot file");
 }
 
@@ -422,7 +422,7 @@ fn result_of_an_earlier_transfer_does_not_end_a_later_one() {
     // Deliver the result of a transfer that started in an earlier term and was delayed.
     let shared = Arc::clone(&three.one(1).shared);
     let former = Command::SnapshotSent { shared, to: ReplicaId(2), number: 0, ok: false };
-    three.one(1).host.shared.workers[0].command(former);
+    three.one(1).host.shared.mailboxes.step(0).command(former);
     three.pass(200);
     assert_eq!(three.one(1).storage.lock().views, 1, "a second transfer started while the first is running");
     three.put(300..320);
@@ -484,9 +484,7 @@ fn corrupt_snapshot_is_replaced_before_it_is_sent() {
     let index = three.save(1).unwrap();
     three.damage_snapshot(1, index);
     three.join(2);
-    three.until("the follower's state", |three| {
-        three.one(2).shared.published.applied.load(Ordering::Relaxed) >= index.0
-    });
+    three.until("the follower's state", |three| three.one(2).shared.published.applied() >= index);
     three.check();
     assert_eq!(three.files(1), [index], "the replacement must have the same index");
 }
@@ -634,7 +632,7 @@ fn a_learner_is_promoted_while_it_receives() {
     let pending: Pending<Changed> = shared.request(deadline, |reply| AdminRequest::Change(change, reply)).unwrap();
     three.pass(20);
     three.wires.open();
-    three.until("a voter", |three| three.one(2).shared.membership.lock().is_voter(ReplicaId(2)));
+    three.until("a voter", |three| three.one(2).shared.membership().is_voter(ReplicaId(2)));
     three.put(300..310);
     three.until_values(2, 0..310);
     pending.wait_timeout(std::time::Duration::ZERO).expect("resolved").expect("promoted");

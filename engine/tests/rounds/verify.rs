@@ -6,7 +6,7 @@ use crate::three_hosts::{Frame, ThreeHosts};
 use bytes::Bytes;
 use longboat_engine::{NotCompared, ReplicaConfig, Verdict};
 use longboat_io::Clock;
-use longboat_raft::{Body, CheckAnswer, Index, ProposeOptions, ReplicaId};
+use longboat_raft::{Body, CheckAnswer, ProposeOptions, ReplicaId};
 use longboat_rsm::{OnDisk, Pending};
 use longboat_transport::{Lane, wire};
 use std::collections::BTreeMap;
@@ -126,14 +126,12 @@ fn partial_report_is_returned_at_the_deadline() {
     let mut three = filled();
     let leader = three.leader();
     let (lags, down) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let applied = Index(three.one(lags).shared.published.applied.load(std::sync::atomic::Ordering::Relaxed));
+    let applied = three.one(lags).shared.published.applied();
     let pending = compare(&mut three, leader, 500);
     // One follower helps commit the check and then crashes. The other never receives it.
     three.wires.filter(move |frame| (frame.to.0 != lags || frame.lane != Lane::Bulk).then_some(frame));
     let before = three.clock.now();
-    three.until("the check to be committed", |three| {
-        three.one(leader).shared.published.commit.load(std::sync::atomic::Ordering::Relaxed) > applied.0
-    });
+    three.until("the check to be committed", |three| three.one(leader).shared.published.commit() > applied);
     three.kill(down);
     let verdict = verdict(&mut three, pending);
     assert!(

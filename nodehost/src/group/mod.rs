@@ -16,7 +16,6 @@ use longboat_rsm::{AnyReads, Machine, Pending, PendingBatch, Reads, RequestError
 use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// A handle for proposing to and reading from a group whose state machine is `S`.
@@ -174,7 +173,7 @@ impl<S: Machine> Group<S> {
     /// # Errors
     /// Returns [`RequestError::NotApplied`] if `at` has not been applied yet. See also [`Group::stale_read`].
     pub fn local_read(&self, at: Index, query: S::Query) -> Result<S::Answer, RequestError> {
-        let applied = Index(self.shared.published.applied.load(Ordering::Acquire));
+        let applied = self.shared.published.applied();
         if applied < at {
             return Err(RequestError::NotApplied { asked: at, applied });
         }
@@ -192,7 +191,7 @@ impl<S: Machine> Group<S> {
     /// an [`OriginMismatch`](crate::ReplicaEvent::OriginMismatch) of a new replica and its first leader.
     pub fn stale_read(&self, query: S::Query) -> Result<S::Answer, RequestError> {
         self.shared.check_open()?;
-        if self.shared.published.origin_disputed.load(Ordering::Acquire) {
+        if self.shared.published.is_origin_disputed() {
             return Err(RequestError::NoLeader);
         }
         let mut reads = Reads::<S>::new();

@@ -7,7 +7,7 @@ use longboat_engine::{
 use longboat_raft::{self as raft, ChangeError, GroupId, HostId, Index, Membership, ReplicaId, Term};
 use longboat_rsm::{Pending, RequestError};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// A group's leader, as known to the local replica.
@@ -180,7 +180,7 @@ impl Replica {
 
     /// Returns the membership in effect at this replica, including any joint configuration and the change ID.
     pub fn membership(&self) -> Arc<Membership> {
-        Arc::clone(&self.shared.membership.lock())
+        self.shared.membership()
     }
 
     /// Performs a linearizable read of the membership, on a leader or follower.
@@ -307,17 +307,16 @@ impl Replica {
     /// Returns this replica's status and statistics from local state. The fields are not read atomically as a set.
     pub fn info(&self) -> GroupInfo {
         let p = &self.shared.published;
-        let index = |cell: &AtomicU64| Index(cell.load(Ordering::Acquire));
         GroupInfo {
             group: self.shared.group,
             replica: self.shared.replica,
-            term: Term(p.term.load(Ordering::Acquire)),
+            term: p.term(),
             leader: self.shared.leader().map(|l| l.1),
-            commit: index(&p.commit),
-            applied: index(&p.applied),
-            first_index: index(&p.start).next(),
-            last_index: index(&p.last),
-            snapshot_index: index(&p.snapshot),
+            commit: p.commit(),
+            applied: p.applied(),
+            first_index: p.start().next(),
+            last_index: p.last(),
+            snapshot_index: p.snapshot(),
             snapshots_saved: p.counters.saved.load(Ordering::Relaxed),
             snapshots_installed: p.counters.installed.load(Ordering::Relaxed),
             entries_truncated: p.counters.truncated.load(Ordering::Relaxed),

@@ -77,7 +77,7 @@ impl NodeHost {
         let mut state = catch_up.state.lock();
         let is_stale = state.listed_at.replace((starts, failures)) != Some((starts, failures));
         if is_stale {
-            let behind = self.shared_groups().into_iter().filter(|replica| !has_caught_up(replica));
+            let behind = self.shared_groups().into_iter().filter(|replica| !replica.published.has_caught_up());
             state.behind = behind.map(|replica| Behind { replica: Arc::downgrade(&replica), read: None }).collect();
         }
         let (was_behind, mut found) = (!state.behind.is_empty(), 0);
@@ -111,7 +111,9 @@ impl NodeHost {
             if Instant::now() >= until || self.inner.check_serving().is_err() {
                 let running = self.shared_groups();
                 let mut groups = if running.is_empty() { self.stopped_groups() } else { Vec::new() };
-                groups.extend(running.iter().filter(|replica| !has_caught_up(replica)).map(|replica| replica.group));
+                groups.extend(
+                    running.iter().filter(|replica| !replica.published.has_caught_up()).map(|replica| replica.group),
+                );
                 groups.extend(self.failed_groups());
                 groups.sort_unstable();
                 groups.dedup();
@@ -134,31 +136,21 @@ impl Behind {
     fn poll(&mut self, reads_left: &mut usize) -> bool {
         let Some(replica) = self.replica.upgrade().filter(|replica| !replica.is_closed()) else { return false };
         let published = &replica.published;
-        let learn = |index| {
-            // The first index that is learned stays.
-            let _ = published.catch_up_to.compare_exchange(0, index, Ordering::AcqRel, Ordering::Acquire);
-        };
         match self.read.take().map(|read| read.wait_timeout(Duration::ZERO)) {
             Some(Err(pending)) => self.read = Some(pending),
             Some(Ok(Ok(index))) => {
                 *reads_left += 2;
-                learn(index.0);
+                published.learn_commit(index);
             }
-            _ if published.catch_up_to.load(Ordering::Acquire) != 0 || replica.leader().is_none() => {}
+            _ if published.catch_up_target().is_some() || replica.leader().is_none() => {}
             // A witness cannot read, and serves no client that could notice its lag.
-            _ if replica.witness => learn(published.commit.load(Ordering::Acquire)),
+            _ if replica.witness => published.learn_commit(published.commit()),
             _ if *reads_left == 0 => {}
             _ => {
                 *reads_left -= 1;
                 self.read = replica.enqueue_read_index(replica.deadline_after(READ_TIMEOUT)).ok();
             }
         }
-        !has_caught_up(&replica)
+        !replica.published.has_caught_up()
     }
-}
-
-fn has_caught_up(replica: &GroupShared) -> bool {
-    let published = &replica.published;
-    let target = published.catch_up_to.load(Ordering::Acquire);
-    target != 0 && published.applied.load(Ordering::Acquire) >= target
 }

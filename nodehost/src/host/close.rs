@@ -38,7 +38,7 @@ impl Inner {
         self.shared.events.emit(longboat_engine::HostEvent::ShuttingDown);
         drop(self.admin.lock().take());
         self.tls.stop_watching();
-        self.shared.health.begin_closing();
+        self.shared.lifecycle.begin_closing();
         Some(threads)
     }
 
@@ -60,7 +60,7 @@ impl Inner {
         let closed = closed.and(starter.map_or(Ok(()), |starter| drop_last(starter, deadline)));
         let closed = closed.and(self.close_machines(deadline));
         self.shared.release_replicas();
-        self.shared.close_mailboxes();
+        self.shared.mailboxes.close();
         let metrics_listener = self.metrics_listener.lock().take();
         drop(metrics_listener);
         self.shared.events.close();
@@ -79,7 +79,7 @@ impl Inner {
         if !self.has_jobs() {
             return Ok(());
         }
-        let in_use = self.shared.apply.iter().find_map(|inbox| inbox.in_use().into_iter().next());
+        let in_use = self.shared.mailboxes.all_apply().iter().find_map(|inbox| inbox.in_use().into_iter().next());
         in_use.map_or(Ok(()), |(group, replica)| Err(CloseError::Machine { group, replica }))
     }
 
@@ -96,7 +96,7 @@ impl Inner {
     fn drained(&self) -> bool {
         // Polls every replica, so that all refresh their status in one round.
         let busy = self.shared.registry.running().iter().filter(|replica| !replica.poll_drained()).count();
-        busy == 0 || self.shared.health.has_failed()
+        busy == 0 || self.shared.lifecycle.has_failed()
     }
 }
 

@@ -81,7 +81,7 @@ impl NodeHost {
     /// Ends a drain, so that the host takes leaders again. They return only through balancing, preferred leaders,
     /// transfers or elections. Has no effect on a host that is closing.
     pub fn undrain(&self) {
-        if !self.inner.shared.health.is_closing() {
+        if !self.inner.shared.lifecycle.is_closing() {
             self.inner.shared.set_draining(false);
         }
     }
@@ -97,7 +97,7 @@ impl Inner {
     pub(super) fn drain_for_close(&self, deadline: Instant) {
         if !self.close_drain.is_zero() {
             self.shared.set_draining(true);
-            let is_over = || self.has_drained(DrainProgress::Waiting) || self.shared.health.has_failed();
+            let is_over = || self.has_drained(DrainProgress::Waiting) || self.shared.lifecycle.has_failed();
             wait_until(deadline.min(after(self.close_drain)), is_over);
         }
     }
@@ -109,9 +109,9 @@ impl Inner {
     }
 
     pub(super) fn check_serving(&self) -> Result<(), RequestError> {
-        match self.shared.health.failure() {
+        match self.shared.lifecycle.failure() {
             Some(reason) => Err(RequestError::HostFailed(reason)),
-            None if self.shared.health.is_closing() => Err(RequestError::Stopped),
+            None if self.shared.lifecycle.is_closing() => Err(RequestError::Stopped),
             None => Ok(()),
         }
     }

@@ -11,7 +11,6 @@ use longboat_raft::{GroupId, Index, ReplicaId, ReplicaKind};
 use longboat_rsm::{Machine, MachineKind, Pending, RequestError, Stage};
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The polling interval of `wait_ready`.
@@ -162,11 +161,11 @@ impl NodeHost {
         loop {
             waiting.retain_mut(|(replica, target)| {
                 let published = &replica.shared.published;
-                let joined = || !replica.shared.membership.lock().hosts.is_empty();
+                let joined = || !replica.shared.membership().hosts.is_empty();
                 if target.is_none() && replica.leader().is_some() && joined() {
-                    *target = Some(Index(published.commit.load(Ordering::Acquire)));
+                    *target = Some(Index(published.commit().0));
                 }
-                let ready = target.is_some_and(|t| published.applied.load(Ordering::Acquire) >= t.0);
+                let ready = target.is_some_and(|t| published.applied() >= t);
                 !ready && !replica.shared.is_closed()
             });
             if waiting.is_empty() || Instant::now() >= until {

@@ -267,8 +267,8 @@ impl NodeHost {
         }
         let store = log.store;
         let file = PeerFile::new(disk.clone(), &config.data_dir);
-        let openings = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
-        let incarnation = openings.incarnation();
+        let incarnations = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
+        let incarnation = incarnations.incarnation();
         let unrestored = crate::ops::backup::read_unrestored(&file).map_err(longboat_logdb::OpenError::from)?;
         let placement_file = PlacementFile::open(file.clone()).map_err(longboat_logdb::OpenError::from)?;
         let gossiped = discovery.load(&file)?;
@@ -298,7 +298,7 @@ impl NodeHost {
             clock,
             log,
             stores: PeerStores::open(file.clone()).map_err(longboat_logdb::OpenError::from)?,
-            openings,
+            incarnations,
             snapshots: snapshots.clone(),
             spawner: Arc::new(spawner.clone()),
             housekeeping: Arc::new(housekeeping.clone()),
@@ -312,7 +312,11 @@ impl NodeHost {
         longboat_cluster::backup::serve(&node, disk.clone(), config.data_dir.join(longboat_cluster::backup::SPOOL_DIR));
         // The catalog's comes first, so that no other factory adopts it.
         shared.factories.install([vec![longboat_cluster::catalog::factory()], factories].concat(), placement_file);
-        shared.workers.iter().for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
+        shared
+            .mailboxes
+            .all_step()
+            .iter()
+            .for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
         node.start_catalog(file.clone(), options.discovery.zone.clone()).map_err(longboat_logdb::OpenError::from)?;
         shared.metrics.set_recording(options.metrics.record_requests);
         if let Some(balancing) = options.leadership.balancing() {
@@ -623,9 +627,9 @@ impl NodeHost {
             machine_failures: c.machine_failures.load(Ordering::Relaxed),
             stalled: self.stalled(),
             log_memory_bytes: shared.budgets.memory().bytes(),
-            thread_wakes: shared.thread_wakes() + self.inner.writer.notifier.wakes(),
+            thread_wakes: shared.mailboxes.thread_wakes() + self.inner.writer.notifier.wakes(),
             events_dropped: shared.events.dropped(),
-            failed: shared.health.failure(),
+            failed: shared.lifecycle.failure(),
         }
     }
 

@@ -36,7 +36,7 @@ pub(crate) fn unique_id() -> HostId {
     static NEXT: AtomicU64 = AtomicU64::new(1_000);
     CAPTURE.call_once(|| {
         let format = tracing_subscriber::fmt().with_ansi(false).with_thread_names(true);
-        format.with_env_filter("warn,longboat_engine::status::problem_log=info").with_writer(|| LogWriter).init();
+        format.with_env_filter("warn,longboat_engine::state::problem_log=info").with_writer(|| LogWriter).init();
     });
     HostId(NEXT.fetch_add(1, Ordering::Relaxed))
 }

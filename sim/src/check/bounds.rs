@@ -63,10 +63,9 @@ impl SimHost {
         // A queue accepts the command that takes it over its limit.
         let queue_bytes_max = config.queue_bytes_max as u64 + swarm.command_bytes_max();
         let queue = |group: &longboat_engine::GroupShared| {
-            let queue = group.inbox.lock();
-            let inbox = queue.as_ref()?;
-            let entries = over("entries wait in a queue", inbox.entries as u64, config.queue_entries_max as u64);
-            entries.or_else(|| over("bytes wait in a queue", inbox.bytes as u64, queue_bytes_max))
+            let (entries, bytes) = group.queued(|inbox| (inbox.entries as u64, inbox.bytes as u64))?;
+            let entries = over("entries wait in a queue", entries, config.queue_entries_max as u64);
+            entries.or_else(|| over("bytes wait in a queue", bytes, queue_bytes_max))
         };
         let transfers = shared.transfers.list();
         let receiving = transfers.iter().filter(|t| t.direction == Direction::Receiving);

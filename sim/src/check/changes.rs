@@ -2,7 +2,6 @@
 
 use longboat_engine::replica::Replica;
 use longboat_raft::{GroupId, Index, LogPos, ReplicaId, Role, Term};
-use std::sync::atomic::Ordering;
 
 /// The replica fields that are checked after a round. The history that they are compared with only grows, so a check
 /// that passed stays valid until one of them changes.
@@ -29,7 +28,7 @@ impl ReplicaSummary {
             role: core.role(),
             last: core.last(),
             commit: core.commit(),
-            applied: replica.shared.published.applied.load(Ordering::Relaxed),
+            applied: replica.shared.published.applied().0,
             members: core.membership().change_id,
             silent: core.is_quiesced(),
         }

@@ -537,7 +537,7 @@ impl Oracle {
 
     /// Checks a replica after its worker's round.
     pub fn observe(&self, host: HostId, replica: &Replica) {
-        let applied = Index(replica.shared.published.applied.load(Ordering::Relaxed));
+        let applied = replica.shared.published.applied();
         self.with_replica(replica.config.group, host, |g| g.observe(host, &replica.core, applied));
     }
 

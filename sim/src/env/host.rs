@@ -36,7 +36,6 @@ use longboat_transport::Transport;
 use parking_lot::Mutex;
 use std::any::TypeId;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 /// The delay before restarting a process that could not open its store, in nanoseconds.
@@ -231,13 +230,13 @@ impl SimHost {
         let log = Recorder::new(opened.log, Arc::clone(&around.oracle), self.id);
         let log = Opened { log, store: opened.store, place: opened.place, groups: opened.groups };
         let file = PeerFile::new(Arc::clone(&disk), "/data");
-        let openings = match Incarnations::begin(file.clone(), log.store, self.clock.date(), log.place) {
-            Ok(openings) => openings,
+        let incarnations = match Incarnations::begin(file.clone(), log.store, self.clock.date(), log.place) {
+            Ok(incarnations) => incarnations,
             Err(error) => return self.not_opened(error),
         };
-        let config = around.swarm.engine_in(self.lives, self.id, life_seed, openings.incarnation());
+        let config = around.swarm.engine_in(self.lives, self.id, life_seed, incarnations.incarnation());
         let notifiers = Notifiers::separate(&config);
-        let (spawner, incarnation) = (SimSpawner::new(), openings.incarnation());
+        let (spawner, incarnation) = (SimSpawner::new(), incarnations.incarnation());
         let shipped = around.swarm.streams.is_some();
         let shipped =
             shipped.then(|| around.network.connect(self.id, self.address, log.store, incarnation, around.swarm.hosts));
@@ -258,7 +257,7 @@ impl SimHost {
             clock: Arc::clone(&self.clock) as Arc<dyn Clock>,
             log,
             stores,
-            openings,
+            incarnations,
             snapshots: SnapshotStore::new(disk, "/data/snapshots".into()),
             spawner: Arc::clone(&spawner) as Arc<_>,
             housekeeping: Arc::clone(&spawner) as Arc<_>,
@@ -471,7 +470,7 @@ impl SimHost {
         let end = |(shared, spawner): (Arc<HostShared>, Arc<SimSpawner>)| {
             // As in a clean shutdown, drop the jobs first, because they send messages to the workers as they end.
             while !spawner.take_new().is_empty() {}
-            shared.close_mailboxes();
+            shared.mailboxes.close();
             shared.release_replicas();
             Arc::downgrade(&shared)
         };
@@ -492,8 +491,12 @@ impl Incarnation {
 
     /// The current position of this host's store.
     pub(crate) fn own_standing(&self) -> StorePosition {
-        let openings = &self.host.shared.openings;
-        StorePosition { incarnation: openings.incarnation(), place: openings.place(), ..StorePosition::default() }
+        let incarnations = &self.host.shared.incarnations;
+        StorePosition {
+            incarnation: incarnations.incarnation(),
+            place: incarnations.place(),
+            ..StorePosition::default()
+        }
     }
 
     /// The position that this host knows of another host's store.
@@ -527,7 +530,7 @@ impl Incarnation {
     pub fn describe(&self, group: GroupId) -> Option<String> {
         let replica = self.host.steps.iter().flat_map(|s| s.replicas()).find(|r| r.config.group == group)?;
         let core = &replica.core;
-        let applied = replica.shared.published.applied.load(Ordering::Relaxed);
+        let applied = replica.shared.published.applied().0;
         Some(format!(
             "{}{} {:?} of term {} led by {:?}: log {:?} to {:?}, durable {}, commit {}, handed {}, applied {applied}",
             core.replica(),

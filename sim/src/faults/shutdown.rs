@@ -5,7 +5,6 @@ use crate::env::host::{Incarnation, SimHost};
 use crate::world::World;
 use longboat_io::Clock;
 use longboat_raft::{HostId, Time, sometimes};
-use std::sync::atomic::Ordering;
 
 const SECOND: u64 = 1_000_000_000;
 /// The maximum number of disk mutations that complete before the one that crashes.
@@ -71,7 +70,7 @@ impl SimHost {
 impl Incarnation {
     /// Starts a clean shutdown: refuse new requests, drain pending ones, stop the replicas and exit.
     pub(crate) fn close(&mut self, now: Time) {
-        self.host.shared.health.begin_closing();
+        self.host.shared.lifecycle.begin_closing();
         let (drains_until, by) = (now.plus_nanos(DRAIN_NANOS), now.plus_nanos(CLOSE_NANOS));
         self.closing.get_or_insert(Closing { drains_until, by, stopped: false });
     }
@@ -82,10 +81,7 @@ impl Incarnation {
         let mut groups: Vec<_> = self.host.shared.registry.running();
         groups.sort_unstable_by_key(|group| group.group);
         if !closing.stopped {
-            let drained = groups.iter().all(|group| {
-                let queued = group.inbox.lock().as_deref().is_some_and(|inbox| !inbox.is_empty());
-                !queued && group.published.under_way.load(Ordering::Acquire) == 0
-            });
+            let drained = groups.iter().all(|group| !group.has_queued() && !group.published.has_requests());
             if !drained && now < closing.drains_until {
                 return false;
             }

@@ -182,7 +182,7 @@ pub fn a_lagging_replica_is_passed_over() {
         let open = scene.begin_write(group, false, TIMEOUT);
         assert_eq!(scene.complete(open), Ok(()));
     }
-    assert!(replica.published.applied.load(Ordering::Relaxed) < 64, "the requests waited for the replica");
+    assert!(replica.published.applied().0 < 64, "the requests waited for the replica");
     drop(replica);
     scene.finish(&[]);
 }

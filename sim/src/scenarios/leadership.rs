@@ -1,12 +1,10 @@
 //! Scenarios for draining and leader balancing.
 
 use super::cluster::{Cluster, LEADER, MILLI, SECOND};
-use crate::workload::client::applied_here;
 use crate::workload::leadership::FIRST_SEED;
 use crate::{Trace, World, run};
 use longboat_engine::{AdminRequest, Balancing, DrainProgress, HostShared};
 use longboat_raft::{GroupId, HostId, Time};
-use std::sync::atomic::Ordering;
 
 const HOSTS: [HostId; 3] = [HostId(1), HostId(2), HostId(3)];
 const GROUPS: u64 = 30;
@@ -27,10 +25,7 @@ fn has_drained(world: &World, host: HostId) -> bool {
 }
 
 fn has_caught_up(world: &World, host: HostId) -> bool {
-    shared(world, host).registry.running().iter().all(|replica| {
-        let target = replica.published.catch_up_to.load(Ordering::Acquire);
-        target != 0 && applied_here(replica).0 >= target
-    })
+    shared(world, host).registry.running().iter().all(|replica| replica.published.has_caught_up())
 }
 
 /// Writes and reads the groups in turn through `hosts` until `is_done`. Returns the worst latency, in milliseconds.

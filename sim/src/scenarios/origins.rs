@@ -15,7 +15,6 @@ use longboat_rsm::{Machine, RequestError};
 use std::any::TypeId;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 const SECOND: u64 = 1_000_000_000;
 const GROUP: GroupId = GroupId(9);
@@ -100,7 +99,7 @@ fn start(world: &World, host: u64, start: Start) -> Result<Arc<GroupShared>, Sta
 /// Writes five commands, and checks that all of `replicas` apply them.
 fn write(world: &mut World, replicas: &[Arc<GroupShared>]) {
     pass(world, SECOND);
-    let applied = |replica: &GroupShared| replica.published.applied.load(Ordering::Relaxed);
+    let applied = |replica: &GroupShared| replica.published.applied().0;
     let (before, deadline) = (applied(&replicas[0]), world.now().plus_nanos(SECOND));
     let commands = [1, 2, 3, 4, 5].map(|n| Add { serial: before + n, padding: 0 }).into_iter();
     let _pending = replicas[0].enqueue::<Ledger>(commands, ProposeOptions::default(), deadline).expect("accepted");

@@ -54,9 +54,7 @@ pub fn an_invitation_after_the_removal_leaves_no_replica() {
         let added =
             scene.request(1, |reply| AdminRequest::Change(ConfigChange::add_voter(ReplicaId(5), member), reply));
         added.expect("added");
-        scene.wait("host 4 knows the new member", |w| {
-            replica(w, 4).is_some_and(|r| r.membership.lock().hosts.len() == 5)
-        });
+        scene.wait("host 4 knows the new member", |w| replica(w, 4).is_some_and(|r| r.membership().hosts.len() == 5));
         scene.cut(4, &[1, 2, 3], true);
         let removed = scene.at(1).remove_replica(GROUP, ReplicaId(5), None, TIMEOUT);
         assert!(scene.outcome(removed).expect("removed").data_left);
@@ -97,7 +95,7 @@ pub fn a_move_completes_without_its_mover() {
     for seed in 0..3 {
         let mut scene = Scene::with_group(seed, 3);
         drop(scene.at(5).move_replica(GROUP, OLD, HostId(4), None, TIMEOUT));
-        let is_added = |r: Arc<GroupShared>| r.membership.lock().contains(ReplicaId(4));
+        let is_added = |r: Arc<GroupShared>| r.membership().contains(ReplicaId(4));
         scene.wait("the member is added", |w| (1..=3).filter_map(|host| replica(w, host)).any(is_added));
         scene.world.stop(HostId(5), true, 20 * SECOND);
         assert!(replica(&scene.world, 4).is_none());
@@ -171,8 +169,7 @@ pub fn a_replacement_requested_at_the_old_replica_succeeds() {
         let pending = shared.request(deadline, |reply| AdminRequest::Replace(what, reply)).expect("accepted");
         drop(shared);
         if seed >= 6 {
-            scene
-                .wait("the member is added", |w| replica(w, old).is_some_and(|r| r.membership.lock().hosts.len() == 4));
+            scene.wait("the member is added", |w| replica(w, old).is_some_and(|r| r.membership().hosts.len() == 4));
             scene.cut(old, &HOSTS, true);
             scene.pass(5 * SECOND);
             scene.world.around.network.mend();
@@ -225,7 +222,7 @@ impl Checks {
             if let Some((term, leader)) = shared.leader() {
                 assert_eq!(*self.leaders.entry(term).or_insert(leader), leader, "two leaders in term {term}");
             }
-            let members = shared.membership.lock();
+            let members = shared.membership();
             if !members.hosts.is_empty() && (self.newest.hosts.is_empty() || members.change_id > self.newest.change_id)
             {
                 assert!(members.voters.len() >= 3, "a voter was removed before its successor was added");

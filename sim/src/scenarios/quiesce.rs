@@ -91,7 +91,7 @@ pub(super) fn write(world: &mut World, group: GroupId, host: HostId) {
 }
 
 fn applied(world: &World, group: GroupId, host: HostId) -> u64 {
-    world.replica(host, group).map_or(0, |r| r.published.applied.load(std::sync::atomic::Ordering::Relaxed))
+    world.replica(host, group).map_or(0, |r| r.published.applied().0)
 }
 
 /// After a host dies, its groups have new leaders within the time for suspicion and one campaign.

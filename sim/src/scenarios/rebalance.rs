@@ -150,7 +150,7 @@ impl Checks {
                 if let Some((term, leader)) = shared.leader() {
                     assert_eq!(*self.leaders.entry((shared.group, term)).or_insert(leader), leader, "two leaders");
                 }
-                let members = Arc::clone(&shared.membership.lock());
+                let members = shared.membership();
                 let is_newer = self.newest.get(&shared.group).is_none_or(|known| members.change_id > known.change_id);
                 if is_newer && !members.hosts.is_empty() {
                     assert!(members.voters.len() >= 3, "a voter was removed before its successor was added");

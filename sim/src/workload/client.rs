@@ -537,5 +537,5 @@ fn ask<S: Machine<Query = (), Answer = Seen>>(shared: &GroupShared, machine: &dy
 
 /// A replica's applied index.
 pub(crate) fn applied_here(shared: &GroupShared) -> Index {
-    Index(shared.published.applied.load(Ordering::Relaxed))
+    shared.published.applied()
 }

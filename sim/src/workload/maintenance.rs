@@ -96,7 +96,7 @@ impl Held {
 /// applied index.
 fn is_being_replaced(shared: &GroupShared) -> bool {
     let published = &shared.published;
-    published.start.load(Ordering::Relaxed) > published.applied.load(Ordering::Relaxed)
+    published.start().0 > published.applied().0
 }
 
 fn installed(shared: &GroupShared) -> u64 {
@@ -202,7 +202,7 @@ impl World {
                 }
             }
             3 => {
-                let applied = shared.published.applied.load(Ordering::Relaxed);
+                let applied = shared.published.applied().0;
                 let index = Index(applied.saturating_sub(self.operator.rng.below(PINNED_BEHIND)));
                 if index.is_zero() {
                     return;

@@ -23,7 +23,7 @@ impl Swarm {
 
 impl World {
     pub(crate) fn misplace_voter(&mut self, asked: HostId, shared: &Arc<GroupShared>, deadline: Time) {
-        let members = Arc::clone(&shared.membership.lock());
+        let members = shared.membership();
         let occupied: Vec<HostId> = members.voters.iter().filter_map(|voter| members.host_of(*voter)).collect();
         // Only the production transport has addresses.
         let (host, after, why) = if self.around.swarm.streams.is_some() && self.operator.rng.chance(500) {

@@ -345,7 +345,7 @@ impl World {
     }
 
     fn transfer(&mut self, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
-        let members = Arc::clone(&shared.membership.lock());
+        let members = shared.membership();
         let Some(to) = self.any_member(&members) else { return };
         self.say(|_| format!("group {}: transferring leadership to {to}", shared.group));
         if let Ok(pending) = shared.request(deadline, |reply| AdminRequest::Transfer(to, reply)) {
@@ -354,7 +354,7 @@ impl World {
     }
 
     fn prefer(&mut self, host: HostId, shared: &Arc<GroupShared>) {
-        let members = Arc::clone(&shared.membership.lock());
+        let members = shared.membership();
         let preferred = if self.operator.rng.chance(300) { None } else { self.any_member(&members) };
         self.say(|_| format!("group {} on host {host}: {preferred:?} is preferred", shared.group));
         if let Ok(pending) = shared.request(Time(u64::MAX), |reply| AdminRequest::Prefer(preferred, reply)) {
@@ -403,7 +403,7 @@ impl World {
         let what = match known {
             Some(known) => known,
             None => {
-                let voters: Vec<ReplicaId> = shared.membership.lock().voters.iter().copied().collect();
+                let voters: Vec<ReplicaId> = shared.membership().voters.iter().copied().collect();
                 if voters.is_empty() {
                     return;
                 }
@@ -421,7 +421,7 @@ impl World {
     }
 
     fn change(&mut self, kind: Operation, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
-        let members = Arc::clone(&shared.membership.lock());
+        let members = shared.membership();
         let mut change = if kind == Operation::Joint {
             let count = self.operator.rng.between(1, 3);
             let kinds = [Operation::AddVoter, Operation::AddNonVoting, Operation::Promote, Operation::Remove];

@@ -146,7 +146,7 @@ impl World {
             let last = self.around.oracle.last_applied(*group);
             for host in hosts {
                 let Some(shared) = self.replica(*host, *group) else { return Some(format!("host {host} is down")) };
-                let applied = shared.published.applied.load(std::sync::atomic::Ordering::Relaxed);
+                let applied = shared.published.applied().0;
                 if applied != last.0 {
                     return Some(format!("group {group} on host {host} has applied {applied} of {last}"));
                 }

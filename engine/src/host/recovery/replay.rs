@@ -163,7 +163,7 @@ impl Replay<'_> {
     /// The metadata of a snapshot in which this replica has replaced all `former` members.
     fn only_voter(&self, pos: LogPos, former: &[Membership]) -> SnapshotMeta {
         let (host, own) = (&self.starter.host, self.config.replica);
-        let member = Member { host: host.config.host, store: host.openings.store() };
+        let member = Member { host: host.config.host, store: host.incarnations.store() };
         let used = former.iter().flat_map(|members| members.replicas().chain(members.removed.iter().copied()));
         let removed = used.filter(|id: &ReplicaId| *id != own).collect();
         let membership = Membership { removed, change_id: pos.index, ..Membership::from_voters([(own, member)]) };
@@ -194,7 +194,7 @@ impl Replay<'_> {
     ) -> std::result::Result<T, SnapshotError> {
         let (report, outcome) = crossbeam_channel::bounded(1);
         let mut job = job(Box::new(move |result| drop(report.send(result))));
-        while !self.starter.host.health.is_closing() && job.step(STEP_BYTES) != JobState::Done {}
+        while !self.starter.host.lifecycle.is_closing() && job.step(STEP_BYTES) != JobState::Done {}
         drop(job);
         outcome.try_recv().unwrap_or(Err(SnapshotError::Stopped))
     }

@@ -60,8 +60,7 @@ impl Starter {
         let memberships = if base.voters.is_empty() { Vec::new() } else { known.unwrap_or_else(|| vec![base.clone()]) };
         let covered = snapshot.map_or(Index::ZERO, |meta| meta.pos.index);
         let splits = lineage.iter().flat_map(Lineage::children).filter(|split| split.index > covered);
-        let leader =
-            running.and_then(|shared| shared.leader().and_then(|(_, id)| shared.membership.lock().host_of(id)));
+        let leader = running.and_then(|shared| shared.leader().and_then(|(_, id)| shared.membership().host_of(id)));
         let fenced = memberships.iter().flat_map(|members| host.stores.fenced(group, state.bootstrap.epoch, members));
         ReplicaLog {
             host: host.config.host,

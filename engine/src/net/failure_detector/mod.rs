@@ -153,7 +153,7 @@ impl FailureDetector {
     /// A host sends no heartbeats if its store has failed, or its disk has stalled for an election timeout.
     fn may_heartbeat(&self, now: Time, shortest: u64) -> bool {
         let since = self.host.peers.writing_since.load(Ordering::Relaxed);
-        !self.host.health.has_failed() && (since == 0 || now.nanos_since(Time(since)) <= shortest)
+        !self.host.lifecycle.has_failed() && (since == 0 || now.nanos_since(Time(since)) <= shortest)
     }
 
     /// True for peers that share a group, or that send heartbeats because they think so.
@@ -170,7 +170,7 @@ impl FailureDetector {
             interval_nanos,
             writing_nanos: if since == 0 { 0 } else { now.nanos_since(Time(since)) },
             starts: self.host.peers.starts(),
-            place: self.host.openings.place(),
+            place: self.host.incarnations.place(),
             led: peer.led.total(),
             followed: peer.followed.total(),
         };
@@ -209,7 +209,7 @@ impl FailureDetector {
     }
 
     fn broadcast(&self, news: &PeerEvent) {
-        self.host.workers.iter().for_each(|w| w.command(Command::Peer(news.clone())));
+        self.host.mailboxes.all_step().iter().for_each(|w| w.command(Command::Peer(news.clone())));
     }
 
     /// Records a frame from the peer.
@@ -281,7 +281,7 @@ impl FailureDetector {
         };
         // A failed host must not respond: any frame proves liveness, and the quiesced groups that it led would keep
         // waiting for it. It does answer questions about its store, or its next incarnation would be trusted.
-        let has_failed = self.host.health.has_failed();
+        let has_failed = self.host.lifecycle.has_failed();
         if has_failed && !matches!(message, HostMessage::RollbackCheck { .. }) {
             return;
         }
@@ -321,7 +321,7 @@ impl FailureDetector {
     /// Passes a reply to the worker that asked. Like a Raft message, it counts only if its sender passed the rollback check.
     fn on_read_reply(&self, from: HostId, check: ReadCheck, followed: QuiescedSum) {
         let is_trusted = self.watches.get(&from).is_some_and(|watch| watch.rollback_check.is_none());
-        let worker = usize::try_from(check.worker).ok().and_then(|worker| self.host.workers.get(worker));
+        let worker = usize::try_from(check.worker).ok().and_then(|worker| self.host.mailboxes.all_step().get(worker));
         if let Some(worker) = worker.filter(|_| is_trusted && check.incarnation == self.host.config.incarnation) {
             worker.command(Command::Peer(PeerEvent::ReadReply { from, number: check.number, followed: followed.sum }));
         }
@@ -397,7 +397,7 @@ impl FailureDetector {
 
     /// Handles messages for groups that do not run here.
     pub(crate) fn unknown(&self, from: HostId, frame: &Bytes, groups: &[GroupId]) {
-        if self.host.health.has_failed() {
+        if self.host.lifecycle.has_failed() {
             return;
         }
         // One frame may cover thousands of groups.
@@ -416,7 +416,7 @@ impl FailureDetector {
 
     /// Routes items to their groups' workers. Returns those whose group does not run here.
     fn give<T>(&self, list: Vec<T>, group: impl Fn(&T) -> GroupId, news: impl Fn(Vec<T>) -> PeerEvent) -> Vec<T> {
-        let mut parts: Vec<Vec<T>> = self.host.workers.iter().map(|_| Vec::new()).collect();
+        let mut parts: Vec<Vec<T>> = self.host.mailboxes.all_step().iter().map(|_| Vec::new()).collect();
         let mut absent = Vec::new();
         let worker_of = self.host.registry.router();
         for item in list {
@@ -427,7 +427,7 @@ impl FailureDetector {
         }
         drop(worker_of);
         for (worker, part) in parts.into_iter().enumerate().filter(|(_, part)| !part.is_empty()) {
-            self.host.workers[worker].command(Command::Peer(news(part)));
+            self.host.mailboxes.step(worker).command(Command::Peer(news(part)));
         }
         absent
     }

@@ -99,7 +99,7 @@ impl FailureDetector {
     }
 
     pub(crate) fn ask_again(&mut self, now: Time) {
-        if self.host.health.has_failed() {
+        if self.host.lifecycle.has_failed() {
             // Any frame would prove liveness.
             return;
         }
@@ -115,14 +115,14 @@ impl FailureDetector {
 
     /// Answers a peer's rollback check of this store.
     pub(crate) fn on_asked(&mut self, from: HostId, heard: StorePosition) {
-        let (openings, incarnation) = (&self.host.openings, self.host.openings.incarnation());
-        let Some(follows) = openings.follows(heard) else { return };
+        let (incarnations, incarnation) = (&self.host.incarnations, self.host.incarnations.incarnation());
+        let Some(follows) = incarnations.follows(heard) else { return };
         let StorePosition { incarnation: asked, place, .. } = heard;
         HostMessage::RollbackReply { asked, place, incarnation, follows }.send(&*self.transport, from);
-        if !follows && !self.host.health.has_failed() {
+        if !follows && !self.host.lifecycle.has_failed() {
             self.host.events.emit(HostEvent::RolledBack { told_by: from });
             self.host.fail("a peer has seen a later state of this store: the data directory is an older copy; remove it and replace its replicas");
-            if let Err(error) = openings.mark() {
+            if let Err(error) = incarnations.mark() {
                 tracing::error!(%error, "cannot mark the data directory as rolled back; peers will detect it again");
             }
         }

@@ -139,7 +139,7 @@ impl HostShared {
                 DiskLevel::Low => HostEvent::DiskSpaceLow { free_bytes, reserve_bytes },
                 DiskLevel::Full => HostEvent::DiskFull { free_bytes, reserve_bytes },
             });
-            self.wake_workers();
+            self.mailboxes.wake_step_workers();
         }
     }
 }

@@ -103,7 +103,7 @@ impl HostShared {
     pub(crate) fn is_out_of_memory(&self) -> bool {
         let refuses = self.budgets.memory().refuses_proposals();
         if refuses {
-            self.wake_workers();
+            self.mailboxes.wake_step_workers();
         }
         refuses
     }

@@ -238,9 +238,9 @@ mod tests {
         let many: Vec<Incarnation> =
             (1..=INCARNATIONS_MAX as u64).map(|n| Incarnation { incarnation: n, began_at: n }).collect();
         std::fs::write(dir.path().join(FILE), encode(false, &many)).expect("written");
-        let openings = begin(dir.path(), 5000, 5000).expect("opens");
-        assert_eq!((openings.list.len(), openings.list[0].incarnation), (INCARNATIONS_MAX, 2));
-        openings.mark().expect("marked");
+        let incarnations = begin(dir.path(), 5000, 5000).expect("opens");
+        assert_eq!((incarnations.list.len(), incarnations.list[0].incarnation), (INCARNATIONS_MAX, 2));
+        incarnations.mark().expect("marked");
         assert!(matches!(begin(dir.path(), 6000, 6000), Err(OpenError::RolledBack(_))));
     }
 

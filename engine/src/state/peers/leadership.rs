@@ -180,7 +180,7 @@ impl HostShared {
             self.command(worker, Command::Survey(reply));
             pending
         };
-        (0..self.workers.len()).map(ask).collect()
+        (0..self.mailboxes.all_step().len()).map(ask).collect()
     }
 
     /// Replaces the balancing plan.
@@ -194,7 +194,7 @@ impl HostShared {
 
     fn review_leaders(&self) {
         self.leadership.request.fetch_add(1, Ordering::SeqCst);
-        self.wake_workers();
+        self.mailboxes.wake_step_workers();
     }
 
     /// Whether `host`, which may be this one, is known to be draining.

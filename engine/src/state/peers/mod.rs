@@ -7,6 +7,7 @@
 pub mod fencing;
 pub mod incarnations;
 pub mod leadership;
+pub(crate) mod links;
 pub mod recoveries;
 
 use crate::state::flow::append_queue::AppendQueue;

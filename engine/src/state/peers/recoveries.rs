@@ -188,7 +188,7 @@ impl HostShared {
     /// The last store that a host is known to have, or zero.
     pub fn last_store_of(&self, host: HostId) -> StoreId {
         match host == self.config.host {
-            true => self.openings.store(),
+            true => self.incarnations.store(),
             false => self.stores.standing(host).map_or(StoreId::ZERO, |standing| standing.store),
         }
     }
@@ -215,7 +215,7 @@ impl HostShared {
     pub fn ban(&self, stores: &[(HostId, StoreId)]) -> io::Result<()> {
         let written = self.stores.recoveries.change(|contents| contents.banned.extend(stores));
         // Also with a full disk. The peers tell it again after a restart.
-        if stores.contains(&(self.config.host, self.openings.store())) {
+        if stores.contains(&(self.config.host, self.incarnations.store())) {
             self.fail(BANNED);
         }
         written

@@ -91,7 +91,7 @@ impl HostShared {
                     let state = if shared.is_closed() { HostedState::Stopped } else { HostedState::Running };
                     let leader = shared.leader().map(|(_, leader)| leader);
                     let applied = Index(shared.published.applied.load(Ordering::Acquire));
-                    let membership = Membership::clone(&shared.membership.lock());
+                    let membership = Membership::clone(&shared.membership());
                     Some((shared.replica, shared.history(), state, membership, leader, applied))
                 }
                 (None, Some(s)) => {
@@ -122,7 +122,7 @@ impl HostShared {
         let next = (groups.len() > PAGE_REPLICAS).then(|| groups[PAGE_REPLICAS - 1]);
         ReplicaPage {
             host: self.config.host,
-            store: self.openings.store(),
+            store: self.incarnations.store(),
             refuses_new_replicas: self.factories.refuses_new_replicas(),
             machines: self.factories.names(),
             replicas: groups.into_iter().take(PAGE_REPLICAS).filter_map(|group| self.hosted_replica(group)).collect(),

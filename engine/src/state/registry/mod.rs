@@ -19,8 +19,8 @@ mod tombstones;
 use crate::error::StartError;
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
-use crate::state::health::Health;
-use crate::status::stopped::Failure;
+use crate::group::status::Failure;
+use crate::state::lifecycle::Lifecycle;
 use ahash::AHashMap;
 use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, Membership, ReplicaId, Term};
@@ -152,8 +152,7 @@ impl ReplicaRegistry {
     /// The membership of every group, including stopped and quarantined ones, which may run again.
     pub(super) fn memberships(&self) -> Vec<(GroupId, GroupEpoch, Arc<Membership>)> {
         let (stopped, running, quarantined) = (self.stopped.lock(), self.running.read(), self.quarantined.lock());
-        let running =
-            running.values().map(|shared| (shared.group, shared.epoch(), Arc::clone(&shared.membership.lock())));
+        let running = running.values().map(|shared| (shared.group, shared.epoch(), shared.membership()));
         let stopped = stopped.values().map(|s| (s.group, s.bootstrap.epoch, stored_membership(s)));
         let quarantined = quarantined.iter().map(|(group, q)| (*group, q.epoch, Arc::clone(&q.members)));
         running.chain(stopped).chain(quarantined).collect()
@@ -163,7 +162,7 @@ impl ReplicaRegistry {
     pub fn membership(&self, group: GroupId) -> Option<(GroupEpoch, Arc<Membership>)> {
         let stopped = self.stopped.lock();
         if let Some(shared) = self.running.read().get(&group) {
-            return Some((shared.epoch(), Arc::clone(&shared.membership.lock())));
+            return Some((shared.epoch(), shared.membership()));
         }
         let stored = stopped.get(&group).map(|s| (s.bootstrap.epoch, stored_membership(s)));
         stored.or_else(|| self.quarantined.lock().get(&group).map(|q| (q.epoch, Arc::clone(&q.members))))
@@ -219,7 +218,7 @@ impl ReplicaRegistry {
         &self,
         replicas: &[Arc<GroupShared>],
         restarted: &[GroupId],
-        health: &Health,
+        lifecycle: &Lifecycle,
     ) -> Result<(), StartError> {
         let mut stopped = self.stopped.lock();
         // A removal may have begun, or even finished, while the logs were being read.
@@ -231,7 +230,7 @@ impl ReplicaRegistry {
         let mut running = self.running.write();
         // Checked under the lock: a closing host sets the flag before it drains the map, and would never stop a later
         // replica.
-        if health.is_closing() {
+        if lifecycle.is_closing() {
             return Err(StartError::Closed("the host is closing".to_owned()));
         }
         for shared in replicas {
@@ -284,7 +283,7 @@ impl ReplicaRegistry {
         &self,
         group: GroupId,
         reply: Reply<()>,
-        health: &Health,
+        lifecycle: &Lifecycle,
     ) -> Result<Option<Reply<()>>, RequestError> {
         let running = self.get(group);
         if running.as_ref().is_some_and(|shared| !shared.is_stopping()) {
@@ -295,7 +294,7 @@ impl ReplicaRegistry {
         // found".
         if let Some(waiting) = self.removing.lock().get_mut(&group) {
             // Checked under the lock: a host sets these flags before it abandons the removals.
-            if health.has_failed() || health.is_closing() {
+            if lifecycle.has_failed() || lifecycle.is_closing() {
                 return Err(RequestError::Stopped);
             }
             waiting.push(reply);

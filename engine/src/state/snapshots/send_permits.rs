@@ -112,7 +112,7 @@ impl SendTicket {
             Err(why) => tracing::warn!(%group, %replica, to = %self.to, %index, ?why, "snapshot transfer failed"),
         }
         let command = Command::SnapshotSent { shared: Arc::clone(&self.shared), to: self.to, number: self.number, ok };
-        self.shared.host.workers[self.shared.worker()].command(command);
+        self.shared.command(command);
     }
 }
 

@@ -9,7 +9,6 @@ use crate::{Activity, GroupId, GroupSummary, HostInfo, Latencies, NodeHost};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The cumulative counts at one moment.
@@ -31,8 +30,7 @@ struct Hot<'a> {
 impl Sample {
     fn of(host: &NodeHost) -> Self {
         let (at, activity, groups) = (Instant::now(), host.activity(), host.shared_groups());
-        let mut commits: Vec<_> =
-            groups.iter().map(|g| (g.group, g.published.commit.load(Ordering::Relaxed))).collect();
+        let mut commits: Vec<_> = groups.iter().map(|g| (g.group, g.published.commit().0)).collect();
         commits.sort_unstable();
         Self { at, activity, commits, info: host.info() }
     }

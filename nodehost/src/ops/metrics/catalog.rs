@@ -135,15 +135,15 @@ impl Sample<'_> {
     fn queues(&self, out: &mut Exposition) {
         let (shared, mut proposals, mut reads) = (self.shared, 0, 0);
         for group in shared.registry.running().into_iter().filter(|g| !longboat_engine::is_catalog_group(g.group)) {
-            if let Some(inbox) = group.inbox.lock().as_deref() {
+            group.queued(|inbox| {
                 proposals += inbox.entries as u64;
                 reads += inbox.reads.as_ref().map_or(0, |chunk| chunk.reads.len() as u64);
-            }
+            });
         }
         out.gauge("queued_requests", "Requests that wait for a step worker to take them.")
             .by("operation", [("proposal", proposals), ("read", reads)]);
         out.gauge("receive_queue_bytes", "Received frames that wait for a step worker.")
-            .value(shared.workers.iter().map(|worker| worker.frame_bytes()).sum());
+            .value(shared.mailboxes.all_step().iter().map(|worker| worker.frame_bytes()).sum());
         out.gauge("unsynced_bytes", "Log writes that are not yet durable.").value(shared.budgets.unsynced_bytes());
         out.gauge("log_memory_bytes", "Log entries held in memory.").value(self.info.log_memory_bytes);
         out.gauge("log_memory_limit_bytes", "The log memory above which proposals are refused.")

@@ -85,23 +85,23 @@ impl SimHost {
         let log_config = SharedLogConfig { key_value: KeyValue::Memory, seed: Some(seed), ..config.log() };
         let log = SharedLog::open(Arc::clone(&disk), log_config)?;
         let file = PeerFile::new(Arc::clone(&disk), &config.data_dir);
-        let openings = Incarnations::begin(file.clone(), log.store, clock.now().0, log.place)?;
+        let incarnations = Incarnations::begin(file.clone(), log.store, clock.now().0, log.place)?;
         let stores = PeerStores::open(file)?;
         // A snapshot's external files must be on the file system that the state machine uses.
         let snapshots = match storage.real_root() {
             Some(root) => SnapshotStore::new(Arc::new(RealDisk), root.join("snapshots")),
             None => SnapshotStore::new(disk, config.data_dir.join("snapshots")),
         };
-        let engine = config.engine(crate::AdmissionOptions::default().backlog_ms_max, seed, openings.incarnation());
+        let engine = config.engine(crate::AdmissionOptions::default().backlog_ms_max, seed, incarnations.incarnation());
         let notifiers = Notifiers::separate(&engine);
         let (jobs, transport) =
-            (Arc::new(Jobs::default()), hub.join(config.host_id, log.store, openings.incarnation()));
+            (Arc::new(Jobs::default()), hub.join(config.host_id, log.store, incarnations.incarnation()));
         let parts = HostParts {
             config: engine,
             clock: clock.clone(),
             log,
             stores,
-            openings,
+            incarnations,
             snapshots,
             spawner: jobs.clone(),
             housekeeping: jobs.clone(),
@@ -139,7 +139,7 @@ impl SimHost {
 
     /// Why the host has stopped serving, if it has.
     pub(super) fn failure(&self) -> Option<String> {
-        self.host.shared.health.failure()
+        self.host.shared.lifecycle.failure()
     }
 }
 
@@ -148,7 +148,7 @@ impl Drop for SimHost {
     fn drop(&mut self) {
         self.transport.close();
         while !self.jobs.take().is_empty() {}
-        self.host.shared.close_mailboxes();
+        self.host.shared.mailboxes.close();
         self.host.shared.release_replicas();
         while !self.jobs.take().is_empty() {}
     }

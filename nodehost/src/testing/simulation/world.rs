@@ -18,7 +18,6 @@ use std::any::TypeId;
 use std::error::Error;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const GROUP: GroupId = GroupId(1);
@@ -172,7 +171,7 @@ impl<'a, S: Checkable> World<'a, S> {
     fn converge(&mut self) -> Option<()> {
         self.until("the replicas did not catch up", |world| {
             let applied = world.oracle.lock().applied().0;
-            let is_current = |replica: &&Arc<GroupShared>| replica.published.applied.load(Ordering::Acquire) >= applied;
+            let is_current = |replica: &&Arc<GroupShared>| replica.published.applied().0 >= applied;
             world.partition.is_none() && world.replicas().filter(is_current).count() == HOSTS.len()
         })
     }
@@ -180,7 +179,7 @@ impl<'a, S: Checkable> World<'a, S> {
     fn snapshot_all(&mut self) -> Option<()> {
         let applied = self.oracle.lock().applied().0;
         self.until("the replicas did not save snapshots", |world| {
-            let is_due = |replica: &&Arc<GroupShared>| replica.published.snapshot.load(Ordering::Acquire) < applied;
+            let is_due = |replica: &&Arc<GroupShared>| replica.published.snapshot().0 < applied;
             for replica in world.replicas().filter(is_due) {
                 // Refused or ignored while another save is in progress.
                 let deadline = replica.deadline_after(Duration::from_millis(STALL_MS));

@@ -174,7 +174,7 @@ impl Context {
     /// Whether the root exists, and the catalog has a quorum without the victim.
     fn can_lose_victim(&self) -> bool {
         let catalog = self.facts.record.get().map_or(Vec::new(), |record| self.replicas(record.group));
-        let has_grown = catalog.len() >= 3 && catalog.iter().all(|replica| replica.membership.lock().voters.len() >= 3);
+        let has_grown = catalog.len() >= 3 && catalog.iter().all(|replica| replica.membership().voters.len() >= 3);
         has_grown && self.facts.has_root.get()
     }
 

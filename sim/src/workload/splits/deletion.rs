@@ -67,13 +67,13 @@ impl Deleter {
     /// Cuts a member off, moves all members away, and then cuts their old hosts off. Returns those.
     async fn mislead(&self, group: GroupId) -> Option<BTreeSet<HostId>> {
         let context = &self.context;
-        let members = Arc::clone(&context.any_replica(group)?.membership.lock());
+        let members = context.any_replica(group)?.membership();
         let old: BTreeSet<_> = members.hosts.values().map(|member| member.host).collect();
         let stale = context.pick(&Vec::from_iter(old.clone()))?;
         context.oracle.deletes(group, Deletion::Requested);
         self.partition(&[stale].into());
         for _ in 0..MOVE_ATTEMPTS {
-            let views = context.replicas(group).into_iter().map(|replica| Arc::clone(&replica.membership.lock()));
+            let views = context.replicas(group).into_iter().map(|replica| replica.membership());
             let members = views.max_by_key(|members| members.change_id)?;
             let leaving = members.hosts.iter().filter(|(_, member)| old.contains(&member.host));
             let Some((replica, _)) = leaving.max_by_key(|(_, member)| member.host == stale) else { break };

@@ -86,7 +86,7 @@ impl Context {
     }
 
     async fn change_members(&self, replica: &GroupShared) -> Option<()> {
-        let (group, members) = (replica.group, Arc::clone(&replica.membership.lock()));
+        let (group, members) = (replica.group, replica.membership());
         let (host, after, timeout) = (self.pick(&self.hosts())?, Some(members.change_id), self.timeout());
         let is_free = |id: &HostId| members.hosts.values().all(|member| member.host != *id);
         let free = self.pick(&(1..=self.host_count).map(HostId).filter(is_free).collect::<Vec<_>>());

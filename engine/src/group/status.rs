@@ -4,9 +4,8 @@ use crate::group::GroupShared;
 use crate::status::problem::{Diagnosis, Problem};
 use crate::status::{GroupSummary, ReplicaRole, ReplicaStatus};
 use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
-use longboat_raft::{Index, ReplicaId, ReplicaKind, Term};
+use longboat_raft::{Index, ReplicaId, ReplicaKind};
 use longboat_rsm::RequestError;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Why a replica stopped by itself, and its last status.
 #[derive(Clone, Debug)]
@@ -33,30 +32,28 @@ impl Failure {
 impl GroupShared {
     /// The status as far as it is published, without the step worker's knowledge of the other members.
     pub(crate) fn published_status(&self) -> ReplicaStatus {
-        let index = |cell: &AtomicU64| Index(cell.load(Ordering::Acquire));
         let (published, refusal) = (&self.published, self.refusal());
         let leader = self.leader().map(|(_, leader)| leader).filter(|_| refusal.is_none());
         let role = match leader {
             _ if refusal.is_some() => ReplicaRole::Stopped,
             Some(leader) if leader == self.replica => ReplicaRole::Leader,
-            _ => ReplicaRole::following_as(self.membership.lock().kind(self.replica)),
+            _ => ReplicaRole::following_as(self.membership().kind(self.replica)),
         };
         let summary = GroupSummary {
             group: self.group,
             replica: self.replica,
             role,
             leader,
-            term: Term(published.term.load(Ordering::Acquire)),
-            commit: index(&published.commit),
-            applied: index(&published.applied),
+            term: published.term(),
+            commit: published.commit(),
+            applied: published.applied(),
             quiesced: false,
             lag: 0,
             leaderless: leader.is_none() && refusal.is_none(),
             under_replicated: false,
             problem: None,
         };
-        let status =
-            ReplicaStatus::new(summary, index(&published.start), index(&published.last), index(&published.snapshot));
+        let status = ReplicaStatus::new(summary, published.start(), published.last(), published.snapshot());
         status.with(refusal.and_then(diagnose))
     }
 }
@@ -85,7 +82,7 @@ impl ReplicaStatus {
     }
 
     /// The status of a replica that is only stored.
-    pub(super) fn stored(state: &GroupState) -> Self {
+    pub(crate) fn stored(state: &GroupState) -> Self {
         let snapshot = state.snapshot.as_ref().map_or(Index::ZERO, |record| record.meta.pos.index);
         let summary = GroupSummary {
             group: state.group,

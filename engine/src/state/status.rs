@@ -80,7 +80,8 @@ impl HostShared {
     /// `budget` for all their pages, and only one that sends none counts as stalled. Also returns the number of
     /// replicas that they did not get to.
     pub async fn summarize(&self, budget: Duration) -> (Vec<GroupSummary>, usize) {
-        let mut asked: Vec<_> = (0..self.workers.len()).map(|worker| (worker, 0, self.ask(worker, 0))).collect();
+        let mut asked: Vec<_> =
+            (0..self.mailboxes.all_step().len()).map(|worker| (worker, 0, self.ask(worker, 0))).collect();
         let (mut rows, mut timer) = (Vec::with_capacity(self.registry.running_count()), self.calls.sleep(budget));
         std::future::poll_fn(|cx| {
             asked.retain_mut(|(worker, slot, pending)| {
@@ -135,7 +136,8 @@ impl HostShared {
     /// Collects the pages of all workers, which build them in parallel. Returns the workers that timed out.
     fn ask_workers(&self, timeout: Duration, rows: &mut Vec<GroupSummary>) -> Vec<usize> {
         let ask = |worker, first_slot| (worker, self.ask(worker, first_slot));
-        let mut asked: std::collections::VecDeque<_> = (0..self.workers.len()).map(|worker| ask(worker, 0)).collect();
+        let mut asked: std::collections::VecDeque<_> =
+            (0..self.mailboxes.all_step().len()).map(|worker| ask(worker, 0)).collect();
         let mut stalled = Vec::new();
         while let Some((worker, pending)) = asked.pop_front() {
             match pending.wait_timeout(timeout) {

@@ -6,14 +6,14 @@ use std::sync::{Arc, OnceLock};
 
 /// The failure and shutdown state of a host.
 #[derive(Debug, Default)]
-pub struct Health {
+pub struct Lifecycle {
     reason: OnceLock<String>,
     /// Set after `reason`.
     failed: AtomicBool,
     closing: Arc<AtomicBool>,
 }
 
-impl Health {
+impl Lifecycle {
     /// Records a failure. Returns false, and keeps the first reason, if the host had already failed.
     pub(super) fn fail(&self, reason: &str) -> bool {
         let is_first = self.reason.set(reason.to_owned()).is_ok();

@@ -1,0 +1,134 @@
+//! The status that a replica's workers publish to other threads.
+
+use longboat_raft::{Index, ReplicaId, Term};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+/// A replica's status, which clients read without involving its worker.
+#[derive(Debug, Default)]
+pub struct Published {
+    /// The current term.
+    term: AtomicU64,
+    /// The leader's replica id; 0 when unknown.
+    leader: AtomicU64,
+    /// The commit index.
+    pub(crate) commit: AtomicU64,
+    /// The index just before the first kept entry.
+    pub(crate) start: AtomicU64,
+    /// The last index.
+    pub(crate) last: AtomicU64,
+    /// The applied index.
+    pub(crate) applied: AtomicU64,
+    /// The first commit index that the replica learned after it started; 0 until then.
+    catch_up_to: AtomicU64,
+    /// The index of the newest snapshot.
+    pub(crate) snapshot: AtomicU64,
+    /// Dequeued but unresolved requests, as of the last ready handling.
+    pub(crate) under_way: AtomicU64,
+    /// The replica cannot continue without a leader's snapshot.
+    pub(crate) needs_snapshot: AtomicBool,
+    /// A member has another origin, and no leader has confirmed this replica's yet.
+    pub(crate) origin_disputed: AtomicBool,
+    /// The read chunks dequeued by the step worker, as of the last ready handling.
+    pub(crate) reads_taken: AtomicU64,
+    /// The read chunks answered by the apply worker.
+    pub(crate) reads_done: AtomicU64,
+    /// Snapshot and compaction counters.
+    pub counters: SnapshotCounters,
+}
+
+impl Published {
+    /// The current term.
+    pub fn term(&self) -> Term {
+        Term(self.term.load(Ordering::Acquire))
+    }
+
+    /// The leader's term and replica, if one is known.
+    pub(super) fn leader(&self) -> Option<(Term, ReplicaId)> {
+        loop {
+            let term = self.term();
+            let leader = ReplicaId(self.leader.load(Ordering::Acquire));
+            if self.term() == term {
+                return (!leader.is_zero()).then_some((term, leader));
+            }
+        }
+    }
+
+    /// Called only by the step worker.
+    pub(crate) fn set_leader(&self, term: Term, leader: Option<ReplicaId>) {
+        if self.term.load(Ordering::Relaxed) != term.0 {
+            // A reader that sees the same term before and after reading the leader has that term's leader.
+            self.leader.store(0, Ordering::Release);
+            self.term.store(term.0, Ordering::Release);
+        }
+        let leader = leader.unwrap_or(ReplicaId::ZERO).0;
+        if self.leader.load(Ordering::Relaxed) != leader {
+            self.leader.store(leader, Ordering::Release);
+        }
+    }
+
+    /// The commit index.
+    pub fn commit(&self) -> Index {
+        Index(self.commit.load(Ordering::Acquire))
+    }
+
+    /// The index just before the first kept entry.
+    pub fn start(&self) -> Index {
+        Index(self.start.load(Ordering::Acquire))
+    }
+
+    /// The last index.
+    pub fn last(&self) -> Index {
+        Index(self.last.load(Ordering::Acquire))
+    }
+
+    /// The applied index.
+    pub fn applied(&self) -> Index {
+        Index(self.applied.load(Ordering::Acquire))
+    }
+
+    /// The index of the newest snapshot.
+    pub fn snapshot(&self) -> Index {
+        Index(self.snapshot.load(Ordering::Acquire))
+    }
+
+    /// Records a commit index of the group. The first one since the replica started is its catch-up target.
+    pub fn learn_commit(&self, commit: Index) {
+        let _ = self.catch_up_to.compare_exchange(0, commit.0, Ordering::AcqRel, Ordering::Acquire);
+    }
+
+    /// The first commit index that the replica learned after it started.
+    pub fn catch_up_target(&self) -> Option<Index> {
+        Some(Index(self.catch_up_to.load(Ordering::Acquire))).filter(|target| !target.is_zero())
+    }
+
+    /// Whether the replica has applied its catch-up target.
+    pub fn has_caught_up(&self) -> bool {
+        self.catch_up_target().is_some_and(|target| self.applied() >= target)
+    }
+
+    /// Whether a dequeued request was unresolved at the last ready handling.
+    pub fn has_requests(&self) -> bool {
+        self.under_way.load(Ordering::SeqCst) > 0
+    }
+
+    /// Whether the replica cannot continue without a leader's snapshot.
+    pub fn needs_snapshot(&self) -> bool {
+        self.needs_snapshot.load(Ordering::Relaxed)
+    }
+
+    /// Whether a member has another origin, and no leader has confirmed this replica's yet.
+    pub fn is_origin_disputed(&self) -> bool {
+        self.origin_disputed.load(Ordering::Acquire)
+    }
+}
+
+/// A replica's snapshot counters since it started.
+#[derive(Debug, Default)]
+pub struct SnapshotCounters {
+    /// Snapshots saved.
+    pub saved: AtomicU64,
+    /// Snapshots installed from a leader.
+    pub installed: AtomicU64,
+    /// Entries compacted from the log.
+    pub truncated: AtomicU64,
+}
