@@ -3,6 +3,7 @@
 pub(crate) mod data_loss;
 pub(crate) mod disk;
 pub(crate) mod disk_counter;
+pub mod gray;
 pub mod machine;
 pub(crate) mod shutdown;
 
@@ -47,6 +48,7 @@ const TRANSIENT: [FaultKind; 12] = [
 enum Deferred {
     RestoreLink { from: HostId, to: HostId },
     RestoreBandwidth { from: HostId, to: HostId },
+    RestoreDiskSpeed { host: HostId },
     PowerLoss { host: HostId },
     LiftDiskLimits { host: HostId },
     Stop { host: HostId },
@@ -101,8 +103,8 @@ impl FaultPlan {
         self.next = NEVER;
         // Stopped hosts restart soon.
         self.is_long = false;
-        // A host whose store failed must still be restarted.
-        self.deferred.retain(|(_, what)| matches!(what, Deferred::Stop { .. }));
+        // A host whose store failed must still be restarted, and a slow disk must still recover.
+        self.deferred.retain(|(_, what)| matches!(what, Deferred::Stop { .. } | Deferred::RestoreDiskSpeed { .. }));
     }
 
     /// Resumes the run's transient faults until `ends`.
@@ -154,6 +156,10 @@ impl World {
             match what {
                 Deferred::RestoreLink { from, to } => self.around.network.set_cut(from, to, false),
                 Deferred::RestoreBandwidth { from, to } => self.around.network.set_bandwidth(from, to, 0),
+                Deferred::RestoreDiskSpeed { host } => {
+                    let usual = self.around.swarm.disk();
+                    self.hosts[host.0 as usize - 1].disk.set_delays(usual.latency_nanos, usual.jitter_nanos);
+                }
                 Deferred::PowerLoss { host } => {
                     self.power_loss(host);
                 }

@@ -8,6 +8,7 @@ pub mod change_streams;
 pub mod client;
 mod cluster;
 pub mod disk_full;
+pub mod gray;
 pub mod leadership;
 pub mod links;
 pub mod mistakes;

@@ -139,6 +139,10 @@ pub struct Swarm {
     pub hosts: u64,
     /// The groups, numbered from 1, and the hosts of their replicas.
     pub groups: Vec<(GroupId, Vec<HostId>)>,
+    /// The initial members that are witnesses.
+    pub witnesses: BTreeSet<(GroupId, HostId)>,
+    /// The preferred leader of every group.
+    pub preferred: Option<ReplicaId>,
     /// Step workers of a host.
     pub step_workers: usize,
     /// Apply workers of a host.
@@ -171,6 +175,8 @@ pub struct Swarm {
     pub ballast: usize,
     /// The smallest election timeout of every replica, in nanoseconds.
     pub election_timeout_nanos: u64,
+    /// The groups that have another election timeout, in nanoseconds.
+    pub election_timeouts: BTreeMap<GroupId, u64>,
     pub(crate) heartbeat_interval_nanos: u64,
     pub(crate) snapshot_entries: u64,
     compaction_overhead: u64,
@@ -236,6 +242,8 @@ impl Swarm {
         let mut swarm = Self {
             hosts,
             groups,
+            witnesses: BTreeSet::new(),
+            preferred: None,
             step_workers: *rng.pick(&[1, 1, 2]),
             apply_workers: *rng.pick(&[1, 1, 2]),
             fault_nanos: rng.between(6, 14) * SECOND,
@@ -252,6 +260,7 @@ impl Swarm {
             timeout_nanos: rng.magnitude(200, 4000) * MILLI,
             ballast: *rng.pick(&[0, 0, 1000, 700_000]),
             election_timeout_nanos: heartbeat_interval_nanos * rng.between(4, 10),
+            election_timeouts: BTreeMap::new(),
             heartbeat_interval_nanos,
             snapshot_entries: *rng.pick(&[0, 10, 30, 100]),
             compaction_overhead: *rng.pick(&[0, 3, 20, 100]),
@@ -402,6 +411,7 @@ impl Swarm {
     pub(crate) fn production(rng: &mut Rng, groups: u64) -> Self {
         Self {
             is_production: true,
+            preferred: Some(ReplicaId(1)),
             streams: Some(Streams { window_bytes: 128 << 10, garble_permille: 0 }),
             step_workers: 1,
             apply_workers: 1,
@@ -423,7 +433,15 @@ impl Swarm {
     /// The initial members of a group.
     pub fn first_members(&self, group: GroupId) -> Membership {
         let hosts = self.groups.iter().filter(|g| g.0 == group).flat_map(|g| &g.1);
-        Membership::from_voters(hosts.map(|host| (ReplicaId(host.0), Member { host: *host, store: StoreId::ZERO })))
+        let voter = |host: &HostId| (ReplicaId(host.0), Member { host: *host, store: StoreId::ZERO });
+        let mut members = Membership::from_voters(hosts.clone().map(voter));
+        members.witnesses.extend(hosts.filter(|host| self.is_witness(group, **host)).map(|host| ReplicaId(host.0)));
+        members
+    }
+
+    /// Whether the group's initial member on this host is a witness.
+    pub fn is_witness(&self, group: GroupId, host: HostId) -> bool {
+        self.witnesses.contains(&(group, host))
     }
 
     /// The network after all faults have healed.
@@ -500,7 +518,7 @@ impl Swarm {
         ReplicaConfig {
             group,
             replica,
-            election_timeout_nanos: self.election_timeout_nanos,
+            election_timeout_nanos: *self.election_timeouts.get(&group).unwrap_or(&self.election_timeout_nanos),
             heartbeat_interval_nanos: self.heartbeat_interval_nanos,
             unapplied_bytes_max: 64 << 20,
             snapshot_entries: self.snapshot_entries,
@@ -513,7 +531,7 @@ impl Swarm {
             pre_vote: self.pre_vote,
             check_quorum: self.check_quorum,
             quiesce_after_nanos: self.quiesce_after_nanos,
-            preferred: self.is_production.then_some(ReplicaId(1)),
+            preferred: self.preferred,
             witness,
             sessions_max: 4,
         }

@@ -175,8 +175,10 @@ impl World {
         if trace.group.is_some() {
             network.listen_in();
         }
-        for (group, _) in &swarm.groups {
+        for (group, hosts) in &swarm.groups {
             oracle.group(*group, swarm.first_members(*group));
+            let witnesses = hosts.iter().filter(|host| swarm.is_witness(*group, **host));
+            witnesses.for_each(|host| oracle.placed(*host, *group, true));
         }
         let mut operators = rng.clone();
         let operations = swarm.operations.clone();
@@ -318,6 +320,13 @@ impl World {
     /// The replica of a group on a host, if its process runs.
     pub fn replica(&self, host: HostId, group: GroupId) -> Option<Arc<GroupShared>> {
         self.hosts[host.0 as usize - 1].life.as_ref()?.groups.get(&group).cloned()
+    }
+
+    /// The host whose replica leads the group in the highest term, if any does.
+    pub fn leader_of(&self, group: GroupId) -> Option<HostId> {
+        let cores = self.hosts.iter().filter_map(|host| Some((host.life.as_ref()?.core(group)?, host.id)));
+        let leaders = cores.filter(|(core, _)| core.role() == longboat_raft::Role::Leader);
+        leaders.max_by_key(|(core, _)| core.term()).map(|(_, host)| host)
     }
 
     /// Describes each replica of a group.

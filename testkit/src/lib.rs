@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod config;
+mod disk;
 mod events;
 mod groups;
 mod hosts;
@@ -17,6 +18,7 @@ mod system;
 mod wait;
 
 pub use config::{bootstrap, group_config, host_config, members, voters};
+pub use disk::SlowDisk;
 pub use events::Events;
 pub use groups::{Groups, nth_after};
 pub use hosts::{Hosts, Setup, add_absent_peer, connect};

@@ -159,7 +159,8 @@ impl SimHost {
     pub fn new(id: HostId, seed: u64, around: Surroundings) -> Self {
         let disk = SimDisk::new(seed, around.swarm.disk());
         let here = around.swarm.groups.iter().filter(|(_, hosts)| hosts.contains(&id));
-        let replicas = here.map(|(group, _)| (*group, Placed::first(ReplicaId(id.0)))).collect();
+        let first = |group| Placed { witness: around.swarm.is_witness(group, id), ..Placed::first(ReplicaId(id.0)) };
+        let replicas = here.map(|(group, _)| (*group, first(*group))).collect();
         let clock = HostClock::new(Arc::clone(&around.clock), around.swarm.drift_ppm(id));
         Self {
             id,

@@ -3,7 +3,7 @@
 use crate::swarm::Swarm;
 use crate::workload::client::applied_here;
 use crate::{Trace, World};
-use longboat_engine::{GroupShared, SnapshotOptions};
+use longboat_engine::{GroupShared, HostShared, SnapshotOptions};
 use longboat_raft::{GroupId, HostId, Rng, Time};
 use longboat_rsm::{Pending, RequestError};
 use std::pin::Pin;
@@ -17,6 +17,8 @@ pub(super) const MIB: u64 = 1 << 20;
 pub(super) const LEADER: HostId = HostId(1);
 /// The limit of every request and wait, in simulated time.
 const TIMEOUT_NANOS: u64 = 120 * SECOND;
+/// The interval at which a client repeats a write.
+const RETRY_NANOS: u64 = 250 * MILLI;
 
 pub(super) struct Cluster {
     pub(super) world: World,
@@ -24,7 +26,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts three hosts, and waits until [`LEADER`] has replicated a write in every group.
+    /// Starts three hosts, and waits until every group has replicated a write. [`LEADER`] leads its groups, unless
+    /// `configure` removes that preference.
     pub(super) fn start(seed: u64, groups: u64, configure: impl FnOnce(&mut Swarm)) -> Self {
         let mut rng = Rng::new(seed);
         let mut swarm = Swarm::production(&mut rng, groups);
@@ -32,8 +35,18 @@ impl Cluster {
         let mut cluster = Self { world: World::with(rng, swarm, Trace::default()), seed };
         cluster.world.busy = false;
         let groups = cluster.groups();
-        cluster.wait("host 1 leads", |w| groups.iter().all(|group| super::disk_full::leads(w, LEADER, *group)));
-        cluster.write(&groups, 0);
+        let swarm = Arc::clone(&cluster.world.around.swarm);
+        let preferred = swarm.preferred.map(|replica| HostId(replica.0));
+        let is_led = |w: &World, (group, hosts): &(GroupId, Vec<HostId>)| {
+            let may_lead = |host: &HostId| preferred.is_none_or(|first| first == *host || !hosts.contains(&first));
+            hosts.iter().any(|host| may_lead(host) && super::disk_full::leads(w, *host, *group))
+        };
+        cluster.wait("all groups have their leaders", |w| swarm.groups.iter().all(|group| is_led(w, group)));
+        cluster.world.clients.expect_progress();
+        for group in &groups {
+            cluster.propose_via(cluster.world.leader_of(*group).expect("it has a leader"), *group, 0);
+        }
+        cluster.wait("the writes commit", |w| groups.iter().all(|group| w.clients.has_progressed(*group)));
         cluster.catch_up();
         cluster
     }
@@ -44,6 +57,10 @@ impl Cluster {
 
     pub(super) fn replica(&self, host: HostId, group: GroupId) -> Arc<GroupShared> {
         self.world.replica(host, group).unwrap_or_else(|| panic!("seed {}: host {host} has failed", self.seed))
+    }
+
+    pub(super) fn shared(&self, host: HostId) -> &HostShared {
+        &self.world.hosts[host.0 as usize - 1].life.as_ref().expect("the host runs").host.shared
     }
 
     pub(super) fn deadline(&self) -> Time {
@@ -79,8 +96,32 @@ impl Cluster {
 
     /// Proposes a command without waiting for it.
     pub(super) fn propose(&mut self, group: GroupId, bytes: u64) {
-        let (replica, deadline) = (self.replica(LEADER, group), self.deadline());
-        self.world.clients.write(LEADER, &replica, bytes as usize, deadline);
+        self.propose_via(LEADER, group, bytes);
+    }
+
+    /// Like [`Self::propose`], through the replica on `host`.
+    pub(super) fn propose_via(&mut self, host: HostId, group: GroupId, bytes: u64) {
+        let (replica, deadline) = (self.replica(host, group), self.deadline());
+        self.world.clients.write(host, &replica, bytes as usize, deadline);
+    }
+
+    /// Proposes through `host` again and again, until each group has committed a command. Returns the elapsed
+    /// milliseconds.
+    pub(super) fn write_via(&mut self, host: HostId, groups: &[GroupId], bytes: u64) -> u64 {
+        let (start, deadline) = (self.world.now(), self.deadline());
+        let is_done = |w: &World| groups.iter().all(|group| w.clients.has_progressed(*group));
+        self.world.clients.expect_progress();
+        while !is_done(&self.world) {
+            assert!(self.world.now() < deadline, "seed {}: writes through host {host} do not commit", self.seed);
+            for group in groups {
+                if !self.world.clients.has_progressed(*group) {
+                    self.propose_via(host, *group, bytes);
+                }
+            }
+            self.world.run_until(self.world.now().plus_nanos(RETRY_NANOS), is_done);
+            assert_eq!(self.world.around.oracle.violation(), None, "seed {}", self.seed);
+        }
+        self.world.now().nanos_since(start) / MILLI
     }
 
     /// Commits one command in each group. Returns the latency of the slowest, in milliseconds.

@@ -184,6 +184,17 @@ impl Incarnation {
         self.wakes[at].paused_until = until;
     }
 
+    /// Pauses the thread of a worker, or a job, until `until`.
+    pub(crate) fn pause_role(&mut self, role: Role, until: Time) {
+        match role {
+            Role::Job(i) => self.jobs[i].not_before = until,
+            role => {
+                let at = (0..self.wakes.len()).find(|at| self.role(*at) == role).expect("the host has this worker");
+                self.wakes[at].paused_until = until;
+            }
+        }
+    }
+
     /// Pauses all of the host's threads until `until`.
     pub fn suspend(&mut self, until: Time) {
         self.wakes.iter_mut().for_each(|wake| wake.paused_until = until);

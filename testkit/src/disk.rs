@@ -1,0 +1,113 @@
+//! A real file system whose syncs can be slowed or hung.
+
+use crate::TIMEOUT;
+use longboat::{FileHandle, FileSystem, OsFileSystem};
+use std::ffi::OsString;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+
+/// Delays the syncs of the host that is opened with it. Clones share the delay.
+#[derive(Clone, Debug, Default)]
+pub struct SlowDisk(Arc<(Mutex<Duration>, Condvar)>);
+
+impl SlowDisk {
+    /// Sets the delay of each sync. A sync in progress ends if the delay changes.
+    pub fn delay(&self, delay: Duration) {
+        *self.0.0.lock().unwrap() = delay;
+        self.0.1.notify_all();
+    }
+
+    /// Blocks syncs for longer than a test waits.
+    pub fn hang(&self) {
+        self.delay(10 * TIMEOUT);
+    }
+
+    /// Ends the delay.
+    pub fn recover(&self) {
+        self.delay(Duration::ZERO);
+    }
+
+    fn wait(&self) {
+        let current = self.0.0.lock().unwrap();
+        let delay = *current;
+        drop(self.0.1.wait_timeout_while(current, delay, |current| *current == delay).unwrap());
+    }
+
+    fn wrap(&self, file: Box<dyn FileHandle>) -> Box<dyn FileHandle> {
+        Box::new(SlowFile(file, self.clone()))
+    }
+}
+
+impl FileSystem for SlowDisk {
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        OsFileSystem::default().create_dir_all(dir)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<OsString>> {
+        OsFileSystem::default().list(dir)
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
+        OsFileSystem::default().create(path).map(|file| self.wrap(file))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
+        OsFileSystem::default().open(path).map(|file| self.wrap(file))
+    }
+
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        OsFileSystem::default().exists(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        OsFileSystem::default().rename(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        OsFileSystem::default().remove_file(path)
+    }
+
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        OsFileSystem::default().remove_dir_all(dir)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.wait();
+        OsFileSystem::default().sync_dir(dir)
+    }
+
+    fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn Send + Sync>> {
+        OsFileSystem::default().lock_dir(dir)
+    }
+
+    fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
+        OsFileSystem::default().free_bytes(dir)
+    }
+}
+
+struct SlowFile(Box<dyn FileHandle>, SlowDisk);
+
+impl FileHandle for SlowFile {
+    fn size(&self) -> io::Result<u64> {
+        self.0.size()
+    }
+
+    fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.0.read_exact_at(buf, offset)
+    }
+
+    fn write_all_at(&mut self, buf: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_all_at(buf, offset)
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.1.wait();
+        self.0.sync()
+    }
+
+    fn allocate(&mut self, size: u64) -> io::Result<()> {
+        self.0.allocate(size)
+    }
+}
