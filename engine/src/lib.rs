@@ -65,6 +65,7 @@ pub use state::registry::factories::{BuiltReplica, MachineFactory};
 pub use state::registry::hosted::{HostedReplica, HostedState, ReplicaPage};
 pub use state::registry::placement_file::PlacementFile;
 pub use state::stalls::{StallWatch, StalledMachine};
+pub use status::health::{HealthCause, HostHealth};
 pub use status::problem::{Diagnosis, Problem};
 pub use status::{FollowerState, FollowerStatus, GroupSummary, ReplicaRole, ReplicaStatus};
 pub use util::worker::{Work, Worker};

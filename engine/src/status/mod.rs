@@ -5,6 +5,7 @@
 //!
 //! Invariant: a report only reads a replica. It sends no message and wakes no quiesced group.
 
+pub mod health;
 pub(crate) mod problem;
 
 use crate::status::problem::{Diagnosis, Problem};

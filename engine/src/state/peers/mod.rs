@@ -5,6 +5,7 @@
 //! incrementally and never recomputed.
 
 pub mod fencing;
+mod health;
 pub mod incarnations;
 pub mod leadership;
 pub(crate) mod links;
@@ -76,6 +77,7 @@ pub struct Peer {
     /// Flow control for the appends to it.
     pub(crate) appends: Mutex<AppendQueue>,
     started: Mutex<Starts>,
+    health: Mutex<health::PeerHealth>,
 }
 
 impl Peer {
@@ -141,6 +143,7 @@ impl PeerTable {
                 suspected: AtomicBool::new(false),
                 appends: Mutex::default(),
                 started: Mutex::default(),
+                health: Mutex::default(),
             })
         };
         Arc::clone(self.peers.write().entry(host).or_insert_with(make))

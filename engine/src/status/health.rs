@@ -1,0 +1,168 @@
+//! The health of a host: the one value that decides where leaders, replicas and requests go.
+//!
+//! Invariant: health affects only liveness. An unfit host still counts for quorums.
+
+use crate::status::named_enum;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// How well a host can serve.
+///
+/// It serializes as `{"state": "degraded", "cause": "slow_disk"}`. A fit host has no cause.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(into = "Fields", try_from = "Fields")]
+#[non_exhaustive]
+pub enum HostHealth {
+    /// Nothing is known to be wrong.
+    #[default]
+    Fit,
+    /// It replicates and answers, but should not lead.
+    Degraded(HealthCause),
+    /// It cannot be relied on to replicate.
+    Unfit(HealthCause),
+}
+
+named_enum! {
+    /// Why a host is not fit.
+    HealthCause {
+        /// It is being drained.
+        Draining = "draining",
+        /// Its free disk space is below the reserve. Below half of the reserve it is unfit.
+        LowDiskSpace = "low_disk_space",
+        /// Its log syncs take much longer than those of its peers.
+        SlowDisk = "slow_disk",
+        /// A log write does not complete. The host stays degraded for a while afterwards.
+        DiskStalled = "disk_stalled",
+        /// A worker thread makes no progress. The host stays degraded for a while afterwards.
+        WorkerStalled = "worker_stalled",
+        /// The observing host hears nothing from it.
+        Unreachable = "unreachable",
+        /// It does not keep up with the observing host's leaders.
+        Lagging = "lagging",
+        /// It has stopped serving.
+        Failed = "failed",
+    }
+}
+
+impl HostHealth {
+    /// Whether the host is [fit](Self::Fit).
+    pub fn is_fit(self) -> bool {
+        self == Self::Fit
+    }
+
+    /// Whether the host is [unfit](Self::Unfit).
+    pub fn is_unfit(self) -> bool {
+        matches!(self, Self::Unfit(_))
+    }
+
+    /// The name of the state: `fit`, `degraded` or `unfit`.
+    pub const fn state(self) -> &'static str {
+        match self {
+            Self::Fit => "fit",
+            Self::Degraded(_) => "degraded",
+            Self::Unfit(_) => "unfit",
+        }
+    }
+
+    /// Why the host is not fit.
+    pub const fn cause(self) -> Option<HealthCause> {
+        match self {
+            Self::Fit => None,
+            Self::Degraded(cause) | Self::Unfit(cause) => Some(cause),
+        }
+    }
+
+    /// The number that stands for this value on the wire.
+    #[doc(hidden)]
+    pub fn code(self) -> u8 {
+        match self {
+            Self::Fit => 0,
+            Self::Degraded(cause) => DEGRADED | cause as u8,
+            Self::Unfit(cause) => UNFIT | cause as u8,
+        }
+    }
+
+    /// The inverse of `code`.
+    #[doc(hidden)]
+    pub fn from_code(code: u8) -> Option<Self> {
+        let cause = HealthCause::ALL.get(usize::from(code & !(DEGRADED | UNFIT))).copied();
+        match code & (DEGRADED | UNFIT) {
+            DEGRADED => cause.map(Self::Degraded),
+            UNFIT => cause.map(Self::Unfit),
+            _ => (code == 0).then_some(Self::Fit),
+        }
+    }
+}
+
+impl HealthCause {
+    /// What an operator can do about it. The text may change between releases.
+    pub const fn remedy(self) -> &'static str {
+        match self {
+            Self::Draining => "restart it, or run `longboat drain --undo` there",
+            Self::LowDiskSpace => "add disk space, or run `longboat status` there to find what uses it",
+            Self::SlowDisk | Self::DiskStalled => {
+                "check its disk; if that does not recover, run `longboat decommission`"
+            }
+            Self::WorkerStalled => "run `longboat status` there to look for stalled state machines, or restart it",
+            Self::Unreachable => "check its process and the network",
+            Self::Lagging => "check its network link and its disk",
+            Self::Failed => "see its log, and restart it",
+        }
+    }
+}
+
+impl fmt::Display for HostHealth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.cause() {
+            Some(cause) => write!(f, "{} ({cause})", self.state()),
+            None => f.write_str(self.state()),
+        }
+    }
+}
+
+/// The state's bits in a code. The other bits are the cause's position in [`HealthCause::ALL`].
+const DEGRADED: u8 = 0x40;
+const UNFIT: u8 = 0x80;
+
+/// The serialized form of [`HostHealth`].
+#[derive(Serialize, Deserialize)]
+struct Fields {
+    state: String,
+    cause: Option<HealthCause>,
+}
+
+impl From<HostHealth> for Fields {
+    fn from(health: HostHealth) -> Self {
+        Self { state: health.state().to_owned(), cause: health.cause() }
+    }
+}
+
+impl TryFrom<Fields> for HostHealth {
+    type Error = &'static str;
+
+    fn try_from(Fields { state, cause }: Fields) -> Result<Self, Self::Error> {
+        match (state.as_str(), cause) {
+            ("fit", None) => Ok(Self::Fit),
+            ("degraded", Some(cause)) => Ok(Self::Degraded(cause)),
+            ("unfit", Some(cause)) => Ok(Self::Unfit(cause)),
+            _ => Err("a host is fit without a cause, or degraded or unfit with one"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn all() -> Vec<HostHealth> {
+        (0..=u8::MAX).filter_map(HostHealth::from_code).collect()
+    }
+
+    #[test]
+    fn every_value_has_one_code() {
+        assert_eq!(all().len(), 1 + 2 * HealthCause::ALL.len());
+        assert!(all().into_iter().all(|health| HostHealth::from_code(health.code()) == Some(health)));
+        assert_eq!(HostHealth::Degraded(HealthCause::SlowDisk).code(), 0x42);
+        assert_eq!(HostHealth::Unfit(HealthCause::WorkerStalled).code(), 0x84);
+    }
+}
