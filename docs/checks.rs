@@ -13,12 +13,15 @@ struct Page {
     undefined: Vec<String>,
     /// The language and attributes of each fenced code block.
     fences: Vec<String>,
+    /// The lines of Rust samples that rustdoc hides, but Markdown viewers show.
+    hidden: Vec<String>,
 }
 
 impl Page {
     fn read(path: &Path) -> Self {
         let text = fs::read_to_string(path).expect("a text file");
         let (mut page, mut undefined, mut heading) = (Self::default(), Vec::new(), String::new());
+        let mut in_sample = false;
         let broken = |link: BrokenLink<'_>| {
             if link.link_type == pulldown_cmark::LinkType::Reference {
                 undefined.push(link.reference.to_string());
@@ -30,7 +33,14 @@ impl Page {
                 Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) => {
                     page.links.push(dest_url.to_string())
                 }
-                Event::Start(Tag::CodeBlock(CodeBlockKind::Fenced(info))) => page.fences.push(info.to_string()),
+                Event::Start(Tag::CodeBlock(CodeBlockKind::Fenced(info))) => {
+                    in_sample = info.starts_with("rust");
+                    page.fences.push(info.to_string());
+                }
+                Event::End(TagEnd::CodeBlock) => in_sample = false,
+                Event::Text(code) if in_sample => {
+                    page.hidden.extend(code.lines().filter(|line| line.starts_with("# ")).map(String::from));
+                }
                 Event::Start(Tag::Heading { .. }) => heading.clear(),
                 Event::Text(text) | Event::Code(text) => heading.push_str(&text),
                 Event::End(TagEnd::Heading(_)) => page.add_anchor(&heading),
@@ -112,6 +122,7 @@ fn every_rust_sample_is_compiled() {
     let included = include_str!("lib.rs").split("include_str!(\"").skip(1).filter_map(|rest| rest.split('"').next());
     let included: Vec<_> = included.filter_map(|file| root.join("docs").join(file).canonicalize().ok()).collect();
     for (path, page) in pages(&root) {
+        assert_eq!(page.hidden, [""; 0], "{} has hidden lines", path.display());
         for fence in &page.fences {
             assert!(!fence.contains("ignore"), "{}: use no_run instead of {fence}", path.display());
             assert!(!fence.starts_with("rust") || included.contains(&path), "list {} in docs/lib.rs", path.display());

@@ -10,8 +10,6 @@ mod pages {
     struct Readme;
     #[doc = include_str!("guide/tutorial.md")]
     struct Tutorial;
-    #[doc = include_str!("operate/discovery.md")]
-    struct Discovery;
     #[doc = include_str!("reference/metrics.md")]
     struct Metrics;
     #[doc = include_str!("guide/client.md")]
@@ -22,8 +20,6 @@ mod pages {
     struct OwnTransport;
     #[doc = include_str!("guide/testing-your-machine.md")]
     struct TestingYourMachine;
-    #[doc = include_str!("guide/sessions.md")]
-    struct Sessions;
     #[doc = include_str!("guide/change-streams.md")]
     struct ChangeStreams;
     #[doc = include_str!("guide/snapshots.md")]
@@ -32,20 +28,14 @@ mod pages {
     struct Placement;
     #[doc = include_str!("guide/catalog.md")]
     struct Catalog;
-    #[doc = include_str!("operate/rebalancing.md")]
+    #[doc = include_str!("reference/rebalancing.md")]
     struct Rebalancing;
-    #[doc = include_str!("operate/restarts.md")]
-    struct Restarts;
-    #[doc = include_str!("operate/backup.md")]
+    #[doc = include_str!("reference/backup.md")]
     struct Backup;
     #[doc = include_str!("operate/security.md")]
     struct Security;
-    #[doc = include_str!("operate/troubleshooting.md")]
-    struct Troubleshooting;
     #[doc = include_str!("guide/splits.md")]
     struct Splits;
-    #[doc = include_str!("guide/state-machines.md")]
-    struct StateMachines;
     #[doc = include_str!("reference/own-storage.md")]
     struct OwnStorage;
 }
