@@ -1,7 +1,26 @@
-//! Memory limits for the fuzz targets.
+//! Memory limits for the fuzz targets, and the bodies of those targets that the ordinary tests replay.
+#![allow(dead_code, reason = "the test harnesses have more than the targets use")]
 
 #[path = "../../benches/tests/support/counting_allocator.rs"]
 mod counting_allocator;
+
+#[path = "../../raft/tests/scenarios/anything.rs"]
+mod anything;
+#[path = "../../raft/tests/scenarios/cluster.rs"]
+mod cluster;
+#[path = "../../raft/tests/scenarios/fuzzing.rs"]
+pub mod fuzzing;
+#[path = "../../raft/tests/scenarios/random.rs"]
+mod random;
+
+#[path = "../../engine/tests/rounds/count.rs"]
+mod count;
+#[path = "../../engine/tests/rounds/hostile.rs"]
+pub mod hostile;
+#[path = "../../engine/tests/rounds/single_host.rs"]
+mod single_host;
+#[path = "../../engine/tests/rounds/wire.rs"]
+mod wire;
 
 /// The memory limit of a group, including its simulated disks and network, for any input of a few kilobytes.
 pub const GROUP_BYTES_MAX: usize = 16 << 20;

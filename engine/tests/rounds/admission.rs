@@ -1,26 +1,22 @@
 //! Admission control, with a state machine that needs one millisecond of the test's clock per request.
 
+use crate::fixtures::NEVER;
 use crate::single_host::{MILLI, SingleHost, voters};
 use crate::slices::{Style, Timed};
 use longboat_engine::config::BACKLOG_REQUESTS_MIN;
 use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, Worker};
 use longboat_io::Clock;
-use longboat_raft::{GroupId, Time};
+use longboat_raft::GroupId;
 use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tempfile::TempDir;
-
-const NEVER: Time = Time(u64::MAX);
 
 struct Host {
     single: SingleHost,
-    _dir: TempDir,
 }
 
 impl Host {
     fn open(backlog_ms_max: u64) -> Self {
-        let dir = TempDir::new().unwrap();
         let config = EngineConfig {
             queue_entries_max: 1 << 16,
             queue_reads_max: 1 << 16,
@@ -28,7 +24,7 @@ impl Host {
             backlog_requests_min: BACKLOG_REQUESTS_MIN,
             ..SingleHost::engine()
         };
-        Self { single: SingleHost::open_set(dir.path(), config), _dir: dir }
+        Self { single: SingleHost::temporary_with(config) }
     }
 
     fn start(&mut self, group: u64, members: u64) -> Arc<GroupShared> {
@@ -47,9 +43,7 @@ impl Host {
     fn run(&mut self, millis: u64, mut send: impl FnMut()) {
         let (end, mut sent_through) = (self.millis() + millis, self.millis());
         while sent_through < end {
-            self.single.step();
-            self.single.write();
-            self.single.step();
+            self.single.commit();
             if !self.apply() {
                 self.single.clock.0.fetch_add(MILLI, Ordering::Relaxed);
             }

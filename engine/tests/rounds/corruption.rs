@@ -1,21 +1,21 @@
 //! Replicas that are quarantined because of corruption on disk or an invariant violation.
 
 use crate::disk_list::{DiskList, Storage};
+use crate::fixtures::{append_one, heartbeat, submit};
 use crate::list::List;
-use crate::single_host::{GROUP, MILLI, SingleHost, voters};
+use crate::single_host::{GROUP, SingleHost, voters};
 use longboat_engine::{EngineConfig, QuarantinedReplica, ReplicaConfig, StartError};
-use longboat_io::Clock;
 use longboat_logdb::{Bootstrap, GroupState, REPLICA_NOT_KNOWN};
 use longboat_raft::{
-    Body, EntryKind, GroupEpoch, GroupId, HardState, Index, LogPos, Origin, ProposeOptions, ReplicaId, RunBuilder, Term,
+    Body, EntryKind, GroupEpoch, GroupId, HardState, Index, LogPos, Origin, ReplicaId, RunBuilder, Term,
 };
 use longboat_rsm::{OnDisk, RequestError};
 use smallvec::smallvec;
 use tempfile::TempDir;
 
 /// A host whose store lists the group as quarantined, with this replica id.
-fn quarantined(dir: &TempDir, replica: ReplicaId) -> SingleHost {
-    let single = SingleHost::open(dir.path());
+fn quarantined(replica: ReplicaId) -> SingleHost {
+    let single = SingleHost::temporary();
     let bootstrap = Bootstrap { replica, ..Bootstrap::default() };
     let state = GroupState { group: GROUP, bootstrap, quarantined: Some(7), ..GroupState::default() };
     single.host.shared.registry.restore([state]);
@@ -24,8 +24,7 @@ fn quarantined(dir: &TempDir, replica: ReplicaId) -> SingleHost {
 
 #[test]
 fn a_quarantined_replica_is_not_started() {
-    let dir = TempDir::new().unwrap();
-    let single = quarantined(&dir, ReplicaId(1));
+    let single = quarantined(ReplicaId(1));
     let known = QuarantinedReplica { group: GROUP, replica: Some(ReplicaId(1)), record: 7 };
     assert_eq!(single.host.starter.quarantined(), [known]);
     assert!(single.host.starter.stored().is_empty(), "a quarantined replica was listed for restart");
@@ -39,8 +38,7 @@ fn a_quarantined_replica_is_not_started() {
 
 #[test]
 fn unknown_replica_is_not_removed() {
-    let dir = TempDir::new().unwrap();
-    let single = quarantined(&dir, REPLICA_NOT_KNOWN);
+    let single = quarantined(REPLICA_NOT_KNOWN);
     let refused = single.start(1, voters(3)).expect_err("the quarantined replica may have had this id");
     assert!(matches!(refused, StartError::RottenUnknown { record: 7, .. }), "{refused}");
     let refused =
@@ -70,13 +68,9 @@ fn hear(single: &mut SingleHost, body: Body) {
 
 /// Writes several times the journal's capacity in another group, which forces segments to be reused.
 fn wrap_journal(single: &mut SingleHost, group: GroupId) {
-    let config = ReplicaConfig { group, ..SingleHost::config(1) };
-    let other = single.start_machine(config, voters(1), List::default());
-    single.pass(300);
+    let other = single.lead(ReplicaConfig { group, ..SingleHost::config(1) }, List::default());
     for _ in 0..300 {
-        let deadline = single.clock.now().plus_nanos(1000 * MILLI);
-        let values = vec![7; 200].into_iter();
-        drop(other.enqueue::<List>(values, ProposeOptions::default(), deadline).expect("the host accepts proposals"));
+        drop(submit::<List>(&other, [7; 200], single.after(1000)));
         single.pass(5);
         single.run_jobs();
     }
@@ -120,7 +114,7 @@ fn replica_stopped_by_a_protocol_violation_does_not_pin_the_journal() {
     single.pass(5);
     vote_and_append(&mut single);
     // The leader claims a commit index beyond the entries that the replica has acknowledged.
-    hear(&mut single, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
+    hear(&mut single, heartbeat(50));
     assert!(single.host.shared.registry.is_quarantined(GROUP));
     wrap_journal(&mut single, GroupId(2));
     drop(single);
@@ -134,11 +128,8 @@ fn a_quarantined_replica_whose_tail_is_corrupt_does_not_pin_the_journal() {
     let mut single = SingleHost::open_set(dir.path(), small_journal(1));
     single.start(1, voters(3)).unwrap();
     single.pass(5);
-    let mut entries = RunBuilder::new();
-    entries.push(EntryKind::Command, 0, PAYLOAD);
-    let runs = smallvec![entries.seal(Term(6), Index(1), Origin::default())];
-    hear(&mut single, Body::Append { prev: LogPos::ZERO, commit: Index::ZERO, runs });
-    hear(&mut single, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
+    hear(&mut single, append_one(6, 1, 0, EntryKind::Command, PAYLOAD));
+    hear(&mut single, heartbeat(50));
     assert!(single.host.shared.registry.is_quarantined(GROUP));
     let path = dir.path().join("journal/00000001.seg");
     let mut bytes = std::fs::read(&path).unwrap();
@@ -156,24 +147,14 @@ fn a_quarantined_replica_whose_tail_is_corrupt_does_not_pin_the_journal() {
 #[test]
 fn tails_that_fill_most_of_the_journal_are_rewritten_at_a_bounded_rate() {
     const MIB: u64 = 1 << 20;
-    let dir = TempDir::new().unwrap();
     // The journal's bound is 4 MiB.
-    let mut single =
-        SingleHost::open_set(dir.path(), EngineConfig { payload_bytes_max: 64 << 10, ..SingleHost::engine() });
+    let mut single = SingleHost::temporary_with(EngineConfig { payload_bytes_max: 64 << 10, ..SingleHost::engine() });
     single.start_with(ReplicaConfig { unapplied_bytes_max: 64 << 20, ..SingleHost::config(1) }, voters(3)).unwrap();
     single.pass(5);
-    let mut prev = LogPos::ZERO;
-    for _ in 0..60 {
-        let mut entries = RunBuilder::new();
-        entries.push(EntryKind::Command, 0, &[7; 60 << 10]);
-        let runs = smallvec![entries.seal(Term(6), prev.index.next(), Origin::default())];
-        hear(&mut single, Body::Append { prev, commit: Index(0), runs });
-        prev = LogPos::new(Term(6), prev.index.next());
+    for index in 1..=60 {
+        hear(&mut single, append_one(6, index, 0, EntryKind::Command, &[7; 60 << 10]));
     }
-    for _ in 0..300 {
-        single.pass(10);
-        single.run_jobs();
-    }
+    single.pass_with_jobs(300, 10);
     let stats = single.host.writer_inbox.stats();
     assert!((16 * MIB..80 * MIB).contains(&stats.journal_bytes_written), "{stats:?}");
 }

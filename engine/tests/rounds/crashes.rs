@@ -1,16 +1,16 @@
 //! Crashes a host at every step of saving a snapshot: while it is written, between its rename and its record, between
 //! the record and log compaction, and while older snapshots are deleted.
 
+use crate::fixtures::data_disk;
 use crate::guards::SoleLeader;
 use crate::list::List;
 use crate::log::log_goes_on_from_a_snapshot;
-use crate::single_host::{SingleHost, voters};
-use longboat_engine::{HostEvent, ReplicaConfig, ReplicaEvent, SnapshotOptions, SnapshotOutcome, Start};
-use longboat_io::sim::{SimDisk, SimDiskConfig, SimOp, StoppingDisk};
+use crate::single_host::{SingleHost, replica_events, voters};
+use longboat_engine::{ReplicaConfig, ReplicaEvent, SnapshotOptions, SnapshotOutcome, Start};
+use longboat_io::sim::{SimDisk, SimOp, StoppingDisk};
 use longboat_io::{RealDisk, SharedDisk};
 use longboat_logdb::KeyValue;
 use longboat_raft::Index;
-use std::path::Path;
 use std::sync::Arc;
 use tempfile::TempDir;
 
@@ -19,9 +19,7 @@ const SEEDS: u64 = 4;
 
 /// A disk with a group that has applied ten values and has a snapshot of them.
 fn prepared(kept: u32) -> SimDisk {
-    let disk = SimDisk::new(kept.into(), SimDiskConfig::default());
-    disk.process().create_dir_all(Path::new("/data")).unwrap();
-    disk.process().sync_dir(Path::new("/")).unwrap();
+    let disk = data_disk(kept.into());
     let mut led = SoleLeader::on(SingleHost::open_simulated(&disk).unwrap(), voters(1), keeping(kept));
     led.put(0..10);
     led.saved();
@@ -45,7 +43,6 @@ fn a_snapshot_that_the_disk_cannot_read_is_replaced() {
     drop(led);
     let single = SingleHost::open_simulated(&disk).unwrap();
     single.host.shared.events.listen();
-    let events = Arc::clone(&single.host.shared);
     let config = ReplicaConfig { snapshots_kept: 2, ..SingleHost::config(1) };
     let shared = single.start_machine(config, Start::Restart, List::default());
     // The log was read at startup, so the next read is of the snapshot.
@@ -56,31 +53,41 @@ fn a_snapshot_that_the_disk_cannot_read_is_replaced() {
     led.settle();
     assert!(disk.has_faulted());
     assert_eq!(led.values(), (0..25).collect::<Vec<_>>());
-    events.events.close();
-    let damaged = |e: &HostEvent| match e {
-        HostEvent::Replica { what: ReplicaEvent::SnapshotDamaged { index, .. }, .. } => *index == newest,
-        _ => false,
-    };
-    assert!(
-        std::iter::from_fn(|| events.events.next()).any(|e| damaged(&e)),
-        "the unreadable snapshot was not reported"
-    );
+    let damaged = |(_, what)| matches!(what, ReplicaEvent::SnapshotDamaged { index, .. } if index == newest);
+    assert!(replica_events(&led.single.host.shared).any(damaged), "the unreadable snapshot was not reported");
     assert!(led.files().last().is_some_and(|&index| index >= newest), "the unreadable snapshot was not replaced");
+}
+
+/// Applies ten more values and requests a snapshot, whose save `stop` interrupts. Returns the index reported as saved.
+fn interrupted_save(led: &mut SoleLeader, context: &str, stop: impl FnOnce()) -> Index {
+    led.put(10..20);
+    assert_eq!(led.values(), (0..20).collect::<Vec<_>>(), "{context}");
+    let pending = led.ask(SnapshotOptions::default()).unwrap();
+    stop();
+    led.settle();
+    match pending.wait_timeout(std::time::Duration::ZERO) {
+        Ok(Ok(SnapshotOutcome::Saved { index })) => index,
+        _ => Index::ZERO,
+    }
+}
+
+/// Restarts the group after [`interrupted_save`], and checks that it has lost nothing and keeps working.
+fn assert_recovers(single: SingleHost, kept: u32, reported: Index, context: &str) {
+    let mut led = SoleLeader::on(single, Start::Restart, keeping(kept));
+    assert_eq!(led.values(), (0..20).collect::<Vec<_>>(), "{context}");
+    let files = led.files();
+    assert!(files.last().is_some_and(|&newest| newest >= reported), "{context}: {files:?}, {reported} was reported");
+    log_goes_on_from_a_snapshot(&led, kept, context);
+    led.put(20..30);
+    assert!(led.saved() > reported, "{context}");
+    log_goes_on_from_a_snapshot(&led, kept, context);
 }
 
 /// Crashes after `changes` disk changes while saving a second snapshot. Returns whether the crash point was reached.
 fn crash_after(disk: &SimDisk, changes: u64, kept: u32, power: bool) -> bool {
     let context = format!("{changes} changes, {kept} kept, power loss: {power}");
     let mut led = SoleLeader::on(SingleHost::open_simulated(disk).unwrap(), Start::Restart, keeping(kept));
-    led.put(10..20);
-    assert_eq!(led.values(), (0..20).collect::<Vec<_>>(), "{context}");
-    let pending = led.ask(SnapshotOptions::default()).unwrap();
-    disk.stop_after(changes);
-    led.settle();
-    let reported = match pending.wait_timeout(std::time::Duration::ZERO) {
-        Ok(Ok(SnapshotOutcome::Saved { index })) => index,
-        _ => Index::ZERO,
-    };
+    let reported = interrupted_save(&mut led, &context, || disk.stop_after(changes));
     let stopped = disk.is_stopped();
     if power {
         disk.power_loss()
@@ -88,16 +95,7 @@ fn crash_after(disk: &SimDisk, changes: u64, kept: u32, power: bool) -> bool {
         disk.kill()
     };
     drop(led);
-    let mut led = SoleLeader::on(SingleHost::open_simulated(disk).unwrap(), Start::Restart, keeping(kept));
-    assert_eq!(led.values(), (0..20).collect::<Vec<_>>(), "{context}");
-    let files = led.files();
-    assert!(files.last().is_some_and(|&newest| newest >= reported), "{context}: {files:?}, {reported} was reported");
-    log_goes_on_from_a_snapshot(&led, kept, &context);
-    // The replica keeps working after the crash.
-    led.put(20..30);
-    let index = led.saved();
-    assert!(index > reported, "{context}");
-    log_goes_on_from_a_snapshot(&led, kept, &context);
+    assert_recovers(SingleHost::open_simulated(disk).unwrap(), kept, reported, &context);
     stopped
 }
 
@@ -147,24 +145,10 @@ fn crash_on_real_disk_after(changes: u64, kept: u32) -> bool {
     let mut led = SoleLeader::on(open(Arc::new(disk.clone())), voters(1), keeping(kept));
     led.put(0..10);
     led.saved();
-    led.put(10..20);
-    let pending = led.ask(SnapshotOptions::default()).unwrap();
-    disk.stop_after(changes);
-    led.settle();
-    let reported = match pending.wait_timeout(std::time::Duration::ZERO) {
-        Ok(Ok(SnapshotOutcome::Saved { index })) => index,
-        _ => Index::ZERO,
-    };
+    let reported = interrupted_save(&mut led, &context, || disk.stop_after(changes));
     let stopped = disk.is_stopped();
     disk.stop_after(0);
     drop(led);
-    let mut led = SoleLeader::on(open(Arc::new(RealDisk)), Start::Restart, keeping(kept));
-    assert_eq!(led.values(), (0..20).collect::<Vec<_>>(), "{context}");
-    let files = led.files();
-    assert!(files.last().is_some_and(|&newest| newest >= reported), "{context}: {files:?}, {reported} was reported");
-    log_goes_on_from_a_snapshot(&led, kept, &context);
-    led.put(20..30);
-    assert!(led.saved() > reported, "{context}");
-    log_goes_on_from_a_snapshot(&led, kept, &context);
+    assert_recovers(open(Arc::new(RealDisk)), kept, reported, &context);
     stopped
 }

@@ -6,14 +6,13 @@ use crate::three_hosts::ThreeHosts;
 use longboat_engine::{Problem, ReplicaRole};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 
 /// Enough values for the whole first segment to be checkpointed.
 const VALUES: u64 = 4000;
 
 /// Corrupts the last entry of a record in the first segment. The journal's format is in `docs/internals/log-format.md`.
-fn damage(dir: &Path) {
-    let path = dir.join("journal/00000001.seg");
+fn damage_at(three: &mut ThreeHosts, id: u64) {
+    let path = three.one(id).dir.path().join("journal/00000001.seg");
     let bytes = std::fs::read(&path).unwrap();
     let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
     let records = (4096..bytes.len()).step_by(4096).filter(|at| bytes[*at..].starts_with(b"LBRC"));
@@ -24,39 +23,33 @@ fn damage(dir: &Path) {
     file.write_all_at(&[bytes[last as usize] ^ 1], last).unwrap();
 }
 
-fn damage_at(three: &mut ThreeHosts, id: u64) {
-    let path = three.one(id).dir.path().to_owned();
-    damage(&path);
-}
-
-/// Three voters with their state in memory.
-fn in_memory() -> ThreeHosts {
-    let mut three = ThreeHosts::down(3, |_| {});
+/// Voters with their state in memory, and their leader.
+fn in_memory(voters: u64) -> (ThreeHosts, u64) {
+    let mut three = ThreeHosts::down(voters, |_| {});
     (three.in_memory, three.short) = (true, true);
     three.bootstrap();
-    three
+    let leader = three.leader();
+    (three, leader)
 }
 
 #[test]
 fn follower_gets_a_snapshot_that_covers_the_corrupt_entry() {
-    let mut three = in_memory();
-    let leader = three.leader();
+    let (mut three, leader) = in_memory(3);
     // Take a snapshot that ends before the corrupt entry.
     three.put_on(leader, 0..10);
     let older = three.save(leader).unwrap();
-    let away = longboat_raft::HostId(leader % 3 + 1);
-    three.wires.filter(move |frame| (frame.from != away && frame.to != away).then_some(frame));
+    let away = leader % 3 + 1;
+    three.wires.isolate(away);
     three.put_on(leader, 10..VALUES);
     damage_at(&mut three, leader);
     three.wires.open();
-    three.until_values(away.0, 0..VALUES);
+    three.until_values(away, 0..VALUES);
     assert!(three.recorded(leader) > older, "the leader must save a newer snapshot");
 }
 
 #[test]
 fn replica_that_needs_a_corrupt_entry_recovers_from_the_leader() {
-    let mut three = in_memory();
-    let leader = three.leader();
+    let (mut three, leader) = in_memory(3);
     three.put_on(leader, 0..VALUES);
     let victim = leader % 3 + 1;
     three.until_values(victim, 0..VALUES);
@@ -71,7 +64,7 @@ fn replica_that_needs_a_corrupt_entry_recovers_from_the_leader() {
 }
 
 /// Three voters with ten entries and automatic compaction off. Also returns the leader and one follower.
-fn uncompacted() -> (ThreeHosts, u64, u64) {
+pub fn uncompacted() -> (ThreeHosts, u64, u64) {
     let mut three = ThreeHosts::down(3, |config| config.auto_compaction = false);
     three.in_memory = true;
     three.bootstrap();
@@ -110,15 +103,12 @@ fn copy_of_a_lost_snapshot_is_deleted_when_an_older_one_replaces_it() {
     three.put_on(leader, 10..30);
     three.until_values(victim, 0..30);
     let lost = three.save(victim).unwrap();
-    let path = three.one(victim).dir.path().join(format!("snapshots/{GROUP}/{victim}/snapshot-{lost}"));
-    let files: Vec<_> = std::fs::read_dir(&path).unwrap().map(|file| file.unwrap().path()).collect();
-    let files: Vec<_> = files.into_iter().map(|file| (std::fs::read(&file).unwrap(), file)).collect();
+    let restore = three.copy_snapshot(victim, lost);
     three.damage_snapshot(victim, lost);
     three.wires.filter(|_| None);
     three.restart(victim, |storage| storage);
     three.until("detection of the corrupt snapshot", |three| three.files(victim).is_empty());
-    std::fs::create_dir_all(&path).unwrap();
-    files.iter().for_each(|(bytes, file)| std::fs::write(file, bytes).unwrap());
+    restore();
     three.wires.open();
     three.until("replacement by the leader's snapshot", |three| three.recorded(victim) == older);
     three.pass(20);
@@ -128,10 +118,7 @@ fn copy_of_a_lost_snapshot_is_deleted_when_an_older_one_replaces_it() {
 
 #[test]
 fn replica_without_a_recovery_source_stops() {
-    let mut three = ThreeHosts::down(1, |_| {});
-    (three.in_memory, three.short) = (true, true);
-    three.bootstrap();
-    let leader = three.leader();
+    let (mut three, leader) = in_memory(1);
     three.put_on(leader, 0..VALUES);
     damage_at(&mut three, leader);
     three.restart(leader, |storage| storage);

@@ -1,7 +1,9 @@
 //! An on-disk state machine whose storage the test can inspect and change.
 
-use longboat_raft::Index;
-use longboat_rsm::{Commands, DiskMachine, MachineError, SavePart, StopSignal};
+use crate::single_host::{SingleHost, spec};
+use longboat_engine::{ReplicaConfig, Start, StartSpec};
+use longboat_raft::{GroupId, Index};
+use longboat_rsm::{Commands, DiskMachine, MachineError, OnDisk, SavePart, StopSignal};
 use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -52,6 +54,11 @@ pub struct DiskList {
 impl DiskList {
     pub fn on(storage: &Storage) -> Self {
         Self { storage: Arc::clone(storage) }
+    }
+
+    /// What starts a replica on this storage, with the default settings.
+    pub fn spec(group: GroupId, replica: u64, start: Start, storage: &Storage) -> StartSpec {
+        spec(ReplicaConfig { group, ..SingleHost::config(replica) }, start, OnDisk(Self::on(storage)))
     }
 }
 

@@ -1,11 +1,13 @@
 //! Proposals that a follower forwards, and that are lost, delayed or accepted under a stable leader.
 
 use crate::disk_list::DiskList;
+use crate::fixtures::has_entries;
+use crate::fixtures::{request_change, submit};
 use crate::single_host::MILLI;
 use crate::three_hosts::{Frame, ThreeHosts};
-use longboat_engine::{AdminRequest, Changed, GroupShared};
+use longboat_engine::GroupShared;
 use longboat_io::Clock;
-use longboat_raft::{Body, ConfigChange, HostId, Member, ProposeOptions, ReplicaId, Term, Time};
+use longboat_raft::{Body, ConfigChange, HostId, Member, ReplicaId, Term, Time};
 use longboat_rsm::{OnDisk, Pending, RequestError};
 use longboat_transport::wire::{self, FrameBuilder};
 use parking_lot::Mutex;
@@ -16,14 +18,6 @@ use std::time::Duration;
 const ELECTION_MS: u64 = 100;
 /// The timeout of a request, far longer than any test runs.
 const DEADLINE_MS: u64 = 60_000;
-
-fn bodies(frame: &Frame) -> Vec<Body> {
-    wire::messages(frame.bytes.clone()).filter_map(|m| m.ok()).map(|m| m.message.body).collect()
-}
-
-fn has(frame: &Frame, of: fn(&Body) -> bool) -> bool {
-    bodies(frame).iter().any(of)
-}
 
 fn is_forward(body: &Body) -> bool {
     matches!(body, Body::Forward(_))
@@ -64,25 +58,12 @@ impl Forwarding {
 
     /// Proposes at the follower.
     fn propose(&mut self, value: u64) -> Pending<usize> {
-        let (deadline, shared) = (self.deadline(), self.shared());
-        let parts =
-            shared.enqueue::<OnDisk<DiskList>>([value].into_iter(), ProposeOptions::default(), deadline).unwrap();
-        let (completion, slots) = parts.into_iter().next().unwrap();
-        Pending::new(completion, slots.start)
+        submit::<OnDisk<DiskList>>(&self.shared(), [value], self.deadline())
     }
 
     /// Holds back the frames with matching messages, and delivers all others.
     fn keep(&self, of: fn(&Body) -> bool) -> Arc<Mutex<Vec<Frame>>> {
-        let kept = Arc::<Mutex<Vec<Frame>>>::default();
-        let keeps = Arc::clone(&kept);
-        self.three.wires.filter(move |frame| {
-            if has(&frame, of) {
-                keeps.lock().push(frame);
-                return None;
-            }
-            Some(frame)
-        });
-        kept
+        self.three.wires.hold(move |frame| frame.has(of))
     }
 
     /// Delivers the held frames, and stops holding frames back.
@@ -141,9 +122,8 @@ fn a_proposal_that_is_in_the_log_stays_open_until_it_is_applied() {
     let counts = Arc::clone(&asked);
     // Only the leader's heartbeats are delivered, not its entries.
     setup.three.wires.filter(move |frame| {
-        counts.fetch_add(usize::from(has(&frame, is_question)), Ordering::Relaxed);
-        let is_append = |body: &Body| matches!(body, Body::Append { runs, .. } if !runs.is_empty());
-        (!has(&frame, is_append)).then_some(frame)
+        counts.fetch_add(usize::from(frame.has(is_question)), Ordering::Relaxed);
+        (!frame.has(has_entries)).then_some(frame)
     });
     let pending = setup.propose(7);
     setup.three.pass(5 * ELECTION_MS);
@@ -175,10 +155,7 @@ fn an_answer_to_an_earlier_incarnation_ends_nothing() {
     setup.three.pass(2 * ELECTION_MS);
     assert_eq!(setup.term(), before);
     // The new incarnation's first proposal is in the leader's log, and may have a number that the answer covers.
-    setup.three.wires.filter(|frame| {
-        let is_append = |body: &Body| matches!(body, Body::Append { runs, .. } if !runs.is_empty());
-        (!has(&frame, is_append)).then_some(frame)
-    });
+    setup.three.wires.filter(|frame| (!frame.has(has_entries)).then_some(frame));
     let second = setup.propose(8);
     setup.three.pass(5);
     answers.lock().drain(..).for_each(|frame| setup.three.wires.inject(of_all_commands(&frame)));
@@ -199,7 +176,7 @@ fn a_proposal_of_an_earlier_incarnation_completes_nothing_if_the_clock_stands_st
         setup.three.until("the previous leader", |three| three.one(follower).shared.leader() == Some(before));
     };
     again(&mut setup);
-    let appends = setup.keep(|body| matches!(body, Body::Append { runs, .. } if !runs.is_empty()));
+    let appends = setup.keep(has_entries);
     drop(setup.propose(7));
     setup.three.pass(5);
     assert!(!appends.lock().is_empty(), "the leader has it");
@@ -232,7 +209,7 @@ fn proposals_of_a_deposed_leader_resolve_at_the_next_leaders_first_entry() {
     let mut setup = Forwarding::new();
     let (before, old) = (setup.term(), setup.term().1.0);
     setup.follower = old;
-    setup.three.wires.filter(move |frame| (frame.from.0 != old && frame.to.0 != old).then_some(frame));
+    setup.three.wires.isolate(old);
     let mut pending = Vec::new();
     for value in 0..3 {
         pending.push(setup.propose(value));
@@ -255,15 +232,14 @@ fn a_lost_change_ends_although_its_leader_stays() {
     let kept = setup.keep(is_forward);
     let change = || ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), ..Member::default() });
     let (deadline, shared) = (setup.deadline(), setup.shared());
-    let ask = |change| -> Pending<Changed> { shared.request(deadline, |r| AdminRequest::Change(change, r)).unwrap() };
-    let pending = ask(change());
+    let pending = request_change(&shared, change(), deadline);
     setup.three.pass(3 * ELECTION_MS);
     assert_eq!(end(pending).expect("an election timeout has passed").unwrap_err(), RequestError::Dropped);
     setup.let_go(&kept);
     setup.three.pass(ELECTION_MS);
     assert_eq!(setup.term(), before);
     assert!(!shared.membership().contains(ReplicaId(4)));
-    let again = ask(change());
+    let again = request_change(&shared, change(), deadline);
     setup.three.pass(ELECTION_MS);
     assert!(end(again).expect("the leader hears again").expect("made").membership.contains(ReplicaId(4)));
 }

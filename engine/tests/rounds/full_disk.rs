@@ -1,14 +1,15 @@
 //! Full disks: reclaiming space, restarting, draining leaders and proposing deletions.
 
+use crate::count::Count;
+use crate::fixtures::data_disk;
 use crate::list::List;
-use crate::single_host::{MILLI, SingleHost, outcome, voters};
+use crate::single_host::{MILLI, SingleHost, events, outcome, voters};
 use crate::three_hosts::ThreeHosts;
 use longboat_engine::{EngineConfig, GroupShared, HostEvent, ReplicaConfig, SnapshotOptions, Start};
-use longboat_io::sim::{SimDisk, SimDiskConfig};
+use longboat_io::sim::SimDisk;
 use longboat_logdb::KeyValue;
-use longboat_raft::{Index, ProposeOptions, ReplicaId, Time};
-use longboat_rsm::{MachineError, Pending, RequestError, StateMachine};
-use std::io::{Read, Write};
+use longboat_raft::{ProposeOptions, ReplicaId, Time};
+use longboat_rsm::{Pending, RequestError};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -16,43 +17,6 @@ use std::sync::Arc;
 const SEGMENT_BYTES: u64 = 256 << 10;
 const RESERVE_BYTES: u64 = 4 * SEGMENT_BYTES;
 const NEVER: Time = Time(u64::MAX - 1);
-
-fn disk(seed: u64) -> SimDisk {
-    let disk = SimDisk::new(seed, SimDiskConfig::default());
-    disk.process().create_dir_all(Path::new("/data")).unwrap();
-    disk.process().sync_dir(Path::new("/")).unwrap();
-    disk
-}
-
-/// Counts its commands.
-struct Count(usize);
-
-impl StateMachine for Count {
-    type Command = u64;
-    type Output = usize;
-    type Query = ();
-    type Answer = usize;
-
-    fn apply(&mut self, _: Index, _: u64) -> Result<usize, MachineError> {
-        self.0 += 1;
-        Ok(self.0)
-    }
-
-    fn lookup(&self, (): ()) -> Result<usize, MachineError> {
-        Ok(self.0)
-    }
-
-    fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
-        Ok(out.write_all(&self.0.to_le_bytes())?)
-    }
-
-    fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
-        let mut bytes = [0; size_of::<usize>()];
-        input.read_exact(&mut bytes)?;
-        self.0 = usize::from_le_bytes(bytes);
-        Ok(())
-    }
-}
 
 /// A host with a one-member group on a small volume.
 struct Small {
@@ -67,23 +31,20 @@ impl Small {
         let single =
             SingleHost::open_with(disk.process(), Path::new("/data"), Some(disk.clone()), KeyValue::Memory, config);
         let single = single.expect("the host opens");
-        let group = single.start_machine(SingleHost::config(1), start, Count(0));
+        let group = single.start_machine(SingleHost::config(1), start, Count::<u64>::new(drop));
         let mut small = Self { single, group };
         small.pass(300);
         small
     }
 
     fn pass(&mut self, millis: u64) {
-        for _ in 0..millis {
-            self.single.pass(1);
-            self.single.run_jobs();
-        }
+        self.single.pass_with_jobs(millis, 1);
         assert_eq!(self.single.host.shared.lifecycle.failure(), None);
     }
 
     /// Writes about one journal block, and returns the number of values applied so far.
     fn write(&mut self) -> Result<usize, RequestError> {
-        let mut parts = self.group.enqueue::<Count>([7; 96].into_iter(), ProposeOptions::default(), NEVER)?;
+        let mut parts = self.group.enqueue::<Count<u64>>([7; 96].into_iter(), ProposeOptions::default(), NEVER)?;
         self.pass(3);
         let (completion, slots) = parts.pop().unwrap();
         outcome(Pending::new(completion, slots.end - 1))
@@ -106,23 +67,21 @@ impl Small {
 
 #[test]
 fn writes_resume_after_the_log_that_filled_the_disk_is_compacted() {
-    let disk = disk(1);
+    let disk = data_disk(1);
     disk.fill_to(12 * SEGMENT_BYTES);
     let mut small = Small::open(&disk, voters(1));
     small.single.host.shared.events.listen();
     let applied = small.fill();
     small.snapshot();
     assert_eq!(small.write(), Ok(applied + 96));
-    let events = &small.single.host.shared.events;
-    events.close();
-    let events: Vec<_> =
-        std::iter::from_fn(|| events.next()).filter(|e| !matches!(e, HostEvent::Replica { .. })).collect();
+    let mut events = events(&small.single.host.shared);
+    events.retain(|event| !matches!(event, HostEvent::Replica { .. }));
     assert!(matches!(events[..], [HostEvent::DiskSpaceLow { .. }, HostEvent::DiskSpaceRecovered { .. }]), "{events:?}");
 }
 
 #[test]
 fn a_log_that_is_compacted_in_time_never_fills_a_volume_smaller_than_the_journal() {
-    let disk = disk(2);
+    let disk = data_disk(2);
     disk.fill_to(12 * SEGMENT_BYTES);
     let mut small = Small::open(&disk, voters(1));
     for _ in 0..8 {
@@ -133,7 +92,7 @@ fn a_log_that_is_compacted_in_time_never_fills_a_volume_smaller_than_the_journal
 
 #[test]
 fn a_host_restarts_without_free_space_and_frees_its_compacted_log() {
-    let disk = disk(3);
+    let disk = data_disk(3);
     let mut small = Small::open(&disk, voters(1));
     let applied = (0..420).map(|_| small.write().unwrap()).last().unwrap();
     small.snapshot();
@@ -149,7 +108,7 @@ fn a_host_restarts_without_free_space_and_frees_its_compacted_log() {
 /// Three voters, and the id of their leader.
 fn cluster(change: fn(&mut ReplicaConfig)) -> (ThreeHosts, u64) {
     let mut three = ThreeHosts::down(3, change);
-    (three.disks, three.in_memory, three.short) = ((1..=3).map(disk).collect(), true, true);
+    (three.disks, three.in_memory, three.short) = ((1..=3).map(data_disk).collect(), true, true);
     three.engine = |config| config.disk_reserve_bytes = 8 * RESERVE_BYTES;
     three.bootstrap();
     three.pass(1500);

@@ -1,6 +1,7 @@
 //! The safeguards of saving snapshots and compacting the log. Each test fails if its safeguard is removed.
 
 use crate::disk_list::DiskList;
+use crate::fixtures::submit;
 use crate::list::List;
 use crate::single_host::{GROUP, MILLI, SingleHost, outcome, voters};
 use crate::three_hosts::{ThreeHosts, write};
@@ -9,7 +10,7 @@ use longboat_engine::{
     SnapshotOutcome, Start, Worker,
 };
 use longboat_io::{Clock, RealDisk, SharedDisk};
-use longboat_raft::{GroupId, HostId, Index, ProposeOptions, ReplicaId};
+use longboat_raft::{GroupId, HostId, Index, ReplicaId};
 use longboat_rsm::snapshot::{Compression, verify_export};
 use longboat_rsm::{OnDisk, Pending, Reads, RequestError, SnapshotRefusal};
 use std::sync::Arc;
@@ -39,20 +40,14 @@ impl SoleLeader {
         let fails = Arc::<AtomicBool>::default();
         let list = List { fails: Arc::clone(&fails), ..List::default() };
         let shared = single.start_machine(config, start, list);
-        for _ in 0..3 {
-            single.pass(2);
-            single.run_jobs();
-        }
+        single.pass_with_jobs(3, 2);
         single.pass(300);
         Self { dir: None, single, shared, fails }
     }
 
     /// Proposes these values, one entry each, and waits until they are applied.
     pub fn put(&mut self, values: std::ops::Range<u64>) {
-        let deadline = self.single.clock.0.load(Ordering::Relaxed) + 1_000_000_000;
-        let values: Vec<u64> = values.collect();
-        let options = ProposeOptions::default();
-        self.shared.enqueue::<List>(values.into_iter(), options, longboat_raft::Time(deadline)).unwrap();
+        drop(submit::<List>(&self.shared, values, self.single.after(1000)));
         self.single.pass(5);
     }
 
@@ -62,10 +57,7 @@ impl SoleLeader {
 
     /// Runs the workers and jobs long enough to finish pending work.
     pub fn settle(&mut self) {
-        for _ in 0..5 {
-            self.single.pass(2);
-            self.single.run_jobs();
-        }
+        self.single.pass_with_jobs(5, 2);
         self.single.pass(2);
     }
 
@@ -138,8 +130,7 @@ fn a_second_request_is_busy_while_one_waits() {
 
 #[test]
 fn witness_refuses_snapshot_requests() {
-    let dir = TempDir::new().unwrap();
-    let single = SingleHost::open(dir.path());
+    let single = SingleHost::temporary();
     let config = ReplicaConfig { witness: true, ..SingleHost::config(2) };
     let shared = single.start_machine(config, Start::Join, List::default());
     let refused = shared.enqueue_snapshot(SnapshotOptions::default(), longboat_raft::Time(u64::MAX)).map(drop);
@@ -311,21 +302,13 @@ fn machine_without_state_is_not_called() {
 
 #[test]
 fn snapshots_that_free_most_are_saved_first_and_one_by_one() {
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open(dir.path());
-    let groups: Vec<_> = (1..=3u64)
-        .map(|group| {
-            let config = ReplicaConfig { group: GroupId(group), snapshot_entries: 10, ..SingleHost::config(1) };
-            single.start_machine(config, voters(1), List::default())
-        })
-        .collect();
+    let mut single = SingleHost::temporary();
+    let config = |group| ReplicaConfig { snapshot_entries: 10, ..SingleHost::config_of(group) };
+    let groups = [1, 2, 3].map(|group| single.start_machine(config(group), voters(1), List::default()));
     single.pass(300);
     // Group 1 is due first. Of the others, group 3 would free more log.
     for (shared, count) in groups.iter().zip([20u64, 40, 80]) {
-        let deadline = single.clock.now().plus_nanos(10_000 * MILLI);
-        shared
-            .enqueue::<List>((0..count).collect::<Vec<_>>().into_iter(), ProposeOptions::default(), deadline)
-            .unwrap();
+        drop(submit::<List>(shared, 0..count, single.after(10_000)));
         single.pass(5);
     }
     let saved = |single: &SingleHost| -> Vec<u64> {
@@ -366,8 +349,7 @@ fn an_aborted_save_leaves_nothing() {
 #[test]
 fn a_leader_is_woken_when_its_entries_are_durable() {
     let mut led = SoleLeader::new(|_| {});
-    let deadline = led.single.clock.now().plus_nanos(1_000 * MILLI);
-    led.shared.enqueue::<List>([7].into_iter(), ProposeOptions::default(), deadline).unwrap();
+    drop(submit::<List>(&led.shared, [7], led.single.after(1000)));
     led.single.step();
     let notifier = Arc::clone(&led.single.host.shared.mailboxes.step(0).notifier);
     notifier.take();
@@ -382,8 +364,7 @@ fn a_leader_is_woken_for_its_disk_when_followers_were_faster() {
     let notifier = Arc::clone(&three.one(leader).host.shared.mailboxes.step(0).notifier);
     let propose = |three: &mut ThreeHosts, value: u64| {
         let deadline = three.clock.now().plus_nanos(1_000 * MILLI);
-        let options = ProposeOptions::default();
-        three.one(leader).shared.enqueue::<OnDisk<DiskList>>([value].into_iter(), options, deadline).unwrap();
+        drop(submit::<OnDisk<DiskList>>(&three.one(leader).shared, [value], deadline));
     };
     // The leader's write completes before any follower responds, so there is no quorum yet.
     propose(&mut three, 1);

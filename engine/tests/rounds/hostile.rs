@@ -4,11 +4,12 @@
 //! assertion is a bug. The same holds for the host's metadata files, given arbitrary contents with valid checksums.
 
 use crate::anything::{Input, any_message};
-use crate::single_host::{MILLI, SingleHost, voters};
+use crate::count::Count;
+use crate::single_host::{MILLI, SingleHost, replica_events, voters};
 use bytes::{Bytes, BytesMut};
 use longboat_engine::{
-    EngineConfig, GroupShared, HostEvent, Incarnations, PeerFile, PeerStores, ReplicaConfig, ReplicaEvent,
-    SnapshotOptions, Start, StorePosition,
+    EngineConfig, GroupShared, Incarnations, PeerFile, PeerStores, ReplicaConfig, ReplicaEvent, SnapshotOptions, Start,
+    StorePosition,
 };
 use longboat_io::Clock;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
@@ -16,13 +17,11 @@ use longboat_logdb::KeyValue;
 use longboat_raft::{
     GroupEpoch, GroupId, History, HostId, ProposeOptions, ReplicaId, Run, SnapshotMeta, StoreId, Term, Time, crc,
 };
-use longboat_rsm::{MachineError, StateMachine};
 use longboat_transport::Lane;
 use longboat_transport::wire::{
     Chunk, ChunkOutcome, ChunkStatus, Digest, FrameBuilder, HostHeartbeat, HostMessage, QuiescedGroup, QuiescedSum,
     Side, Starts, StoppedReplica,
 };
-use std::io::{Read, Write};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
@@ -39,37 +38,6 @@ const VIOLATIONS: [&str; 7] = [
     "contradicts the log",
     "a committed entry is corrupt",
 ];
-
-/// A state machine that accepts any command.
-#[derive(Debug, Default)]
-pub struct Sum(u64);
-
-impl StateMachine for Sum {
-    type Command = Vec<u8>;
-    type Output = u64;
-    type Query = ();
-    type Answer = u64;
-
-    fn apply(&mut self, _: longboat_raft::Index, command: Vec<u8>) -> Result<u64, MachineError> {
-        self.0 = command.iter().fold(self.0, |sum, byte| sum.wrapping_mul(31).wrapping_add(u64::from(*byte)));
-        Ok(self.0)
-    }
-
-    fn lookup(&self, (): ()) -> Result<u64, MachineError> {
-        Ok(self.0)
-    }
-
-    fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
-        Ok(out.write_all(&self.0.to_le_bytes())?)
-    }
-
-    fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
-        let mut word = [0; 8];
-        input.read_exact(&mut word)?;
-        self.0 = u64::from_le_bytes(word);
-        Ok(())
-    }
-}
 
 /// A disk with an empty store.
 fn disk() -> SimDisk {
@@ -96,18 +64,7 @@ fn start(single: &SingleHost, group: u64, start: Start) -> Arc<GroupShared> {
         quiesce_after_nanos: 50 * MILLI,
         ..SingleHost::config(1)
     };
-    single.start_machine(config, start, Sum::default())
-}
-
-/// Drops the workers and jobs as closing a host does, and checks that no input has leaked a reference to the host.
-fn end(single: SingleHost) {
-    let shared = Arc::clone(&single.host.shared);
-    drop(single);
-    shared.release_replicas();
-    shared.mailboxes.close();
-    let host = Arc::downgrade(&shared);
-    drop(shared);
-    assert_eq!(host.strong_count(), 0, "a reference to the host was leaked");
+    single.start_machine(config, start, Count::<Vec<u8>>::new(drop))
 }
 
 /// The metadata and bytes of a valid snapshot, as a peer would send it.
@@ -122,10 +79,7 @@ fn snapshot() -> &'static (SnapshotMeta, Bytes) {
         single.pass(5);
         let _saved =
             group.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).expect("the replica is running");
-        for _ in 0..5 {
-            single.pass(2);
-            single.run_jobs();
-        }
+        single.pass_with_jobs(5, 2);
         let is_snapshot = |path: &std::path::PathBuf| path.ends_with("snapshot.bin");
         let path = disk.files().into_iter().find(is_snapshot).expect("the snapshot is saved");
         let replica = single.host.steps[0].replicas().next().expect("the replica is running");
@@ -136,7 +90,7 @@ fn snapshot() -> &'static (SnapshotMeta, Bytes) {
 
 fn propose(group: &GroupShared, command: &[u8]) {
     let commands = vec![command.to_vec()].into_iter();
-    drop(group.enqueue::<Sum>(commands, ProposeOptions::default(), Time(u64::MAX)));
+    drop(group.enqueue::<Count<Vec<u8>>>(commands, ProposeOptions::default(), Time(u64::MAX)));
 }
 
 /// Builds the slow fixtures that all inputs share.
@@ -165,14 +119,13 @@ pub fn host(data: &[u8]) {
     }
     single.sleep(1_000);
     single.listen(3);
-    single.host.shared.events.close();
-    while let Some(event) = single.host.shared.events.next() {
-        if let HostEvent::Replica { what: ReplicaEvent::Quarantined { reason }, .. } = &event {
-            assert!(VIOLATIONS.iter().any(|words| reason.contains(words)), "{event:?}");
+    for (group, event) in replica_events(&single.host.shared) {
+        if let ReplicaEvent::Quarantined { reason } = event {
+            assert!(VIOLATIONS.iter().any(|words| reason.contains(words)), "group {group}: {reason}");
         }
     }
     drop(groups);
-    end(single);
+    single.close();
 }
 
 fn act(single: &mut SingleHost, groups: &[Arc<GroupShared>; 3], b: &mut Input<'_>) {
@@ -282,21 +235,9 @@ fn chunk(b: &mut Input<'_>) -> Bytes {
     if b.byte() < 40 {
         let outcomes = [ChunkOutcome::Accepted, ChunkOutcome::Refused, ChunkOutcome::Done, ChunkOutcome::Busy];
         let (offset, outcome) = (b.near(0), b.pick(&outcomes));
-        return ChunkStatus {
-            group,
-            epoch,
-            from,
-            to,
-            term,
-            stream_id,
-            offset,
-            outcome,
-            no_space: offset % 2 == 1,
-            window: offset as u32,
-        }
-        .encode()
-        .concat()
-        .into();
+        let (no_space, window) = (offset % 2 == 1, offset as u32);
+        let status = ChunkStatus { group, epoch, from, to, term, stream_id, offset, outcome, no_space, window };
+        return status.encode().concat().into();
     }
     let (meta, whole) = snapshot();
     let (mut data, cut) = (BytesMut::from(&whole[..]), usize::from(b.byte()) * whole.len() / 255);
@@ -358,7 +299,7 @@ pub fn peers(data: &[u8]) {
     single.listen(2);
     single.run_jobs();
     disk.kill();
-    end(single);
+    single.close();
     let kept = read().expect("a host can read what it wrote");
     assert_eq!(kept.standing(HostId(3)).map(|standing| standing.store), Some(StoreId(77)));
 }

@@ -1,74 +1,36 @@
 //! State machines that stall in the snapshot pool. The work of the other threads runs inside the stalled call, so the
 //! tests do not depend on timing.
 
-use crate::single_host::{Jobs, MILLI, SingleHost, outcome, voters};
-use longboat_engine::{GroupShared, HostEvent, ReplicaConfig, ReplicaEvent, SnapshotOptions, StalledMachine};
+use crate::count::Count;
+use crate::fixtures::{NEVER, submit};
+use crate::single_host::{Jobs, MILLI, SingleHost, outcome, replica_events, voters};
+use longboat_engine::{GroupShared, ReplicaConfig, ReplicaEvent, SnapshotOptions, StalledMachine};
 use longboat_io::{Clock, Replaced};
-use longboat_raft::{GroupId, Index, ProposeOptions, ReplicaId, Time};
-use longboat_rsm::{MachineError, RequestError, SnapshotRefusal, StateMachine};
+use longboat_raft::{GroupId, Index, ReplicaId, Time};
+use longboat_rsm::{RequestError, SnapshotRefusal};
 use parking_lot::Mutex;
-use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tempfile::TempDir;
 
 /// Runs inside a save, before each part, and inside a recovery.
 type Hook = Box<dyn FnMut() + Send>;
 /// Holds a state machine's hook.
 type HookSlot = Arc<Mutex<Option<Hook>>>;
 
-/// A counter that saves in three parts, and calls its hook while saving and recovering.
-#[derive(Default)]
-struct Hooked {
-    count: u64,
-    hook: HookSlot,
-}
-
-impl Hooked {
-    fn hooked(&self) {
-        let mut hook = self.hook.lock().take();
-        if let Some(hook) = &mut hook {
-            hook();
-        }
-        *self.hook.lock() = hook;
-    }
-}
-
-impl StateMachine for Hooked {
-    type Command = u64;
-    type Output = u64;
-    type Query = ();
-    type Answer = u64;
-
-    fn apply(&mut self, _: Index, _: u64) -> Result<u64, MachineError> {
-        self.count += 1;
-        Ok(self.count)
-    }
-
-    fn lookup(&self, (): ()) -> Result<u64, MachineError> {
-        Ok(self.count)
-    }
-
-    fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
-        for part in self.count.to_le_bytes().chunks(3) {
-            self.hooked();
-            out.write_all(part)?;
-        }
-        Ok(())
-    }
-
-    fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
-        let mut word = [0; 8];
-        input.read_exact(&mut word)?;
-        self.hooked();
-        self.count = u64::from_le_bytes(word);
-        Ok(())
-    }
+/// A counter that calls the hook in the returned slot while saving and recovering.
+fn hooked() -> (Count<u64>, HookSlot) {
+    let (mut machine, slot) = (Count::new(drop), HookSlot::default());
+    let shared = Arc::clone(&slot);
+    machine.on_snapshot = Box::new(move || {
+        let mut hook = shared.lock().take();
+        hook.iter_mut().for_each(|hook| hook());
+        *shared.lock() = hook;
+    });
+    (machine, slot)
 }
 
 /// A host with one save permit, and two groups that snapshot every ten entries.
 struct Fixture {
-    _dir: TempDir,
     single: Mutex<SingleHost>,
     jobs: Arc<Jobs>,
     groups: [(Arc<GroupShared>, HookSlot); 2],
@@ -76,24 +38,21 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Arc<Self> {
-        let dir = TempDir::new().unwrap();
-        let mut single = SingleHost::open(dir.path());
+        let mut single = SingleHost::temporary();
         single.host.shared.events.listen();
         let groups = [1, 2].map(|group| {
             let config = ReplicaConfig { group: GroupId(group), snapshot_entries: 10, ..SingleHost::config(1) };
-            let machine = Hooked::default();
-            let hook = Arc::clone(&machine.hook);
+            let (machine, hook) = hooked();
             (single.start_machine(config, voters(1), machine), hook)
         });
         single.pass(300);
         let jobs = single.jobs();
-        Arc::new(Self { _dir: dir, single: Mutex::new(single), jobs, groups })
+        Arc::new(Self { single: Mutex::new(single), jobs, groups })
     }
 
     /// Applies `count` entries in the group at this position.
     fn put(&self, group: usize, count: u64) {
-        let values: Vec<_> = (0..count).collect();
-        self.groups[group].0.enqueue::<Hooked>(values.into_iter(), ProposeOptions::default(), Time(u64::MAX)).unwrap();
+        drop(submit::<Count<u64>>(&self.groups[group].0, 0..count, NEVER));
         self.single.lock().pass(5);
     }
 
@@ -136,13 +95,8 @@ impl Fixture {
 
     /// The stall and resume events reported so far.
     fn reported(&self) -> Vec<(u64, ReplicaEvent)> {
-        let events = &self.single.lock().host.shared.events;
-        events.close();
-        let reported = std::iter::from_fn(|| events.next()).filter_map(|event| match event {
-            HostEvent::Replica { group, what, .. } => Some((group.0, what)),
-            _ => None,
-        });
-        reported
+        replica_events(&self.single.lock().host.shared)
+            .map(|(group, what)| (group.0, what))
             .filter(|(_, e)| matches!(e, ReplicaEvent::SnapshotStalled { .. } | ReplicaEvent::SnapshotReturned))
             .collect()
     }
@@ -250,13 +204,13 @@ fn stalled_recovery_is_reported_and_continues() {
     assert_eq!(fixture.saved(0).len(), 1);
     assert!(fixture.single.lock().host.starter.stop(GroupId(1)));
     fixture.single.lock().pass(5);
-    let machine = Hooked::default();
+    let (machine, hook) = hooked();
     let within = Arc::downgrade(&fixture);
-    *machine.hook.lock() = Some(Box::new(move || {
+    *hook.lock() = Some(Box::new(move || {
         let fixture = within.upgrade().expect("the fixture is alive");
         assert_eq!((fixture.check_stalls(0), fixture.check_stalls(5000)), (vec![], vec![(1, true)]));
     }));
-    let config = ReplicaConfig { group: GroupId(1), ..SingleHost::config(1) };
+    let config = SingleHost::config_of(1);
     let again = fixture.single.lock().start_machine(config, longboat_engine::Start::Restart, machine);
     fixture.settle();
     fixture.single.lock().pass(300);

@@ -2,17 +2,14 @@
 //! work of the other threads runs inside the stalled call, so the tests do not depend on timing.
 
 use crate::disk_list::{DiskList, Storage};
-use crate::single_host::{GROUP, Jobs, SingleHost, outcome};
+use crate::fixtures::{NEVER, request_change, request_snapshot, submit};
+use crate::single_host::{GROUP, Jobs, events, outcome, voters};
 use crate::three_hosts::{ThreeHosts, member};
-use longboat_engine::{
-    AdminRequest, Changed, EngineConfig, GroupShared, HostEvent, ReplicaConfig, ReplicaEvent, SnapshotOptions, Start,
-    StartError, StartSpec,
-};
+use longboat_engine::{EngineConfig, GroupShared, HostEvent, ReplicaEvent, Start, StartError};
 use longboat_io::{Clock, Replaced};
-use longboat_raft::{ConfigChange, GroupId, Membership, ProposeOptions, ReplicaId, Time};
-use longboat_rsm::{Machine, OnDisk, Pending, RequestError};
+use longboat_raft::{ConfigChange, GroupId, ReplicaId};
+use longboat_rsm::{OnDisk, RequestError};
 use parking_lot::Mutex;
-use std::any::TypeId;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -25,12 +22,6 @@ struct Fixture {
     three: Mutex<ThreeHosts>,
     jobs: Arc<Jobs>,
     has_stalled: AtomicBool,
-}
-
-fn spec(group: GroupId, id: u64, start: Start, storage: &Storage) -> StartSpec {
-    let config = ReplicaConfig { group, ..SingleHost::config(id) };
-    let machine = OnDisk(DiskList::on(storage)).into_dyn();
-    StartSpec { start, config, machine, machine_type: TypeId::of::<OnDisk<DiskList>>() }
 }
 
 impl Fixture {
@@ -101,26 +92,21 @@ impl Fixture {
     /// Starts the other group on a host.
     fn start_other(&self, id: u64, start: Start) -> (Arc<GroupShared>, Storage) {
         let storage = Storage::default();
-        let spec = spec(OTHER, id, start, &storage);
+        let spec = DiskList::spec(OTHER, id, start, &storage);
         let started = self.three.lock().one(id).host.starter.start(vec![spec]).expect("starts");
         (started.into_iter().next().expect("one replica"), storage)
     }
 
     /// Gives the other group a compacted log too, and a learner on the second host.
     fn prepare_other(&self) {
-        let first = Membership::from_voters([(ReplicaId(1), member(1))]);
-        let (shared, storage) = self.start_other(1, Start::Bootstrap(Arc::new(first)));
+        let (shared, storage) = self.start_other(1, voters(1));
         self.pass(300);
-        let values: Vec<u64> = (0..300).collect();
-        for values in values.chunks(100) {
-            let (last, options) = (values[99], ProposeOptions::default());
-            shared.enqueue::<OnDisk<DiskList>>(values.iter().copied(), options, Time(u64::MAX)).unwrap();
-            self.until("applied values", |_| storage.lock().values.last() == Some(&last));
+        for first in [0, 100, 200] {
+            drop(submit::<OnDisk<DiskList>>(&shared, first..first + 100, NEVER));
+            self.until("applied values", |_| storage.lock().values.last() == Some(&(first + 99)));
         }
-        let saved = shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap();
-        let change = ConfigChange::add_learner(ReplicaId(2), member(2));
-        let added: Pending<Changed> =
-            shared.request(Time(u64::MAX), |reply| AdminRequest::Change(change, reply)).unwrap();
+        let saved = request_snapshot(&shared);
+        let added = request_change(&shared, ConfigChange::add_learner(ReplicaId(2), member(2)), NEVER);
         self.pass(50);
         outcome(saved).expect("saved");
         outcome(added).expect("added");
@@ -147,8 +133,7 @@ fn stalled_stream_releases_its_permits() {
     three.check();
     let one = three.one(1);
     assert_eq!(one.storage.lock().live_max, 1);
-    one.host.shared.events.close();
-    let reported: Vec<_> = std::iter::from_fn(|| one.host.shared.events.next()).collect();
+    let reported = events(&one.host.shared);
     let reported = |what| reported.contains(&HostEvent::Replica { group: GROUP, replica: ReplicaId(1), what });
     assert!(reported(ReplicaEvent::SnapshotStalled { others_go_on: true }) && reported(ReplicaEvent::SnapshotReturned));
 }
@@ -161,7 +146,7 @@ fn stopped_replica_with_a_stalled_view_blocks_no_other() {
     fixture.stall_view(move |fixture| {
         assert!(again.stop(GROUP));
         let removal = again.remove_data(GROUP).expect("the replica is stopping");
-        let start = || again.start(vec![spec(GROUP, 1, Start::Restart, &storage)]).expect_err("the storage is in use");
+        let start = || again.start(vec![DiskList::spec(GROUP, 1, Start::Restart, &storage)]).expect_err("still in use");
         fixture.pass(5);
         assert!(
             matches!(start(), StartError::AlreadyStarted(GROUP)),

@@ -3,13 +3,13 @@
 //! complete once, and the counters must match the reported outcomes.
 
 use crate::disk_list::{DiskList, Storage};
+use crate::fixtures::data_disk;
 use crate::list::List;
 use crate::single_host::MILLI;
 use crate::three_hosts::{ThreeHosts, write};
 use longboat_engine::{AdminRequest, Compacted, LogRequest, SnapshotOptions, SnapshotOutcome, Start, Worker};
-use longboat_io::sim::{SimDisk, SimDiskConfig};
 use longboat_io::{Clock, SharedDisk};
-use longboat_raft::{HostId, Index, ProposeOptions, Rng, Time};
+use longboat_raft::{Index, ProposeOptions, Rng, Time};
 use longboat_rsm::snapshot::verify_export;
 use longboat_rsm::{OnDisk, Pending, RequestError};
 use std::collections::BTreeSet;
@@ -98,12 +98,7 @@ impl Simulation {
             },
         );
         three.in_memory = in_memory;
-        for host in 0..hosts {
-            let disk = SimDisk::new(seed << 8 | host, SimDiskConfig::default());
-            disk.process().create_dir_all(Path::new("/data")).unwrap();
-            disk.process().sync_dir(Path::new("/")).unwrap();
-            three.disks.push(disk);
-        }
+        three.disks = (0..hosts).map(|host| data_disk(seed << 8 | host)).collect();
         three.bootstrap();
         three.leader();
         Self {
@@ -167,8 +162,7 @@ impl Simulation {
 
     /// Partitions a host, while the others write and compact their logs.
     fn leave_behind(&mut self, id: u64) {
-        let cut = HostId(id);
-        self.three.wires.filter(move |frame| (frame.to != cut && frame.from != cut).then_some(frame));
+        self.three.wires.isolate(id);
         let others: Vec<u64> = (1..=self.three.hosts.len() as u64).filter(|&n| n != id && self.is_up(n)).collect();
         for &other in &others {
             self.three.pass(150);
@@ -275,14 +269,14 @@ impl Simulation {
     fn die(&mut self, id: u64) {
         self.collect_results();
         let power = self.rng.below(2) == 0;
-        let at = id as usize - 1;
-        self.installs += self.installed(id);
-        self.left[at] = Some(self.three.die(id, power));
-        self.incarnations[at] = Incarnation::default();
+        self.crash(id, power);
     }
 
-    fn installed(&mut self, id: u64) -> u64 {
-        self.three.one(id).shared.published.counters.installed.load(Ordering::Relaxed)
+    fn crash(&mut self, id: u64, power: bool) {
+        let at = id as usize - 1;
+        self.installs += self.three.one(id).shared.published.counters.installed.load(Ordering::Relaxed);
+        self.left[at] = Some(self.three.die(id, power));
+        self.incarnations[at] = Incarnation::default();
     }
 
     /// Restarts a crashed host.
@@ -380,11 +374,7 @@ fn run(seed: u64, hosts: u64) -> u64 {
     }
     let before = sim.converge();
     // Everything must survive a simultaneous power loss on all hosts.
-    for id in 1..=hosts {
-        sim.installs += sim.installed(id);
-        sim.left[id as usize - 1] = Some(sim.three.die(id, true));
-        sim.incarnations[id as usize - 1] = Incarnation::default();
-    }
+    (1..=hosts).for_each(|id| sim.crash(id, true));
     assert_eq!(sim.converge(), before, "{}", sim.context);
     sim.installs
 }

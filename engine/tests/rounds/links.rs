@@ -1,13 +1,13 @@
 //! Many groups on several workers replicate over one link with a finite rate, in simulated time.
 
-use crate::single_host::SingleHost;
-use crate::three_hosts::{Frame, ThreeHosts, member};
+use crate::count::Count;
+use crate::single_host::{SingleHost, spec, voters};
+use crate::three_hosts::{Frame, ThreeHosts};
 use bytes::Bytes;
-use longboat_engine::{GroupShared, ReplicaConfig, Start, StartSpec, Worker};
+use longboat_engine::{GroupShared, ReplicaConfig, Worker};
 use longboat_io::Clock;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
-use longboat_raft::{GroupId, HostId, Index, Membership, ProposeOptions, ReplicaId, Time};
-use longboat_rsm::{Machine, MachineError, StateMachine};
+use longboat_raft::{GroupId, HostId, ProposeOptions, ReplicaId, Time};
 use longboat_transport::Lane;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -18,33 +18,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const RATE: usize = 4 << 10;
 /// The most bytes that the window may queue on the link: 100 ms, one append, and a margin for estimation error.
 const QUEUE_BYTES: usize = 160 * RATE;
-
-/// Counts its commands.
-struct Count(Arc<AtomicUsize>);
-
-impl StateMachine for Count {
-    type Command = Bytes;
-    type Output = ();
-    type Query = ();
-    type Answer = ();
-
-    fn apply(&mut self, _: Index, _: Bytes) -> Result<(), MachineError> {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        Ok(())
-    }
-
-    fn lookup(&self, (): ()) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn save(&self, _: &mut dyn std::io::Write) -> Result<(), MachineError> {
-        unreachable!("these tests take no snapshots")
-    }
-
-    fn recover(&mut self, _: &mut dyn std::io::Read) -> Result<(), MachineError> {
-        unreachable!("these tests take no snapshots")
-    }
-}
 
 /// The bulk lane from host 1 to host 3.
 #[derive(Default)]
@@ -100,13 +73,12 @@ impl Cluster {
         three.engine = |config| (config.step_workers, config.log_cache_bytes_max) = (3, 64 << 10);
         three.disks = (1..=3).map(|seed| SimDisk::new(seed, SimDiskConfig::default())).collect();
         three.bootstrap();
-        let members = Arc::new(Membership::from_voters((1..=3).map(|id| (ReplicaId(id), member(id)))));
         let mut start = |group, id| {
             let applied = Arc::new(AtomicUsize::new(0));
             let config =
                 ReplicaConfig { group: GroupId(group), preferred: Some(ReplicaId(1)), ..SingleHost::config(id) };
-            let (machine, machine_type) = (Count(Arc::clone(&applied)).into_dyn(), std::any::TypeId::of::<Count>());
-            let spec = StartSpec { start: Start::Bootstrap(Arc::clone(&members)), config, machine, machine_type };
+            let count = Arc::clone(&applied);
+            let spec = spec(config, voters(3), Count::new(move |_: Bytes| _ = count.fetch_add(1, Ordering::Relaxed)));
             (three.one(id).host.starter.start(vec![spec]).unwrap().remove(0), applied)
         };
         let group = |group| {
@@ -147,7 +119,7 @@ impl Cluster {
 
     fn propose(&mut self, group: usize, bytes: usize) {
         let (group, command) = (&mut self.groups[group], std::iter::once(Bytes::from(vec![7; bytes])));
-        group.leader.enqueue::<Count>(command, ProposeOptions::default(), Time(u64::MAX)).unwrap();
+        group.leader.enqueue::<Count<Bytes>>(command, ProposeOptions::default(), Time(u64::MAX)).unwrap();
         group.proposed += 1;
         self.needed += bytes;
     }

@@ -6,10 +6,12 @@ mod admission;
 #[path = "../../../raft/tests/scenarios/anything.rs"]
 mod anything;
 mod corruption;
+mod count;
 mod crashes;
 mod damaged;
 mod disk_list;
 mod drain;
+mod fixtures;
 mod forwards;
 mod full_disk;
 mod guards;
@@ -42,22 +44,18 @@ mod transfers;
 mod verify;
 mod wire;
 
+use fixtures::{append_one, request_change};
 use longboat_engine::mailbox::Command;
-use longboat_engine::{AdminRequest, Changed};
-use longboat_io::Clock;
-use longboat_raft::{
-    Body, ConfigChange, EntryKind, HostId, Index, LogPos, Member, Message, Origin, ReplicaId, RunBuilder, StoreId,
-    Term, Time,
-};
-use longboat_rsm::{Pending, RequestError, Stage};
-use single_host::{GROUP, MILLI, SingleHost, outcome, voters};
+use longboat_raft::{ConfigChange, EntryKind, HostId, Message, ReplicaId, Term, Time};
+use longboat_rsm::{RequestError, Stage};
+use single_host::{GROUP, SingleHost, outcome, voters};
 use std::sync::Arc;
 use std::time::Duration;
+use three_hosts::member;
 
 #[test]
 fn batch_larger_than_the_queue_is_not_retryable() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let single = SingleHost::open(dir.path());
+    let single = SingleHost::temporary();
     let shared = single.start_machine(SingleHost::config(1), voters(1), list::List::default());
     let limit = SingleHost::engine().queue_entries_max;
     let propose = |count| shared.enqueue::<list::List>(vec![7; count].into_iter(), Default::default(), Time(u64::MAX));
@@ -69,15 +67,11 @@ fn batch_larger_than_the_queue_is_not_retryable() {
 
 #[test]
 fn change_waiting_for_a_leader_does_not_spin_the_worker() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     // The other two voters are unreachable, so no leader is ever elected.
     let shared = single.start(1, voters(3)).expect("starts");
     single.pass(300);
-    let deadline = single.clock.now().plus_nanos(500 * MILLI);
-    let change = ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), store: StoreId::ZERO });
-    let pending: Pending<Changed> =
-        shared.request(deadline, |reply| AdminRequest::Change(change, reply)).expect("taken");
+    let pending = request_change(&shared, ConfigChange::add_learner(ReplicaId(4), member(4)), single.after(500));
     single.pass(400);
     assert_eq!(single.step(), 1);
     single.pass(200);
@@ -87,13 +81,9 @@ fn change_waiting_for_a_leader_does_not_spin_the_worker() {
 
 #[test]
 fn a_change_that_waited_is_made_as_soon_as_there_is_a_leader() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     let shared = single.start(1, voters(1)).expect("starts");
-    let deadline = single.clock.now().plus_nanos(5000 * MILLI);
-    let change = ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), store: StoreId::ZERO });
-    let pending: Pending<Changed> =
-        shared.request(deadline, |reply| AdminRequest::Change(change, reply)).expect("taken");
+    let pending = request_change(&shared, ConfigChange::add_learner(ReplicaId(4), member(4)), single.after(5000));
     single.pass(500);
     assert!(outcome(pending).expect("the change is applied").membership.learners.contains(&ReplicaId(4)));
 }
@@ -101,8 +91,7 @@ fn a_change_that_waited_is_made_as_soon_as_there_is_a_leader() {
 /// A repeated request must not complete early: until the tombstone is durable, a power loss brings the data back.
 #[test]
 fn repeated_removal_resolves_with_the_first() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     let shared = single.start(1, voters(1)).expect("starts");
     single.pass(300);
     assert!(single.host.starter.stop(GROUP));
@@ -122,24 +111,17 @@ fn repeated_removal_resolves_with_the_first() {
 
 #[test]
 fn a_follower_is_woken_for_a_disk_only_when_it_has_something_to_apply() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     let shared = single.start(1, voters(3)).expect("starts");
     single.step();
     single.write();
     let notifier = Arc::clone(&single.host.shared.mailboxes.step(0).notifier);
     for (index, commit) in [(1, 0), (2, 2)] {
-        let mut chunk = RunBuilder::new();
-        chunk.push(EntryKind::Empty, 0, b"");
-        let runs = [chunk.seal(Term(1), Index(index), Origin::default())].into_iter().collect();
-        let prev = if index == 1 { LogPos::ZERO } else { LogPos { term: Term(1), index: Index(1) } };
-        let body = Body::Append { prev, commit: Index(commit), runs };
+        let body = append_one(1, index, commit, EntryKind::Empty, b"");
         let message = Box::new(Message { from: ReplicaId(2), to: ReplicaId(1), term: Term(1), body });
-        let from = HostId(2);
-        single
-            .host
-            .shared
-            .command(0, Command::Deliver { shared: Arc::clone(&shared), history: shared.history(), from, message });
+        let deliver =
+            Command::Deliver { shared: Arc::clone(&shared), history: shared.history(), from: HostId(2), message };
+        single.host.shared.command(0, deliver);
         single.step();
         notifier.take();
         single.write();

@@ -1,13 +1,13 @@
 //! The host's log memory limit: a full host accepts proposals again as soon as it can.
 
+use crate::fixtures::append_one;
 use crate::guards::SoleLeader;
 use crate::list::List;
 use crate::single_host::{MILLI, SingleHost, voters};
-use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, Start, Worker};
+use longboat_engine::{EngineConfig, GroupShared, Start, Worker};
 use longboat_io::Clock;
-use longboat_raft::{Body, EntryKind, GroupEpoch, GroupId, Index, LogPos, Origin, ProposeOptions, RunBuilder, Term};
+use longboat_raft::{Body, EntryKind, GroupEpoch, Index, ProposeOptions};
 use longboat_rsm::RequestError;
-use smallvec::smallvec;
 use std::sync::Arc;
 use tempfile::TempDir;
 
@@ -21,19 +21,17 @@ const ENTRY_BYTES: u64 = 24;
 struct Crowd {
     single: SingleHost,
     groups: Vec<Arc<GroupShared>>,
-    _dir: TempDir,
 }
 
 impl Crowd {
     fn new(groups: u64) -> Self {
-        let dir = TempDir::new().unwrap();
-        let config = EngineConfig { log_memory_bytes_max: LOG_MEMORY_BYTES_MAX, ..SingleHost::engine() };
+        let config = little_memory();
         assert!(config.log_cache_bytes_max as u64 > LOG_MEMORY_BYTES_MAX);
-        let mut single = SingleHost::open_set(dir.path(), config);
-        let config = |group| ReplicaConfig { group: GroupId(group), ..SingleHost::config(1) };
-        let groups = (1..=groups).map(|g| single.start_machine(config(g), voters(1), List::default())).collect();
+        let mut single = SingleHost::temporary_with(config);
+        let groups =
+            (1..=groups).map(|g| single.start_machine(SingleHost::config_of(g), voters(1), List::default())).collect();
         single.pass(300);
-        Self { single, groups, _dir: dir }
+        Self { single, groups }
     }
 
     fn propose(&self, group: usize) -> Result<(), RequestError> {
@@ -102,31 +100,21 @@ fn a_long_log_is_not_read_into_memory_at_a_start() {
     single.step();
     let held = single.host.steps[0].replicas().next().expect("the replica is loaded").core.cached_bytes() as u64;
     assert!(held < LOG_MEMORY_BYTES_MAX, "{held} bytes");
-    for _ in 0..100 {
-        single.pass(5);
-        single.run_jobs();
-    }
+    single.pass_with_jobs(100, 5);
     assert!(shared.published.applied() > applied, "the replica must become leader and apply its whole log");
 }
 
 /// The follower's state machine is stalled, so it pauses replication and catches up later.
 #[test]
 fn a_follower_that_applies_nothing_leaves_memory_to_others() {
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open_set(dir.path(), little_memory());
+    let mut single = SingleHost::temporary_with(little_memory());
     single.start_machine(SingleHost::config(1), voters(3), List::default());
     single.pass(5);
     let is_pause = |body: &Body| matches!(body, Body::AppendPaused { .. });
     let paused = (0..200).any(|at| {
-        let mut entry = RunBuilder::new();
-        entry.push(EntryKind::Command, 0, &[7; 1000]);
-        let runs = smallvec![entry.seal(Term(1), Index(at + 1), Origin::default())];
-        let prev = if at == 0 { LogPos::ZERO } else { LogPos::new(Term(1), Index(at)) };
-        single.hear(3, GroupEpoch(1), 3, 1, Body::Append { prev, commit: Index(at), runs });
+        single.hear(3, GroupEpoch(1), 3, 1, append_one(1, at + 1, at, EntryKind::Command, &[7; 1000]));
         single.poll();
-        single.step();
-        single.write();
-        single.step();
+        single.commit();
         single.said().iter().any(|message| is_pause(&message.body))
     });
     let held = single.host.shared.budgets.memory().bytes();
@@ -136,17 +124,12 @@ fn a_follower_that_applies_nothing_leaves_memory_to_others() {
 /// Checkpointing has fallen behind, and the host leads no group whose clients it could refuse.
 #[test]
 fn follower_pauses_appends_while_the_journal_is_far_over_its_limit() {
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     single.start_machine(SingleHost::config(1), voters(3), List::default());
     single.pass(5);
     let append = |single: &mut SingleHost, index: u64, flooded| {
         single.host.shared.budgets.set_journal_pressure(false, flooded);
-        let mut entry = RunBuilder::new();
-        entry.push(EntryKind::Command, 0, &[7; 8]);
-        let runs = smallvec![entry.seal(Term(1), Index(index), Origin::default())];
-        let prev = if index == 1 { LogPos::ZERO } else { LogPos::new(Term(1), Index(index - 1)) };
-        single.hear(3, GroupEpoch(1), 3, 1, Body::Append { prev, commit: Index::ZERO, runs });
+        single.hear(3, GroupEpoch(1), 3, 1, append_one(1, index, 0, EntryKind::Command, &[7; 8]));
         single.poll();
         single.step();
         let said = single.said();

@@ -1,11 +1,12 @@
 //! What a newer snapshot supersedes: pending commands, an unfinished recovery, and log that a state machine still
 //! needs.
 
+use crate::damaged::uncompacted;
 use crate::three_hosts::ThreeHosts;
 use longboat_engine::group::queue::Deadlines;
 use longboat_engine::mailbox::{Command, Recovery};
 use longboat_engine::replica::tracker::{Ticket, Tracker};
-use longboat_raft::{HostId, Index, LogPos, Term, Time};
+use longboat_raft::{Index, LogPos, Term, Time};
 use longboat_rsm::{Completion, Pending, RequestError};
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,16 +39,11 @@ fn command_covered_by_a_snapshot_is_not_reported_dropped() {
 /// yet. With `behind`, it also lacks the log up to that snapshot. Returns the cluster, the follower, and the corrupt
 /// snapshot's index.
 fn recovering(behind: bool) -> (ThreeHosts, u64, Index) {
-    let mut three = ThreeHosts::down(3, |config| config.auto_compaction = false);
-    three.in_memory = true;
-    three.bootstrap();
-    let leader = three.leader();
-    let victim = leader % 3 + 1;
-    three.put_on(leader, 0..10);
+    let (mut three, leader, victim) = uncompacted();
     three.until_values(victim, 0..10);
     let own = three.save(victim).unwrap();
     if behind {
-        three.wires.filter(move |frame| (frame.from != HostId(victim) && frame.to != HostId(victim)).then_some(frame));
+        three.wires.isolate(victim);
     }
     three.put_on(leader, 10..60);
     if !behind {

@@ -1,16 +1,18 @@
 //! Panics outside any group's panic boundary, on a thread that runs all workers, and panics in user code other than
 //! `apply`.
 
+use crate::fixtures::{NEVER, request_change, submit};
 use crate::single_host::{Jobs, MILLI, SingleHost, TestClock, outcome, parts, voters};
+use crate::three_hosts::member;
 use crate::wire::Wire;
 use bytes::{BufMut, BytesMut};
 use longboat_engine::host::threads::{ThreadLayout, Threads};
-use longboat_engine::{AdminRequest, Changed, Host, StartSpec};
+use longboat_engine::{Host, StartSpec};
 use longboat_io::{Clock, RealDisk};
 use longboat_logdb::KeyValue;
-use longboat_raft::{ConfigChange, HostId, Index, Member, ProposeOptions, ReplicaId, StoreId, Time};
+use longboat_raft::{ConfigChange, Index, ReplicaId};
 use longboat_rsm::machine::WitnessMachine;
-use longboat_rsm::{Codec, CodecError, MachineError, Payload, Pending, StateMachine};
+use longboat_rsm::{Codec, CodecError, MachineError, Payload, StateMachine};
 use std::any::TypeId;
 use std::io::{Read, Write};
 use std::panic::AssertUnwindSafe;
@@ -74,16 +76,10 @@ impl StateMachine for Brittle {
 /// The client sees the panic, and may retry the whole batch.
 #[test]
 fn batch_with_a_command_that_panics_in_encode_queues_nothing() {
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open(dir.path());
-    let shared = single.start_machine(SingleHost::config(1), voters(1), Brittle::default());
-    single.pass(300);
+    let mut single = SingleHost::temporary();
+    let shared = single.lead(SingleHost::config(1), Brittle::default());
     let deadline = single.clock.now().plus_nanos(60_000 * MILLI);
-    let propose = |words: Vec<Word>| {
-        let parts = shared.enqueue::<Brittle>(words.into_iter(), ProposeOptions::default(), deadline).unwrap();
-        let (completion, slots) = parts.into_iter().next().unwrap();
-        Pending::new(completion, slots.start)
-    };
+    let propose = |words: Vec<Word>| submit::<Brittle>(&shared, words, deadline);
     let batch = AssertUnwindSafe(|| propose(vec![Word(1), Word(13)]));
     assert!(std::panic::catch_unwind(batch).is_err());
     assert!(!shared.has_queued(), "the failed batch left commands in the inbox");
@@ -113,8 +109,7 @@ fn worker_panic_fails_pending_requests() {
     let (machine, machine_type) = (Box::new(WitnessMachine), TypeId::of::<WitnessMachine>());
     let spec = StartSpec { start: voters(3), config: SingleHost::config(1), machine, machine_type };
     let group = starter.start(vec![spec]).unwrap().remove(0);
-    let change = ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), store: StoreId::ZERO });
-    let waits: Pending<Changed> = group.request(Time(u64::MAX), |reply| AdminRequest::Change(change, reply)).unwrap();
+    let waits = request_change(&group, ConfigChange::add_learner(ReplicaId(4), member(4)), NEVER);
     wire.panics.store(true, Ordering::Relaxed);
     notifiers.step[0].notify();
     let result = waits.wait_timeout(Duration::from_secs(10)).map_err(drop).expect("the request completes");

@@ -1,5 +1,6 @@
 //! Snapshot requests that are refused or ignored, races with stopping a replica, and joint configurations in snapshots.
 
+use crate::fixtures::{heartbeat, request_change, request_snapshot, submit};
 use crate::guards::SoleLeader;
 use crate::list::{List, Open};
 use crate::single_host::{GROUP, MILLI, SingleHost, outcome, voters};
@@ -7,11 +8,11 @@ use crate::three_hosts::ThreeHosts;
 use crate::transfers::led;
 use longboat_engine::config::UNSYNCED_BYTES_MAX;
 use longboat_engine::mailbox::Command;
-use longboat_engine::{AdminRequest, Changed, EngineConfig, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start};
+use longboat_engine::{Changed, EngineConfig, SnapshotOptions, SnapshotOutcome, Start};
 use longboat_io::Clock;
 use longboat_raft::{
-    Body, Change, ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Index, LogPos, Member, Promotion,
-    ProposeOptions, ReplicaId, StoreId, Term, Time, Transition,
+    Body, Change, ChangeKind, ConfigChange, GroupEpoch, HostId, Index, LogPos, Member, Promotion, ProposeOptions,
+    ReplicaId, StoreId, Term, Time, Transition,
 };
 use longboat_rsm::{Concurrent, Pending, RequestError, SnapshotRefusal};
 use std::collections::VecDeque;
@@ -21,9 +22,8 @@ use tempfile::TempDir;
 
 #[test]
 fn a_replica_that_has_applied_nothing_saves_nothing() {
-    let dir = TempDir::new().unwrap();
     // The other voters are absent, so there is no leader and nothing is applied.
-    let mut led = SoleLeader::on(SingleHost::open(dir.path()), voters(3), |_| {});
+    let mut led = SoleLeader::on(SingleHost::temporary(), voters(3), |_| {});
     assert_eq!(led.applied(), Index::ZERO);
     let refused = Err(RequestError::SnapshotRefused(SnapshotRefusal::NothingApplied));
     assert_eq!(led.snapshot(SnapshotOptions::default()), refused);
@@ -72,18 +72,14 @@ fn snapshot_request_sets_log_retention_in_only_one_way() {
 
 #[test]
 fn request_during_another_save_is_ignored() {
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open(dir.path());
-    let shared = single.start_machine(SingleHost::config(1), voters(1), Concurrent(Open::default()));
-    single.pass(300);
+    let mut single = SingleHost::temporary();
+    let shared = single.lead(SingleHost::config(1), Concurrent(Open::default()));
     let put = |single: &mut SingleHost, values: std::ops::Range<u64>| {
-        let values: Vec<u64> = values.collect();
-        let deadline = single.clock.now().plus_nanos(1_000 * MILLI);
-        shared.enqueue::<Concurrent<Open>>(values.into_iter(), ProposeOptions::default(), deadline).unwrap();
+        drop(submit::<Concurrent<Open>>(&shared, values, single.after(1000)));
         single.pass(5);
         shared.published.applied()
     };
-    let ask = || shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap();
+    let ask = || request_snapshot(&shared);
     // Applies continue during the save, which stays pending because the pool is not stepped.
     let index = put(&mut single, 0..10);
     let first = ask();
@@ -106,31 +102,20 @@ fn request_during_another_save_is_ignored() {
 /// One state machine is saved from a view while applies continue. The other is blocked by its save.
 #[test]
 fn host_closed_during_saves_is_freed() {
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open(dir.path());
-    let config = |group| ReplicaConfig { group: GroupId(group), ..SingleHost::config(1) };
+    let mut single = SingleHost::temporary();
     let groups = [
-        single.start_machine(config(1), voters(1), Concurrent(Open::default())),
-        single.start_machine(config(2), voters(1), List::default()),
+        single.start_machine(SingleHost::config_of(1), voters(1), Concurrent(Open::default())),
+        single.start_machine(SingleHost::config_of(2), voters(1), List::default()),
     ];
     single.pass(300);
     groups[0].enqueue::<Concurrent<Open>>(std::iter::once(7), ProposeOptions::default(), Time(u64::MAX)).unwrap();
     groups[1].enqueue::<List>(std::iter::once(7), ProposeOptions::default(), Time(u64::MAX)).unwrap();
     single.pass(5);
-    let asked = groups.map(|shared| shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap());
+    let asked = groups.map(|shared| request_snapshot(&shared));
     single.pass(5);
     assert_eq!(single.host.shared.mailboxes.apply(0).in_use().len(), 2);
-    // Drop the workers and jobs, as closing the host does.
-    let shared = Arc::clone(&single.host.shared);
-    drop(single);
-    shared.release_replicas();
-    shared.mailboxes.close();
-    for asked in asked {
-        assert_eq!(outcome(asked), Err(RequestError::Stopped));
-    }
-    let host = Arc::downgrade(&shared);
-    drop(shared);
-    assert_eq!(host.strong_count(), 0, "a reference to the host was leaked");
+    single.close();
+    assert_eq!(asked.map(outcome), [Err(RequestError::Stopped), Err(RequestError::Stopped)]);
 }
 
 /// The log is compacted during a joint configuration. A member that joins then gets both halves from the snapshot, and
@@ -144,8 +129,7 @@ fn a_joint_configuration_comes_with_a_snapshot() {
     let enter = ConfigChange { transition: Transition::JointExplicit, changes, after: None };
     let ask = |three: &mut ThreeHosts, change| -> Pending<Changed> {
         let deadline = three.clock.now().plus_nanos(20_000 * MILLI);
-        let shared = Arc::clone(&three.one(1).shared);
-        shared.request(deadline, |reply| AdminRequest::Change(change, reply)).unwrap()
+        request_change(&three.one(1).shared, change, deadline)
     };
     let joint = ask(&mut three, enter);
     three.until("a joint configuration", |three| three.one(1).shared.membership().is_joint());
@@ -181,8 +165,7 @@ fn requeue(single: &SingleHost, commands: Vec<Command>) {
 /// A replica is registered before its worker loads it, which can take a while when thousands start.
 #[test]
 fn replica_stopped_while_starting_does_not_keep_running() {
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     single.start(1, voters(1)).unwrap();
     let load = take_commands(&single);
     assert!(single.host.starter.stop(GROUP));
@@ -195,8 +178,7 @@ fn replica_stopped_while_starting_does_not_keep_running() {
 
 #[test]
 fn late_removal_does_not_affect_the_next_incarnation() {
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     single.start(1, voters(1)).unwrap();
     single.pass(300);
     assert!(single.host.starter.stop(GROUP));
@@ -215,11 +197,9 @@ fn late_removal_does_not_affect_the_next_incarnation() {
 /// Other workers may be blocked on the budget that one worker's unsynced writes used up.
 #[test]
 fn all_workers_are_woken_when_the_unsynced_budget_frees_up() {
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open_set(dir.path(), EngineConfig { step_workers: 2, ..SingleHost::engine() });
+    let mut single = SingleHost::temporary_with(EngineConfig { step_workers: 2, ..SingleHost::engine() });
     let of_the_first = |group: &u64| {
-        let config = ReplicaConfig { group: GroupId(*group), ..SingleHost::config(1) };
-        let shared = single.start_machine(config, voters(1), List::default());
+        let shared = single.start_machine(SingleHost::config_of(*group), voters(1), List::default());
         (shared.worker() == 0).then_some(shared)
     };
     let shared = (1..100).find_map(|group| of_the_first(&group)).expect("each worker has some groups");
@@ -238,8 +218,7 @@ fn all_workers_are_woken_when_the_unsynced_budget_frees_up() {
 /// A replica may outlive any number of members, and may not know the current leader.
 #[test]
 fn replica_accepts_a_new_sender_after_many_unknown_ones() {
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     single.start(1, voters(3)).unwrap();
     single.pass(5);
     let mut ask = |replica, term, pre| {
@@ -258,8 +237,7 @@ fn replica_accepts_a_new_sender_after_many_unknown_ones() {
 #[test]
 fn reads_complete_when_responses_are_slower_than_heartbeats() {
     const TAKES_MILLIS: u64 = 80;
-    let dir = TempDir::new().unwrap();
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     let shared = single.start_machine(SingleHost::config(1), voters(3), List::default());
     single.pass(5);
     let deadline = single.clock.now().plus_nanos(60_000 * MILLI);
@@ -268,13 +246,7 @@ fn reads_complete_when_responses_are_slower_than_heartbeats() {
     let mut answers = VecDeque::new();
     for now in 0..3000 {
         if now % 20 == 0 {
-            single.hear(
-                3,
-                GroupEpoch(1),
-                3,
-                1,
-                Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: false },
-            );
+            single.hear(3, GroupEpoch(1), 3, 1, heartbeat(0));
         }
         while answers.front().is_some_and(|(at, _)| *at <= now) {
             let (_, context) = answers.pop_front().unwrap();

@@ -1,13 +1,14 @@
 //! Reads behind a backlog of writes, and reads whose responses are lost.
 
 use crate::disk_list::DiskList;
+use crate::fixtures::has_entries;
+use crate::fixtures::heartbeat;
 use crate::list::List;
 use crate::single_host::{MILLI, SingleHost, voters};
 use crate::three_hosts::ThreeHosts;
 use longboat_io::Clock;
-use longboat_raft::{Body, GroupEpoch, Index, ProposeOptions};
+use longboat_raft::{Body, GroupEpoch, ProposeOptions};
 use longboat_rsm::{OnDisk, Pending};
-use longboat_transport::wire;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,11 +19,7 @@ fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
     let leader = three.leader();
     three.put_on(leader, 0..1);
     // Drop appends with entries, but deliver heartbeats.
-    three.wires.filter(|frame| {
-        let is_append = |body: &Body| matches!(body, Body::Append { runs, .. } if !runs.is_empty());
-        let has_entries = wire::messages(frame.bytes.clone()).flatten().any(|m| is_append(&m.message.body));
-        (!has_entries).then_some(frame)
-    });
+    three.wires.filter(|frame| (!frame.has(has_entries)).then_some(frame));
     let shared = Arc::clone(&three.one(leader).shared);
     let deadline = three.clock.now().plus_nanos(60_000 * MILLI);
     for value in 0..WRITES {
@@ -44,21 +41,14 @@ fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
 #[test]
 fn reads_lost_together_are_retried_promptly() {
     const READS: u64 = 6;
-    let dir = tempfile::tempdir().unwrap();
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     let shared = single.start_machine(SingleHost::config(1), voters(3), List::default());
     single.pass(5);
     let deadline = single.clock.now().plus_nanos(60_000 * MILLI);
     let mut asked = 0;
     for now in 0..400 {
         if now % 20 == 0 {
-            single.hear(
-                3,
-                GroupEpoch(1),
-                3,
-                1,
-                Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: false },
-            );
+            single.hear(3, GroupEpoch(1), 3, 1, heartbeat(0));
         }
         if (10..10 + READS).contains(&now) {
             drop(shared.enqueue_reads::<List>(std::iter::once(()), deadline).expect("taken"));

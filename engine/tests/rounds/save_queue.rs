@@ -2,16 +2,15 @@
 
 use crate::list::List;
 use crate::single_host::{MILLI, SingleHost, outcome, voters};
-use longboat_engine::{ReplicaConfig, SnapshotOptions, SnapshotOutcome};
+use longboat_engine::{SnapshotOptions, SnapshotOutcome};
 use longboat_io::Clock;
-use longboat_raft::{GroupId, Time};
+use longboat_raft::Time;
 use longboat_rsm::{PendingBatch, RequestError};
 
 #[test]
 fn a_queued_request_can_be_aborted_stopped_or_time_out_and_does_not_pause_its_group() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut single = SingleHost::open(dir.path());
-    let config = |group| ReplicaConfig { group: GroupId(group), ..SingleHost::config(1) };
+    let mut single = SingleHost::temporary();
+    let config = SingleHost::config_of;
     let groups: Vec<_> =
         (1..=36).map(|group| single.start_machine(config(group), voters(1), List::default())).collect();
     single.pass(300);

@@ -2,8 +2,8 @@
 
 use crate::wire::Wire;
 use longboat_engine::{
-    EngineConfig, GroupShared, Host, HostParts, Incarnations, Notifiers, PeerFile, PeerStores, ReplicaConfig, Start,
-    StartError, StartSpec, Worker,
+    EngineConfig, GroupShared, Host, HostEvent, HostParts, HostShared, Incarnations, Notifiers, PeerFile, PeerStores,
+    ReplicaConfig, ReplicaEvent, Start, StartError, StartSpec, Worker,
 };
 use longboat_io::sim::SimDisk;
 use longboat_io::{Clock, Job, JobState, Progress, RealDisk, Replaced, SharedDisk, Spawner};
@@ -134,6 +134,8 @@ pub struct SingleHost {
     pub found: Vec<GroupState>,
     sim: Option<SimDisk>,
     pub store: StoreId,
+    /// A temporary directory, which is deleted after the host is dropped.
+    pub dir: Option<Box<dyn Send>>,
 }
 
 impl Drop for SingleHost {
@@ -179,7 +181,7 @@ impl SingleHost {
         let (wire, notifiers) = (Arc::new(Wire::default()), Notifiers::separate(&config));
         let parts = parts(disk, dir, key_value, config, (&clock, &jobs, &wire))?;
         let (found, store) = (parts.log.groups.clone(), parts.log.store);
-        Some(Self { host: Host::new(parts, &notifiers), clock, wire, jobs, found, sim, store })
+        Some(Self { host: Host::new(parts, &notifiers), clock, wire, jobs, found, sim, store, dir: None })
     }
 
     /// Settings of a host with one worker of each kind.
@@ -219,14 +221,12 @@ impl SingleHost {
     /// Like [`SingleHost::start`], with these settings.
     pub fn start_with(&self, config: ReplicaConfig, start: Start) -> Result<Arc<GroupShared>, StartError> {
         let (machine, machine_type) = (Box::new(WitnessMachine), std::any::TypeId::of::<WitnessMachine>());
-        let spec = StartSpec { start, config, machine, machine_type };
-        Ok(self.host.starter.start(vec![spec])?.remove(0))
+        Ok(self.host.starter.start(vec![StartSpec { start, config, machine, machine_type }])?.remove(0))
     }
 
     /// Starts replica 1 with this state machine.
     pub fn start_machine<S: Machine>(&self, config: ReplicaConfig, start: Start, machine: S) -> Arc<GroupShared> {
-        let spec = StartSpec { start, config, machine: machine.into_dyn(), machine_type: std::any::TypeId::of::<S>() };
-        self.host.starter.start(vec![spec]).expect("starts").remove(0)
+        self.host.starter.start(vec![spec(config, start, machine)]).expect("starts").remove(0)
     }
 
     pub fn config(replica: u64) -> ReplicaConfig {
@@ -301,16 +301,58 @@ impl SingleHost {
         }
     }
 
+    /// Alternates `rounds` times between `millis` milliseconds of the workers and all jobs.
+    pub fn pass_with_jobs(&mut self, rounds: u64, millis: u64) {
+        for _ in 0..rounds {
+            self.pass(millis);
+            self.run_jobs();
+        }
+    }
+
+    /// Runs the step worker, the log writer and the step worker again, without applying anything.
+    pub fn commit(&mut self) {
+        self.step();
+        self.write();
+        self.step();
+    }
+
+    /// Drops the workers and jobs as closing a host does, and checks that nothing else refers to the host.
+    pub fn close(self) {
+        let shared = Arc::clone(&self.host.shared);
+        drop(self);
+        shared.release_replicas();
+        shared.mailboxes.close();
+        let host = Arc::downgrade(&shared);
+        drop(shared);
+        assert_eq!(host.strong_count(), 0, "a reference to the host was leaked");
+    }
+
     /// Advances the clock one millisecond at a time, running the step worker, log writer and apply worker.
     pub fn pass(&mut self, millis: u64) {
         for _ in 0..millis {
             self.clock.0.fetch_add(MILLI, Ordering::Relaxed);
-            self.step();
-            self.write();
-            self.step();
+            self.commit();
             self.host.applies[0].run_round(self.clock.now());
         }
     }
+}
+
+pub fn spec<S: Machine>(config: ReplicaConfig, start: Start, machine: S) -> StartSpec {
+    StartSpec { start, config, machine: machine.into_dyn(), machine_type: std::any::TypeId::of::<S>() }
+}
+
+/// Stops recording a host's events, and returns those since it began to listen.
+pub fn events(host: &HostShared) -> Vec<HostEvent> {
+    host.events.close();
+    std::iter::from_fn(|| host.events.next()).collect()
+}
+
+/// Like [`events`], for the events of replicas.
+pub fn replica_events(host: &HostShared) -> impl Iterator<Item = (GroupId, ReplicaEvent)> + use<> {
+    events(host).into_iter().filter_map(|event| match event {
+        HostEvent::Replica { group, what, .. } => Some((group, what)),
+        _ => None,
+    })
 }
 
 pub fn voters(count: u64) -> Start {

@@ -1,14 +1,13 @@
 //! Time slices of the apply worker, with state machines that advance the test's clock.
 
 use crate::single_host::{MILLI, SingleHost, TestClock, voters};
-use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, Worker};
+use longboat_engine::{EngineConfig, GroupShared, Worker};
 use longboat_io::Clock;
-use longboat_raft::{GroupId, Index, Time};
+use longboat_raft::{Index, Time};
 use longboat_rsm::{Commands, MachineError, PendingBatch, StateMachine};
 use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tempfile::TempDir;
 
 const BATCH: usize = 2000;
 
@@ -64,32 +63,28 @@ impl StateMachine for Timed {
 struct Groups {
     single: SingleHost,
     groups: Vec<Arc<GroupShared>>,
-    _dir: TempDir,
 }
 
 impl Groups {
     fn start(count: u64, style: Style) -> Self {
-        let dir = TempDir::new().unwrap();
         let config = EngineConfig {
             chunk_entries_max: BATCH,
             queue_entries_max: BATCH,
             queue_reads_max: BATCH,
             ..SingleHost::engine()
         };
-        let mut single = SingleHost::open_set(dir.path(), config);
-        let config = |group| ReplicaConfig { group: GroupId(group), ..SingleHost::config(1) };
+        let mut single = SingleHost::temporary_with(config);
+        let config = SingleHost::config_of;
         let start = |group| single.start_machine(config(group), voters(1), Timed(Arc::clone(&single.clock), style));
         let groups = (1..=count).map(start).collect();
         single.pass(300);
-        Self { single, groups, _dir: dir }
+        Self { single, groups }
     }
 
     /// Commits commands and hands them to the apply worker.
     fn commit(&mut self, group: usize, commands: &[u64]) -> PendingBatch<Index> {
         let parts = self.groups[group].enqueue::<Timed>(commands.iter().copied(), Default::default(), Time(u64::MAX));
-        self.single.step();
-        self.single.write();
-        self.single.step();
+        self.single.commit();
         PendingBatch::new(parts.unwrap().into_vec())
     }
 

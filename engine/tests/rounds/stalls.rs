@@ -1,65 +1,47 @@
 //! A stalled state machine call keeps its thread, but blocks no other group. The work of the other threads runs inside
 //! the stalled call, so the tests do not depend on timing.
 
-use crate::single_host::{GROUP, MILLI, SingleHost, voters};
+use crate::count::Count;
+use crate::fixtures::{NEVER, request_snapshot, submit};
+use crate::single_host::{GROUP, MILLI, SingleHost, replica_events, voters};
 use longboat_engine::apply::ApplyWorker;
 use longboat_engine::state::stalls::StallWatch;
-use longboat_engine::{GroupShared, HostEvent, ReplicaEvent, SnapshotOptions, SnapshotOutcome, Worker};
+use longboat_engine::{GroupShared, ReplicaEvent, SnapshotOutcome, Start, Worker};
 use longboat_io::Clock;
-use longboat_raft::{GroupId, Index, ProposeOptions, Time};
-use longboat_rsm::{MachineError, StateMachine};
+use longboat_raft::{GroupId, Time};
 use parking_lot::Mutex;
-use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tempfile::TempDir;
 
 type Hook = Box<dyn FnOnce() + Send>;
 
-/// A list of values. The next `apply` runs the hook, if one is set.
+/// The values that a state machine has applied, and the hook that its next `apply` runs.
 #[derive(Default)]
 struct Hooked {
-    values: Arc<Mutex<Vec<u64>>>,
-    hook: Arc<Mutex<Option<Hook>>>,
+    values: Mutex<Vec<u64>>,
+    hook: Mutex<Option<Hook>>,
 }
 
-impl StateMachine for Hooked {
-    type Command = u64;
-    type Output = usize;
-    type Query = ();
-    type Answer = Vec<u64>;
-
-    fn apply(&mut self, _: Index, value: u64) -> Result<usize, MachineError> {
-        if let Some(hook) = self.hook.lock().take() {
-            hook();
-        }
-        self.values.lock().push(value);
-        Ok(self.values.lock().len())
-    }
-
-    fn lookup(&self, (): ()) -> Result<Vec<u64>, MachineError> {
-        Ok(self.values.lock().clone())
-    }
-
-    fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
-        Ok(out.write_all(&(self.values.lock().len() as u64).to_le_bytes())?)
-    }
-
-    fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
-        Err(MachineError::user("these tests do not recover from snapshots"))
+impl Hooked {
+    fn machine(self: &Arc<Self>) -> Count<u64> {
+        let hooked = Arc::clone(self);
+        Count::new(move |value| {
+            if let Some(hook) = hooked.hook.lock().take() {
+                hook();
+            }
+            hooked.values.lock().push(value);
+        })
     }
 }
 
 /// One group of the fixture.
 struct Member {
     shared: Arc<GroupShared>,
-    values: Arc<Mutex<Vec<u64>>>,
-    hook: Arc<Mutex<Option<Hook>>>,
+    hooked: Arc<Hooked>,
 }
 
 /// A host whose groups share one apply worker.
 struct Fixture {
-    _dir: TempDir,
     single: Mutex<SingleHost>,
     members: Vec<Member>,
     watch: Mutex<StallWatch>,
@@ -67,21 +49,17 @@ struct Fixture {
 
 impl Fixture {
     fn new(groups: u64) -> Arc<Self> {
-        let dir = TempDir::new().unwrap();
-        let mut single = SingleHost::open(dir.path());
+        let mut single = SingleHost::temporary();
         single.host.shared.events.listen();
         let start = |g: u64| {
-            let machine = Hooked::default();
-            let (values, hook) = (Arc::clone(&machine.values), Arc::clone(&machine.hook));
-            let mut config = SingleHost::config(1);
-            config.group = GroupId(g);
-            Member { shared: single.start_machine(config, voters(1), machine), values, hook }
+            let hooked = Arc::<Hooked>::default();
+            Member { shared: single.start_machine(SingleHost::config_of(g), voters(1), hooked.machine()), hooked }
         };
         let members: Vec<_> = (1..=groups).map(start).collect();
         single.pass(500);
         assert!(members.iter().all(|m| m.shared.leader().is_some()), "every group must have a leader");
         let watch = Mutex::new(StallWatch::new(&single.host.shared));
-        Arc::new(Self { _dir: dir, single: Mutex::new(single), members, watch })
+        Arc::new(Self { single: Mutex::new(single), members, watch })
     }
 
     /// The host's original apply worker.
@@ -100,11 +78,7 @@ impl Fixture {
 
     /// Proposes and commits a value in the groups at these positions, without applying it.
     fn put(&self, groups: impl IntoIterator<Item = usize>, value: u64) {
-        for group in groups {
-            let options = ProposeOptions::default();
-            let values = std::iter::once(value);
-            self.members[group].shared.enqueue::<Hooked>(values, options, Time(u64::MAX)).unwrap();
-        }
+        groups.into_iter().for_each(|group| drop(submit::<Count<u64>>(&self.members[group].shared, [value], NEVER)));
         self.commit();
     }
 
@@ -118,14 +92,14 @@ impl Fixture {
     }
 
     fn values(&self, group: usize) -> Vec<u64> {
-        self.members[group].values.lock().clone()
+        self.members[group].hooked.values.lock().clone()
     }
 
     /// Makes the group's next `apply` run `hook`.
     fn hook(self: &Arc<Self>, group: usize, hook: impl FnOnce(&Arc<Self>) + Send + 'static) {
         let fixture = Arc::downgrade(self);
         let hook = move || hook(&fixture.upgrade().expect("the fixture is alive"));
-        *self.members[group].hook.lock() = Some(Box::new(hook));
+        *self.members[group].hooked.hook.lock() = Some(Box::new(hook));
     }
 
     /// Checks for a stall, and returns the spare worker that takes over, if any.
@@ -148,13 +122,7 @@ impl Fixture {
 
     /// The stall and resume events reported so far.
     fn reported(&self) -> Vec<(GroupId, ReplicaEvent)> {
-        let events = &self.single.lock().host.shared.events;
-        events.close();
-        let reported = std::iter::from_fn(|| events.next()).filter_map(|event| match event {
-            HostEvent::Replica { group, what, .. } => Some((group, what)),
-            _ => None,
-        });
-        reported
+        replica_events(&self.single.lock().host.shared)
             .filter(|(_, e)| matches!(e, ReplicaEvent::MachineStalled { .. } | ReplicaEvent::MachineReturned))
             .collect()
     }
@@ -282,7 +250,7 @@ fn group_continues_with_a_save_after_its_stalled_call_returns() {
     fixture.put(0..2, 1);
     // The first value is committed but not applied, so the save queues behind it.
     let shared = &fixture.members[0].shared;
-    let asked = shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap();
+    let asked = request_snapshot(&shared);
     fixture.commit();
     worker.run_round(fixture.now());
     assert!(worker.is_replaced());
@@ -315,14 +283,14 @@ fn replica_restarted_during_a_stall_can_stall_again() {
         let mut spare = fixture.spare_after_timeout().expect("a spare is available");
         assert!(fixture.single.lock().host.starter.stop(GROUP));
         fixture.single.lock().pass(20);
-        let again = Hooked::default();
+        let again = Arc::<Hooked>::default();
         let (weak, within) = (Arc::downgrade(fixture), Arc::clone(&reported));
         *again.hook.lock() = Some(Box::new(move || {
             let fixture = weak.upgrade().expect("the fixture is alive");
             drop(fixture.spare_after_timeout().expect("a spare is available"));
             within.lock().push(fixture.stalled().len());
         }));
-        let shared = fixture.single.lock().start_machine(SingleHost::config(1), longboat_engine::Start::Restart, again);
+        let shared = fixture.single.lock().start_machine(SingleHost::config(1), Start::Restart, again.machine());
         fixture.single.lock().pass(500);
         assert!(shared.leader().is_some());
         spare.run_round(fixture.now());

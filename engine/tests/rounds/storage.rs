@@ -3,29 +3,25 @@
 use crate::disk_list::{DiskList, Storage};
 use crate::single_host::{GROUP, MILLI, SingleHost, voters};
 use crate::three_hosts::ThreeHosts;
-use crate::transfers::led;
+use crate::transfers::installed;
 use longboat_engine::group::snapshot::{SaveTask, SnapshotRequest};
 use longboat_engine::mailbox::{ApplyItem, ApplyTask, Command};
-use longboat_engine::{GroupShared, ReplicaConfig, SnapshotOptions, Start, StartError, StartSpec, Worker};
+use longboat_engine::{GroupShared, SnapshotOptions, Start, StartError, Worker};
 use longboat_io::Clock;
 use longboat_raft::{Body, GroupId, HostId, Index, LogPos, Membership, Message, ReplicaId, SnapshotMeta, Term, Time};
-use longboat_rsm::{Machine, OnDisk, RequestError};
+use longboat_rsm::{OnDisk, RequestError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tempfile::TempDir;
 
 fn start(single: &SingleHost, storage: &Storage) -> Result<Arc<GroupShared>, StartError> {
-    let machine = OnDisk(DiskList::on(storage)).into_dyn();
-    let machine_type = std::any::TypeId::of::<OnDisk<DiskList>>();
-    let spec = StartSpec { start: voters(1), config: SingleHost::config(1), machine, machine_type };
-    Ok(single.host.starter.start(vec![spec])?.remove(0))
+    Ok(single.host.starter.start(vec![DiskList::spec(GROUP, 1, voters(1), storage)])?.remove(0))
 }
 
 #[test]
 fn storage_that_may_be_in_use_is_not_opened() {
-    let dir = TempDir::new().unwrap();
-    let (single, storage) = (SingleHost::open(dir.path()), Storage::default());
+    let (single, storage) = (SingleHost::temporary(), Storage::default());
     // A replica stopped by an invariant violation is unregistered at once, but its jobs may still be running.
     single.host.shared.registry.quarantine(GROUP, Default::default(), Arc::default());
     assert!(matches!(start(&single, &storage), Err(StartError::Quarantined(GROUP))));
@@ -43,19 +39,13 @@ fn start_with_another(
     storage: &Storage,
     start: impl Fn() -> Start,
 ) -> Result<Vec<Arc<GroupShared>>, StartError> {
-    let spec = |group, storage: &Storage| StartSpec {
-        start: start(),
-        config: ReplicaConfig { group: GroupId(group), ..SingleHost::config(1) },
-        machine: OnDisk(DiskList::on(storage)).into_dyn(),
-        machine_type: std::any::TypeId::of::<OnDisk<DiskList>>(),
-    };
+    let spec = |group, storage: &Storage| DiskList::spec(GroupId(group), 1, start(), storage);
     single.host.starter.start(vec![spec(GROUP.0, storage), spec(2, &Storage::default())])
 }
 
 #[test]
 fn storage_that_can_not_be_opened_when_its_replica_joins_is_not_trusted_later() {
-    let dir = TempDir::new().unwrap();
-    let (mut single, storage) = (SingleHost::open(dir.path()), Storage::default());
+    let (mut single, storage) = (SingleHost::temporary(), Storage::default());
     // An earlier replica with an unknown history is still using the storage.
     (storage.lock().open, storage.lock().applied) = (true, 50);
     join_with_another(&single, &storage);
@@ -68,8 +58,7 @@ fn storage_that_can_not_be_opened_when_its_replica_joins_is_not_trusted_later() 
 
 #[test]
 fn a_new_group_does_not_begin_on_storage_that_can_not_be_opened() {
-    let dir = TempDir::new().unwrap();
-    let (single, storage) = (SingleHost::open(dir.path()), Storage::default());
+    let (single, storage) = (SingleHost::temporary(), Storage::default());
     // The storage holds an earlier group's commands, and that group's replica is still using it.
     (storage.lock().open, storage.lock().applied) = (true, 50);
     let refused = start_with_another(&single, &storage, || voters(1));
@@ -82,8 +71,7 @@ fn a_new_group_does_not_begin_on_storage_that_can_not_be_opened() {
 
 #[test]
 fn a_new_group_does_not_begin_on_storage_that_has_commands() {
-    let dir = TempDir::new().unwrap();
-    let (single, storage) = (SingleHost::open(dir.path()), Storage::default());
+    let (single, storage) = (SingleHost::temporary(), Storage::default());
     storage.lock().applied = 50;
     let refused = start(&single, &storage).expect_err("the group's first 50 commands would be skipped");
     assert!(matches!(&refused, StartError::Machine { group: GROUP, .. }), "{refused}");
@@ -93,8 +81,7 @@ fn a_new_group_does_not_begin_on_storage_that_has_commands() {
 
 #[test]
 fn a_replica_whose_storage_took_too_long_to_open_is_not_started() {
-    let dir = TempDir::new().unwrap();
-    let (single, storage) = (SingleHost::open(dir.path()), Storage::default());
+    let (single, storage) = (SingleHost::temporary(), Storage::default());
     let shared = Arc::clone(&single.host.shared);
     storage.lock().when_opened = Some(Box::new(move || shared.lifecycle.begin_closing()));
     assert!(matches!(start(&single, &storage), Err(StartError::Closed(_))));
@@ -104,9 +91,7 @@ fn a_replica_whose_storage_took_too_long_to_open_is_not_started() {
 
 /// A follower that has applied 0..305, restarted in isolation with `by` more commands in its storage than in its log.
 fn ahead(by: u64) -> (ThreeHosts, Index) {
-    let (mut three, _) = led(1);
-    three.join(2);
-    three.until_values(2, 0..300);
+    let (mut three, _) = installed();
     // The leader sends the commit index to a forwarding host at once, so it is persisted with the entries.
     three.put_on(2, 300..305);
     three.until_values(2, 0..305);
@@ -152,9 +137,7 @@ fn snapshot_needs_no_later_command() {
 
 /// An isolated follower that has lost its storage. Its log is compacted through the returned index.
 fn lost() -> (ThreeHosts, Index) {
-    let (mut three, _) = led(1);
-    three.join(2);
-    three.until_values(2, 0..300);
+    let (mut three, _) = installed();
     three.put(300..305);
     three.until_values(2, 0..305);
     let index = three.save(2).unwrap();
@@ -174,17 +157,12 @@ fn a_snapshot_without_files_brings_no_state_back() {
     let meta = SnapshotMeta { pos: LogPos::new(term, index), membership };
     let (from, to, body) = (ReplicaId(1), ReplicaId(2), Body::Snapshot(Box::new(meta)));
     let message = Box::new(Message { from, to, term, body });
-    let watched = Arc::clone(&shared);
-    let installed = || watched.published.counters.installed.load(Ordering::Relaxed);
-    let before = installed();
-    three.one(2).host.shared.mailboxes.step(0).command(Command::Deliver {
-        history: shared.history(),
-        shared,
-        from: HostId(1),
-        message,
-    });
+    let installs = || shared.published.counters.installed.load(Ordering::Relaxed);
+    let before = installs();
+    let deliver = Command::Deliver { history: shared.history(), shared: Arc::clone(&shared), from: HostId(1), message };
+    three.one(2).host.shared.mailboxes.step(0).command(deliver);
     three.pass(50);
-    assert_eq!(installed(), before, "installed a snapshot that has no files");
+    assert_eq!(installs(), before, "installed a snapshot that has no files");
     three.check();
     three.wires.open();
     three.until_values(2, 0..305);
@@ -205,8 +183,7 @@ fn wait_applied_does_not_resolve_on_lost_state() {
 
 #[test]
 fn an_assertion_in_an_apply_worker_stops_one_replica() {
-    let dir = TempDir::new().unwrap();
-    let (mut single, storage) = (SingleHost::open(dir.path()), Storage::default());
+    let (mut single, storage) = (SingleHost::temporary(), Storage::default());
     let shared = start(&single, &storage).expect("starts");
     single.pass(300);
     assert_eq!(shared.leader().map(|l| l.1), Some(ReplicaId(1)));

@@ -1,6 +1,7 @@
 //! Hosts that come back with a wiped or rolled-back store.
 
-use crate::single_host::{SingleHost, voters};
+use crate::fixtures::heartbeat;
+use crate::single_host::{SingleHost, events, voters};
 use longboat_engine::{HostEvent, STORE_NOT_KNOWN, Start};
 use longboat_raft::{Body, GroupEpoch, HostId, Index, LogPos, Member, Membership, ReplicaId, StoreId, Term};
 use longboat_transport::wire::{HostHeartbeat, HostMessage};
@@ -42,8 +43,7 @@ fn wiped_host_is_fenced() {
     assert!(term(&single) < Term(6));
     single.host.shared.events.listen();
     single.connect(2, AFTER);
-    single.host.shared.events.close();
-    let reported: Vec<HostEvent> = std::iter::from_fn(|| single.host.shared.events.next()).collect();
+    let reported = events(&single.host.shared);
     let event = HostEvent::StoreReplaced { host: HostId(2), before: BEFORE, now: AFTER };
     assert!(reported.contains(&event), "{reported:?}");
     hear_candidate(&mut single, 2);
@@ -60,6 +60,13 @@ fn wiped_host_is_fenced() {
     assert_eq!(term(&single), Term(6), "a host that kept its store was fenced");
 }
 
+/// Starts replica 1 of a group whose members have no known stores, as after an import.
+fn start_imported(single: &mut SingleHost, voters: u64) {
+    let members = (1..=voters).map(|id| (ReplicaId(id), Member { host: HostId(id), store: STORE_NOT_KNOWN }));
+    single.start(1, Start::Bootstrap(Arc::new(Membership::from_voters(members)))).expect("starts");
+    single.pass(5);
+}
+
 /// An imported membership names no stores, so each member is bound to the first store that its host presents, even if
 /// the member sends nothing.
 #[test]
@@ -67,10 +74,7 @@ fn imported_member_is_trusted_from_one_store() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut single = SingleHost::open(dir.path());
     single.connect(2, BEFORE);
-    let member = |host| Member { host: HostId(host), store: STORE_NOT_KNOWN };
-    let members = (1..=4).map(|i| (ReplicaId(i), member(i)));
-    single.start(1, Start::Bootstrap(Arc::new(Membership::from_voters(members)))).expect("starts");
-    single.pass(5);
+    start_imported(&mut single, 4);
     single.connect(3, BEFORE);
     single.poll();
     single.run_jobs();
@@ -92,14 +96,10 @@ fn imported_member_is_trusted_from_one_store() {
 /// The member's host lost its directory after disconnecting, and got a new one for the import.
 #[test]
 fn an_imported_member_is_not_bound_to_a_store_that_its_host_had_once() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     single.connect(2, BEFORE);
     single.disconnect(2);
-    let member = |host| Member { host: HostId(host), store: STORE_NOT_KNOWN };
-    let members = (1..=3).map(|i| (ReplicaId(i), member(i)));
-    single.start(1, Start::Bootstrap(Arc::new(Membership::from_voters(members)))).expect("starts");
-    single.pass(5);
+    start_imported(&mut single, 3);
     single.connect(2, AFTER);
     hear_candidate(&mut single, 2);
     assert_eq!(term(&single), Term(6), "a healthy member was fenced");
@@ -108,8 +108,7 @@ fn an_imported_member_is_not_bound_to_a_store_that_its_host_had_once() {
 /// A replica that joined on a wiped host with a new id is not fenced.
 #[test]
 fn new_replica_on_a_wiped_host_is_trusted() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut single = SingleHost::open(dir.path());
+    let mut single = SingleHost::temporary();
     single.connect(2, BEFORE);
     single.connect(2, AFTER);
     let member = |host, store| Member { host: HostId(host), store };
@@ -129,7 +128,7 @@ fn wiped_host_is_fenced_by_a_group_that_was_quarantined() {
     single.connect(2, BEFORE);
     single.run_jobs();
     // The leader claims a commit index beyond the entries that the replica has acknowledged.
-    single.hear(3, GroupEpoch(1), 3, 1, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
+    single.hear(3, GroupEpoch(1), 3, 1, heartbeat(50));
     single.poll();
     single.step();
     assert_eq!(single.host.shared.counters.violations.load(Ordering::Relaxed), 1);
@@ -173,8 +172,13 @@ fn host_heartbeat(single: &SingleHost, from: u64, incarnation: u64, place: u64) 
     single.arrive(from, HostMessage::Heartbeat(heartbeat).encode());
 }
 
-fn reported(single: &SingleHost) -> Vec<HostEvent> {
-    std::iter::from_fn(|| single.host.shared.events.next()).collect()
+/// A host that has seen incarnation 7 of host 2 at position 50 of its store.
+fn with_known_peer(dir: &tempfile::TempDir) -> SingleHost {
+    let mut single = started(dir, voters(3));
+    single.connect_as(2, BEFORE, 7);
+    host_heartbeat(&single, 2, 7, 50);
+    single.poll();
+    single
 }
 
 /// A restarted host is fenced until it confirms that its store has lost nothing. So is a host that reports a loss, or
@@ -182,10 +186,7 @@ fn reported(single: &SingleHost) -> Vec<HostEvent> {
 #[test]
 fn rolled_back_host_is_fenced() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut single = started(&dir, voters(3));
-    single.connect_as(2, BEFORE, 7);
-    host_heartbeat(&single, 2, 7, 50);
-    single.poll();
+    let mut single = with_known_peer(&dir);
     single.run_jobs();
     single.said_to_hosts();
     single.host.shared.events.listen();
@@ -216,13 +217,11 @@ fn rolled_back_host_is_fenced() {
     host_heartbeat(&single, 2, 9, 40);
     single.poll();
     assert!(single.said_to_hosts().contains(&HostMessage::RollbackCheck { store: BEFORE, incarnation: 9, place: 60 }));
-    single.host.shared.events.close();
     let event = HostEvent::StoreRolledBack { host: HostId(2) };
-    assert_eq!(reported(&single).into_iter().filter(|e| *e == event).count(), 1);
+    assert_eq!(events(&single.host.shared).into_iter().filter(|e| *e == event).count(), 1);
     // Reconnecting does not lift the fence.
     single.connect_as(2, BEFORE, 9);
-    let heartbeat = Body::Heartbeat { commit: Index(1), read_round: 0, delegate: false };
-    single.hear(2, GroupEpoch(1), 2, 9, heartbeat);
+    single.hear(2, GroupEpoch(1), 2, 9, heartbeat(1));
     single.poll();
     single.step();
     assert_eq!(term(&single), Term(6), "accepted a message from a process restored from a memory image");
@@ -233,10 +232,7 @@ fn rolled_back_host_is_fenced() {
 #[test]
 fn frames_of_a_restarted_host_are_held_until_it_is_verified() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut single = started(&dir, voters(3));
-    single.connect_as(2, BEFORE, 7);
-    host_heartbeat(&single, 2, 7, 50);
-    single.poll();
+    let mut single = with_known_peer(&dir);
     let answer = |single: &mut SingleHost, incarnation| {
         let known = single.host.shared.stores.standing(HostId(2)).expect("the peer is known");
         let answer =
@@ -264,10 +260,7 @@ fn frames_of_a_restarted_host_are_held_until_it_is_verified() {
 #[test]
 fn former_stores_of_a_host_are_remembered() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut single = started(&dir, voters(3));
-    single.connect_as(2, BEFORE, 7);
-    host_heartbeat(&single, 2, 7, 50);
-    single.poll();
+    let mut single = with_known_peer(&dir);
     single.sleep(11_000);
     single.poll();
     single.run_jobs();
@@ -304,8 +297,7 @@ fn a_host_that_was_rolled_back_serves_no_more() {
     assert!(!single.host.shared.lifecycle.has_failed());
     single.host.shared.events.listen();
     assert_eq!(ask(&mut single, own, place + 1), Some(false), "confirmed a position that it never reached");
-    single.host.shared.events.close();
-    assert!(reported(&single).contains(&HostEvent::RolledBack { told_by: HostId(2) }));
+    assert!(events(&single.host.shared).contains(&HostEvent::RolledBack { told_by: HostId(2) }));
     assert!(single.host.shared.lifecycle.has_failed(), "the rolled-back host kept running");
     drop(single);
     assert!(SingleHost::try_open(dir.path()).is_none(), "the rolled-back directory was reopened");

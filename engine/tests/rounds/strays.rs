@@ -1,14 +1,14 @@
 //! Cleanup of unneeded snapshots, name collisions with new ones, and transfers that must be refused.
 
-use crate::single_host::GROUP;
+use crate::fixtures::{data_disk, request_snapshot};
+use crate::single_host::{GROUP, outcome};
 use crate::three_hosts::{Frame, ThreeHosts};
-use crate::transfers::{answered, decoded, hold_chunks, led};
+use crate::transfers::{answered, decoded, in_mid_transfer, led};
 use bytes::Bytes;
 use longboat_engine::mailbox::Command;
-use longboat_engine::{SnapshotOptions, SnapshotOutcome, Worker};
+use longboat_engine::{SnapshotOutcome, Worker};
 use longboat_io::Clock;
-use longboat_io::sim::{SimDisk, SimDiskConfig};
-use longboat_raft::{HostId, Index, LogPos, ReplicaId, SnapshotMeta, Term, Time};
+use longboat_raft::{HostId, Index, LogPos, ReplicaId, SnapshotMeta, Term};
 use longboat_rsm::RequestError;
 use longboat_transport::Lane;
 use longboat_transport::wire::{Chunk, ChunkOutcome};
@@ -80,7 +80,7 @@ fn a_failed_save_leaves_no_trace_in_the_request_after_it() {
     three.one(1).storage.lock().is_durable = true;
     three.one(1).pool_paused = true;
     let shared = std::sync::Arc::clone(&three.one(1).shared);
-    let ask = || shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap();
+    let ask = || request_snapshot(&shared);
     let first = ask();
     three.pass(5);
     three.put(20..30);
@@ -100,7 +100,6 @@ fn a_failed_save_leaves_no_trace_in_the_request_after_it() {
     ended.into_iter().for_each(|command| three.one(1).host.shared.command(0, command));
     three.one(1).pool_paused = false;
     three.pass(5);
-    let outcome = |pending: longboat_rsm::Pending<SnapshotOutcome>| crate::single_host::outcome(pending);
     assert_eq!(outcome(first), Err(RequestError::SnapshotAborted));
     assert_eq!(outcome(second), Ok(SnapshotOutcome::Ignored));
     let last: Index = three.one(1).host.steps[0].replicas().next().unwrap().snapshots().last_request();
@@ -145,10 +144,8 @@ fn stream_is_accepted_only_from_its_senders_host() {
         data: Bytes::from_static(b"no matter what"),
         last: false,
     };
-    let from = |host| {
-        let bytes: Vec<u8> = chunk.encode().iter().flat_map(|part| part.to_vec()).collect();
-        Frame { from: HostId(host), to: HostId(other), lane: Lane::Snapshot, bytes: bytes.into() }
-    };
+    let bytes = Bytes::from(chunk.encode().concat());
+    let from = |host| Frame { from: HostId(host), to: HostId(other), lane: Lane::Snapshot, bytes: bytes.clone() };
     three.one(other).pool_paused = true;
     three.wires.inject(from(third));
     three.pass(2);
@@ -160,10 +157,7 @@ fn stream_is_accepted_only_from_its_senders_host() {
 
 #[test]
 fn only_the_receiving_host_can_refuse_a_transfer() {
-    let (mut three, _) = led(1);
-    let held = hold_chunks(&three, 1);
-    three.join(2);
-    three.until("a chunk", |_| !held.lock().is_empty());
+    let (mut three, held) = in_mid_transfer();
     let frame = held.lock()[0].clone();
     let refused = answered(&frame, &decoded(&frame).unwrap(), ChunkOutcome::Refused);
     three.wires.inject(Frame { from: HostId(3), ..refused });
@@ -179,12 +173,7 @@ const RESERVE: u64 = 4 << 20;
 /// Two hosts with simulated disks.
 fn simulated() -> ThreeHosts {
     let mut three = ThreeHosts::down(2, |_| {});
-    for seed in 1..=2 {
-        let disk = SimDisk::new(seed, SimDiskConfig::default());
-        disk.process().create_dir_all(Path::new("/data")).unwrap();
-        disk.process().sync_dir(Path::new("/")).unwrap();
-        three.disks.push(disk);
-    }
+    three.disks = vec![data_disk(1), data_disk(2)];
     three.engine = |config| config.disk_reserve_bytes = RESERVE;
     three
 }

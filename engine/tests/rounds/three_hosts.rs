@@ -1,20 +1,21 @@
 //! Several hosts that the test drives. It can drop, hold, modify and replay their frames.
 
 use crate::disk_list::{DiskList, Storage};
+use crate::fixtures::{request_change, submit};
 use crate::list::List;
-use crate::single_host::{GROUP, Jobs, MILLI, SingleHost, TestClock, damage_file};
-use bytes::{Bytes, BytesMut};
+use crate::single_host::{GROUP, Jobs, MILLI, SingleHost, TestClock, damage_file, outcome, spec, voters};
+use bytes::Bytes;
 use longboat_engine::{
-    AdminRequest, Changed, Compacted, EngineConfig, GroupShared, Host, HostParts, Incarnations, LogRequest, Notifiers,
-    PeerFile, PeerStores, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start, StartSpec, Worker,
+    AdminRequest, Compacted, EngineConfig, GroupShared, Host, HostParts, Incarnations, LogRequest, Notifiers, PeerFile,
+    PeerStores, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start, StartSpec, Worker,
 };
 use longboat_io::sim::SimDisk;
 use longboat_io::{Clock, RealDisk, SharedDisk, Spawner};
 use longboat_logdb::{KeyValue, SharedLog, SharedLogConfig};
-use longboat_raft::{ConfigChange, HostId, Index, Member, Membership, ProposeOptions, ReplicaId, StoreId, Time};
+use longboat_raft::{Body, ConfigChange, HostId, Index, Member, ReplicaId, StoreId, Time};
 use longboat_rsm::snapshot::SnapshotStore;
-use longboat_rsm::{Machine, OnDisk, Pending, Reads, RequestError};
-use longboat_transport::{FrameSink, Lane, Sent, Transport, TransportStats};
+use longboat_rsm::{OnDisk, Pending, Reads, RequestError};
+use longboat_transport::{FrameSink, Lane, Sent, Transport, TransportStats, wire};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::path::Path;
@@ -33,6 +34,13 @@ pub struct Frame {
     pub to: HostId,
     pub lane: Lane,
     pub bytes: Bytes,
+}
+
+impl Frame {
+    /// Whether any Raft message in the frame matches.
+    pub fn has(&self, is: fn(&Body) -> bool) -> bool {
+        self.lane != Lane::Snapshot && wire::messages(self.bytes.clone()).flatten().any(|m| is(&m.message.body))
+    }
 }
 
 /// Maps each sent frame to the frame to deliver, if any.
@@ -60,6 +68,25 @@ impl Wires {
         *self.filter.lock() = Some(Box::new(filter));
     }
 
+    /// Drops all frames from and to a host.
+    pub fn isolate(&self, host: u64) {
+        self.filter(move |frame| (frame.from.0 != host && frame.to.0 != host).then_some(frame));
+    }
+
+    /// Holds back the matching frames in the returned list, and delivers all others.
+    pub fn hold(&self, mut matches: impl FnMut(&Frame) -> bool + Send + 'static) -> Arc<Mutex<Vec<Frame>>> {
+        let held = Arc::<Mutex<Vec<Frame>>>::default();
+        let list = Arc::clone(&held);
+        self.filter(move |frame| {
+            if !matches(&frame) {
+                return Some(frame);
+            }
+            list.lock().push(frame);
+            None
+        });
+        held
+    }
+
     /// Sets whether the sender of a dropped frame gets `Sent::Unreachable`.
     pub fn says_what_is_lost(&self, says: bool) {
         self.says.store(says, Ordering::Relaxed);
@@ -78,9 +105,7 @@ struct Wire {
 
 impl Transport for Wire {
     fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent {
-        let mut bytes = BytesMut::new();
-        parts.iter().for_each(|part| bytes.extend_from_slice(part));
-        let frame = Frame { from: self.host, to, lane, bytes: bytes.freeze() };
+        let frame = Frame { from: self.host, to, lane, bytes: parts.concat().into() };
         let frame = match &mut *self.wires.filter.lock() {
             Some(filter) => filter(frame),
             None => Some(frame),
@@ -166,8 +191,7 @@ impl ThreeHosts {
 
     /// Starts the first host as the only voter, and adds the others as learners.
     pub fn begin(&mut self) {
-        let first = Membership::from_voters([(ReplicaId(1), member(1))]);
-        self.start(1, Start::Bootstrap(Arc::new(first)));
+        self.start(1, voters(1));
         self.pass(300);
         for other in 2..=self.hosts.len() as u64 {
             self.add(other);
@@ -193,10 +217,7 @@ impl ThreeHosts {
     /// Starts all hosts, each with a voter.
     pub fn bootstrap(&mut self) {
         let count = self.hosts.len() as u64;
-        for id in 1..=count {
-            let all = Membership::from_voters((1..=count).map(|i| (ReplicaId(i), member(i))));
-            self.start(id, Start::Bootstrap(Arc::new(all)));
-        }
+        (1..=count).for_each(|id| self.start(id, voters(count)));
     }
 
     /// Waits until all running hosts agree on a running leader, and returns its host.
@@ -291,11 +312,10 @@ impl ThreeHosts {
     fn spec(&self, id: u64, start: Start, storage: &Storage) -> StartSpec {
         let mut config = SingleHost::config(id);
         (self.change)(&mut config);
-        let (machine, machine_type) = match self.in_memory {
-            true => (List::default().into_dyn(), std::any::TypeId::of::<List>()),
-            false => (OnDisk(DiskList::on(storage)).into_dyn(), std::any::TypeId::of::<OnDisk<DiskList>>()),
-        };
-        StartSpec { start, config, machine, machine_type }
+        match self.in_memory {
+            true => spec(config, start, List::default()),
+            false => spec(config, start, OnDisk(DiskList::on(storage))),
+        }
     }
 
     /// Stops the replica on host `id`, and restarts it with the clock temporarily set to `at`.
@@ -321,10 +341,9 @@ impl ThreeHosts {
     fn add(&mut self, id: u64) {
         let change = ConfigChange::add_learner(ReplicaId(id), member(id));
         let deadline = self.clock.now().plus_nanos(5000 * MILLI);
-        let shared = Arc::clone(&self.one(1).shared);
-        let pending: Pending<Changed> = shared.request(deadline, |reply| AdminRequest::Change(change, reply)).unwrap();
+        let pending = request_change(&self.one(1).shared, change, deadline);
         self.pass(20);
-        pending.wait_timeout(Duration::ZERO).expect("resolved").expect("added");
+        outcome(pending).expect("added");
     }
 
     /// Starts host `id` with a joining replica.
@@ -390,6 +409,18 @@ impl ThreeHosts {
         panic!("timed out waiting for {what}");
     }
 
+    /// Advances time until a request completes.
+    pub fn wait<T: std::fmt::Debug + Send + 'static>(&mut self, mut pending: Pending<T>) -> Result<T, RequestError> {
+        for _ in 0..20_000 {
+            match pending.wait_timeout(Duration::ZERO) {
+                Ok(outcome) => return outcome,
+                Err(open) => pending = open,
+            }
+            self.pass(1);
+        }
+        panic!("the request never completed");
+    }
+
     /// Proposes these values on the first host and waits until they are applied there.
     pub fn put(&mut self, values: std::ops::Range<u64>) {
         self.put_on(1, values);
@@ -400,15 +431,12 @@ impl ThreeHosts {
         let values: Vec<u64> = values.collect();
         let shared = Arc::clone(&self.one(id).shared);
         for values in values.chunks(100) {
-            let (last, options) = (values[values.len() - 1], ProposeOptions::default());
-            let deadline = self.clock.now().plus_nanos(10_000 * MILLI);
-            let each = values.iter().copied();
-            let taken = match self.in_memory {
-                true => shared.enqueue::<List>(each, options, deadline),
-                false => shared.enqueue::<OnDisk<DiskList>>(each, options, deadline),
-            };
-            taken.unwrap();
-            self.until("applied values", |three| three.state(id).last() == Some(&last));
+            let (each, deadline) = (values.iter().copied(), self.clock.now().plus_nanos(10_000 * MILLI));
+            drop(match self.in_memory {
+                true => submit::<List>(&shared, each, deadline),
+                false => submit::<OnDisk<DiskList>>(&shared, each, deadline),
+            });
+            self.until("applied values", |three| three.state(id).last() == values.last());
         }
     }
 
@@ -434,6 +462,17 @@ impl ThreeHosts {
     pub fn damage_snapshot(&mut self, id: u64, index: Index) {
         let file = format!("snapshots/{GROUP}/{id}/snapshot-{index}/snapshot.bin");
         damage_file(&self.one(id).dir.path().join(file));
+    }
+
+    /// Reads the files of a snapshot of host `id`, and returns a function that writes them back.
+    pub fn copy_snapshot(&mut self, id: u64, index: Index) -> impl FnOnce() + use<> {
+        let dir = self.one(id).dir.path().join(format!("snapshots/{GROUP}/{id}/snapshot-{index}"));
+        let files = std::fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path());
+        let files: Vec<_> = files.map(|path| (std::fs::read(&path).unwrap(), path)).collect();
+        move || {
+            std::fs::create_dir(dir).unwrap();
+            files.iter().for_each(|(bytes, path)| std::fs::write(path, bytes).unwrap());
+        }
     }
 
     /// The values in a host's on-disk storage.

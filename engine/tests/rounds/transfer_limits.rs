@@ -1,20 +1,17 @@
 //! Snapshot transfers over links of finite speed, and onto disks of finite size.
 
 use crate::list::List;
-use crate::single_host::{MILLI, SingleHost};
+use crate::single_host::{MILLI, SingleHost, spec};
 use crate::three_hosts::{Frame, ThreeHosts};
 use crate::transfers::{decoded, hold_chunks, led};
-use longboat_engine::{ReplicaConfig, Start, StartSpec};
+use longboat_engine::{ReplicaConfig, Start};
 use longboat_io::Clock;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
 use longboat_raft::{GroupId, HostId};
-use longboat_rsm::Machine;
 use longboat_transport::Lane;
 use longboat_transport::wire::{Chunk, ChunkOutcome, SnapshotFrame};
-use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::Arc;
 
 const MIB: u64 = 1 << 20;
 
@@ -31,15 +28,7 @@ fn transfer(values: u64, bytes_per_s: u64, is_released_receiver: bool) -> Traffi
     let mut three = ThreeHosts::new(1, |_| {});
     three.put(0..values);
     three.save(1).unwrap();
-    let taken = Arc::new(Mutex::new(Vec::new()));
-    let takes = Arc::clone(&taken);
-    three.wires.filter(move |frame| {
-        if frame.lane != Lane::Snapshot {
-            return Some(frame);
-        }
-        takes.lock().push(frame);
-        None
-    });
+    let taken = three.wires.hold(|frame| frame.lane == Lane::Snapshot);
     three.join(2);
     let (mut chunks, mut statuses) = (VecDeque::<(u64, Frame)>::new(), VecDeque::<(u64, Frame)>::new());
     let (mut traffic, mut busy_until) = (Traffic::default(), 0);
@@ -98,17 +87,10 @@ fn a_slow_link_carries_no_chunk_twice() {
 #[test]
 fn a_lost_final_response_is_requested_again() {
     let (mut three, _) = led(1);
-    let responses = Arc::new(Mutex::new(0));
-    let counts = Arc::clone(&responses);
-    three.wires.filter(move |frame| match SnapshotFrame::decode(frame.bytes.clone()) {
-        Ok(SnapshotFrame::Status(status)) if status.outcome == ChunkOutcome::Done => {
-            *counts.lock() += 1;
-            None
-        }
-        _ => Some(frame),
-    });
+    let responses = three.wires.hold(|frame| {
+matches!(SnapshotFrame::decode(frame.bytes.clone()), Ok(SnapshotFrame::Status(s)) if s.outcome == ChunkOutcome::Done) });
     three.join(2);
-    three.until("a second final response", |_| *responses.lock() == 2);
+    three.until("a second final response", |_| responses.lock().len() == 2);
 }
 
 /// Host 2 is cut off and needs a snapshot of over 2 MiB. It has 1 MiB of space beyond its reserve.
@@ -138,8 +120,7 @@ fn snapshots_of_known_size_are_admitted_only_if_they_fit_together() {
     {
         let group = GroupId(id);
         let config = ReplicaConfig { group, ..SingleHost::config(2) };
-        let (machine, machine_type) = (List::default().into_dyn(), std::any::TypeId::of::<List>());
-        host.starter.start(vec![StartSpec { start: Start::Join, config, machine, machine_type }]).unwrap();
+        host.starter.start(vec![spec(config, Start::Join, List::default())]).unwrap();
         let chunk = Chunk { group, total, stream_id: id, ..first.clone() };
         host.snapshots.frame(HostId(1), chunk.encode().concat().into());
         assert_eq!(host.shared.transfers.list().iter().any(|info| info.group == group), is_admitted, "group {id}");

@@ -1,17 +1,16 @@
 //! The safeguards of snapshot transfers, installs and recoveries. Each test fails if its safeguard is removed.
 
 use crate::disk_list::Storage;
+use crate::fixtures::{NEVER, request_change, submit};
 use crate::list::List;
-use crate::single_host::{GROUP, MILLI, SingleHost, outcome};
-use crate::three_hosts::{Frame, ThreeHosts};
-use bytes::{Bytes, BytesMut};
+use crate::single_host::{GROUP, MILLI, SingleHost, outcome, replica_events};
+use crate::three_hosts::{Frame, ThreeHosts, member};
+use bytes::Bytes;
 use longboat_engine::events::{Direction, TransferInfo};
 use longboat_engine::mailbox::{ApplyItem, ApplyTask, Command};
-use longboat_engine::{
-    AdminRequest, Changed, Compacted, HostEvent, LogHold, LogInfo, LogRequest, ReplicaEvent, SnapshotOptions,
-};
+use longboat_engine::{AdminRequest, Compacted, LogHold, LogInfo, LogRequest, ReplicaEvent, SnapshotOptions};
 use longboat_io::Clock;
-use longboat_raft::{HostId, Index, LogPos, ProposeOptions, ReplicaId, SnapshotMeta, Term, Time};
+use longboat_raft::{ConfigChange, HostId, Index, LogPos, ReplicaId, SnapshotMeta, Term, Time};
 use longboat_rsm::{Pending, RequestError, Stage};
 use longboat_transport::Lane;
 use longboat_transport::wire::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
@@ -29,6 +28,14 @@ pub fn led(others: u64) -> (ThreeHosts, Index) {
     (three, index)
 }
 
+/// Like [`led`], with a follower that has installed a snapshot.
+pub fn installed() -> (ThreeHosts, Index) {
+    let (mut three, index) = led(1);
+    three.join(2);
+    three.until_values(2, 0..300);
+    (three, index)
+}
+
 pub fn decoded(frame: &Frame) -> Option<Chunk> {
     if frame.lane != Lane::Snapshot {
         return None;
@@ -40,27 +47,17 @@ pub fn decoded(frame: &Frame) -> Option<Chunk> {
 }
 
 fn encoded(like: &Frame, chunk: &Chunk) -> Frame {
-    let mut bytes = BytesMut::new();
-    chunk.encode().iter().for_each(|part: &Bytes| bytes.extend_from_slice(part));
-    Frame { bytes: bytes.freeze(), ..like.clone() }
+    Frame { bytes: chunk.encode().concat().into(), ..like.clone() }
 }
 
 /// Lets the first `from` chunks through, and holds back the rest in the returned list.
 pub fn hold_chunks(three: &ThreeHosts, from: usize) -> Arc<Mutex<Vec<Frame>>> {
-    let held = Arc::new(Mutex::new(Vec::new()));
-    let (keeps, count) = (Arc::clone(&held), AtomicUsize::new(0));
-    three.wires.filter(move |frame| {
-        if decoded(&frame).is_some() && count.fetch_add(1, Ordering::Relaxed) >= from {
-            keeps.lock().push(frame);
-            return None;
-        }
-        Some(frame)
-    });
-    held
+    let count = AtomicUsize::new(0);
+    three.wires.hold(move |frame| decoded(frame).is_some() && count.fetch_add(1, Ordering::Relaxed) >= from)
 }
 
 /// A transfer to replica 2 that is held after its first chunk, and the held frames.
-fn in_mid_transfer() -> (ThreeHosts, Arc<Mutex<Vec<Frame>>>) {
+pub fn in_mid_transfer() -> (ThreeHosts, Arc<Mutex<Vec<Frame>>>) {
     let (mut three, _) = led(1);
     let held = hold_chunks(&three, 1);
     three.join(2);
@@ -70,23 +67,10 @@ fn in_mid_transfer() -> (ThreeHosts, Arc<Mutex<Vec<Frame>>>) {
 
 /// Builds the receiver's response to a chunk.
 pub fn answered(frame: &Frame, chunk: &Chunk, outcome: ChunkOutcome) -> Frame {
-    let Chunk { group, history, from, to, term, stream_id, .. } = *chunk;
-    let epoch = history.epoch();
-    let status = ChunkStatus {
-        group,
-        epoch,
-        from: to,
-        to: from,
-        term,
-        stream_id,
-        offset: 0,
-        outcome,
-        no_space: false,
-        window: 0,
-    };
-    let mut bytes = BytesMut::new();
-    status.encode().iter().for_each(|part: &Bytes| bytes.extend_from_slice(part));
-    Frame { from: frame.to, to: frame.from, bytes: bytes.freeze(), ..frame.clone() }
+    let Chunk { group, history, from: to, to: from, term, stream_id, .. } = *chunk;
+    let (epoch, offset, no_space, window) = (history.epoch(), 0, false, 0);
+    let status = ChunkStatus { group, epoch, from, to, term, stream_id, offset, outcome, no_space, window };
+    Frame { from: frame.to, to: frame.from, bytes: status.encode().concat().into(), ..frame.clone() }
 }
 
 /// Joins replica 2 and sends it a snapshot, with its log writer paused so that the record is not written.
@@ -116,9 +100,7 @@ fn entries_wait_while_a_state_machine_recovers() {
 
 #[test]
 fn a_state_is_not_replaced_by_an_older_one() {
-    let (mut three, index) = led(1);
-    three.join(2);
-    three.until_values(2, 0..300);
+    let (mut three, index) = installed();
     let installed = three.recorded(2);
     assert!(installed >= index);
     three.put(300..310);
@@ -145,14 +127,8 @@ fn one_view_is_sent_at_a_time() {
     three.join(3);
     three.pass(300);
     assert!(!held.lock().is_empty());
-    let events = &three.one(1).host.shared.events;
-    events.close();
-    let failed = |e: &HostEvent| matches!(e, HostEvent::Replica { what: ReplicaEvent::SnapshotSent { .. }, .. });
-    assert_eq!(
-        std::iter::from_fn(|| events.next()).filter(failed).count(),
-        0,
-        "a queued transfer was reported as failed"
-    );
+    let failed = |(_, what)| matches!(what, ReplicaEvent::SnapshotSent { .. });
+    assert!(!replica_events(&three.one(1).host.shared).any(failed), "a queued transfer was reported as failed");
     assert_eq!(three.one(1).storage.lock().live_max, 1);
     three.wires.open();
     three.until_values(2, 0..300);
@@ -333,9 +309,7 @@ fn a_recovery_begins_when_its_record_is_durable() {
 
 #[test]
 fn storage_that_was_lost_is_filled_by_the_leader() {
-    let (mut three, _) = led(1);
-    three.join(2);
-    three.until_values(2, 0..300);
+    let (mut three, _) = installed();
     three.put(300..310);
     three.until_values(2, 0..310);
     three.save(2).unwrap();
@@ -353,16 +327,14 @@ fn storage_that_was_lost_is_filled_by_the_leader() {
 
 #[test]
 fn a_save_that_an_install_has_overtaken_leaves_no_record() {
-    let (mut three, _) = led(1);
-    three.join(2);
-    three.until_values(2, 0..300);
+    let (mut three, _) = installed();
     three.put(300..305);
     three.until_values(2, 0..305);
     // A save waits in the pool of a partitioned follower, while the leader writes and compacts its log.
     three.one(2).pool_paused = true;
     let asked = three.one(2).shared.enqueue_snapshot(Default::default(), Time(u64::MAX)).unwrap();
     three.pass(5);
-    three.wires.filter(|frame| (frame.to != HostId(2) && frame.from != HostId(2)).then_some(frame));
+    three.wires.isolate(2);
     three.put(305..400);
     let newer = three.save(1).unwrap();
     three.wires.open();
@@ -398,15 +370,11 @@ fn snapshot_restored_by_a_power_loss_is_deleted_at_startup() {
     let mut three = ThreeHosts::new(0, |config| config.compaction_overhead = 1000);
     three.put(0..10);
     let older = three.save(1).unwrap();
-    let dir =
-        three.one(1).dir.path().join("snapshots").join(GROUP.0.to_string()).join("1").join(format!("snapshot-{older}"));
-    let files = std::fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path());
-    let files: Vec<_> = files.map(|path| (std::fs::read(&path).unwrap(), path)).collect();
+    let restore = three.copy_snapshot(1, older);
     three.put(10..20);
     let newer = three.save(1).unwrap();
     assert_eq!(three.files(1), [newer]);
-    std::fs::create_dir(&dir).unwrap();
-    files.iter().for_each(|(bytes, path)| std::fs::write(path, bytes).unwrap());
+    restore();
     three.restart(1, |storage| storage);
     three.pass(20);
     assert_eq!(three.files(1), [newer]);
@@ -478,8 +446,7 @@ fn corrupt_snapshot_is_replaced_before_it_is_sent() {
     let mut three = ThreeHosts::down(2, |_| {});
     three.in_memory = true;
     three.begin();
-    let shared = Arc::clone(&three.one(1).shared);
-    shared.enqueue::<List>((0..10).collect::<Vec<_>>().into_iter(), ProposeOptions::default(), Time(u64::MAX)).unwrap();
+    drop(submit::<List>(&three.one(1).shared, 0..10, NEVER));
     three.pass(50);
     let index = three.save(1).unwrap();
     three.damage_snapshot(1, index);
@@ -535,10 +502,8 @@ fn transfer_reports_its_progress() {
     });
     three.until_values(2, 0..4500);
     for (id, way) in [(1, Direction::Sending), (2, Direction::Receiving)] {
-        let events = &three.one(id).host.shared.events;
-        events.close();
-        let reported = std::iter::from_fn(|| events.next()).find_map(|event| match event {
-            HostEvent::Replica { what: ReplicaEvent::SnapshotProgress(info), .. } => Some(info),
+        let reported = replica_events(&three.one(id).host.shared).find_map(|(_, what)| match what {
+            ReplicaEvent::SnapshotProgress(info) => Some(info),
             _ => None,
         });
         assert!(reported.is_some_and(|t| t.direction == way && t.bytes >= 16 << 20), "{reported:?}");
@@ -625,11 +590,7 @@ fn a_stream_survives_a_broken_transfer_and_compaction() {
 #[test]
 fn a_learner_is_promoted_while_it_receives() {
     let (mut three, _held) = in_mid_transfer();
-    let shared = Arc::clone(&three.one(1).shared);
-    let member = longboat_raft::Member { host: HostId(2), store: longboat_raft::StoreId::ZERO };
-    let change = longboat_raft::ConfigChange::add_voter(ReplicaId(2), member);
-    let deadline = Time(u64::MAX);
-    let pending: Pending<Changed> = shared.request(deadline, |reply| AdminRequest::Change(change, reply)).unwrap();
+    let pending = request_change(&three.one(1).shared, ConfigChange::add_voter(ReplicaId(2), member(2)), NEVER);
     three.pass(20);
     three.wires.open();
     three.until("a voter", |three| three.one(2).shared.membership().is_voter(ReplicaId(2)));
@@ -646,8 +607,7 @@ fn a_sender_dies_and_another_leader_streams() {
     let (next, behind) = (old % 3 + 1, (old + 1) % 3 + 1);
     three.until_values(behind, 0..10);
     three.until_values(next, 0..10);
-    let (cut_off, without) = (HostId(behind), HostId(old));
-    three.wires.filter(move |frame| (frame.to != cut_off && frame.from != cut_off).then_some(frame));
+    three.wires.isolate(behind);
     three.put_on(old, 10..300);
     three.until_values(next, 0..300);
     for id in [old, next] {
@@ -656,7 +616,7 @@ fn a_sender_dies_and_another_leader_streams() {
     let held = hold_chunks(&three, 1);
     three.until("a chunk", |_| !held.lock().is_empty());
     let begun = three.one(behind).host.shared.transfers.list();
-    assert_eq!((begun.len(), begun[0].host), (1, without));
+    assert_eq!((begun.len(), begun[0].host), (1, HostId(old)));
     three.kill(old);
     // The new leader's stream replaces the dead leader's, which would otherwise be kept for half a minute.
     three.wires.open();

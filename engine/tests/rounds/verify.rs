@@ -1,14 +1,14 @@
 //! Consistency checks: comparing replicas at one index, and reporting the members that were not compared.
 
 use crate::disk_list::{DiskList, hash_of};
+use crate::fixtures::submit;
 use crate::single_host::{MILLI, SingleHost, outcome, voters};
-use crate::three_hosts::{Frame, ThreeHosts};
-use bytes::Bytes;
+use crate::three_hosts::ThreeHosts;
 use longboat_engine::{NotCompared, ReplicaConfig, Verdict};
 use longboat_io::Clock;
-use longboat_raft::{Body, CheckAnswer, ProposeOptions, ReplicaId};
+use longboat_raft::{Body, CheckAnswer, ReplicaId};
 use longboat_rsm::{OnDisk, Pending};
-use longboat_transport::{Lane, wire};
+use longboat_transport::Lane;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,40 +21,22 @@ fn compare(three: &mut ThreeHosts, id: u64, millis: u64) -> Pending<Verdict> {
     three.one(id).shared.enqueue_check(deadline).expect("taken")
 }
 
-/// Advances time until the consistency report is ready.
-fn verdict(three: &mut ThreeHosts, pending: Pending<Verdict>) -> Verdict {
-    let mut pending = Some(pending);
-    for _ in 0..20_000 {
-        match pending.take().expect("put back").wait_timeout(Duration::ZERO) {
-            Ok(verdict) => return verdict.expect("the check is committed"),
-            Err(waits) => pending = Some(waits),
-        }
-        three.pass(1);
-    }
-    panic!("the consistency check never completed");
-}
-
 fn hashes(verdict: &Verdict) -> Vec<(ReplicaId, u64)> {
     verdict.hashes.iter().map(|(id, hash)| (*id, *hash)).collect()
 }
 
-/// Whether any message in the frame matches.
-fn has(frame: &Frame, is: fn(&Body) -> bool) -> bool {
-    frame.lane != Lane::Snapshot && wire::messages(Bytes::clone(&frame.bytes)).flatten().any(|m| is(&m.message.body))
-}
-
-/// Three voters that have applied 0..100.
-fn filled() -> ThreeHosts {
+/// Three voters that have applied 0..100. Also returns the leader and one follower.
+fn filled() -> (ThreeHosts, u64, u64) {
     let mut three = ThreeHosts::voters();
     let leader = three.leader();
     three.put_on(leader, 0..100);
     (1..=3).for_each(|id| three.until_values(id, 0..100));
-    three
+    (three, leader, leader % 3 + 1)
 }
 
 #[test]
 fn replicas_are_compared_at_the_check_index_despite_later_writes() {
-    let mut three = filled();
+    let (mut three, ..) = filled();
     for (round, asked) in (1..=3).enumerate() {
         let before = three.values(asked);
         let pending = compare(&mut three, asked, 5000);
@@ -63,11 +45,10 @@ fn replicas_are_compared_at_the_check_index_despite_later_writes() {
         let shared = Arc::clone(&three.one(asked).shared);
         for value in first..first + 100 {
             let deadline = three.clock.now().plus_nanos(5000 * MILLI);
-            let options = ProposeOptions::default();
-            shared.enqueue::<OnDisk<DiskList>>([value].into_iter(), options, deadline).expect("taken");
+            drop(submit::<OnDisk<DiskList>>(&shared, [value], deadline));
             three.pass(1);
         }
-        let verdict = verdict(&mut three, pending);
+        let verdict = three.wait(pending).expect("the check is committed");
         assert_eq!(hashes(&verdict), ALL.map(|id| (id, hash_of(&before))), "asked on {asked}");
         assert!(verdict.is_equal() && verdict.not_compared.is_empty(), "{verdict:?}");
         (1..=3).for_each(|id| three.until_values(id, 0..first + 100));
@@ -76,10 +57,10 @@ fn replicas_are_compared_at_the_check_index_despite_later_writes() {
 
 #[test]
 fn a_replica_that_differs_is_named() {
-    let mut three = filled();
+    let (mut three, ..) = filled();
     three.one(2).storage.lock().values[7] += 1;
     let pending = compare(&mut three, 1, 5000);
-    let verdict = verdict(&mut three, pending);
+    let verdict = three.wait(pending).expect("the check is committed");
     assert!(!verdict.is_equal() && verdict.not_compared.is_empty(), "{verdict:?}");
     assert_eq!(verdict.hashes[&ReplicaId(1)], verdict.hashes[&ReplicaId(3)]);
     assert_ne!(verdict.hashes[&ReplicaId(1)], verdict.hashes[&ReplicaId(2)]);
@@ -87,11 +68,9 @@ fn a_replica_that_differs_is_named() {
 
 #[test]
 fn storage_that_is_ahead_of_a_check_is_not_compared() {
-    let mut three = filled();
-    let leader = three.leader();
-    let third = leader % 3 + 1;
+    let (mut three, leader, third) = filled();
     three.wires.filter(move |frame| {
-        let asks = frame.to.0 == third && has(&frame, |body| matches!(body, Body::Check { .. }));
+        let asks = frame.to.0 == third && frame.has(|body| matches!(body, Body::Check { .. }));
         (!asks).then_some(frame)
     });
     let pending = compare(&mut three, leader, 5000);
@@ -101,30 +80,27 @@ fn storage_that_is_ahead_of_a_check_is_not_compared() {
     three.restart(third, |storage| storage);
     three.pass(50);
     three.wires.open();
-    let verdict = verdict(&mut three, pending);
+    let verdict = three.wait(pending).expect("the check is committed");
     assert_eq!(verdict.not_compared, BTreeMap::from([(ReplicaId(third), NotCompared::Skipped)]));
     assert!(verdict.is_equal() && verdict.hashes.len() == 2, "{verdict:?}");
 }
 
 #[test]
 fn a_replica_that_lags_is_compared_once_it_has_caught_up() {
-    let mut three = filled();
-    let leader = three.leader();
-    let third = leader % 3 + 1;
+    let (mut three, leader, third) = filled();
     three.wires.filter(move |frame| (frame.to.0 != third || frame.lane != Lane::Bulk).then_some(frame));
     let pending = compare(&mut three, leader, 5000);
     three.pass(100);
     let pending = pending.wait_timeout(Duration::ZERO).expect_err("the lagging replica has not been compared yet");
     three.wires.open();
-    let verdict = verdict(&mut three, pending);
+    let verdict = three.wait(pending).expect("the check is committed");
     assert_eq!(hashes(&verdict).len(), 3, "{verdict:?}");
     assert!(verdict.is_equal());
 }
 
 #[test]
 fn partial_report_is_returned_at_the_deadline() {
-    let mut three = filled();
-    let leader = three.leader();
+    let (mut three, leader, _) = filled();
     let (lags, down) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let applied = three.one(lags).shared.published.applied();
     let pending = compare(&mut three, leader, 500);
@@ -133,7 +109,7 @@ fn partial_report_is_returned_at_the_deadline() {
     let before = three.clock.now();
     three.until("the check to be committed", |three| three.one(leader).shared.published.commit() > applied);
     three.kill(down);
-    let verdict = verdict(&mut three, pending);
+    let verdict = three.wait(pending).expect("the check is committed");
     assert!(
         three.clock.now().nanos_since(before) >= 490 * MILLI,
         "the check must wait for the missing replicas until its deadline"
@@ -145,10 +121,8 @@ fn partial_report_is_returned_at_the_deadline() {
 
 #[test]
 fn replica_that_skipped_the_check_by_snapshot_reports_it() {
-    let mut three = filled();
-    let leader = three.leader();
-    let third = leader % 3 + 1;
-    three.wires.filter(move |frame| (frame.to.0 != third && frame.from.0 != third).then_some(frame));
+    let (mut three, leader, third) = filled();
+    three.wires.isolate(third);
     let pending = compare(&mut three, leader, 60_000);
     three.put_on(leader, 100..200);
     for id in (1..=3).filter(|id| *id != third) {
@@ -156,7 +130,7 @@ fn replica_that_skipped_the_check_by_snapshot_reports_it() {
         three.save(id).expect("saved");
     }
     three.wires.open();
-    let verdict = verdict(&mut three, pending);
+    let verdict = three.wait(pending).expect("the check is committed");
     assert_eq!(verdict.not_compared, BTreeMap::from([(ReplicaId(third), NotCompared::Skipped)]));
     assert!(verdict.is_equal() && verdict.hashes.len() == 2, "{verdict:?}");
     three.until_values(third, 0..200);
@@ -164,23 +138,21 @@ fn replica_that_skipped_the_check_by_snapshot_reports_it() {
 
 #[test]
 fn lost_queries_and_responses_are_retried() {
-    let mut three = filled();
-    let leader = three.leader();
+    let (mut three, leader, _) = filled();
     let mut seen = 0;
     three.wires.filter(move |frame| {
-        let lost = has(&frame, |body| matches!(body, Body::Check { .. } | Body::CheckAnswer { .. }));
+        let lost = frame.has(|body| matches!(body, Body::Check { .. } | Body::CheckAnswer { .. }));
         seen += u32::from(lost);
         (!lost || seen > 6).then_some(frame)
     });
     let pending = compare(&mut three, leader, 5000);
-    let verdict = verdict(&mut three, pending);
+    let verdict = three.wait(pending).expect("the check is committed");
     assert!(verdict.is_equal() && verdict.hashes.len() == 3, "{verdict:?}");
 }
 
 #[test]
 fn quiesced_replica_keeps_no_hashes() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut lone = SingleHost::open(dir.path());
+    let mut lone = SingleHost::temporary();
     let config = ReplicaConfig { quiesce_after_nanos: 200 * MILLI, ..SingleHost::config(1) };
     let storage = crate::disk_list::Storage::default();
     let shared = lone.start_machine(config, voters(1), OnDisk(DiskList::on(&storage)));

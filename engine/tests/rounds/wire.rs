@@ -1,7 +1,7 @@
 //! Simulated peers for [`SingleHost`]: the test injects their messages and inspects what the host sends to them.
 
 use crate::single_host::{GROUP, MILLI, SingleHost};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use longboat_engine::Worker;
 use longboat_io::Clock;
 use longboat_raft::{Body, GroupEpoch, HostId, Message, ReplicaId, StoreId, Term};
@@ -23,15 +23,9 @@ pub struct Wire {
     pub panics: AtomicBool,
 }
 
-fn joined(parts: &[Bytes]) -> Bytes {
-    let mut whole = BytesMut::new();
-    parts.iter().for_each(|part| whole.extend_from_slice(part));
-    whole.freeze()
-}
-
 impl Transport for Wire {
     fn send(&self, to: HostId, _lane: Lane, parts: &[Bytes]) -> Sent {
-        self.sent.lock().push((to, joined(parts)));
+        self.sent.lock().push((to, parts.concat().into()));
         Sent::Queued
     }
     fn poll(&self, sink: &mut dyn FrameSink) -> usize {
@@ -106,7 +100,7 @@ impl SingleHost {
         let message = Message { from: ReplicaId(replica), to: ReplicaId(1), term: Term(term), body };
         let mut frame = FrameBuilder::new();
         frame.push(GROUP, longboat_raft::History(epoch.0), &message);
-        self.arrive(from, joined(&frame.finish()));
+        self.arrive(from, frame.finish().concat().into());
     }
 
     /// Drains the sent frames, and returns their Raft messages.
@@ -125,10 +119,6 @@ impl SingleHost {
 
     /// Drains the sent frames, and counts the host heartbeats.
     pub fn beats(&self) -> usize {
-        let frames = std::mem::take(&mut *self.wire.sent.lock());
-        let is_beat = |(_, frame): &&(HostId, Bytes)| {
-            HostMessage::is_one(frame) && matches!(HostMessage::decode(frame), Ok(HostMessage::Heartbeat(_)))
-        };
-        frames.iter().filter(is_beat).count()
+        self.said_to_hosts().iter().filter(|message| matches!(message, HostMessage::Heartbeat(_))).count()
     }
 }

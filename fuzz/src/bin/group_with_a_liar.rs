@@ -1,16 +1,6 @@
 //! A group whose members also receive forged messages. They may report an invariant violation but must not panic.
 #![no_main]
-#![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../raft/tests/scenarios/anything.rs"]
-mod anything;
-#[path = "../../../raft/tests/scenarios/cluster.rs"]
-mod cluster;
-#[path = "../../../raft/tests/scenarios/fuzzing.rs"]
-mod fuzzing;
-#[path = "../../../raft/tests/scenarios/random.rs"]
-mod random;
+use longboat_fuzz::{GROUP_BYTES_MAX, bounded, fuzzing};
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(longboat_fuzz::GROUP_BYTES_MAX, || {
-    fuzzing::group_with_a_liar(data)
-}));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| bounded(GROUP_BYTES_MAX, || fuzzing::group_with_a_liar(data)));

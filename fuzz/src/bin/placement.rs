@@ -1,17 +1,6 @@
 //! An arbitrary `placement` file with a valid checksum: it is rejected, or read.
 #![no_main]
-#![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../raft/tests/scenarios/anything.rs"]
-mod anything;
-#[path = "../../../engine/tests/rounds/hostile.rs"]
-mod hostile;
-#[path = "../../../engine/tests/rounds/single_host.rs"]
-mod single_host;
-#[path = "../../../engine/tests/rounds/wire.rs"]
-mod wire;
+use longboat_fuzz::{HOST_BYTES_MAX, bounded, hostile};
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(
-    longboat_fuzz::HOST_BYTES_MAX,
-    || hostile::placement(data)
-));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| bounded(HOST_BYTES_MAX, || hostile::placement(data)));

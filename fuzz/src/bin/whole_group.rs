@@ -1,16 +1,6 @@
 //! A group under faults chosen by the input. Raft's safety properties must hold.
 #![no_main]
-#![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../raft/tests/scenarios/anything.rs"]
-mod anything;
-#[path = "../../../raft/tests/scenarios/cluster.rs"]
-mod cluster;
-#[path = "../../../raft/tests/scenarios/fuzzing.rs"]
-mod fuzzing;
-#[path = "../../../raft/tests/scenarios/random.rs"]
-mod random;
+use longboat_fuzz::{GROUP_BYTES_MAX, bounded, fuzzing};
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(longboat_fuzz::GROUP_BYTES_MAX, || {
-    fuzzing::whole_group(data)
-}));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| bounded(GROUP_BYTES_MAX, || fuzzing::whole_group(data)));
