@@ -6,10 +6,7 @@ use proptest::prelude::*;
 
 /// Follower 2 of leader 1 in term 2, with entries 1..=3 of term 1, the first two committed.
 fn follower() -> Cluster {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(append(1, 2, 2, LogPos::ZERO, 2, &[run(1, 1, &["a", "b", "c"])]));
-    c.net.clear();
-    c
+    Cluster::following(2, 2, &["a", "b", "c"])
 }
 
 fn violation(message: Message) -> Option<Violation> {
@@ -122,8 +119,7 @@ fn assert_dropped(c: &mut Cluster, n: u64, messages: Vec<Message>) {
 
 /// Leader 1 in term 1, with two fully replicated entries.
 fn leader() -> Cluster {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     c
 }
@@ -172,7 +168,7 @@ fn responses_with_a_lower_term_are_dropped() {
         Body::AppendAccepted { matched: Index(3) },
         Body::AppendRejected { rejected: Index(3), hint: LogPos::ZERO },
         Body::VoteResponse { pre: false, granted: true },
-        Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false },
+        heartbeat_response(0),
     ];
     assert_dropped(&mut c, 1, bodies.into_iter().map(|body| message(2, 1, 1, body)).collect());
 }
@@ -188,9 +184,7 @@ fn an_acknowledgement_after_the_last_entry_is_dropped() {
 #[test]
 fn responses_about_compacted_entries_change_nothing() {
     let mut c = leader();
-    for i in 0..6 {
-        c.write(1, &[&format!("{i}")]);
-    }
+    c.write_each(1, 6);
     c.core(1).compact(Index(5));
     let before = c.core(1).progress(id(2)).unwrap().clone();
     for index in 0..6 {
@@ -440,14 +434,12 @@ proptest! {
                 }
                 Input::Pass(millis) => {
                     c.now = c.now.plus_millis(millis);
-                    let now = c.now;
-                    c.core(1).advance(now);
+                    c.advance(1);
                 }
                 Input::Propose => drop(c.propose(1, &["p"])),
                 Input::Change(n) => drop(c.change(1, ConfigChange::remove(id(n)))),
                 Input::Read(context) => {
-                    let now = c.now;
-                    c.core(1).read_index(now, context);
+                    c.read(1, context);
                 }
                 Input::Complete => drop(c.complete(1)),
                 Input::Round => c.end_round(1),

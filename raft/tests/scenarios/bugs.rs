@@ -2,6 +2,8 @@
 //! are in `persistence` and `quiesce`.
 
 use crate::cluster::*;
+use crate::flow::evicted;
+use crate::witnesses::with_witness;
 use longboat_raft::*;
 
 fn accepted(from: u64, to: u64, term: u64, matched: u64) -> Message {
@@ -12,10 +14,6 @@ fn granted(from: u64, to: u64, term: u64) -> Message {
     message(from, to, term, Body::VoteResponse { pre: false, granted: true })
 }
 
-fn ask(from: u64, to: u64, term: u64, last: LogPos) -> Message {
-    message(from, to, term, Body::RequestVote { pre: false, transfer: false, last })
-}
-
 fn snapshot(from: u64, to: u64, term: u64, pos: LogPos, membership: Membership) -> Message {
     message(from, to, term, Body::Snapshot(Box::new(SnapshotMeta { pos, membership })))
 }
@@ -24,17 +22,9 @@ fn add(n: u64) -> ConfigChange {
     ConfigChange::add_voter(id(n), Member::default())
 }
 
-fn change_run(term: u64, index: u64, change: &ConfigChange) -> Run {
-    let mut chunk = RunBuilder::new();
-    chunk.push(EntryKind::Config, 0, &change.encode());
-    chunk.seal(Term(term), Index(index), Origin::default())
-}
-
 /// Elects `n` with the votes of `by`, and drops the messages that it sends meanwhile.
 fn win(c: &mut Cluster, n: u64, by: &[u64]) {
-    let now = c.now;
-    c.core(n).campaign(now);
-    c.end_round(n);
+    c.start_campaign(n);
     let term = c.core(n).term().0;
     by.iter().for_each(|voter| c.give(granted(*voter, n, term)));
     assert_eq!(c.core(n).role(), Role::Leader);
@@ -85,11 +75,9 @@ fn no_campaign_before_a_committed_change_takes_effect() {
 /// Known bug: leave-joint proposed twice.
 #[test]
 fn a_joint_configuration_is_left_by_one_entry() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let change = ConfigChange { transition: Transition::JointImplicit, ..ConfigChange::remove(id(3)) };
-    c.change(1, change).unwrap();
-    c.settle();
+    c.write_change(1, change);
     c.pass(5 * HEARTBEAT);
     assert!(!c.core(1).membership().is_joint());
     let leaves = |a: &&(u64, u64, EntryKind, Vec<u8>)| a.2 == EntryKind::Config && a.3.is_empty();
@@ -122,8 +110,7 @@ fn a_restored_joint_configuration_needs_both_majorities() {
 /// Known bug: joint config left before it commits.
 #[test]
 fn joint_configuration_is_not_left_before_the_leave_entry_commits() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let mut swap = add(4);
     swap.changes.extend(add(5).changes);
     swap.changes.extend(ConfigChange::remove(id(2)).changes);
@@ -160,16 +147,13 @@ fn power_loss_brings_no_old_configuration_back() {
     c.elect(3);
     for n in [4, 5] {
         c.add(config(n), Disk::default());
-        c.change(3, add(n)).unwrap();
-        c.settle();
+        c.write_change(3, add(n));
         c.pass(2 * HEARTBEAT);
     }
     for n in [1, 2] {
         c.restart(n);
     }
-    for n in [3, 4, 5] {
-        c.isolate(n);
-    }
+    c.isolate_each(&[3, 4, 5]);
     for n in [1, 2, 1, 2] {
         c.campaign(n);
         assert_eq!(c.leaders(), [3], "a majority of the old configuration elected a leader");
@@ -181,12 +165,10 @@ fn power_loss_brings_no_old_configuration_back() {
 fn a_removed_replica_is_never_counted_again() {
     // This also holds if the core's checks are off and the application lets the change through.
     for checks in [ChangeChecks::Full, ChangeChecks::Nothing] {
-        let mut c = Cluster::with(&[1, 2, 3], |config| config.change_checks = checks);
-        c.elect(1);
+        let mut c = Cluster::elected_with(|config| config.change_checks = checks);
         c.write(1, &["a"]);
         let late = accepted(3, 1, 1, c.core(1).last().index.0);
-        c.change(1, ConfigChange::remove(id(3))).unwrap();
-        c.settle();
+        c.write_change(1, ConfigChange::remove(id(3)));
         let back = c.change(1, add(3));
         assert_eq!(back.is_err(), checks == ChangeChecks::Full);
         c.settle();
@@ -199,8 +181,7 @@ fn a_removed_replica_is_never_counted_again() {
 /// Known bug: removing the leader of two strands the other.
 #[test]
 fn remaining_voter_of_two_is_not_stranded_when_its_leader_leaves() {
-    let mut c = Cluster::with(&[1, 2], |config| config.step_down_on_removal = true);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2], |config| config.step_down_on_removal = true);
     c.change(1, ConfigChange::remove(id(1))).unwrap();
     c.end_round(1);
     while let Some(m) = c.net.pop_front() {
@@ -242,7 +223,7 @@ fn vote_of_another_term_is_not_counted() {
     c.end_round(1);
     let term = c.core(1).term().0;
     c.give(granted(2, 1, term));
-    c.give(ask(3, 1, term + 1, LogPos::ZERO));
+    c.give(request_vote(3, 1, term + 1, LogPos::ZERO));
     assert_eq!(c.core(1).role(), Role::Follower, "a vote request of a later term was counted as a vote");
     for n in [2, 3, 4] {
         c.give(granted(n, 1, term));
@@ -253,8 +234,7 @@ fn vote_of_another_term_is_not_counted() {
 /// Known bug: a stale ack after the log was reverted.
 #[test]
 fn an_acknowledgement_of_a_reverted_log_counts_for_nothing() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(1);
     c.propose(1, &["lost", "lost too"]).unwrap();
     c.settle();
@@ -265,8 +245,7 @@ fn an_acknowledgement_of_a_reverted_log_counts_for_nothing() {
     c.pass(2 * HEARTBEAT);
     assert_eq!(c.core(1).last(), pos(2, 2));
     win(&mut c, 1, &[2]);
-    c.propose(1, &["new"]).unwrap();
-    c.end_round(1);
+    c.submit(1, &["new"]);
     c.net.clear();
     let before = c.core(1).progress(id(3)).unwrap().matched();
     c.give(late);
@@ -277,12 +256,10 @@ fn an_acknowledgement_of_a_reverted_log_counts_for_nothing() {
 /// Known bug: the leader's own unflushed entry counted.
 #[test]
 fn leader_counts_only_its_durable_entries() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.node(1).slow_disk = true;
     for entry in ["a", "b"] {
-        c.propose(1, &[entry]).unwrap();
-        c.end_round(1);
+        c.submit(1, &[entry]);
     }
     c.give(accepted(2, 1, 1, 3));
     assert_eq!(c.core(1).commit(), Index(1), "committed an entry that is durable on only one replica");
@@ -295,14 +272,7 @@ fn leader_counts_only_its_durable_entries() {
 /// Known bug: a read error at the leader yields an append without its predecessor.
 #[test]
 fn no_append_is_sent_without_its_predecessor() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.log_cache_bytes_max = 0);
-    c.elect(1);
-    c.isolate(3);
-    for i in 0..9 {
-        c.write(1, &[&format!("{i}")]);
-    }
-    c.core(1).trim();
-    c.heal();
+    let mut c = evicted();
     c.pass(2 * HEARTBEAT);
     let fetch = c.node(1).fetches.pop().expect("evicted entries are fetched");
     // The fetch fails because the entries have been compacted.
@@ -310,10 +280,7 @@ fn no_append_is_sent_without_its_predecessor() {
     c.core(1).fetched(fetch.ticket, Err(FetchError::Gone));
     c.core(1).snapshot_finished(id(3), false);
     for _ in 0..5 {
-        c.now = c.now.plus_nanos(HEARTBEAT);
-        let now = c.now;
-        c.core(1).advance(now);
-        c.end_round(1);
+        c.run_timers_after(1, HEARTBEAT);
         while let Some(m) = c.net.pop_front() {
             if let Body::Append { prev, .. } = &m.body {
                 assert_eq!(prev.term.is_zero(), prev.index.is_zero(), "{m:?}");
@@ -336,8 +303,7 @@ fn non_voter_of_a_later_term_does_not_depose_the_leader() {
     c.auto_snapshots = true;
     c.elect(1);
     c.add(config(4), Disk::default());
-    c.change(1, ConfigChange::add_learner(id(4), Member::default())).unwrap();
-    c.settle();
+    c.write_change(1, ConfigChange::add_learner(id(4), Member::default()));
     c.pass(2 * HEARTBEAT);
     for (pre, transfer) in [(false, false), (true, false), (false, true)] {
         for from in [4, 77] {
@@ -355,8 +321,7 @@ fn non_voter_of_a_later_term_does_not_depose_the_leader() {
 #[test]
 fn pre_vote_does_not_block_a_transfer() {
     for check_quorum in [false, true] {
-        let mut c = Cluster::with(&[1, 2, 3], |config| (config.pre_vote, config.check_quorum) = (true, check_quorum));
-        c.elect(1);
+        let mut c = Cluster::elected_with(|config| (config.pre_vote, config.check_quorum) = (true, check_quorum));
         c.pass(2 * HEARTBEAT);
         let now = c.now;
         _ = c.core(1).transfer_leader(now, id(2));
@@ -373,16 +338,14 @@ fn pre_vote_does_not_block_a_transfer() {
 /// Known bug: ReadIndex before the first commit of the term.
 #[test]
 fn a_new_leader_serves_no_read_before_it_has_committed() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     win(&mut c, 2, &[3]);
-    let now = c.now;
-    c.core(2).read_index(now, 1);
+    c.read(2, 1);
     c.end_round(2);
     // A majority confirms the leader, but its commit index may be stale until it commits in its own term.
     for round in 0..3 {
-        c.give(message(3, 2, 2, Body::HeartbeatResponse { read_round: round, overloaded: false, delegated: false }));
+        c.give(message(3, 2, 2, heartbeat_response(round)));
     }
     assert_eq!(c.node(2).reads, [ReadReady { context: 1, index: None }]);
 }
@@ -390,20 +353,17 @@ fn a_new_leader_serves_no_read_before_it_has_committed() {
 /// Known bug: a retried ReadIndex reuses its context.
 #[test]
 fn response_to_an_abandoned_read_resolves_no_other() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     c.isolate(1);
-    let now = c.now;
-    c.core(2).read_index(now, 7);
+    c.read(2, 7);
     c.settle();
     let late = message(1, 2, 0, Body::ReadIndexResponse { context: 7, index: Some(Index(2)) });
     // Another leader commits more, and the read is retried with a new context.
     c.elect(3);
     c.write(3, &["b"]);
     assert_eq!(c.node(2).reads.pop(), Some(ReadReady { context: 7, index: None }));
-    let now = c.now;
-    c.core(2).read_index(now, 8);
+    c.read(2, 8);
     c.give(late);
     assert!(c.node(2).reads.is_empty(), "the read got an index from before the write: {:?}", c.node(2).reads);
     c.settle();
@@ -413,9 +373,7 @@ fn response_to_an_abandoned_read_resolves_no_other() {
 /// Known bug: an empty append with term 0 falsely matches.
 #[test]
 fn an_empty_append_after_term_zero_matches_nothing() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(append(1, 2, 1, LogPos::ZERO, 0, &[run(1, 1, &["a", "b"])]));
-    c.net.clear();
+    let mut c = Cluster::following(1, 0, &["a", "b"]);
     for index in [1, 2, 3, 9] {
         c.give(append(3, 2, 2, pos(0, index), index, &[]));
         assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::AppendAccepted { .. })), 0, "matched at 0/{index}");
@@ -426,9 +384,7 @@ fn an_empty_append_after_term_zero_matches_nothing() {
 /// Known bug: a conflicting entry exactly at a snapshot's index loops the install.
 #[test]
 fn a_snapshot_that_ends_at_a_conflict_is_installed_once() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(append(1, 2, 1, LogPos::ZERO, 1, &[run(1, 1, &["a", "b", "c"])]));
-    c.net.clear();
+    let mut c = Cluster::following(1, 1, &["a", "b", "c"]);
     for _ in 0..3 {
         c.give(snapshot(3, 2, 4, pos(2, 3), voters(&[1, 2, 3])));
         assert_eq!(c.core(2).last(), pos(2, 3));
@@ -499,8 +455,7 @@ fn only_electable_replica_learns_the_current_term() {
 /// failed candidate.
 #[test]
 fn replica_that_cannot_campaign_reports_a_later_term_to_its_leader() {
-    let mut c = Cluster::with(&[1, 2, 3], |c| (c.pre_vote, c.check_quorum) = (false, false));
-    c.elect(1);
+    let mut c = Cluster::elected_with(|c| (c.pre_vote, c.check_quorum) = (false, false));
     c.write(1, &["a"]);
     let now = c.now;
     c.core(2).lose_machine(now);
@@ -515,11 +470,9 @@ fn replica_that_cannot_campaign_reports_a_later_term_to_its_leader() {
 /// Known bug: a removed node returns with a higher term.
 #[test]
 fn removed_replica_with_a_later_term_does_not_disrupt_the_group() {
-    let mut c = Cluster::new(&[1, 2, 3, 4]);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2, 3, 4], |_| {});
     c.isolate(4);
-    c.change(1, ConfigChange::remove(id(4))).unwrap();
-    c.settle();
+    c.write_change(1, ConfigChange::remove(id(4)));
     c.pass(20 * ELECTION);
     assert!(c.core(4).term() > Term(5));
     c.heal();
@@ -532,11 +485,7 @@ fn removed_replica_with_a_later_term_does_not_disrupt_the_group() {
 /// Known bug: a lagging voter is elected with the vote of an up-to-date witness.
 #[test]
 fn lagging_voter_and_up_to_date_witness_elect_no_leader() {
-    let mut c = Cluster::new(&[]);
-    let membership = Membership { witnesses: [id(3)].into(), ..voters(&[1, 2, 3]) };
-    for n in [1, 2, 3] {
-        c.add(config(n), Disk { membership: membership.clone(), ..Disk::default() });
-    }
+    let mut c = with_witness(|_| {});
     c.elect(1);
     c.write(1, &["both have it"]);
     c.isolate(2);
@@ -562,8 +511,7 @@ fn lagging_voter_and_up_to_date_witness_elect_no_leader() {
 /// if a change takes effect before it commits, or if a leader proposes one while an earlier one may be pending.
 #[test]
 fn new_leader_refuses_a_change_while_its_tail_may_hold_one() {
-    let mut c = Cluster::new(&[1, 2, 3, 4]);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2, 3, 4], |_| {});
     // 1 proposes to add 5, and the entry reaches only 2.
     c.change(1, add(5)).unwrap();
     c.end_round(1);

@@ -160,12 +160,57 @@ pub fn append(from: u64, to: u64, term: u64, prev: LogPos, commit: u64, runs: &[
     message(from, to, term, Body::Append { prev, commit: Index(commit), runs: runs.iter().cloned().collect() })
 }
 
+pub fn heartbeat_response(read_round: u64) -> Body {
+    Body::HeartbeatResponse { read_round, overloaded: false, delegated: false }
+}
+
+pub fn request_vote(from: u64, to: u64, term: u64, last: LogPos) -> Message {
+    message(from, to, term, Body::RequestVote { pre: false, transfer: false, last })
+}
+
+/// A run with one membership change.
+pub fn change_run(term: u64, index: u64, change: &ConfigChange) -> Run {
+    let mut chunk = RunBuilder::new();
+    chunk.push(EntryKind::Config, 0, &change.encode());
+    chunk.seal(Term(term), Index(index), Origin::default())
+}
+
 impl Cluster {
     pub fn new(members: &[u64]) -> Self {
         Self::with(members, |_| {})
     }
 
+    /// Three voters, of which 1 leads.
+    pub fn elected() -> Self {
+        Self::elected_with(|_| {})
+    }
+
+    /// Like [`Self::elected`], with other settings.
+    pub fn elected_with(tune: impl Fn(&mut CoreConfig)) -> Self {
+        Self::elected_among(&[1, 2, 3], tune)
+    }
+
+    /// These voters, of which 1 leads.
+    pub fn elected_among(members: &[u64], tune: impl Fn(&mut CoreConfig)) -> Self {
+        let mut cluster = Self::with(members, tune);
+        cluster.elect(1);
+        cluster
+    }
+
+    /// Three voters, of which 2 has accepted these commands of term 1 from a leader of `term`.
+    pub fn following(term: u64, commit: u64, list: &[&str]) -> Self {
+        let mut cluster = Self::new(&[1, 2, 3]);
+        cluster.give(append(1, 2, term, LogPos::ZERO, commit, &[run(1, 1, list)]));
+        cluster.net.clear();
+        cluster
+    }
+
     pub fn with(members: &[u64], tune: impl Fn(&mut CoreConfig)) -> Self {
+        Self::of(members, &voters(members), tune)
+    }
+
+    /// Starts `members` with any membership.
+    pub fn of(members: &[u64], membership: &Membership, tune: impl Fn(&mut CoreConfig)) -> Self {
         let mut cluster = Self {
             nodes: BTreeMap::new(),
             net: VecDeque::new(),
@@ -178,7 +223,7 @@ impl Cluster {
         for n in members {
             let mut config = config(*n);
             tune(&mut config);
-            cluster.add(config, Disk { membership: voters(members), ..Disk::default() });
+            cluster.add(config, Disk { membership: membership.clone(), ..Disk::default() });
         }
         cluster
     }
@@ -342,8 +387,7 @@ impl Cluster {
 
     /// Like [`Self::change`], then runs the cluster long enough for new members to respond.
     pub fn change_through(&mut self, n: u64, change: ConfigChange) {
-        self.change(n, change).unwrap();
-        self.settle();
+        self.write_change(n, change);
         self.pass(3 * HEARTBEAT);
     }
 
@@ -354,8 +398,53 @@ impl Cluster {
         }
     }
 
+    pub fn isolate_each(&mut self, nodes: &[u64]) {
+        nodes.iter().for_each(|n| self.isolate(*n));
+    }
+
     pub fn heal(&mut self) {
         self.cut.clear();
+    }
+
+    /// Makes `n` campaign, and leaves its requests in flight.
+    pub fn start_campaign(&mut self, n: u64) {
+        let now = self.now;
+        self.core(n).campaign(now);
+        self.end_round(n);
+    }
+
+    pub fn start_transfer(&mut self, from: u64, to: u64) {
+        let now = self.now;
+        self.core(from).transfer_leader(now, id(to)).unwrap();
+    }
+
+    pub fn read(&mut self, n: u64, context: u64) {
+        let now = self.now;
+        self.core(n).read_index(now, context);
+    }
+
+    /// Delivers a message without ending the receiver's round.
+    pub fn step(&mut self, n: u64, message: Message) {
+        let now = self.now;
+        self.core(n).step(now, message).unwrap();
+    }
+
+    /// Fires the node's due timers without ending its round.
+    pub fn advance(&mut self, n: u64) {
+        let now = self.now;
+        self.core(n).advance(now);
+    }
+
+    /// Fires the node's due timers, and leaves its messages in flight.
+    pub fn run_timers(&mut self, n: u64) {
+        self.advance(n);
+        self.end_round(n);
+    }
+
+    /// Like [`Self::run_timers`], after this much time in which nothing else happens.
+    pub fn run_timers_after(&mut self, n: u64, nanos: u64) {
+        self.now = self.now.plus_nanos(nanos);
+        self.run_timers(n);
     }
 
     pub fn campaign(&mut self, n: u64) {
@@ -381,6 +470,23 @@ impl Cluster {
         self.settle();
     }
 
+    /// Writes `count` commands, one at a time.
+    pub fn write_each(&mut self, n: u64, count: u64) {
+        (0..count).for_each(|i| self.write(n, &[&i.to_string()]));
+    }
+
+    /// Proposes commands, and leaves their messages in flight.
+    pub fn submit(&mut self, n: u64, list: &[&str]) {
+        self.propose(n, list).unwrap();
+        self.end_round(n);
+    }
+
+    /// Like [`Self::write`], for a membership change.
+    pub fn write_change(&mut self, n: u64, change: ConfigChange) {
+        self.change(n, change).unwrap();
+        self.settle();
+    }
+
     pub fn change(&mut self, n: u64, change: ConfigChange) -> Result<Proposed, Refused> {
         let now = self.now;
         let origin = Origin { replica: id(n), start: 7 };
@@ -402,18 +508,14 @@ impl Cluster {
 
     /// Restarts the node from its disk. Incomplete writes are lost.
     pub fn restart(&mut self, n: u64) {
-        let disk = self.node(n).disk.clone();
-        let config = self.configs[&n].clone();
-        self.add(config, disk);
+        self.add(self.configs[&n].clone(), self.nodes[&n].disk.clone());
         self.end_round(n);
     }
 
     /// Like [`Self::restart`], but keeps `slow_disk` and the record of applied entries.
     pub fn restart_slow(&mut self, n: u64) {
         let (slow, applied) = (self.node(n).slow_disk, std::mem::take(&mut self.node(n).applied));
-        let disk = self.node(n).disk.clone();
-        let config = self.configs[&n].clone();
-        self.add(config, disk);
+        self.add(self.configs[&n].clone(), self.nodes[&n].disk.clone());
         let node = self.node(n);
         (node.slow_disk, node.applied) = (slow, applied);
         self.end_round(n);

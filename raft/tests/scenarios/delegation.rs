@@ -13,8 +13,7 @@ fn tune(config: &mut CoreConfig) {
 
 /// Three voters. Leader 1 has delegated failure detection and sends no heartbeats.
 fn resting_group() -> Cluster {
-    let mut c = Cluster::with(&[1, 2, 3], tune);
-    c.elect(1);
+    let mut c = Cluster::elected_with(tune);
     c.write(1, &["a"]);
     assert!(c.core(1).is_resting() && c.core(2).is_delegated() && c.core(3).is_delegated());
     c
@@ -29,9 +28,7 @@ fn sent_during(c: &mut Cluster, nanos: u64) -> Vec<Message> {
     for _ in 0..nanos / HEARTBEAT {
         c.now = c.now.plus_nanos(HEARTBEAT);
         for n in 1..=3 {
-            let now = c.now;
-            c.core(n).advance(now);
-            c.end_round(n);
+            c.run_timers(n);
         }
     }
     c.net.drain(..).collect()
@@ -62,8 +59,7 @@ fn a_quiesced_group_is_written_without_heartbeats_and_read_without_waking() {
     let mut c = resting_group();
     c.pass(IDLE + 3 * HEARTBEAT);
     for n in [1, 2] {
-        let now = c.now;
-        c.core(n).read_index(now, n);
+        c.read(n, n);
         c.end_round(n);
         c.settle();
         assert_eq!(c.node(n).reads, [ReadReady { context: n, index: Some(Index(2)) }]);
@@ -168,8 +164,7 @@ fn hosts_confirm_a_read_only_for_a_leader_and_with_a_quorum() {
 
 #[test]
 fn a_backlog_postpones_the_election_timeout() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let now = c.now.plus_nanos(3 * ELECTION);
     c.core(2).advance_behind(now, 5 * ELECTION / 2);
     assert_eq!(c.core(2).leader(), Some(id(1)));

@@ -2,24 +2,19 @@
 
 use crate::cluster::*;
 use crate::quiesce::quiesced_group;
-use crate::removal::got_removal_notice;
+use crate::removal::{got_removal_notice, with_removal_notices};
 use crate::transfers::transfers;
+use crate::witnesses::kind;
 use longboat_raft::*;
-
-fn kind(c: &mut Cluster, n: u64, of: u64) -> Option<ReplicaKind> {
-    c.core(n).membership().kind(id(of))
-}
 
 #[test]
 fn catch_up_round_of_a_whole_election_timeout_does_not_promote() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.join(4, |_| {});
     c.isolate(4);
     let mut add = ConfigChange::add_learner(id(4), Member::default());
     add.changes[0].promotion = Promotion::WhenCaughtUp;
-    c.change(1, add).unwrap();
-    c.settle();
+    c.write_change(1, add);
     // The catch-up round starts at the first heartbeat, and the learner gets its entries just as the timeout elapses.
     c.pass(ELECTION - HEARTBEAT);
     c.heal();
@@ -64,8 +59,7 @@ fn transfer_attempts_reset_only_after_the_longest_backoff() {
 
 #[test]
 fn preferred_leader_can_change_while_the_group_runs() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.pass(5 * ELECTION);
     (1..=3).for_each(|n| c.core(n).set_preferred(Some(id(2))));
     c.pass(5 * ELECTION);
@@ -87,13 +81,8 @@ fn stopped_follower_does_not_cause_an_election() {
 
 #[test]
 fn removed_learner_that_missed_its_notice_requests_it() {
-    let tune = |config: &mut CoreConfig| {
-        (config.see_off_removed, config.step_down_on_removal) = (true, true);
-        (config.pre_vote, config.check_quorum) = (true, true);
-    };
-    let mut c = Cluster::with(&[1, 2, 3], tune);
-    c.elect(1);
-    c.join(4, tune);
+    let mut c = Cluster::elected_with(with_removal_notices);
+    c.join(4, with_removal_notices);
     c.change_through(1, ConfigChange::add_learner(id(4), Member::default()));
     assert!(c.core(4).membership().contains(id(4)) && !c.core(4).is_voter());
     c.isolate(4);
@@ -108,8 +97,7 @@ fn removed_learner_that_missed_its_notice_requests_it() {
 
 #[test]
 fn needed_snapshot_is_requested_once_until_it_is_sent() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(3);
     c.write(1, &["a", "b", "c"]);
     c.core(1).compact(Index(3));
@@ -127,8 +115,7 @@ fn refused_change_returns_no_entries() {
 
 #[test]
 fn role_and_leader_changes_are_reported() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let leads = Event::LeaderChanged { leader: Some(id(1)), term: Term(1) };
     for n in 1..=3 {
         assert_eq!(c.node(n).events.iter().filter(|e| **e == leads).count(), 1, "at {n}");
@@ -141,8 +128,7 @@ fn role_and_leader_changes_are_reported() {
 
 #[test]
 fn an_output_that_was_cleared_is_empty() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.propose(1, &["a"]).unwrap();
     let (mut out, now) = (Output::default(), c.now);
     c.core(1).take_output(now, &mut out);
@@ -154,8 +140,7 @@ fn an_output_that_was_cleared_is_empty() {
 #[test]
 fn one_oversized_number_is_enough_to_drop_a_message() {
     let huge = |term| LogPos::new(Term(term), Index(u64::MAX));
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let last = c.core(1).last();
     for (from, to, body) in [
         (1, 2, Body::Quiesce { round: 1, last, commit: Index(u64::MAX) }),

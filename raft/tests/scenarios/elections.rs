@@ -3,10 +3,6 @@
 use crate::cluster::*;
 use longboat_raft::*;
 
-fn request_vote(from: u64, to: u64, term: u64, last: LogPos) -> Message {
-    message(from, to, term, Body::RequestVote { pre: false, transfer: false, last })
-}
-
 fn answer(c: &mut Cluster) -> (u64, Body) {
     let m = c.net.pop_front().expect("a response");
     (m.term.0, m.body)
@@ -17,8 +13,7 @@ const NO: Body = Body::VoteResponse { pre: false, granted: false };
 
 #[test]
 fn a_group_elects_a_leader_and_replicates() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a", "b"]);
     c.write(1, &["c"]);
     for n in 1..=3 {
@@ -37,8 +32,7 @@ fn leader_is_elected_when_only_time_passes() {
 
 #[test]
 fn reachable_leader_keeps_its_term() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.pass(50 * ELECTION);
     assert_eq!((c.leaders(), c.core(1).term()), (vec![1], Term(1)));
 }
@@ -122,9 +116,7 @@ fn split_vote_is_resolved_by_a_timeout() {
 #[test]
 fn candidate_steps_down_for_the_leader_of_its_term() {
     let mut c = Cluster::new(&[1, 2, 3]);
-    let now = c.now;
-    c.core(1).campaign(now);
-    c.end_round(1);
+    c.start_campaign(1);
     c.give(append(2, 1, 1, LogPos::ZERO, 0, &[]));
     assert_eq!((c.core(1).role(), c.core(1).leader()), (Role::Follower, Some(id(2))));
     assert_eq!(c.core(1).vote(), id(1));
@@ -133,9 +125,7 @@ fn candidate_steps_down_for_the_leader_of_its_term() {
 #[test]
 fn a_candidate_that_a_majority_refuses_is_a_follower_again() {
     let mut c = Cluster::new(&[1, 2, 3]);
-    let now = c.now;
-    c.core(1).campaign(now);
-    c.end_round(1);
+    c.start_campaign(1);
     for n in [2, 3] {
         c.give(message(n, 1, 1, NO));
     }
@@ -145,9 +135,7 @@ fn a_candidate_that_a_majority_refuses_is_a_follower_again() {
 #[test]
 fn duplicate_vote_response_is_counted_once() {
     let mut c = Cluster::new(&[1, 2, 3, 4, 5]);
-    let now = c.now;
-    c.core(1).campaign(now);
-    c.end_round(1);
+    c.start_campaign(1);
     for _ in 0..3 {
         c.give(message(2, 1, 1, YES));
     }
@@ -161,25 +149,21 @@ fn duplicate_vote_response_is_counted_once() {
 #[test]
 fn vote_response_of_a_later_term_ends_the_campaign() {
     let mut c = Cluster::new(&[1, 2, 3]);
-    let now = c.now;
-    c.core(1).campaign(now);
-    c.end_round(1);
+    c.start_campaign(1);
     c.give(message(2, 1, 7, YES));
     assert_eq!((c.core(1).role(), c.core(1).term()), (Role::Follower, Term(7)));
 }
 
 #[test]
 fn leader_steps_down_on_a_later_term() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c.give(message(2, 1, 9, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
+    let mut c = Cluster::elected();
+    c.give(message(2, 1, 9, heartbeat_response(0)));
     assert_eq!((c.core(1).role(), c.core(1).term(), c.core(1).leader()), (Role::Follower, Term(9), None));
 }
 
 #[test]
 fn lagging_pre_candidate_does_not_disrupt_the_group() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.pre_vote = true);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.pre_vote = true);
     c.isolate(3);
     c.write(1, &["a"]);
     c.pass(10 * ELECTION);
@@ -204,9 +188,7 @@ fn a_pre_vote_changes_neither_term_nor_vote() {
 fn a_pre_vote_of_an_earlier_campaign_does_not_count() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.pre_vote = true);
     c.give(append(2, 1, 4, LogPos::ZERO, 0, &[]));
-    let now = c.now;
-    c.core(1).campaign(now);
-    c.end_round(1);
+    c.start_campaign(1);
     c.give(message(3, 1, 4, Body::VoteResponse { pre: true, granted: true }));
     assert_eq!(c.core(1).role(), Role::PreCandidate);
     c.give(message(3, 1, 5, Body::VoteResponse { pre: true, granted: true }));
@@ -215,8 +197,7 @@ fn a_pre_vote_of_an_earlier_campaign_does_not_count() {
 
 #[test]
 fn a_leader_without_a_majority_steps_down_with_check_quorum() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.check_quorum = true);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.check_quorum = true);
     c.isolate(1);
     c.pass(3 * ELECTION);
     assert_eq!(c.core(1).role(), Role::Follower);
@@ -224,8 +205,7 @@ fn a_leader_without_a_majority_steps_down_with_check_quorum() {
 
 #[test]
 fn leader_with_an_active_quorum_passes_check_quorum() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.check_quorum = true);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.check_quorum = true);
     c.isolate(3);
     c.pass(10 * ELECTION - HEARTBEAT);
     assert_eq!(c.core(1).role(), Role::Leader);
@@ -235,8 +215,7 @@ fn leader_with_an_active_quorum_passes_check_quorum() {
 
 #[test]
 fn with_check_quorum_a_follower_with_a_leader_rejects_disruptors() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.check_quorum = true);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.check_quorum = true);
     c.give(request_vote(3, 2, 9, pos(8, 99)));
     assert!(c.net.is_empty());
     assert_eq!(c.core(2).term(), Term(1));
@@ -244,8 +223,7 @@ fn with_check_quorum_a_follower_with_a_leader_rejects_disruptors() {
 
 #[test]
 fn follower_that_forgot_its_leader_grants_votes() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| (config.check_quorum, config.pre_vote) = (true, true));
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| (config.check_quorum, config.pre_vote) = (true, true));
     c.core(2).forget_leader();
     assert_eq!((c.core(2).leader(), c.core(2).role()), (None, Role::Follower));
     c.isolate(1);
@@ -255,8 +233,7 @@ fn follower_that_forgot_its_leader_grants_votes() {
 
 #[test]
 fn old_leader_learns_of_a_later_term() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.pre_vote = true);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.pre_vote = true);
     c.isolate(1);
     c.elect(2);
     c.heal();
@@ -266,11 +243,9 @@ fn old_leader_learns_of_a_later_term() {
 
 #[test]
 fn leadership_is_handed_over_at_once_and_nothing_is_lost() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| (config.check_quorum, config.pre_vote) = (true, true));
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| (config.check_quorum, config.pre_vote) = (true, true));
     c.propose(1, &["a"]).unwrap();
-    let now = c.now;
-    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.start_transfer(1, 3);
     c.settle();
     assert_eq!(c.leaders(), [3]);
     assert!(c.node(1).events.contains(&Event::TransferEnded { to: id(3), outcome: TransferOutcome::Done }));
@@ -280,11 +255,9 @@ fn leadership_is_handed_over_at_once_and_nothing_is_lost() {
 
 #[test]
 fn unanswered_transfer_is_abandoned() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(3);
-    let now = c.now;
-    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.start_transfer(1, 3);
     c.settle();
     assert!(matches!(c.propose(1, &["x"]), Err(Refused { reason: RefusedWhy::Transferring, .. })));
     c.pass(2 * ELECTION);
@@ -297,8 +270,7 @@ fn unanswered_transfer_is_abandoned() {
 
 #[test]
 fn new_transfer_supersedes_a_pending_one_on_request() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(3);
     let now = c.now;
     c.core(1).transfer_leader(now, id(3)).unwrap();
@@ -317,8 +289,7 @@ fn new_transfer_supersedes_a_pending_one_on_request() {
 
 #[test]
 fn leadership_is_not_transferred_to_a_non_voter() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let now = c.now;
     assert_eq!(c.core(1).transfer_leader(now, id(9)), Err(TransferRefused::NotAVoter(id(9))));
     assert_eq!(c.core(2).transfer_leader(now, id(3)), Err(TransferRefused::NotLeader));
@@ -327,10 +298,8 @@ fn leadership_is_not_transferred_to_a_non_voter() {
 
 #[test]
 fn transfer_reports_lost_leadership_if_a_third_replica_wins() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    let now = c.now;
-    c.core(1).transfer_leader(now, id(2)).unwrap();
+    let mut c = Cluster::elected();
+    c.start_transfer(1, 2);
     c.end_round(1);
     // 3 is elected before the target learns of the transfer.
     c.net.clear();
@@ -341,8 +310,7 @@ fn transfer_reports_lost_leadership_if_a_third_replica_wins() {
 
 #[test]
 fn newly_preferred_replica_becomes_leader() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.pass(5 * ELECTION);
     assert_eq!(c.leaders(), [1]);
     c.core(1).set_preferred(Some(id(3)));
@@ -352,8 +320,7 @@ fn newly_preferred_replica_becomes_leader() {
 
 #[test]
 fn roles_and_leaders_are_reported_only_on_change() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let term = Term(1);
     let events = |c: &mut Cluster, n| std::mem::take(&mut c.node(n).events);
     let role = |role, term| Event::RoleChanged { role, term };
@@ -421,8 +388,7 @@ fn newly_started_replicas_campaign_early_and_in_turn() {
 
 #[test]
 fn a_replica_that_starts_early_does_not_disturb_a_leader() {
-    let mut c = Cluster::with(&[1, 2, 3], with_pre_vote);
-    c.elect(1);
+    let mut c = Cluster::elected_with(with_pre_vote);
     let term = c.core(1).term();
     c.restart(3);
     c.core(3).start_early(1);

@@ -21,8 +21,7 @@ fn a_new_leader_probes_with_one_append_at_a_time() {
     c.heal();
     c.net.clear();
     for text in ["a", "b"] {
-        c.propose(1, &[text]).unwrap();
-        c.end_round(1);
+        c.submit(1, &[text]);
     }
     assert_eq!(state(&mut c, 3), ProgressState::Probe);
     assert_eq!(
@@ -35,11 +34,9 @@ fn a_new_leader_probes_with_one_append_at_a_time() {
 
 #[test]
 fn no_more_than_the_bound_of_appends_is_in_flight() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.inflight_appends_max = 3);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.inflight_appends_max = 3);
     for i in 0..10 {
-        c.propose(1, &[&format!("{i}")]).unwrap();
-        c.end_round(1);
+        c.submit(1, &[&format!("{i}")]);
     }
     assert_eq!(c.count_in_flight(|m| appends(m) && m.to == id(2)), 3);
     c.settle();
@@ -48,12 +45,10 @@ fn no_more_than_the_bound_of_appends_is_in_flight() {
 
 #[test]
 fn no_more_than_the_bound_of_bytes_is_in_flight() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.inflight_bytes_max = 2500);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.inflight_bytes_max = 2500);
     let text = "x".repeat(1000);
     for _ in 0..10 {
-        c.propose(1, &[&text]).unwrap();
-        c.end_round(1);
+        c.submit(1, &[&text]);
     }
     // Sending stops once the limit is reached, so the last append may exceed it.
     assert_eq!(c.count_in_flight(|m| appends(m) && m.to == id(2)), 3);
@@ -63,8 +58,7 @@ fn no_more_than_the_bound_of_bytes_is_in_flight() {
 
 #[test]
 fn an_append_is_no_larger_than_its_bound() {
-    let mut c = Cluster::with(&[1, 2], |config| config.append_bytes_max = 1000);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2], |config| config.append_bytes_max = 1000);
     c.isolate(2);
     let text = "x".repeat(300);
     for _ in 0..8 {
@@ -73,8 +67,7 @@ fn an_append_is_no_larger_than_its_bound() {
     c.heal();
     c.pass(HEARTBEAT);
     let mut largest = 0;
-    c.propose(1, &["last"]).unwrap();
-    c.end_round(1);
+    c.submit(1, &["last"]);
     while let Some(m) = c.net.pop_front() {
         if let Body::Append { runs, .. } = &m.body {
             largest = largest.max(runs.iter().map(Run::encoded_len).sum());
@@ -88,16 +81,14 @@ fn an_append_is_no_larger_than_its_bound() {
 
 #[test]
 fn single_entry_may_exceed_the_append_limit() {
-    let mut c = Cluster::with(&[1, 2], |config| config.append_bytes_max = 100);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2], |config| config.append_bytes_max = 100);
     c.write(1, &[&"x".repeat(5000), "y", &"z".repeat(5000)]);
     assert_eq!(c.node(2).payloads().len(), 3);
 }
 
 #[test]
 fn lost_appends_are_noticed_by_the_next_heartbeat() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.cut.insert((1, 3));
     for text in ["a", "b", "c"] {
         c.write(1, &[text]);
@@ -112,27 +103,22 @@ fn lost_appends_are_noticed_by_the_next_heartbeat() {
 /// Only timer heartbeats are far enough apart to conclude that an unanswered probe was lost.
 #[test]
 fn read_confirmation_does_not_repeat_a_probe() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.core(1).report_unreachable(id(3));
     let probes = |c: &Cluster| c.count_in_flight(|m| appends(m) && m.to == id(3));
-    c.propose(1, &["a"]).unwrap();
-    c.end_round(1);
+    c.submit(1, &["a"]);
     assert_eq!(probes(&c), 1);
-    let now = c.now;
-    c.core(1).read_index(now, 7);
+    c.read(1, 7);
     c.end_round(1);
-    c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 1, overloaded: false, delegated: false }));
+    c.give(message(3, 1, 1, heartbeat_response(1)));
     assert_eq!((c.node(1).reads.len(), probes(&c)), (1, 1), "repeated a probe that is still in flight");
 }
 
 #[test]
 fn replication_resumes_as_soon_as_a_member_reports_capacity() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.give(message(3, 1, 1, Body::AppendPaused { matched: Index(1) }));
-    c.propose(1, &["a"]).unwrap();
-    c.end_round(1);
+    c.submit(1, &["a"]);
     for (overloaded, sent) in [(true, 0), (false, 1)] {
         // No timer heartbeat is outstanding, so this is a response to a read round.
         c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded, delegated: false }));
@@ -142,12 +128,9 @@ fn replication_resumes_as_soon_as_a_member_reports_capacity() {
 
 #[test]
 fn a_full_window_whose_appends_were_all_lost_opens_again() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.inflight_appends_max = 2);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.inflight_appends_max = 2);
     c.cut.insert((1, 3));
-    for i in 0..6 {
-        c.write(1, &[&format!("{i}")]);
-    }
+    c.write_each(1, 6);
     assert!(c.core(1).progress(id(3)).unwrap().is_paused());
     c.heal();
     c.pass(2 * HEARTBEAT);
@@ -156,10 +139,8 @@ fn a_full_window_whose_appends_were_all_lost_opens_again() {
 
 #[test]
 fn lost_commit_index_is_repeated_by_the_next_heartbeat() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c.propose(1, &["a"]).unwrap();
-    c.end_round(1);
+    let mut c = Cluster::elected();
+    c.submit(1, &["a"]);
     while let Some(m) = c.net.pop_front() {
         if !matches!(m.body, Body::Commit { .. }) {
             c.give(m);
@@ -172,8 +153,7 @@ fn lost_commit_index_is_repeated_by_the_next_heartbeat() {
 
 #[test]
 fn an_unreachable_member_is_probed() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.core(1).report_unreachable(id(3));
     assert_eq!(state(&mut c, 3), ProgressState::Probe);
     c.pass(HEARTBEAT);
@@ -182,8 +162,7 @@ fn an_unreachable_member_is_probed() {
 
 #[test]
 fn a_stale_rejection_moves_nothing_back() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     c.give(message(2, 1, 1, Body::AppendRejected { rejected: Index(1), hint: LogPos::ZERO }));
     assert_eq!(state(&mut c, 2), ProgressState::Replicate);
@@ -192,34 +171,34 @@ fn a_stale_rejection_moves_nothing_back() {
 
 #[test]
 fn slow_member_does_not_delay_the_others() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.inflight_appends_max = 4);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.inflight_appends_max = 4);
     c.isolate(3);
-    for i in 0..100 {
-        c.write(1, &[&format!("{i}")]);
-    }
+    c.write_each(1, 100);
     assert_eq!((c.node(1).payloads().len(), c.node(2).payloads().len()), (100, 100));
 }
 
 /// A leader with ten entries, all evicted from memory, and a member that has only the first.
-fn evicted() -> Cluster {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.log_cache_bytes_max = 0);
-    c.elect(1);
+pub fn evicted() -> Cluster {
+    let mut c = Cluster::elected_with(|config| config.log_cache_bytes_max = 0);
     c.isolate(3);
-    for i in 0..9 {
-        c.write(1, &[&format!("{i}")]);
-    }
+    c.write_each(1, 9);
     c.core(1).trim();
     assert_eq!(c.core(1).cached_bytes(), 0);
     c.heal();
     c
 }
 
-#[test]
-fn evicted_entries_are_fetched_for_a_member_that_needs_them() {
+/// Like [`evicted`], once the leader has asked for the entries.
+fn fetching() -> (Cluster, Fetch) {
     let mut c = evicted();
     c.pass(HEARTBEAT);
     let fetch = c.node(1).fetches.pop().expect("a log fetch");
+    (c, fetch)
+}
+
+#[test]
+fn evicted_entries_are_fetched_for_a_member_that_needs_them() {
+    let (mut c, fetch) = fetching();
     assert_eq!((fetch.lo, fetch.hi), (Index(2), Index(10)));
     assert!(c.core(1).progress(id(3)).unwrap().is_paused(), "replication must pause during the fetch");
     c.pass(3 * HEARTBEAT);
@@ -232,8 +211,7 @@ fn evicted_entries_are_fetched_for_a_member_that_needs_them() {
 
 #[test]
 fn each_of_two_members_receives_its_own_fetched_entries() {
-    let mut c = Cluster::with(&[1, 2, 3, 4, 5], |config| config.log_cache_bytes_max = 0);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2, 3, 4, 5], |config| config.log_cache_bytes_max = 0);
     for away in [4, 5] {
         c.isolate(away);
         c.write(1, &["a"]);
@@ -256,9 +234,7 @@ fn each_of_two_members_receives_its_own_fetched_entries() {
 
 #[test]
 fn no_snapshot_is_sent_that_ends_before_a_corrupt_entry() {
-    let mut c = evicted();
-    c.pass(HEARTBEAT);
-    let fetch = c.node(1).fetches.pop().expect("a log fetch");
+    let (mut c, fetch) = fetching();
     c.core(1).fetched(fetch.ticket, Err(FetchError::Damaged));
     c.settle();
     assert_eq!((&c.node(1).snapshots_wanted[..], fetch.lo), (&[id(3)][..], Index(2)));
@@ -267,9 +243,7 @@ fn no_snapshot_is_sent_that_ends_before_a_corrupt_entry() {
 
 #[test]
 fn entries_compacted_during_a_fetch_need_a_snapshot() {
-    let mut c = evicted();
-    c.pass(HEARTBEAT);
-    let fetch = c.node(1).fetches.pop().expect("a log fetch");
+    let (mut c, fetch) = fetching();
     c.core(1).compact(Index(5));
     c.core(1).fetched(fetch.ticket, Err(FetchError::Gone));
     c.settle();
@@ -278,9 +252,7 @@ fn entries_compacted_during_a_fetch_need_a_snapshot() {
 
 #[test]
 fn result_of_an_unknown_fetch_is_ignored() {
-    let mut c = evicted();
-    c.pass(HEARTBEAT);
-    let fetch = c.node(1).fetches.pop().expect("a log fetch");
+    let (mut c, fetch) = fetching();
     let found = c.node(1).disk.runs.clone();
     let before = c.core(1).clone();
     c.core(1).fetched(fetch.ticket + 7, Ok(found));
@@ -289,9 +261,7 @@ fn result_of_an_unknown_fetch_is_ignored() {
 
 #[test]
 fn fetched_entries_of_another_log_are_not_sent() {
-    let mut c = evicted();
-    c.pass(HEARTBEAT);
-    let fetch = c.node(1).fetches.pop().expect("a log fetch");
+    let (mut c, fetch) = fetching();
     c.core(1).fetched(fetch.ticket, Ok(vec![run(9, 2, &["not", "ours"])]));
     c.net.clear();
     c.end_round(1);
@@ -300,8 +270,7 @@ fn fetched_entries_of_another_log_are_not_sent() {
 
 #[test]
 fn only_durable_and_applied_entries_are_evicted() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.log_cache_bytes_max = 0);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.log_cache_bytes_max = 0);
     c.node(1).slow_disk = true;
     c.write(1, &["a"]);
     c.core(1).trim();
@@ -335,8 +304,7 @@ fn restart_without_cached_entries_fetches_those_to_apply() {
 
 #[test]
 fn heartbeats_are_skipped_while_a_member_acknowledges_appends() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let heartbeats =
         |c: &Cluster, to| c.count_in_flight(|m| matches!(m.body, Body::Heartbeat { .. }) && m.to == id(to));
     // Write more often than the heartbeat interval. 2 acknowledges the writes, and 3 is cut off.
@@ -344,25 +312,18 @@ fn heartbeats_are_skipped_while_a_member_acknowledges_appends() {
         c.isolate(3);
         c.write(1, &["a"]);
         c.heal();
-        c.now = c.now.plus_nanos(HEARTBEAT / 2);
-        let now = c.now;
-        c.core(1).advance(now);
-        c.end_round(1);
+        c.run_timers_after(1, HEARTBEAT / 2);
     }
     assert_eq!(heartbeats(&c, 2), 0, "a member that acknowledges appends needs no heartbeat");
     assert!(heartbeats(&c, 3) > 0, "a member that acknowledges nothing needs heartbeats");
     c.settle();
-    c.now = c.now.plus_nanos(2 * HEARTBEAT);
-    let now = c.now;
-    c.core(1).advance(now);
-    c.end_round(1);
+    c.run_timers_after(1, 2 * HEARTBEAT);
     assert_eq!(heartbeats(&c, 2), 1, "heartbeats must resume when the writes stop");
 }
 
 #[test]
 fn entries_count_as_in_flight_until_the_member_responds() {
-    let mut c = Cluster::with(&[1, 2, 3], |_| {});
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(2);
     c.write(1, &["a"]);
     c.write(1, &["b"]);
@@ -376,8 +337,7 @@ fn entries_count_as_in_flight_until_the_member_responds() {
 /// The number of runs in a message is limited, however small they are.
 #[test]
 fn a_member_that_lacks_many_runs_is_sent_them_in_several_appends() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.append_runs_max = 3);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.append_runs_max = 3);
     c.isolate(3);
     (0..10).for_each(|_| c.write(1, &["a"]));
     c.lost = |message| {
@@ -393,8 +353,7 @@ fn a_member_that_lacks_many_runs_is_sent_them_in_several_appends() {
 
 #[test]
 fn applied_entries_stay_in_memory_only_at_a_leader_whose_follower_lacks_them() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let held = |c: &mut Cluster| {
         [1, 2, 3].map(|n| {
             c.core(n).trim();
@@ -454,8 +413,7 @@ fn next_fetch_waits_until_the_fetched_entries_are_applied() {
 /// A re-elected leader can get responses to appends from its earlier term. They carry the new term and index zero.
 #[test]
 fn response_to_an_earlier_terms_append_does_not_end_a_probe() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a", "b"]);
     c.elect(2);
     c.isolate(3);
@@ -475,8 +433,7 @@ fn response_to_an_earlier_terms_append_does_not_end_a_probe() {
 /// The third voter is down, so without this member's acknowledgements nothing would commit during the transfer.
 #[test]
 fn a_member_that_lost_its_state_gets_entries_while_it_is_sent_a_snapshot() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     c.isolate(3);
     let asks = message(2, 1, 1, Body::SnapshotNeeded { at_least: Index::ZERO });
@@ -498,8 +455,7 @@ fn a_member_that_lost_its_state_gets_entries_while_it_is_sent_a_snapshot() {
 /// The entries are fetched again once there is a state machine to apply them.
 #[test]
 fn member_without_a_state_machine_caches_no_entries() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     let now = c.now;
     c.core(2).lose_machine(now);
@@ -511,16 +467,14 @@ fn member_without_a_state_machine_caches_no_entries() {
 
 #[test]
 fn overloaded_member_gets_no_entries_until_it_recovers() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let now = c.now;
     c.core(3).set_overloaded(now, true);
     c.write(1, &["a"]);
     assert_eq!((c.core(3).last().index, c.node(1).payloads().len()), (Index(1), 1));
     assert!(c.core(1).progress(id(3)).unwrap().is_paused());
     c.pass(3 * HEARTBEAT);
-    c.propose(1, &["b"]).unwrap();
-    c.end_round(1);
+    c.submit(1, &["b"]);
     assert_eq!(c.count_in_flight(|m| m.to == id(3) && matches!(m.body, Body::Append { .. })), 0);
     c.settle();
     // An overloaded member still responds to heartbeats, which is how it reports its recovery.
@@ -532,8 +486,7 @@ fn overloaded_member_gets_no_entries_until_it_recovers() {
 
 #[test]
 fn overloaded_leader_accepts_changes_but_no_proposals() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let now = c.now;
     c.core(1).set_overloaded(now, true);
     assert_eq!(c.propose(1, &["x"]).expect_err("refused").reason, RefusedWhy::Busy);
@@ -573,9 +526,7 @@ fn round_sends_within_its_bounds_and_starves_no_member() {
 
 #[test]
 fn bound_on_unapplied_entries_is_configurable() {
-    let mut c =
-        Cluster::with(&[1, 2, 3], |config| (config.unapplied_bytes_max, config.log_cache_bytes_max) = (1000, 0));
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| (config.unapplied_bytes_max, config.log_cache_bytes_max) = (1000, 0));
     c.isolate(1);
     let text = "x".repeat(600);
     c.propose(1, &[&text]).unwrap();

@@ -33,18 +33,10 @@ fn ask(c: &mut Cluster, forwards: Forwards) {
     c.settle();
 }
 
-/// Three replicas, led by the first.
-fn led() -> Cluster {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c
-}
-
 #[test]
 fn lost_forward_is_reported_closed_and_never_appended_later() {
-    let mut c = led();
-    c.propose(3, &["a", "b"]).unwrap();
-    c.end_round(3);
+    let mut c = Cluster::elected();
+    c.submit(3, &["a", "b"]);
     let late = c.net.pop_back().unwrap();
     assert!(c.net.is_empty(), "only the forwarded run must be in flight");
     ask(&mut c, forwards(2, 0));
@@ -64,10 +56,9 @@ fn lost_forward_is_reported_closed_and_never_appended_later() {
 
 #[test]
 fn appended_forward_precedes_the_reported_end() {
-    let mut c = led();
+    let mut c = Cluster::elected();
     // Appends are dropped, so the leader cannot commit the entry yet.
-    c.propose(3, &["a"]).unwrap();
-    c.end_round(3);
+    c.submit(3, &["a"]);
     c.lost = |m| matches!(m.body, Body::Append { .. });
     c.settle();
     let (last, commit) = (c.core(1).last().index, c.core(1).commit());
@@ -82,7 +73,7 @@ fn appended_forward_precedes_the_reported_end() {
 
 #[test]
 fn leader_ignores_a_close_request_for_another_term() {
-    let mut c = led();
+    let mut c = Cluster::elected();
     c.elect(2);
     c.elect(1);
     assert_eq!(c.core(1).term(), Term(3));
@@ -98,7 +89,7 @@ fn leader_ignores_a_close_request_for_another_term() {
 
 #[test]
 fn commands_and_changes_are_closed_separately() {
-    let mut c = led();
+    let mut c = Cluster::elected();
     ask(&mut c, forwards(5, 0));
     c.give(forward(1, 3..5, START));
     c.give(change(1 << 63 | 2));
@@ -117,7 +108,7 @@ fn commands_and_changes_are_closed_separately() {
 
 #[test]
 fn run_that_straddles_the_fence_is_closed_whole() {
-    let mut c = led();
+    let mut c = Cluster::elected();
     ask(&mut c, forwards(5, 0));
     c.give(forward(1, 4..7, START));
     c.settle();
@@ -126,7 +117,7 @@ fn run_that_straddles_the_fence_is_closed_whole() {
 
 #[test]
 fn fence_does_not_apply_to_another_incarnation() {
-    let mut c = led();
+    let mut c = Cluster::elected();
     ask(&mut c, forwards(5, 0));
     c.give(forward(1, 1..2, START + 1));
     c.settle();
@@ -138,7 +129,7 @@ fn fence_does_not_apply_to_another_incarnation() {
 
 #[test]
 fn reelected_leader_rejects_forwards_of_its_earlier_term() {
-    let mut c = led();
+    let mut c = Cluster::elected();
     ask(&mut c, forwards(5, 0));
     c.elect(2);
     c.elect(1);
@@ -152,7 +143,7 @@ fn reelected_leader_rejects_forwards_of_its_earlier_term() {
 
 #[test]
 fn restarted_leader_rejects_forwards_of_its_term() {
-    let mut c = led();
+    let mut c = Cluster::elected();
     ask(&mut c, forwards(5, 0));
     c.restart(1);
     c.give(forward(1, 1..2, START));
@@ -172,7 +163,7 @@ fn leader_or_leaderless_replica_sends_no_query() {
 
 #[test]
 fn non_members_cannot_close_forwards_and_fences_are_bounded() {
-    let mut c = led();
+    let mut c = Cluster::elected();
     let close = |from, start| {
         message(
             from,
@@ -236,7 +227,7 @@ impl Origin3 {
 fn run_seed(seed: u64) -> (usize, usize) {
     let mut rng = Rng::new(seed);
     let mut roll = |sides| rng.below(sides);
-    let mut c = led();
+    let mut c = Cluster::elected();
     let (mut o, mut late, mut found) = (Origin3::default(), VecDeque::new(), 0);
     for _ in 0..150 {
         match roll(12) {
@@ -260,9 +251,7 @@ fn run_seed(seed: u64) -> (usize, usize) {
             }
             6 if roll(4) == 0 => {
                 let to = 1 + roll(2);
-                let now = c.now;
-                c.core(to).campaign(now);
-                c.end_round(to);
+                c.start_campaign(to);
             }
             7 => {
                 let at = roll(c.net.len() as u64 + 1) as usize;

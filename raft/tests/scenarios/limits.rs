@@ -12,8 +12,7 @@ fn request_vote(from: u64, to: u64, term: u64, pre: bool) -> Message {
 /// Otherwise repeated requests from a candidate with a short log would keep electable replicas from campaigning.
 #[test]
 fn a_voter_that_refuses_a_short_log_keeps_its_own_election_timeout() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     c.isolate(1);
     // Move to a later term that has no leader.
@@ -26,8 +25,7 @@ fn a_voter_that_refuses_a_short_log_keeps_its_own_election_timeout() {
 
 #[test]
 fn non_voter_schedules_one_campaign_and_only_without_a_leader() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.join(4, |_| {});
     c.change_through(1, ConfigChange::add_learner(id(4), Member::default()));
     c.write(1, &["a"]);
@@ -73,8 +71,7 @@ fn unsolicited_removal_notices_are_bounded() {
             c.end_round(1);
             notified.extend(c.net.drain(..).filter(|m| matches!(m.body, Body::Removed { .. })).map(|m| m.to.0));
             c.now = c.now.plus_nanos(HEARTBEAT);
-            let now = c.now;
-            c.core(1).advance(now);
+            c.advance(1);
         }
     }
     assert_eq!(notified, (2..=NOTICES_MAX + 1).collect());
@@ -93,14 +90,13 @@ fn unresponsive_removed_replica_is_notified_eight_times() {
             c.end_round(1);
             notified += c.net.drain(..).filter(|m| matches!(m.body, Body::Removed { .. })).count();
             c.now = c.now.plus_nanos(HEARTBEAT);
-            let now = c.now;
-            c.core(1).advance(now);
+            c.advance(1);
         }
         notified
     };
     let before = notices_within(&mut c, 20);
     let later = c.core(1).term().0 + 1;
-    c.give(message(2, 1, later, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
+    c.give(message(2, 1, later, heartbeat_response(0)));
     assert_eq!(c.core(1).role(), Role::Follower);
     let now = c.now;
     c.core(1).campaign(now);
@@ -179,8 +175,7 @@ fn unsolicited_quiesce_response_is_counted_and_dropped() {
 #[test]
 fn open_reads_are_counted_and_bounded() {
     const READS_MAX: u64 = 64 * 1024;
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     let now = c.now;
     for n in [1, 2] {
@@ -197,8 +192,7 @@ fn open_reads_are_counted_and_bounded() {
 
 #[test]
 fn idle_core_reports_no_output() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     for n in 1..=3 {
         assert!(!c.core(n).has_output(), "{n}");
@@ -210,13 +204,10 @@ fn idle_core_reports_no_output() {
 /// The slower follower responds after the faster one's response has committed everything and that was broadcast.
 #[test]
 fn acknowledgement_without_effect_produces_no_output() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c.propose(1, &["a"]).unwrap();
-    c.end_round(1);
+    let mut c = Cluster::elected();
+    c.submit(1, &["a"]);
     for (n, commits) in [(2, true), (3, false)] {
-        let now = c.now;
-        c.core(1).step(now, message(n, 1, 1, Body::AppendAccepted { matched: Index(2) })).unwrap();
+        c.step(1, message(n, 1, 1, Body::AppendAccepted { matched: Index(2) }));
         assert_eq!(c.core(1).has_output(), commits, "{n}");
         c.end_round(1);
     }
@@ -225,8 +216,7 @@ fn acknowledgement_without_effect_produces_no_output() {
 /// A follower cannot commit past the entries that it has, so the message would be useless.
 #[test]
 fn commit_index_is_not_sent_past_a_members_entries() {
-    let mut c = Cluster::with(&[1, 2, 3, 4, 5], |config| config.round_bytes_max = 1);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2, 3, 4, 5], |config| config.round_bytes_max = 1);
     c.propose(1, &["a"]).unwrap();
     let round = |c: &mut Cluster| {
         let (now, mut out) = (c.now, Output::default());
@@ -238,8 +228,7 @@ fn commit_index_is_not_sent_past_a_members_entries() {
     let sent: Vec<u64> = [round(&mut c), round(&mut c)].iter().flatten().map(|m| m.to.0).collect();
     assert_eq!(sent.len(), 2);
     for n in &sent {
-        let now = c.now;
-        c.core(1).step(now, message(*n, 1, 1, Body::AppendAccepted { matched: Index(2) })).unwrap();
+        c.step(1, message(*n, 1, 1, Body::AppendAccepted { matched: Index(2) }));
     }
     assert_eq!(c.core(1).commit(), Index(2));
     let notified = round(&mut c).into_iter().filter(|m| matches!(m.body, Body::Commit { .. })).map(|m| m.to.0);
@@ -264,8 +253,7 @@ fn only_equal_values_are_shared() {
 /// A heartbeat response shows that the member is alive, not that it got the appends, so they remain in flight.
 #[test]
 fn a_full_window_stays_full_while_only_heartbeats_are_answered() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.inflight_appends_max = 2);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.inflight_appends_max = 2);
     c.lost = |m| m.to == ReplicaId(3) && matches!(m.body, Body::Append { .. });
     for text in ["a", "b", "c", "d", "e"] {
         c.write(1, &[text]);
@@ -279,9 +267,7 @@ fn a_full_window_stays_full_while_only_heartbeats_are_answered() {
 
 #[test]
 fn removed_leader_transfers_only_to_a_voter() {
-    let mut c =
-        Cluster::with(&[1, 2, 3], |config| (config.see_off_removed, config.step_down_on_removal) = (true, true));
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| (config.see_off_removed, config.step_down_on_removal) = (true, true));
     c.join(4, |_| {});
     c.change_through(1, ConfigChange::add_learner(id(4), Member::default()));
     c.write(1, &["a"]);

@@ -16,19 +16,12 @@ fn set(ids: &[u64]) -> BTreeSet<ReplicaId> {
     ids.iter().map(|n| id(*n)).collect()
 }
 
-fn joining(c: &mut Cluster, n: u64) {
-    c.auto_snapshots = true;
-    c.add(config(n), Disk::default());
-}
-
 #[test]
 fn a_voter_is_added_and_catches_up() {
-    let mut c = Cluster::new(&[1, 2]);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2], |_| {});
     c.write(1, &["a"]);
-    joining(&mut c, 3);
-    c.change(1, add(3)).unwrap();
-    c.settle();
+    c.join(3, |_| {});
+    c.write_change(1, add(3));
     c.pass(2 * HEARTBEAT);
     c.write(1, &["b"]);
     // The new voter starts from a snapshot, because the log does not record the initial members.
@@ -42,11 +35,9 @@ fn a_voter_is_added_and_catches_up() {
 
 #[test]
 fn joining_replica_accepts_no_entries_before_a_snapshot() {
-    let mut c = Cluster::new(&[1, 2]);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2], |_| {});
     c.add(config(3), Disk::default());
-    c.change(1, add(3)).unwrap();
-    c.settle();
+    c.write_change(1, add(3));
     c.pass(5 * HEARTBEAT);
     assert_eq!(c.node(1).snapshots_wanted, [id(3)]);
     assert_eq!((c.core(3).last(), c.core(3).membership()), (LogPos::ZERO, &Membership::default()));
@@ -56,11 +47,9 @@ fn joining_replica_accepts_no_entries_before_a_snapshot() {
 
 #[test]
 fn a_change_takes_effect_when_it_is_handed_out_and_not_before() {
-    let mut c = Cluster::new(&[1, 2]);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2], |_| {});
     c.isolate(2);
-    c.change(1, add(3)).unwrap();
-    c.settle();
+    c.write_change(1, add(3));
     assert_eq!(c.core(1).membership().voters, set(&[1, 2]), "the change took effect before it was committed");
     c.node(1).slow_disk = true;
     c.heal();
@@ -68,9 +57,7 @@ fn a_change_takes_effect_when_it_is_handed_out_and_not_before() {
     assert_eq!(c.core(1).membership().voters, set(&[1, 2, 3]));
     // A committed change does not take effect at a follower until it is durable there.
     let mut c = Cluster::new(&[1, 2, 3]);
-    let mut chunk = RunBuilder::new();
-    chunk.push(EntryKind::Config, 0, &add(4).encode());
-    let change = chunk.seal(Term(1), Index(1), Origin::default());
+    let change = change_run(1, 1, &add(4));
     c.node(2).slow_disk = true;
     c.give(append(1, 2, 1, LogPos::ZERO, 1, &[change]));
     assert_eq!((c.core(2).commit(), c.core(2).membership().voters.len()), (Index(1), 3));
@@ -81,8 +68,7 @@ fn a_change_takes_effect_when_it_is_handed_out_and_not_before() {
 
 #[test]
 fn one_change_at_a_time() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(1);
     c.change(1, add(4)).unwrap();
     assert_eq!(refusal(c.change(1, add(5))), RefusedWhy::ConfigChange(ChangeError::InFlight));
@@ -106,10 +92,8 @@ fn a_new_leader_counts_its_whole_tail_as_pending_changes() {
 
 #[test]
 fn an_append_with_a_change_carries_the_commit_of_the_one_before() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c.change(1, add(4)).unwrap();
-    c.settle();
+    let mut c = Cluster::elected();
+    c.write_change(1, add(4));
     c.change(1, add(5)).unwrap();
     c.end_round(1);
     let carries = |m: &Message| match &m.body {
@@ -122,9 +106,7 @@ fn an_append_with_a_change_carries_the_commit_of_the_one_before() {
 #[test]
 fn no_campaign_with_an_unapplied_committed_change() {
     let mut c = Cluster::new(&[1, 2, 3]);
-    let mut chunk = RunBuilder::new();
-    chunk.push(EntryKind::Config, 0, &add(4).encode());
-    let change = chunk.seal(Term(1), Index(1), Origin::default());
+    let change = change_run(1, 1, &add(4));
     c.node(2).slow_disk = true;
     c.give(append(1, 2, 1, LogPos::ZERO, 1, &[change]));
     c.campaign(2);
@@ -141,18 +123,15 @@ fn persisted_commit_index_prevents_an_election_by_an_old_majority() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(3);
     for n in [4, 5] {
-        joining(&mut c, n);
-        c.change(3, add(n)).unwrap();
-        c.settle();
+        c.join(n, |_| {});
+        c.write_change(3, add(n));
         c.pass(2 * HEARTBEAT);
     }
     for n in [1, 2] {
         c.restart(n);
         assert!(c.core(n).membership().voters.len() >= 4, "{n} forgot that the group grew");
     }
-    for n in [3, 4, 5] {
-        c.isolate(n);
-    }
+    c.isolate_each(&[3, 4, 5]);
     c.campaign(1);
     c.campaign(2);
     assert!(c.leaders().iter().all(|n| *n == 3), "an old majority elected {:?}", c.leaders());
@@ -161,10 +140,8 @@ fn persisted_commit_index_prevents_an_election_by_an_old_majority() {
 #[test]
 fn removed_leader_leads_until_its_followers_know_and_steps_down_if_configured() {
     for step_down in [false, true] {
-        let mut c = Cluster::with(&[1, 2, 3], |config| config.step_down_on_removal = step_down);
-        c.elect(1);
-        c.change(1, ConfigChange::remove(id(1))).unwrap();
-        c.settle();
+        let mut c = Cluster::elected_with(|config| config.step_down_on_removal = step_down);
+        c.write_change(1, ConfigChange::remove(id(1)));
         assert_eq!(c.core(1).role() == Role::Leader, !step_down);
         assert!(matches!(refusal(c.propose(1, &["x"])), RefusedWhy::NoLeader));
         for n in [2, 3] {
@@ -179,14 +156,12 @@ fn removed_leader_leads_until_its_followers_know_and_steps_down_if_configured() 
 /// The demoted leader stays as a learner, and its longer log makes it reject the other replica's vote requests.
 #[test]
 fn making_the_leader_of_two_non_voting_does_not_strand_the_other() {
-    let mut c = Cluster::with(&[1, 2], |config| config.step_down_on_removal = true);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2], |config| config.step_down_on_removal = true);
     c.change(1, ConfigChange::add_learner(id(1), Member::default())).unwrap();
     c.end_round(1);
     let append = c.net.pop_front().unwrap();
     // 2 receives the change, but neither later entries nor its commit index.
-    c.propose(1, &["later"]).unwrap();
-    c.end_round(1);
+    c.submit(1, &["later"]);
     c.net.clear();
     c.give(append);
     let accepted = c.net.pop_front().unwrap();
@@ -202,8 +177,7 @@ fn making_the_leader_of_two_non_voting_does_not_strand_the_other() {
 
 #[test]
 fn removing_the_leader_of_two_does_not_strand_the_other() {
-    let mut c = Cluster::with(&[1, 2], |config| config.step_down_on_removal = true);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2], |config| config.step_down_on_removal = true);
     c.change(1, ConfigChange::remove(id(1))).unwrap();
     c.end_round(1);
     // 2 receives the change, but never learns that it is committed.
@@ -221,8 +195,7 @@ fn removing_the_leader_of_two_does_not_strand_the_other() {
 /// vote.
 #[test]
 fn removed_replica_campaigns_when_its_log_is_still_needed() {
-    let mut c = Cluster::with(&[1, 2], |config| (config.step_down_on_removal, config.pre_vote) = (true, true));
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2], |config| (config.step_down_on_removal, config.pre_vote) = (true, true));
     c.change(1, ConfigChange::remove(id(1))).unwrap();
     c.end_round(1);
     let append = c.net.pop_front().unwrap();
@@ -244,10 +217,8 @@ fn removed_replica_campaigns_when_its_log_is_still_needed() {
 
 #[test]
 fn removed_replica_does_not_campaign_and_is_ignored() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c.change(1, ConfigChange::remove(id(3))).unwrap();
-    c.settle();
+    let mut c = Cluster::elected();
+    c.write_change(1, ConfigChange::remove(id(3)));
     assert!(!c.core(3).is_voter());
     assert_eq!(c.core(3).deadline(), Time(u64::MAX));
     let term = c.core(1).term();
@@ -257,22 +228,18 @@ fn removed_replica_does_not_campaign_and_is_ignored() {
 
 #[test]
 fn non_member_does_not_depose_a_leader() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.give(message(9, 1, 50, Body::RequestVote { pre: false, transfer: true, last: pos(40, 99) }));
     assert_eq!((c.core(1).role(), c.core(1).term()), (Role::Leader, Term(1)));
 }
 
 #[test]
 fn a_non_voting_member_is_replicated_to_and_not_counted() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    joining(&mut c, 4);
-    c.change(1, ConfigChange::add_learner(id(4), Member::default())).unwrap();
-    c.settle();
+    let mut c = Cluster::elected();
+    c.join(4, |_| {});
+    c.write_change(1, ConfigChange::add_learner(id(4), Member::default()));
     c.pass(2 * HEARTBEAT);
-    c.isolate(2);
-    c.isolate(3);
+    c.isolate_each(&[2, 3]);
     c.write(1, &["a"]);
     assert_eq!(c.core(4).last().index, c.core(1).last().index);
     assert!(c.node(1).payloads().is_empty(), "a non-voting member was counted");
@@ -282,17 +249,13 @@ fn a_non_voting_member_is_replicated_to_and_not_counted() {
 
 #[test]
 fn a_non_voting_member_is_promoted() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    joining(&mut c, 4);
-    c.change(1, ConfigChange::add_learner(id(4), Member::default())).unwrap();
-    c.settle();
+    let mut c = Cluster::elected();
+    c.join(4, |_| {});
+    c.write_change(1, ConfigChange::add_learner(id(4), Member::default()));
     c.pass(2 * HEARTBEAT);
-    c.change(1, add(4)).unwrap();
-    c.settle();
+    c.write_change(1, add(4));
     assert!(c.core(4).is_voter());
-    c.isolate(3);
-    c.isolate(2);
+    c.isolate_each(&[3, 2]);
     c.write(1, &["a"]);
     assert!(c.node(1).payloads().is_empty(), "two of four voters committed an entry");
 }
@@ -306,12 +269,9 @@ fn swap(out: u64, joins: u64, transition: Transition) -> ConfigChange {
 
 #[test]
 fn several_changes_at_once_go_through_a_joint_configuration_and_out_of_it() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    joining(&mut c, 4);
-    c.change(1, swap(3, 4, Transition::Auto)).unwrap();
-    c.settle();
-    c.pass(3 * HEARTBEAT);
+    let mut c = Cluster::elected();
+    c.join(4, |_| {});
+    c.change_through(1, swap(3, 4, Transition::Auto));
     for n in [1, 2, 4] {
         let m = c.core(n).membership().clone();
         assert_eq!((&m.voters, m.is_joint()), (&set(&[1, 2, 4]), false), "node {n}");
@@ -323,53 +283,43 @@ fn several_changes_at_once_go_through_a_joint_configuration_and_out_of_it() {
 
 #[test]
 fn in_a_joint_configuration_both_majorities_decide() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     for n in [4, 5] {
-        joining(&mut c, n);
+        c.join(n, |_| {});
     }
     let mut change = swap(2, 4, Transition::JointExplicit);
     change.changes.extend(swap(3, 5, Transition::Auto).changes);
-    c.change(1, change).unwrap();
-    c.settle();
-    c.pass(3 * HEARTBEAT);
+    c.change_through(1, change);
     assert!(c.core(1).membership().is_joint());
     // Only the outgoing majority is reachable.
-    c.isolate(4);
-    c.isolate(5);
+    c.isolate_each(&[4, 5]);
     c.write(1, &["a"]);
     assert!(c.node(1).payloads().is_empty(), "committed without the incoming majority");
     c.heal();
     c.pass(2 * HEARTBEAT);
     assert_eq!(c.node(1).payloads(), ["a"]);
     // Only the incoming majority is reachable.
-    c.isolate(2);
-    c.isolate(3);
+    c.isolate_each(&[2, 3]);
     c.write(1, &["b"]);
     assert_eq!(c.node(1).payloads(), ["a"], "committed without the outgoing majority");
 }
 
 #[test]
 fn an_explicit_joint_configuration_stays_until_it_is_left() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    joining(&mut c, 4);
-    c.change(1, swap(3, 4, Transition::JointExplicit)).unwrap();
-    c.settle();
-    c.pass(3 * HEARTBEAT);
+    let mut c = Cluster::elected();
+    c.join(4, |_| {});
+    c.change_through(1, swap(3, 4, Transition::JointExplicit));
     assert!(c.core(1).membership().is_joint());
     assert_eq!(refusal(c.change(1, add(5))), RefusedWhy::ConfigChange(ChangeError::AlreadyJoint));
-    c.change(1, ConfigChange::leave_joint()).unwrap();
-    c.settle();
+    c.write_change(1, ConfigChange::leave_joint());
     assert!(!c.core(1).membership().is_joint());
     assert_eq!(refusal(c.change(1, ConfigChange::leave_joint())), RefusedWhy::ConfigChange(ChangeError::NotJoint));
 }
 
 #[test]
 fn a_new_leader_leaves_the_joint_configuration_that_its_predecessor_entered() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    joining(&mut c, 4);
+    let mut c = Cluster::elected();
+    c.join(4, |_| {});
     c.change(1, swap(3, 4, Transition::JointImplicit)).unwrap();
     c.end_round(1);
     // The change reaches 2 and 3, but the leader is cut off before it can propose to leave.
@@ -388,10 +338,8 @@ fn a_new_leader_leaves_the_joint_configuration_that_its_predecessor_entered() {
 
 #[test]
 fn changes_that_cannot_be_made_are_refused_with_their_reason() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c.change(1, ConfigChange::remove(id(3))).unwrap();
-    c.settle();
+    let mut c = Cluster::elected();
+    c.write_change(1, ConfigChange::remove(id(3)));
     let mut refuses = |change, error| assert_eq!(refusal(c.change(1, change)), RefusedWhy::ConfigChange(error));
     refuses(add(3), ChangeError::Removed(id(3)));
     refuses(add(2), ChangeError::Exists(id(2)));
@@ -403,13 +351,11 @@ fn changes_that_cannot_be_made_are_refused_with_their_reason() {
 
 #[test]
 fn change_at_a_follower_is_forwarded_to_the_leader() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     assert_eq!(c.change(2, ConfigChange::remove(id(3))).unwrap(), Proposed::Forwarded { to: id(1) });
     c.settle();
     assert_eq!(c.core(1).membership().voters, set(&[1, 2]));
-    c.change(2, add(3)).unwrap();
-    c.settle();
+    c.write_change(2, add(3));
     let reason = RefusedReason::ConfigChange(ChangeError::Removed(id(3)));
     let refused = RefusedForward { first_sequence: 1, count: 1, reason };
     assert_eq!(c.node(2).refused, [refused]);
@@ -417,8 +363,7 @@ fn change_at_a_follower_is_forwarded_to_the_leader() {
 
 #[test]
 fn a_change_waits_for_the_one_before() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(1);
     c.change(1, ConfigChange::add_voter(id(4), Member::default())).unwrap();
     let refused = c.change(1, ConfigChange::add_voter(id(5), Member::default())).expect_err("refused").reason;
@@ -427,8 +372,7 @@ fn a_change_waits_for_the_one_before() {
 
 #[test]
 fn a_follower_learns_why_its_change_was_refused() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.change_through(1, ConfigChange::remove(id(3)));
     let add = |n| ConfigChange::add_voter(id(n), Member::default());
     let late = ConfigChange { after: Some(Index(0)), ..add(4) };
@@ -441,8 +385,7 @@ fn a_follower_learns_why_its_change_was_refused() {
         (ConfigChange::replace(id(9), id(5), Member::default()), ChangeError::NotAVoter(id(9))),
         (late, change_id),
     ] {
-        c.change(2, change.clone()).unwrap();
-        c.settle();
+        c.write_change(2, change.clone());
         let reported = c.node(2).refused.pop().expect("a response").reason;
         assert_eq!(reported, RefusedReason::ConfigChange(error));
         let here = c.change(1, change).expect_err("refused at the leader too").reason;

@@ -31,9 +31,7 @@ fn group(membership: &Membership) -> Cluster {
 }
 
 fn campaign(c: &mut Cluster) {
-    let now = c.now;
-    c.core(1).campaign(now);
-    c.end_round(1);
+    c.start_campaign(1);
 }
 
 /// A cluster in which every voter has voted for replica 1.
@@ -124,7 +122,7 @@ proptest! {
                     gathered.push(context);
                 }
                 _ => {
-                    let body = Body::HeartbeatResponse { read_round: round, overloaded: false, delegated: false };
+                    let body = heartbeat_response(round);
                     let (now, answer) = (c.now, message(from, 1, 1, body));
                     c.core(1).step(now, answer).unwrap();
                     if round <= newest && membership.is_voter(id(from)) {

@@ -4,9 +4,7 @@ use crate::cluster::*;
 use longboat_raft::*;
 
 fn elected() -> Cluster {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.paced = true);
-    c.elect(1);
-    c
+    Cluster::elected_with(|config| config.paced = true)
 }
 
 /// Empties the network. Returns the previous index and the entry count of each append to replica 3.
@@ -21,17 +19,15 @@ fn take_appends(c: &mut Cluster) -> Vec<(u64, usize)> {
 /// The leader sends a heartbeat, and replica 3 responds.
 fn heartbeat(c: &mut Cluster) {
     c.now = c.now.plus_nanos(HEARTBEAT);
-    let now = c.now;
-    c.core(1).advance(now);
-    c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
+    c.advance(1);
+    c.give(message(3, 1, 1, heartbeat_response(0)));
 }
 
 #[test]
 fn a_repeated_probe_carries_no_entries() {
     let mut c = elected();
     c.core(1).report_unreachable(id(3));
-    c.propose(1, &["a"]).unwrap();
-    c.end_round(1);
+    c.submit(1, &["a"]);
     heartbeat(&mut c);
     assert_eq!(take_appends(&mut c), [(1, 0), (1, 0)]);
     c.give(message(3, 1, 1, Body::AppendAccepted { matched: Index(1) }));
@@ -42,8 +38,7 @@ fn a_repeated_probe_carries_no_entries() {
 fn an_unsent_append_is_repeated_without_those_before_it() {
     let mut c = elected();
     for text in ["a", "b", "c"] {
-        c.propose(1, &[text]).unwrap();
-        c.end_round(1);
+        c.submit(1, &[text]);
     }
     c.core(1).report_unsent(id(3), Index(3));
     c.end_round(1);
@@ -93,8 +88,7 @@ fn a_member_that_makes_no_progress_is_retried_with_backoff_and_reported_once() {
 #[test]
 fn no_acknowledgement_is_expected_from_an_overloaded_member() {
     let mut c = elected();
-    c.propose(1, &["a"]).unwrap();
-    c.end_round(1);
+    c.submit(1, &["a"]);
     assert_eq!(take_appends(&mut c), [(1, 1)]);
     for overloaded in [true, false] {
         c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded, delegated: false }));

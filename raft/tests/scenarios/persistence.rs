@@ -5,8 +5,7 @@ use longboat_raft::*;
 
 #[test]
 fn a_leader_counts_its_own_log_when_it_is_durable() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.node(1).slow_disk = true;
     c.isolate(3);
     c.write(1, &["a"]);
@@ -18,8 +17,7 @@ fn a_leader_counts_its_own_log_when_it_is_durable() {
 
 #[test]
 fn followers_may_commit_before_the_leader_has_written() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.node(1).slow_disk = true;
     c.write(1, &["a"]);
     assert_eq!(c.node(2).payloads(), ["a"]);
@@ -30,12 +28,9 @@ fn followers_may_commit_before_the_leader_has_written() {
 
 #[test]
 fn stepping_continues_during_a_write() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.node(2).slow_disk = true;
-    for i in 0..50 {
-        c.write(1, &[&format!("{i}")]);
-    }
+    c.write_each(1, 50);
     assert_eq!((c.core(1).commit(), c.core(2).commit()), (Index(51), Index(51)));
     assert_eq!((c.core(2).durable(), c.node(2).payloads().len()), (Index(1), 0));
     c.complete_all(2);
@@ -46,10 +41,8 @@ fn stepping_continues_during_a_write() {
 
 #[test]
 fn commit_only_update_writes_nothing() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c.propose(1, &["a"]).unwrap();
-    c.end_round(1);
+    let mut c = Cluster::elected();
+    c.submit(1, &["a"]);
     let appends: Vec<Message> = c.net.drain(..).collect();
     for m in appends {
         c.give(m);
@@ -64,8 +57,7 @@ fn commit_only_update_writes_nothing() {
 
 #[test]
 fn a_batch_carries_the_newest_term_vote_and_commit() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     c.write(1, &["b"]);
     assert_eq!(c.node(2).disk.hard_state, HardState { term: Term(1), vote: id(1), commit: Index(2) });
@@ -73,8 +65,7 @@ fn a_batch_carries_the_newest_term_vote_and_commit() {
 
 #[test]
 fn after_a_restart_entries_through_the_saved_commit_are_applied_again() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     c.write(1, &["b"]);
     c.restart(2);
@@ -85,8 +76,7 @@ fn after_a_restart_entries_through_the_saved_commit_are_applied_again() {
 
 #[test]
 fn entries_that_were_not_durable_are_lost_and_resent() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.node(2).slow_disk = true;
     c.write(1, &["a"]);
     c.write(1, &["b"]);
@@ -143,25 +133,19 @@ fn a_rejection_waits_for_the_disk_too() {
 
 #[test]
 fn appends_and_heartbeat_responses_do_not_wait_for_the_disk() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.node(1).slow_disk = true;
-    c.propose(1, &["a"]).unwrap();
-    c.end_round(1);
+    c.submit(1, &["a"]);
     assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::Append { .. })), 2);
     c.node(2).slow_disk = true;
     c.net.clear();
     c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(0), read_round: 3, delegate: false }));
-    assert_eq!(
-        c.net,
-        [message(2, 1, 1, Body::HeartbeatResponse { read_round: 3, overloaded: false, delegated: false })]
-    );
+    assert_eq!(c.net, [message(2, 1, 1, heartbeat_response(3))]);
 }
 
 #[test]
 fn idle_group_produces_no_output() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     for n in [1, 2, 3] {
         let (now, mut out) = (c.now, Output::default());
@@ -188,9 +172,7 @@ fn accepted(m: &Message) -> bool {
 
 /// A follower of leader 1 in term 1, with a slow disk.
 fn follower() -> Cluster {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(append(1, 2, 1, LogPos::ZERO, 0, &[run(1, 1, &["a"])]));
-    c.net.clear();
+    let mut c = Cluster::following(1, 0, &["a"]);
     c.node(2).slow_disk = true;
     c
 }

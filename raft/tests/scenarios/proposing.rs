@@ -5,8 +5,7 @@ use longboat_raft::*;
 
 #[test]
 fn leader_reports_the_index_of_a_proposal() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let got = c.propose(1, &["a", "b"]).unwrap();
     assert_eq!(got, Proposed::Appended { term: Term(1), first: Index(2), count: 2 });
 }
@@ -28,8 +27,7 @@ fn a_candidate_takes_no_proposals() {
 
 #[test]
 fn a_proposal_at_a_follower_is_appended_by_the_leader_with_its_origin() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     assert_eq!(c.propose(3, &["a"]).unwrap(), Proposed::Forwarded { to: id(1) });
     c.settle();
     for n in [1, 2, 3] {
@@ -42,10 +40,8 @@ fn a_proposal_at_a_follower_is_appended_by_the_leader_with_its_origin() {
 
 #[test]
 fn non_leader_refuses_forwarded_proposals() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c.propose(3, &["a", "b"]).unwrap();
-    c.end_round(3);
+    let mut c = Cluster::elected();
+    c.submit(3, &["a", "b"]);
     // The leader changes while the proposal is in flight.
     let forward = c.net.pop_back().unwrap();
     c.elect(2);
@@ -58,8 +54,7 @@ fn non_leader_refuses_forwarded_proposals() {
 
 #[test]
 fn forward_from_a_non_member_is_dropped() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let last = c.core(1).last();
     let run = commands(&["a"]).seal(c.core(1).term(), Index(0), Origin::default());
     c.give(message(9, 1, 0, Body::Forward(run)));
@@ -68,8 +63,7 @@ fn forward_from_a_non_member_is_dropped() {
 
 #[test]
 fn forward_from_an_earlier_term_is_refused() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let run = commands(&["late"]).seal(c.core(1).term(), Index(0), Origin::default());
     c.elect(2);
     c.elect(1);
@@ -81,8 +75,7 @@ fn forward_from_an_earlier_term_is_refused() {
 
 #[test]
 fn a_change_hidden_among_commands_is_refused() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let mut chunk = commands(&["a"]);
     chunk.push(EntryKind::Config, 9, &ConfigChange::remove(id(3)).encode());
     let run = chunk.seal(c.core(1).term(), Index(0), Origin::default());
@@ -94,8 +87,7 @@ fn a_change_hidden_among_commands_is_refused() {
 
 #[test]
 fn leader_that_cannot_commit_eventually_reports_busy() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(1);
     let text = "x".repeat(4 << 20);
     let mut taken = 0;
@@ -117,8 +109,7 @@ fn leader_that_cannot_commit_eventually_reports_busy() {
 
 #[test]
 fn a_proposal_for_another_term_is_refused() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let (now, origin) = (c.now, Origin { replica: id(1), start: 7 });
     for n in [1, 2] {
         let options = ProposeOptions { expected_term: Some(Term(7)), ..ProposeOptions::default() };

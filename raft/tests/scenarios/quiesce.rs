@@ -36,12 +36,16 @@ pub fn quiesce_request(c: &Cluster, to: u64) -> Message {
 }
 
 /// Advances time until leader 1 sends quiesce requests, and leaves them in flight.
+/// Three voters whose leader's quiesce requests are in flight.
+pub fn about_to_quiesce() -> Cluster {
+    let mut c = idle_group(&[1, 2, 3]);
+    run_until_quiesce_requested(&mut c);
+    c
+}
+
 pub fn run_until_quiesce_requested(c: &mut Cluster) {
     for _ in 0..1000 {
-        c.now = c.now.plus_nanos(HEARTBEAT);
-        let now = c.now;
-        c.core(1).advance(now);
-        c.end_round(1);
+        c.run_timers_after(1, HEARTBEAT);
         if c.count_in_flight(|m| matches!(m.body, Body::Quiesce { .. })) > 0 {
             return;
         }
@@ -68,8 +72,7 @@ fn idle_group_quiesces_and_sets_no_deadline() {
 
 #[test]
 fn group_with_quiescence_disabled_stays_awake() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.pass(100 * ELECTION);
     assert_eq!(quiesced(&mut c), []);
 }
@@ -77,8 +80,7 @@ fn group_with_quiescence_disabled_stays_awake() {
 #[test]
 fn follower_with_quiescence_disabled_keeps_its_group_awake() {
     let mut c =
-        Cluster::with(&[1, 2, 3], |config| config.quiesce_after_nanos = if config.replica.0 < 3 { IDLE } else { 0 });
-    c.elect(1);
+        Cluster::elected_with(|config| config.quiesce_after_nanos = if config.replica.0 < 3 { IDLE } else { 0 });
     c.pass(10 * ELECTION);
     assert_eq!(quiesced(&mut c), []);
     assert_eq!(c.leaders(), [1]);
@@ -93,8 +95,7 @@ fn a_group_that_is_used_is_not_idle() {
         assert_eq!(quiesced(&mut c), []);
     }
     for context in 1..30 {
-        let now = c.now;
-        c.core(2).read_index(now, context);
+        c.read(2, context);
         c.settle();
         c.pass(IDLE - HEARTBEAT);
         assert_eq!(quiesced(&mut c), [], "reads must keep the group awake");
@@ -129,8 +130,7 @@ fn a_proposal_wakes_the_group_and_is_committed() {
 fn a_read_wakes_the_group_and_is_answered() {
     for at in 1..=3 {
         let mut c = quiesced_group(&[1, 2, 3]);
-        let now = c.now;
-        c.core(at).read_index(now, 9);
+        c.read(at, 9);
         c.settle();
         assert_eq!(c.node(at).reads, [ReadReady { context: 9, index: Some(Index(2)) }]);
         assert_eq!(quiesced(&mut c), []);
@@ -154,15 +154,11 @@ fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
     // A follower wakes, and its messages to the leader are lost.
     for lost in 0..3 {
         let mut c = quiesced_group(&[1, 2, 3]);
-        c.propose(2, &["b"]).unwrap();
-        c.end_round(2);
+        c.submit(2, &["b"]);
         c.net.clear();
         assert_eq!(quiesced(&mut c), [1, 3]);
         for _ in 0..lost {
-            c.now = c.now.plus_nanos(2 * ELECTION);
-            let now = c.now;
-            c.core(2).advance(now);
-            c.end_round(2);
+            c.run_timers_after(2, 2 * ELECTION);
             c.net.clear();
         }
         c.pass(2 * ELECTION);
@@ -179,8 +175,7 @@ fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
 
 #[test]
 fn lost_quiesce_request_is_retried() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     c.net.retain(|m| m.to != id(3));
     c.settle();
     assert_eq!(quiesced(&mut c), [2]);
@@ -192,16 +187,14 @@ fn lost_quiesce_request_is_retried() {
 
 #[test]
 fn lost_quiesce_response_strands_no_replica() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     let requests: Vec<Message> = c.net.drain(..).collect();
     requests.into_iter().for_each(|m| c.give(m));
     c.net.retain(|m| m.from != id(3));
     c.settle();
     assert_eq!(quiesced(&mut c), [2, 3], "the leader must wait for 3's response");
     c.now = c.now.plus_nanos(ELECTION / 2);
-    let now = c.now;
-    c.core(1).advance(now);
+    c.advance(1);
     c.settle();
     assert_eq!(quiesced(&mut c), [], "the leader must abandon the round and wake its followers");
     c.pass(4 * IDLE);
@@ -210,8 +203,7 @@ fn lost_quiesce_response_strands_no_replica() {
 
 #[test]
 fn late_quiesce_request_has_no_lasting_effect() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     let late = quiesce_request(&c, 3);
     c.settle();
     c.write(1, &["b"]);
@@ -223,8 +215,7 @@ fn late_quiesce_request_has_no_lasting_effect() {
 
 #[test]
 fn late_quiesce_request_with_the_same_log_is_undone_by_the_next_heartbeat() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     let late = quiesce_request(&c, 3);
     c.settle();
     let now = c.now;
@@ -238,8 +229,7 @@ fn late_quiesce_request_with_the_same_log_is_undone_by_the_next_heartbeat() {
 
 #[test]
 fn response_to_an_earlier_quiesce_round_does_not_count() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     let early =
         Message { from: id(3), to: id(1), term: Term(1), body: Body::QuiesceResponse { round: 1, agreed: true } };
     c.net.clear();
@@ -255,8 +245,7 @@ fn response_to_an_earlier_quiesce_round_does_not_count() {
 
 #[test]
 fn duplicate_quiesce_messages_wake_no_replica() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     let request = quiesce_request(&c, 3);
     c.settle();
     assert_eq!(quiesced(&mut c), [1, 2, 3]);
@@ -267,8 +256,7 @@ fn duplicate_quiesce_messages_wake_no_replica() {
 
 #[test]
 fn follower_that_campaigns_without_pre_vote_does_not_quiesce() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.quiesce_after_nanos = IDLE);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.quiesce_after_nanos = IDLE);
     run_until_quiesce_requested(&mut c);
     c.node(2).slow_disk = true;
     let request = quiesce_request(&c, 2);
@@ -280,10 +268,9 @@ fn follower_that_campaigns_without_pre_vote_does_not_quiesce() {
 
 #[test]
 fn leader_deposed_during_a_quiesce_round_waits_for_its_successor() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     c.net.clear();
-    c.give(message(2, 1, 7, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
+    c.give(message(2, 1, 7, heartbeat_response(0)));
     assert_eq!((c.core(1).role(), c.core(1).is_quiescing()), (Role::Follower, false));
     assert!(c.core(1).deadline() >= c.now.plus_nanos(ELECTION));
 }
@@ -302,8 +289,7 @@ fn quiesce_rounds_restart_in_a_new_term() {
 
 #[test]
 fn follower_with_a_different_commit_index_refuses_to_quiesce() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     let mut wrong = quiesce_request(&c, 3);
     c.net.clear();
     let Body::Quiesce { commit, .. } = &mut wrong.body else { panic!("expected a quiesce request") };
@@ -315,8 +301,7 @@ fn follower_with_a_different_commit_index_refuses_to_quiesce() {
 
 #[test]
 fn a_refusal_ends_the_round() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     c.net.clear();
     c.give(message(3, 1, 1, Body::QuiesceResponse { round: 1, agreed: false }));
     assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::Heartbeat { .. })), 2);
@@ -325,8 +310,7 @@ fn a_refusal_ends_the_round() {
 
 #[test]
 fn any_activity_aborts_a_quiesce_round() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     let to_two = quiesce_request(&c, 2);
     c.give(to_two);
     c.propose(1, &["b"]).unwrap();
@@ -442,8 +426,7 @@ fn learners_quiesce_with_their_group() {
     let tuned = CoreConfig { replica: id(4), seed: 4, ..c.configs[&1].clone() };
     c.add(tuned, Disk::default());
     c.auto_snapshots = true;
-    c.change(1, ConfigChange::add_learner(id(4), Member { host: HostId(4), ..Member::default() })).unwrap();
-    c.settle();
+    c.write_change(1, ConfigChange::add_learner(id(4), Member { host: HostId(4), ..Member::default() }));
     c.pass(20 * IDLE);
     assert_eq!(quiesced(&mut c), [1, 2, 3, 4]);
     c.write(4, &["b"]);
@@ -452,8 +435,7 @@ fn learners_quiesce_with_their_group() {
 
 #[test]
 fn quiesce_request_of_an_earlier_term_gets_the_current_term() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     let late = quiesce_request(&c, 3);
     c.net.clear();
     c.isolate(1);
@@ -470,12 +452,10 @@ fn leader_of_a_joint_configuration_starts_no_quiesce_round() {
     let mut c = idle_group(&[1, 2, 3]);
     let mut change = ConfigChange::remove(id(3));
     change.transition = Transition::JointExplicit;
-    c.change(1, change).unwrap();
-    c.settle();
+    c.write_change(1, change);
     c.pass(10 * IDLE);
     assert_eq!(quiesced(&mut c), []);
-    c.change(1, ConfigChange::leave_joint()).unwrap();
-    c.settle();
+    c.write_change(1, ConfigChange::leave_joint());
     c.pass(10 * IDLE);
     assert!(c.core(1).is_quiesced() && c.core(2).is_quiesced());
 }
@@ -506,8 +486,7 @@ fn learner_is_promoted_before_quiescing() {
     c.auto_snapshots = true;
     let mut add = ConfigChange::add_learner(id(4), Member { host: HostId(4), ..Member::default() });
     add.changes[0].promotion = Promotion::WhenCaughtUp;
-    c.change(1, add).unwrap();
-    c.settle();
+    c.write_change(1, add);
     c.pass(20 * ELECTION);
     assert_eq!(quiesced(&mut c), [1, 2, 3, 4]);
     assert!(c.core(1).membership().voters.contains(&id(4)));
@@ -524,8 +503,7 @@ fn followers_of_a_suspected_leader_elect_another_at_once() {
     // The first to time out wins, because the other has no leader whose lease would block its vote.
     let (first, other) = if c.core(2).deadline() < c.core(3).deadline() { (2, 3) } else { (3, 2) };
     c.now = c.core(first).deadline();
-    let now = c.now;
-    c.core(first).advance(now);
+    c.advance(first);
     c.settle();
     assert_eq!(c.core(first).role(), Role::Leader);
     assert_eq!(c.core(other).leader(), Some(id(first)));
@@ -538,8 +516,7 @@ fn no_replica_quiesces_before_its_commit_index_is_durable() {
     for _ in 0..20 {
         c.now = c.now.plus_nanos(HEARTBEAT);
         for n in 1..=3 {
-            let now = c.now;
-            c.core(n).advance(now);
+            c.advance(n);
         }
         c.settle();
         for n in 1..=3 {
@@ -554,8 +531,7 @@ fn no_replica_quiesces_before_its_commit_index_is_durable() {
 
 #[test]
 fn campaigning_follower_withdraws_its_agreement_to_quiesce() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     // 2 agrees to quiesce, but its disk stalls until its election timeout has elapsed.
     c.node(2).slow_disk = true;
     let request = quiesce_request(&c, 2);
@@ -563,8 +539,7 @@ fn campaigning_follower_withdraws_its_agreement_to_quiesce() {
     c.net.clear();
     c.isolate(2);
     c.now = c.core(2).deadline();
-    let now = c.now;
-    c.core(2).advance(now);
+    c.advance(2);
     assert_eq!(c.core(2).role(), Role::PreCandidate);
     c.complete_all(2);
     assert!(!c.core(2).is_quiesced(), "quiesced without a leader");
@@ -579,10 +554,7 @@ fn no_replica_quiesces_with_a_log_that_differs_from_the_leaders() {
     c.heal();
     // Drop every message to 3 except quiesce requests.
     for _ in 0..50 {
-        c.now = c.now.plus_nanos(HEARTBEAT);
-        let now = c.now;
-        c.core(1).advance(now);
-        c.end_round(1);
+        c.run_timers_after(1, HEARTBEAT);
         c.net.retain(|m| m.to != id(3) || matches!(m.body, Body::Quiesce { .. }));
         c.settle();
         assert!(!c.core(3).is_quiesced(), "3 quiesced without the committed entries");
@@ -593,8 +565,7 @@ fn no_replica_quiesces_with_a_log_that_differs_from_the_leaders() {
 /// The leader may not know that the replica needs a snapshot, and a quiesced replica would never request one.
 #[test]
 fn replica_waiting_for_its_state_does_not_quiesce() {
-    let mut c = idle_group(&[1, 2, 3]);
-    run_until_quiesce_requested(&mut c);
+    let mut c = about_to_quiesce();
     let quiesce_request = quiesce_request(&c, 2);
     let now = c.now;
     c.core(2).lose_machine(now);

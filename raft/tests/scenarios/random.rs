@@ -232,15 +232,14 @@ pub fn run_seed(seed: u64, steps: u64, changes: bool) {
     invariants.check(&mut c);
 }
 
-fn seeds(count: u64, steps: u64, changes: bool) {
+/// Runs 150 seeds, or those that the environment selects, and prints the command that replays a failure.
+pub fn each_seed(module: &str, run: impl Fn(u64) + std::panic::RefUnwindSafe) {
     let number = |name| -> Option<u64> { std::env::var(name).ok().map(|s| s.parse().unwrap()) };
-    let count = number("LONGBOAT_SEEDS").unwrap_or(count);
+    let count = number("LONGBOAT_SEEDS").unwrap_or(150);
     for seed in number("LONGBOAT_SEED").map_or(1..count + 1, |s| s..s + 1) {
-        let outcome = std::panic::catch_unwind(|| run_seed(seed, steps, changes));
-        if let Err(panic) = outcome {
-            eprintln!(
-                "seed {seed} failed: LONGBOAT_SEED={seed} cargo test --release -p longboat-raft --test scenarios random"
-            );
+        if let Err(panic) = std::panic::catch_unwind(|| run(seed)) {
+            let command = "cargo test --release -p longboat-raft --test scenarios";
+            eprintln!("seed {seed} failed: LONGBOAT_SEED={seed} {command} {module}");
             std::panic::resume_unwind(panic);
         }
     }
@@ -248,10 +247,10 @@ fn seeds(count: u64, steps: u64, changes: bool) {
 
 #[test]
 fn invariants_hold_under_random_faults() {
-    seeds(150, 3000, false);
+    each_seed("random", |seed| run_seed(seed, 3000, false));
 }
 
 #[test]
 fn invariants_hold_while_the_membership_changes() {
-    seeds(150, 3000, true);
+    each_seed("random", |seed| run_seed(seed, 3000, true));
 }

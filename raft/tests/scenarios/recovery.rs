@@ -5,8 +5,7 @@ use longboat_raft::*;
 
 /// Replicas 1 to 3, led by 1. Replica `n` has restarted with the data loss that `guard` describes.
 fn guarded(n: u64, guard: Guard) -> Cluster {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a", "b"]);
     let disk = Disk { guard, ..c.node(n).disk.clone() };
     c.add(config(n), disk);
@@ -17,8 +16,7 @@ fn guarded(n: u64, guard: Guard) -> Cluster {
 #[test]
 fn a_replica_without_a_snapshot_does_not_campaign() {
     let mut c = guarded(2, Guard::NeedsSnapshot { through: Index::ZERO });
-    c.isolate(1);
-    c.isolate(3);
+    c.isolate_each(&[1, 3]);
     c.pass(10 * ELECTION);
     assert_eq!((c.core(2).role(), c.core(2).term()), (Role::Follower, Term(1)));
     // It still votes and acknowledges appends.
@@ -45,8 +43,7 @@ fn replica_with_lost_state_requests_a_snapshot_despite_appends() {
 
 #[test]
 fn a_replica_behind_its_machine_does_not_campaign() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a", "b"]);
     let restored = Restored { machine: Index(3), ..c.node(2).disk.restored() };
     let (saved, last) = (restored.hard_state.commit, restored.last.index);
@@ -104,8 +101,7 @@ fn lost_entries_are_recovered_by_a_snapshot_that_covers_them() {
 /// Node 2 restarts with an empty log cache. Its first entry is readable, and its second is corrupt.
 #[test]
 fn entries_after_a_corrupt_one_wait_for_a_snapshot_that_covers_it() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     c.write(1, &["b"]);
     c.pass(2 * HEARTBEAT);
@@ -143,8 +139,7 @@ fn replica_without_a_snapshot_recovers_from_the_leaders() {
     c.write(1, &["a", "b"]);
     let disk = Disk { guard: Guard::NeedsSnapshot { through: Index::ZERO }, ..c.node(2).disk.clone() };
     c.add(config(2), disk);
-    let now = c.now;
-    c.core(2).read_index(now, 9);
+    c.read(2, 9);
     c.settle();
     assert_eq!(c.node(2).reads, [ReadReady { context: 9, index: None }]);
     c.pass(3 * HEARTBEAT);
@@ -160,8 +155,7 @@ fn replica_without_a_snapshot_recovers_from_the_leaders() {
 /// Otherwise a crash could leave its state machine ahead of its log.
 #[test]
 fn recovering_replica_drops_a_snapshot_ahead_of_its_durable_log() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a"]);
     let disk = Disk { guard: Guard::NeedsSnapshot { through: Index::ZERO }, ..c.node(2).disk.clone() };
     c.add(config(2), disk);
@@ -178,8 +172,7 @@ fn recovering_replica_drops_a_snapshot_ahead_of_its_durable_log() {
 
 #[test]
 fn no_snapshot_is_requested_until_it_would_cover_the_needed_index() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let before = c.core(1).dropped();
     c.give(message(9, 1, 1, Body::SnapshotNeeded { at_least: Index(1) }));
     assert_eq!(

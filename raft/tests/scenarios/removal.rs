@@ -3,7 +3,7 @@
 use crate::cluster::*;
 use longboat_raft::*;
 
-fn with_removal_notices(config: &mut CoreConfig) {
+pub fn with_removal_notices(config: &mut CoreConfig) {
     (config.see_off_removed, config.step_down_on_removal) = (true, true);
     (config.pre_vote, config.check_quorum) = (true, true);
 }
@@ -14,8 +14,7 @@ pub fn got_removal_notice(c: &mut Cluster, n: u64) -> bool {
 
 #[test]
 fn a_learner_that_lags_is_not_promoted() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.join(4, |_| {});
     c.isolate(4);
     let mut add = ConfigChange::add_learner(id(4), Member::default());
@@ -35,8 +34,7 @@ fn a_learner_that_lags_is_not_promoted() {
 /// configuration, but under the old one they need 4's vote, so 4 must not have been deleted.
 #[test]
 fn removed_replica_is_notified_only_once_a_majority_knows() {
-    let mut c = Cluster::with(&[1, 2, 3, 4], with_removal_notices);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2, 3, 4], with_removal_notices);
     c.change(1, ConfigChange::remove(id(4))).unwrap();
     c.end_round(1);
     let appends: Vec<Message> = c.net.drain(..).collect();
@@ -65,14 +63,12 @@ fn removed_replica_is_notified_only_once_a_majority_knows() {
 
 #[test]
 fn replica_is_replaced_in_one_change_under_any_leader() {
-    let mut c = Cluster::with(&[1, 2, 3], with_removal_notices);
-    c.elect(1);
+    let mut c = Cluster::elected_with(with_removal_notices);
     c.join(4, with_removal_notices);
     c.isolate(4);
     c.change_through(1, ConfigChange::replace(id(3), id(4), Member::default()));
     // Leadership moves before the new member has caught up. The next leader completes the replacement.
-    let now = c.now;
-    c.core(1).transfer_leader(now, id(2)).unwrap();
+    c.start_transfer(1, 2);
     c.settle();
     c.heal();
     c.pass(5 * ELECTION);
@@ -88,8 +84,7 @@ fn replica_is_replaced_in_one_change_under_any_leader() {
 
 #[test]
 fn a_leader_that_is_replaced_hands_over_without_an_election_timeout() {
-    let mut c = Cluster::with(&[1, 2, 3], with_removal_notices);
-    c.elect(1);
+    let mut c = Cluster::elected_with(with_removal_notices);
     c.join(4, with_removal_notices);
     c.change_through(1, ConfigChange::replace(id(1), id(4), Member::default()));
     let mut leaderless = 0;
@@ -104,8 +99,7 @@ fn a_leader_that_is_replaced_hands_over_without_an_election_timeout() {
 
 #[test]
 fn a_removed_learner_ends_its_promotion() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.join(4, |_| {});
     c.isolate(4);
     c.change_through(1, ConfigChange::replace(id(3), id(4), Member::default()));
@@ -117,8 +111,7 @@ fn a_removed_learner_ends_its_promotion() {
 
 #[test]
 fn lost_removal_notice_is_requested() {
-    let mut c = Cluster::with(&[1, 2, 3], with_removal_notices);
-    c.elect(1);
+    let mut c = Cluster::elected_with(with_removal_notices);
     c.lost = |m| matches!(m.body, Body::Removed { .. });
     c.change_through(1, ConfigChange::remove(id(3)));
     c.pass(30 * ELECTION);
@@ -132,8 +125,7 @@ fn lost_removal_notice_is_requested() {
 
 #[test]
 fn member_ignores_a_removal_notice_from_a_stale_sender() {
-    let mut c = Cluster::with(&[1, 2, 3], with_removal_notices);
-    c.elect(1);
+    let mut c = Cluster::elected_with(with_removal_notices);
     c.change_through(1, ConfigChange::add_learner(id(4), Member::default()));
     let dropped = c.core(2).dropped();
     c.give(message(3, 2, 0, Body::Removed { change: Index(1) }));

@@ -57,9 +57,7 @@ fn a_diverged_log_is_found_in_few_round_trips() {
     let mut c = Cluster::new(&[]);
     c.add_with_log(1, &[1, 2], 30, 0, &log(&[(1, 10), (2, 700), (25, 800)]));
     c.add_with_log(2, &[1, 2], 30, 0, &log(&theirs));
-    let now = c.now;
-    c.core(1).campaign(now);
-    c.end_round(1);
+    c.start_campaign(1);
     let mut rejections = 0;
     while let Some(m) = c.net.pop_front() {
         rejections += u32::from(matches!(m.body, Body::AppendRejected { .. }));
@@ -147,10 +145,8 @@ fn commit_index_of_one_leader_is_not_applied_to_anothers_log() {
 
 #[test]
 fn the_commit_index_reaches_followers_in_the_round_in_which_it_moves() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c.propose(1, &["a"]).unwrap();
-    c.end_round(1);
+    let mut c = Cluster::elected();
+    c.submit(1, &["a"]);
     c.net.clear();
     c.give(message(2, 1, 1, Body::AppendAccepted { matched: Index(2) }));
     let commit = Body::Commit { commit: Index(2) };
@@ -159,26 +155,20 @@ fn the_commit_index_reaches_followers_in_the_round_in_which_it_moves() {
 
 #[test]
 fn commit_index_is_piggybacked_on_appends() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
-    c.propose(1, &["a"]).unwrap();
-    c.end_round(1);
+    let mut c = Cluster::elected();
+    c.submit(1, &["a"]);
     c.net.clear();
-    let now = c.now;
-    c.core(1).step(now, message(2, 1, 1, Body::AppendAccepted { matched: Index(2) })).unwrap();
-    c.propose(1, &["b"]).unwrap();
-    c.end_round(1);
+    c.step(1, message(2, 1, 1, Body::AppendAccepted { matched: Index(2) }));
+    c.submit(1, &["b"]);
     assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::Commit { .. })), 0);
     assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::Append { commit: Index(2), .. })), 2);
 }
 
 #[test]
 fn an_acknowledgement_of_another_term_counts_for_nothing() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.elect(1 + 1);
-    c.propose(2, &["a"]).unwrap();
-    c.end_round(2);
+    c.submit(2, &["a"]);
     c.net.clear();
     c.give(message(3, 2, 1, Body::AppendAccepted { matched: Index(3) }));
     assert_eq!(c.core(2).commit(), Index(2));
@@ -186,8 +176,7 @@ fn an_acknowledgement_of_another_term_counts_for_nothing() {
 
 #[test]
 fn an_acknowledgement_past_the_leaders_log_is_dropped() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     let before = c.core(1).dropped();
     c.give(message(2, 1, 1, Body::AppendAccepted { matched: Index(99) }));
     assert_eq!((c.core(1).dropped(), c.core(1).commit()), (before + 1, Index(1)));
@@ -195,8 +184,7 @@ fn an_acknowledgement_past_the_leaders_log_is_dropped() {
 
 #[test]
 fn a_leader_of_an_earlier_term_commits_nothing_more() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(1);
     c.write(1, &["lost"]);
     c.elect(2);
@@ -210,11 +198,8 @@ fn a_leader_of_an_earlier_term_commits_nothing_more() {
 
 #[test]
 fn two_of_five_commit_nothing() {
-    let mut c = Cluster::new(&[1, 2, 3, 4, 5]);
-    c.elect(1);
-    for n in [3, 4, 5] {
-        c.isolate(n);
-    }
+    let mut c = Cluster::elected_among(&[1, 2, 3, 4, 5], |_| {});
+    c.isolate_each(&[3, 4, 5]);
     c.write(1, &["a"]);
     assert_eq!(c.core(1).commit(), Index(1));
     c.heal();

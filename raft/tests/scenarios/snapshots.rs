@@ -20,12 +20,9 @@ fn accepted(c: &mut Cluster) -> Option<u64> {
 
 /// A leader whose log is compacted through index 10, and a member that has only the first entry.
 fn behind() -> Cluster {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(3);
-    for i in 0..11 {
-        c.write(1, &[&format!("{i}")]);
-    }
+    c.write_each(1, 11);
     c.core(1).compact(Index(10));
     c.heal();
     c
@@ -103,9 +100,7 @@ fn snapshot_older_than_the_pending_one_also_resumes_replication() {
 
 #[test]
 fn an_install_resets_the_log_and_takes_the_membership_from_the_snapshot() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(append(1, 2, 1, LogPos::ZERO, 0, &[run(1, 1, &["a", "b"])]));
-    c.net.clear();
+    let mut c = Cluster::following(1, 0, &["a", "b"]);
     c.node(2).slow_disk = true;
     let meta = meta(3, 20, &[1, 2, 3, 4]);
     c.give(snapshot(4, 2, 5, meta.clone()));
@@ -146,9 +141,7 @@ fn write_started_before_an_install_does_not_advance_the_durable_index() {
 
 #[test]
 fn an_old_snapshot_is_answered_with_the_commit_index() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(append(1, 2, 1, LogPos::ZERO, 3, &[run(1, 1, &["a", "b", "c"])]));
-    c.net.clear();
+    let mut c = Cluster::following(1, 3, &["a", "b", "c"]);
     c.give(snapshot(1, 2, 1, meta(1, 2, &[1, 2, 3])));
     assert_eq!((accepted(&mut c), c.core(2).last()), (Some(3), pos(1, 3)));
     assert!(c.node(2).installs.is_empty());
@@ -156,9 +149,7 @@ fn an_old_snapshot_is_answered_with_the_commit_index() {
 
 #[test]
 fn snapshot_that_matches_the_log_only_advances_the_commit_index() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(append(1, 2, 1, LogPos::ZERO, 1, &[run(1, 1, &["a", "b", "c"])]));
-    c.net.clear();
+    let mut c = Cluster::following(1, 1, &["a", "b", "c"]);
     c.give(snapshot(1, 2, 1, meta(1, 2, &[1, 2, 3])));
     assert_eq!((accepted(&mut c), c.core(2).last(), c.core(2).commit()), (Some(2), pos(1, 3), Index(2)));
     assert_eq!(c.node(2).payloads(), ["a", "b"]);
@@ -167,9 +158,7 @@ fn snapshot_that_matches_the_log_only_advances_the_commit_index() {
 
 #[test]
 fn a_conflicting_entry_exactly_at_the_snapshot_is_replaced() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(append(1, 2, 1, LogPos::ZERO, 1, &[run(1, 1, &["a", "b", "c"])]));
-    c.net.clear();
+    let mut c = Cluster::following(1, 1, &["a", "b", "c"]);
     c.give(snapshot(3, 2, 4, meta(2, 3, &[1, 2, 3])));
     assert_eq!((accepted(&mut c), c.core(2).last()), (Some(3), pos(2, 3)));
     c.give(snapshot(3, 2, 4, meta(2, 3, &[1, 2, 3])));
@@ -234,8 +223,7 @@ fn a_snapshot_brings_the_joint_part_and_a_leader_leaves_it() {
 
 #[test]
 fn compaction_keeps_the_term_and_index_of_the_last_removed_entry() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.write(1, &["a", "b"]);
     c.core(1).compact(Index(2));
     let core = c.core(1);

@@ -4,7 +4,7 @@
 //! A failure prints its seed. Set `LONGBOAT_SEED=n` to replay it, or `LONGBOAT_SEEDS=n` to run the first n seeds.
 
 use crate::cluster::*;
-use crate::random::Invariants;
+use crate::random::{Invariants, each_seed};
 use longboat_raft::*;
 
 /// What a run injects in addition to the common faults: membership changes or data loss.
@@ -243,25 +243,12 @@ fn run_seed(seed: u64, faults: Faults) {
     storm.after();
 }
 
-fn seeds(count: u64, faults: Faults) {
-    let number = |name| -> Option<u64> { std::env::var(name).ok().map(|s| s.parse().unwrap()) };
-    let count = number("LONGBOAT_SEEDS").unwrap_or(count);
-    for seed in number("LONGBOAT_SEED").map_or(1..count + 1, |s| s..s + 1) {
-        if let Err(panic) = std::panic::catch_unwind(|| run_seed(seed, faults)) {
-            eprintln!(
-                "seed {seed} failed: LONGBOAT_SEED={seed} cargo test --release -p longboat-raft --test scenarios storm"
-            );
-            std::panic::resume_unwind(panic);
-        }
-    }
-}
-
 #[test]
 fn invariants_hold_while_members_of_all_kinds_are_added_and_removed() {
-    seeds(150, Faults::Changes);
+    each_seed("storm", |seed| run_seed(seed, Faults::Changes));
 }
 
 #[test]
 fn invariants_hold_while_replicas_lose_part_of_their_data() {
-    seeds(150, Faults::Losses);
+    each_seed("storm", |seed| run_seed(seed, Faults::Losses));
 }

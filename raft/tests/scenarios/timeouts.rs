@@ -10,15 +10,7 @@ fn with_safeguards(config: &mut CoreConfig) {
 
 /// A full voter and a witness.
 fn with_a_witness() -> Cluster {
-    let mut c = Cluster::new(&[]);
-    let mut membership = voters(&[1, 2]);
-    membership.witnesses.insert(id(2));
-    for n in [1, 2] {
-        let mut config = config(n);
-        with_safeguards(&mut config);
-        c.add(config, Disk { membership: membership.clone(), ..Disk::default() });
-    }
-    c
+    Cluster::of(&[1, 2], &Membership { witnesses: [id(2)].into(), ..voters(&[1, 2]) }, with_safeguards)
 }
 
 /// The leader is cut off long enough to step down. Meanwhile the witness, which cannot campaign, keeps asking whether
@@ -41,8 +33,7 @@ fn replica_that_cannot_campaign_does_not_wait_for_an_unreachable_leader() {
 }
 
 fn three() -> Cluster {
-    let mut c = Cluster::with(&[1, 2, 3], with_safeguards);
-    c.elect(1);
+    let mut c = Cluster::elected_with(with_safeguards);
     c.write(1, &["a"]);
     c
 }
@@ -89,8 +80,7 @@ fn leader_with_a_stalled_state_machine_transfers_leadership() {
 
 #[test]
 fn leadership_skips_replicas_with_stalled_state_machines() {
-    let mut c = Cluster::with(&[1, 2, 3, 4, 5], with_safeguards);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2, 3, 4, 5], with_safeguards);
     c.write(1, &["a"]);
     let now = c.now;
     for stalled in 1..=3 {
@@ -191,8 +181,7 @@ fn abandoned_read_index_request_frees_its_slot() {
 
 #[test]
 fn unconfirmed_read_rounds_are_bounded_and_lose_no_read() {
-    let mut c = Cluster::with(&[1, 2, 3], |_| {});
-    c.elect(1);
+    let mut c = Cluster::elected();
     let now = c.now;
     for context in 1..=1000 {
         c.core(1).read_index(now, context);
@@ -264,10 +253,7 @@ fn early_campaigns_back_off() {
     c.lost = |_| true;
     let mut asked = 0;
     for _ in 0..50 {
-        c.now = c.now.plus_nanos(HEARTBEAT);
-        let now = c.now;
-        c.core(1).advance(now);
-        c.end_round(1);
+        c.run_timers_after(1, HEARTBEAT);
         asked += c.count_in_flight(|m| matches!(m.body, Body::RequestVote { .. }) && m.to == id(2));
         c.net.clear();
     }

@@ -14,12 +14,10 @@ pub fn transfers(c: &mut Cluster, n: u64) -> Vec<TransferOutcome> {
 
 #[test]
 fn the_target_of_a_transfer_campaigns_with_the_whole_log() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(3);
     c.write(1, &["a"]);
-    let now = c.now;
-    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.start_transfer(1, 3);
     c.end_round(1);
     assert_eq!(
         c.count_in_flight(|m| m.body == Body::TimeoutNow),
@@ -34,8 +32,7 @@ fn the_target_of_a_transfer_campaigns_with_the_whole_log() {
 
 #[test]
 fn a_preferred_replica_that_lags_is_not_handed_leadership() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.preferred = Some(id(3)));
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.preferred = Some(id(3)));
     c.isolate(3);
     c.write(1, &["a"]);
     for _ in 0..30 {
@@ -63,8 +60,7 @@ fn handing_over_to_the_preferred_backs_off() {
 
 #[test]
 fn transfer_to_a_lagging_replica_reports_the_cause() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(3);
     c.write(1, &["a", "b"]);
     let now = c.now;
@@ -78,23 +74,19 @@ fn transfer_to_a_lagging_replica_reports_the_cause() {
 
 #[test]
 fn a_transfer_whose_target_is_removed_ends() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.isolate(3);
     c.change(1, ConfigChange::remove(id(3))).unwrap();
-    let now = c.now;
-    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.start_transfer(1, 3);
     c.settle();
     assert_eq!(transfers(&mut c, 1), [TransferOutcome::TargetGone]);
 }
 
 #[test]
 fn transfer_won_by_another_replica_fails() {
-    let mut c = Cluster::new(&[1, 2, 3]);
-    c.elect(1);
+    let mut c = Cluster::elected();
     c.lost = |m| m.body == Body::TimeoutNow;
-    let now = c.now;
-    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.start_transfer(1, 3);
     c.settle();
     c.elect(2);
     assert_eq!(transfers(&mut c, 1), [TransferOutcome::LostLeadership]);
@@ -103,13 +95,11 @@ fn transfer_won_by_another_replica_fails() {
 /// No other replica can lead in this term, so the caller learns the outcome without waiting for an election.
 #[test]
 fn transfer_ends_when_the_leader_loses_its_quorum() {
-    let mut c = Cluster::with(&[1, 2, 3], |config| config.check_quorum = true);
-    c.elect(1);
+    let mut c = Cluster::elected_with(|config| config.check_quorum = true);
     c.isolate(1);
     // Responses from before the partition still satisfy the first quorum check.
     c.pass(ELECTION);
-    let now = c.now;
-    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.start_transfer(1, 3);
     c.pass(ELECTION);
     assert_eq!((c.core(1).role(), c.core(1).term()), (Role::Follower, Term(1)));
     assert_eq!(transfers(&mut c, 1), [TransferOutcome::LostLeadership]);

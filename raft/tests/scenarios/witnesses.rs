@@ -5,18 +5,10 @@ use longboat_raft::*;
 
 /// Replicas 1 and 2, and the witness 3.
 pub fn with_witness(tune: impl Fn(&mut CoreConfig)) -> Cluster {
-    let mut c = Cluster::with(&[], &tune);
-    let mut membership = voters(&[1, 2, 3]);
-    membership.witnesses.insert(id(3));
-    for n in 1..=3 {
-        let mut config = config(n);
-        tune(&mut config);
-        c.add(config, Disk { membership: membership.clone(), ..Disk::default() });
-    }
-    c
+    Cluster::of(&[1, 2, 3], &Membership { witnesses: [id(3)].into(), ..voters(&[1, 2, 3]) }, tune)
 }
 
-fn kind(c: &mut Cluster, n: u64, of: u64) -> Option<ReplicaKind> {
+pub fn kind(c: &mut Cluster, n: u64, of: u64) -> Option<ReplicaKind> {
     c.core(n).membership().kind(id(of))
 }
 
@@ -109,8 +101,7 @@ fn a_witness_never_campaigns() {
 
 #[test]
 fn a_witness_joins_without_a_snapshot_stream_and_counts_as_a_voter() {
-    let mut c = Cluster::new(&[1, 2]);
-    c.elect(1);
+    let mut c = Cluster::elected_among(&[1, 2], |_| {});
     c.write(1, &["a"]);
     c.join(3, |config| config.witness = true);
     c.change_through(1, ConfigChange::add_witness(id(3), Member::default()));
