@@ -2,13 +2,14 @@
 
 #![forbid(unsafe_code)]
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 use longboat_bench::BoxError;
 use longboat_bench::harness::probe::Probe;
 use longboat_bench::harness::process;
+use longboat_bench::report::Report;
 use longboat_bench::scenarios::busy_neighbour::{self, BusyNeighbourReport};
 use longboat_bench::scenarios::clients::{self, ClientsReport};
-use longboat_bench::scenarios::contrast::{ContrastReport, Scenario};
+use longboat_bench::scenarios::contrast::Scenario;
 use longboat_bench::scenarios::create::CreateReport;
 use longboat_bench::scenarios::failover::{self, FailoverReport};
 use longboat_bench::scenarios::idle::IdleReport;
@@ -52,63 +53,63 @@ enum Command {
     /// Each client is a tokio task that calls `propose` or `read` at the group's leader. --rate offers a fixed load
     /// instead, and --surge measures the recovery from an overload.
     #[command(after_long_help = CLIENTS_FIELDS)]
-    Clients(clients::Options),
+    Clients(Run<clients::Options>),
     /// Time the creation of many groups, the loss of a host and a restart of all hosts (three host processes).
     ///
     /// The host that leads the most groups is killed with SIGKILL. Once the others lead all groups they are killed too,
     /// and all three are started again.
     #[command(after_long_help = FAILOVER_FIELDS)]
-    Failover(failover::Options),
+    Failover(Run<failover::Options>),
     /// Measure batch calls: throughput and latency with a fixed number of operations in flight per group.
     ///
     /// Operations go to the group's leader through the public API. Each completed operation is replaced immediately.
     #[command(after_long_help = THROUGHPUT_FIELDS)]
-    Throughput(throughput::Options),
+    Throughput(Run<throughput::Options>),
     /// Like `throughput`, with 100% linearizable reads unless --reads is given.
     #[command(after_long_help = THROUGHPUT_FIELDS)]
-    Reads(throughput::Options),
+    Reads(Run<throughput::Options>),
     /// Like `throughput`, with 50% linearizable reads unless --reads is given.
     #[command(after_long_help = THROUGHPUT_FIELDS)]
-    Mixed(throughput::Options),
+    Mixed(Run<throughput::Options>),
     /// Measure the log store alone: write multi-group batches with one sync each, then reopen it.
     ///
     /// One thread encodes runs, submits a batch and waits until it is durable. Checkpoints to RocksDB run in the background.
     #[command(after_long_help = JOURNAL_FIELDS)]
-    Journal(journal::Options),
+    Journal(Run<journal::Options>),
     /// Time the creation of many groups on three hosts, until each has completed a write.
-    Create(create::Options),
+    Create(Run<create::Options>),
     /// Time a clean restart of three hosts with many groups, until each group has completed a write.
-    Restart(restart::Options),
+    Restart(Run<restart::Options>),
     /// Drain and restart three hosts in turn under load, and measure the clients' pauses (three host processes and a client).
     ///
     /// Requests go to any serving host and are not retried; one in four is a linearizable read. Leader balancing is on.
-    RollingRestart(rolling_restart::Options),
+    RollingRestart(Run<rolling_restart::Options>),
     /// Measure the CPU time, memory and messages of idle groups, awake or quiesced.
-    Idle(idle::Options),
+    Idle(Run<idle::Options>),
     /// Run all scenarios, each in its own process (about ten minutes).
-    All(all::Options),
+    All(Run<all::Options>),
     /// Give one group batches of slow commands and measure the pauses of the others.
-    BusyNeighbour(busy_neighbour::Options),
+    BusyNeighbour(Run<busy_neighbour::Options>),
     /// Split groups under load and measure the pause of their writes.
-    Split(split::Options),
+    Split(Run<split::Options>),
     /// Put half of the load on one group and measure the latency of the others.
-    Skewed(contrast::Options),
+    Skewed(Run<contrast::Options>),
     /// Put one host behind a slow link and measure the effect on throughput.
-    SlowFollower(contrast::Options),
+    SlowFollower(Run<contrast::Options>),
     /// Measure large commands, catch-up and a snapshot over a link with a finite rate and a delay.
     #[command(after_long_help = LINKS_FIELDS)]
-    Links(links::Options),
+    Links(Run<links::Options>),
     /// Close one host and measure the effect on throughput and memory.
-    DeadFollower(contrast::Options),
+    DeadFollower(Run<contrast::Options>),
     /// Transfer the leadership of all groups to another host under load (three host processes and a client).
-    Transfer(transfer::Options),
+    Transfer(Run<transfer::Options>),
     /// Replace one replica of every group under load, killing the caller half-way and resuming from another host
     /// (four host processes and a client).
-    Replace(replace::Options),
+    Replace(Run<replace::Options>),
     /// Kill a loaded process at random times and check that no acknowledged write is lost.
-    Kill(kill::Options),
+    Kill(Run<kill::Options>),
     /// Measure saving, sending and recovering snapshots, relative to this machine's raw speed.
-    Snapshot(snapshot::Options),
+    Snapshot(Run<snapshot::Options>),
     /// Measure this machine: fdatasync latency, loopback round trips and sequential writes.
     Probe {
         /// Directory for a temporary 64 MiB file [default: a new directory in the current one]
@@ -118,6 +119,53 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
+}
+
+/// A scenario's options, and the flags that all scenarios have.
+#[derive(Args)]
+struct Run<O: Args> {
+    #[command(flatten)]
+    options: O,
+    /// Parent of the temporary data directories [default: a new directory in the current one]
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// Print one line of JSON per result instead of a table.
+    #[arg(long)]
+    json: bool,
+}
+
+/// A report, after the fields with which every scenario's JSON begins.
+#[derive(Serialize)]
+struct Labeled<'a, R> {
+    system: &'a str,
+    scenario: &'a str,
+    #[serde(flatten)]
+    report: &'a R,
+}
+
+impl<O: Args> Run<O> {
+    fn in_dir(&self, f: impl FnOnce(&O, &Path) -> Result<(), BoxError>) -> Result<(), BoxError> {
+        in_dir(self.dir.clone(), |dir| f(&self.options, dir))
+    }
+
+    fn print<R: Serialize>(
+        &self,
+        scenario: &str,
+        report: &R,
+        table: impl FnOnce(&R) -> String,
+    ) -> Result<(), BoxError> {
+        print(self.json, &Labeled { system: "longboat", scenario, report }, |_| table(report))
+    }
+
+    /// Runs a scenario and prints its report.
+    fn report<R: Serialize>(
+        &self,
+        scenario: &str,
+        run: impl FnOnce(&O, &Path) -> Result<R, BoxError>,
+        table: impl FnOnce(&R) -> String,
+    ) -> Result<(), BoxError> {
+        self.in_dir(|options, dir| self.print(scenario, &run(options, dir)?, table))
+    }
 }
 
 /// The default log filter. Hosts learn each other's ports one by one and refuse early connections, which is harmless.
@@ -226,10 +274,10 @@ fn main() -> ExitCode {
     }
 }
 
-fn load(options: &throughput::Options) -> Result<(), BoxError> {
-    in_dir(options.dir.clone(), |dir| {
-        let (report, counts) = throughput::run(options, dir.to_path_buf())?;
-        println!("{}", if options.json { report.json() } else { report.table() });
+fn load(run: &Run<throughput::Options>) -> Result<(), BoxError> {
+    run.in_dir(|options, dir| {
+        let (report, counts) = throughput::run(options, dir.to_path_buf(), run.json)?;
+        run.print("throughput", &report, Report::table)?;
         if let Some(error) = counts.last_error {
             eprintln!("the last error was: {error}");
         }
@@ -239,110 +287,80 @@ fn load(options: &throughput::Options) -> Result<(), BoxError> {
 
 fn run(command: Command) -> Result<(), BoxError> {
     match command {
-        Command::Clients(options) => in_dir(options.dir.clone(), |dir| {
-            let report = clients::run(&options, dir)?;
-            print(options.json, &report, ClientsReport::table)
+        Command::Clients(run) => run.report("clients", clients::run, ClientsReport::table),
+        Command::Failover(run) => run.in_dir(|options, dir| {
+            let Some(report) = failover::run(options, dir)? else { return Ok(()) };
+            run.print("failover", &report, FailoverReport::table)
         }),
-        Command::Failover(options) => in_dir(options.dir.clone(), |dir| {
-            let Some(report) = failover::run(&options, dir)? else { return Ok(()) };
-            print(options.json, &report, FailoverReport::table)
-        }),
-        Command::Throughput(options) => load(&options),
-        Command::Reads(options) => load(&options.with_reads(100)),
-        Command::Mixed(options) => load(&options.with_reads(50)),
-        Command::Journal(options) => in_dir(options.dir.clone(), |dir| {
+        Command::Throughput(run) => load(&run),
+        Command::Reads(run) => load(&Run { options: run.options.with_reads(100), ..run }),
+        Command::Mixed(run) => load(&Run { options: run.options.with_reads(50), ..run }),
+        Command::Journal(run) => run.in_dir(|options, dir| {
             let store = dir.join("store");
             let open = || -> Result<SharedLog, BoxError> {
                 Ok(SharedLog::open(Arc::new(RealDisk), SharedLogConfig::new(&store, HostId(1)))?.log)
             };
-            let report = journal::run(&options, open)?;
+            let report = journal::run(options, open)?;
             std::fs::remove_dir_all(&store)?;
-            println!("{}", if options.json { serde_json::to_string(&report)? } else { report.table() });
-            Ok(())
+            run.print("journal", &report, journal::JournalReport::table)
         }),
-        Command::Create(options) => in_dir(options.dir.clone(), |dir| {
-            let report = create::run(&options, dir.to_path_buf())?;
-            print(options.json, &report, CreateReport::table)
-        }),
-        Command::Restart(options) => in_dir(options.dir.clone(), |dir| {
-            let report = restart::run(&options, dir.to_path_buf())?;
-            print(options.json, &report, RestartReport::table)
-        }),
-        Command::RollingRestart(options) => in_dir(options.dir.clone(), |dir| {
-            let Some(report) = rolling_restart::run(&options, dir)? else { return Ok(()) };
-            print(options.json, &report, RollingRestartReport::table)?;
+        Command::Create(run) => run.report("create", create::run, CreateReport::table),
+        Command::Restart(run) => run.report("restart", restart::run, RestartReport::table),
+        Command::RollingRestart(run) => run.in_dir(|options, dir| {
+            let Some(report) = rolling_restart::run(options, dir)? else { return Ok(()) };
+            run.print("rolling-restart", &report, RollingRestartReport::table)?;
             if report.requests_failed == 0 { Ok(()) } else { Err("requests failed".into()) }
         }),
-        Command::Idle(options) => in_dir(options.dir.clone(), |dir| {
-            let report = idle::run(&options, dir.to_path_buf())?;
-            print(options.json, &report, IdleReport::table)
-        }),
-        Command::All(options) => in_dir(options.dir.clone(), |dir| {
-            println!("{}", all::run(&options, dir)?.trim_end());
+        Command::Idle(run) => run.report("idle", idle::run, IdleReport::table),
+        Command::All(run) => run.in_dir(|options, dir| {
+            println!("{}", all::run(options, dir, run.json)?.trim_end());
             Ok(())
         }),
-        Command::BusyNeighbour(options) => in_dir(options.dir.clone(), |dir| {
-            let report = busy_neighbour::run(&options, dir.to_path_buf())?;
-            print(options.json, &report, BusyNeighbourReport::table)
-        }),
-        Command::Split(options) => in_dir(options.dir.clone(), |dir| {
-            let report = split::run(&options, dir.to_path_buf())?;
-            print(options.json, &report, SplitReport::table)
-        }),
-        Command::Skewed(options) => contrast_in_dir(Scenario::Skewed, &options),
-        Command::SlowFollower(options) => contrast_in_dir(Scenario::SlowFollower, &options),
-        Command::DeadFollower(options) => contrast_in_dir(Scenario::DeadFollower, &options),
-        Command::Links(options) => in_dir(options.dir.clone(), |dir| {
+        Command::BusyNeighbour(run) => run.report("busy-neighbour", busy_neighbour::run, BusyNeighbourReport::table),
+        Command::Split(run) => run.report("split", split::run, SplitReport::table),
+        Command::Skewed(run) => contrast(Scenario::Skewed, &run),
+        Command::SlowFollower(run) => contrast(Scenario::SlowFollower, &run),
+        Command::DeadFollower(run) => contrast(Scenario::DeadFollower, &run),
+        Command::Links(run) => run.in_dir(|options, dir| {
             options
                 .case
                 .iter()
-                .try_for_each(|&case| print(options.json, &links::run(case, &options, dir)?, LinkReport::table))
+                .try_for_each(|&case| run.print("links", &links::run(case, options, dir)?, LinkReport::table))
         }),
-        Command::Kill(options) => in_dir(options.dir.clone(), |dir| {
+        Command::Kill(run) => run.in_dir(|options, dir| {
             if options.child {
                 return kill::child(dir);
             }
-            let report = kill::run(&options, dir)?;
-            print(options.json, &report, KillReport::table)?;
+            let report = kill::run(options, dir, run.json)?;
+            run.print("kill", &report, KillReport::table)?;
             if report.lost == 0 { Ok(()) } else { Err("acknowledged proposals were lost".into()) }
         }),
-        Command::Transfer(options) => in_dir(options.dir.clone(), |dir| {
-            let Some(report) = transfer::run(&options, dir)? else { return Ok(()) };
-            print(options.json, &report, TransferReport::table)?;
+        Command::Transfer(run) => run.in_dir(|options, dir| {
+            let Some(report) = transfer::run(options, dir)? else { return Ok(()) };
+            run.print("transfer", &report, TransferReport::table)?;
             if report.writes_failed == 0 { Ok(()) } else { Err("writes failed".into()) }
         }),
-        Command::Replace(options) => in_dir(options.dir.clone(), |dir| {
-            let Some(report) = replace::run(&options, dir)? else { return Ok(()) };
-            print(options.json, &report, ReplaceReport::table)?;
+        Command::Replace(run) => run.in_dir(|options, dir| {
+            let Some(report) = replace::run(options, dir)? else { return Ok(()) };
+            run.print("replace", &report, ReplaceReport::table)?;
             if report.is_good() { Ok(()) } else { Err("not every replica was replaced, or writes were lost".into()) }
         }),
-        Command::Snapshot(options) => snapshots(&options),
-        Command::Probe { dir, json } => in_dir(dir, |dir| {
-            let probe = Probe::run(dir)?;
-            println!("{}", if json { serde_json::to_string(&probe)? } else { probe.table() });
-            Ok(())
-        }),
+        Command::Snapshot(run) => snapshots(&run),
+        Command::Probe { dir, json } => in_dir(dir, |dir| print(json, &Probe::run(dir)?, Probe::table)),
     }
 }
 
-fn snapshots(options: &snapshot::Options) -> Result<(), BoxError> {
+fn snapshots(run: &Run<snapshot::Options>) -> Result<(), BoxError> {
     // First of all: what is made before would be left behind.
-    options.memory_limit.map_or(Ok(()), process::limit_memory)?;
-    in_dir(options.dir.clone(), |dir| {
-        if options.interference {
-            let report = interference::run(options, dir)?;
-            return print(options.json, &report, InterferenceReport::table);
-        }
-        let report = snapshot::run(options, dir)?;
-        print(options.json, &report, SnapshotReport::table)
-    })
+    run.options.memory_limit.map_or(Ok(()), process::limit_memory)?;
+    if run.options.interference {
+        return run.report("snapshot-interference", interference::run, InterferenceReport::table);
+    }
+    run.report("snapshot", snapshot::run, SnapshotReport::table)
 }
 
-fn contrast_in_dir(scenario: Scenario, options: &contrast::Options) -> Result<(), BoxError> {
-    in_dir(options.dir.clone(), |dir| {
-        let report = contrast::run(scenario, options, dir.to_path_buf())?;
-        print(options.json, &report, ContrastReport::table)
-    })
+fn contrast(scenario: Scenario, run: &Run<contrast::Options>) -> Result<(), BoxError> {
+    run.report(scenario.name(), |options, dir| contrast::run(scenario, options, dir), |report| report.table(scenario))
 }
 
 fn print<R: Serialize>(json: bool, report: &R, table: impl FnOnce(&R) -> String) -> Result<(), BoxError> {

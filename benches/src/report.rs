@@ -57,10 +57,6 @@ impl Latencies {
 /// One run of load.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// The subcommand.
-    pub scenario: &'static str,
     /// Groups, each with three replicas.
     pub groups: usize,
     /// Bytes of a command.
@@ -98,16 +94,11 @@ pub struct Report {
 }
 
 impl Report {
-    /// The report as one line of JSON.
-    pub fn json(&self) -> String {
-        serde_json::to_string(self).expect("numbers and names only")
-    }
-
     /// The report as a table.
     pub fn table(&self) -> String {
         let mut out = format!(
-            "{}: {} groups x {} in flight, {} B, three hosts in this process, fsync on\n",
-            self.scenario, self.groups, self.inflight, self.payload
+            "throughput: {} groups x {} in flight, {} B, three hosts in this process, fsync on\n",
+            self.groups, self.inflight, self.payload
         );
         let rows = [
             ("proposals", format!("{:.0}/s", self.proposals_per_s)),

@@ -1,23 +1,7 @@
 //! A state machine that keeps its history as a hash chain, which reveals lost, duplicated and reordered commands.
 
-use bytes::BytesMut;
-use longboat::{Codec, CodecError, Index, MachineError, Payload, StateMachine};
+use longboat::{Index, MachineError, StateMachine};
 use std::io;
-
-/// A serial number that is proposed once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Serial(pub u64);
-
-impl Codec for Serial {
-    fn encode(&self, out: &mut BytesMut) {
-        out.extend_from_slice(&self.0.to_le_bytes());
-    }
-
-    fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
-        let bytes = payload.as_slice().try_into();
-        bytes.map(|b| Self(u64::from_le_bytes(b))).map_err(|_| CodecError("a serial number is eight bytes".to_owned()))
-    }
-}
 
 /// A place in the history: how many commands came before and with it, and the hash of all of them in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,15 +25,16 @@ pub struct Chain {
 }
 
 impl StateMachine for Chain {
-    type Command = Serial;
+    /// A serial number that is proposed once.
+    type Command = u64;
     type Output = Link;
     /// The number of commands of a prefix.
     type Query = u64;
     /// The last link of that prefix, or of the whole history where it is shorter.
     type Answer = Link;
 
-    fn apply(&mut self, _index: Index, command: Serial) -> Result<Link, MachineError> {
-        let hash = chained(self.hashes.last().copied().unwrap_or(0), command.0);
+    fn apply(&mut self, _index: Index, serial: u64) -> Result<Link, MachineError> {
+        let hash = chained(self.hashes.last().copied().unwrap_or(0), serial);
         self.hashes.push(hash);
         Ok(Link { count: self.hashes.len() as u64, hash })
     }
@@ -91,7 +76,7 @@ mod tests {
     fn chain(serials: &[u64]) -> Chain {
         let mut chain = Chain::default();
         for &serial in serials {
-            chain.apply(Index(1), Serial(serial)).expect("never fails");
+            chain.apply(Index(1), serial).expect("never fails");
         }
         chain
     }

@@ -126,15 +126,9 @@ const PLOTS: &[Plot] = &[
 /// What to do with the results.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
     /// Also write `latest.json`, `latest.md` and the plots (SVG) to this directory.
     #[arg(long)]
     pub out: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
     /// Run only the benchmarks whose title contains this text.
     #[arg(long)]
     pub only: Option<String>,
@@ -151,7 +145,7 @@ struct Outcome {
 ///
 /// # Errors
 /// When a scenario fails, or the results can't be written.
-pub fn run(options: &Options, dir: &Path) -> Result<String, BoxError> {
+pub fn run(options: &Options, dir: &Path, is_json: bool) -> Result<String, BoxError> {
     let begun = Instant::now();
     let wanted = |title: &str| options.only.as_ref().is_none_or(|part| title.contains(part.as_str()));
     let runs: Vec<_> = RUNS.iter().filter(|(title, _)| wanted(title)).collect();
@@ -177,7 +171,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<String, BoxError> {
         }
         std::fs::write(out.join("latest.md"), page)?;
     }
-    Ok(if options.json { json } else { table })
+    Ok(if is_json { json } else { table })
 }
 
 /// One line that is written over on a terminal, and one after the other elsewhere.

@@ -5,7 +5,7 @@ use crate::report::{Latencies, rows};
 use longboat::{Group, Index, MachineError, StateMachine, Threads};
 use serde::Serialize;
 use std::io::{Read, Write};
-use std::path::PathBuf;
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -29,21 +29,11 @@ pub struct Options {
     /// Give each worker its own thread instead of using the compact layout.
     #[arg(long)]
     pub separate: bool,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// The results of the benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct BusyNeighbourReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `busy-neighbour`.
-    pub scenario: &'static str,
     /// The mean duration of a batch.
     pub batch_s: f64,
     /// The median latency of the light groups' writes.
@@ -74,10 +64,15 @@ impl BusyNeighbourReport {
 ///
 /// # Errors
 /// If the cluster cannot be started or closed, or a proposal is refused.
-pub fn run(options: &Options, dir: PathBuf) -> Result<BusyNeighbourReport, BoxError> {
+pub fn run(options: &Options, dir: &Path) -> Result<BusyNeighbourReport, BoxError> {
     let threads = if options.separate { Threads::Separate } else { Threads::Compact };
-    let config =
-        ClusterConfig { dir, groups: options.groups as usize + 1, apply_workers: 1, threads, ..Default::default() };
+    let config = ClusterConfig {
+        dir: dir.into(),
+        groups: options.groups as usize + 1,
+        apply_workers: 1,
+        threads,
+        ..Default::default()
+    };
     let cluster = Cluster::<Sleeper>::start(&config)?;
     let groups: Vec<_> = cluster.groups.iter().map(|handles| handles[0].clone()).collect();
     for group in &groups {
@@ -95,8 +90,6 @@ pub fn run(options: &Options, dir: PathBuf) -> Result<BusyNeighbourReport, BoxEr
         busy.join().map_err(|_| "the busy group's client panicked")?.map(|failed| failed + errors)
     })?;
     let report = BusyNeighbourReport {
-        system: "longboat",
-        scenario: "busy-neighbour",
         batch_s: began.elapsed().as_secs_f64() / f64::from(options.batches),
         p50_us: latencies.micros(0.5),
         max_us: latencies.micros(1.0),

@@ -13,7 +13,7 @@ use crate::machines::counter::Counter;
 use crate::scenarios::throughput::{rate, seconds};
 use clap::value_parser;
 use report::Surge;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -84,12 +84,6 @@ pub struct Options {
     /// The settings of hosts and groups.
     #[command(flatten)]
     pub tuning: Tuning,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// A cluster under its ordinary load.

@@ -8,7 +8,7 @@ use crate::harness::slow_link::{Link, Relay};
 use crate::machines::counter::Counter;
 use crate::report::rows;
 use serde::Serialize;
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 /// The rate of the slow link, in bytes per second: far less than the load makes.
@@ -28,7 +28,8 @@ pub enum Scenario {
 }
 
 impl Scenario {
-    const fn name(self) -> &'static str {
+    /// The subcommand.
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Skewed => "skewed",
             Self::SlowFollower => "slow-follower",
@@ -55,21 +56,11 @@ pub struct Options {
     /// Duration of each measurement, in seconds.
     #[arg(long, value_name = "S", default_value_t = 5.0)]
     pub duration: f64,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// The two measurements.
 #[derive(Clone, Debug, Serialize)]
 pub struct ContrastReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// The subcommand.
-    pub scenario: &'static str,
     /// Groups.
     pub groups: u32,
     /// Bytes of a command.
@@ -98,7 +89,7 @@ pub struct ContrastReport {
 
 impl ContrastReport {
     /// The report as a table.
-    pub fn table(&self) -> String {
+    pub fn table(&self, scenario: Scenario) -> String {
         let table = [
             ("proposals, baseline", format!("{:.0}/s", self.before_per_s)),
             ("proposals, degraded", format!("{:.0}/s", self.worse_per_s)),
@@ -111,7 +102,7 @@ impl ContrastReport {
             ("errors", format!("{}", self.errors)),
         ];
         let (groups, inflight) = (self.groups, self.inflight);
-        format!("{}: {groups} groups x {inflight} in flight, {} B\n", self.scenario, self.payload) + &rows(&table)
+        format!("{}: {groups} groups x {inflight} in flight, {} B\n", scenario.name(), self.payload) + &rows(&table)
     }
 }
 
@@ -119,8 +110,8 @@ impl ContrastReport {
 ///
 /// # Errors
 /// When the cluster can't be started or closed.
-pub fn run(scenario: Scenario, options: &Options, dir: PathBuf) -> Result<ContrastReport, BoxError> {
-    let config = ClusterConfig { dir, groups: options.groups as usize, ..Default::default() };
+pub fn run(scenario: Scenario, options: &Options, dir: &Path) -> Result<ContrastReport, BoxError> {
+    let config = ClusterConfig { dir: dir.into(), groups: options.groups as usize, ..Default::default() };
     let mut cluster = Cluster::<Counter>::start(&config)?;
     let payload: &'static [u8] = Vec::leak(vec![7; options.payload]);
     let class = |groups: std::ops::Range<usize>, inflight: u32| {
@@ -158,8 +149,6 @@ pub fn run(scenario: Scenario, options: &Options, dir: PathBuf) -> Result<Contra
     let worse_p99 = worse.counts[0].latencies.micros(0.99);
     let worse_per_s: f64 = (0..classes.len()).map(|class| worse.per_second(class)).sum();
     let report = ContrastReport {
-        system: "longboat",
-        scenario: scenario.name(),
         groups: options.groups,
         payload: options.payload,
         inflight: options.inflight,

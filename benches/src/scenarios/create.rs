@@ -6,7 +6,7 @@ use crate::machines::counter::Counter;
 use crate::report::rows;
 use crate::scenarios::restart::write_everywhere;
 use serde::Serialize;
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Instant;
 
 /// What is created.
@@ -15,21 +15,11 @@ pub struct Options {
     /// Raft groups, each with a replica on each of the three hosts.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub groups: u32,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// The results of the benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct CreateReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `create`.
-    pub scenario: &'static str,
     /// Groups, each with three replicas.
     pub groups: u32,
     /// From the first call until all replicas were started on all hosts.
@@ -66,9 +56,9 @@ impl CreateReport {
 ///
 /// # Errors
 /// When the cluster can't be started or closed, or a write fails.
-pub fn run(options: &Options, dir: PathBuf) -> Result<CreateReport, BoxError> {
+pub fn run(options: &Options, dir: &Path) -> Result<CreateReport, BoxError> {
     let (before, cpu) = (process::memory(), process::cpu_time());
-    let config = ClusterConfig { dir, groups: options.groups as usize, ..Default::default() };
+    let config = ClusterConfig { dir: dir.into(), groups: options.groups as usize, ..Default::default() };
     let cluster = Cluster::<Counter>::start(&config)?;
     let elected = Instant::now();
     write_everywhere(&cluster, 1)?;
@@ -76,8 +66,6 @@ pub fn run(options: &Options, dir: PathBuf) -> Result<CreateReport, BoxError> {
     let (after, cpu) = (process::memory(), process::cpu_time() - cpu);
     let since_open = |at: std::time::Duration| (at - cluster.opened).as_secs_f64();
     let report = CreateReport {
-        system: "longboat",
-        scenario: "create",
         groups: options.groups,
         create_s: since_open(cluster.started),
         leaders_s: since_open(cluster.elected),

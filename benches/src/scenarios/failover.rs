@@ -12,7 +12,7 @@ use crate::scenarios::throughput::seconds;
 use longboat::{Group, GroupConfig};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The command of a probe.
@@ -38,12 +38,6 @@ pub struct Options {
     /// Seconds that each phase may take.
     #[arg(long, value_name = "S", default_value_t = 60.0, value_parser = seconds)]
     pub limit: f64,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
     /// Internal: run as this host.
     #[arg(long, hide = true)]
     pub child: Option<u64>,
@@ -52,8 +46,6 @@ pub struct Options {
 /// One run. `longboat-bench failover --help` describes the fields.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct FailoverReport {
-    system: &'static str,
-    scenario: &'static str,
     groups: u32,
     ready: bool,
     election_timeout_s: f64,
@@ -96,8 +88,6 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<FailoverReport>, BoxE
         return child::serve(id, dir, &GroupConfig::default(), handle).map(|()| None);
     }
     let mut report = FailoverReport {
-        system: "longboat",
-        scenario: "failover",
         groups: options.groups,
         election_timeout_s: election_timeout_s(),
         ..FailoverReport::default()

@@ -6,7 +6,7 @@ use crate::machines::counter::Counter;
 use crate::report::rows;
 use crate::scenarios::restart::write_everywhere;
 use serde::Serialize;
-use std::path::PathBuf;
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -38,21 +38,11 @@ pub struct Options {
     /// Duration of the measurement, in seconds.
     #[arg(long, value_name = "S", default_value_t = 10.0, value_parser = crate::scenarios::throughput::seconds)]
     pub duration: f64,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// What idle groups cost.
 #[derive(Clone, Debug, Serialize)]
 pub struct IdleReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `idle`.
-    pub scenario: &'static str,
     /// Groups, each with three replicas.
     pub groups: u32,
     /// Whether they were quiesced.
@@ -113,11 +103,12 @@ impl Sample {
 ///
 /// # Errors
 /// When the cluster can't be started or closed, or groups that are to be quiesced are not.
-pub fn run(options: &Options, dir: PathBuf) -> Result<IdleReport, BoxError> {
+pub fn run(options: &Options, dir: &Path) -> Result<IdleReport, BoxError> {
     let before = process::memory();
     let quiesce_after_ms = if options.quiesced { QUIESCE_AFTER_MS } else { 0 };
     let groups = options.groups as usize;
-    let config = ClusterConfig { dir, groups, quiesce_after_ms: Some(quiesce_after_ms), ..Default::default() };
+    let config =
+        ClusterConfig { dir: dir.into(), groups, quiesce_after_ms: Some(quiesce_after_ms), ..Default::default() };
     let mut cluster = Cluster::<Counter>::start(&config)?;
     write_everywhere(&cluster, 1)?;
     let mut hosts = HOSTS;
@@ -137,8 +128,6 @@ pub fn run(options: &Options, dir: PathBuf) -> Result<IdleReport, BoxError> {
     let after = process::memory();
     let elapsed = (to.at - from.at).as_secs_f64();
     let report = IdleReport {
-        system: "longboat",
-        scenario: "idle",
         groups: options.groups,
         quiesced: options.quiesced,
         one_host_down: options.one_host_down,

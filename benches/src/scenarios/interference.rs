@@ -37,10 +37,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The two measurements.
 #[derive(Clone, Debug, Serialize)]
 pub struct InterferenceReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `snapshot-interference`.
-    pub scenario: &'static str,
     /// Groups under load.
     pub groups: usize,
     /// Groups that are saved.
@@ -111,8 +107,6 @@ pub fn run(options: &Options, dir: &Path) -> Result<InterferenceReport, BoxError
     })?;
     let (snapshots, seconds) = (saved.load(Ordering::Relaxed), begun.elapsed().as_secs_f64());
     let report = InterferenceReport {
-        system: "longboat",
-        scenario: "snapshot-interference",
         groups: GROUPS,
         saved_groups: SAVED,
         bytes: options.bytes,

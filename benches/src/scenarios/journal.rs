@@ -12,7 +12,6 @@ use longboat_raft::{
     StoreId, Term,
 };
 use serde::Serialize;
-use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -50,21 +49,11 @@ pub struct Options {
     /// Compact each group's log to its last N entries as it grows, as periodic snapshots do; 0 keeps all.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub keep: u64,
-    /// Parent of the store's temporary data directory [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// The results of the benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct JournalReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `journal`.
-    pub scenario: &'static str,
     /// Groups in the store.
     pub groups: u64,
     /// Groups in each batch.
@@ -111,12 +100,8 @@ impl JournalReport {
             ("entries written", format!("{}", self.entries)),
         ];
         let Self { groups, per_batch, per_group, payload, .. } = self;
-        let mut out =
-            format!("journal: {per_batch} of {groups} groups x {per_group} entries of {payload} B per batch\n");
-        for (name, value) in rows {
-            out.push_str(&format!("  {name:<32} {value:>16}\n"));
-        }
-        out
+        format!("journal: {per_batch} of {groups} groups x {per_group} entries of {payload} B per batch\n")
+            + &crate::report::rows(&rows)
     }
 }
 
@@ -175,8 +160,6 @@ pub fn run<L: LogDb>(
     log.close()?;
     let per_entry = |time: Duration| time.as_secs_f64() * 1e6 / entries.max(1) as f64;
     Ok(JournalReport {
-        system: "longboat",
-        scenario: "journal",
         groups: options.groups,
         per_batch,
         per_group: options.per_group,

@@ -4,13 +4,13 @@
 //! simulator covers power loss.
 
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, leader_of};
-use crate::machines::chain::{Chain, Link, Serial};
+use crate::machines::chain::{Chain, Link};
 use crate::report::rows;
 use longboat::PendingBatch;
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -35,12 +35,6 @@ pub struct Options {
     /// How many times to kill the process.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub rounds: u32,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
     /// Internal: run as the process under load.
     #[arg(long, hide = true)]
     pub child: bool,
@@ -52,10 +46,6 @@ pub struct Options {
 /// The results of all rounds.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct KillReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `kill`.
-    pub scenario: &'static str,
     /// Times that the load was killed.
     pub rounds: u32,
     /// Proposals that were acknowledged.
@@ -93,14 +83,13 @@ fn cluster_config(dir: &Path) -> ClusterConfig {
 ///
 /// # Errors
 /// When the child can't be started, or hosts can't be opened after it was killed.
-pub fn run(options: &Options, dir: &Path) -> Result<KillReport, BoxError> {
+pub fn run(options: &Options, dir: &Path, is_json: bool) -> Result<KillReport, BoxError> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let mut chance = options.seed.unwrap_or(now.as_nanos() as u64);
-    if !options.json {
+    if !is_json {
         eprintln!("seed {chance}");
     }
-    let mut report =
-        KillReport { system: "longboat", scenario: "kill", rounds: options.rounds, ..KillReport::default() };
+    let mut report = KillReport { rounds: options.rounds, ..KillReport::default() };
     let mut newest = vec![Link::default(); GROUPS];
     for round in 1..=options.rounds {
         chance = crate::machines::chain::chained(chance, u64::from(round));
@@ -109,7 +98,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<KillReport, BoxError> {
         let begun = Instant::now();
         report.lost += look(dir, &newest)?;
         report.reopen_s_max = report.reopen_s_max.max(begun.elapsed().as_secs_f64());
-        if !options.json {
+        if !is_json {
             eprintln!("round {round}: {} acknowledged so far, {} lost", report.acknowledged, report.lost);
         }
     }
@@ -204,7 +193,7 @@ pub fn child(dir: &Path) -> Result<(), BoxError> {
             let leader = leader_of(group).unwrap_or(0);
             while lane.len() < BATCHES {
                 serial += BATCH as u64;
-                match group[leader].propose_batch((0..BATCH).map(|n| Serial(serial + n as u64)), TIMEOUT) {
+                match group[leader].propose_batch((0..BATCH).map(|n| serial + n as u64), TIMEOUT) {
                     Ok(batch) => lane.push_back(batch),
                     Err(_) => break,
                 }

@@ -14,7 +14,7 @@ use serde::Serialize;
 use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::net::{TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -71,21 +71,11 @@ pub struct Options {
     /// The election timeout, in milliseconds [default: the library's]
     #[arg(long)]
     pub election_timeout_ms: Option<u64>,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON per case instead of a table.
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// The results of one case.
 #[derive(Clone, Debug, Serialize)]
 pub struct LinkReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `links`.
-    pub scenario: &'static str,
     /// The case.
     pub case: Case,
     /// The link's rate, in KiB/s.
@@ -194,8 +184,6 @@ pub fn run(case: Case, options: &Options, dir: &Path) -> Result<LinkReport, BoxE
     let needed_bytes = if is_live { 2 * total_bytes } else { total_bytes };
     let (elapsed_s, copy_s) = (elapsed.as_secs_f64(), copy(&link, needed_bytes)?.as_secs_f64());
     Ok(LinkReport {
-        system: "longboat",
-        scenario: "links",
         case,
         rate_kib,
         round_trip_ms,

@@ -9,12 +9,12 @@
 use crate::BoxError;
 use crate::harness::child::{self, Groups, Reply, TIMEOUT};
 use crate::harness::driver::{Driver, LOAD_MARGIN, Line, RETRY_DELAY};
-use crate::machines::chain::{Chain, Link, Serial};
+use crate::machines::chain::{Chain, Link};
 use crate::report::rows;
 use longboat::{GroupConfig, HostId, ReplicaId};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The host that requests the replacements first, and is killed.
@@ -43,12 +43,6 @@ pub struct Options {
     /// Pause between consecutive writes to a group, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 5)]
     pub every_ms: u64,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
     /// Internal: run as this host.
     #[arg(long, hide = true, value_name = "ID")]
     pub child: Option<u64>,
@@ -57,10 +51,6 @@ pub struct Options {
 /// The results of the benchmark.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ReplaceReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `replace`.
-    pub scenario: &'static str,
     /// Groups of which one replica was to be replaced.
     pub groups: u32,
     /// Processes: the hosts and this one.
@@ -160,8 +150,6 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<ReplaceReport>, BoxEr
     }
     let writes = driver.finish()?;
     Ok(Some(ReplaceReport {
-        system: "longboat",
-        scenario: "replace",
         groups: options.groups,
         processes: NEW + 1,
         seconds,
@@ -267,7 +255,7 @@ fn handle(groups: &Groups<Chain>, command: &Line) -> Result<Reply, BoxError> {
             Ok(child::ready(format!("{running} {done}")))
         }
         "write" => {
-            let serial = Serial(command.number(2)?);
+            let serial = command.number(2)?;
             child::request(groups, command, |g| g.propose(serial, TIMEOUT), show)
         }
         "check" => {

@@ -7,7 +7,7 @@ use crate::machines::counter::{Counter, Load};
 use crate::report::rows;
 use longboat::{Group, PendingBatch, RequestError};
 use serde::Serialize;
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The command of every entry that is written beforehand.
@@ -26,21 +26,11 @@ pub struct Options {
     /// Total log entries across all groups when the hosts stop.
     #[arg(long, default_value_t = 1_000_000)]
     pub entries: u64,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// The results of the benchmark. All times count from opening the first host.
 #[derive(Clone, Debug, Serialize)]
 pub struct RestartReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `restart`.
-    pub scenario: &'static str,
     /// Groups, each with three replicas.
     pub groups: u32,
     /// Entries in the logs of all groups together.
@@ -79,8 +69,8 @@ impl RestartReport {
 ///
 /// # Errors
 /// When the cluster can't be started or closed, or a write fails.
-pub fn run(options: &Options, dir: PathBuf) -> Result<RestartReport, BoxError> {
-    let config = ClusterConfig { dir, groups: options.groups as usize, ..Default::default() };
+pub fn run(options: &Options, dir: &Path) -> Result<RestartReport, BoxError> {
+    let config = ClusterConfig { dir: dir.into(), groups: options.groups as usize, ..Default::default() };
     let cluster = Cluster::<Counter>::start(&config)?;
     // Every group has an entry already: its leader's first.
     let per_group = (options.entries / u64::from(options.groups)).max(2) - 1;
@@ -94,8 +84,6 @@ pub fn run(options: &Options, dir: PathBuf) -> Result<RestartReport, BoxError> {
     write_everywhere(&cluster, 1)?;
     let (all_written, cpu) = (begun.elapsed(), process::cpu_time() - cpu);
     let report = RestartReport {
-        system: "longboat",
-        scenario: "restart",
         groups: options.groups,
         entries: (per_group + 1) * u64::from(options.groups),
         open_s: cluster.opened.as_secs_f64(),

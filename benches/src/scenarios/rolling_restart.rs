@@ -8,7 +8,7 @@ use crate::machines::counter::{Counter, Load};
 use crate::report::rows;
 use longboat::{GroupConfig, HostOptions};
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 const HOSTS: [u64; 3] = [1, 2, 3];
@@ -34,12 +34,6 @@ pub struct Options {
     /// Do not call `drain`, so that only `close` moves the leaders.
     #[arg(long)]
     pub close_only: bool,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
     /// Internal: run as this host.
     #[arg(long, hide = true, value_name = "ID")]
     pub child: Option<u64>,
@@ -48,10 +42,6 @@ pub struct Options {
 /// The results of the benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct RollingRestartReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `rolling-restart`.
-    pub scenario: &'static str,
     /// The number of groups.
     pub groups: u32,
     /// The restart of each host.
@@ -133,8 +123,6 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<RollingRestartReport>
     let stats = driver.finish()?;
     stats.failures.iter().for_each(|failure| eprintln!("{failure}"));
     Ok(Some(RollingRestartReport {
-        system: "longboat",
-        scenario: "rolling-restart",
         groups: options.groups,
         restarts,
         requests: stats.acknowledged,

@@ -46,12 +46,6 @@ pub struct Options {
     /// K, M or G suffix. The run fails if an allocation exceeds it.
     #[arg(long, value_parser = bytes)]
     pub memory_limit: Option<u64>,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
 }
 
 fn bytes(text: &str) -> Result<u64, String> {
@@ -68,10 +62,6 @@ fn bytes(text: &str) -> Result<u64, String> {
 /// The results of the benchmark. Rates are in millions of bytes per second.
 #[derive(Clone, Debug, Serialize)]
 pub struct SnapshotReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `snapshot`.
-    pub scenario: &'static str,
     /// Groups.
     pub groups: u64,
     /// Bytes of their states.
@@ -172,8 +162,6 @@ pub fn run(options: &Options, dir: &Path) -> Result<SnapshotReport, BoxError> {
         fs::remove_dir_all(host_dir(dir, host))?;
     }
     Ok(SnapshotReport {
-        system: "longboat",
-        scenario: "snapshot",
         groups: options.groups,
         bytes: options.bytes,
         save_mb_s: save_probe.0,
@@ -309,8 +297,7 @@ mod tests {
     fn a_small_run_saves_sends_and_recovers_within_bounded_memory() {
         let dir = tempfile::tempdir().expect("a directory");
         let (groups, bytes) = (8, 64 << 20);
-        let (interference, duration, json) = (false, 0.1, true);
-        let options = Options { groups, bytes, interference, duration, memory_limit: None, dir: None, json };
+        let options = Options { groups, bytes, interference: false, duration: 0.1, memory_limit: None };
         let report = run(&options, dir.path()).expect("runs");
         assert!(report.save_mb_s > 0.0 && report.transfer_mb_s > 0.0 && report.recover_mb_s > 0.0, "{report:?}");
         assert!(fs::read_dir(dir.path()).expect("there").next().is_none(), "nothing is left behind");

@@ -5,7 +5,7 @@ use crate::report::{Latencies, rows};
 use longboat::{Factory, Group, GroupId, Index, MachineError, Split, SplitRefusal, StateMachine};
 use serde::Serialize;
 use std::io::{Read, Write};
-use std::path::PathBuf;
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -23,21 +23,11 @@ pub struct Options {
     /// The state of each group before its split, in KiB.
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     pub state_kb: u64,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// The results of the benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct SplitReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `split`.
-    pub scenario: &'static str,
     /// The number of splits.
     pub groups: u32,
     /// The state of each group before its split, in KiB.
@@ -74,9 +64,14 @@ impl SplitReport {
 ///
 /// # Errors
 /// If the cluster cannot be started or closed, or a write or a split fails.
-pub fn run(options: &Options, dir: PathBuf) -> Result<SplitReport, BoxError> {
+pub fn run(options: &Options, dir: &Path) -> Result<SplitReport, BoxError> {
     let factory = || Factory::new(MACHINE_TYPE, |_, _| Ok(Blob::default()));
-    let config = ClusterConfig { dir, groups: options.groups as usize, factory: Some(factory), ..Default::default() };
+    let config = ClusterConfig {
+        dir: dir.into(),
+        groups: options.groups as usize,
+        factory: Some(factory),
+        ..Default::default()
+    };
     let cluster = Cluster::<Blob>::start(&config)?;
     let [mut writes, mut pauses, mut splits] = <[Latencies; 3]>::default();
     let bytes = options.state_kb << 10;
@@ -96,8 +91,6 @@ pub fn run(options: &Options, dir: PathBuf) -> Result<SplitReport, BoxError> {
     }
     cluster.close()?;
     Ok(SplitReport {
-        system: "longboat",
-        scenario: "split",
         groups: options.groups,
         state_kb: options.state_kb,
         write_p50_ms: writes.micros(0.5) / 1e3,

@@ -34,12 +34,6 @@ pub struct Options {
     /// Duration of the measurement, in seconds.
     #[arg(long, value_name = "S", default_value_t = 10.0, value_parser = seconds)]
     pub duration: f64,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
     /// Client threads; the groups are divided among them.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub clients: u32,
@@ -92,13 +86,6 @@ pub(crate) fn rate(text: &str) -> Result<f64, String> {
 }
 
 impl Options {
-    /// Tells a person what is going on. Programs read one line.
-    fn say(&self, what: &str) {
-        if !self.json {
-            eprintln!("{what}");
-        }
-    }
-
     fn client_config(&self) -> ClientConfig {
         let inflight = self.inflight as usize;
         let call_max = self.call_max.unwrap_or(inflight).max(1);
@@ -124,12 +111,18 @@ impl Options {
 ///
 /// # Errors
 /// When the cluster can't be started or closed.
-pub fn run(options: &Options, dir: PathBuf) -> Result<(Report, Counts), BoxError> {
+pub fn run(options: &Options, dir: PathBuf, is_json: bool) -> Result<(Report, Counts), BoxError> {
+    // Progress is for people. Programs read one line.
+    let say = |what: &str| {
+        if !is_json {
+            eprintln!("{what}");
+        }
+    };
     let before = process::memory();
-    options.say(&format!("starting {} groups on three hosts", options.groups));
+    say(&format!("starting {} groups on three hosts", options.groups));
     let cluster = Cluster::start(&options.cluster_config(dir))?;
     let idle = process::memory();
-    options.say(&format!("load: {} s to warm up, then {} s measured", options.warmup, options.duration));
+    say(&format!("load: {} s to warm up, then {} s measured", options.warmup, options.duration));
     let class =
         Class { groups: 0..cluster.groups.len(), config: options.client_config(), threads: options.clients as usize };
     let mut measured = load::measure(&cluster, &[class], options.warmup, options.duration);
@@ -148,8 +141,6 @@ fn report(options: &Options, measured: &Measured) -> Report {
     let (counts, elapsed, cpu) = (&counts[0], *elapsed, *cpu);
     let operations = (counts.proposals + counts.reads) as f64;
     Report {
-        system: "longboat",
-        scenario: "throughput",
         groups: options.groups as usize,
         payload: options.payload,
         inflight: options.inflight as usize,

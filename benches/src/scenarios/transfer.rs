@@ -9,7 +9,7 @@ use crate::report::rows;
 use longboat::{GroupConfig, ReplicaId};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 const HOSTS: u64 = 3;
@@ -31,12 +31,6 @@ pub struct Options {
     /// Pause between consecutive writes to a group, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 100)]
     pub every_ms: u64,
-    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Print one line of JSON instead of a table.
-    #[arg(long)]
-    pub json: bool,
     /// Internal: run as this host.
     #[arg(long, hide = true, value_name = "ID")]
     pub child: Option<u64>,
@@ -45,10 +39,6 @@ pub struct Options {
 /// The results of the benchmark.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct TransferReport {
-    /// Always `longboat`.
-    pub system: &'static str,
-    /// Always `transfer`.
-    pub scenario: &'static str,
     /// Groups whose leadership was to move.
     pub groups: u32,
     /// Processes: the hosts and this one.
@@ -125,8 +115,6 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<TransferReport>, BoxE
     let writes = driver.finish()?;
     writes.failures.iter().for_each(|failure| eprintln!("{failure}"));
     Ok(Some(TransferReport {
-        system: "longboat",
-        scenario: "transfer",
         groups: options.groups,
         processes: HOSTS + 1,
         seconds,

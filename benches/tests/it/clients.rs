@@ -1,26 +1,13 @@
 //! The `clients` and `failover` commands, run as a user runs them, and the load generator of the first.
 
+use crate::{bench, report};
 use longboat_bench::harness::cluster::{Cluster, ClusterConfig};
 use longboat_bench::harness::generator::{Arrivals, Generator, Requests, Tally, Targets};
 use longboat_bench::machines::counter::Counter;
-use serde_json::Value;
-use std::process::{Command, Output};
 use std::time::Duration;
 
 /// Longer than any test, so that no request times out.
 const TIMEOUT: Duration = Duration::from_secs(3600);
-
-fn bench(arguments: &str) -> Output {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_longboat-bench"));
-    command.args(arguments.split(' ')).arg("--dir").arg(dir.path()).output().expect("the program starts")
-}
-
-fn report(arguments: &str) -> Value {
-    let output = bench(&format!("{arguments} --json"));
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).expect("one line of JSON")
-}
 
 /// Puts load on five groups over four hosts until `is_done`. Returns the tally, and the commands that the groups applied.
 fn load(reads_percent: u32, arrivals: Arrivals, is_done: impl Fn(&Tally) -> bool) -> (Tally, u64) {

@@ -1,6 +1,6 @@
 //! The `throughput` command, run as a user runs it.
 
-use std::process::{Command, Output};
+use crate::{bench, bench_in, report, stderr};
 
 /// The fields that the comparison with other engines and the plots read.
 const FIELDS: [&str; 19] = [
@@ -25,29 +25,12 @@ const FIELDS: [&str; 19] = [
     "errors",
 ];
 
-fn bench(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_longboat-bench")).args(arguments).output().expect("the program starts")
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
-}
-
-/// Calls as the comparison does; returns the JSON line.
-fn throughput(dir: &std::path::Path, more: &[&str]) -> serde_json::Value {
-    let dir = dir.to_str().expect("a plain path");
-    let common = ["throughput", "--payload", "16", "--warmup", "0.2", "--duration", "1", "--dir", dir, "--json"];
-    let output = bench(&[&common, more].concat());
-    assert!(output.status.success(), "{}", text(&output.stderr));
-    let stdout = text(&output.stdout);
-    let line = stdout.lines().rfind(|line| line.starts_with('{')).expect("a line of JSON");
-    serde_json::from_str(line).expect("valid JSON")
-}
+/// The arguments with which the comparison calls.
+const THROUGHPUT: &str = "throughput --payload 16 --warmup 0.2 --duration 1";
 
 #[test]
 fn throughput_prints_one_line_with_every_field() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let report = throughput(dir.path(), &["--groups", "3", "--inflight", "8", "--reads", "0"]);
+    let report = report(&format!("{THROUGHPUT} --groups 3 --inflight 8 --reads 0"));
     let fields = report.as_object().expect("an object");
     for field in FIELDS {
         assert!(fields.contains_key(field), "no {field} in {report}");
@@ -55,14 +38,11 @@ fn throughput_prints_one_line_with_every_field() {
     assert!(report["proposals_per_s"].as_f64() > Some(0.0), "{report}");
     assert_eq!(report["reads_per_s"].as_f64(), Some(0.0), "{report}");
     assert!(report["fdatasyncs"].as_u64() > Some(0), "every write is synced: {report}");
-    let left: Vec<_> = std::fs::read_dir(dir.path()).expect("it stays").collect();
-    assert!(left.is_empty(), "the hosts' directories stay behind: {left:?}");
 }
 
 #[test]
 fn reads_and_proposals_are_counted_apart() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let report = throughput(dir.path(), &["--groups", "2", "--inflight", "64", "--reads", "50"]);
+    let report = report(&format!("{THROUGHPUT} --groups 2 --inflight 64 --reads 50"));
     assert!(report["proposals_per_s"].as_f64() > Some(0.0), "{report}");
     assert!(report["reads_per_s"].as_f64() > Some(0.0), "{report}");
 }
@@ -71,16 +51,16 @@ fn reads_and_proposals_are_counted_apart() {
 fn a_directory_with_a_host_in_it_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::create_dir(dir.path().join("host-1")).expect("made");
-    let output = bench(&["throughput", "--groups", "1", "--dir", dir.path().to_str().expect("a plain path")]);
+    let output = bench_in(dir.path(), "throughput --groups 1");
     assert!(!output.status.success());
-    assert!(text(&output.stderr).contains("exists already"), "{}", text(&output.stderr));
+    assert!(stderr(&output).contains("exists already"), "{}", stderr(&output));
 }
 
 #[test]
 fn out_of_range_options_name_the_option() {
     for arguments in [["--groups", "0"], ["--inflight", "0"], ["--reads", "101"], ["--duration", "100000"]] {
-        let output = bench(&[&["throughput"][..], &arguments].concat());
+        let output = bench(&format!("throughput {}", arguments.join(" ")));
         assert!(!output.status.success(), "{arguments:?}");
-        assert!(text(&output.stderr).contains(arguments[0]), "{}", text(&output.stderr));
+        assert!(stderr(&output).contains(arguments[0]), "{}", stderr(&output));
     }
 }

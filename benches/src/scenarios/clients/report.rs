@@ -10,8 +10,6 @@ use std::collections::BTreeMap;
 /// One run. `longboat-bench clients --help` describes the fields.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ClientsReport {
-    system: &'static str,
-    scenario: &'static str,
     groups: u32,
     clients: u32,
     hosts: u32,
@@ -74,8 +72,6 @@ impl ClientsReport {
     /// The report of a cluster that has not started.
     pub(super) fn new(options: &Options) -> Self {
         Self {
-            system: "longboat",
-            scenario: "clients",
             groups: options.groups,
             clients: if options.rate.is_some() { 0 } else { options.clients },
             hosts: options.hosts,
