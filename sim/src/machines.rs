@@ -4,3 +4,4 @@ pub mod concurrent;
 pub mod in_memory;
 pub mod on_disk;
 pub(crate) mod shard;
+pub mod watched;

@@ -16,8 +16,9 @@ use crate::env::placement::Placed;
 use crate::faults::data_loss::Corruption;
 use crate::faults::disk_counter::FaultCounter;
 use crate::faults::shutdown::{Closing, Midway};
-use crate::machines::in_memory::Watched;
-use crate::machines::on_disk::{self, DiskStorage, WatchedDisk};
+use crate::machines::in_memory;
+use crate::machines::on_disk::{self, DiskStorage};
+use crate::machines::watched::Watched;
 use crate::swarm::Swarm;
 use longboat_cluster::Node;
 use longboat_cluster::rebalance::PlannerService;
@@ -422,16 +423,16 @@ impl SimHost {
             let oracle = Arc::clone(&self.around.oracle);
             let new = || DiskStorage::new(*flush_every);
             let cabinet = Arc::clone(self.cabinets.lock().entry((group, placed.replica)).or_insert_with(new));
-            let machine = WatchedDisk::new(oracle, group, self.id, &cabinet, swarm.ballast);
-            (Box::new(machine), TypeId::of::<WatchedDisk>())
+            let machine = on_disk::over(cabinet, swarm.ballast);
+            (Box::new(Watched::new(oracle, group, self.id, machine)), TypeId::of::<DiskStorage>())
         } else {
             let oracle = Arc::clone(&self.around.oracle);
             let has_views = swarm.with_views.contains(&group);
             let machine = match swarm.apply_nanos.get(&group) {
-                Some(nanos) => Watched::slow(oracle, group, self.id, Arc::clone(&self.clock), *nanos),
-                None => Watched::new(oracle, group, self.id, swarm.ballast, has_views),
+                Some(nanos) => in_memory::slow(Arc::clone(&self.clock), *nanos),
+                None => in_memory::empty(swarm.ballast, has_views),
             };
-            (Box::new(machine), TypeId::of::<Watched>())
+            (Box::new(Watched::new(oracle, group, self.id, machine)), TypeId::of::<Watched>())
         };
         StartSpec {
             start: match placed {

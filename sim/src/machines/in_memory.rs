@@ -1,17 +1,14 @@
 //! The simulated in-memory state machine: a list to which unique serial numbers are appended.
 //!
 //! An append returns its position and a read returns the list's length, so linearizability can be checked online.
-//! [`Watched`] reports every applied run to the [`Oracle`].
 
-use crate::check::oracle::Oracle;
 use crate::env::clock::HostClock;
 use crate::hash::Hash64;
 use crate::machines::concurrent::ConcurrentList;
 use bytes::{BufMut, BytesMut};
-use longboat_raft::{GroupId, HostId, Index, Run};
+use longboat_raft::Index;
 use longboat_rsm::{
-    AnyCompletion, AnyReads, Codec, CodecError, Concurrent, DynMachine, Lookups, Machine, MachineError, MachineKind,
-    OutputCodec, Payload, SaveView, StateMachine, TimeSlice,
+    Codec, CodecError, Concurrent, DynMachine, Machine, MachineError, OutputCodec, Payload, StateMachine,
 };
 use std::io;
 use std::sync::Arc;
@@ -170,127 +167,12 @@ impl StateMachine for Ledger {
     }
 }
 
-/// Guards a state machine call, and reports a panic or a logic error as a violation even on a host with disk faults.
-/// Only I/O errors and `MachineError::Behind` are tolerated.
-pub(crate) struct Call<'a> {
-    pub(crate) oracle: &'a Oracle,
-    pub(crate) group: GroupId,
-    pub(crate) host: HostId,
+/// An empty [`Ledger`], or a [`ConcurrentList`] if `has_views`.
+pub(crate) fn empty(ballast: usize, has_views: bool) -> Box<dyn DynMachine> {
+    if has_views { Concurrent(ConcurrentList::new(ballast)).into_dyn() } else { Ledger::new(ballast).into_dyn() }
 }
 
-impl Call<'_> {
-    pub(crate) fn ended<T>(self, outcome: Result<T, MachineError>) -> Result<T, MachineError> {
-        if let Err(error) = &outcome
-            && !matches!(error, MachineError::Io(_) | MachineError::Behind { .. })
-        {
-            self.oracle
-                .violate(format!("group {}: the state machine on host {} fails: {error}", self.group, self.host));
-        }
-        outcome
-    }
-}
-
-impl Drop for Call<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.oracle.violate(format!("group {}: the state machine on host {} panics", self.group, self.host));
-        }
-    }
-}
-
-/// An in-memory state machine that reports to the oracle.
-pub struct Watched {
-    inner: Box<dyn DynMachine>,
-    oracle: Arc<Oracle>,
-    group: GroupId,
-    host: HostId,
-}
-
-impl Watched {
-    /// Wraps a [`Ledger`] for `group` on `host`, or a [`ConcurrentList`] if `has_views`.
-    pub fn new(oracle: Arc<Oracle>, group: GroupId, host: HostId, ballast: usize, has_views: bool) -> Self {
-        let inner = if has_views {
-            Concurrent(ConcurrentList::new(ballast)).into_dyn()
-        } else {
-            Ledger::new(ballast).into_dyn()
-        };
-        Self { inner, oracle, group, host }
-    }
-
-    /// A [`Ledger`] whose commands each take `nanos` on the host's clock.
-    pub(crate) fn slow(oracle: Arc<Oracle>, group: GroupId, host: HostId, clock: Arc<HostClock>, nanos: u64) -> Self {
-        Self { inner: Ledger { cost: Some((clock, nanos)), ..Ledger::default() }.into_dyn(), oracle, group, host }
-    }
-}
-
-impl DynMachine for Watched {
-    fn kind(&self) -> MachineKind {
-        self.inner.kind()
-    }
-
-    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
-        self.oracle.planned.call(self.host, self.group)?;
-        let call = Call { oracle: &self.oracle, group: self.group, host: self.host };
-        let last = call.ended(self.inner.apply_slice(run, after, slice))?;
-        let run = &run.slice(after.next()..=last);
-        self.oracle.applying(self.host, self.group, run);
-        self.oracle.applied(self.host, self.group, run.last(), self.inner.state_hash());
-        Ok(last)
-    }
-
-    fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
-        self.inner.deliver(results);
-    }
-
-    fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
-        self.inner.lookup_slice(reads, slice)
-    }
-
-    fn lookup(&self, reads: Box<dyn AnyReads>) {
-        self.inner.lookup(reads);
-    }
-
-    fn lookups(&self) -> Option<Arc<dyn Lookups>> {
-        self.inner.lookups()
-    }
-
-    fn prepare(&mut self) -> Result<Option<Box<dyn SaveView>>, MachineError> {
-        self.inner.prepare()
-    }
-
-    fn cursors(&self) -> Option<longboat_rsm::cursor::Cursors> {
-        self.inner.cursors()
-    }
-
-    fn lineage(&self) -> longboat_rsm::lineage::Lineage {
-        self.inner.lineage()
-    }
-
-    fn sessions(&self) -> Vec<u8> {
-        self.inner.sessions()
-    }
-
-    fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
-        self.inner.restore_sessions(bytes)
-    }
-
-    fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError> {
-        self.inner.save(out)
-    }
-
-    fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
-        self.oracle.planned.call(self.host, self.group)?;
-        let call = Call { oracle: &self.oracle, group: self.group, host: self.host };
-        call.ended(self.inner.recover(input))?;
-        self.oracle.recovered(self.host, self.group, self.inner.state_hash());
-        Ok(())
-    }
-
-    fn recovered_at(&mut self, index: Index, last_command: Index) {
-        self.inner.recovered_at(index, last_command);
-    }
-
-    fn state_hash(&self) -> Option<u64> {
-        self.inner.state_hash()
-    }
+/// A [`Ledger`] whose commands each take `nanos` on the host's clock.
+pub(crate) fn slow(clock: Arc<HostClock>, nanos: u64) -> Box<dyn DynMachine> {
+    Ledger { cost: Some((clock, nanos)), ..Ledger::default() }.into_dyn()
 }

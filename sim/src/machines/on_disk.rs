@@ -1,14 +1,10 @@
 //! The list as an on-disk state machine. It loses unsynced data on power loss, and reports an entry that is applied
 //! twice.
 
-use crate::check::oracle::Oracle;
 use crate::hash::Hash64;
-use crate::machines::in_memory::{Add, Call, Seen};
-use longboat_raft::{GroupId, HostId, Index, Run};
-use longboat_rsm::{
-    AnyCompletion, AnyReads, Commands, DiskMachine, DynMachine, Lookups, Machine, MachineError, MachineKind, OnDisk,
-    SavePart, SaveView, StopSignal, StorageState, TimeSlice,
-};
+use crate::machines::in_memory::{Add, Seen};
+use longboat_raft::Index;
+use longboat_rsm::{Commands, DiskMachine, DynMachine, Machine, MachineError, OnDisk, SavePart, StopSignal};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -201,119 +197,10 @@ impl DiskMachine for DiskList {
 
 /// A state machine on fresh storage, into which a snapshot can be recovered.
 pub(crate) fn empty(ballast: usize) -> Box<dyn DynMachine> {
-    OnDisk(DiskList { store: DiskStorage::new(0), ballast, opened: 0 }).into_dyn()
+    over(DiskStorage::new(0), ballast)
 }
 
-/// An on-disk state machine that reports to the oracle.
-pub struct WatchedDisk {
-    inner: Box<dyn DynMachine>,
-    oracle: Arc<Oracle>,
-    group: GroupId,
-    host: HostId,
-}
-
-impl WatchedDisk {
-    /// The machine of `group` on `host`, over this storage.
-    pub fn new(oracle: Arc<Oracle>, group: GroupId, host: HostId, store: &Shared, ballast: usize) -> Self {
-        let list = DiskList { store: Arc::clone(store), ballast, opened: 0 };
-        Self { inner: OnDisk(list).into_dyn(), oracle, group, host }
-    }
-}
-
-impl DynMachine for WatchedDisk {
-    fn kind(&self) -> MachineKind {
-        self.inner.kind()
-    }
-
-    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
-        self.oracle.planned.call(self.host, self.group)?;
-        // After a restart, entries that are already stored are passed in again. The state then belongs to a later
-        // index.
-        let stored = self.inner.storage();
-        let call = Call { oracle: &self.oracle, group: self.group, host: self.host };
-        let last = call.ended(self.inner.apply_slice(run, after, slice))?;
-        let run = &run.slice(after.next()..=last);
-        self.oracle.applying(self.host, self.group, run);
-        if stored.is_some_and(|s| s.last_command > last) {
-            self.oracle.passed(self.host, self.group, run.last());
-        } else {
-            self.oracle.applied(self.host, self.group, run.last(), self.inner.state_hash());
-        }
-        Ok(last)
-    }
-
-    fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
-        self.inner.deliver(results);
-    }
-
-    fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
-        self.inner.lookup_slice(reads, slice)
-    }
-
-    fn lookup(&self, reads: Box<dyn AnyReads>) {
-        self.inner.lookup(reads);
-    }
-
-    fn lookups(&self) -> Option<Arc<dyn Lookups>> {
-        self.inner.lookups()
-    }
-
-    fn prepare(&mut self) -> Result<Option<Box<dyn SaveView>>, MachineError> {
-        self.inner.prepare()
-    }
-
-    fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError> {
-        self.inner.save(out)
-    }
-
-    fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
-        self.oracle.planned.call(self.host, self.group)?;
-        let call = Call { oracle: &self.oracle, group: self.group, host: self.host };
-        call.ended(self.inner.recover(input))?;
-        self.oracle.recovered(self.host, self.group, self.inner.state_hash());
-        Ok(())
-    }
-
-    fn state_hash(&self) -> Option<u64> {
-        self.inner.state_hash()
-    }
-
-    fn open(&mut self, stop: &StopSignal) -> Result<Index, MachineError> {
-        let call = Call { oracle: &self.oracle, group: self.group, host: self.host };
-        call.ended(self.inner.open(stop))
-    }
-
-    fn sync(&mut self) -> Result<(), MachineError> {
-        self.inner.sync()
-    }
-
-    fn storage(&self) -> Option<StorageState> {
-        self.inner.storage()
-    }
-
-    fn cursors(&self) -> Option<longboat_rsm::cursor::Cursors> {
-        self.inner.cursors()
-    }
-
-    fn lineage(&self) -> longboat_rsm::lineage::Lineage {
-        self.inner.lineage()
-    }
-
-    fn sessions(&self) -> Vec<u8> {
-        self.inner.sessions()
-    }
-
-    fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
-        self.inner.restore_sessions(bytes)
-    }
-
-    fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
-        self.inner.resume_at(index, last_command)?;
-        self.oracle.recovered(self.host, self.group, self.inner.state_hash());
-        Ok(())
-    }
-
-    fn recovered_at(&mut self, index: Index, last_command: Index) {
-        self.inner.recovered_at(index, last_command);
-    }
+/// A state machine over existing storage.
+pub(crate) fn over(store: Shared, ballast: usize) -> Box<dyn DynMachine> {
+    OnDisk(DiskList { store, ballast, opened: 0 }).into_dyn()
 }

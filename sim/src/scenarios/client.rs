@@ -6,7 +6,8 @@
 use super::calls::poll;
 use super::cluster::{Cluster, LEADER, MIB, MILLI, SECOND};
 use crate::env::network::NetworkFaults;
-use crate::machines::in_memory::{Add, Ledger, Seen, Watched};
+use crate::machines::in_memory::{Add, Ledger, Seen};
+use crate::machines::watched::Watched;
 use bytes::BytesMut;
 use longboat_cluster::client::message::{Action, Cause, Failure, InSession, Reply, Request};
 use longboat_cluster::client::{Client, ClientError, ClientErrorKind, Clients, PendingRequest};
