@@ -10,9 +10,8 @@ use std::path::Path;
 /// The column headings: the state of the host that the fault hits.
 pub const PLACES: [&str; 6] =
     ["leader", "follower", "joining", "quiesced", "saving a snapshot", "during a membership change"];
-/// The suffix of the scenario names in each column.
-const SUFFIXES: [&str; 6] =
-    ["the_leader", "a_follower", "a_joining_replica", "a_quiesced_host", "a_saving_host", "the_leader_of_a_change"];
+/// The name of each column's test in the module of a simulated fault.
+const TESTS: [&str; 6] = ["leader", "follower", "joining", "quiesced", "saving", "changing"];
 /// The requirement on the groups in each column, for any fault.
 const GROUPS: [&str; 6] = [
     "its groups commit under any leader",
@@ -46,15 +45,15 @@ pub struct Row {
     pub cells: [Cell; 6],
 }
 
-/// The row of a simulated fault. Its scenario names start with `prefix`.
-fn inject(kind: Fault, fault: &'static str, prefix: &str, host: &str) -> Row {
+/// The row of a simulated fault. Its tests are in `module`.
+fn inject(kind: Fault, fault: &'static str, module: &str, host: &str) -> Row {
     let cell = |at: usize| {
         let group = match (PLACES[at], kind) {
             ("leader", Fault::LittleRoom | Fault::NoRoom) => "another replica leads and commits",
             ("leader", kind) if kind.unseats() => "another replica leads and commits",
             _ => GROUPS[at],
         };
-        Cell::Test { what: format!("The host {host}; {group}."), test: format!("{prefix}_at_{}", SUFFIXES[at]) }
+        Cell::Test { what: format!("The host {host}; {group}."), test: format!("{module}::{}", TESTS[at]) }
     };
     Row { fault, cells: std::array::from_fn(cell) }
 }
@@ -178,12 +177,12 @@ fn store_rows() -> Vec<Row> {
         .but(
             JOINING,
             "A failed sync of the incoming snapshot only restarts the transfer; a failed journal sync stops the host.",
-            "a_failed_sync_at_a_joining_replica",
+            "a_failed_sync::joining",
         )
         .but(
             SAVING,
             "A failed sync of the snapshot only fails that save; a failed journal sync stops the host.",
-            "a_failed_sync_at_a_saving_host",
+            "a_failed_sync::saving",
         ),
         inject(
             Fault::LittleRoom,
@@ -207,7 +206,7 @@ fn store_rows() -> Vec<Row> {
             JOINING,
             "The incoming snapshot is sent again once the disk is writable; the host stops if it writes its journal \
              before then.",
-            "a_read_only_disk_at_a_joining_replica",
+            "a_read_only_disk::joining",
         ),
         anywhere(
             "EIO on one write, or on one change of a directory",
@@ -413,15 +412,18 @@ pub fn page() -> String {
     page
 }
 
-/// Lists the cells that are empty, or whose test is missing or ignored in the sources under `root`.
-pub fn missing(root: &Path) -> Vec<String> {
+/// Lists the cells that are empty, or whose test is missing or ignored in the sources under `root`. `generated` names
+/// the tests that a macro defines.
+pub fn missing(root: &Path, generated: &[&str]) -> Vec<String> {
     let mut sources = String::new();
     read_sources(root, &mut sources);
     let mut missing = Vec::new();
     for row in rows() {
         for (place, cell) in PLACES.iter().zip(&row.cells) {
             let fine = match cell {
-                Cell::Test { what, test } => !what.is_empty() && is_run(&sources, test),
+                Cell::Test { what, test } => {
+                    !what.is_empty() && (generated.contains(&&**test) || is_run(&sources, test))
+                }
                 Cell::No(why) => !why.is_empty(),
             };
             if !fine {

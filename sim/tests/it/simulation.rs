@@ -44,124 +44,58 @@ fn repeated_removal_resolves_only_when_the_removal_ends() {
     run_narrow_attended(67);
 }
 
-/// The only process is suspended shortly before the faults end, for longer than the progress timeout.
-#[test]
-fn paused_process_resumes_when_faults_end() {
-    expect_pass(run(3030, Trace::default()), "");
+/// Defines tests that each run some seeds, which must pass.
+macro_rules! seed_tests {
+    ($($(#[$doc:meta])* $name:ident: $seeds:expr,)*) => {$(
+        $(#[$doc])*
+        #[test]
+        fn $name() {
+            for seed in $seeds {
+                expect_pass(run(seed, Trace::default()), "");
+            }
+        }
+    )*};
 }
 
-/// The journal could not release its oldest segment: it asked a replica that had just been unloaded to rewrite its hard
-/// state and log tail.
-#[test]
-fn replica_that_stops_before_a_requested_rewrite_pins_no_segment() {
-    expect_pass(run(1401, Trace::default()), "");
-}
-
-/// In these runs the deleting host reaches only a replica whose members have all moved away.
-#[test]
-fn no_write_succeeds_after_a_deletion_that_met_a_stale_replica() {
-    for seed in [3_000_006, 3_000_010, 3_000_062] {
-        expect_pass(run(seed, Trace::default()), "");
-    }
-}
-
-/// Without pre-vote and check-quorum, it campaigns among removed members, in terms that its leader never hears of.
-#[test]
-fn a_candidate_tells_its_term_to_a_leader_that_it_does_not_know() {
-    for seed in [3_002_614, 3_002_898] {
-        expect_pass(run(seed, Trace::default()), "");
-    }
-}
-
-#[test]
-fn a_search_that_began_before_a_group_existed_fails_no_later_request() {
-    expect_pass(run(3_002_134, Trace::default()), "");
-}
-
-#[test]
-fn snapshot_resolves_proposals_of_earlier_terms() {
-    expect_pass(run(3739, Trace::default()), "");
-}
-
-/// A pin reported entries as retained while a leader's snapshot was replacing them.
-#[test]
-fn a_pin_is_void_as_soon_as_a_snapshot_replaces_the_log() {
-    expect_pass(run(4951, Trace::default()), "");
-}
-
-/// The simulator reported this refusal as a violation.
-#[test]
-fn host_with_an_unreadable_segment_header_refuses_to_open_and_retries() {
-    expect_pass(run(6610, Trace::default()), "");
-}
-
-/// The simulator opened the export for writing.
-#[test]
-fn export_is_readable_after_the_disk_becomes_read_only() {
-    expect_pass(run(8313, Trace::default()), "");
-}
-
-/// Frames in flight from an incarnation on a lost store were treated as the newest, because the host's clock had been
-/// set back in between.
-#[test]
-fn incarnation_on_a_new_store_is_newest_regardless_of_the_clock() {
-    expect_pass(run(18669, Trace::default()), "");
-}
-
-/// A follower asks for a replacement while the group stays in a joint configuration.
-#[test]
-fn a_refused_replacement_is_retried_after_a_pause() {
-    expect_pass(run(102_939, Trace::default()), "");
-}
-
-/// Elections in 181 groups fill hundreds of tiny segments, and proposals wait for their checkpoint.
-#[test]
-fn writes_resume_once_a_long_journal_backlog_is_checkpointed() {
-    expect_pass(run(100_985, Trace::default()), "");
-}
-
-/// The host is idle meanwhile, because it refuses proposals until it has a spare segment.
-#[test]
-fn writes_resume_soon_after_a_failed_preallocation() {
-    expect_pass(run(220_368, Trace::default()), "");
-}
-
-/// The uncommitted tails of 116 groups pin a journal of 256 KiB.
-#[test]
-fn rewrites_of_pinning_tails_leave_the_disk_to_elections() {
-    expect_pass(run(1_001_918, Trace::default()), "");
-}
-
-/// The clock is set back by 27 s within 14 s.
-#[test]
-fn healing_restarts_a_clock_that_stands_still() {
-    expect_pass(run(1_004_318, Trace::default()), "");
-}
-
-/// The change puts a second voter on a host, and reaches a new leader that is draining.
-#[test]
-fn a_change_held_during_a_transfer_is_checked_when_it_is_released() {
-    expect_pass(run(1_007_416, Trace::default()), "");
-}
-
-/// The leader's snapshot arrives just after the child of a split has started from its own.
-#[test]
-fn replica_started_from_a_snapshot_acknowledges_it_only_once_it_is_durable() {
-    expect_pass(run(2_000_216, Trace::default()), "");
-}
-
-/// The late messages are an append of an older term, an empty append, a vote response and a snapshot.
-#[test]
-fn a_delegated_follower_that_a_late_message_wakes_quiesces_again() {
-    for seed in [210_404, 211_752, 211_820, 212_387] {
-        expect_pass(run(seed, Trace::default()), "");
-    }
-}
-
-/// Without pre-vote, its campaigns would have revealed the term.
-#[test]
-fn replica_without_state_reports_a_later_term_to_its_leader() {
-    expect_pass(run(8076, Trace::default()), "");
+seed_tests! {
+    /// The only process is suspended shortly before the faults end, for longer than the progress timeout.
+    paused_process_resumes_when_faults_end: [3030],
+    /// The journal could not release its oldest segment: it asked a replica that had just been unloaded to rewrite its hard
+    /// state and log tail.
+    replica_that_stops_before_a_requested_rewrite_pins_no_segment: [1401],
+    /// In these runs the deleting host reaches only a replica whose members have all moved away.
+    no_write_succeeds_after_a_deletion_that_met_a_stale_replica: [3_000_006, 3_000_010, 3_000_062],
+    /// Without pre-vote and check-quorum, it campaigns among removed members, in terms that its leader never hears of.
+    a_candidate_tells_its_term_to_a_leader_that_it_does_not_know: [3_002_614, 3_002_898],
+    a_search_that_began_before_a_group_existed_fails_no_later_request: [3_002_134],
+    snapshot_resolves_proposals_of_earlier_terms: [3739],
+    /// A pin reported entries as retained while a leader's snapshot was replacing them.
+    a_pin_is_void_as_soon_as_a_snapshot_replaces_the_log: [4951],
+    /// The simulator reported this refusal as a violation.
+    host_with_an_unreadable_segment_header_refuses_to_open_and_retries: [6610],
+    /// The simulator opened the export for writing.
+    export_is_readable_after_the_disk_becomes_read_only: [8313],
+    /// Frames in flight from an incarnation on a lost store were treated as the newest, because the host's clock had been
+    /// set back in between.
+    incarnation_on_a_new_store_is_newest_regardless_of_the_clock: [18669],
+    /// A follower asks for a replacement while the group stays in a joint configuration.
+    a_refused_replacement_is_retried_after_a_pause: [102_939],
+    /// Elections in 181 groups fill hundreds of tiny segments, and proposals wait for their checkpoint.
+    writes_resume_once_a_long_journal_backlog_is_checkpointed: [100_985],
+    /// The host is idle meanwhile, because it refuses proposals until it has a spare segment.
+    writes_resume_soon_after_a_failed_preallocation: [220_368],
+    /// The uncommitted tails of 116 groups pin a journal of 256 KiB.
+    rewrites_of_pinning_tails_leave_the_disk_to_elections: [1_001_918],
+    /// The clock is set back by 27 s within 14 s.
+    healing_restarts_a_clock_that_stands_still: [1_004_318],
+    /// The change puts a second voter on a host, and reaches a new leader that is draining.
+    a_change_held_during_a_transfer_is_checked_when_it_is_released: [1_007_416],
+    /// The leader's snapshot arrives just after the child of a split has started from its own.
+    replica_started_from_a_snapshot_acknowledges_it_only_once_it_is_durable: [2_000_216],
+    /// The late messages are an append of an older term, an empty append, a vote response and a snapshot.
+    a_delegated_follower_that_a_late_message_wakes_quiesces_again: [210_404, 211_752, 211_820, 212_387],
+    /// Without pre-vote, its campaigns would have revealed the term.
+    replica_without_state_reports_a_later_term_to_its_leader: [8076],
 }
 
 #[test]
