@@ -1,20 +1,12 @@
 //! Archived segments and their garbage collection.
 
-use crate::scenarios;
 use crate::support::*;
-use longboat_io::sim::SimDisk;
-use longboat_logdb::{LogDb, OpenError, ReadError, Record, Update};
-use longboat_raft::{Index, ReplicaId};
+use longboat_logdb::{LogDb, OpenError, ReadError, Update};
+use longboat_raft::Index;
 use std::path::PathBuf;
 
-/// Looks for housekeeping that make sure that whatever is due was done.
-const LOOKS: u32 = 100;
-
-fn look(log: &mut dyn LogDb) {
-    for _ in 0..LOOKS {
-        housekeep(log);
-    }
-}
+/// Enough polls for housekeeping to finish whatever is due.
+const POLLS: u32 = 100;
 
 fn large(group: u64, i: u64) -> Vec<u8> {
     [vec![group as u8; 9000], i.to_le_bytes().to_vec()].concat()
@@ -24,19 +16,22 @@ fn small(group: u64, i: u64) -> Vec<u8> {
     [vec![group as u8; 500], i.to_le_bytes().to_vec()].concat()
 }
 
-/// Writes entries `from..=to` of group 1, large, and group 2, small, all of them committed.
+/// The committed entry `i` of group 1, which is large, and of group 2, which is small.
+fn both(i: u64) -> Vec<Update> {
+    vec![append(1, hard(1, 0, i), i, &[&large(1, i)]), append(2, hard(1, 0, i), i, &[&small(2, i)])]
+}
+
+/// Writes entries `from..=to` of both groups, with housekeeping.
 fn fill(host: &mut dyn Host, log: &mut dyn LogDb, from: u64, to: u64) {
     for i in from..=to {
-        let batch = vec![append(1, hard(1, 0, i), i, &[&large(1, i)]), append(2, hard(1, 0, i), i, &[&small(2, i)])];
-        write(host, log, batch);
+        write(host, log, both(i));
         housekeep(log);
     }
 }
 
 /// Lets the entries of a group through `to` go.
 fn compact(host: &mut dyn Host, log: &mut dyn LogDb, group: u64, commit: u64, to: u64) {
-    let update = Update { compact_to: Some(pos(1, to)), ..state(group, hard(1, 0, commit)) };
-    write(host, log, vec![update]);
+    write(host, log, vec![Update { compact_to: Some(pos(1, to)), ..state(group, hard(1, 0, commit)) }]);
 }
 
 fn entries(group: u64, from: u64, to: u64, payload: impl Fn(u64, u64) -> Vec<u8>) -> Vec<Seen> {
@@ -45,27 +40,27 @@ fn entries(group: u64, from: u64, to: u64, payload: impl Fn(u64, u64) -> Vec<u8>
 
 /// A simulated host with 60 entries of two groups, most of them in archived segments.
 fn archived() -> (SimHost, Box<dyn LogDb>) {
-    let mut host = SimHost::new(1).keeping();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(1).keeping().start();
     fill(&mut host, &mut *log, 1, 60);
     let stats = log.stats();
     assert!(stats.archived_segments >= 5 && stats.settled_entries == 0, "{stats:?}");
     (host, log)
 }
 
-/// The files with segments, that of the oldest use first.
-fn segments(disk: &SimDisk) -> Vec<PathBuf> {
-    let mut files: Vec<_> = disk.files().into_iter().filter(|p| p.extension().is_some_and(|e| e == "seg")).collect();
-    files.retain(|path| disk.contents(path).expect("there").starts_with(b"LONGBJNL"));
-    files.sort_by_key(|path| {
-        let bytes = disk.contents(path).expect("there");
-        u64::from_le_bytes(bytes[40..48].try_into().expect("eight bytes"))
-    });
-    files
+/// Flips a bit in entry 3 of group 2.
+fn corrupt_small_entry(host: &SimHost) {
+    let (path, bytes, _) = first_segment(host);
+    let entry = small(2, 3);
+    let at = bytes.windows(entry.len()).position(|w| w == entry).expect("it is there");
+    host.disk.damage(&path, |bytes| bytes[at + 7] ^= 1).expect("there");
 }
 
-fn find(bytes: &[u8], wanted: &[u8]) -> usize {
-    bytes.windows(wanted.len()).position(|w| w == wanted).expect("it is there")
+/// The oldest segment in use, which is sealed: its path, its bytes and the offset of its footer.
+fn first_segment(host: &SimHost) -> (PathBuf, Vec<u8>, usize) {
+    let path = used_segments(&host.disk).remove(0);
+    let bytes = host.disk.contents(&path).expect("there");
+    let footer = footer_of(&bytes);
+    (path, bytes, footer)
 }
 
 #[test]
@@ -100,14 +95,12 @@ fn an_archived_segment_is_free_as_soon_as_nothing_in_it_is_kept() {
         compact(&mut host, &mut *log, group, 60, 58);
     }
     // Nothing more is written: what these compactions say is not settled for a long time.
-    look(&mut *log);
+    housekeep_times(&mut *log, POLLS);
     let after = log.stats();
     assert_eq!((after.archived_segments, after.archived_file_bytes), (0, 0), "{before:?} {after:?}");
-    let files = host.disk.files().into_iter().filter(|p| p.extension().is_some_and(|e| e == "seg")).count() as u64;
+    let files = segment_files(&host.disk).len() as u64;
     assert_eq!(files, after.segments + after.free_segments, "files beyond the bound are removed");
-    drop(log);
-    host.disk.power_loss();
-    let (log, _, groups) = host.open().expect("opens");
+    let (log, groups) = host.reopen_after_power_loss(log);
     assert_eq!((groups[0].start, groups[1].start), (pos(1, 58), pos(1, 58)));
     assert_eq!(read_all(&*log.reader(), &groups[0]), entries(1, 59, 60, large));
 }
@@ -117,12 +110,11 @@ fn partial_compaction_leaves_the_rest_of_a_span_in_place() {
     let (mut host, mut log) = archived();
     for to in [2, 3, 4, 9, 17, 33] {
         compact(&mut host, &mut *log, 1, 60, to);
-        look(&mut *log);
+        housekeep_times(&mut *log, POLLS);
         assert_eq!(read(&*log.reader(), 1, to + 1, 60, 1 << 20).expect("kept"), entries(1, to + 1, 60, large));
         assert!(matches!(read(&*log.reader(), 1, to, to, 1), Err(ReadError::Compacted(first)) if first.0 == to + 1));
     }
-    drop(log);
-    let (log, _, groups) = host.open().expect("opens");
+    let (log, groups) = reopen(&mut host, log);
     assert_eq!(read_all(&*log.reader(), &groups[0]), entries(1, 34, 60, large));
     assert_eq!(read_all(&*log.reader(), &groups[1]), entries(2, 1, 60, small));
 }
@@ -131,49 +123,137 @@ fn partial_compaction_leaves_the_rest_of_a_span_in_place() {
 fn nearly_empty_segments_become_rows() {
     let (mut host, mut log) = archived();
     compact(&mut host, &mut *log, 1, 60, 59);
-    look(&mut *log);
+    housekeep_times(&mut *log, POLLS);
     let stats = log.stats();
     // Half of the journal's bound may be dead.
     assert!(stats.archived_file_bytes <= 3 * SEGMENT_BYTES, "{stats:?}");
     assert!(stats.archived_segments > 0, "the rest waits for its own end: {stats:?}");
     for _ in 0..2 {
         assert_eq!(read(&*log.reader(), 2, 1, 60, 1000).expect("kept"), entries(2, 1, 60, small));
-        drop(log);
-        host.disk.power_loss();
-        log = host.open().expect("opens").0;
+        log = host.reopen_after_power_loss(log).0;
     }
     compact(&mut host, &mut *log, 2, 60, 59);
-    look(&mut *log);
+    housekeep_times(&mut *log, POLLS);
     assert_eq!(log.stats().archived_segments, 0);
+}
+
+/// A host with some archived segments of 4 MiB, in each of which one group keeps about 600 KiB and the other will not keep
+/// anything. Every group has this many entries.
+fn remnants_of_several_rows(entries: u64) -> (SimHost, Box<dyn LogDb>) {
+    let mut host = SimHost::new(1).keeping();
+    (host.config.segment_bytes, host.config.journal_bytes_max) = (4 << 20, 16 << 20);
+    let (mut log, _, _) = host.open().expect("opens");
+    let gone = vec![1; 90_000];
+    for i in 1..=entries {
+        let batch = vec![append(1, hard(1, 0, i), i, &[&gone]), append(2, hard(1, 0, i), i, &[&kept(i)])];
+        write(&mut host, &mut *log, batch);
+        housekeep(&mut *log);
+    }
+    let stats = log.stats();
+    assert!(stats.archived_segments >= 4 && stats.settled_entries == 0, "{stats:?}");
+    (host, log)
+}
+
+fn kept(i: u64) -> Vec<u8> {
+    [vec![2; 15_000], i.to_le_bytes().to_vec()].concat()
+}
+
+/// What one group keeps of a segment takes several rows: all of it is moved and the file is free, also when jobs are dropped
+/// after so many small steps before, and the ones after have to find where to go on.
+fn several_rows_are_moved(dropped_after: Option<u32>) {
+    const ENTRIES: u64 = 300;
+    let (mut host, mut log) = remnants_of_several_rows(ENTRIES);
+    let before = log.stats();
+    compact(&mut host, &mut *log, 1, ENTRIES, ENTRIES - 1);
+    for _ in 0..100 {
+        let Some(steps) = dropped_after else { break };
+        let Some(mut job) = log.background_job() else { continue };
+        for _ in 0..steps {
+            job.step(1);
+        }
+    }
+    housekeep_times(&mut *log, POLLS);
+    let after = log.stats();
+    // Half of the journal's bound may be dead.
+    assert!(after.archived_file_bytes <= 3 * (4 << 20), "{before:?} {after:?}");
+    assert!(log.background_job().is_none(), "nothing more is due");
+    let all: Vec<Seen> = (1..=ENTRIES).map(|i| (1, i, kept(i))).collect();
+    for _ in 0..2 {
+        assert!(read(&*log.reader(), 2, 1, ENTRIES, 100_000).expect("kept") == all, "the entries are what was written");
+        log = host.reopen_after_power_loss(log).0;
+    }
 }
 
 #[test]
 fn remnants_of_several_rows_are_moved_to_the_last() {
-    scenarios::several_rows_are_moved(None);
+    several_rows_are_moved(None);
 }
 
 #[test]
 fn interrupted_move_resumes() {
     for steps in [5, 6, 7] {
-        scenarios::several_rows_are_moved(Some(steps));
+        several_rows_are_moved(Some(steps));
     }
 }
 
+/// An archive of more segments than files may be open, of which old and new entries are read, before and after a restart.
 #[test]
 fn of_a_long_archive_few_files_stay_open() {
-    scenarios::few_archived_files_stay_open();
+    let (mut host, mut log) = SimHost::new(1).keeping().start();
+    let payload = |i: u64| [vec![3; 40_000], i.to_le_bytes().to_vec()].concat();
+    for i in 1..=110 {
+        write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&payload(i)])]);
+        while housekeep(&mut *log) {}
+    }
+    for _ in 0..2 {
+        assert!(log.stats().archived_segments > 90, "{:?}", log.stats());
+        for i in (1..=110).chain([1, 50, 1]) {
+            assert_eq!(read(&*log.reader(), 1, i, i, 1).expect("kept"), [(1, i, payload(i))]);
+        }
+        // Those of the journal, its free ones, the rows', the lock's, and sixty-four.
+        let (stats, handles) = (log.stats(), host.disk.handles() as u64);
+        assert!(handles <= 64 + stats.segments + stats.free_segments + 4, "{handles} handles: {stats:?}");
+        drop(log);
+        host.disk.kill();
+        log = host.open().expect("opens").0;
+    }
+    compact(&mut host, &mut *log, 1, 110, 109);
+    while housekeep(&mut *log) {}
+    assert_eq!(log.stats().archived_segments, 0);
+    for i in 111..=150 {
+        write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&payload(i)])]);
+    }
+    assert_eq!(read(&*log.reader(), 1, 140, 140, 1).expect("kept"), [(1, 140, payload(140))]);
 }
 
+/// Entries of one group that can't be read keep their segment; everything else goes on, and nothing is tried for ever.
 #[test]
 fn remnants_that_can_not_be_read_stay_and_are_not_tried_for_ever() {
-    scenarios::what_can_not_be_moved_stays();
+    const ENTRIES: u64 = 300;
+    let (mut host, mut log) = remnants_of_several_rows(ENTRIES);
+    // The first segment's, in the middle of what is kept.
+    let wanted = kept(20)[14_990..].to_vec();
+    let holds = |bytes: &[u8]| bytes.windows(wanted.len()).position(|w| w == wanted);
+    let files = segment_files(&host.disk).into_iter();
+    let found = files.filter_map(|path| Some((holds(&host.disk.contents(&path).expect("there"))?, path))).next();
+    let (at, path) = found.expect("it was written");
+    host.disk.damage(&path, |bytes| bytes[at] ^= 1).expect("there");
+    compact(&mut host, &mut *log, 1, ENTRIES, ENTRIES - 1);
+    housekeep_times(&mut *log, POLLS);
+    log.poll().expect("nothing failed");
+    let stats = log.stats();
+    assert!(stats.archived_file_bytes <= 4 * (4 << 20), "the others are free: {stats:?}");
+    assert!(matches!(read(&*log.reader(), 2, 20, 20, 1), Err(ReadError::Damaged(_))));
+    for (from, to) in [(1, 19), (21, ENTRIES)] {
+        let all: Vec<Seen> = (from..=to).map(|i| (1, i, kept(i))).collect();
+        assert!(read(&*log.reader(), 2, from, to, 1).expect("kept") == all, "the entries are what was written");
+    }
 }
 
 #[test]
 fn a_group_that_was_removed_and_made_anew_has_none_of_its_old_entries() {
     let (mut host, mut log) = archived();
-    let removed = Record::Removed { replica: ReplicaId(0) };
-    write(&mut host, &mut *log, vec![Update { record: Some(Box::new(removed)), ..state(1, hard(1, 0, 0)) }]);
+    write(&mut host, &mut *log, vec![Update { hard_state: hard(1, 0, 0), ..removal(1, 0) }]);
     write(&mut host, &mut *log, vec![bootstrap(1, 5)]);
     let new = |group: u64, i: u64| [vec![9 + group as u8; 8000], i.to_le_bytes().to_vec()].concat();
     let mut next = 1;
@@ -185,9 +265,7 @@ fn a_group_that_was_removed_and_made_anew_has_none_of_its_old_entries() {
         next += rounds;
         assert_eq!(read(&*log.reader(), 1, 1, next - 1, 1 << 16).expect("kept"), entries(1, 1, next - 1, new));
         assert!(matches!(read(&*log.reader(), 1, 1, next, 1), Err(ReadError::Unavailable)));
-        drop(log);
-        host.disk.power_loss();
-        log = host.open().expect("opens").0;
+        log = host.reopen_after_power_loss(log).0;
         assert_eq!(read(&*log.reader(), 1, 1, next - 1, 1 << 16).expect("kept"), entries(1, 1, next - 1, new));
         assert_eq!(read(&*log.reader(), 2, 1, 60, 1 << 16).expect("kept"), entries(2, 1, 60, small));
     }
@@ -199,24 +277,17 @@ fn installed_snapshot_releases_archived_entries() {
     for group in [1, 2] {
         write(&mut host, &mut *log, vec![snapshot(group, hard(2, 0, 500), pos(2, 500), true)]);
     }
-    look(&mut *log);
+    housekeep_times(&mut *log, POLLS);
     assert_eq!(log.stats().archived_segments, 0);
     write(&mut host, &mut *log, vec![append(1, hard(2, 0, 500), 501, &[b"after"])]);
-    drop(log);
-    let (log, _, groups) = host.open().expect("opens");
+    let (log, groups) = reopen(&mut host, log);
     assert_eq!(read_all(&*log.reader(), &groups[0]), [(2, 501, b"after".to_vec())]);
 }
 
 #[test]
 fn corrupt_frame_of_an_archived_segment_affects_only_its_group() {
     let (mut host, mut log) = archived();
-    let disk = host.disk.clone();
-    let first = segments(&disk)[0].clone();
-    disk.damage(&first, |bytes| {
-        let at = find(bytes, &small(2, 3));
-        bytes[at + 7] ^= 1;
-    })
-    .expect("there");
+    corrupt_small_entry(&host);
     let refused =
         |read: Result<Vec<Seen>, ReadError>| matches!(read, Err(ReadError::Damaged(why)) if why.contains("checksum"));
     for _ in 0..2 {
@@ -228,12 +299,12 @@ fn corrupt_frame_of_an_archived_segment_affects_only_its_group() {
     }
     // What can't be moved keeps its file; everything else goes on.
     compact(&mut host, &mut *log, 1, 60, 59);
-    look(&mut *log);
+    housekeep_times(&mut *log, POLLS);
     log.poll().expect("nothing failed");
     assert!(refused(read(&*log.reader(), 2, 3, 3, 1)));
     assert_eq!(read(&*log.reader(), 2, 4, 60, 1000).expect("whole"), entries(2, 4, 60, small));
     compact(&mut host, &mut *log, 2, 60, 59);
-    look(&mut *log);
+    housekeep_times(&mut *log, POLLS);
     assert_eq!(log.stats().archived_segments, 0, "and goes with its last entry");
 }
 
@@ -241,26 +312,22 @@ fn corrupt_frame_of_an_archived_segment_affects_only_its_group() {
 fn corrupt_list_of_an_archived_segment_is_never_used() {
     let (mut host, log) = archived();
     drop(log);
-    let disk = host.disk.clone();
-    let first = segments(&disk)[0].clone();
-    let bytes = disk.contents(&first).expect("there");
-    let footer = footer_of(&bytes);
+    let (first, _, footer) = first_segment(&host);
     // Two groups, then the list: index, offset and length of every frame.
     for byte in footer + 64 + 32..footer + 64 + 32 + 64 {
         for bit in [1, 0x40] {
-            disk.damage(&first, |bytes| bytes[byte] ^= bit).expect("there");
+            host.disk.damage(&first, |bytes| bytes[byte] ^= bit).expect("there");
             let (log, _, _) = host.open().expect("opens");
             let e = read(&*log.reader(), 1, 1, 60, 1).expect_err("the list has a checksum");
             assert!(matches!(e, ReadError::Damaged(_)), "byte {byte}: {e}");
-            disk.damage(&first, |bytes| bytes[byte] ^= bit).expect("there");
+            host.disk.damage(&first, |bytes| bytes[byte] ^= bit).expect("there");
         }
     }
 }
 
 #[test]
 fn corrupt_list_never_yields_an_overwritten_entry() {
-    let mut host = SimHost::new(1).keeping();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(1).keeping().start();
     let (old, new) = (vec![b'o'; 3000], vec![b'n'; 3000]);
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 6), 1, &[&old[..]; 10])]);
     // Another leader has other entries from 7 on. Both frames lie in the first segment.
@@ -274,20 +341,17 @@ fn corrupt_list_never_yields_an_overwritten_entry() {
     let good = read(&*log.reader(), 1, 1, 12, 1 << 20).expect("kept");
     assert!(good[6..].iter().all(|(term, _, payload)| *term == 2 && *payload == new));
     drop(log);
-    let disk = host.disk.clone();
-    let first = segments(&disk)[0].clone();
-    let bytes = disk.contents(&first).expect("there");
-    let footer = footer_of(&bytes);
+    let (first, bytes, footer) = first_segment(&host);
     // The item of the second frame: index 7, then offset and length.
     let list = footer + 64;
     let item =
         (list..bytes.len()).step_by(16).find(|at| bytes[*at..].starts_with(&7u64.to_le_bytes())).expect("listed");
     for bit in [8, 16, 128] {
-        disk.damage(&first, |bytes| bytes[item] ^= bit).expect("there");
+        host.disk.damage(&first, |bytes| bytes[item] ^= bit).expect("there");
         let (log, _, _) = host.open().expect("opens");
         let e = read(&*log.reader(), 1, 1, 12, 1 << 20).expect_err("refused");
         assert!(matches!(e, ReadError::Damaged(_)), "{e}");
-        disk.damage(&first, |bytes| bytes[item] ^= bit).expect("there");
+        host.disk.damage(&first, |bytes| bytes[item] ^= bit).expect("there");
     }
 }
 
@@ -296,17 +360,14 @@ fn an_archived_segment_that_is_missing_or_has_a_corrupt_header_or_footer_is_refu
     let (host, log) = archived();
     drop(log);
     host.disk.kill();
-    let first = segments(&host.disk)[0].clone();
-    let bytes = host.disk.contents(&first).expect("there");
-    let footer = footer_of(&bytes);
+    let (first, _, footer) = first_segment(&host);
     for byte in [None, Some(0), Some(45), Some(50), Some(footer), Some(footer + 9), Some(footer + 20)] {
-        let disk = host.disk.fork();
+        let mut host = host.fork();
         match byte {
-            Some(byte) => disk.damage(&first, |bytes| bytes[byte] ^= 4).expect("there"),
-            None => disk.process().remove_file(&first).expect("there"),
+            Some(byte) => host.disk.damage(&first, |bytes| bytes[byte] ^= 4).expect("there"),
+            None => host.disk.process().remove_file(&first).expect("there"),
         }
-        let mut host = SimHost { disk, config: host.config.clone() };
-        let e = host.open().map(|_| ()).expect_err("refused");
+        let e = refused(&mut host);
         assert!(matches!(&e, OpenError::Corrupt(why) if why.contains("archived segment 1 ")), "{byte:?}: {e}");
     }
 }
@@ -316,16 +377,14 @@ fn of_an_archived_segment_the_disk_may_lose_frames_and_neither_header_nor_footer
     let (host, log) = archived();
     drop(log);
     host.disk.kill();
-    let first = segments(&host.disk)[0].clone();
-    let bytes = host.disk.contents(&first).expect("there");
-    let footer = footer_of(&bytes);
+    let (first, _, footer) = first_segment(&host);
     let without = |at: usize| {
-        let disk = host.disk.fork();
-        disk.wear_out(&first, at..at + 4096).expect("there");
-        SimHost { disk, config: host.config.clone() }
+        let there = host.fork();
+        there.disk.wear_out(&first, at..at + 4096).expect("there");
+        there
     };
     for at in [0, footer] {
-        let e = without(at).open().map(|_| ()).expect_err("refused");
+        let e = refused(&mut without(at));
         assert!(matches!(&e, OpenError::Corrupt(why) if why.contains("archived segment 1 ")), "block at {at}: {e}");
     }
     let (log, _, _) = without(2 * 4096).open().expect("one group's damage is not the host's");
@@ -336,18 +395,11 @@ fn of_an_archived_segment_the_disk_may_lose_frames_and_neither_header_nor_footer
 
 #[test]
 fn unreadable_entry_keeps_its_segment_and_does_not_fail_the_checkpoint() {
-    let mut host = SimHost::new(1);
-    let (mut log, _, _) = host.open().expect("opens");
-    let disk = host.disk.clone();
+    let (mut host, mut log) = SimHost::new(1).start();
     for i in 1..=10 {
-        let batch = vec![append(1, hard(1, 0, i), i, &[&large(1, i)]), append(2, hard(1, 0, i), i, &[&small(2, i)])];
-        write(&mut host, &mut *log, batch);
+        write(&mut host, &mut *log, both(i));
     }
-    disk.damage(&segments(&disk)[0], |bytes| {
-        let at = find(bytes, &small(2, 3));
-        bytes[at + 7] ^= 1;
-    })
-    .expect("there");
+    corrupt_small_entry(&host);
     fill(&mut host, &mut *log, 11, 60);
     let stats = log.stats();
     assert!(stats.archived_segments == 1 && stats.settled_entries > 40, "{stats:?}");
@@ -356,8 +408,7 @@ fn unreadable_entry_keeps_its_segment_and_does_not_fail_the_checkpoint() {
         assert_eq!(read(&*log.reader(), 2, 1, 2, 1).expect("whole"), entries(2, 1, 2, small));
         assert_eq!(read(&*log.reader(), 2, 4, 60, 1).expect("whole"), entries(2, 4, 60, small));
         assert_eq!(read(&*log.reader(), 1, 1, 60, 1 << 20).expect("whole"), entries(1, 1, 60, large));
-        drop(log);
-        log = host.open().expect("opens").0;
+        log = reopen(&mut host, log).0;
     }
 }
 
@@ -375,29 +426,26 @@ fn small_spans_become_rows_and_large_ones_stay() {
 
 #[test]
 fn last_spare_files_are_reserved_while_none_can_be_created() {
-    let mut host = SimHost::new(1);
-    let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
-    look(&mut *log);
+    let (mut host, mut log) = SimHost::new(1).start();
+    housekeep_times(&mut *log, POLLS);
     assert_eq!(log.stats().free_segments, 2, "two files are there ahead");
-    disk.set_capacity(0);
+    host.disk.set_capacity(0);
     for i in 1..=6 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&large(1, i)])]);
     }
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 7), 7, &[&large(1, 7)])]);
-    look(&mut *log);
+    housekeep_times(&mut *log, POLLS);
     assert!(log.stats().free_segments == 1 && log.stats().pressure_percent >= 1000, "{:?}", log.stats());
     write(&mut host, &mut *log, vec![state(1, hard(9, 3, 7))]);
-    disk.set_capacity(u64::MAX);
-    look(&mut *log);
+    host.disk.set_capacity(u64::MAX);
+    housekeep_times(&mut *log, POLLS);
     assert!(log.stats().free_segments == 2 && log.stats().pressure_percent <= 50, "{:?}", log.stats());
     assert_eq!(read(&*log.reader(), 1, 1, 7, 1).expect("kept").last().expect("seven").1, Index(7).0);
 }
 
 #[test]
 fn of_large_frames_only_the_heads_are_needed_to_settle_them() {
-    let mut host = SimHost::new(1).keeping();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(1).keeping().start();
     let (mut next, mut cut) = (1, None);
     for round in 1..=30u64 {
         // Several runs of several sizes, a snapshot record, a cut and a compaction in one frame of some ten kilobytes.
@@ -418,9 +466,7 @@ fn of_large_frames_only_the_heads_are_needed_to_settle_them() {
     assert!(stats.archived_segments > 0, "{stats:?}");
     let before = read(&*log.reader(), 1, 1, next, 30_000).expect("kept");
     assert_eq!(before.iter().map(|(_, _, p)| p.len()).max(), Some(12_008));
-    drop(log);
-    host.disk.power_loss();
-    let (log, _, groups) = host.open().expect("opens");
+    let (log, groups) = host.reopen_after_power_loss(log);
     assert_eq!((groups[0].hard_state, groups[0].last), (hard(30, 2, next - 5), pos(30, next)));
     assert_eq!((groups[0].terms.len(), groups[0].snapshot.as_ref().map(|s| s.meta.pos.term.0)), (30, Some(30)));
     assert_eq!(read_all(&*log.reader(), &groups[0]), before);
@@ -429,12 +475,9 @@ fn of_large_frames_only_the_heads_are_needed_to_settle_them() {
 #[test]
 fn a_pass_that_is_dropped_half_way_leaves_no_reference_that_counts() {
     for steps in 1..40 {
-        let mut host = SimHost::new(1).keeping();
-        let (mut log, _, _) = host.open().expect("opens");
+        let (mut host, mut log) = SimHost::new(1).keeping().start();
         for i in 1..=20 {
-            let batch =
-                vec![append(1, hard(1, 0, i), i, &[&large(1, i)]), append(2, hard(1, 0, i), i, &[&small(2, i)])];
-            write(&mut host, &mut *log, batch);
+            write(&mut host, &mut *log, both(i));
         }
         let mut job = log.background_job().expect("a pass is due");
         let done = (0..steps).any(|_| job.step(100) == longboat_io::JobState::Done);
@@ -443,12 +486,11 @@ fn a_pass_that_is_dropped_half_way_leaves_no_reference_that_counts() {
         for to in [2, 12] {
             compact(&mut host, &mut *log, 1, 20, to);
             compact(&mut host, &mut *log, 2, 20, to);
-            look(&mut *log);
+            housekeep_times(&mut *log, POLLS);
         }
         fill(&mut host, &mut *log, 21, 60);
         assert_eq!(read(&*log.reader(), 1, 13, 60, 1 << 20).expect("kept"), entries(1, 13, 60, large));
-        drop(log);
-        log = host.open().expect("opens").0;
+        log = reopen(&mut host, log).0;
         assert_eq!(read(&*log.reader(), 2, 13, 60, 1000).expect("kept"), entries(2, 13, 60, small));
         if done {
             assert!(steps > 3, "the pass was never dropped in the middle");

@@ -1,16 +1,24 @@
 //! The contract of `LogDb`, checked for every implementation.
 
 use crate::support::*;
-use longboat_logdb::{GroupState, LogReader, ReadError, Record, Update};
+use longboat_logdb::{GroupState, LogReader, ReadError, Update};
 use longboat_raft::{GroupId, HardState, Index, ReplicaId, Run};
 use smallvec::smallvec;
 
 /// Runs a test over every kind of store.
-fn each(test: impl Fn(&mut dyn Host)) {
+fn each_host(test: impl Fn(&mut dyn Host)) {
     for (name, mut host) in hosts() {
         eprintln!("store: {name}");
         test(&mut *host);
     }
+}
+
+/// Runs a test over a new, open store of every kind.
+fn each(test: impl Fn(&mut dyn Host, Log)) {
+    each_host(|host| {
+        let (log, ..) = host.open().expect("opens");
+        test(host, log);
+    });
 }
 
 fn entry(term: u64, index: u64, payload: &[u8]) -> Seen {
@@ -19,7 +27,7 @@ fn entry(term: u64, index: u64, payload: &[u8]) -> Seen {
 
 #[test]
 fn a_new_store_has_no_groups_and_keeps_its_id() {
-    each(|host| {
+    each_host(|host| {
         let (log, store, groups) = host.open().expect("opens");
         assert!(groups.is_empty() && store.0 != 0);
         drop(log);
@@ -30,8 +38,7 @@ fn a_new_store_has_no_groups_and_keeps_its_id() {
 
 #[test]
 fn batches_become_durable_in_order_and_are_there_after_reopening() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         write(host, &mut *log, vec![bootstrap(1, 11), bootstrap(2, 21)]);
         let seqs = [
             log.submit(vec![append(1, hard(1, 11, 0), 1, &[b"a", b"b"])]),
@@ -55,8 +62,7 @@ fn batches_become_durable_in_order_and_are_there_after_reopening() {
 
 #[test]
 fn empty_batch_is_durable_with_the_batches_before_it() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         let empty = log.submit(Vec::new());
         assert_eq!(drain(host, &mut *log).expect("nothing fails"), empty);
         log.submit(vec![state(1, hard(1, 1, 0))]);
@@ -71,8 +77,7 @@ fn empty_batch_is_durable_with_the_batches_before_it() {
 
 #[test]
 fn a_cut_tail_is_overwritten_and_never_read_again() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         write(host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"1", b"2", b"3", b"4", b"5"])]);
         let cut = Update { cut_tail: Some(Index(3)), ..append(1, hard(2, 0, 0), 3, &[b"three"]) };
         write(host, &mut *log, vec![cut]);
@@ -90,20 +95,17 @@ fn a_cut_tail_is_overwritten_and_never_read_again() {
 
 #[test]
 fn a_cut_without_entries_shortens_the_log() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         write(host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"1", b"2"])]);
         write(host, &mut *log, vec![Update { cut_tail: Some(Index(2)), ..state(1, hard(2, 0, 0)) }]);
-        drop(log);
-        let (_log, _, groups) = host.open().expect("opens");
+        let (_log, groups) = reopen(host, log);
         assert_eq!((groups[0].last, groups[0].terms.len()), (pos(1, 1), 1));
     });
 }
 
 #[test]
 fn compacted_entries_are_refused_and_the_place_stays_known() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         write(host, &mut *log, vec![append(1, hard(1, 0, 3), 1, &[b"1", b"2", b"3", b"4"])]);
         write(host, &mut *log, vec![Update { compact_to: Some(pos(1, 3)), ..state(1, hard(1, 0, 3)) }]);
         let reader = log.reader();
@@ -119,8 +121,7 @@ fn compacted_entries_are_refused_and_the_place_stays_known() {
 
 #[test]
 fn one_update_can_do_all_of_it_in_the_order_of_the_contract() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         write(host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"1", b"2", b"3"])]);
         let all = Update {
             cut_tail: Some(Index(2)),
@@ -129,8 +130,7 @@ fn one_update_can_do_all_of_it_in_the_order_of_the_contract() {
             ..snapshot(1, hard(2, 3, 3), pos(1, 1), false)
         };
         write(host, &mut *log, vec![all]);
-        drop(log);
-        let (log, _, groups) = host.open().expect("opens");
+        let (log, groups) = reopen(host, log);
         let g = &groups[0];
         assert_eq!((g.start, g.last, &g.terms), (pos(1, 2), pos(2, 4), &vec![pos(2, 3)]));
         assert_eq!(g.snapshot.as_ref().map(|s| s.meta.pos), Some(pos(1, 1)));
@@ -140,15 +140,13 @@ fn one_update_can_do_all_of_it_in_the_order_of_the_contract() {
 
 #[test]
 fn a_leaders_snapshot_replaces_the_log() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         write(host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"1", b"2", b"3"])]);
         write(host, &mut *log, vec![snapshot(1, hard(4, 0, 100), pos(4, 100), true)]);
         let refused = log.reader().entries(GroupId(1), Index(1), Index(1), 99);
         assert!(matches!(refused, Err(ReadError::Compacted(Index(101)))), "{refused:?}");
         write(host, &mut *log, vec![append(1, hard(4, 0, 100), 101, &[b"next"])]);
-        drop(log);
-        let (log, _, groups) = host.open().expect("opens");
+        let (log, groups) = reopen(host, log);
         let g = &groups[0];
         assert_eq!((g.start, g.last, &g.terms), (pos(4, 100), pos(4, 101), &vec![pos(4, 101)]));
         let record = g.snapshot.as_ref().expect("recorded");
@@ -159,23 +157,18 @@ fn a_leaders_snapshot_replaces_the_log() {
 
 #[test]
 fn a_removed_group_leaves_its_tombstone_and_may_be_made_anew() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         write(host, &mut *log, vec![bootstrap(1, 11), append(1, hard(3, 11, 2), 1, &[b"1", b"2"])]);
-        let removed = Record::Removed { replica: ReplicaId(11) };
-        let removal = Update { record: Some(Box::new(removed)), ..state(1, hard(3, 11, 2)) };
-        write(host, &mut *log, vec![removal]);
+        write(host, &mut *log, vec![Update { hard_state: hard(3, 11, 2), ..removal(1, 11) }]);
         assert!(matches!(log.reader().entries(GroupId(1), Index(1), Index(1), 9), Err(ReadError::Unavailable)));
         write(host, &mut *log, vec![state(1, hard(4, 1, 2))]);
-        drop(log);
-        let (mut log, _, groups) = host.open().expect("opens");
+        let (mut log, groups) = reopen(host, log);
         let mut gone = GroupState { group: GroupId(1), removed: true, ..GroupState::default() };
         gone.bootstrap.replica = ReplicaId(11);
         gone.bootstrap.gone.insert(ReplicaId(11));
         assert_eq!(groups, [gone]);
         write(host, &mut *log, vec![bootstrap(1, 12), append(1, hard(1, 12, 0), 1, &[b"new"])]);
-        drop(log);
-        let (log, _, groups) = host.open().expect("opens");
+        let (log, groups) = reopen(host, log);
         assert_eq!((groups[0].removed, groups[0].bootstrap.replica), (false, ReplicaId(12)));
         assert_eq!(read_all(&*log.reader(), &groups[0]), [entry(1, 1, b"new")]);
     });
@@ -183,33 +176,27 @@ fn a_removed_group_leaves_its_tombstone_and_may_be_made_anew() {
 
 #[test]
 fn a_tombstone_that_a_bootstrap_has_overtaken_takes_nothing_from_the_new_replica() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         write(host, &mut *log, vec![bootstrap(1, 11), append(1, hard(3, 11, 2), 1, &[b"1", b"2"])]);
         write(host, &mut *log, vec![bootstrap(1, 12), append(1, hard(5, 12, 1), 1, &[b"new"])]);
-        let removed = Record::Removed { replica: ReplicaId(11) };
-        let removal = Update { group: GroupId(1), record: Some(Box::new(removed)), ..Update::default() };
-        write(host, &mut *log, vec![removal]);
+        write(host, &mut *log, vec![removal(1, 11)]);
         let look = |reader: &dyn LogReader, groups: &[GroupState]| {
             let g = &groups[0];
             assert_eq!((g.removed, g.bootstrap.replica, g.hard_state), (false, ReplicaId(12), hard(5, 12, 1)));
             assert_eq!(read_all(reader, g), [entry(5, 1, b"new")]);
         };
-        drop(log);
-        let (mut log, _, groups) = host.open().expect("opens");
+        let (mut log, groups) = reopen(host, log);
         look(&*log.reader(), &groups);
         // The new replica goes on, over another crash.
         write(host, &mut *log, vec![append(1, hard(5, 12, 2), 2, &[b"newer"])]);
-        drop(log);
-        let (_, _, groups) = host.open().expect("opens");
+        let (_, groups) = reopen(host, log);
         assert_eq!((groups[0].last, groups[0].hard_state), (pos(5, 2), hard(5, 12, 2)));
     });
 }
 
 #[test]
 fn reads_are_bounded_by_bytes_and_yield_at_least_one_entry() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         let big = vec![7u8; 1000];
         let payloads: Vec<&[u8]> = (0..20).map(|_| &big[..]).collect();
         write(host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &payloads[..10])]);
@@ -235,11 +222,10 @@ fn reads_are_bounded_by_bytes_and_yield_at_least_one_entry() {
 
 #[test]
 fn only_durable_data_is_read() {
-    each(|host| {
+    each(|host, mut log| {
         if !host.has_journal() {
             return;
         }
-        let (mut log, _, _) = host.open().expect("opens");
         log.submit(vec![append(1, hard(1, 0, 0), 1, &[b"1"])]);
         let reader = log.reader();
         assert!(matches!(reader.entries(GroupId(1), Index(1), Index(1), 9), Err(ReadError::Unavailable)));
@@ -250,11 +236,10 @@ fn only_durable_data_is_read() {
 
 #[test]
 fn batches_that_wait_share_one_sync_up_to_four_mebibytes() {
-    each(|host| {
+    each(|host, mut log| {
         if !host.has_journal() {
             return;
         }
-        let (mut log, _, _) = host.open().expect("opens");
         write(host, &mut *log, vec![state(1, HardState::default())]);
         let before = log.stats().syncs;
         for i in 0..50 {
@@ -268,14 +253,12 @@ fn batches_that_wait_share_one_sync_up_to_four_mebibytes() {
 
 #[test]
 fn an_update_larger_than_a_segment_is_kept() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         let big = vec![3u8; 3 * SEGMENT_BYTES as usize];
         write(host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"small"])]);
         write(host, &mut *log, vec![append(1, hard(1, 0, 0), 2, &[&big])]);
         write(host, &mut *log, vec![append(1, hard(1, 0, 0), 3, &[b"small again"])]);
-        drop(log);
-        let (log, _, groups) = host.open().expect("opens");
+        let (log, groups) = reopen(host, log);
         let seen = read_all(&*log.reader(), &groups[0]);
         assert_eq!(seen, [entry(1, 1, b"small"), entry(1, 2, &big), entry(1, 3, b"small again")]);
     });
@@ -283,33 +266,28 @@ fn an_update_larger_than_a_segment_is_kept() {
 
 #[test]
 fn a_closed_store_has_all_that_was_submitted() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         for i in 1..=20 {
             log.submit(vec![append(1, hard(1, 0, 0), i, &[b"entry"])]);
         }
         log.close().expect("closes");
-        drop(log);
-        let (_log, _, groups) = host.open().expect("opens");
+        let (_log, groups) = reopen(host, log);
         assert_eq!(groups[0].last, pos(1, 20));
     });
 }
 
 #[test]
 fn being_idle_changes_nothing_that_is_kept() {
-    each(|host| {
-        let (mut log, _, _) = host.open().expect("opens");
+    each(|host, mut log| {
         for i in 1..=5 {
             write(host, &mut *log, vec![append(1, hard(1, 0, 0), i, &[b"entry"])]);
             for _ in 0..3 {
-                log.idle().expect("nothing fails");
-                drain(host, &mut *log).expect("nothing fails");
+                rest(host, &mut *log);
             }
         }
         let stats = log.stats();
         assert!(!host.has_journal() || stats.syncs == 10, "one seal for each rest: {stats:?}");
-        drop(log);
-        let (_log, _, groups) = host.open().expect("opens");
+        let (_log, groups) = reopen(host, log);
         assert_eq!(groups[0].last, pos(1, 5));
     });
 }

@@ -76,14 +76,12 @@ fn archive_and_lose_power() {
 
 #[test]
 fn the_first_failure_is_latched_and_nothing_is_written_after_it() {
-    let mut host = SimHost::new(1);
-    let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(1).start();
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"1"])]);
-    disk.inject(SimOp::Sync, 0, io::ErrorKind::Other);
+    host.disk.inject(SimOp::Sync, 0, io::ErrorKind::Other);
     log.submit(vec![append(1, hard(1, 0, 0), 2, &[b"2"])]);
     let first = drain(&mut host, &mut *log).expect_err("the sync fails").to_string();
-    let changes = disk.changes();
+    let changes = host.disk.changes();
     log.submit(vec![append(1, hard(1, 0, 0), 3, &[b"3"])]);
     for _ in 0..3 {
         assert_eq!(log.poll().expect_err("latched").to_string(), first);
@@ -91,16 +89,14 @@ fn the_first_failure_is_latched_and_nothing_is_written_after_it() {
         assert!(log.background_job().is_none());
     }
     assert_eq!(log.close().expect_err("latched").to_string(), first);
-    assert_eq!(disk.changes(), changes, "not a byte more");
+    assert_eq!(host.disk.changes(), changes, "not a byte more");
     assert!(read(&*log.reader(), 1, 1, 1, 99).is_ok(), "what was durable can still be read");
 }
 
 #[test]
 fn a_full_disk_fails_the_store_with_its_reason_when_a_segment_can_not_be_made() {
-    let mut host = SimHost::new(1);
-    let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
-    disk.set_capacity(0);
+    let (mut host, mut log) = SimHost::new(1).start();
+    host.disk.set_capacity(0);
     let big = vec![1; 40_000];
     let mut failed = None;
     for i in 1..20 {
@@ -112,72 +108,63 @@ fn a_full_disk_fails_the_store_with_its_reason_when_a_segment_can_not_be_made() 
     }
     assert!(failed.is_some_and(|e| e.contains("no storage space")), "the two segments hold two of these records");
     drop(log);
-    disk.set_capacity(u64::MAX);
+    host.disk.set_capacity(u64::MAX);
     let (_log, _, groups) = host.open().expect("opens once there is room");
     assert_eq!(groups[0].last.index.0, 2);
 }
 
 #[test]
 fn full_disk_accumulates_no_files_and_is_retried_with_backoff() {
-    let mut host = SimHost::new(1);
-    let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(1).start();
     for i in 1..=2 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), i, &[&[1; 40_000]])]);
     }
-    disk.set_capacity(0);
-    let (files, changes) = (disk.files(), disk.changes());
+    host.disk.set_capacity(0);
+    let (files, changes) = (host.disk.files(), host.disk.changes());
     let looks = (0..1000).filter(|_| housekeep(&mut *log)).count();
     assert!((5..=10).contains(&looks), "{looks} attempts");
-    assert!(disk.changes() > changes);
-    assert_eq!(disk.files(), files);
-    disk.set_capacity(u64::MAX);
-    for _ in 0..200 {
-        housekeep(&mut *log);
-    }
-    assert_eq!(disk.files().len(), files.len() + 2, "once there is room, two files are made ahead");
+    assert!(host.disk.changes() > changes);
+    assert_eq!(host.disk.files(), files);
+    host.disk.set_capacity(u64::MAX);
+    housekeep_times(&mut *log, 200);
+    assert_eq!(host.disk.files().len(), files.len() + 2, "once there is room, two files are made ahead");
 }
 
 #[test]
 fn unused_files_are_removed_at_opening_and_not_preallocated() {
     let mut host = SimHost::new(1);
-    let disk = host.disk.clone();
     drop(host.open().expect("opens"));
-    let process = disk.process();
+    let process = host.disk.process();
     for number in 10..60 {
         process.create(std::path::Path::new(&format!("/host/journal/{number:08}.seg"))).expect("made");
     }
-    disk.set_capacity(0);
+    host.disk.set_capacity(0);
     let (log, _, _) = host.open().expect("opens on a full disk");
     assert_eq!(log.stats().free_segments, 1);
-    let left = disk.files().into_iter().filter(|p| p.extension().is_some_and(|e| e == "seg")).count();
+    let left = segment_files(&host.disk).len();
     assert_eq!(left, 2, "the one in use, and one ahead");
 }
 
 #[test]
 fn closing_a_store_that_failed_still_ends_its_jobs() {
-    let mut host = SimHost::new(1);
-    let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(1).start();
     for i in 1..=20 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&[1; 20_000]])]);
     }
     let mut job = log.background_job().expect("a pass is due");
     assert_eq!(job.step(1), longboat_io::JobState::Again);
-    disk.inject(SimOp::Sync, 0, io::ErrorKind::Other);
+    host.disk.inject(SimOp::Sync, 0, io::ErrorKind::Other);
     log.submit(vec![append(1, hard(1, 0, 0), 21, &[b"fails"])]);
     drain(&mut host, &mut *log).expect_err("the sync fails");
     log.close().expect_err("latched");
-    let changes = disk.changes();
+    let changes = host.disk.changes();
     assert_eq!(job.step(1 << 20), longboat_io::JobState::Done);
-    assert_eq!(disk.changes(), changes);
+    assert_eq!(host.disk.changes(), changes);
 }
 
 #[test]
 fn failure_to_remove_a_surplus_file_is_not_fatal() {
-    let mut host = SimHost::new(4);
-    let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(4).start();
     for i in 1..=20 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&[1; 40_000]])]);
     }
@@ -187,17 +174,17 @@ fn failure_to_remove_a_surplus_file_is_not_fatal() {
         let mut job = log.background_job().expect("a pass is due");
         loop {
             let fork = log.stats().settled_entries;
-            disk.clear_faults();
-            disk.inject(SimOp::Metadata, names, io::ErrorKind::Other);
+            host.disk.clear_faults();
+            host.disk.inject(SimOp::Metadata, names, io::ErrorKind::Other);
             let state = job.step(1 << 20);
-            failed += u64::from(disk.has_faulted() && log.stats().settled_entries > fork);
+            failed += u64::from(host.disk.has_faulted() && log.stats().settled_entries > fork);
             if state == longboat_io::JobState::Done {
                 break;
             }
         }
         names = 0;
     }
-    disk.clear_faults();
+    host.disk.clear_faults();
     assert!(failed > 0, "the fault struck no removal");
     log.poll().expect("nothing failed");
     assert_eq!(read(&*log.reader(), 1, 1, 20, 1000).expect("kept").len(), 20);
@@ -205,16 +192,14 @@ fn failure_to_remove_a_surplus_file_is_not_fatal() {
 
 #[test]
 fn batches_wait_through_a_stall_and_are_durable_after_it() {
-    let mut host = SimHost::new(1);
-    let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
-    disk.stall_until(longboat_raft::Time(60_000_000_000));
+    let (mut host, mut log) = SimHost::new(1).start();
+    host.disk.stall_until(longboat_raft::Time(60_000_000_000));
     let first = log.submit(vec![append(1, hard(1, 0, 0), 1, &[b"1"])]);
     for i in 2..=9 {
         assert!(log.poll().expect("nothing fails").in_flight);
         log.submit(vec![append(1, hard(1, 0, 0), i, &[b"x"])]);
     }
-    disk.set_now(longboat_raft::Time(59_000_000_000));
+    host.disk.set_now(longboat_raft::Time(59_000_000_000));
     assert!(log.poll().expect("nothing fails").durable_through < first);
     let syncs = log.stats().syncs;
     drain(&mut host, &mut *log).expect("nothing fails");

@@ -23,12 +23,10 @@ pub(crate) struct Driver<'a> {
 
 /// Why a run ended early.
 #[derive(Debug)]
+#[allow(dead_code, reason = "the causes are shown when a test fails")]
 pub(crate) enum Stopped {
-    #[allow(dead_code, reason = "shown when a test fails")]
     Open(OpenError),
-    #[allow(dead_code, reason = "shown when a test fails")]
     Log(LogError),
-    #[allow(dead_code, reason = "shown when a test fails")]
     Read(ReadError),
 }
 
@@ -62,6 +60,14 @@ impl<'a> Driver<'a> {
             archived_max: 0,
             archived_freed: false,
         }
+    }
+
+    /// Opens a new store, takes these steps without a failure, and waits until all is durable.
+    pub(crate) fn run(host: &'a mut dyn Host, steps: &[Step]) -> Self {
+        let mut driver = Self::new(host);
+        driver.open().expect("a new store opens");
+        steps.iter().try_for_each(|step| driver.step(step)).and_then(|()| driver.drain()).expect("nothing fails");
+        driver
     }
 
     /// A store that holds this already.

@@ -4,7 +4,6 @@ mod archive;
 mod conformance;
 mod corruption;
 mod crash;
-mod damage;
 mod driver;
 mod model;
 mod power;

@@ -8,7 +8,7 @@ use crate::scenarios::keep_and_let_go;
 use crate::support::*;
 use crate::workload::seeded_steps;
 use longboat_faultfs::PowerFs;
-use longboat_io::sim::{SimDisk, SimDiskConfig};
+use longboat_io::sim::SimDisk;
 use longboat_logdb::{KeyValue, RocksEnv, SharedLogConfig};
 use std::sync::Arc;
 
@@ -20,41 +20,20 @@ const POINTS: u64 = 40;
 const POINTS_VARIABLE: &str = "LONGBOAT_POWER_POINTS";
 
 /// A store whose two halves lose power together.
-struct PowerHost {
-    disk: SimDisk,
-    power: Arc<PowerFs>,
-    config: SharedLogConfig,
-    _dir: tempfile::TempDir,
-}
-
-impl PowerHost {
-    fn new(seed: u64) -> Self {
-        // The losses are made up, so the directory may well be in memory: its syncs cost nothing there.
-        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory");
-        let power = Arc::new(PowerFs::new());
-        let base = SharedLogConfig { seed: Some(seed), ..small(dir.path(), KeyValue::RocksDb) };
-        let config = SharedLogConfig {
-            segment_bytes: SEGMENT_BYTES / 2,
-            journal_bytes_max: 2 * SEGMENT_BYTES,
-            // Every other run has segments that stay where they are, with references to them in RocksDB.
-            archive_span_bytes_min: if seed.is_multiple_of(2) { 1 } else { u64::MAX },
-            rocks_env: Some(RocksEnv(power.env())),
-            ..base
-        };
-        Self { disk: SimDisk::new(seed, SimDiskConfig::default()), power, config, _dir: dir }
-    }
-}
-
-impl Host for PowerHost {
-    fn open(&mut self) -> OpenResult {
-        open_shared(self.disk.process(), &self.config)
-    }
-
-    fn advance(&mut self) {
-        if let Some(at) = self.disk.next_completion() {
-            self.disk.set_now(at.max(self.disk.now()));
-        }
-    }
+fn power_host(seed: u64) -> (SimHost, Arc<PowerFs>, tempfile::TempDir) {
+    // The losses are made up, so the directory may well be in memory: its syncs cost nothing there.
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory");
+    let power = Arc::new(PowerFs::new());
+    let base = SharedLogConfig { seed: Some(seed), ..small(dir.path(), KeyValue::RocksDb) };
+    let config = SharedLogConfig {
+        segment_bytes: SEGMENT_BYTES / 2,
+        journal_bytes_max: 2 * SEGMENT_BYTES,
+        // Every other run has segments that stay where they are, with references to them in RocksDB.
+        archive_span_bytes_min: if seed.is_multiple_of(2) { 1 } else { u64::MAX },
+        rocks_env: Some(RocksEnv(power.env())),
+        ..base
+    };
+    (SimHost { config, ..SimHost::new(seed) }, power, dir)
 }
 
 /// When the power goes.
@@ -86,8 +65,8 @@ fn lose_power(disk: &SimDisk, power: &PowerFs, seed: u64) {
 /// Goes through a run's steps until the power goes; then opens, loses power again at once, goes on, and opens once more. The
 /// driver holds each opening against what was durable.
 fn run(seed: u64, moment: Moment) -> Outcome {
-    let mut host = PowerHost::new(seed);
-    let (disk, power) = (host.disk.clone(), Arc::clone(&host.power));
+    let (mut host, power, _dir) = power_host(seed);
+    let disk = host.disk.clone();
     match moment {
         Moment::Journal(changes) => disk.stop_after(changes),
         Moment::RocksDb(changes) => power.stop_after(changes),

@@ -5,17 +5,9 @@ use crate::support::*;
 use crate::workload::steps;
 use longboat_logdb::KeyValue;
 use proptest::prelude::*;
-use proptest::test_runner::TestCaseError;
 
-fn agree(host: &mut dyn Host, steps: &[crate::workload::Step]) -> Result<(), TestCaseError> {
-    let mut driver = Driver::new(host);
-    driver.open().expect("a new store opens");
-    for step in steps {
-        driver.step(step).expect("nothing fails");
-    }
-    driver.drain().expect("nothing fails");
-    driver.open().expect("it opens again");
-    Ok(())
+fn agree(host: &mut dyn Host, steps: &[crate::workload::Step]) {
+    Driver::run(host, steps).open().expect("it opens again");
 }
 
 proptest! {
@@ -23,12 +15,12 @@ proptest! {
 
     #[test]
     fn simulated_disk_matches_the_model(steps in steps(1..300), seed in any::<u64>()) {
-        agree(&mut SimHost::new(seed), &steps)?;
+        agree(&mut SimHost::new(seed), &steps);
     }
 
     #[test]
     fn simulated_disk_with_archived_segments_matches_the_model(steps in steps(1..500), seed in any::<u64>()) {
-        agree(&mut SimHost::tiny(seed).keeping(), &steps)?;
+        agree(&mut SimHost::tiny(seed).keeping(), &steps);
     }
 }
 
@@ -37,16 +29,16 @@ proptest! {
 
     #[test]
     fn real_disk_with_rocksdb_matches_the_model(steps in steps(100..300)) {
-        agree(&mut RealHost::new(KeyValue::RocksDb), &steps)?;
+        agree(&mut RealHost::new(KeyValue::RocksDb), &steps);
     }
 
     #[test]
     fn real_disk_with_archived_segments_matches_the_model(steps in steps(100..500)) {
-        agree(&mut RealHost::new(KeyValue::RocksDb).keeping(), &steps)?;
+        agree(&mut RealHost::new(KeyValue::RocksDb).keeping(), &steps);
     }
 
     #[test]
     fn real_disk_with_rows_in_memory_matches_the_model(steps in steps(100..300)) {
-        agree(&mut RealHost::new(KeyValue::Memory), &steps)?;
+        agree(&mut RealHost::new(KeyValue::Memory), &steps);
     }
 }

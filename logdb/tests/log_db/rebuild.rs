@@ -76,8 +76,7 @@ fn deleting_a_corrupt_row_loses_nothing() {
             reclaim_all(&*log);
         }
         fill(&mut host, &mut *log, &[1, 2, 3], 11..=20);
-        drop(log);
-        let (log, ..) = host.open().expect("opens");
+        let (log, _) = reopen(&mut host, log);
         assert_eq!([lost(&*log, 1, 1..=20), lost(&*log, 2, 5..=20), lost(&*log, 3, 1..=20)].concat(), [0; 0]);
     }
 }
@@ -89,8 +88,7 @@ fn rocksdb_compaction_of_a_corrupt_row_loses_only_that_row() {
     let (mut log, ..) = host.open().expect("opens");
     // More flushes than RocksDB accepts without a compaction.
     fill(&mut host, &mut *log, &[1, 2, 3], 11..=90);
-    drop(log);
-    let (log, ..) = host.open().expect("opens");
+    let (log, _) = reopen(&mut host, log);
     assert_eq!(lost(&*log, 2, 1..=1), [1]);
     assert_eq!([lost(&*log, 1, 1..=90), lost(&*log, 2, 3..=90), lost(&*log, 3, 1..=90)].concat(), [0; 0]);
 }
@@ -122,8 +120,7 @@ fn a_store_opens_and_compacts_after_losing_a_whole_file() {
     assert_eq!(lost(&*log, 2, 10..=10), [10]);
     compact(&mut host, &mut *log, 2, 9);
     fill(&mut host, &mut *log, &[4], 13..=30);
-    drop(log);
-    let (log, ..) = host.open().expect("opens");
+    let (log, _) = reopen(&mut host, log);
     assert_eq!([lost(&*log, 2, 10..=10), lost(&*log, 4, 13..=30)].concat(), [10]);
 }
 
@@ -140,7 +137,6 @@ fn an_archived_segment_whose_references_are_lost_is_freed_after_a_restart() {
     let (mut log, ..) = host.open().expect("opens without any rows of group 2");
     (1..=3).for_each(|group| compact(&mut host, &mut *log, group, 10));
     reclaim_all(&*log);
-    drop(log);
-    let (log, ..) = host.open().expect("opens");
+    let (log, _) = reopen(&mut host, log);
     assert_eq!(log.stats().archived_segments, 0);
 }

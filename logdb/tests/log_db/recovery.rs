@@ -1,10 +1,8 @@
 //! Crashes at points that random workloads rarely hit.
 
-use crate::damage::removal;
-use crate::scenarios::stale_blocks_of_an_earlier_opening;
 use crate::support::*;
 use longboat_io::sim::SimDisk;
-use longboat_logdb::{LogDb, ReadError, Record, Update};
+use longboat_logdb::{LogDb, ReadError, Update};
 use longboat_raft::ReplicaId;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -59,8 +57,7 @@ fn goes_on(mut host: SimHost, i: u64, writes: u64) {
         host.advance();
         log.poll().expect("nothing fails");
     }
-    let disk = host.disk.clone();
-    disk.power_loss();
+    host.disk.power_loss();
     drop(log);
     let (mut log, _, groups) = host.open().unwrap_or_else(|e| panic!("batch {i}, again: {e}"));
     let last = groups.first().map_or(0, |g| g.last.index.0);
@@ -70,7 +67,7 @@ fn goes_on(mut host: SimHost, i: u64, writes: u64) {
         write(&mut host, &mut *log, batch);
     }
     drop(log);
-    disk.power_loss();
+    host.disk.power_loss();
     let (_log, _, groups) = host.open().unwrap_or_else(|e| panic!("batch {i}, at the end: {e}"));
     assert!(groups.iter().all(|g| g.last.index.0 == last + 3));
 }
@@ -80,9 +77,8 @@ fn goes_on(mut host: SimHost, i: u64, writes: u64) {
 #[test]
 fn start_of_a_torn_footer_is_never_combined_with_a_later_list() {
     const SECTOR: usize = 512;
-    let mut host = SimHost::new(1);
+    let (mut host, mut log) = SimHost::new(1).start();
     let (disk, path) = (host.disk.clone(), Path::new("/host/journal/00000001.seg"));
-    let (mut log, _, _) = host.open().expect("opens");
     // Their tallies reach beyond the first sector.
     write(&mut host, &mut *log, (1..=50).map(|g| append(g, hard(1, 0, 0), 1, &[b"payload"])).collect());
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 2, &[&[1; 20_000]])]);
@@ -116,10 +112,8 @@ fn start_of_a_torn_footer_is_never_combined_with_a_later_list() {
 /// another commit index, all but the front does.
 #[test]
 fn a_torn_record_never_comes_back_with_the_runs_of_a_later_one() {
-    const BLOCK: usize = 4096;
-    let mut host = SimHost::new(1);
+    let (mut host, mut log) = SimHost::new(1).start();
     let (disk, path) = (host.disk.clone(), Path::new("/host/journal/00000001.seg"));
-    let (mut log, _, _) = host.open().expect("opens");
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"first"])]);
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 2, &[&[7; 20_000]])]);
     drop(log);
@@ -147,7 +141,7 @@ fn uses(disk: &SimDisk) -> Vec<(u64, PathBuf, bool)> {
         .map(|path| (disk.contents(&path).expect("there"), path))
         .filter(|(bytes, _)| bytes.starts_with(b"LONGBJNL"))
         .map(|(bytes, path)| {
-            let number = u64::from_le_bytes(bytes[40..48].try_into().expect("eight bytes"));
+            let number = use_number(&bytes);
             (number, path, bytes[4096..].starts_with(b"LBRC"))
         })
         .collect();
@@ -193,22 +187,76 @@ fn a_use_that_was_prepared_before_a_crash_is_not_where_the_journal_starts() {
     stop_while_writing(&mut host, 6, &[1; 60_000], |disk| {
         matches!(&uses(disk)[..], [(1, _, true), (2, _, false), (3, _, false)]) && footers(disk) == 1
     });
-    let disk = host.disk.clone();
     let (mut log, _, _) = host.open().expect("opens");
     // Longer than the file with that use.
     write(&mut host, &mut *log, vec![append(1, hard(6, 6, 6), 6, &[&[1; 90_000]])]);
     while housekeep(&mut *log) {}
     assert!(log.stats().settled_entries > 0);
     drop(log);
-    disk.kill();
-    assert!(uses(&disk).iter().any(|(number, _, written)| *number == 3 && !written), "what was prepared is there");
+    host.disk.kill();
+    assert!(uses(&host.disk).iter().any(|(number, _, written)| *number == 3 && !written), "what was prepared is there");
     let (_log, _, groups) = host.open().expect("opens");
     assert_eq!((groups[0].hard_state, groups[0].last), (hard(6, 6, 6), pos(6, 6)));
 }
 
+/// Two openings write a record of the same shape at the same place, and each crashes while it does. Whatever blocks of
+/// the two the disk has in the end, the next opening sees one of the records whole, or none.
 #[test]
 fn blocks_that_an_earlier_opening_left_go_with_no_record_of_a_later_one() {
-    stale_blocks_of_an_earlier_opening();
+    const BLOCKS: usize = 4;
+    let mut host = SimHost::new(3);
+    let disk = host.disk.clone();
+    let (mut log, _, _) = host.open().expect("opens");
+    write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"before"])]);
+    drop(log);
+    disk.kill();
+    // The frames of the groups fill a block each, the first one together with the record's header and directory.
+    let front = 64 + BLOCKS * 16;
+    let record = |term: u64, byte: u8| -> Vec<Update> {
+        let payload = |group: usize| vec![byte; 4096 - 48 - 56 - 16 - if group == 0 { front } else { 0 }];
+        let update = |group: usize| append(group as u64 + 10, hard(term, term, 0), 1, &[&payload(group)]);
+        (0..BLOCKS).map(update).collect()
+    };
+    let path = Path::new("/host/journal/00000001.seg");
+    let (from, to) = (2 * 4096, (2 + BLOCKS) * 4096);
+    let before = disk.contents(path).expect("in use");
+    let written = |host: &mut SimHost, term, byte| {
+        let (mut log, _, groups) = host.open().expect("opens");
+        assert_eq!(groups.len(), 1, "the record under way is dropped");
+        write(host, &mut *log, record(term, byte));
+        drop(log);
+        disk.kill();
+        disk.contents(path).expect("in use")[from..to].to_vec()
+    };
+    let put = |disk: &SimDisk, blocks: &[&[u8]]| {
+        disk.damage(path, |bytes| bytes[from..to].copy_from_slice(&blocks.concat())).expect("in use");
+    };
+    fn block(bytes: &[u8], at: usize) -> &[u8] {
+        &bytes[at * 4096..(at + 1) * 4096]
+    }
+    let old = written(&mut host, 2, 0xaa);
+    // Of the first record, the last block did not get to the disk.
+    put(&disk, &[&old[..3 * 4096], block(&before[from..to], 3)]);
+    let new = written(&mut host, 3, 0xbb);
+    for mask in 0..1u32 << BLOCKS {
+        let of = |at: usize| block(if mask & 1 << at == 0 { &old } else { &new }, at);
+        put(&disk, &(0..BLOCKS).map(of).collect::<Vec<_>>());
+        let mut there = SimHost { disk: disk.fork(), config: host.config.clone() };
+        let (mut log, _, groups) = there.open().unwrap_or_else(|e| panic!("blocks {mask:04b}: {e}"));
+        let terms: Vec<u64> = groups.iter().skip(1).map(|g| g.hard_state.term.0).collect();
+        let whole = [vec![2; BLOCKS], vec![3; BLOCKS]].contains(&terms);
+        assert!(terms.is_empty() || whole, "blocks {mask:04b}: the groups are in terms {terms:?}");
+        assert_eq!(terms.is_empty(), mask != 0 && mask + 1 != 1 << BLOCKS, "blocks {mask:04b}");
+        write(&mut there, &mut *log, record_after(groups.len()));
+        drop(log);
+        there.disk.power_loss();
+        there.open().unwrap_or_else(|e| panic!("blocks {mask:04b}, later: {e}"));
+    }
+}
+
+/// What is written after a recovery that may have found the record before or not.
+fn record_after(groups: usize) -> Vec<Update> {
+    vec![append(100, hard(4, 0, 0), 1, &[&vec![1; groups * 1000]])]
 }
 
 #[test]
@@ -229,18 +277,15 @@ fn a_new_store_is_durable_with_all_directories_that_lead_to_it() {
 /// A host may be told twice that a replica goes, the second time when another one has taken its place.
 #[test]
 fn a_removal_that_comes_late_leaves_the_next_replica_alone() {
-    let mut host = SimHost::new(1);
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(1).start();
     write(&mut host, &mut *log, vec![bootstrap(1, 4)]);
     write(&mut host, &mut *log, vec![removal(1, 4)]);
-    drop(log);
-    let (mut log, _, groups) = host.open().expect("opens");
+    let (mut log, groups) = reopen(&mut host, log);
     assert!(groups[0].removed && groups[0].bootstrap.gone == BTreeSet::from([ReplicaId(4)]), "{groups:?}");
     write(&mut host, &mut *log, vec![bootstrap(1, 5)]);
     write(&mut host, &mut *log, vec![append(1, hard(1, 5, 0), 1, &[b"its own"])]);
     write(&mut host, &mut *log, vec![removal(1, 4)]);
-    drop(log);
-    let (log, _, groups) = host.open().expect("opens");
+    let (log, groups) = reopen(&mut host, log);
     assert_eq!(
         (groups[0].removed, groups[0].bootstrap.replica, groups[0].hard_state),
         (false, ReplicaId(5), hard(1, 5, 0))
@@ -250,33 +295,29 @@ fn a_removal_that_comes_late_leaves_the_next_replica_alone() {
 
 #[test]
 fn a_snapshot_that_arrives_after_a_removal_brings_nothing_back() {
-    let mut host = SimHost::new(1);
-    let (mut log, _, _) = host.open().expect("opens");
-    let removed = Record::Removed { replica: ReplicaId(11) };
+    let (mut host, mut log) = SimHost::new(1).start();
     write(&mut host, &mut *log, vec![bootstrap(1, 11)]);
-    write(&mut host, &mut *log, vec![Update { record: Some(Box::new(removed)), ..state(1, hard(1, 0, 0)) }]);
+    write(&mut host, &mut *log, vec![Update { hard_state: hard(1, 0, 0), ..removal(1, 11) }]);
     write(&mut host, &mut *log, vec![snapshot(1, hard(2, 0, 9), pos(2, 9), true)]);
     write(&mut host, &mut *log, vec![append(1, hard(2, 0, 9), 10, &[b"late"])]);
     assert!(matches!(read(&*log.reader(), 1, 10, 10, 99), Err(ReadError::Unavailable)));
-    drop(log);
-    let (_log, _, groups) = host.open().expect("opens");
+    let (_log, groups) = reopen(&mut host, log);
     assert!(groups[0].removed && groups[0].snapshot.is_none() && groups[0].last == pos(0, 0), "{groups:?}");
 }
 
 #[test]
 fn corrupt_footer_is_detected_before_its_segment_is_checkpointed() {
-    let mut host = SimHost::new(1);
-    let (mut log, _, _) = host.open().expect("opens");
-    let disk = host.disk.clone();
+    let (mut host, mut log) = SimHost::new(1).start();
     for i in 1..=3 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), i, &[&[1; 40_000]])]);
     }
-    let sealed = uses(&disk)[0].1.clone();
-    disk.damage(&sealed, |bytes| {
-        let footer = footer_of(bytes);
-        bytes[footer + 64] ^= 2;
-    })
-    .expect("there");
+    let sealed = uses(&host.disk)[0].1.clone();
+    host.disk
+        .damage(&sealed, |bytes| {
+            let footer = footer_of(bytes);
+            bytes[footer + 64] ^= 2;
+        })
+        .expect("there");
     while housekeep(&mut *log) {}
     assert!(log.pinned().is_empty(), "the group is not recognised");
     let e = log.poll().expect_err("damaged").to_string();

@@ -1,7 +1,7 @@
 //! Segment recycling: checkpoints, pinned segments and size limits.
 
 use crate::driver::Driver;
-use crate::scenarios::{churn, overwrite_then_recycle, vote_then_recycle};
+use crate::scenarios::churn;
 use crate::support::*;
 use crate::workload::{reseal, seeded_steps};
 use longboat_io::JobState;
@@ -11,14 +11,37 @@ use longboat_raft::{GroupId, Index};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+/// A group votes and falls silent, and the journal goes round many times.
 #[test]
 fn votes_survive_any_number_of_recyclings() {
-    vote_then_recycle();
+    let (mut host, mut log) = SimHost::new(1).start();
+    write(&mut host, &mut *log, vec![bootstrap(1, 11), state(1, hard(41, 3, 0))]);
+    write(&mut host, &mut *log, vec![state(1, hard(42, 7, 0))]);
+    let mut next = 1;
+    churn(&mut host, &mut *log, &mut next, 400);
+    let stats = log.stats();
+    assert!(stats.journal_bytes_written > 20 * SEGMENT_BYTES, "{stats:?}");
+    assert!(stats.segments + stats.free_segments <= 5, "files are used again: {stats:?}");
+    assert_eq!(stats.settled_entries, 0, "what is compacted in time is never written twice");
+    let (_log, groups) = host.reopen_after_power_loss(log);
+    assert_eq!(groups[0].hard_state, hard(42, 7, 0));
+    assert_eq!(groups[0].bootstrap.replica.0, 11);
 }
 
+/// Entries of one segment are overwritten in it by another term's, and the journal goes round many times.
 #[test]
 fn entries_overwritten_before_a_checkpoint_stay_overwritten() {
-    overwrite_then_recycle();
+    let (mut host, mut log) = SimHost::new(2).start();
+    write(&mut host, &mut *log, vec![bootstrap(1, 11)]);
+    write(&mut host, &mut *log, vec![append(1, hard(1, 0, 1), 1, &[b"one", b"two", b"three"])]);
+    let cut_tail = Some(Index(2));
+    write(&mut host, &mut *log, vec![Update { cut_tail, ..append(1, hard(3, 0, 2), 2, &[b"other"]) }]);
+    write(&mut host, &mut *log, vec![append(1, hard(3, 0, 4), 3, &[b"third", b"fourth"])]);
+    churn(&mut host, &mut *log, &mut 1, 400);
+    let (log, groups) = host.reopen_after_power_loss(log);
+    let (state, entries) = (&groups[0], read(&*log.reader(), 1, 1, 4, 100).expect("kept"));
+    assert_eq!((state.last, &state.terms[..]), (pos(3, 4), &[pos(1, 1), pos(3, 2)][..]));
+    assert_eq!(entries.iter().map(|e| &e.2[..]).collect::<Vec<_>>(), [&b"one"[..], b"other", b"third", b"fourth"]);
 }
 
 #[test]
@@ -39,8 +62,7 @@ fn committed_entries_survive_their_segments() {
         // Later entries are in segments, and a read goes over both.
         write(&mut *host, &mut *log, vec![append(1, hard(9, 0, 40), 41, &[b"late"])]);
         assert_eq!(read(&*log.reader(), 1, 39, 41, 1 << 20).expect("kept").len(), 3);
-        drop(log);
-        let (mut log, _, groups) = host.open().expect("opens");
+        let (mut log, groups) = reopen(&mut *host, log);
         assert_eq!((groups[0].last, groups[0].terms.len()), (pos(9, 41), 6));
         assert_eq!(read(&*log.reader(), 1, 1, 40, 100).expect("settled"), wanted);
         // Compaction reaches the rows, too.
@@ -53,8 +75,7 @@ fn committed_entries_survive_their_segments() {
 
 #[test]
 fn uncommitted_tail_is_reported_and_unpins_once_rewritten() {
-    let mut host = SimHost::new(3);
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(3).start();
     let mut driver_model = crate::model::ModelGroups::new();
     let batch = vec![append(1, hard(1, 0, 1), 1, &[b"committed", b"not", b"yet"])];
     crate::model::apply(&mut driver_model, &batch);
@@ -76,17 +97,14 @@ fn uncommitted_tail_is_reported_and_unpins_once_rewritten() {
     let stats = log.stats();
     assert!(stats.segments + stats.free_segments <= 6, "{stats:?}");
     assert_eq!(read(&*log.reader(), 1, 1, 3, 100).expect("kept").len(), 3);
-    drop(log);
-    host.disk.power_loss();
-    let (log, _, groups) = host.open().expect("opens");
+    let (log, groups) = host.reopen_after_power_loss(log);
     assert_eq!(groups[0].last, pos(1, 3));
     assert_eq!(read(&*log.reader(), 1, 1, 3, 100).expect("kept")[2].2, b"yet");
 }
 
 #[test]
 fn pinned_journal_grows_past_its_bound_and_reports_it() {
-    let mut host = SimHost::new(4);
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(4).start();
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"never committed"])]);
     let mut next = 1;
     churn(&mut host, &mut *log, &mut next, 200);
@@ -100,8 +118,7 @@ fn pinned_journal_grows_past_its_bound_and_reports_it() {
     let stats = log.stats();
     assert!(stats.pressure_percent <= 50, "{stats:?}");
     assert!(stats.segments + stats.free_segments <= 4, "files beyond the bound are removed: {stats:?}");
-    drop(log);
-    let (_log, _, groups) = host.open().expect("opens");
+    let (_log, groups) = reopen(&mut host, log);
     assert_eq!((groups[0].last, groups[1].last.index.0), (pos(1, 1), next - 1));
 }
 
@@ -111,12 +128,10 @@ fn many_steps_go_round_the_journal_and_agree_with_the_model() {
         let mut host = SimHost::new(seed);
         let mut driver = Driver::new(&mut host);
         driver.open().expect("opens");
-        let (mut settled, mut written) = (0, 0);
+        let mut settled = 0;
         for step in seeded_steps(seed, 1500) {
             if let Some(log) = &driver.log {
-                let stats = log.stats();
-                settled += u64::from(stats.settled_entries > 0);
-                written = written.max(stats.journal_bytes_written);
+                settled += u64::from(log.stats().settled_entries > 0);
             }
             driver.step(&step).expect("nothing fails");
         }
@@ -126,15 +141,12 @@ fn many_steps_go_round_the_journal_and_agree_with_the_model() {
 
 #[test]
 fn the_journal_grows_into_files_that_were_written_ahead() {
-    let mut host = SimHost::new(6).keeping();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(6).keeping().start();
     let payload = vec![1u8; 20_000];
     for i in 1..=40 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&payload])]);
         // Enough polls for the writer to count as idle, so that whole files are filled.
-        for _ in 0..8 {
-            housekeep(&mut *log);
-        }
+        housekeep_times(&mut *log, 8);
     }
     let stats = log.stats();
     assert!(stats.archived_segments > 5 && stats.unfilled_segments == 0, "{stats:?}");
@@ -164,8 +176,7 @@ fn zeros_are_written_at_the_pace_of_the_records() {
 
 #[test]
 fn a_job_that_is_dropped_half_way_leaves_nothing_behind() {
-    let mut host = SimHost::new(5);
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(5).start();
     let payload = vec![1u8; 20_000];
     for i in 1..=20 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&payload])]);
@@ -180,8 +191,7 @@ fn a_job_that_is_dropped_half_way_leaves_nothing_behind() {
     }
     assert!(log.stats().settled_entries > 0);
     assert_eq!(read(&*log.reader(), 1, 1, 20, 1000).expect("kept").len(), 20);
-    drop(log);
-    let (log, _, groups) = host.open().expect("opens");
+    let (log, groups) = reopen(&mut host, log);
     assert_eq!(read_all(&*log.reader(), &groups[0]).len(), 20);
 }
 
@@ -253,9 +263,7 @@ fn a_file_that_could_not_be_made_is_no_pressure_any_more_once_none_is_wanted() {
     }
     host.disk.inject(SimOp::Metadata, 0, io::ErrorKind::Other);
     // First a pass that finds the entries uncommitted.
-    for _ in 0..2 {
-        housekeep(&mut *log);
-    }
+    housekeep_times(&mut *log, 2);
     assert!(host.disk.has_faulted() && log.stats().pressure_percent >= 1000, "{:?}", log.stats());
     write(&mut host, &mut *log, vec![Update { compact_to: Some(pos(1, 2)), ..state(1, hard(1, 0, 2)) }]);
     housekeep(&mut *log);
@@ -270,9 +278,7 @@ fn a_segment_made_for_a_large_record_is_no_pressure_while_it_is_written() {
     let (mut log, _, _) = host.open().expect("opens");
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[&large])]);
     // Nobody writes any more, so that it is never full, and never settled.
-    for _ in 0..200 {
-        housekeep(&mut *log);
-    }
+    housekeep_times(&mut *log, 200);
     assert!(log.stats().pressure_percent <= 50, "{:?}", log.stats());
 }
 
@@ -309,9 +315,7 @@ fn a_long_backlog_is_checkpointed_in_one_pass_of_few_steps() {
     }
     // One pass ends at the first pin. The footers have 5 KB each, and are read and merged.
     assert!(passes <= 2 && reports == 1 && steps < SEGMENTS, "{passes} passes, {reports} reports, {steps} steps");
-    drop(log);
-    host.disk.power_loss();
-    let (log, _, groups) = host.open().expect("opens");
+    let (log, groups) = host.reopen_after_power_loss(log);
     assert_eq!(groups.len(), GROUPS as usize + tails.len());
     let (voters, leaders) = groups.split_at(GROUPS as usize);
     assert!(voters.iter().all(|g| g.hard_state.term.0 > term - GROUPS / 10), "the last votes are kept");

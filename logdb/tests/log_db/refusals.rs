@@ -12,33 +12,17 @@ use longboat_raft::crc::crc32c;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-fn refused(host: &mut dyn Host) -> OpenError {
-    match host.open() {
-        Ok(_) => panic!("it was opened"),
-        Err(e) => e,
-    }
-}
-
-fn flip(disk: &SimDisk, path: &Path, byte: usize) {
-    disk.damage(path, |bytes| bytes[byte] ^= 0x10).expect("there");
-}
-
-/// The segment files, that of the newest use last.
-fn segments(disk: &SimDisk) -> Vec<PathBuf> {
-    let mut files: Vec<_> = disk.files().into_iter().filter(|p| p.extension().is_some_and(|e| e == "seg")).collect();
-    let use_number = |p: &PathBuf| {
-        let bytes = disk.contents(p).expect("there");
-        u64::from_le_bytes(bytes[40..48].try_into().expect("eight bytes"))
-    };
-    files.sort_by_key(use_number);
-    files
+/// Asserts that the store is refused as corrupt, for a reason that contains `part`.
+#[track_caller]
+fn assert_corrupt(host: &mut SimHost, part: &str) {
+    let e = refused(host);
+    assert!(matches!(&e, OpenError::Corrupt(why) if why.contains(part)), "{e}");
 }
 
 /// A store with three records of one block each in its first segment.
 fn three_records() -> (SimHost, SimDisk, PathBuf) {
-    let mut host = SimHost::new(5);
+    let (mut host, mut log) = SimHost::new(5).start();
     let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
     for i in 1..=3 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), i, &[b"payload"])]);
     }
@@ -112,8 +96,7 @@ fn torn_last_record_is_dropped_and_the_log_continues() {
         let (mut log, _, groups) = host.open().expect("a torn tail is no damage");
         assert_eq!(groups[0].last.index.0, 2, "byte {damaged_byte}");
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 3, &[b"again"])]);
-        drop(log);
-        let (log, _, groups) = host.open().expect("opens");
+        let (log, groups) = reopen(&mut host, log);
         assert_eq!(read_all(&*log.reader(), &groups[0])[2].2, b"again");
     }
 }
@@ -134,15 +117,13 @@ fn corrupt_header_or_directory_in_the_middle_is_refused() {
 fn corrupt_last_record_is_detected_after_an_idle_period() {
     let (mut host, disk, segment) = three_records();
     let (mut log, _, _) = host.open().expect("opens");
-    log.idle().expect("nothing fails");
-    drain(&mut host, &mut *log).expect("nothing fails");
+    rest(&mut host, &mut *log);
     drop(log);
     disk.kill();
     let fork = disk.fork();
     fork.kill();
     flip(&disk, &segment, 3 * 4096 + 70);
-    let e = refused(&mut host);
-    assert!(matches!(e, OpenError::Corrupt(_)), "{e}");
+    assert_corrupt(&mut host, "");
     flip(&fork, &segment, 3 * 4096 + 100);
     let (_log, _, groups) = SimHost { disk: fork, ..host }.open().expect("its directory is whole");
     assert_eq!(groups[0].quarantined, Some(3), "the last record is not taken for one that was torn");
@@ -153,13 +134,7 @@ fn several_segments() -> (SimHost, SimDisk) {
     let mut host = SimHost::new(9);
     host.config.journal_bytes_max = 64 * SEGMENT_BYTES;
     let disk = host.disk.clone();
-    let mut driver = Driver::new(&mut host);
-    driver.open().expect("opens");
-    for step in seeded_steps(3, 150) {
-        driver.step(&step).expect("nothing fails");
-    }
-    driver.drain().expect("nothing fails");
-    drop(driver);
+    Driver::run(&mut host, &seeded_steps(3, 150));
     disk.kill();
     assert!(segments(&disk).len() > 5);
     (host, disk)
@@ -191,8 +166,7 @@ fn a_segment_that_is_missing_or_has_a_corrupt_header_is_refused() {
 #[test]
 fn a_corrupt_footer_is_refused() {
     let (mut host, disk) = several_segments();
-    let segment = segments(&disk).into_iter().find(|p| disk.contents(p).expect("there").starts_with(b"LONGBJNL"));
-    let segment = segment.expect("one is in use");
+    let segment = used_segments(&disk).remove(0);
     let bytes = disk.contents(&segment).expect("there");
     let footer = footer_of(&bytes);
     for byte in [0, 5, 10, 30, 45, 66, 90] {
@@ -226,8 +200,8 @@ fn seal_frame(bytes: &mut [u8], record: usize) {
 }
 
 fn add(bytes: &mut [u8], at: usize, count: u64) {
-    let word = u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
-    bytes[at..at + 8].copy_from_slice(&(word + count).to_le_bytes());
+    let sum = word(bytes, at) as u64 + count;
+    bytes[at..at + 8].copy_from_slice(&sum.to_le_bytes());
 }
 
 /// Changes a segment.
@@ -237,8 +211,7 @@ type Contradict<'a> = &'a dyn Fn(&mut [u8]);
 #[test]
 fn a_journal_that_contradicts_itself_is_refused() {
     let (host, disk) = several_segments();
-    let in_use = |p: &PathBuf| disk.contents(p).expect("there").starts_with(b"LONGBJNL");
-    let second = segments(&disk).into_iter().filter(in_use).nth(1).expect("several are in use");
+    let second = used_segments(&disk).remove(1);
     let bytes = disk.contents(&second).expect("there");
     let footer = footer_of(&bytes);
     let contradictions: [(&str, Contradict<'_>); 4] = [
@@ -247,8 +220,7 @@ fn a_journal_that_contradicts_itself_is_refused() {
         ("the last record", &|bytes| add(bytes, footer + 8, 1)),
         ("the groups", &|bytes| {
             add(bytes, footer + 64, 1000);
-            let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
-            let (end, seed) = (footer + word(footer + 16) as usize, crc32c(0, &bytes[48..56]));
+            let (end, seed) = (footer + word(bytes, footer + 16), crc32c(0, &bytes[48..56]));
             let sum = crc32c(crc32c(seed, &bytes[footer + 44..footer + 52]), &bytes[footer + 64..end]);
             bytes[footer + 40..footer + 44].copy_from_slice(&sum.to_le_bytes());
         }),
@@ -269,18 +241,15 @@ fn a_journal_that_contradicts_itself_is_refused() {
 /// A disk may write a block to a place that is another one's. Its checksum is right there, too.
 #[test]
 fn a_record_in_the_place_of_another_is_refused() {
-    let mut host = SimHost::new(5);
-    let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(5).start();
     for term in 1..=3 {
         write(&mut host, &mut *log, vec![state(1, hard(term, term, 0))]);
     }
     drop(log);
-    disk.kill();
-    let segment = segments(&disk).pop().expect("a segment in use");
-    disk.damage(&segment, |bytes| bytes.copy_within(2 * 4096..3 * 4096, 3 * 4096)).expect("there");
-    let e = refused(&mut host);
-    assert!(matches!(e, OpenError::Corrupt(_)), "{e}");
+    host.disk.kill();
+    let segment = segments(&host.disk).pop().expect("a segment in use");
+    host.disk.damage(&segment, |bytes| bytes.copy_within(2 * 4096..3 * 4096, 3 * 4096)).expect("there");
+    assert_corrupt(&mut host, "");
 }
 
 #[test]
@@ -369,8 +338,7 @@ fn a_journal_without_its_identity_is_refused_and_left_alone() {
     let (mut host, disk, segment) = three_records();
     disk.process().remove_file(Path::new("/host/store")).expect("there");
     let before = disk.contents(&segment).expect("there");
-    let e = refused(&mut host);
-    assert!(matches!(e, OpenError::Corrupt(_)), "{e}");
+    assert_corrupt(&mut host, "");
     assert_eq!(disk.contents(&segment).expect("there"), before);
 }
 
@@ -378,9 +346,7 @@ fn a_journal_without_its_identity_is_refused_and_left_alone() {
 #[test]
 fn a_log_with_a_hole_is_refused() {
     const ENTRIES: u64 = 20;
-    let mut host = SimHost::new(5);
-    let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(5).start();
     for i in 1..=ENTRIES {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&[1; 20_000]])]);
     }
@@ -391,56 +357,50 @@ fn a_log_with_a_hole_is_refused() {
     let stats = log.stats();
     assert!(stats.segments < before && stats.settled_entries == 0, "{stats:?}");
     drop(log);
-    disk.kill();
-    let active = segments(&disk).pop().expect("a segment in use");
-    disk.damage(&active, |bytes| {
-        let last = (0..bytes.len()).step_by(4096).rfind(|at| bytes[*at..].starts_with(b"LBRC")).expect("a record");
-        bytes[last + 20] ^= 1;
-    })
-    .expect("there");
-    let e = refused(&mut host);
-    assert!(matches!(&e, OpenError::Corrupt(why) if why.contains("missing")), "{e}");
+    host.disk.kill();
+    let active = segments(&host.disk).pop().expect("a segment in use");
+    host.disk
+        .damage(&active, |bytes| {
+            let last = (0..bytes.len()).step_by(4096).rfind(|at| bytes[*at..].starts_with(b"LBRC")).expect("a record");
+            bytes[last + 20] ^= 1;
+        })
+        .expect("there");
+    assert_corrupt(&mut host, "missing");
 }
 
 /// A key-value store with groups, of which neither the journal nor the identity is left.
 #[test]
 fn groups_without_their_identity_are_refused_and_left_alone() {
-    let mut host = SimHost::new(4);
-    let disk = host.disk.clone();
-    let (mut log, _, _) = host.open().expect("opens");
+    let (mut host, mut log) = SimHost::new(4).start();
     churn(&mut host, &mut *log, &mut 1, 100);
     drop(log);
-    disk.kill();
-    let process = disk.process();
-    for path in segments(&disk).into_iter().chain([PathBuf::from("/host/store")]) {
+    host.disk.kill();
+    let process = host.disk.process();
+    for path in segments(&host.disk).into_iter().chain([PathBuf::from("/host/store")]) {
         process.remove_file(&path).expect("there");
     }
     // The second time they are still there.
     for _ in 0..2 {
-        let e = refused(&mut host);
-        assert!(matches!(&e, OpenError::Corrupt(why) if why.contains("groups")), "{e}");
+        assert_corrupt(&mut host, "groups");
     }
 }
 
 #[test]
 fn the_rows_of_another_store_are_refused_as_such() {
     let (mut host, disk, _) = three_records();
-    let mut stranger = SimHost::new(6);
-    stranger.open().map(|_| ()).expect("opens");
+    let (stranger, _) = SimHost::new(6).start();
     let rows = Path::new("/host/kv/rows");
     let foreign = stranger.disk.contents(rows).expect("flushed when made");
     let process = disk.process();
     process.remove_file(rows).expect("there");
     process.create(rows).and_then(|mut f| f.write_all_at(&foreign, 0)).expect("put there");
-    let e = refused(&mut host);
-    assert!(matches!(&e, OpenError::Corrupt(why) if why.contains("another store")), "{e}");
+    assert_corrupt(&mut host, "another store");
 }
 
 #[test]
 fn a_segment_of_another_store_is_refused() {
     let (mut host, disk, segment) = three_records();
-    let mut stranger = SimHost::new(6);
-    stranger.open().map(|_| ()).expect("opens");
+    let (stranger, _) = SimHost::new(6).start();
     let foreign = segments(&stranger.disk).pop().expect("a segment in use");
     let bytes = stranger.disk.contents(&foreign).expect("there");
     disk.damage(&segment, |b| b[..4096].copy_from_slice(&bytes[..4096])).expect("there");

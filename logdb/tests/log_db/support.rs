@@ -12,7 +12,7 @@ use longboat_raft::{
     SnapshotMeta, StoreId, Term,
 };
 use smallvec::smallvec;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The host of all tests.
@@ -20,6 +20,10 @@ pub(crate) const HOST: HostId = HostId(7);
 /// Small segments, so that sealing, settling and recycling are exercised.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 10;
 
+pub(crate) const BLOCK: usize = 4096;
+
+/// An open store.
+pub(crate) type Log = Box<dyn LogDb>;
 /// A store, its id and its groups, or why it was not opened.
 pub(crate) type OpenResult = Result<(Box<dyn LogDb>, StoreId, Vec<GroupState>), OpenError>;
 
@@ -46,6 +50,12 @@ impl RealHost {
         let config = small(dir.path().join("data").as_path(), key_value);
         Self { _dir: dir, config }
     }
+
+    /// Segments with much that is kept are archived when they are checkpointed.
+    pub(crate) fn keeping(mut self) -> Self {
+        self.config.archive_span_bytes_min = 1;
+        self
+    }
 }
 
 impl Host for RealHost {
@@ -65,30 +75,37 @@ impl SimHost {
         let config = SharedLogConfig { seed: Some(seed), ..small(Path::new("/host"), KeyValue::Memory) };
         Self { disk: SimDisk::new(seed, SimDiskConfig::default()), config }
     }
-}
 
-impl SimHost {
     /// With the smallest segments, so that few steps go round the journal.
     pub(crate) fn tiny(seed: u64) -> Self {
         let mut host = Self::new(seed);
         (host.config.segment_bytes, host.config.journal_bytes_max) = (SEGMENT_BYTES / 2, 2 * SEGMENT_BYTES);
         host
     }
-}
 
-impl SimHost {
-    /// Segments with much that is kept are archived when they are settled.
+    /// Segments with much that is kept are archived when they are checkpointed.
     pub(crate) fn keeping(mut self) -> Self {
         self.config.archive_span_bytes_min = 1;
         self
     }
-}
 
-impl RealHost {
-    /// Segments with much that is kept are archived when they are settled.
-    pub(crate) fn keeping(mut self) -> Self {
-        self.config.archive_span_bytes_min = 1;
-        self
+    /// Opens the store, and returns it with its host.
+    pub(crate) fn start(mut self) -> (Self, Log) {
+        let (log, ..) = self.open().expect("opens");
+        (self, log)
+    }
+
+    /// The same host on a copy of its disk.
+    pub(crate) fn fork(&self) -> Self {
+        Self { disk: self.disk.fork(), config: self.config.clone() }
+    }
+
+    #[track_caller]
+    pub(crate) fn reopen_after_power_loss(&mut self, log: Log) -> (Log, Vec<GroupState>) {
+        drop(log);
+        self.disk.power_loss();
+        let (log, _, groups) = self.open().expect("opens");
+        (log, groups)
     }
 }
 
@@ -132,6 +149,26 @@ pub(crate) fn hosts() -> Vec<(&'static str, Box<dyn Host>)> {
     ]
 }
 
+/// Drops a store without closing it, and opens it again.
+#[track_caller]
+pub(crate) fn reopen(host: &mut dyn Host, log: Log) -> (Log, Vec<GroupState>) {
+    drop(log);
+    let (log, _, groups) = host.open().expect("opens");
+    (log, groups)
+}
+
+/// The error of a store that must not open.
+#[track_caller]
+pub(crate) fn refused(host: &mut dyn Host) -> OpenError {
+    host.open().map(drop).expect_err("refused")
+}
+
+/// Tells the store that it is idle, and waits for the seal that it writes.
+pub(crate) fn rest(host: &mut dyn Host, log: &mut dyn LogDb) {
+    log.idle().expect("nothing fails");
+    drain(host, log).expect("nothing fails");
+}
+
 /// Submits and drives until durable.
 pub(crate) fn write(host: &mut dyn Host, log: &mut dyn LogDb, batch: Vec<Update>) -> Seq {
     let seq = log.submit(batch);
@@ -157,6 +194,12 @@ pub(crate) fn housekeep(log: &mut dyn LogDb) -> bool {
     let done = (0..STEPS_MAX).any(|_| job.step(1000) == JobState::Done);
     assert!(done, "housekeeping does not come to its end");
     true
+}
+
+pub(crate) fn housekeep_times(log: &mut dyn LogDb, times: u32) {
+    for _ in 0..times {
+        housekeep(log);
+    }
 }
 
 pub(crate) fn pos(term: u64, index: u64) -> LogPos {
@@ -198,6 +241,10 @@ pub(crate) fn bootstrap(group: u64, replica: u64) -> Update {
     Update { record: Some(Box::new(record)), ..state(group, HardState::default()) }
 }
 
+pub(crate) fn removal(group: u64, replica: u64) -> Update {
+    Update { record: Some(Box::new(Record::Removed { replica: ReplicaId(replica) })), ..state(group, hard(0, 0, 0)) }
+}
+
 pub(crate) fn snapshot(group: u64, hard_state: HardState, at: LogPos, resets_log: bool) -> Update {
     let membership =
         Membership { voters: (1..6).map(ReplicaId).collect(), change_id: at.index, ..Membership::default() };
@@ -233,4 +280,34 @@ pub(crate) fn read_all(reader: &dyn LogReader, state: &GroupState) -> Vec<Seen> 
 /// Where the footer of a sealed segment begins.
 pub(crate) fn footer_of(bytes: &[u8]) -> usize {
     (0..bytes.len()).step_by(4096).find(|at| bytes[*at..].starts_with(b"LBFT")).expect("it is sealed")
+}
+
+/// The files of the journal.
+pub(crate) fn segment_files(disk: &SimDisk) -> Vec<PathBuf> {
+    disk.files().into_iter().filter(|p| p.extension().is_some_and(|e| e == "seg")).collect()
+}
+
+/// The files of the journal, by their use numbers.
+pub(crate) fn segments(disk: &SimDisk) -> Vec<PathBuf> {
+    let mut files = segment_files(disk);
+    files.sort_by_key(|path| use_number(&disk.contents(path).expect("there")));
+    files
+}
+
+/// The segments that are in use, oldest first.
+pub(crate) fn used_segments(disk: &SimDisk) -> Vec<PathBuf> {
+    segments(disk).into_iter().filter(|path| disk.contents(path).expect("there").starts_with(b"LONGBJNL")).collect()
+}
+
+/// The use number in a segment's header, or zero for a file that is too short to have one.
+pub(crate) fn use_number(bytes: &[u8]) -> u64 {
+    if bytes.len() < 48 { 0 } else { word(bytes, 40) as u64 }
+}
+
+pub(crate) fn word(bytes: &[u8], at: usize) -> usize {
+    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes")) as usize
+}
+
+pub(crate) fn flip(disk: &SimDisk, path: &Path, byte: usize) {
+    disk.damage(path, |bytes| bytes[byte] ^= 0x10).expect("there");
 }
