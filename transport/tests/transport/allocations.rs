@@ -36,8 +36,7 @@ fn build(builder: &mut FrameBuilder, round: &[(GroupId, Message)]) {
 
 #[test]
 fn building_sending_and_decoding_do_not_allocate_per_message() {
-    let (_registry, mut one, mut two) = pair();
-    deliver(&mut one, &mut two, Lane::Bulk, b"first");
+    let (_registry, one, mut two) = connected_pair(Lane::Bulk);
     let round = round();
     let mut builder = FrameBuilder::new();
     let (mut building, mut sending, mut decoding, mut decoded) = (0, 0, 0, 0);

@@ -67,8 +67,7 @@ fn a_host_that_is_spoken_to_can_answer() {
 
 #[test]
 fn the_largest_frame_arrives_and_a_larger_one_is_dropped() {
-    let (_registry, mut one, mut two) = pair();
-    deliver(&mut one, &mut two, Lane::Bulk, b"first");
+    let (_registry, mut one, mut two) = connected_pair(Lane::Bulk);
     for len in [FRAME_BYTES_MAX, FRAME_BYTES_LIMIT] {
         two.seen.frames.clear();
         let frame = numbered(9, len);
@@ -83,9 +82,7 @@ fn the_largest_frame_arrives_and_a_larger_one_is_dropped() {
 
 #[test]
 fn a_frame_of_very_many_parts_arrives() {
-    let (_registry, mut one, mut two) = pair();
-    deliver(&mut one, &mut two, Lane::Bulk, b"first");
-    two.seen.frames.clear();
+    let (_registry, mut one, mut two) = connected_pair(Lane::Bulk);
     let parts: Vec<Bytes> = (0..5_000u32).map(|n| Bytes::from(numbered(n, 100))).collect();
     assert_eq!(one.transport.send(two.id, Lane::Bulk, &parts), Sent::Queued);
     until("the frame", &mut [&mut one, &mut two], |hosts| !hosts[1].seen.frames.is_empty());
@@ -95,9 +92,7 @@ fn a_frame_of_very_many_parts_arrives() {
 /// What a socket did not take waits, and nothing is written past it.
 #[test]
 fn frames_of_a_full_lane_arrive_in_order() {
-    let (_registry, mut one, mut two) = pair();
-    deliver(&mut one, &mut two, Lane::Bulk, b"first");
-    two.seen.frames.clear();
+    let (_registry, mut one, mut two) = connected_pair(Lane::Bulk);
     let taken: Vec<u32> =
         (0..64).filter(|n| one.send(2, Lane::Bulk, &numbered(*n, 256 << 10)) == Sent::Queued).collect();
     // There is room in the socket again, and the queue is not empty.
@@ -110,9 +105,7 @@ fn frames_of_a_full_lane_arrive_in_order() {
 
 #[test]
 fn full_queue_drops_and_counts_frames_and_delivers_accepted_ones() {
-    let (_registry, mut one, mut two) = pair();
-    deliver(&mut one, &mut two, Lane::Snapshot, b"first");
-    two.seen.frames.clear();
+    let (_registry, mut one, mut two) = connected_pair(Lane::Snapshot);
     let before = one.transport.stats();
     // The receiver does not read: the socket fills, then the queue. 64 MiB is more than both hold.
     let mut taken = Vec::new();
@@ -206,9 +199,7 @@ fn a_wake_ends_the_wait_under_way_or_the_next_one() {
 
 #[test]
 fn many_threads_may_send_at_once() {
-    let (_registry, mut one, mut two) = pair();
-    deliver(&mut one, &mut two, Lane::Bulk, b"first");
-    two.seen.frames.clear();
+    let (_registry, mut one, mut two) = connected_pair(Lane::Bulk);
     let senders: Vec<_> = (0..4u32)
         .map(|sender| {
             let transport = one.transport.clone();

@@ -8,8 +8,7 @@ use std::sync::Arc;
 /// Says `bytes` to a host, and waits until that has closed the connection and counted it.
 fn is_thrown_out(host: &mut Host, what: &str, bytes: &[u8]) {
     let before = host.closed_bad();
-    let mut stranger = Stranger::connect(host.transport.local_address());
-    stranger.say(bytes);
+    let mut stranger = Stranger::saying(host, bytes);
     until(what, &mut [host], |hosts| hosts[0].closed_bad() == before + 1 && stranger.is_closed());
 }
 
@@ -45,8 +44,7 @@ fn each_mismatch_of_a_handshake_is_refused_with_a_reason() {
     ];
     for (reason, hello) in mismatches {
         let before = two.closed_bad();
-        let mut stranger = Stranger::connect(two.transport.local_address());
-        stranger.say(&hello.bytes());
+        let mut stranger = Stranger::saying(&two, &hello.bytes());
         let mut answer = None;
         until(reason, &mut [&mut two], |hosts| {
             answer = answer.take().or_else(|| stranger.answer());
@@ -106,8 +104,7 @@ fn a_frame_that_ends_early_is_counted() {
     let (_registry, _one, mut two) = verified_pair();
     let hello = RawHello::good(1, 2).bytes();
     let frame = raw_frame(b"hello");
-    let mut stranger = Stranger::connect(two.transport.local_address());
-    stranger.say(&[&hello[..], &frame[..frame.len() - 1]].concat());
+    let stranger = Stranger::saying(&two, &[&hello[..], &frame[..frame.len() - 1]].concat());
     until("a greeted connection", &mut [&mut two], |hosts| !hosts[0].seen.connected.is_empty());
     drop(stranger);
     until("the cut is noticed", &mut [&mut two], |hosts| hosts[0].closed_bad() == 1);
@@ -117,8 +114,7 @@ fn a_frame_that_ends_early_is_counted() {
 #[test]
 fn leaving_after_a_whole_frame_is_no_offence() {
     let (_registry, _one, mut two) = verified_pair();
-    let mut stranger = Stranger::connect(two.transport.local_address());
-    stranger.say(&[RawHello::good(1, 2).bytes(), raw_frame(b"bye")].concat());
+    let stranger = Stranger::saying(&two, &[RawHello::good(1, 2).bytes(), raw_frame(b"bye")].concat());
     drop(stranger);
     until("the frame", &mut [&mut two], |hosts| hosts[0].seen.frames.len() == 1);
     drop(Stranger::connect(two.transport.local_address()));

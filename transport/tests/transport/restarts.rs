@@ -8,7 +8,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Host 2 at its former address, in its next life.
+/// Host 2 at its former address, in its next incarnation.
 fn restarted(two: Host, registry: &Arc<StaticRegistry>, incarnation: u64) -> Host {
     let address = two.transport.local_address();
     two.transport.close();
@@ -19,12 +19,12 @@ fn restarted(two: Host, registry: &Arc<StaticRegistry>, incarnation: u64) -> Hos
 #[test]
 fn a_host_that_restarts_is_found_again() {
     let (registry, mut one, mut two) = pair();
-    deliver(&mut one, &mut two, Lane::Bulk, b"first life");
-    deliver(&mut two, &mut one, Lane::Control, b"first life");
+    deliver(&mut one, &mut two, Lane::Bulk, b"first run");
+    deliver(&mut two, &mut one, Lane::Control, b"first run");
     for incarnation in 2..5 {
         two = restarted(two, &registry, incarnation);
-        deliver(&mut one, &mut two, Lane::Bulk, format!("life {incarnation}").as_bytes());
-        deliver(&mut two, &mut one, Lane::Control, format!("life {incarnation}").as_bytes());
+        deliver(&mut one, &mut two, Lane::Bulk, format!("incarnation {incarnation}").as_bytes());
+        deliver(&mut two, &mut one, Lane::Control, format!("incarnation {incarnation}").as_bytes());
         assert_eq!(two.seen.frames.len(), 1);
         assert!(one.seen.disconnected.contains(&HostId(2)), "the loss was not reported");
         one.seen.disconnected.clear();
@@ -35,14 +35,14 @@ fn a_host_that_restarts_is_found_again() {
 #[test]
 fn a_lost_connection_is_made_again_without_a_frame_to_send() {
     let (registry, mut one, mut two) = pair();
-    deliver(&mut one, &mut two, Lane::Control, b"first life");
+    deliver(&mut one, &mut two, Lane::Control, b"first run");
     let dropped = one.transport.stats().dropped_unreachable;
     let mut two = restarted(two, &registry, 2);
-    // Ours to the second life, and its own to us.
+    // Ours to the second incarnation, and its own to us.
     until("two connections", &mut [&mut one, &mut two], |hosts| {
         hosts[0].seen.connected.iter().filter(|(_, _, incarnation)| *incarnation == 2).count() == 2
     });
-    assert_eq!(one.send(2, Lane::Control, b"second life"), Sent::Queued);
+    assert_eq!(one.send(2, Lane::Control, b"second run"), Sent::Queued);
     assert_eq!(one.transport.stats().dropped_unreachable, dropped);
 }
 
@@ -60,7 +60,7 @@ fn a_new_incarnation_replaces_the_connections_of_the_former() {
     until("all three are closed", &mut [&mut two, &mut later], |_| former.iter_mut().all(Stranger::is_closed));
     assert_eq!((two.closed_bad(), two.seen.disconnected.as_slice()), (0, &[HostId(1)][..]));
     assert!(two.seen.here.contains(&HostId(1)), "that the former ones broke was told last");
-    // What the former life left in the backlog must not throw out the present one.
+    // What the former incarnation left in the backlog must not throw out the present one.
     let mut ghost = Stranger::connect(address);
     ghost.say(&RawHello::good(1, 2).bytes());
     until("the ghost is refused", &mut [&mut two], |hosts| ghost.is_closed() && hosts[0].closed_bad() == 1);
@@ -70,8 +70,8 @@ fn a_new_incarnation_replaces_the_connections_of_the_former() {
 #[test]
 fn a_second_process_with_a_hosts_id_is_refused_while_that_one_is_there() {
     let (registry, mut one, mut two) = verified_pair();
-    let mut second = Stranger::connect(two.transport.local_address());
-    second.say(&RawHello { store_id_low: 7, incarnation: 2, ..RawHello::good(1, 2) }.bytes());
+    let mut second =
+        Stranger::saying(&two, &RawHello { store_id_low: 7, incarnation: 2, ..RawHello::good(1, 2) }.bytes());
     until("the second is refused", &mut [&mut two], |hosts| second.is_closed() && hosts[0].closed_bad() == 1);
     deliver(&mut one, &mut two, Lane::Control, b"still here");
     assert_eq!((one.closed_bad(), two.seen.connected.len(), two.seen.disconnected.len()), (0, 0, 0));
@@ -186,8 +186,6 @@ fn a_host_that_is_removed_from_the_registry_is_cut_off() {
     let (registry, mut one, mut two) = pair();
     deliver(&mut one, &mut two, Lane::Control, b"one to two");
     deliver(&mut two, &mut one, Lane::Control, b"two to one");
-    let other = Arc::new(StaticRegistry::new([(HostId(1), one.transport.local_address())]));
-    drop(other);
     registry.remove_peer(HostId(2));
     until("the loss is reported", &mut [&mut one, &mut two], |hosts| hosts[0].seen.disconnected == [HostId(2)]);
     assert_eq!(one.send(2, Lane::Control, b"gone"), Sent::Unreachable);

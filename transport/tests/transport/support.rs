@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) const DEPLOYMENT: u64 = 0xb0a7;
-/// How often to look before giving up; each look waits up to 10 ms when there is nothing to do.
-const LOOKS_MAX: usize = 3_000;
+/// The number of polls before a test fails. Each waits up to 10 ms when there is nothing to do.
+const POLLS_MAX: usize = 3_000;
 
 /// What a host has been handed.
 #[derive(Debug, Default)]
@@ -99,9 +99,17 @@ pub(crate) fn verified_pair() -> (Arc<StaticRegistry>, Host, Host) {
     (registry, one, two)
 }
 
+/// Like [`pair`], with a connection from host 1 to host 2 on `lane`, and no frame seen yet.
+pub(crate) fn connected_pair(lane: Lane) -> (Arc<StaticRegistry>, Host, Host) {
+    let (registry, mut one, mut two) = pair();
+    deliver(&mut one, &mut two, lane, b"first");
+    two.seen.frames.clear();
+    (registry, one, two)
+}
+
 /// Polls the hosts in turn until `done`. Panics with `what` when that does not come.
 pub(crate) fn until(what: &str, hosts: &mut [&mut Host], mut done: impl FnMut(&mut [&mut Host]) -> bool) {
-    for _ in 0..LOOKS_MAX {
+    for _ in 0..POLLS_MAX {
         let mut idle = true;
         for host in hosts.iter_mut() {
             idle &= host.poll() == 0;
@@ -196,6 +204,13 @@ impl Stranger {
         let stream = TcpStream::connect(address).expect("the port is open");
         stream.set_nonblocking(true).unwrap();
         Self(stream)
+    }
+
+    /// Connects to `host` and writes `bytes`.
+    pub(crate) fn saying(host: &Host, bytes: &[u8]) -> Self {
+        let mut stranger = Self::connect(host.transport.local_address());
+        stranger.say(bytes);
+        stranger
     }
 
     pub(crate) fn say(&mut self, bytes: &[u8]) {
