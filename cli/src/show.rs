@@ -6,7 +6,7 @@ use longboat::{Exported, Imported, MachineKind, ReplicaKind, SnapshotError, Snap
 use serde_json::{Value, json};
 use std::path::Path;
 
-const fn kind_of(kind: ReplicaKind) -> &'static str {
+pub(crate) const fn kind_of(kind: ReplicaKind) -> &'static str {
     match kind {
         ReplicaKind::Voter => "voter",
         ReplicaKind::NonVoting => "non-voting",

@@ -1,6 +1,7 @@
 //! `longboat store` and `longboat log`: read-only views of a stopped host's data directory.
 
 use crate::Outcome;
+use crate::show::kind_of;
 use crate::text::{Out, cell};
 use clap::{Args, Subcommand};
 use longboat::{EntryKind, GroupId, Index, ReplicaKind, StoreReader, StoreReaderError, StoredEntry, StoredGroup};
@@ -126,14 +127,6 @@ fn state_of(group: &StoredGroup) -> &'static str {
         (Some(_), _) => "quarantined",
         (None, true) => "removed",
         (None, false) => "stored",
-    }
-}
-
-const fn kind_of(kind: ReplicaKind) -> &'static str {
-    match kind {
-        ReplicaKind::Voter => "voter",
-        ReplicaKind::NonVoting => "non-voting",
-        ReplicaKind::Witness => "witness",
     }
 }
 

@@ -1,8 +1,8 @@
 //! `longboat backup` against a running host, `backup verify` and `restore`.
 
-use crate::{host, longboat, made, said, start};
+use crate::{expect, host, json_of, longboat, made, said, start};
 use longboat::*;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::process::{Command, Output};
 use tempfile::TempDir;
 use testkit::*;
@@ -10,15 +10,6 @@ use testkit::*;
 /// Runs a command line in `dir`.
 fn run_in(dir: &TempDir, line: &str) -> Output {
     Command::new(env!("CARGO_BIN_EXE_longboat")).current_dir(dir).args(line.split(' ')).output().unwrap()
-}
-
-#[track_caller]
-fn expect(output: &Output, success: bool, text: &str) {
-    assert!(output.status.success() == success && said(output).contains(text), "{}", said(output));
-}
-
-fn json_of(output: &Output) -> Value {
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", said(output)))
 }
 
 /// Host 1 in `dir/data`, with its admin socket and a sum of 42 in group 3.

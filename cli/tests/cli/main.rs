@@ -59,11 +59,22 @@ fn said(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
+/// Asserts whether a command succeeded, and that it printed `text`.
+#[track_caller]
+fn expect(output: &Output, success: bool, text: &str) {
+    assert!(output.status.success() == success && said(output).contains(text), "{}", said(output));
+}
+
+#[track_caller]
+fn json_of(output: &Output) -> serde_json::Value {
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", said(output)))
+}
+
 fn export(data: &Path, to: &Path) -> PathBuf {
     let (data, to) = (data.to_str().unwrap(), to.to_str().unwrap());
     let output = longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", "3", "--to", to, "--json"]);
     assert!(output.status.success(), "{}", said(&output));
-    let line: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let line = json_of(&output);
     assert_eq!((&line["group"], &line["epoch"], &line["ok"]), (&3.into(), &1.into(), &true.into()));
     assert_eq!(line["members"][0]["kind"], "voter");
     PathBuf::from(line["dir"].as_str().unwrap())
@@ -74,28 +85,18 @@ fn snapshot_is_exported_inspected_verified_and_imported_elsewhere() {
     let (data, to, other) = (made(), temp_dir(), temp_dir());
     let dir = export(data.path(), to.path());
     let dir = dir.to_str().unwrap();
-    let inspected = longboat(&["inspect", dir]);
-    assert!(
-        inspected.status.success() && said(&inspected).contains("replica 1 on host 1, voter"),
-        "{}",
-        said(&inspected)
-    );
-    let verified = longboat(&["verify", dir]);
-    assert!(verified.status.success() && said(&verified).contains("ok, group 3"), "{}", said(&verified));
+    expect(&longboat(&["inspect", dir]), true, "replica 1 on host 1, voter");
+    expect(&longboat(&["verify", dir]), true, "ok, group 3");
 
     let into = other.path().to_str().unwrap();
     let import = ["import", "--data-dir", into, "--host-id", "2", "--replica", "2", "--members", "2=2", dir];
-    let shared = longboat(&import.map(|arg| if arg == "2=2" { "2=2,3=2" } else { arg }));
-    assert!(!shared.status.success() && said(&shared).contains("both on host 2"), "{}", said(&shared));
-    let imported = longboat(&import);
-    assert!(imported.status.success() && said(&imported).contains("in epoch 2"), "{}", said(&imported));
-    let again = longboat(&import);
-    assert!(again.status.success() && said(&again).contains("already imported"), "{}", said(&again));
+    expect(&longboat(&import.map(|arg| if arg == "2=2" { "2=2,3=2" } else { arg })), false, "both on host 2");
+    expect(&longboat(&import), true, "in epoch 2");
+    expect(&longboat(&import), true, "already imported");
     let host = host(other.path(), 2);
     let group = start(&host, ReplicaStart::Restart, 2);
     assert_eq!(group.read((), TIMEOUT).unwrap().wait(), Ok(42), "what the snapshot stands for");
-    let in_use = longboat(&import);
-    assert!(!in_use.status.success() && said(&in_use).contains("in use"), "{}", said(&in_use));
+    expect(&longboat(&import), false, "in use");
     drop(group);
     host.close(TIMEOUT).unwrap();
 }
@@ -106,11 +107,10 @@ fn a_directory_that_is_no_host_s_is_refused_and_left_as_it_was() {
     let to = to.path().to_str().unwrap();
     for data in [empty.path().to_owned(), empty.path().join("mistyped")] {
         let data = data.to_str().unwrap();
-        let refused = longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", "3", "--to", to]);
-        assert!(
-            !refused.status.success() && said(&refused).contains("not a Longboat data directory"),
-            "{}",
-            said(&refused)
+        expect(
+            &longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", "3", "--to", to]),
+            false,
+            "not a Longboat data directory",
         );
     }
     assert_eq!((count_files(empty.path()), count_files(Path::new(to))), (0, 0), "nothing is made");
@@ -127,30 +127,28 @@ fn corruption_and_mistakes_are_refused_with_their_cause() {
     let import = |members| {
         longboat(&["import", "--data-dir", into, "--host-id", "2", "--replica", "2", "--members", members, dir])
     };
-    let refused = import("2=5");
-    assert!(
-        !refused.status.success() && said(&refused).contains("does not include replica 2 on host 2"),
-        "{}",
-        said(&refused)
-    );
+    expect(&import("2=5"), false, "does not include replica 2 on host 2");
     assert_eq!(count_files(Path::new(into)), 0, "no store is made for whom it was not meant");
-    let refused = import("two");
-    assert!(!refused.status.success() && said(&refused).contains("ID=HOST"), "{}", said(&refused));
+    expect(&import("two"), false, "ID=HOST");
     let file = path.join("snapshot.bin");
     let mut bytes = std::fs::read(&file).unwrap();
     let at = bytes.len() / 2;
     bytes[at] ^= 4;
     std::fs::write(&file, bytes).unwrap();
-    let verified = longboat(&["verify", dir]);
-    assert!(!verified.status.success() && said(&verified).contains("corrupt"), "{}", said(&verified));
+    expect(&longboat(&["verify", dir]), false, "corrupt");
     let verified = longboat(&["verify", "--json", dir]);
-    let line: serde_json::Value = serde_json::from_slice(&verified.stdout).unwrap();
+    let line = json_of(&verified);
     assert_eq!((verified.status.success(), &line["ok"]), (false, &false.into()));
-    let refused = import("2=2");
-    assert!(!refused.status.success() && said(&refused).contains("corrupt"), "{}", said(&refused));
+    expect(&import("2=2"), false, "corrupt");
     let to = to.path().to_str().unwrap();
-    let absent = longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", "9", "--to", to]);
-    assert!(!absent.status.success() && said(&absent).contains("group 9 has no snapshot"), "{}", said(&absent));
-    let others = longboat(&["export", "--data-dir", data, "--host-id", "7", "--group", "3", "--to", to]);
-    assert!(!others.status.success() && said(&others).contains("belongs to host 1"), "{}", said(&others));
+    expect(
+        &longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", "9", "--to", to]),
+        false,
+        "group 9 has no snapshot",
+    );
+    expect(
+        &longboat(&["export", "--data-dir", data, "--host-id", "7", "--group", "3", "--to", to]),
+        false,
+        "belongs to host 1",
+    );
 }
