@@ -3,7 +3,6 @@
 //! Memory must be allocated per batch, not per proposal: doubling the batch size adds almost no allocations. This is a
 //! separate binary because it counts for the whole process.
 
-#[path = "support/counting_allocator.rs"]
 mod counting_allocator;
 
 use counting_allocator::process_allocations;

@@ -1,6 +1,5 @@
 //! Measures the heap that deleted groups retain. This is a separate binary because it counts for the whole process.
 
-#[path = "support/counting_allocator.rs"]
 mod counting_allocator;
 
 use counting_allocator::live_bytes;

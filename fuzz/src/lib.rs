@@ -1,7 +1,7 @@
 //! Memory limits for the fuzz targets, and the bodies of those targets that the ordinary tests replay.
 #![allow(dead_code, reason = "the test harnesses have more than the targets use")]
 
-#[path = "../../benches/tests/support/counting_allocator.rs"]
+#[path = "../../benches/tests/counting_allocator/mod.rs"]
 mod counting_allocator;
 
 #[path = "../../raft/tests/scenarios/anything.rs"]

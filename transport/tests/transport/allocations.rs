@@ -1,6 +1,6 @@
 //! Counts the allocations of sending and receiving in the steady state.
 
-#[path = "../../../benches/tests/support/counting_allocator.rs"]
+#[path = "../../../benches/tests/counting_allocator/mod.rs"]
 mod counting_allocator;
 
 use crate::support::*;

@@ -9,7 +9,7 @@ use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Counts.
 #[derive(Default)]
@@ -62,18 +62,18 @@ fn prepared(dir: &Path) -> Vec<PathBuf> {
         let count = host.start_replica(start, config, Count::default).expect("starts");
         let begun = Instant::now();
         while !count.is_leader() {
-            assert!(begun.elapsed() < PATIENCE, "the only voter does not lead");
+            assert!(begun.elapsed() < TIMEOUT, "the only voter does not lead");
             std::thread::sleep(Duration::from_millis(2));
         }
-        count.propose(7, PATIENCE).expect("taken").wait().expect("applied");
-        count.request_snapshot(SnapshotOptions::default(), PATIENCE).expect("taken").wait().expect("saved");
-        match count.request_snapshot(SnapshotOptions::export_to(dir), PATIENCE).expect("taken").wait() {
+        count.propose(7, TIMEOUT).expect("taken").wait().expect("applied");
+        count.request_snapshot(SnapshotOptions::default(), TIMEOUT).expect("taken").wait().expect("saved");
+        match count.request_snapshot(SnapshotOptions::export_to(dir), TIMEOUT).expect("taken").wait() {
             Ok(SnapshotOutcome::Exported { dir, .. }) => dir,
             other => panic!("{other:?}"),
         }
     };
     let exports = (1..=2).map(fill).collect();
-    host.close(PATIENCE).expect("closes");
+    host.close(TIMEOUT).expect("closes");
     exports
 }
 

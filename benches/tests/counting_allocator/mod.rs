@@ -1,6 +1,6 @@
 //! The counting global allocator of the allocation tests, the memory test and the fuzz targets.
 //!
-//! Including this file with `#[path]` installs the allocator for the whole binary.
+//! Declaring this module installs the allocator for the whole binary.
 #![allow(dead_code, reason = "each binary reads only some of the counters")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
