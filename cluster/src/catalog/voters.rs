@@ -5,7 +5,7 @@
 use super::record::{Description, Exchange};
 use super::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::ClusterError;
-use crate::placement::{GroupLocation, PlacementError};
+use crate::placement::{Basis, GroupLocation, PlacementError};
 use longboat_raft::{HostId, ReplicaId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,7 +35,8 @@ impl Catalog {
             let asked = (&self.node.hosts() - &going).into_iter().filter(|id| !rpc.host().peers.is_suspected(*id));
             let answers = rpc.call_all(asked, &Exchange::default(), REQUEST_TIMEOUT).all().await;
             let up = answers.into_iter().filter_map(|(id, answer)| Some((id, answer.ok()?.ok()?))).collect();
-            let (after, left) = (Some(location.membership.change_id), rpc.until(deadline));
+            let after = Basis { epoch: Some(location.epoch), change_id: Some(location.membership.change_id) };
+            let left = rpc.until(deadline);
             let change = match next_step(&location, &up, &going) {
                 None => return Ok(changes),
                 Some(Step::Add(to)) => placement.add_replica(group, to, ReplicaKind::Voter, after, left),
@@ -47,6 +48,7 @@ impl Catalog {
                 Ok(_) => changes += 1,
                 Err(
                     PlacementError::MembershipChanged { .. }
+                    | PlacementError::OtherEpoch { .. }
                     | PlacementError::MoveInProgress { .. }
                     | PlacementError::Cancelled,
                 ) => {}

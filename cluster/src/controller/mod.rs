@@ -3,7 +3,7 @@
 //! It runs on the catalog's leader, and repeats what an executor does: survey, plan, start steps. It stores nothing.
 //!
 //! Invariants:
-//! - Each step is conditional on a change ID, so a controller that has lost the leadership does no harm.
+//! - Each step is conditional on an epoch and a change ID, so a controller that has lost the leadership does no harm.
 //! - It acts only while most of the hosts that have replicas answer, and gives up one host or zone at a time.
 //! - A host is given up only after one controller has missed it for the whole repair delay. It is never retired.
 

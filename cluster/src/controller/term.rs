@@ -190,8 +190,8 @@ impl Controller {
             survey.layout.groups.entry(*id).and_modify(|group| group.voters_min = RECOVERED_VOTERS);
         }
         let managed = survey.leftovers.iter().filter(|(group, _)| survey.layout.groups[group].machine_type.is_some());
-        for (group, replica) in managed.take(RebalanceOptions::default().concurrent_moves) {
-            drop(self.node.placement().remove_replica(*group, *replica, None, READ_TIMEOUT));
+        for leftover in managed.take(RebalanceOptions::default().concurrent_moves) {
+            survey.delete_leftover(self.node.placement(), *leftover);
         }
     }
 

@@ -8,7 +8,7 @@ use longboat_engine::group::admin::{Changed, Replacement, Reply};
 use longboat_engine::replica::admin::replace::is_done;
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_raft::{
-    ChangeError, ConfigChange, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, changer,
+    ChangeError, ConfigChange, GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, changer,
 };
 use longboat_rsm::RequestError;
 use serde::{Deserialize, Serialize};
@@ -31,10 +31,27 @@ pub struct ReplicaChange {
     pub data_left: bool,
 }
 
+/// What a request was derived from. A change ID alone is ambiguous, since each epoch has its own log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Basis {
+    /// The only epoch to change. By default, that of the first leader that the request finds.
+    pub epoch: Option<GroupEpoch>,
+    /// The change ID that the first change requires.
+    pub change_id: Option<Index>,
+}
+
+impl From<Option<Index>> for Basis {
+    fn from(change_id: Option<Index>) -> Self {
+        Self { epoch: None, change_id }
+    }
+}
+
 /// A request in progress.
 struct Changer {
     op: Operation,
     group: GroupId,
+    /// The only epoch that it changes, once known.
+    epoch: Option<GroupEpoch>,
     /// The change ID that the first change requires.
     after: Option<Index>,
     /// The new member, and the store that it was last seen on.
@@ -50,10 +67,10 @@ impl Placement {
         group: GroupId,
         old: ReplicaId,
         to: HostId,
-        after: Option<Index>,
+        after: impl Into<Basis>,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaChange> {
-        self.run(timeout, move |op| Changer::new(op, group, after).place(Some(Wanted::InPlaceOf(old)), to))
+        self.run(timeout, move |op| Changer::new(op, group, after.into()).place(Some(Wanted::InPlaceOf(old)), to))
     }
 
     /// Replaces the member on `host` by a new one there, if the host has lost it.
@@ -63,7 +80,7 @@ impl Placement {
         host: HostId,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaChange> {
-        self.run(timeout, move |op| Changer::new(op, group, None).place(None, host))
+        self.run(timeout, move |op| Changer::new(op, group, None.into()).place(None, host))
     }
 
     /// Adds a member on the host `to`.
@@ -72,10 +89,10 @@ impl Placement {
         group: GroupId,
         to: HostId,
         kind: ReplicaKind,
-        after: Option<Index>,
+        after: impl Into<Basis>,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaChange> {
-        self.run(timeout, move |op| Changer::new(op, group, after).place(Some(Wanted::Additional(kind)), to))
+        self.run(timeout, move |op| Changer::new(op, group, after.into()).place(Some(Wanted::Additional(kind)), to))
     }
 
     /// Removes a member and deletes its data.
@@ -83,9 +100,10 @@ impl Placement {
         self: &Arc<Self>,
         group: GroupId,
         replica: ReplicaId,
-        after: Option<Index>,
+        after: impl Into<Basis>,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaChange> {
+        let after = after.into();
         self.run(timeout, move |op| async move { Changer::new(op, group, after).remove(replica, true).await })
     }
 
@@ -122,15 +140,22 @@ impl Placement {
 }
 
 impl Changer {
-    fn new(op: Operation, group: GroupId, after: Option<Index>) -> Self {
-        Self { op, group, after, new: None, old_host: None }
+    fn new(op: Operation, group: GroupId, Basis { epoch, change_id }: Basis) -> Self {
+        Self { op, group, epoch, after: change_id, new: None, old_host: None }
+    }
+
+    /// Finds the leader, which must be in the request's epoch. A superseded one may still run beside its successor.
+    async fn find_leader(&mut self) -> Result<(HostId, View)> {
+        let (leader, view) = self.op.find_leader(self.group).await?;
+        let (expected, found) = (*self.epoch.get_or_insert(view.leader.epoch), view.leader.epoch);
+        if found == expected { Ok((leader, view)) } else { Err(PlacementError::OtherEpoch { expected, found }) }
     }
 
     /// Gives the host `to` a member. Without `wanted`, that replaces the member which it has lost.
     async fn place(mut self, mut wanted: Option<Wanted>, to: HostId) -> Result<ReplicaChange> {
         self.op.check_known(to)?;
         loop {
-            let (leader, view) = self.op.find_leader(self.group).await?;
+            let (leader, view) = self.find_leader().await?;
             let error = match self.advance(&mut wanted, to, leader, &view).await {
                 Ok(Some(change)) => return Ok(change),
                 Ok(None) => continue,
@@ -138,7 +163,7 @@ impl Changer {
             };
             // The target was inspected after the membership was read, and may reflect a later change.
             if matches!(error, PlacementError::HostOccupied { .. } | PlacementError::Failed { .. })
-                && self.op.find_leader(self.group).await?.1.leader.membership != view.leader.membership
+                && self.find_leader().await?.1.leader.membership != view.leader.membership
             {
                 continue;
             }
@@ -239,7 +264,7 @@ impl Changer {
 
     async fn remove(&mut self, replica: ReplicaId, may_vote: bool) -> Result<ReplicaChange> {
         loop {
-            let (leader, view) = self.op.find_leader(self.group).await?;
+            let (leader, view) = self.find_leader().await?;
             let (group, m) = (&view.leader, &view.leader.membership);
             self.old_host = self.old_host.or(m.host_of(replica));
             if m.removed.contains(&replica) && view.removals_confirmed {

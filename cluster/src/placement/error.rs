@@ -1,6 +1,6 @@
 //! The reasons why a placement operation fails.
 
-use longboat_raft::{ChangeError, GroupId, HostId, Index, ReplicaId};
+use longboat_raft::{ChangeError, GroupEpoch, GroupId, HostId, Index, ReplicaId};
 use serde::{Deserialize, Serialize};
 
 /// The reason why a group was not created, changed, found or deleted.
@@ -126,6 +126,14 @@ pub enum PlacementError {
     /// The cluster's catalog, which decides creations and deletions, has no quorum. Nothing was changed.
     #[error("the cluster's catalog is unavailable: {0}; see `longboat cluster health`")]
     CatalogUnavailable(String),
+    /// An import, a restore or a recovery has started another epoch of the group than the request is for.
+    #[error("the group's leader is in epoch {found}, not {expected}; read the membership again")]
+    OtherEpoch {
+        /// The epoch that the request was derived from, or began in.
+        expected: GroupEpoch,
+        /// The leader's epoch.
+        found: GroupEpoch,
+    },
 }
 
 mod change_error {

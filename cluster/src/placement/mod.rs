@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - A replica starts only on the store that its membership names, and never over a replica, tombstone or quarantine.
-//! - Every membership change is conditional on the membership that it was derived from.
+//! - Every membership change is conditional on the epoch and membership that it was derived from.
 //! - Data is deleted only after the replica's removal is confirmed, or its group is deleted.
 //! - Tasks run on the poller. Factories and disks are used only on the snapshot pool.
 
@@ -21,7 +21,7 @@ mod protocol;
 mod service;
 mod steps;
 
-pub use change::ReplicaChange;
+pub use change::{Basis, ReplicaChange};
 pub use create::NewGroup;
 pub use error::PlacementError;
 pub use operation::{GroupLocation, PendingPlacement};

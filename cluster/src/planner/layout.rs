@@ -1,7 +1,7 @@
 //! The planner's input: hosts, groups and members as plain data.
 
 use super::{Action, Step};
-use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The hosts and groups of a cluster. `NodeHost::cluster_layout` returns the live one.
@@ -42,6 +42,8 @@ pub struct GroupLayout {
     pub size: Option<u64>,
     /// The number of voters that it grows to if [`PlanOptions::replicas`](super::PlanOptions::replicas) is not set.
     pub(crate) voters_min: usize,
+    /// The epoch of its membership.
+    pub(crate) epoch: GroupEpoch,
 }
 
 /// A member in a [`GroupLayout`].

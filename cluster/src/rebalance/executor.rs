@@ -248,8 +248,8 @@ impl Executor {
     fn delete_leftovers(&mut self, survey: &Survey) {
         let is_managed = |(group, _): &&(GroupId, ReplicaId)| survey.layout.groups[group].machine_type.is_some();
         let new = survey.leftovers.iter().filter(is_managed).filter(|leftover| self.cleaned.insert(**leftover));
-        for (group, replica) in new.take(self.options.concurrent_moves) {
-            drop(self.surveyor.placement().remove_replica(*group, *replica, None, CALL_TIMEOUT));
+        for leftover in new.take(self.options.concurrent_moves) {
+            survey.delete_leftover(self.surveyor.placement(), *leftover);
         }
     }
 

@@ -4,7 +4,7 @@
 //! moves under way, and every host records the decommissions. So any host can resume the work.
 //!
 //! Invariants:
-//! - Each step is conditional on the change ID that it was planned from, so concurrent executors are safe.
+//! - Each step is conditional on the epoch and change ID that it was planned from, so concurrent executors are safe.
 //! - Nothing changes before the first plan has succeeded.
 //! - The executor is a future that uses only the host's clock and calls, so that the simulator can run it.
 

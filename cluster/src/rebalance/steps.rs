@@ -1,12 +1,12 @@
 //! Starts the steps of the current plan within the limits, and collects their results.
 //!
-//! Invariant: only the first step of a group is queued, under the change ID that it was planned from. The next plan
-//! holds the rest.
+//! Invariant: only the first step of a group is queued, under the epoch and change ID that it was planned from. The
+//! next plan holds the rest.
 
 use super::{RebalanceOptions, RebalanceProgress};
-use crate::placement::{PendingPlacement, Placement, PlacementError, ReplicaChange};
-use crate::planner::{Action, Layout, MemberChange, Plan, Reason, Step};
-use longboat_raft::{GroupId, HostId, Index, ReplicaKind};
+use crate::placement::{Basis, PendingPlacement, Placement, PlacementError, ReplicaChange};
+use crate::planner::{Action, GroupLayout, Layout, MemberChange, Plan, Reason, Step};
+use longboat_raft::{GroupId, HostId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ pub(crate) const TICK: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(crate) struct Steps {
-    /// By target host, each step with its rank in the plan and its group's change ID.
-    queued: BTreeMap<Option<HostId>, VecDeque<(usize, Step, Index)>>,
+    /// By target host, each step with its rank in the plan and what it was planned from.
+    queued: BTreeMap<Option<HostId>, VecDeque<(usize, Step, Basis)>>,
     running: Vec<Running>,
     /// The targets of the changes under way that this executor does not wait for.
     others: Vec<Option<HostId>>,
@@ -34,16 +34,20 @@ pub(crate) struct Steps {
 
 struct Running {
     step: Step,
-    change_id: Index,
+    basis: Basis,
     result: PendingPlacement<ReplicaChange>,
+}
+
+fn basis_of(group: &GroupLayout) -> Basis {
+    Basis { epoch: Some(group.epoch), change_id: Some(group.change_id) }
 }
 
 impl Steps {
     /// Adds the running steps that the survey does not show.
     pub(crate) fn overlay(&self, layout: &mut Layout) {
-        for Running { step, change_id, .. } in &self.running {
+        for Running { step, basis, .. } in &self.running {
             let Some(group) = layout.groups.get_mut(&step.group) else { continue };
-            if group.change_id == *change_id {
+            if basis_of(group) == *basis {
                 layout.apply(step);
             } else if let Action::Move { replica, to, .. } = step.action
                 && group.members.iter().any(|member| member.host == to && member.replica != replica)
@@ -62,14 +66,14 @@ impl Steps {
         firsts.sort_by_key(|step| self.failed.contains(&step.group));
         (self.queued, self.remaining) = (BTreeMap::new(), plan.steps.len());
         for (rank, step) in firsts.into_iter().enumerate() {
-            let change_id = layout.groups[&step.group].change_id;
+            let basis = basis_of(&layout.groups[&step.group]);
             // An abort overtakes the move that it ends.
             let is_superseded = |running: &Running| {
                 running.step.group == step.group && step.reason == Reason::Abort && running.step.reason != Reason::Abort
             };
             if !busy.contains(&step.group) || self.running.extract_if(.., |running| is_superseded(running)).count() > 0
             {
-                self.queued.entry(step.action.target()).or_default().push_back((rank, step, change_id));
+                self.queued.entry(step.action.target()).or_default().push_back((rank, step, basis));
             }
         }
         let target = |group: &GroupId| {
@@ -87,16 +91,16 @@ impl Steps {
     pub(crate) fn start(&mut self, placement: &Arc<Placement>, options: &RebalanceOptions, now: Duration) {
         self.next_start = self.next_start.max(now.saturating_sub(TICK));
         while self.next_start <= now
-            && let Some((_, step, change_id)) = self.next(options)
+            && let Some((_, step, after)) = self.next(options)
         {
             tracing::info!(reason = ?step.reason, "starting to {step}");
-            let (group, after, timeout) = (step.group, Some(change_id), options.stall_timeout);
+            let (group, timeout) = (step.group, options.stall_timeout);
             let result = match step.action {
                 Action::Move { replica, to, .. } => placement.move_replica(group, replica, to, after, timeout),
                 Action::Add { to } => placement.add_replica(group, to, ReplicaKind::Voter, after, timeout),
                 Action::Remove { replica, .. } => placement.remove_replica(group, replica, after, timeout),
             };
-            self.running.push(Running { step, change_id, result });
+            self.running.push(Running { step, basis: after, result });
             self.remaining -= 1;
             self.next_start += Duration::from_secs(1) / options.moves_per_second;
         }
@@ -104,7 +108,7 @@ impl Steps {
 
     /// Takes the most urgent step that the limits allow. Removals have a limit of their own, because they free the
     /// places of stuck moves.
-    fn next(&mut self, options: &RebalanceOptions) -> Option<(usize, Step, Index)> {
+    fn next(&mut self, options: &RebalanceOptions) -> Option<(usize, Step, Basis)> {
         let under_way = || self.running.iter().map(|running| running.step.action.target());
         let moves = || under_way().chain(self.others.iter().copied()).flatten();
         let may_move = moves().count() < options.concurrent_moves;
@@ -130,6 +134,7 @@ impl Steps {
                 // Somebody else changes the cluster too. Going on with a stale plan would overshoot.
                 Poll::Ready(Err(
                     PlacementError::MembershipChanged { .. }
+                    | PlacementError::OtherEpoch { .. }
                     | PlacementError::MoveInProgress { .. }
                     | PlacementError::NotAMember(_)
                     | PlacementError::Cancelled,

@@ -7,7 +7,7 @@ use super::service::{Answer, CALL_TIMEOUT, Call, call};
 use super::{RebalanceError, now, sizes};
 use crate::Node;
 use crate::catalog::{Catalog, HostState};
-use crate::placement::{Placement, PlacementError};
+use crate::placement::{Basis, Placement, PlacementError};
 use crate::planner::{Goal, GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, PlanError};
 use crate::rpc::{HostEntry, Rpc};
 use longboat_engine::config::FIRST_EPOCH;
@@ -49,6 +49,12 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
+    /// Has a removed replica deleted. Another epoch may have a member with its ID.
+    pub(crate) fn delete_leftover(&self, placement: &Arc<Placement>, (group, replica): (GroupId, ReplicaId)) {
+        let basis = Basis { epoch: Some(self.layout.groups[&group].epoch), change_id: None };
+        drop(placement.remove_replica(group, replica, basis, CALL_TIMEOUT));
+    }
+
     /// The hosts that did not answer, if they are enough to hold a whole group, which the survey would then lack.
     /// The smallest group that it has found is the measure. A repaired host may have lost that group's last member.
     pub(super) fn unsurveyed(&self, goal: Goal) -> Vec<HostId> {
@@ -323,6 +329,7 @@ impl Reports {
         let members = membership.replicas().filter_map(member).collect();
         GroupLayout {
             machine_type: self.machine.clone(),
+            epoch,
             change_id: membership.change_id,
             members,
             ..GroupLayout::default()

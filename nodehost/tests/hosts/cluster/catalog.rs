@@ -399,3 +399,24 @@ fn the_first_version_of_the_cluster_file_is_read_and_a_corrupt_one_is_refused() 
     flip_a_bit(&file);
     assert_has(&hosts.try_open_with(1, |_| {}).expect_err("refuses").to_string(), "delete it");
 }
+
+#[test]
+fn a_step_that_was_planned_for_a_new_epoch_leaves_the_superseded_one_alone() {
+    let mut hosts = Hosts::start(3, |s: &mut Setup| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
+    let (group, dir) = (GroupId(1), temp_dir());
+    hosts.create(group, "sum", &[1]).expect("creates");
+    hosts.put::<Sum>(1, group, 5);
+    let exported = export(&hosts[1].replica(group).expect("runs"), dir.path());
+    import(&mut hosts, 2, &exported);
+    hosts.connected();
+    assert_eq!(hosts.read::<Sum>(2, group), 5);
+
+    // Both epochs have a leader, and host 1 finds its own.
+    let mut options = RebalanceOptions::default();
+    (options.plan.replicas, options.stall_timeout) = (Some(2), 4 * BRIEF);
+    assert!(hosts[1].rebalance(&options, |_| ControlFlow::Continue(())).is_err());
+    let basis = longboat_cluster::placement::Basis { epoch: Some(GroupEpoch(2)), change_id: None };
+    let step = hosts[1].cluster().node().placement().add_replica(group, HostId(3), ReplicaKind::Voter, basis, TIMEOUT);
+    assert_eq!(step.wait(), Err(PlacementError::OtherEpoch { expected: GroupEpoch(2), found: GroupEpoch(1) }));
+    assert_eq!((hosts.holders(group), hosts.group::<Sum>(1, group).members().len()), (vec![1, 2], 1));
+}
