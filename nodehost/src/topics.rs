@@ -72,7 +72,9 @@ pub mod clusters {
         StrayReplica, StrayReport, Summary as CatalogSummary,
     };
     pub use longboat_cluster::controller::{ControllerStatus, ControllerWait, Fenced};
-    pub use longboat_cluster::recovery::{GroupRecovery, RecoverOptions, RecoveryOutcome, RecoveryReport};
+    pub use longboat_cluster::recovery::{
+        GroupRecovery, RecoverOptions, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport,
+    };
     pub use longboat_cluster::{Cluster, ClusterError, PendingCluster, view};
 }
 

@@ -32,12 +32,14 @@ impl Cleanup {
             for host in unreachable {
                 out.line(format!("host {} did not answer, and may have some", cell(host)))?;
             }
-            match (remaining.is_empty(), self.yes) {
-                (true, _) => Ok(()),
-                (false, false) => out.line("repeat this with --yes to delete their data"),
-                (false, true) => {
-                    out.line("a clash is kept, and so is a superseded replica while its group has no leader")
-                }
+            let clashes = remaining.iter().filter(|stray| stray["reason"] == "clash").count();
+            if clashes > 0 {
+                out.line("a clash is always kept: have the application stop one of the two groups, then run `longboat remove-data GROUP` on its hosts")?;
+            }
+            match (remaining.len() > clashes, self.yes) {
+                (false, _) => Ok(()),
+                (true, false) => out.line("repeat this with --yes to delete the data of those that are no clash"),
+                (true, true) => out.line("a superseded replica is kept while its group has no leader"),
             }
         })?;
         Ok(remaining.is_empty() && unreachable.is_empty())

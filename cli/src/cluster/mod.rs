@@ -5,6 +5,7 @@
 mod backup;
 mod cleanup;
 mod debug_bundle;
+mod delete_group;
 mod groups;
 pub(crate) mod health;
 pub(crate) mod hosts;
@@ -46,6 +47,8 @@ subcommands! {
     Cleanup(cleanup::Cleanup),
     /// Collect the status, metrics and settings of all hosts in one archive, without keys or user data.
     DebugBundle(debug_bundle::DebugBundle),
+    /// Delete a group with all its data, or give up one that a recovery has reported as gone.
+    DeleteGroup(delete_group::DeleteGroup),
     /// List the groups of the cluster, with their leaders and members.
     Groups(groups::Groups),
     /// Check the cluster; fail, and name the groups and causes, if anything lacks a quorum, a replica or a host.

@@ -48,7 +48,8 @@ impl Recover {
 fn print(out: &mut Out, report: &RecoveryReport) -> Outcome<()> {
     let row = |group: &longboat::GroupRecovery| {
         let [host, epoch, reason] = [json!(group.host), json!(group.epoch), json!(group.reason)].map(|v| cell(&v));
-        [group.group.to_string(), group.outcome.to_string(), host, epoch, reason]
+        let suffix = if report.catalog == Some(group.group) { " (catalog)" } else { "" };
+        [format!("{}{suffix}", group.group), group.outcome.to_string(), host, epoch, reason]
     };
     if !report.groups.is_empty() {
         out.table(["GROUP", "OUTCOME", "HOST", "EPOCH", "REASON"], &report.groups.iter().map(row).collect::<Vec<_>>())?;

@@ -82,7 +82,9 @@ impl ClusterScope {
         let is_exported = |group: &GroupId| groups.binary_search_by_key(group, |exported| exported.group).is_ok();
         let deleted = self.contents.groups.iter().filter(|(id, r)| r.state == GroupState::Deleted && !is_exported(id));
         let deleted = deleted.map(|(group, r)| DeletedGroup { group: *group, epoch: r.epoch, origin: r.origin });
-        let active = hosts.iter().filter(|(_, host)| host.state != catalog::HostState::Retired);
+        let active = hosts
+            .iter()
+            .filter(|(id, host)| host.state != catalog::HostState::Retired && !self.node.host().is_banned(**id));
         ClusterManifest {
             id: record.cluster.0,
             generation: record.generation,

@@ -1,6 +1,6 @@
 //! Reads and changes the catalog from any host.
 
-use super::machine::versioned;
+use super::machine::{CatalogMachine, versioned};
 use super::state::{Command, Intent, Query};
 use super::{
     ClusterRecord, Contents, GroupPage, GroupRecord, HostState, Policy, PolicyChange, RETRY_PAUSE, Result, Summary,
@@ -9,6 +9,7 @@ use crate::client::{ClientError, ClientErrorKind};
 use crate::planner::PlanOptions;
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupId, HostId, Term};
+use longboat_rsm::Reads;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -66,6 +67,20 @@ impl Catalog {
     /// Reads the page of groups that follows `after`.
     pub async fn groups(&self, after: Option<GroupId>, timeout: Duration) -> Result<GroupPage> {
         self.read(&Query::Groups(after), timeout).await
+    }
+
+    /// Like [`Self::groups`], from what this host's replica has applied. It needs no quorum.
+    pub(crate) async fn local_groups(&self, after: Option<GroupId>) -> Result<GroupPage> {
+        let unavailable = |reason: String| ClusterError::CatalogUnavailable { reason };
+        let replica = self.node.host().group(self.id()).ok_or_else(|| unavailable("its replica is stopped".into()))?;
+        let mut reads = Reads::<CatalogMachine>::new();
+        let answer = reads.add(versioned(&Query::Groups(after)));
+        let lookup = self.node.placement().on_pool(move |_, _| {
+            replica.lookup(None, Box::new(reads));
+            Ok(())
+        });
+        lookup.await?;
+        decode(&answer.await.map_err(|error| unavailable(error.to_string()))?)
     }
 
     /// Reads everything.

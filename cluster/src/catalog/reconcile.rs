@@ -9,6 +9,7 @@ use super::state::{Command, Comparison, Query};
 use super::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, TICK, is_catalog_group};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{HostShared, HostedReplica, HostedState};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -240,6 +241,7 @@ fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
         hosts: members.hosts.values().map(|member| member.host).collect(),
         change_id: members.change_id,
         voters: u8::try_from(members.voters.len()).unwrap_or(u8::MAX),
+        is_regrowing: hosted.epoch > FIRST_EPOCH && members.hosts.len() == 1 && !members.removed.is_empty(),
         ..GroupRecord::new(GroupState::Live, hosted.machine.clone(), hosted.history())
     }
 }

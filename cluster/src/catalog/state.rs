@@ -24,6 +24,8 @@ const LOCKS_MAX: usize = 1024;
 const SEQUENTIAL_IDS_MAX: u64 = 1 << 48;
 /// The IDs per generation. A rebuilt catalog cannot know all that the lost one allocated, so it starts a new range.
 const GENERATION_IDS: u64 = 1 << 32;
+/// The voters that a recovered group regains if the catalog never knew how many it had.
+const RECOVERED_VOTERS: u8 = 3;
 
 /// An operation that has begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -335,14 +337,17 @@ impl State {
 
 /// The record after a host's report of a replica or a deletion, or why the report changes nothing.
 fn merge(known: Option<&GroupRecord>, report: &GroupRecord) -> Result<GroupRecord, Comparison> {
-    let Some(known) = known else { return Ok(report.clone()) };
+    // A new epoch may be the first that the catalog hears of, such as after it has lost writes itself.
+    let guessed = if report.is_regrowing { RECOVERED_VOTERS } else { report.voters };
+    let Some(known) = known else { return Ok(GroupRecord { voters: guessed, ..report.clone() }) };
     let mut merged = known.clone();
     if report.epoch < known.epoch {
         return Err(Comparison::Superseded);
     } else if report.history().conflicts_with(known.history()) {
         return Err(Comparison::Clash);
     } else if report.epoch > known.epoch {
-        merged = GroupRecord { parent: known.parent, voters: known.voters, is_regrowing: true, ..report.clone() };
+        let voters = known.former_voters().unwrap_or(guessed);
+        merged = GroupRecord { parent: known.parent, voters, is_regrowing: true, ..report.clone() };
         merged.factory = merged.factory.or_else(|| known.factory.clone());
     } else if known.is_deleted() {
         return Err(Comparison::Deleted);
@@ -432,6 +437,17 @@ mod tests {
         {
             state.mirror(GROUP, &GroupRecord { change_id: Index(change_id), voters, ..record(Live, epoch, 5) });
             assert_eq!(state.groups[&GROUP].voters, recorded);
+        }
+    }
+
+    #[test]
+    fn a_sole_survivor_of_an_unreported_epoch_regrows_to_its_first_members_or_else_to_three() {
+        let survivor = GroupRecord { voters: 1, is_regrowing: true, ..record(Live, 2, 6) };
+        let created = GroupRecord { hosts: (1..=5).map(HostId).collect(), ..record(Live, 1, 5) };
+        for (known, voters) in [(Some(created), 5), (Some(record(Splitting, 1, 0)), 3), (None, 3)] {
+            let merged = merge(known.as_ref(), &survivor).expect("is new");
+            assert_eq!((merged.voters, merged.is_regrowing), (voters, true));
+            assert_eq!(merge(Some(&merged), &survivor), Err(Comparison::Known));
         }
     }
 

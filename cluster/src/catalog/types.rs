@@ -45,7 +45,7 @@ pub struct GroupRecord {
     pub change_id: Index,
     /// Its number of voters. While a new epoch has fewer than the one before, it is the earlier number.
     pub voters: u8,
-    /// `voters` is that of an earlier epoch.
+    /// `voters` is that of an earlier epoch. In a host's report: the replica is all that is left of one.
     pub(crate) is_regrowing: bool,
 }
 
@@ -69,6 +69,11 @@ impl GroupRecord {
 
     pub(crate) fn history(&self) -> History {
         History(self.origin << u16::BITS | self.epoch.0)
+    }
+
+    /// Its voters or, until a host has reported them, its first members.
+    pub(crate) fn former_voters(&self) -> Option<u8> {
+        [self.voters, u8::try_from(self.hosts.len()).unwrap_or(u8::MAX)].into_iter().find(|count| *count > 0)
     }
 
     /// Whether its deletion has begun or finished.

@@ -31,6 +31,7 @@ impl Catalog {
             let mut going = absent.clone();
             going.extend(hosts.iter().filter(|(_, host)| host.state != HostState::Active).map(|(id, _)| *id));
             going.extend(rpc.directory().iter().filter(|entry| entry.retired).map(|entry| entry.host));
+            going.extend(rpc.host().banned_hosts());
             let location = placement.locate_group(group, rpc.until(deadline)).await?;
             let asked = (&self.node.hosts() - &going).into_iter().filter(|id| !rpc.host().peers.is_suspected(*id));
             let answers = rpc.call_all(asked, &Exchange::default(), REQUEST_TIMEOUT).all().await;

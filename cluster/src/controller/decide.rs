@@ -3,7 +3,7 @@
 use super::ControllerWait;
 use crate::catalog::Policy;
 use crate::planner::{Action, Goal, Layout, MemberState, Plan, PlanError, PlanOptions, Reason, SkipReason};
-use longboat_raft::HostId;
+use longboat_raft::{GroupId, HostId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -12,6 +12,9 @@ const NAMED_MAX: usize = 10;
 
 /// How long each host that does not answer has been down. `Duration::MAX` if an operator has declared it lost.
 pub(super) type Downtimes = BTreeMap<HostId, Duration>;
+
+/// The groups that only the catalog lists, because their hosts are down, with those hosts.
+pub(super) type Unseen = BTreeMap<GroupId, Vec<HostId>>;
 
 #[derive(Default)]
 pub(super) struct Decision {
@@ -29,10 +32,17 @@ pub(super) fn is_overdue(policy: &Policy, downtime: Duration) -> bool {
 }
 
 /// Marks the members of the hosts that are given up as lost, and plans.
-pub(super) fn decide(layout: &mut Layout, policy: &Policy, downtimes: &Downtimes) -> Result<Decision, PlanError> {
+pub(super) fn decide(
+    layout: &mut Layout,
+    policy: &Policy,
+    downtimes: &Downtimes,
+    unseen: &Unseen,
+) -> Result<Decision, PlanError> {
     let holders = hosts_with(layout, |_| true);
     let is_gone = |host: &HostId| layout.hosts[host].leaving || downtimes.get(host) == Some(&Duration::MAX);
-    let expected = holders.iter().copied().filter(|host| layout.hosts[host].up || !is_gone(host));
+    let hidden = unseen.values().flatten().filter(|host| layout.hosts.contains_key(host));
+    let expected: BTreeSet<_> = holders.iter().chain(hidden).copied().collect();
+    let expected = expected.into_iter().filter(|host| layout.hosts[host].up || !is_gone(host));
     let (up, down): (Vec<_>, Vec<_>) = expected.partition(|host| layout.hosts[host].up);
     if !down.is_empty() && down.len() >= up.len() {
         let waiting = vec![ControllerWait::MostHostsDown { down }];
@@ -74,7 +84,10 @@ pub(super) fn decide(layout: &mut Layout, policy: &Policy, downtimes: &Downtimes
     };
     waiting.extend(overdue.into_iter().map(|host| ControllerWait::Queued { host }));
     for reason in [SkipReason::NoQuorum, SkipReason::TooFewHosts, SkipReason::Unmanaged] {
-        let groups = || plan.skipped.iter().filter(|skipped| skipped.reason == reason).map(|skipped| skipped.group);
+        let groups = || {
+            let skipped = plan.skipped.iter().filter(|skipped| skipped.reason == reason).map(|skipped| skipped.group);
+            skipped.chain(unseen.keys().copied().filter(move |_| reason == SkipReason::NoQuorum))
+        };
         let (count, groups) = (groups().count(), groups().take(NAMED_MAX).collect());
         waiting.extend((count > 0).then_some(ControllerWait::Skipped { reason, count, groups }));
     }

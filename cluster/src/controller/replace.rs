@@ -51,7 +51,7 @@ impl Cluster {
         let node = Arc::clone(&self.node);
         self.node.run(async move {
             let (rpc, deadline, request) = (node.rpc(), node.rpc().after(timeout), Admit { host, address });
-            if host == rpc.id() || !node.hosts().contains(&host) {
+            if host == rpc.id() || !(node.hosts().contains(&host) || node.host().is_banned(host)) {
                 let problem = format!("host {host} is this host, unknown or retired; see `longboat cluster hosts`");
                 return Err(ClusterError::Invalid(problem));
             }

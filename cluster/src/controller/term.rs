@@ -1,11 +1,12 @@
 //! The controller's loop during one term of the catalog: when to probe, when to survey, and what to publish.
 
-use super::decide::{self, Decision, Downtimes};
+use super::decide::{self, Decision, Downtimes, Unseen};
 use super::{ControllerStatus, ControllerWait};
-use crate::catalog::{Catalog, Policy};
+use crate::catalog::{Catalog, GroupState, Policy};
 use crate::planner::{HostLayout, Layout};
 use crate::rebalance::{RebalanceOptions, Steps, Survey, Surveyor, TICK, now};
 use crate::{ClusterError, Node, PendingCluster};
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{HostId, StoreId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -25,10 +26,8 @@ const IDLE_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// The timeout of a read of the policy.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of the changes to the catalog's own members. They are then repeated.
+/// The timeout of a read of all groups, and of the changes to the catalog's own members. They are then repeated.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
-/// The voters that a group regains after a recovery, unless the policy says otherwise.
-const RECOVERED_VOTERS: usize = 3;
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -118,9 +117,10 @@ impl Controller {
         let started = self.now();
         let mut survey = self.surveyor.survey(false).await?;
         self.note_hosts(&mut survey.layout);
+        let unseen = self.consult_catalog(&mut survey.layout).await?;
         self.prepare(&mut survey);
         let Decision { plan, replacing, waiting, is_outage } =
-            decide::decide(&mut survey.layout, &probe.policy, &self.downtimes())?;
+            decide::decide(&mut survey.layout, &probe.policy, &self.downtimes(), &unseen)?;
         self.steps.follow(&plan, &survey.layout);
         if is_outage {
             // After an outage the hosts return one by one, and each gets the whole delay.
@@ -183,12 +183,30 @@ impl Controller {
         self.down_since.iter().map(|(host, since)| (*host, downtime(*host, *since))).collect()
     }
 
-    /// Adds what the survey cannot know, and has removed replicas deleted, which would keep their hosts from their groups.
+    /// Sets the voters that the groups in a new epoch had before. Returns the groups that no answering host has.
+    async fn consult_catalog(&self, layout: &mut Layout) -> Outcome<Unseen> {
+        let mut unseen = Unseen::new();
+        let is_awaited = |host: &HostId| self.down_since.contains_key(host) && !is_declared_lost(&self.node, *host);
+        let awaited: BTreeSet<_> = layout.hosts.keys().copied().filter(is_awaited).collect();
+        if awaited.is_empty() && layout.groups.values().all(|group| group.epoch == FIRST_EPOCH) {
+            return Ok(unseen);
+        }
+        let records = self.catalog.contents(CATALOG_TIMEOUT).await?.groups;
+        for (id, record) in records.into_iter().filter(|(_, record)| record.state == GroupState::Live) {
+            match layout.groups.get_mut(&id) {
+                Some(group) if record.is_regrowing || record.epoch < group.epoch => {
+                    group.voters_min = record.former_voters().map_or(0, usize::from);
+                }
+                None if record.hosts.iter().any(|host| awaited.contains(host)) => drop(unseen.insert(id, record.hosts)),
+                _ => {}
+            }
+        }
+        Ok(unseen)
+    }
+
+    /// Adds the running steps, and has removed replicas deleted, which would keep their hosts from their groups.
     fn prepare(&self, survey: &mut Survey) {
         self.steps.overlay(&mut survey.layout);
-        for id in &survey.reduced {
-            survey.layout.groups.entry(*id).and_modify(|group| group.voters_min = RECOVERED_VOTERS);
-        }
         let managed = survey.leftovers.iter().filter(|(group, _)| survey.layout.groups[group].machine_type.is_some());
         for leftover in managed.take(RebalanceOptions::default().concurrent_moves) {
             survey.delete_leftover(self.node.placement(), *leftover);

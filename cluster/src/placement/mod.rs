@@ -147,9 +147,9 @@ impl Placement {
         self.rpc.hosts()
     }
 
-    /// Whether the host has an address, and is not retired.
+    /// Whether the host has an address, and is neither retired nor declared lost.
     fn knows(&self, host: HostId) -> bool {
-        !host.is_zero() && (host == self.id() || self.host.knows(host))
+        !host.is_zero() && (host == self.id() || (self.host.knows(host) && !self.host.is_banned(host)))
     }
 
     fn is_serving(&self) -> bool {

@@ -66,6 +66,17 @@ pub enum RebalanceError {
     /// The local host is closing or has failed.
     #[error("the host is closed")]
     Closed,
+    /// The cluster's policy sets another number of replicas, to which the controller would return.
+    #[error(
+        "the cluster's policy keeps {policy} replicas of each group; change that with `longboat cluster set --replicas {asked}`"
+    )]
+    #[non_exhaustive]
+    AgainstPolicy {
+        /// The number in the options.
+        asked: usize,
+        /// The number in the policy.
+        policy: usize,
+    },
     /// The cluster's catalog, which decides decommissions, has no quorum or could not move off the host.
     #[error(transparent)]
     Catalog(ClusterError),

@@ -79,6 +79,7 @@ impl Executor {
             return Err(RebalanceError::LocalHost(self.host.config.host));
         }
         let mut survey = self.surveyor.survey(false).await?;
+        self.check_policy().await?;
         let before = survey.layout.replica_counts();
         let mut plan = self.admit(&mut survey.layout).await?;
         if self.options.dry_run {
@@ -91,6 +92,18 @@ impl Executor {
             plan.steps = self.steps.take_done();
         }
         Ok(self.report(&before, &survey, plan))
+    }
+
+    /// Refuses what the controller would undo. It does not run while the catalog has no quorum.
+    async fn check_policy(&self) -> Result<(), RebalanceError> {
+        if let Some(asked) = self.options.plan.replicas
+            && let Some(catalog) = self.surveyor.catalog().await?
+            && let Ok(summary) = catalog.summary(CALL_TIMEOUT).await
+            && let Some(policy) = summary.policy.replicas.filter(|policy| *policy != asked)
+        {
+            return Err(RebalanceError::AgainstPolicy { asked, policy });
+        }
+        Ok(())
     }
 
     /// Makes the first plan. A decommission begins only if the catalog confirms that it allows for all others.

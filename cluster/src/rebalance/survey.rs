@@ -10,7 +10,6 @@ use crate::catalog::{Catalog, HostState};
 use crate::placement::{Basis, Placement, PlacementError};
 use crate::planner::{Goal, GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, PlanError};
 use crate::rpc::{HostEntry, Rpc};
-use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{HostShared, HostedReplica, HostedState, STORE_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,13 +37,11 @@ pub struct Surveyor {
 /// The result of a survey.
 pub(crate) struct Survey {
     pub(crate) layout: Layout,
-    /// The groups that an import or a recovery has left without some of their members.
-    pub(crate) reduced: Vec<GroupId>,
     /// Removed replicas that still have data.
     pub(crate) leftovers: Vec<(GroupId, ReplicaId)>,
     /// The hosts that any running member's membership names, even if that is stale.
     pub(super) named: BTreeSet<HostId>,
-    /// The hosts that did not answer, and are not retired.
+    /// The hosts that did not answer, and are neither retired nor declared lost.
     silent: Vec<HostId>,
 }
 
@@ -130,21 +127,12 @@ impl Surveyor {
         let (stores, groups) = self.list(&mut hosts).await?;
         let sizes = sizes::collect(&self.rpc, stores.keys().copied().collect()).await;
         let silent = self.rpc.directory().into_iter().filter(|known| !known.retired && self.down.contains(&known.host));
-        let silent = silent.map(|known| known.host).collect();
-        let mut survey = Survey {
-            layout: Layout::default(),
-            reduced: Vec::new(),
-            leftovers: Vec::new(),
-            named: BTreeSet::new(),
-            silent,
-        };
+        let silent = silent.map(|known| known.host).filter(|host| !self.host.is_banned(*host)).collect();
+        let mut survey = Survey { layout: Layout::default(), leftovers: Vec::new(), named: BTreeSet::new(), silent };
         survey.layout.hosts = hosts;
         let mut absent = BTreeMap::<HostId, Vec<_>>::new();
         for (id, reports) in groups {
             let group = GroupLayout { size: sizes.get(&id).copied(), ..reports.layout(&stores) };
-            if reports.newest.epoch > FIRST_EPOCH && !reports.newest.membership.removed.is_empty() {
-                survey.reduced.push(id);
-            }
             for member in &group.members {
                 survey.layout.hosts.entry(member.host).or_default();
                 if member.state == MemberState::Unavailable && stores.contains_key(&member.host) {
@@ -170,7 +158,7 @@ impl Surveyor {
         let known = self.rpc.directory().into_iter();
         let mut hosts: BTreeMap<_, _> = known
             .map(|HostEntry { host, zone, retired }| {
-                (host, HostLayout { zone, leaving: retired, ..HostLayout::default() })
+                (host, HostLayout { zone, leaving: retired || self.host.is_banned(host), ..HostLayout::default() })
             })
             .collect();
         let mut waiting: Vec<_> = hosts.iter().filter(|(_, host)| !host.leaving).map(|(id, _)| *id).collect();

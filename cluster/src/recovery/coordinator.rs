@@ -2,9 +2,9 @@
 
 use super::RecoverOptions;
 use super::plan::{Listing, Planner, Step};
-use super::report::{GroupRecovery, RecoveryOutcome, RecoveryReport};
-use super::service::{Accept, Ban, Check, Discard, Execute, Inspect, Inspected, List, PAGE_GROUPS};
-use crate::catalog::{Catalog, GroupState};
+use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
+use super::service::{Accept, Ban, Check, Discard, Execute, Inspect, Inspected, List, PAGE_GROUPS, Peek};
+use crate::catalog::{GroupRecord, GroupState};
 use crate::rpc::{FanOut, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::EpochOrder;
@@ -21,8 +21,14 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most rounds of orders. A later round replaces a replica whose state was lost, or recovers a late child.
 const ROUNDS_MAX: usize = 8;
+/// The fewest orders in a batch. Larger recoveries take about `BATCHES` batches, each of which rewrites a file.
+const BATCH_ORDERS_MIN: usize = 16;
+const BATCHES: usize = 20;
+
+pub(super) type Reporter = Box<dyn Fn(RecoveryProgress) + Send + Sync>;
 
 struct Coordinator {
+    progress: Reporter,
     node: Arc<Node>,
     options: RecoverOptions,
     /// The named hosts, and those that were banned earlier.
@@ -35,7 +41,7 @@ struct Coordinator {
     failures: BTreeMap<GroupId, String>,
 }
 
-pub(super) async fn recover(node: Arc<Node>, options: RecoverOptions) -> Result<RecoveryReport> {
+pub(super) async fn recover(node: Arc<Node>, options: RecoverOptions, progress: Reporter) -> Result<RecoveryReport> {
     let (own, known) = (node.rpc().id(), node.hosts());
     if options.lost.contains(&own) {
         return Err(ClusterError::LostHostAnswers(own));
@@ -55,11 +61,12 @@ pub(super) async fn recover(node: Arc<Node>, options: RecoverOptions) -> Result<
     let survivors = &known - &options.lost;
     let deadline = node.rpc().after(options.timeout);
     let (tried, failures) = Default::default();
-    Coordinator { node, options, lost, survivors, deadline, tried, failures }.run().await
+    Coordinator { progress, node, options, lost, survivors, deadline, tried, failures }.run().await
 }
 
 impl Coordinator {
     async fn run(mut self) -> Result<RecoveryReport> {
+        self.report(RecoveryPhase::Check, 0, self.survivors.len());
         let ban = self.check().await?;
         if !self.options.dry_run {
             // In order, so that of two coordinators that name each other, the first host that both reach admits one.
@@ -77,11 +84,18 @@ impl Coordinator {
             if orders.is_empty() {
                 return self.finish(&listing, steps).await;
             }
-            for page in orders.chunks(PAGE_GROUPS) {
-                self.carry_out(page.to_vec()).await?;
+            let size = (orders.len() / BATCHES).clamp(BATCH_ORDERS_MIN, PAGE_GROUPS);
+            for (at, batch) in orders.chunks(size).enumerate() {
+                self.report(RecoveryPhase::Recover, at * size, orders.len());
+                self.carry_out(batch.to_vec()).await?;
             }
+            self.report(RecoveryPhase::Recover, orders.len(), orders.len());
         }
         unreachable!("the last round has no orders")
+    }
+
+    fn report(&self, phase: RecoveryPhase, done: usize, total: usize) {
+        (self.progress)(RecoveryProgress { phase, done, total });
     }
 
     async fn ask<T, M: Method<Reply = Result<T>>>(&self, host: HostId, request: &M) -> Result<T> {
@@ -153,6 +167,7 @@ impl Coordinator {
     ) -> Result<BTreeMap<GroupId, Step>> {
         let mut steps = BTreeMap::new();
         for page in groups.chunks(PAGE_GROUPS) {
+            self.report(RecoveryPhase::Inspect, steps.len(), groups.len());
             let inspect = Inspect { groups: page.to_vec() };
             let mut found: BTreeMap<GroupId, Vec<(HostId, Inspected)>> = BTreeMap::new();
             for (host, all) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &inspect)).all().await {
@@ -245,17 +260,34 @@ impl Coordinator {
                 .filter(|group| !groups.contains_key(group) && listing.newest(**group).is_some())
                 .count(),
             used_catalog: recorded.is_some(),
+            catalog: self.node.catalog_record().map(|record| record.group),
             groups: groups.into_values().collect(),
         })
     }
 
-    /// The groups that exist according to the catalog, if there is one that answers.
+    /// The groups that exist according to the catalog, or to the replica that would continue it.
     async fn recorded_groups(&self, steps: &BTreeMap<GroupId, Step>) -> Option<Vec<GroupId>> {
-        let has_quorum = |catalog: &Catalog| matches!(steps.get(&catalog.id()), None | Some(Step::Nothing));
-        let catalog = self.node.catalog().ok().filter(has_quorum)?;
-        let contents = catalog.contents(self.node.rpc().until(self.deadline).min(CATALOG_TIMEOUT)).await.ok()?;
-        let live = contents.groups.into_iter().filter(|(_, record)| record.state == GroupState::Live);
-        Some(live.map(|(group, _)| group).collect())
+        let (catalog, mut groups, mut after) = (self.node.catalog().ok()?, Vec::new(), None);
+        let exists = |record: &GroupRecord| match record.state {
+            // A creation succeeds even if its outcome is not recorded.
+            GroupState::Creating => record.hosts.iter().all(|host| self.lost.contains(host)),
+            state => state == GroupState::Live,
+        };
+        loop {
+            let page = match steps.get(&catalog.id()) {
+                None | Some(Step::Nothing) => {
+                    catalog.groups(after, self.node.rpc().until(self.deadline).min(CATALOG_TIMEOUT)).await
+                }
+                Some(Step::Propose(order) | Step::Finish(order)) => self.ask(order.host, &Peek { after }).await,
+                Some(Step::Gone | Step::Refuse(_)) => return None,
+            };
+            let page = page.ok()?;
+            groups.extend(page.groups.iter().filter(|(_, record)| exists(record)).map(|(group, _)| *group));
+            after = page.next;
+            if after.is_none() {
+                return Some(groups);
+            }
+        }
     }
 
     fn outcomes(&self, listing: &Listing, steps: &BTreeMap<GroupId, Step>) -> BTreeMap<GroupId, GroupRecovery> {
@@ -270,8 +302,11 @@ impl Coordinator {
             let (outcome, reason) = match step {
                 Step::Nothing => continue,
                 Step::Gone => {
-                    let reason = "no surviving replica has its state; restore it with `longboat restore`";
-                    (RecoveryOutcome::Gone, Some(reason.to_owned()))
+                    let remedy = match self.node.catalog_record().is_some_and(|record| record.group == group) {
+                        true => "`longboat cluster init --rebuild`".to_owned(),
+                        false => format!("`longboat restore`, or `longboat cluster delete-group {group}`"),
+                    };
+                    (RecoveryOutcome::Gone, Some(format!("no surviving replica has its state; run {remedy}")))
                 }
                 Step::Refuse(reason) => (RecoveryOutcome::NotRecovered, Some(reason.clone())),
                 Step::Propose(_) | Step::Finish(_) => {

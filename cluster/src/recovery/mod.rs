@@ -20,7 +20,7 @@ mod plan;
 mod report;
 mod service;
 
-pub use report::{GroupRecovery, RecoveryOutcome, RecoveryReport};
+pub use report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
 pub(crate) use service::serve;
 
 use crate::{Cluster, PendingCluster};
@@ -65,6 +65,15 @@ impl Cluster {
     /// recovered group continues in a new epoch with one voter, so its `Group` handles must be fetched again.
     /// If the call fails or is interrupted, repeat it at any surviving host.
     pub fn recover(&self, options: RecoverOptions) -> PendingCluster<RecoveryReport> {
-        self.node.run(coordinator::recover(Arc::clone(&self.node), options))
+        self.recover_with_progress(options, |_| {})
+    }
+
+    /// Like [`recover`](Self::recover). `progress` is called on one of the host's threads, and must not block.
+    pub fn recover_with_progress(
+        &self,
+        options: RecoverOptions,
+        progress: impl Fn(RecoveryProgress) + Send + Sync + 'static,
+    ) -> PendingCluster<RecoveryReport> {
+        self.node.run(coordinator::recover(Arc::clone(&self.node), options, Box::new(progress)))
     }
 }

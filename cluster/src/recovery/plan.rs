@@ -172,7 +172,7 @@ impl Planner<'_> {
         let (child, _) = unknown.chain(recreated.flat_map(|child| splits(*child))).next()?;
         Some(format!(
             "group {child} was split off after the end of the survivor's log, so both would own its keys; \
-             delete group {child} and repeat the recovery, or restore both with `longboat restore`"
+             run `longboat cluster delete-group {child}` and repeat the recovery, or restore both with `longboat restore`"
         ))
     }
 }

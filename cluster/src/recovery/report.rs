@@ -1,4 +1,4 @@
-//! The result of a recovery.
+//! The progress and the result of a recovery.
 
 use longboat_raft::{GroupEpoch, GroupId, HostId};
 use serde::{Deserialize, Serialize};
@@ -15,6 +15,8 @@ pub struct RecoveryReport {
     pub healthy: usize,
     /// Whether a catalog listed the groups. If not, a group that was only on lost hosts may be missing from `groups`.
     pub used_catalog: bool,
+    /// The catalog's own group, which may be among `groups`.
+    pub catalog: Option<GroupId>,
     /// The groups that lost their quorum, sorted. Includes those that an earlier call for these hosts has recovered.
     pub groups: Vec<GroupRecovery>,
 }
@@ -25,6 +27,30 @@ impl RecoveryReport {
         let serves = |outcome| matches!(outcome, RecoveryOutcome::Whole | RecoveryOutcome::MayHaveLostWrites);
         self.groups.iter().all(|group| serves(group.outcome))
     }
+}
+
+/// How far a recovery is in its current phase. Phases repeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecoveryProgress {
+    /// The phase.
+    pub phase: RecoveryPhase,
+    /// The hosts or groups that it has finished.
+    pub done: usize,
+    /// The hosts or groups that it has in all.
+    pub total: usize,
+}
+
+/// What a recovery is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RecoveryPhase {
+    /// The surviving hosts check that the lost ones do not answer.
+    Check,
+    /// The logs of groups are compared.
+    Inspect,
+    /// Groups start their new epochs.
+    Recover,
 }
 
 /// The fate of a group that lost its quorum.

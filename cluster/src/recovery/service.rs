@@ -1,5 +1,6 @@
 //! A survivor's side of a recovery. Every request is idempotent.
 
+use crate::catalog::GroupPage;
 use crate::placement::PlacementError;
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};
@@ -19,7 +20,7 @@ pub(super) const PAGE_GROUPS: usize = 1024;
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The polling interval of a wait for a local replica.
 const POLL: Duration = Duration::from_millis(10);
-/// The first pause before a banned host is told so, and the attempts per connection. Each pause doubles.
+/// The first pause before a host is told of the bans, and the attempts per connection. Each pause doubles.
 const NOTICE_PAUSE: Duration = Duration::from_millis(20);
 const NOTICES_MAX: u32 = 12;
 
@@ -45,6 +46,7 @@ methods! {
     105: Accept -> Vec<EpochOrder> = accept;
     106: Execute -> Vec<(GroupId, String)> = execute;
     107: Discard -> () = discard;
+    108: Peek -> GroupPage = peek;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -120,26 +122,35 @@ pub(super) struct Discard {
     pub(super) replicas: Vec<(GroupId, ReplicaId, GroupEpoch)>,
 }
 
-/// Answers recoveries, and tells banned hosts that connect.
+/// Reads a page of groups from the receiver's replica of the catalog, which needs no quorum and may lag.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Peek {
+    pub(super) after: Option<GroupId>,
+}
+
+/// Answers recoveries, and tells the hosts that connect of the bans: a banned one must stop, and a new one lacks them.
 pub(crate) fn serve(node: &Arc<Node>) {
     serve_methods(node);
     let weak = Arc::downgrade(node);
-    node.host().calls.on_connect(move |host| weak.upgrade().into_iter().for_each(|node| notify_banned(node, host)));
+    node.host().calls.on_connect(move |host| weak.upgrade().into_iter().for_each(|node| notify(node, host)));
 }
 
 /// Repeats the notice, since the replies of a banned host are dropped like its other frames.
-fn notify_banned(node: Arc<Node>, host: HostId) {
-    let stores: Vec<_> = node.host().stores.recoveries.bans_of(host).into_iter().map(|store| (host, store)).collect();
+fn notify(node: Arc<Node>, host: HostId) {
+    let mut stores = node.host().stores.recoveries.bans();
+    // A new host has never met the lost ones, and knows no store of theirs.
+    stores.extend(node.host().banned_hosts().into_iter().map(|lost| (lost, StoreId::ZERO)));
     if stores.is_empty() || host == node.rpc().id() {
         return;
     }
     Arc::clone(&node).spawn(async move {
         let notice = Ban { stores };
         for attempt in 0..NOTICES_MAX {
-            if node.sleep(NOTICE_PAUSE * (1 << attempt)).await.is_err() || !node.host().is_banned(host) {
+            if node.sleep(NOTICE_PAUSE * (1 << attempt)).await.is_err()
+                || node.rpc().call(host, &notice, NOTICE_PAUSE * (8 << attempt)).await == Ok(Ok(()))
+            {
                 return;
             }
-            let _ = node.rpc().call(host, &notice, NOTICE_PAUSE * (8 << attempt)).await;
         }
     });
 }
@@ -167,12 +178,10 @@ async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Che
 }
 
 async fn ban(node: Arc<Node>, Ban { stores }: Ban, _: Context) -> Result<()> {
-    let (host, banned) = (Arc::clone(node.host()), stores.clone());
-    on_pool(&node, move |_| host.ban(&banned)).await?;
+    let host = Arc::clone(node.host());
+    on_pool(&node, move |_| host.ban(&stores)).await?;
     // One may have connected since the check.
-    for host in stores.into_iter().map(|(host, _)| host).collect::<BTreeSet<_>>() {
-        notify_banned(Arc::clone(&node), host);
-    }
+    node.host().banned_hosts().into_iter().for_each(|host| notify(Arc::clone(&node), host));
     Ok(())
 }
 
@@ -296,6 +305,10 @@ async fn discard(node: Arc<Node>, Discard { replicas }: Discard, call: Context) 
         }
     }
     Ok(())
+}
+
+async fn peek(node: Arc<Node>, Peek { after }: Peek, _: Context) -> Result<GroupPage> {
+    node.catalog()?.local_groups(after).await
 }
 
 /// Stops the replicas that are in an earlier epoch than the given one, and waits until their logs are durable.

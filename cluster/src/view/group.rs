@@ -98,6 +98,7 @@ pub struct MemberView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cause {
     Unanswered(HostId),
+    DeclaredLost(HostId),
     Lost(HostId),
     Absent(HostId),
     Stopped(HostId),
@@ -117,20 +118,21 @@ pub(super) enum Cause {
 }
 
 impl Cause {
-    fn of(member: &MemberView) -> Option<Self> {
+    fn of(survey: &Survey, member: &MemberView) -> Option<Self> {
         match (member.condition, member.problem) {
             (MemberCondition::Running, _) => None,
             (MemberCondition::Stopped, Some(problem)) => Some(Self::Reported(member.host, problem)),
             (MemberCondition::Stopped, None) => Some(Self::Stopped(member.host)),
             (MemberCondition::Absent, _) => Some(Self::Absent(member.host)),
             (MemberCondition::Lost, _) => Some(Self::Lost(member.host)),
-            (MemberCondition::Unanswered, _) => Some(Self::Unanswered(member.host)),
+            (MemberCondition::Unanswered, _) => Some(survey.absence(member.host)),
         }
     }
 
     pub(super) fn host(self) -> Option<HostId> {
         match self {
             Self::Unanswered(host) | Self::Lost(host) | Self::Absent(host) | Self::Stopped(host) => Some(host),
+            Self::DeclaredLost(host) => Some(host),
             Self::Reported(host, _) | Self::Twin(host) | Self::Outsider(host) | Self::Stray(host) => Some(host),
             Self::CatchingUp | Self::FewVoters { .. } | Self::Electing => None,
         }
@@ -142,6 +144,9 @@ impl Cause {
             Self::Unanswered(host) => {
                 format!("start or reconnect host {host}; if it is lost for good, run `longboat decommission {host}`")
             }
+            Self::DeclaredLost(host) => {
+                format!("wait for the controller, which needs a spare host, or run `longboat decommission {host}`")
+            }
             Self::Lost(host) | Self::Absent(host) => format!("run `longboat repair {host}`"),
             Self::Stopped(host) => format!("restart the application on host {host}"),
             Self::Reported(host, problem) => {
@@ -149,7 +154,9 @@ impl Cause {
             }
             Self::CatchingUp => "wait; `longboat status` on the leader's host shows the transfer".to_owned(),
             Self::FewVoters { needs, .. } => {
-                format!("wait for the controller, or run `longboat rebalance --replicas {needs}`")
+                format!(
+                    "wait for the controller, which needs {needs} hosts, or ask for fewer with `longboat cluster set --replicas N`"
+                )
             }
             Self::Twin(_) => {
                 "have the application stop one of the two, then run `longboat remove-data GROUP` on its hosts"
@@ -166,6 +173,7 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unanswered(host) => write!(f, "host {host} does not answer"),
+            Self::DeclaredLost(host) => write!(f, "host {host} was declared lost"),
             Self::Lost(host) => write!(f, "host {host} has lost its data directory"),
             Self::Absent(host) => write!(f, "host {host} does not have its replica"),
             Self::Stopped(host) => write!(f, "the replica on host {host} is stopped"),
@@ -239,7 +247,7 @@ impl<'a> Judged<'a> {
         };
         judged.condition = match seats {
             [] => judged.judge_unseen(survey, sightings, expected),
-            _ => judged.judge(seats, expected.and_then(|expected| expected.voters)),
+            _ => judged.judge(survey, seats, expected.and_then(|expected| expected.voters)),
         };
         if expected.is_some_and(|expected| expected.is_changing) {
             (judged.condition, judged.causes) = (Condition::Changing, Vec::new());
@@ -251,16 +259,17 @@ impl<'a> Judged<'a> {
     /// Judges a group whose members no replica knows.
     fn judge_unseen(&mut self, survey: &Survey, sightings: &[Sighting<'_>], expected: Option<&Expected>) -> Condition {
         let blank = |s: &Sighting<'_>| s.row.problem.map_or(Cause::Stopped(s.host), |p| Cause::Reported(s.host, p));
-        let away = |&host: &HostId| survey.report(host).map_or(Cause::Unanswered(host), |_| Cause::Absent(host));
+        let away = |&host: &HostId| survey.report(host).map_or(survey.absence(host), |_| Cause::Absent(host));
         let hosts = expected.into_iter().flat_map(|expected| &expected.hosts);
         self.causes.extend(hosts.filter(|host| sightings.iter().all(|s| s.host != **host)).map(away));
         self.causes.extend(sightings.iter().map(blank));
         if sightings.is_empty() { Condition::Missing } else { Condition::NoQuorum }
     }
 
-    fn judge(&mut self, seats: &[Seat], voters_needed: Option<usize>) -> Condition {
+    fn judge(&mut self, survey: &Survey, seats: &[Seat], voters_needed: Option<usize>) -> Condition {
         let members = || seats.iter().zip(&self.members);
-        self.causes.extend(members().filter(|(seat, _)| !seat.is_joining).filter_map(|(_, member)| Cause::of(member)));
+        self.causes
+            .extend(members().filter(|(seat, _)| !seat.is_joining).filter_map(|(_, member)| Cause::of(survey, member)));
         let lacks_majority = |half: usize| {
             let voters = || members().filter(|(seat, _)| seat.votes[half]);
             let running = voters().filter(|(_, member)| member.condition == MemberCondition::Running).count();

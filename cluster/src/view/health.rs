@@ -58,6 +58,8 @@ named_enum! {
         HostLeaving = "host_leaving",
         /// A host is being drained.
         HostDraining = "host_draining",
+        /// A recovery has declared a host lost, and it is not retired yet.
+        HostLost = "host_lost",
     }
 }
 
@@ -119,6 +121,11 @@ impl Finding {
                 "is draining".to_owned(),
                 "restart it, or run `longboat drain --undo` there".to_owned(),
             ),
+            HostCondition::Lost => (
+                FindingKind::HostLost,
+                "was declared lost".to_owned(),
+                format!("run `longboat decommission {host}`, or reuse its ID with an empty data directory"),
+            ),
             HostCondition::Up if unexamined > 0 => (
                 FindingKind::HostSlow,
                 format!("was too busy to examine {unexamined} replicas"),
@@ -131,11 +138,21 @@ impl Finding {
 
     fn of_groups(kind: FindingKind, causes: &[Cause]) -> Self {
         let joined = |text: fn(&Cause) -> String| causes.iter().map(text).collect::<Vec<_>>().join("; ");
-        let away = causes.iter().filter(|cause| matches!(cause, Cause::Unanswered(_) | Cause::Lost(_)));
+        let away = causes
+            .iter()
+            .filter(|cause| matches!(cause, Cause::Unanswered(_) | Cause::DeclaredLost(_) | Cause::Lost(_)));
+        let may_return = causes.iter().any(|cause| matches!(cause, Cause::Unanswered(_)));
+        let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Cause::DeclaredLost(_)));
         let away = away.filter_map(|cause| Some(cause.host()?.to_string())).collect::<Vec<_>>().join(",");
         let cause = if causes.is_empty() { "various causes".to_owned() } else { joined(Cause::to_string) };
         let remedy = match kind {
             _ if causes.is_empty() => "run `longboat cluster groups --unhealthy`".to_owned(),
+            FindingKind::Missing if !may_return => {
+                "run `longboat restore` with a backup, or `longboat cluster delete-group GROUP`".to_owned()
+            }
+            FindingKind::NoQuorum if is_declared => {
+                "run `longboat cluster recover`, which says what is left of them".to_owned()
+            }
             FindingKind::Missing => {
                 "start the missing hosts; if the data is lost, run `longboat restore` with a backup".to_owned()
             }

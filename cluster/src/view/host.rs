@@ -24,6 +24,8 @@ named_enum! {
         Outdated = "outdated",
         /// It has left the cluster for good.
         Retired = "retired",
+        /// A recovery has declared it lost, and it has not returned with an empty data directory.
+        Lost = "lost",
     }
 }
 
@@ -56,6 +58,7 @@ impl HostView {
         let (answer, report) = (survey.reports.get(&host), survey.report(host));
         let condition = match answer {
             _ if survey.is_retired(host) => HostCondition::Retired,
+            None if survey.lost.contains(&host) => HostCondition::Lost,
             Some(Err(CallError::OlderBuild | CallError::NoService)) => HostCondition::Outdated,
             Some(Err(_)) | None => HostCondition::Down,
             Some(Ok(report)) if report.facts.has_failed => HostCondition::Failed,
@@ -64,7 +67,7 @@ impl HostView {
             Some(Ok(_)) => HostCondition::Up,
         };
         let error = match answer {
-            _ if condition == HostCondition::Retired => None,
+            _ if matches!(condition, HostCondition::Retired | HostCondition::Lost) => None,
             Some(answer) => answer.as_ref().err().map(CallError::to_string),
             None => Some("this host knows no address for it".to_owned()),
         };

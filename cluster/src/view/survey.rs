@@ -1,6 +1,6 @@
 //! Collects the reports of all hosts, and joins them group by group.
 
-use super::group::{Judged, Sighting};
+use super::group::{Cause, Judged, Sighting};
 use super::report::{Describe, Holds, Report};
 use super::sources::{self, Listing};
 use super::{SLICE_GROUPS, yield_now};
@@ -38,7 +38,7 @@ pub struct Coverage {
     pub host: HostId,
     /// Whether the catalog answered.
     pub catalog: CatalogAccess,
-    /// The hosts that did not answer, and are not retired.
+    /// The hosts that did not answer, and are neither retired nor lost.
     pub unanswered: Vec<HostId>,
 }
 
@@ -55,6 +55,8 @@ pub(super) struct Expected {
 pub(super) struct Survey {
     local: HostId,
     pub(super) directory: Vec<HostEntry>,
+    /// The hosts that a recovery has declared lost.
+    pub(super) lost: BTreeSet<HostId>,
     pub(super) reports: BTreeMap<HostId, Result<Report, CallError>>,
     pub(super) listing: Listing,
 }
@@ -67,7 +69,7 @@ impl Survey {
         let listing = node.run(sources::read(Arc::clone(node), timeout));
         let reports = FanOut::new(node.hosts(), |host| report_of(node, host, timeout)).all().await;
         let (local, directory) = (node.rpc().id(), node.rpc().directory());
-        let mut survey = Self { local, directory, reports, listing: listing.await? };
+        let mut survey = Self { local, directory, lost: node.host().banned_hosts(), reports, listing: listing.await? };
         if survey.reports.values().any(|report| matches!(report, Err(CallError::Closed))) {
             return Err(ClusterError::Closed);
         }
@@ -106,6 +108,11 @@ impl Survey {
         self.listing.retired.contains(&host) || self.directory.iter().any(|entry| entry.host == host && entry.retired)
     }
 
+    /// Why the members on a host that has not answered are away.
+    pub(super) fn absence(&self, host: HostId) -> Cause {
+        if self.lost.contains(&host) { Cause::DeclaredLost(host) } else { Cause::Unanswered(host) }
+    }
+
     /// Every host that discovery, the catalog or a replica names.
     pub(super) fn hosts(&self) -> BTreeSet<HostId> {
         let members = self.answers().flat_map(|(_, report)| report.layouts.iter().flatten().map(|seat| seat.host));
@@ -116,7 +123,8 @@ impl Survey {
     }
 
     pub(super) fn coverage(&self) -> Coverage {
-        let is_unanswered = |host: &HostId| self.report(*host).is_none() && !self.is_retired(*host);
+        let is_unanswered =
+            |host: &HostId| self.report(*host).is_none() && !self.is_retired(*host) && !self.lost.contains(host);
         let unanswered = self.hosts().into_iter().filter(is_unanswered).collect();
         Coverage { host: self.local, catalog: self.listing.access, unanswered }
     }

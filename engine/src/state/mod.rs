@@ -152,10 +152,15 @@ impl HostShared {
 
     /// Fails the host after a log store failure: held messages are dropped, requests fail, and nothing is retried.
     pub fn fail(&self, reason: &str) {
+        self.stop_serving(reason, || tracing::error!(reason, "log store failed; the host has stopped serving"));
+    }
+
+    /// Calls `log` unless the host has failed before.
+    pub(crate) fn stop_serving(&self, reason: &str, log: impl FnOnce()) {
         if !self.lifecycle.fail(reason) {
             return;
         }
-        tracing::error!(reason, "log store failed; the host has stopped serving");
+        log();
         self.events.emit(HostEvent::LogFailed(reason.to_owned()));
         self.mailboxes.wake_step_workers();
         self.registry.abandon_removals();

@@ -106,9 +106,9 @@ impl Recoveries {
         Ok(result)
     }
 
-    /// The banned stores of a host.
-    pub fn bans_of(&self, host: HostId) -> Vec<StoreId> {
-        self.contents.read().banned.iter().filter(|ban| ban.0 == host).map(|ban| ban.1).collect()
+    /// The banned stores, sorted.
+    pub fn bans(&self) -> Vec<(HostId, StoreId)> {
+        self.contents.read().banned.iter().copied().collect()
     }
 
     /// Accepts each order unless its group has one of that epoch or a later one. Returns the orders in force.
@@ -216,7 +216,7 @@ impl HostShared {
         let written = self.stores.recoveries.change(|contents| contents.banned.extend(stores));
         // Also with a full disk. The peers tell it again after a restart.
         if stores.contains(&(self.config.host, self.incarnations.store())) {
-            self.fail(BANNED);
+            self.fail_as_lost();
         }
         written
     }
@@ -224,8 +224,14 @@ impl HostShared {
     /// Fails a host that opens a banned store.
     pub(crate) fn fail_if_banned(&self) {
         if self.is_banned(self.config.host) {
-            self.fail(BANNED);
+            self.fail_as_lost();
         }
+    }
+
+    fn fail_as_lost(&self) {
+        self.stop_serving(BANNED, || {
+            tracing::error!(reason = BANNED, "this host was declared lost, and has stopped serving")
+        });
     }
 }
 
