@@ -161,12 +161,7 @@ pub struct ConfigError {
     pub limit: String,
 }
 
-/// The group IDs that are reserved for the cluster's catalog. They are below 2^53, so any JSON reader keeps them exact.
+/// The IDs from which a catalog draws an unused one. They are below 2^53, so any JSON reader keeps them exact.
 pub const CATALOG_GROUPS: std::ops::Range<u64> = 0x001C_A7A1_0600_0000..0x001C_A7A1_0700_0000;
 /// The name of the factory that builds the catalog's replicas.
 pub const CATALOG_FACTORY: &str = "longboat.catalog";
-
-/// Whether the ID is that of a catalog. Listings for the application omit such groups.
-pub fn is_catalog_group(group: GroupId) -> bool {
-    CATALOG_GROUPS.contains(&group.0)
-}

@@ -39,7 +39,7 @@ pub mod status;
 pub mod step;
 pub mod util;
 
-pub use config::{EPOCH_MAX, EngineConfig, ReplicaConfig, is_catalog_group};
+pub use config::{EPOCH_MAX, EngineConfig, ReplicaConfig};
 pub use error::{CloseError, StartError};
 pub use events::{EventQueue, HostEvent, ReplicaEvent};
 pub use group::GroupShared;

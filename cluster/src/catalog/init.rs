@@ -10,6 +10,7 @@ use super::record::{Description, Exchange, LEVEL, Proposal, Stored};
 use super::state::Command;
 use super::{Catalog, ClusterId, ClusterRecord, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::placement::PlacementError;
+use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::config::CATALOG_GROUPS;
 use longboat_raft::{GroupId, HostId, Time};
@@ -65,6 +66,24 @@ pub struct InitReport {
     pub voters: Vec<HostId>,
     /// The number of live groups.
     pub groups: u64,
+}
+
+/// Asks whether a host has, or has had, a group with this ID.
+#[derive(Serialize, Deserialize)]
+struct IsUsed(GroupId);
+
+impl Method for IsUsed {
+    const ID: u8 = 3;
+    type Reply = bool;
+}
+
+pub(super) fn serve(node: &Node) {
+    node.serve(|node, IsUsed(group), _| async move {
+        let host = node.host();
+        host.hosted_replica(group).is_some()
+            || host.registry.stored(group).is_some()
+            || host.factories.is_deleted(group)
+    });
 }
 
 struct Init {
@@ -187,7 +206,7 @@ impl Init {
         hosts: &BTreeMap<HostId, Description>,
         established: Option<ClusterRecord>,
     ) -> Result<ClusterRecord> {
-        let proposal = self.choose(hosts, established);
+        let proposal = self.choose(hosts, established).await?;
         self.has_begun = true;
         for host in hosts.keys() {
             if self.offer(*host, Stored { established: None, proposed: Some(proposal) }).await?.proposed
@@ -204,7 +223,11 @@ impl Init {
     }
 
     /// The latest proposal, if it is unrivalled and its first voter's store exists. Otherwise one of a higher generation.
-    fn choose(&self, hosts: &BTreeMap<HostId, Description>, established: Option<ClusterRecord>) -> Proposal {
+    async fn choose(
+        &self,
+        hosts: &BTreeMap<HostId, Description>,
+        established: Option<ClusterRecord>,
+    ) -> Result<Proposal> {
         let generation = hosts.values().map(|host| host.stored.generation()).max().unwrap_or(0);
         let proposals = hosts.values().filter_map(|host| host.stored.proposed);
         let is_open = |record: ClusterRecord| established.is_none_or(|done| done.generation < record.generation);
@@ -213,17 +236,29 @@ impl Init {
             && latest.iter().all(|other| *other == proposal)
             && hosts.get(&host).is_some_and(|host| host.store == store)
         {
-            return proposal;
+            return Ok(proposal);
         }
         let (node, earlier) = (&self.node, established.or(latest.last().map(|proposal| proposal.record)));
         let random = || ClusterId(u128::from(node.token()) << u64::BITS | u128::from(node.token()));
-        let ids = CATALOG_GROUPS.end - CATALOG_GROUPS.start;
-        let mut groups = std::iter::repeat_with(|| GroupId(CATALOG_GROUPS.start + node.token() % ids));
-        let group = groups.find(|group| earlier.is_none_or(|earlier| earlier.group != *group)).expect("it is endless");
+        let group = self.unused_id(hosts, earlier.map(|earlier| earlier.group)).await?;
         let cluster = earlier.map_or_else(random, |earlier| earlier.cluster);
         let first = hosts.iter().min_by_key(|(id, host)| (host.refuses_new_replicas, **id != node.rpc().id()));
         let first = first.map(|(id, host)| (*id, host.store)).expect("this host has answered");
-        Proposal { record: ClusterRecord { cluster, generation: generation + 1, group }, first }
+        Ok(Proposal { record: ClusterRecord { cluster, generation: generation + 1, group }, first })
+    }
+
+    /// Draws an ID that none of the hosts' groups has, and that the `earlier` catalog did not have.
+    async fn unused_id(&self, hosts: &BTreeMap<HostId, Description>, earlier: Option<GroupId>) -> Result<GroupId> {
+        loop {
+            let group = GroupId(CATALOG_GROUPS.start + self.node.token() % (CATALOG_GROUPS.end - CATALOG_GROUPS.start));
+            let (mut is_used, timeout) = (earlier == Some(group), self.remaining().min(REQUEST_TIMEOUT));
+            for (host, answer) in self.node.rpc().call_all(hosts.keys().copied(), &IsUsed(group), timeout).all().await {
+                is_used |= answer.map_err(|error| ClusterError::of_call(host, error))?;
+            }
+            if !is_used {
+                return Ok(group);
+            }
+        }
     }
 
     async fn offer(&self, host: HostId, offered: Stored) -> Result<Stored> {

@@ -3,9 +3,10 @@
 //! Entries, queries and snapshots are a version byte and then postcard.
 
 use super::state::{Command, Query, State};
-use super::{ClusterRecord, FACTORY, GroupRecord, Policy, is_catalog_group};
+use super::{ClusterRecord, FACTORY, GroupRecord, Policy};
 use crate::rpc::encode;
 use bytes::Bytes;
+use longboat_engine::config::CATALOG_GROUPS;
 use longboat_engine::{BuiltReplica, MachineFactory, ReplicaConfig};
 use longboat_raft::{GroupId, Index, ReplicaId, crc::crc32c};
 use longboat_rsm::snapshot::Compression;
@@ -82,12 +83,8 @@ impl MachineFactory for CatalogFactory {
         FACTORY
     }
 
-    fn adopts(&self, group: GroupId) -> bool {
-        is_catalog_group(group)
-    }
-
     fn build(&self, group: GroupId, replica: ReplicaId, witness: bool) -> Result<BuiltReplica, String> {
-        if witness || !is_catalog_group(group) {
+        if witness || !CATALOG_GROUPS.contains(&group.0) {
             return Err(format!("the factory {FACTORY:?} builds only the voters of the cluster's catalog"));
         }
         let config = ReplicaConfig {

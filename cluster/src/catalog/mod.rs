@@ -24,7 +24,7 @@ mod voters;
 pub use access::Catalog;
 pub use init::{InitOptions, InitReport};
 pub use lock::CatalogLock;
-pub use longboat_engine::config::{CATALOG_FACTORY as FACTORY, is_catalog_group};
+pub use longboat_engine::config::CATALOG_FACTORY as FACTORY;
 pub use machine::{factory, restored_state};
 pub use reconcile::{StrayReason, StrayReplica, StrayReport};
 pub use record::{ClusterId, ClusterRecord, read_record, write_record};
@@ -69,10 +69,12 @@ impl Node {
     /// If the record is unreadable or corrupt.
     pub fn start_catalog(self: &Arc<Self>, file: PeerFile, zone: Option<String>) -> io::Result<()> {
         let records = record::Records::open(file)?;
+        records.stored().note_catalogs(self.host());
         let client = self.clients().client::<_, machine::CatalogMachine>(FACTORY).map_err(io::Error::other)?;
         let local = Local { records, zone, client, strays: Mutex::default(), tokens: AtomicU64::new(0) };
         assert!(self.catalog.set(local).is_ok(), "the catalog is started once");
         self.placement().attach(self);
+        init::serve(self);
         record::serve(self);
         reconcile::serve(self);
         if self.catalog_record().is_some() {

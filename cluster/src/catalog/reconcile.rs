@@ -6,7 +6,7 @@
 //! recorded deletion or its group's leader confirms its removal. The exception is a catalog that has been replaced.
 
 use super::state::{Command, Comparison, Query};
-use super::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, TICK, is_catalog_group};
+use super::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, TICK};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
@@ -212,7 +212,7 @@ impl Scan {
         groups.sort_unstable();
         groups.dedup();
         for hosted in groups.into_iter().filter_map(|group| host.hosted_replica(group)) {
-            if is_catalog_group(hosted.group) {
+            if host.factories.is_catalog(hosted.group) {
                 scan.catalogs.push(hosted);
                 continue;
             }

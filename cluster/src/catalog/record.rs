@@ -6,7 +6,7 @@
 use super::{Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result, TICK};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
-use longboat_engine::PeerFile;
+use longboat_engine::{HostShared, PeerFile};
 use longboat_raft::{GroupId, HostId, StoreId, crc::crc32c};
 use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -86,6 +86,12 @@ impl Stored {
         records.map(|record| record.generation).max().unwrap_or(0)
     }
 
+    /// Has the host keep these groups from the application.
+    pub(super) fn note_catalogs(&self, host: &HostShared) {
+        let records = self.established.into_iter().chain(self.proposed.map(|proposal| proposal.record));
+        records.for_each(|record| host.factories.note_catalog(record.group));
+    }
+
     fn merged(mut self, offered: Self) -> Self {
         let own = self.established;
         let is_later =
@@ -158,11 +164,12 @@ impl Records {
     }
 
     /// Blocks on the disk. Returns whether the host has got its first established record.
-    fn accept(&self, offered: Stored) -> io::Result<bool> {
+    fn accept(&self, host: &HostShared, offered: Stored) -> io::Result<bool> {
         let file = self.file.lock();
         let before = self.stored();
         let merged = before.merged(offered);
         merged.write(&file)?;
+        merged.note_catalogs(host);
         *self.stored.lock() = merged;
         if merged.established != before.established {
             self.compared.lock().clear();
@@ -211,7 +218,8 @@ async fn accept(node: &Arc<Node>, offered: Stored) -> Result<()> {
         return Err(ClusterError::NotFinalized);
     }
     let writer = Arc::clone(node);
-    let written = node.placement().on_pool(move |_, _| Ok(writer.local().records.accept(offered))).await?;
+    let written =
+        node.placement().on_pool(move |_, _| Ok(writer.local().records.accept(writer.host(), offered))).await?;
     if written.map_err(|error| ClusterError::Failed { host: node.rpc().id(), reason: error.to_string() })? {
         super::start_tasks(node);
     }

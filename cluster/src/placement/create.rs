@@ -67,12 +67,12 @@ impl NewGroup {
     }
 
     /// Sorts and validates the members.
-    fn checked(mut self) -> Result<Self> {
+    fn checked(mut self, is_catalog: bool) -> Result<Self> {
         self.members.sort_by_key(|(host, _)| *host);
         let count = |kind| self.members.iter().filter(|member| member.1 == kind).count();
         let problem = if self.group.is_zero() {
             "the group ID must not be zero".to_owned()
-        } else if catalog::is_catalog_group(self.group) || self.machine == catalog::FACTORY {
+        } else if is_catalog || self.machine == catalog::FACTORY {
             "that group ID or factory is reserved for the cluster's catalog".to_owned()
         } else if !(1..=NAME_BYTES_MAX).contains(&self.machine.len()) {
             format!("the factory's name must have 1 to {NAME_BYTES_MAX} bytes")
@@ -232,7 +232,8 @@ impl Placement {
     /// Creates a group, or starts its missing members, and waits for a leader.
     pub fn create_group(self: &Arc<Self>, group: NewGroup, timeout: Duration) -> PendingPlacement<GroupLocation> {
         self.run(timeout, move |mut op| async move {
-            let new = group.checked()?;
+            let is_catalog = op.placement.host.factories.is_catalog(group.group);
+            let new = group.checked(is_catalog)?;
             new.members.iter().try_for_each(|(host, _)| op.check_known(*host))?;
             let mut decision = Decision::default();
             while let Err(error) = new.start_members(&mut op, &mut decision).await {

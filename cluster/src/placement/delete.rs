@@ -13,7 +13,7 @@
 use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Survey};
 use super::protocol::{Ask, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
-use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent, is_catalog_group};
+use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
 use longboat_engine::mailbox::deletion::LastState;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
 use longboat_raft::{GroupId, History, HostId, Membership, ReplicaId};
@@ -41,7 +41,7 @@ impl Placement {
     /// Deletes all replicas of a group, and their storage.
     pub fn delete_group(self: &Arc<Self>, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
         self.run(timeout, move |op| async move {
-            if is_catalog_group(group) {
+            if op.placement.host.factories.is_catalog(group) {
                 return Err(PlacementError::Invalid("the cluster's catalog cannot be deleted".to_owned()));
             }
             let (mut deleted, catalog) = find(&op, group).await?;

@@ -27,7 +27,7 @@ pub fn split_group(
     if let Some(local) = splittable(rpc.host(), parent) {
         return split(&local, child, machine_type, argument, timeout);
     }
-    let call = Call::Split(SplitRequest::new(parent, child, machine_type, argument)?);
+    let call = Call::Split(SplitRequest::at(rpc.host(), (parent, child), (machine_type, argument))?);
     let deadline = rpc.after(timeout);
     let (pending, reply) = Reply::new(deadline);
     let (mut outcome, host, rpc) = (UnknownOnDrop(reply), rpc.host(), rpc.clone());

@@ -33,7 +33,7 @@ pub fn split(
     argument: &[u8],
     timeout: Duration,
 ) -> Result<Pending<SplitDone>, RequestError> {
-    let request = SplitRequest::new(parent.group, child, machine_type, argument)?;
+    let request = SplitRequest::at(&parent.host, (parent.group, child), (machine_type, argument))?;
     parent.check_open()?;
     if parent.witness {
         return Err(refused(SplitError::Invalid("a witness cannot split its group; use another replica".to_owned())));

@@ -1,8 +1,9 @@
 //! The requests and replies of the split service. `docs/internals/wire-format.md` describes their format.
 
-use crate::catalog::{FACTORY, is_catalog_group};
+use crate::catalog::FACTORY;
 use crate::rpc;
 use bytes::{Buf, BufMut, Bytes};
+use longboat_engine::HostShared;
 use longboat_engine::calls::Service;
 use longboat_raft::{GroupId, HostId, Index, ReplicaId};
 use longboat_rsm::split::SPLIT_ARGUMENT_BYTES_MAX;
@@ -24,6 +25,19 @@ pub(super) struct SplitRequest {
 }
 
 impl SplitRequest {
+    /// Like [`Self::new`], and refuses to involve the catalog that `host` knows of.
+    pub(super) fn at(
+        host: &HostShared,
+        (parent, child): (GroupId, GroupId),
+        (machine_type, argument): (&str, &[u8]),
+    ) -> Result<Self, RequestError> {
+        if host.factories.is_catalog(parent) || host.factories.is_catalog(child) || machine_type == FACTORY {
+            let text = "that group ID or factory is reserved for the cluster's catalog".to_owned();
+            return Err(RequestError::SplitRefused(SplitError::Invalid(text)));
+        }
+        Self::new(parent, child, machine_type, argument)
+    }
+
     pub(super) fn new(
         parent: GroupId,
         child: GroupId,
@@ -33,9 +47,6 @@ impl SplitRequest {
         let invalid = |text| Err(RequestError::SplitRefused(SplitError::Invalid(text)));
         if child.is_zero() || child == parent {
             return invalid(format!("the child's ID must not be zero or that of its parent, group {parent}"));
-        }
-        if is_catalog_group(parent) || is_catalog_group(child) || machine_type == FACTORY {
-            return invalid("that group ID or factory is reserved for the cluster's catalog".to_owned());
         }
         if !(1..=MACHINE_TYPE_BYTES_MAX).contains(&machine_type.len()) {
             return invalid(format!("the machine type must have 1 to {MACHINE_TYPE_BYTES_MAX} bytes"));

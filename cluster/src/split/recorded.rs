@@ -26,7 +26,8 @@ pub fn split_recorded(
     if node.host().finalized_level() < LINEAGE_LEVEL {
         return split_group(node.rpc(), (parent, child), (machine_type, argument), timeout);
     }
-    let (request, deadline) = (SplitRequest::new(parent, child, machine_type, argument)?, node.rpc().after(timeout));
+    let request = SplitRequest::at(node.host(), (parent, child), (machine_type, argument))?;
+    let deadline = node.rpc().after(timeout);
     let (pending, reply) = Reply::new(deadline);
     let (mut outcome, caller) = (UnknownOnDrop(reply), Arc::clone(node));
     node.spawn(async move {

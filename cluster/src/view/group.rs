@@ -308,10 +308,10 @@ impl<'a> Judged<'a> {
         }
     }
 
-    pub(super) fn into_view(self) -> GroupView {
+    pub(super) fn into_view(self, is_catalog: bool) -> GroupView {
         GroupView {
             group: self.group,
-            is_catalog: crate::catalog::is_catalog_group(self.group),
+            is_catalog,
             epoch: self.epoch,
             condition: self.condition,
             causes: self.causes.iter().map(Cause::to_string).collect(),

@@ -129,7 +129,8 @@ impl Cluster {
                     && (!filter.unhealthy || group.condition.is_unhealthy())
                     && filter.host.is_none_or(|host| group.members.iter().any(|member| member.host == host));
                 if is_selected && groups.len() < filter.limit {
-                    groups.push(group.into_view());
+                    let is_catalog = node.host().factories.is_catalog(group.group);
+                    groups.push(group.into_view(is_catalog));
                 } else if is_selected {
                     remaining += 1;
                 }

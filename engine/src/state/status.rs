@@ -72,7 +72,7 @@ impl HostShared {
         let mut rows = Vec::with_capacity(self.registry.running_count());
         let stalled = timeout.map_or_else(Vec::new, |timeout| self.ask_workers(timeout, &mut rows));
         let mut rows = self.complete(rows, &stalled);
-        rows.retain(|row| !crate::config::is_catalog_group(row.group));
+        rows.retain(|row| !self.factories.is_catalog(row.group));
         rows
     }
 

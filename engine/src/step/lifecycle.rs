@@ -49,7 +49,8 @@ impl StepWorker {
         let at = self.table.insert(replica);
         let (slot, replica) = (at.slot, self.table.replica(at.slot));
         replica.load(&mut self.cx, at);
-        let timeout = counted_timeout(replica.config.group, replica.core.shared_config().election_timeout_nanos);
+        let is_catalog = self.host.factories.is_catalog(replica.config.group);
+        let timeout = counted_timeout(is_catalog, replica.core.shared_config().election_timeout_nanos);
         let members = shared.membership();
         self.host.peers.replica_started(self.host.config.host, &members, timeout);
         self.host.stores.bind(shared.group, shared.epoch(), &members);
@@ -72,7 +73,8 @@ impl StepWorker {
         self.backpressure.release(&mut replica);
         self.handover.count_leader(&self.host, &mut replica, false);
         self.unindex(&mut replica);
-        let timeout = counted_timeout(replica.config.group, replica.core.shared_config().election_timeout_nanos);
+        let is_catalog = self.host.factories.is_catalog(replica.config.group);
+        let timeout = counted_timeout(is_catalog, replica.core.shared_config().election_timeout_nanos);
         self.host.peers.replica_stopped(self.host.config.host, &replica.shared.membership(), timeout);
         if !self.host.lifecycle.has_failed() {
             self.announce_stop(&replica);

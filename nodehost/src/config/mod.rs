@@ -370,8 +370,6 @@ impl GroupConfig {
     /// Returns an error for the first invalid field.
     pub fn validate(&self) -> Result<(), ConfigError> {
         check(!self.group.is_zero(), "group", 0, "must not be zero")?;
-        let is_reserved = longboat_engine::is_catalog_group(self.group);
-        check(!is_reserved, "group", self.group.0, "is reserved for the cluster's catalog")?;
         check(!self.replica.is_zero(), "replica", 0, "must not be zero")?;
         within("unapplied_bytes_max", self.unapplied_bytes_max as u64, 1 << 16, 1 << 30)?;
         within("snapshots_kept", self.snapshots_kept.into(), 1, 64)?;

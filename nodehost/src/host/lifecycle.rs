@@ -218,7 +218,7 @@ impl NodeHost {
     /// The application's stopped replicas.
     fn stored(&self) -> Vec<StoredReplica> {
         let stored = self.starter().map_or_else(Vec::new, |s| s.stored());
-        stored.into_iter().filter(|stored| !longboat_engine::is_catalog_group(stored.group)).collect()
+        stored.into_iter().filter(|stored| !self.is_catalog(stored.group)).collect()
     }
 
     fn running(&self) -> Vec<Replica> {

@@ -42,7 +42,7 @@ use longboat_engine::events::TransferInfo;
 use longboat_engine::log::inbox::WriterInbox;
 use longboat_engine::{
     CloseError, GroupShared, Host, HostParts, HostShared, Incarnations, PeerFile, PeerStores, PlacementFile,
-    QuarantinedReplica, ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads, is_catalog_group,
+    QuarantinedReplica, ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads,
 };
 use longboat_io::{Clock, MonotonicClock, RayonSpawner, RealDisk, SharedDisk};
 use longboat_logdb::{LogStats, SharedLog, SharedLogConfig, SnapshotRecord};
@@ -310,7 +310,6 @@ impl NodeHost {
         starter.set_unrestored(unrestored);
         let node = Node::new(&host, discovery.lister(config.host_id, &transport));
         longboat_cluster::backup::serve(&node, disk.clone(), config.data_dir.join(longboat_cluster::backup::SPOOL_DIR));
-        // The catalog's comes first, so that no other factory adopts it.
         shared.factories.install([vec![longboat_cluster::catalog::factory()], factories].concat(), placement_file);
         shared
             .mailboxes
@@ -445,6 +444,9 @@ impl NodeHost {
 
     fn engine_start(&self, start: ReplicaStart, config: &ReplicaConfig) -> Result<Start, StartError> {
         let (group, replica) = (config.group, config.replica);
+        if self.is_catalog(group) {
+            return Err(StartError::Config(format!("group {group} is the cluster's catalog; use another ID")));
+        }
         Ok(match start {
             // Interned, because thousands of groups often have the same members.
             ReplicaStart::Bootstrap(first) => {
@@ -468,13 +470,17 @@ impl NodeHost {
         self.inner.starter()
     }
 
+    pub(crate) fn is_catalog(&self, group: GroupId) -> bool {
+        self.inner.shared.factories.is_catalog(group)
+    }
+
     pub(crate) fn failed_groups(&self) -> Vec<GroupId> {
-        self.inner.shared.registry.failed().into_iter().filter(|group| !is_catalog_group(*group)).collect()
+        self.inner.shared.registry.failed().into_iter().filter(|group| !self.is_catalog(*group)).collect()
     }
 
     /// The application's running replicas.
     pub(crate) fn shared_groups(&self) -> Vec<Arc<GroupShared>> {
-        self.inner.shared.registry.running().into_iter().filter(|shared| !is_catalog_group(shared.group)).collect()
+        self.inner.shared.registry.running().into_iter().filter(|shared| !self.is_catalog(shared.group)).collect()
     }
 
     fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
@@ -514,7 +520,7 @@ impl NodeHost {
     /// # Errors
     /// Returns [`RequestError::NotHere`] if the group is not running on this host.
     pub fn stop_replica(&self, group: GroupId) -> Result<(), RequestError> {
-        if !is_catalog_group(group) && self.inner.starter().is_some_and(|s| s.stop(group)) {
+        if !self.is_catalog(group) && self.inner.starter().is_some_and(|s| s.stop(group)) {
             Ok(())
         } else {
             Err(RequestError::NotHere(group))
@@ -553,7 +559,7 @@ impl NodeHost {
     /// Returns the same groups as [`NodeHost::stopped_groups`], each with its replica ID.
     pub fn stopped_replicas(&self) -> Vec<(GroupId, ReplicaId)> {
         let stopped = self.inner.starter().map_or_else(Vec::new, |s| s.stopped_replicas());
-        stopped.into_iter().filter(|(group, _)| !is_catalog_group(*group)).collect()
+        stopped.into_iter().filter(|(group, _)| !self.is_catalog(*group)).collect()
     }
 
     /// Adds a peer or changes its address. The change is not persisted, so also update [`NodeHostConfig::peers`].

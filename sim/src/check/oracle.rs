@@ -296,9 +296,10 @@ impl Group {
 impl State {
     /// A catalog's ID is random, so it cannot be announced. Like a group that splits, its entries are not tracked.
     fn group(&mut self, group: GroupId) -> &mut Group {
-        self.groups
-            .entry(group)
-            .or_insert_with(|| Group { splits: longboat_engine::is_catalog_group(group), ..Group::default() })
+        self.groups.entry(group).or_insert_with(|| Group {
+            splits: longboat_engine::config::CATALOG_GROUPS.contains(&group.0),
+            ..Group::default()
+        })
     }
 }
 

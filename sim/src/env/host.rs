@@ -525,7 +525,7 @@ impl Incarnation {
     /// Finds a group whose replica on this host is not quiesced. The catalog never is: the controller reads it.
     pub fn awake(&self) -> Option<GroupId> {
         let awake = self.host.steps.iter().flat_map(|s| s.replicas()).filter(|r| !r.core.is_quiesced());
-        awake.map(|r| r.config.group).find(|group| !longboat_engine::is_catalog_group(*group))
+        awake.map(|r| r.config.group).find(|group| !self.host.shared.factories.is_catalog(*group))
     }
 
     /// Describes the group's replica on this host.

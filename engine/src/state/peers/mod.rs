@@ -256,8 +256,8 @@ const LAST_RESORT: u64 = 1 << 63;
 
 /// A replica's election timeout as the peer table counts it. The catalog's counts only if no other group runs, since
 /// it would make the host suspect its peers sooner than the application's groups allow.
-pub(crate) fn counted_timeout(group: GroupId, timeout_nanos: u64) -> u64 {
-    if crate::config::is_catalog_group(group) { timeout_nanos | LAST_RESORT } else { timeout_nanos }
+pub(crate) fn counted_timeout(is_catalog: bool, timeout_nanos: u64) -> u64 {
+    if is_catalog { timeout_nanos | LAST_RESORT } else { timeout_nanos }
 }
 
 /// The hosts of a group's members, without this one.

@@ -4,13 +4,15 @@
 //!
 //! Invariant: a state machine's storage is deleted only while its group has a tombstone and no other replica here.
 
-use crate::config::{CATALOG_FACTORY, ReplicaConfig, is_catalog_group};
+use crate::config::{CATALOG_FACTORY, CATALOG_GROUPS, ReplicaConfig};
 use crate::error::StartError;
 use crate::state::HostShared;
 use crate::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile};
 use longboat_raft::{GroupId, History, ReplicaId};
 use longboat_rsm::{DynMachine, panic_text};
+use parking_lot::Mutex;
 use std::any::TypeId;
+use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -55,6 +57,8 @@ pub struct BuiltReplica {
 pub struct Factories {
     installed: OnceLock<(Vec<Arc<dyn MachineFactory>>, PlacementFile)>,
     refuses: AtomicBool,
+    /// The groups that the host's cluster record has named since it opened.
+    cluster_catalogs: Mutex<BTreeSet<GroupId>>,
 }
 
 impl Factories {
@@ -81,9 +85,21 @@ impl Factories {
         self.find(machine).is_some()
     }
 
+    /// Records that the group is a catalog of the cluster, or is to become one.
+    pub fn note_catalog(&self, group: GroupId) {
+        self.cluster_catalogs.lock().insert(group);
+    }
+
+    /// Whether the group is a catalog of the cluster, or a former one with a replica here. Listings omit such groups.
+    pub fn is_catalog(&self, group: GroupId) -> bool {
+        CATALOG_GROUPS.contains(&group.0)
+            && (self.cluster_catalogs.lock().contains(&group)
+                || self.catalog().is_some_and(|file| file.is_catalog(group)))
+    }
+
     /// Whether some factory could build a replica of the group.
     pub fn may_manage(&self, group: GroupId) -> bool {
-        self.all().iter().any(|factory| (factory.name() == CATALOG_FACTORY) == is_catalog_group(group))
+        self.all().iter().any(|factory| (factory.name() == CATALOG_FACTORY) == self.is_catalog(group))
     }
 
     /// The names of the application's factories.
@@ -93,6 +109,9 @@ impl Factories {
 
     /// The name of the first factory that adopts the group.
     pub fn adopter(&self, group: GroupId) -> Option<String> {
+        if self.is_catalog(group) {
+            return Some(CATALOG_FACTORY.to_owned());
+        }
         let adopts = |factory: &&Arc<dyn MachineFactory>| guarded(|| Ok(factory.adopts(group))) == Ok(true);
         self.all().iter().find(adopts).map(|factory| factory.name().to_owned())
     }

@@ -116,7 +116,7 @@ impl HostShared {
     /// The replicas of the groups that follow `after`, without the catalog's.
     pub fn replica_page(&self, after: Option<GroupId>) -> ReplicaPage {
         let mut groups = self.registry.groups();
-        groups.retain(|group| Some(*group) > after && !crate::config::is_catalog_group(*group));
+        groups.retain(|group| Some(*group) > after && !self.factories.is_catalog(*group));
         groups.sort_unstable();
         groups.dedup();
         let next = (groups.len() > PAGE_REPLICAS).then(|| groups[PAGE_REPLICAS - 1]);

@@ -152,6 +152,11 @@ impl PlacementFile {
         self.state.lock().records.replicas.get(&group).cloned()
     }
 
+    /// Whether the group's replica is one of a catalog.
+    pub fn is_catalog(&self, group: GroupId) -> bool {
+        self.replica(group).is_some_and(|managed| managed.machine == crate::config::CATALOG_FACTORY)
+    }
+
     /// The groups that have a managed replica, sorted.
     pub fn groups(&self) -> Vec<GroupId> {
         self.state.lock().records.replicas.keys().copied().collect()

@@ -8,7 +8,7 @@ use crate::ops::import::Planned;
 use crate::{Import, ImportError, InitialMembers, NodeHostConfig};
 use longboat_cluster::backup::{SPOOL_DIR, restored_catalog};
 use longboat_cluster::catalog::{self, ClusterRecord};
-use longboat_engine::{PeerFile, PlacementFile, is_catalog_group};
+use longboat_engine::{PeerFile, PlacementFile};
 use longboat_io::JobState;
 use longboat_logdb::GroupState;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, LogPos, ReplicaId, SnapshotMeta, Term};
@@ -78,6 +78,7 @@ impl WholeCluster {
         config: &NodeHostConfig,
         manifest: &BackupManifest,
         options: &RestoreOptions,
+        placement: &PlacementFile,
         found: &mut BTreeMap<GroupId, GroupState>,
     ) -> Result<Vec<GroupState>, BackupError> {
         let (known, mut unknown, mut leftovers) = (manifest.known_groups(), Vec::new(), Vec::new());
@@ -102,7 +103,7 @@ impl WholeCluster {
                     found.insert(group, state);
                     continue;
                 }
-                None if !is_catalog_group(group) => unknown.push(group),
+                None if group != self.record.group && !placement.is_catalog(group) => unknown.push(group),
                 _ => {}
             }
             leftovers.push(state);
@@ -134,16 +135,17 @@ impl WholeCluster {
 }
 
 /// Records the factories of the restored replicas, and has those of the `leftovers` delete their storage.
-pub(super) fn record_factories(
-    file: &PeerFile,
+pub(super) fn record_factories<'a>(
+    placement: &PlacementFile,
     cluster: &ClusterManifest,
     is_whole: bool,
-    planned: &[Planned],
+    planned: impl IntoIterator<Item = &'a Planned>,
     leftovers: &[GroupState],
 ) -> io::Result<()> {
-    let factory =
-        |group| cluster.groups[cluster.groups.binary_search_by_key(&group, |g| g.group).ok()?].factory.clone();
-    let placement = PlacementFile::open(file.clone())?;
+    let factory = |group| match cluster.groups.binary_search_by_key(&group, |g| g.group) {
+        Ok(at) => cluster.groups[at].factory.clone(),
+        Err(_) => (group == cluster.catalog).then(|| catalog::FACTORY.to_owned()),
+    };
     for state in leftovers {
         placement.discard(
             state.group,

@@ -57,7 +57,7 @@ impl Overlap<'_> {
         }
         for state in self.found.values().filter(|state| !state.removed && !self.exports.contains_key(&state.group)) {
             let (group, lineage) = (state.group, self.lineage(state));
-            let is_unknown = !known.contains(&group) && !longboat_engine::is_catalog_group(group);
+            let is_unknown = !known.contains(&group) && !catalog.is_catalog(group);
             let may_be_child = match lineage.as_ref().and_then(Lineage::parent) {
                 Some(link) if self.exports.contains_key(&link.parent) => {
                     let is_later = self.precedes(link.parent, link.index) || (is_unknown && self.manifest.lineage);

@@ -15,7 +15,7 @@ use crate::ops::import::{self, Planned};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
 use longboat_cluster::backup::check_cluster;
 use longboat_cluster::catalog::read_record;
-use longboat_engine::PeerFile;
+use longboat_engine::{PeerFile, PlacementFile};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{LogDb, Opened, SharedLog, SharedLogConfig};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, stable_hash};
@@ -269,10 +269,14 @@ impl Restore<'_> {
             return Err(BackupError::OtherRestore(other.clone()));
         }
         let mut found = import::by_group(groups);
-        let leftovers =
-            whole.as_ref().map(|whole| whole.take_leftovers(self.config, manifest, self.options, &mut found));
-        let leftovers = leftovers.transpose()?.unwrap_or_default();
         let file = PeerFile::new(Arc::clone(&self.disk), data_dir);
+        let placement = manifest.cluster.as_ref().map(|_| PlacementFile::open(file.clone())).transpose()?;
+        let leftovers = match whole.as_ref().zip(placement.as_ref()) {
+            Some((whole, placement)) => {
+                whole.take_leftovers(self.config, manifest, self.options, placement, &mut found)?
+            }
+            None => Vec::new(),
+        };
         if found_marker.is_none() && whole.is_none() {
             let (store, reader) = (&self.snapshots(), &*log.reader());
             let exports = exports.iter().chain(elsewhere).map(|export| (export.group, export)).collect();
@@ -305,8 +309,8 @@ impl Restore<'_> {
         }
         self.disk.sync_dir(data_dir)?;
         unrestored::write(&file, &unrestored)?;
-        if let Some(cluster) = &manifest.cluster {
-            record_factories(&file, cluster, whole.is_some(), &planned, &leftovers)?;
+        if let Some((cluster, placement)) = manifest.cluster.as_ref().zip(placement.as_ref()) {
+            record_factories(placement, cluster, whole.is_some(), planned.iter().chain(&catalog), &leftovers)?;
         }
         if let Some(whole) = whole {
             longboat_logdb::finalize(&self.disk, data_dir, host, store, level)?;

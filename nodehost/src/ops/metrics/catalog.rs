@@ -134,7 +134,7 @@ impl Sample<'_> {
 
     fn queues(&self, out: &mut Exposition) {
         let (shared, mut proposals, mut reads) = (self.shared, 0, 0);
-        for group in shared.registry.running().into_iter().filter(|g| !longboat_engine::is_catalog_group(g.group)) {
+        for group in shared.registry.running().into_iter().filter(|g| !shared.factories.is_catalog(g.group)) {
             group.queued(|inbox| {
                 proposals += inbox.entries as u64;
                 reads += inbox.reads.as_ref().map_or(0, |chunk| chunk.reads.len() as u64);

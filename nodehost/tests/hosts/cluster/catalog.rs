@@ -73,7 +73,28 @@ fn init_takes_in_existing_groups_is_repeatable_and_stays_out_of_listings() {
     assert!(matches!(host.delete_group(catalog, TIMEOUT).wait(), Err(PlacementError::Invalid(_))));
     assert!(matches!(host.create_group(new_group(catalog.0, &[1]), TIMEOUT).wait(), Err(PlacementError::Invalid(_))));
     assert!(host.split_group(catalog, GroupId(50), "sum", &[], TIMEOUT).is_err());
-    assert!(host.start_replica(ReplicaStart::Join, group_config(catalog.0 ^ 1, 1), Sum::default).is_err());
+    let joined = host.start_replica(ReplicaStart::Join, group_config(catalog.0, 9), Sum::default);
+    assert!(matches!(joined, Err(StartError::Config(_))));
+}
+
+#[test]
+fn the_ids_from_which_a_catalog_draws_are_the_applications_before_and_after_init() {
+    let (mut hosts, first) = (start(3), longboat_engine::config::CATALOG_GROUPS.start);
+    let [manual, parent, child] = [0, 1, 2].map(|at| GroupId(first + at));
+    hosts.finalized();
+    put(&by_hand(&hosts[1], manual.0, 1, &[1]), 5);
+    hosts.create(parent, "counters", &[1, 2, 3]).expect("creates");
+    hosts[1].split_group(parent, child, "counters", &[50], TIMEOUT).expect("begins").wait().expect("splits");
+    assert_eq!(hosts.put::<Counters>(1, child, 60), 1);
+    let listed = |hosts: &Hosts| Vec::from_iter(hosts[1].replicas().iter().map(|replica| replica.group));
+    assert_eq!(listed(&hosts), [manual, parent, child]);
+
+    assert_eq!(init(&hosts, 2).groups, 3);
+    hosts.restart(1);
+    assert_eq!((hosts[1].stopped_groups(), listed(&hosts)), (vec![manual], vec![manual, parent, child]));
+    assert_eq!(read(&by_hand(&hosts[1], manual.0, 1, &[1])), 5);
+    hosts[1].delete_group(child, TIMEOUT).wait().expect("deletes");
+    assert_eq!((state(&hosts[2], manual.0), listed(&hosts)), (Some(GroupState::Live), vec![manual, parent]));
 }
 
 #[test]
