@@ -60,7 +60,7 @@ pub use state::metrics::{Counted, Operation};
 pub use state::peers::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN};
 pub use state::peers::incarnations::{Incarnations, StorePosition};
 pub use state::peers::leadership::{Balancing, DrainProgress, DrainSurvey};
-pub use state::peers::recoveries::EpochOrder;
+pub use state::peers::recoveries::{EpochOrder, Recoveries};
 pub use state::registry::factories::{BuiltReplica, MachineFactory};
 pub use state::registry::hosted::{HostedReplica, HostedState, ReplicaPage};
 pub use state::registry::placement_file::PlacementFile;

@@ -28,6 +28,9 @@ pub(crate) struct Restore {
     /// Spread the members over these hosts, which may be more or fewer than before.
     #[arg(long, value_name = "HOST,..", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..), conflicts_with_all = ["hosts", "members"])]
     onto: Option<Vec<u64>>,
+    /// The zones of hosts of --onto, the same on every host [default: those in a cluster backup]
+    #[arg(long, value_name = "HOST=ZONE,..", value_delimiter = ',', value_parser = parse_zone, requires = "onto")]
+    zones: Vec<(HostId, String)>,
     /// New epoch, the same on every host. Increase it to restore over an earlier restore [default: each group's epoch + 1]
     #[arg(long)]
     epoch: Option<u64>,
@@ -54,6 +57,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
     let mut options = RestoreOptions::default();
     options.placement =
         hosts.map(RestorePlacement::Hosts).or(members.map(RestorePlacement::Members)).or(onto).unwrap_or_default();
+    options.zones = restore.zones.into_iter().collect();
     options.epoch = epoch.map(GroupEpoch);
     options.groups = groups.map(|groups| groups.into_iter().map(GroupId).collect());
     options.allow_partial = allow_partial;
@@ -108,6 +112,7 @@ fn remedy(error: &BackupError) -> Option<String> {
         BackupError::UnknownGroups(_) => "--allow-unknown-groups".to_owned(),
         BackupError::NotInBackup(_) => "--remove-unknown-groups".to_owned(),
         BackupError::TooFewHosts { .. } => "--onto HOST,.., or --members for smaller groups".to_owned(),
+        BackupError::LostMembers { .. } => "--onto HOST,..".to_owned(),
         BackupError::NothingToRestore(_) | BackupError::HostMap(_) => "--hosts OLD=NEW,..".to_owned(),
         BackupError::Import { source, .. } => match **source {
             ImportError::EpochTaken { found, .. } => format!("--epoch {}", found.0 + 1),
@@ -116,6 +121,12 @@ fn remedy(error: &BackupError) -> Option<String> {
         },
         _ => return None,
     })
+}
+
+/// Reads `HOST=ZONE`.
+fn parse_zone(text: &str) -> Result<(HostId, String), String> {
+    let pair = text.split_once('=').and_then(|(host, zone)| Some((HostId(host.parse().ok()?), zone.to_owned())));
+    pair.filter(|(_, zone)| !zone.is_empty()).ok_or_else(|| "expected HOST=ZONE".to_owned())
 }
 
 /// Reads `OLD=NEW,..`, where `NEW` may be `none`.

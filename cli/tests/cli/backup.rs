@@ -151,7 +151,11 @@ fn a_cluster_is_backed_up_and_restored_with_its_catalog() {
 
     let restore = "restore --from copy --data-dir new --host-id 5";
     expect(&run_in(&dir, restore), false, "no group of the backup has a member on host 5");
-    expect(&run_in(&dir, &format!("{restore} --onto 5,6")), true, "restore hosts 5,6 with the same flags");
+    expect(
+        &run_in(&dir, &format!("{restore} --onto 5,6 --zones 5=a,6=b")),
+        true,
+        "restore hosts 5,6 with the same flags",
+    );
     let config = NodeHostConfig { data_dir: dir.path().join("new"), host_id: HostId(5), ..Default::default() };
     let restored = NodeHost::open(config).unwrap();
     assert!(restored.cluster().catalog(TIMEOUT).wait().unwrap().groups.contains_key(&GroupId(3)));

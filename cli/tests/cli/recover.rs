@@ -29,4 +29,12 @@ fn recover_needs_confirmation_and_reports_each_group() {
         serde_json::json!({ "group": 1, "outcome": "may_have_lost_writes", "host": 1, "epoch": 2, "reason": null });
     assert_eq!(report["groups"], serde_json::json!([group]));
     assert_eq!(hosts.put::<Sum>(1, GroupId(1), 1), 6);
+
+    assert_has(&text(&dir, "cluster health"), "was declared lost");
+    assert_has(&String::from_utf8_lossy(&crate::cluster::on(&dir, "cluster delete-group 1").stderr), "--yes");
+    assert!(hosts[1].has_replica(GroupId(1)));
+    assert_has(&text(&dir, "cluster delete-group 1 --yes"), "deleted group 1");
+    assert!(!hosts[1].has_replica(GroupId(1)));
+    let unknown = crate::cluster::on(&dir, "cluster delete-group 9 --yes --json").stdout;
+    assert_eq!(serde_json::from_slice::<serde_json::Value>(&unknown).unwrap()["error"]["kind"], "unknown_group");
 }

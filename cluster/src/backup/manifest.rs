@@ -5,7 +5,7 @@
 use super::envelope::{self, printable};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, StoreId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 const MAGIC: &str = "longboat-backup";
 const VERSION: u32 = 2;
@@ -63,8 +63,11 @@ pub struct ClusterManifest {
     pub catalog_epoch: GroupEpoch,
     /// How often an operation has taken the catalog's lock.
     pub(crate) operations: u64,
-    /// The hosts that were not retired.
+    /// The hosts that were neither retired nor declared lost.
     pub hosts: Vec<HostId>,
+    /// The zones of those that had one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub zones: BTreeMap<HostId, String>,
     /// The next group ID to allocate.
     pub next_id: GroupId,
     /// The policy's number of replicas.

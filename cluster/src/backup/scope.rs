@@ -91,6 +91,7 @@ impl ClusterScope {
             catalog: record.group,
             catalog_epoch: self.epoch,
             operations: *operations,
+            zones: active.clone().filter_map(|(id, host)| Some((*id, host.zone.clone()?))).collect(),
             hosts: active.map(|(id, _)| *id).collect(),
             next_id: *next_id,
             replicas: policy.replicas,

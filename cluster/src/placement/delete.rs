@@ -213,7 +213,9 @@ impl Deletion {
         if !self.notice.deleted.is_final() {
             hosts.extend(op.placement.hosts().union(&self.known));
         }
-        hosts.retain(|host| !self.done.contains(host) && (op.check_known(*host).is_ok() || self.known.contains(host)));
+        hosts.retain(|host| {
+            !self.done.contains(host) && (op.check_not_gone(*host).is_ok() || self.known.contains(host))
+        });
         hosts
     }
 

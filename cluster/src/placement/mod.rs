@@ -112,7 +112,7 @@ impl Placement {
         timeout: Duration,
     ) -> PendingPlacement<ReplicaPage> {
         self.run(timeout, move |op| async move {
-            op.check_known(host)?;
+            op.check_not_gone(host)?;
             op.ask(host, &protocol::Ask::List { after }).await
         })
     }
@@ -147,9 +147,9 @@ impl Placement {
         self.rpc.hosts()
     }
 
-    /// Whether the host has an address, and is neither retired nor declared lost.
+    /// Whether the host has an address, and is not retired.
     fn knows(&self, host: HostId) -> bool {
-        !host.is_zero() && (host == self.id() || (self.host.knows(host) && !self.host.is_banned(host)))
+        !host.is_zero() && (host == self.id() || self.host.knows(host))
     }
 
     fn is_serving(&self) -> bool {

@@ -123,6 +123,15 @@ impl Operation {
         if self.placement.knows(host) { Ok(()) } else { Err(PlacementError::UnknownHost(host)) }
     }
 
+    /// Also refuses a host that was declared lost. As the target of a change, one may be about to return empty.
+    pub(super) fn check_not_gone(&self, host: HostId) -> Result<()> {
+        if self.placement.host.is_banned(host) {
+            Err(PlacementError::UnknownHost(host))
+        } else {
+            self.check_known(host)
+        }
+    }
+
     /// Sends a request at once, so that several run in parallel however they are awaited.
     pub(super) fn ask<T: DeserializeOwned>(
         &self,

@@ -6,7 +6,7 @@
 //! - A group has one order per epoch: the first one that this host accepted.
 
 use crate::state::HostShared;
-use crate::state::peers::fencing::PeerFile;
+use crate::state::peers::fencing::{PeerFile, PeerStores};
 use longboat_logdb::GroupState;
 use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, StoreId, crc};
 use parking_lot::{Mutex, RwLock};
@@ -72,7 +72,11 @@ pub struct Recoveries {
 }
 
 impl Recoveries {
-    pub(super) fn open(file: PeerFile) -> io::Result<Self> {
+    /// Reads the file, if there is one.
+    ///
+    /// # Errors
+    /// If it is unreadable or corrupt.
+    pub fn open(file: PeerFile) -> io::Result<Self> {
         let corrupt = || {
             let what = format!("{} is corrupt or has an unknown version", file.path(FILE).display());
             io::Error::new(io::ErrorKind::InvalidData, what)
@@ -147,6 +151,14 @@ impl Recoveries {
         })
     }
 
+    /// Forgets all orders, since a restore has undone the epochs that they began.
+    ///
+    /// # Errors
+    /// If the file cannot be written. Nothing has changed then.
+    pub fn forget_orders(&self) -> io::Result<()> {
+        self.change(|contents| (contents.orders, contents.confirmed) = Default::default())
+    }
+
     /// The group's latest order.
     pub fn order(&self, group: GroupId) -> Option<EpochOrder> {
         self.contents.read().orders.get(&group).cloned()
@@ -181,6 +193,14 @@ impl Recoveries {
 impl std::fmt::Debug for Recoveries {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Recoveries").finish_non_exhaustive()
+    }
+}
+
+impl PeerStores {
+    /// Whether the last store that is known of another host is banned.
+    pub fn is_banned(&self, peer: HostId) -> bool {
+        let store = self.standing(peer).map_or(StoreId::ZERO, |standing| standing.store);
+        self.recoveries.contents.read().banned.contains(&(peer, store))
     }
 }
 

@@ -23,7 +23,8 @@ pub enum RestorePlacement {
     /// Every group gets these members. A replica on another host than before needs an ID that its group has not used.
     Members(InitialMembers),
     /// Spreads the members over these hosts, which may be more or fewer than before. Members keep their roles, and stay
-    /// on their host if it is listed, unless new hosts need their share. Zones are not considered.
+    /// on their host if it is listed, unless new hosts need their share or their group would be in fewer
+    /// [zones](super::RestoreOptions::zones).
     Onto(BTreeSet<HostId>),
 }
 
@@ -33,18 +34,20 @@ pub(super) struct Placer<'a> {
     /// For [`RestorePlacement::Onto`]: each host's members so far, and the number up to which members stay on it.
     loads: BTreeMap<HostId, usize>,
     share: usize,
+    /// A host without a zone counts as one of its own.
+    zones: BTreeMap<HostId, String>,
 }
 
 impl<'a> Placer<'a> {
     /// `groups` are the old memberships.
-    pub(super) fn new(placement: &'a RestorePlacement, groups: &[Membership]) -> Self {
+    pub(super) fn new(placement: &'a RestorePlacement, zones: BTreeMap<HostId, String>, groups: &[Membership]) -> Self {
         let RestorePlacement::Onto(hosts) = placement else {
-            return Self { placement, loads: BTreeMap::new(), share: 0 };
+            return Self { placement, loads: BTreeMap::new(), share: 0, zones };
         };
         let old: Vec<_> = groups.iter().flat_map(|group| settled_members(group).into_keys()).collect();
         let has_new_host = !hosts.is_subset(&old.iter().copied().collect());
         let share = if has_new_host { old.len() / hosts.len() } else { usize::MAX };
-        Self { placement, loads: hosts.iter().map(|host| (*host, 0)).collect(), share }
+        Self { placement, loads: hosts.iter().map(|host| (*host, 0)).collect(), share, zones }
     }
 
     /// Maps each of a group's hosts to a distinct new one.
@@ -52,15 +55,19 @@ impl<'a> Placer<'a> {
         if old.len() > self.loads.len() {
             return Err(BackupError::TooFewHosts { group, needed: old.len(), found: self.loads.len() });
         }
-        let stays = |host: &HostId| self.loads.get(host).is_some_and(|load| *load < self.share);
-        let (staying, moving): (Vec<_>, Vec<_>) = old.into_iter().partition(stays);
-        let mut free: Vec<_> = self.loads.keys().copied().filter(|host| !staying.contains(host)).collect();
-        free.sort_by_key(|host| self.loads[host]);
-        free.truncate(moving.len());
-        // A member whose own host is among the least loaded stays after all.
-        let (kept, moving): (Vec<_>, Vec<_>) = moving.into_iter().partition(|host| free.contains(host));
-        free.retain(|host| !kept.contains(host));
-        let pairs = staying.into_iter().chain(kept).map(|host| (host, host)).chain(moving.into_iter().zip(free));
+        let mut chosen = Vec::new();
+        for _ in &old {
+            let in_zone = |zone| chosen.iter().filter(|other| self.zones.get(other) == Some(zone)).count();
+            let cost = |(host, load): &(&HostId, &usize)| {
+                let stays = old.contains(host) && **load < self.share;
+                (self.zones.get(host).map_or(0, in_zone), !stays, **load)
+            };
+            let next = self.loads.iter().filter(|(host, _)| !chosen.contains(*host)).min_by_key(cost);
+            chosen.extend(next.map(|(host, _)| *host));
+        }
+        let (staying, moving): (Vec<_>, Vec<_>) = old.into_iter().partition(|host| chosen.contains(host));
+        chosen.retain(|host| !staying.contains(host));
+        let pairs = staying.into_iter().map(|host| (host, host)).chain(moving.into_iter().zip(chosen));
         Ok(pairs
             .inspect(|(_, to)| *self.loads.entry(*to).or_default() += 1)
             .map(|(from, to)| (from, Some(to)))

@@ -15,7 +15,7 @@ use crate::ops::import::{self, Planned};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
 use longboat_cluster::backup::check_cluster;
 use longboat_cluster::catalog::read_record;
-use longboat_engine::{PeerFile, PlacementFile};
+use longboat_engine::{PeerFile, PeerStores, PlacementFile, Recoveries};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{LogDb, Opened, SharedLog, SharedLogConfig};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, stable_hash};
@@ -31,7 +31,7 @@ const MARKER_PREFIX: &str = "restoring-";
 /// A batch is committed once it has this many bytes. A crash loses at most one batch of work.
 const BATCH_BYTES: u64 = 256 << 20;
 
-/// Options for [`restore_backup`]. Hosts that share a group must use the same `placement` and `epoch`.
+/// Options for [`restore_backup`]. Hosts that share a group must use the same `placement`, `zones` and `epoch`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreOptions {
@@ -51,6 +51,8 @@ pub struct RestoreOptions {
     /// Whether the restore of a cluster backup removes the groups that the backup does not know, **with their data**.
     /// Otherwise it refuses a data directory that has any. Default: `false`.
     pub remove_unknown_groups: bool,
+    /// The zones of hosts of [`RestorePlacement::Onto`]. The other hosts have the zones that a cluster backup records.
+    pub zones: BTreeMap<HostId, String>,
 }
 
 /// The result of [`restore_backup`].
@@ -155,6 +157,8 @@ struct Selection {
     elsewhere: Vec<BackupGroup>,
     /// Those of `elsewhere` that had no member on this host at their export either.
     foreign: Vec<BackupGroup>,
+    /// The hosts of each group that is to rejoin a running cluster with its former members.
+    rejoining: Vec<(GroupId, BTreeSet<HostId>)>,
     whole: Option<WholeCluster>,
 }
 
@@ -183,13 +187,17 @@ fn select(
     let exports: Vec<_> = manifest.groups.iter().filter(is_selected).collect();
     let membership = |export: &&BackupGroup| Ok(dir.open(export)?.header().meta.membership.clone());
     let memberships = exports.iter().map(membership).collect::<Result<Vec<_>, BackupError>>()?;
-    let (mut placer, mut layout) = (Placer::new(&options.placement, &memberships), Layout::new());
+    let mut placer = Placer::new(&options.placement, zones(manifest, options)?, &memberships);
+    let mut layout = Layout::new();
     for (export, exported) in exports.into_iter().zip(&memberships) {
         let (group, members) = (export.group, placer.members(export.group, exported)?);
         if manifest.cluster.is_some() {
             // Every host refuses a placement that fails on any.
             let hosts = check_members(config, group, &members.membership, exported)?;
             layout.insert(group, (options.epoch.unwrap_or(GroupEpoch(export.epoch.0.saturating_add(1))), hosts));
+        }
+        if options.groups.is_some() && options.placement == RestorePlacement::SameHosts {
+            selection.rejoining.push((group, members.membership.hosts.values().map(|member| member.host).collect()));
         }
         let Some((&replica, _)) = members.membership.hosts.iter().find(|(_, member)| member.host == host) else {
             selection.elsewhere.push(*export);
@@ -216,6 +224,30 @@ fn select(
         return Err(BackupError::NothingToRestore(host));
     }
     Ok(selection)
+}
+
+/// The zones in the backup, and those that the options add or change.
+fn zones(manifest: &BackupManifest, options: &RestoreOptions) -> Result<BTreeMap<HostId, String>, BackupError> {
+    let is_target = |host: &HostId| matches!(&options.placement, RestorePlacement::Onto(hosts) if hosts.contains(host));
+    if let Some(host) = options.zones.keys().find(|host| !is_target(host)) {
+        return Err(BackupError::HostMap(format!(
+            "host {host} has a zone, but is not among the hosts to restore onto"
+        )));
+    }
+    let recorded = manifest.cluster.iter().flat_map(|cluster| cluster.zones.clone());
+    Ok(recorded.chain(options.zones.clone()).collect())
+}
+
+/// Refuses members on the hosts that this directory knows to be lost.
+fn check_lost(file: &PeerFile, own: HostId, groups: &[(GroupId, BTreeSet<HostId>)]) -> Result<(), BackupError> {
+    if groups.is_empty() || Recoveries::open(file.clone())?.bans().is_empty() {
+        return Ok(());
+    }
+    let stores = PeerStores::open(file.clone())?;
+    groups.iter().try_for_each(|(group, hosts)| {
+        let hosts = Vec::from_iter(hosts.iter().copied().filter(|host| *host != own && stores.is_banned(*host)));
+        if hosts.is_empty() { Ok(()) } else { Err(BackupError::LostMembers { group: *group, hosts }) }
+    })
 }
 
 /// Validates a group's new members, and returns their hosts.
@@ -248,7 +280,7 @@ impl Restore<'_> {
         &mut self,
         log: SharedLogConfig,
         manifest: &BackupManifest,
-        Selection { exports, imports, elsewhere, foreign, whole }: &Selection,
+        Selection { exports, imports, elsewhere, foreign, rejoining, whole }: &Selection,
     ) -> Result<(Vec<Imported>, Vec<GroupId>), BackupError> {
         let (host, data_dir) = (self.config.host_id, &self.config.data_dir);
         let is_new = !import::has_store(&self.disk, self.config).map_err(|error| self.failed(error))?;
@@ -278,6 +310,7 @@ impl Restore<'_> {
             None => Vec::new(),
         };
         if found_marker.is_none() && whole.is_none() {
+            check_lost(&file, host, rejoining)?;
             let (store, reader) = (&self.snapshots(), &*log.reader());
             let exports = exports.iter().chain(elsewhere).map(|export| (export.group, export)).collect();
             let level = longboat_logdb::finalized_level(&self.disk, data_dir, host).map_err(|e| self.failed(e))?;
@@ -315,6 +348,7 @@ impl Restore<'_> {
         if let Some(whole) = whole {
             longboat_logdb::finalize(&self.disk, data_dir, host, store, level)?;
             whole.write_record(&file)?;
+            Recoveries::open(file.clone())?.forget_orders()?;
             import::forget(&mut log, &leftovers).map_err(|error| self.failed(error))?;
             for plan in &mut catalog {
                 let staged = whole.export_catalog(&self.snapshots());

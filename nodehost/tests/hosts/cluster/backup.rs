@@ -1,9 +1,12 @@
 //! Backups and restores of a whole cluster.
 
 use longboat::*;
+use longboat_io::sim::StoppingDisk;
+use longboat_io::{RealDisk, SharedDisk};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use testkit::*;
@@ -281,4 +284,120 @@ fn the_version_2_manifest_of_a_cluster_is_read() {
     assert_eq!((cluster.id, cluster.next_id, cluster.repair_after_ms), (0xabc, GroupId(8), Some(600_000)));
     assert_eq!((cluster.groups[0].factory.as_deref(), cluster.groups[0].parent), (Some("kv"), Some(GroupId(7))));
     assert_eq!(cluster.deleted_groups().collect::<BTreeSet<_>>(), [GroupId(7)].into());
+}
+
+#[test]
+fn a_backup_whose_lock_an_operation_has_taken_fails_and_begins_again() {
+    let (hosts, dir) = (Hosts::in_memory(3, setup), temp_dir());
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
+    let ((pause, paused), (resume, resumed)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
+    let backup = hosts[3].cluster().backup(&dir, BackupOptions::default(), move |at| {
+        if (at.phase, at.groups_done) == (BackupPhase::Export, 1) {
+            _ = (pause.send(()), resumed.recv());
+        }
+        proceed(at)
+    });
+    paused.recv().unwrap();
+    hosts.partition(&[3]);
+    let lock =
+        until("the backup's hold to expire", || hosts[1].cluster().exclude_backups("merge", TIMEOUT).wait().ok());
+    lock.release(TIMEOUT).wait().unwrap();
+    hosts.partition(&[]);
+    hosts.put::<Sum>(3, GroupId(1), 5);
+    drop(resume);
+    let failed = backup.wait();
+    assert!(matches!(failed, Err(BackupError::Cluster(ClusterError::LockLost))), "{failed:?}");
+    assert!(matches!(verify_backup(&dir, proceed), Err(BackupError::Unfinished(_))));
+    assert_eq!(back_up(&hosts, 3, dir.path()).groups_reused, 0);
+}
+
+#[test]
+fn a_restore_in_place_that_crashes_again_and_again_keeps_the_host_closed_and_finishes() {
+    let (mut hosts, dir) = (cluster(1, 2), temp_dir());
+    _ = back_up(&hosts, 1, dir.path());
+    hosts.put::<Sum>(1, GroupId(1), 100);
+    hosts[1].delete_group(GroupId(2), TIMEOUT).wait().unwrap();
+    hosts.create(GroupId(3), "sum", &[1]).unwrap();
+    hosts.close(1);
+    let (mut options, mut refusals) = (RestoreOptions::default(), 0);
+    options.remove_unknown_groups = true;
+    // Each attempt continues the last, and gets a little further.
+    for changes in (0..).step_by(3) {
+        let disk = StoppingDisk::new(Arc::new(RealDisk));
+        disk.stop_after(changes);
+        let shared = Arc::new(disk.clone()) as SharedDisk;
+        let outcome = driven::restore_on(&shared, &hosts.config(1), dir.path(), &options, &mut proceed);
+        if !disk.is_stopped() {
+            outcome.unwrap();
+            break;
+        }
+        let names = std::fs::read_dir(hosts.dir(1)).unwrap().map(|entry| entry.unwrap().file_name());
+        if names.into_iter().any(|name| name.to_string_lossy().starts_with("restoring-")) {
+            assert!(matches!(hosts.try_open_with(1, |_| {}), Err(OpenError::RestoreInterrupted(_))));
+            refusals += 1;
+        }
+    }
+    assert!(refusals > 3, "{refusals}");
+    hosts.open(1);
+    assert_eq!((sum(&hosts, 1), sum(&hosts, 2), hosts.holders(GroupId(3))), (1, 2, vec![]));
+    assert_eq!(live_groups(&hosts, 1), [1, 2]);
+}
+
+#[test]
+fn a_restore_onto_other_hosts_keeps_each_group_in_all_zones() {
+    let in_zones = |s: &mut Setup| {
+        setup(s);
+        s.options.discovery.zone = Some(["a", "b", "c"][(s.id as usize - 1) % 3].to_owned());
+    };
+    let (hosts, dir) = (Hosts::start(3, in_zones), temp_dir());
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    (1..=4).for_each(|group| drop(hosts.create(GroupId(group), "sum", &[1, 2, 3]).unwrap()));
+    _ = back_up(&hosts, 1, dir.path());
+    let restore = |id, options| restore_backup(&host_config(temp_dir().path(), id), &dir, options, proceed);
+    let mut options = onto(&[1, 2, 3, 4]);
+    options.zones = [(HostId(4), "a".to_owned())].into();
+    assert_eq!([1, 2, 3, 4].map(|id| restore(id, options.clone()).unwrap().restored.len()), [3, 4, 4, 1]);
+    options.zones.insert(HostId(5), "b".to_owned());
+    assert!(matches!(restore(1, options), Err(BackupError::HostMap(_))));
+}
+
+fn recover(hosts: &mut Hosts, lost: &[u64]) {
+    lost.iter().for_each(|id| hosts.abort(*id));
+    hosts[1].cluster().recover(RecoverOptions::new(lost.iter().copied().map(HostId))).wait().unwrap();
+}
+
+#[test]
+fn a_group_is_not_restored_with_members_on_lost_hosts() {
+    let (mut hosts, dir) = (cluster(3, 1), temp_dir());
+    _ = back_up(&hosts, 1, dir.path());
+    recover(&mut hosts, &[2, 3]);
+    hosts.close(1);
+    let mut options = RestoreOptions::default();
+    (options.groups, options.epoch) = (Some([GroupId(1)].into()), Some(GroupEpoch(3)));
+    let refused = restore_backup(&hosts.config(1), &dir, options.clone(), proceed);
+    assert!(
+        matches!(&refused, Err(BackupError::LostMembers { hosts, .. }) if *hosts == [2, 3].map(HostId)),
+        "{refused:?}"
+    );
+    options.placement = RestorePlacement::Members(voters([1]));
+    restore_backup(&hosts.config(1), &dir, options, proceed).unwrap();
+    hosts.open(1);
+    assert_eq!(sum(&hosts, 1), 1);
+}
+
+#[test]
+fn a_restore_in_place_undoes_the_recovery_of_a_later_group() {
+    let (mut hosts, dir) = (cluster(2, 0), temp_dir());
+    _ = back_up(&hosts, 1, dir.path());
+    hosts.create(GroupId(1), "sum", &[1, 2]).unwrap();
+    hosts.put::<Sum>(1, GroupId(1), 5);
+    recover(&mut hosts, &[2]);
+    hosts.close(1);
+    let mut options = onto(&[1]);
+    (options.remove_unknown_groups, options.epoch) = (true, Some(GroupEpoch(3)));
+    restore_backup(&hosts.config(1), &dir, options, proceed).unwrap();
+    hosts.open(1);
+    hosts.create(GroupId(1), "sum", &[1]).unwrap();
+    assert_eq!(hosts.put::<Sum>(1, GroupId(1), 1), 1);
 }

@@ -441,3 +441,19 @@ fn a_step_that_was_planned_for_a_new_epoch_leaves_the_superseded_one_alone() {
     assert_eq!(step.wait(), Err(PlacementError::OtherEpoch { expected: GroupEpoch(2), found: GroupEpoch(1) }));
     assert_eq!((hosts.holders(group), hosts.group::<Sum>(1, group).members().len()), (vec![1, 2], 1));
 }
+
+#[test]
+fn hosts_of_two_clusters_are_refused_an_init_and_keep_their_records() {
+    let mut hosts = start(0);
+    let records = [1, 2].map(|id| {
+        hosts.open_with(id, |s| s.is_introduced = false);
+        Some(init(&hosts, id).record)
+    });
+    connect(hosts.iter());
+    hosts.connected();
+    for options in [InitOptions::default(), InitOptions::default().rebuild([])] {
+        let refused = hosts[1].cluster().init(options).wait();
+        assert!(matches!(refused, Err(ClusterError::ClusterMismatch { .. })), "{refused:?}");
+    }
+    assert_eq!([1, 2].map(|id| hosts[id].cluster().record()), records);
+}

@@ -8,7 +8,15 @@ const GROUPS: [GroupId; 4] = [GroupId(1), GroupId(2), GroupId(3), GroupId(4)];
 
 /// Each group starts on the first three hosts, and holds its own ID.
 fn start(count: u64) -> Hosts {
-    let hosts = Hosts::start(count, |s: &mut Setup| s.factory::<List>("list"));
+    start_in(count, &[])
+}
+
+/// `zones` has those of the first hosts.
+fn start_in(count: u64, zones: &'static [&str]) -> Hosts {
+    let hosts = Hosts::start(count, |s: &mut Setup| {
+        s.factory::<List>("list");
+        s.options.discovery.zone = zones.get(s.id as usize - 1).map(ToString::to_string);
+    });
     hosts.finalized();
     for group in GROUPS {
         hosts.create(group, "list", &[1, 2, 3]).unwrap();
@@ -132,4 +140,30 @@ fn nothing_is_repaired_while_half_of_the_hosts_with_replicas_are_down() {
 
     hosts.open(6);
     wait_for("host 3 is replaced", || voters(&hosts, GROUPS[0]).is_some_and(|voters| !voters.contains(&3)));
+}
+
+#[test]
+fn a_dead_host_is_replaced_in_the_zone_that_its_groups_lack() {
+    let mut hosts = start_in(5, &["a", "b", "c", "a", "c"]);
+    set(&hosts, repair_after(1));
+    hosts.abort(3);
+    await_groups_on(&hosts, &[1, 2, 5]);
+}
+
+#[test]
+fn a_dead_host_with_the_only_replica_of_a_group_is_reported() {
+    let mut hosts = start(4);
+    hosts.create(GroupId(9), "list", &[4]).unwrap();
+    hosts.abort(4);
+    waits(&hosts, "cannot repair group 9");
+}
+
+#[test]
+fn a_rebalance_that_the_controller_would_undo_is_refused() {
+    let (hosts, mut options) = (start(3), RebalanceOptions::default());
+    set(&hosts, PolicyChange::default().replicas(Some(3)));
+    options.plan.replicas = Some(1);
+    let refused = hosts[2].rebalance(&options, |_| std::ops::ControlFlow::Continue(()));
+    assert!(matches!(refused, Err(RebalanceError::AgainstPolicy { asked: 1, policy: 3, .. })), "{refused:?}");
+    assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 3]));
 }

@@ -300,9 +300,14 @@ fn catalog_is_recovered_and_names_the_groups_that_are_gone() {
     wait_for("the catalog's follower", || applied(1) >= written);
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
 
-    let report = recover(&hosts, 1, &[2, 3]);
+    let plan = hosts[1].cluster().recover(options(&[2, 3]).dry_run(true)).wait().unwrap();
+    let (sender, progress) = std::sync::mpsc::channel();
+    let recovery = hosts[1].cluster().recover_with_progress(options(&[2, 3]), move |at| _ = sender.send(at));
+    let report = recovery.wait().unwrap();
     assert_eq!(outcomes(&report), [(G, MayHaveLostWrites), (OTHER, Gone), (catalog, MayHaveLostWrites)]);
-    assert!(report.used_catalog);
+    assert!(report.used_catalog && report.catalog == Some(catalog));
+    assert_eq!(plan.groups, report.groups, "a dry run reads the catalog without its quorum");
+    assert!(progress.try_iter().any(|at| (at.phase, at.done, at.total) == (RecoveryPhase::Recover, 2, 2)));
     let epoch = || hosts[1].cluster().group_record(G, TIMEOUT).wait().unwrap().unwrap().epoch;
     wait_for("the new epoch's record", || epoch() == GroupEpoch(2));
 
@@ -322,6 +327,79 @@ fn lost_host_is_decommissioned_from_the_healthy_groups() {
     assert_eq!((recover(&hosts, 1, &[3]).healthy, hosts.read::<List>(1, G)), (1, vec![7]));
     let moved = hosts[1].decommission(HostId(3), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(()));
     assert!(hosts[4].has_replica(G), "{moved:?}");
+}
+
+/// Waits until the findings, as seen by a host, have exactly these kinds.
+#[track_caller]
+fn health(hosts: &Hosts, id: u64, kinds: &[view::FindingKind]) -> view::Health {
+    until(&format!("findings {kinds:?}"), || {
+        let health = hosts[id].cluster().health(TIMEOUT / 4).wait().unwrap();
+        health.findings.iter().map(|finding| &finding.kind).eq(kinds).then_some(health)
+    })
+}
+
+#[test]
+fn lost_hosts_are_known_to_new_ones_and_block_nothing() {
+    use view::FindingKind::HostLost;
+    let mut hosts = start::<List>(3);
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(G, "m", &[1, 2, 3]).unwrap();
+    hosts.create(OTHER, "m", &[2, 3]).unwrap();
+    hosts.put::<List>(1, G, 7);
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    let applied = |id: u64| hosts[id].cluster().node().host().hosted_replica(catalog).map(|replica| replica.applied);
+    let written = (1..=3).map(applied).max().unwrap();
+    wait_for("the catalog's follower", || applied(1) >= written);
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    recover(&hosts, 1, &[2, 3]);
+
+    for new in [hosts.add_host(), hosts.add_host()] {
+        [2, 3].into_iter().for_each(|lost| add_absent_peer(&hosts[new], lost));
+        wait_for("the bans", || hosts[new].cluster().node().host().banned_hosts().len() == 2);
+    }
+    hosts.connected();
+    hosts[4].delete_group(OTHER, TIMEOUT).wait().unwrap();
+    let found = health(&hosts, 5, &[HostLost, HostLost]);
+    assert!(found.healthy && found.coverage.unanswered.is_empty(), "{found:?}");
+    assert_eq!(hosts.holders(G), [1, 4, 5]);
+
+    let (dir, proceed) = (temp_dir(), std::ops::ControlFlow::Continue(()));
+    let manifest = hosts[4].cluster().backup(&dir, BackupOptions::default(), move |_| proceed).wait().unwrap().manifest;
+    assert!(manifest.is_complete(), "{manifest:?}");
+    assert_eq!(manifest.cluster.unwrap().hosts, [1, 4, 5].map(HostId));
+    assert!(hosts[5].decommission(HostId(2), &RebalanceOptions::default(), |_| proceed).unwrap().complete);
+
+    hosts.wipe(3);
+    hosts.open(3);
+    hosts[1].cluster().replace_host(HostId(3), None, TIMEOUT).wait().unwrap();
+    health(&hosts, 1, &[]);
+}
+
+#[test]
+fn recovered_group_regains_its_five_voters() {
+    let mut hosts = start::<List>(5);
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(G, "m", &[1, 2, 3, 4, 5]).unwrap();
+    hosts.put::<List>(1, G, 7);
+    (3..=5).for_each(|id| hosts.abort(id));
+    assert!(recover(&hosts, 1, &[3, 4, 5]).is_complete());
+    (6..=8).for_each(|id| hosts.open(id));
+    wait_for("five replicas", || hosts.holders(G) == [1, 2, 6, 7, 8]);
+    assert_eq!(hosts.read::<List>(8, G), [7]);
+}
+
+#[test]
+fn group_that_was_being_created_on_lost_hosts_is_gone() {
+    let mut hosts = start::<List>(3);
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    // The creation cannot finish, since the member on host 3 does not start.
+    hosts.abort(3);
+    hosts.open_with(3, |s| s.factories = vec![Factory::new("m", |_, _| Err::<List, _>(MachineError::user("no")))]);
+    hosts.connected();
+    assert!(hosts.create(G, "m", &[3]).is_err());
+    assert_eq!(hosts[1].cluster().group_record(G, TIMEOUT).wait().unwrap().unwrap().state, GroupState::Creating);
+    hosts.abort(3);
+    assert_eq!(outcomes(&recover(&hosts, 1, &[3])), [(G, Gone)]);
 }
 
 fn copy(from: &Path, to: &Path) {

@@ -191,6 +191,21 @@ fn a_host_is_not_ready_before_it_reaches_a_seed_or_after_it_is_retired() {
 }
 
 #[test]
+fn a_fenced_host_is_not_ready_until_it_is_repaired() {
+    let mut hosts = Hosts::start(3, |s| {
+        s.factory::<Sum>("sum");
+        s.options.metrics.listen_address = Some(([127, 0, 0, 1], 0).into());
+    });
+    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
+    hosts.put::<Sum>(3, GroupId(1), 1);
+    hosts.wipe(3);
+    hosts.open(3);
+    wait_for("the host to learn of its fence", || readiness(&hosts[3]) == "503 fenced");
+    hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| std::ops::ControlFlow::Continue(())).unwrap();
+    wait_for("readiness", || readiness(&hosts[3]) == "200 ok");
+}
+
+#[test]
 fn the_refusals_of_a_retired_host_are_logged_once_per_interval() {
     let (dirs, id) = ([(); 2].map(|()| temp_dir()), crate::tls::unique_id());
     let first = gossiping(dirs[0].path(), 1, None);
