@@ -247,7 +247,7 @@ impl<'a> Judged<'a> {
         };
         judged.condition = match seats {
             [] => judged.judge_unseen(survey, sightings, expected),
-            _ => judged.judge(survey, seats, expected.and_then(|expected| expected.voters)),
+            _ => judged.judge(survey, seats, expected.and_then(|expected| expected.voters_in(epoch?))),
         };
         if expected.is_some_and(|expected| expected.is_changing) {
             (judged.condition, judged.causes) = (Condition::Changing, Vec::new());

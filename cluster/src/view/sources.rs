@@ -3,7 +3,7 @@
 use super::survey::{CatalogAccess, Expected};
 use crate::catalog::{Catalog, GroupState, HostState};
 use crate::{ClusterError, Node};
-use longboat_raft::{GroupId, HostId};
+use longboat_raft::{GroupEpoch, GroupId, HostId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,8 +42,12 @@ async fn list(node: &Node, catalog: &Catalog, timeout: Duration) -> Result<Listi
         let page = catalog.groups(after, node.rpc().until(deadline)).await?;
         for (group, record) in page.groups.into_iter().filter(|(_, record)| record.state != GroupState::Deleted) {
             // Only a factory can add a replica.
-            let former = record.is_regrowing.then_some(record.voters.into());
+            let former = record.former_voters().map(usize::from);
             let voters = summary.policy.replicas.or(former).filter(|_| record.factory.is_some());
+            // The catalog hears of a new epoch only a moment after it has begun.
+            let is_due = summary.policy.replicas.is_some() || record.is_regrowing;
+            let voters =
+                voters.map(|count| (if is_due { GroupEpoch::ZERO } else { GroupEpoch(record.epoch.0 + 1) }, count));
             let is_changing = record.state != GroupState::Live;
             listing.groups.push((group, Expected { hosts: record.hosts, voters, is_changing }));
         }

@@ -8,7 +8,7 @@ use crate::rpc::{FanOut, HostEntry};
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
 use longboat_engine::named_enum;
-use longboat_raft::{GroupId, HostId};
+use longboat_raft::{GroupEpoch, GroupId, HostId};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,10 +45,16 @@ pub struct Coverage {
 /// What the catalog says of a group that exists.
 pub(super) struct Expected {
     pub(super) hosts: Vec<HostId>,
-    /// The voters that it should have.
-    pub(super) voters: Option<usize>,
+    /// The first epoch in which it should have a certain number of voters, and that number.
+    pub(super) voters: Option<(GroupEpoch, usize)>,
     /// It is being created or deleted.
     pub(super) is_changing: bool,
+}
+
+impl Expected {
+    pub(super) fn voters_in(&self, epoch: GroupEpoch) -> Option<usize> {
+        self.voters.filter(|(first, _)| epoch >= *first).map(|(_, count)| count)
+    }
 }
 
 /// The answers of the hosts and the catalog.
