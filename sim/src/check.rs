@@ -1,5 +1,6 @@
 //! The invariant checkers that run after every step.
 
+pub(crate) mod availability;
 pub(crate) mod backups;
 pub(crate) mod bounds;
 pub(crate) mod changes;

@@ -3,6 +3,7 @@
 pub(crate) mod large;
 
 use crate::env::network::{NetworkFaults, Streams};
+use crate::workload::gray::GrayPlan;
 use crate::workload::operator::Operations;
 use crate::workload::splits::SplitPlan;
 use longboat_engine::{EngineConfig, ReplicaConfig};
@@ -204,6 +205,8 @@ pub struct Swarm {
     pub operations: Operations,
     /// The sharded store, if there is one.
     pub splits: Option<SplitPlan>,
+    /// The gray faults, which take the place of `faults`.
+    pub gray: Option<GrayPlan>,
     /// The groups with on-disk state machines, each with the number of commands between automatic syncs; 0 for never.
     pub on_disk: BTreeMap<GroupId, u64>,
     /// The groups with concurrent state machines, which read and save from views.
@@ -280,6 +283,7 @@ impl Swarm {
             quiesce_after_nanos: heartbeat_interval_nanos * *rng.pick(&[0, 3, 10, 50]),
             operations: Operations::default(),
             splits: None,
+            gray: None,
             on_disk: BTreeMap::new(),
             with_views: BTreeSet::new(),
             local_permille: 0,

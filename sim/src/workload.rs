@@ -2,6 +2,7 @@
 
 pub mod client;
 pub mod consumers;
+pub mod gray;
 pub(crate) mod import;
 pub mod leadership;
 pub(crate) mod maintenance;

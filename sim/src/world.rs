@@ -16,6 +16,7 @@ use crate::runner::timeline;
 use crate::swarm::Swarm;
 use crate::workload::client::{Clients, Outcomes};
 use crate::workload::consumers::Consumers;
+use crate::workload::gray;
 use crate::workload::operator::Operator;
 use crate::workload::sessions::Sessions;
 use crate::workload::splits::Splits;
@@ -118,6 +119,10 @@ impl World {
 
     fn drawn_with(seed: u64, attended: bool, mut breadth: Option<Rng>) -> (Rng, Swarm) {
         let mut rng = Rng::new(seed);
+        if seed >= gray::FIRST_SEED {
+            let swarm = Swarm::draw_gray(&mut rng);
+            return (rng, swarm);
+        }
         let mut swarm = Swarm::draw(&mut rng);
         if let Some(breadth) = &mut breadth {
             swarm.draw_size(breadth);
@@ -291,7 +296,10 @@ impl World {
     /// Runs the seed: injects faults, heals them, then checks progress.
     pub fn live(&mut self) {
         let healing = self.started.plus_nanos(self.around.swarm.fault_nanos);
-        self.run_until(healing, |_| false);
+        match self.around.swarm.gray.clone() {
+            Some(plan) => self.run_gray(&plan, healing),
+            None => _ = self.run_until(healing, |_| false),
+        }
         self.heal();
         self.converge();
     }

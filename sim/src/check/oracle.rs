@@ -653,6 +653,11 @@ impl Oracle {
         });
     }
 
+    /// The leader of each term that had one, oldest first.
+    pub(crate) fn leaders(&self, group: GroupId) -> Vec<ReplicaId> {
+        self.state.lock().groups[&group].leaders.values().copied().collect()
+    }
+
     /// The newest membership applied by any state machine.
     pub fn members(&self, group: GroupId) -> Membership {
         self.state.lock().groups[&group].history.last().clone()

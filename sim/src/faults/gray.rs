@@ -41,6 +41,32 @@ pub enum GrayFault {
     },
 }
 
+impl GrayFault {
+    /// The host that is unwell, unless this is a fault of a link.
+    pub(crate) fn host(self) -> Option<HostId> {
+        match self {
+            Self::SlowDisk { host, .. } | Self::HungDisk(host) | Self::StuckWorker(host, _) | Self::Paused(host) => {
+                Some(host)
+            }
+            Self::Cut(..) | Self::OneWayCut { .. } | Self::SlowLink { .. } => None,
+        }
+    }
+
+    /// Whether it cuts or slows the link from `sender` to `receiver`.
+    pub(crate) fn impairs(self, sender: HostId, receiver: HostId) -> bool {
+        match self {
+            Self::Cut(one, other) => [(one, other), (other, one)].contains(&(sender, receiver)),
+            Self::OneWayCut { from, to } | Self::SlowLink { from, to, .. } => (from, to) == (sender, receiver),
+            _ => false,
+        }
+    }
+
+    /// Whether it slows or stops every leader on `host`. A step worker has only some of them.
+    pub(crate) fn hinders_leaders(self, host: HostId) -> bool {
+        self.host() == Some(host) && !matches!(self, Self::StuckWorker(_, Role::Step(_)))
+    }
+}
+
 impl World {
     /// Injects a fault that heals after `nanos`. [`World::heal`] ends only the faults of links early.
     pub fn inject(&mut self, fault: GrayFault, nanos: u64) {

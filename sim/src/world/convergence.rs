@@ -132,7 +132,8 @@ impl World {
         self.hosts.iter().find_map(|h| Some((h.life.as_ref()?.awake()?, h.id)))
     }
 
-    fn probe(&mut self, group: GroupId, host: HostId) {
+    /// Proposes an empty write through a host.
+    pub(crate) fn probe(&mut self, group: GroupId, host: HostId) {
         let deadline = self.now_at(host).plus_nanos(5 * PROBE_NANOS);
         if let Some(shared) = self.replica(host, group).filter(|s| !s.witness) {
             self.clients.write(host, &shared, 0, deadline);
