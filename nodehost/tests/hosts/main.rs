@@ -43,6 +43,7 @@ mod faulty;
 mod file_system;
 mod files;
 mod forked;
+mod gray_reports;
 mod import;
 mod import_guards;
 mod journal;
