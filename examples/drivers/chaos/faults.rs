@@ -32,6 +32,8 @@ pub(crate) enum Only {
     Partitions,
     /// Loss of a data directory, one host at a time.
     Losses,
+    /// Slow and hung disks, stuck workers, pauses, and partial and one-way partitions, with checks of availability.
+    Gray,
 }
 
 /// A fault with a duration.

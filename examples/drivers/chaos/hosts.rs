@@ -5,7 +5,7 @@ use crate::proxy::{LinkFaults, Proxy};
 use longboat_examples::client::{Client, Reply};
 use longboat_examples::drivers::process::{Process, is_serious};
 use longboat_examples::drivers::programs::{longboat, sibling};
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, prlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::File;
@@ -71,6 +71,8 @@ impl Host {
 pub(crate) struct Hosts {
     binary: PathBuf,
     tls_dir: Option<PathBuf>,
+    /// Further flags of every server.
+    flags: &'static [&'static str],
     hosts: Vec<Host>,
     /// Keyed by (source, destination).
     proxies: BTreeMap<(usize, usize), Proxy>,
@@ -83,6 +85,7 @@ impl Hosts {
         data: [PathBuf; HOSTS],
         endpoints: Vec<Endpoint>,
         tls: bool,
+        flags: &'static [&'static str],
     ) -> Result<Self, Box<dyn Error>> {
         let binary = sibling("sharded_kv")?;
         if tls {
@@ -104,7 +107,7 @@ impl Hosts {
         for (from, to) in pairs() {
             proxies.insert((from, to), Proxy::start(hosts[from].endpoint.proxies, hosts[to].endpoint.raft)?);
         }
-        let mut all = Self { binary, tls_dir: tls.then(|| dir.join("tls")), hosts, proxies };
+        let mut all = Self { binary, tls_dir: tls.then(|| dir.join("tls")), flags, hosts, proxies };
         for n in 0..HOSTS {
             all.start_host(n)?;
         }
@@ -127,6 +130,7 @@ impl Hosts {
             .arg("--data")
             .arg(&host.data)
             .args(["--snapshot-entries", "500", "--compaction-overhead", "50", "--election-timeout", "300"])
+            .args(self.flags)
             .args(self.tls_dir.iter().flat_map(|dir| [Path::new("--tls-dir"), dir]));
         let process = Process::spawn(&mut command, Some(&host.log))?;
         (host.process, host.stopped, host.starved) = (Some(process), false, false);
@@ -194,6 +198,10 @@ impl Hosts {
 
     pub(crate) fn may_end(&self, n: usize) -> bool {
         self.hosts[n].incarnations.last().is_some_and(|incarnation| incarnation.exhausted)
+    }
+
+    pub(crate) fn pid(&self, n: usize) -> Option<Pid> {
+        self.hosts[n].process.as_ref().map(Process::pid)
     }
 
     pub(crate) fn runs(&self, n: usize) -> bool {

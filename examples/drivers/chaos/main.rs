@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 mod faults;
+mod gray;
 mod hosts;
 mod losses;
 mod network;
@@ -26,7 +27,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// Inject faults into a cluster of sharded_kv processes and check linearizability.
 #[derive(Debug, Parser)]
 struct Options {
-    /// How long to inject faults, in minutes.
+    /// How long to inject faults, in minutes. From one minute on, gray faults follow for 40% of that time.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
     /// Seed of the fault schedule [default: the current time]
@@ -59,10 +60,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PER_MINUTE_MIN: f64 = 500.0;
 /// The longest a client may go without a reply. It allows for several consecutive faults.
 const PAUSE_MAX: Duration = Duration::from_millis(5 * FAULT_MS_MAX);
-/// The minimum run length, in minutes, for the throughput check.
+/// The minimum run length, in minutes, for the throughput and availability checks.
 const JUDGED_FROM: f64 = 1.0;
 /// The minimum run length, in minutes, for the fault coverage check.
 const ALL_KINDS_FROM: f64 = 10.0;
+/// The length of the gray phase, relative to the phase before it.
+const GRAY_SHARE: f64 = 0.4;
 /// The capacity of the small disk.
 const SMALL_DISK_BYTES: u64 = 2 << 30;
 
@@ -92,6 +95,9 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
             }
             runbooks::run(&old, dir.path(), options.clients, seed)
         }
+        None if options.only == Some(Only::Gray) => run_gray(options, options.minutes, seed, dir.path()),
+        None if options.only.is_none() && options.minutes >= JUDGED_FROM => run(options, seed, dir.path())
+            .and_then(|()| run_gray(options, GRAY_SHARE * options.minutes, seed, &dir.path().join("gray"))),
         None => run(options, seed, dir.path()),
     };
     if run.is_err() {
@@ -117,7 +123,7 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     };
     // `hosts` must be dropped before `faults`, which owns the small disk.
     let mut faults = Faults::new(seed, small, options.only);
-    let mut hosts = Hosts::start(dir, data, endpoints, options.tls)?;
+    let mut hosts = Hosts::start(dir, data, endpoints, options.tls, &[])?;
     let addresses = hosts.addresses();
     // Only the initial members always have every group.
     let members = &addresses[..FIRST_MEMBERS];
@@ -150,6 +156,18 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     check_histories(&keys)?;
     hosts.check_logs()?;
     Ok(enough(options, &counters, &faults.missing(&hosts))?)
+}
+
+fn run_gray(options: &Options, minutes: f64, seed: u64, dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
+    if options.inside {
+        network::raise_loopback()?;
+    }
+    let violations = gray::run(dir, Duration::from_secs_f64(60.0 * minutes), options.clients, seed, options.tls)?;
+    violations.iter().for_each(|violation| eprintln!("{violation}"));
+    if options.minutes >= JUDGED_FROM && !violations.is_empty() {
+        return Err(format!("{} availability checks failed under gray faults", violations.len()).into());
+    }
+    Ok(())
 }
 
 /// Rejects a vacuous run: a cluster that serves no requests is trivially linearizable.

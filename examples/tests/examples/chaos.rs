@@ -12,6 +12,13 @@ fn chaos_with_tls_leaves_every_key_linearizable() {
     chaos(&["--minutes", "0.15", "--seed", "12", "--tls"]);
 }
 
+/// One period, whose timing is not judged.
+#[test]
+fn a_gray_fault_leaves_every_key_linearizable() {
+    let output = chaos(&["--minutes", "0.01", "--seed", "11", "--only", "gray"]);
+    assert!(output.contains("longest pause") || output.contains("skipping"), "{output}");
+}
+
 /// `make compat` runs the same from the released build.
 #[test]
 fn the_runbooks_lose_no_write() {
