@@ -38,7 +38,7 @@ pub use crate::core::output::{
 };
 pub use crate::core::pacing::Demand;
 pub use crate::core::progress::{Progress, ProgressState};
-pub use crate::core::{Core, Guard, Restored, Role};
+pub use crate::core::{Core, Guard, Restored, Role, Willingness};
 pub use error::Violation;
 pub use history::{Fingerprint, History, stable_hash};
 pub use ids::{GroupEpoch, GroupId, HardState, HostId, Index, LogPos, ReplicaId, SessionId, StoreId, Term, Time};

@@ -9,6 +9,7 @@ pub mod client;
 mod cluster;
 pub mod disk_full;
 pub mod gray;
+pub mod health;
 pub mod leadership;
 pub mod links;
 pub mod mistakes;

@@ -23,11 +23,11 @@ pub use call::{CALL_BYTES_MAX, CallId, CallKind, CallRecord};
 pub(crate) use chunk::make_sum;
 pub use chunk::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
 pub(crate) use downgrade::to_level_zero;
-pub use host::LeadershipStatus;
 pub use host::{
     DIGEST_BUCKETS, Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, OriginNotice, QuiescedGroup, QuiescedSum,
     ReadCheck, Side, Starts, StoppedReplica,
 };
+pub use host::{LeadershipStatus, StalledWorkers};
 pub use read::{Incoming, Messages, for_each_group, messages, messages_for};
 
 use longboat_raft::{DecodeError, RunError};

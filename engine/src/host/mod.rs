@@ -135,6 +135,7 @@ impl<L: LogDb> Host<L> {
             hooks: Default::default(),
             machine_closes: Default::default(),
             lifecycle: Lifecycle::default(),
+            vitals: Default::default(),
             leadership: Leadership::new(notifiers.step.len()),
             stores,
             incarnations,

@@ -104,8 +104,8 @@ impl Sink {
 
 impl FrameSink for Sink {
     fn frame(&mut self, from: HostId, lane: Lane, frame: Bytes) {
-        // A host with a hung disk still makes calls, and must still lose its groups.
-        if !CallRecord::is_frame(&frame) {
+        // A host with a hung disk still makes calls and reports its health, and must still lose its groups.
+        if !CallRecord::is_frame(&frame) && !HostMessage::is_leadership_status(&frame) {
             self.detector.heard(self.now, from);
         }
         if HostMessage::is_one(&frame) {

@@ -75,8 +75,6 @@ pub struct LogWriter<L: LogDb> {
     waiting: VecDeque<Waiting>,
     submitted: Seq,
     last_submit: Time,
-    /// When the last measured sync ended.
-    last_sync: Time,
     pace: SyncPace,
     stated: bool,
     next_housekeeping: Time,
@@ -107,7 +105,6 @@ impl<L: LogDb> LogWriter<L> {
             waiting: VecDeque::new(),
             submitted: Seq(0),
             last_submit: Time::ZERO,
-            last_sync: Time::ZERO,
             pace: SyncPace::default(),
             stated: true,
             next_housekeeping: Time::ZERO,
@@ -161,11 +158,11 @@ impl<L: LogDb> LogWriter<L> {
     fn measure_sync(&mut self, through: Seq) {
         let written = self.waiting.iter().take_while(|w| w.seq <= through).filter(|w| w.groups.is_some());
         let Some(first) = written.clone().next() else { return };
-        let (began, ended) = (first.since.max(self.last_sync), self.host.clock.now());
+        let (began, ended) = (first.since.max(self.host.vitals.synced_at()), self.host.clock.now());
         let mut groups = written.clone().filter_map(|w| w.groups).flatten();
         let is_shared = groups.next().is_some_and(|first| groups.any(|group| group != first));
         let bytes = written.map(|w| w.bytes).sum();
-        self.last_sync = ended;
+        self.host.vitals.record_sync(began, ended, bytes);
         self.pace.record(Synced { began, ended, is_shared, bytes });
         if self.host.metrics.is_recording() {
             self.host.metrics.record_fsync(ended.nanos_since(began));
@@ -254,6 +251,7 @@ impl<L: LogDb> LogWriter<L> {
     }
 
     fn round(&mut self, now: Time) -> Result<Work, LogError> {
+        self.host.vitals.count_writer_round();
         let any = self.submit(now);
         let progress = self.log.poll()?;
         self.host.incarnations.reached(progress.place);

@@ -80,6 +80,11 @@ impl ApplyInbox {
         self.queue.call()
     }
 
+    /// Whether tasks wait for the worker to take them.
+    pub(crate) fn has_tasks(&self) -> bool {
+        !self.tasks.lock().is_empty()
+    }
+
     /// The replicas whose state machines are in use.
     pub fn in_use(&self) -> Vec<(GroupId, ReplicaId)> {
         let mut in_use = self.queue.in_use();

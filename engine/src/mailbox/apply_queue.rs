@@ -66,6 +66,8 @@ struct State {
     owner: u64,
     /// Tasks begun.
     begun: u64,
+    /// How often its owners have looked for new tasks.
+    refills: u64,
     /// The replica of the running task.
     current: Option<ReplicaKey>,
     tasks: VecDeque<ApplyTask>,
@@ -172,6 +174,7 @@ impl ApplyQueue {
             if queue.owner != runner {
                 return None;
             }
+            queue.refills += 1;
             ended = std::mem::take(&mut *done.lock());
             if queue.tasks.is_empty() {
                 // Producer and consumer swap buffers to reuse them.
@@ -262,6 +265,12 @@ impl ApplyQueue {
             queue.current = None;
         }
         is_its
+    }
+
+    /// A number that changes whenever the owner takes a task or looks for new ones.
+    pub(crate) fn progress(&self) -> u64 {
+        let queue = self.0.lock();
+        queue.begun + queue.refills
     }
 
     /// The call that the owner is in.

@@ -24,6 +24,8 @@ pub struct WorkerInbox {
     commands: Mutex<Vec<Command>>,
     has_commands: AtomicBool,
     gone: AtomicBool,
+    /// Twice the rounds that the worker has finished, plus one during a round.
+    rounds: AtomicU64,
     /// The durability of its batches.
     pub durable: DurableMark,
     /// Wakes the worker.
@@ -41,6 +43,7 @@ impl WorkerInbox {
             commands: Mutex::new(Vec::new()),
             has_commands: AtomicBool::new(false),
             gone: AtomicBool::new(false),
+            rounds: AtomicU64::new(0),
             durable: DurableMark::default(),
             notifier,
         }
@@ -120,6 +123,18 @@ impl WorkerInbox {
     /// The bytes of the frames that wait.
     pub fn frame_bytes(&self) -> u64 {
         self.frame_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Records that the worker begins a round, or has ended it. Only the worker calls this.
+    pub(crate) fn set_in_round(&self, in_round: bool) {
+        self.rounds.store((self.rounds.load(Ordering::Relaxed) | 1) + u64::from(!in_round), Ordering::Relaxed);
+    }
+
+    /// If the worker has work, a number that changes with each of its rounds.
+    pub(crate) fn progress(&self) -> Option<u64> {
+        let rounds = self.rounds.load(Ordering::Relaxed);
+        let has_input = self.frame_bytes() > 0 || self.has_commands.load(Ordering::Relaxed);
+        (rounds % 2 == 1 || has_input || !self.ready.lock().is_empty()).then_some(rounds)
     }
 
     /// Frees unused capacity.

@@ -1,55 +1,87 @@
-//! Tells the peers whether this host takes leaders, and plans how many to give to each of them.
+//! Tells the peers this host's health, and plans how many leaders to give to each of them.
 //!
 //! Balancing is diffusion: of its surplus over a peer, a host gives that peer one share per balancing host. If all hosts
 //! share groups, one plan evens them out. Plans are made at random times and from fresh counts, so that hosts rarely
 //! fill the same gap twice.
 //!
-//! Invariants: a host that neither drains nor balances sends nothing. A leader moves only to a host with at least two
+//! Invariants: a fit host that does not balance sends nothing. A leader moves only to a host with at least two
 //! fewer, so moves end and a balanced cluster quiesces.
 
 use crate::net::failure_detector::SendToHost;
 use crate::state::HostShared;
-use crate::state::flow::disk_space::DiskLevel;
+use crate::status::health::{HealthCause, HostHealth};
 use crate::util::NEVER;
 use longboat_raft::{HostId, Rng, Time};
 use longboat_transport::Transport;
-use longboat_transport::wire::{HostMessage, LeadershipStatus};
+use longboat_transport::wire::{HostMessage, LeadershipStatus, StalledWorkers};
 use std::collections::BTreeMap;
 
 /// The shortest time between two statuses that differ only in the number of leaders.
 const CHANGE_NANOS: u64 = 20_000_000;
 /// The heartbeat intervals for which a status is valid.
 const VALID_INTERVALS: u64 = 4;
+/// The feature level from which peers know that a status does not prove its sender's disk to work.
+const HEALTH_LEVEL: u32 = 2;
+
+/// The parts of a status whose changes are sent without waiting for the next heartbeat.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Announced {
+    health: HostHealth,
+    stalled_mask: u64,
+    leaders: Option<u32>,
+}
 
 /// Sends this host's status and makes its balancing plans, on the polling thread.
 pub(crate) struct LeadershipExchange {
     rng: Rng,
-    /// The `draining` and `leaders` of the last status, and when it was sent.
-    sent: (bool, Option<u32>),
+    /// The last status, and when it was sent.
+    sent: Announced,
     sent_at: Time,
     plan_at: Option<Time>,
 }
 
 impl LeadershipExchange {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { rng: Rng::new(!seed), sent: (false, None), sent_at: Time::ZERO, plan_at: None }
+        Self { rng: Rng::new(!seed), sent: Announced::default(), sent_at: Time::ZERO, plan_at: None }
     }
 
     /// Does what is due, given the interval of host heartbeats. Returns the next deadline.
-    pub(crate) fn round(&mut self, now: Time, host: &HostShared, transport: &dyn Transport, interval: u64) -> Time {
-        let draining = host.leadership.is_draining();
-        let balancing =
-            host.leadership.balancing().filter(|_| !draining && host.budgets.disk().level() == DiskLevel::Enough);
+    pub(crate) fn round(
+        &mut self,
+        now: Time,
+        host: &HostShared,
+        transport: &dyn Transport,
+        interval: u64,
+        stalled: StalledWorkers,
+    ) -> Time {
+        let health = host.own_health();
+        let balancing = host.leadership.balancing().filter(|_| health.is_fit());
         let leaders = balancing.map(|_| host.leadership.leaders());
-        if self.send_at((draining, leaders), interval) <= now {
-            (self.sent, self.sent_at) = ((draining, leaders), now);
-            let (incarnation, valid_nanos) = (host.config.incarnation, VALID_INTERVALS * interval);
-            let status = HostMessage::Leadership(LeadershipStatus { incarnation, valid_nanos, draining, leaders });
-            host.peers.sharing().into_iter().for_each(|peer| status.send(transport, peer));
+        let current = Announced { health, stalled_mask: stalled.mask, leaders };
+        if health != self.sent.health {
+            host.set_quotas(BTreeMap::new());
+        }
+        if self.send_at(current, interval) <= now {
+            (self.sent, self.sent_at) = (current, now);
+            let status = HostMessage::Leadership(LeadershipStatus {
+                incarnation: host.config.incarnation,
+                valid_nanos: VALID_INTERVALS * interval,
+                draining: health.sheds_leaders(),
+                leaders,
+                health: health.code(),
+                stalled,
+            });
+            let is_stalled = health == HostHealth::Unfit(HealthCause::DiskStalled);
+            let misleads = |peer| is_stalled && transport.peer_level(peer).is_some_and(|level| level < HEALTH_LEVEL);
+            host.peers
+                .sharing()
+                .into_iter()
+                .filter(|peer| !misleads(*peer))
+                .for_each(|peer| status.send(transport, peer));
         }
         if let Some((balancing, own)) = balancing.zip(leaders).filter(|_| self.plan_at.is_some_and(|at| at <= now)) {
             let load = |peer| Some((peer, host.status_of(now, peer).leaders?));
-            let loads: Vec<_> = host.available_peers(now).into_iter().filter_map(load).collect();
+            let loads: Vec<_> = host.peers_with(HostHealth::is_fit).into_iter().filter_map(load).collect();
             host.set_quotas(plan(own, &loads, balancing.tolerance_percent));
             self.plan_at = None;
         }
@@ -57,14 +89,14 @@ impl LeadershipExchange {
             self.plan_at
                 .unwrap_or_else(|| now.plus_nanos(balancing.interval_nanos + self.rng.below(balancing.interval_nanos)))
         });
-        self.send_at((draining, leaders), interval).min(self.plan_at.unwrap_or(NEVER))
+        self.send_at(current, interval).min(self.plan_at.unwrap_or(NEVER))
     }
 
-    fn send_at(&self, status: (bool, Option<u32>), interval: u64) -> Time {
+    fn send_at(&self, status: Announced, interval: u64) -> Time {
         match status {
-            (draining, _) if draining != self.sent.0 => Time::ZERO,
+            _ if (status.health, status.stalled_mask) != (self.sent.health, self.sent.stalled_mask) => Time::ZERO,
             _ if status != self.sent => self.sent_at.plus_nanos(CHANGE_NANOS.min(interval)),
-            (false, None) => NEVER,
+            Announced { health: HostHealth::Fit, leaders: None, .. } => NEVER,
             _ => self.sent_at.plus_nanos(interval),
         }
     }

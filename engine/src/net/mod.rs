@@ -1,6 +1,7 @@
 //! Traffic between hosts: batching of outgoing messages, host heartbeats and failure detection.
 
 pub(crate) mod failure_detector;
+pub(crate) mod health;
 pub(crate) mod leadership;
 pub(crate) mod origin;
 pub(crate) mod outbound;

@@ -10,7 +10,7 @@
 
 use crate::replica::Replica;
 use crate::state::peers::{Peer, PeerTable};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Progress, ReplicaId, Role, Term, Time};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Progress, ReplicaId, Role, Term, Time, quorum};
 use longboat_transport::wire::{QuiescedGroup, Side, Starts};
 use smallvec::{SmallVec, smallvec};
 
@@ -47,6 +47,20 @@ impl Replica {
         }
     }
 
+    /// Whether the member on `host` cannot answer: its host is silent, or reports that its step worker has stalled.
+    pub(crate) fn suspects(&self, peers: &PeerTable, host: HostId) -> bool {
+        let timeout_nanos = self.core.shared_config().election_timeout_nanos;
+        peers.is_suspected(host) || peers.has_stalled_worker(host, self.config.group, timeout_nanos)
+    }
+
+    /// Whether `host` has a stalled disk, and a leader could be elected without its member and this replica. That member
+    /// answers heartbeats, and would otherwise keep a leader in office that can commit nothing.
+    pub(crate) fn ignores_stalled_disk(&self, peers: &PeerTable, host: HostId) -> bool {
+        let is_stalled = |member| self.host_of(member).is_some_and(|host| peers.has_stalled_disk(host));
+        peers.has_stalled_disk(host)
+            && !quorum::is_blocked(self.core.membership(), |member| member == self.config.replica || is_stalled(member))
+    }
+
     /// Tells the core which members are on suspected hosts.
     pub(crate) fn sync_suspicions(&mut self, now: Time, peers: &PeerTable) {
         let version = peers.version();
@@ -57,7 +71,7 @@ impl Replica {
         let members = members.hosts.iter().map(|(id, member)| (*id, member.host));
         for (id, host) in members.chain(self.cold.routes.iter().copied()) {
             if id != self.config.replica {
-                self.core.set_suspected(now, id, peers.is_suspected(host));
+                self.core.set_suspected(now, id, self.suspects(peers, host) || self.ignores_stalled_disk(peers, host));
             }
         }
     }

@@ -117,7 +117,7 @@ impl Replica {
             return;
         }
         // The disk may have filled up while the chunk was queued.
-        if self.core.is_full() && !chunk.deletes {
+        if self.shared.host.budgets.disk().refuses_commands().is_some() && !chunk.deletes {
             return chunk.fail(&RequestError::Busy);
         }
         if let Some(why) = self.refuses_split(chunk.builder.control()) {

@@ -77,6 +77,11 @@ impl Replica {
             if message.body == Body::TimeoutNow {
                 // The target should know the latest commit index when it campaigns.
                 cx.outbound.expedite(now, host);
+                if !cx.io.host.vitals.judged().is_fit() {
+                    // The target has the whole log, so it need not wait for the disk that the leader is leaving.
+                    cx.outbound.push(Some(host), group, self.history, &message);
+                    continue;
+                }
             }
             cx.pipeline.hold(host, group, self.history, &message);
         }

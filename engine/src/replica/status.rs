@@ -117,7 +117,7 @@ impl Replica {
         found.add(if self.is_blank() { Problem::NotJoined } else { Problem::NoLeader }, is_leaderless);
         found.add(Problem::MachineStalled, view.stall(self).is_some());
         found.add(Problem::StateLost, core.guard() != Guard::None);
-        found.add(Problem::DiskFull, core.is_full());
+        found.add(Problem::DiskFull, self.shared.host.budgets.disk().refuses_commands().is_some());
         found.add(Problem::LogNotCompacted, self.is_log_overgrown());
         found
     }

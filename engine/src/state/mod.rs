@@ -11,6 +11,7 @@ pub mod snapshots;
 pub mod stalls;
 mod status;
 mod upgrade;
+mod vitals;
 
 use crate::calls::Calls;
 use crate::config::EngineConfig;
@@ -36,6 +37,7 @@ use crate::state::registry::splits::Splits;
 use crate::state::snapshots::stalls::SnapshotStalls;
 use crate::state::snapshots::transfers::Transfers;
 use crate::state::stalls::Stalls;
+use crate::state::vitals::Vitals;
 use crate::util::{Interner, ShrinkSignal};
 use longboat_io::Clock;
 use longboat_raft::{GroupId, HostId};
@@ -71,6 +73,8 @@ pub struct HostShared {
     pub budgets: Budgets,
     /// Whether the host has failed or is closing.
     pub lifecycle: Lifecycle,
+    /// The measurements behind this host's health.
+    pub(crate) vitals: Vitals,
     /// The state of draining and leader balancing.
     pub leadership: Leadership,
     /// The peers' store IDs and fenced members.

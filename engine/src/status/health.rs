@@ -73,8 +73,7 @@ impl HostHealth {
     }
 
     /// The number that stands for this value on the wire.
-    #[doc(hidden)]
-    pub fn code(self) -> u8 {
+    pub(crate) fn code(self) -> u8 {
         match self {
             Self::Fit => 0,
             Self::Degraded(cause) => DEGRADED | cause as u8,
@@ -82,9 +81,7 @@ impl HostHealth {
         }
     }
 
-    /// The inverse of `code`.
-    #[doc(hidden)]
-    pub fn from_code(code: u8) -> Option<Self> {
+    pub(crate) fn from_code(code: u8) -> Option<Self> {
         let cause = HealthCause::ALL.get(usize::from(code & !(DEGRADED | UNFIT))).copied();
         match code & (DEGRADED | UNFIT) {
             DEGRADED => cause.map(Self::Degraded),

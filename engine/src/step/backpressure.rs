@@ -62,26 +62,19 @@ impl Backpressure {
         }
     }
 
-    pub(super) fn is_disk_low(&self) -> bool {
-        self.disk != DiskLevel::Enough
-    }
-
-    /// Passes a change of the disk level on to every replica. Returns whether leaders must be handed over because of it.
-    pub(super) fn check_disk(&mut self, now: Time, budgets: &Budgets, table: &mut ReplicaTable) -> bool {
+    /// Passes a change of the disk level on to every replica.
+    pub(super) fn check_disk(&mut self, budgets: &Budgets, table: &mut ReplicaTable) {
         let level = budgets.disk().level();
         if std::mem::replace(&mut self.disk, level) == level {
-            return false;
+            return;
         }
         sometimes!(level == DiskLevel::Low, "disk-has-little-room");
         sometimes!(level == DiskLevel::Full, "disk-has-no-room-for-entries");
-        let full = self.is_disk_low() && !plant::is("commands-fill-the-disk");
         for slot in table.slots() {
             if table.get(slot).is_some() {
-                table.replica(slot).core.set_full(now, full);
                 table.activate(slot);
             }
         }
-        full
     }
 
     fn is_storage_full(&self, budgets: &Budgets) -> bool {

@@ -27,7 +27,7 @@ impl StepWorker {
                 reply.resolve(state.ok_or(RequestError::Busy));
             }),
             Command::RemoveData(group, reply) => self.teardown.remove_data(&mut self.cx, group, reply),
-            Command::Survey(mut reply) => reply.resolve(Ok(self.survey(now))),
+            Command::Survey(mut reply) => reply.resolve(Ok(self.survey())),
             Command::Request(shared, request) => {
                 self.with_replica(&shared, |replica, cx| replica.admin_request(cx, now, request));
                 shared.admin_request_dequeued();

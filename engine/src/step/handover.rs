@@ -1,18 +1,17 @@
-//! Moves a step worker's leaders to other hosts at a bounded rate: to drain the host, to balance leaders, or because the
-//! disk is nearly full.
+//! Moves a step worker's leaders to other hosts at a bounded rate: because this host is not fit, or to balance leaders.
 //!
-//! A *pass* visits every replica once. On a draining host it offers each leader to its successors in turn, and is
-//! repeated while leaders remain. For balancing it offers leaders until the plan is met. On a full disk it wakes them,
-//! and their cores choose a successor.
+//! A *pass* visits every replica once. On a host that sheds its leaders it offers each to its successors in turn, and is
+//! repeated while leaders remain. For balancing it offers leaders until the plan is met.
 //!
 //! Invariants: a pass wakes only the groups that it tries to move. Without a reason there is no pass and no deadline.
 
 use crate::replica::Replica;
 use crate::state::HostShared;
 use crate::state::peers::leadership::{DrainProgress, DrainSurvey};
+use crate::status::health::{HealthCause, HostHealth};
 use crate::step::StepWorker;
 use crate::util::SlotRef;
-use longboat_raft::{HostId, ReplicaId, Role, Time};
+use longboat_raft::{HostId, ReplicaId, Role, Time, Willingness};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
@@ -28,9 +27,9 @@ const ATTEMPTS_MAX: usize = 64;
 /// A worker's part in moving leaders.
 #[derive(Default)]
 pub(super) struct Handover {
-    /// The host's request that this worker acts on, and whether it is to drain.
+    /// The host's request that this worker acts on, and the health that its replicas know.
     request: u64,
-    draining: bool,
+    health: HostHealth,
     leaders: usize,
     pass: Option<Pass>,
     /// When the next pass starts, once the current one has ended.
@@ -38,7 +37,7 @@ pub(super) struct Handover {
     /// The next slot to visit. It outlasts a pass, so that balancing does not always pick the same groups.
     cursor: u32,
     attempts: Vec<Attempt>,
-    /// The leaders that this drain has offered to each host.
+    /// The leaders that were offered to each host since this one's health changed.
     offered: BTreeMap<HostId, u64>,
 }
 
@@ -59,12 +58,54 @@ struct Attempt {
     until: Time,
 }
 
-impl Handover {
-    pub(super) fn is_draining(&self) -> bool {
-        self.draining
+/// The peers to which a host in its current health gives leaders.
+struct Targets {
+    fit: Vec<HostId>,
+    /// Those that take a leader only if its group has no fit host.
+    reluctant: Vec<HostId>,
+    /// If this host's disk is stalled, the peers that can vote in its place.
+    voters: Option<Vec<HostId>>,
+}
+
+impl Targets {
+    fn new(host: &HostShared, own: HostHealth) -> Self {
+        let must_leave = own.willingness() == Willingness::Unwilling;
+        let mut fit = host.peers_with(HostHealth::is_fit);
+        let mut reluctant = host.peers_with(|peer| must_leave && peer.willingness() == Willingness::Reluctant);
+        let is_stalled = own == HostHealth::Unfit(HealthCause::DiskStalled);
+        let mut voters = is_stalled.then(|| host.peers_with(|peer| !peer.is_unfit()));
+        if let Some(voters) = &mut voters {
+            // Hosts that share storage stall together, but do not notice at the same moment.
+            voters.retain(|peer| !host.peers.has_overdue_write(*peer));
+            [&mut fit, &mut reluctant].into_iter().for_each(|hosts| hosts.retain(|peer| voters.contains(peer)));
+        }
+        Self { fit, reluctant, voters }
     }
 
-    pub(super) fn request_pass(&mut self) {
+    fn is_empty(&self) -> bool {
+        self.fit.is_empty() && self.reluctant.is_empty()
+    }
+
+    /// The members that may take the replica's place as leader, and their hosts.
+    fn successors(&self, replica: &mut Replica) -> SmallVec<[(ReplicaId, HostId); 4]> {
+        if self.voters.as_ref().is_some_and(|voters| replica.is_needed_for_quorum(voters)) {
+            return SmallVec::new();
+        }
+        let fit = replica.successors(&self.fit);
+        if fit.is_empty() { replica.successors(&self.reluctant) } else { fit }
+    }
+}
+
+impl Handover {
+    pub(super) fn willingness(&self) -> Willingness {
+        self.health.willingness()
+    }
+
+    fn sheds(&self) -> bool {
+        self.health.sheds_leaders()
+    }
+
+    fn request_pass(&mut self) {
         self.next_pass = Some(Time::ZERO);
     }
 
@@ -79,14 +120,14 @@ impl Handover {
         }
         host.leadership.count_leader(leads);
         self.leaders = if leads { self.leaders + 1 } else { self.leaders - 1 };
-        if leads && self.draining {
+        if leads && self.sheds() {
             self.request_pass();
         }
     }
 
     /// Starts a transfer to the next successor. Returns false if there is none.
-    fn offer(&mut self, now: Time, replica: &mut Replica, attempt: &mut Attempt, available: &[HostId]) -> bool {
-        let mut successors = replica.successors(available);
+    fn offer(&mut self, now: Time, replica: &mut Replica, attempt: &mut Attempt, targets: &Targets) -> bool {
+        let mut successors = targets.successors(replica);
         let preferred = replica.core.shared_config().preferred;
         replica.take_applied();
         let core = &mut replica.core;
@@ -96,7 +137,7 @@ impl Handover {
             attempt.tried.extend(starts.then_some(to));
             starts
         };
-        if !self.draining {
+        if !self.sheds() {
             let give = |to| successors.iter().any(|&(id, host)| host == to && start(id));
             return preferred.is_none() && replica.shared.host.leadership.spend_quota(give);
         }
@@ -113,9 +154,9 @@ impl Handover {
 impl StepWorker {
     /// Acts on the host's requests, and takes the step of a pass that is due.
     pub(super) fn hand_over_leaders(&mut self, now: Time) {
-        let request = self.host.leadership.request();
-        if std::mem::replace(&mut self.handover.request, request) != request {
-            self.set_draining(self.host.leadership.is_draining());
+        let (request, health) = (self.host.leadership.request(), self.host.own_health());
+        if std::mem::replace(&mut self.handover.request, request) != request || health != self.handover.health {
+            self.set_health(health);
             self.handover.pass = None;
             self.handover.request_pass();
         }
@@ -126,11 +167,11 @@ impl StepWorker {
             self.handover.next_pass = None;
             self.handover.pass = Some(Pass { slots_left: self.table.slots().end, ..Pass::default() });
         }
-        let available = self.host.available_peers(now);
+        let targets = Targets::new(&self.host, self.handover.health);
         for attempt in std::mem::take(&mut self.handover.attempts) {
-            self.continue_attempt(now, attempt, &available);
+            self.continue_attempt(now, attempt, &targets);
         }
-        self.visit_replicas(now, &available);
+        self.visit_replicas(now, &targets);
         let is_over = |pass: &mut Pass| pass.slots_left == 0 && self.handover.attempts.is_empty();
         match self.handover.pass.take_if(is_over) {
             Some(pass) => self.end_pass(now, &pass),
@@ -138,52 +179,48 @@ impl StepWorker {
         }
     }
 
-    fn set_draining(&mut self, draining: bool) {
-        if std::mem::replace(&mut self.handover.draining, draining) == draining {
+    fn set_health(&mut self, health: HostHealth) {
+        let willingness = health.willingness();
+        if std::mem::replace(&mut self.handover.health, health).willingness() == willingness {
             return;
         }
         self.handover.offered.clear();
         for slot in self.table.slots() {
             if self.table.get(slot).is_some() {
                 let replica = self.table.replica(slot);
-                replica.core.set_draining(draining);
-                if !draining {
+                replica.core.set_willingness(willingness);
+                if health.is_fit() {
                     self.timers.wheel.schedule(slot, replica.deadline());
                 }
             }
         }
     }
 
-    fn visit_replicas(&mut self, now: Time, available: &[HostId]) {
-        let (is_full, draining) = (self.backpressure.is_disk_low(), self.handover.draining);
-        let moves = !available.is_empty() && (draining || self.host.leadership.has_quotas());
+    fn visit_replicas(&mut self, now: Time, targets: &Targets) {
+        let sheds = self.handover.sheds();
+        let moves = !targets.is_empty() && (sheds || self.host.leadership.has_quotas());
         let Some(pass) = &mut self.handover.pass else { return };
-        let mut left = if is_full || moves { pass.slots_left } else { 0 };
+        let mut left = if moves { pass.slots_left } else { 0 };
         let (end, mut starts) = (left.saturating_sub(VISITS_PER_STEP), 0);
         while left > end && starts < STARTS_PER_STEP && self.handover.attempts.len() < ATTEMPTS_MAX {
             let slot = self.handover.cursor;
             (self.handover.cursor, left) = ((slot + 1) % self.table.slots().end, left - 1);
             let role = self.table.get(slot).map(|replica| replica.core.role());
-            if role != Some(Role::Leader) && !(draining && role == Some(Role::Candidate)) {
+            if role != Some(Role::Leader) && !(sheds && role == Some(Role::Candidate)) {
                 continue;
             }
             let replica = self.table.replica(slot);
             let at = replica.at();
             let until = now.plus_nanos(replica.core.shared_config().election_timeout_nanos);
-            let wakes = is_full && role == Some(Role::Leader);
-            if wakes {
-                replica.core.wake(now);
-                self.table.activate(slot);
-            }
-            let is_new = moves && self.handover.attempts.iter().all(|attempt| attempt.at != at);
-            let began = is_new && self.continue_attempt(now, Attempt { at, tried: SmallVec::new(), until }, available);
-            starts += usize::from(wakes || began);
+            let is_new = self.handover.attempts.iter().all(|attempt| attempt.at != at);
+            let began = is_new && self.continue_attempt(now, Attempt { at, tried: SmallVec::new(), until }, targets);
+            starts += usize::from(began);
         }
         self.handover.pass.iter_mut().for_each(|pass| pass.slots_left = left);
     }
 
     /// Keeps the attempt, and returns true, if it is in flight or has another successor to try.
-    fn continue_attempt(&mut self, now: Time, mut attempt: Attempt, available: &[HostId]) -> bool {
+    fn continue_attempt(&mut self, now: Time, mut attempt: Attempt, targets: &Targets) -> bool {
         let handover = &mut self.handover;
         let Some(replica) = self.table.replica_at(attempt.at) else { return false };
         let core = &replica.core;
@@ -191,15 +228,15 @@ impl StepWorker {
         let goes_on = match core.role() {
             _ if core.transfer_target().is_some() => true,
             Role::Leader if is_elected => {
-                let may_try = handover.draining || attempt.tried.is_empty();
-                let began = may_try && handover.offer(now, replica, &mut attempt, available);
+                let may_try = handover.sheds() || attempt.tried.is_empty();
+                let began = may_try && handover.offer(now, replica, &mut attempt, targets);
                 if began {
                     self.table.activate(attempt.at.slot);
                 }
                 began
             }
             Role::Leader | Role::Candidate => {
-                handover.draining && now < attempt.until && !replica.successors(available).is_empty()
+                handover.sheds() && now < attempt.until && !targets.successors(replica).is_empty()
             }
             Role::Follower | Role::PreCandidate => {
                 if !attempt.tried.is_empty() && core.leader().is_some() {
@@ -215,7 +252,7 @@ impl StepWorker {
 
     fn end_pass(&mut self, now: Time, pass: &Pass) {
         let handover = &mut self.handover;
-        if !handover.draining {
+        if !handover.sheds() {
             return;
         }
         let progress = if handover.next_pass.is_some() || (pass.has_moved && pass.has_waiting) {
@@ -224,7 +261,7 @@ impl StepWorker {
         } else if handover.leaders == 0 {
             DrainProgress::Done
         } else {
-            // A successor may catch up, return or stop draining.
+            // A successor may catch up, return or become fit.
             handover.next_pass = self.host.peers.shortest_timeout().map(|timeout| now.plus_nanos(timeout / 2));
             if pass.has_waiting { DrainProgress::Waiting } else { DrainProgress::Done }
         };
@@ -232,8 +269,8 @@ impl StepWorker {
     }
 
     /// Lists the groups that depend on this host, without waking any.
-    pub(super) fn survey(&mut self, now: Time) -> DrainSurvey {
-        let (available, mut survey) = (self.host.available_peers(now), DrainSurvey::default());
+    pub(super) fn survey(&mut self) -> DrainSurvey {
+        let (available, mut survey) = (self.host.available_peers(), DrainSurvey::default());
         for slot in self.table.slots() {
             if self.table.get(slot).is_some() {
                 let replica = self.table.replica(slot);

@@ -57,8 +57,7 @@ impl StepWorker {
         shared.loaded(at);
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica started");
         shared.emit(|| ReplicaEvent::Started);
-        replica.core.set_full(now, self.backpressure.is_disk_low());
-        replica.core.set_draining(self.handover.is_draining());
+        replica.core.set_willingness(self.handover.willingness());
         replica.advance(now, 0);
         self.table.activate(slot);
         // A stop was accepted after the replica was registered, and its command arrived before the load.

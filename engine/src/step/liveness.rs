@@ -106,8 +106,11 @@ impl StepWorker {
     pub(super) fn on_peer_event(&mut self, now: Time, news: PeerEvent) {
         match news {
             PeerEvent::Suspected(host) => {
-                self.wake_side(host, Side::Followed, WakeReason::Suspected(host));
-                self.wake_side(host, Side::Led, WakeReason::Member);
+                for (side, why) in [(Side::Followed, WakeReason::Suspected(host)), (Side::Led, WakeReason::Member)] {
+                    // Replicas with a longer timeout get a later event, and must not delay the others.
+                    let slots = self.wakeups.index.slots(host, side, u64::MAX);
+                    self.wake_later(slots.filter(|slot| self.suspects(*slot, host)).collect(), why);
+                }
             }
             PeerEvent::Reachable(host) => self.wake_side(host, Side::Led, WakeReason::Member),
             PeerEvent::Restarted(host) => {
@@ -135,6 +138,10 @@ impl StepWorker {
                 }
             }
         }
+    }
+
+    fn suspects(&self, slot: u32, host: HostId) -> bool {
+        self.table.get(slot).is_some_and(|replica| replica.suspects(&self.host.peers, host))
     }
 
     fn wake_side(&mut self, host: HostId, side: Side, why: WakeReason) {
@@ -245,7 +252,7 @@ impl StepWorker {
 
     fn wake_for(&mut self, now: Time, at: SlotRef, why: WakeReason) {
         if let WakeReason::Suspected(host) = why
-            && !self.host.peers.is_suspected(host)
+            && !self.suspects(at.slot, host)
         {
             return;
         }
@@ -309,7 +316,7 @@ impl StepWorker {
     /// is seen here or the event finds this replica in the index.
     fn wake_if_suspected(&mut self, slot: u32, quiesced: &LivenessEntry) {
         for (host, _) in quiesced.roles.iter().filter(|(_, role)| *role == PeerRole::Follows) {
-            if self.host.peers.is_suspected(*host) {
+            if self.suspects(slot, *host) {
                 self.wake_later(vec![slot], WakeReason::Suspected(*host));
             }
         }

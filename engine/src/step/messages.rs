@@ -160,6 +160,11 @@ impl StepWorker {
                 replica.take_forward(now, message);
                 return self.table.activate(slot);
             }
+            Body::HeartbeatResponse { .. }
+                if replica.core.is_absent(message.from) && replica.ignores_stalled_disk(&self.host.peers, from) =>
+            {
+                return;
+            }
             // Only members may request a leader transfer.
             Body::Transfer { to, question } if replica.core.membership().contains(message.from) => {
                 replica.asked_to_transfer(now, TransferRequester { replica: message.from, question, to });
@@ -183,7 +188,7 @@ impl StepWorker {
             Body::CheckAnswer { index, answer } => {
                 replica.check_answered(message.from, index, answer);
                 replica.take_applied();
-                replica.core.target_answered(now, message.from, index, answer, !self.host.is_draining(now, from));
+                replica.core.target_answered(now, message.from, index, answer, self.host.health_of(from).willingness());
                 return self.table.activate(slot);
             }
             _ => {}

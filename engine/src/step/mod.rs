@@ -95,53 +95,10 @@ pub struct StepWorker {
 
 impl Worker for StepWorker {
     fn run_round(&mut self, now: Time) -> Work {
-        if self.host.lifecycle.has_failed() {
-            if !self.failed {
-                self.fail();
-            }
-            self.refuse_commands();
-            self.flush(now);
-            return Work::idle();
-        }
-        self.run_commands(now);
-        if self.backpressure.check_disk(now, &self.host.budgets, &mut self.table) {
-            self.handover.request_pass();
-        }
-        self.hand_over_leaders(now);
-        self.complete_durable(now);
-        let behind = self.take_frames(now);
-        self.take_ready(now, if behind { DRAINS_PER_ROUND_BEHIND } else { DRAINS_PER_ROUND });
-        self.expire(now);
-        self.wake_due(now);
-        let busy = self.table.has_active();
-        self.settle_applied(now);
-        self.handle_active(now);
-        self.start_campaigns(now);
-        self.run_deferred();
-        self.admission.review_due(now, &mut self.table);
-        self.backpressure.end_round(now, &self.host.budgets, &mut self.table);
-        self.flush(now);
-        if self.host.shrink.is_new(&mut self.shrink_seen) {
-            self.shrink();
-        }
-        let more = self.check_health(now) || behind || !self.commands.is_empty() || !self.ready.is_empty();
-        let deadlines = [
-            self.timers.next(),
-            self.elections.deadline(),
-            self.wakeups.next(),
-            self.cx.outbound.due(),
-            self.handover.deadline(),
-            self.admission.deadline(),
-        ];
-        let next = deadlines.into_iter().flatten().min();
-        Work {
-            did: busy,
-            again: more
-                || next == Some(Time::ZERO)
-                || self.table.has_active()
-                || self.cx.pipeline.missed_wake(&self.host),
-            next,
-        }
+        self.inbox().set_in_round(true);
+        let work = self.round(now);
+        self.inbox().set_in_round(false);
+        work
     }
 
     fn after_apply(&mut self, now: Time) {
@@ -181,6 +138,54 @@ impl StepWorker {
             slots: Vec::new(),
             failed: false,
             shrink_seen: 0,
+        }
+    }
+
+    fn round(&mut self, now: Time) -> Work {
+        if self.host.lifecycle.has_failed() {
+            if !self.failed {
+                self.fail();
+            }
+            self.refuse_commands();
+            self.flush(now);
+            return Work::idle();
+        }
+        self.run_commands(now);
+        self.backpressure.check_disk(&self.host.budgets, &mut self.table);
+        self.hand_over_leaders(now);
+        self.complete_durable(now);
+        let behind = self.take_frames(now);
+        self.take_ready(now, if behind { DRAINS_PER_ROUND_BEHIND } else { DRAINS_PER_ROUND });
+        self.expire(now);
+        self.wake_due(now);
+        let busy = self.table.has_active();
+        self.settle_applied(now);
+        self.handle_active(now);
+        self.start_campaigns(now);
+        self.run_deferred();
+        self.admission.review_due(now, &mut self.table);
+        self.backpressure.end_round(now, &self.host.budgets, &mut self.table);
+        self.flush(now);
+        if self.host.shrink.is_new(&mut self.shrink_seen) {
+            self.shrink();
+        }
+        let more = self.check_health(now) || behind || !self.commands.is_empty() || !self.ready.is_empty();
+        let deadlines = [
+            self.timers.next(),
+            self.elections.deadline(),
+            self.wakeups.next(),
+            self.cx.outbound.due(),
+            self.handover.deadline(),
+            self.admission.deadline(),
+        ];
+        let next = deadlines.into_iter().flatten().min();
+        Work {
+            did: busy,
+            again: more
+                || next == Some(Time::ZERO)
+                || self.table.has_active()
+                || self.cx.pipeline.missed_wake(&self.host),
+            next,
         }
     }
 

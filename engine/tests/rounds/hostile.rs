@@ -187,6 +187,7 @@ fn host_message(b: &mut Input<'_>) -> HostMessage {
             incarnation: b.near(1),
             interval_nanos: b.near(25 * MILLI),
             writing_nanos: b.near(0),
+            sync_nanos: 0,
             starts: b.near(1),
             place: b.near(1),
             led: sum(b),

@@ -7,7 +7,7 @@
 use super::delegation::Delegation;
 use super::progress::{Progress, ProgressState};
 use super::quiesce::Phase;
-use super::{Core, Guard, Role};
+use super::{Core, Guard, Role, Willingness};
 use crate::ids::{LogPos, ReplicaId, Term, Time};
 use crate::lazy_box::{Emptied, LazyBox};
 use crate::membership::quorum::{self, VoteResult};
@@ -15,8 +15,8 @@ use crate::message::{Body, TransferOutcome};
 use crate::plant;
 use crate::sometimes;
 
-/// The election timeouts by which a draining replica delays its campaign: any other voter times out first.
-const DRAINING_DELAY_TIMEOUTS: u64 = 2;
+/// The election timeouts by which a replica that should not lead delays its campaign: any other voter times out first.
+const RELUCTANT_DELAY_TIMEOUTS: u64 = 2;
 
 /// The vote responses received by a candidate. Empty in other roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -155,7 +155,8 @@ impl Core {
     }
 
     fn election_deadline(&self) -> Time {
-        let delay = if self.draining && !self.is_needed { DRAINING_DELAY_TIMEOUTS } else { 0 };
+        let delay =
+            if self.willingness == Willingness::Willing || self.is_needed { 0 } else { RELUCTANT_DELAY_TIMEOUTS };
         self.election_base.plus_nanos(self.election_timeout_nanos + delay * self.config.election_timeout_nanos)
     }
 
@@ -204,8 +205,8 @@ impl Core {
 
     /// Whether this leader should step down because its disk is stalled. Followers can still commit, but it applies
     /// nothing, so membership changes and local requests never complete, and it rejects all proposals once its memory
-    /// is full. It cannot transfer leadership, because `TimeoutNow` also waits for the disk. It stays if the active
-    /// members could not elect a leader without its vote.
+    /// is full. The caller normally transfers leadership first, but cannot while a change is pending here. It stays if
+    /// the active members could not elect a leader without its vote.
     fn yields(&self) -> bool {
         if !self.disk_stalled() {
             return false;
@@ -525,7 +526,7 @@ impl Core {
         let granted = may && (last >= self.log.last() || plant::is("vote-for-an-older-log"));
         sometimes!(may && !granted, "vote-refused-for-an-older-log");
         sometimes!(!may, "vote-refused-for-another");
-        self.is_needed |= self.draining && last < self.log.last();
+        self.is_needed |= self.willingness != Willingness::Willing && last < self.log.last();
         if granted && !pre {
             self.vote = from;
             self.election_base = self.now;
@@ -581,15 +582,12 @@ impl Core {
     }
 
     pub(super) fn on_timeout_now(&mut self, from: ReplicaId) {
-        if self.full || self.draining || self.machine_stalled {
+        if self.willingness == Willingness::Unwilling || self.machine_stalled {
             // Declining keeps leadership from circling between such hosts. The reply spares the leader its timeout.
             let body = Body::HeartbeatResponse { read_round: 0, overloaded: true, delegated: self.is_delegated() };
             self.send_early(from, self.term, body);
-            if !self.full {
-                // That reply also pauses replication, and this one resumes it.
-                self.respond_to_heartbeat(from, 0);
-            }
-            return;
+            // That reply also pauses replication, and this one resumes it.
+            return self.respond_to_heartbeat(from, 0);
         }
         // Only its leader, or one of a later term, can ask it to.
         if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) {

@@ -121,6 +121,18 @@ pub enum Role {
     Leader,
 }
 
+/// Whether a replica should lead, given the health of its host.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Willingness {
+    /// It should.
+    #[default]
+    Willing,
+    /// It campaigns late, and gets no transfer just because it is preferred.
+    Reluctant,
+    /// It campaigns late, and declines transfers.
+    Unwilling,
+}
+
 /// The typical number of voters.
 const MEMBERS_USUAL: usize = 3;
 
@@ -232,12 +244,9 @@ pub struct Core {
     catch_up_to: Index,
     /// The host has no capacity for entries.
     overloaded: bool,
-    /// The host is low on disk space, and should not lead.
-    full: bool,
     machine_stalled: bool,
-    /// The host is draining, and should not lead.
-    draining: bool,
-    /// While draining, this replica has met a candidate with an older log, so the group may need it to campaign.
+    willingness: Willingness,
+    /// While not willing to lead, this replica has met a candidate with an older log, so the group may need it to.
     is_needed: bool,
     /// The last index at which the log may hold a config entry that is not in effect.
     pending_change: Index,
@@ -327,9 +336,8 @@ impl Core {
             guard,
             catch_up_to: machine,
             overloaded: false,
-            full: false,
             machine_stalled: false,
-            draining: false,
+            willingness: Willingness::Willing,
             is_needed: false,
             membership,
             pending_change: Index::ZERO,
@@ -550,22 +558,10 @@ impl Core {
         self.overloaded = overloaded;
     }
 
-    /// Sets whether the host is low on disk space. While set, a leader transfers leadership to any eligible voter, and
-    /// a follower declines transfers. Both still accept entries: each host limits its own clients' proposals.
-    pub fn set_full(&mut self, now: Time, full: bool) {
-        self.set_time(now);
-        self.full = full;
-    }
-
-    /// Whether the host is low on disk space.
-    pub fn is_full(&self) -> bool {
-        self.full
-    }
-
-    /// Sets whether the host is draining. While set, the replica declines transfers and campaigns late. It still votes,
-    /// and leads until the caller moves its leadership with [`Core::hand_over`]. Clearing it may advance the deadline.
-    pub fn set_draining(&mut self, draining: bool) {
-        (self.draining, self.is_needed) = (draining, false);
+    /// Sets whether the host should lead. The replica still votes, and leads until the caller moves its leadership with
+    /// [`Core::hand_over`]. A change may advance the deadline.
+    pub fn set_willingness(&mut self, willingness: Willingness) {
+        (self.willingness, self.is_needed) = (willingness, false);
     }
 
     /// Sets whether the state machine is stalled in a call. A stalled leader cannot answer clients or apply membership

@@ -35,9 +35,8 @@ impl Core {
             guard,
             catch_up_to,
             overloaded,
-            full,
             machine_stalled,
-            draining,
+            willingness,
             is_needed,
             pending_change,
             election_base,
@@ -72,7 +71,7 @@ impl Core {
         durability.hash_without_numbers(state);
         (commit, apply, membership, is_voter, pending_change).hash(state);
         votes.hash(state);
-        (is_witness, guard, catch_up_to, overloaded, full, machine_stalled, draining, is_needed).hash(state);
+        (is_witness, guard, catch_up_to, overloaded, machine_stalled, willingness, is_needed).hash(state);
         (removal, first_peer, verified, leader_commit).hash(state);
         self.hash_transfer(transfer, state);
         self.hash_rounds(rounds, state);

@@ -7,8 +7,8 @@
 //! Invariants: only a leader with no transferee has a check. A requested transfer that ends during its check still ends
 //! with one [`Event::TransferEnded`].
 
-use super::Core;
 use super::output::Event;
+use super::{Core, Willingness};
 use crate::ids::{Index, ReplicaId, Term, Time};
 use crate::message::{Body, CheckAnswer, TransferOutcome};
 
@@ -31,12 +31,21 @@ pub(super) struct TargetCheck {
 }
 
 impl Core {
-    /// Handles a member's answer to [`Body::Check`]. `may_lead` is false if its host takes no leaders.
-    pub fn target_answered(&mut self, now: Time, from: ReplicaId, index: Index, answer: CheckAnswer, may_lead: bool) {
+    /// Handles a member's answer to [`Body::Check`]. `target` follows from the health of its host.
+    pub fn target_answered(
+        &mut self,
+        now: Time,
+        from: ReplicaId,
+        index: Index,
+        answer: CheckAnswer,
+        target: Willingness,
+    ) {
         self.set_time(now);
         let Some(mut check) = self.transfer.check.filter(|check| (check.to, check.index) == (from, index)) else {
             return;
         };
+        let is_needed = !check.is_automatic || self.machine_stalled || self.willingness == Willingness::Unwilling;
+        let may_lead = target == Willingness::Willing || (target == Willingness::Reluctant && is_needed);
         if !may_lead || !self.membership.is_voter(from) {
             return self.fail_target_check();
         }

@@ -21,8 +21,6 @@ use crate::sometimes;
 const LAG_ENTRIES_MAX: u64 = 1024;
 /// The backoff between automatic transfers grows to 2^n election timeouts.
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
-/// The same for a leader that is low on disk space. Declined attempts are cheap, and any target may recover.
-const FULL_DOUBLINGS_MAX: u32 = 2;
 
 /// Leader transfer state, other than the target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -256,10 +254,10 @@ impl Core {
         able.min_by_key(|id| (*id <= last, *id))
     }
 
-    /// Starts a transfer to the preferred replica, or to any voter if the local state machine is stalled or the disk is
-    /// nearly full, provided that the target is ready and nothing would be disrupted. Called once per heartbeat.
+    /// Starts a transfer to the preferred replica, or to any voter if the local state machine is stalled, provided that
+    /// the target is ready and nothing would be disrupted. Called once per heartbeat.
     pub(super) fn maybe_transfer_automatically(&mut self) {
-        let unfit = self.machine_stalled || self.full;
+        let unfit = self.machine_stalled;
         let to = if unfit { self.successor() } else { self.config.preferred.filter(|to| *to != self.id) };
         let Some(to) = to else { return };
         let idle = self.transfer_target().is_none() && self.now >= self.transfer.not_before && self.is_settled_leader();
@@ -273,8 +271,7 @@ impl Core {
         if self.now.nanos_since(transfer.last_attempt) > timeout.saturating_mul(4 << BACKOFF_DOUBLINGS_MAX) {
             transfer.attempts = 0;
         }
-        transfer.attempts =
-            (transfer.attempts + 1).min(if self.full { FULL_DOUBLINGS_MAX } else { BACKOFF_DOUBLINGS_MAX });
+        transfer.attempts = (transfer.attempts + 1).min(BACKOFF_DOUBLINGS_MAX);
         transfer.last_attempt = self.now;
         if unfit {
             transfer.last_successor = to;

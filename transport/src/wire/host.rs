@@ -30,6 +30,8 @@ pub struct HostHeartbeat {
     pub interval_nanos: u64,
     /// How long the sender's log writer has had a write outstanding, in nanoseconds; 0 without one.
     pub writing_nanos: u64,
+    /// The latency of the sender's recent log syncs, in nanoseconds; 0 if unknown, as from builds below feature level 2.
+    pub sync_nanos: u64,
     /// Replicas that the sender has started since its own start.
     pub starts: u64,
     /// The durable position of the sender's store.
@@ -124,17 +126,44 @@ pub struct ReadCheck {
     pub number: u64,
 }
 
-/// Whether a host takes leaders. Sent only by a host that drains or balances, or has just stopped draining.
+/// A host's health, and whether it takes leaders. Sent only by a host that balances, is not fit, or has just become fit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeadershipStatus {
     /// The sender's incarnation.
     pub incarnation: u64,
     /// How long the status holds unless it is repeated, in nanoseconds.
     pub valid_nanos: u64,
-    /// The sender is draining.
+    /// The sender takes no leaders. Below feature level 2 this means that it is draining.
     pub draining: bool,
     /// The number of groups that the sender leads, if it takes part in balancing.
     pub leaders: Option<u32>,
+    /// The engine's code for the sender's health; 0 for a fit host, and from builds below feature level 2.
+    pub health: u8,
+    /// The sender's stalled step workers.
+    pub stalled: StalledWorkers,
+}
+
+/// The stalled step workers of a host. Workers whose numbers differ by a multiple of 64 are not told apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StalledWorkers {
+    /// The number of step workers, from which the worker of a group follows.
+    pub workers: u16,
+    /// A bit for each stalled one.
+    pub mask: u64,
+    /// The duration of the longest stall, in milliseconds.
+    pub millis: u32,
+}
+
+impl StalledWorkers {
+    /// Adds a worker that has been stalled for `millis`.
+    pub fn insert(&mut self, worker: usize, millis: u32) {
+        (self.mask, self.millis) = (self.mask | 1 << (worker % 64), self.millis.max(millis));
+    }
+
+    /// Whether the worker is stalled.
+    pub fn contains(&self, worker: usize) -> bool {
+        self.mask & 1 << (worker % 64) != 0
+    }
 }
 
 /// A message between hosts.
@@ -212,6 +241,11 @@ impl HostMessage {
         frame.first() == Some(&BODY_HOST)
     }
 
+    /// Whether a frame body has the kind of a leadership status. Does not validate it.
+    pub fn is_leadership_status(frame: &[u8]) -> bool {
+        matches!(frame, [BODY_HOST, _, LEADERSHIP, ..])
+    }
+
     /// The frame. Panics on a list of more than [`HOST_ITEMS_MAX`] items: a caller's mistake.
     pub fn encode(&self) -> Bytes {
         let (kind, side, count, item_bytes) = match self {
@@ -231,7 +265,12 @@ impl HostMessage {
         let mut out = BytesMut::with_capacity(BODY_HEADER_BYTES + count.max(1) * item_bytes);
         out.put_slice(&[BODY_HOST, WIRE_VERSION, kind, side]);
         out.put_u32_le(count as u32);
-        out.put_u64_le(0);
+        // Builds below feature level 2 ignore this field.
+        out.put_u64_le(match self {
+            Self::Heartbeat(beat) => beat.sync_nanos,
+            Self::Leadership(status) => status.stalled.mask,
+            _ => 0,
+        });
         let mut put = |values: &[u64]| values.iter().for_each(|v| out.put_u64_le(*v));
         match self {
             Self::Heartbeat(b) => {
@@ -255,7 +294,9 @@ impl HostMessage {
             }
             Self::Leadership(s) => {
                 let flags = u64::from(s.draining) | u64::from(s.leaders.is_some()) << 1;
-                put(&[s.incarnation, s.valid_nanos, flags, s.leaders.unwrap_or(0).into()]);
+                let health =
+                    u64::from(s.health) << 8 | u64::from(s.stalled.workers) << 16 | u64::from(s.stalled.millis) << 32;
+                put(&[s.incarnation, s.valid_nanos, flags | health, s.leaders.unwrap_or(0).into()]);
             }
             Self::Origins(list) => {
                 for n in list {
@@ -285,7 +326,7 @@ impl HostMessage {
             return Err(WireError::Kind { what: "body", kind: body });
         }
         let (kind, side, count) = (fields.u8()?, fields.u8()?, fields.u32()? as usize);
-        fields.u64()?;
+        let extra = fields.u64()?;
         let item_bytes = match kind {
             BEAT => BEAT_BYTES,
             DIGEST => DIGEST_BYTES,
@@ -319,6 +360,7 @@ impl HostMessage {
                 incarnation: word(),
                 interval_nanos: word(),
                 writing_nanos: word(),
+                sync_nanos: extra,
                 starts: word(),
                 place: word(),
                 led: QuiescedSum { count: word(), sum: word() },
@@ -349,7 +391,10 @@ impl HostMessage {
                 let (incarnation, valid_nanos, flags) = (word(), word(), word());
                 let leaders = u32::try_from(word()).map_err(|_| WireError::Malformed("too many leaders"))?;
                 let (draining, leaders) = (flags & 1 != 0, (flags & 2 != 0).then_some(leaders));
-                Self::Leadership(LeadershipStatus { incarnation, valid_nanos, draining, leaders })
+                let stalled =
+                    StalledWorkers { workers: (flags >> 16) as u16, mask: extra, millis: (flags >> 32) as u32 };
+                let health = (flags >> 8) as u8;
+                Self::Leadership(LeadershipStatus { incarnation, valid_nanos, draining, leaders, health, stalled })
             }
             ORIGINS => {
                 let item = |_| {
@@ -417,16 +462,26 @@ mod tests {
             || any::<[u64; 3]>().prop_map(|[incarnation, worker, number]| ReadCheck { incarnation, worker, number });
         prop_oneof![
             check().prop_map(HostMessage::ReadCheck),
-            any::<(u64, u64, bool, Option<u32>)>().prop_map(|(incarnation, valid_nanos, draining, leaders)| {
-                HostMessage::Leadership(LeadershipStatus { incarnation, valid_nanos, draining, leaders })
+            any::<([u64; 3], bool, Option<u32>, u8, u16, u32)>().prop_map(|status| {
+                let ([incarnation, valid_nanos, mask], draining, leaders, health, workers, millis) = status;
+                let stalled = StalledWorkers { workers, mask, millis };
+                HostMessage::Leadership(LeadershipStatus {
+                    incarnation,
+                    valid_nanos,
+                    draining,
+                    leaders,
+                    health,
+                    stalled,
+                })
             }),
             (check(), any_sum()).prop_map(|(check, followed)| HostMessage::ReadReply(check, followed)),
             vec(origin, 0..20).prop_map(HostMessage::Origins),
-            (any::<[u64; 5]>(), any_sum(), any_sum()).prop_map(|(n, led, followed)| HostMessage::Heartbeat(
+            (any::<[u64; 6]>(), any_sum(), any_sum()).prop_map(|(n, led, followed)| HostMessage::Heartbeat(
                 HostHeartbeat {
                     incarnation: n[0],
                     interval_nanos: n[1],
                     writing_nanos: n[2],
+                    sync_nanos: n[5],
                     starts: n[3],
                     place: n[4],
                     led,
@@ -485,6 +540,17 @@ mod tests {
     fn a_leadership_status_is_not_sent_to_an_old_build() {
         let frame = HostMessage::Leadership(LeadershipStatus::default()).encode();
         assert!(to_level_zero(&[frame]).is_none());
+    }
+
+    #[test]
+    fn health_uses_only_bits_that_older_builds_ignore() {
+        let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
+        let stalled = StalledWorkers { workers: 4, mask: 2, millis: 9 };
+        let status =
+            LeadershipStatus { incarnation: 7, valid_nanos: 8, draining: true, leaders: None, health: 0x84, stalled };
+        assert_eq!(HostMessage::Leadership(status).encode()[8..], words(&[2, 7, 8, 0x9_0004_8401, 0]));
+        let beat = HostMessage::Heartbeat(HostHeartbeat { incarnation: 7, sync_nanos: 5, ..HostHeartbeat::default() });
+        assert_eq!(beat.encode()[8..], words(&[5, 7, 0, 0, 0, 0, 0, 0, 0, 0]));
     }
 
     #[test]

@@ -20,6 +20,7 @@ pub(crate) mod rollback_check;
 
 use crate::mailbox::{Command, InFrame, PeerEvent};
 use crate::net::failure_detector::rollback_check::RollbackCheck;
+use crate::net::health::HealthWatch;
 use crate::net::leadership::LeadershipExchange;
 use crate::net::origin::{send_notices, stored_notice};
 use crate::state::HostShared;
@@ -84,6 +85,7 @@ pub(crate) struct FailureDetector {
     persisted_at: Time,
     /// Held frames of peers that have now passed the rollback check.
     released: Vec<InFrame>,
+    health: HealthWatch,
     leadership: LeadershipExchange,
 }
 
@@ -92,6 +94,7 @@ impl FailureDetector {
         let last_round = host.clock.now();
         let (watches, persisted_at) = (BTreeMap::new(), last_round);
         Self {
+            health: HealthWatch::default(),
             leadership: LeadershipExchange::new(host.config.seed),
             host,
             transport,
@@ -115,6 +118,7 @@ impl FailureDetector {
     /// Sends heartbeats and checks timeouts, after received frames were delivered. Returns the next deadline.
     pub(crate) fn round(&mut self, now: Time) -> Time {
         self.ask_again(now);
+        let sample_at = self.health.round(now, &self.host);
         let Some(shortest) = self.host.peers.shortest_timeout() else {
             return now.plus_nanos(UNUSED_NANOS);
         };
@@ -123,8 +127,10 @@ impl FailureDetector {
         let slept = now.nanos_since(self.last_round);
         self.last_round = now;
         let may_send = self.may_heartbeat(now, shortest);
-        let status_at =
-            if may_send { self.leadership.round(now, &self.host, &*self.transport, interval) } else { NEVER };
+        let status_at = sample_at.min(match self.host.lifecycle.has_failed() {
+            true => NEVER,
+            false => self.leadership.round(now, &self.host, &*self.transport, interval, self.health.stalled_workers()),
+        });
         if now < due {
             return due.min(status_at).min(self.check_timeouts(now, slept, shortest));
         }
@@ -150,10 +156,11 @@ impl FailureDetector {
         self.timeout_at
     }
 
-    /// A host sends no heartbeats if its store has failed, or its disk has stalled for an election timeout.
+    /// A host sends no heartbeats if its store has failed, or one sync has taken an election timeout.
     fn may_heartbeat(&self, now: Time, shortest: u64) -> bool {
         let since = self.host.peers.writing_since.load(Ordering::Relaxed);
-        !self.host.lifecycle.has_failed() && (since == 0 || now.nanos_since(Time(since)) <= shortest)
+        let began = Time(since).max(self.host.vitals.synced_at());
+        !self.host.lifecycle.has_failed() && (since == 0 || now.nanos_since(began) <= shortest)
     }
 
     /// True for peers that share a group, or that send heartbeats because they think so.
@@ -169,6 +176,7 @@ impl FailureDetector {
             incarnation: self.host.config.incarnation,
             interval_nanos,
             writing_nanos: if since == 0 { 0 } else { now.nanos_since(Time(since)) },
+            sync_nanos: self.health.sync_nanos(&self.host),
             starts: self.host.peers.starts(),
             place: self.host.incarnations.place(),
             led: peer.led.total(),
@@ -251,6 +259,7 @@ impl FailureDetector {
             let restarted = watch.incarnation != 0;
             let rollback_check = watch.rollback_check.take().map(RollbackCheck::for_next_incarnation);
             watch.peer.note_started(Starts { incarnation, count: 0 });
+            self.host.refresh_health(now, &watch.peer);
             let store = watch.store;
             *watch = Watch { store, incarnation, rollback_check, ..Watch::new(now, Arc::clone(&watch.peer)) };
             if restarted {
@@ -297,7 +306,10 @@ impl FailureDetector {
                 let news = |list| PeerEvent::Gone(from, Arc::new(list));
                 self.give(list, |gone| gone.group, news);
             }
-            HostMessage::Leadership(status) => self.host.leadership.heard(now, from, status),
+            HostMessage::Leadership(status) => {
+                self.host.leadership.heard(now, from, status);
+                self.host.refresh_health(now, &self.host.peers.peer(from));
+            }
             HostMessage::Origins(list) => {
                 let absent = self.give(list, |notice| notice.group, |list| PeerEvent::Origins(from, Arc::new(list)));
                 let asked = absent.iter().filter(|notice| notice.wants_reply);
@@ -343,6 +355,7 @@ impl FailureDetector {
             (self.host.stores.heard(from, beat.incarnation, beat.place), watch.rollback_check.is_some());
         self.positions_dirty |= fell.is_none();
         watch.last_heartbeat = Some(now);
+        peer.note_disk(beat);
         self.host.links.heartbeat(now, from, beat.incarnation);
         watch.interval_nanos = beat.interval_nanos.min(INTERVAL_NANOS_MAX);
         if watch.starts < beat.starts {

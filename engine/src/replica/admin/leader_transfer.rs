@@ -3,6 +3,7 @@
 use crate::group::admin::{Reply, Transferred};
 use crate::replica::Replica;
 use crate::replica::admin::AdminState;
+use crate::status::health::HealthCause;
 use crate::util::NEVER;
 use longboat_raft::{Body, Message, ReplicaId, Role, Term, Time, TransferAnswer, TransferOutcome, TransferRefused};
 use longboat_rsm::{RequestError, Stage, TransferError};
@@ -57,8 +58,12 @@ impl Replica {
             let done = Transferred { leader: to, term: self.core.term() };
             return transfer.reply.resolve(Ok(done));
         }
-        if self.host_of(to).is_some_and(|host| self.shared.host.is_draining(now, host)) {
-            return transfer.reply.resolve(Err(RequestError::TransferFailed(TransferError::Draining(to))));
+        let health = self.host_of(to).map(|host| self.shared.host.health_of(host)).unwrap_or_default();
+        // A target that this host cannot reach may still be in touch with the leader.
+        if health.sheds_leaders() && health.cause() != Some(HealthCause::Unreachable) {
+            let is_draining = health.cause() == Some(HealthCause::Draining);
+            let why = if is_draining { TransferError::Draining(to) } else { TransferError::Unhealthy(to) };
+            return transfer.reply.resolve(Err(RequestError::TransferFailed(why)));
         }
         if self.core.role() == Role::Leader {
             if !transfer.asked_here {

@@ -1,27 +1,94 @@
-//! The health of this host and its peers: what each says about itself, and what this host sees of it.
+//! The health of the peers: what each reports about itself, and what this host sees of it.
+//!
+//! Invariant: a report expires unless it is repeated, and ends with the peer's incarnation. The poller removes it, so
+//! that readers need no clock.
 
-use super::Peer;
+use super::{LAST_RESORT, Peer, PeerTable};
+use crate::group::GroupShared;
+use crate::mailbox::{Command, PeerEvent};
 use crate::state::HostShared;
-use crate::state::flow::disk_space::DiskLevel;
 use crate::status::health::{HealthCause, HostHealth};
-use longboat_raft::HostId;
+use longboat_raft::{GroupId, HostId, Time};
+use longboat_transport::wire::{HostHeartbeat, StalledWorkers};
 use std::sync::atomic::Ordering;
+
+const NANOS_PER_MILLI: u64 = 1_000_000;
 
 /// What is known about one peer, apart from suspicion.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerHealth {
+    reported: HostHealth,
+    /// Its stalled step workers. The duration is rounded down to an election timeout of a replica here.
+    stalled: StalledWorkers,
     is_lagging: bool,
+    /// Its sync latency, or 0 if that is unknown, and the age of its oldest pending write, as of its last heartbeat.
+    sync_nanos: u64,
+    writing_nanos: u64,
+}
+
+impl PeerHealth {
+    /// The part that replicas keep a copy of, as suspicions of their members.
+    fn stalls(&self) -> (StalledWorkers, bool) {
+        (self.stalled, self.reported == HostHealth::Unfit(HealthCause::DiskStalled))
+    }
 }
 
 impl Peer {
-    fn health(&self, reported: HostHealth) -> HostHealth {
+    fn health(&self) -> HostHealth {
+        let known = *self.health.lock();
         // Nothing clears the suspicion of a peer that no longer shares a group.
         let is_suspected = self.suspected.load(Ordering::SeqCst) && self.shares.load(Ordering::Relaxed) > 0;
-        match reported {
+        match known.reported {
+            // A host with a stalled disk sends reports but no heartbeats.
+            HostHealth::Unfit(_) => known.reported,
             _ if is_suspected => HostHealth::Unfit(HealthCause::Unreachable),
-            HostHealth::Fit if self.health.lock().is_lagging => HostHealth::Degraded(HealthCause::Lagging),
+            HostHealth::Fit if known.is_lagging => HostHealth::Degraded(HealthCause::Lagging),
             reported => reported,
         }
+    }
+
+    /// Records the measurements in a heartbeat.
+    pub(crate) fn note_disk(&self, beat: &HostHeartbeat) {
+        let mut known = self.health.lock();
+        (known.sync_nanos, known.writing_nanos) = (beat.sync_nanos, beat.writing_nanos);
+    }
+}
+
+impl PeerTable {
+    /// Whether the peer reports that the step worker of `group` has been stalled for that group's election timeout.
+    pub(crate) fn has_stalled_worker(&self, host: HostId, group: GroupId, timeout_nanos: u64) -> bool {
+        let Some(stalled) = self.peers.read().get(&host).map(|peer| peer.health.lock().stalled) else { return false };
+        stalled.workers > 0
+            && u64::from(stalled.millis) >= timeout_nanos / NANOS_PER_MILLI
+            && stalled.contains(GroupShared::worker_among(stalled.workers.into(), group))
+    }
+
+    /// Whether the peer reports that its disk is stalled.
+    pub(crate) fn has_stalled_disk(&self, host: HostId) -> bool {
+        self.peers.read().get(&host).is_some_and(|peer| peer.health.lock().stalls().1)
+    }
+
+    /// The health and the sync latency of each reachable peer that shares a group and has reported a latency.
+    pub(crate) fn sync_latencies(&self) -> Vec<(HostHealth, u64)> {
+        let is_watched =
+            |peer: &Peer| peer.shares.load(Ordering::Relaxed) > 0 && !peer.suspected.load(Ordering::SeqCst);
+        let peers = self.peers.read();
+        let known = peers.values().filter(|peer| is_watched(peer)).map(|peer| *peer.health.lock());
+        known.filter(|known| known.sync_nanos > 0).map(|known| (known.reported, known.sync_nanos)).collect()
+    }
+
+    /// Whether the peer's last heartbeat showed a write that had been pending for half an election timeout. Its disk
+    /// may be about to be judged as stalled.
+    pub(crate) fn has_overdue_write(&self, host: HostId) -> bool {
+        let writing_nanos = self.known(host).map_or(0, |peer| peer.health.lock().writing_nanos);
+        self.shortest_timeout().is_some_and(|timeout| writing_nanos >= timeout / 2)
+    }
+
+    /// Rounds the duration down to an election timeout, so that it changes only when further groups are affected.
+    fn effective_stalls(&self, stalled: StalledWorkers) -> Option<StalledWorkers> {
+        let timeouts = (stalled.mask != 0).then(|| self.timeouts.lock())?;
+        let millis = timeouts.keys().filter_map(|nanos| u32::try_from((nanos & !LAST_RESORT) / NANOS_PER_MILLI).ok());
+        Some(StalledWorkers { millis: millis.filter(|millis| *millis <= stalled.millis).max()?, ..stalled })
     }
 }
 
@@ -31,26 +98,37 @@ impl HostShared {
         if host == self.config.host {
             return self.own_health();
         }
-        let is_draining = self.is_draining(self.clock.now(), host);
-        let reported = if is_draining { HostHealth::Degraded(HealthCause::Draining) } else { HostHealth::Fit };
-        self.peers.known(host).map_or(reported, |peer| peer.health(reported))
-    }
-
-    /// This host's health.
-    pub fn own_health(&self) -> HostHealth {
-        match self.budgets.disk().level() {
-            _ if self.lifecycle.has_failed() => HostHealth::Unfit(HealthCause::Failed),
-            DiskLevel::Full => HostHealth::Unfit(HealthCause::LowDiskSpace),
-            _ if self.leadership.is_draining() => HostHealth::Degraded(HealthCause::Draining),
-            DiskLevel::Low => HostHealth::Degraded(HealthCause::LowDiskSpace),
-            DiskLevel::Enough => HostHealth::Fit,
-        }
+        self.peers.peers.read().get(&host).map_or(HostHealth::Fit, |peer| peer.health())
     }
 
     /// Records whether a peer fails to keep up with the leaders here. The caller provides the hysteresis.
     pub fn report_lagging(&self, host: HostId, lagging: bool) {
         if let Some(peer) = self.peers.known(host) {
             peer.health.lock().is_lagging = lagging;
+        }
+    }
+
+    /// Takes a peer's health from its valid status, and tells the replicas if a stall has begun or ended.
+    pub(crate) fn refresh_health(&self, now: Time, peer: &Peer) {
+        let status = self.status_of(now, peer.host);
+        let reported = match HostHealth::from_code(status.health).unwrap_or_default() {
+            HostHealth::Fit if status.draining => HostHealth::Degraded(HealthCause::Draining),
+            reported => reported,
+        };
+        let stalled = self.peers.effective_stalls(status.stalled).unwrap_or_default();
+        let has_changed = {
+            let mut known = peer.health.lock();
+            let before = known.stalls();
+            (known.reported, known.stalled) = (reported, stalled);
+            known.stalls() != before
+        };
+        if has_changed {
+            self.peers.version.fetch_add(1, Ordering::SeqCst);
+            for worker in self.mailboxes.all_step() {
+                // Each event reaches only the replicas that it concerns.
+                worker.command(Command::Peer(PeerEvent::Reachable(peer.host)));
+                worker.command(Command::Peer(PeerEvent::Suspected(peer.host)));
+            }
         }
     }
 }

@@ -6,8 +6,9 @@
 use crate::group::admin::Reply;
 use crate::mailbox::Command;
 use crate::state::HostShared;
+use crate::status::health::{HealthCause, HostHealth};
 use crate::util::NEVER;
-use longboat_raft::{GroupId, HostId, Time};
+use longboat_raft::{GroupId, HostId, Time, Willingness};
 use longboat_rsm::Pending;
 use longboat_transport::wire::LeadershipStatus;
 use parking_lot::Mutex;
@@ -101,7 +102,7 @@ impl Leadership {
         self.leaders.load(Ordering::Relaxed)
     }
 
-    /// The number of leaders that draining and balancing have transferred.
+    /// The number of leaders that this host has given away, because it was not fit or for balance.
     pub fn moved(&self) -> u64 {
         self.moved.load(Ordering::SeqCst)
     }
@@ -161,6 +162,26 @@ impl Leadership {
     }
 }
 
+/// A leader moves for its host's health only to a more willing host, so it never moves in a circle.
+impl HostHealth {
+    /// Whether the host takes leaders: always, only from a host that cannot keep them, or never.
+    pub(crate) fn willingness(self) -> Willingness {
+        match self {
+            Self::Fit => Willingness::Willing,
+            Self::Degraded(HealthCause::Draining | HealthCause::LowDiskSpace) | Self::Unfit(_) => {
+                Willingness::Unwilling
+            }
+            Self::Degraded(_) => Willingness::Reluctant,
+        }
+    }
+
+    /// Whether the host gives its leaders away. After a stall it keeps those that it still has: otherwise, when all
+    /// hosts have stalled together, the first to be fit again would get them all.
+    pub(crate) fn sheds_leaders(self) -> bool {
+        self.willingness() == Willingness::Unwilling || self == Self::Degraded(HealthCause::SlowDisk)
+    }
+}
+
 impl HostShared {
     /// Starts or ends a drain. Starting one again retries the remaining leaders at once.
     pub fn set_draining(&self, draining: bool) {
@@ -197,17 +218,17 @@ impl HostShared {
         self.mailboxes.wake_step_workers();
     }
 
-    /// Whether `host`, which may be this one, is known to be draining.
-    pub(crate) fn is_draining(&self, now: Time, host: HostId) -> bool {
-        if host == self.config.host { self.leadership.is_draining() } else { self.status_of(now, host).draining }
-    }
-
-    /// The peers that share a group, are reachable and are not draining, in ID order.
-    pub(crate) fn available_peers(&self, now: Time) -> Vec<HostId> {
+    /// The connected peers that share a group and whose health passes `is_wanted`, in ID order.
+    pub(crate) fn peers_with(&self, is_wanted: impl Fn(HostHealth) -> bool) -> Vec<HostId> {
         let is_connected = |host| self.leadership.peers.lock().get(&host).is_some_and(|peer| peer.is_connected);
         let mut hosts = self.peers.sharing();
-        hosts.retain(|&host| is_connected(host) && !self.peers.is_suspected(host) && !self.is_draining(now, host));
+        hosts.retain(|&host| is_connected(host) && is_wanted(self.health_of(host)));
         hosts
+    }
+
+    /// The peers that replicate and are not about to stop, in ID order.
+    pub(crate) fn available_peers(&self) -> Vec<HostId> {
+        self.peers_with(|health| !health.is_unfit() && health.cause() != Some(HealthCause::Draining))
     }
 
     /// The peer's valid status, or the default.

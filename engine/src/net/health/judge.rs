@@ -1,0 +1,210 @@
+//! Judges this host's disk and workers from samples of their progress.
+//!
+//! A part has *stalled* when it has had work and finished none for more than an election timeout. A disk is *slow* when
+//! its syncs take long, and several times as long as those of the peers, for some seconds.
+//!
+//! Invariants: time in which the whole process was paused makes no stall. A host is fit again only after a time without
+//! symptoms, which doubles with each relapse.
+
+use crate::status::health::{HealthCause, HostHealth};
+use longboat_raft::Time;
+use longboat_transport::wire::StalledWorkers;
+
+const MILLI: u64 = 1_000_000;
+/// The time without progress that makes a stall, in quarters of the shortest election timeout. A worker's is shorter,
+/// since its groups need up to another timeout for their elections.
+const WORKER_STALL_QUARTERS: u64 = 5;
+const DISK_STALL_QUARTERS: u64 = 6;
+/// Shorter delays are normal on a busy machine, whatever the election timeout.
+const WORKER_STALL_NANOS_MIN: u64 = 300 * MILLI;
+const DISK_STALL_NANOS_MIN: u64 = 500 * MILLI;
+/// A write has not stalled before it has taken this many times as long as those of the peers.
+const DISK_STALL_FACTOR: u64 = 2;
+/// A slow disk syncs at least this slowly, and this many times slower than its peers. Both are halved once it is slow.
+const SLOW_SYNC_NANOS: u64 = 100 * MILLI;
+const SLOW_FACTOR: u64 = 4;
+/// The time, and the further syncs, for which a disk must look slow.
+const SLOW_NANOS: u64 = 3000 * MILLI;
+const SLOW_SYNCS: u64 = 2;
+/// The election timeouts without symptoms after which a host is fit, and the limit of that time, before any relapse.
+const RECOVERY_TIMEOUTS: u64 = 5;
+const RECOVERY_NANOS_MAX: u64 = 10_000 * MILLI;
+/// The most times that relapses double it.
+const RELAPSES_MAX: u32 = 3;
+/// A symptom is a relapse if the host has been fit for less than this.
+const RELAPSE_NANOS: u64 = 300_000 * MILLI;
+
+/// Whether a disk that syncs in `nanos` looks slow beside one that syncs in `other_nanos`.
+pub(super) fn looks_slow(nanos: u64, other_nanos: u64) -> bool {
+    nanos >= SLOW_SYNC_NANOS.max(other_nanos.saturating_mul(SLOW_FACTOR))
+}
+
+/// For a part that has work, a number that changes whenever it finishes some.
+pub(super) type Progress = Option<u64>;
+
+/// One observation of the host.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Sample {
+    pub(super) disk: Progress,
+    pub(super) steps: Vec<Progress>,
+    pub(super) applies: Vec<Progress>,
+    /// The number of syncs so far, their recent latency, and that of the peers.
+    pub(super) syncs: u64,
+    pub(super) sync_nanos: u64,
+    pub(super) peer_sync_nanos: Option<u64>,
+}
+
+/// How long a part has had work without finishing any.
+#[derive(Clone, Copy, Debug, Default)]
+struct Waiting {
+    progress: Progress,
+    nanos: u64,
+}
+
+impl Waiting {
+    fn observe(&mut self, progress: Progress, elapsed_nanos: u64) {
+        let is_stuck = progress.is_some() && progress == self.progress;
+        *self = Self { progress, nanos: if is_stuck { self.nanos + elapsed_nanos } else { 0 } };
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Judge {
+    health: HostHealth,
+    stalled: StalledWorkers,
+    sampled_at: Time,
+    disk: Waiting,
+    steps: Vec<Waiting>,
+    applies: Vec<Waiting>,
+    /// Since when the disk has looked slow, and the number of syncs then.
+    slow_since: Option<(Time, u64)>,
+    symptom_at: Option<Time>,
+    relapses: u32,
+}
+
+impl Judge {
+    pub(super) fn health(&self) -> HostHealth {
+        self.health
+    }
+
+    pub(super) fn stalled_workers(&self) -> StalledWorkers {
+        self.stalled
+    }
+
+    pub(super) fn sampled_at(&self) -> Time {
+        self.sampled_at
+    }
+
+    /// Whether some part may be stalling, so that the next sample should be on time.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.steps.iter().chain(&self.applies).chain([&self.disk]).any(|part| part.nanos > 0)
+    }
+
+    /// Whether the judgement depends on further syncs.
+    pub(super) fn needs_syncs(&self) -> bool {
+        self.slow_since.is_some()
+    }
+
+    /// Updates the judgement. `timeout` is the shortest election timeout, in nanoseconds.
+    pub(super) fn observe(&mut self, now: Time, timeout: u64, sample: &Sample) {
+        let stall = self.find_stall(now, timeout, sample).map(HostHealth::Unfit);
+        let slow = self.is_slow(now, sample).then_some(HostHealth::Degraded(HealthCause::SlowDisk));
+        let calm_nanos = self.symptom_at.map_or(u64::MAX, |at| now.nanos_since(at));
+        let recovery_nanos = (RECOVERY_TIMEOUTS * timeout).min(RECOVERY_NANOS_MAX) << self.relapses;
+        self.health = match stall.or(slow) {
+            Some(symptom) => {
+                if self.health.is_fit() {
+                    let is_relapse = calm_nanos < recovery_nanos + RELAPSE_NANOS;
+                    self.relapses = if is_relapse { RELAPSES_MAX.min(self.relapses + 1) } else { 0 };
+                }
+                self.symptom_at = Some(now);
+                symptom
+            }
+            None if calm_nanos >= recovery_nanos => HostHealth::Fit,
+            None => self.health.cause().map_or(HostHealth::Fit, HostHealth::Degraded),
+        };
+    }
+
+    fn find_stall(&mut self, now: Time, timeout: u64, sample: &Sample) -> Option<HealthCause> {
+        // A sample is this late only if this thread was paused, and then the others probably were too.
+        let elapsed = now.nanos_since(std::mem::replace(&mut self.sampled_at, now)).min(timeout / 2);
+        self.disk.observe(sample.disk, elapsed);
+        for (parts, seen) in [(&mut self.steps, &sample.steps), (&mut self.applies, &sample.applies)] {
+            parts.resize(seen.len(), Waiting::default());
+            parts.iter_mut().zip(seen).for_each(|(part, progress)| part.observe(*progress, elapsed));
+        }
+        let worker_limit = WORKER_STALL_NANOS_MIN.max(timeout / 4 * WORKER_STALL_QUARTERS);
+        self.stalled = StalledWorkers::default();
+        for (worker, step) in self.steps.iter().enumerate().filter(|(_, step)| step.nanos >= worker_limit) {
+            self.stalled.workers = u16::try_from(self.steps.len()).unwrap_or(0);
+            self.stalled.insert(worker, u32::try_from(step.nanos / MILLI).unwrap_or(u32::MAX));
+        }
+        let usual_nanos = sample.peer_sync_nanos.unwrap_or(0).saturating_mul(DISK_STALL_FACTOR);
+        if self.disk.nanos >= DISK_STALL_NANOS_MIN.max(timeout / 4 * DISK_STALL_QUARTERS).max(usual_nanos) {
+            return Some(HealthCause::DiskStalled);
+        }
+        let mut workers = self.steps.iter().chain(&self.applies);
+        workers.any(|worker| worker.nanos >= worker_limit).then_some(HealthCause::WorkerStalled)
+    }
+
+    fn is_slow(&mut self, now: Time, sample: &Sample) -> bool {
+        // After a stall too, so that a slow disk that stalls now and then never counts as recovering.
+        let was_slow = self.health.cause().is_some_and(|cause| cause != HealthCause::WorkerStalled);
+        let nanos = sample.sync_nanos << u32::from(was_slow);
+        // A slow disk does not recover by losing sight of its peers.
+        let has_symptom =
+            sample.peer_sync_nanos.or(was_slow.then_some(0)).is_some_and(|peers| looks_slow(nanos, peers));
+        self.slow_since = has_symptom.then(|| self.slow_since.unwrap_or((now, sample.syncs)));
+        let has_lasted = |(at, syncs)| now.nanos_since(at) >= SLOW_NANOS && sample.syncs >= syncs + SLOW_SYNCS;
+        self.slow_since.is_some_and(|since| was_slow || has_lasted(since))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: u64 = 1000 * MILLI;
+    const SLOW: HostHealth = HostHealth::Degraded(HealthCause::SlowDisk);
+
+    /// Observes `sample` ten times a second, with a new sync each time. Returns the last judgement.
+    fn run(judge: &mut Judge, millis: u64, sample: &Sample) -> HostHealth {
+        for _ in 0..millis / 100 {
+            let now = judge.sampled_at.plus_nanos(100 * MILLI);
+            judge.observe(now, TIMEOUT, &Sample { syncs: now.0, ..sample.clone() });
+        }
+        judge.health()
+    }
+
+    fn syncs(own_ms: u64, peers_ms: u64) -> Sample {
+        Sample { sync_nanos: own_ms * MILLI, peer_sync_nanos: Some(peers_ms * MILLI), ..Sample::default() }
+    }
+
+    #[test]
+    fn a_disk_is_slow_only_against_its_peers_and_for_some_seconds() {
+        assert_eq!(run(&mut Judge::default(), 60_000, &syncs(300, 300)), HostHealth::Fit);
+        assert_eq!(run(&mut Judge::default(), 60_000, &syncs(90, 1)), HostHealth::Fit);
+        assert_eq!(run(&mut Judge::default(), 2_900, &syncs(300, 1)), HostHealth::Fit);
+        assert_eq!(run(&mut Judge::default(), 3_200, &syncs(300, 1)), SLOW);
+    }
+
+    #[test]
+    fn recovery_needs_a_clear_improvement_and_takes_longer_after_a_relapse() {
+        let judge = &mut Judge::default();
+        assert_eq!(run(judge, 4_000, &syncs(300, 1)), SLOW);
+        assert_eq!(run(judge, 60_000, &syncs(90, 1)), SLOW);
+        assert_eq!((run(judge, 4_900, &syncs(1, 1)), run(judge, 100, &syncs(1, 1))), (SLOW, HostHealth::Fit));
+        assert_eq!(run(judge, 4_000, &syncs(300, 1)), SLOW);
+        assert_eq!((run(judge, 9_900, &syncs(1, 1)), run(judge, 100, &syncs(1, 1))), (SLOW, HostHealth::Fit));
+    }
+
+    #[test]
+    fn a_pause_of_the_whole_process_is_no_stall() {
+        let (judge, busy) = (&mut Judge::default(), Sample { disk: Some(1), steps: vec![Some(1)], ..syncs(1, 1) });
+        run(judge, 200, &busy);
+        judge.observe(judge.sampled_at.plus_nanos(60 * TIMEOUT), TIMEOUT, &busy);
+        assert_eq!(judge.health(), HostHealth::Fit);
+        assert_eq!(run(judge, 1_000, &busy), HostHealth::Unfit(HealthCause::DiskStalled));
+        assert_eq!(run(judge, 100, &syncs(1, 1)), HostHealth::Degraded(HealthCause::DiskStalled));
+    }
+}

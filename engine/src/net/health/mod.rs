@@ -1,0 +1,110 @@
+//! Watches this host's disk and workers from the polling thread, which needs neither of them. `net::leadership` sends the
+//! result to the peers.
+//!
+//! Syncs are compared between hosts, so a host that writes nothing makes a small write when its latency matters.
+//!
+//! Invariant: while no disk looks slow and no worker is late, the watch causes no write and no wakeup.
+
+mod judge;
+
+use crate::group::reason;
+use crate::state::HostShared;
+use crate::status::health::HostHealth;
+use crate::util::NEVER;
+use judge::{Judge, Progress, Sample, looks_slow};
+use longboat_raft::{GroupId, Time};
+use longboat_transport::wire::StalledWorkers;
+use std::sync::atomic::Ordering;
+
+/// The election timeout of a host without replicas, in nanoseconds.
+const DEFAULT_TIMEOUT_NANOS: u64 = 1_000_000_000;
+const SAMPLES_PER_TIMEOUT: u64 = 8;
+/// The longest time between samples, so that a slow disk is found as quickly with long election timeouts.
+const SAMPLE_NANOS_MAX: u64 = 250_000_000;
+/// The time without a sync after which the disk is given a write, if its latency matters.
+const PROBE_NANOS: u64 = 500_000_000;
+
+#[derive(Default)]
+pub(crate) struct HealthWatch {
+    judge: Judge,
+    /// The group through which the disk was last probed, and when.
+    probe: (Option<GroupId>, Time),
+    is_probing: bool,
+}
+
+impl HealthWatch {
+    pub(crate) fn stalled_workers(&self) -> StalledWorkers {
+        self.judge.stalled_workers()
+    }
+
+    /// The sync latency to tell the peers. The result of a probe counts at once, so that a peer is not found slow before
+    /// the median here has followed.
+    pub(crate) fn sync_nanos(&self, host: &HostShared) -> u64 {
+        host.vitals.sync_nanos().max(if self.is_probing { host.vitals.last_sync_nanos() } else { 0 })
+    }
+
+    /// Takes a sample if one is due. Returns a deadline only while something may be wrong: otherwise the rounds of the
+    /// heartbeats suffice.
+    pub(crate) fn round(&mut self, now: Time, host: &HostShared) -> Time {
+        let timeout = host.peers.shortest_timeout().unwrap_or(DEFAULT_TIMEOUT_NANOS);
+        let interval = (timeout / SAMPLES_PER_TIMEOUT).clamp(1, SAMPLE_NANOS_MAX);
+        if now.nanos_since(self.judge.sampled_at()) >= interval {
+            host.peers.all().iter().for_each(|peer| host.refresh_health(now, peer));
+            self.observe(now, host, timeout);
+        }
+        if self.is_probing || self.judge.is_waiting() { self.judge.sampled_at().plus_nanos(interval) } else { NEVER }
+    }
+
+    fn observe(&mut self, now: Time, host: &HostShared, timeout: u64) {
+        let mut peers = host.peers.sync_latencies();
+        peers.sort_unstable_by_key(|(_, nanos)| *nanos);
+        let sample = Sample {
+            disk: disk_progress(host),
+            steps: host.mailboxes.all_step().iter().map(|inbox| inbox.progress()).collect(),
+            applies: host.mailboxes.all_apply().iter().map(|inbox| host.stalls.progress_of(inbox)).collect(),
+            syncs: host.vitals.syncs(),
+            sync_nanos: host.vitals.sync_nanos(),
+            // Of two the slower, since a leader elsewhere is faster only if a quorum is.
+            peer_sync_nanos: peers.get(peers.len() / 2).map(|(_, nanos)| *nanos),
+        };
+        self.judge.observe(now, timeout, &sample);
+        if self.judge.health() != host.vitals.judged() {
+            announce(host, self.judge.health());
+        }
+        // A peer must not be judged against a latency from before all disks became slow.
+        let is_measure = peers.iter().any(|(health, nanos)| health.is_fit() && looks_slow(*nanos, sample.sync_nanos));
+        // An idle host would otherwise never collect enough slow syncs to be judged by.
+        let is_doubtful =
+            sample.peer_sync_nanos.is_some_and(|peers| looks_slow(host.vitals.last_sync_nanos() / 2, peers));
+        self.is_probing = self.judge.needs_syncs() || is_measure || is_doubtful;
+        let idle_nanos = now.nanos_since(host.vitals.synced_at().max(self.probe.1));
+        if self.is_probing && sample.disk.is_none() && idle_nanos >= PROBE_NANOS {
+            self.probe_disk(now, host);
+        }
+    }
+
+    /// Has one replica write its unchanged hard state.
+    fn probe_disk(&mut self, now: Time, host: &HostShared) {
+        let first = || host.registry.running().into_iter().min_by_key(|shared| shared.group);
+        let replica = self.probe.0.and_then(|group| host.group(group)).or_else(first);
+        replica.iter().for_each(|replica| replica.ready(reason::REWRITE));
+        self.probe = (replica.map(|replica| replica.group), now);
+    }
+}
+
+fn disk_progress(host: &HostShared) -> Progress {
+    match host.peers.writing_since.load(Ordering::Relaxed) {
+        // The log writer may be blocked in another call of the disk, before it has taken the waiting batches.
+        0 => (host.budgets.unsynced_bytes() > 0).then(|| host.vitals.writer_rounds()),
+        since => Some(since),
+    }
+}
+
+fn announce(host: &HostShared, health: HostHealth) {
+    host.vitals.set_judged(health);
+    host.mailboxes.wake_step_workers();
+    match health.cause() {
+        Some(cause) => tracing::warn!(%health, remedy = cause.remedy(), "host is not fit to lead"),
+        None => tracing::info!("disk and workers have recovered"),
+    }
+}

@@ -1,0 +1,90 @@
+//! This host's own health, and the measurements of its log writer from which `net::health` judges it.
+//!
+//! Invariant: draining, disk space and failure count as soon as they are set. Only the judgement waits for the poller.
+
+use crate::state::HostShared;
+use crate::state::flow::disk_space::DiskLevel;
+use crate::status::health::{HealthCause, HostHealth};
+use longboat_raft::Time;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, AtomicU64};
+
+/// The syncs whose median is the host's sync latency, so that one or two outliers change nothing.
+const SYNCS_KEPT: usize = 5;
+/// The part of a sync's duration that its size explains, in nanoseconds per byte: 100 MB/s.
+const NANOS_PER_BYTE: u64 = 10;
+
+/// What the log writer measures, and what the poller has concluded.
+#[derive(Debug, Default)]
+pub(crate) struct Vitals {
+    judged: AtomicU8,
+    writer_rounds: AtomicU64,
+    syncs: AtomicU64,
+    synced_at: AtomicU64,
+    sync_nanos: [AtomicU64; SYNCS_KEPT],
+}
+
+impl Vitals {
+    /// Counts a round of the log writer. Only its thread calls this.
+    pub(crate) fn count_writer_round(&self) {
+        self.writer_rounds.store(self.writer_rounds() + 1, Relaxed);
+    }
+
+    pub(crate) fn writer_rounds(&self) -> u64 {
+        self.writer_rounds.load(Relaxed)
+    }
+
+    /// Records a sync of the log. Only the log writer's thread calls this.
+    pub(crate) fn record_sync(&self, began: Time, ended: Time, bytes: u64) {
+        let latency = ended.nanos_since(began).saturating_sub(bytes.saturating_mul(NANOS_PER_BYTE));
+        let syncs = self.syncs();
+        self.sync_nanos[syncs as usize % SYNCS_KEPT].store(latency.max(1), Relaxed);
+        self.synced_at.store(ended.0, Relaxed);
+        self.syncs.store(syncs + 1, Relaxed);
+    }
+
+    pub(crate) fn syncs(&self) -> u64 {
+        self.syncs.load(Relaxed)
+    }
+
+    /// When the last sync ended.
+    pub(crate) fn synced_at(&self) -> Time {
+        Time(self.synced_at.load(Relaxed))
+    }
+
+    /// The latency of the last sync.
+    pub(crate) fn last_sync_nanos(&self) -> u64 {
+        self.sync_nanos[self.syncs().saturating_sub(1) as usize % SYNCS_KEPT].load(Relaxed)
+    }
+
+    /// The latency of the recent syncs, or 0 if there have been too few.
+    pub(crate) fn sync_nanos(&self) -> u64 {
+        let mut recent = self.sync_nanos.each_ref().map(|nanos| nanos.load(Relaxed));
+        recent.sort_unstable();
+        recent[SYNCS_KEPT / 2]
+    }
+
+    /// The health that follows from the speed of the disk and the progress of the workers.
+    pub(crate) fn judged(&self) -> HostHealth {
+        HostHealth::from_code(self.judged.load(Relaxed)).unwrap_or_default()
+    }
+
+    pub(crate) fn set_judged(&self, health: HostHealth) {
+        self.judged.store(health.code(), Relaxed);
+    }
+}
+
+impl HostShared {
+    /// This host's health.
+    pub fn own_health(&self) -> HostHealth {
+        let judged = self.vitals.judged();
+        match self.budgets.disk().level() {
+            _ if self.lifecycle.has_failed() => HostHealth::Unfit(HealthCause::Failed),
+            _ if judged.is_unfit() => judged,
+            DiskLevel::Full => HostHealth::Unfit(HealthCause::LowDiskSpace),
+            _ if self.leadership.is_draining() => HostHealth::Degraded(HealthCause::Draining),
+            DiskLevel::Low => HostHealth::Degraded(HealthCause::LowDiskSpace),
+            DiskLevel::Enough => judged,
+        }
+    }
+}
