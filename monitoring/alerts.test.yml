@@ -5,6 +5,7 @@ tests:
     input_series:
       - {series: 'up{instance="sick",job="longboat"}', values: 0x60}
       - {series: 'longboat_host_failed{instance="sick"}', values: 1x60}
+      - {series: 'longboat_host_health{instance="sick",state="degraded",cause="slow_disk"}', values: 1x60}
       - {series: 'longboat_peer_up{instance="sick",peer="2"}', values: 0x60}
       - {series: 'longboat_leaderless_groups{instance="sick"}', values: 1x60}
       - {series: 'longboat_under_replicated_groups{instance="sick"}', values: 1x60}
@@ -31,6 +32,7 @@ tests:
       - {series: 'longboat_tls_certificate_expiry_timestamp_seconds{instance="sick"}', values: 86400x60}
       - {series: 'up{instance="healthy",job="longboat"}', values: 1x60}
       - {series: 'longboat_host_failed{instance="healthy"}', values: 0x60}
+      - {series: 'longboat_host_health{instance="healthy",state="degraded",cause="draining"}', values: 1x60}
       - {series: 'longboat_peer_up{instance="healthy",peer="2"}', values: 1x60}
       - {series: 'longboat_leaderless_groups{instance="healthy"}', values: 0x60}
       - {series: 'longboat_under_replicated_groups{instance="healthy"}', values: 0x60}
@@ -61,6 +63,7 @@ tests:
         exp_samples:
           - {labels: '{instance="sick",alertname="LongboatHostDown"}', value: 1}
           - {labels: '{instance="sick",alertname="LongboatHostFailed"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatHostNotFit"}', value: 1}
           - {labels: '{instance="sick",alertname="LongboatPeerUnreachable"}', value: 1}
           - {labels: '{instance="sick",alertname="LongboatLeaderlessGroups"}', value: 1}
           - {labels: '{instance="sick",alertname="LongboatUnderReplicatedGroups"}', value: 1}

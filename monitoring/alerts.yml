@@ -18,6 +18,14 @@ groups:
           summary: "{{ $labels.instance }} has stopped serving"
           runbook: docs/operate/operations.md#longboathostfailed
 
+      - alert: LongboatHostNotFit
+        expr: max without (state, cause) (longboat_host_health{cause=~"slow_disk|disk_stalled|worker_stalled"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} takes no leaders, because its disk or a worker is slow or stalled"
+          runbook: docs/operate/operations.md#longboathostnotfit
+
       - alert: LongboatPeerUnreachable
         expr: longboat_peer_up == 0
         for: 2m

@@ -2,6 +2,7 @@
 
 use crate::Outcome;
 use crate::text::{Out, cell, duration, items, number, size};
+use longboat::HostHealth;
 use serde_json::Value;
 
 pub(crate) const PEER_COLUMNS: [&str; 5] = ["PEER", "STATE", "GROUPS", "ADDRESS", "ZONE"];
@@ -19,6 +20,10 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     let level = status["feature_level"].as_u64().map(|level| format!(" (feature level {level})")).unwrap_or_default();
     out.field("version", format!("{}{level}, upgrade {}", cell(&status["version"]), upgrade(status)))?;
     out.field("store", cell(&status["store"]))?;
+    if let Ok(health) = serde_json::from_value::<HostHealth>(status["health"].clone()) {
+        let remedy = health.cause().map(|cause| format!(": {}", cause.remedy())).unwrap_or_default();
+        out.field("health", format!("{health}{remedy}"))?;
+    }
     out.field("groups", groups(status))?;
     if number(&status["unhealthy"]) > 0.0 {
         out.field("", "`longboat cluster health` names the causes")?;
@@ -120,6 +125,8 @@ pub(crate) fn state(status: &Value) -> String {
         format!("fenced: {}", cell(&status["fenced"]["message"]))
     } else if !status["excluded"].is_null() {
         cell(&status["excluded"])
+    } else if let Some(health) = ailment(&status["health"]).filter(|_| !is_recovering(&status["health"])) {
+        health
     } else if number(&status["no_quorum"]) > 0.0 {
         format!("no quorum in {} of {} groups", status["no_quorum"], status["groups"])
     } else if number(&status["leaderless"]) > 0.0 {
@@ -131,6 +138,17 @@ pub(crate) fn state(status: &Value) -> String {
     } else {
         SERVING.to_owned()
     }
+}
+
+/// Describes a health that is not fit, unless its cause is one that has a state of its own.
+pub(crate) fn ailment(health: &Value) -> Option<String> {
+    let cause = health["cause"].as_str().filter(|cause| !["draining", "unreachable", "failed"].contains(cause));
+    cause.map(|_| format!("{} ({})", cell(&health["state"]), cell(&health["cause"])))
+}
+
+/// Whether a stall has ended. The host serves, although it takes no leaders yet.
+fn is_recovering(health: &Value) -> bool {
+    health["state"] == "degraded" && matches!(health["cause"].as_str(), Some("disk_stalled" | "worker_stalled"))
 }
 
 pub(crate) fn groups(status: &Value) -> String {
@@ -157,7 +175,8 @@ pub(crate) fn peer(peer: &Value) -> [String; 5] {
         (false, true) => "connected",
         (false, false) => "not connected",
     };
-    [cell(&peer["host"]), state.to_owned(), cell(&peer["shared_groups"]), cell(&peer["address"]), cell(&peer["zone"])]
+    let state = ailment(&peer["health"]).unwrap_or_else(|| state.to_owned());
+    [cell(&peer["host"]), state, cell(&peer["shared_groups"]), cell(&peer["address"]), cell(&peer["zone"])]
 }
 
 pub(crate) fn transfer(transfer: &Value) -> [String; 4] {

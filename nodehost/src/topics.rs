@@ -143,8 +143,8 @@ pub mod monitoring {
     pub use crate::ops::metrics::{Activity, Latencies};
     pub use longboat_engine::events::{Direction, TransferInfo};
     pub use longboat_engine::{
-        Diagnosis, FollowerState, FollowerStatus, GroupSummary, HostEvent, NotCompared, Problem, ReplicaEvent,
-        ReplicaRole, ReplicaStatus, Verdict,
+        Diagnosis, FollowerState, FollowerStatus, GroupSummary, HealthCause, HostEvent, HostHealth, NotCompared,
+        Problem, ReplicaEvent, ReplicaRole, ReplicaStatus, Verdict,
     };
     pub use longboat_logdb::LogStats;
     pub use longboat_raft::Violation;

@@ -3,6 +3,7 @@
 use super::Session;
 use super::health::{Wait, note_gaps};
 use crate::Outcome;
+use crate::report::ailment;
 use crate::text::{cell, items, size};
 use clap::Args;
 use serde_json::Value;
@@ -32,6 +33,9 @@ impl Hosts {
 pub(crate) fn row(host: &Value) -> [String; 8] {
     let mut cells = ["host", "condition", "members", "running", "leaders", "disk_free_bytes", "version", "zone"]
         .map(|name| cell(&host[name]));
+    if let Some(health) = ailment(&host["health"]).filter(|_| host["condition"] == "up") {
+        cells[1] = health;
+    }
     if let Some(free) = host["disk_free_bytes"].as_f64() {
         cells[5] = size(free);
     }

@@ -27,8 +27,11 @@ pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, health: Result<&Value, &st
     let [header, upper, lower] = Layout::vertical([Length(lines.len() as u16), Length(host_rows), Fill(1)]).areas(area);
     frame.render_widget(Paragraph::new(lines), header);
 
-    let is_alarming = |host: &Value| !matches!(host["condition"].as_str(), Some("up" | "retired"));
-    let mut rows: Vec<_> = hosts.iter().map(|host| (hosts::row(host), is_alarming(host))).collect();
+    let with_alarm = |row: [String; 8]| {
+        let is_alarming = !matches!(row[1].as_str(), "up" | "retired");
+        (row, is_alarming)
+    };
+    let mut rows: Vec<_> = hosts.iter().map(hosts::row).map(with_alarm).collect();
     rows.sort_by_key(|(row, is_alarming)| (!is_alarming, row[1] == "retired"));
     let columns = ["HOST", "STATE", "MEMBERS", "RUNNING", "LEADERS", "FREE", "VERSION", "ZONE"];
     table(frame, upper, &format!("Hosts ({})", hosts.len()), columns, rows);

@@ -5,7 +5,7 @@ use super::host::{HostCondition, HostView};
 use super::survey::{CatalogAccess, Coverage, Survey};
 use crate::catalog::StrayReason;
 use crate::controller::ControllerStatus;
-use longboat_engine::{Problem, named_enum};
+use longboat_engine::{HealthCause, Problem, named_enum};
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +42,8 @@ named_enum! {
         HostFailed = "host_failed",
         /// A host did not answer.
         HostDown = "host_down",
+        /// A host answers, but is [unfit](longboat_engine::HostHealth::Unfit).
+        HostUnfit = "host_unfit",
         /// A host runs a release that cannot report, so its replicas are unknown.
         HostOutdated = "host_outdated",
         /// Groups are [under-replicated](Condition::UnderReplicated).
@@ -54,6 +56,8 @@ named_enum! {
         LogNotCompacted = "log_not_compacted",
         /// A host was too busy to examine all its replicas, and reported only their roles and members.
         HostSlow = "host_slow",
+        /// A host is [degraded](longboat_engine::HostHealth::Degraded) by its disk or a worker, and takes no leaders.
+        HostDegraded = "host_degraded",
         /// A host is being decommissioned.
         HostLeaving = "host_leaving",
         /// A host is being drained.
@@ -134,6 +138,14 @@ impl Finding {
             HostCondition::Up | HostCondition::Retired => return None,
         };
         Some(Self::new(kind, [host], format!("host {host} {cause}"), remedy))
+    }
+
+    /// Draining and failure have their own findings.
+    fn of_health(view: &HostView) -> Option<Self> {
+        let (host, health) = (view.host, view.health.filter(|_| view.condition != HostCondition::Retired)?);
+        let cause = health.cause().filter(|cause| !matches!(cause, HealthCause::Draining | HealthCause::Failed))?;
+        let kind = if health.is_unfit() { FindingKind::HostUnfit } else { FindingKind::HostDegraded };
+        Some(Self::new(kind, [host], format!("host {host} is {health}"), cause.remedy().to_owned()))
     }
 
     fn of_groups(kind: FindingKind, causes: &[Cause]) -> Self {
@@ -245,6 +257,7 @@ impl Health {
         let hosts: Vec<_> = survey.hosts().into_iter().map(view).collect();
         let mut findings: Vec<_> = tally.0.into_values().collect();
         findings.extend(hosts.iter().filter_map(|host| Finding::of_host(survey, host)));
+        findings.extend(hosts.iter().filter_map(Finding::of_health));
         if survey.listing.access == CatalogAccess::Unavailable {
             let cause = "the catalog does not answer, so no group can be created, split, deleted or repaired";
             let remedy = "wait for its election, or bring back its quorum; `longboat cluster groups` shows its members";

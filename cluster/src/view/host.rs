@@ -3,7 +3,7 @@
 use super::report::Report;
 use super::survey::Survey;
 use longboat_engine::calls::CallError;
-use longboat_engine::{ReplicaRole, named_enum};
+use longboat_engine::{HostHealth, ReplicaRole, named_enum};
 use longboat_raft::HostId;
 use serde::Serialize;
 
@@ -37,6 +37,8 @@ pub struct HostView {
     pub host: HostId,
     /// Its condition.
     pub condition: HostCondition,
+    /// Its own judgement of its health, if it answered.
+    pub health: Option<HostHealth>,
     /// Why it did not answer.
     pub error: Option<String>,
     /// Its zone, if gossip has reported one.
@@ -77,6 +79,7 @@ impl HostView {
         Self {
             host,
             condition,
+            health: report.map(|report| report.facts.health),
             error,
             zone: survey.directory.iter().find(|entry| entry.host == host).and_then(|entry| entry.zone.clone()),
             version: report.map(|report| report.facts.version.clone()),

@@ -7,7 +7,7 @@
 use super::{SLICE_GROUPS, yield_now};
 use crate::catalog::StrayReason;
 use crate::{Node, rpc};
-use longboat_engine::{GroupSummary, Problem, ReplicaRole, STORE_NOT_KNOWN};
+use longboat_engine::{GroupSummary, HostHealth, Problem, ReplicaRole, STORE_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -62,6 +62,7 @@ pub(super) struct Facts {
     pub(super) has_failed: bool,
     pub(super) is_draining: bool,
     pub(super) is_leaving: bool,
+    pub(super) health: HostHealth,
     pub(super) disk_free_bytes: Option<u64>,
     /// The replicas that their step workers did not examine in time.
     pub(super) unexamined: u64,
@@ -160,6 +161,7 @@ async fn describe(node: &Node, Describe { after, budget }: Describe) -> Report {
         has_failed: host.lifecycle.has_failed(),
         is_draining: host.leadership.is_draining(),
         is_leaving: host.factories.refuses_new_replicas(),
+        health: host.own_health(),
         disk_free_bytes: host.budgets.disk_free_bytes(),
         unexamined: unexamined as u64,
     };

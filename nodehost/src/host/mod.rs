@@ -11,6 +11,7 @@ pub(crate) mod discovery;
 mod drain;
 pub(crate) mod events;
 pub(crate) mod factory;
+mod health;
 pub(crate) mod lifecycle;
 mod metrics;
 mod network;

@@ -25,6 +25,7 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "address": host.local_address(),
         "failed": info.failed,
         "draining": host.is_draining(),
+        "health": host.health_of(info.host),
         "caught_up": host.is_caught_up(),
         "upgrade_finalized": info.upgrade_finalized,
         "finalized_level": info.finalized_level,
@@ -83,6 +84,7 @@ fn peers(host: &NodeHost) -> Value {
         let peer = peers.entry(id).or_insert_with(unknown);
         (peer["shared_groups"], peer["suspected"]) = (shared_groups.into(), suspected.into());
     }
+    peers.iter_mut().for_each(|(id, peer)| peer["health"] = json!(host.health_of(*id)));
     peers.into_values().collect()
 }
 

@@ -5,7 +5,7 @@ use super::hottest::NAMED_GROUPS;
 use super::text::Exposition;
 use crate::ops::admin;
 use crate::{Direction, GroupSummary, HostInfo, Problem, ReplicaRole, TlsStatus};
-use longboat_engine::{Counted, HostShared, Operation};
+use longboat_engine::{Counted, HealthCause, HostHealth, HostShared, Operation};
 use longboat_raft::Time;
 use longboat_rsm::measure::FailureCause;
 use longboat_transport::tcp::PeerStats;
@@ -48,6 +48,7 @@ impl Sample<'_> {
             .series(&[("host", &info.host.to_string()), ("version", env!("CARGO_PKG_VERSION"))], 1.0);
         out.gauge("host_failed", "Whether the host has stopped serving.").value(info.failed.is_some().into());
         out.gauge("host_draining", "Whether the host is draining.").value(self.is_draining.into());
+        out.gauge("host_health", "The host's health, and its cause.").series(&labels(self.shared.own_health()), 1.0);
         out.gauge("upgrade_finalized", "Whether feature level 1 is finalized.").value(info.upgrade_finalized.into());
         out.gauge("feature_level", "The feature level of the host's build.").value(crate::FEATURE_LEVEL.into());
         out.gauge("finalized_level", "The level below which builds are refused.").value(info.finalized_level.into());
@@ -195,6 +196,11 @@ impl Sample<'_> {
         sharing.retain(|peer| peer.shares.load(Relaxed) > 0);
         out.gauge("peer_up", "Whether a peer that shares groups with this host is not suspected.")
             .by("peer", sharing.iter().map(|peer| (peer.host, u64::from(!peer.suspected.load(Relaxed)))));
+        let mut health = out.gauge("peer_health", "A peer's health as this host knows it, and its cause.");
+        for peer in &sharing {
+            let [cause, state] = labels(self.shared.health_of(peer.host));
+            health.series(&[cause, ("peer", &peer.host.to_string()), state], 1.0);
+        }
         out.gauge("peer_groups", "Local replicas whose group has a member on the peer.")
             .by("peer", sharing.iter().map(|peer| (peer.host, peer.shares.load(Relaxed))));
         out.gauge("peer_connected", "Whether an outbound connection to the peer is established.")
@@ -236,4 +242,8 @@ impl Sample<'_> {
                 .value(tls.plaintext_connections as u64);
         }
     }
+}
+
+fn labels(health: HostHealth) -> [(&'static str, &'static str); 2] {
+    [("cause", health.cause().map_or("none", HealthCause::name)), ("state", health.state())]
 }
