@@ -2,13 +2,16 @@
 
 mod admin;
 mod agreement;
+mod catalog;
 mod changes;
 mod cluster;
+mod epochs;
 mod layout;
 mod machines;
 mod reshard;
 mod restore;
 mod startup;
+mod upkeep;
 mod watcher;
 
 use crate::kv::{Answer, Command, Output, Query};
@@ -172,6 +175,7 @@ impl KvHost {
         let cluster = Arc::new(Cluster::new(host.clone(), &layout)?);
         let gate = Startup::new(&cluster, &machines, &layout, &file, record)?.run()?;
         let watcher = Watcher::start(&cluster, &gate, file.options.discovery.gossip && !layout.join)?;
+        upkeep::start(&cluster, &gate, &layout, &file)?;
         let (host_id, has_seeds) = (file.host.host_id, !file.options.discovery.seeds.is_empty());
         let upgraded = AtomicBool::new(false);
         Ok(Self { host, host_id, has_seeds, config_path: None, layout, machines, cluster, gate, watcher, upgraded })
@@ -185,9 +189,9 @@ impl KvHost {
         self.gate.wait()
     }
 
-    /// The results of a batch, if the host does not serve keys.
-    fn refusal<T: Send + 'static>(&self, count: usize) -> Option<Results<T>> {
-        let failure = match self.gate.check().err()? {
+    /// The results of a batch, if the host does not serve the group's keys.
+    fn refusal<T: Send + 'static>(&self, group: GroupId, count: usize) -> Option<Results<T>> {
+        let failure = match self.gate.check_group(group).err()? {
             Doubt::Wait(reason) => Failure::Transient(reason),
             Doubt::Refuse(error) => Failure::Final(format!("ERR {error}")),
         };
@@ -248,13 +252,20 @@ impl KvHost {
 }
 
 /// Sorts the errors of the library's client by what the server may do about them.
-fn classify<T>(cluster: &Cluster, results: Vec<Result<T, ClientError>>) -> Vec<Result<T, Failure>> {
+async fn classify<T>(
+    cluster: &Cluster,
+    group: GroupId,
+    results: Vec<Result<T, ClientError>>,
+) -> Vec<Result<T, Failure>> {
     use ClientErrorKind::{Interrupted, Timeout, UnknownGroup};
+    let is_unknown = results.iter().any(|result| result.as_ref().is_err_and(|error| error.kind == UnknownGroup));
+    let is_missing = is_unknown && Box::pin(cluster.is_missing_from_backup(group)).await;
     let failure = |error: ClientError| match error.kind {
         _ if error.may_have_applied => Failure::Final(format!("UNKNOWN {error}")),
-        UnknownGroup if cluster.is_unrestored(error.group) => {
-            Failure::Final(format!("ERR group {} was not in the restored backup; restore it from another", error.group))
+        UnknownGroup if is_missing => {
+            Failure::Final(format!("ERR group {group} was not in the restored backup; restore it from another"))
         }
+        UnknownGroup if cluster.has_catalog() => Failure::Transient(format!("{error}; see `longboat cluster health`")),
         Interrupted | Timeout | UnknownGroup => Failure::Transient(error.to_string()),
         _ => Failure::Final(format!("TRYAGAIN {error}")),
     };
@@ -271,15 +282,15 @@ impl Shards for KvHost {
     }
 
     fn propose(&self, group: GroupId, commands: &[Command], timeout: Duration) -> Results<Output> {
-        if let Some(refusal) = self.refusal(commands.len()) {
+        if let Some(refusal) = self.refusal(group, commands.len()) {
             return refusal;
         }
         let (pending, cluster) = (self.cluster.propose(group, commands, timeout), Arc::clone(&self.cluster));
-        Box::pin(async move { classify(&cluster, pending.await) })
+        Box::pin(async move { classify(&cluster, group, pending.await).await })
     }
 
     fn read(&self, group: GroupId, queries: &[Query], timeout: Duration) -> Results<Answer> {
-        if let Some(refusal) = self.refusal(queries.len()) {
+        if let Some(refusal) = self.refusal(group, queries.len()) {
             return refusal;
         }
         let (pending, deadline) = (self.cluster.read(group, queries, timeout), Instant::now() + timeout);
@@ -293,7 +304,7 @@ impl Shards for KvHost {
                     results.extend(cluster.read(group, queries, timeout).await);
                 }
             }
-            classify(&cluster, results)
+            classify(&cluster, group, results).await
         })
     }
 

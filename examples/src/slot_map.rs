@@ -23,7 +23,7 @@ pub struct SlotMap {
     version: u64,
     /// The first slot and the group of each range.
     owners: BTreeMap<u16, u64>,
-    /// The number of child IDs in use.
+    /// The highest ID of a child so far, above [`MAP_GROUP`]. Each child has a higher ID than the one before.
     children: u64,
     /// The unfinished operations. An ID is the version at which its operation began.
     operations: BTreeMap<u64, Operation>,
@@ -59,7 +59,7 @@ pub struct Boundary {
 pub enum MapCommand {
     /// Spreads the slots over this many initial groups, if the map is empty.
     Initialize(u16),
-    /// Begins to split a range at this slot, unless its group is busy or the slot starts it.
+    /// Like `SplitInto` with [`SlotMap::next_child`], for a cluster without a catalog.
     Split(u16),
     /// Begins to merge the range that this slot starts into the preceding one, unless one of their groups is busy.
     Merge(u16),
@@ -67,6 +67,9 @@ pub enum MapCommand {
     Commit(u64),
     /// Records that the data groups will never carry out this operation.
     Cancel(u64),
+    /// Begins to split a range at this slot into this child, unless its group is busy, the slot starts it, or the ID is
+    /// below [`SlotMap::next_child`]. Needs feature level 2.
+    SplitInto(u16, u64),
 }
 
 impl Operation {
@@ -121,7 +124,7 @@ impl SlotMap {
         self.owners.extend(next.into_iter().chain([(slots.start, group.0)]));
     }
 
-    /// The child of the next split.
+    /// The lowest ID that the child of the next split can have.
     pub fn next_child(&self) -> GroupId {
         GroupId(MAP_GROUP.0 + self.children + 1)
     }
@@ -147,9 +150,21 @@ impl SlotMap {
         first..self.owners.range(slot + 1..).next().map_or(SLOTS, |(next, _)| *next)
     }
 
+    /// Whether a split at this slot can begin.
+    pub fn may_split(&self, at: u16) -> bool {
+        at < SLOTS && !self.starts_range(at) && self.is_idle(at)
+    }
+
     fn is_idle(&self, slot: u16) -> bool {
         let group = self.owner(slot);
         self.operations.values().all(|operation| !operation.involves(group))
+    }
+
+    fn begin_split(&mut self, at: u16, child: u64) -> Option<Operation> {
+        (self.may_split(at) && (self.next_child().0..u64::MAX).contains(&child)).then(|| {
+            self.children = child - MAP_GROUP.0;
+            Operation::Split(Boundary { left: self.owner(at).0, right: child, slots: self.range_of(at), at })
+        })
     }
 
     fn execute(&mut self, command: MapCommand) {
@@ -160,11 +175,8 @@ impl SlotMap {
                 None
             }
             _ if self.owners.is_empty() => None,
-            MapCommand::Split(at) if at < SLOTS && !self.starts_range(at) && self.is_idle(at) => {
-                let (left, right) = (self.owner(at).0, self.next_child().0);
-                self.children += 1;
-                Some(Operation::Split(Boundary { left, right, slots: self.range_of(at), at }))
-            }
+            MapCommand::Split(at) => self.begin_split(at, self.next_child().0),
+            MapCommand::SplitInto(at, child) => self.begin_split(at, child),
             MapCommand::Merge(at) if at > 0 && self.starts_range(at) && self.is_idle(at - 1) && self.is_idle(at) => {
                 let slots = self.range_of(at - 1).start..self.range_of(at).end;
                 Some(Operation::Merge(Boundary { left: self.owner(at - 1).0, right: self.owner(at).0, slots, at }))
@@ -181,7 +193,7 @@ impl SlotMap {
                 self.operations.remove(&id);
                 None
             }
-            MapCommand::Initialize(_) | MapCommand::Split(_) | MapCommand::Merge(_) => None,
+            MapCommand::Initialize(_) | MapCommand::Merge(_) => None,
         };
         self.operations.extend(begun.map(|operation| (self.version, operation)));
     }
@@ -214,7 +226,7 @@ impl StateMachine for SlotMap {
 
 #[cfg(test)]
 mod tests {
-    use super::MapCommand::{Cancel, Commit, Initialize, Merge, Split};
+    use super::MapCommand::{Cancel, Commit, Initialize, Merge, Split, SplitInto};
     use super::*;
 
     fn ranges(map: &SlotMap) -> Vec<(Range<u16>, u64)> {
@@ -250,6 +262,16 @@ mod tests {
         let [delete] = run(&mut map, &[Commit(merge), Commit(merge)])[..] else { panic!("{map:?}") };
         assert_eq!(map.operations[&delete], Operation::Delete(2));
         assert_eq!(ranges(&map), [(0..100, 1), (100..SLOTS, 1_000_001)]);
+    }
+
+    #[test]
+    fn ids_from_the_catalog_only_rise_and_mix_with_those_of_the_map() {
+        let mut map = SlotMap::initial(2);
+        assert!(run(&mut map, &[SplitInto(7, 3), SplitInto(7, MAP_GROUP.0), SplitInto(7, u64::MAX)]).is_empty());
+        let [first] = run(&mut map, &[SplitInto(7, 1_000_005), SplitInto(9000, 1_000_004)])[..] else { panic!() };
+        let second = run(&mut map, &[Commit(first), Split(9000)])[0];
+        assert!(run(&mut map, &[Commit(second), SplitInto(5, 1_000_006)]).is_empty());
+        assert_eq!(ranges(&map), [(0..7, 1), (7..8192, 1_000_005), (8192..9000, 2), (9000..SLOTS, 1_000_006)]);
     }
 
     #[test]

@@ -14,8 +14,9 @@ mod runbooks;
 use clap::Parser;
 use faults::{FAULT_MS_MAX, Faults, Only, SMALL};
 use hosts::{FIRST_MEMBERS, HOSTS, Hosts, SmallDisk};
+use longboat_examples::drivers::programs::longboat;
 use longboat_examples::drivers::registers::{self, Counters, Load, check_histories, note};
-use longboat_examples::drivers::{DEADLINE, run_directory};
+use longboat_examples::drivers::{DEADLINE, retry, run_directory};
 use network::Endpoint;
 use std::error::Error;
 use std::path::PathBuf;
@@ -129,6 +130,8 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     let members = &addresses[..FIRST_MEMBERS];
     let epoch = Instant::now();
     let before = registers::ask_everything(members, 1, epoch, DEADLINE)?;
+    // The run chooses the IDs of all new replicas, also of those that replace a wiped host's.
+    retry("the catalog", || longboat(dir, "cluster set --repair-after off --data-dir host-1"))?;
     let load = Load::start(options.clients, &addresses, seed, epoch)?;
     let began = Instant::now();
     let lasts = Duration::from_secs_f64(60.0 * options.minutes);

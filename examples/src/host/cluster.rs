@@ -64,6 +64,8 @@ pub(super) struct Cluster {
     threads: Arc<()>,
     /// The operations of the slot map that a thread runs.
     running: Mutex<BTreeMap<u64, Weak<()>>>,
+    /// Held from the allocation of a child's ID until the slot map has it, because the map takes IDs only in order.
+    pub(super) allocating: Mutex<()>,
     stopped: AtomicBool,
 }
 
@@ -83,6 +85,7 @@ impl Cluster {
             latest: RwLock::new(Arc::new(SlotMap::initial(layout.groups))),
             threads: Arc::default(),
             running: Mutex::default(),
+            allocating: Mutex::default(),
             stopped: AtomicBool::new(false),
         })
     }
@@ -131,21 +134,13 @@ impl Cluster {
 
     /// Lists the replicas of all hosts that are not retired, including this one.
     pub(super) fn survey(&self, timeout: Duration) -> Survey {
-        let ask = |host, after| self.host.list_replicas(host, after, timeout);
+        let ask = |host| self.host.list_replicas(host, None, timeout);
         let hosts = self.host.hosts().into_iter().filter(|known| !known.retired);
-        let asked: Vec<_> = hosts.map(|known| (known.host, known.connected.then(|| ask(known.host, None)))).collect();
-        let complete = |host, mut all: ReplicaPage| {
-            while all.next.is_some() {
-                let page = ask(host, all.next).wait()?;
-                all.replicas.extend(page.replicas);
-                all.next = page.next;
-            }
-            Ok(all)
-        };
+        let asked: Vec<_> = hosts.map(|known| (known.host, known.connected.then(|| ask(known.host)))).collect();
         let mut survey = Survey::new();
         for (host, pending) in asked {
             let first = pending.map_or(Err(PlacementError::Unreachable(host)), |pending| pending.wait());
-            survey.insert(host, first.and_then(|page| complete(host, page)));
+            survey.insert(host, first.and_then(|page| list_all(&self.host, page, timeout)));
         }
         survey
     }
@@ -201,22 +196,31 @@ impl Cluster {
         }
     }
 
-    /// Returns the newer of `map` and this host's map, and keeps it.
-    fn observe(&self, Postcard(map): Postcard<SlotMap>) -> Arc<SlotMap> {
+    /// Returns the newer of a request's result and this host's map, and keeps it.
+    fn observe(
+        &self,
+        request: impl FnOnce() -> Result<Postcard<SlotMap>, ClientError>,
+    ) -> Result<Arc<SlotMap>, ClientError> {
+        let before = self.slot_map().version();
+        let Postcard(map) = request()?;
         let mut latest = self.latest.write();
-        if !map.is_empty() && map.version() > latest.version() {
+        // Requests are linearizable, so the version falls only if a recovery has lost entries.
+        if !map.is_empty() && (map.version() >= latest.version() || map.version() < before) {
             *latest = Arc::new(map);
         }
-        Arc::clone(&latest)
+        Ok(Arc::clone(&latest))
     }
 
     /// Reads the slot map from its group, which exists from the first split or merge on.
     pub(super) fn fetch_slot_map(&self, timeout: Duration) -> Result<Arc<SlotMap>, ClientError> {
-        self.map.read(MAP_GROUP, &(), timeout).wait().map(|map| self.observe(map))
+        self.observe(|| self.map.read(MAP_GROUP, &(), timeout).wait())
     }
 
     /// Returns the current slot map, or the text of an error reply.
     pub(super) fn current_slot_map(&self, is_upgraded: bool, deadline: Instant) -> Result<Arc<SlotMap>, String> {
+        if self.has_no_slot_map() {
+            return Ok(self.slot_map());
+        }
         let error = match is_upgraded.then(|| self.fetch_slot_map(READ_TIMEOUT)) {
             Some(Ok(map)) => return Ok(map),
             Some(Err(error)) => error.to_string(),
@@ -242,16 +246,21 @@ impl Cluster {
 
     /// Changes the slot map, and returns it as it is then or later.
     pub(super) fn change_slot_map(&self, command: MapCommand) -> Result<Arc<SlotMap>, ClientError> {
-        Ok(self.observe(self.map.propose(MAP_GROUP, &Postcard(command), TIMEOUT).wait()?))
+        self.observe(|| self.map.propose(MAP_GROUP, &Postcard(command), TIMEOUT).wait())
     }
 
     /// Checks that the slot map is available, or creates it if it is certain that there has never been one.
     pub(super) fn open_slot_map(&self, deadline: Instant) -> Result<()> {
+        if self.has_no_slot_map() {
+            self.confirm_initial_map(deadline)?;
+            return self.create_slot_map(&Survey::new(), deadline);
+        }
         let fetched = self.fetch_slot_map(left(deadline).min(READ_TIMEOUT));
         if self.slot_map().version() > 0 {
             return Ok(fetched.map(drop)?);
         }
-        // A host that does not answer may have the map, and a second one would reuse the IDs of its operations.
+        // Without the catalog's word, a host that does not answer may have the map. A second one would reuse the IDs of
+        // its operations.
         let survey = self.survey(left(deadline));
         let errors = survey.values().filter_map(|answer| answer.as_ref().err());
         if let Some(error) = errors.max_by_key(|error| matches!(error, PlacementError::Unreachable(_))) {
@@ -261,8 +270,8 @@ impl Cluster {
         self.create_slot_map(&survey, deadline)
     }
 
-    /// Creates the slot map on the hosts of group 1, which a merge never deletes, or completes its creation. Every host
-    /// must have answered the survey.
+    /// Creates the slot map on the hosts of group 1, which a merge never deletes, or completes its creation. Without a
+    /// catalog, every host must have answered the survey.
     pub(super) fn create_slot_map(&self, survey: &Survey, deadline: Instant) -> Result<()> {
         let mut replicas = survey.values().flatten().flat_map(|page| &page.replicas);
         let members = match replicas.find(|replica| replica.group == MAP_GROUP) {
@@ -275,12 +284,26 @@ impl Cluster {
             Err(error) => return Err(error.into()),
         }
         let initialize = Postcard(MapCommand::Initialize(self.initial_groups));
-        self.observe(self.map.propose(MAP_GROUP, &initialize, left(deadline)).wait()?);
+        self.observe(|| self.map.propose(MAP_GROUP, &initialize, left(deadline)).wait())?;
         Ok(())
     }
 }
 
-fn left(deadline: Instant) -> Duration {
+/// Adds the later pages of a host's replicas to the first.
+pub(super) fn list_all(
+    host: &NodeHost,
+    mut all: ReplicaPage,
+    timeout: Duration,
+) -> Result<ReplicaPage, PlacementError> {
+    while all.next.is_some() {
+        let page = host.list_replicas(all.host, all.next, timeout).wait()?;
+        all.replicas.extend(page.replicas);
+        all.next = page.next;
+    }
+    Ok(all)
+}
+
+pub(super) fn left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 

@@ -2,6 +2,7 @@
 //! group of every key, the origin of every group and the kind of state machine. Joining hosts learn them by gossip, and
 //! all hosts state them in the name of a factory, which reaches peers without gossip too.
 
+use super::epochs::Epochs;
 use super::machines::{DATABASE, Machines};
 use crate::slot_map::MAP_GROUP;
 use crate::slots::SLOTS;
@@ -20,12 +21,10 @@ const GROUPS: &str = "kv-groups";
 const ON_DISK: &str = "kv-on-disk";
 const REPLICAS: &str = "kv-replicas";
 const JOINED: &str = "kv-joined";
-const RESTORES: &str = "kv-restores";
+const FOUNDER: &str = "kv-founder";
 
 /// The start of a [`Layout::statement`].
 const STATEMENT: &str = "kv-layout ";
-/// The time to list this host's own replicas.
-const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a joining host looks for the settings, and how often it reports that it is waiting.
 const JOIN_POLL: Duration = Duration::from_millis(20);
@@ -82,8 +81,8 @@ pub(super) struct Record {
     pub(super) has_layout: bool,
     /// Whether the host bootstraps nothing, even if it is one of the members.
     pub(super) joined: bool,
-    /// The value of [`restores`] when the groups were last compared with the slot map.
-    pub(super) restores: u64,
+    /// Whether the host found the cluster without groups, and so creates its catalog.
+    pub(super) is_founder: bool,
 }
 
 impl Layout {
@@ -134,8 +133,8 @@ impl Layout {
             let with = replicas.map_or("without --replicas".to_owned(), |n| format!("with --replicas {n}"));
             return Err(format!("{} was created {with}; restart {with}", dir.display()).into());
         }
-        let (joined, restores) = (read::<u64>(dir, JOINED)?.is_some(), read(dir, RESTORES)?.unwrap_or(0));
-        Ok(Record { has_layout: true, joined, restores })
+        let (joined, is_founder) = (read::<u64>(dir, JOINED)?.is_some(), read::<u64>(dir, FOUNDER)?.is_some());
+        Ok(Record { has_layout: true, joined, is_founder })
     }
 
     fn mismatch(&self, dir: &Path, stored: u64) -> String {
@@ -180,7 +179,8 @@ impl Layout {
     pub(super) fn check_storage(&self, file: &ConfigFile, host: &NodeHost) -> Result<(), Box<dyn Error>> {
         let dir = &file.host.data_dir;
         let has_keys = host.replicas().iter().any(|replica| replica.group != MAP_GROUP);
-        if self.on_disk && has_keys && !dir.join(DATABASE).try_exists()? && restores(host, file)? == 0 {
+        let is_in_memory = self.on_disk && has_keys && !dir.join(DATABASE).try_exists()?;
+        if is_in_memory && Epochs::local(host, file.host.host_id)?.is_empty() {
             return Err(format!("{} was created without --on-disk; restart without it", dir.display()).into());
         }
         Ok(())
@@ -212,12 +212,10 @@ impl Layout {
             (ON_DISK, self.on_disk.then_some(1)),
             (REPLICAS, replicas),
             (JOINED, record.joined.then_some(1)),
-            (RESTORES, Some(record.restores).filter(|restores| *restores > 0)),
+            (FOUNDER, record.is_founder.then_some(1)),
             (GROUPS, Some(self.groups.into())),
         ];
-        numbers.into_iter().try_for_each(|(name, number)| {
-            write(dir, name, number).map_err(|error| format!("cannot write {}: {error}", dir.join(name).display()))
-        })
+        numbers.into_iter().try_for_each(|(name, number)| write(dir, name, number))
     }
 
     /// The hosts that bootstrap a group. Consecutive groups take the members in turn.
@@ -225,19 +223,6 @@ impl Layout {
         let replicas = self.replicas.unwrap_or(self.members.len());
         let first = ((group.0 as usize - 1) * replicas).checked_rem(self.members.len()).unwrap_or(0);
         self.members.iter().cycle().skip(first).take(replicas).copied().collect()
-    }
-}
-
-/// The number of restores and imports that this host's replicas have gone through.
-pub(super) fn restores(host: &NodeHost, file: &ConfigFile) -> Result<u64, Box<dyn Error>> {
-    let (mut restores, mut after) = (0_u64, None);
-    loop {
-        let page = host.list_replicas(file.host.host_id, after, LIST_TIMEOUT).wait()?;
-        restores = page.replicas.iter().fold(restores, |sum, r| sum.saturating_add(r.epoch.0.saturating_sub(1)));
-        after = page.next;
-        if after.is_none() {
-            return Ok(restores);
-        }
     }
 }
 
@@ -262,7 +247,7 @@ fn initial_groups(file: &ConfigFile, host: &NodeHost, machines: &Machines) -> BT
     had
 }
 
-fn read<T: FromStr<Err: fmt::Display>>(dir: &Path, name: &str) -> Result<Option<T>, String> {
+pub(super) fn read<T: FromStr<Err: fmt::Display>>(dir: &Path, name: &str) -> Result<Option<T>, String> {
     let path = dir.join(name);
     match std::fs::read_to_string(&path) {
         Ok(text) => {
@@ -273,14 +258,17 @@ fn read<T: FromStr<Err: fmt::Display>>(dir: &Path, name: &str) -> Result<Option<
     }
 }
 
-/// Durably writes a number, or removes the file that an interrupted start has left.
-fn write(dir: &Path, name: &str, number: Option<u64>) -> io::Result<()> {
+/// Durably writes a value, or removes the file that an interrupted start has left.
+pub(super) fn write(dir: &Path, name: &str, value: Option<impl fmt::Display>) -> Result<(), String> {
     let path = dir.join(name);
-    let Some(number) = number else { return if path.try_exists()? { std::fs::remove_file(path) } else { Ok(()) } };
-    let next = path.with_extension("tmp");
-    let mut file = File::create(&next)?;
-    writeln!(file, "{number}")?;
-    file.sync_all()?;
-    std::fs::rename(next, path)?;
-    File::open(dir)?.sync_all()
+    let replace = || -> io::Result<()> {
+        let Some(value) = value else { return if path.try_exists()? { std::fs::remove_file(&path) } else { Ok(()) } };
+        let next = path.with_extension("tmp");
+        let mut file = File::create(&next)?;
+        writeln!(file, "{value}")?;
+        file.sync_all()?;
+        std::fs::rename(next, &path)?;
+        File::open(dir)?.sync_all()
+    };
+    replace().map_err(|error| format!("cannot write {}: {error}", path.display()))
 }

@@ -10,6 +10,7 @@ use crate::slot_map::{Boundary, MapCommand, Operation, SlotMap};
 use crate::slots::slot;
 use longboat::{ClientError, ClientErrorKind, GroupId, Pending, PlacementError, RequestError, SplitError};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a command retries a failing operation. The map's leader then takes over.
@@ -20,32 +21,64 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 const MISMATCH: &str = "ERR the groups do not own the slots that the slot map gives them, so nothing was changed";
 
+fn unknown(error: String) -> String {
+    format!("UNKNOWN {error}; it may continue, and repeating the command waits for it")
+}
+
 impl Cluster {
     /// Makes `at` the first slot of a range. Returns its group, or the text of an error reply.
     pub(super) fn split(&self, at: u16, deadline: Instant) -> Result<GroupId, String> {
-        self.set_boundary(at, true, deadline)
+        self.set_boundary(at, true, deadline, || self.begin_split(at, deadline))
     }
 
     /// Merges the range that `at` starts into the preceding one. Returns as [`Cluster::split`] does.
     pub(super) fn merge(&self, at: u16, deadline: Instant) -> Result<GroupId, String> {
-        self.set_boundary(at, false, deadline)
+        let lock = self.exclude_backups(&format!("a merge at slot {at}"));
+        let _lock = lock.map_err(|error| format!("TRYAGAIN {error}"))?;
+        self.set_boundary(at, false, deadline, || self.begin(MapCommand::Merge(at)))
     }
 
-    fn set_boundary(&self, at: u16, wanted: bool, deadline: Instant) -> Result<GroupId, String> {
-        let unknown =
-            |error: String| format!("UNKNOWN {error}; it may continue, and repeating the command waits for it");
+    /// Proposes only once: a copy that arrived after the reply could undo a later operation.
+    pub(super) fn begin(&self, command: MapCommand) -> Result<Arc<SlotMap>, String> {
+        self.change_slot_map(command).map_err(|error| match error.may_have_applied {
+            true => unknown(error.to_string()),
+            false => format!("TRYAGAIN cannot change the slot map: {error}"),
+        })
+    }
+
+    /// Begins a split, with an ID from the catalog if there is one.
+    fn begin_split(&self, at: u16, deadline: Instant) -> Result<Arc<SlotMap>, String> {
+        let _turn = self.allocating.try_lock_until(deadline).ok_or("TRYAGAIN other splits are waiting for IDs")?;
+        let mut map = self.slot_map();
+        while map.may_split(at) {
+            let child = self.allocate_id(deadline).map_err(|error| format!("TRYAGAIN {error}"))?;
+            map = self.begin(child.map_or(MapCommand::Split(at), |child| MapCommand::SplitInto(at, child.0)))?;
+            // Another host has come first with a higher ID, or the catalog has yet to record the latest groups.
+            if map.may_split(at) {
+                if Instant::now() + RETRY_DELAY >= deadline || self.is_stopped() {
+                    return Err("TRYAGAIN other splits have overtaken this one".to_owned());
+                }
+                std::thread::sleep(RETRY_DELAY);
+            }
+        }
+        Ok(map)
+    }
+
+    /// Has `begin` record a split or merge in the slot map, and carries it out.
+    pub(super) fn set_boundary(
+        &self,
+        at: u16,
+        wanted: bool,
+        deadline: Instant,
+        begin: impl FnOnce() -> Result<Arc<SlotMap>, String>,
+    ) -> Result<GroupId, String> {
         while let Err(error) = self.open_slot_map(deadline) {
             if Instant::now() + RETRY_DELAY >= deadline || self.is_stopped() {
                 return Err(format!("TRYAGAIN cannot read the slot map: {error}"));
             }
             std::thread::sleep(RETRY_DELAY);
         }
-        // Proposed only once: a copy that arrived after the reply could undo a later operation.
-        let begun = self.change_slot_map(if wanted { MapCommand::Split(at) } else { MapCommand::Merge(at) });
-        let mut map = begun.map_err(|error| match error.may_have_applied {
-            true => unknown(error.to_string()),
-            false => format!("TRYAGAIN cannot change the slot map: {error}"),
-        })?;
+        let mut map = begin()?;
         let mut refusal = None;
         if let Some((id, operation)) = map.operation_at(at).filter(|_| map.starts_range(at) != wanted) {
             while self.slot_map().operations().contains_key(&id) {
@@ -65,29 +98,55 @@ impl Cluster {
         Err(refusal.unwrap_or("TRYAGAIN another split or merge of this range interfered; see LONGBOAT SLOTS".into()))
     }
 
+    /// Like [`Cluster::finish`], for an operation that its command has left.
+    pub(super) fn resume(&self, id: u64, operation: &Operation, patience: Duration) -> Result<Option<String>> {
+        let _lock = match operation {
+            Operation::Split(_) => None,
+            Operation::Merge(merge) => match self.exclude_backups(&format!("a merge at slot {}", merge.at)) {
+                // The keys of a frozen group must wait neither for the catalog nor for a backup. That backup has the
+                // source, since its deletion waits, and a restore completes the merge.
+                Err(_) if self.describe(GroupId(merge.right))?.is_frozen() => {
+                    return self.finish_merge(id, merge, patience).map(|(refusal, _)| refusal);
+                }
+                lock => lock?,
+            },
+            Operation::Delete(group) => self.exclude_backups(&format!("the deletion of group {group}"))?,
+        };
+        self.finish(id, operation, patience)
+    }
+
     /// Carries out an operation of the slot map, and retries each step for `patience`. Returns the text of an error
     /// reply if this call cancelled it.
-    pub(super) fn finish(&self, id: u64, operation: &Operation, patience: Duration) -> Result<Option<String>> {
-        // The groups of an operation that another host has finished may have changed again, or be gone.
-        let is_finished = || self.fetch_slot_map(READ_TIMEOUT).is_ok_and(|map| !map.operations().contains_key(&id));
+    fn finish(&self, id: u64, operation: &Operation, patience: Duration) -> Result<Option<String>> {
         match operation {
             Operation::Split(split) => self.retry(patience, |is_last| {
-                self.finish_split(id, split, is_last).or_else(|e| is_finished().then_some(None).ok_or(e))
+                self.finish_split(id, split, is_last).or_else(|e| self.is_finished(id).then_some(None).ok_or(e))
             }),
             Operation::Merge(merge) => {
-                let copy = |_| self.copy_and_activate(id, merge).or_else(|e| is_finished().then_some(false).ok_or(e));
-                let happened = self.retry(patience, copy)?;
-                let end = if happened { MapCommand::Commit(id) } else { MapCommand::Cancel(id) };
-                let map = self.retry(patience, |_| Ok(self.change_slot_map(end)?))?;
+                let (refusal, map) = self.finish_merge(id, merge, patience)?;
                 // The merge is complete. A deletion that has to wait for a host is left to the map's leader.
                 let deletion = map.operations().iter().find(|(_, next)| **next == Operation::Delete(merge.right));
                 if let Some(Err(error)) = deletion.map(|(id, _)| self.delete(*id, GroupId(merge.right), DELETE_SOON)) {
                     tracing::info!(%error, group = merge.right, "the merged group will be deleted later");
                 }
-                Ok((!happened && map.starts_range(merge.at)).then(|| MISMATCH.to_owned()))
+                Ok(refusal)
             }
             Operation::Delete(group) => self.delete(id, GroupId(*group), TIMEOUT).map(|()| None),
         }
+    }
+
+    /// The groups of an operation that another host has finished may have changed again, or be gone.
+    fn is_finished(&self, id: u64) -> bool {
+        self.fetch_slot_map(READ_TIMEOUT).is_ok_and(|map| !map.operations().contains_key(&id))
+    }
+
+    /// All of a merge but the deletion of its source. Also returns the resulting map.
+    fn finish_merge(&self, id: u64, merge: &Boundary, patience: Duration) -> Result<(Option<String>, Arc<SlotMap>)> {
+        let copy = |_| self.copy_and_activate(id, merge).or_else(|e| self.is_finished(id).then_some(false).ok_or(e));
+        let happened = self.retry(patience, copy)?;
+        let end = if happened { MapCommand::Commit(id) } else { MapCommand::Cancel(id) };
+        let map = self.retry(patience, |_| Ok(self.change_slot_map(end)?))?;
+        Ok(((!happened && map.starts_range(merge.at)).then(|| MISMATCH.to_owned()), map))
     }
 
     /// Repeats `attempt`, and tells it whether this is the last one.
@@ -210,6 +269,7 @@ impl Cluster {
             Ok(_) => return Err(format!("keeping group {group}, because no other group owns its slots yet").into()),
             // Every host has answered.
             Err(e) if e.downcast_ref::<ClientError>().is_some_and(|e| e.kind == ClientErrorKind::UnknownGroup) => {}
+            Err(_) if self.is_deleted(group) => {}
             Err(error) => return Err(error),
         }
         Ok(self.change_slot_map(MapCommand::Commit(id)).map(drop)?)

@@ -1,17 +1,20 @@
 //! Makes restored groups agree with the restored slot map. A backup exports its groups at different moments, so some can
-//! be from before a split or merge and others from after it.
+//! be from before a split or merge and others from after it. The same holds after a recovery that has lost writes.
 //!
 //! Every export has all writes from before the backup, so either copy of a key will do. A group that is *behind* the map
 //! would give wrong results: it repeats the operations that it lacks, with IDs that the map has passed. A group that is
 //! *ahead* refuses keys, until the map has repeated its operations. In a consistent cluster nothing changes.
 
-use super::cluster::{Cluster, Described, READ_TIMEOUT, Result, Survey, TIMEOUT};
+use super::catalog::{self, Inventory};
+use super::cluster::{Cluster, Described, READ_TIMEOUT, Result, TIMEOUT};
+use super::epochs::Epochs;
 use super::layout::was_resharded;
 use crate::kv::{Command, Pair, Reshard};
 use crate::slot_map::{Boundary, MAP_GROUP, MapCommand, Operation, SlotMap};
 use longboat::{GroupId, RequestError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// The most deletions in a batch.
@@ -19,30 +22,79 @@ const DELETIONS_MAX: usize = 1024;
 
 type Groups = BTreeMap<GroupId, Result<Described>>;
 
+/// The result of comparing the groups with the slot map.
+pub(super) struct Repair {
+    /// The groups that may be behind the map, and must not be served.
+    pub(super) unchecked: BTreeSet<GroupId>,
+    /// The epochs in which all groups agree with the map, or why some keys may be unavailable.
+    pub(super) epochs: Result<Epochs, String>,
+}
+
 impl Cluster {
-    /// Makes one repair, and returns whether there was one. `map` must have been read after the survey.
-    pub(super) fn repair_restored(&self, map: &SlotMap, survey: &Survey) -> Result<bool> {
-        let groups = self.describe_all(data_groups(survey), TIMEOUT);
-        for (&group, described) in groups.range(..map.next_child()) {
-            match described {
-                Ok(described) if self.repair_behind(map, survey, &groups, group, described)? => return Ok(true),
-                Err(error) if map.slots_of(group) != self.initial_map().slots_of(group) => {
-                    return Err(format!("cannot compare group {group} with the slot map: {error}").into());
-                }
-                _ => {}
+    /// Makes all repairs that the available groups allow. Fails if the slot map is unavailable.
+    pub(super) fn repair_restored(&self) -> Result<Repair> {
+        while !self.is_stopped() {
+            let inventory = self.inventory();
+            if let Some(repair) = self.repair_once(&*self.slot_map_of(&inventory)?, &inventory) {
+                return Ok(repair);
             }
         }
-        // The map is in another backup, and must not get a twin.
-        if map.version() == 0 && self.host().unrestored_groups().contains(&MAP_GROUP) {
-            return Ok(false);
-        }
-        Ok(self.repair_ahead(map, survey, &groups).unwrap_or_else(|error| {
-            tracing::warn!(%error, "the slot map lacks a split or merge, whose keys are unavailable; restart to retry");
-            false
-        }))
+        Err("the host is closing".into())
     }
 
-    /// Whether a restore lacks this group, and no newer slot map can lead elsewhere.
+    /// Reads the slot map, if there is one.
+    pub(super) fn slot_map_of(&self, inventory: &Inventory) -> Result<Arc<SlotMap>> {
+        // A restore of the cluster calls the groups of other hosts unrestored.
+        let may_be_elsewhere = || self.has_catalog() && self.host().unrestored_groups().contains(&MAP_GROUP);
+        if inventory.groups.contains(&MAP_GROUP) || inventory.require_complete().is_err() && may_be_elsewhere() {
+            return Ok(self.fetch_slot_map(READ_TIMEOUT)?);
+        }
+        Ok(self.slot_map())
+    }
+
+    /// Returns `None` after a repair, since more may follow. `map` must have been read after the inventory.
+    fn repair_once(&self, map: &SlotMap, inventory: &Inventory) -> Option<Repair> {
+        let groups = self.describe_all(inventory.data_groups(), TIMEOUT);
+        let is_changed = |group: &GroupId| map.slots_of(*group) != self.initial_map().slots_of(*group);
+        let (mut unchecked, mut obstacle) = (BTreeSet::new(), inventory.require_complete().err());
+        if obstacle.is_some() {
+            let absent = map.ranges().map(|(_, group)| group).filter(|group| !groups.contains_key(group));
+            unchecked.extend(absent.filter(is_changed));
+        }
+        for (&group, described) in groups.range(..map.next_child()) {
+            let error = match described.as_ref().map(|state| self.repair_behind(map, inventory, &groups, group, state))
+            {
+                Ok(Ok(true)) => return None,
+                Ok(Ok(false)) => continue,
+                Ok(Err(error)) => {
+                    unchecked.insert(group);
+                    error.to_string()
+                }
+                Err(error) => {
+                    unchecked.extend(Some(group).filter(is_changed));
+                    error.to_string()
+                }
+            };
+            obstacle = Some(format!("group {group}: {error}"));
+        }
+        // A map that is in another backup must not get a twin.
+        if map.version() > 0 || !self.host().unrestored_groups().contains(&MAP_GROUP) {
+            match self.repair_ahead(map, inventory, &groups) {
+                Ok(true) => return None,
+                Ok(false) => {}
+                Err(error) => obstacle = Some(error.to_string()),
+            }
+        }
+        Some(Repair { unchecked, epochs: obstacle.map_or_else(|| Ok(Epochs::of(inventory.replicas())), Err) })
+    }
+
+    /// Whether a restore lacks the slot map.
+    pub(super) fn lacks_slot_map(&self) -> bool {
+        self.host().unrestored_groups().contains(&MAP_GROUP)
+            && (!self.has_catalog() || self.is_recorded(MAP_GROUP) == Some(false))
+    }
+
+    /// Whether a restore left this group out here, and no newer slot map can lead elsewhere.
     pub(super) fn is_unrestored(&self, group: GroupId) -> bool {
         let host = self.host();
         host.unrestored_groups().contains(&group) && (self.slot_map().version() > 0 || !was_resharded(host))
@@ -50,7 +102,7 @@ impl Cluster {
 
     /// Routes by what the groups own, for a restore that lacks the slot map.
     pub(super) fn derive_slot_map(&self) {
-        let groups = self.describe_all(data_groups(&self.survey(READ_TIMEOUT)), READ_TIMEOUT);
+        let groups = self.describe_all(self.inventory().data_groups(), READ_TIMEOUT);
         let (initial, mut map) = (self.initial_map(), SlotMap::clone(&self.slot_map()));
         let owns_any =
             |group: &Described, slots: &Range<u16>| group.slots.start < slots.end && slots.start < group.slots.end;
@@ -70,7 +122,7 @@ impl Cluster {
     fn repair_behind(
         &self,
         map: &SlotMap,
-        survey: &Survey,
+        inventory: &Inventory,
         groups: &Groups,
         group: GroupId,
         described: &Described,
@@ -84,7 +136,7 @@ impl Cluster {
         if wanted.is_empty() {
             self.step(group, next, Reshard::Assign(0..0))?;
         } else if has.end > wanted.end {
-            self.repeat_split(map, survey, groups, next, &boundary(map.owner(wanted.end), wanted.end, has.end))?;
+            self.repeat_split(map, inventory, groups, next, &boundary(map.owner(wanted.end), wanted.end, has.end))?;
         } else if has.end < wanted.end && described.operation() == 0 {
             // Until now it accepts every key.
             self.step(group, next, Reshard::Assign(has.clone()))?;
@@ -106,10 +158,17 @@ impl Cluster {
     }
 
     /// Splits a group again or, if its child exists, drops the child's keys from it.
-    fn repeat_split(&self, map: &SlotMap, survey: &Survey, groups: &Groups, id: u64, split: &Boundary) -> Result<()> {
+    fn repeat_split(
+        &self,
+        map: &SlotMap,
+        inventory: &Inventory,
+        groups: &Groups,
+        id: u64,
+        split: &Boundary,
+    ) -> Result<()> {
         let (parent, moved) = (GroupId(split.left), split.at..split.slots.end);
         if !groups.contains_key(&GroupId(split.right)) {
-            require_all(survey)?;
+            inventory.require_complete()?;
             match self.split_group(id, split) {
                 Err(RequestError::SplitRefused(error)) if !error.is_transient() => {
                     tracing::warn!(%error, %parent, "cannot repeat a split");
@@ -127,23 +186,44 @@ impl Cluster {
     }
 
     /// Has the map repeat the next split or merge that it lacks.
-    fn repair_ahead(&self, map: &SlotMap, survey: &Survey, groups: &Groups) -> Result<bool> {
+    fn repair_ahead(&self, map: &SlotMap, inventory: &Inventory, groups: &Groups) -> Result<bool> {
         let is_idle = |group| map.operations().values().all(|operation| !operation.involves(group));
         let mut described = groups.iter().filter_map(|(id, described)| Some((*id, described.as_ref().ok()?)));
-        let child = groups.get(&map.next_child()).and_then(|child| child.as_ref().ok());
+        let child = match groups.range(map.next_child()..).next() {
+            Some((id, child)) => Some((*id, child.as_ref().map_err(ToString::to_string)?)),
+            None => None,
+        };
         let source = described.find(|(id, group)| group.is_frozen() && !map.slots_of(*id).is_empty() && is_idle(*id));
-        let Some(at) = child.or(source.map(|(_, source)| source)).map(|group| group.stored.start) else {
+        let Some(at) = child.or(source).map(|(_, group)| group.stored.start) else {
             return self.pass_operations(map, groups);
         };
         let deadline = Instant::now() + TIMEOUT;
         if map.version() == 0 {
-            require_all(survey)?;
-            self.create_slot_map(survey, deadline)?;
+            inventory.require_complete()?;
+            self.create_slot_map(&inventory.survey, deadline)?;
         } else if self.fetch_slot_map(TIMEOUT)?.version() == map.version() {
-            if child.is_some() { self.split(at, deadline) } else { self.merge(at, deadline) }?;
-            return Ok(child.is_none() || self.slot_map().next_child() > map.next_child());
+            let Some((child, _)) = child else { return Ok(self.merge(at, deadline).map(|_| true)?) };
+            let command = self.split_into(map, inventory, at, child)?;
+            self.set_boundary(at, true, deadline, || self.begin(command))?;
+            return Ok(self.slot_map().next_child() > map.next_child());
         }
         Ok(true)
+    }
+
+    /// The command that records an existing child. The map can never take in the IDs that it skips.
+    fn split_into(&self, map: &SlotMap, inventory: &Inventory, at: u16, child: GroupId) -> Result<MapCommand> {
+        let (host, skipped) = (self.host(), map.next_child()..child);
+        if skipped.is_empty() && host.finalized_level() < catalog::LEVEL {
+            return Ok(MapCommand::Split(at));
+        } else if let Some(group) = host.unrestored_groups().into_iter().find(|group| skipped.contains(group)) {
+            return Err(format!("group {group} must be restored first").into());
+        } else if !skipped.is_empty() {
+            inventory.require_complete()?;
+        }
+        if host.finalized_level() < catalog::LEVEL {
+            return Err("a split overlapped the backup; run `longboat upgrade finalize`".into());
+        }
+        Ok(MapCommand::SplitInto(at, child.0))
     }
 
     /// Raises the map's version to the groups' last operation, since they would ignore new ones with lower IDs.
@@ -154,14 +234,4 @@ impl Cluster {
         while is_behind && self.change_slot_map(MapCommand::Cancel(0))?.version() < last {}
         Ok(is_behind)
     }
-}
-
-fn data_groups(survey: &Survey) -> BTreeSet<GroupId> {
-    let replicas = survey.values().flatten().flat_map(|page| &page.replicas);
-    replicas.map(|replica| replica.group).filter(|group| *group != MAP_GROUP).collect()
-}
-
-fn require_all(survey: &Survey) -> Result<()> {
-    let error = survey.values().find_map(|answer| answer.as_ref().err());
-    error.map_or(Ok(()), |error| Err(format!("a split or merge overlapped the backup, and {error}").into()))
 }

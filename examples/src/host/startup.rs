@@ -4,14 +4,17 @@
 //! Invariant: a host bootstraps no group and sends no client's key to one under a layout that it has only been given.
 
 use super::agreement::{Peers, Support};
-use super::cluster::{Cluster, READ_TIMEOUT, Survey};
+use super::catalog::Inventory;
+use super::cluster::{Cluster, READ_TIMEOUT};
+use super::epochs::Epochs;
 use super::layout::{self, Layout, Record};
 use super::machines::Machines;
 use crate::kv::{Answer, Query};
 use crate::slot_map::{MAP_GROUP, SlotMap};
 use crate::slots::slot;
 use longboat::{Address, ClientErrorKind, ConfigFile, GroupId, HostId, KnownHost, ReplicaId, ReplicaStart, StartError};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::ToSocketAddrs;
 use std::sync::{Arc, OnceLock};
@@ -38,20 +41,43 @@ pub(super) enum Doubt {
 /// Whether the host serves keys.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
-    outcome: OnceLock<Result<(), String>>,
+    outcome: OnceLock<Result<Record, String>>,
     waiting_for: Mutex<String>,
+    /// The restored groups that were unavailable at the start, and have not been compared with the slot map since.
+    withheld: RwLock<BTreeSet<GroupId>>,
 }
 
 impl Gate {
     pub(super) fn check(&self) -> Result<(), Doubt> {
         match self.outcome.get() {
-            Some(outcome) => outcome.clone().map_err(Doubt::Refuse),
+            Some(outcome) => outcome.clone().map(drop).map_err(Doubt::Refuse),
             None => Err(Doubt::Wait(format!("this host is starting: {}", self.waiting_for.lock()))),
         }
     }
 
+    pub(super) fn check_group(&self, group: GroupId) -> Result<(), Doubt> {
+        self.check()?;
+        match self.withheld.read().contains(&group) {
+            true => Err(Doubt::Wait(format!("restored group {group} has yet to be compared with the slot map"))),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn withholds_groups(&self) -> bool {
+        !self.withheld.read().is_empty()
+    }
+
+    pub(super) fn release_all_but(&self, unchecked: &BTreeSet<GroupId>) {
+        self.withheld.write().retain(|group| unchecked.contains(group));
+    }
+
     pub(super) fn wait(&self) -> Result<(), String> {
-        self.outcome.wait().clone()
+        self.outcome.wait().clone().map(drop)
+    }
+
+    /// Whether the host serves keys, and has begun its cluster.
+    pub(super) fn is_founder(&self) -> bool {
+        matches!(self.outcome.get(), Some(Ok(record)) if record.is_founder)
     }
 }
 
@@ -66,8 +92,10 @@ pub(super) struct Startup {
     support: Option<Support>,
     /// Whether the directory had replicas.
     has_data: bool,
-    /// The number of restores and imports that its replicas have gone through.
-    restores: u64,
+    /// Whether one of them has been restored, imported or recovered.
+    is_restored: bool,
+    /// The epochs that have been compared with the slot map, unless they include those of all local replicas.
+    outdated: Option<Epochs>,
 }
 
 impl Startup {
@@ -80,15 +108,27 @@ impl Startup {
         record: Record,
     ) -> Result<Self, Box<dyn Error>> {
         let host = cluster.host();
-        let restores = layout::restores(host, file)?;
+        let (epochs, compared) = (Epochs::local(host, file.host.host_id)?, Epochs::load(&file.host.data_dir)?);
+        let (is_restored, outdated) = (!epochs.is_empty(), Some(compared).filter(|compared| !compared.covers(&epochs)));
         let has_data = !host.replicas().is_empty();
         let is_proven = match record.has_layout {
             true => has_data,
-            false => layout.check_groups(file, host, machines)? && has_data || restores > 0,
+            false => layout.check_groups(file, host, machines)? && has_data || is_restored,
         };
         let (cluster, machines, layout, file) = (cluster.clone(), machines.clone(), layout.clone(), file.clone());
         let support = is_proven.then_some(Support::Stated);
-        Ok(Self { cluster, machines, layout, file, record, begun: Instant::now(), support, has_data, restores })
+        Ok(Self {
+            cluster,
+            machines,
+            layout,
+            file,
+            record,
+            begun: Instant::now(),
+            support,
+            has_data,
+            is_restored,
+            outdated,
+        })
     }
 
     /// Continues on a thread if the outcome depends on hosts that have not answered.
@@ -117,9 +157,9 @@ impl Startup {
     fn attempt_for(&mut self, patience: Option<Duration>, gate: &Gate) {
         let (mut delay, mut warned) = (DELAY_MIN, Instant::now());
         let outcome = loop {
-            match self.attempt() {
+            match self.attempt(gate) {
                 _ if self.cluster.is_stopped() => return,
-                Ok(()) => break Ok(()),
+                Ok(()) => break Ok(self.record),
                 Err(Doubt::Refuse(error)) => break Err(error),
                 Err(Doubt::Wait(reason)) => {
                     if warned.elapsed() > WARNING_INTERVAL {
@@ -138,7 +178,7 @@ impl Startup {
         gate.outcome.get_or_init(|| outcome);
     }
 
-    fn attempt(&mut self) -> Result<(), Doubt> {
+    fn attempt(&mut self, gate: &Gate) -> Result<(), Doubt> {
         if self.support.is_none() {
             self.support = Some(self.ask_peers()?);
             // A directory with all the groups would pass as proof of the layout, so it is recorded first if possible.
@@ -149,6 +189,7 @@ impl Startup {
         }
         if self.must_read_groups() {
             self.check_groups()?;
+            self.repair(gate).map_err(|error| Doubt::Wait(error.to_string()))?;
             self.save()?;
         }
         self.layout.publish(&self.file, self.cluster.host());
@@ -156,15 +197,11 @@ impl Startup {
     }
 
     fn must_read_groups(&self) -> bool {
-        self.support != Some(Support::Stated) || self.is_newly_restored() || self.has_data && !self.record.has_layout
-    }
-
-    fn is_newly_restored(&self) -> bool {
-        self.restores > 0 && self.restores != self.record.restores
+        self.support != Some(Support::Stated) || self.outdated.is_some() || self.has_data && !self.record.has_layout
     }
 
     fn save(&self) -> Result<(), Doubt> {
-        let record = Record { has_layout: true, restores: self.restores, joined: self.bootstraps_nothing() };
+        let record = Record { has_layout: true, joined: self.bootstraps_nothing(), ..self.record };
         self.layout.record(&self.file.host.data_dir, record).map_err(Doubt::Refuse)
     }
 
@@ -178,9 +215,22 @@ impl Startup {
         let may_found = has_all_answers || self.begun.elapsed() >= GRACE && has_contact();
         let peers = Peers { layout: &self.layout, own, known: &known, survey: &survey };
         let support = peers.support(may_found)?;
-        if !self.has_data && self.layout.members.contains(&own.0) && peers.exist_without_this_host()? {
+        if self.has_data || self.record.joined || !self.layout.members.contains(&own.0) {
+            return Ok(support);
+        }
+        let initial = (1..=self.layout.groups.into()).map(GroupId);
+        let planned = initial.filter(|group| self.layout.initial_hosts(*group).contains(&own.0));
+        let may_have_catalog = !self.record.has_layout && survey.values().any(Result::is_ok);
+        let wait = |error| Doubt::Wait(format!("cannot tell whether the cluster has a catalog: {error}"));
+        if peers.exist_without_this_host()? {
             tracing::warn!("the cluster began without this host, so it joins without replicas");
             self.record.joined = true;
+        } else if may_have_catalog && self.cluster.records_any(planned).map_err(wait)? {
+            tracing::warn!("this host's groups have begun on another data directory, so it joins without replicas");
+            self.record.joined = true;
+        } else {
+            let has_groups = survey.values().flatten().any(|page| !page.replicas.is_empty());
+            self.record.is_founder |= support == Support::Stated && !has_groups;
         }
         Ok(support)
     }
@@ -193,20 +243,19 @@ impl Startup {
         self.file.options.discovery.seeds.iter().flat_map(resolve).any(|seed| own.contains(&seed))
     }
 
-    /// Compares the layout with the slot map or the stored keys, and repairs restored groups.
+    /// Compares the layout with the slot map or the stored keys.
     fn check_groups(&self) -> Result<(), Doubt> {
-        loop {
-            let survey = self.cluster.survey(READ_TIMEOUT);
-            let map = match has_replica(&survey, MAP_GROUP) {
-                true => self.cluster.fetch_slot_map(READ_TIMEOUT).map_err(|error| Doubt::Wait(error.to_string()))?,
-                false => self.cluster.slot_map(),
-            };
-            if map.version() > 0 { self.check_slot_map(&map) } else { self.check_keys(&survey) }?;
-            let repair = || self.cluster.repair_restored(&map, &survey).map_err(|error| Doubt::Wait(error.to_string()));
-            if !self.is_newly_restored() || self.cluster.is_stopped() || !repair()? {
-                return Ok(());
-            }
-        }
+        let inventory = self.cluster.inventory();
+        let map = self.cluster.slot_map_of(&inventory).map_err(|error| Doubt::Wait(error.to_string()))?;
+        if map.version() > 0 { self.check_slot_map(&map) } else { self.check_keys(&inventory) }
+    }
+
+    /// Repairs restored groups, and withholds those that are unavailable.
+    fn repair(&mut self, gate: &Gate) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let Some(compared) = &mut self.outdated else { return Ok(()) };
+        let repair = self.cluster.repair_restored()?;
+        *gate.withheld.write() = repair.unchecked;
+        Ok(repair.epochs.map_or(Ok(()), |epochs| compared.record(&self.file.host.data_dir, epochs))?)
     }
 
     /// No split or merge changes the first slot of a group.
@@ -221,7 +270,7 @@ impl Startup {
     }
 
     /// Reads some keys of the highest local groups, whose slots depend most on the number of groups.
-    fn check_keys(&self, survey: &Survey) -> Result<(), Doubt> {
+    fn check_keys(&self, inventory: &Inventory) -> Result<(), Doubt> {
         let (host, last) = (self.cluster.host(), GroupId(self.layout.groups.into()));
         let local = host.replicas().into_iter().rev().filter(|replica| replica.running && replica.group <= last);
         let ask = |group| (group, self.cluster.read(group, &[Query::Page(None)], READ_TIMEOUT));
@@ -248,8 +297,8 @@ impl Startup {
             return Err(self.wrong_count("the stored keys are in other groups"));
         }
         let has_last = match host.replica(last).ok().filter(|replica| !replica.membership().hosts.is_empty()) {
-            Some(replica) => self.restores > 0 || replica.info().last_index.0 > 0,
-            None => keys > 0 || self.support == Some(Support::Stated) || has_replica(survey, last),
+            Some(replica) => self.is_restored || replica.info().last_index.0 > 0,
+            None => keys > 0 || self.support == Some(Support::Stated) || inventory.groups.contains(&last),
         };
         match failure {
             Some(error) if answers == 0 => Err(Doubt::Wait(error)),
@@ -265,7 +314,7 @@ impl Startup {
     /// Restored and resharded clusters have had all their initial groups, and a missing one must not start again, empty.
     fn bootstraps_nothing(&self) -> bool {
         let host = self.cluster.host();
-        self.record.joined || self.restores > 0 || !host.unrestored_groups().is_empty() || layout::was_resharded(host)
+        self.record.joined || self.is_restored || !host.unrestored_groups().is_empty() || layout::was_resharded(host)
     }
 
     /// Starts this host's replicas of the initial groups, unless it has or had them.
@@ -293,8 +342,4 @@ impl Startup {
         }
         Ok(())
     }
-}
-
-fn has_replica(survey: &Survey, group: GroupId) -> bool {
-    survey.values().flatten().flat_map(|page| &page.replicas).any(|replica| replica.group == group)
 }

@@ -45,7 +45,7 @@ fn watch(cluster: &Arc<Cluster>, gate: &Gate, woken: &Receiver<()>, mut finalize
         let is_due = match woken.recv_timeout(INTERVAL_MAX) {
             Ok(()) => {
                 let may_derive = derived.is_none_or(|at: Instant| at.elapsed() > INTERVAL_MAX) && gate.check().is_ok();
-                if may_derive && !has_map() && host.unrestored_groups().contains(&MAP_GROUP) {
+                if may_derive && !has_map() && cluster.lacks_slot_map() {
                     cluster.derive_slot_map();
                     derived = Some(Instant::now());
                 }
@@ -76,7 +76,7 @@ fn resume(cluster: &Arc<Cluster>, map: &SlotMap, attempts: &mut BTreeMap<u64, In
         let operation = operation.clone();
         // Without a thread, the next attempt follows after `GRACE`.
         let _ = cluster.spawn(move |cluster| {
-            match cluster.finish(id, &operation, PATIENCE) {
+            match cluster.resume(id, &operation, PATIENCE) {
                 Ok(None) => {}
                 Ok(Some(error)) => tracing::warn!(%error, ?operation, "an operation on slots was cancelled"),
                 Err(error) => tracing::warn!(%error, ?operation, "cannot finish an operation on slots yet"),

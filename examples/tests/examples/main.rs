@@ -1,6 +1,7 @@
 //! End-to-end tests of the example programs.
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
+mod catalog;
 mod chaos;
 mod clients;
 mod cluster;

@@ -5,6 +5,7 @@ use longboat_examples::client::{Client, Reply};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
 use testkit::Process;
@@ -61,6 +62,19 @@ impl Cluster {
         command.current_dir(self.dir.path()).args(["--resp", "127.0.0.1:0", "--die-with-parent"]);
         command.args(flags.split_whitespace());
         command
+    }
+
+    /// A `longboat` command in the cluster's directory.
+    pub fn longboat(&self, arguments: &str) -> Command {
+        let mut command = Command::new(Path::new(env!("CARGO_BIN_EXE_sharded_kv")).with_file_name("longboat"));
+        command.args(arguments.split(' ')).current_dir(self.dir.path());
+        command
+    }
+
+    /// Runs a `longboat` command, which must succeed.
+    pub fn run(&self, arguments: &str) {
+        let output = self.longboat(arguments).output().unwrap();
+        assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
     pub fn start(&mut self, id: u64) {

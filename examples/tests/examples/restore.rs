@@ -1,13 +1,12 @@
 //! `sharded_kv` on restored groups that are incomplete, or were exported at different stages of a split or merge.
 
 use crate::cluster::until;
-use crate::processes::{Cluster, Keys, is_error, pipeline};
+use crate::processes::{Cluster, Keys, is_error, pipeline, word};
 use longboat::{HostId, Import, InitialMembers, NodeHostConfig, ReplicaId};
 use longboat_examples::client::Reply;
 use longboat_examples::slot_map::{MAP_GROUP, SlotMap};
 use longboat_examples::slots::slot;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
 const MAP: u64 = MAP_GROUP.0;
 const CHILD: u64 = MAP + 1;
@@ -33,7 +32,7 @@ fn restore(exports: &[&PathBuf], flags: &'static str) -> Cluster {
 }
 
 /// Checks that the keys that `is_restored` selects have their values, and that the others give errors.
-fn assert_serves_only(cluster: &Cluster, host: u64, keys: &Keys, is_restored: impl Fn(&str) -> bool) {
+pub fn assert_serves_only(cluster: &Cluster, host: u64, keys: &Keys, is_restored: impl Fn(&str) -> bool) {
     let (restored, missing): (Vec<_>, Vec<_>) = keys.iter().partition(|(key, _)| is_restored(key));
     assert!(!restored.is_empty() && !missing.is_empty());
     for (key, value) in restored {
@@ -102,10 +101,19 @@ fn a_backup_that_overlaps_a_split_loses_no_key() {
     }
 }
 
-fn longboat(dir: &Path, arguments: &str) {
-    let program = Path::new(env!("CARGO_BIN_EXE_sharded_kv")).with_file_name("longboat");
-    let output = Command::new(program).args(arguments.split(' ')).current_dir(dir).output().unwrap();
-    assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+#[test]
+fn a_backup_that_has_only_the_later_of_two_splits_loses_no_key() {
+    let cluster = Cluster::new(1, "");
+    let keys = cluster.fill(1, 1);
+    cluster.done(1, "LONGBOAT SPLIT 8192");
+    let [unsplit, map] = &export(&cluster, "before", [1, MAP]);
+    cluster.done(1, "LONGBOAT SPLIT 4096");
+    let child = word(cluster.done(1, "LONGBOAT SPLIT 12288"));
+    let [parent, exported] = &export(&cluster, "after", [2, child.parse().unwrap()]);
+    let restored = restore(&[unsplit, map, parent, exported], "");
+    restored.done(1, "LONGBOAT FINALIZE");
+    restored.assert_has(1, &keys);
+    assert_eq!(restored.slots(1)[2], format!("12288 16383 {child} stable"));
 }
 
 #[test]
@@ -119,7 +127,7 @@ fn a_backup_of_one_of_five_hosts_serves_its_groups_and_no_others() {
     let has = |group| matches!(cluster.ask(1, &format!("LONGBOAT INFO {group}")), Reply::Bulk(_));
     let groups: Vec<u64> = (1..=8).filter(|group| has(*group)).collect();
     assert_eq!(groups, [1, 2, 4, 6, 7]);
-    longboat(cluster.dir.path(), "backup --data-dir 1 --to backup --allow-partial");
+    cluster.run("backup --data-dir 1 --to backup --allow-partial");
     cluster.kill_all();
 
     let (backup, map) = (cluster.dir.path().join("backup"), SlotMap::initial(8));
@@ -127,7 +135,7 @@ fn a_backup_of_one_of_five_hosts_serves_its_groups_and_no_others() {
         let mut restored = Cluster::stopped(5, "");
         for id in 1..=5 {
             let command = format!("restore --from {} --data-dir {id} --host-id {id} --allow-partial", backup.display());
-            longboat(restored.dir.path(), &command);
+            restored.run(&command);
         }
         for wrong in [7, 16] {
             restored.assert_refused(&flags(&restored, 1, wrong), "has 8 groups");
@@ -142,7 +150,7 @@ fn a_backup_of_one_of_five_hosts_serves_its_groups_and_no_others() {
         restored.kill_all();
         restored.assert_refused(&format!("{} {replicas} --recreate 8", flags(&restored, 2, 8)), "group 8");
         for id in 1..=5 {
-            longboat(restored.dir.path(), &format!("backup abandon --data-dir {id} --host-id {id} --groups 3,5,8"));
+            restored.run(&format!("backup abandon --data-dir {id} --host-id {id} --groups 3,5,8"));
             restored.start_with(id, &format!("{} {replicas} --recreate 3,5,8", flags(&restored, id, 8)));
         }
         restored.assert_has(1, &restored.fill(5, 2));
@@ -154,13 +162,13 @@ fn a_backup_without_the_slot_map_serves_the_children_of_splits() {
     let mut cluster = Cluster::new(2, "--replicas 1");
     let keys = cluster.fill(1, 1);
     cluster.done(1, "LONGBOAT SPLIT 12288");
-    longboat(cluster.dir.path(), "backup --data-dir 2 --to backup --allow-partial");
+    cluster.run("backup --data-dir 2 --to backup --allow-partial");
     cluster.kill_all();
 
     let (backup, mut restored) = (cluster.dir.path().join("backup"), Cluster::stopped(2, "--replicas 1"));
     for id in [1, 2] {
         let command = format!("restore --from {} --data-dir {id} --host-id {id} --allow-partial", backup.display());
-        longboat(restored.dir.path(), &command);
+        restored.run(&command);
         restored.start(id);
     }
     for id in [1, 2] {

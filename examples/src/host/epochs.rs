@@ -1,0 +1,80 @@
+//! The groups that have been restored, imported or recovered, and so may disagree with the slot map.
+
+use super::cluster::list_all;
+use super::layout::{read, write};
+use longboat::{GroupEpoch, GroupId, HostId, HostedReplica, NodeHost, PlacementError};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::num::ParseIntError;
+use std::path::Path;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// The file with the epochs in which the groups agreed with the slot map: a line `GROUP EPOCH` for each.
+const FILE: &str = "kv-epochs";
+/// The time to list this host's own replicas.
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The latest epoch of each group that is past its first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Epochs(BTreeMap<GroupId, GroupEpoch>);
+
+impl Epochs {
+    pub(super) fn of<'a>(replicas: impl IntoIterator<Item = &'a HostedReplica>) -> Self {
+        let mut epochs = Self::default();
+        epochs.raise(replicas.into_iter().map(|replica| (replica.group, replica.epoch)));
+        epochs
+    }
+
+    pub(super) fn local(host: &NodeHost, id: HostId) -> Result<Self, PlacementError> {
+        let first = host.list_replicas(id, None, LIST_TIMEOUT).wait()?;
+        Ok(Self::of(&list_all(host, first, LIST_TIMEOUT)?.replicas))
+    }
+
+    pub(super) fn load(dir: &Path) -> Result<Self, String> {
+        Ok(read(dir, FILE)?.unwrap_or_default())
+    }
+
+    /// Takes in the later epochs of `other`, durably.
+    pub(super) fn record(&mut self, dir: &Path, other: Self) -> Result<(), String> {
+        let mut merged = self.clone();
+        merged.raise(other.0);
+        write(dir, FILE, Some(&merged))?;
+        *self = merged;
+        Ok(())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether `other` has no later epoch of any group.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        other.0.iter().all(|(group, epoch)| self.0.get(group) >= Some(epoch))
+    }
+
+    fn raise(&mut self, epochs: impl IntoIterator<Item = (GroupId, GroupEpoch)>) {
+        for (group, epoch) in epochs.into_iter().filter(|(_, epoch)| epoch.0 > 1) {
+            self.0.entry(group).and_modify(|known| *known = epoch.max(*known)).or_insert(epoch);
+        }
+    }
+}
+
+impl fmt::Display for Epochs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lines: Vec<_> = self.0.iter().map(|(group, epoch)| format!("{} {}", group.0, epoch.0)).collect();
+        f.write_str(&lines.join("\n"))
+    }
+}
+
+impl FromStr for Epochs {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
+        let parse = |line: &str| {
+            let (group, epoch) = line.split_once(' ').unwrap_or((line, ""));
+            Ok((GroupId(group.parse()?), GroupEpoch(epoch.parse()?)))
+        };
+        text.lines().map(parse).collect::<Result<_, _>>().map(Self)
+    }
+}

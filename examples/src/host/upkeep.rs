@@ -1,0 +1,87 @@
+//! A thread that creates the catalog of a new cluster, and compares the groups with the slot map when a local replica
+//! is in an epoch in which that has not been done: after a recovery, or if a group was unavailable at the start.
+
+use super::Layout;
+use super::cluster::{Cluster, Result};
+use super::epochs::Epochs;
+use super::startup::Gate;
+use longboat::ConfigFile;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How often the thread looks whether the host has closed, or the hosts of a new cluster have met.
+const TICK: Duration = Duration::from_millis(100);
+/// The time between two rounds. It doubles after each failure, up to the maximum.
+const DELAY_MIN: Duration = Duration::from_secs(1);
+const DELAY_MAX: Duration = Duration::from_secs(8);
+
+struct Upkeep {
+    cluster: Arc<Cluster>,
+    gate: Arc<Gate>,
+    layout: Layout,
+    file: ConfigFile,
+    /// `None` until it is read from the directory.
+    compared: Option<Epochs>,
+}
+
+/// Starts the thread, which ends when the host closes.
+pub(super) fn start(
+    cluster: &Arc<Cluster>,
+    gate: &Arc<Gate>,
+    layout: &Layout,
+    file: &ConfigFile,
+) -> std::io::Result<()> {
+    let (cluster, gate, layout, file) = (cluster.clone(), gate.clone(), layout.clone(), file.clone());
+    let upkeep = Upkeep { cluster, gate, layout, file, compared: None };
+    std::thread::Builder::new().name("upkeep".into()).spawn(move || upkeep.run()).map(drop)
+}
+
+impl Upkeep {
+    fn run(mut self) {
+        let begun = Instant::now();
+        let (mut due, mut delay, mut reported) = (begun, DELAY_MIN, None);
+        while !self.cluster.is_stopped() {
+            if self.gate.check().is_ok() && due <= Instant::now() {
+                let (initialized, compared) = (self.initialize(), self.compare());
+                let failure = initialized.and(compared).err().map(|error| error.to_string());
+                if let Some(reason) = failure.as_ref().filter(|_| failure != reported && !self.cluster.is_stopped()) {
+                    tracing::warn!("{reason}");
+                }
+                delay = if failure.is_none() { DELAY_MIN } else { DELAY_MAX.min(2 * delay) };
+                let is_meeting = failure.is_none() && self.must_initialize() && begun.elapsed() < DELAY_MAX;
+                due = Instant::now() + if is_meeting { TICK } else { delay };
+                reported = failure;
+            }
+            std::thread::sleep(TICK);
+        }
+    }
+
+    fn must_initialize(&self) -> bool {
+        self.gate.is_founder() && !self.cluster.has_catalog()
+    }
+
+    fn initialize(&self) -> Result<()> {
+        if self.must_initialize() {
+            let initialized = self.cluster.initialize(&self.layout, self.file.options.discovery.gossip);
+            initialized.map_err(|error| format!("cannot initialize the cluster yet: {error}"))?;
+        }
+        Ok(())
+    }
+
+    fn compare(&mut self) -> Result<()> {
+        let dir = &self.file.host.data_dir;
+        let compared = match &mut self.compared {
+            Some(compared) => compared,
+            unread => unread.insert(Epochs::load(dir)?),
+        };
+        if compared.covers(&Epochs::local(self.cluster.host(), self.file.host.host_id)?)
+            && !self.gate.withholds_groups()
+        {
+            return Ok(());
+        }
+        let postponed = |reason| format!("cannot compare all groups with the slot map yet: {reason}");
+        let repair = self.cluster.repair_restored().map_err(|error| postponed(error.to_string()))?;
+        self.gate.release_all_but(&repair.unchecked);
+        Ok(compared.record(dir, repair.epochs.map_err(postponed)?)?)
+    }
+}

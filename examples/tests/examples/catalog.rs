@@ -1,0 +1,159 @@
+//! `sharded_kv` with a catalog: its creation, the loss of its quorum, the lock of merges, wiped hosts, restores and recoveries.
+
+use crate::cluster::until;
+use crate::processes::{Cluster, is_error, word};
+use crate::restore::assert_serves_only;
+use longboat_examples::client::Reply;
+use longboat_examples::slots::slot;
+use std::fs;
+
+/// A new cluster that has created its catalog.
+fn initialized(members: u64, flags: &'static str) -> Cluster {
+    let cluster = Cluster::new(members, flags);
+    await_health(&cluster);
+    cluster
+}
+
+fn await_health(cluster: &Cluster) {
+    let health = || cluster.longboat("cluster health --data-dir 1 --json").output().unwrap();
+    let has_catalog = |said: &[u8]| String::from_utf8_lossy(said).contains(r#""catalog":"available""#);
+    until("a healthy cluster", health, |output| output.status.success() && has_catalog(&output.stdout));
+}
+
+/// Moves a group's replica 1.
+fn move_to(cluster: &Cluster, group: u64, host: u64) {
+    let moved = format!("LONGBOAT MOVE {group} 1 {host}");
+    until(&moved, || cluster.ask(1, &moved), |reply| matches!(reply, Reply::Integer(_)));
+}
+
+fn ok(reply: Reply) -> Option<Reply> {
+    Some(reply).filter(|reply| !is_error(reply, ""))
+}
+
+fn assert_postponed(reply: &Reply, cause: &str) {
+    assert!(is_error(reply, "TRYAGAIN") && format!("{reply:?}").contains(cause), "{reply:?}");
+}
+
+#[test]
+fn keys_are_served_while_the_catalog_has_no_quorum_but_splits_and_merges_wait() {
+    let mut cluster = initialized(1, "");
+    cluster.start(2);
+    assert_eq!(cluster.done(2, "LONGBOAT SPLIT 4096"), Reply::Integer(1_000_001));
+    for group in [1, 2, 1_000_000, 1_000_001] {
+        move_to(&cluster, group, 2);
+    }
+    cluster.kill_all();
+    cluster.start(2);
+    let (keys, slots) = (cluster.fill(2, 1), cluster.slots(2));
+    assert_postponed(&cluster.ask(2, "LONGBOAT SPLIT 12288"), "catalog is unavailable");
+    assert_postponed(&cluster.ask(2, "LONGBOAT MERGE 4096"), "catalog is unavailable");
+    assert_eq!(cluster.slots(2), slots);
+    cluster.assert_has(2, &keys);
+
+    cluster.start(1);
+    assert!(matches!(cluster.done(2, "LONGBOAT SPLIT 12288"), Reply::Integer(1_000_002..)));
+    assert_eq!(cluster.done(2, "LONGBOAT MERGE 4096"), Reply::Integer(1));
+    cluster.assert_has(1, &keys);
+}
+
+#[test]
+fn a_merge_waits_for_a_cluster_backup() {
+    let mut cluster = initialized(3, "--replicas 1");
+    let keys = cluster.fill(1, 1);
+    cluster.done(1, "LONGBOAT SPLIT 4096");
+    // The backup waits for group 2.
+    cluster.kill(2);
+    let mut backup =
+        testkit::Process::spawn(&mut cluster.longboat("cluster backup --data-dir 1 --to backup --timeout 5m"));
+    until("the backup to begin", || cluster.dir.path().join("backup/manifest").exists(), |exists| *exists);
+    let merge = || cluster.ask(3, "LONGBOAT MERGE 4096");
+    let is_unavailable = |reply: &Reply| format!("{reply:?}").contains("catalog is unavailable");
+    assert_postponed(&until("the catalog", merge, |reply| !is_unavailable(reply)), "a backup at host 1");
+    assert_eq!(cluster.slots(1).len(), 3);
+
+    cluster.start(2);
+    assert!(backup.0.wait().unwrap().success());
+    assert_eq!(cluster.done(3, "LONGBOAT MERGE 4096"), Reply::Integer(1));
+    cluster.assert_has(2, &keys);
+}
+
+#[test]
+fn a_wiped_host_with_its_usual_flags_gets_its_replicas_and_the_slot_map_back() {
+    let mut cluster = initialized(3, "");
+    let keys = cluster.fill(1, 1);
+    cluster.done(1, "LONGBOAT SPLIT 4096");
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.dir.path().join("3")).unwrap();
+    cluster.start(3);
+    until("the slot map", || cluster.ask(3, "LONGBOAT INFO 1000000"), |reply| matches!(reply, Reply::Bulk(_)));
+    await_health(&cluster);
+    cluster.kill(1);
+    cluster.assert_has(3, &keys);
+    assert_eq!(cluster.done(3, "LONGBOAT MERGE 4096"), Reply::Integer(1));
+}
+
+#[test]
+fn a_wiped_host_does_not_start_its_only_copy_of_a_group_again_without_keys() {
+    let mut cluster = initialized(3, "--replicas 1");
+    let keys = cluster.fill(1, 1);
+    cluster.kill(2);
+    fs::remove_dir_all(cluster.dir.path().join("2")).unwrap();
+    cluster.start(2);
+    assert_serves_only(&cluster, 2, &keys, |key| slot(key.as_bytes()) < 8192);
+}
+
+#[test]
+fn a_restored_host_serves_its_keys_while_other_groups_are_down() {
+    let mut cluster = initialized(2, "--replicas 1");
+    let keys = cluster.fill(1, 1);
+    cluster.done(1, "LONGBOAT SPLIT 4096");
+    cluster.done(1, "LONGBOAT SPLIT 12288");
+    cluster.run("cluster backup --data-dir 1 --to backup");
+    cluster.kill_all();
+    for id in ["1", "2"] {
+        fs::remove_dir_all(cluster.dir.path().join(id)).unwrap();
+        cluster.run(&format!("restore --from backup --data-dir {id} --host-id {id}"));
+    }
+    // Host 1 has the catalog, the slot map and the lower half of the slots, and does not know host 2 yet.
+    cluster.start_with(1, &format!("{} --gossip --groups 2 --members 1,2 --replicas 1", cluster.flags(1, 1)));
+    assert_serves_only(&cluster, 1, &keys, |key| slot(key.as_bytes()) < 8192);
+    // `a` is in slot 15495.
+    assert_postponed(&cluster.ask(1, "GET a"), "has yet to be compared");
+    cluster.start(2);
+    (1..=2).for_each(|id| cluster.assert_has(id, &keys));
+
+    // A move is no restore, so host 2 then starts without the slot map.
+    let compared = || fs::read_to_string(cluster.dir.path().join("2/kv-epochs")).unwrap_or_default();
+    until("host 2 to compare all groups", compared, |epochs| epochs.lines().count() == 5);
+    move_to(&cluster, 1, 2);
+    cluster.kill_all();
+    cluster.start(2);
+    assert_serves_only(&cluster, 2, &keys, |key| matches!(slot(key.as_bytes()), 0..4096 | 8192..12_288));
+}
+
+#[test]
+fn a_recovered_slot_map_repeats_the_split_that_it_has_lost() {
+    let mut cluster = initialized(2, "--replicas 1");
+    cluster.start(3);
+    let keys = cluster.fill(1, 1);
+    // This only creates the slot map, on host 1. Its copy on host 3 misses the split.
+    cluster.done(1, "LONGBOAT SPLIT 8192");
+    cluster.done(1, "LONGBOAT ADD 1000000 3 3 NONVOTING");
+    let applied = |host| Some(word(ok(cluster.ask(host, "LONGBOAT INFO 1000000"))?).lines().nth(5)?.to_owned());
+    until("a copy of the slot map", || (applied(1), applied(3)), |(own, copy)| own.is_some() && own == copy);
+    move_to(&cluster, 1, 2);
+    let voters = || cluster.longboat("cluster init --data-dir 1 --json").output().unwrap().stdout;
+    until("three voters of the catalog", voters, |said| String::from_utf8_lossy(said).contains(r#""voters":[1,2,3]"#));
+    cluster.kill(3);
+    cluster.done(2, "LONGBOAT SPLIT 12288");
+    let slots = cluster.slots(2);
+    cluster.kill(1);
+
+    cluster.start(3);
+    let recover = || cluster.longboat("cluster recover --data-dir 2 --lost 1 --yes").output().unwrap();
+    until("the recovery", recover, |output| output.status.success());
+    until("the split", || cluster.slots(3), |now| *now == slots);
+    cluster.assert_has(3, &keys);
+    assert_eq!(cluster.done(2, "LONGBOAT MERGE 12288"), Reply::Integer(2));
+    (2..=3).for_each(|id| cluster.assert_has(id, &keys));
+}
