@@ -6,6 +6,8 @@
 //!   advertises, and by [`SNAPSHOT_BUFFER_BYTES`] per host.
 //! - A timeout alone resends nothing, since the link may be slow; see [`Barrier`].
 //! - A transfer without progress for `STALL_NANOS` is abandoned, which releases its view.
+//! - A receiver with a hung disk still answers. While other followers wait for a permit, its transfer is abandoned
+//!   after `STALL_NANOS` without a new acknowledgement, or after `HUNG_DISK_NANOS` if its host reports the stall.
 //! - A busy receiver is probed with empty chunks for `BUSY_NANOS`; then the permit goes to the next follower.
 //! - However a transfer ends, the leader's core is notified once.
 
@@ -18,6 +20,7 @@ use crate::snapshot::window::Window;
 use crate::state::snapshots::send_permits::{Failed, SendTicket};
 use crate::state::snapshots::stalls::HeldPermit;
 use crate::state::snapshots::transfers::TransferProgress;
+use crate::status::health::{HealthCause, HostHealth};
 use crate::util::RateLimit;
 use ahash::AHashMap;
 use bytes::Bytes;
@@ -33,6 +36,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 /// The time without progress after which a transfer is abandoned.
 pub(crate) const STALL_NANOS: u64 = 30_000_000_000;
+/// The same for a receiver that reports a stalled disk, while other followers wait. A brief stall costs no transfer.
+const HUNG_DISK_NANOS: u64 = 5_000_000_000;
 /// The minimum and maximum time without progress before chunks in flight are resent.
 const RESEND_NANOS: u64 = 1_000_000_000;
 const RESEND_NANOS_MAX: u64 = STALL_NANOS / 3;
@@ -136,6 +141,11 @@ impl SnapshotIo {
     /// Whether it is too early for another transfer to a follower that lacked disk space.
     pub(crate) fn is_backing_off(&self, group: GroupId, to: ReplicaId) -> bool {
         self.sends.shortages.lock().current(&(group, to), self.host.clock.now()).is_some()
+    }
+
+    /// Whether a peer reports that its disk is stalled, so that it cannot store a snapshot.
+    pub(crate) fn has_hung_disk(&self, host: HostId) -> bool {
+        self.host.health_of(host) == HostHealth::Unfit(HealthCause::DiskStalled)
     }
 
     /// Seeded per host start, so that a response to an earlier incarnation's stream matches nothing.
@@ -296,13 +306,20 @@ impl SendJob {
         let stopped = self.stop.as_ref().is_some_and(|stop| stop.load(Ordering::Relaxed));
         let closed = self.ticket.shared.is_closed();
         let closing = self.io.host.lifecycle.is_closing();
-        let stalled = now.nanos_since(self.moved) > STALL_NANOS;
+        let stalled = now.nanos_since(self.moved) > STALL_NANOS || self.holds_up_others(now);
         sometimes!(stalled, "snapshot-transfer-stalled");
         match (stopped || closed || closing, stalled) {
             (true, _) => Some(Failed::Stopped),
             (_, true) => Some(Failed::Stalled),
             _ => None,
         }
+    }
+
+    /// Whether the receiver stores nothing, while other followers wait for this transfer's permit.
+    fn holds_up_others(&self, now: Time) -> bool {
+        let idle = now.nanos_since(self.advanced);
+        let is_hung = idle > STALL_NANOS || (idle > HUNG_DISK_NANOS && self.io.has_hung_disk(self.ticket.host));
+        is_hung && self.io.send_permits.is_contended()
     }
 
     /// Probes a busy receiver periodically. After a long wait the permit goes to another follower, and the next

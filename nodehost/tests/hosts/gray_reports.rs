@@ -67,6 +67,20 @@ impl Gray {
     fn wait_for_quiescence(&self) {
         wait_for("quiescence", || self.hosts.iter().all(|host| host.info().silent as usize == host.replicas().len()));
     }
+
+    /// Writes to a group, and compacts the log of the replicas on `ids`, so that the others need a snapshot.
+    fn write_and_compact(&self, ids: &[u64], group: u64) {
+        let others = self.hosts.ids().into_iter().filter(|id| !ids.contains(id));
+        let stored = others.map(|id| self.group(id, group).info().last_index.0).max().unwrap();
+        for replica in ids.iter().map(|id| self.group(*id, group)) {
+            wait_for("compaction", || {
+                write(&replica, 1);
+                let options = SnapshotOptions::default().with_compaction_overhead(0);
+                replica.request_snapshot(options, TIMEOUT).unwrap().wait().unwrap();
+                replica.info().first_index.0 > stored + 1
+            });
+        }
+    }
 }
 
 impl Drop for Gray {
@@ -96,6 +110,20 @@ fn quiesced_group_elects_after_its_leader_loses_one_follower_and_then_the_other(
     wait_for("quiescence", || gray.hosts[3].info().silent == 1);
     gray.keep_links(&[(2, 3)]);
     assert!(read(&gray.group(2, 1)) >= 5);
+}
+
+/// <https://github.com/tikv/tikv/issues/18916>
+#[test]
+fn quiesced_groups_leave_a_leader_whose_disk_hangs() {
+    let gray = Gray::start(3, 4);
+    (1..=4).for_each(|group| gray.lead(1, group));
+    gray.wait_for_quiescence();
+    gray.disk(1).hang();
+    // Only one group has requests.
+    wait_for("new leaders", || {
+        write(&gray.group(2, 1), 1);
+        gray.leaders(2) + gray.leaders(3) == 4
+    });
 }
 
 /// <https://github.com/hashicorp/raft/issues/612>
@@ -206,4 +234,22 @@ fn leaders_return_to_a_disk_that_has_recovered() {
     // No write shows that it is fast again.
     gray.disk(1).recover();
     wait_for("the leader to return", || gray.leaders(1) == 1);
+}
+
+/// <https://github.com/cockroachdb/cockroach/issues/31947>
+#[test]
+fn snapshots_for_a_hung_disk_do_not_hold_up_those_for_another_host() {
+    const GROUPS: u64 = 6;
+    let gray = Gray::start_with(5, GROUPS + 1, |setup| setup.config.snapshot_sends_max = 2);
+    (1..=GROUPS).for_each(|group| gray.lead(1, group));
+    gray.keep_links(&[(1, 2), (1, 3), (2, 3)]);
+    (1..=GROUPS).for_each(|group| gray.write_and_compact(&[1, 2, 3], group));
+    gray.disk(4).hang();
+    gray.keep_links(&[(1, 2), (1, 3), (2, 3), (1, 4), (2, 4), (3, 4)]);
+    // Lets the transfers to host 4 take the permits. The test passes in either order.
+    std::thread::sleep(Duration::from_secs(1));
+    gray.heal_network();
+    // Host 4 learns of its stall from a log write.
+    write(&gray.group(1, GROUPS + 1), 1);
+    wait_for("host 5", || (1..=GROUPS).all(|group| gray.group(5, group).info().snapshots_installed > 0));
 }

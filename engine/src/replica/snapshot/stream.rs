@@ -22,7 +22,9 @@ impl Replica {
         let turn = self.sending.take_turn();
         for to in out.snapshots_wanted.drain(..).chain(turn.iter().flatten().copied()) {
             // A follower that waited for a permit may have been removed or become unreachable.
-            if !self.core.progress(to).is_some_and(Progress::is_active) || cx.io.is_backing_off(self.config.group, to) {
+            let is_active = self.core.progress(to).is_some_and(Progress::is_active);
+            let is_hung = self.host_of(to).is_some_and(|host| cx.io.has_hung_disk(host));
+            if !is_active || is_hung || cx.io.is_backing_off(self.config.group, to) {
                 self.core.snapshot_finished(to, false);
             } else if self.shared.machine.kind() == MachineKind::OnDisk {
                 self.stream_state(&cx.io, to, items);

@@ -29,6 +29,11 @@ impl SendPermits {
         self.queue.lock().push_back(Arc::clone(shared));
     }
 
+    /// Whether a group waits for a permit.
+    pub(crate) fn is_contended(&self) -> bool {
+        !self.queue.lock().is_empty()
+    }
+
     /// Wakes one queued group per free permit. Called after a release, and by a woken group that may not have used its
     /// turn.
     pub(crate) fn wake_queued(&self) {
