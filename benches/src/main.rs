@@ -12,6 +12,7 @@ use longboat_bench::scenarios::clients::{self, ClientsReport};
 use longboat_bench::scenarios::contrast::Scenario;
 use longboat_bench::scenarios::create::CreateReport;
 use longboat_bench::scenarios::failover::{self, FailoverReport};
+use longboat_bench::scenarios::gray::{self, GrayReport};
 use longboat_bench::scenarios::idle::IdleReport;
 use longboat_bench::scenarios::interference::InterferenceReport;
 use longboat_bench::scenarios::kill::KillReport;
@@ -60,6 +61,12 @@ enum Command {
     /// and all three are started again.
     #[command(after_long_help = FAILOVER_FIELDS)]
     Failover(Run<failover::Options>),
+    /// Time the recovery from a host that is slow, stuck or partly connected.
+    ///
+    /// Host 1 leads every group when the fault begins. Each group has one client on a healthy host, which waits 50 ms
+    /// between requests. Groups have the default election timeout of 1 s.
+    #[command(after_long_help = GRAY_FIELDS)]
+    Gray(Run<gray::Options>),
     /// Measure batch calls: throughput and latency with a fixed number of operations in flight per group.
     ///
     /// Operations go to the group's leader through the public API. Each completed operation is replaced immediately.
@@ -221,6 +228,16 @@ Fields of the JSON line. A time is null if it was not reached within --limit; la
     served_p50_timeouts, served_max_timeouts
                                 the same in election timeouts";
 
+const GRAY_FIELDS: &str = "\
+Fields of the JSON lines, one per case. A time counts from the start of the fault, and is null if it was not reached.
+  system, scenario, case, groups
+                             longboat, gray, as given
+  served_s                   until every client has completed a request
+  longest_pause_s            the longest time for which a client completed none
+  stalls                     the most pauses of over a second that one client had
+  leaders_left_s             until other hosts than host 1 led all groups, and went on doing so
+  elections                  the increase of all groups' terms";
+
 const THROUGHPUT_FIELDS: &str = "\
 Fields of the JSON line. Counts and times cover the measured interval unless noted.
   system, scenario          longboat, throughput
@@ -291,6 +308,10 @@ fn run(command: Command) -> Result<(), BoxError> {
         Command::Failover(run) => run.in_dir(|options, dir| {
             let Some(report) = failover::run(options, dir)? else { return Ok(()) };
             run.print("failover", &report, FailoverReport::table)
+        }),
+        Command::Gray(run) => run.in_dir(|options, dir| {
+            let run_case = |&case| run.print("gray", &gray::run(case, options, dir)?, GrayReport::table);
+            options.case.iter().try_for_each(run_case)
         }),
         Command::Throughput(run) => load(&run),
         Command::Reads(run) => load(&Run { options: run.options.with_reads(100), ..run }),

@@ -6,6 +6,7 @@ pub mod clients;
 pub mod contrast;
 pub mod create;
 pub mod failover;
+pub mod gray;
 pub mod idle;
 pub mod interference;
 pub mod journal;
