@@ -58,6 +58,9 @@ macro_rules! seed_tests {
 }
 
 seed_tests! {
+    /// Leaders stayed on a host with a stuck apply worker, and on one with a slow disk.
+    leaders_leave_a_stuck_or_slow_host: [6_000_014, 6_000_017],
+
     /// The only process is suspended shortly before the faults end, for longer than the progress timeout.
     paused_process_resumes_when_faults_end: [3030],
     /// The journal could not release its oldest segment: it asked a replica that had just been unloaded to rewrite its hard
