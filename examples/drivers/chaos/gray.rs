@@ -13,6 +13,7 @@ use crate::network::Endpoint;
 use crate::proxy::LinkFaults;
 use longboat::driven::Rng;
 use longboat_examples::client::Reply;
+use longboat_examples::drivers::programs::longboat;
 use longboat_examples::drivers::registers::{self, Load, check_histories, note};
 use longboat_examples::drivers::{DEADLINE, Result, retry};
 use std::path::Path;
@@ -158,6 +159,8 @@ pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64, tls: boo
     let (addresses, epoch) = (hosts.addresses(), Instant::now());
     let members = &addresses[..FIRST_MEMBERS];
     let mut history = registers::ask_everything(members, 1, epoch, DEADLINE)?;
+    // The run chooses the members of each group.
+    retry("the catalog", || longboat(dir, "cluster set --repair-after off --data-dir host-1"))?;
     (1..=WITNESS_GROUPS).try_for_each(|group| swap_voter_for_witness(&hosts, group))?;
 
     let load = Load::start(clients, &addresses, seed, epoch)?;
