@@ -25,8 +25,12 @@ impl Listing {
 
 /// Reads the catalog, if there is one and it answers within `timeout`.
 pub(super) async fn read(node: Arc<Node>, timeout: Duration) -> Result<Listing, ClusterError> {
-    let Ok(catalog) = node.catalog() else { return Ok(Listing::empty(CatalogAccess::Absent)) };
-    match list(&node, &catalog, timeout).await {
+    let deadline = node.rpc().after(timeout);
+    // A new host may not have been told of the catalog yet.
+    let Ok(Some(catalog)) = node.catalog_among(node.hosts(), timeout / 2).await else {
+        return Ok(Listing::empty(CatalogAccess::Absent));
+    };
+    match list(&node, &catalog, node.rpc().until(deadline)).await {
         Err(ClusterError::Closed) => Err(ClusterError::Closed),
         listing => Ok(listing.unwrap_or_else(|_| Listing::empty(CatalogAccess::Unavailable))),
     }

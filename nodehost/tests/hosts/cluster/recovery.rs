@@ -359,7 +359,7 @@ fn lost_hosts_are_known_to_new_ones_and_block_nothing() {
     }
     hosts.connected();
     hosts[4].delete_group(OTHER, TIMEOUT).wait().unwrap();
-    let found = health(&hosts, 1, &[HostLost, HostLost]);
+    let found = health(&hosts, 5, &[HostLost, HostLost]);
     assert!(found.healthy && found.coverage.unanswered.is_empty(), "{found:?}");
     assert_eq!(hosts.holders(G), [1, 4, 5]);
 
