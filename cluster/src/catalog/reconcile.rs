@@ -173,7 +173,9 @@ pub(super) async fn run(node: Arc<Node>) {
     let (mut reconciler, mut last) = (Reconciler::default(), None);
     while node.sleep(TICK + PAUSE_PER_REPLICA * reconciler.replicas as u32).await.is_ok() {
         let Ok(catalog) = node.catalog() else { continue };
-        if last.replace(catalog.record()) != Some(catalog.record()) {
+        // A recovered catalog may have lost what this host has reported.
+        let identity = (catalog.record(), node.host().stores.recoveries.order(catalog.id()).map(|order| order.epoch));
+        if last.replace(identity) != Some(identity) {
             reconciler = Reconciler::default();
         }
         if let Err(error) = reconciler.round(&catalog).await {
