@@ -4,6 +4,8 @@
 mod apply;
 mod concurrent;
 mod disk;
+#[cfg(test)]
+pub(crate) mod echo;
 mod exclusive;
 mod witness;
 

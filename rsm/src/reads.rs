@@ -217,30 +217,7 @@ impl<S: Machine> AnyReads for Reads<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MachineError, StateMachine};
-    use std::io::{Read, Write};
-
-    struct Echo;
-
-    impl StateMachine for Echo {
-        type Command = u64;
-        type Output = ();
-        type Query = u64;
-        type Answer = u64;
-
-        fn apply(&mut self, _: Index, _: u64) -> Result<(), MachineError> {
-            Ok(())
-        }
-        fn lookup(&self, query: u64) -> Result<u64, MachineError> {
-            Ok(query)
-        }
-        fn save(&self, _: &mut dyn Write) -> Result<(), MachineError> {
-            Ok(())
-        }
-        fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
-            Ok(())
-        }
-    }
+    use crate::machine::echo::Echo;
 
     #[test]
     fn answers_and_errors_of_one_batch_reach_their_own_queries() {

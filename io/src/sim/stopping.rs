@@ -18,11 +18,14 @@ pub struct StoppingDisk {
 struct Changes {
     made: AtomicU64,
     max: AtomicU64,
+    /// Whether only the first change beyond `max` fails.
+    is_transient: bool,
 }
 
 impl Changes {
     fn change(&self) -> io::Result<()> {
-        if self.made.fetch_add(1, Ordering::SeqCst) < self.max.load(Ordering::SeqCst) {
+        let (made, max) = (self.made.fetch_add(1, Ordering::SeqCst), self.max.load(Ordering::SeqCst));
+        if made < max || (made > max && self.is_transient) {
             return Ok(());
         }
         Err(io::Error::other("the disk has stopped"))
@@ -32,7 +35,13 @@ impl Changes {
 impl StoppingDisk {
     /// Wraps a disk, initially without a limit.
     pub fn new(inner: SharedDisk) -> Self {
-        let changes = Changes { made: AtomicU64::new(0), max: AtomicU64::new(u64::MAX) };
+        let changes = Changes { made: AtomicU64::new(0), max: AtomicU64::new(u64::MAX), is_transient: false };
+        Self { inner, changes: Arc::new(changes) }
+    }
+
+    /// Wraps a disk that allows this many changes, fails the next, and allows all later ones.
+    pub fn failing_once(inner: SharedDisk, after: u64) -> Self {
+        let changes = Changes { made: AtomicU64::new(0), max: AtomicU64::new(after), is_transient: true };
         Self { inner, changes: Arc::new(changes) }
     }
 

@@ -3,11 +3,11 @@
 use super::wire::{Read, Request, Response, encode_entry};
 use super::*;
 use crate::lineage::{Lineage, Remains};
-use crate::machine::{DynMachine, StateMachine, Typed};
-use crate::split::{Split, SplitBegin};
-use crate::{Completion, OutputCodec, Pending};
+use crate::machine::echo::Echo;
+use crate::machine::{DynMachine, Typed};
+use crate::split::SplitBegin;
+use crate::{Completion, Pending};
 use longboat_raft::{HostId, Member, Membership, Origin, ReplicaId, RunBuilder, SessionCall, SessionId, Term};
-use std::io;
 
 const EPOCH: GroupEpoch = GroupEpoch(1);
 /// The bytes that a `u64` command counts.
@@ -15,41 +15,8 @@ const COMMAND_BYTES: u64 = 104;
 /// A section with one cursor and one change of each kind. Never regenerate it.
 const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-2");
 
-struct Sink;
-
-impl StateMachine for Sink {
-    type Command = u64;
-    type Output = u64;
-    type Query = ();
-    type Answer = ();
-
-    fn apply(&mut self, _index: Index, command: u64) -> Result<u64, MachineError> {
-        Ok(command)
-    }
-
-    fn lookup(&self, (): ()) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn save(&self, _out: &mut dyn io::Write) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn recover(&mut self, _input: &mut dyn io::Read) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn apply_split(&mut self, _split: &Split) -> Result<(), MachineError> {
-        Ok(())
-    }
-
-    fn session_results() -> Option<OutputCodec<u64>> {
-        Some(OutputCodec::new())
-    }
-}
-
 struct Replica {
-    machine: Typed<Sink>,
+    machine: Typed<Echo>,
     last: Index,
 }
 
@@ -59,7 +26,7 @@ fn at(index: u64) -> StreamPosition {
 
 impl Replica {
     fn new() -> Self {
-        Self { machine: Typed::new(Sink), last: Index::ZERO }
+        Self { machine: Typed::new(Echo), last: Index::ZERO }
     }
 
     fn seal(&mut self, fill: impl FnOnce(&mut RunBuilder)) -> Run {

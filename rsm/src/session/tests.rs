@@ -5,6 +5,7 @@
 use super::*;
 use crate::codec::OutputCodec;
 use crate::completion::Completion;
+use crate::machine::echo::Echo;
 use crate::machine::{DynMachine, MachineError, StateMachine, Typed};
 use longboat_raft::{EntryKind, LogPos, Origin, Run, RunBuilder, SessionCall};
 use proptest::prelude::*;
@@ -195,35 +196,13 @@ fn results_that_take_too_much_memory_evict_the_oldest_sessions() {
 
 #[test]
 fn machine_without_an_output_codec_has_no_sessions() {
-    struct Plain(Typed<Without>);
-    #[derive(Debug, Default)]
-    struct Without(Vec<u64>);
-    impl StateMachine for Without {
-        type Command = u64;
-        type Output = u64;
-        type Query = ();
-        type Answer = ();
-        fn apply(&mut self, _index: Index, command: u64) -> Result<u64, MachineError> {
-            self.0.push(command);
-            Ok(self.0.len() as u64)
-        }
-        fn lookup(&self, _query: ()) -> Result<(), MachineError> {
-            Ok(())
-        }
-        fn save(&self, _out: &mut dyn io::Write) -> Result<(), MachineError> {
-            Ok(())
-        }
-        fn recover(&mut self, _input: &mut dyn io::Read) -> Result<(), MachineError> {
-            Ok(())
-        }
-    }
-    let mut machine = Plain(Typed::new(Without::default()));
+    let mut machine = Typed::new(Echo::<false>);
     // Another version of it has them, and applies what this one would pass over.
     for entry in [Entry::Register(3), command(1, 1, 5)] {
-        let stopped = machine.0.apply_run(&run_of(1, &[entry]), None);
+        let stopped = machine.apply_run(&run_of(1, &[entry]), None);
         assert!(matches!(stopped, Err(MachineError::Sessions(_))), "{stopped:?}");
     }
-    assert!(machine.0.sessions().is_empty());
+    assert!(machine.sessions().is_empty());
 }
 
 #[test]

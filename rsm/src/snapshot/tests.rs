@@ -4,11 +4,10 @@
 
 use super::*;
 use crate::TimeSlice;
-use crate::completion::AnyCompletion;
 use crate::machine::{DynMachine, MachineError};
 use crate::reads::AnyReads;
-use faulty::FaultyDisk;
 use longboat_io::disk::SharedDisk;
+use longboat_io::sim::StoppingDisk;
 use longboat_io::{Job, JobState, RealDisk};
 use longboat_raft::{
     GroupEpoch, GroupId, HostId, Index, LogPos, Member, Membership, ReplicaId, Rng, Run, SnapshotMeta, StoreId, Term,
@@ -22,7 +21,6 @@ use tempfile::TempDir;
 
 mod content;
 mod exported;
-mod faulty;
 mod power;
 
 const GROUP: GroupId = GroupId(7);
@@ -119,6 +117,12 @@ fn real_store(dir: &TempDir) -> SnapshotStore {
     SnapshotStore::new(Arc::new(RealDisk), dir.path().join("snapshots"))
 }
 
+fn temporary_store() -> (TempDir, SnapshotStore) {
+    let dir = TempDir::new().unwrap();
+    let store = real_store(&dir);
+    (dir, store)
+}
+
 fn machine(bytes: Vec<u8>, trouble: Trouble, stop: &Arc<AtomicBool>) -> SharedMachine {
     Arc::new(Mutex::new(Box::new(Heap { bytes, trouble, stop: Arc::clone(stop) })))
 }
@@ -131,24 +135,50 @@ fn run(mut job: impl Job) {
     while job.step(1 << 20) != JobState::Done {}
 }
 
+/// Runs a save to its end.
+fn run_save(
+    store: &SnapshotStore,
+    prepared: Prepared,
+    header: SnapshotHeader,
+    export_to: Option<PathBuf>,
+    stop: Arc<AtomicBool>,
+) -> Result<SavedSnapshot, SnapshotError> {
+    let (sender, outcome) = crossbeam_channel::unbounded();
+    let on_done = Box::new(move |saved| sender.send(saved).unwrap());
+    run(SaveJob::new(SaveTask { prepared, export_to, header, replica: REPLICA, store: store.clone(), stop, on_done }));
+    outcome.recv().unwrap()
+}
+
+/// Runs a recovery to its end.
+fn run_recovery(
+    store: &SnapshotStore,
+    machine: SharedMachine,
+    index: u64,
+    older: &[u64],
+    stop: Arc<AtomicBool>,
+) -> Result<SnapshotMeta, SnapshotError> {
+    let (sender, outcome) = crossbeam_channel::unbounded();
+    run(RecoverJob::new(RecoverTask {
+        machine,
+        group: GROUP,
+        replica: REPLICA,
+        index: Index(index),
+        older: older.iter().copied().map(Index).collect(),
+        store: store.clone(),
+        stop,
+        on_done: Box::new(move |recovered| sender.send(recovered).unwrap()),
+    }));
+    outcome.recv().unwrap()
+}
+
 fn save_with(
     store: &SnapshotStore,
     index: u64,
     bytes: Vec<u8>,
     trouble: Trouble,
 ) -> Result<SavedSnapshot, SnapshotError> {
-    let stop = Arc::new(AtomicBool::new(false));
-    let (sender, outcome) = crossbeam_channel::unbounded();
-    run(SaveJob::new(SaveTask {
-        prepared: prepared(&machine(bytes, trouble, &stop)),
-        export_to: None,
-        header: header(index),
-        replica: REPLICA,
-        store: store.clone(),
-        stop,
-        on_done: Box::new(move |saved| sender.send(saved).unwrap()),
-    }));
-    outcome.recv().unwrap()
+    let stop = Arc::default();
+    run_save(store, prepared(&machine(bytes, trouble, &stop)), header(index), None, stop)
 }
 
 fn save(store: &SnapshotStore, index: u64, bytes: Vec<u8>) -> SavedSnapshot {
@@ -157,42 +187,10 @@ fn save(store: &SnapshotStore, index: u64, bytes: Vec<u8>) -> SavedSnapshot {
 
 /// Recovers into a machine that held something else; returns the state.
 fn recover(store: &SnapshotStore, index: u64, trouble: Trouble) -> Result<(SnapshotMeta, Vec<u8>), SnapshotError> {
-    let stop = Arc::new(AtomicBool::new(false));
-    let machine = Arc::new(Mutex::new(Heap { bytes: vec![1, 2, 3], trouble, stop: Arc::clone(&stop) }));
-    struct Shared(Arc<Mutex<Heap>>);
-    impl DynMachine for Shared {
-        fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
-            self.0.lock().apply_slice(run, after, slice)
-        }
-        fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
-            self.0.lock().deliver(results);
-        }
-        fn lookup(&self, reads: Box<dyn AnyReads>) {
-            self.0.lock().lookup(reads);
-        }
-        fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
-            self.0.lock().save(out)
-        }
-        fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
-            self.0.lock().recover(input)
-        }
-        fn state_hash(&self) -> Option<u64> {
-            None
-        }
-    }
-    let (sender, outcome) = crossbeam_channel::unbounded();
-    run(RecoverJob::new(RecoverTask {
-        machine: Arc::new(Mutex::new(Box::new(Shared(Arc::clone(&machine))))),
-        group: GROUP,
-        replica: REPLICA,
-        index: Index(index),
-        older: Vec::new(),
-        store: store.clone(),
-        stop,
-        on_done: Box::new(move |recovered| sender.send(recovered).unwrap()),
-    }));
-    let meta = outcome.recv().unwrap()?;
-    let bytes = std::mem::take(&mut machine.lock().bytes);
+    let (stop, mut bytes) = (Arc::default(), Vec::new());
+    let machine = machine(vec![1, 2, 3], trouble, &stop);
+    let meta = run_recovery(store, Arc::clone(&machine), index, &[], stop)?;
+    machine.lock().save(&mut bytes).unwrap();
     Ok((meta, bytes))
 }
 
@@ -235,8 +233,7 @@ fn key(index: u64, file: &[u8]) -> TransferKey {
 
 #[test]
 fn a_saved_state_is_recovered_whole_for_any_size() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     for (index, bytes) in [(1, 0), (2, 1), (3, BLOCK_BYTES), (4, BLOCK_BYTES + 1), (5, 3 * BLOCK_BYTES - 1)] {
         let saved = save(&store, index, state(bytes));
         assert_eq!(saved.meta, header(index).meta);
@@ -252,8 +249,7 @@ fn a_saved_state_is_recovered_whole_for_any_size() {
 
 #[test]
 fn a_group_has_no_directory_before_its_first_snapshot() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     assert_eq!(store.list(GROUP, REPLICA).unwrap(), []);
     assert_eq!(store.replicas().unwrap(), []);
     assert_eq!(store.remove_orphans(GROUP, REPLICA, &[]).unwrap(), 0);
@@ -263,12 +259,10 @@ fn a_group_has_no_directory_before_its_first_snapshot() {
 
 #[test]
 fn a_flipped_bit_in_any_byte_is_refused_by_reader_and_receiver() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     save(&store, 5, state(300));
     let good = std::fs::read(file_path(&dir, 5)).unwrap();
-    let target = TempDir::new().unwrap();
-    let receiver = real_store(&target);
+    let (target, receiver) = temporary_store();
     for at in 0..good.len() {
         let mut bad = good.clone();
         bad[at] ^= 1 << (at % 8);
@@ -285,8 +279,7 @@ fn a_flipped_bit_in_any_byte_is_refused_by_reader_and_receiver() {
 
 #[test]
 fn a_flipped_byte_of_a_large_file_never_reaches_the_state_machine() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     let whole = state(2 * BLOCK_BYTES + 77);
     save(&store, 5, whole.clone());
     let good = std::fs::read(file_path(&dir, 5)).unwrap();
@@ -303,12 +296,10 @@ fn a_flipped_byte_of_a_large_file_never_reaches_the_state_machine() {
 
 #[test]
 fn a_file_cut_short_or_grown_is_refused() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     save(&store, 5, state(300));
     let good = std::fs::read(file_path(&dir, 5)).unwrap();
-    let target = TempDir::new().unwrap();
-    let receiver = real_store(&target);
+    let (_target, receiver) = temporary_store();
     for bytes in 0..good.len() {
         std::fs::write(file_path(&dir, 5), &good[..bytes]).unwrap();
         let refused = store.verify(GROUP, REPLICA, Index(5)).expect_err("there is less of it");
@@ -325,8 +316,7 @@ fn a_file_cut_short_or_grown_is_refused() {
 
 #[test]
 fn blocks_of_another_file_or_another_place_are_refused() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     save(&store, 5, state(2 * BLOCK_BYTES));
     save(&store, 6, state(2 * BLOCK_BYTES));
     let five = std::fs::read(file_path(&dir, 5)).unwrap();
@@ -350,8 +340,7 @@ fn blocks_of_another_file_or_another_place_are_refused() {
 
 #[test]
 fn a_save_that_fails_panics_or_is_stopped_leaves_nothing() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     for (trouble, bytes) in [(Trouble::Error, 10), (Trouble::Panic, 10), (Trouble::Stop, 8 * BLOCK_BYTES)] {
         let error = save_with(&store, 5, state(bytes), trouble).unwrap_err();
         match trouble {
@@ -402,8 +391,7 @@ fn a_dropped_job_reports_that_it_was_stopped_after_it_has_cleaned_up() {
 
 #[test]
 fn a_state_machine_that_fails_to_recover_is_reported() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (_dir, store) = temporary_store();
     save(&store, 5, state(10));
     assert!(matches!(recover(&store, 5, Trouble::Error), Err(SnapshotError::Machine(m)) if m == "out of luck"));
     assert!(matches!(recover(&store, 5, Trouble::Panic), Err(SnapshotError::Panicked(m)) if m == "out of reach"));
@@ -415,8 +403,7 @@ fn a_state_machine_that_fails_to_recover_is_reported() {
 
 #[test]
 fn orphans_and_unfinished_snapshots_are_removed_and_strangers_are_not() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     for index in [3, 5, 9] {
         save(&store, index, state(10));
     }
@@ -440,13 +427,11 @@ fn orphans_and_unfinished_snapshots_are_removed_and_strangers_are_not() {
 
 #[test]
 fn a_transfer_arrives_whole_for_any_chunk_size() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (_dir, store) = temporary_store();
     let bytes = state(BLOCK_BYTES + 1000);
     let saved = save(&store, 5, bytes.clone());
     for chunk in [7777, 64 << 10, 1 << 20] {
-        let target = TempDir::new().unwrap();
-        let receiver = real_store(&target);
+        let (target, receiver) = temporary_store();
         let mut outgoing = OutgoingSnapshot::open(&store, GROUP, REPLICA, Index(5)).unwrap();
         assert_eq!(outgoing.key().total_bytes, saved.bytes);
         let mut incoming = IncomingSnapshot::begin(&receiver, REPLICA, outgoing.key()).unwrap();
@@ -467,12 +452,10 @@ fn a_transfer_arrives_whole_for_any_chunk_size() {
 
 #[test]
 fn chunks_that_are_repeated_overlap_or_leave_a_gap() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     save(&store, 5, state(1000));
     let file = std::fs::read(file_path(&dir, 5)).unwrap();
-    let target = TempDir::new().unwrap();
-    let receiver = real_store(&target);
+    let (_target, receiver) = temporary_store();
     let mut incoming = IncomingSnapshot::begin(&receiver, REPLICA, key(5, &file)).unwrap();
     assert_eq!(incoming.append(0, &file[..500]).unwrap(), Appended::Taken);
     assert!(matches!(incoming.append(501, &file[501..600]), Err(SnapshotError::Gap { expected: 500, found: 501 })));
@@ -487,12 +470,10 @@ fn chunks_that_are_repeated_overlap_or_leave_a_gap() {
 
 #[test]
 fn receiver_refuses_unannounced_data_and_leaves_no_files() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     save(&store, 5, state(1000));
     let file = std::fs::read(file_path(&dir, 5)).unwrap();
-    let target = TempDir::new().unwrap();
-    let receiver = real_store(&target);
+    let (target, receiver) = temporary_store();
     let right = key(5, &file);
     let wrong = [
         TransferKey { group: GroupId(8), ..right },
@@ -511,8 +492,7 @@ fn receiver_refuses_unannounced_data_and_leaves_no_files() {
 
 #[test]
 fn publishing_keeps_an_intact_snapshot_and_replaces_a_corrupt_one() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     save(&store, 5, state(1000));
     let file = std::fs::read(file_path(&dir, 5)).unwrap();
     save(&store, 5, state(1000));
@@ -529,7 +509,8 @@ fn a_host_killed_at_any_step_finds_a_whole_snapshot_or_none() {
     let mut whole = 0;
     for ops in 0.. {
         let dir = TempDir::new().unwrap();
-        let disk: SharedDisk = Arc::new(FaultyDisk::dies_after(ops));
+        let disk = Arc::new(StoppingDisk::new(Arc::new(RealDisk)));
+        disk.stop_after(ops);
         let store = SnapshotStore::new(disk, dir.path().join("snapshots"));
         let outcome = save_with(&store, 5, bytes.clone(), Trouble::None);
         let reopened = real_store(&dir);
@@ -551,10 +532,10 @@ fn a_host_killed_at_any_step_finds_a_whole_snapshot_or_none() {
 fn one_failing_call_fails_the_save_and_leaves_nothing() {
     for call in 0.. {
         let dir = TempDir::new().unwrap();
-        let disk = Arc::new(FaultyDisk::fails_once_at(call));
+        let disk = Arc::new(StoppingDisk::failing_once(Arc::new(RealDisk), call));
         let store = SnapshotStore::new(Arc::clone(&disk) as SharedDisk, dir.path().join("snapshots"));
         let outcome = save_with(&store, 5, state(BLOCK_BYTES + 10), Trouble::None);
-        if !disk.has_failed() {
+        if !disk.is_stopped() {
             assert!(outcome.is_ok() && call > 8);
             break;
         }

@@ -8,7 +8,8 @@ use longboat_raft::{Index, Origin, PayloadCodec, Rng, Run, RunBuilder, Term};
 use longboat_rsm::packed::{self, PackedBatch, UNPACKED_BYTES_MAX};
 use longboat_rsm::session::SESSION_RESULT_BYTES_MAX;
 use longboat_rsm::snapshot::{
-    Compression, Content, MachineKind, SaveJob, SaveTask, SnapshotError, SnapshotHeader, SnapshotStore, verify_export,
+    Compression, Content, MachineKind, SaveJob, SaveTask, SharedMachine, SnapshotError, SnapshotHeader, SnapshotStore,
+    verify_export,
 };
 use longboat_rsm::{
     Completion, Concurrent, Lookups, MachineError, OnDisk, OutputCodec, Pending, Reads, RequestError, StateMachine,
@@ -210,11 +211,17 @@ fn effect_is_visible_once_its_result_is_delivered() {
     assert_eq!(*client.seen.lock(), Some(vec![50]));
 }
 
-#[test]
-fn an_on_disk_machine_is_fed_no_entry_twice() {
+/// An on-disk machine that has applied 50, 51 and 52, and its disk.
+fn with_three_commands() -> (Arc<Mutex<Stored>>, SharedMachine) {
     let disk = Arc::<Mutex<Stored>>::default();
     let machine = opened(&disk, false);
     machine.lock().apply_run(&commands(1, &[50, 51, 52]), None).unwrap();
+    (disk, machine)
+}
+
+#[test]
+fn an_on_disk_machine_is_fed_no_entry_twice() {
+    let (disk, machine) = with_three_commands();
     drop(machine);
     // The log is applied again from its start, in runs that overlap what is there.
     let machine = opened(&disk, false);
@@ -227,9 +234,7 @@ fn an_on_disk_machine_is_fed_no_entry_twice() {
 #[test]
 fn storage_that_lost_entries_is_not_taken_for_a_snapshot() {
     let dir = TempDir::new().unwrap();
-    let disk = Arc::<Mutex<Stored>>::default();
-    let machine = opened(&disk, false);
-    machine.lock().apply_run(&commands(1, &[50, 51, 52]), None).unwrap();
+    let (disk, machine) = with_three_commands();
     save(&store(&dir), &machine, 3, Content::Metadata);
     // Somebody put an older copy of the storage in its place.
     disk.lock().seen = (vec![50], 1);
@@ -242,9 +247,7 @@ fn storage_that_lost_entries_is_not_taken_for_a_snapshot() {
 #[test]
 fn an_older_snapshot_without_state_is_of_no_use_to_storage_that_was_lost() {
     let dir = TempDir::new().unwrap();
-    let disk = Arc::<Mutex<Stored>>::default();
-    let machine = opened(&disk, false);
-    machine.lock().apply_run(&commands(1, &[50, 51, 52]), None).unwrap();
+    let (disk, machine) = with_three_commands();
     save(&store(&dir), &machine, 3, Content::Metadata);
     machine.lock().apply_run(&commands(4, &[53]), None).unwrap();
     save(&store(&dir), &machine, 4, Content::Full);
@@ -258,9 +261,7 @@ fn an_older_snapshot_without_state_is_of_no_use_to_storage_that_was_lost() {
 #[test]
 fn a_snapshot_without_state_waits_for_the_storage() {
     let dir = TempDir::new().unwrap();
-    let disk = Arc::<Mutex<Stored>>::default();
-    let machine = opened(&disk, false);
-    machine.lock().apply_run(&commands(1, &[50, 51, 52]), None).unwrap();
+    let (disk, machine) = with_three_commands();
     save(&store(&dir), &machine, 3, Content::Metadata);
     // Power loss: the log before 3 is gone.
     let durable = disk.lock().durable.clone();
@@ -297,9 +298,7 @@ fn a_stop_ends_a_save_at_the_next_block() {
 #[test]
 fn view_is_dropped_before_the_save_is_reported() {
     let dir = TempDir::new().unwrap();
-    let disk = Arc::<Mutex<Stored>>::default();
-    let machine = opened(&disk, false);
-    machine.lock().apply_run(&commands(1, &[50, 51, 52]), None).unwrap();
+    let (disk, machine) = with_three_commands();
     for stopped in [false, true] {
         let (viewed, told) = (Arc::clone(&disk.lock().viewed), Arc::<AtomicBool>::default());
         let is_free = Arc::clone(&told);
@@ -521,9 +520,7 @@ fn an_export_is_refused_with_the_metadata_of_another() {
 #[test]
 fn an_import_rolls_storage_back_once() {
     let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let disk = Arc::<Mutex<Stored>>::default();
-    let machine = opened(&disk, false);
-    machine.lock().apply_run(&commands(1, &[50, 51, 52]), None).unwrap();
+    let (disk, machine) = with_three_commands();
     let export_to = Some(to.path().to_owned());
     let on_disk = SnapshotHeader { kind: MachineKind::OnDisk, ..header(3, Content::Full) };
     let epoch = on_disk.epoch;

@@ -18,7 +18,10 @@ pub(super) struct Parts {
     pub(super) syncs: usize,
 }
 
-impl DynMachine for Parts {
+/// The machine under a job. The test keeps a handle to its parts.
+struct Held(Arc<Mutex<Parts>>);
+
+impl DynMachine for Held {
     fn apply_slice(&mut self, _: &Run, _: Index, _: TimeSlice<'_>) -> Result<Index, MachineError> {
         unreachable!("nothing is applied here")
     }
@@ -28,32 +31,31 @@ impl DynMachine for Parts {
     }
 
     fn sessions(&self) -> Vec<u8> {
-        self.sessions.clone()
+        self.0.lock().sessions.clone()
     }
 
     fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
-        self.sessions = bytes.to_vec();
+        self.0.lock().sessions = bytes.to_vec();
         Ok(())
     }
 
     fn prepare(&mut self) -> Result<Option<Box<dyn SaveView>>, MachineError> {
-        if self.storage.is_none() {
-            return Ok(None);
-        }
-        Ok(Some(Box::new(PartsView { state: self.state.clone(), at: 0 })))
+        let parts = self.0.lock();
+        Ok(parts.storage.map(|_| Box::new(PartsView { state: parts.state.clone(), at: 0 }) as Box<dyn SaveView>))
     }
 
     fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
         // Pieces of uneven sizes, some larger than a block.
-        for piece in self.state.chunks(BLOCK_BYTES / 3 + 1) {
+        for piece in self.0.lock().state.chunks(BLOCK_BYTES / 3 + 1) {
             out.write_all(piece)?;
         }
         Ok(())
     }
 
     fn save_files(&self, files: &mut SnapshotFiles) -> Result<(), MachineError> {
-        for (id, bytes, metadata) in &self.files {
-            let path = self.dir.join(format!("{id}.data"));
+        let parts = self.0.lock();
+        for (id, bytes, metadata) in &parts.files {
+            let path = parts.dir.join(format!("{id}.data"));
             std::fs::write(&path, bytes)?;
             files.add(*id, path, metadata)?;
         }
@@ -61,18 +63,19 @@ impl DynMachine for Parts {
     }
 
     fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
-        self.state.clear();
-        input.read_to_end(&mut self.state)?;
+        let state = &mut self.0.lock().state;
+        state.clear();
+        input.read_to_end(state)?;
         Ok(())
     }
 
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
-        self.files.clear();
+        self.0.lock().files.clear();
         for file in files.iter() {
             assert_eq!(files.find(file.id()), Some(file));
             let bytes = std::fs::read(file.path())?;
             assert_eq!(bytes.len() as u64, file.bytes());
-            self.files.push((file.id(), bytes, file.metadata().to_vec()));
+            self.0.lock().files.push((file.id(), bytes, file.metadata().to_vec()));
         }
         Ok(())
     }
@@ -82,19 +85,21 @@ impl DynMachine for Parts {
     }
 
     fn sync(&mut self) -> Result<(), MachineError> {
-        self.syncs += 1;
-        if let Some(storage) = &mut self.storage {
+        let mut parts = self.0.lock();
+        parts.syncs += 1;
+        if let Some(storage) = &mut parts.storage {
             storage.durable = storage.applied;
         }
         Ok(())
     }
 
     fn storage(&self) -> Option<StorageState> {
-        self.storage
+        self.0.lock().storage
     }
 
     fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
-        let storage = self.storage.as_mut().expect("an on-disk state machine");
+        let mut parts = self.0.lock();
+        let storage = parts.storage.as_mut().expect("an on-disk state machine");
         if storage.last_command < last_command {
             return Err(MachineError::Behind { applied: storage.last_command, needed: last_command });
         }
@@ -117,66 +122,6 @@ impl SaveView for PartsView {
     }
 }
 
-/// The machine under a job, and a handle to look at it after.
-struct Held(Arc<Mutex<Parts>>);
-
-impl DynMachine for Held {
-    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
-        self.0.lock().apply_slice(run, after, slice)
-    }
-    fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
-        self.0.lock().deliver(results);
-    }
-
-    fn sessions(&self) -> Vec<u8> {
-        self.0.lock().sessions()
-    }
-
-    fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
-        self.0.lock().restore_sessions(bytes)
-    }
-
-    fn prepare(&mut self) -> Result<Option<Box<dyn SaveView>>, MachineError> {
-        self.0.lock().prepare()
-    }
-
-    fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
-        self.0.lock().save(out)
-    }
-
-    fn save_files(&self, files: &mut SnapshotFiles) -> Result<(), MachineError> {
-        self.0.lock().save_files(files)
-    }
-
-    fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
-        self.0.lock().recover(input)
-    }
-
-    fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
-        self.0.lock().recover_files(files)
-    }
-
-    fn state_hash(&self) -> Option<u64> {
-        self.0.lock().state_hash()
-    }
-
-    fn sync(&mut self) -> Result<(), MachineError> {
-        self.0.lock().sync()
-    }
-
-    fn storage(&self) -> Option<StorageState> {
-        self.0.lock().storage()
-    }
-
-    fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
-        self.0.lock().resume_at(index, last_command)
-    }
-
-    fn lookup(&self, reads: Box<dyn AnyReads>) {
-        self.0.lock().lookup(reads);
-    }
-}
-
 pub(super) fn save_parts(
     store: &SnapshotStore,
     parts: &Arc<Mutex<Parts>>,
@@ -186,17 +131,7 @@ pub(super) fn save_parts(
     let shared: SharedMachine = Arc::new(Mutex::new(Box::new(Held(Arc::clone(parts)))));
     let prepared = Prepared::new(&shared, &mut **shared.lock(), header.content)
         .map_err(|e| SnapshotError::Machine(e.to_string()))?;
-    let (sender, outcome) = crossbeam_channel::unbounded();
-    run(SaveJob::new(SaveTask {
-        prepared,
-        header,
-        replica: REPLICA,
-        store: store.clone(),
-        export_to: export_to.map(Path::to_owned),
-        stop: Arc::default(),
-        on_done: Box::new(move |saved| sender.send(saved).unwrap()),
-    }));
-    outcome.recv().unwrap()
+    run_save(store, prepared, header, export_to.map(Path::to_owned), Arc::default())
 }
 
 pub(super) fn recover_parts(
@@ -205,18 +140,7 @@ pub(super) fn recover_parts(
     index: u64,
     older: &[u64],
 ) -> Result<SnapshotMeta, SnapshotError> {
-    let (sender, outcome) = crossbeam_channel::unbounded();
-    run(RecoverJob::new(RecoverTask {
-        machine: Arc::new(Mutex::new(Box::new(Held(Arc::clone(parts))))),
-        group: GROUP,
-        replica: REPLICA,
-        index: Index(index),
-        older: older.iter().copied().map(Index).collect(),
-        store: store.clone(),
-        stop: Arc::default(),
-        on_done: Box::new(move |recovered| sender.send(recovered).unwrap()),
-    }));
-    outcome.recv().unwrap()
+    run_recovery(store, Arc::new(Mutex::new(Box::new(Held(Arc::clone(parts))))), index, older, Arc::default())
 }
 
 fn shared(parts: Parts) -> Arc<Mutex<Parts>> {
@@ -244,8 +168,7 @@ pub(super) fn rich(dir: &TempDir) -> Parts {
 
 #[test]
 fn all_parts_come_back_for_every_compression() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     let parts = rich(&dir);
     let mut sizes = Vec::new();
     for (index, compression) in [(1, Compression::None), (2, Compression::Lz4), (3, Compression::Zstd)] {
@@ -263,8 +186,7 @@ fn all_parts_come_back_for_every_compression() {
 
 #[test]
 fn a_flipped_byte_of_a_compressed_file_with_all_parts_is_refused() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     save_parts(&store, &shared(rich(&dir)), SnapshotHeader { compression: Compression::Zstd, ..header(5) }, None)
         .unwrap();
     let good = std::fs::read(file_path(&dir, 5)).unwrap();
@@ -298,8 +220,7 @@ fn forged(header: &SnapshotHeader, blocks: &[Block<'_>]) -> Vec<u8> {
 
 #[test]
 fn decompressed_block_size_is_capped() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     let small = zstd::bulk::compress(&dull(BLOCK_BYTES), 1).unwrap();
     let large = zstd::bulk::compress(&dull(64 * BLOCK_BYTES), 1).unwrap();
     let zipped = SnapshotHeader { compression: Compression::Zstd, ..header(5) };
@@ -323,8 +244,7 @@ fn decompressed_block_size_is_capped() {
 #[test]
 fn sections_in_the_wrong_order_or_of_the_wrong_length_are_refused() {
     use format::Section::{FileData, FileHead, Sessions, State};
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     std::fs::create_dir_all(file_path(&dir, 5).parent().unwrap()).unwrap();
     let with_table = SnapshotHeader { session_bytes: 4, ..header(5) };
     let file = [9u64.to_le_bytes(), 5u64.to_le_bytes()].concat();
@@ -363,8 +283,7 @@ fn sections_in_the_wrong_order_or_of_the_wrong_length_are_refused() {
 
 #[test]
 fn a_corrupt_snapshot_is_set_aside_and_the_next_older_one_used() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (dir, store) = temporary_store();
     for index in [3, 5, 9] {
         save(&store, index, vec![index as u8; 1000]);
     }
@@ -392,8 +311,7 @@ fn on_disk(applied: u64, last_command: u64, durable: u64) -> Parts {
 
 #[test]
 fn a_snapshot_without_state_needs_durable_storage_that_is_not_behind_it() {
-    let dir = TempDir::new().unwrap();
-    let store = real_store(&dir);
+    let (_dir, store) = temporary_store();
     let without_state = SnapshotHeader { content: Content::Metadata, kind: MachineKind::OnDisk, ..header(9) };
     let behind = shared(on_disk(9, 8, 4));
     let saved = save_parts(&store, &behind, without_state.clone(), None).unwrap();
@@ -417,13 +335,12 @@ fn a_live_snapshot_arrives_whole_for_any_chunk_size_without_a_file_at_the_sender
     let bytes = state(3 * BLOCK_BYTES + 12_345);
     for (chunk, compression) in [(1000, Compression::None), (64 << 10, Compression::Lz4), (4 << 20, Compression::Zstd)]
     {
-        let mut parts = Parts { state: bytes.clone(), ..on_disk(5, 5, 0) };
-        let view = parts.prepare().unwrap().unwrap();
+        let parts = Parts { state: bytes.clone(), ..on_disk(5, 5, 0) };
+        let view = Held(Arc::new(Mutex::new(parts))).prepare().unwrap().unwrap();
         let kind = MachineKind::OnDisk;
         let header = SnapshotHeader { compression, kind, last_command: Index(5), ..header(5) };
         let mut live = LiveSnapshot::new(view, header.clone(), Arc::default()).unwrap();
-        let target = TempDir::new().unwrap();
-        let receiver = real_store(&target);
+        let (_target, receiver) = temporary_store();
         let mut incoming = IncomingSnapshot::begin(&receiver, REPLICA, live.key()).unwrap();
         let mut last = false;
         while let Some(part) = live.next_chunk(chunk).unwrap() {
@@ -462,8 +379,7 @@ fn a_live_snapshot_ends_when_it_is_stopped_or_its_machine_fails() {
 #[test]
 fn a_witness_is_sent_a_snapshot_without_state() {
     let mut outgoing = OutgoingSnapshot::witness(&SnapshotHeader { session_bytes: 77, ..header(5) }).unwrap();
-    let target = TempDir::new().unwrap();
-    let receiver = real_store(&target);
+    let (_target, receiver) = temporary_store();
     let mut incoming = IncomingSnapshot::begin(&receiver, REPLICA, outgoing.key()).unwrap();
     while let Some(part) = outgoing.next_chunk(100).unwrap() {
         incoming.append(part.offset, &part.data).unwrap();

@@ -112,11 +112,11 @@ fn an_export_that_lacks_a_file_or_has_another_ones_is_refused() {
 fn one_failing_call_fails_the_export_and_leaves_nothing() {
     for call in 0.. {
         let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        let disk = Arc::new(FaultyDisk::fails_once_at(call));
+        let disk = Arc::new(StoppingDisk::failing_once(Arc::new(RealDisk), call));
         let store = SnapshotStore::new(Arc::clone(&disk) as SharedDisk, dir.path().join("snapshots"));
         let parts = Arc::new(Mutex::new(Parts { state: state(1000), ..Parts::default() }));
         let outcome = save_parts(&store, &parts, header(5), Some(to.path()));
-        if !disk.has_failed() {
+        if !disk.is_stopped() {
             assert!(outcome.is_ok() && call > 8);
             break;
         }
