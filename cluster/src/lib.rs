@@ -17,6 +17,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+pub mod blocking;
 pub mod catalog;
 pub mod client;
 pub mod controller;

@@ -2,6 +2,7 @@
 
 use super::{BackupError, BackupOptions, BackupProgress, BackupReport, BackupSource};
 use crate::Cluster;
+use crate::blocking::block_on;
 use longboat_engine::Reply;
 use longboat_engine::util::NEVER;
 use longboat_io::RealDisk;
@@ -10,8 +11,8 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::task::{Context, Poll};
+use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 impl Cluster {
@@ -83,23 +84,4 @@ impl Future for PendingBackup {
 
 fn unix_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
-/// Polls `future` on this thread until it ends.
-pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    struct Unpark(Thread);
-
-    impl Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-
-    let (mut future, waker) = (std::pin::pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(output) => return output,
-            Poll::Pending => thread::park(),
-        }
-    }
 }

@@ -28,7 +28,7 @@ mod wait;
 pub use create::{BackupOptions, BackupReport, BackupSource};
 pub use directory::{BackupDir, ExportName};
 pub use error::BackupError;
-pub use handle::{PendingBackup, block_on};
+pub use handle::PendingBackup;
 pub use import_error::ImportError;
 pub use manifest::{BackupGroup, BackupManifest, ClusterGroup, ClusterManifest, SkipCause, SkippedGroup};
 pub use progress::{BackupPhase, BackupProgress, Reporter};

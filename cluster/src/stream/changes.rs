@@ -12,8 +12,7 @@ use parking_lot::Mutex;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker, ready};
-use std::thread::Thread;
+use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
 /// How long a replica holds a request while there is no change. Each such request costs one read barrier.
@@ -177,7 +176,7 @@ impl<C: Codec> ChangeStream<C> {
     /// Like [`Iterator::next`], but also returns `None` if there is no item within `wait`.
     pub fn next_timeout(&mut self, wait: Duration) -> Option<Result<Change<C>, StreamError>> {
         thread_local! {
-            static WAKER: Waker = Arc::new(Unpark(std::thread::current())).into();
+            static WAKER: Waker = crate::blocking::thread_waker();
         }
         let began = Instant::now();
         loop {
@@ -308,13 +307,5 @@ impl<C: Codec> futures_core::Stream for ChangeStream<C> {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.get_mut().poll_change(cx)
-    }
-}
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
     }
 }

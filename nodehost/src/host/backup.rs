@@ -3,7 +3,7 @@
 use super::NodeHost;
 use crate::ops::backup::BackupSource;
 use crate::{BackupError, BackupOptions, BackupProgress, BackupReport, GroupId};
-use longboat_cluster::backup::block_on;
+use longboat_cluster::blocking::block_on;
 use longboat_io::SharedDisk;
 use std::ops::ControlFlow;
 use std::path::Path;

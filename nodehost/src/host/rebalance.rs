@@ -2,7 +2,7 @@
 
 use super::{NodeHost, OpenError};
 use crate::{DiscoveryError, HostId, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
-use longboat_cluster::backup::block_on;
+use longboat_cluster::blocking::block_on;
 use longboat_cluster::controller;
 use longboat_cluster::planner::{Goal, Layout};
 use longboat_cluster::rebalance::{Executor, PlannerService, Surveyor};

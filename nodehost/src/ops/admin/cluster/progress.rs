@@ -1,10 +1,10 @@
 //! Waits for a cluster operation on a connection's thread, and tells the client how far it is.
 
 use super::{Failure, Reply};
+use longboat_cluster::blocking::thread_waker;
 use serde::Serialize;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::task::{Context, Poll};
+use std::thread;
 use std::time::{Duration, Instant};
 
 /// The time between two progress lines. A failed write is how a host notices that its client has left.
@@ -48,7 +48,7 @@ impl Reply {
     where
         Failure: From<E>,
     {
-        let (mut operation, waker) = (std::pin::pin!(operation), Waker::from(Arc::new(Unpark(thread::current()))));
+        let (mut operation, waker) = (std::pin::pin!(operation), thread_waker());
         let mut due = crate::after(INTERVAL);
         loop {
             if let Poll::Ready(outcome) = operation.as_mut().poll(&mut Context::from_waker(&waker)) {
@@ -60,13 +60,5 @@ impl Reply {
             }
             thread::park_timeout(due.saturating_duration_since(Instant::now()));
         }
-    }
-}
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
     }
 }
