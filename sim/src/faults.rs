@@ -275,9 +275,9 @@ impl World {
                 false
             }
             FaultKind::Corruption => {
-                let rots = self.corrupt(host, now);
-                self.plan.deferred.extend(rots.map(|at| (at, Deferred::AbandonCorrupt { host })));
-                rots.is_some()
+                let abandon_at = self.corrupt(host, now);
+                self.plan.deferred.extend(abandon_at.map(|at| (at, Deferred::AbandonCorrupt { host })));
+                abandon_at.is_some()
             }
             FaultKind::RotSnapshot => self.rot_snapshot(),
             FaultKind::ClockForward => {

@@ -57,7 +57,7 @@ fn planted_bugs_of_quiescence_full_disks_and_replays_are_caught_by_their_scenari
     plant::set(None);
     let _ = std::panic::take_hook();
     assert!(missed.is_empty(), "not caught: {missed:?}");
-    assert!(compensated, "without notices the beats must find what has stopped");
+    assert!(compensated, "without notices the host heartbeats must find what has stopped");
 }
 
 #[test]

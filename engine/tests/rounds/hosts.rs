@@ -86,7 +86,7 @@ fn host_with_a_stalled_disk_stops_sending_heartbeats() {
     let mut lone = SingleHost::temporary();
     lone.start(1, voters(3)).expect("starts");
     lone.listen(3 * ELECTION_MS);
-    assert!(lone.beats() > 8, "expected four heartbeats per election timeout to each of two hosts");
+    assert!(lone.host_heartbeats() > 8, "expected four heartbeats per election timeout to each of two hosts");
     // Mark a write as started, as the log writer does. The writer does not run, so the write never completes.
     lone.host.shared.peers.writing_since.store(lone.clock.now().0, Ordering::Relaxed);
     let idle = |lone: &mut SingleHost, millis| {
@@ -96,14 +96,14 @@ fn host_with_a_stalled_disk_stops_sending_heartbeats() {
         }
     };
     idle(&mut lone, ELECTION_MS);
-    assert!(lone.beats() > 0, "heartbeats stopped for a write that is only slow");
+    assert!(lone.host_heartbeats() > 0, "heartbeats stopped for a write that is only slow");
     idle(&mut lone, ELECTION_MS / 2);
-    lone.beats();
+    lone.host_heartbeats();
     idle(&mut lone, 5 * ELECTION_MS);
-    assert_eq!(lone.beats(), 0, "sent heartbeats with a stalled disk");
+    assert_eq!(lone.host_heartbeats(), 0, "sent heartbeats with a stalled disk");
     lone.host.shared.peers.writing_since.store(0, Ordering::Relaxed);
     idle(&mut lone, ELECTION_MS);
-    assert!(lone.beats() > 0, "heartbeats must resume with the disk");
+    assert!(lone.host_heartbeats() > 0, "heartbeats must resume with the disk");
 }
 
 /// Otherwise its peers would consider it alive, and would never wake the quiesced groups that it led.

@@ -118,7 +118,7 @@ impl SingleHost {
     }
 
     /// Drains the sent frames, and counts the host heartbeats.
-    pub fn beats(&self) -> usize {
+    pub fn host_heartbeats(&self) -> usize {
         self.said_to_hosts().iter().filter(|message| matches!(message, HostMessage::Heartbeat(_))).count()
     }
 }

@@ -62,7 +62,7 @@ pub enum Asked {
     /// A maintenance request.
     Kept(Kept),
     /// The removal of a replica's data.
-    Bury {
+    RemoveData {
         /// The replica.
         replica: ReplicaId,
         /// The outcome.
@@ -74,7 +74,7 @@ pub enum Asked {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     /// A replica's data was removed.
-    Buried {
+    DataRemoved {
         /// The replica's host.
         host: HostId,
         /// The replica's group.
@@ -500,11 +500,11 @@ impl Clients {
                 Poll::Ready(done) => self.outcomes.errors += u64::from(done.is_err()),
             },
             Asked::Kept(kept) => return self.look_kept(host, group, kept, cx),
-            Asked::Bury { replica, pending } => match Pin::new(pending).poll(cx) {
+            Asked::RemoveData { replica, pending } => match Pin::new(pending).poll(cx) {
                 Poll::Pending => return true,
                 Poll::Ready(Ok(())) => {
                     self.outcomes.buried += 1;
-                    self.ended.push(Ended::Buried { host, group, replica: *replica });
+                    self.ended.push(Ended::DataRemoved { host, group, replica: *replica });
                 }
                 Poll::Ready(Err(_)) => self.outcomes.errors += 1,
             },

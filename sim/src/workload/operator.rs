@@ -220,7 +220,7 @@ impl World {
     fn read_answers(&mut self) {
         for ended in self.clients.take_ended() {
             match ended {
-                Ended::Buried { host, group, replica } => {
+                Ended::DataRemoved { host, group, replica } => {
                     let replicas = &mut self.hosts[host.0 as usize - 1].replicas;
                     if replicas.get(&group).is_some_and(|p| p.replica == replica) {
                         replicas.remove(&group);
@@ -268,7 +268,7 @@ impl World {
         match self.hosts[at].remove_data(group) {
             Some(Ok(pending)) => {
                 self.say(|_| format!("host {host}: removing the data of replica {replica} of group {group}"));
-                self.clients.ask(host, group, Asked::Bury { replica, pending });
+                self.clients.ask(host, group, Asked::RemoveData { replica, pending });
             }
             // The host is stopping: retry after it restarts.
             Some(Err(RequestError::Stopped)) | None => {}
