@@ -3,8 +3,8 @@
 //! The five older services have encodings of their own, which are released. Every other request is a [`Method`].
 
 use bytes::Bytes;
-use longboat_engine::HostShared;
-use longboat_engine::calls::{CallError, Service};
+use longboat_engine::calls::{CallError, PendingCall, Service};
+use longboat_engine::{HealthCause, HostShared};
 use longboat_raft::{HostId, Time};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -119,6 +119,11 @@ impl Rpc {
         hosts
     }
 
+    /// Whether the heartbeats of `host`, or its answers to pings, have stopped.
+    pub fn is_unreachable(&self, host: HostId) -> bool {
+        self.host.health_of(host).cause() == Some(HealthCause::Unreachable)
+    }
+
     /// The time on the host's clock.
     pub fn now(&self) -> Time {
         self.host.clock.now()
@@ -144,14 +149,25 @@ impl Rpc {
         call(&self.host, to, request, timeout)
     }
 
-    /// Sends a request to each of `hosts` at once.
+    /// Like [`Rpc::call`], but a host that is paused or cut off soon fails as if it had crashed. For requests that are
+    /// safe to repeat.
+    pub fn ask<C: Call>(
+        &self,
+        to: HostId,
+        request: &C,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
+        ask(&self.host, to, request, timeout)
+    }
+
+    /// [Asks](Rpc::ask) each of `hosts` at once.
     pub fn call_all<C: Call, H: IntoIterator<Item = HostId>>(
         &self,
         hosts: H,
         request: &C,
         timeout: Duration,
     ) -> FanOut<impl Future<Output = Result<C::Reply, CallError>> + Send + use<C, H>> {
-        FanOut::new(hosts, |to| self.call(to, request, timeout))
+        FanOut::new(hosts, |to| self.ask(to, request, timeout))
     }
 }
 
@@ -168,7 +184,20 @@ pub(crate) fn call<C: Call>(
     request: &C,
     timeout: Duration,
 ) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
-    let pending = host.calls.call(to, C::SERVICE, request.encode(), timeout);
+    reply::<C>(host.calls.call(to, C::SERVICE, request.encode(), timeout))
+}
+
+/// [`Rpc::ask`], for callers that have only a replica's host.
+pub(crate) fn ask<C: Call>(
+    host: &HostShared,
+    to: HostId,
+    request: &C,
+    timeout: Duration,
+) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
+    reply::<C>(host.calls.call_watched(to, C::SERVICE, request.encode(), timeout))
+}
+
+fn reply<C: Call>(pending: PendingCall) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
     async move { C::decode_reply(pending.await?).ok_or(CallError::Unanswered) }
 }
 

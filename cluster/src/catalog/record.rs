@@ -247,7 +247,7 @@ impl Node {
         let records = &self.local().records;
         let offer = |established| Stored { established, proposed: None };
         let (own, mut hosts) = (records.established(), &hosts - &records.compared.lock());
-        hosts.retain(|host| *host != self.rpc().id() && !self.host().peers.is_suspected(*host));
+        hosts.retain(|host| *host != self.rpc().id());
         let (mut answers, mut is_complete) = (self.rpc().call_all(hosts, &Exchange(offer(own)), timeout), true);
         while let Some((host, answer)) = answers.next().await {
             let Ok(Ok(Description { stored, .. })) = answer else {
@@ -302,9 +302,7 @@ impl Node {
                 }
             }
             match silent {
-                Some(host) if rpc.now() < grace && !self.host().peers.is_suspected(host) => {
-                    self.sleep(RETRY_PAUSE).await?
-                }
+                Some(host) if rpc.now() < grace && !rpc.is_unreachable(host) => self.sleep(RETRY_PAUSE).await?,
                 Some(host) if !has_answer => return Err(ClusterError::Unreachable(host)),
                 _ => break,
             }

@@ -33,8 +33,7 @@ impl Catalog {
             going.extend(rpc.directory().iter().filter(|entry| entry.retired).map(|entry| entry.host));
             going.extend(rpc.host().banned_hosts());
             let location = placement.locate_group(group, rpc.until(deadline)).await?;
-            let asked = (&self.node.hosts() - &going).into_iter().filter(|id| !rpc.host().peers.is_suspected(*id));
-            let answers = rpc.call_all(asked, &Exchange::default(), REQUEST_TIMEOUT).all().await;
+            let answers = rpc.call_all(&self.node.hosts() - &going, &Exchange::default(), REQUEST_TIMEOUT).all().await;
             let up = answers.into_iter().filter_map(|(id, answer)| Some((id, answer.ok()?.ok()?))).collect();
             let after = Basis { epoch: Some(location.epoch), change_id: Some(location.membership.change_id) };
             let left = rpc.until(deadline);

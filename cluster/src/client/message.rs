@@ -77,6 +77,11 @@ impl Request {
         Self { action, group, epoch, session: None, items: Items::new() }
     }
 
+    /// Whether the request may be sent again while its outcome is unknown.
+    pub(super) fn is_repeatable(&self) -> bool {
+        self.action != Action::Propose || self.session.is_some()
+    }
+
     /// Checks the limits, which hold for local requests too.
     pub(super) fn check_size(&self) -> Result<(), Failure> {
         let (count, bytes, limit) =

@@ -115,10 +115,9 @@ impl Operation {
                     continue;
                 }
             }
-            let is_repeatable = self.in_session || self.request.action == Action::Read;
-            let timeout = if is_repeatable { timeout } else { self.remaining(now) };
             let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(|lease| lease.session));
             let request = Request { epoch, session, ..self.request.clone() };
+            let timeout = if request.is_repeatable() { timeout } else { self.remaining(now) };
             return Ok(self.path.send(target, request, timeout).await.outcomes);
         }
     }

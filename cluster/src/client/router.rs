@@ -2,11 +2,12 @@
 
 use super::message::{Action, Cause, Failure, Reply, Request};
 use super::route::{Lease, Route};
-use super::server::{Server, decode, is_ready};
+use super::server::{Server, decode, leader_host};
 use crate::locate::{Located, locate};
 use crate::rpc::{Call, Rpc};
 use ahash::AHashMap;
 use bytes::Bytes;
+use longboat_engine::HealthCause;
 use longboat_engine::calls::Service;
 use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
@@ -69,11 +70,20 @@ impl Path {
         self.host().clock.now()
     }
 
-    /// The host for the next attempt: this one if its replica is ready, else the cached one. If there is none, searches
+    /// Whether a request through `host` is likely to reach the leader on `leader`, and to be answered without delay.
+    fn relays(&self, host: HostId, leader: HostId) -> bool {
+        let rpc = &self.router.rpc;
+        let is_prompt = || matches!(rpc.host().health_of(host).cause(), None | Some(HealthCause::Draining));
+        host == leader || (is_prompt() && !(host == rpc.id() && rpc.is_unreachable(leader)))
+    }
+
+    /// The host for the next attempt: this one if its replica is ready and relays, else the cached one. If there is none, searches
     /// and returns `None`.
     pub(super) async fn target(&self, now: Time, timeout: Duration) -> Result<Option<HostId>, Failure> {
         let own = self.host().config.host;
-        let local_epoch = self.host().group(self.group).filter(|replica| is_ready(replica)).map(|r| r.epoch());
+        let local = self.host().group(self.group);
+        let local_epoch =
+            local.filter(|r| leader_host(r).is_some_and(|leader| self.relays(own, leader))).map(|r| r.epoch());
         let (outcome, is_first) = {
             let mut route = self.route.lock();
             if local_epoch.is_some_and(|epoch| epoch >= route.epoch()) && !route.avoids(own, now) {
@@ -158,7 +168,10 @@ impl Path {
         if blames_host {
             route.failed(target, now);
         } else if reply.history != History::default() {
-            route.succeeded(target, reply.leader, reply.history, now);
+            // Other hosts may reach a leader that this one does not.
+            let leader =
+                reply.leader.filter(|host| route.target() == Some(*host) || !self.router.rpc.is_unreachable(*host));
+            route.succeeded(target, leader, reply.history, now);
         }
         reply
     }
@@ -172,7 +185,12 @@ impl Path {
             let results = request.items.len().max(1);
             let is_complete = |reply: &Reply| reply.outcomes.len() == results || matches!(reply.outcomes[..], [Err(_)]);
             let malformed = || Failure { may_have_applied: true, ..Failure::new(Cause::Failed, "malformed reply") };
-            match rpc.call(target, &(name.as_str(), &request), timeout).await {
+            let call = (name.as_str(), &request);
+            let reply = match request.is_repeatable() {
+                true => rpc.ask(target, &call, timeout).await,
+                false => rpc.call(target, &call, timeout).await,
+            };
+            match reply {
                 Ok(reply) => reply.filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),
                 Err(error) => Reply::failure(Failure::of_call(error)),
             }
@@ -192,7 +210,8 @@ impl Path {
         found.map(drop)
     }
 
-    /// Takes the leader as soon as it answers, unless it is avoided, and otherwise the best of all answers.
+    /// Takes the leader as soon as it answers, or a host that relays to one that is avoided or unreachable. Otherwise
+    /// takes the best of all answers.
     async fn choose_host(&self, timeout: Duration) -> Result<(HostId, History), Failure> {
         let (mut fallback, mut failures) = (None, Vec::new());
         let ask = |host| self.ask(host, self.request(Action::Locate), timeout);
@@ -201,8 +220,10 @@ impl Path {
             match reply.single() {
                 Ok(_) => {
                     let (route, now) = (self.route.lock(), self.now());
-                    let rank = (!route.avoids(host, now), leader.is_some());
-                    if rank.0 && leader.is_some_and(|leader| leader == host || route.avoids(leader, now)) {
+                    let is_out_of_reach = |host| route.avoids(host, now) || self.router.rpc.is_unreachable(host);
+                    let relays = leader.is_some_and(|leader| self.relays(host, leader));
+                    let rank = (!route.avoids(host, now), relays, leader.is_some());
+                    if rank.0 && relays && leader.is_some_and(|leader| leader == host || is_out_of_reach(leader)) {
                         return Located::Found(Ok((host, history)));
                     }
                     fallback = fallback.max(Some((history.epoch(), rank, host, history.0)));

@@ -148,13 +148,13 @@ async fn run(replica: Arc<GroupShared>, machine: MachineType, request: Request, 
 }
 
 /// Whether the replica leads, or follows a leader and has caught up since it started.
-pub(super) fn is_ready(replica: &GroupShared) -> bool {
+fn is_ready(replica: &GroupShared) -> bool {
     let has_caught_up = || replica.published.has_caught_up() && !replica.published.needs_snapshot();
     !replica.witness && replica.leader().is_some_and(|(_, leader)| leader == replica.replica || has_caught_up())
 }
 
 /// Only a ready replica names its leader, so that a search prefers it.
-fn leader_host(replica: &GroupShared) -> Option<HostId> {
+pub(super) fn leader_host(replica: &GroupShared) -> Option<HostId> {
     let (_, leader) = replica.leader().filter(|_| is_ready(replica))?;
     if leader == replica.replica { Some(replica.host.config.host) } else { replica.membership().host_of(leader) }
 }

@@ -188,7 +188,7 @@ impl NewGroup {
 
     async fn start_members(&self, op: &mut Operation, decision: &mut Decision) -> Result<()> {
         let hosts: Vec<_> = self.members.iter().map(|(host, _)| *host).collect();
-        let survey = op.survey(self.group, Some(self.machine.clone()), &hosts).await;
+        let survey = op.half().survey(self.group, Some(self.machine.clone()), &hosts).await;
         // A host that is resuming its replicas may have the group.
         let is_busy = |answer: &Result<_>| matches!(answer, Err(PlacementError::Busy(_)));
         if let Some((host, _)) = survey.iter().find(|(_, answer)| is_busy(answer) && op.awaits_connections()) {

@@ -139,7 +139,7 @@ impl Operation {
         request: &Ask,
     ) -> impl Future<Output = Result<T>> + use<T> {
         let timeout = self.remaining().min(CALL_TIMEOUT);
-        let call = self.placement.rpc.call(host, &Encoded(encode(request)), timeout);
+        let call = self.placement.rpc.ask(host, &Encoded(encode(request)), timeout);
         async move {
             let reply = call.await.map_err(|error| match error {
                 CallError::Unreachable | CallError::Disconnected => PlacementError::Unreachable(host),

@@ -60,7 +60,7 @@ pub(crate) fn serve(node: &Arc<Node>) {
 pub(super) async fn collect(rpc: &Rpc, hosts: Vec<HostId>) -> BTreeMap<GroupId, u64> {
     let of_host = |host| async move {
         let (mut sizes, mut after) = (Vec::new(), None);
-        while let Ok((page, next)) = rpc.call(host, &ListSizes { after }, CALL_TIMEOUT).await {
+        while let Ok((page, next)) = rpc.ask(host, &ListSizes { after }, CALL_TIMEOUT).await {
             sizes.extend(page);
             if next <= after {
                 break;

@@ -2,7 +2,7 @@
 
 use crate::catalog::GroupPage;
 use crate::placement::PlacementError;
-use crate::rpc::{Context, Method};
+use crate::rpc::{Context, FanOut, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
 use longboat_engine::{AdminRequest, EpochOrder, HostedReplica, LogRequest, ReplicaLog, StartError, Starter};
@@ -162,7 +162,7 @@ async fn ping(_: Arc<Node>, _: Ping, _: Context) -> Result<()> {
 async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Checked> {
     let host = node.host();
     let unbanned: Vec<_> = lost.iter().copied().filter(|lost| !host.is_banned(*lost)).collect();
-    for (lost, reply) in node.rpc().call_all(unbanned, &Ping, PING_TIMEOUT).all().await {
+    for (lost, reply) in FanOut::new(unbanned, |lost| node.rpc().call(lost, &Ping, PING_TIMEOUT)).all().await {
         if matches!(reply, Ok(_) | Err(CallError::OlderBuild | CallError::NoService)) {
             return Err(ClusterError::LostHostAnswers(lost));
         }

@@ -49,16 +49,13 @@ pub fn split_group(
 async fn find_parent(rpc: &Rpc, parent: GroupId, timeout: Duration) -> Result<HostId, RequestError> {
     let end = rpc.after(timeout);
     loop {
-        let ask = |to| {
-            let call = (!rpc.host().peers.is_suspected(to)).then(|| rpc.call(to, &Call::Find { parent }, timeout));
-            async move { Some(call?.await) }
-        };
+        let ask = |to| rpc.ask(to, &Call::Find { parent }, timeout);
         let (mut unreachable, mut may_answer) = (rpc.id(), false);
-        let judge = |to, reply: Option<Result<Answer, CallError>>| match reply {
-            Some(Ok(Ok(_))) => Located::Found(to),
-            Some(Ok(Err(_))) => Located::Absent,
-            failed => {
-                may_answer |= failed.and_then(Result::err).is_some_and(|error| error.is_transient());
+        let judge = |to, reply: Result<Answer, CallError>| match reply {
+            Ok(Ok(_)) => Located::Found(to),
+            Ok(Err(_)) => Located::Absent,
+            Err(error) => {
+                may_answer |= error.is_transient() && !rpc.is_unreachable(to);
                 unreachable = to;
                 Located::Unavailable
             }

@@ -145,9 +145,9 @@ async fn check_hosts(
         let machine_type = is_member.then(|| request.machine_type.clone());
         let call = Call::Check { parent: request.parent, child: request.child, machine_type, lease: remaining };
         let timeout = if is_member { MEMBER_TIMEOUT } else { OTHER_TIMEOUT };
-        (to, rpc::call(host, to, &call, timeout.min(remaining / 4)))
+        (to, rpc::ask(host, to, &call, timeout.min(remaining / 4)))
     };
-    let asked = member_hosts.iter().copied().chain(others).filter(|to| !host.peers.is_suspected(*to));
+    let asked = member_hosts.iter().copied().chain(others);
     let (mut answered, mut refusal) = (BTreeSet::new(), None);
     for (to, call) in asked.map(check).collect::<Vec<_>>() {
         match call.await {

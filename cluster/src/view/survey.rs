@@ -160,7 +160,7 @@ impl Survey {
 
 /// Reads all pages of a host's report. Each has the whole timeout, half of it for the host's step workers.
 async fn report_of(node: &Node, host: HostId, timeout: Duration) -> Result<Report, CallError> {
-    let page = |after| node.rpc().call(host, &Describe { after, budget: timeout / 2 }, timeout);
+    let page = |after| node.rpc().ask(host, &Describe { after, budget: timeout / 2 }, timeout);
     let mut report = page(None).await?;
     while report.next.is_some() {
         let next = page(report.next).await?;

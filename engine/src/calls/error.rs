@@ -6,8 +6,8 @@ use longboat_transport::wire::CALL_BYTES_MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// There is no connection to the host. The request was not sent.
-    #[error("the host is not connected")]
+    /// There is no connection to the host, or it has stopped answering. The request was not sent.
+    #[error("the host is not connected, or does not answer")]
     Unreachable,
     /// The host runs a build without calls. The request was not sent.
     #[error("the host runs an older build; upgrade it")]
@@ -27,8 +27,8 @@ pub enum CallError {
     /// No reply arrived in time.
     #[error("the host did not reply in time")]
     Timeout,
-    /// A connection to the host broke after the request was sent.
-    #[error("the connection to the host broke before it replied")]
+    /// A connection to the host broke, or the host stopped answering, after the request was sent.
+    #[error("the host was lost before it replied")]
     Disconnected,
     /// The handler dropped the request or panicked.
     #[error("the host abandoned the request")]

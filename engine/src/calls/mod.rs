@@ -8,6 +8,7 @@
 mod error;
 mod linger;
 mod peer;
+mod pings;
 mod request;
 mod tasks;
 
@@ -25,6 +26,7 @@ use longboat_transport::wire::{CallId, CallKind, CallRecord, WireError};
 use longboat_transport::{Lane, Sent, Transport};
 use parking_lot::Mutex;
 use peer::{Caller, Peer};
+use pings::{PING_NANOS, PING_SERVICE};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -69,6 +71,8 @@ pub struct Calls {
     transport: Weak<dyn Transport>,
     /// Whether the poller has been woken for queued work.
     signalled: AtomicBool,
+    /// Whether any peer was silent at the last ping.
+    has_silent: AtomicBool,
     /// `None` once the host has closed.
     state: Mutex<Option<State>>,
 }
@@ -82,6 +86,8 @@ struct State {
     peers: BTreeMap<HostId, Peer>,
     /// When to scan for expired calls.
     expire_at: Option<Time>,
+    /// When to ping the peers that have not replied.
+    ping_at: Option<Time>,
     timers: BTreeMap<(Time, u64), Arc<Completion<()>>>,
     linger: Linger,
     tasks: Tasks,
@@ -99,14 +105,39 @@ impl Calls {
         transport: Weak<dyn Transport>,
     ) -> Arc<Self> {
         let (signalled, state) = (AtomicBool::new(false), Mutex::new(Some(State::default())));
-        Arc::new(Self { host, store, incarnation, clock, transport, signalled, state })
+        Arc::new(Self {
+            host,
+            store,
+            incarnation,
+            clock,
+            transport,
+            signalled,
+            has_silent: AtomicBool::new(false),
+            state,
+        })
     }
 
     /// Sends a request to `service` on the host `to`, which may be this one. Never blocks and never retries.
     pub fn call(&self, to: HostId, service: Service, payload: Bytes, timeout: Duration) -> PendingCall {
+        self.start(to, service, payload, timeout, false)
+    }
+
+    /// Like [`Calls::call`], but fails with [`CallError::Disconnected`] if the host stops answering pings, which takes
+    /// about a second. For requests that are safe to repeat.
+    pub fn call_watched(&self, to: HostId, service: Service, payload: Bytes, timeout: Duration) -> PendingCall {
+        self.start(to, service, payload, timeout, to != self.host)
+    }
+
+    /// Whether the peer has stopped answering pings. Calls to it then fail with [`CallError::Unreachable`].
+    pub(crate) fn is_silent(&self, peer: HostId) -> bool {
+        self.has_silent.load(Ordering::Relaxed)
+            && self.with(|state| state.peers.get(&peer).is_some_and(Peer::is_silent)).unwrap_or(false)
+    }
+
+    fn start(&self, to: HostId, service: Service, payload: Bytes, timeout: Duration, is_watched: bool) -> PendingCall {
         let (pending, caller) = Pending::single();
-        let (bytes, timeout_nanos) = (payload.len(), nanos(timeout));
-        let deadline = self.clock.now().plus_nanos(timeout_nanos);
+        let (bytes, timeout_nanos, now) = (payload.len(), nanos(timeout), self.clock.now());
+        let deadline = now.plus_nanos(timeout_nanos);
         let queue = |state: &mut State| {
             if bytes > CALL_BYTES_MAX {
                 return Err(CallError::TooLarge { bytes });
@@ -115,7 +146,10 @@ impl Calls {
             let id = CallId { store: self.store, incarnation: self.incarnation, number: state.number };
             let kind = CallKind::Request { service: service as u8, timeout_nanos };
             state.expire_at = Some(state.expire_at.map_or(deadline, |at| at.min(deadline)));
-            state.peers.entry(to).or_default().call(CallRecord { id, kind, payload }, &caller, deadline)?;
+            state.peers.entry(to).or_default().call(CallRecord { id, kind, payload }, &caller, deadline, is_watched)?;
+            if is_watched {
+                state.ping_at.get_or_insert(now.plus_nanos(PING_NANOS));
+            }
             Ok(service == Service::Client && state.linger.admits())
         };
         match self.with(queue).unwrap_or(Err(CallError::Closed)) {
@@ -203,6 +237,11 @@ impl Calls {
 
     fn deliver(self: &Arc<Self>, now: Time, from: HostId, CallRecord { id, kind, payload }: CallRecord) {
         match kind {
+            CallKind::Request { service: PING_SERVICE, .. } => {
+                if let Some(transport) = self.transport.upgrade() {
+                    send_control(&*transport, from, id, CallKind::Reply { status: 0 });
+                }
+            }
             CallKind::Request { service, timeout_nanos } => {
                 let admit = |state: &mut State| match state.peers.entry(from).or_default().admit(payload.len()) {
                     true => state.handlers.get(&service).cloned().ok_or(CallError::NoService),
@@ -219,7 +258,7 @@ impl Calls {
                 }
             }
             CallKind::Reply { status } if (id.store, id.incarnation) == (self.store, self.incarnation) => {
-                if let Some(caller) = self.end(from, id.number) {
+                if let Some(caller) = self.with(|state| state.peers.get_mut(&from)?.replied(id.number)).flatten() {
                     caller.complete(0, std::iter::once(Ok(CallError::from_status(status).map_or(Ok(payload), Err))));
                 }
             }
@@ -237,7 +276,12 @@ impl Calls {
         self.with(|state| state.on_connect.push(Arc::new(listener)));
     }
 
+    fn reset_pings(&self, peer: HostId) {
+        self.with(|state| state.peers.get_mut(&peer).map(Peer::reset_pings));
+    }
+
     pub(crate) fn connected(&self, peer: HostId) {
+        self.reset_pings(peer);
         self.with(|state| state.on_connect.clone()).into_iter().flatten().for_each(|listener| listener(peer));
     }
 
@@ -248,9 +292,17 @@ impl Calls {
     }
 
     /// Fires timers, runs woken tasks and sends what is queued. Returns when the next round is due, unless
-    /// [`Calls::has_work`] calls for one earlier.
-    pub(crate) fn round(self: &Arc<Self>, now: Time, transport: &dyn Transport) -> Time {
+    /// [`Calls::has_work`] calls for one earlier. `suspected` lists the peers whose heartbeats have stopped.
+    pub(crate) fn round(
+        self: &Arc<Self>,
+        now: Time,
+        transport: &dyn Transport,
+        suspected: impl FnOnce() -> Vec<HostId>,
+    ) -> Time {
         self.signalled.store(true, Ordering::SeqCst);
+        if self.with(|state| state.ping_at.take_if(|at| *at <= now)).flatten().is_some() {
+            self.ping(now, transport, &suspected());
+        }
         self.expire(now);
         self.with(|state| std::mem::take(&mut state.ready)).into_iter().flatten().for_each(|task| task.run());
         // Whatever is queued from here on signals again.
@@ -275,9 +327,32 @@ impl Calls {
             }
             let timer = state.timers.first_key_value().map(|((at, _), _)| *at);
             let resend = (!state.delayed.is_empty()).then_some(state.resend_at);
-            [timer, resend, linger_at, state.expire_at].into_iter().flatten().min()
+            [timer, resend, linger_at, state.expire_at, state.ping_at].into_iter().flatten().min()
         };
         self.with(next).flatten().unwrap_or(NEVER)
+    }
+
+    /// Pings the peers that have not replied, and fails the watched calls to the silent ones.
+    fn ping(&self, now: Time, transport: &dyn Transport, suspected: &[HostId]) {
+        let (mut pinged, mut ended) = (Vec::new(), Vec::new());
+        self.with(|state| {
+            for (host, peer) in &mut state.peers {
+                pinged.extend(peer.tick(suspected.contains(host), &mut ended).then_some(*host));
+            }
+            self.has_silent.store(state.peers.values().any(Peer::is_silent), Ordering::Relaxed);
+            if !pinged.is_empty() || state.peers.values().any(Peer::has_watched_calls) {
+                state.ping_at = Some(now.plus_nanos(PING_NANOS));
+            }
+        });
+        // No call has the number 0.
+        let id = CallId { store: self.store, incarnation: self.incarnation, number: 0 };
+        let ping = CallKind::Request { service: PING_SERVICE, timeout_nanos: 0 };
+        for to in pinged {
+            if send_control(transport, to, id, ping) == Sent::Unreachable {
+                self.reset_pings(to);
+            }
+        }
+        fail(ended, CallError::Disconnected);
     }
 
     fn expire(&self, now: Time) {
@@ -358,6 +433,11 @@ impl std::fmt::Debug for Calls {
 
 fn fail(callers: impl IntoIterator<Item = Caller>, error: CallError) {
     callers.into_iter().for_each(|caller| caller.complete(0, std::iter::once(Ok(Err(error)))));
+}
+
+/// Sends a ping or its reply, on the lane that a backlog does not delay.
+fn send_control(transport: &dyn Transport, to: HostId, id: CallId, kind: CallKind) -> Sent {
+    transport.send(to, Lane::Control, &[CallRecord::encode(&[CallRecord { id, kind, payload: Bytes::new() }])])
 }
 
 /// Divides records into frames.

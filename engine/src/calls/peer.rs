@@ -1,5 +1,6 @@
 //! The calls in flight between this host and one peer, and their limits.
 
+use super::pings::Pings;
 use super::{CallError, Service};
 use crate::util::NEVER;
 use bytes::Bytes;
@@ -21,6 +22,7 @@ struct Call {
     deadline: Time,
     bytes: usize,
     is_client: bool,
+    is_watched: bool,
 }
 
 #[derive(Default)]
@@ -29,6 +31,8 @@ pub(super) struct Peer {
     calls: BTreeMap<u64, Call>,
     call_bytes: usize,
     client_calls: usize,
+    watched_calls: usize,
+    pings: Pings,
     /// The peer's requests that handlers hold.
     served: usize,
     served_bytes: usize,
@@ -38,16 +42,27 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Queues a request, unless too many are in flight.
-    pub(super) fn call(&mut self, request: CallRecord, caller: &Caller, deadline: Time) -> Result<(), CallError> {
+    /// Queues a request, unless the peer is silent or too many are in flight.
+    pub(super) fn call(
+        &mut self,
+        request: CallRecord,
+        caller: &Caller,
+        deadline: Time,
+        is_watched: bool,
+    ) -> Result<(), CallError> {
         let bytes = request.payload.len();
+        if self.is_silent() {
+            return Err(CallError::Unreachable);
+        }
         if self.calls.len() >= CALLS_MAX || self.call_bytes + bytes > BYTES_MAX {
             return Err(CallError::Busy);
         }
         let is_client = matches!(request.kind, CallKind::Request { service, .. } if service == Service::Client as u8);
         self.call_bytes += bytes;
         self.client_calls += usize::from(is_client);
-        self.calls.insert(request.id.number, Call { caller: Arc::clone(caller), deadline, bytes, is_client });
+        self.watched_calls += usize::from(is_watched);
+        let call = Call { caller: Arc::clone(caller), deadline, bytes, is_client, is_watched };
+        self.calls.insert(request.id.number, call);
         self.unsent.push(request);
         Ok(())
     }
@@ -62,7 +77,37 @@ impl Peer {
         let call = self.calls.remove(&number)?;
         self.call_bytes -= call.bytes;
         self.client_calls -= usize::from(call.is_client);
+        self.watched_calls -= usize::from(call.is_watched);
         Some(call.caller)
+    }
+
+    /// Ends the call that a reply answers, if any.
+    pub(super) fn replied(&mut self, number: u64) -> Option<Caller> {
+        self.pings.replied(self.watched_calls > 0);
+        self.end(number)
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.pings.is_silent()
+    }
+
+    pub(super) fn has_watched_calls(&self) -> bool {
+        self.watched_calls > 0
+    }
+
+    /// Returns whether to send a ping. Ends the watched calls if the peer is silent.
+    pub(super) fn tick(&mut self, is_suspected: bool, ended: &mut Vec<Caller>) -> bool {
+        let pings = self.pings.tick(self.has_watched_calls(), is_suspected);
+        if self.is_silent() && self.has_watched_calls() {
+            let watched: Vec<_> = self.calls.iter().filter(|(_, call)| call.is_watched).map(|(at, _)| *at).collect();
+            ended.extend(watched.into_iter().filter_map(|number| self.end(number)));
+        }
+        pings
+    }
+
+    /// Forgets the pings, because the transport knows better.
+    pub(super) fn reset_pings(&mut self) {
+        self.pings = Pings::default();
     }
 
     /// Ends the calls whose deadline is not after `now`. Also returns the next deadline.

@@ -167,7 +167,10 @@ impl Worker for Poller {
         }
         let calls = &self.sink.host.calls;
         if calls.has_work() || self.calls_at <= now {
-            self.calls_at = calls.round(now, &*self.transport);
+            let host = &self.sink.host;
+            // A host that runs no replicas sends no heartbeats.
+            let suspected = || host.peers.suspected().into_iter().filter(|id| !host.links.get(*id).is_idle()).collect();
+            self.calls_at = calls.round(now, &*self.transport, suspected);
         }
         Work { did: frames > 0, again: calls.has_work(), next: Some(next.min(self.calls_at)) }
     }

@@ -116,6 +116,22 @@ impl Scene {
         self.complete(open)
     }
 
+    /// Writes to and reads each group in turn for `nanos`. Returns the longest latency, in milliseconds.
+    fn slowest_request(&mut self, nanos: u64) -> u64 {
+        let (until, mut slowest) = (self.cluster.world.now().plus_nanos(nanos), 0);
+        for (group, writes) in self.cluster.groups().into_iter().flat_map(|g| [(g, true), (g, false)]).cycle() {
+            let begun = self.cluster.world.now();
+            if begun >= until {
+                break;
+            }
+            let open = if writes { self.begin_write(group, true, TIMEOUT) } else { self.begin_read(group, TIMEOUT) };
+            assert_eq!(self.complete(open), Ok(()));
+            slowest = slowest.max(self.cluster.world.now().nanos_since(begun) / MILLI);
+            self.cluster.pass(50 * MILLI);
+        }
+        slowest
+    }
+
     fn length(&mut self) -> u64 {
         self.cluster.block_on(self.client.read(GROUP, &(), TIMEOUT)).expect("the group is available").count
     }
@@ -147,6 +163,27 @@ pub fn a_command_whose_reply_is_lost_is_applied_once() {
         assert!(if in_session { outcome.is_ok() } else { is_unknown }, "{outcome:?}");
         assert_eq!(scene.length(), before + 1);
         scene.finish(&[]);
+    }
+}
+
+/// The client's host is cut from the leader's, in one direction or both, and both reach the third. The client finds the
+/// way through it once, keeps to it, and returns to the leader after the cut. Its host has a replica, or has none.
+pub fn a_client_that_is_cut_from_the_leader_stays_on_the_working_route() {
+    for (from, both_ways) in [(OUTSIDE, true), (OUTSIDE, false), (HostId(2), true), (HostId(2), false)] {
+        let mut scene = Scene::start(1, 2, false);
+        scene.client = serve(&scene.cluster, from);
+        let direct = scene.slowest_request(SECOND);
+        scene.cluster.world.around.network.set_cut(from, LEADER, true);
+        scene.cluster.world.around.network.set_cut(LEADER, from, both_ways);
+        let (first, later) = (scene.slowest_request(4 * SECOND), scene.slowest_request(20 * SECOND));
+        scene.cluster.world.around.network.mend();
+        scene.slowest_request(15 * SECOND);
+        let healed = scene.slowest_request(SECOND);
+        scene.finish(&[
+            ("first stall in ms", first, 3500),
+            ("slowest later request in ms", later, 200),
+            ("slowest request after the cut in ms", healed, direct + 9),
+        ]);
     }
 }
 

@@ -97,6 +97,8 @@ impl HostShared {
     pub fn health_of(&self, host: HostId) -> HostHealth {
         if host == self.config.host {
             return self.own_health();
+        } else if self.calls.is_silent(host) {
+            return HostHealth::Unfit(HealthCause::Unreachable);
         }
         self.peers.peers.read().get(&host).map_or(HostHealth::Fit, |peer| peer.health())
     }

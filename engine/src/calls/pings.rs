@@ -1,0 +1,49 @@
+//! Tells a peer that has stopped answering from one whose handlers are slow.
+//!
+//! A paused host or a cut link breaks no connection, and hosts that share no group exchange no heartbeats. So a peer is
+//! pinged while a watched call waits for it. Its poller answers at once. A peer that does not is *silent* until it does.
+//!
+//! Time is counted in ticks, so a pause of this host counts as one.
+
+/// The interval between pings.
+pub(super) const PING_NANOS: u64 = 100_000_000;
+/// The service number of a ping. Older builds refuse it as unknown, which is an answer too.
+pub(super) const PING_SERVICE: u8 = 0;
+/// The unanswered pings that make a peer silent. One is enough if its heartbeats have stopped too.
+const UNANSWERED_MAX: u32 = 10;
+
+/// The pings to one peer.
+#[derive(Default)]
+pub(super) struct Pings {
+    /// Those sent since its last reply to anything.
+    unanswered: u32,
+    /// It has replied since the last tick.
+    has_replied: bool,
+    /// It replies although it is suspected, as a host does whose replicas have stopped.
+    defies_suspicion: bool,
+    is_silent: bool,
+}
+
+impl Pings {
+    pub(super) fn is_silent(&self) -> bool {
+        self.is_silent
+    }
+
+    /// Records a reply. `is_awaited` says whether a watched call is in flight.
+    pub(super) fn replied(&mut self, is_awaited: bool) {
+        self.has_replied |= is_awaited || self.unanswered > 0;
+        (self.unanswered, self.is_silent) = (0, false);
+    }
+
+    /// Returns whether to send a ping.
+    pub(super) fn tick(&mut self, is_awaited: bool, is_suspected: bool) -> bool {
+        let has_replied = std::mem::take(&mut self.has_replied);
+        self.defies_suspicion = is_suspected && (self.defies_suspicion || has_replied);
+        if has_replied || (!is_awaited && self.unanswered == 0) {
+            return false;
+        }
+        self.is_silent |= self.unanswered >= if is_suspected && !self.defies_suspicion { 1 } else { UNANSWERED_MAX };
+        self.unanswered = self.unanswered.saturating_add(1);
+        true
+    }
+}
