@@ -12,6 +12,7 @@
 //! - [`backup`]: backups of a host or of the cluster.
 //! - [`controller`]: repairs and balances without an operator.
 //! - [`planner`], [`rebalance`]: decide where replicas belong, and move them there.
+//! - [`restart`]: whether a host can stop, and whether it has all its replicas again.
 //! - [`view`]: the health, hosts and groups of the whole cluster.
 //! - [`recovery`]: brings back groups that have lost their quorum.
 #![forbid(unsafe_code)]
@@ -30,6 +31,7 @@ pub mod placement;
 pub mod planner;
 pub mod rebalance;
 pub mod recovery;
+pub mod restart;
 pub mod rpc;
 pub mod split;
 pub mod stream;

@@ -2,6 +2,7 @@
 
 use crate::client::Clients;
 use crate::placement::Placement;
+use crate::restart::MissingReplicas;
 use crate::rpc::{self, Context, HostEntry, Method, Rpc};
 use crate::{ClusterError, PendingCluster};
 use longboat_engine::calls::{CallError, Request, Service};
@@ -24,6 +25,7 @@ pub struct Node {
     pub(crate) catalog: OnceLock<crate::catalog::Local>,
     pub(crate) sizes: crate::rebalance::Sizes,
     pub(crate) controller: crate::controller::Published,
+    pub(crate) missing: MissingReplicas,
 }
 
 impl Node {
@@ -41,9 +43,11 @@ impl Node {
             catalog: OnceLock::new(),
             sizes: Default::default(),
             controller: Default::default(),
+            missing: MissingReplicas::default(),
         });
         crate::controller::serve(&node);
         crate::rebalance::serve(&node);
+        crate::restart::serve(&node);
         let serving = Arc::clone(&node);
         host.shared.calls.serve(Service::Cluster, move |request| {
             let handler = request.payload().first().and_then(|id| serving.methods.lock().get(id).cloned());
@@ -75,6 +79,11 @@ impl Node {
     /// Placement operations.
     pub fn placement(&self) -> &Arc<Placement> {
         &self.placement
+    }
+
+    /// The replicas that this host lacks after its start.
+    pub fn missing_replicas(&self) -> &MissingReplicas {
+        &self.missing
     }
 
     /// The client service, which the first call starts.

@@ -45,6 +45,23 @@ impl Placement {
         found.ok_or(PlacementError::NoFactory { host, machine })
     }
 
+    /// Whether the host would accept an invitation to this replica of an application's group, and has not.
+    pub(crate) fn lacks(&self, group: GroupId, replica: ReplicaId, machine: &Option<String>) -> bool {
+        let mut is_stored = false;
+        self.host.registry.inspect(group, |stored, running| is_stored = stored.is_some() || running.is_some());
+        if is_stored || machine.as_deref() == Some(crate::catalog::FACTORY) {
+            return false;
+        }
+        let here = self.inspect(group, machine.clone());
+        let is_welcome = matches!(here.refusal, None | Some(PlacementError::Busy(_)));
+        is_welcome && here.replica.is_none() && here.deleted.is_none() && !here.tombstones.contains(&replica)
+    }
+
+    /// Whether the managed replicas have been restarted.
+    pub(crate) fn is_resumed(&self) -> bool {
+        self.is_resumed.load(Ordering::SeqCst)
+    }
+
     /// Starts the invited replica, unless the host has it.
     pub(super) async fn accept(self: &Arc<Self>, invitation: Invitation, deadline: Time) -> Result<()> {
         let _claim = self.claim(invitation.group, deadline).await?;
@@ -87,7 +104,7 @@ impl Placement {
     }
 
     /// Follows up a message for a group that has no replica here.
-    pub(super) fn follow_up(self: Arc<Self>, from: HostId, group: GroupId) {
+    pub(crate) fn follow_up(self: Arc<Self>, from: HostId, group: GroupId) {
         if !self.host.factories.may_manage(group) {
             return;
         }

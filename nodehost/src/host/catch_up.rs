@@ -63,11 +63,17 @@ impl NodeHost {
     /// until the first is started on a host that has stored ones, while one is stopped by a failure, and once the host has
     /// failed or is closing. A replica that has caught up counts as such even if it later lags or loses its leader.
     ///
+    /// After a restart it also waits for the [managed](crate::Factory) replicas that the host gained while it was down,
+    /// such as the children of splits.
+    ///
     /// Poll it: a replica of an idle group may have to ask its leader, and a later call sees the answer.
     pub fn is_caught_up(&self) -> bool {
         let (catch_up, counters) = (&self.inner.catch_up, &self.inner.shared.counters);
         let starts = catch_up.starts_ended.load(Ordering::SeqCst);
         if catch_up.starts_begun.load(Ordering::SeqCst) != starts || self.inner.check_serving().is_err() {
+            return false;
+        }
+        if self.inner.node.missing_replicas().is_searching() {
             return false;
         }
         if starts == 0 {
@@ -104,7 +110,8 @@ impl NodeHost {
     ///
     /// # Errors
     /// Returns the groups that have not caught up, sorted, when `timeout` elapses or the host fails or closes. They
-    /// include those whose replica was stopped by a failure and, if no replica has been started yet, all stored ones.
+    /// include those whose replica is missing or was stopped by a failure and, if no replica has been started yet, all
+    /// stored ones.
     pub fn wait_caught_up(&self, timeout: Duration) -> Result<(), Vec<GroupId>> {
         let until = after(timeout);
         while !self.is_caught_up() {
@@ -115,6 +122,7 @@ impl NodeHost {
                     running.iter().filter(|replica| !replica.published.has_caught_up()).map(|replica| replica.group),
                 );
                 groups.extend(self.failed_groups());
+                groups.extend(self.inner.node.missing_replicas().groups());
                 groups.sort_unstable();
                 groups.dedup();
                 return Err(groups);

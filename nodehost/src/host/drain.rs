@@ -4,6 +4,7 @@ use super::close::wait_until;
 use super::{Inner, NodeHost};
 use crate::after;
 use crate::config::options::LeadershipOptions;
+use longboat_cluster::restart::groups_at_risk;
 use longboat_engine::{Balancing, DrainProgress};
 use longboat_raft::GroupId;
 use longboat_rsm::{RequestError, Stage};
@@ -12,6 +13,8 @@ use std::time::{Duration, Instant};
 
 /// How long the workers may take to list their groups after the drain's timeout.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The error of a drain whose workers do not answer.
+const BLOCKED: RequestError = RequestError::Timeout { stage: Stage::Queue, may_have_applied: false };
 
 impl LeadershipOptions {
     pub(super) fn balancing(&self) -> Option<Balancing> {
@@ -29,8 +32,8 @@ pub struct DrainReport {
     /// The groups that this host still leads, sorted. They will hold an election when it stops.
     #[serde(serialize_with = "group_ids")]
     pub remaining: Vec<GroupId>,
-    /// The groups that have no quorum without this host, sorted. A voter does not count if it is known to be stopped or
-    /// fenced, or if its host is unreachable or draining.
+    /// The groups that have no quorum without this host, sorted. A voter does not count if it lags, is stopped,
+    /// fenced or not started yet, or if its host is [unfit](crate::HostHealth::Unfit) or draining.
     #[serde(serialize_with = "group_ids")]
     pub quorum_at_risk: Vec<GroupId>,
 }
@@ -52,8 +55,9 @@ impl NodeHost {
     /// The host keeps voting, replicating and serving requests. It refuses transfers, even as a group's preferred leader,
     /// and campaigns only if no other replica wins an election.
     ///
-    /// Blocks until every leader that has a possible successor has moved, or until `timeout` elapses. Leaders that remain
-    /// are moved in the background when a successor is ready. Check [`DrainReport::is_safe`] before you stop the host.
+    /// Blocks until every leader that has a possible successor has moved and the voters that must stand in for this host
+    /// have caught up or stopped advancing, or until `timeout` elapses. Those voters get at least a second. Leaders that
+    /// remain are moved in the background when a successor is ready. Check [`DrainReport::is_safe`] before you stop the host.
     ///
     /// # Errors
     /// Fails if the host is closing or has failed, or if a step worker is blocked for 10 seconds beyond `timeout`.
@@ -62,16 +66,21 @@ impl NodeHost {
         inner.check_serving()?;
         let moved_before = leadership.moved();
         inner.shared.set_draining(true);
-        wait_until(after(timeout), || inner.has_drained(DrainProgress::Done) || inner.check_serving().is_err());
+        let deadline = after(timeout);
+        wait_until(deadline, || inner.has_drained(DrainProgress::Done) || inner.check_serving().is_err());
         let (mut report, until) = (DrainReport::default(), after(SURVEY_TIMEOUT));
         for pending in inner.shared.survey() {
             let survey = pending.wait_timeout(until.saturating_duration_since(Instant::now()));
             inner.check_serving()?;
-            let survey =
-                survey.map_err(|_| RequestError::Timeout { stage: Stage::Queue, may_have_applied: false })??;
+            let survey = survey.map_err(|_| BLOCKED)??;
             report.remaining.extend(survey.leaders);
             report.quorum_at_risk.extend(survey.quorum_at_risk);
         }
+        let left = deadline.saturating_duration_since(Instant::now());
+        let lagging = groups_at_risk(&inner.node, &report.quorum_at_risk, left);
+        let lagging = lagging.wait_timeout(left.saturating_add(2 * SURVEY_TIMEOUT));
+        inner.check_serving()?;
+        report.quorum_at_risk.extend(lagging.map_err(|_| BLOCKED)?.map_err(|_| RequestError::Stopped)?);
         report.remaining.sort_unstable();
         report.quorum_at_risk.sort_unstable();
         report.moved = leadership.moved() - moved_before;

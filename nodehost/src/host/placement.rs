@@ -23,7 +23,11 @@ impl NodeHost {
         let has_factories = !self.inner.shared.factories.names().is_empty();
         let _starting = has_factories.then(|| self.starting());
         self.await_stops(self.shared_groups().iter().map(|shared| shared.group));
-        self.inner.node.placement().resume()
+        let failures = self.inner.node.placement().resume();
+        if has_factories {
+            longboat_cluster::restart::MissingReplicas::search(&self.inner.node);
+        }
+        failures
     }
 
     /// Creates a group on chosen hosts through their [factories](crate::Factory). Resolves once it has a leader.

@@ -2,6 +2,7 @@
 
 mod lineage;
 mod refusals;
+mod restarts;
 pub(crate) mod shards;
 mod survivors;
 

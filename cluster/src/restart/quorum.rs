@@ -1,0 +1,118 @@
+//! Finds the groups whose other voters could not commit without this host, because some lag or have no replica yet.
+//!
+//! A follower does not know the progress of the other followers, so their hosts are asked. A voter counts once it has
+//! applied what the local replica knew to be committed when the check began.
+
+use super::{Counterpart, PAUSE_MIN, counterparts};
+use crate::placement::PlacementError;
+use crate::rpc::FanOut;
+use crate::{Node, PendingCluster};
+use longboat_engine::{GroupShared, HealthCause, HostHealth, HostShared};
+use longboat_raft::{GroupId, History, HostId, Index, Membership, ReplicaId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The shortest wait for voters that lag. Under load, all do by a little.
+const WAIT_MIN: Duration = Duration::from_secs(1);
+/// How long to wait while none of them advances.
+const STALL: Duration = Duration::from_secs(3);
+
+/// A group in which this host votes.
+struct Ballot {
+    membership: Arc<Membership>,
+    history: History,
+    commit: Index,
+    /// The other voters that are not known to have applied `commit`: their hosts, and what they have applied.
+    behind: Vec<(ReplicaId, HostId, Index)>,
+    current: Vec<ReplicaId>,
+}
+
+/// Resolves to the groups, other than those in `except`, that have no quorum of current voters on other hosts. Waits up
+/// to `timeout` for voters that are catching up.
+pub fn groups_at_risk(node: &Arc<Node>, except: &[GroupId], timeout: Duration) -> PendingCluster<Vec<GroupId>> {
+    let (host, except) = (node.host(), BTreeSet::from_iter(except));
+    let running = host.registry.running().into_iter().filter(|replica| !except.contains(&replica.group));
+    let mut ballots: BTreeMap<_, _> = running.filter_map(|own| Some((own.group, Ballot::of(host, &own)?))).collect();
+    let task = Arc::clone(node);
+    node.run(async move {
+        let rpc = task.rpc();
+        let (deadline, mut stalled_at) = (rpc.after(timeout.max(WAIT_MIN)), rpc.after(STALL));
+        loop {
+            let began = rpc.now();
+            if poll_voters(&task, &mut ballots).await {
+                stalled_at = rpc.after(STALL);
+            }
+            // The group may have left this host meanwhile.
+            ballots.retain(|group, _| task.host().group(*group).is_some());
+            if ballots.is_empty() || began >= deadline.min(stalled_at) {
+                return Ok(ballots.into_keys().collect());
+            }
+            let elapsed = Duration::from_nanos(rpc.now().nanos_since(began));
+            task.sleep(elapsed.min(rpc.until(deadline)).max(PAUSE_MIN)).await?;
+        }
+    })
+}
+
+/// Asks the hosts of the voters that are behind, and drops the groups that have a quorum. Returns whether a voter advanced.
+async fn poll_voters(node: &Node, ballots: &mut BTreeMap<GroupId, Ballot>) -> bool {
+    let mut hosts: BTreeSet<_> = ballots.values().flat_map(|ballot| &ballot.behind).map(|(_, host, _)| *host).collect();
+    hosts.retain(|host| will_vote(node.host().health_of(*host)));
+    let (mut replies, mut has_advanced) = (FanOut::new(hosts, |host| counterparts(node, host)), false);
+    while !ballots.is_empty()
+        && let Some((host, reply)) = replies.next().await
+    {
+        match reply {
+            Ok(others) => {
+                for other in others {
+                    has_advanced |= ballots.get_mut(&other.group).is_some_and(|ballot| ballot.record(host, &other));
+                }
+            }
+            // Release 0.1.0 cannot tell.
+            Err(PlacementError::OlderBuild(_)) => ballots.values_mut().for_each(|ballot| ballot.count(host)),
+            Err(_) => {}
+        }
+        ballots.retain(|_, ballot| !ballot.has_quorum());
+    }
+    has_advanced
+}
+
+/// Whether a host in this state can be relied on to acknowledge entries.
+fn will_vote(health: HostHealth) -> bool {
+    !health.is_unfit() && health.cause() != Some(HealthCause::Draining)
+}
+
+impl Ballot {
+    fn of(host: &HostShared, own: &GroupShared) -> Option<Self> {
+        let (membership, fenced) = (own.membership(), host.hosted_replica(own.group)?.fenced);
+        let others = membership.all_voters().filter(|id| *id != own.replica && !fenced.contains(id));
+        let behind = others.filter_map(|id| Some((id, membership.host_of(id)?, Index::ZERO))).collect();
+        let (history, commit) = (own.history(), own.published.commit());
+        membership.is_voter(own.replica).then_some(Self { membership, history, commit, behind, current: Vec::new() })
+    }
+
+    /// Records the progress of a replica on `host`. Returns whether it is a voter that has advanced.
+    fn record(&mut self, host: HostId, other: &Counterpart) -> bool {
+        let history = History(other.history);
+        let is_same_group = history.epoch() == self.history.epoch() && !history.conflicts_with(self.history);
+        let voter = self.behind.iter_mut().find(|(id, on, _)| (*id, *on) == (other.replica, host));
+        let Some((_, _, applied)) = voter.filter(|_| is_same_group) else { return false };
+        let has_advanced = std::mem::replace(applied, other.applied) < other.applied;
+        if other.applied >= self.commit {
+            self.count(host);
+        }
+        has_advanced
+    }
+
+    /// Counts the voter on `host` as current.
+    fn count(&mut self, host: HostId) {
+        self.current.extend(self.behind.extract_if(.., |(_, on, _)| *on == host).map(|(id, _, _)| id));
+    }
+
+    fn has_quorum(&self) -> bool {
+        let has_majority = |voters: &BTreeSet<ReplicaId>| {
+            voters.is_empty() || 2 * self.current.iter().filter(|id| voters.contains(id)).count() > voters.len()
+        };
+        has_majority(&self.membership.voters) && has_majority(&self.membership.outgoing)
+    }
+}
