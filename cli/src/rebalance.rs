@@ -183,6 +183,13 @@ fn warn(report: &Value) {
             listed.join(", ")
         ));
     }
+    let is_impaired = |host: &&Value| host["health"].is_object() && host["health"]["cause"] != "draining";
+    for host in items(&report["hosts"]).iter().filter(is_impaired).take(LISTED_MAX) {
+        let [id, state, cause] = [&host["host"], &host["health"]["state"], &host["health"]["cause"]].map(cell);
+        note(format_args!(
+            "warning: host {id} is {state} ({cause}), so it gets only the replicas that no other host can take"
+        ));
+    }
     let unsurveyed: Vec<_> = items(&report["unsurveyed"]).iter().map(cell).collect();
     if !unsurveyed.is_empty() {
         note(format_args!(

@@ -77,7 +77,7 @@ impl<'a> Draft<'a> {
     ) -> Result<Outcome<'a>, SkipReason> {
         let machine_type = group.machine_type.as_deref();
         let mut draft = Self::new(id, machine_type.unwrap_or(""), group.size);
-        let is_pending = draft.read(group, goal, hosts);
+        let is_pending = draft.read(group, goal, options, hosts);
         let has_witness = draft.seats.iter().any(|seat| seat.kind == ReplicaKind::Witness);
         let voters = draft.voters().count();
         let wanted = if has_witness { voters } else { options.replicas.unwrap_or(voters.max(group.voters_min)) };
@@ -119,7 +119,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Seats the members, and aborts promotions that cannot finish. Returns whether another change is under way.
-    fn read(&mut self, group: &GroupLayout, goal: Goal, hosts: &Hosts) -> bool {
+    fn read(&mut self, group: &GroupLayout, goal: Goal, options: &PlanOptions, hosts: &Hosts) -> bool {
         let mut is_pending = false;
         for member in &group.members {
             let at = hosts.index(member.host);
@@ -131,7 +131,9 @@ impl<'a> Draft<'a> {
                 _ => None,
             };
             let is_stuck = !host.up || host.leaving || member.state == MemberState::Lost;
-            if matches!(member.change, Some(MemberChange::Promotion(_))) && is_stuck {
+            let is_misplaced =
+                || host.is_impaired() && !matches!(goal, Goal::Repair(_)) && can_spare(group, member, options, hosts);
+            if matches!(member.change, Some(MemberChange::Promotion(_))) && (is_stuck || is_misplaced()) {
                 self.removals.push((member.replica, at, Reason::Abort));
                 continue;
             }
@@ -216,7 +218,7 @@ impl<'a> Draft<'a> {
         loop {
             let improvement = |(at, seat): (usize, &Seat)| {
                 let crowd = self.voters_in(hosts.zone(seat.host), Some(at), hosts);
-                let to = (seat.votes() && crowd > 0).then(|| self.best(Some(at), hosts))??;
+                let to = (seat.votes() && crowd > 0).then(|| self.best_fit(at, hosts))??;
                 let rank = (crowd, seat.is_moving(), seat.kind == ReplicaKind::Voter, hosts.load(seat.host));
                 (self.voters_in(hosts.zone(to), Some(at), hosts) < crowd).then_some((rank, at, to))
             };
@@ -237,10 +239,15 @@ impl<'a> Draft<'a> {
         hosts.best(self.machine_type, voters, is_free)
     }
 
+    /// Like `best`, for a move that can wait until an impaired host has recovered.
+    fn best_fit(&self, seat: usize, hosts: &Hosts) -> Option<HostIndex> {
+        self.best(Some(seat), hosts).filter(|to| !hosts.is_impaired(*to))
+    }
+
     /// Returns the least loaded host that a seat can move to without crowding a zone.
     pub(super) fn alternative(&self, at: usize, hosts: &Hosts) -> Option<HostIndex> {
         let (seat, crowd) = (&self.seats[at], |host| self.voters_in(hosts.zone(host), Some(at), hosts));
-        self.best(Some(at), hosts).filter(|to| !seat.votes() || crowd(*to) <= crowd(seat.host))
+        self.best_fit(at, hosts).filter(|to| !seat.votes() || crowd(*to) <= crowd(seat.host))
     }
 
     pub(super) fn relocate(&mut self, at: usize, to: HostIndex, reason: Reason) {
@@ -320,6 +327,27 @@ impl Seat {
     fn reason(&self) -> Option<Reason> {
         self.forced.or(self.moved.filter(|_| self.origin() != Some(self.host)))
     }
+}
+
+/// Whether the next plan would do without the impaired host of `new`, a member that awaits its promotion.
+fn can_spare(group: &GroupLayout, new: &MemberLayout, options: &PlanOptions, hosts: &Hosts) -> bool {
+    let Some(machine_type) = &group.machine_type else { return false };
+    let old = group.members.iter().find(|old| new.change == Some(MemberChange::Promotion(Some(old.replica))));
+    match old {
+        // Nothing else records that the group is to grow.
+        None if options.replicas.is_none() => return false,
+        // A repair stays on its host.
+        Some(old) if old.host == new.host => return false,
+        Some(old) if is_running(old, hosts) && !hosts.layout(hosts.index(old.host)).leaving => return true,
+        _ => {}
+    }
+    let others = || group.members.iter().filter(|other| other.replica != new.replica && !group.is_outgoing(other));
+    let is_in = |other: &MemberLayout, zone| {
+        other.kind != ReplicaKind::NonVoting && hosts.zone(hosts.index(other.host)) == zone
+    };
+    let voters = |zone| others().filter(|other| is_in(other, zone)).count();
+    let is_free = |at| group.members.iter().all(|other| other.replica == new.replica || other.host != hosts.id(at));
+    hosts.best(machine_type, voters, is_free).is_some_and(|at| !hosts.is_impaired(at))
 }
 
 fn count_zones<'a>(seats: impl Iterator<Item = &'a Seat>, hosts: &Hosts) -> usize {

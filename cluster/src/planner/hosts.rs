@@ -78,6 +78,10 @@ impl Hosts {
         self.zones.iter().flatten().map(|(_, at)| *at)
     }
 
+    pub(super) fn is_impaired(&self, at: HostIndex) -> bool {
+        self.layout(at).is_impaired()
+    }
+
     pub(super) fn accepts(&self, at: HostIndex, machine_type: &str) -> bool {
         let host = self.layout(at);
         host.up && !host.leaving && host.machine_types.contains(machine_type)
@@ -94,7 +98,7 @@ impl Hosts {
         if available < zones { Err(PlanError::TooFewZones { needed: zones, available }) } else { Ok(()) }
     }
 
-    /// Returns the free target whose zone has the fewest `voters`, and among those the least loaded.
+    /// Returns the free target whose zone has the fewest `voters`, and among those the least loaded that is not impaired.
     pub(super) fn best(
         &self,
         machine_type: &str,
@@ -102,10 +106,11 @@ impl Hosts {
         is_free: impl Fn(HostIndex) -> bool,
     ) -> Option<HostIndex> {
         let lightest = |(zone, targets): (usize, &BTreeSet<(usize, HostIndex)>)| {
-            let (load, at) = targets.iter().find(|(_, at)| is_free(*at) && self.accepts(*at, machine_type))?;
-            Some((voters(zone), *load, *at))
+            let mut free = targets.iter().filter(|(_, at)| is_free(*at) && self.accepts(*at, machine_type));
+            let (load, at) = free.clone().find(|(_, at)| !self.is_impaired(*at)).or_else(|| free.next())?;
+            Some((voters(zone), self.is_impaired(*at), *load, *at))
         };
-        self.zones.iter().enumerate().filter_map(lightest).min().map(|(_, _, at)| at)
+        self.zones.iter().enumerate().filter_map(lightest).min().map(|(_, _, _, at)| at)
     }
 
     /// Records that a replica of this weight leaves `from` and arrives at `to`.

@@ -1,6 +1,7 @@
 //! The planner's input: hosts, groups and members as plain data.
 
 use super::{Action, Step};
+use longboat_engine::{HealthCause, HostHealth};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +27,9 @@ pub struct HostLayout {
     pub leaving: bool,
     /// The machine types for which it has a factory.
     pub machine_types: BTreeSet<String>,
+    /// Its health, as it reports it. Unless it is fit or merely draining, it gets only the replicas that must move and that
+    /// no other host can take without crowding a zone. It keeps those that it has.
+    pub health: HostHealth,
 }
 
 /// A group in a [`Layout`].
@@ -121,6 +125,11 @@ impl HostLayout {
     /// Describes a host that is up, has no zone, and has factories for `machine_types`.
     pub fn new<T: Into<String>>(machine_types: impl IntoIterator<Item = T>) -> Self {
         Self { up: true, machine_types: machine_types.into_iter().map(Into::into).collect(), ..Self::default() }
+    }
+
+    /// Whether its health makes it a last resort for new replicas.
+    pub(crate) fn is_impaired(&self) -> bool {
+        self.health.cause().is_some_and(|cause| cause != HealthCause::Draining)
     }
 
     /// Sets the zone.

@@ -97,7 +97,7 @@ pub enum Action {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Reason {
-    /// An earlier move cannot finish, because its target is down, leaving or has lost its data.
+    /// An earlier move cannot finish, because its target is down, leaving, unhealthy or has lost its data.
     Abort,
     /// The member is lost.
     Repair,

@@ -154,7 +154,7 @@ impl Executor {
                 report_due = time + REPORT_INTERVAL;
             }
             if time > self.progressed + self.options.stall_timeout {
-                let cause = progress.problem.or(self.steps.oldest()).unwrap_or_else(|| self.awaited.clone());
+                let cause = self.steps.explain_stall(&self.awaited);
                 return Err(RebalanceError::Stalled { remaining: progress.running + progress.remaining, cause });
             }
             reported = progress;

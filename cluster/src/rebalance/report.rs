@@ -1,6 +1,7 @@
 //! The progress and the result of an executor.
 
 use crate::planner::{Layout, Skipped, Step};
+use longboat_engine::HostHealth;
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -15,7 +16,8 @@ pub struct RebalanceProgress {
     pub running: usize,
     /// The number of planned steps that have not started. It changes as the plan does.
     pub remaining: usize,
-    /// The last failure since a step finished. Failed steps are planned again.
+    /// The last failure since a step finished. Failed steps are planned again. Without one, the host that the plan
+    /// avoids because of its health.
     pub problem: Option<String>,
 }
 
@@ -54,10 +56,17 @@ pub struct HostReport {
     pub zone: Option<String>,
     /// Its state.
     pub state: HostState,
+    /// Its [health](crate::planner::HostLayout::health), which is serialized unless it is fit.
+    #[serde(skip_serializing_if = "is_fit")]
+    pub health: HostHealth,
     /// The number of its replicas at the start.
     pub before: usize,
     /// The number of its replicas at the end.
     pub after: usize,
+}
+
+fn is_fit(health: &HostHealth) -> bool {
+    health.is_fit()
 }
 
 /// The state of a host in a [`HostReport`].
@@ -90,7 +99,7 @@ pub(super) fn hosts(
             _ if host.up => HostState::Up,
             _ => HostState::Down,
         };
-        Some(HostReport { host: id, zone: host.zone, state, before, after })
+        Some(HostReport { host: id, zone: host.zone, state, health: host.health, before, after })
     };
     layout.replica_counts().into_iter().filter_map(describe).collect()
 }

@@ -4,7 +4,7 @@
 
 use super::marks::{FILE_BYTES_MAX, Marks};
 use longboat_engine::calls::{CallError, Request, Service};
-use longboat_engine::{HostShared, PeerFile};
+use longboat_engine::{HealthCause, HostHealth, HostShared, PeerFile};
 use longboat_io::{Job, JobState, Spawner};
 use longboat_logdb::OpenError as StoreError;
 use longboat_raft::{GroupId, HostId, ReplicaId};
@@ -20,6 +20,8 @@ const FILE: &str = "decommissions";
 const CALL_BYTES_MAX: usize = 4 << 20;
 /// How long a host has to answer. A healthy but busy host must not count as down.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a host whose disk has stalled, which may be stuck in a write of the table.
+const STALLED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A call, sent as JSON. The reply is a `Result<Answer, String>`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,6 +39,8 @@ pub(super) enum Call {
 #[serde(default)]
 pub(super) struct Answer {
     pub(super) zone: Option<String>,
+    /// The code of the host's health.
+    pub(super) health: u8,
     pub(super) marks: Marks,
     pub(super) deleted: Vec<(GroupId, ReplicaId)>,
 }
@@ -48,7 +52,9 @@ pub(super) fn call(
     call: &Call,
 ) -> impl Future<Output = Result<Result<Answer, String>, CallError>> + use<> {
     let payload = serde_json::to_vec(call).expect("a call has only integer keys");
-    let pending = host.calls.call(to, Service::Planner, payload.into(), CALL_TIMEOUT);
+    let is_stalled = host.health_of(to) == HostHealth::Unfit(HealthCause::DiskStalled);
+    let timeout = if is_stalled { STALLED_TIMEOUT } else { CALL_TIMEOUT };
+    let pending = host.calls.call_watched(to, Service::Planner, payload.into(), timeout);
     async move { Ok(serde_json::from_slice(&pending.await?).unwrap_or_else(|error| Err(format!("invalid reply: {error}")))) }
 }
 
@@ -92,7 +98,8 @@ impl PlannerService {
         }
         match serde_json::from_slice(payload).map_err(|error| format!("invalid call: {error}"))? {
             Call::Exchange(theirs) => {
-                Ok(Answer { zone: self.zone.clone(), marks: self.merge(&theirs)?, ..Answer::default() })
+                let (marks, health) = (self.merge(&theirs)?, self.host.own_health().code());
+                Ok(Answer { zone: self.zone.clone(), health, marks, ..Answer::default() })
             }
             Call::Deleted(mut deleted) => {
                 let stored = |group| self.host.registry.stored(group);

@@ -30,6 +30,8 @@ pub(crate) struct Steps {
     next_start: Duration,
     done: Vec<Step>,
     problem: Option<String>,
+    /// Which hosts the plan avoids, and why.
+    avoided: Option<String>,
 }
 
 struct Running {
@@ -61,6 +63,11 @@ impl Steps {
 
     /// Replaces the queue.
     pub(crate) fn follow(&mut self, plan: &Plan, layout: &Layout) {
+        let avoided = describe_impaired(layout);
+        if let Some(text) = avoided.as_ref().filter(|_| avoided != self.avoided) {
+            tracing::warn!("{text}");
+        }
+        self.avoided = avoided;
         let busy: BTreeSet<_> = self.running.iter().map(|running| running.step.group).collect();
         let mut firsts: Vec<_> = plan.steps.chunk_by(|a, b| a.group == b.group).map(|steps| steps[0]).collect();
         firsts.sort_by_key(|step| self.failed.contains(&step.group));
@@ -157,15 +164,30 @@ impl Steps {
 
     pub(crate) fn progress(&self) -> RebalanceProgress {
         let running = self.running.len() + self.others.len();
-        RebalanceProgress { done: self.done.len(), running, remaining: self.remaining, problem: self.problem.clone() }
+        let problem = self.problem.clone().or_else(|| self.avoided.clone());
+        RebalanceProgress { done: self.done.len(), running, remaining: self.remaining, problem }
     }
 
-    /// Describes the oldest running step.
-    pub(crate) fn oldest(&self) -> Option<String> {
-        self.running.first().map(|running| format!("still trying to {}", running.step))
+    /// Explains a lack of progress by the last failure, the oldest running step or else `awaited`, and by the hosts' health.
+    pub(crate) fn explain_stall(&self, awaited: &str) -> String {
+        let oldest = || self.running.first().map(|running| format!("still trying to {}", running.step));
+        let cause = self.problem.clone().or_else(oldest).unwrap_or_else(|| awaited.to_owned());
+        self.avoided.iter().fold(cause, |cause, avoided| format!("{cause}; {avoided}"))
     }
 
     pub(crate) fn take_done(&mut self) -> Vec<Step> {
         std::mem::take(&mut self.done)
     }
+}
+
+/// Names the first host that the planner avoids, and counts the others.
+fn describe_impaired(layout: &Layout) -> Option<String> {
+    let mut impaired = layout.hosts.iter().filter(|(_, host)| host.is_impaired() && !host.leaving);
+    let (id, health) = impaired.next().map(|(id, host)| (id, host.health))?;
+    let others = match impaired.count() {
+        0 => String::new(),
+        count => format!(" (and likewise {count} more)"),
+    };
+    let remedy = health.cause()?.remedy();
+    Some(format!("host {id} is {health}, so it gets only the replicas that no other host can take{others}: {remedy}"))
 }

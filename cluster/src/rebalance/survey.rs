@@ -10,7 +10,7 @@ use crate::catalog::{Catalog, HostState};
 use crate::placement::{Basis, Placement, PlacementError};
 use crate::planner::{Goal, GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, PlanError};
 use crate::rpc::{HostEntry, Rpc};
-use longboat_engine::{HostShared, HostedReplica, HostedState, STORE_NOT_KNOWN};
+use longboat_engine::{HealthCause, HostHealth, HostShared, HostedReplica, HostedState, STORE_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +20,8 @@ use std::time::Duration;
 const GRACE: Duration = Duration::from_secs(3);
 /// The pause before asking such a host again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long a disk counts as slow after its host has said so. Without the moves to it, it may have too few writes to tell.
+const SLOW_DISK_MEMORY: Duration = Duration::from_secs(300);
 /// The most replicas that one host is asked about tombstones in one survey: about 2 MiB.
 const TOMBSTONES_MAX: usize = 50_000;
 
@@ -32,6 +34,8 @@ pub struct Surveyor {
     marks: Marks,
     /// The hosts that failed their last call. They get no grace.
     down: BTreeSet<HostId>,
+    /// When each host last reported a slow disk.
+    slow_at: BTreeMap<HostId, Duration>,
 }
 
 /// The result of a survey.
@@ -81,7 +85,14 @@ impl Surveyor {
     /// Creates a surveyor that asks from `node`.
     pub fn new(node: &Node) -> Self {
         let (host, placement) = (Arc::clone(node.host()), Arc::clone(node.placement()));
-        Self { host, placement, rpc: node.rpc().clone(), marks: Marks::default(), down: BTreeSet::new() }
+        Self {
+            host,
+            placement,
+            rpc: node.rpc().clone(),
+            marks: Marks::default(),
+            down: BTreeSet::new(),
+            slow_at: BTreeMap::new(),
+        }
     }
 
     pub(super) fn host(&self) -> &Arc<HostShared> {
@@ -167,10 +178,11 @@ impl Surveyor {
             let calls: Vec<_> = waiting.drain(..).map(|to| (to, call(&self.host, to, &request))).collect();
             for (to, answer) in calls {
                 match answer.await {
-                    Ok(Ok(Answer { zone, marks, .. })) => {
+                    Ok(Ok(Answer { zone, health, marks, .. })) => {
                         self.marks.merge(&marks);
                         self.down.remove(&to);
-                        hosts.insert(to, HostLayout { zone, up: true, ..HostLayout::default() });
+                        let health = self.remember(to, HostHealth::from_code(health).unwrap_or_default());
+                        hosts.insert(to, HostLayout { zone, up: true, health, ..HostLayout::default() });
                     }
                     Ok(Err(reason)) if to == self.host.config.host => {
                         return Err(RebalanceError::HostFailed { host: to, reason });
@@ -186,6 +198,16 @@ impl Surveyor {
         }
         self.marks.leaving().for_each(|id| hosts.entry(id).or_default().leaving = true);
         Ok(hosts)
+    }
+
+    /// Returns the health to plan with, for a host that has reported `health`.
+    fn remember(&mut self, host: HostId, health: HostHealth) -> HostHealth {
+        let (time, slow) = (now(&self.host), HostHealth::Degraded(HealthCause::SlowDisk));
+        if matches!(health.cause(), Some(HealthCause::SlowDisk | HealthCause::DiskStalled)) {
+            self.slow_at.insert(host, time);
+        }
+        let was_slow = self.slow_at.get(&host).is_some_and(|at| time < *at + SLOW_DISK_MEMORY);
+        if health.is_fit() && was_slow { slow } else { health }
     }
 
     /// Reads the listings of the hosts that are up, a page of each at a time. Also returns their stores.

@@ -2,7 +2,8 @@
 
 use longboat::driven::Rng;
 use longboat::planner::*;
-use longboat::{GroupId, HostId, ReplicaId, ReplicaKind};
+use longboat::{GroupId, HealthCause, HostHealth, HostId, ReplicaId, ReplicaKind};
+
 use std::collections::{BTreeMap, BTreeSet};
 
 const KV: &str = "kv";
@@ -307,4 +308,37 @@ fn groups_with_a_member_on_a_host_that_is_down_are_not_balanced() {
     host(&mut layout, 3).up = false;
     let planned = plan(&layout);
     assert_eq!((planned.steps.len(), planned.unhealthy.len()), (0, 4));
+}
+
+fn slow(layout: &mut Layout, id: u64) {
+    host(layout, id).health = HostHealth::Degraded(HealthCause::SlowDisk);
+}
+
+#[test]
+fn a_host_with_a_slow_disk_gets_only_the_replicas_that_no_other_can_take() {
+    let after_decommission = |zones: &[&str]| {
+        let mut layout = with_groups(hosts(zones), 8, &[1, 2, 3]);
+        slow(&mut layout, 4);
+        assert!(plan(&layout).steps.iter().all(|step| step.action.target() != Some(HostId(4))));
+        counts(&applied(&layout, &layout.plan_decommission(HostId(3), &PlanOptions::default()).unwrap()))
+    };
+    assert_eq!(after_decommission(&[""; 5]), [8, 8, 0, 0, 8]);
+    assert_eq!(after_decommission(&[""; 4]), [8, 8, 0, 8]);
+    assert_eq!(after_decommission(&["a", "b", "c", "c", "a"]), [4, 8, 0, 8, 4]);
+}
+
+#[test]
+fn a_move_to_a_host_with_a_slow_disk_is_aborted_unless_the_next_plan_would_repeat_it() {
+    let reasons = |count: usize, is_leaving| {
+        let mut layout = with_groups(hosts(&vec![""; count]), 1, &[1, 2, 3]);
+        let mut new = MemberLayout::new(ReplicaId(4), HostId(4), ReplicaKind::NonVoting);
+        new.change = Some(MemberChange::Promotion(Some(ReplicaId(3))));
+        members(&mut layout, 1).push(new);
+        host(&mut layout, 3).leaving = is_leaving;
+        slow(&mut layout, 4);
+        Vec::from_iter(plan(&layout).steps.iter().map(|step| step.reason))
+    };
+    assert_eq!(reasons(5, true), [Reason::Abort, Reason::Decommission]);
+    assert_eq!(reasons(4, false), [Reason::Abort]);
+    assert_eq!(reasons(4, true), []);
 }

@@ -4,7 +4,7 @@
 //! group has fewer than three voters, and no retired host gets a voter.
 
 use crate::env::network::NetworkFaults;
-use crate::machines::in_memory::Ledger;
+use crate::machines::in_memory::{Add, Ledger};
 use crate::swarm::Swarm;
 use crate::{Trace, World};
 use longboat::planner::PlanError;
@@ -14,13 +14,14 @@ use longboat_cluster::placement::NewGroup;
 use longboat_cluster::planner::Goal;
 use longboat_cluster::rebalance::{Executor, Surveyor};
 use longboat_engine::{BuiltReplica, MachineFactory};
-use longboat_raft::{GroupId, HostId, Membership, ReplicaId, Rng, Term};
+use longboat_raft::{GroupId, HostId, Membership, ProposeOptions, ReplicaId, Rng, Term};
 use longboat_rsm::Machine;
 use parking_lot::Mutex;
 use std::any::TypeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const MILLI: u64 = 1_000_000;
@@ -123,6 +124,71 @@ pub fn a_host_is_decommissioned_while_all_hosts_drain() {
     }
 }
 
+/// A paused host keeps its connections and answers nothing. That costs a caller a second once, whether or not it shares a
+/// group with that host, and a fifth of that if it has missed the host's heartbeats.
+pub fn a_paused_host_delays_a_creation_no_more_than_a_killed_one() {
+    for (caller, absent, after, extra_ms) in
+        [(1, 3, 0, 1300), (1, 3, 3 * SECOND, 300), (4, 3, 0, 1300), (1, 5, 0, 1300)]
+    {
+        let [killed, paused] = [false, true].map(|pauses| {
+            let mut scene = Scene::with(1, Swarm::production);
+            // This connects the caller to all hosts.
+            scene.create(caller, GroupId(20), [1, 2, 4], Duration::from_secs(4));
+            scene.pass(SECOND);
+            scene.lose(absent, pauses);
+            scene.pass(after);
+            let millis = [21, 22].map(|group| {
+                let begun = scene.world.now();
+                scene.create(caller, GroupId(group), [1, 2, 4], Duration::from_secs(4));
+                scene.world.now().nanos_since(begun) / MILLI
+            });
+            scene.finish();
+            millis
+        });
+        println!("creations at host {caller} without host {absent}: {paused:?} ms if paused, {killed:?} if killed");
+        assert!(paused[0] <= killed[0] + extra_ms && paused[1] <= killed[1] + 100);
+    }
+}
+
+/// The paused host is the one that leaves, and leads its groups at first.
+pub fn a_paused_host_is_decommissioned_as_fast_as_a_killed_one() {
+    for caller in [2, 4] {
+        let [killed, paused] = [false, true].map(|pauses| {
+            let mut scene = Scene::with(1, Swarm::production);
+            scene.lose(1, pauses);
+            let (begun, run) = (scene.world.now(), scene.execute(caller, Goal::Decommission(HostId(1))));
+            assert_eq!(scene.outcome(&run).map(|report| report.retired), Ok(true));
+            let millis = scene.world.now().nanos_since(begun) / MILLI;
+            scene.finish();
+            millis
+        });
+        println!("decommission at host {caller}: {paused} ms if paused, {killed} if killed");
+        assert!(paused <= killed + 1200);
+    }
+}
+
+/// Hosts 4 and 5 could take the replicas of host 3, and host 5 needs 1.2 s for a sync. Under writes it never catches up.
+pub fn moves_to_a_host_with_a_slow_disk_go_to_another_and_say_why() {
+    for caller in [1, 4] {
+        let mut scene = Scene::with(1, Swarm::production);
+        scene.world.hosts[4].disk.set_delays(1200 * MILLI, 0);
+        scene.options.plan.balance = false;
+        let stop_writing = scene.keep_writing(1);
+        let (begun, run) = (scene.world.now(), scene.execute(caller, Goal::Decommission(HostId(3))));
+        let report = scene.outcome(&run).expect("decommissioned");
+        let millis = scene.world.now().nanos_since(begun) / MILLI;
+        println!("decommission at host {caller}: {millis} ms, {:?}", scene.problems.lock());
+        assert!(report.retired && millis <= 30_000);
+        assert_eq!(Vec::from_iter(report.hosts.iter().map(|host| host.after)), [5, 5, 0, 5, 0]);
+        assert!(scene.problems.lock().iter().any(|text| text.contains("host 5") && text.contains("disk")));
+        assert!(!report.hosts[4].health.is_fit());
+        stop_writing.store(true, Ordering::Relaxed);
+        scene.world.hosts[4].disk.set_delays(MILLI, 0);
+        scene.settle(&[0, 0, 5, 5, 5]);
+        scene.finish();
+    }
+}
+
 struct Ledgers(Arc<Swarm>);
 
 impl MachineFactory for Ledgers {
@@ -169,30 +235,68 @@ struct Scene {
     world: World,
     seed: u64,
     checks: Checks,
+    options: RebalanceOptions,
+    /// The problems that executors have reported.
+    problems: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Scene {
-    /// Creates the groups on the first three hosts.
     fn new(seed: u64) -> Self {
+        Self::with(seed, Swarm::quiet)
+    }
+
+    /// Creates the groups on the first three hosts.
+    fn with(seed: u64, settings: fn(&mut Rng, u64) -> Swarm) -> Self {
         let mut rng = Rng::new(seed);
-        let mut swarm = Swarm::quiet(&mut rng, 0);
+        let mut swarm = settings(&mut rng, 0);
         swarm.hosts = 5;
         let mut world = World::with(rng, swarm, Trace::default());
-        GROUPS.into_iter().for_each(|group| world.around.oracle.exempt(group));
         world.busy = false;
         let factory: Arc<dyn MachineFactory> = Arc::new(Ledgers(Arc::clone(&world.around.swarm)));
         world
             .hosts
             .iter_mut()
             .for_each(|host| (host.factories, host.serves_planner) = (vec![Arc::clone(&factory)], true));
-        let mut scene = Self { world, seed, checks: Checks::default() };
+        let mut options = RebalanceOptions::default();
+        (options.concurrent_moves_per_host, options.stall_timeout) = (2, Duration::from_secs(60));
+        let mut scene = Self { world, seed, checks: Checks::default(), options, problems: Arc::default() };
         scene.pass(SECOND);
         for group in GROUPS {
-            let new = NewGroup::new(group, "ledger", [1, 2, 3].map(HostId));
-            let created = scene.spawn(1, scene.at(1).placement().create_group(new, Duration::from_secs(60)));
-            scene.outcome(&created).expect("created");
+            scene.create(1, group, [1, 2, 3], Duration::from_secs(60));
         }
         scene
+    }
+
+    fn create(&mut self, caller: u64, group: GroupId, hosts: [u64; 3], timeout: Duration) {
+        self.world.around.oracle.exempt(group);
+        let new = NewGroup::new(group, "ledger", hosts.map(HostId));
+        let created = self.spawn(caller, self.at(caller).placement().create_group(new, timeout));
+        self.outcome(&created).expect("created");
+    }
+
+    /// Proposes to each group every 100 ms through `host`, until the returned flag is set.
+    fn keep_writing(&self, host: u64) -> Arc<AtomicBool> {
+        let (node, stop) = (self.at(host), Arc::new(AtomicBool::new(false)));
+        let is_stopped = Arc::clone(&stop);
+        self.spawn(host, async move {
+            while node.sleep(Duration::from_millis(100)).await.is_ok() && !is_stopped.load(Ordering::Relaxed) {
+                for replica in GROUPS.into_iter().filter_map(|group| node.host().group(group)) {
+                    let (now, options) = (node.rpc().now(), ProposeOptions::default());
+                    let command = std::iter::once(Add { serial: now.0, padding: 0 });
+                    drop(replica.enqueue::<Ledger>(command, options, now.plus_nanos(SECOND)));
+                }
+            }
+        });
+        stop
+    }
+
+    /// Pauses or kills a host for the rest of the run.
+    fn lose(&mut self, host: u64, pauses: bool) {
+        let until = self.world.now().plus_nanos(1000 * SECOND);
+        match pauses {
+            true => self.world.hosts[host as usize - 1].life.as_mut().expect("the host runs").suspend(until),
+            false => self.world.stop(HostId(host), false, 1000 * SECOND),
+        }
     }
 
     fn at(&self, host: u64) -> Arc<Node> {
@@ -211,9 +315,12 @@ impl Scene {
 
     fn execute(&self, host: u64, goal: Goal) -> Run {
         let surveyor = Surveyor::new(&self.at(host));
-        let mut options = RebalanceOptions::default();
-        (options.concurrent_moves_per_host, options.stall_timeout) = (2, Duration::from_secs(60));
-        self.spawn(host, Executor::new(surveyor, goal, options).run(|_| ControlFlow::Continue(())))
+        let problems = Arc::clone(&self.problems);
+        let run = Executor::new(surveyor, goal, self.options.clone()).run(move |progress| {
+            problems.lock().extend(progress.problem.clone());
+            ControlFlow::Continue(())
+        });
+        self.spawn(host, run)
     }
 
     fn run(&mut self, nanos: u64, mut stop: impl FnMut(&World) -> bool) -> bool {
