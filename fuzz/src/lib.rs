@@ -1,4 +1,4 @@
-//! Memory limits for the fuzz targets, and the bodies of those targets that the ordinary tests replay.
+//! Memory limits and input files for the fuzz targets, and the bodies of those targets that the ordinary tests replay.
 #![allow(dead_code, reason = "the test harnesses have more than the targets use")]
 
 #[path = "../../benches/tests/counting_allocator/mod.rs"]
@@ -22,6 +22,12 @@ mod single_host;
 #[path = "../../engine/tests/rounds/wire.rs"]
 mod wire;
 
+use longboat_engine::PeerFile;
+use longboat_io::sim::{SimDisk, SimDiskConfig};
+
+/// The memory limit of reading and writing a metadata file of a few kilobytes, including its simulated disk.
+pub const FILE_BYTES_MAX: usize = 4 << 20;
+
 /// The memory limit of a group, including its simulated disks and network, for any input of a few kilobytes.
 pub const GROUP_BYTES_MAX: usize = 16 << 20;
 
@@ -33,4 +39,15 @@ pub fn bounded<T>(bytes_max: usize, work: impl FnOnce() -> T) -> T {
     let (result, peak) = counting_allocator::peak_bytes(work);
     assert!(peak <= bytes_max, "the heap grew by {peak} bytes; the limit is {bytes_max}");
     result
+}
+
+/// A simulated data directory with one file. Unless `data` starts with `L`, it gets `magic` and its checksum in front.
+pub fn with_file(name: &str, magic: &[u8; 8], data: &[u8]) -> PeerFile {
+    let crc = longboat_raft::crc::crc32c(0, data).to_le_bytes();
+    let bytes = if data.starts_with(b"L") { data.to_vec() } else { [magic.as_slice(), &crc, data].concat() };
+    let disk = SimDisk::new(1, SimDiskConfig::default()).process();
+    disk.create_dir_all("/data".as_ref()).expect("the disk works");
+    let file = PeerFile::new(disk, "/data");
+    file.write(name, &bytes).expect("the disk works");
+    file
 }
