@@ -1,12 +1,14 @@
-//! `write_fixture DIR` writes the stores and exports that `layout.rs` and `cluster.rs` describe.
+//! `write_fixture DIR` writes the stores and exports that `layout.rs`, `cluster.rs` and `catalog.rs` describe.
 //!
 //! `scripts/compat.sh fixture COMMIT` compiles this directory inside a checkout of that commit, so it may use only
-//! `std` and the public API of `longboat` 0.1.1.
+//! `std` and the public API of `longboat`.
 #![forbid(unsafe_code)]
 
+mod catalog;
 mod cluster;
 mod layout;
 mod machines;
+mod write_catalog;
 mod write_cluster;
 
 use layout::*;
@@ -31,7 +33,8 @@ fn main() -> Result {
     write_peers(&root, &host)?;
     host.close(TIMEOUT)?;
     import_exports(&root, 4)?;
-    write_cluster::write_cluster(&root)
+    write_cluster::write_cluster(&root)?;
+    write_catalog::write_catalog(&root.join(catalog::DIR))
 }
 
 /// With the smallest journal, every segment is checkpointed as soon as it is full.
