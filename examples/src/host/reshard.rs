@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a command retries a failing operation. The map's leader then takes over.
-const COMMAND_PATIENCE: Duration = Duration::from_secs(2);
+const COMMAND_RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a merge's reply waits for the deletion of its source.
 const DELETE_SOON: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -83,7 +83,7 @@ impl Cluster {
         if let Some((id, operation)) = map.operation_at(at).filter(|_| map.starts_range(at) != wanted) {
             while self.slot_map().operations().contains_key(&id) {
                 if let Some(_reservation) = self.reserve(id) {
-                    refusal = self.finish(id, operation, COMMAND_PATIENCE).map_err(|e| unknown(e.to_string()))?;
+                    refusal = self.finish(id, operation, COMMAND_RETRY_TIMEOUT).map_err(|e| unknown(e.to_string()))?;
                     break;
                 } else if Instant::now() >= deadline {
                     return Err(unknown("the operation is in progress".to_owned()));
@@ -99,31 +99,31 @@ impl Cluster {
     }
 
     /// Like [`Cluster::finish`], for an operation that its command has left.
-    pub(super) fn resume(&self, id: u64, operation: &Operation, patience: Duration) -> Result<Option<String>> {
+    pub(super) fn resume(&self, id: u64, operation: &Operation, timeout: Duration) -> Result<Option<String>> {
         let _lock = match operation {
             Operation::Split(_) => None,
             Operation::Merge(merge) => match self.exclude_backups(&format!("a merge at slot {}", merge.at)) {
                 // The keys of a frozen group must wait neither for the catalog nor for a backup. That backup has the
                 // source, since its deletion waits, and a restore completes the merge.
                 Err(_) if self.describe(GroupId(merge.right))?.is_frozen() => {
-                    return self.finish_merge(id, merge, patience).map(|(refusal, _)| refusal);
+                    return self.finish_merge(id, merge, timeout).map(|(refusal, _)| refusal);
                 }
                 lock => lock?,
             },
             Operation::Delete(group) => self.exclude_backups(&format!("the deletion of group {group}"))?,
         };
-        self.finish(id, operation, patience)
+        self.finish(id, operation, timeout)
     }
 
-    /// Carries out an operation of the slot map, and retries each step for `patience`. Returns the text of an error
+    /// Carries out an operation of the slot map, and retries each step for `timeout`. Returns the text of an error
     /// reply if this call cancelled it.
-    fn finish(&self, id: u64, operation: &Operation, patience: Duration) -> Result<Option<String>> {
+    fn finish(&self, id: u64, operation: &Operation, timeout: Duration) -> Result<Option<String>> {
         match operation {
-            Operation::Split(split) => self.retry(patience, |is_last| {
+            Operation::Split(split) => self.retry(timeout, |is_last| {
                 self.finish_split(id, split, is_last).or_else(|e| self.is_finished(id).then_some(None).ok_or(e))
             }),
             Operation::Merge(merge) => {
-                let (refusal, map) = self.finish_merge(id, merge, patience)?;
+                let (refusal, map) = self.finish_merge(id, merge, timeout)?;
                 // The merge is complete. A deletion that has to wait for a host is left to the map's leader.
                 let deletion = map.operations().iter().find(|(_, next)| **next == Operation::Delete(merge.right));
                 if let Some(Err(error)) = deletion.map(|(id, _)| self.delete(*id, GroupId(merge.right), DELETE_SOON)) {
@@ -141,19 +141,19 @@ impl Cluster {
     }
 
     /// All of a merge but the deletion of its source. Also returns the resulting map.
-    fn finish_merge(&self, id: u64, merge: &Boundary, patience: Duration) -> Result<(Option<String>, Arc<SlotMap>)> {
+    fn finish_merge(&self, id: u64, merge: &Boundary, timeout: Duration) -> Result<(Option<String>, Arc<SlotMap>)> {
         let copy = |_| self.copy_and_activate(id, merge).or_else(|e| self.is_finished(id).then_some(false).ok_or(e));
-        let happened = self.retry(patience, copy)?;
+        let happened = self.retry(timeout, copy)?;
         let end = if happened { MapCommand::Commit(id) } else { MapCommand::Cancel(id) };
-        let map = self.retry(patience, |_| Ok(self.change_slot_map(end)?))?;
+        let map = self.retry(timeout, |_| Ok(self.change_slot_map(end)?))?;
         Ok(((!happened && map.starts_range(merge.at)).then(|| MISMATCH.to_owned()), map))
     }
 
     /// Repeats `attempt`, and tells it whether this is the last one.
-    fn retry<T>(&self, patience: Duration, mut attempt: impl FnMut(bool) -> Result<T>) -> Result<T> {
+    fn retry<T>(&self, timeout: Duration, mut attempt: impl FnMut(bool) -> Result<T>) -> Result<T> {
         let mut first_failure = None;
         loop {
-            let is_last = first_failure.is_some_and(|at: Instant| at.elapsed() > patience);
+            let is_last = first_failure.is_some_and(|at: Instant| at.elapsed() > timeout);
             match attempt(is_last) {
                 Err(_) if !is_last && !self.is_stopped() => first_failure.get_or_insert_with(Instant::now),
                 result => return result,

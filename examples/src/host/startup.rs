@@ -135,13 +135,13 @@ impl Startup {
     pub(super) fn run(mut self) -> Result<Arc<Gate>, Box<dyn Error>> {
         let (gate, own) = (Arc::new(Gate::default()), self.file.host.host_id.0);
         let expects_cluster = !self.layout.members.contains(&own) || !self.file.options.discovery.seeds.is_empty();
-        let patience = if expects_cluster && self.support.is_none() { GRACE } else { Duration::ZERO };
+        let timeout = if expects_cluster && self.support.is_none() { GRACE } else { Duration::ZERO };
         if self.support.is_some() {
             self.bootstrap()?;
         }
         // Reading groups takes a quorum, which may be waiting for this host to open.
         if self.support.is_none() || !self.must_read_groups() {
-            self.attempt_for(Some(patience), &gate);
+            self.attempt_for(Some(timeout), &gate);
         }
         match gate.check() {
             Ok(()) => {}
@@ -154,7 +154,7 @@ impl Startup {
         Ok(gate)
     }
 
-    fn attempt_for(&mut self, patience: Option<Duration>, gate: &Gate) {
+    fn attempt_for(&mut self, timeout: Option<Duration>, gate: &Gate) {
         let (mut delay, mut warned) = (DELAY_MIN, Instant::now());
         let outcome = loop {
             match self.attempt(gate) {
@@ -169,7 +169,7 @@ impl Startup {
                     *gate.waiting_for.lock() = reason;
                 }
             }
-            if patience.is_some_and(|patience| self.begun.elapsed() >= patience) {
+            if timeout.is_some_and(|timeout| self.begun.elapsed() >= timeout) {
                 return;
             }
             std::thread::sleep(delay);

@@ -15,7 +15,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// How long an operation is left to the host that began it. Two hosts that run it at once only waste work.
 const GRACE: Duration = Duration::from_secs(2);
 /// How long a failing step is retried. A split that the library still refuses is then cancelled.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The thread's handle. Dropping it ends the thread.
 pub(super) struct Watcher {
@@ -76,7 +76,7 @@ fn resume(cluster: &Arc<Cluster>, map: &SlotMap, attempts: &mut BTreeMap<u64, In
         let operation = operation.clone();
         // Without a thread, the next attempt follows after `GRACE`.
         let _ = cluster.spawn(move |cluster| {
-            match cluster.resume(id, &operation, PATIENCE) {
+            match cluster.resume(id, &operation, RETRY_TIMEOUT) {
                 Ok(None) => {}
                 Ok(Some(error)) => tracing::warn!(%error, ?operation, "an operation on slots was cancelled"),
                 Err(error) => tracing::warn!(%error, ?operation, "cannot finish an operation on slots yet"),
