@@ -57,7 +57,8 @@ pub struct CoreConfig {
     /// `Commit` message, and the next heartbeat detects losses.
     pub commit_by_append: bool,
     /// The caller paces all but small appends, through [`Core::demand`](crate::Core::demand). Repeated probes are then
-    /// empty, and a member that makes no progress is retried with backoff. Otherwise replication behaves as in etcd.
+    /// empty, a member that makes no progress is retried with backoff, and witnesses wait for the other voters.
+    /// Otherwise replication behaves as in etcd.
     pub paced: bool,
     /// Leaders offer, and followers accept, to leave failure detection to their hosts. The caller must then watch the
     /// hosts: see [`Core::is_delegated`](crate::Core::is_delegated).

@@ -190,6 +190,7 @@ impl Core {
             self.promote_caught_up_learner();
             self.confirm_removals();
             if !self.quiesces_instead() {
+                self.review_witness_hold();
                 self.broadcast_heartbeats();
             }
         }
@@ -404,6 +405,7 @@ impl Core {
         }
         self.fail_reads();
         drop(self.fences.take());
+        self.witness_hold = LazyBox::default();
         self.leader = None;
         self.votes = LazyBox::default();
         self.peers = Vec::new();

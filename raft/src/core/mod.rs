@@ -2,8 +2,8 @@
 //!
 //! [`Core`] is a state machine: every input is a method, and [`Core::take_output`] collects every output. Each
 //! submodule implements one part of the protocol: `election`, `replication` (leader side), `follower`, `proposals`,
-//! `pacing`, `forwards`, `read`, `transfer`, `target_check`, `promotion`, `removal`, `delegation`, `quiesce`, and
-//! `ready` (building the output).
+//! `pacing`, `forwards`, `read`, `transfer`, `target_check`, `promotion`, `removal`, `delegation`, `quiesce`,
+//! `witness_hold`, and `ready` (building the output).
 //!
 //! An entry is *handed out* when it is returned to the caller to be applied.
 //!
@@ -33,6 +33,7 @@ mod splits;
 mod status;
 mod target_check;
 mod transfer;
+mod witness_hold;
 
 use crate::error::Violation;
 use crate::ids::{HardState, Index, LogPos, ReplicaId, Term, Time};
@@ -57,6 +58,7 @@ use ready::ColdRead;
 use removal::Removal;
 use std::sync::Arc;
 use transfer::TransferState;
+use witness_hold::WitnessHold;
 
 /// The highest term or index accepted in a message, so that incrementing cannot overflow. Reaching it would take a
 /// billion elections a second for a century.
@@ -245,6 +247,8 @@ pub struct Core {
     /// The host has no capacity for entries.
     overloaded: bool,
     machine_stalled: bool,
+    /// See [`Core::set_spilling`].
+    spilling: bool,
     willingness: Willingness,
     /// While not willing to lead, this replica has met a candidate with an older log, so the group may need it to.
     is_needed: bool,
@@ -279,6 +283,7 @@ pub struct Core {
     reads: LazyBox<Reads>,
     /// Leader: forwarded proposals that must no longer be appended.
     fences: LazyBox<Fences>,
+    witness_hold: LazyBox<WitnessHold>,
     quiesce: QuiesceState,
     delegation: Delegation,
     /// The election timeout has passed, and the campaign waits for the caller's permission.
@@ -337,6 +342,7 @@ impl Core {
             catch_up_to: machine,
             overloaded: false,
             machine_stalled: false,
+            spilling: false,
             willingness: Willingness::Willing,
             is_needed: false,
             membership,
@@ -359,6 +365,7 @@ impl Core {
             first_peer: 0,
             reads: LazyBox::default(),
             fences: LazyBox::default(),
+            witness_hold: LazyBox::default(),
             quiesce: QuiesceState::restored(hard_state.commit),
             delegation: Delegation::default(),
             campaign_due: false,
@@ -545,10 +552,23 @@ impl Core {
     }
 
     /// Entries after this index must stay cached, because they are not durable or not applied. A replica that lost its
-    /// state applies nothing until it has a snapshot, and reads its log from disk then.
+    /// state applies nothing until it has a snapshot, and reads its log from disk then, as one that spills does.
     fn needed_after(&self) -> Index {
-        let applied = if self.guard == Guard::None { self.apply.applied } else { self.commit };
+        let applied = if self.guard == Guard::None && !self.spills() { self.apply.applied } else { self.commit };
         applied.min(self.durability.durable())
+    }
+
+    /// Sets whether committed entries wait for the state machine on disk instead of in memory. They are then evicted
+    /// once durable, and read back when those handed out so far are applied. Has no effect on a leader.
+    pub fn set_spilling(&mut self, spilling: bool) {
+        if spilling && !self.spilling {
+            self.apply.cold_from = self.apply.handed;
+        }
+        self.spilling = spilling;
+    }
+
+    fn spills(&self) -> bool {
+        self.spilling && self.role != Role::Leader
     }
 
     /// Sets whether the host has no capacity for entries. While set, proposals are rejected as busy and leaders stop

@@ -36,6 +36,7 @@ impl Core {
             catch_up_to,
             overloaded,
             machine_stalled,
+            spilling,
             willingness,
             is_needed,
             pending_change,
@@ -57,6 +58,7 @@ impl Core {
             first_peer,
             reads,
             fences,
+            witness_hold,
             quiesce,
             delegation,
             campaign_due,
@@ -77,7 +79,7 @@ impl Core {
         self.hash_rounds(rounds, state);
         peers.hash(state);
         (dirty, asked_to_help, helps_out, transferee).hash(state);
-        (reads, fences, last_ticket, announced).hash(state);
+        (reads, fences, witness_hold, spilling, last_ticket, announced).hash(state);
         (delegation.delegated, delegation.resting, campaign_due).hash(state);
         self.hash_quiesce(quiesce, state);
     }

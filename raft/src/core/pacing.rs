@@ -148,7 +148,7 @@ impl Core {
         peer.unanswered > 0 && u64::from(peer.unanswered) > self.heartbeats_per_timeout()
     }
 
-    fn heartbeats_per_timeout(&self) -> u64 {
+    pub(super) fn heartbeats_per_timeout(&self) -> u64 {
         let heartbeats = self.config.election_timeout_nanos.div_ceil(self.config.heartbeat_interval_nanos.max(1));
         heartbeats.min(u64::from(u16::MAX - 1))
     }

@@ -217,6 +217,8 @@ impl Core {
             _ => return,
         }
         self.delegation.changed = true;
+        // An absent voter holds no witness back.
+        self.dirty |= self.has_witness_peer();
         if self.config.delegates {
             self.on_member_suspected(replica, suspected);
             if suspected && self.leader == Some(replica) {
@@ -244,6 +246,7 @@ impl Core {
                     self.note_contact(replica);
                 }
                 self.peers.iter_mut().for_each(|p| p.delegated &= p.id != replica);
+                self.dirty |= self.has_witness_peer();
                 self.unquiesce();
             }
             _ if self.leader == Some(replica) => self.suspect_leader(now),

@@ -124,7 +124,7 @@ impl Core {
     /// slow state machine cannot pull a log larger than memory off the disk.
     pub fn reads_on_when_applied(&self) -> Option<Index> {
         let ApplyCursor { handed, applied, cold_from, .. } = self.apply;
-        let is_cold = handed < self.may_hand_out() && handed.next() < self.log.cached_from();
+        let is_cold = self.spills() || (handed < self.may_hand_out() && handed.next() < self.log.cached_from());
         (is_cold && applied < cold_from && cold_from <= handed).then_some(cold_from)
     }
 
@@ -153,7 +153,8 @@ impl Core {
             let within = fetched.iter().filter(|r| r.first() <= hi && r.last() >= lo);
             return Some(within.map(|r| r.slice(r.first().max(lo)..=r.last().min(hi))).collect());
         }
-        match self.log.entries(lo, hi, bytes_max) {
+        let slice = if self.spills() { Slice::Cold { hi } } else { self.log.entries(lo, hi, bytes_max) };
+        match slice {
             Slice::Runs(runs) => Some(runs),
             Slice::Cold { hi } => {
                 if self.apply.cold.ticket.is_none() && self.reads_on_when_applied().is_none() {

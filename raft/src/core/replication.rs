@@ -256,10 +256,13 @@ impl Core {
 
     /// The last index that can be sent to the member. A witness gets only entries that are durable on the leader.
     /// Otherwise a leader crash could leave it with entries whose payloads exist nowhere, and it would refuse its vote
-    /// to every candidate.
+    /// to every candidate. For the same reason it is held back for the other voters: see `witness_hold`.
     pub(super) fn last_for(&self, at: usize) -> Index {
         let last = self.log.last().index;
-        if self.peers[at].witness { last.min(self.durability.durable()) } else { last }
+        if !self.peers[at].witness {
+            return last;
+        }
+        self.witnesses_held_at().unwrap_or(last).min(last).min(self.durability.durable())
     }
 
     /// Sends one append, with entries or without, or leaves the entries to pacing. Returns false if the member must
@@ -488,6 +491,11 @@ impl Core {
         self.maybe_commit();
         // The window may have opened or the commit index advanced. If nothing is due, avoid another round.
         self.dirty |= self.is_due(at);
+        if self.peers[at].witness {
+            self.witness_acknowledged();
+        } else {
+            self.dirty |= self.has_witness_peer();
+        }
         if self.transferee == Some(from) {
             self.maybe_send_timeout_now();
         }

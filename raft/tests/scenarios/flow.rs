@@ -410,6 +410,23 @@ fn next_fetch_waits_until_the_fetched_entries_are_applied() {
     }
 }
 
+#[test]
+fn a_follower_that_spills_acknowledges_entries_and_reads_them_back() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    let handed = c.core(2).handed();
+    c.core(2).applied(handed);
+    c.core(2).set_spilling(true);
+    c.write(1, &["a", "b"]);
+    c.core(2).trim();
+    let last = c.core(1).last().index;
+    assert_eq!((c.core(1).progress(id(2)).unwrap().matched(), c.core(2).cached_bytes()), (last, 0));
+    assert!(c.node(2).payloads().is_empty());
+    c.serve_fetches(2);
+    c.settle();
+    assert_eq!(c.node(2).payloads(), ["a", "b"]);
+}
+
 /// A re-elected leader can get responses to appends from its earlier term. They carry the new term and index zero.
 #[test]
 fn response_to_an_earlier_terms_append_does_not_end_a_probe() {

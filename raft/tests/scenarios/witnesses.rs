@@ -188,3 +188,73 @@ fn a_witness_serves_no_reads_and_takes_no_proposals() {
     assert_eq!(c.propose(3, &["x"]).expect_err("refused").reason, RefusedWhy::Witness);
     assert_eq!(c.core(1).transfer_leader(now, id(3)), Err(TransferRefused::Witness(id(3))));
 }
+
+/// Replica 1 leads with pacing, as in the engine, and every member has "a".
+fn paced() -> Cluster {
+    let mut c = with_witness(|config| config.paced = true);
+    c.elect(1);
+    c.write(1, &["a"]);
+    c
+}
+
+#[test]
+fn a_witness_commits_nothing_that_only_the_leader_stores() {
+    let mut c = paced();
+    c.node(2).slow_disk = true;
+    c.write(1, &["b"]);
+    c.pass(ELECTION / 2);
+    assert_eq!(c.node(1).payloads(), ["a"]);
+    assert_eq!(c.core(1).single_copy_after(), None);
+    c.isolate(1);
+    c.restart(2);
+    c.node(2).slow_disk = false;
+    let now = c.now;
+    c.core(2).set_suspected(now, id(1), true);
+    c.elect(2);
+    c.write(2, &["c"]);
+    assert_eq!(c.node(2).payloads(), ["a", "c"]);
+}
+
+#[test]
+fn a_witness_is_released_by_a_stalled_voter_and_held_once_it_has_caught_up() {
+    let mut c = paced();
+    let stored = c.core(1).commit();
+    c.node(2).slow_disk = true;
+    c.write(1, &["b"]);
+    c.pass(ELECTION + 2 * HEARTBEAT);
+    assert_eq!(c.node(1).payloads(), ["a", "b"]);
+    c.write(1, &["c"]);
+    assert_eq!(c.node(1).payloads(), ["a", "b", "c"], "a released witness must commit without delay");
+    assert_eq!(c.core(1).single_copy_after(), Some(stored));
+    c.complete_all(2);
+    c.settle();
+    assert_eq!(c.core(1).single_copy_after(), None);
+    c.write(1, &["d"]);
+    assert_eq!(c.node(1).payloads(), ["a", "b", "c"]);
+}
+
+#[test]
+fn an_absent_voter_releases_the_witness_at_once_and_until_it_has_caught_up() {
+    let mut c = paced();
+    let now = c.now;
+    c.isolate(2);
+    c.write(1, &["b"]);
+    c.core(1).set_suspected(now, id(2), true);
+    c.settle();
+    assert_eq!(c.node(1).payloads(), ["a", "b"]);
+    c.core(1).set_suspected(now, id(2), false);
+    c.write(1, &["c"]);
+    assert_eq!(c.node(1).payloads(), ["a", "b", "c"]);
+}
+
+#[test]
+fn a_voter_that_waits_for_a_busy_link_keeps_the_witness_held() {
+    let mut c = paced();
+    c.node(2).slow_disk = true;
+    c.write(1, &["b"]);
+    for _ in 0..6 {
+        c.pass(ELECTION / 2);
+        c.core(1).link_advanced(id(2));
+    }
+    assert_eq!(c.node(1).payloads(), ["a"]);
+}
