@@ -202,8 +202,8 @@ Fields of the JSON line. Counts and times cover the measured interval unless not
   rss_mb, peak_rss_mb           resident memory at the end, and its peak since the process started
   rss_per_replica_kb            memory per replica once all groups have leaders, before load
   series                        ops_per_s, p99_us and rss_mb of each second
-  roles                         per kind of thread (core, poll, step, apply, log, housekeeping, snapshot, rocksdb,
-                                clients, relay and others): threads, cores, system_cores (the part in the kernel),
+  roles                         per kind of thread (core, poll, step, apply, log, housekeeping, read, snapshot,
+                                rocksdb, clients, relay and others): threads, cores, system_cores (the part in the kernel),
                                 busiest_cores (of one thread) and cpu_us_per_op
   surge                         null without --surge; it follows the measured interval
     offered_per_s, ops_per_s    requests per second that were due, and that completed, during the surge

@@ -20,7 +20,7 @@ pub const STEP_BYTES: usize = 1 << 20;
 /// Maximum number of spare threads for stalled steps, the same as for apply workers.
 pub const SPARES_MAX: usize = 4;
 
-/// The nice value of pool threads: requests have priority over snapshots.
+/// The nice value of background threads: requests have priority over snapshots.
 const NICENESS: i32 = 5;
 /// How long a thread naps when all jobs wait.
 const NAP: Duration = Duration::from_micros(500);
@@ -49,8 +49,20 @@ impl RayonSpawner {
     /// # Errors
     /// When the operating system can't start the threads.
     pub fn new(name: &str, threads: usize) -> std::io::Result<Self> {
+        Self::start(name, threads, true)
+    }
+
+    /// Like [`Self::new`], for jobs that requests depend on. Its threads have the priority of the process.
+    ///
+    /// # Errors
+    /// When the operating system can't start the threads.
+    pub fn foreground(name: &str, threads: usize) -> std::io::Result<Self> {
+        Self::start(name, threads, false)
+    }
+
+    fn start(name: &str, threads: usize, is_background: bool) -> std::io::Result<Self> {
         let (name, threads) = (name.to_owned(), threads.max(1));
-        let pool = pool(&name, threads)?;
+        let pool = pool(&name, threads, is_background)?;
         let line = Line::new(threads, SPARES_MAX);
         let (spares, running, waiting, closed) = Default::default();
         Ok(Self(Arc::new(Inner { name, pool, spares, line, running, waiting, closed })))
@@ -135,7 +147,7 @@ impl RayonSpawner {
     fn has_spares(&self) -> bool {
         let mut spares = self.0.spares.lock();
         if spares.is_none() {
-            match pool(&format!("{}-spare", self.0.name), SPARES_MAX) {
+            match pool(&format!("{}-spare", self.0.name), SPARES_MAX, true) {
                 Ok(made) => *spares = Some(Arc::new(made)),
                 Err(error) => tracing::error!(%error, "failed to start spare threads for the job pool"),
             }
@@ -179,12 +191,16 @@ fn id_of(progress: &Arc<Progress>) -> usize {
     Arc::as_ptr(progress) as usize
 }
 
-fn pool(name: &str, threads: usize) -> std::io::Result<ThreadPool> {
+fn pool(name: &str, threads: usize, is_background: bool) -> std::io::Result<ThreadPool> {
     let name = name.to_owned();
     rayon::ThreadPoolBuilder::new()
         .num_threads(threads)
         .thread_name(move |i| format!("{name}-{i}"))
-        .start_handler(|_| crate::platform::set_thread_niceness(NICENESS))
+        .start_handler(move |_| {
+            if is_background {
+                crate::platform::set_thread_niceness(NICENESS);
+            }
+        })
         .build()
         .map_err(std::io::Error::other)
 }

@@ -61,6 +61,8 @@ pub struct HostParts<L: LogDb> {
     pub spawner: Arc<dyn Spawner>,
     /// Runs log store jobs and cold reads, which must not queue behind saves and recoveries.
     pub housekeeping: Arc<dyn Spawner>,
+    /// Runs the reads of uncached entries, which must not wait behind checkpoints.
+    pub cold_reads: Arc<dyn Spawner>,
     /// The transport.
     pub transport: Arc<dyn Transport>,
 }
@@ -124,7 +126,18 @@ pub struct Host<L: LogDb> {
 impl<L: LogDb> Host<L> {
     /// Assembles a host, and deletes orphaned snapshot files.
     pub fn new(parts: HostParts<L>, notifiers: &Notifiers) -> Self {
-        let HostParts { config, clock, log, stores, incarnations, snapshots, spawner, housekeeping, transport } = parts;
+        let HostParts {
+            config,
+            clock,
+            log,
+            stores,
+            incarnations,
+            snapshots,
+            spawner,
+            housekeeping,
+            cold_reads,
+            transport,
+        } = parts;
         let config = EngineConfig { incarnation: incarnations.incarnation(), ..config };
         let identity = (config.host, incarnations.store(), config.incarnation);
         let shared = Arc::new(HostShared {
@@ -162,7 +175,7 @@ impl<L: LogDb> Host<L> {
         let io = SnapshotIo::new(
             Arc::clone(&shared),
             snapshots.with_disk_full_flag(Arc::clone(&shared.budgets.disk().blocks_snapshots)),
-            (spawner, Arc::clone(&housekeeping)),
+            [spawner, Arc::clone(&housekeeping), cold_reads],
             Arc::clone(&transport),
             reader,
         );

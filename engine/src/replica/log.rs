@@ -71,7 +71,7 @@ impl Replica {
             let Fetch { ticket, lo, .. } = fetch;
             Arc::clone(&shared.host).command(shared.worker(), Command::Fetched { shared, ticket, lo, runs });
         });
-        io.housekeeping.spawn(Box::new(job));
+        io.cold_reads.spawn(Box::new(job));
     }
 
     /// Rewrites the hard state and the uncommitted entries, so that their journal segment can be recycled. If the

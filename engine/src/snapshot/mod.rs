@@ -35,8 +35,10 @@ pub struct SnapshotIo {
     store: SnapshotStore,
     /// The snapshot pool.
     pub spawner: Arc<dyn Spawner>,
-    /// Runs short, latency-sensitive jobs: log reads and small durable writes.
+    /// Runs checkpoints, clients' log queries and small durable writes.
     pub(crate) housekeeping: Arc<dyn Spawner>,
+    /// Runs the cold reads that replication and applying wait for.
+    pub(crate) cold_reads: Arc<dyn Spawner>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) reader: Arc<dyn LogReader>,
     pub(crate) sends: Sends,
@@ -55,7 +57,7 @@ impl SnapshotIo {
     pub fn new(
         host: Arc<HostShared>,
         store: SnapshotStore,
-        (spawner, housekeeping): (Arc<dyn Spawner>, Arc<dyn Spawner>),
+        [spawner, housekeeping, cold_reads]: [Arc<dyn Spawner>; 3],
         transport: Arc<dyn Transport>,
         reader: Arc<dyn LogReader>,
     ) -> Arc<Self> {
@@ -63,6 +65,7 @@ impl SnapshotIo {
             store,
             spawner,
             housekeeping,
+            cold_reads,
             transport,
             reader,
             save_permits: SavePermits::new(host.config.snapshot_saves_max),

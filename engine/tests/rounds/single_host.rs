@@ -121,6 +121,7 @@ pub fn parts(
         snapshots: SnapshotStore::new(disk, dir.join("snapshots")),
         spawner: Arc::clone(jobs) as Arc<dyn Spawner>,
         housekeeping: Arc::clone(jobs) as Arc<dyn Spawner>,
+        cold_reads: Arc::clone(jobs) as Arc<dyn Spawner>,
         transport: Arc::clone(wire) as Arc<dyn Transport>,
     })
 }

@@ -301,6 +301,7 @@ impl ThreeHosts {
             snapshots: SnapshotStore::new(disk, path.join("snapshots")),
             spawner: Arc::clone(&jobs) as Arc<dyn Spawner>,
             housekeeping: Arc::clone(&jobs) as Arc<dyn Spawner>,
+            cold_reads: Arc::clone(&jobs) as Arc<dyn Spawner>,
             transport: Arc::new(Wire { host: HostId(id), wires: Arc::clone(&self.wires) }),
         };
         let host = Host::new(parts, &notifiers);

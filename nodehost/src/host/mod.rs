@@ -191,8 +191,8 @@ struct Inner {
     tls: Arc<tls::Tls>,
     discovery: discovery::Discovery,
     store: StoreId,
-    /// The snapshot pool and the housekeeping pool.
-    pools: [RayonSpawner; 2],
+    /// The pools for snapshots, housekeeping and cold reads.
+    pools: [RayonSpawner; 3],
     snapshots: SnapshotStore,
     threads: Mutex<Option<Threads>>,
     listener: Mutex<Option<JoinHandle<()>>>,
@@ -216,8 +216,10 @@ pub struct NodeHost {
 
 /// The minimum default size of the snapshot pool. Its threads mostly wait for disks and rate limits.
 const SNAPSHOT_THREADS: usize = 4;
-/// Threads that checkpoint the journal and read uncached entries. They mostly wait for the disk.
+/// Threads that checkpoint the journal and answer log queries. They mostly wait for the disk.
 const HOUSEKEEPING_THREADS: usize = 2;
+/// Threads that read uncached entries for lagging followers and state machines.
+const COLD_READ_THREADS: usize = 2;
 
 impl NodeHost {
     /// Opens or creates the data directory and starts the host's threads, blocking until that is done.
@@ -292,6 +294,7 @@ impl NodeHost {
         let snapshot_threads = if config.snapshot_workers > 0 { config.snapshot_workers } else { enough };
         let spawner = RayonSpawner::new(&format!("lb{}-snap", config.host_id), snapshot_threads)?;
         let housekeeping = RayonSpawner::new(&format!("lb{}-keep", config.host_id), HOUSEKEEPING_THREADS)?;
+        let cold_reads = RayonSpawner::foreground(&format!("lb{}-read", config.host_id), COLD_READ_THREADS)?;
         let snapshots = SnapshotStore::new(disk.clone(), config.data_dir.join("snapshots"))
             .with_write_limit(config.snapshot_save_bytes_per_s);
         let parts = HostParts {
@@ -303,6 +306,7 @@ impl NodeHost {
             snapshots: snapshots.clone(),
             spawner: Arc::new(spawner.clone()),
             housekeeping: Arc::new(housekeeping.clone()),
+            cold_reads: Arc::new(cold_reads.clone()),
             transport: transport.handle(),
         };
         let host = Host::new(parts, &notifiers);
@@ -345,7 +349,7 @@ impl NodeHost {
                 tls,
                 discovery,
                 store,
-                pools: [spawner, housekeeping],
+                pools: [spawner, housekeeping, cold_reads],
                 snapshots,
                 threads,
                 listener,

@@ -101,7 +101,7 @@ impl NodeHost {
             }
             Err(error) => Err(error.to_string()),
         };
-        let [_, housekeeping] = &self.inner.pools;
+        let [_, housekeeping, _] = &self.inner.pools;
         let pool = Arc::new(housekeeping.clone());
         PlannerService::start(&self.inner.shared, file, Arc::clone(&pool) as _, zone, Box::new(retire))?;
         let local = self.internal_handle();

@@ -263,6 +263,7 @@ impl SimHost {
             snapshots: SnapshotStore::new(disk, "/data/snapshots".into()),
             spawner: Arc::clone(&spawner) as Arc<_>,
             housekeeping: Arc::clone(&spawner) as Arc<_>,
+            cold_reads: Arc::clone(&spawner) as Arc<_>,
             transport: Arc::clone(&transport),
         };
         let host = Host::new(parts, &notifiers);

@@ -105,6 +105,7 @@ impl SimHost {
             snapshots,
             spawner: jobs.clone(),
             housekeeping: jobs.clone(),
+            cold_reads: jobs.clone(),
             transport: transport.clone(),
         };
         Ok(Self { host: Host::new(parts, &notifiers), jobs, transport })
