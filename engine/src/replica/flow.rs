@@ -1,6 +1,7 @@
 //! A replica's part in its worker's queues and counts.
 
 use crate::replica::Replica;
+use crate::replica::snapshot::spill::Spill;
 use longboat_raft::Time;
 
 /// Tracks which of its worker's queues a replica is in, so that it is in each at most once.
@@ -25,6 +26,7 @@ pub(crate) struct FlowState {
     leads: bool,
     /// It has published the index through which it must apply to be caught up.
     knows_catch_up: bool,
+    pub(super) spill: Option<Box<Spill>>,
 }
 
 /// A replica's place in the queues for election permits.

@@ -7,7 +7,6 @@
 use crate::replica::Replica;
 use crate::state::flow::budgets::Budgets;
 use crate::state::flow::disk_space::DiskLevel;
-use crate::state::flow::memory::LogMemory;
 use crate::step::table::ReplicaTable;
 use crate::util::SlotRef;
 use longboat_raft::{Role, Time, plant, sometimes};
@@ -83,7 +82,7 @@ impl Backpressure {
 
     /// Charges the replica's cached entries, and decides whether it accepts appends.
     pub(super) fn charge(&mut self, now: Time, budgets: &Budgets, replica: &mut Replica) {
-        let bytes = replica.core.cached_bytes();
+        let bytes = replica.review_log_memory(budgets);
         self.delta_bytes += replica.flow.charge(bytes);
         if replica.flow.enter_eviction_queue() {
             self.evictable.push_back(replica.at());
@@ -113,7 +112,7 @@ impl Backpressure {
     pub(super) fn end_round(&mut self, now: Time, budgets: &Budgets, table: &mut ReplicaTable) {
         self.publish_memory(budgets);
         let memory = budgets.memory();
-        self.evict(memory, table);
+        self.evict(budgets, table);
         if memory.refuses_appends() || self.is_storage_full(budgets) {
             return;
         }
@@ -127,7 +126,8 @@ impl Backpressure {
         }
     }
 
-    fn evict(&mut self, memory: &LogMemory, table: &mut ReplicaTable) {
+    fn evict(&mut self, budgets: &Budgets, table: &mut ReplicaTable) {
+        let memory = budgets.memory();
         for _ in (0..self.evictable.len().min(EVICTIONS_MAX)).take_while(|_| memory.is_over_cache_budget()) {
             let Some(replica) = self.evictable.pop_front().and_then(|at| table.replica_at(at)) else { continue };
             replica.flow.leave_eviction_queue();
@@ -136,7 +136,7 @@ impl Backpressure {
                 0
             } else {
                 replica.core.trim_to(0);
-                replica.core.cached_bytes()
+                replica.review_log_memory(budgets)
             };
             memory.add(replica.flow.charge(bytes));
             if replica.flow.enter_eviction_queue() {

@@ -6,12 +6,13 @@
 //! 4. `compact`: the log is compacted behind the snapshot, in the same journal frame as the record or later.
 //!
 //! A leader serves a lagging follower in `stream`; the follower installs the snapshot and recovers from it in
-//! `install`.
+//! `install`. Meanwhile `spill` keeps new entries out of its memory.
 
 mod compact;
 mod install;
 mod record;
 mod request;
+pub(super) mod spill;
 pub mod state;
 mod stream;
 pub(crate) mod transfers;

@@ -57,6 +57,11 @@ impl SnapshotState {
         self.last_request
     }
 
+    /// Whether the state machine has yet to recover from the recorded snapshot.
+    pub(super) fn is_loading(&self) -> bool {
+        self.recovered < self.recorded
+    }
+
     /// The oldest snapshot that a restart or a running recovery may need.
     pub(super) fn oldest_needed(&self) -> Index {
         self.recorded.min(self.recovered)

@@ -111,7 +111,7 @@ impl Replica {
 
     /// Aborts the transfers for which too much log is being retained.
     pub(super) fn abort_lagging_transfers(&mut self, io: &SnapshotIo) {
-        for to in self.sending.settle(|to| self.core.progress(to).map(Progress::matched)) {
+        for to in self.sending.settle(self.core.last().index, |to| self.core.progress(to).map(Progress::matched)) {
             io.sends.abort(self.config.group, to);
         }
     }

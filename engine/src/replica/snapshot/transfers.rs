@@ -3,6 +3,8 @@
 //! Invariant: the entries after a snapshot are retained until its receiver has caught up; otherwise it would need
 //! another snapshot. If they grow too large, the transfer is aborted and a newer snapshot is sent. A transfer that
 //! outpaces the log is never aborted, since a newer one would take as long.
+//!
+//! The receiver catches up in rounds, each through the entries that existed when it began. The bound applies to each.
 
 use longboat_raft::lazy_box::{Emptied, LazyBox};
 use longboat_raft::{Index, ReplicaId};
@@ -11,21 +13,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The log bytes retained for a transfer. The limit rises to the bytes that the receiver already has.
 pub(crate) const KEPT_BYTES_MAX: u64 = 256 << 20;
+/// A receiver has caught up once at most this much was appended during its last round.
+const ROUND_BYTES_MAX: u64 = 16 << 10;
 
 #[derive(Debug)]
 struct RetainedLog {
     to: ReplicaId,
     index: Index,
-    /// The total bytes appended when the transfer began.
+    /// The total bytes appended when the transfer began, and then when the current round did.
     log_bytes: u64,
     /// Bytes that the receiver has.
     received: Arc<AtomicU64>,
-    /// The last index when the snapshot arrived. The receiver has caught up once it matches this.
+    /// Once the snapshot has arrived, the last index of the current round.
     arrived: Option<Index>,
 }
 
 impl RetainedLog {
-    /// Whether the receiver has caught up, and needs no retained log.
+    /// Whether the receiver has finished its round.
     fn is_over(&self, matched: Index) -> bool {
         self.arrived.is_some_and(|last| matched >= last.max(self.index.next()))
     }
@@ -118,32 +122,38 @@ impl OutgoingSnapshots {
             return false;
         }
         transfers.list.retain(|one| one.to != to || ok);
-        transfers.list.iter_mut().filter(|one| one.to == to).for_each(|one| one.arrived = Some(last));
+        transfers.list.iter_mut().filter(|one| one.to == to).for_each(|one| {
+            (one.arrived, one.log_bytes) = (Some(last), self.log_bytes);
+        });
         true
     }
 
-    /// Whether log is retained for a follower that no longer needs it.
+    /// Whether log is retained for a follower that has finished a round, or is no member.
     pub(crate) fn has_caught_up(&self, matched: impl Fn(ReplicaId) -> Option<Index>) -> bool {
         self.transfers.list.iter().any(|one| matched(one.to).is_none_or(|matched| one.is_over(matched)))
     }
 
     /// Releases the log of followers that have caught up. Returns those whose transfers retain too much and must be
-    /// aborted.
-    pub(crate) fn settle(&mut self, matched: impl Fn(ReplicaId) -> Option<Index>) -> Vec<ReplicaId> {
+    /// aborted. The log ends at `last`.
+    pub(crate) fn settle(&mut self, last: Index, matched: impl Fn(ReplicaId) -> Option<Index>) -> Vec<ReplicaId> {
         let (now, mut late) = (self.log_bytes, Vec::new());
         let Some(transfers) = self.transfers.get_mut() else { return late };
         transfers.list.retain_mut(|one| {
             let Some(matched) = matched(one.to) else { return false };
+            if one.is_over(matched) {
+                let is_behind = matched < last && now - one.log_bytes > ROUND_BYTES_MAX;
+                (one.index, one.arrived, one.log_bytes) = (matched, Some(last), now);
+                return is_behind;
+            }
             let too_much = now - one.log_bytes > KEPT_BYTES_MAX.max(one.received.load(Ordering::Relaxed));
             if too_much && one.arrived.is_none() {
                 late.push(one.to);
             }
-            let is_over = one.is_over(matched);
-            if one.arrived.is_some() && !is_over {
+            if one.arrived.is_some() {
                 // Entries that the follower has need not be retained.
                 one.index = one.index.max(matched);
             }
-            !is_over && !too_much
+            !too_much
         });
         self.transfers.shrink();
         late
@@ -162,6 +172,21 @@ mod tests {
     const TO: ReplicaId = ReplicaId(2);
 
     #[test]
+    fn log_is_retained_until_the_receiver_has_what_was_appended_while_it_caught_up() {
+        let mut sending = OutgoingSnapshots::default();
+        sending.begins(TO, Index(10), 1, Arc::default());
+        assert!(sending.ended(TO, 1, true, Index(20)));
+        for round_end in [20, 30, 40] {
+            sending.logged(KEPT_BYTES_MAX);
+            sending.settle(Index(round_end + 10), |_| Some(Index(round_end)));
+            assert_eq!(sending.floor(), Some(Index(round_end)));
+        }
+        sending.logged(ROUND_BYTES_MAX);
+        sending.settle(Index(51), |_| Some(Index(50)));
+        assert_eq!(sending.floor(), None);
+    }
+
+    #[test]
     fn log_is_retained_for_a_snapshot_receiver_up_to_a_bound() {
         let mut sending = OutgoingSnapshots::default();
         let has = |index| move |_: ReplicaId| Some(Index(index));
@@ -169,26 +194,26 @@ mod tests {
         let received = Arc::<AtomicU64>::default();
         sending.begins(TO, Index(10), 1, Arc::clone(&received));
         sending.logged(KEPT_BYTES_MAX);
-        assert_eq!((sending.settle(has(0)), sending.floor()), (vec![], Some(Index(10))));
+        assert_eq!((sending.settle(Index(15), has(0)), sending.floor()), (vec![], Some(Index(10))));
         // The snapshot has arrived, but its receiver has not caught up.
         assert!(sending.ended(TO, 1, true, Index(15)));
-        assert_eq!((sending.settle(has(10)), sending.floor()), (vec![], Some(Index(10))));
+        assert_eq!((sending.settle(Index(15), has(10)), sending.floor()), (vec![], Some(Index(10))));
         assert_eq!(
-            (sending.settle(has(14)), sending.floor()),
+            (sending.settle(Index(15), has(14)), sending.floor()),
             (vec![], Some(Index(14))),
             "the remaining entries are retained"
         );
         assert!(!sending.has_caught_up(has(14)) && sending.has_caught_up(has(15)));
-        assert_eq!((sending.settle(has(15)), sending.floor()), (vec![], None));
+        assert_eq!((sending.settle(Index(15), has(15)), sending.floor()), (vec![], None));
         // A transfer slower than the log's growth is aborted in favour of a newer snapshot.
         sending.begins(TO, Index(20), 2, Arc::clone(&received));
         received.store(2 * KEPT_BYTES_MAX, Ordering::Relaxed);
         sending.logged(2 * KEPT_BYTES_MAX);
-        assert_eq!((sending.settle(has(11)), sending.floor()), (vec![], Some(Index(20))));
+        assert_eq!((sending.settle(Index(15), has(11)), sending.floor()), (vec![], Some(Index(20))));
         sending.logged(1);
-        assert_eq!((sending.settle(has(11)), sending.floor()), (vec![TO], None));
+        assert_eq!((sending.settle(Index(15), has(11)), sending.floor()), (vec![TO], None));
         // A removed member needs no log.
         sending.begins(TO, Index(30), 3, received);
-        assert_eq!((sending.settle(|_| None), sending.floor()), (vec![], None));
+        assert_eq!((sending.settle(Index(15), |_| None), sending.floor()), (vec![], None));
     }
 }
