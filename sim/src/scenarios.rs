@@ -4,6 +4,7 @@
 //! tests and `longboat-sim mutants` run them.
 
 pub mod calls;
+pub mod catch_up;
 pub mod change_streams;
 pub mod client;
 mod cluster;

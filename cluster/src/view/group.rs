@@ -297,7 +297,13 @@ impl<'a> Judged<'a> {
         let has = seats.iter().filter(|seat| seat.votes[0]).count();
         self.causes.extend(voters_needed.filter(|needs| has < *needs).map(|needs| Cause::FewVoters { has, needs }));
         let lacks_member = !self.causes.is_empty();
-        let impairments = &[Problem::WorkerStalled, Problem::MachineStalled, Problem::StateLost, Problem::DiskFull];
+        let impairments = &[
+            Problem::WorkerStalled,
+            Problem::MachineStalled,
+            Problem::StateLost,
+            Problem::DiskFull,
+            Problem::SingleCopy,
+        ];
         for cause in reporting(impairments) {
             self.causes.extend((!self.causes.contains(&cause)).then_some(cause));
         }

@@ -21,6 +21,8 @@ pub(super) struct PacedMember {
     position: Position,
     /// The last index of each append in the window, oldest first.
     in_flight: SmallVec<[(Index, AppendId); 4]>,
+    /// What its host had acknowledged for all groups, when this replica last looked.
+    delivered_bytes: u64,
 }
 
 impl Drop for PacedMember {
@@ -45,7 +47,7 @@ impl Replica {
             let members = paced.get_or_insert_default();
             if members.iter().all(|member| member.id != id) {
                 let (peer, position) = (cx.io.host.peers.peer(host), Position::new(self.shared.worker(), self.at));
-                members.push(PacedMember { id, peer, position, in_flight: SmallVec::new() });
+                members.push(PacedMember { id, peer, position, in_flight: SmallVec::new(), delivered_bytes: 0 });
             }
         }
         let Some(mut members) = paced else { return false };
@@ -63,7 +65,7 @@ impl Replica {
     }
 
     /// Frees the member's appends that were acknowledged or lost.
-    fn release_appends(&self, now: Time, member: &mut PacedMember, queue: &mut AppendQueue) {
+    fn release_appends(&mut self, now: Time, member: &mut PacedMember, queue: &mut AppendQueue) {
         let progress = self.core.replicating(member.id);
         if let Some((sent_at, acked_at)) = progress.and_then(Progress::last_round_trip) {
             queue.window.note_round_trip(sent_at, acked_at);
@@ -76,6 +78,10 @@ impl Replica {
             }
             false
         });
+        let delivered_bytes = queue.window.delivered_bytes();
+        if std::mem::replace(&mut member.delivered_bytes, delivered_bytes) != delivered_bytes {
+            self.core.link_advanced(member.id);
+        }
     }
 
     /// Returns whether it stopped only because the member has had its bytes for this pass.
@@ -87,7 +93,7 @@ impl Replica {
         queue: &mut AppendQueue,
         out: &mut Output,
     ) -> bool {
-        let PacedMember { id, peer, position, in_flight } = member;
+        let PacedMember { id, peer, position, in_flight, .. } = member;
         let mut budget = self.core.shared_config().peer_round_bytes_max;
         while let Some(demand) = self.core.demand(*id) {
             if demand == Demand::Read {

@@ -118,6 +118,7 @@ impl Replica {
         found.add(Problem::MachineStalled, view.stall(self).is_some());
         found.add(Problem::StateLost, core.guard() != Guard::None);
         found.add(Problem::DiskFull, self.shared.host.budgets.disk().refuses_commands().is_some());
+        found.add(Problem::SingleCopy, core.single_copy_after().is_some());
         found.add(Problem::LogNotCompacted, self.is_log_overgrown());
         found
     }
@@ -291,6 +292,13 @@ impl Replica {
             Problem::DiskFull => {
                 let refusal = self.shared.host.budgets.disk().refuses_commands();
                 refusal.map_or_else(|| "free space was below the reserve".to_owned(), |error| error.to_string())
+            }
+            Problem::SingleCopy => {
+                let stored = core.single_copy_after().unwrap_or_default();
+                format!(
+                    "index {} is committed, but no other voter is known to store more than index {stored}",
+                    core.commit()
+                )
             }
             Problem::LogNotCompacted => return vec![self.diagnose_log()],
             _ => {

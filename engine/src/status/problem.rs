@@ -41,6 +41,8 @@ named_enum! {
         MemberStopped = "member_stopped",
         /// A member or its host does not respond.
         MemberUnreachable = "member_unreachable",
+        /// A witness has let the leader commit entries that no other voter stores.
+        SingleCopy = "single_copy",
         /// The log keeps growing, because it is not compacted.
         LogNotCompacted = "log_not_compacted",
     }
@@ -67,6 +69,7 @@ impl Problem {
             Self::MemberNotStarted => "member was added but never started",
             Self::MemberStopped => "member is not running",
             Self::MemberUnreachable => "member is unreachable",
+            Self::SingleCopy => "group has a single copy of its latest entries",
             Self::LogNotCompacted => "log is not compacted",
         }
     }
@@ -117,6 +120,10 @@ impl Problem {
             Self::MemberUnreachable => {
                 "check that the host and the replica run and that the network works; if the host is lost for good, \
                  run `longboat decommission HOST`"
+            }
+            Self::SingleCopy => {
+                "keep the leader's host running until another voter has caught up; `longboat group GROUP` there shows \
+                 why the voters lag"
             }
             Self::LogNotCompacted => "set the group's `snapshot_entries`, or run `longboat compact GROUP` regularly",
         }

@@ -80,6 +80,11 @@ impl AppendWindow {
         scale(self.rate(), self.horizon_nanos(), NANOS_PER_S).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)
     }
 
+    /// The bytes that the host has acknowledged so far.
+    pub(crate) fn delivered_bytes(&self) -> u64 {
+        self.delivered.bytes
+    }
+
     /// The size limit of an append, such that several fit.
     pub(crate) fn append_bytes_max(&self) -> usize {
         self.size_bytes() as usize / 3

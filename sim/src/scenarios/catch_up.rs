@@ -1,0 +1,172 @@
+//! Followers that fall behind under sustained writes: beside a witness, and while they install a snapshot.
+
+use super::cluster::{Cluster, LEADER, MIB, MILLI, SECOND};
+use crate::World;
+use crate::env::host::Role;
+use crate::faults::gray::GrayFault;
+use longboat_engine::Problem;
+use longboat_raft::{Core, GroupId, HostId};
+use std::sync::atomic::Ordering;
+
+const KIB: u64 = 1 << 10;
+const VOTER: HostId = HostId(2);
+/// The host of the witness, or of the follower that falls behind.
+const THIRD: HostId = HostId(3);
+/// The interval at which clients propose.
+const TICK_NANOS: u64 = 10 * MILLI;
+
+/// Clients that write to all groups in turn.
+struct Load {
+    host: HostId,
+    command_bytes: u64,
+    proposed: usize,
+}
+
+impl Load {
+    fn new(host: HostId, command_bytes: u64) -> Self {
+        Self { host, command_bytes, proposed: 0 }
+    }
+
+    fn propose(&mut self, cluster: &mut Cluster) {
+        let groups = cluster.groups();
+        cluster.propose_via(self.host, groups[self.proposed % groups.len()], self.command_bytes);
+        self.proposed += 1;
+    }
+
+    /// Proposes at a fixed rate, regardless of the outcomes.
+    fn offer(&mut self, cluster: &mut Cluster, bytes_per_s: u64, nanos: u64) {
+        let mut due_bytes = 0;
+        for _ in 0..nanos / TICK_NANOS {
+            due_bytes += bytes_per_s * TICK_NANOS / SECOND;
+            (0..due_bytes / self.command_bytes).for_each(|_| self.propose(cluster));
+            due_bytes %= self.command_bytes;
+            cluster.pass(TICK_NANOS);
+        }
+    }
+}
+
+fn limit(cluster: &Cluster, host: HostId, bytes_per_s: u64) {
+    cluster.world.around.network.set_bandwidth(LEADER, host, bytes_per_s);
+}
+
+fn core(world: &World, host: HostId, group: GroupId) -> &Core {
+    world.hosts[host.0 as usize - 1].life.as_ref().and_then(|life| life.core(group)).expect("the replica runs")
+}
+
+/// The entries of all groups that were applied somewhere, and that the host lacks.
+fn lag(cluster: &Cluster, host: HostId) -> u64 {
+    let world = &cluster.world;
+    let lag = |group| world.around.oracle.last_applied(group).0.saturating_sub(core(world, host, group).last().index.0);
+    cluster.groups().into_iter().map(lag).sum()
+}
+
+/// The problem that each group's leader reports.
+fn problems(cluster: &mut Cluster) -> Vec<Option<Problem>> {
+    let groups = cluster.groups();
+    let problem = |group| {
+        let request = cluster.shared(LEADER).group_status(group);
+        cluster.outcome(request).expect("the replica runs").problem
+    };
+    groups.into_iter().map(problem).collect()
+}
+
+/// Two voters, and a witness on [`THIRD`].
+fn with_witness(seed: u64, groups: u64) -> Cluster {
+    Cluster::start(seed, groups, |swarm| swarm.witnesses = swarm.groups.iter().map(|g| (g.0, THIRD)).collect())
+}
+
+/// Kills the leaders' host. Returns the milliseconds until every group has committed a write again.
+fn fail_over(cluster: &mut Cluster) -> u64 {
+    cluster.stop(LEADER);
+    cluster.world.clients.expect_progress();
+    let (groups, start, mut load) = (cluster.groups(), cluster.world.now(), Load::new(VOTER, 0));
+    let elapsed_ms = |cluster: &Cluster| cluster.world.now().nanos_since(start) / MILLI;
+    while elapsed_ms(cluster) < 10_000 && !groups.iter().all(|group| cluster.world.clients.has_progressed(*group)) {
+        groups.iter().for_each(|_| load.propose(cluster));
+        cluster.pass(100 * MILLI);
+    }
+    elapsed_ms(cluster)
+}
+
+/// The leaders' host crashes in a burst that exceeds its links.
+pub fn groups_with_a_witness_fail_over_like_those_with_three_voters() {
+    let [(voters, voters_ms, _), (witnessed, witnessed_ms, lost)] =
+        [Cluster::start(1, 16, |_| {}), with_witness(1, 16)].map(|mut cluster| {
+            [VOTER, THIRD].into_iter().for_each(|host| limit(&cluster, host, 3 * MIB));
+            Load::new(LEADER, 32 * KIB).offer(&mut cluster, 6 * MIB, 3 * SECOND);
+            let lost = lag(&cluster, VOTER);
+            let millis = fail_over(&mut cluster);
+            (cluster, millis, lost)
+        });
+    voters.finish(&[("failover with three voters in ms", voters_ms, 3000)]);
+    // Election timeouts are random.
+    witnessed.finish(&[("writes on no live host", lost, 0), ("failover in ms", witnessed_ms, voters_ms + 500)]);
+}
+
+/// The second voter's disk hangs. Writes go on with one copy, and have two again once it has caught up under load.
+pub fn a_witness_stands_in_for_a_stalled_voter_until_it_has_caught_up() {
+    let (mut cluster, mut load) = (with_witness(1, 4), Load::new(LEADER, 8 * KIB));
+    let groups = cluster.groups();
+    limit(&cluster, VOTER, 2 * MIB);
+    cluster.world.inject(GrayFault::HungDisk(VOTER), 4 * SECOND);
+    let pause_ms = cluster.write(&groups, 0);
+    load.offer(&mut cluster, MIB, 2 * SECOND);
+    assert_eq!(problems(&mut cluster), [Some(Problem::SingleCopy); 4]);
+    load.offer(&mut cluster, MIB, 5 * SECOND);
+    load.offer(&mut cluster, 4 * MIB, SECOND);
+    assert_eq!(problems(&mut cluster), [None; 4]);
+    let (lost, failover_ms) = (lag(&cluster, VOTER), fail_over(&mut cluster));
+    cluster.finish(&[
+        ("pause in ms", pause_ms, 1600),
+        ("writes on no live host", lost, 0),
+        ("failover in ms", failover_ms, 3000),
+    ]);
+}
+
+/// Restarts [`THIRD`] after the leader has compacted the entries that it lacks.
+fn restart_behind_the_log(cluster: &mut Cluster) {
+    cluster.stop(THIRD);
+    cluster.pass(2 * SECOND);
+    cluster.write(&cluster.groups(), 0);
+    cluster.snapshot(LEADER);
+    cluster.restart(THIRD);
+}
+
+/// Writes at a fixed rate, while the leader compacts its whole log every second.
+fn measure_install(mut cluster: Cluster, bytes_per_s: u64, seconds: u64) {
+    let mut load = Load::new(LEADER, bytes_per_s / 20);
+    for _ in 0..seconds {
+        load.offer(&mut cluster, bytes_per_s, SECOND);
+        cluster.snapshot(LEADER);
+    }
+    let (installed, applied) = {
+        let published = &cluster.replica(THIRD, GroupId(1)).published;
+        (published.counters.installed.load(Ordering::Relaxed), published.applied())
+    };
+    let unapplied = cluster.world.around.oracle.last_applied(GroupId(1)).0 - applied.0;
+    let errors = cluster.world.clients.outcomes.errors;
+    cluster.catch_up();
+    cluster.finish(&[("snapshots", installed, 1), ("unapplied entries", unapplied, 4), ("failed writes", errors, 0)]);
+}
+
+/// The entries that arrive during the load are twice the follower's share of memory.
+pub fn a_follower_that_loads_a_snapshot_for_long_needs_no_other() {
+    for (seed, is_on_disk) in [(1, false), (2, true)] {
+        let mut cluster = Cluster::start(seed, 1, |swarm| {
+            swarm.log_memory_bytes_max = 12 * MIB;
+            swarm.on_disk.extend(is_on_disk.then_some((GroupId(1), 0)));
+        });
+        restart_behind_the_log(&mut cluster);
+        // The load ends no sooner, because the apply worker starts it.
+        cluster.world.inject(GrayFault::StuckWorker(THIRD, Role::Apply(0)), 15 * SECOND);
+        measure_install(cluster, 400 * KIB, 18);
+    }
+}
+
+/// The leader compacts several times while the follower fetches what was written during the transfer.
+pub fn a_follower_that_receives_a_snapshot_for_long_needs_no_other() {
+    let mut cluster = Cluster::start(1, 1, |swarm| swarm.ballast = 8 * MIB as usize);
+    limit(&cluster, THIRD, 2 * MIB);
+    restart_behind_the_log(&mut cluster);
+    measure_install(cluster, 3 * MIB / 2, 22);
+}
