@@ -120,7 +120,7 @@ pub struct InFrame {
 /// An event from the failure detector for a step worker.
 #[derive(Clone, Debug)]
 pub enum PeerEvent {
-    /// The peer is suspected.
+    /// The peer is suspected, or now also by groups with a longer election timeout.
     Suspected(HostId),
     /// The peer is no longer suspected.
     Reachable(HostId),

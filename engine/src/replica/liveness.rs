@@ -47,10 +47,12 @@ impl Replica {
         }
     }
 
-    /// Whether the member on `host` cannot answer: its host is silent, or reports that its step worker has stalled.
+    /// Whether the member on `host` cannot answer: for this replica's election timeout, its host has been silent or its
+    /// step worker has stalled.
     pub(crate) fn suspects(&self, peers: &PeerTable, host: HostId) -> bool {
         let timeout_nanos = self.core.shared_config().election_timeout_nanos;
-        peers.is_suspected(host) || peers.has_stalled_worker(host, self.config.group, timeout_nanos)
+        peers.is_suspected_within(host, timeout_nanos)
+            || peers.has_stalled_worker(host, self.config.group, timeout_nanos)
     }
 
     /// Whether `host` has a stalled disk, and a leader could be elected without its member and this replica. That member

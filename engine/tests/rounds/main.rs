@@ -11,6 +11,7 @@ mod crashes;
 mod damaged;
 mod disk_list;
 mod drain;
+mod elections;
 mod fixtures;
 mod forwards;
 mod full_disk;

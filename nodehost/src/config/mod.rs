@@ -134,7 +134,8 @@ pub struct NodeHostConfig {
     /// The combined rate limit for incoming snapshot transfers. Default: 128 MiB/s. 0 means unlimited.
     pub snapshot_receive_bytes_per_s: u64,
     /// How long a peer may be unreachable before it is suspected to have failed and the groups it led hold elections.
-    /// Default: 0, meaning the smallest election timeout on this host. Maximum: 600,000 ms.
+    /// Default: 0, meaning that the peer is reported after the smallest election timeout on this host, and each group
+    /// waits for its own. Maximum: 600,000 ms.
     pub suspect_after_ms: u64,
     /// How long a state machine call may run before it is reported as stalled. The worker's other groups then move to
     /// one of the host's four spare threads. Default: 1,000 ms. Range: 10 to 600,000 ms.

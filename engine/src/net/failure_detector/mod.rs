@@ -2,7 +2,8 @@
 //!
 //! Hosts that share a group exchange host heartbeats on the control lane, four per shortest election timeout. Any frame
 //! proves liveness. A host that sends none for an election timeout is *suspected*: the delegated and quiesced followers
-//! that it led forget their leader at a bounded rate. Groups with only a follower there continue without it.
+//! that it led forget their leader at a bounded rate. Groups with only a follower there continue without it. A group
+//! with a longer election timeout joins the suspicion once the silence has lasted that long.
 //!
 //! A live host does not imply that its replicas run or agree. So each heartbeat carries the count and hash sum of
 //! (group, epoch, member, term, leader) for the delegated or quiesced members that the sender leads on the receiver, and
@@ -185,7 +186,7 @@ impl FailureDetector {
         HostMessage::Heartbeat(beat).send(&*self.transport, peer.host);
     }
 
-    /// Returns when the peer times out, unless it has.
+    /// Returns when the peer next times out for some group.
     fn watch(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) -> Time {
         self.discount_pause(now, peer, slept, shortest);
         if peer.shares.load(Ordering::Relaxed) == 0 {
@@ -197,12 +198,22 @@ impl FailureDetector {
         if now < timeout_at {
             return timeout_at;
         }
-        if peer.shares.load(Ordering::Relaxed) > 0 && !peer.suspected.load(Ordering::SeqCst) {
+        if peer.shares.load(Ordering::Relaxed) == 0 {
+            return NEVER;
+        }
+        if !peer.suspected.load(Ordering::SeqCst) {
             self.host.log_suspicion(peer.host, self.transport.knows(peer.host));
             self.host.peers.suspect(peer, true);
+        }
+        // A configured time applies to all groups.
+        let silent_nanos =
+            if self.host.config.suspect_after_nanos > 0 { u64::MAX } else { now.nanos_since(watch.last_heard) };
+        let peers = &self.host.peers;
+        if peers.next_timeout(peer).is_some_and(|timeout| timeout <= silent_nanos) {
+            peers.extend_suspicion(peer, silent_nanos);
             self.broadcast(&PeerEvent::Suspected(peer.host));
         }
-        NEVER
+        peers.next_timeout(peer).map_or(NEVER, |timeout| watch.last_heard.plus_nanos(timeout))
     }
 
     /// Discounts the time that this host was paused, since frames sent meanwhile may not have arrived yet. They will

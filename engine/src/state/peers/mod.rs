@@ -74,6 +74,8 @@ pub struct Peer {
     pub followed: QuiesceSums,
     /// Nothing was received from it for an election timeout.
     pub suspected: AtomicBool,
+    /// The suspicion applies to the groups with an election timeout up to this, in nanoseconds. Zero without one.
+    silent_nanos: AtomicU64,
     /// Flow control for the appends to it.
     pub(crate) appends: Mutex<AppendQueue>,
     started: Mutex<Starts>,
@@ -141,6 +143,7 @@ impl PeerTable {
                 led: QuiesceSums::default(),
                 followed: QuiesceSums::default(),
                 suspected: AtomicBool::new(false),
+                silent_nanos: AtomicU64::new(0),
                 appends: Mutex::default(),
                 started: Mutex::default(),
                 health: Mutex::default(),
@@ -171,6 +174,23 @@ impl PeerTable {
         self.peers.read().get(&host).is_some_and(|p| p.suspected.load(Ordering::SeqCst))
     }
 
+    /// Whether `host` is suspected by the groups with this election timeout.
+    pub(crate) fn is_suspected_within(&self, host: HostId, timeout_nanos: u64) -> bool {
+        self.peers.read().get(&host).is_some_and(|p| p.silent_nanos.load(Ordering::SeqCst) >= timeout_nanos)
+    }
+
+    /// The shortest election timeout of the groups that do not suspect `peer` yet.
+    pub(crate) fn next_timeout(&self, peer: &Peer) -> Option<u64> {
+        let silent_nanos = peer.silent_nanos.load(Ordering::SeqCst);
+        self.timeouts.lock().keys().map(|timeout| timeout & !LAST_RESORT).filter(|nanos| *nanos > silent_nanos).min()
+    }
+
+    /// Extends a suspicion to the groups whose election timeout this silence has reached.
+    pub(crate) fn extend_suspicion(&self, peer: &Peer, silent_nanos: u64) {
+        peer.silent_nanos.store(silent_nanos, Ordering::SeqCst);
+        self.version.fetch_add(1, Ordering::SeqCst);
+    }
+
     /// The suspected hosts.
     pub fn suspected(&self) -> Vec<HostId> {
         let peers = self.peers.read();
@@ -180,6 +200,7 @@ impl PeerTable {
     /// Marks a host; workers see the new version no earlier than the mark.
     pub(crate) fn suspect(&self, peer: &Peer, suspected: bool) {
         peer.suspected.store(suspected, Ordering::SeqCst);
+        peer.silent_nanos.store(0, Ordering::SeqCst);
         self.version.fetch_add(1, Ordering::SeqCst);
         if let Some(listener) = self.listener.get() {
             listener(peer.host, suspected);
