@@ -18,6 +18,8 @@ pub(crate) struct FlowState {
     /// Its core refuses appends.
     overloaded: bool,
     campaign: Campaign,
+    /// Its campaigns since it last knew a leader.
+    campaigns: u8,
     /// Its timer is in the queue of idle (true) or of probing (false) replicas.
     timer: Option<bool>,
     /// It is counted as quiesced.
@@ -34,6 +36,8 @@ pub(crate) struct FlowState {
 pub(crate) enum Campaign {
     #[default]
     None,
+    /// Its campaign will probably fail.
+    Deferred,
     Queued,
     /// A request waits for its leader.
     Urgent,
@@ -47,9 +51,21 @@ impl FlowState {
         is_new
     }
 
-    /// Returns whether the replica was queued. It was not if its turn has come in the other queue.
+    /// Returns whether the replica was queued. It was not if its turn has come in another queue.
     pub(crate) fn leave_campaign_queue(&mut self) -> bool {
         std::mem::take(&mut self.campaign) != Campaign::None
+    }
+
+    pub(crate) fn campaigns(&self) -> u8 {
+        self.campaigns
+    }
+
+    pub(crate) fn count_campaign(&mut self) {
+        self.campaigns = self.campaigns.saturating_add(1);
+    }
+
+    pub(crate) fn forget_campaigns(&mut self) {
+        self.campaigns = 0;
     }
 
     /// Returns whether this is a change.

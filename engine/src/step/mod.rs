@@ -300,7 +300,7 @@ impl StepWorker {
     /// Starts the campaigns whose turn has come.
     fn start_campaigns(&mut self, now: Time) {
         let mut permitted = Vec::new();
-        self.elections.start(now, &mut self.table, |slot| permitted.push(slot));
+        self.elections.start(now, &self.host.peers, &mut self.table, |slot| permitted.push(slot));
         for &slot in &permitted {
             self.guarded(slot, |w| w.table.replica(slot).core.permit_campaign(now));
             self.table.activate(slot);
@@ -320,7 +320,7 @@ impl StepWorker {
             self.applying.push_back((replica.at(), now));
         }
         self.timers.wheel.schedule(slot, replica.deadline());
-        self.elections.note(replica);
+        self.elections.note(&self.host.peers, replica);
         self.backpressure.charge(now, &self.host.budgets, replica);
         if again {
             self.table.activate(slot);

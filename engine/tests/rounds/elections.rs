@@ -1,11 +1,10 @@
 //! Elections after hosts fail: each group follows its own timeout, and groups without a quorum delay no others.
 
 use crate::list::List;
-use crate::single_host::{MILLI, SingleHost};
+use crate::single_host::{MILLI, SingleHost, spec};
 use crate::three_hosts::{ThreeHosts, member};
-use longboat_engine::{GroupShared, ReplicaConfig, Start, StartSpec};
-use longboat_raft::{GroupId, HostId, Membership, ReplicaId, Role, Term};
-use longboat_rsm::Machine;
+use longboat_engine::{GroupShared, ReplicaConfig, Start};
+use longboat_raft::{GroupId, HostId, Membership, ReplicaId, Role, Term, Time};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -25,22 +24,17 @@ fn start(
     change: impl Fn(&mut ReplicaConfig),
 ) -> Vec<Arc<GroupShared>> {
     let members = Arc::new(Membership::from_voters(voters.iter().map(|&id| (ReplicaId(id), member(id)))));
-    let spec = |group| {
+    let replica = |group| {
         let mut config =
             ReplicaConfig { group: GroupId(group), quiesce_after_nanos: 60_000 * MILLI, ..SingleHost::config(host) };
         change(&mut config);
-        let (machine, machine_type) = (List::default().into_dyn(), std::any::TypeId::of::<List>());
-        StartSpec { start: Start::Bootstrap(Arc::clone(&members)), config, machine, machine_type }
+        spec(config, Start::Bootstrap(Arc::clone(&members)), List::default())
     };
-    cluster.one(host).host.starter.start(groups.map(spec).collect()).expect("starts")
+    cluster.one(host).host.starter.start(groups.map(replica).collect()).expect("starts")
 }
 
 fn leaders(replicas: &[Arc<GroupShared>]) -> Vec<Option<(Term, ReplicaId)>> {
     replicas.iter().map(|replica| replica.leader()).collect()
-}
-
-fn isolate(cluster: &ThreeHosts, host: u64) {
-    cluster.wires.filter(move |frame| (frame.from != HostId(host) && frame.to != HostId(host)).then_some(frame));
 }
 
 const SLOW_MS: u64 = 1000;
@@ -65,7 +59,7 @@ fn an_absence_shorter_than_a_groups_timeout_changes_nothing_in_it() {
         let before = leaders(&replicas);
         // The absences must not add up.
         for _ in 0..2 {
-            isolate(&cluster, 1);
+            cluster.wires.isolate(1);
             cluster.pass(SLOW_MS * 7 / 10);
             assert!(cluster.one(2).host.shared.peers.is_suspected(HostId(1)));
             assert!(leaders(&replicas) == before, "a replica dropped its leader");
@@ -83,10 +77,79 @@ fn an_absence_shorter_than_a_groups_timeout_changes_nothing_in_it() {
 fn a_slow_group_replaces_its_leader_after_its_own_timeout() {
     for quiesce_after_ms in [60_000, 100] {
         let (mut cluster, replicas) = slow_groups(quiesce_after_ms);
-        isolate(&cluster, 1);
+        cluster.wires.isolate(1);
         cluster.pass(SLOW_MS * 5 / 2);
         let is_elsewhere = |leader: Option<(Term, ReplicaId)>| leader.is_some_and(|(_, id)| id != ReplicaId(1));
         assert!(leaders(&replicas[100..]).into_iter().all(is_elsewhere));
         assert!(cluster.one(1).host.steps[0].replicas().all(|replica| replica.core.role() != Role::Leader));
     }
+}
+
+/// The default election timeout.
+fn one_second(config: &mut ReplicaConfig) {
+    config.election_timeout_nanos = 1000 * MILLI;
+}
+
+/// Starts 5,000 groups on host 1 whose other replicas do not run, each with a waiting proposal.
+fn start_without_quorum(cluster: &mut ThreeHosts, voters: &[u64]) {
+    start(cluster, 1, 1000..6000, voters, one_second).iter().for_each(|replica| propose(replica));
+}
+
+fn propose(replica: &GroupShared) {
+    replica.enqueue::<List>([7].into_iter(), Default::default(), Time(u64::MAX - 1)).unwrap();
+}
+
+/// Starts groups on hosts 1 and 2 that only host 1 can lead, and returns the milliseconds until all have a leader, up to 5,000.
+fn elect(cluster: &mut ThreeHosts, groups: Range<u64>, voters: &[u64], has_requests: bool) -> u64 {
+    let replicas = start(cluster, 1, groups.clone(), voters, one_second);
+    replicas.iter().filter(|_| has_requests).for_each(|replica| propose(replica));
+    // Without a pre-vote the replica does not start early, and it never times out.
+    start(cluster, 2, groups, voters, |config| {
+        (config.election_timeout_nanos, config.pre_vote) = (600_000 * MILLI, false);
+    });
+    let is_elected = |_: &u64| {
+        cluster.pass(1);
+        leaders(&replicas).iter().all(Option::is_some)
+    };
+    (1..=5000).find(is_elected).expect("groups with a quorum have no leader after 5 s")
+}
+
+#[test]
+fn groups_that_lost_their_quorum_with_three_hosts_delay_no_election() {
+    let mut cluster = cluster(5);
+    (3..=5).for_each(|host| cluster.kill(host));
+    start_without_quorum(&mut cluster, &[1, 3, 4]);
+    cluster.pass(2500);
+    let millis = elect(&mut cluster, 2..22, &[1, 2, 5], false);
+    assert!(millis < 1300, "{millis} ms is longer than the first timeout");
+}
+
+/// The hosts are up, so nothing shows that these campaigns are futile.
+#[test]
+fn groups_whose_members_do_not_answer_starve_no_election() {
+    let mut cluster = cluster(3);
+    start_without_quorum(&mut cluster, &[1, 2, 3]);
+    cluster.pass(1500);
+    elect(&mut cluster, 2..22, &[1, 2, 3], false);
+    // By then they have failed often enough to lose their precedence over other groups with a request.
+    cluster.pass(6500);
+    let millis = elect(&mut cluster, 22..42, &[1, 2, 3], true);
+    assert!(millis < 1300, "{millis} ms is longer than the first timeout");
+}
+
+#[test]
+fn a_group_that_regains_its_quorum_overtakes_those_without_one() {
+    let mut cluster = cluster(5);
+    (3..=5).for_each(|host| cluster.kill(host));
+    cluster.wires.isolate(2);
+    start_without_quorum(&mut cluster, &[1, 3, 4]);
+    cluster.pass(1500);
+    let replicas = start(&mut cluster, 1, 2..22, &[1, 2, 5], one_second);
+    start(&mut cluster, 2, 2..22, &[1, 2, 5], |config| {
+        (config.election_timeout_nanos, config.pre_vote) = (600_000 * MILLI, false);
+    });
+    cluster.pass(1300);
+    cluster.wires.open();
+    cluster.pass(200);
+    assert!(leaders(&replicas).iter().all(Option::is_some));
 }
