@@ -1,13 +1,14 @@
 //! Admission control: limits each replica's unfinished requests to what it can finish within `backlog_nanos_max`.
 //!
 //! The limit follows from the replica's own throughput, so it covers any bottleneck (CPU, disk, followers, state
-//! machine), and a slow group does not throttle the others. A replica with a backlog is reviewed twice per
+//! machine), and a slow group does not throttle the others. A replica with a backlog is reviewed three times per
 //! `backlog_nanos_max`.
 //!
 //! Invariants:
-//! - A burst is accepted: the backlog must be too long in two consecutive reviews.
+//! - A burst is accepted: the backlog must be too long in three reviews, without being short in between.
+//! - A backlog that shrinks is not overload. The replica then has capacity to spare, which its past rate does not show.
 //! - An election, a save or a stall is not overload. A period without progress counts only while the replica waits for
-//!   the disk or an append window.
+//!   the disk or an append window. A pause spoils at most two other periods: those in which it begins and ends.
 //! - A limit is at least one request, and is lifted once the backlog is short and no client was refused for a period.
 
 use crate::config::EngineConfig;
@@ -17,11 +18,15 @@ use crate::util::SlotRef;
 use longboat_raft::{Time, sometimes};
 use std::collections::VecDeque;
 
+/// The reviews per `backlog_nanos_max`, and the late ones that start refusals.
+const REVIEWS: u8 = 3;
+/// A replica is catching up if its backlog shrinks by more than its progress divided by this. Less may be noise.
+const SPARE_SHARE: u32 = 8;
 /// The most reviews in one round.
 const REVIEWS_PER_ROUND: usize = 256;
 /// The weight of the last period in the moving average. A group that waits for its turn finishes its whole backlog at
 /// once, and that period alone would raise its limit.
-const PERIOD_WEIGHT: f32 = 0.25;
+const PERIOD_WEIGHT: f32 = 0.175;
 
 /// The replicas of a worker that have a backlog.
 pub(super) struct Admission {
@@ -39,6 +44,8 @@ struct Watch {
     since: Time,
     /// The replica's finished requests at `since`.
     finished: u32,
+    /// Its unfinished requests at the last review, or zero.
+    unfinished: usize,
     /// The moving average of the requests that it finishes per `backlog_nanos_max`.
     capacity: Option<f32>,
     state: State,
@@ -46,9 +53,8 @@ struct Watch {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    Timely,
-    /// The backlog was too long in the last review.
-    Late,
+    /// In this many reviews the backlog was too long and had not shrunk.
+    Late(u8),
     Limited,
 }
 
@@ -64,7 +70,7 @@ impl Admission {
 
     /// When the next review is due.
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.watched.front().map(|watch| watch.since.plus_nanos(self.backlog_nanos_max / 2))
+        self.watched.front().map(|watch| watch.since.plus_nanos(self.backlog_nanos_max / u64::from(REVIEWS)))
     }
 
     /// Watches a replica that clients have just used, if it has a backlog.
@@ -75,8 +81,9 @@ impl Admission {
                 at: replica.at(),
                 since: now,
                 finished,
+                unfinished: 0,
                 capacity: None,
-                state: State::Timely,
+                state: State::Late(0),
             });
         }
     }
@@ -104,20 +111,23 @@ impl Admission {
         let (backlog, unfinished) = (&replica.shared.backlog, replica.unfinished_requests());
         let finished = backlog.finished();
         let progress = finished.wrapping_sub(watch.finished);
-        let is_blocked = progress == 0 && !replica.flow.is_paused() && !replica.is_pacing();
+        let is_throttled = !replica.awaits_apply() && (replica.flow.is_paused() || replica.is_pacing());
+        let is_blocked = progress == 0 && !is_throttled;
         let sample = progress as f32 * self.backlog_nanos_max as f32 / now.nanos_since(watch.since).max(1) as f32;
         let average = watch.capacity.map_or(sample, |capacity| capacity + PERIOD_WEIGHT * (sample - capacity));
         let capacity = if is_blocked { watch.capacity } else { Some(average) };
         let limit = (capacity.unwrap_or(0.0) as usize).max(self.requests_min / (self.watched.len() + 1)).max(1);
+        let is_catching_up = watch.unfinished > unfinished + (progress / SPARE_SHARE) as usize;
         let state = match (watch.state, backlog.take_refused()) {
             (State::Limited, true) => State::Limited,
-            _ if unfinished <= limit => State::Timely,
-            _ if is_blocked => watch.state,
-            (State::Timely, _) => State::Late,
-            (State::Late | State::Limited, _) => State::Limited,
+            _ if unfinished <= limit => State::Late(0),
+            (State::Late(_), _) if is_catching_up => State::Late(0),
+            _ if is_blocked || unfinished < watch.unfinished => watch.state,
+            (State::Late(reviews), _) if reviews + 1 < REVIEWS => State::Late(reviews + 1),
+            (State::Late(_) | State::Limited, _) => State::Limited,
         };
         sometimes!(state == State::Limited, "backlog-limited");
         backlog.set_limit((state == State::Limited).then_some(limit), unfinished);
-        Watch { at: watch.at, since: now, finished, capacity, state }
+        Watch { at: watch.at, since: now, finished, unfinished, capacity, state }
     }
 }

@@ -4,7 +4,7 @@ use crate::fixtures::NEVER;
 use crate::single_host::{MILLI, SingleHost, voters};
 use crate::slices::{Style, Timed};
 use longboat_engine::config::BACKLOG_REQUESTS_MIN;
-use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, Worker};
+use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, SnapshotOptions, Worker};
 use longboat_io::Clock;
 use longboat_raft::GroupId;
 use longboat_rsm::RequestError;
@@ -138,4 +138,56 @@ fn requests_that_wait_for_a_leader_are_not_limited() {
     let mut host = Host::open(1_000);
     let group = host.start(1, 3);
     assert_eq!(host.overload(3_000, || read(&group)), 0);
+}
+
+/// The save holds the state machine until the test runs its job.
+#[test]
+fn a_save_at_half_load_causes_no_refusal() {
+    for (save_ms, per_milli) in [(3_000, 1), (900, 8)] {
+        let mut host = Host::open(1_000);
+        let group = host.start(1, 1);
+        let (mut sent, mut refused) = (0, 0);
+        let mut send = || {
+            for _ in 0..per_milli {
+                sent += 1;
+                refused += usize::from(propose(&group, u64::from(sent % (2 * per_milli) == 0)).is_err());
+            }
+        };
+        host.run(300, &mut send);
+        let saved = group.enqueue_snapshot(SnapshotOptions::default(), NEVER).unwrap();
+        host.run(save_ms, &mut send);
+        assert!(host.single.jobs().len() > 0, "the save is still running");
+        host.single.run_jobs();
+        host.run(save_ms + 500, &mut send);
+        assert!(crate::single_host::outcome(saved).is_ok());
+        assert_eq!(refused, 0, "with a save of {save_ms} ms");
+        assert!(host.drain() < 10);
+    }
+}
+
+#[test]
+fn saves_that_follow_each_other_cause_no_refusal() {
+    let mut host = Host::open(1_000);
+    let group = host.start(1, 1);
+    let mut sent = 0;
+    let mut send = || {
+        sent += 1;
+        assert_eq!(propose(&group, sent % 2), Ok(()));
+    };
+    for _ in 0..3 {
+        let _saved = group.enqueue_snapshot(SnapshotOptions::default(), NEVER).unwrap();
+        host.run(3_100, &mut send);
+        host.single.run_jobs();
+        host.run(1_000, &mut send);
+    }
+}
+
+#[test]
+fn an_overload_that_outlasts_a_save_is_refused() {
+    let mut host = Host::open(1_000);
+    let group = host.start(1, 1);
+    let _saved = group.enqueue_snapshot(SnapshotOptions::default(), NEVER).unwrap();
+    assert_eq!(host.overload(2_000, || propose(&group, 1)), 0);
+    host.single.run_jobs();
+    assert!(host.overload(1_500, || propose(&group, 1)) > 0);
 }
