@@ -9,6 +9,7 @@ use crate::group::queue::{Chunk, Deadlines, Extras, Inbox, ReadChunk};
 use crate::group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
 use crate::group::{GroupShared, reason};
 use crate::mailbox::Command;
+use crate::state::flow::memory::QueueCharge;
 use crate::state::metrics::{Operation, RequestTimes};
 use bytes::BytesMut;
 use longboat_raft::{EntryKind, Index, PayloadCodec, ProposeOptions, RunBuilder, SessionCall, Time};
@@ -214,7 +215,8 @@ impl GroupShared {
         {
             let mut slot = self.inbox.lock();
             let inbox = slot.get_or_insert_with(Box::default);
-            self.check_capacity(inbox, 1)?;
+            // These entries are small and administrative, so they are exempt from the host's budget.
+            self.check_queue_limits(inbox, 1)?;
             let sequence = self.sequence.load(Ordering::Relaxed);
             let mut builder = RunBuilder::new();
             push(&mut builder, sequence);
@@ -231,6 +233,7 @@ impl GroupShared {
                 deletes: false,
                 notifies: false,
                 is_repeat: false,
+                charge: QueueCharge::NONE,
             });
             inbox.entries += 1;
             self.sequence.store(sequence + 1, Ordering::Relaxed);
@@ -239,7 +242,18 @@ impl GroupShared {
         Ok(pending)
     }
 
+    /// Checks that the queue and the host's memory budget have room for commands.
     pub(crate) fn check_capacity(&self, inbox: &Inbox, entries: usize) -> Result<(), RequestError> {
+        self.check_queue_limits(inbox, entries)?;
+        if self.host.budgets.memory().refuses_queueing(inbox.bytes, || self.leader().is_some()) {
+            // Applied entries may fill the budget, and only a round evicts them.
+            self.host.mailboxes.wake_step_workers();
+            return Err(RequestError::Busy);
+        }
+        Ok(())
+    }
+
+    fn check_queue_limits(&self, inbox: &Inbox, entries: usize) -> Result<(), RequestError> {
         let config = &self.host.config;
         if entries > config.queue_entries_max {
             return Err(RequestError::TooMany { asked: entries, limit: config.queue_entries_max });
@@ -313,6 +327,7 @@ impl GroupShared {
         };
         let bytes = pushed.map_err(|bytes| RequestError::PayloadTooLarge { bytes, limit })?;
         chunk.deadlines.note(slot, times.deadline);
+        chunk.charge_growth(self.host.budgets.memory());
         inbox.entries += 1;
         inbox.bytes += bytes;
         self.sequence.store(sequence + 1, Ordering::Relaxed);
@@ -344,6 +359,7 @@ impl GroupShared {
             deletes: false,
             notifies: false,
             is_repeat: false,
+            charge: QueueCharge::NONE,
         });
     }
 

@@ -4,6 +4,7 @@
 //! enqueuing, so a worker that clears the flag and then drains misses nothing.
 
 use crate::group::snapshot::SnapshotRequest;
+use crate::state::flow::memory::{LogMemory, QueueCharge, UNCHARGED_BYTES_MAX};
 use crate::util::NEVER;
 use longboat_raft::{Index, ProposeOptions, RunBuilder, Time};
 use longboat_rsm::{AnyCompletion, AnyReads, RequestError, Stage};
@@ -86,9 +87,21 @@ pub struct Chunk {
     pub notifies: bool,
     /// It was forwarded in an earlier term, whose leader did not append it.
     pub is_repeat: bool,
+    /// Its part of the host's memory budget.
+    pub charge: QueueCharge,
 }
 
 impl Chunk {
+    /// Charges the host for a chunk that a client has added to.
+    pub(crate) fn charge_growth(&mut self, memory: &LogMemory) {
+        self.charge.raise(memory, self.builder.encoded_len(), UNCHARGED_BYTES_MAX);
+    }
+
+    /// Charges the host for all of a chunk that has to wait.
+    pub(crate) fn charge_waiting(&mut self, memory: &LogMemory) {
+        self.charge.raise(memory, self.builder.encoded_len(), 0);
+    }
+
     /// Fails the expired entries. Returns false if none is left.
     ///
     /// While any remain, the whole chunk may still be proposed, so the expired ones must be reported as possibly

@@ -5,7 +5,7 @@ use crate::group::reason;
 use crate::group::snapshot::SnapshotRequest;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::replica::tracker::Ticket;
+use crate::replica::tracker::{Kept, Ticket};
 use crate::util::NEVER;
 use longboat_raft::{Proposed, RefusedReason, RefusedWhy, ReplicaId, Time};
 use longboat_rsm::RequestError;
@@ -104,6 +104,7 @@ impl Replica {
             cx.spares.inbox = Some(inbox);
             return;
         }
+        inbox.chunks.iter_mut().for_each(|chunk| chunk.charge_waiting(self.shared.host.budgets.memory()));
         self.queued_until = inbox.chunks.iter().map(|c| c.deadlines.earliest()).fold(NEVER, Time::min);
         self.shared.inbox.put_back(inbox, Inbox::join);
     }
@@ -113,8 +114,7 @@ impl Replica {
             return;
         }
         if !self.waiting.parked.is_empty() || self.awaits_term() {
-            self.waiting.parked.push_back(chunk);
-            return;
+            return self.park(chunk);
         }
         // The disk may have filled up while the chunk was queued.
         if self.shared.host.budgets.disk().refuses_commands().is_some() && !chunk.deletes {
@@ -123,8 +123,18 @@ impl Replica {
         if let Some(why) = self.refuses_split(chunk.builder.control()) {
             return chunk.fail(&RequestError::ConfigRefused(why));
         }
-        let Chunk { builder, completion, first_sequence, deadlines, options, closed, deletes, notifies, is_repeat } =
-            chunk;
+        let Chunk {
+            builder,
+            completion,
+            first_sequence,
+            deadlines,
+            options,
+            closed,
+            deletes,
+            notifies,
+            is_repeat,
+            charge,
+        } = chunk;
         let count = builder.count() as u32;
         match self.core.propose(now, builder, self.origin, options) {
             Ok(proposed) => {
@@ -135,7 +145,8 @@ impl Replica {
                         let ask_at = now.plus_nanos(self.forward_timeout_nanos());
                         self.tracker.forwarded(ticket, self.core.term(), ask_at);
                         if let Some(run) = self.core.last_forwarded().filter(|_| options.expected_term.is_none()) {
-                            self.tracker.keep_forwarded(run, deletes, is_repeat);
+                            let kept = Kept { run: run.clone(), deletes, charge };
+                            self.tracker.keep_forwarded(self.shared.host.budgets.memory(), kept, is_repeat);
                         }
                     }
                 }
@@ -151,14 +162,20 @@ impl Replica {
                     deletes,
                     notifies,
                     is_repeat,
+                    charge,
                 };
                 match refusal_of(refused.reason, self.core.leader()) {
                     // Retried when a leader is known or the transfer ends.
-                    Refusal::Later => self.waiting.parked.push_back(chunk),
+                    Refusal::Later => self.park(chunk),
                     Refusal::Final(error) => chunk.fail(&error),
                 }
             }
         }
+    }
+
+    fn park(&mut self, mut chunk: Chunk) {
+        chunk.charge_waiting(self.shared.host.budgets.memory());
+        self.waiting.parked.push_back(chunk);
     }
 
     /// Proposes the parked chunks if there is a leader. Chunks still in the client queue are handled once none is

@@ -10,9 +10,11 @@
 
 use crate::replica::Replica;
 use crate::replica::proposals::forward_refusal_of;
+use crate::state::flow::memory::{LogMemory, QueueCharge, UNCHARGED_BYTES_MAX};
 use longboat_raft::{Body, Message, RefusedForward, RefusedReason, Term, Time};
 
-/// The most bytes of forwarded entries that a leader holds. Beyond that it refuses them as busy.
+/// The most bytes of forwarded entries that a leader holds. Beyond that, or beyond its host's memory
+/// limit, it refuses them as busy.
 const HELD_BYTES_MAX: usize = 16 << 20;
 
 /// The forwarded proposals that a leader holds, in order of arrival.
@@ -20,15 +22,20 @@ const HELD_BYTES_MAX: usize = 16 << 20;
 pub(super) struct HeldForwards {
     messages: Vec<Message>,
     bytes: usize,
+    charge: QueueCharge,
 }
 
 impl HeldForwards {
     pub(super) const fn new() -> Self {
-        Self { messages: Vec::new(), bytes: 0 }
+        Self { messages: Vec::new(), bytes: 0, charge: QueueCharge::NONE }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.messages.is_empty()
+    }
+
+    fn has_room(&self, memory: &LogMemory) -> bool {
+        self.bytes <= UNCHARGED_BYTES_MAX || (self.bytes < HELD_BYTES_MAX && !memory.is_queue_full())
     }
 }
 
@@ -42,10 +49,13 @@ impl Replica {
     /// Holds a forwarded proposal during a transfer, and otherwise passes it to the core.
     pub(crate) fn take_forward(&mut self, now: Time, message: Message) {
         self.release_forwards(now);
+        let memory = self.shared.host.budgets.memory();
         match &message.body {
-            Body::Forward(run) if self.holds_forwards() && self.cold.held_forwards.bytes < HELD_BYTES_MAX => {
-                self.cold.held_forwards.bytes += run.encoded_len();
-                self.cold.held_forwards.messages.push(message);
+            Body::Forward(run) if self.holds_forwards() && self.cold.held_forwards.has_room(memory) => {
+                let held = &mut self.cold.held_forwards;
+                held.bytes += run.encoded_len();
+                held.charge.raise(memory, held.bytes, 0);
+                held.messages.push(message);
             }
             _ => self.step_forward(now, message),
         }
@@ -94,7 +104,8 @@ impl Replica {
     /// Parks the proposals that the committed `term` has left out, ahead of newer ones.
     pub(super) fn park_outlived(&mut self, term: Term) {
         if self.tracker.has_forwarded_before(term) {
-            for chunk in self.tracker.take_outlived(term).into_iter().rev() {
+            for mut chunk in self.tracker.take_outlived(term).into_iter().rev() {
+                chunk.charge_waiting(self.shared.host.budgets.memory());
                 self.waiting.parked.push_front(chunk);
             }
         }

@@ -11,6 +11,7 @@
 
 use crate::group::queue::{Chunk, Deadlines};
 use crate::mailbox::Waiter;
+use crate::state::flow::memory::{LogMemory, QueueCharge, UNCHARGED_BYTES_MAX};
 use longboat_raft::lazy_box::Emptied;
 use longboat_raft::prefetch::{prefetch, prefetch_range};
 use longboat_raft::{Index, LogPos, Origin, ProposeOptions, Run, RunBuilder, Term, Time, sometimes};
@@ -84,17 +85,26 @@ struct Forwarded {
     open: u32,
     /// When to query the leader about it.
     ask_at: Time,
-    /// Its entries, and whether they are deletions, to propose it again in a later term. `None` once it is overtaken.
-    kept: Option<(Run, bool)>,
+    /// `None` once it is overtaken.
+    kept: Option<Kept>,
     /// The kept bytes of all chunks forwarded before this one, counted from an arbitrary start.
     kept_before: usize,
     /// It was also forwarded in an earlier term.
     is_repeat: bool,
 }
 
+/// The entries of a forwarded chunk, to propose them again in a later term.
+#[derive(Debug)]
+pub(crate) struct Kept {
+    pub(crate) run: Run,
+    /// Whether they are deletions.
+    pub(crate) deletes: bool,
+    pub(crate) charge: QueueCharge,
+}
+
 impl Forwarded {
     fn kept_through(&self) -> usize {
-        self.kept_before + self.kept.as_ref().map_or(0, |(run, _)| run.encoded_len())
+        self.kept_before + self.kept.as_ref().map_or(0, |kept| kept.run.encoded_len())
     }
 
     /// The sequence number after its last one.
@@ -190,10 +200,15 @@ impl Tracker {
     }
 
     /// Keeps the entries of the chunk that was forwarded last, if there is room.
-    pub(crate) fn keep_forwarded(&mut self, run: &Run, deletes: bool, is_repeat: bool) {
+    pub(crate) fn keep_forwarded(&mut self, memory: &LogMemory, mut kept: Kept, is_repeat: bool) {
         let start = self.forwarded.front().map_or(0, |f| f.kept_before);
         if let Some(last) = self.forwarded.back_mut() {
-            last.kept = (last.kept_before - start < KEPT_BYTES_MAX).then(|| (run.clone(), deletes));
+            let (before, bytes) = (last.kept_before - start, kept.run.encoded_len());
+            let is_free = before + bytes <= UNCHARGED_BYTES_MAX;
+            if is_free || (before < KEPT_BYTES_MAX && !memory.is_queue_full()) {
+                kept.charge.raise(memory, if is_free { 0 } else { bytes }, 0);
+                last.kept = Some(kept);
+            }
             last.is_repeat = is_repeat;
         }
     }
@@ -210,7 +225,7 @@ impl Tracker {
         while self.has_forwarded_before(term) {
             sometimes!("forwarded-chunk-outlived-by-a-term");
             let f = self.forwarded.pop_front().expect("the queue is not empty");
-            let Some((run, deletes)) = f.kept.filter(|_| f.open == f.ticket.count) else {
+            let Some(Kept { run, deletes, charge }) = f.kept.filter(|_| f.open == f.ticket.count) else {
                 f.ticket.fail(f.next_slot, &RequestError::Dropped);
                 continue;
             };
@@ -226,6 +241,7 @@ impl Tracker {
                 deletes,
                 notifies,
                 is_repeat: true,
+                charge,
             });
         }
         self.drop_closed();

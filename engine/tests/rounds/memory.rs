@@ -1,13 +1,16 @@
 //! The host's log memory limit: a full host accepts proposals again as soon as it can.
 
+use crate::count::Count;
 use crate::fixtures::append_one;
 use crate::guards::SoleLeader;
 use crate::list::List;
-use crate::single_host::{MILLI, SingleHost, voters};
-use longboat_engine::{EngineConfig, GroupShared, Start, Worker};
+use crate::single_host::{MILLI, SingleHost, spec, voters};
+use crate::three_hosts::ThreeHosts;
+use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, Start, Worker};
 use longboat_io::Clock;
-use longboat_raft::{Body, EntryKind, GroupEpoch, Index, ProposeOptions};
+use longboat_raft::{Body, EntryKind, GroupEpoch, GroupId, Index, ProposeOptions};
 use longboat_rsm::RequestError;
+use longboat_transport::Lane;
 use std::sync::Arc;
 use tempfile::TempDir;
 
@@ -145,4 +148,124 @@ fn follower_pauses_appends_while_the_journal_is_far_over_its_limit() {
     single.host.shared.budgets.set_journal_pressure(false, false);
     single.pass(5);
     assert!(append(&mut single, 3, false).contains(&accepted(3)), "appends must resume when the pressure ends");
+}
+
+/// One group with a leader, and sixteen without. Each could queue as much as the whole host may.
+struct Leaderless {
+    single: SingleHost,
+    led: Arc<GroupShared>,
+    groups: Vec<Arc<GroupShared>>,
+}
+
+impl Leaderless {
+    const BYTES_MAX: u64 = 4 << 20;
+
+    fn new() -> Self {
+        let config = EngineConfig {
+            log_memory_bytes_max: Self::BYTES_MAX,
+            queue_entries_max: 1 << 16,
+            chunk_entries_max: 1 << 10,
+            ..SingleHost::engine()
+        };
+        let mut single = SingleHost::temporary_with(config);
+        let start =
+            |group, members| single.start_machine(SingleHost::config_of(group), voters(members), Sink::new(drop));
+        let (led, groups) = (start(1, 1), (2..18).map(|group| start(group, 3)).collect());
+        single.pass(300);
+        Self { single, led, groups }
+    }
+
+    fn propose(&self, group: &GroupShared, bytes: usize) -> Result<(), RequestError> {
+        let deadline = self.single.after(100);
+        group.enqueue::<Sink>([vec![7; bytes]].into_iter(), ProposeOptions::default(), deadline).map(drop)
+    }
+
+    /// Proposes to the leaderless groups in turn, and returns the bytes accepted before the first refusal.
+    fn fill(&mut self, bytes: usize, runs_worker: bool) -> u64 {
+        let mut accepted = 0;
+        loop {
+            for group in &self.groups {
+                if let Err(error) = self.propose(group, bytes) {
+                    assert_eq!(error, RequestError::Busy);
+                    return accepted;
+                }
+                accepted += bytes as u64;
+            }
+            if runs_worker {
+                self.single.step();
+            }
+        }
+    }
+}
+
+/// Discards its commands.
+type Sink = Count<Vec<u8>>;
+
+#[test]
+fn queues_of_leaderless_groups_share_the_hosts_limit_and_block_no_other_group() {
+    for (bytes, runs_worker) in [(1_000, true), (1_000, false), (100_000, true), (100_000, false)] {
+        let mut host = Leaderless::new();
+        let accepted = host.fill(bytes, runs_worker);
+        let expected = Leaderless::BYTES_MAX * 9 / 10..Leaderless::BYTES_MAX * 5 / 4;
+        assert!(expected.contains(&accepted), "{accepted} bytes in commands of {bytes}");
+        host.single.step();
+        assert!(host.groups.iter().all(|group| host.propose(group, 1) == Err(RequestError::Busy)));
+        for _ in 0..20 {
+            assert_eq!([(); 2].map(|()| host.propose(&host.led, 100_000)), [Ok(()), Ok(())]);
+            host.single.pass(2);
+        }
+        host.single.pass(100);
+        assert_eq!(host.single.host.shared.budgets.memory().queued_bytes(), 0, "the proposals have expired");
+        assert_eq!(host.propose(&host.groups[0], bytes), Ok(()));
+    }
+}
+
+#[test]
+fn stopping_a_replica_returns_its_queue_to_the_hosts_budget() {
+    let mut host = Leaderless::new();
+    host.fill(100_000, true);
+    host.groups.iter().for_each(|group| assert!(host.single.host.starter.stop(group.group)));
+    host.single.pass(5);
+    assert_eq!(host.single.host.shared.budgets.memory().queued_bytes(), 0);
+}
+
+/// The step worker does not run, and each group has a leader and a short queue.
+#[test]
+fn queues_of_groups_with_leaders_are_bounded_too() {
+    let mut host = Leaderless::new();
+    host.groups = (100..200)
+        .map(|group| host.single.start_machine(SingleHost::config_of(group), voters(1), Sink::new(drop)))
+        .collect();
+    host.single.pass(300);
+    assert!(host.fill(100_000, false).abs_diff(2 * Leaderless::BYTES_MAX) <= 100_000);
+}
+
+/// The leader hears nothing, so the follower would keep a copy of each proposal for the next one.
+#[test]
+fn copies_of_forwarded_proposals_stay_within_the_hosts_limit() {
+    const BYTES_MAX: u64 = 1 << 20;
+    let mut three = ThreeHosts::down(3, |_| {});
+    three.engine = |config| config.log_memory_bytes_max = BYTES_MAX;
+    three.bootstrap();
+    let replicas = [1, 2, 3].map(|id| {
+        let config = ReplicaConfig { group: GroupId(2), ..SingleHost::config(id) };
+        three.one(id).host.starter.start(vec![spec(config, voters(3), Sink::new(drop))]).unwrap().remove(0)
+    });
+    three.until("a leader", |_| replicas.iter().all(|replica| replica.leader().is_some()));
+    let follower = 1 + replicas[0].leader().unwrap().1.0 % 3;
+    let host = Arc::clone(&three.one(follower).host.shared);
+    for bytes in [1_000, 10_000] {
+        three.wires.filter(|frame| (frame.lane != Lane::Bulk).then_some(frame));
+        let deadline = three.clock.now().plus_nanos(50 * MILLI);
+        for _ in 0..3 * BYTES_MAX as usize / bytes / 16 {
+            let commands = vec![vec![7; bytes]; 16].into_iter();
+            replicas[follower as usize - 1].enqueue::<Sink>(commands, ProposeOptions::default(), deadline).unwrap();
+            three.round();
+        }
+        let kept = host.budgets.memory().queued_bytes();
+        assert!((BYTES_MAX * 3 / 4..BYTES_MAX * 5 / 4).contains(&kept), "{kept} bytes");
+        three.wires.open();
+        three.pass(60);
+        assert_eq!(host.budgets.memory().queued_bytes(), 0, "the proposals have expired");
+    }
 }

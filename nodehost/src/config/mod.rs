@@ -5,6 +5,7 @@ pub(crate) mod duration;
 pub(crate) mod file;
 mod hints;
 pub(crate) mod ids_serde;
+mod memory_limit;
 mod mistakes;
 pub(crate) mod options;
 
@@ -106,7 +107,12 @@ pub struct NodeHostConfig {
     pub log_cache_bytes_max: usize,
     /// The memory limit for the log entries of all replicas on the host. Above it, proposals fail with
     /// [`Busy`](crate::RequestError::Busy). Above twice the limit, remote leaders are told to stop sending entries.
-    /// Default: 1 GiB. Range: 1 MiB to 1 TiB.
+    ///
+    /// Queued proposals count too, but make only the groups without a leader or with a long queue refuse more, until they
+    /// alone take twice the limit.
+    ///
+    /// Default: 1 GiB, or an eighth of the memory limit of the process's cgroup if that is less, but at least 16 MiB.
+    /// Range: 1 MiB to 1 TiB.
     pub log_memory_bytes_max: u64,
     /// The space to keep free on the log's disk. Below it, proposals fail with
     /// [`DiskFull`](crate::RequestError::DiskFull). Below half of it, entries from remote leaders are rejected too.
@@ -166,7 +172,7 @@ impl Default for NodeHostConfig {
             journal_segment_bytes: 64 << 20,
             journal_bytes_max: 1 << 30,
             log_cache_bytes_max: 1 << 20,
-            log_memory_bytes_max: 1 << 30,
+            log_memory_bytes_max: memory_limit::share(8, 16 << 20..=1 << 30),
             disk_reserve_bytes: 256 << 20,
             snapshot_saves_max: 4,
             snapshot_sends_max: 8,

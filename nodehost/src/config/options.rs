@@ -1,7 +1,8 @@
 //! The settings of a host beyond `NodeHostConfig`: defaults and validation.
 
 use crate::config::discovery::DiscoveryOptions;
-use crate::config::{ConfigError, within};
+use crate::config::{ConfigError, memory_limit, within};
+use longboat_engine::config::INBOX_BYTES_MAX;
 use longboat_logdb::RocksLimits;
 use longboat_raft::HostId;
 use longboat_transport::tcp::{self, tls::TlsMode};
@@ -203,7 +204,8 @@ pub struct TransportOptions {
     /// The send queue for snapshot chunks, per peer. Default: 4 MiB. Range: 1 MiB to 64 GiB.
     pub snapshot_queue_bytes_max: usize,
     /// The queue of received entries, per step worker. Control messages may use as much again.
-    /// Default: 64 MiB. Range: 1 MiB to 64 GiB.
+    /// Default: 64 MiB, or 1/16 of the memory limit of the process's cgroup if that is less, but at least 16 MiB.
+    /// Range: 1 MiB to 64 GiB.
     pub receive_queue_bytes_max: usize,
     /// The time allowed for connecting and completing the handshake. Default: 5,000 ms. Range: 10 to 600,000 ms.
     pub handshake_timeout_ms: u64,
@@ -215,7 +217,7 @@ impl Default for TransportOptions {
             control_queue_bytes_max: tcp::CONTROL_QUEUE_BYTES_MAX,
             bulk_queue_bytes_max: tcp::BULK_QUEUE_BYTES_MAX,
             snapshot_queue_bytes_max: tcp::SNAPSHOT_QUEUE_BYTES_MAX,
-            receive_queue_bytes_max: longboat_engine::config::INBOX_BYTES_MAX,
+            receive_queue_bytes_max: memory_limit::share(16, 16 << 20..=INBOX_BYTES_MAX as u64) as usize,
             handshake_timeout_ms: tcp::HANDSHAKE_MS_MAX,
         }
     }
@@ -229,7 +231,8 @@ pub struct RocksDbOptions {
     /// The cache of blocks, which serves followers that are far behind. Default: 8 MiB. Range: 1 MiB to 64 GiB.
     pub block_cache_bytes: usize,
     /// The memory for rows that are not yet flushed. Twice as much may be in use during a flush.
-    /// Default: 40 MiB. Range: 1 MiB to 64 GiB.
+    /// Default: 40 MiB, or 1/32 of the memory limit of the process's cgroup if that is less, but at least 8 MiB.
+    /// Range: 1 MiB to 64 GiB.
     pub write_buffer_bytes: usize,
     /// The maximum number of open files. Default: 256. Range: 32 to 2^20.
     pub open_files_max: u32,
@@ -238,6 +241,7 @@ pub struct RocksDbOptions {
 impl Default for RocksDbOptions {
     fn default() -> Self {
         let RocksLimits { block_cache_bytes, write_buffer_bytes, open_files_max } = RocksLimits::default();
+        let write_buffer_bytes = memory_limit::share(32, 8 << 20..=write_buffer_bytes as u64) as usize;
         Self { block_cache_bytes, write_buffer_bytes, open_files_max }
     }
 }

@@ -169,7 +169,7 @@ pub struct HostInfo {
     /// Stalled state machines: first those over [`NodeHostConfig::apply_stall_ms`], then those over
     /// [`NodeHostConfig::snapshot_stall_ms`], each ordered oldest first.
     pub stalled: Vec<StalledMachine>,
-    /// The total size of the log entries that replicas hold in memory.
+    /// The total size of the log entries and queued proposals that replicas hold in memory.
     pub log_memory_bytes: u64,
     /// The number of times a step, apply or log writer thread was woken by another thread or a socket.
     pub thread_wakes: u64,
@@ -637,7 +637,7 @@ impl NodeHost {
             violations: c.violations.load(Ordering::Relaxed),
             machine_failures: c.machine_failures.load(Ordering::Relaxed),
             stalled: self.stalled(),
-            log_memory_bytes: shared.budgets.memory().bytes(),
+            log_memory_bytes: shared.budgets.memory().bytes() + shared.budgets.memory().queued_bytes(),
             thread_wakes: shared.mailboxes.thread_wakes() + self.inner.writer.notifier.wakes(),
             events_dropped: shared.events.dropped(),
             failed: shared.lifecycle.failure(),

@@ -9,6 +9,11 @@
 //! within their own cache limit could keep the host refusing forever. Applying makes more entries evictable without
 //! notifying a step worker, so each refused client wakes them all.
 //!
+//! Proposals that are still queued or parked count against the same limit, but only for the groups that let them pile
+//! up. Otherwise a few groups without a leader would block all others. Clients charge a chunk in large steps, and the
+//! worker charges the rest if the chunk has to wait, so small proposals that flow do not write to the total.
+//! Copies of forwarded proposals are charged in the same way, and are not kept while the host is over the limit.
+//!
 //! Invariants:
 //! - The total matches the replicas as of each worker's last round.
 //! - A replica that was marked overloaded is unmarked when the pressure ends.
@@ -17,6 +22,7 @@
 
 use crate::state::HostShared;
 use longboat_raft::sometimes;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The percentage of the limit above which appends are refused.
@@ -24,6 +30,13 @@ const APPENDS_PERCENT: u64 = 200;
 /// A follower with unapplied entries refuses appends above the limit divided by this. Otherwise one stalled state
 /// machine could use the whole budget and block all clients of the host.
 const OF_ONE_GROUP: u64 = 4;
+/// The bytes that a chunk, or a replica's forwarded proposals, may take without a charge. Copying as many takes far
+/// longer than a charge.
+pub(crate) const UNCHARGED_BYTES_MAX: usize = 32 << 10;
+/// A queue above the limit divided by this has piled up, even if its group has a leader.
+const OF_ONE_QUEUE: u64 = 16;
+/// The multiple of the limit above which queued proposals alone make all groups refuse more.
+const QUEUED_TIMES_LIMIT: u64 = 2;
 /// Applied entries are cached only while the total is below the limit divided by this.
 const CACHE_SHARE: u64 = 8;
 /// The percentage of a threshold at which its restriction is lifted, to avoid flapping.
@@ -33,6 +46,8 @@ const RELIEF_PERCENT: u64 = 75;
 #[derive(Debug)]
 pub struct LogMemory {
     bytes: AtomicU64,
+    /// The sum of all [`QueueCharge`]s.
+    queued_bytes: Arc<AtomicU64>,
     bytes_max: u64,
     proposals_full: AtomicBool,
     appends_full: AtomicBool,
@@ -41,13 +56,30 @@ pub struct LogMemory {
 impl LogMemory {
     /// An unused budget of `bytes_max`.
     pub fn new(bytes_max: u64) -> Self {
-        let (bytes, proposals_full, appends_full) = Default::default();
-        Self { bytes, bytes_max, proposals_full, appends_full }
+        let (bytes, queued_bytes, proposals_full, appends_full) = Default::default();
+        Self { bytes, queued_bytes, bytes_max, proposals_full, appends_full }
     }
 
     /// Bytes held, as of the workers' last rounds.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// The bytes of queued, parked and forwarded proposals that count against the limit.
+    pub fn queued_bytes(&self) -> u64 {
+        self.queued_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether queued proposals take the host over its limit.
+    pub(crate) fn is_queue_full(&self) -> bool {
+        let queued = self.queued_bytes();
+        queued > 0 && queued + self.bytes() > self.bytes_max
+    }
+
+    /// Whether a group with `queue_bytes` in its queue must refuse further proposals.
+    pub(crate) fn refuses_queueing(&self, queue_bytes: usize, has_leader: impl FnOnce() -> bool) -> bool {
+        let has_piled_up = || queue_bytes as u64 > self.bytes_max / OF_ONE_QUEUE || !has_leader();
+        self.is_queue_full() && (has_piled_up() || self.queued_bytes() > QUEUED_TIMES_LIMIT * self.bytes_max)
     }
 
     /// Whether proposals are refused.
@@ -94,6 +126,35 @@ impl LogMemory {
                 };
                 tracing::info!(bytes = now, bound, full, "{message}");
             }
+        }
+    }
+}
+
+/// The part of its host's queued bytes that some proposals take, until it is dropped.
+#[derive(Debug, Default)]
+pub struct QueueCharge {
+    bytes: usize,
+    total: Option<Arc<AtomicU64>>,
+}
+
+impl QueueCharge {
+    pub(crate) const NONE: Self = Self { bytes: 0, total: None };
+
+    /// Raises the charge to `bytes`, if that adds more than `slack_bytes`.
+    pub(crate) fn raise(&mut self, memory: &LogMemory, bytes: usize, slack_bytes: usize) {
+        if bytes > self.bytes + slack_bytes {
+            let added = bytes - std::mem::replace(&mut self.bytes, bytes);
+            self.total
+                .get_or_insert_with(|| Arc::clone(&memory.queued_bytes))
+                .fetch_add(added as u64, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for QueueCharge {
+    fn drop(&mut self) {
+        if let Some(total) = &self.total {
+            total.fetch_sub(self.bytes as u64, Ordering::Relaxed);
         }
     }
 }

@@ -146,7 +146,8 @@ impl Sample<'_> {
         out.gauge("receive_queue_bytes", "Received frames that wait for a step worker.")
             .value(shared.mailboxes.all_step().iter().map(|worker| worker.frame_bytes()).sum());
         out.gauge("unsynced_bytes", "Log writes that are not yet durable.").value(shared.budgets.unsynced_bytes());
-        out.gauge("log_memory_bytes", "Log entries held in memory.").value(self.info.log_memory_bytes);
+        out.gauge("log_memory_bytes", "Log entries and queued proposals held in memory.")
+            .value(self.info.log_memory_bytes);
         out.gauge("log_memory_limit_bytes", "The log memory above which proposals are refused.")
             .value(shared.config.log_memory_bytes_max);
     }

@@ -78,6 +78,8 @@ impl SimHost {
             apply_workers: 1,
             journal_segment_bytes: 1 << 20,
             payload_bytes_max: 256 << 10,
+            // The default depends on the machine.
+            log_memory_bytes_max: 1 << 30,
             disk_reserve_bytes: 0,
             ..NodeHostConfig::default()
         };

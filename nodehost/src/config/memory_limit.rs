@@ -1,0 +1,95 @@
+//! Scales default memory budgets to the limit of the process's control group.
+
+use std::fs;
+use std::ops::RangeInclusive;
+use std::path::{Component, Path};
+use std::sync::LazyLock;
+
+/// Returns the memory limit divided by `divisor`, within `bytes`. Without a limit, that is the end of `bytes`.
+pub(super) fn share(divisor: u64, bytes: RangeInclusive<u64>) -> u64 {
+    static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| read_limit(Path::new("/")));
+    share_of(*LIMIT, divisor, bytes)
+}
+
+fn share_of(limit: Option<u64>, divisor: u64, bytes: RangeInclusive<u64>) -> u64 {
+    (limit.unwrap_or(u64::MAX) / divisor).clamp(*bytes.start(), *bytes.end())
+}
+
+/// Returns the lowest limit of the process's cgroup and its ancestors, from the files under `root`.
+fn read_limit(root: &Path) -> Option<u64> {
+    // A path that is not UTF-8 must not hide the other lines.
+    let read = |name| fs::read(root.join(name)).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let (cgroups, mounts) = (read("proc/self/cgroup")?, read("proc/self/mountinfo")?);
+    mounts.lines().filter_map(|mount| limit_in_mount(root, mount, &cgroups)).min()
+}
+
+/// `mount` is a line of `/proc/self/mountinfo`, and `cgroups` the text of `/proc/self/cgroup`.
+fn limit_in_mount(root: &Path, mount: &str, cgroups: &str) -> Option<u64> {
+    let has = |list: &str, name| list.split(',').any(|item| item == name);
+    let (place, file_system) = mount.split_once(" - ")?;
+    let (controller, file) = match file_system.split(' ').collect::<Vec<_>>()[..] {
+        ["cgroup2", ..] => ("", "memory.max"),
+        ["cgroup", _, options] if has(options, "memory") => ("memory", "memory.limit_in_bytes"),
+        _ => return None,
+    };
+    let mut memberships = cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+    let (_, cgroup) = memberships.find(|(controllers, _)| has(controllers, controller))?;
+    let mut paths = place.split(' ').skip(3).map(|path| path.replace("\\040", " ").replace("\\134", "\\"));
+    let (mounted_cgroup, mount_point) = (paths.next()?, paths.next()?);
+    // A container may have mounted only its own part of the hierarchy.
+    let cgroup = Path::new(cgroup).strip_prefix(mounted_cgroup).ok()?;
+    if cgroup.components().any(|part| part == Component::ParentDir) {
+        return None;
+    }
+    let mount_point = root.join(mount_point.trim_start_matches('/'));
+    // Without a limit, version 2 has the word `max`, and version 1 a number near 2^63.
+    let limit = |cgroup| fs::read_to_string(mount_point.join(cgroup).join(file)).ok()?.trim().parse().ok();
+    cgroup.ancestors().filter_map(limit).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const V2: &str = "42 36 0:38 / /cg rw,relatime shared:9 - cgroup2 cgroup2 rw,nsdelegate\n";
+    const V1: &str = "37 36 0:33 / /cpu rw - cgroup cgroup rw,cpu\n40 36 0:36 / /cg rw - cgroup cgroup rw,memory\n";
+
+    /// The share in MiB of a budget from 16 MiB to 1 GiB, with these files in the mount point.
+    fn mebibytes(mounts: &str, cgroups: &str, limits: &[(&str, &str)]) -> u64 {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let process = [("proc/self/mountinfo".to_owned(), mounts), ("proc/self/cgroup".to_owned(), cgroups)];
+        for (name, text) in limits.iter().map(|(name, text)| (format!("cg/{name}"), *text)).chain(process) {
+            let path = root.path().join(name);
+            fs::create_dir_all(path.parent().expect("it is under the root")).expect("created");
+            fs::write(path, text).expect("written");
+        }
+        share_of(read_limit(root.path()), 8, 16 << 20..=1 << 30) >> 20
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_cgroup_and_its_ancestors_applies() {
+        assert_eq!(mebibytes(V2, "0::/\n", &[("memory.max", "536870912\n")]), 64);
+        let nested = [("a/memory.max", "1073741824\n"), ("a/b/memory.max", "max\n"), ("c/memory.max", "1\n")];
+        assert_eq!(mebibytes(V2, "0::/a/b\n", &nested), 128);
+        let nested = [("a/memory.limit_in_bytes", "2147483648\n"), ("a/b/memory.limit_in_bytes", "536870912\n")];
+        assert_eq!(mebibytes(&format!("{V1}{V2}"), "5:cpu:/c\n4:memory:/a/b\n0::/\n", &nested), 64);
+        assert_eq!(mebibytes(V2, "0::/\n", &[("memory.max", "4096\n")]), 16);
+    }
+
+    #[test]
+    fn a_container_sees_its_own_cgroup_at_the_mount_point() {
+        let mounts = "40 36 0:36 /docker/a\\040b /cg ro - cgroup cgroup rw,memory\n";
+        let limits = [("memory.limit_in_bytes", "536870912\n")];
+        assert_eq!(mebibytes(mounts, "4:memory:/docker/a b\n", &limits), 64);
+        assert_eq!(mebibytes(mounts, "4:memory:/docker/other\n", &limits), 1024);
+    }
+
+    #[test]
+    fn without_a_readable_limit_the_default_stays() {
+        assert_eq!(mebibytes(V2, "0::/\n", &[("memory.max", "max\n")]), 1024);
+        assert_eq!(mebibytes(V1, "4:memory:/\n", &[("memory.limit_in_bytes", "9223372036854771712\n")]), 1024);
+        assert_eq!(mebibytes(V2, "0::/../other\n", &[("memory.max", "4096\n")]), 1024);
+        assert_eq!(mebibytes(V2, "0::/a\n", &[]), 1024);
+        assert_eq!(mebibytes("garbage - cgroup2\n", "0::/\ngarbage", &[]), 1024);
+    }
+}
