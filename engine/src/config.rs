@@ -65,6 +65,8 @@ pub struct EngineConfig {
     pub log_memory_bytes_max: u64,
     /// The free disk space below which proposals are refused; 0 for no reserve.
     pub disk_reserve_bytes: u64,
+    /// Whether the log writer spaces out small writes while they stall.
+    pub sync_pacing: bool,
     /// The seed of election deadlines and random start numbers.
     pub seed: u64,
     /// Increases with every start of this host.

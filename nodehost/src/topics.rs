@@ -17,8 +17,8 @@ pub mod settings {
     pub use crate::config::duration::parse_duration;
     pub use crate::config::file::{ConfigFile, ConfigFileError};
     pub use crate::config::options::{
-        AdminOptions, AdmissionOptions, HostOptions, LeadershipOptions, MetricsOptions, RocksDbOptions, TlsOptions,
-        TransportOptions,
+        AdminOptions, AdmissionOptions, HostOptions, JournalOptions, LeadershipOptions, MetricsOptions, RocksDbOptions,
+        TlsOptions, TransportOptions,
     };
     pub use crate::config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
 }

@@ -478,6 +478,7 @@ impl Swarm {
             disk_reserve_bytes: self.disk_reserve_bytes(),
             seed,
             incarnation,
+            sync_pacing: true,
             suspect_after_nanos: 0,
             apply_stall_nanos: 1_000_000_000,
             snapshot_stall_nanos: 5_000_000_000,

@@ -170,8 +170,8 @@ impl<L: LogDb> LogWriter<L> {
     }
 
     /// The time until which the writer's thread should sleep after this round, whatever is submitted meanwhile.
-    pub(crate) fn take_pause(&mut self) -> Option<Time> {
-        self.pace.take_next()
+    pub fn take_pause(&mut self) -> Option<Time> {
+        self.pace.take_next().filter(|_| self.host.config.sync_pacing)
     }
 
     /// Releases the durable batches. Sends one frame per host and lane, and wakes each worker at most once.

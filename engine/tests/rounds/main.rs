@@ -39,6 +39,7 @@ mod stalls;
 mod storage;
 mod stores;
 mod strays;
+mod sync_pacing;
 mod three_hosts;
 mod transfer_limits;
 mod transfers;

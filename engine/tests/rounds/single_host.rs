@@ -206,6 +206,7 @@ impl SingleHost {
             log_cache_bytes_max: 1 << 20,
             log_memory_bytes_max: 1 << 30,
             disk_reserve_bytes: 0,
+            sync_pacing: true,
             seed: 1,
             incarnation: 1,
             suspect_after_nanos: 0,

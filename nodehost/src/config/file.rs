@@ -7,7 +7,8 @@ use crate::config::duration::parse_duration;
 use crate::config::hints::{self, SIZE, TIME, has_unit};
 use crate::config::mistakes::{self, Mistake};
 use crate::config::options::{
-    AdminOptions, AdmissionOptions, HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions,
+    AdminOptions, AdmissionOptions, HostOptions, JournalOptions, MetricsOptions, RocksDbOptions, TlsOptions,
+    TransportOptions,
 };
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
 use longboat_raft::{GroupId, HostId, ReplicaId};
@@ -97,6 +98,7 @@ struct Tables {
     discovery: DiscoveryOptions,
     transport: TransportOptions,
     leadership: crate::config::options::LeadershipOptions,
+    journal: JournalOptions,
     rocksdb: RocksDbOptions,
     tls: Option<TlsOptions>,
     metrics: MetricsOptions,
@@ -175,14 +177,26 @@ impl ConfigFile {
         fields.substitute(root.get_mut());
         fields.remove_named_peers(root.get_mut());
         let tables = Tables::deserialize(Deserializer::from(root)).map_err(|error| fields.explain(&error))?;
-        let Tables { host, group, admin, admission, mut discovery, transport, leadership, rocksdb, tls, metrics } =
-            tables;
+        let Tables {
+            host,
+            group,
+            admin,
+            admission,
+            mut discovery,
+            transport,
+            leadership,
+            journal,
+            rocksdb,
+            tls,
+            metrics,
+        } = tables;
         for (at, id, address) in fields.named_peers.drain(..) {
             if discovery.peers.insert(id, address).is_some() {
                 return Err((Some(at), format!("host.peers.{id}: this host is also in discovery.peers")));
             }
         }
-        let options = HostOptions { admin, admission, discovery, transport, leadership, rocksdb, tls, metrics };
+        let options =
+            HostOptions { admin, admission, discovery, transport, leadership, journal, rocksdb, tls, metrics };
         host.validate().map_err(|error| fields.locate("host.", &error))?;
         let any_group = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..group.clone() };
         any_group.validate().map_err(|error| fields.locate("group.", &error))?;

@@ -238,7 +238,7 @@ impl NodeHostConfig {
         within("suspect_after_ms", self.suspect_after_ms, 0, 600_000)
     }
 
-    pub(crate) fn engine(&self, backlog_ms_max: u64, seed: u64, incarnation: u64) -> EngineConfig {
+    pub(crate) fn engine(&self, options: &options::HostOptions, seed: u64, incarnation: u64) -> EngineConfig {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let by_cores = |n: usize| {
             if n > 0 {
@@ -258,7 +258,7 @@ impl NodeHostConfig {
             queue_entries_max: self.queue_entries_max,
             queue_bytes_max: self.queue_bytes_max,
             queue_reads_max: self.queue_reads_max,
-            backlog_nanos_max: backlog_ms_max * 1_000_000,
+            backlog_nanos_max: options.admission.backlog_ms_max * 1_000_000,
             backlog_requests_min: longboat_engine::config::BACKLOG_REQUESTS_MIN,
             snapshot_saves_max: self.snapshot_saves_max,
             snapshot_sends_max: self.snapshot_sends_max,
@@ -272,6 +272,7 @@ impl NodeHostConfig {
                 0 => 0,
                 bytes => bytes.max(4 * self.journal_segment_bytes),
             },
+            sync_pacing: options.journal.sync_pacing,
             seed,
             incarnation,
             suspect_after_nanos: self.suspect_after_ms * 1_000_000,

@@ -28,6 +28,8 @@ pub struct HostOptions {
     pub transport: TransportOptions,
     /// Leader balancing, and draining on close.
     pub leadership: LeadershipOptions,
+    /// How the journal is written.
+    pub journal: JournalOptions,
     /// The resources of the log store's RocksDB.
     pub rocksdb: RocksDbOptions,
     /// Mutual TLS between hosts. Default: `None`, which means plaintext.
@@ -220,6 +222,22 @@ impl Default for TransportOptions {
             receive_queue_bytes_max: memory_limit::share(16, 16 << 20..=INBOX_BYTES_MAX as u64) as usize,
             handshake_timeout_ms: tcp::HANDSHAKE_MS_MAX,
         }
+    }
+}
+
+/// How the journal is written. Its place and size are in [`NodeHostConfig`](crate::NodeHostConfig).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct JournalOptions {
+    /// Whether to space out small syncs by up to 2 ms while they stall more than once a second, as they do under a CPU
+    /// or I/O quota. Default: `true`.
+    pub sync_pacing: bool,
+}
+
+impl Default for JournalOptions {
+    fn default() -> Self {
+        Self { sync_pacing: true }
     }
 }
 

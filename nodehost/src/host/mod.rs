@@ -282,11 +282,7 @@ impl NodeHost {
         let (store_disk, dir, id) = (disk.clone(), config.data_dir.clone(), config.host_id);
         let level = longboat_logdb::finalized_level(&disk, &dir, id)?;
         transport.attach_store(level, move |level| longboat_logdb::finalize(&store_disk, &dir, id, store, level));
-        let engine = config.engine(
-            options.admission.backlog_ms_max,
-            incarnation ^ config.host_id.0.rotate_left(48),
-            incarnation,
-        );
+        let engine = config.engine(&options, incarnation ^ config.host_id.0.rotate_left(48), incarnation);
         let layout = layout(&config);
         let notifiers = layout.notifiers(&engine);
         // Each rate-limited save occupies a thread, so keep one more for transfers and recovery.

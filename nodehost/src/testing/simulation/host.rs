@@ -94,7 +94,7 @@ impl SimHost {
             Some(root) => SnapshotStore::new(Arc::new(RealDisk), root.join("snapshots")),
             None => SnapshotStore::new(disk, config.data_dir.join("snapshots")),
         };
-        let engine = config.engine(crate::AdmissionOptions::default().backlog_ms_max, seed, incarnations.incarnation());
+        let engine = config.engine(&crate::HostOptions::default(), seed, incarnations.incarnation());
         let notifiers = Notifiers::separate(&engine);
         let (jobs, transport) =
             (Arc::new(Jobs::default()), hub.join(config.host_id, log.store, incarnations.incarnation()));
