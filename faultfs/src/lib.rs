@@ -1,4 +1,4 @@
-//! A RocksDB file system that simulates power loss.
+//! A RocksDB file system that simulates power loss and a full disk.
 //!
 //! Binds RocksDB's `FaultInjectionTestFS`, which drops unsynced file and directory changes. The log store's tests run
 //! RocksDB on it and the journal on the simulated disk, so that both lose power together. For tests only.
@@ -19,6 +19,10 @@ unsafe extern "C" {
     fn longboat_power_stop_after(power: *mut Handle, changes: u64);
     fn longboat_power_off(power: *mut Handle);
     fn longboat_power_is_off(power: *const Handle) -> bool;
+    fn longboat_power_fill_after(power: *mut Handle, changes: u64);
+    fn longboat_power_fill_in_compaction(power: *mut Handle);
+    fn longboat_power_is_full(power: *const Handle) -> bool;
+    fn longboat_power_make_room(power: *mut Handle);
     fn longboat_power_restore(power: *mut Handle, seed: u32) -> bool;
 }
 
@@ -73,6 +77,31 @@ impl PowerFs {
     pub fn is_off(&self) -> bool {
         // SAFETY: the handle lives.
         unsafe { longboat_power_is_off(self.handle.as_ptr()) }
+    }
+
+    /// Fills the disk once the total number of changes reaches `changes`. All later appends fail.
+    pub fn fill_after(&self, changes: u64) {
+        // SAFETY: the handle lives.
+        unsafe { longboat_power_fill_after(self.handle.as_ptr(), changes) }
+    }
+
+    /// Fills the disk when a compaction next writes.
+    pub fn fill_in_compaction(&self) {
+        // SAFETY: the handle lives.
+        unsafe { longboat_power_fill_in_compaction(self.handle.as_ptr()) }
+    }
+
+    /// Whether an append has found the disk full.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        // SAFETY: the handle lives.
+        unsafe { longboat_power_is_full(self.handle.as_ptr()) }
+    }
+
+    /// Lets appends succeed again.
+    pub fn make_room(&self) {
+        // SAFETY: the handle lives.
+        unsafe { longboat_power_make_room(self.handle.as_ptr()) }
     }
 
     /// Restores the power. Synced data survives, and with a nonzero seed so does a random part of the rest. All

@@ -1,5 +1,6 @@
 // Extends RocksDB's FaultInjectionTestFS to cut the power after a given number of changes. Unsynced file and directory
-// changes are then lost, except optionally for a random prefix of each file's unsynced data.
+// changes are then lost, except optionally for a random prefix of each file's unsynced data. It can also run out of
+// space.
 
 #include <atomic>
 #include <map>
@@ -55,6 +56,18 @@ class PowerFs : public FaultInjectionTestFS {
 
   void Change() {
     if (changes_.fetch_add(1) >= stop_after_.load()) SetFilesystemActive(false, IOStatus::IOError("the power is gone"));
+  }
+
+  // Whether this write finds the disk full.
+  bool RefusesWrite(const IOOptions& options) {
+    if (changes_.load() >= fill_after_.load()) full_ = true;
+    if (options.io_activity == Env::IOActivity::kCompaction && fill_in_compaction_.load()) full_ = true;
+    return full_.load();
+  }
+
+  IOStatus GetFreeSpace(const std::string&, const IOOptions&, uint64_t* free_bytes, IODebugContext*) override {
+    *free_bytes = full_.load() ? 0 : uint64_t{1} << 40;
+    return IOStatus::OK();
   }
 
   IOStatus NewWritableFile(const std::string& name, const FileOptions& options, std::unique_ptr<FSWritableFile>* result,
@@ -118,19 +131,31 @@ class PowerFs : public FaultInjectionTestFS {
 
   std::atomic<uint64_t> changes_{0};
   std::atomic<uint64_t> stop_after_{UINT64_MAX};
+  std::atomic<uint64_t> fill_after_{UINT64_MAX};
+  std::atomic<bool> fill_in_compaction_{false};
+  std::atomic<bool> full_{false};
   bool returning_ = false;
   std::mutex mutex_;
   std::map<std::string, std::string> unsynced_;
 };
 
+// What RocksDB's own file system makes of ENOSPC.
+IOStatus NoSpace(const std::string& name) {
+  IOStatus status = IOStatus::NoSpace("While appending to file: " + name, "No space left on device");
+  status.SetRetryable(true);
+  return status;
+}
+
 // Part of the write that the power loss interrupts may survive too.
 IOStatus PowerFile::Append(const Slice& data, const IOOptions& options, IODebugContext* dbg) {
+  if (fs_->RefusesWrite(options)) return NoSpace(name_);
   if (fs_->IsFilesystemActive()) fs_->Written(name_, data);
   fs_->Change();
   return FSWritableFileOwnerWrapper::Append(data, options, dbg);
 }
 
 IOStatus PowerFile::Append(const Slice& data, const IOOptions& options, const DataVerificationInfo& info, IODebugContext* dbg) {
+  if (fs_->RefusesWrite(options)) return NoSpace(name_);
   if (fs_->IsFilesystemActive()) fs_->Written(name_, data);
   fs_->Change();
   return FSWritableFileOwnerWrapper::Append(data, options, info, dbg);
@@ -181,6 +206,18 @@ void longboat_power_stop_after(longboat_power* power, uint64_t changes) { power-
 void longboat_power_off(longboat_power* power) { power->fs->SetFilesystemActive(false, IOStatus::IOError("the power is gone")); }
 
 bool longboat_power_is_off(const longboat_power* power) { return !power->fs->IsFilesystemActive(); }
+
+void longboat_power_fill_after(longboat_power* power, uint64_t changes) { power->fs->fill_after_ = changes; }
+
+void longboat_power_fill_in_compaction(longboat_power* power) { power->fs->fill_in_compaction_ = true; }
+
+bool longboat_power_is_full(const longboat_power* power) { return power->fs->full_.load(); }
+
+void longboat_power_make_room(longboat_power* power) {
+  power->fs->fill_after_ = UINT64_MAX;
+  power->fs->fill_in_compaction_ = false;
+  power->fs->full_ = false;
+}
 
 // With a seed of 0 all that was not synced is lost, else a random part of each file's. Every file must be closed.
 bool longboat_power_restore(longboat_power* power, uint32_t seed) {

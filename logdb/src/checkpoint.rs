@@ -11,6 +11,9 @@
 //! A crash before the flush leaves the old checkpoint and at most some unreferenced rows, which the next open sweeps.
 //! Entries that the index shows as compacted, truncated or overwritten are not written.
 //!
+//! A job ends if the key-value store runs out of space. Before step 3 its pass is undone. After it, the next job begins
+//! with step 4.
+//!
 //! Checkpoints normally start when the journal is at half of its limit. When space is low or requested, every sealed
 //! segment is checkpointed *early*, and the freed files are deleted instead of kept for reuse.
 //!
@@ -30,7 +33,8 @@ use crate::fold::Folded;
 use crate::index::Span;
 use crate::journal::segment::Segment;
 use crate::kv::{
-    Checkpoint, KEY_CHECKPOINT, KEY_CHECKPOINTING, KvBatch, KvError, LogRow, Table, group_key, log_key, take_log_key,
+    Checkpoint, KEY_CHECKPOINT, KEY_CHECKPOINTING, KvBatch, KvError, KvErrorKind, LogRow, Table, group_key, log_key,
+    take_log_key,
 };
 use crate::shared::Shared;
 use crate::space::Urgency;
@@ -62,38 +66,43 @@ const POLLS_UNTIL_RECHECK: u32 = 50;
 /// Free descriptors that a step waits for, because the key-value store fails permanently if it cannot open a file.
 const DESCRIPTORS_MIN: usize = 8;
 
-/// A fatal error in a checkpoint or garbage collection.
+/// Why a checkpoint or garbage collection ends early.
 #[derive(Debug)]
-pub(crate) struct Failed(String);
+pub(crate) enum Failed {
+    /// The key-value store waits for disk space. A later job tries again.
+    NoSpace(String),
+    Fatal(String),
+}
 
 impl std::fmt::Display for Failed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
+        let (Self::NoSpace(why) | Self::Fatal(why)) = self;
+        f.write_str(why)
     }
 }
 
 impl From<KvError> for Failed {
     fn from(e: KvError) -> Self {
-        Self(e.why)
+        if e.kind == KvErrorKind::NoSpace { Self::NoSpace(e.why) } else { Self::Fatal(e.why) }
     }
 }
 
 impl From<OpenError> for Failed {
     fn from(e: OpenError) -> Self {
-        Self(format!("checkpoint: {e}"))
+        Self::Fatal(format!("checkpoint: {e}"))
     }
 }
 
 impl From<io::Error> for Failed {
     fn from(e: io::Error) -> Self {
-        Self(format!("checkpoint: {e}"))
+        Self::Fatal(format!("checkpoint: {e}"))
     }
 }
 
 /// The next step of a checkpoint.
 #[derive(Debug)]
 enum Phase {
-    /// Check that there is space to write.
+    /// Check that there is space to write, and complete a pass that had none.
     Begin { gc: bool },
     /// Collect garbage.
     Gc(Gc),
@@ -124,6 +133,15 @@ pub(crate) struct CheckpointJob {
     undo: KvBatch,
     entries: u64,
     urgency: Urgency,
+}
+
+/// A pass that has written its checkpoint, which is not yet flushed.
+#[derive(Debug)]
+pub(crate) struct WrittenPass {
+    segments: Vec<Source>,
+    groups: Vec<GroupId>,
+    merged: Vec<Merged>,
+    entries: u64,
 }
 
 /// A group when its log rows were written.
@@ -166,7 +184,15 @@ impl Job for CheckpointJob {
         }
         match self.try_step(budget) {
             Ok(state) => state,
-            Err(Failed(why)) => {
+            Err(Failed::NoSpace(why)) => {
+                if !self.shared.awaits_space.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(why, "the key-value store has no disk space; checkpoints wait until some is freed");
+                }
+                self.make_room();
+                self.shared.polls_until_retry.set(POLLS_UNTIL_GC);
+                JobState::Done
+            }
+            Err(Failed::Fatal(why)) => {
                 self.shared.fail(LogError::KeyValue(why));
                 JobState::Done
             }
@@ -182,7 +208,7 @@ pub(crate) fn job(shared: &Arc<Shared>, last_seq: u64, idle: bool) -> Option<Che
         return None;
     }
     let urgency = shared.urgency();
-    let due = is_due(shared, urgency);
+    let due = is_due(shared, urgency) || shared.awaits_space.load(Ordering::Relaxed);
     let gc = (due || shared.polls_until_gc.tick()) && Gc::is_due(shared, urgency);
     if due || gc { CheckpointJob::start(shared, urgency, gc) } else { None }
 }
@@ -232,8 +258,14 @@ impl CheckpointJob {
     }
 
     fn try_step(&mut self, budget: usize) -> Result<JobState, Failed> {
+        self.shared.kv.catch_up()?;
         match &mut self.phase {
             &mut Phase::Begin { gc } => {
+                if self.shared.awaits_space.load(Ordering::Relaxed) {
+                    self.flush()?;
+                    self.shared.awaits_space.store(false, Ordering::Relaxed);
+                    tracing::info!("the key-value store has disk space again");
+                }
                 if self.urgency != Urgency::Normal && !self.make_room() {
                     self.shared.polls_until_retry.set(POLLS_UNTIL_GC);
                     return Ok(JobState::Done);
@@ -268,7 +300,7 @@ impl CheckpointJob {
     /// Deletes the surplus files, and the ballast if necessary. Returns whether a flush fits.
     fn make_room(&self) -> bool {
         self.shared.pool.trim();
-        if !self.shared.fits(0) {
+        if !self.shared.fits(0) || self.shared.awaits_space.load(Ordering::Relaxed) {
             self.shared.space.release_ballast();
         }
         self.shared.fits(0)
@@ -305,14 +337,15 @@ impl CheckpointJob {
             }
             let (mut folded, metadata) = match row.as_deref() {
                 Some(row) if effects.iter().all(|effect| effect.record.is_none()) => {
-                    let (metadata, state, rows) = RowMetadata::take(group, row).map_err(|e| Failed(e.to_string()))?;
+                    let (metadata, state, rows) =
+                        RowMetadata::take(group, row).map_err(|e| Failed::Fatal(e.to_string()))?;
                     (crate::recovery::folded(state, rows), Some(metadata))
                 }
                 row => (decode(group, row)?, None),
             };
             let stored = folded.state.hard_state;
             for effect in &effects {
-                folded.apply(effect).map_err(|why| Failed(format!("checkpoint: {why}")))?;
+                folded.apply(effect).map_err(|why| Failed::Fatal(format!("checkpoint: {why}")))?;
             }
             let start = self.log_rows(&mut folded, &mut spans)?;
             if plant::is("vote-lost-on-recycle") {
@@ -383,41 +416,52 @@ impl CheckpointJob {
     fn finish(&mut self) -> Result<JobState, Failed> {
         let last = &self.segments.last().expect("a pass has segments").segment;
         let footer = last.sealed.get().expect("sealed").footer;
-        let (through, checkpointed) = (last.use_number, footer.last_seq);
         let mut batch = std::mem::take(&mut self.states);
         for source in self.segments.iter().filter(|s| s.referred > 0) {
             archive::put_row(&source.segment, source.referred, &mut batch);
         }
-        let row = Checkpoint { seq: checkpointed, next_use_id: footer.next_use_id };
+        let row = Checkpoint { seq: footer.last_seq, next_use_id: footer.next_use_id };
         batch.put(Table::State, KEY_CHECKPOINT, row.encode());
         batch.delete(Table::State, KEY_CHECKPOINTING);
         self.shared.kv.write(batch)?;
         self.undo = KvBatch::default();
-        self.shared.kv.flush()?;
-        sometimes!(self.segments.len() > 1, "several-segments-settled-at-once");
-        self.shared.row_bytes.store(self.shared.kv.bytes(), Ordering::Relaxed);
-        self.shared.checkpointed_entries.fetch_add(self.entries, Ordering::Relaxed);
-        self.publish(through);
-        tracing::debug!(
-            checkpointed,
-            segments = self.segments.len(),
-            groups = self.groups.len(),
-            "checkpoint complete"
-        );
-        self.release(through);
-        if self.urgency == Urgency::Requested {
-            self.shared.pool.trim();
-        }
+        *self.shared.written_pass.lock() = Some(WrittenPass {
+            segments: std::mem::take(&mut self.segments),
+            groups: std::mem::take(&mut self.groups),
+            merged: std::mem::take(&mut self.merged),
+            entries: self.entries,
+        });
+        self.flush()?;
         Ok(JobState::Done)
     }
 
+    /// Flushes the key-value store, and completes the pass that waits for that, if any.
+    fn flush(&self) -> Result<(), Failed> {
+        let shared = &*self.shared;
+        shared.kv.flush()?;
+        let Some(pass) = shared.written_pass.lock().take() else { return Ok(()) };
+        sometimes!(pass.segments.len() > 1, "several-segments-settled-at-once");
+        shared.row_bytes.store(shared.kv.bytes(), Ordering::Relaxed);
+        shared.checkpointed_entries.fetch_add(pass.entries, Ordering::Relaxed);
+        let through = pass.segments.last().expect("a pass has segments").segment.use_number;
+        pass.publish(shared, through);
+        tracing::debug!(through, segments = pass.segments.len(), groups = pass.groups.len(), "checkpoint complete");
+        pass.release(shared, through);
+        if self.urgency == Urgency::Requested {
+            shared.pool.trim();
+        }
+        Ok(())
+    }
+}
+
+impl WrittenPass {
     /// Switches readers to the new rows and references.
-    fn publish(&self, through: u64) {
+    fn publish(&self, shared: &Shared, through: u64) {
         for source in self.segments.iter().filter(|s| s.referred > 0) {
-            self.shared.archive.insert(Arc::clone(&source.segment), source.referred);
+            shared.archive.insert(Arc::clone(&source.segment), source.referred);
         }
         for (some, merged) in self.groups.chunks(GROUPS_AT_ONCE).zip(self.merged.chunks(GROUPS_AT_ONCE)) {
-            let mut index = self.shared.index.write();
+            let mut index = shared.index.write();
             index.checkpoint(some, through);
             for (id, &Merged { start, rows_to }) in some.iter().zip(merged) {
                 // A compaction during this pass did not know about the new rows, so queue them for collection here.
@@ -429,18 +473,18 @@ impl CheckpointJob {
         }
     }
 
-    fn release(&mut self, through: u64) {
+    fn release(self, shared: &Shared, through: u64) {
         let kept: Vec<u64> = self.segments.iter().filter(|s| s.referred > 0).map(|s| s.segment.use_number).collect();
-        self.segments.clear();
+        drop(self);
         let gone: Vec<Arc<Segment>> = {
-            let mut index = self.shared.index.write();
+            let mut index = shared.index.write();
             let count = index.segments.partition_point(|s| s.use_number <= through);
             index.segments.drain(..count).collect()
         };
         let (archived, gone): (Vec<_>, Vec<_>) = gone.into_iter().partition(|s| kept.contains(&s.use_number));
-        self.shared.pool.note_archived(archived.iter().map(|s| s.file.capacity));
+        shared.pool.note_archived(archived.iter().map(|s| s.file.capacity));
         // Drop each segment first: a file cannot be reused while it is held.
-        self.shared.pool.recycle(gone.into_iter().map(|s| Arc::clone(&s.file)).collect());
+        shared.pool.recycle(gone.into_iter().map(|s| Arc::clone(&s.file)).collect());
     }
 }
 
@@ -451,7 +495,7 @@ pub(crate) fn load(shared: &Shared, group: GroupId) -> Result<Folded, Failed> {
 
 fn decode(group: GroupId, row: Option<&[u8]>) -> Result<Folded, Failed> {
     let Some(row) = row else { return Ok(Folded::new(group)) };
-    let (state, rows) = crate::codec::take_group_row(group, row).map_err(|e| Failed(e.to_string()))?;
+    let (state, rows) = crate::codec::take_group_row(group, row).map_err(|e| Failed::Fatal(e.to_string()))?;
     Ok(crate::recovery::folded(state, rows))
 }
 

@@ -40,13 +40,21 @@ pub(crate) enum Table {
 #[cfg(feature = "rocksdb")]
 pub(crate) const TABLES: [&str; 2] = ["state", "log"];
 
-/// A key-value store failure. Fatal, except for reads.
+/// A key-value store failure. Fatal, except for reads and for [`KvErrorKind::NoSpace`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub(crate) struct KvError {
     pub(crate) why: String,
-    /// Whether the data is corrupt on disk.
-    pub(crate) damaged: bool,
+    pub(crate) kind: KvErrorKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KvErrorKind {
+    /// The data is corrupt on disk.
+    Damaged,
+    /// The disk is full. The store has lost nothing, and works again once there is space.
+    NoSpace,
+    Other,
 }
 
 impl From<KvError> for OpenError {
@@ -57,7 +65,7 @@ impl From<KvError> for OpenError {
 
 impl From<KvError> for ReadError {
     fn from(e: KvError) -> Self {
-        if e.damaged { Self::Damaged(e.why) } else { Self::Failed(e.why) }
+        if e.kind == KvErrorKind::Damaged { Self::Damaged(e.why) } else { Self::Failed(e.why) }
     }
 }
 
@@ -113,7 +121,12 @@ impl KvBatch {
 
 /// A store of two tables of sorted keys.
 pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
+    /// While the disk is full, a store may defer the batch. Reads then miss it until [`Kv::catch_up`] succeeds.
     fn write(&self, batch: KvBatch) -> KvResult<()>;
+    /// Applies the deferred batches, in order. A flush does so too.
+    fn catch_up(&self) -> KvResult<()> {
+        Ok(())
+    }
     fn get(&self, table: Table, key: &[u8]) -> KvResult<Option<Vec<u8>>>;
     /// The rows of these groups, which must ascend.
     fn group_rows(&self, groups: &[GroupId]) -> KvResult<Vec<Option<Vec<u8>>>> {

@@ -3,6 +3,7 @@
 //! Lock order: the index, then the file pool. Neither is held during I/O.
 
 use crate::LogError;
+use crate::checkpoint::WrittenPass;
 use crate::checkpoint::archive::Archive;
 use crate::checkpoint::compaction::RowGarbage;
 use crate::index::LogIndex;
@@ -42,6 +43,10 @@ pub(crate) struct Shared {
     pub(crate) reclaim_before: AtomicU64,
     /// Backoff after a job found no space to write.
     pub(crate) polls_until_retry: Countdown,
+    /// The key-value store has run out of space, and has not flushed since.
+    pub(crate) awaits_space: AtomicBool,
+    /// Outlasts its job only while the store awaits space.
+    pub(crate) written_pass: Mutex<Option<WrittenPass>>,
     pub(crate) checkpointed_entries: AtomicU64,
     /// Size of the rows at the last checkpoint. Cached, because statistics are read often and this sums over all files.
     pub(crate) row_bytes: AtomicU64,

@@ -1,6 +1,6 @@
 //! Disk space: how eagerly the store frees it, how much background jobs may use, and the ballast file.
 //!
-//! Freeing space takes space, and a failed write is fatal. So while space is low, a job writes only what fits.
+//! Freeing space takes space, and a full disk stops all writes. So while space is low, a job writes only what fits.
 //! The ballast is a file without contents that is deleted when nothing else makes room to open the store or to write a
 //! checkpoint. It is restored when there is space again.
 

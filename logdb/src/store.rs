@@ -427,6 +427,8 @@ fn share(
         archive_span_bytes_min: config.archive_span_bytes_min,
         record_bytes_max: config.record_bytes_max,
         archive: recovered.archive,
+        awaits_space: AtomicBool::new(false),
+        written_pass: Mutex::new(None),
         checkpointed_entries: AtomicU64::new(0),
         row_bytes: AtomicU64::new(kv.bytes()),
         kv,

@@ -44,7 +44,7 @@ impl RowGarbage {
     }
 
     /// Whether to copy `live_bytes` into rows in order to free a file of `file_bytes`. Unless that frees nearly all of
-    /// the file, the allowance must also cover a compaction of the table, whose failure would be fatal.
+    /// the file, the allowance must also cover a compaction of the table, which would otherwise fill the disk.
     pub(crate) fn may_copy(&self, live_bytes: u64, file_bytes: u64, allowance: u64) -> bool {
         let compaction_bytes = self.table_bytes.load(Ordering::Relaxed).min(COMPACTION_BYTES_MAX);
         live_bytes + if live_bytes <= file_bytes / AMPLIFICATION_MAX { 0 } else { compaction_bytes } <= allowance

@@ -178,6 +178,8 @@ impl Gc {
         at: u32,
         from: Index,
     ) -> Result<Moved, Failed> {
+        // The previous call's batch has moved the reference.
+        shared.kv.catch_up()?;
         let Some((group, first, reference)) = reference(shared, segment, footer, at, from)? else {
             return Ok(Moved::All);
         };

@@ -45,7 +45,7 @@ pub(super) struct Usage {
 impl Source {
     /// Reads and verifies the footer: a group that is missed here would be checkpointed with uncommitted entries.
     pub(super) fn open(shared: &Shared, segment: Arc<Segment>) -> Result<(Self, Usage), Failed> {
-        let footer = segment.footer_body().map_err(|e| Failed(format!("checkpoint: {e}")))?;
+        let footer = segment.footer_body().map_err(|e| Failed::Fatal(format!("checkpoint: {e}")))?;
         let header = segment.sealed.get().expect("only sealed segments are checkpointed").footer;
         let items = &footer.as_chunks::<FOOTER_ITEM_BYTES>().0[..header.groups as usize];
         let mut groups: Vec<_> = items.iter().map(|item| (FooterGroup::decode(item).group, 0)).collect();
@@ -87,7 +87,8 @@ impl Source {
         if self.groups.get(self.taken).is_none_or(|(next, _)| *next != group) {
             return Ok(0);
         }
-        let malformed = |why| Failed(format!("checkpoint: footer of {}: {why}", self.segment.file.path.display()));
+        let malformed =
+            |why| Failed::Fatal(format!("checkpoint: footer of {}: {why}", self.segment.file.path.display()));
         let mut rest = &self.summaries[self.taken_bytes..];
         loop {
             let (effect, is_last) = Effect::take(&mut rest).map_err(malformed)?;

@@ -37,7 +37,8 @@ pub(crate) struct PreallocJob {
 /// Returns a job if a file needs creating, filling or deleting and no such job exists. Each call counts down the
 /// backoff after a failed attempt.
 pub(crate) fn job(shared: &Arc<Shared>) -> Option<PreallocJob> {
-    let (pool, ballast) = (&shared.pool, shared.space.wants_ballast());
+    let pool = &shared.pool;
+    let ballast = !shared.awaits_space.load(Ordering::Relaxed) && shared.space.wants_ballast();
     let due = (pool.may_prepare() && (pool.wants_file() || pool.wants_trim())) || ballast;
     // Only the writer's thread sets it.
     if shared.prealloc_running.load(Ordering::Acquire) {

@@ -2,7 +2,7 @@
 //!
 //! Both tables share one key space: each key is prefixed with its table's number.
 
-use super::{Kv, KvBatch, KvError, KvResult, Row, Table};
+use super::{Kv, KvBatch, KvError, KvErrorKind, KvResult, Row, Table};
 use longboat_io::file_system::catch_panic;
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
@@ -69,7 +69,7 @@ impl CustomKv {
     fn call<T>(&self, what: &str, call: impl FnOnce(&dyn LogBackend) -> io::Result<T>) -> KvResult<T> {
         catch_panic(|| call(&*self.backend.0)).map_err(|error| KvError {
             why: format!("cannot {what} the log back end: {error}"),
-            damaged: error.kind() == io::ErrorKind::InvalidData,
+            kind: if error.kind() == io::ErrorKind::InvalidData { KvErrorKind::Damaged } else { KvErrorKind::Other },
         })
     }
 

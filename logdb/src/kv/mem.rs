@@ -7,7 +7,7 @@
 //! Invariant: records appended by an earlier process are rewritten on open, because they may exist only in the page
 //! cache.
 
-use super::{Kv, KvBatch, KvError, KvResult, Row, Table};
+use super::{Kv, KvBatch, KvError, KvErrorKind, KvResult, Row, Table};
 use crate::OpenError;
 use bytes::{Buf, BufMut};
 use longboat_io::{DiskFile, SharedDisk};
@@ -227,7 +227,7 @@ impl Kv for MemKv {
             return Ok(());
         }
         if let Err(e) = self.append(&mut rows) {
-            rows.failed = Some(KvError { why: format!("flushing rows: {e}"), damaged: false });
+            rows.failed = Some(KvError { why: format!("flushing rows: {e}"), kind: KvErrorKind::Other });
         }
         rows.check_failed()
     }

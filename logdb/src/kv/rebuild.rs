@@ -7,11 +7,12 @@
 //! The copy is made in a subdirectory whose name records its progress, so opening can resume after a crash.
 
 use super::rocks::{RocksKv, is_corrupt_file};
-use super::{KEY_CHECKPOINTING, Kv, KvBatch, KvError, KvResult, LogKey, Row, Table, salvage};
+use super::{KEY_CHECKPOINTING, Kv, KvBatch, KvError, KvErrorKind, KvResult, LogKey, Row, Table, salvage};
 use crate::{OpenError, RocksEnv, RocksLimits};
 use longboat_io::{Disk, RealDisk};
 use longboat_raft::GroupId;
 use parking_lot::{Mutex, RwLock};
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,7 @@ const COPIED: &str = "rebuild.copied";
 /// The old files are gone, and the copy's files are being moved up.
 const MOVING: &str = "rebuild.moving";
 
-/// A RocksDB store that survives corrupt log rows.
+/// A RocksDB store that survives corrupt log rows, and defers writes while the disk is full.
 #[derive(Debug)]
 pub(crate) struct RebuildingKv {
     dir: PathBuf,
@@ -41,6 +42,8 @@ struct Writer {
     pending: KvBatch,
     /// The last rebuild that began to copy rows failed. One that could not begin is cheap to retry.
     rebuild_failed: bool,
+    /// The batches that RocksDB has yet to accept. They are few, since a job ends when it cannot catch up.
+    deferred: VecDeque<KvBatch>,
 }
 
 impl RebuildingKv {
@@ -81,9 +84,28 @@ impl RebuildingKv {
         })
     }
 
+    fn write_deferred(&self, writer: &mut Writer) -> KvResult<()> {
+        while let Some(batch) = writer.deferred.pop_front() {
+            if let Err(e) = self.repairing(writer, |db| db.apply(&batch)) {
+                writer.deferred.push_front(batch);
+                return Err(e);
+            }
+            for (table, key, value) in batch.changes() {
+                match (table, value) {
+                    (Table::Log, Some(_)) => writer.pending.put(table, key, []),
+                    (Table::State, None) if key == KEY_CHECKPOINTING => writer.pending = KvBatch::default(),
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn rebuild(&self, writer: &mut Writer, why: &str) -> KvResult<()> {
-        let failed =
-            |e: OpenError| KvError { why: format!("cannot rebuild the store after `{why}`: {e}"), damaged: true };
+        let failed = |e: OpenError| KvError {
+            why: format!("cannot rebuild the store after `{why}`: {e}"),
+            kind: KvErrorKind::Damaged,
+        };
         if let Err(e) = self.copy(writer, why) {
             // If this fails too, the next open removes the copy.
             let _ = RealDisk.remove_dir_all(&self.dir.join(COPYING));
@@ -91,7 +113,7 @@ impl RebuildingKv {
         }
         let mut db = self.db.write();
         // Closes the old store. From here on a failure is final, because the copy would not have later writes.
-        *db = Err(KvError { why: why.to_owned(), damaged: true });
+        *db = Err(KvError { why: why.to_owned(), kind: KvErrorKind::Damaged });
         let installed = advance(&self.dir, COPYING, COPIED).and_then(|()| install(&self.dir));
         *db = installed
             .map_err(OpenError::Io)
@@ -122,15 +144,15 @@ impl RebuildingKv {
 impl Kv for RebuildingKv {
     fn write(&self, batch: KvBatch) -> KvResult<()> {
         let mut writer = self.writer.lock();
-        self.repairing(&mut writer, |db| db.apply(&batch))?;
-        for (table, key, value) in batch.changes() {
-            match (table, value) {
-                (Table::Log, Some(_)) => writer.pending.put(table, key, []),
-                (Table::State, None) if key == KEY_CHECKPOINTING => writer.pending = KvBatch::default(),
-                _ => {}
-            }
+        writer.deferred.push_back(batch);
+        match self.write_deferred(&mut writer) {
+            Err(e) if e.kind == KvErrorKind::NoSpace => Ok(()),
+            written => written,
         }
-        Ok(())
+    }
+
+    fn catch_up(&self) -> KvResult<()> {
+        self.write_deferred(&mut self.writer.lock())
     }
 
     fn get(&self, table: Table, key: &[u8]) -> KvResult<Option<Vec<u8>>> {
@@ -158,7 +180,9 @@ impl Kv for RebuildingKv {
     }
 
     fn flush(&self) -> KvResult<()> {
-        self.repairing(&mut self.writer.lock(), RocksKv::flush)
+        let mut writer = self.writer.lock();
+        self.write_deferred(&mut writer)?;
+        self.repairing(&mut writer, RocksKv::flush)
     }
 
     fn log_file_bytes(&self, keys: &Range<LogKey>) -> u64 {
@@ -261,7 +285,9 @@ mod tests {
         kv.writer.lock().pending = KvBatch::default();
         let read = |db: &RocksKv| -> KvResult<()> {
             match db.get(Table::Log, &[1])? {
-                Some(_) => Err(KvError { why: "Corruption: block checksum mismatch".to_owned(), damaged: true }),
+                Some(_) => {
+                    Err(KvError { why: "Corruption: block checksum mismatch".to_owned(), kind: KvErrorKind::Damaged })
+                }
                 None => Ok(()),
             }
         };

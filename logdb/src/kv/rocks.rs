@@ -1,7 +1,12 @@
 //! The RocksDB store. Its write-ahead log is off, and both column families are flushed atomically.
+//!
+//! Every error is final, except a full disk. RocksDB then discards the unfinished file and keeps its memtables. After a
+//! failed flush it refuses writes, and after a failed compaction it goes on without compactions. Its `SstFileManager`
+//! looks at the free space every five seconds, and resumes once a write buffer or the compaction fits. No call waits for
+//! that, since the caller may be the one who can make room.
 
 use super::bindings::{self, DB};
-use super::{Kv, KvBatch, KvError, KvResult, LogKey, Row, TABLES, Table, group_key};
+use super::{Kv, KvBatch, KvError, KvErrorKind, KvResult, LogKey, Row, TABLES, Table, group_key};
 use crate::{OpenError, RocksEnv, RocksLimits};
 use longboat_io::says_lost_on_disk;
 use longboat_raft::GroupId;
@@ -12,6 +17,7 @@ use rocksdb::{
 use std::ops::Range;
 use std::path::Path;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 /// Each column family's share of the write buffer, in fifths.
 const WRITE_BUFFER_FIFTHS: [usize; 2] = [1, 4];
@@ -21,11 +27,18 @@ const TABLE_FORMAT: i32 = 6;
 const FILTER_BITS_PER_KEY: f64 = 24.0;
 /// What a write batch usually needs per change besides its key and value, in bytes.
 const CHANGE_BYTES: usize = 8;
+/// How RocksDB's messages for `ENOSPC` begin. The `rocksdb` crate does not expose the subcode.
+const NO_SPACE: &str = "IO error: No space left on device";
+/// The level 0 files at which a flush waits for a compaction: one below `level0_slowdown_writes_trigger`.
+const LEVEL0_FILES_MAX: u64 = 19;
+/// The interval between attempts while RocksDB has stopped writes.
+const STALL_POLL: Duration = Duration::from_millis(5);
 
 impl From<rocksdb::Error> for KvError {
     fn from(e: rocksdb::Error) -> Self {
         let (kind, why) = (e.kind(), e.into_string());
-        Self { damaged: is_damaged(&kind, &why), why }
+        let other = if why.starts_with(NO_SPACE) { KvErrorKind::NoSpace } else { KvErrorKind::Other };
+        Self { kind: if is_damaged(&kind, &why) { KvErrorKind::Damaged } else { other }, why }
     }
 }
 
@@ -111,9 +124,9 @@ impl RocksKv {
     }
 
     fn options(dir: &Path) -> Result<Options, OpenError> {
-        // Disable automatic resume: the host stops on the first error, and a resumed store could have lost rows. Also
-        // disable the flush on close, since flushing is up to checkpoints. With fallocate, each flush and compaction
-        // would reserve tens of megabytes, which may be all that the disk has left.
+        // Disable automatic resume, which leaves only that after a full disk: the host stops on any other error, and a
+        // resumed store could have lost rows. Also disable the flush on close, since flushing is up to checkpoints. With
+        // fallocate, each flush and compaction would reserve tens of megabytes, which may be all that the disk has left.
         let settings = "max_bgerror_resume_count=0\navoid_flush_during_shutdown=true\nallow_fallocate=false";
         let mut options = bindings::options_with(settings, dir).map_err(|e| OpenError::KeyValue(e.to_string()))?;
         options.create_if_missing(true);
@@ -130,6 +143,43 @@ impl RocksKv {
 
     pub(super) fn apply(&self, batch: &KvBatch) -> KvResult<()> {
         self.check_failed()?;
+        let mut no_wait = WriteOptions::default();
+        no_wait.disable_wal(true);
+        no_wait.set_no_slowdown(true);
+        loop {
+            match self.db.write_opt(self.encode(batch), &no_wait) {
+                Err(e) if e.kind() == ErrorKind::Incomplete => self.check_compactions()?,
+                written => return self.latch(written),
+            }
+            if self.property(Table::Log, "rocksdb.is-write-stopped") == 0 {
+                // Writes are only delayed.
+                return self.latch(self.db.write_opt(self.encode(batch), &self.no_wal));
+            }
+            std::thread::sleep(STALL_POLL);
+        }
+    }
+
+    /// Fails if writes are stalled by compactions that may be waiting for space.
+    fn check_compactions(&self) -> KvResult<()> {
+        let is_behind = |table| self.property(table, "rocksdb.num-files-at-level0") >= LEVEL0_FILES_MAX;
+        // The count never falls, so a backlog long after an error is refused too, instead of awaited.
+        if (is_behind(Table::State) || is_behind(Table::Log)) && self.has_had_errors() {
+            let why = format!("{NO_SPACE}: compactions are behind");
+            return Err(KvError { why, kind: KvErrorKind::NoSpace });
+        }
+        Ok(())
+    }
+
+    /// RocksDB counts them in its default column family.
+    fn has_had_errors(&self) -> bool {
+        self.db.property_int_value("rocksdb.background-errors").is_ok_and(|errors| errors > Some(0))
+    }
+
+    fn property(&self, table: Table, name: &str) -> u64 {
+        self.db.property_int_value_cf(self.family(table), name).ok().flatten().unwrap_or(0)
+    }
+
+    fn encode(&self, batch: &KvBatch) -> WriteBatch {
         let families = [Table::State, Table::Log].map(|table| self.family(table));
         let mut out = WriteBatch::with_capacity_bytes(batch.bytes() + batch.changes().len() * CHANGE_BYTES);
         for (table, key, value) in batch.changes() {
@@ -138,16 +188,19 @@ impl RocksKv {
                 None => out.delete_cf(families[table as usize], key),
             }
         }
-        self.latch(self.db.write_opt(out, &self.no_wal))
+        out
     }
 
     fn family(&self, table: Table) -> &ColumnFamily {
         self.db.cf_handle(TABLES[table as usize]).expect("both families were opened")
     }
 
-    /// Keeps the first error forever.
+    /// Keeps the first error forever, unless the disk is full.
     fn latch<T>(&self, result: Result<T, rocksdb::Error>) -> KvResult<T> {
-        result.map_err(|e| self.failed.get_or_init(|| KvError::from(e)).clone())
+        result.map_err(|e| match KvError::from(e) {
+            e if e.kind == KvErrorKind::NoSpace => e,
+            e => self.failed.get_or_init(|| e).clone(),
+        })
     }
 
     fn check_failed(&self) -> KvResult<()> {
@@ -206,7 +259,9 @@ impl Kv for RocksKv {
     }
 
     fn flush(&self) -> KvResult<()> {
-        self.check_failed()?;
+        // A flush of a stopped store would start new memtables.
+        self.apply(&KvBatch::default())?;
+        self.check_compactions()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let families = [self.family(Table::State), self.family(Table::Log)];
@@ -218,14 +273,13 @@ impl Kv for RocksKv {
     }
 
     fn compact_log(&self, keys: &Range<LogKey>) {
-        self.db.compact_range_cf(self.family(Table::Log), Some(&keys.start), Some(&keys.end));
+        if self.check_compactions().is_ok() {
+            self.db.compact_range_cf(self.family(Table::Log), Some(&keys.start), Some(&keys.end));
+        }
     }
 
     fn bytes(&self) -> u64 {
-        let of = |table| {
-            let size = self.db.property_int_value_cf(self.family(table), "rocksdb.estimate-live-data-size");
-            size.ok().flatten().unwrap_or(0)
-        };
+        let of = |table| self.property(table, "rocksdb.estimate-live-data-size");
         of(Table::State) + of(Table::Log)
     }
 }

@@ -7,7 +7,8 @@
 //! cannot be read is missing from the copy, and readers report its entries as corrupt.
 
 use super::{
-    ArchivedRow, Kv, KvBatch, KvError, KvResult, Reference, Table, archived_key, group_of_key, log_key, take_log_key,
+    ArchivedRow, Kv, KvBatch, KvError, KvErrorKind, KvResult, Reference, Table, archived_key, group_of_key, log_key,
+    take_log_key,
 };
 use crate::OpenError;
 use crate::checkpoint::archive;
@@ -37,7 +38,7 @@ pub(super) fn copy(from: &dyn Kv, to: &dyn Kv, pending: &KvBatch) -> KvResult<()
     to.write(state)?;
     let mut salvage = Salvage { from, to, failures: 0 };
     for group in groups {
-        let (group, rows) = group.map_err(|e| KvError { why: e.to_string(), damaged: true })?;
+        let (group, rows) = group.map_err(|e| KvError { why: e.to_string(), kind: KvErrorKind::Damaged })?;
         if !rows.is_empty() {
             salvage.group(group, rows)?;
         }
@@ -111,7 +112,7 @@ impl Salvage<'_> {
 }
 
 fn readable<T>(result: KvResult<T>) -> KvResult<Option<T>> {
-    result.map(Some).or_else(|e| if e.damaged { Ok(None) } else { Err(e) })
+    result.map(Some).or_else(|e| if e.kind == KvErrorKind::Damaged { Ok(None) } else { Err(e) })
 }
 
 /// Recomputes the live bytes of archived segments after a salvage, because lost references would keep them forever.

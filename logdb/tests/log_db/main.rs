@@ -5,6 +5,7 @@ mod conformance;
 mod corruption;
 mod crash;
 mod driver;
+mod full_disk;
 mod model;
 mod power;
 mod random;
