@@ -246,7 +246,10 @@ fn failed(error: &RequestError) -> String {
         // A completed change is in effect at the host that requested it, but the leader may briefly lag.
         RequestError::ConfigRefused(ChangeError::InFlight | ChangeError::AlreadyJoint) => "TRYAGAIN",
         RequestError::TransferFailed(
-            TransferError::Busy(_) | TransferError::LostLeadership | TransferError::TooFarBehind { .. },
+            TransferError::Busy(_)
+            | TransferError::LostLeadership
+            | TransferError::TooFarBehind { .. }
+            | TransferError::Unhealthy(_),
         ) => "TRYAGAIN",
         RequestError::TransferFailed(TransferError::TimedOut) => "UNKNOWN",
         RequestError::ConfigRefused(_) | RequestError::TransferFailed(_) | RequestError::NotHere(_) => "ERR",

@@ -24,9 +24,11 @@ pub(crate) fn sole_member(cluster: &Groups) -> Group<List> {
 
 /// Transfers leadership. An attempt lasts one election timeout, so a slow disk can make it fail; it is then repeated.
 pub(crate) fn transfer(at: &Replica, target: ReplicaId) -> Transferred {
-    use TransferError::{Busy, LostLeadership, TimedOut, TooFarBehind};
+    use TransferError::{Busy, LostLeadership, TimedOut, TooFarBehind, Unhealthy};
     until("a transfer", || match at.transfer_leader(target, TIMEOUT).unwrap().wait() {
-        Err(RequestError::TransferFailed(TimedOut | TooFarBehind { .. } | LostLeadership | Busy(_))) => None,
+        Err(RequestError::TransferFailed(TimedOut | TooFarBehind { .. } | Unhealthy(_) | LostLeadership | Busy(_))) => {
+            None
+        }
         result => Some(result.expect("transferred")),
     })
 }
