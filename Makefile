@@ -24,7 +24,7 @@ demo-repair: setup ## lose two of three hosts and restore their groups from expo
 	@scripts/cargo.sh build --bin demo --bin sharded_kv
 	@$(BIN)/demo --repair --groups 16
 
-demo-scale: setup ## under load, grow 3 hosts to 5, split 16 groups to 64, kill a host in mid-split and decommission another
+demo-scale: setup ## under load, grow 3 hosts to 5, split 16 groups to 64, replace a dead host, back up, restore, and recover from a lost quorum
 	@scripts/cargo.sh build --bin demo_scale --bin sharded_kv --bin longboat
 	@$(BIN)/demo_scale $(ARGS)
 

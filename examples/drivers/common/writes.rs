@@ -30,6 +30,13 @@ pub struct Acknowledged {
     failures: u64,
 }
 
+impl Acknowledged {
+    /// Forgets the writes whose keys `keep` does not select.
+    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
+        self.writes.retain(|write| keep(&key(&self.client, *write)));
+    }
+}
+
 fn key(client: &str, write: u64) -> String {
     format!("{client}:{write}")
 }

@@ -1,4 +1,4 @@
-//! Up to five `sharded_kv` processes on loopback, with their data and logs in one directory.
+//! The `sharded_kv` processes of one cluster on loopback, with their data and logs in one directory.
 
 use crate::connection::{Connection, integer};
 use longboat::AdminClient;
@@ -12,12 +12,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The hosts that bootstrap the groups.
-pub(crate) const FOUNDERS: [u64; 3] = [1, 2, 3];
-/// The hosts that know only the address of [`SEED`].
-pub(crate) const JOINERS: [u64; 2] = [4, 5];
-/// The host that others join through, and at which `longboat` commands run.
-const SEED: u64 = 1;
 /// Frequent snapshots, so that moves and the change stream meet compacted logs.
 const SNAPSHOT_FLAGS: &str = "--snapshot-entries 100 --compaction-overhead 10";
 
@@ -30,6 +24,8 @@ struct Host {
 /// The processes. Dropping it kills them.
 pub(crate) struct Cluster {
     dir: PathBuf,
+    /// The hosts that know each other's addresses. Others join through the first, at which `longboat` commands run.
+    founders: Vec<u64>,
     initial_groups: u16,
     on_disk: bool,
     hosts: BTreeMap<u64, Host>,
@@ -37,11 +33,17 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Assigns addresses, and starts no host.
-    pub(crate) fn new(dir: &Path, initial_groups: u16, on_disk: bool) -> Result<Self> {
-        let addresses = free_addresses(2 * (FOUNDERS.len() + JOINERS.len()))?;
+    pub(crate) fn new(
+        dir: &Path,
+        founders: &[u64],
+        others: &[u64],
+        initial_groups: u16,
+        on_disk: bool,
+    ) -> Result<Self> {
+        let addresses = free_addresses(2 * (founders.len() + others.len()))?;
         let hosts = addresses.chunks(2).map(|at| Host { raft: at[0], resp: at[1], process: None });
-        let hosts = FOUNDERS.into_iter().chain(JOINERS).zip(hosts).collect();
-        Ok(Self { dir: dir.to_owned(), initial_groups, on_disk, hosts })
+        let hosts = founders.iter().chain(others).copied().zip(hosts).collect();
+        Ok(Self { dir: dir.to_owned(), founders: founders.to_vec(), initial_groups, on_disk, hosts })
     }
 
     /// Starts or restarts hosts, and waits until each serves every group.
@@ -61,10 +63,11 @@ impl Cluster {
     fn flags(&self, id: u64) -> String {
         let Host { raft, resp, .. } = &self.hosts[&id];
         let common = format!("--host-id {id} --data data-{id} --resp {resp} --insecure {SNAPSHOT_FLAGS}");
-        if JOINERS.contains(&id) {
-            return format!("{common} --listen {raft} --join {}", self.hosts[&SEED].raft);
+        if !self.founders.contains(&id) {
+            return format!("{common} --listen {raft} --join {}", self.hosts[&self.founders[0]].raft);
         }
-        let peers = FOUNDERS.map(|peer| format!("{peer}={}", self.hosts[&peer].raft)).join(",");
+        let peers =
+            self.founders.iter().map(|peer| format!("{peer}={}", self.hosts[peer].raft)).collect::<Vec<_>>().join(",");
         let storage = if self.on_disk { " --on-disk" } else { "" };
         format!("{common} --peers {peers} --gossip --groups {}{storage}", self.initial_groups)
     }
@@ -89,10 +92,27 @@ impl Cluster {
         Ok(std::fs::remove_dir_all(self.dir.join(format!("data-{id}")))?)
     }
 
+    /// Runs a `longboat` command at a running host, and returns its output.
+    pub(crate) fn run(&self, command: &str) -> Result<String> {
+        self.run_offline(&format!("{command} --data-dir data-{}", self.founders[0]))
+    }
+
+    /// Runs a `longboat` command that needs no running host.
+    pub(crate) fn run_offline(&self, command: &str) -> Result<String> {
+        longboat(&self.dir, command)
+    }
+
+    pub(crate) fn set_policy(&mut self, flags: &str) -> Result {
+        self.wait("the catalog", |cluster| cluster.run(&format!("cluster set {flags}")).map(drop))
+    }
+
+    pub(crate) fn await_health(&mut self) -> Result {
+        self.wait("a healthy cluster", |cluster| cluster.run("cluster health").map(drop))
+    }
+
     /// Runs a `longboat` command that moves replicas, and returns the number of its steps.
     pub(crate) fn operate(&self, command: &str) -> Result<usize> {
-        let arguments = format!("{command} --data-dir data-{SEED} --json --timeout {}s", DEADLINE.as_secs());
-        let output = longboat(&self.dir, &arguments)?;
+        let output = self.run(&format!("{command} --json --timeout {}s", DEADLINE.as_secs()))?;
         let report: Value = serde_json::from_str(output.lines().last().unwrap_or_default())?;
         Ok(report["steps"].as_array().ok_or_else(|| format!("`longboat {command}` printed {output:?}"))?.len())
     }

@@ -40,6 +40,19 @@ impl Counters {
         Ok(())
     }
 
+    /// Returns the number of acknowledged increments of each counter.
+    pub(crate) fn acknowledged(&self) -> Vec<u64> {
+        self.tallies.iter().map(|tally| tally.acknowledged).collect()
+    }
+
+    /// Continues on a restored cluster, where only the `backed_up` increments of each counter are certain.
+    pub(crate) fn restore(&mut self, addresses: &[SocketAddr], backed_up: &[u64]) {
+        self.connection = Connection::new(addresses);
+        for (tally, &acknowledged) in self.tallies.iter_mut().zip(backed_up) {
+            *tally = Tally { acknowledged, unknown: tally.unknown + tally.acknowledged - acknowledged };
+        }
+    }
+
     /// Fails if an increment was lost or applied twice. Returns the number of acknowledged increments.
     pub(crate) fn check(&mut self) -> Result<u64> {
         let keys: Vec<_> = (0..COUNTERS).map(key).collect();

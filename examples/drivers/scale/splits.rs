@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::connection::Connection;
-use crate::slot_map;
+use crate::slot_map::{self, SlotRange};
 use longboat_examples::drivers::Result;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ pub(crate) fn split_and_kill(cluster: &mut Cluster, target: usize, victim: u64, 
         if before >= GROUPS_MAX {
             return Err(format!("host {victim} was never killed in mid-split").into());
         }
-        let slots = Mutex::new(ranges.iter().map(|range| (range.first + range.last).div_ceil(2)).collect());
+        let slots = Mutex::new(midpoints(&ranges));
         let (child, unanswered) = thread::scope(|scope| -> Result<_> {
             let split = || split_each(&slots, &addresses).map_err(|error| error.to_string());
             let splitters: Vec<_> = (0..CONCURRENT_SPLITS).map(|_| scope.spawn(split)).collect();
@@ -61,6 +61,10 @@ pub(crate) fn split_and_kill(cluster: &mut Cluster, target: usize, victim: u64, 
     Ok(())
 }
 
+pub(crate) fn midpoints(ranges: &[SlotRange]) -> Vec<u64> {
+    ranges.iter().map(|range| (range.first + range.last).div_ceil(2)).collect()
+}
+
 /// Returns a child group that has a replica on `host`, but is not yet in the slot map.
 fn unfinished_child(cluster: &Cluster, host: u64, observer: &mut Connection) -> Result<Option<u64>> {
     let replicas = cluster.replicas(host)?;
@@ -68,13 +72,15 @@ fn unfinished_child(cluster: &Cluster, host: u64, observer: &mut Connection) -> 
     Ok(replicas.into_keys().find(|group| !owners.contains(group) && *group != slot_map::GROUP))
 }
 
-/// Splits at slots from the queue, starting at the first address. Returns how many requests lost their connection.
-fn split_each(slots: &Mutex<Vec<u64>>, addresses: &[SocketAddr]) -> Result<usize> {
-    let mut connection = Connection::new(addresses);
+/// Splits at slots from the queue, trying the first address first. Returns how many requests lost their connection.
+pub(crate) fn split_each(slots: &Mutex<Vec<u64>>, addresses: &[SocketAddr]) -> Result<usize> {
+    let mut lost = 0;
     while let Some(slot) = pop(slots) {
+        let mut connection = Connection::new(addresses);
         connection.call(&format!("LONGBOAT SPLIT {slot}"))?;
+        lost += connection.replies_lost();
     }
-    Ok(connection.replies_lost())
+    Ok(lost)
 }
 
 /// A function of its own, so that the lock is released before the caller's loop body.

@@ -5,9 +5,11 @@
 use crate::balance::{self, Layout};
 use crate::connection::Connection;
 use crate::consumer::Mirror;
+use crate::recovery::after_loss;
 use crate::slot_map;
 use crate::workload::Workload;
 use longboat_examples::client::Reply;
+use longboat_examples::drivers::history::{self, ABSENT, Operation};
 use longboat_examples::drivers::process::check_log;
 use longboat_examples::drivers::{Result, retry};
 use longboat_examples::host::{KvHost, Settings};
@@ -47,9 +49,11 @@ fn data_changed_behind_the_clients_fails_every_data_check() {
     let server = server(dir.path());
     let addresses = [server.address()];
     let workload = Workload::start(&addresses, 2).unwrap();
-    retry("requests", || if workload.completed().iter().all(|&n| n > 100) { Ok(()) } else { Err("too few".into()) })
-        .unwrap();
-    let mut record = workload.stop().unwrap();
+    retry("requests", || {
+        if workload.clients.completed().iter().all(|&n| n > 100) { Ok(()) } else { Err("too few".into()) }
+    })
+    .unwrap();
+    let mut record = workload.back_up(&addresses, || Ok(())).unwrap().stop().unwrap();
     record.check(&addresses).unwrap();
 
     let mut connection = Connection::new(&addresses);
@@ -59,6 +63,31 @@ fn data_changed_behind_the_clients_fails_every_data_check() {
     connection.call(&format!("DEL {}", written.join(" "))).unwrap();
     let reasons = ["1 keys are not linearizable", "writes were lost", "counter0 is 1000000", "no client sent"];
     assert_fails(record.check(&addresses), &reasons);
+    assert_fails(
+        record.check_restored(&addresses),
+        &["are not linearizable", "writes were lost", "counter0 is 1000000"],
+    );
+}
+
+#[test]
+fn a_recovery_may_lose_the_latest_writes_and_nothing_else() {
+    let operation = |write| move |value, start| Operation { start, end: start + 1, value, write };
+    let (write, read) = (operation(true), operation(false));
+    let check = |rest: &[Operation]| {
+        let all = [&[write(1, 10), write(2, 20), read(2, 30)], rest].concat();
+        after_loss(&all, 100).and_then(|after| history::check(&after))
+    };
+    check(&[read(2, 110)]).unwrap();
+    check(&[read(1, 110), write(3, 120), read(3, 130)]).unwrap();
+    for (what, rest) in [
+        ("stale before the recovery", &[read(1, 40)][..]),
+        ("two earlier values", &[read(1, 110), read(2, 120)]),
+        ("the first write is lost", &[read(ABSENT, 110)]),
+        ("a later write is lost", &[write(3, 110), read(2, 120)]),
+        ("never written", &[read(9, 110)]),
+    ] {
+        assert!(check(rest).is_err(), "{what}");
+    }
 }
 
 #[test]

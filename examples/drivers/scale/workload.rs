@@ -8,6 +8,7 @@ use longboat_examples::drivers::history::Operation;
 use longboat_examples::drivers::writes::{self, Acknowledged};
 use longboat_examples::drivers::{DEADLINE, Result, registers};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -16,12 +17,28 @@ const WRITERS: usize = 2;
 const INCREMENT_INTERVAL: Duration = Duration::from_millis(1);
 const CONSUMER_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) struct Workload {
-    epoch: Instant,
+/// The clients that record histories, and those that write unique keys.
+pub(crate) struct Clients {
     registers: registers::Load,
     writes: writes::Load,
+}
+
+pub(crate) struct Workload {
+    epoch: Instant,
+    pub(crate) clients: Clients,
     counters: Task<Counters>,
     consumer: Task<Consumer>,
+    backup: Backup,
+}
+
+/// What a backup must hold.
+#[derive(Default)]
+struct Backup {
+    /// When it was taken, in the time of the histories.
+    period: Range<u64>,
+    /// The writes and increments that were acknowledged before it began.
+    writes: Vec<Acknowledged>,
+    increments: Vec<u64>,
 }
 
 /// What the stopped clients recorded.
@@ -31,20 +48,19 @@ pub(crate) struct Record {
     writes: Vec<Acknowledged>,
     counters: Counters,
     consumer: Consumer,
+    backup: Backup,
 }
 
-impl Workload {
-    /// Starts the clients on a server that has no keys. They use each address whenever a host answers there.
-    pub(crate) fn start(addresses: &[SocketAddr], clients: u64) -> Result<Self> {
-        let consumer = Consumer::subscribe(addresses)?;
-        let epoch = Instant::now();
-        Ok(Self {
-            epoch,
-            registers: registers::Load::start(clients, addresses, std::process::id().into(), epoch)?,
-            writes: writes::Load::start("w", WRITERS, addresses)?,
-            counters: Task::spawn(Counters::new(addresses), INCREMENT_INTERVAL, Counters::increment),
-            consumer: Task::spawn(consumer, CONSUMER_INTERVAL, |consumer| consumer.poll().map(drop)),
-        })
+impl Clients {
+    /// They use each address whenever a host answers there. The unique keys start with `name`.
+    pub(crate) fn start(name: &str, addresses: &[SocketAddr], clients: u64, epoch: Instant) -> Result<Self> {
+        let registers = registers::Load::start(clients, addresses, std::process::id().into(), epoch)?;
+        Ok(Self { registers, writes: writes::Load::start(name, WRITERS, addresses)? })
+    }
+
+    /// Replaces the writers of unique keys, and returns what the old ones wrote.
+    pub(crate) fn renew_writers(&mut self, name: &str, addresses: &[SocketAddr]) -> Result<Vec<Acknowledged>> {
+        Ok(std::mem::replace(&mut self.writes, writes::Load::start(name, WRITERS, addresses)?).finish())
     }
 
     /// Spreads the clients over the running hosts, and waits until each kind has completed `requests` more.
@@ -65,11 +81,42 @@ impl Workload {
         [self.registers.counters.done.load(Ordering::Relaxed), self.writes.acknowledged()]
     }
 
+    pub(crate) fn finish(self) -> (Vec<Vec<Operation>>, Vec<Acknowledged>) {
+        (self.registers.finish(), self.writes.finish())
+    }
+}
+
+impl Workload {
+    /// Starts on a server that has no keys.
+    pub(crate) fn start(addresses: &[SocketAddr], clients: u64) -> Result<Self> {
+        let consumer = Consumer::subscribe(addresses)?;
+        let epoch = Instant::now();
+        Ok(Self {
+            epoch,
+            clients: Clients::start("w", addresses, clients, epoch)?,
+            counters: Task::spawn(Counters::new(addresses), INCREMENT_INTERVAL, Counters::increment),
+            consumer: Task::spawn(consumer, CONSUMER_INTERVAL, |consumer| consumer.poll().map(drop)),
+            backup: Backup::default(),
+        })
+    }
+
+    /// Runs `back_up`, and notes what its backup must hold.
+    pub(crate) fn back_up(mut self, addresses: &[SocketAddr], back_up: impl FnOnce() -> Result) -> Result<Self> {
+        let (writes, counters) = (self.clients.renew_writers("x", addresses)?, self.counters.stop()?);
+        let increments = counters.acknowledged();
+        self.counters = Task::spawn(counters, INCREMENT_INTERVAL, Counters::increment);
+        let start = registers::nanos(self.epoch);
+        back_up()?;
+        self.backup = Backup { period: start..registers::nanos(self.epoch), writes, increments };
+        Ok(self)
+    }
+
     /// Stops the clients. The hosts must be running.
     pub(crate) fn stop(self) -> Result<Record> {
-        let (histories, writes) = (self.registers.finish(), self.writes.finish());
+        let (histories, mut writes) = self.clients.finish();
+        writes.extend(self.backup.writes.iter().cloned());
         let (counters, consumer) = (self.counters.stop()?, self.consumer.stop()?);
-        Ok(Record { epoch: self.epoch, histories, writes, counters, consumer })
+        Ok(Record { epoch: self.epoch, histories, writes, counters, consumer, backup: self.backup })
     }
 }
 
@@ -78,12 +125,26 @@ impl Record {
     pub(crate) fn check(&mut self, addresses: &[SocketAddr]) -> Result {
         let results = [
             self.check_histories(addresses),
-            self.check_writes(addresses),
+            check_writes("acknowledged writes lost", &self.writes, addresses),
             self.counters.check().map(|count| println!("{:28} {count}", "increments applied once")),
             self.consumer.check().map(|summary| println!("{:28} {summary}", "rebuilt from the stream")),
         ];
-        let failures: Vec<_> = results.into_iter().filter_map(|result| Some(result.err()?.to_string())).collect();
-        if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
+        all_failures(results)
+    }
+
+    /// Like [`Record::check`], for a cluster that was restored from the backup.
+    pub(crate) fn check_restored(mut self, addresses: &[SocketAddr]) -> Result {
+        // The backup is correct if each of its values could have been read while it was taken.
+        let Range { start, end } = self.backup.period;
+        for (key, read) in registers::read_everything(addresses, self.epoch, DEADLINE)? {
+            self.histories[key].push(Operation { start, end, ..read });
+        }
+        self.counters.restore(addresses, &self.backup.increments);
+        all_failures([
+            registers::check_histories(&self.histories),
+            check_writes("writes before backup lost", &self.backup.writes, addresses),
+            self.counters.check().map(|count| println!("{:28} {count}", "increments before backup")),
+        ])
     }
 
     fn check_histories(&mut self, addresses: &[SocketAddr]) -> Result {
@@ -91,10 +152,15 @@ impl Record {
         println!("{:28} {}", "operations in histories", self.histories.iter().map(Vec::len).sum::<usize>());
         registers::check_histories(&self.histories)
     }
+}
 
-    fn check_writes(&self, addresses: &[SocketAddr]) -> Result {
-        let lost = writes::count_lost(&self.writes, addresses)?;
-        println!("{:28} {lost} of {}", "acknowledged writes lost", writes::count(&self.writes));
-        if lost > 0 { Err(format!("{lost} acknowledged writes were lost").into()) } else { Ok(()) }
-    }
+pub(crate) fn check_writes(label: &str, written: &[Acknowledged], addresses: &[SocketAddr]) -> Result {
+    let lost = writes::count_lost(written, addresses)?;
+    println!("{label:28} {lost} of {}", writes::count(written));
+    if lost > 0 { Err(format!("{lost} acknowledged writes were lost").into()) } else { Ok(()) }
+}
+
+fn all_failures(results: impl IntoIterator<Item = Result>) -> Result {
+    let failures: Vec<_> = results.into_iter().filter_map(|result| Some(result.err()?.to_string())).collect();
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
 }

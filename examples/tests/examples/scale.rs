@@ -44,9 +44,11 @@ fn passes(flags: &[&str]) {
     let output = run(Path::new(DEMO), dir.path(), flags);
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stderr));
-    for line in ["killed host 2", "8 groups split to 16", "keys linearizable            96 of 96", "PASSED"] {
+    for line in ["killed host 2", "8 groups split to 16", "replaced host 5", "longboat cluster recover", "PASSED"] {
         assert!(text.contains(line), "{text}");
     }
+    let checks = text.matches("keys linearizable            96 of 96").count();
+    assert_eq!(checks, 3, "before the restore, after it, and after the recovery: {text}");
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0, "a successful run deletes its directory");
 }
 
