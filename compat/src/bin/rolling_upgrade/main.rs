@@ -4,7 +4,8 @@
 //! Each step kills a host, keeps it down until it needs snapshots, restarts it with the other binary and makes it the
 //! leader of every group. So votes, appends, forwarded requests and snapshots cross versions in both directions. After
 //! each step, every acknowledged write is read through every host. From level 1 on, the old cluster is finalized
-//! and has a cursor, and the restarted host splits a group in each step. In the end the upgrade is finalized.
+//! and has a cursor, and the restarted host splits a group in each step. In the end the upgrade is finalized,
+//! and `longboat cluster init`, which must be beside NEW, takes in the groups.
 #![forbid(unsafe_code)]
 
 mod finalization;
@@ -84,9 +85,15 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
             expect_levels(old_level)?;
             println!("host {id} runs the {version} binary: all {writes} acknowledged writes are on every host");
         }
+        match longboat(new, dir.path(), "cluster init") {
+            Err(error) if error.to_string().contains("not finalized") => expect_levels(old_level)?,
+            other => return Err(format!("`cluster init` before finalization: {other:?}").into()),
+        }
         retry("finalization", || ask(resp[0], &FINALIZE))?;
         expect_levels(FEATURE_LEVEL)?;
         println!("the upgrade is finalized: all {} acknowledged writes are on every host", verify_all()?);
+        let groups = initialize(new, dir.path(), resp[1])?;
+        println!("the catalog took in {groups} groups: all {} acknowledged writes are on every host", verify_all()?);
         Ok(())
     };
     std::thread::scope(|scope| {
@@ -98,6 +105,36 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
         load.stop.store(true, Ordering::Relaxed);
         outcome
     })
+}
+
+/// Creates the catalog, checks that it has every group, and uses it. Returns the number of groups.
+fn initialize(new: &str, dir: &Path, resp: SocketAddr) -> Result<usize> {
+    let Reply::Array(ranges) = retry("the slots", || ask(resp, &["LONGBOAT", "SLOTS"]))? else {
+        return Err("SLOTS is not an array".into());
+    };
+    // The first split has created the slot map's group.
+    let groups = ranges.len() + usize::from(ranges.len() > GROUPS);
+    for created in [true, false] {
+        let report = longboat(new, dir, "cluster init --json")?;
+        let has = |field: String| [',', '}'].iter().any(|end| report.contains(&format!("{field}{end}")));
+        if !has(format!("\"created\":{created}")) || !has(format!("\"groups\":{groups}")) {
+            return Err(format!("expected a catalog with {groups} groups: {report}").into());
+        }
+    }
+    for (command, slot) in [("SPLIT", "10000"), ("MERGE", "12288")] {
+        retry(command, || ask(resp, &["LONGBOAT", command, slot]))?;
+    }
+    retry("a healthy cluster", || longboat(new, dir, "cluster health"))?;
+    retry("a complete backup", || longboat(new, dir, "cluster backup --to backup"))?;
+    Ok(groups)
+}
+
+/// Runs the `longboat` that is beside `new` at host 1, and returns its output.
+fn longboat(new: &str, dir: &Path, arguments: &str) -> Result<String> {
+    let mut command = Command::new(std::path::absolute(new)?.with_file_name("longboat"));
+    let output = command.args(arguments.split(' ')).args(["--data-dir", "1"]).current_dir(dir).output()?;
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() { Ok(said) } else { Err(format!("`longboat {arguments}` failed: {said}").into()) }
 }
 
 /// A Raft address for each host, then a client address for each.
