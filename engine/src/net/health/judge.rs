@@ -152,8 +152,8 @@ impl Judge {
         let was_slow = self.health.cause().is_some_and(|cause| cause != HealthCause::WorkerStalled);
         let nanos = sample.sync_nanos << u32::from(was_slow);
         // A slow disk does not recover by losing sight of its peers.
-        let has_symptom =
-            sample.peer_sync_nanos.or(was_slow.then_some(0)).is_some_and(|peers| looks_slow(nanos, peers));
+        let is_slow = self.health.cause() == Some(HealthCause::SlowDisk);
+        let has_symptom = sample.peer_sync_nanos.or(is_slow.then_some(0)).is_some_and(|peers| looks_slow(nanos, peers));
         self.slow_since = has_symptom.then(|| self.slow_since.unwrap_or((now, sample.syncs)));
         let has_lasted = |(at, syncs)| now.nanos_since(at) >= SLOW_NANOS && sample.syncs >= syncs + SLOW_SYNCS;
         self.slow_since.is_some_and(|since| was_slow || has_lasted(since))
