@@ -39,8 +39,8 @@ pub(super) enum Call {
 #[serde(default)]
 pub(super) struct Answer {
     pub(super) zone: Option<String>,
-    /// The code of the host's health.
-    pub(super) health: u8,
+    /// A [`HostHealth`]. Untyped, so that a cause from a later release does not make the answer invalid.
+    pub(super) health: serde_json::Value,
     pub(super) marks: Marks,
     pub(super) deleted: Vec<(GroupId, ReplicaId)>,
 }
@@ -98,7 +98,7 @@ impl PlannerService {
         }
         match serde_json::from_slice(payload).map_err(|error| format!("invalid call: {error}"))? {
             Call::Exchange(theirs) => {
-                let (marks, health) = (self.merge(&theirs)?, self.host.own_health().code());
+                let (marks, health) = (self.merge(&theirs)?, serde_json::json!(self.host.own_health()));
                 Ok(Answer { zone: self.zone.clone(), health, marks, ..Answer::default() })
             }
             Call::Deleted(mut deleted) => {

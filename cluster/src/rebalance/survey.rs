@@ -181,7 +181,7 @@ impl Surveyor {
                     Ok(Ok(Answer { zone, health, marks, .. })) => {
                         self.marks.merge(&marks);
                         self.down.remove(&to);
-                        let health = self.remember(to, HostHealth::from_code(health).unwrap_or_default());
+                        let health = self.remember(to, serde_json::from_value(health).unwrap_or_default());
                         hosts.insert(to, HostLayout { zone, up: true, health, ..HostLayout::default() });
                     }
                     Ok(Err(reason)) if to == self.host.config.host => {

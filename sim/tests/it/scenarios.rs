@@ -73,6 +73,7 @@ scenario_tests! {
     rebalance::a_host_is_decommissioned_while_all_hosts_drain,
     rebalance::a_paused_host_delays_a_creation_no_more_than_a_killed_one,
     rebalance::a_paused_host_is_decommissioned_as_fast_as_a_killed_one,
+    rebalance::moves_to_a_host_with_a_slow_disk_go_to_another_and_say_why,
     resources::compaction_frees_the_space_of_the_log,
     resources::writes_resume_after_a_full_log_is_compacted,
     resources::requested_snapshots_share_few_descriptors,
