@@ -28,6 +28,10 @@ pub(crate) struct FlowState {
     leads: bool,
     /// It has published the index through which it must apply to be caught up.
     knows_catch_up: bool,
+    /// Its proposals wait for a turn, because a voter is catching up.
+    pub(super) awaits_turn: bool,
+    /// That turn has come, and the client queue has not used it yet.
+    pub(super) has_turn: bool,
     pub(super) spill: Option<Box<Spill>>,
 }
 

@@ -6,6 +6,7 @@
 pub mod admin;
 pub(crate) mod cold;
 pub(crate) mod context;
+mod debt;
 mod deletion;
 pub(crate) mod flow;
 mod forwarded;
@@ -197,7 +198,7 @@ impl Replica {
         let waiting = pending.min(self.queued_until).min(self.admin_deadline());
         let waiting =
             waiting.min(self.retention.deadline()).min(self.reads.retry_at()).min(self.comparisons_deadline());
-        self.tracker.deadline().min(waiting).min(self.splits_deadline())
+        self.tracker.deadline().min(waiting).min(self.splits_deadline()).min(self.turn_deadline())
     }
 
     /// Time between a leader's heartbeats.

@@ -69,7 +69,9 @@ impl Replica {
         }
         let snapshot = inbox.snapshot.take();
         self.queued_until = NEVER;
-        if !take_proposals || !self.waiting.parked.is_empty() {
+        let bytes_max =
+            if inbox.chunks.is_empty() { DRAIN_BYTES_MAX } else { self.take_turn(now).min(DRAIN_BYTES_MAX) };
+        if !take_proposals || bytes_max == 0 || !self.waiting.parked.is_empty() {
             inbox.expire(now);
             self.put_back(cx, inbox);
             return Some((snapshot, only_reads));
@@ -78,7 +80,7 @@ impl Replica {
         let fits = |chunk: &&Chunk| {
             let before = bytes;
             bytes += chunk.builder.encoded_len();
-            before < DRAIN_BYTES_MAX
+            before < bytes_max
         };
         let count = inbox.chunks.iter().take_while(fits).count();
         let Inbox { chunks, entries, bytes, .. } = &mut *inbox;

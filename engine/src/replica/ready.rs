@@ -27,6 +27,7 @@ impl Replica {
             cx.outbound.push(self.host_of(message.to), group, history, message);
         }
         let mut again = self.pace(cx, now, out);
+        self.begin_turn(now);
         let mut items = ApplyItems::with_capacity(out.committed.len());
         again |= self.digest(now, out, &mut items);
         again |= self.drive_splits(cx, now);

@@ -4,6 +4,8 @@
 //! refuses them as a follower. Their proposer has kept a copy, which it proposes again once an entry of a later term is
 //! committed without them.
 //!
+//! The leader also holds them until their turn while a voter catches up, but not so long that they seem lost.
+//!
 //! Invariants: a command is applied at most once, because only the leader of the term in which it was forwarded appends
 //! it. A replica's proposals stay in order, because newer ones wait until those of earlier terms are settled, and one
 //! that a newer one has overtaken is not proposed again.
@@ -11,23 +13,26 @@
 use crate::replica::Replica;
 use crate::replica::proposals::forward_refusal_of;
 use crate::state::flow::memory::{LogMemory, QueueCharge, UNCHARGED_BYTES_MAX};
+use crate::util::NEVER;
 use longboat_raft::{Body, Message, RefusedForward, RefusedReason, Term, Time};
+use std::collections::VecDeque;
 
 /// The most bytes of forwarded entries that a leader holds. Beyond that, or beyond its host's memory
-/// limit, it refuses them as busy.
+/// limit, it refuses them as busy during a transfer, and otherwise appends them early.
 const HELD_BYTES_MAX: usize = 16 << 20;
 
 /// The forwarded proposals that a leader holds, in order of arrival.
 #[derive(Debug, Default)]
 pub(super) struct HeldForwards {
-    messages: Vec<Message>,
+    /// Each with its time of arrival and its bytes.
+    messages: VecDeque<(Time, usize, Message)>,
     bytes: usize,
     charge: QueueCharge,
 }
 
 impl HeldForwards {
     pub(super) const fn new() -> Self {
-        Self { messages: Vec::new(), bytes: 0, charge: QueueCharge::NONE }
+        Self { messages: VecDeque::new(), bytes: 0, charge: QueueCharge::NONE }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -43,30 +48,60 @@ impl HeldForwards {
 impl Replica {
     /// Whether all forwarded proposals must go through [`Replica::take_forward`].
     pub(crate) fn holds_forwards(&self) -> bool {
-        self.core.transferee().is_some() || !self.cold.held_forwards.is_empty()
+        self.core.transferee().is_some() || !self.cold.held_forwards.is_empty() || self.turn().is_some()
     }
 
-    /// Holds a forwarded proposal during a transfer, and otherwise passes it to the core.
+    /// Holds a forwarded proposal during a transfer or until its turn, and otherwise passes it to the core.
     pub(crate) fn take_forward(&mut self, now: Time, message: Message) {
-        self.release_forwards(now);
-        let memory = self.shared.host.budgets.memory();
+        if self.turn().is_none() || !self.has_room_for_forwards() {
+            self.step_held_forwards(now, usize::MAX);
+        }
         match &message.body {
-            Body::Forward(run) if self.holds_forwards() && self.cold.held_forwards.has_room(memory) => {
-                let held = &mut self.cold.held_forwards;
-                held.bytes += run.encoded_len();
-                held.charge.raise(memory, held.bytes, 0);
-                held.messages.push(message);
+            Body::Forward(run) if self.holds_forwards() && self.has_room_for_forwards() => {
+                let (held, bytes) = (&mut self.cold.held_forwards, run.encoded_len());
+                held.bytes += bytes;
+                held.charge.raise(self.shared.host.budgets.memory(), held.bytes, 0);
+                held.messages.push_back((now, bytes, message));
             }
             _ => self.step_forward(now, message),
         }
     }
 
-    /// Passes the held proposals to the core if the transfer has ended.
+    fn has_room_for_forwards(&self) -> bool {
+        self.cold.held_forwards.has_room(self.shared.host.budgets.memory())
+    }
+
+    /// When the oldest held proposal is appended without a turn, so that its proposer does not ask whether it was lost.
+    pub(super) fn forwards_overdue_at(&self) -> Time {
+        let oldest = self.cold.held_forwards.messages.front().filter(|_| self.core.transferee().is_none());
+        oldest.map_or(NEVER, |(since, ..)| since.plus_nanos(self.forward_timeout_nanos() / 2))
+    }
+
+    /// Passes the held proposals whose turn has come to the core.
     pub(super) fn release_forwards(&mut self, now: Time) {
-        if !self.cold.held_forwards.is_empty() && self.core.transferee().is_none() {
-            let held = std::mem::take(&mut self.cold.held_forwards);
-            held.messages.into_iter().for_each(|message| self.step_forward(now, message));
+        if !self.cold.held_forwards.is_empty() {
+            let bytes_max = self.turn().map_or(usize::MAX, |(at, bytes)| if at <= now { bytes } else { 0 });
+            self.step_held_forwards(now, bytes_max);
+        }
+    }
+
+    /// Passes about `bytes_max` and all that is overdue to the core, unless a transfer is in progress.
+    fn step_held_forwards(&mut self, now: Time, mut bytes_max: usize) {
+        if self.cold.held_forwards.is_empty() || self.core.transferee().is_some() {
+            return;
+        }
+        while (bytes_max > 0 || self.forwards_overdue_at() <= now)
+            && let Some((_, bytes, message)) = self.cold.held_forwards.messages.pop_front()
+        {
+            self.cold.held_forwards.bytes -= bytes;
+            bytes_max = bytes_max.saturating_sub(bytes);
+            self.step_forward(now, message);
             self.has_new_input = true;
+        }
+        if self.cold.held_forwards.is_empty() {
+            self.cold.held_forwards = HeldForwards::new();
+        } else {
+            self.flow.awaits_turn = true;
         }
     }
 

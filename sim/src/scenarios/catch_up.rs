@@ -1,10 +1,10 @@
-//! Followers that fall behind under sustained writes: beside a witness, and while they install a snapshot.
+//! Followers that fall behind under sustained writes: beside a witness, while they install a snapshot, and after a surge.
 
 use super::cluster::{Cluster, LEADER, MIB, MILLI, SECOND};
 use crate::World;
 use crate::env::host::Role;
 use crate::faults::gray::GrayFault;
-use longboat_engine::Problem;
+use longboat_engine::{HealthCause, HostHealth, Problem};
 use longboat_raft::{Core, GroupId, HostId};
 use std::sync::atomic::Ordering;
 
@@ -42,6 +42,16 @@ impl Load {
             due_bytes %= self.command_bytes;
             cluster.pass(TICK_NANOS);
         }
+    }
+
+    /// Keeps a command of each of the `clients` in flight. Returns how many completed per second.
+    fn saturate(&mut self, cluster: &mut Cluster, clients: usize, nanos: u64) -> u64 {
+        let before = cluster.world.clients.outcomes.writes;
+        for _ in 0..nanos / TICK_NANOS {
+            (cluster.world.clients.open()..clients).for_each(|_| self.propose(cluster));
+            cluster.pass(TICK_NANOS);
+        }
+        (cluster.world.clients.outcomes.writes - before) * SECOND / nanos
     }
 }
 
@@ -169,4 +179,50 @@ pub fn a_follower_that_receives_a_snapshot_for_long_needs_no_other() {
     limit(&cluster, THIRD, 2 * MIB);
     restart_behind_the_log(&mut cluster);
     measure_install(cluster, 3 * MIB / 2, 22);
+}
+
+/// The rate of the leader's links, and the clients that saturate them.
+const LINK_BYTES_PER_S: u64 = 4 * MIB;
+const CLIENTS: usize = 64;
+
+/// Saturates equal links with 4 KiB commands through `host`. Returns the commands per second too.
+fn saturated(seed: u64, groups: u64, host: HostId) -> (Cluster, Load, u64) {
+    let (mut cluster, mut load) = (Cluster::start(seed, groups, |_| {}), Load::new(host, 4 * KIB));
+    [VOTER, THIRD].into_iter().for_each(|host| limit(&cluster, host, LINK_BYTES_PER_S));
+    load.saturate(&mut cluster, CLIENTS, SECOND / 2);
+    let rate = load.saturate(&mut cluster, CLIENTS, SECOND);
+    (cluster, load, rate)
+}
+
+fn loss_percent(before: u64, after: u64) -> u64 {
+    100 * before.saturating_sub(after) / before
+}
+
+/// A follower that is a little slower than the quorum sets the rate, and so stays close.
+pub fn a_slightly_slower_follower_does_not_fall_behind() {
+    let (mut cluster, mut load, before) = saturated(1, 4, LEADER);
+    limit(&cluster, THIRD, LINK_BYTES_PER_S * 3 / 4);
+    let after = load.saturate(&mut cluster, CLIENTS, 8 * SECOND);
+    let behind = lag(&cluster, THIRD);
+    cluster.finish(&[("entries behind", behind, 700), ("rate lost in %", loss_percent(before, after), 30)]);
+}
+
+/// A follower that would need writes to be halved or worse is reported instead, until it has caught up.
+pub fn a_follower_on_a_slow_link_does_not_slow_the_rest() {
+    // Slowing writes is tried briefly for the faster link.
+    for (seed, bytes_per_s, trial_nanos) in [(1, 256 * KIB, 0), (2, LINK_BYTES_PER_S * 3 / 8, 4 * SECOND)] {
+        let (mut cluster, mut load, before) = saturated(seed, 4, LEADER);
+        let health = |cluster: &Cluster| cluster.shared(LEADER).health_of(THIRD);
+        limit(&cluster, THIRD, bytes_per_s);
+        if trial_nanos > 0 {
+            load.saturate(&mut cluster, CLIENTS, trial_nanos);
+        }
+        let after = load.saturate(&mut cluster, CLIENTS, 4 * SECOND);
+        assert_eq!(health(&cluster), HostHealth::Degraded(HealthCause::Lagging), "seed {seed}");
+        limit(&cluster, THIRD, 0);
+        cluster.catch_up();
+        cluster.pass(10 * SECOND);
+        assert_eq!(health(&cluster), HostHealth::Fit, "seed {seed}");
+        cluster.finish(&[("rate lost in %", loss_percent(before, after), 3)]);
+    }
 }

@@ -3,5 +3,6 @@
 pub(crate) mod append_queue;
 pub(crate) mod append_window;
 pub mod budgets;
+pub(crate) mod catch_up;
 pub mod disk_space;
 pub mod memory;

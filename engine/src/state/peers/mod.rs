@@ -12,6 +12,7 @@ pub(crate) mod links;
 pub mod recoveries;
 
 use crate::state::flow::append_queue::AppendQueue;
+use crate::state::flow::catch_up::CatchUp;
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
 use longboat_transport::wire::{DIGEST_BUCKETS, QuiescedGroup, QuiescedSum, Side, Starts};
 use parking_lot::{Mutex, RwLock};
@@ -78,6 +79,8 @@ pub struct Peer {
     silent_nanos: AtomicU64,
     /// Flow control for the appends to it.
     pub(crate) appends: Mutex<AppendQueue>,
+    /// The committed entries that its voters lack.
+    pub(crate) catch_up: Mutex<CatchUp>,
     started: Mutex<Starts>,
     health: Mutex<health::PeerHealth>,
 }
@@ -145,6 +148,7 @@ impl PeerTable {
                 suspected: AtomicBool::new(false),
                 silent_nanos: AtomicU64::new(0),
                 appends: Mutex::default(),
+                catch_up: Mutex::default(),
                 started: Mutex::default(),
                 health: Mutex::default(),
             })
