@@ -145,6 +145,11 @@ impl FaultPlan {
     fn duration_nanos(&mut self) -> u64 {
         self.rng.magnitude(30 * MILLI, self.lasts_nanos.max(31 * MILLI))
     }
+
+    /// Makes no random fault before this time.
+    pub(crate) fn postpone(&mut self, until: Time) {
+        self.next = self.next.max(until);
+    }
 }
 
 impl World {

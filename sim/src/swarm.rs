@@ -200,7 +200,7 @@ pub struct Swarm {
     pub(crate) segment_bytes: u64,
     segments_max: u64,
     settle_segments: usize,
-    disk: SimDiskConfig,
+    pub(crate) disk: SimDiskConfig,
     /// The operator's settings.
     pub operations: Operations,
     /// The sharded store, if there is one.

@@ -5,7 +5,7 @@
 //! - A restore in place leaves no group that owns a key which a restored group has too.
 
 use crate::check::splits::SplitOracle;
-use crate::machines::shard::{KEYS, ROOT, Shard};
+use crate::machines::shard::{KEYS, Shard, is_shard};
 use longboat::BackupManifest;
 use longboat_io::SharedDisk;
 use longboat_logdb::{GroupState, SharedLog, SharedLogConfig};
@@ -58,7 +58,7 @@ impl<'a> BackupOracle<'a> {
             }
         }
         // The run's ordinary group may be on other hosts.
-        let is_complete = manifest.skipped.iter().all(|skipped| skipped.group < ROOT)
+        let is_complete = manifest.skipped.iter().all(|skipped| !is_shard(skipped.group))
             && manifest.unreachable.is_empty()
             && manifest.groups.iter().all(|export| !export.stale);
         // Before the first write, the root may not exist yet.
@@ -85,5 +85,5 @@ impl<'a> BackupOracle<'a> {
 /// The replicas of the sharded store in a data directory.
 pub(crate) fn stored_shards(disk: &SharedDisk, log: SharedLogConfig) -> Result<Vec<GroupState>, Box<dyn Error>> {
     let groups = SharedLog::open(Arc::clone(disk), log)?.groups.into_iter();
-    Ok(groups.filter(|state| state.group >= ROOT && !state.removed).collect())
+    Ok(groups.filter(|state| is_shard(state.group) && !state.removed).collect())
 }

@@ -27,6 +27,7 @@ use crate::machines::in_memory::serial_of;
 use crate::workload::client;
 use crate::workload::sessions::Table;
 use bytes::Bytes;
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::replica::Replica;
 use longboat_engine::{GroupShared, Verdict};
 use longboat_logdb::{GroupState, Seq, Update};
@@ -539,7 +540,11 @@ impl Oracle {
     /// Checks a replica after its worker's round.
     pub fn observe(&self, host: HostId, replica: &Replica) {
         let applied = replica.shared.published.applied();
-        self.with_replica(replica.config.group, host, |g| g.observe(host, &replica.core, applied));
+        self.with_replica(replica.config.group, host, |g| {
+            // A recovery begins a history with its own terms and indexes. Its workload checks the group from then on.
+            g.exempt = g.splits && replica.shared.epoch() > FIRST_EPOCH;
+            if g.exempt { Ok(()) } else { g.observe(host, &replica.core, applied) }
+        });
     }
 
     /// Records a proposed write. Returns the longest list observed so far, which the write must come after.

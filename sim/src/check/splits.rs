@@ -9,6 +9,8 @@
 //!
 //! The [`Oracle`] checks the Raft invariants of these groups, and keeps the first violation.
 
+mod recovery;
+
 use crate::check::oracle::Oracle;
 use crate::machines::shard::{Append, KEYS, ROOT};
 use longboat_raft::{GroupId, HostId, Index};
@@ -44,6 +46,8 @@ struct State {
     deletions: BTreeMap<GroupId, Deletion>,
     /// The writes that were reported as not applied.
     unapplied: BTreeSet<u64>,
+    /// Set while groups may lose the ends of their histories.
+    recovery: Option<recovery::Recovery>,
 }
 
 /// What the callers of `delete_group` have learned, in ascending order.
@@ -76,6 +80,11 @@ impl SplitOracle {
     /// Has the Raft invariants checked for a group that holds no keys.
     pub(crate) fn other_group(&self, group: GroupId) {
         self.oracle.splitting_group(group, Index::ZERO);
+    }
+
+    /// Leaves a group that holds no keys to its workload.
+    pub(crate) fn unchecked_group(&self, group: GroupId) {
+        self.oracle.exempt(group);
     }
 
     fn check(&self, check: impl FnOnce(&mut State) -> Result<(), String>) {
@@ -113,9 +122,11 @@ impl SplitOracle {
     /// Records the state of a replica at `index`.
     pub(crate) fn state(&self, host: HostId, group: GroupId, index: Index, hash: u64) {
         self.oracle.note(&[host.0, group.0, index.0, hash]);
-        self.check(|state| match *state.hashes.entry((group, index)).or_insert(hash) == hash {
-            true => Ok(()),
-            false => Err(format!("group {group} has another state on host {host} at index {index}")),
+        self.check(|state| {
+            match state.recovery.is_some() || *state.hashes.entry((group, index)).or_insert(hash) == hash {
+                true => Ok(()),
+                false => Err(format!("group {group} has another state on host {host} at index {index}")),
+            }
         });
     }
 
@@ -123,19 +134,24 @@ impl SplitOracle {
     pub(crate) fn decided(&self, parent: GroupId, split: &Split, moved: Option<Range<u8>>) {
         let (child, index) = (split.child(), split.index());
         self.check(|state| {
+            // A survivor's log may have another split at this index than the one that was committed.
+            let is_new = state.recovery.is_some() && !state.children.contains_key(&child);
             match state.decisions.insert((parent, index), moved.clone()) {
-                Some(known) if known == moved => return Ok(()),
-                Some(known) => return Err(format!("group {parent} moves both {known:?} and {moved:?} at {index}")),
-                None => {}
+                Some(known) if known == moved && !is_new => return Ok(()),
+                Some(known) if state.recovery.is_none() => {
+                    return Err(format!("group {parent} moves both {known:?} and {moved:?} at {index}"));
+                }
+                _ => {}
             }
             let Some(moved) = moved else { return Ok(()) };
-            if state.refused.contains(&child) || state.children.insert(child, index).is_some() {
+            let is_surprise = state.children.insert(child, index).is_some() || state.refused.contains(&child);
+            if is_surprise && state.recovery.is_none() {
                 return Err(format!("group {child} is split off, although it exists or its request was refused"));
             }
             self.oracle.splitting_group(child, index);
             state.parents.insert(child, parent);
             for key in &mut state.keys[usize::from(moved.start)..usize::from(moved.end)] {
-                if std::mem::replace(&mut key.owner, child) != parent {
+                if std::mem::replace(&mut key.owner, child) != parent && state.recovery.is_none() {
                     return Err(format!("group {parent} gives away keys that it does not own: {moved:?}"));
                 }
             }

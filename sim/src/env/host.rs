@@ -112,6 +112,8 @@ pub struct SimHost {
     pub(crate) serves_planner: bool,
     /// Whether it runs the catalog and the controller, from its next start on.
     pub(crate) runs_controller: bool,
+    /// Whether it sends exports to a cluster backup, from its next start on.
+    pub(crate) serves_backups: bool,
     lives: u64,
     seed: u64,
     /// The storage of its on-disk state machines.
@@ -173,6 +175,7 @@ impl SimHost {
             factories: Vec::new(),
             serves_planner: false,
             runs_controller: false,
+            serves_backups: false,
             lives: 0,
             seed,
             cabinets: Mutex::default(),
@@ -270,6 +273,12 @@ impl SimHost {
         let hosts = self.around.swarm.hosts;
         let node = Node::new(&host, move || (1..=hosts).map(|id| HostId(id).into()).collect());
         self.lived.push((Arc::clone(&host.shared), Arc::clone(&spawner)));
+        if host.shared.is_banned(self.id) {
+            return self.refuse("host-refused-as-lost");
+        }
+        if self.serves_backups {
+            longboat_cluster::backup::serve(&node, self.process(), "/spool".into());
+        }
         let wakes = vec![Wake::told(); host.steps.len() + host.applies.len() + 2];
         let groups = loop {
             match host.starter.start(self.specs()) {

@@ -30,6 +30,11 @@ pub(crate) const NOT_OWNER: u64 = 0;
 /// More than the clients of a run use, so that sessions rarely expire.
 const SESSIONS_MAX: u32 = 32;
 
+/// Whether the group is the root or one of its descendants.
+pub(crate) fn is_shard(group: GroupId) -> bool {
+    (ROOT.0..longboat_engine::config::CATALOG_GROUPS.start).contains(&group.0)
+}
+
 /// Appends a serial number to a key's list, and returns its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Append {
@@ -198,7 +203,7 @@ impl ShardMachine {
         if let Some(list) = shard.lists.get_mut(&command.key) {
             list.push(command.serial);
             position = list.len() as u64;
-            self.oracle.appended(self.group, index, command, position);
+            self.oracle.applied_on(self.host, (self.group, index), command, position);
         }
         self.advance(shard).map(|()| position)
     }

@@ -123,6 +123,8 @@ pub struct Outcomes {
     pub buried: u64,
     /// Snapshots exported.
     pub exports: u64,
+    /// Groups that continued in a new epoch after a lost quorum.
+    pub recoveries: u64,
     /// Logs compacted on request.
     pub compactions: u64,
     /// Reads of pinned entries.

@@ -27,6 +27,7 @@ use crate::world::World;
 use longboat_raft::{HostId, Rng, Time};
 use longboat_rsm::MachineKind;
 use std::cell::Cell;
+use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -45,6 +46,8 @@ const BACKUP_REMAINDER: u64 = 1;
 /// From this seed on, those that leave this remainder run the catalog and the controller.
 pub const FIRST_CATALOG_SEED: u64 = 4_000_000;
 const CATALOG_REMAINDER: u64 = 3;
+/// Among these seeds, those also lose quorums, recover them, and back up the cluster.
+pub const RECOVERY_SEEDS: Range<u64> = 5_000_000..6_000_000;
 
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLI;
@@ -79,7 +82,7 @@ pub struct SplitPlan {
     pub(crate) wipe: Option<(HostId, usize)>,
     /// Whether groups are deleted, and requests also go through the engine's client.
     pub(crate) deletes: bool,
-    /// Whether hosts are backed up, and the backups restored.
+    /// Whether hosts, or a cluster with a catalog, are backed up, and the backups restored.
     pub(crate) backs_up: bool,
     /// Set if the cluster has a catalog and a controller.
     pub(crate) mishap: Option<Mishap>,
@@ -91,7 +94,7 @@ impl Swarm {
     /// Adds a sharded store to some of the high seeds. One ordinary group remains, without an operator.
     pub(crate) fn draw_splits(&mut self, seed: u64) {
         let deletes = seed >= FIRST_DELETION_SEED && seed % SEED_STRIDE == DELETION_REMAINDER;
-        let backs_up = seed >= FIRST_BACKUP_SEED && seed % SEED_STRIDE == BACKUP_REMAINDER;
+        let mut backs_up = seed >= FIRST_BACKUP_SEED && seed % SEED_STRIDE == BACKUP_REMAINDER;
         let has_catalog = seed >= FIRST_CATALOG_SEED && seed % SEED_STRIDE == CATALOG_REMAINDER;
         if !deletes && !backs_up && !has_catalog && (seed < FIRST_SEED || !seed.is_multiple_of(SEED_STRIDE)) {
             return;
@@ -103,9 +106,12 @@ impl Swarm {
             self.hosts = self.hosts.max(*rng.pick(&[3, 6, 6]));
         }
         self.groups.truncate(1);
-        let mishap = has_catalog.then(|| Mishap::draw(&mut rng));
+        let turn = RECOVERY_SEEDS.contains(&seed).then(|| (seed - RECOVERY_SEEDS.start) / SEED_STRIDE);
+        let mishap = has_catalog.then(|| turn.map_or_else(|| Mishap::draw(&mut rng), Mishap::in_turn));
         if let Some(mishap) = mishap {
-            self.hosts = if mishap == Mishap::TwoDecommissions { 4 } else { rng.between(4, 5) };
+            self.hosts = mishap.hosts().unwrap_or_else(|| rng.between(4, 5));
+            // A recovery may lose the writes that a backup is checked for.
+            backs_up = turn.is_some() && mishap != Mishap::LostQuorum;
             self.groups[0].1 = vec![HostId(1), HostId(2)];
         }
         (self.operations, self.imports, self.is_long) = (Operations::default(), false, false);
@@ -117,6 +123,15 @@ impl Swarm {
         if deletes || has_catalog {
             // These bring their own faults, and several steps must succeed in a row.
             (self.fault_nanos, self.fault_every_nanos) = (2 * self.fault_nanos, 3 * self.fault_every_nanos);
+        }
+        if has_catalog && turn.is_some() {
+            // The ordinary group only has to stay available.
+            self.request_every_nanos = self.request_every_nanos.max(100 * MILLI);
+        }
+        if mishap == Some(Mishap::LostQuorum) {
+            // A recovery blocks on its snapshots, so simulated time cannot pass while the disk writes them.
+            (self.disk.latency_nanos, self.disk.jitter_nanos) = (0, 0);
+            self.faults.retain(|kind| !matches!(kind, FaultKind::Stall | FaultKind::StallLeader));
         }
         self.faults.retain(|kind| !EXCLUDED_FAULTS.contains(kind));
         self.faults.push(*rng.pick(&[
@@ -158,7 +173,7 @@ impl Splits {
             if plan.mishap.is_some() {
                 host.factories.insert(0, longboat_cluster::catalog::factory());
                 host.factories.push(Arc::new(catalog::Ledgers(Arc::clone(&around.swarm))));
-                (host.serves_planner, host.runs_controller) = (true, true);
+                (host.serves_planner, host.runs_controller, host.serves_backups) = (true, true, plan.backs_up);
             }
             factory
         };
@@ -175,8 +190,8 @@ impl Splits {
             (0..OPERATORS).for_each(|_| splits.spawn(context.clone().operate(every_nanos)));
         }
         if plan.backs_up {
-            (0..BACKUP_OPERATORS)
-                .for_each(|_| splits.spawn(context.clone().back_up_and_restore(Arc::clone(&around.swarm))));
+            (0..if context.has_catalog { 1 } else { BACKUP_OPERATORS })
+                .for_each(|_| splits.spawn(context.clone().back_up_and_restore()));
         }
         if plan.deletes {
             splits.tasks.extend(remote::tasks(&context));
@@ -216,26 +231,35 @@ impl World {
         let context = splits.context.clone();
         let wipe = splits.wipe.take_if(|(_, count)| context.oracle.children() >= *count && !context.is_stopped());
         context.lines.take().into_iter().for_each(|line| self.say(|_| line));
-        if let Some(host) = wipe.map(|(host, _)| host).or(context.facts.wipes_victim.take().then_some(VICTIM)) {
+        for host in wipe.map(|(host, _)| host).into_iter().chain(context.facts.to_wipe.take()) {
             self.plan.strike();
             self.wipe_shards(host);
         }
+        if context.facts.is_calm.get() {
+            self.plan.postpone(now.plus_nanos(SECOND));
+        }
         if context.has_catalog {
-            self.hold_victim(context.facts.holds_victim.get());
+            for host in (VICTIM.0..=context.host_count).map(HostId) {
+                self.hold(host, context.facts.held.borrow().contains(&host));
+            }
+            context
+                .facts
+                .refused
+                .replace(self.hosts.iter().filter(|host| host.is_refused).map(|host| host.id).collect());
         }
         true
     }
 
-    /// Keeps the victim of a mishap down, or lets it restart.
-    fn hold_victim(&mut self, holds: bool) {
-        let (now, at) = (self.now(), VICTIM.0 as usize - 1);
+    /// Keeps a victim of a mishap down, or lets it restart.
+    fn hold(&mut self, id: HostId, holds: bool) {
+        let (now, at) = (self.now(), id.0 as usize - 1);
         if holds && self.hosts[at].life.is_some() {
             self.plan.strike();
-            self.stop(VICTIM, true, 0);
+            self.stop(id, true, 0);
         }
         let victim = &mut self.hosts[at];
         if victim.life.is_none() {
-            victim.restart_at = if holds { None } else { victim.restart_at.or(Some(now)) };
+            victim.restart_at = if holds || victim.is_refused { None } else { victim.restart_at.or(Some(now)) };
         }
     }
 

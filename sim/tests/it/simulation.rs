@@ -109,6 +109,16 @@ fn backups_beside_splits_restore_every_key_once_and_are_deterministic() {
 }
 
 #[test]
+fn a_cluster_recovers_from_a_lost_quorum_and_its_report_is_true() {
+    assert!(expect_pass(run(5_000_003, Trace::default()), "").counts.outcomes.recoveries > 0);
+}
+
+#[test]
+fn a_catalog_is_rebuilt_while_the_only_copy_of_a_group_is_away() {
+    assert!(expect_pass(run(5_000_011, Trace::default()), "").counts.outcomes.splits > 0);
+}
+
+#[test]
 fn runs_are_deterministic_and_release_their_hosts() {
     let (mut hashes, mut incarnations) = (Vec::new(), 0);
     for seed in 0..8 {

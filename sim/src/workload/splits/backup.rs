@@ -1,4 +1,4 @@
-//! An operator who backs up random hosts of the sharded store with the shipped code, resumes backups that were cancelled,
+//! An operator who backs up random hosts of the sharded store, or its cluster, with the shipped code, resumes backups that were cancelled,
 //! interrupted or incomplete, and restores each finished one: into a new data directory, with a crash on the way, and a
 //! little later in place on every host.
 //!
@@ -10,7 +10,8 @@ use crate::check::backups::{BackupOracle, stored_shards};
 use crate::swarm::Swarm;
 use longboat::driven::{BackupSource, restore_into};
 use longboat::{
-    BackupError, BackupManifest, BackupOptions, InitialMembers, NodeHostConfig, RestoreOptions, RestorePlacement,
+    BackupError, BackupManifest, BackupOptions, GroupEpoch, InitialMembers, NodeHostConfig, RestoreOptions,
+    RestorePlacement,
 };
 use longboat_io::sim::SimDisk;
 use longboat_logdb::{GroupState, SharedLogConfig};
@@ -29,23 +30,25 @@ const CANCEL_PERMILLE: u32 = 300;
 const CANCEL_REPORTS_MAX: u64 = 16;
 /// The most changes of the disk before a restore crashes. Many restores need fewer.
 const CRASH_CHANGES_MAX: u64 = 200;
+/// The epoch of a cluster's restore in place. It is above those of the run's imports.
+const IN_PLACE_EPOCH: GroupEpoch = GroupEpoch(9);
 /// The host and replica ID of a restore into a new data directory. No membership has used it.
 const NEW_ID: u64 = 1 << 20;
 
 /// A finished backup, copied off its host.
-struct Backup {
+pub(super) struct Backup {
     dir: PathBuf,
-    manifest: BackupManifest,
+    pub(super) manifest: BackupManifest,
     files: Vec<(PathBuf, Vec<u8>)>,
 }
 
 impl Context {
-    pub(super) async fn back_up_and_restore(self, swarm: Arc<Swarm>) {
+    pub(super) async fn back_up_and_restore(self) {
         while !self.is_stopped() {
-            self.pause(PAUSE_NANOS).await;
+            self.pause(if self.has_catalog { 5 * PAUSE_NANOS } else { PAUSE_NANOS }).await;
             let Some(host) = self.pick(&self.hosts()).map(|host| host.shared.config.host) else { continue };
             let dir = PathBuf::from(format!("/backup-{}", self.fresh_number()));
-            if let Err(error) = self.run_backup(&swarm, host, &dir).await {
+            if let Err(error) = self.run_backup(&self.swarm, host, &dir).await {
                 self.oracle.violate(format!("the backup of host {host} in {}: {error}", dir.display()));
             }
             // A fault may prevent this.
@@ -75,7 +78,7 @@ impl Context {
         Ok(())
     }
 
-    async fn attempt(&self, host: RunningHost, dir: &Path) -> Option<Backup> {
+    pub(super) async fn attempt(&self, host: RunningHost, dir: &Path) -> Option<Backup> {
         let (id, host_count) = (host.shared.config.host, self.host_count);
         let (disk, new_id) = (self.disk(id).0, self.rng().next());
         let source = BackupSource {
@@ -94,7 +97,10 @@ impl Context {
         let cancels = self.rng().chance(CANCEL_PERMILLE);
         let mut reports = 0..if cancels { self.rng().below(CANCEL_REPORTS_MAX) } else { u64::MAX };
         let mut progress = |_| reports.next().map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(()));
-        let outcome = self.on(&host.shared, source.back_up(dir, &options, &mut progress)).await?;
+        let outcome = match self.has_catalog {
+            true => self.on(&host.shared, source.back_up_cluster(&host.node, dir, &options, &mut progress)).await?,
+            false => self.on(&host.shared, source.back_up(dir, &options, &mut progress)).await?,
+        };
         self.say(format!("host {id}: the backup in {} gave {outcome:?}", dir.display()));
         let manifest = outcome.ok()?.manifest;
         let paths = disk.files().into_iter().filter(|path| path.starts_with(dir));
@@ -128,6 +134,9 @@ impl Context {
         let (mut everywhere, mut is_refused) = (BTreeSet::new(), false);
         let mut options = RestoreOptions::default();
         options.allow_partial = true;
+        if self.has_catalog {
+            (options.remove_unknown_groups, options.epoch) = (true, Some(IN_PLACE_EPOCH));
+        }
         for id in (1..=self.host_count).map(HostId) {
             let (disk, seed) = self.disk(id);
             let (disk, log) = (disk.fork(), swarm.store(id, seed));
@@ -136,6 +145,9 @@ impl Context {
             let outcome = backup.restore(&disk, &log, &options);
             self.say(format!("host {id}: the restore of {} in place gave {outcome:?}", backup.dir.display()));
             if !matches!(outcome, Ok(()) | Err(BackupError::NothingToRestore(_))) {
+                if self.has_catalog {
+                    return Err(format!("host {id} refuses the restore of its cluster: {outcome:?}").into());
+                }
                 is_refused = true;
                 continue;
             }
@@ -158,6 +170,10 @@ impl Backup {
         disk.lift_limits();
         disk.set_delays(0, 0);
         disk.set_now(disk.now().plus_nanos(3_600_000 * MILLI));
+        self.write_to(disk)
+    }
+
+    pub(super) fn write_to(&self, disk: &SimDisk) -> std::io::Result<()> {
         let disk = disk.process();
         disk.remove_dir_all(&self.dir)?;
         for (path, bytes) in &self.files {
@@ -167,7 +183,12 @@ impl Backup {
         Ok(())
     }
 
-    fn restore(&self, disk: &SimDisk, log: &SharedLogConfig, options: &RestoreOptions) -> Result<(), BackupError> {
+    pub(super) fn restore(
+        &self,
+        disk: &SimDisk,
+        log: &SharedLogConfig,
+        options: &RestoreOptions,
+    ) -> Result<(), BackupError> {
         let config = NodeHostConfig { data_dir: log.data_dir.clone(), host_id: log.host_id, ..Default::default() };
         let mut progress = |_| ControlFlow::Continue(());
         restore_into(&disk.process(), &config, log.clone(), &self.dir, options, &mut progress).map(drop)

@@ -5,6 +5,9 @@
 //! leaves. After the faults, every intent is finished, the catalog lists exactly the groups that exist, and the
 //! controller alone has brought every group back to its voters.
 
+mod outages;
+mod recovery;
+
 use super::context::RunningHost;
 use super::{Context, MILLI, SECOND};
 use crate::machines::in_memory::Ledger;
@@ -20,6 +23,7 @@ use longboat_rsm::Machine;
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -29,7 +33,9 @@ use std::time::Duration;
 const LEDGER: &str = "ledger";
 /// Their IDs. There are few, so that requests collide.
 const CONTESTED: [GroupId; 4] = [GroupId(501), GroupId(502), GroupId(503), GroupId(504)];
-/// The host that a mishap strikes. It has a replica of the root, and none of the ordinary group.
+/// The group that a mishap creates. It has the same factory.
+const SUBJECT: GroupId = GroupId(505);
+/// The first host that a mishap strikes. It has a replica of the root, and none of the ordinary group.
 pub(super) const VICTIM: HostId = HostId(3);
 const REPAIR_AFTER: Duration = Duration::from_secs(2);
 /// The mean time between two attempts or checks.
@@ -37,7 +43,7 @@ const RETRY_NANOS: u64 = 200 * MILLI;
 /// The timeout of the calls that take many round trips.
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What happens to [`VICTIM`].
+/// What happens to [`VICTIM`], or to it and the two hosts after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mishap {
     /// It stays down for about the repair delay, and so returns before, during or after its repair.
@@ -50,21 +56,55 @@ pub(crate) enum Mishap {
     WipedInitiator,
     /// It and the fourth of four hosts are decommissioned at once.
     TwoDecommissions,
+    /// The three are down several times, so that the catalog loses its quorum in the middle of operations.
+    Outages,
+    /// The catalog is rebuilt while the three are down, one of them with the only copy of a group.
+    Rebuild,
+    /// It is down during a deletion, and another host imports the deleted group.
+    Reimport,
+    /// Two or all of the three are lost for good, and the cluster is recovered.
+    LostQuorum,
 }
 
 impl Mishap {
+    const OF_ONE_HOST: [Self; 5] =
+        [Self::Absence, Self::Loss, Self::Wipe, Self::WipedInitiator, Self::TwoDecommissions];
+
     pub(super) fn draw(rng: &mut Rng) -> Self {
-        *rng.pick(&[Self::Absence, Self::Loss, Self::Wipe, Self::WipedInitiator, Self::TwoDecommissions])
+        *rng.pick(&Self::OF_ONE_HOST)
+    }
+
+    /// Every third is a lost quorum.
+    pub(super) fn in_turn(turn: u64) -> Self {
+        let others = [&[Self::Outages, Self::Rebuild, Self::Reimport][..], &Self::OF_ONE_HOST].concat();
+        if turn.is_multiple_of(3) { Self::LostQuorum } else { others[(turn - turn / 3 - 1) as usize % others.len()] }
+    }
+
+    /// The number of hosts, if it needs a certain one.
+    pub(super) fn hosts(self) -> Option<u64> {
+        match self {
+            Self::TwoDecommissions => Some(4),
+            Self::Outages | Self::Rebuild | Self::LostQuorum => Some(5),
+            _ => None,
+        }
     }
 }
 
 /// What the tasks have learned, and what they ask of the driver.
 #[derive(Default)]
 pub(crate) struct Facts {
-    /// The victim must be kept down.
-    pub(super) holds_victim: Cell<bool>,
-    /// The victim must be wiped.
-    pub(super) wipes_victim: Cell<bool>,
+    /// The hosts that must be kept down.
+    pub(super) held: RefCell<BTreeSet<HostId>>,
+    /// The hosts that must be wiped.
+    pub(super) to_wipe: RefCell<BTreeSet<HostId>>,
+    /// The hosts that have refused to start on their directories.
+    pub(super) refused: RefCell<BTreeSet<HostId>>,
+    /// Random faults must wait, so that they strike the mishap and not the initialization.
+    pub(super) is_calm: Cell<bool>,
+    /// What the mishap waits for.
+    awaited: RefCell<String>,
+    /// The voters that [`SUBJECT`] must end with, if it must exist. It then has a write.
+    subject_voters: Cell<Option<usize>>,
     record: Cell<Option<ClusterRecord>>,
     /// A mishap that precedes the operators is over.
     may_begin: Cell<bool>,
@@ -102,6 +142,8 @@ impl Context {
     /// Returns the tasks of a run with a catalog, besides its clients.
     pub(super) fn catalog_tasks(&self, mishap: Mishap, every_nanos: u64) -> Vec<super::Task> {
         CONTESTED.into_iter().for_each(|group| self.oracle.other_group(group));
+        self.oracle.unchecked_group(SUBJECT);
+        self.facts.is_calm.set(!Mishap::OF_ONE_HOST.contains(&mishap));
         let mut tasks: Vec<super::Task> = vec![Box::pin(self.clone().suffer(mishap))];
         tasks.extend((0..3).map(|_| Box::pin(self.clone().operate_catalog(mishap, every_nanos)) as super::Task));
         tasks
@@ -133,40 +175,67 @@ impl Context {
         }
     }
 
+    /// Makes a call at random hosts until it succeeds.
+    async fn insist<T, E: Debug, F: Future<Output = Result<T, E>>>(
+        &self,
+        what: &str,
+        call: impl Fn(&RunningHost) -> F,
+    ) -> T {
+        loop {
+            self.pause(RETRY_NANOS).await;
+            let Some(host) = self.any_host() else { continue };
+            match self.on(&host.shared, call(&host)).await {
+                Some(Ok(outcome)) => return outcome,
+                failure => self.awaits(format!(
+                    "{what} at host {} gave {:?}",
+                    host.shared.config.host,
+                    failure.map(Result::err)
+                )),
+            }
+        }
+    }
+
+    fn awaits(&self, what: String) {
+        self.say(what.clone());
+        self.facts.awaited.replace(what);
+    }
+
+    async fn set_policy(&self) {
+        let change = PolicyChange::default().repair_after(Some(REPAIR_AFTER)).balance(self.rng().chance(500));
+        self.insist("a change of the policy", |host| host.cluster().set_policy(change, LONG_TIMEOUT)).await;
+    }
+
     async fn suffer(self, mishap: Mishap) {
         if mishap == Mishap::WipedInitiator {
             self.wait_until(|| self.host(VICTIM).is_some_and(|host| host.shared.finalized_level() >= 2)).await;
             drop(self.host(VICTIM).map(|host| host.cluster().init(InitOptions::default())));
             let mean_nanos = self.rng().magnitude(2, 200) * MILLI;
             self.pause(mean_nanos).await;
-            self.facts.wipes_victim.set(true);
-            self.wait_until(|| !self.facts.wipes_victim.get()).await;
+            self.facts.to_wipe.replace([VICTIM].into());
+            self.wait_until(|| self.facts.to_wipe.borrow().is_empty()).await;
         }
         self.facts.may_begin.set(true);
         self.initialize().await;
-        let change = PolicyChange::default().repair_after(Some(REPAIR_AFTER)).balance(self.rng().chance(500));
-        loop {
-            self.pause(RETRY_NANOS).await;
-            let Some(host) = self.any_host() else { continue };
-            if let Some(Ok(_)) = self.on(&host.shared, host.cluster().set_policy(change, LONG_TIMEOUT)).await {
-                break;
-            }
-        }
+        self.set_policy().await;
         self.pause(SECOND).await;
+        self.facts.is_calm.set(false);
         self.say(format!("host {VICTIM}: {mishap:?}"));
         match mishap {
             Mishap::Absence => {
-                self.facts.holds_victim.set(true);
+                self.facts.held.replace([VICTIM].into());
                 self.pause(2 * REPAIR_AFTER.as_nanos() as u64).await;
-                self.facts.holds_victim.set(false);
+                self.facts.held.take();
             }
             Mishap::Loss | Mishap::Wipe => {
                 self.wait_until(|| self.can_lose_victim()).await;
-                self.facts.holds_victim.set(mishap == Mishap::Loss);
-                self.facts.wipes_victim.set(mishap == Mishap::Wipe);
+                if mishap == Mishap::Loss { &self.facts.held } else { &self.facts.to_wipe }.replace([VICTIM].into());
             }
             Mishap::TwoDecommissions => self.decommission_two().await,
             Mishap::WipedInitiator => {}
+            Mishap::Outages => self.interrupt_operations().await,
+            Mishap::Rebuild => self.rebuild_without_a_copy().await,
+            Mishap::Reimport => self.import_deleted_group().await,
+            Mishap::LostQuorum => self.lose_and_recover().await,
         }
         self.facts.has_suffered.set(true);
     }
@@ -206,15 +275,16 @@ impl Context {
         // Otherwise the initialization finds a group that exists, or is being created.
         let initializes_first = mishap == Mishap::WipedInitiator || self.rng().chance(500);
         if initializes_first {
-            self.initialize().await;
+            self.request(self.initialize()).await;
         }
         if !self.facts.creates_root.replace(true) {
-            self.create(NewGroup::new(ROOT, MACHINE, [1, 2, 3].map(HostId))).await;
+            let voters = if mishap == Mishap::LostQuorum { [2, 3, 4] } else { [1, 2, 3] };
+            self.create(NewGroup::new(ROOT, MACHINE, voters.map(HostId))).await;
             self.facts.has_root.set(true);
         }
         self.wait_until(|| self.facts.record.get().is_some()).await;
         while !self.is_stopped() {
-            self.request_once().await;
+            self.request(self.request_once()).await;
             self.pause(every_nanos).await;
         }
     }
@@ -283,9 +353,7 @@ impl Context {
         loop {
             match self.check_cluster().await {
                 Err(what) => waiting_for.set(what),
-                Ok(()) if self.facts.holds_victim.replace(false) => {
-                    self.wait_until(|| self.host(VICTIM).is_some()).await
-                }
+                Ok(()) if !self.facts.held.take().is_empty() => self.wait_until(|| self.host(VICTIM).is_some()).await,
                 Ok(()) => return,
             }
             self.pause(RETRY_NANOS).await;
@@ -295,13 +363,13 @@ impl Context {
     async fn check_cluster(&self) -> Result<(), String> {
         let record = self.facts.record.get().ok_or("the initialization does not succeed")?;
         if !self.facts.has_suffered.get() || !self.facts.has_root.get() {
-            return Err("the root's creation, the policy or the decommissions do not finish".to_owned());
+            return Err(format!("the root's creation or the mishap does not finish: {}", self.facts.awaited.borrow()));
         }
         let host = self.host(HostId(1)).ok_or("host 1 does not run")?;
         let contents = self.on(&host.shared, host.cluster().catalog(LONG_TIMEOUT)).await.ok_or("host 1 stopped")?;
         let contents = contents.map_err(|error| error.to_string())?;
         let status = self.on(&host.shared, host.cluster().controller_status(LONG_TIMEOUT)).await;
-        if self.facts.holds_victim.get() {
+        if !self.facts.held.borrow().is_empty() {
             // A creation or deletion waits for all its hosts, so the rest is checked after the victim's return.
             let groups = self.oracle.groups().into_iter().map(|group| (group, 3));
             return self
@@ -318,8 +386,12 @@ impl Context {
         let live: BTreeSet<_> =
             contents.groups.keys().copied().filter(|group| *group >= CONTESTED[0]).filter(is_live).collect();
         let stored = |group: &GroupId| self.hosts().iter().any(|host| host.shared.hosted_replica(*group).is_some());
-        let existing: BTreeSet<_> =
-            self.oracle.groups().into_iter().chain(CONTESTED.into_iter().filter(stored)).collect();
+        let existing: BTreeSet<_> = self
+            .oracle
+            .live_groups()
+            .into_iter()
+            .chain(CONTESTED.into_iter().chain([SUBJECT]).filter(stored))
+            .collect();
         if live != existing {
             return Err(format!("the catalog lists {live:?}, but {existing:?} exist"));
         }
@@ -332,7 +404,16 @@ impl Context {
                 _ => {}
             }
         }
-        let groups = live.into_iter().map(|group| (group, 3));
+        let subject_voters = self.facts.subject_voters.get();
+        if subject_voters.is_some() != is_live(&SUBJECT) {
+            return Err(format!(
+                "group {SUBJECT} is {:?}, not {subject_voters:?} voters",
+                contents.groups.get(&SUBJECT)
+            ));
+        } else if subject_voters.is_some() && self.read_subject().await.is_none_or(|writes| writes == 0) {
+            return Err(format!("group {SUBJECT} lacks its write"));
+        }
+        let groups = live.into_iter().map(|group| (group, subject_voters.filter(|_| group == SUBJECT).unwrap_or(3)));
         self.check_all_voters(groups, record.group).map_err(|what| format!("{what}; controller: {status:?}"))?;
         match status {
             Some(Ok(status)) if status.is_idle() => Ok(()),

@@ -33,7 +33,8 @@ impl Client {
         while !self.context.is_stopped() {
             let key = self.context.rng().below(u64::from(KEYS)) as u8;
             let reads = self.context.rng().chance(300);
-            let _ = if reads { self.read(key).await } else { self.write(key).await };
+            let context = self.context.clone();
+            context.request(async { if reads { self.read(key).await } else { self.write(key).await } }).await;
             self.context.pause(REQUEST_NANOS).await;
         }
     }
@@ -118,6 +119,7 @@ impl Client {
                     return Some(output);
                 }
                 Err(RequestError::SessionExpired) => break,
+                Err(_) if self.context.is_paused() => break,
                 Err(error) if session.is_noop() && error.may_have_applied() => break,
                 Err(_) => self.context.pause(REQUEST_NANOS).await,
             }

@@ -5,6 +5,7 @@ use crate::check::splits::SplitOracle;
 use crate::env::clock::SimClock;
 use crate::env::host::{SimHost, Surroundings};
 use crate::machines::shard::ROOT;
+use crate::swarm::Swarm;
 use crate::workload::client::Outcomes;
 use longboat_cluster::Node;
 use longboat_engine::GroupShared;
@@ -29,6 +30,7 @@ pub(crate) struct Context(Rc<Shared>);
 
 pub(crate) struct Shared {
     pub(crate) oracle: Arc<SplitOracle>,
+    pub(super) swarm: Arc<Swarm>,
     pub(super) kind: MachineKind,
     pub(super) host_count: u64,
     /// The host that may lose its directory.
@@ -46,6 +48,9 @@ pub(crate) struct Shared {
     disks: RefCell<Vec<(SimDisk, u64)>>,
     last_number: Cell<u64>,
     is_stopped: Cell<bool>,
+    is_paused: Cell<bool>,
+    /// The requests that a pause waits for.
+    requests: Cell<usize>,
 }
 
 /// One incarnation of a host.
@@ -53,6 +58,11 @@ pub(crate) struct Shared {
 pub(crate) struct RunningHost {
     pub(crate) shared: Arc<HostShared>,
     pub(crate) node: Arc<Node>,
+}
+
+/// Returns at the first poll at which `holds` does.
+pub(super) async fn until(holds: impl Fn() -> bool) {
+    poll_fn(|_| if holds() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
 impl Deref for Context {
@@ -67,6 +77,7 @@ impl Context {
     pub(super) fn new(plan: &SplitPlan, around: &Surroundings, oracle: Arc<SplitOracle>) -> Self {
         Self(Rc::new(Shared {
             oracle,
+            swarm: Arc::clone(&around.swarm),
             kind: plan.machines.kind,
             host_count: around.swarm.hosts,
             wiped: plan.wipe.map(|(host, _)| host),
@@ -81,6 +92,8 @@ impl Context {
             disks: RefCell::default(),
             last_number: Cell::new(ROOT.0),
             is_stopped: Cell::new(false),
+            is_paused: Cell::new(false),
+            requests: Cell::new(0),
         }))
     }
 
@@ -102,6 +115,29 @@ impl Context {
         self.is_stopped.get()
     }
 
+    /// Makes a request of a client or an operator, once those are not paused.
+    pub(super) async fn request<T>(&self, request: impl Future<Output = T>) -> T {
+        until(|| !self.is_paused()).await;
+        self.requests.set(self.requests.get() + 1);
+        let outcome = request.await;
+        self.requests.set(self.requests.get() - 1);
+        outcome
+    }
+
+    /// Holds back new requests, and waits for those under way.
+    pub(super) async fn pause_requests(&self) {
+        self.is_paused.set(true);
+        until(|| self.requests.get() == 0).await;
+    }
+
+    pub(super) fn resume_requests(&self) {
+        self.is_paused.set(false);
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused.get()
+    }
+
     pub(super) fn count_into(&self, total: &mut Outcomes) {
         let own = self.outcomes.take();
         total.writes += own.writes;
@@ -109,6 +145,7 @@ impl Context {
         total.changes += own.changes;
         total.splits += own.splits;
         total.exports += own.exports;
+        total.recoveries += own.recoveries;
     }
 
     pub(super) fn say(&self, line: String) {
@@ -160,8 +197,8 @@ impl Context {
 
     /// Sleeps for `mean_nanos` on average.
     pub(crate) async fn pause(&self, mean_nanos: u64) {
-        let until = self.clock.now().plus_nanos(1 + self.rng().below(2 * mean_nanos));
-        poll_fn(|_| if self.clock.now() < until { Poll::Pending } else { Poll::Ready(()) }).await;
+        let end = self.clock.now().plus_nanos(1 + self.rng().below(2 * mean_nanos));
+        until(|| self.clock.now() >= end).await;
     }
 
     /// Waits for a request that was made on `host`. Returns `None` if the host stops first.

@@ -1,0 +1,174 @@
+//! The mishaps after which all hosts return with their data.
+
+use super::{Context, LEDGER, LONG_TIMEOUT, MILLI, RETRY_NANOS, SECOND, SUBJECT, VICTIM};
+use crate::machines::in_memory::{Add, Ledger};
+use longboat::{InitOptions, InitialMembers, NewGroup, PlacementError, RestoreOptions, RestorePlacement};
+use longboat_io::sim::SimDisk;
+use longboat_raft::{HostId, ProposeOptions, ReplicaId};
+use longboat_rsm::{Pending, PendingBatch};
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+/// A majority of five hosts, without those of the run's ordinary group.
+pub(super) const MAJORITY: [HostId; 3] = [VICTIM, HostId(4), HostId(5)];
+const OUTAGES: usize = 3;
+/// The host and the replica that import the deleted group.
+const IMPORTER: (ReplicaId, HostId) = (ReplicaId(99), HostId(4));
+
+impl Context {
+    /// Returns once these hosts are down.
+    pub(super) async fn hold(&self, hosts: impl IntoIterator<Item = HostId>) {
+        self.facts.held.borrow_mut().extend(hosts);
+        // A host that is closing is not listed, and still has its disk until the driver's next turn.
+        self.pause(MILLI).await;
+        self.wait_until(|| self.facts.held.borrow().iter().all(|host| self.host(*host).is_none())).await;
+    }
+
+    /// Waits for the operators' requests under way. An initialization needs all hosts that it has met.
+    pub(super) async fn await_initializations(&self) {
+        self.pause_requests().await;
+        self.resume_requests();
+    }
+
+    pub(super) async fn interrupt_operations(&self) {
+        self.wait_until(|| self.can_lose_victim()).await;
+        for _ in 0..OUTAGES {
+            let interrupt = async {
+                let mean_nanos = self.rng().magnitude(1, 100) * MILLI;
+                self.pause(mean_nanos).await;
+                self.hold(MAJORITY).await;
+                self.create_without_a_quorum().await;
+                self.pause(SECOND).await;
+                self.facts.held.take();
+            };
+            both(self.request_once(), interrupt).await;
+            self.pause(SECOND).await;
+        }
+    }
+
+    /// The final check finds the group if this creation happens, now or later.
+    async fn create_without_a_quorum(&self) -> Option<()> {
+        let host = self.any_host()?;
+        let catalog = self.replicas(host.cluster().record()?.group);
+        // A smaller catalog may have kept its quorum.
+        if catalog.len() < 2 || catalog.iter().any(|replica| replica.membership().voters.len() < 5) {
+            return None;
+        }
+        let new = NewGroup::new(SUBJECT, LEDGER, [HostId(1), HostId(2)]).unreachable_hosts_max(usize::MAX);
+        let outcome = self.on(&host.shared, host.node.placement().create_group(new, self.timeout())).await?;
+        self.say(format!("group {SUBJECT}: its creation without the catalog gave {outcome:?}"));
+        Some(())
+    }
+
+    pub(super) async fn rebuild_without_a_copy(&self) {
+        self.wait_until(|| self.can_lose_victim()).await;
+        self.create_subject(&[VICTIM]).await;
+        self.await_initializations().await;
+        self.hold(MAJORITY).await;
+        self.rebuild(MAJORITY.into()).await;
+        self.pause(SECOND).await;
+        self.facts.held.take();
+    }
+
+    pub(super) async fn rebuild(&self, lost: BTreeSet<HostId>) {
+        let options = InitOptions::default().rebuild(lost);
+        let report = self.insist("the rebuild", |host| host.cluster().init(options.clone())).await;
+        self.say(format!("the rebuild gave {report:?}"));
+        if self.facts.record.replace(Some(report.record)).is_some_and(|old| old.cluster != report.record.cluster) {
+            self.oracle.violate("a rebuild changed the cluster's ID".to_owned());
+        }
+        self.set_policy().await;
+    }
+
+    pub(super) async fn import_deleted_group(&self) {
+        self.wait_until(|| self.can_lose_victim()).await;
+        self.create_subject(&[HostId(1), HostId(2), VICTIM]).await;
+        let backup = loop {
+            self.pause(RETRY_NANOS).await;
+            let Some(host) = self.any_host() else { continue };
+            let backup = self.attempt(host, Path::new(&format!("/backup-{}", self.fresh_number()))).await;
+            if let Some(backup) = backup.filter(|b| b.manifest.groups.iter().any(|g| g.group == SUBJECT && !g.stale)) {
+                break backup;
+            }
+        };
+        // Without the victim, the catalog's leader repeats the deletion during and after the import.
+        if self.rng().chance(500) {
+            self.hold([VICTIM]).await;
+        }
+        let delete = |host: &super::RunningHost| {
+            let deletion = host.node.placement().delete_group(SUBJECT, LONG_TIMEOUT / 4);
+            async {
+                deletion.await.or_else(|e| if matches!(e, PlacementError::Incomplete(_)) { Ok(()) } else { Err(e) })
+            }
+        };
+        self.insist("the deletion", delete).await;
+        let mut options = RestoreOptions::default();
+        (options.groups, options.allow_unknown_groups) = (Some([SUBJECT].into()), true);
+        options.placement = RestorePlacement::Members(InitialMembers::voters([IMPORTER]));
+        loop {
+            self.hold([IMPORTER.1]).await;
+            let ((disk, seed), delays) = (self.disk(IMPORTER.1), self.swarm.disk());
+            // A restore blocks on the disk while nothing else runs, so its operations must complete at once.
+            disk.clear_faults();
+            disk.set_now(self.now());
+            disk.set_delays(0, 0);
+            let log = self.swarm.store(IMPORTER.1, seed);
+            let copied = check_prompt(&disk).and_then(|()| backup.write_to(&disk));
+            let outcome = copied.map_err(Into::into).and_then(|()| backup.restore(&disk, &log, &options));
+            disk.kill();
+            disk.set_delays(delays.latency_nanos, delays.jitter_nanos);
+            self.awaits(format!("group {SUBJECT}: its import gave {outcome:?}"));
+            if outcome.is_ok() {
+                break;
+            }
+            self.pause(RETRY_NANOS).await;
+        }
+        self.facts.held.borrow_mut().remove(&IMPORTER.1);
+        self.pause(SECOND).await;
+        self.facts.held.take();
+    }
+
+    /// Creates [`SUBJECT`], and has it acknowledge a write.
+    async fn create_subject(&self, hosts: &[HostId]) {
+        self.create(NewGroup::new(SUBJECT, LEDGER, hosts.iter().copied())).await;
+        while self.write_subject().await.is_none() {
+            self.pause(RETRY_NANOS).await;
+        }
+        self.facts.subject_voters.set(Some(hosts.len()));
+    }
+
+    async fn write_subject(&self) -> Option<u64> {
+        let (replica, command) = (self.any_replica(SUBJECT)?, Add { serial: self.fresh_number(), padding: 0 });
+        let deadline = replica.deadline_after(self.timeout());
+        let (completion, slots) =
+            replica.enqueue::<Ledger>(std::iter::once(command), ProposeOptions::default(), deadline).ok()?.pop()?;
+        self.outcome(&replica, Ok(Pending::new(completion, slots.start))).await.ok()
+    }
+
+    /// Returns the number of its writes.
+    pub(super) async fn read_subject(&self) -> Option<u64> {
+        let replica = self.any_replica(SUBJECT)?;
+        let part = replica.enqueue_reads::<Ledger>(std::iter::once(()), replica.deadline_after(self.timeout())).ok()?;
+        Some(self.on(&replica.host, PendingBatch::new(vec![part])).await?.pop()?.ok()?.count)
+    }
+}
+
+/// Fails if the disk is stalled.
+fn check_prompt(disk: &SimDisk) -> io::Result<()> {
+    let copy = disk.fork();
+    let mut file = copy.process().create(Path::new("/probe"))?;
+    file.submit_write_sync(0, &[b"probe"]);
+    file.poll_write_sync().unwrap_or(Err(io::ErrorKind::WouldBlock.into()))
+}
+
+/// Runs two tasks at once.
+pub(super) async fn both(one: impl Future, other: impl Future) {
+    let (mut one, mut other) = (Some(Box::pin(one)), Some(Box::pin(other)));
+    std::future::poll_fn(|cx| {
+        one.take_if(|task| task.as_mut().poll(cx).is_ready());
+        other.take_if(|task| task.as_mut().poll(cx).is_ready());
+        if one.is_none() && other.is_none() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
+    })
+    .await;
+}

@@ -1,0 +1,116 @@
+//! Loses hosts for good under load, and recovers as the runbook says: under faults, at two hosts at once, and with a lost
+//! host that returns. The hosts then come back empty, and the controller must regrow every group.
+
+use super::outages::{MAJORITY, both};
+use super::{Context, LONG_TIMEOUT, RETRY_NANOS, RunningHost, SECOND};
+use crate::machines::shard::KEYS;
+use crate::workload::splits::Client;
+use longboat::{PlacementError, RecoverOptions, RecoveryOutcome, RecoveryReport};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_raft::{GroupId, HostId};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The groups that a recovery has reported as not whole, or that the operator has had to delete.
+type Impaired = RefCell<BTreeSet<GroupId>>;
+
+impl Context {
+    pub(super) async fn lose_and_recover(&self) {
+        self.wait_until(|| self.can_lose_victim()).await;
+        self.await_initializations().await;
+        // Splits and moves come first.
+        self.pause(2 * SECOND).await;
+        let spared = self.rng().below(2 * MAJORITY.len() as u64) as usize;
+        let lost: BTreeSet<_> = MAJORITY.into_iter().filter(|host| MAJORITY.get(spared) != Some(host)).collect();
+        self.hold(lost.clone()).await;
+        self.pause_requests().await;
+        self.oracle.begin_recovery(lost.clone());
+        let (catalog, impaired) = (self.facts.record.get().map(|record| record.group), Impaired::default());
+        both(self.recover(&lost, &impaired), self.recover(&lost, &impaired)).await;
+        if let Some(host) = self.pick(&Vec::from_iter(lost.clone())) {
+            self.awaits(format!("host {host} returns, and is to learn that it is lost"));
+            self.facts.held.borrow_mut().remove(&host);
+            self.wait_until(|| self.facts.refused.borrow().contains(&host)).await;
+        }
+        let impaired = impaired.into_inner();
+        let is_complete = catalog.is_some_and(|catalog| !impaired.contains(&catalog));
+        while let Err(what) = self.check_recovered((&impaired, is_complete)).await {
+            self.awaits(format!("after the recovery: {what}"));
+            self.pause(RETRY_NANOS).await;
+        }
+        self.facts.created.borrow_mut().retain(|group, _| is_complete && !impaired.contains(group));
+        self.facts.deleted.borrow_mut().retain(|_, _| is_complete);
+        self.set_policy().await;
+        self.resume_requests();
+        self.facts.to_wipe.replace(lost);
+        self.facts.held.take();
+    }
+
+    /// Repeats the recovery, and follows its remedies, until every group serves.
+    async fn recover(&self, lost: &BTreeSet<HostId>, impaired: &Impaired) {
+        let options = RecoverOptions::new(lost.clone()).timeout(LONG_TIMEOUT);
+        loop {
+            let report = self.insist("the recovery", |host| host.cluster().recover(options.clone())).await;
+            self.awaits(format!("the recovery gave {report:?}"));
+            let is_impaired = |outcome| matches!(outcome, RecoveryOutcome::MayHaveLostWrites | RecoveryOutcome::Gone);
+            impaired.borrow_mut().extend(report.groups.iter().filter(|g| is_impaired(g.outcome)).map(|g| g.group));
+            if report.is_complete() && report.used_catalog {
+                self.outcomes.borrow_mut().recoveries = report.groups.len() as u64;
+                return;
+            }
+            self.follow_remedies(&report, impaired).await;
+        }
+    }
+
+    async fn follow_remedies(&self, report: &RecoveryReport, impaired: &Impaired) {
+        let reasons = || report.groups.iter().filter_map(|group| group.reason.as_deref());
+        if reasons().any(|reason| reason.contains("init --rebuild")) {
+            return self.rebuild(report.lost.iter().copied().collect()).await;
+        }
+        // A deletion needs the catalog.
+        if report.groups.iter().any(|group| Some(group.group) == report.catalog && group.reason.is_some()) {
+            return;
+        }
+        let named = |reason: &str| reason.split_once("delete-group ")?.1.split_once('`')?.0.parse().ok().map(GroupId);
+        for group in reasons().filter_map(named) {
+            impaired.borrow_mut().insert(group);
+            let delete = |host: &RunningHost| {
+                let deletion = host.node.placement().delete_group(group, LONG_TIMEOUT);
+                async {
+                    deletion
+                        .await
+                        .or_else(|e| if matches!(e, PlacementError::UnknownGroup(_)) { Ok(()) } else { Err(e) })
+                }
+            };
+            self.insist("a deletion after the recovery", delete).await;
+        }
+    }
+
+    /// Reads every group, and has the oracle compare the result with what was acknowledged.
+    async fn check_recovered(&self, reported: (&BTreeSet<GroupId>, bool)) -> Result<(), String> {
+        let (changes, hosts) = (self.oracle.changes(), self.hosts());
+        let is_away =
+            |host: &HostId| self.facts.held.borrow().contains(host) || self.facts.refused.borrow().contains(host);
+        if hosts.len() != (1..=self.host_count).map(HostId).filter(|host| !is_away(host)).count() {
+            return Err("a survivor is down".to_owned());
+        }
+        let is_stored = |group: &GroupId| hosts.iter().any(|host| host.shared.hosted_replica(*group).is_some());
+        let groups: Vec<_> = self.oracle.groups().into_iter().filter(is_stored).collect();
+        let (client, mut found, mut recovered) = (Client::new(self.clone()), BTreeMap::new(), BTreeMap::new());
+        for group in groups {
+            let lengths = client.look_up(group, 0..KEYS).await.ok_or(format!("group {group} answers no read"))?;
+            found.insert(group, (0..KEYS).zip(lengths).filter_map(|(key, len)| Some((key, len.0?))).collect());
+            let renewed: Vec<_> = self.replicas(group).into_iter().filter(|r| r.epoch() > FIRST_EPOCH).collect();
+            for replica in renewed {
+                let children: &mut BTreeSet<_> = recovered.entry(group).or_default();
+                children.extend(replica.lineage().children().iter().map(|split| split.child));
+            }
+        }
+        let is_same =
+            |host: &RunningHost| self.hosts().iter().any(|now| std::sync::Arc::ptr_eq(&now.shared, &host.shared));
+        if changes != self.oracle.changes() || !hosts.iter().all(is_same) {
+            return Err("the groups or the hosts still change".to_owned());
+        }
+        self.oracle.end_recovery(&found, &recovered, reported)
+    }
+}
