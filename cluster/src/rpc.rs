@@ -197,8 +197,8 @@ pub(crate) fn ask<C: Call>(
     reply::<C>(host.calls.call_watched(to, C::SERVICE, request.encode(), timeout))
 }
 
-fn reply<C: Call>(pending: PendingCall) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
-    async move { C::decode_reply(pending.await?).ok_or(CallError::Unanswered) }
+async fn reply<C: Call>(pending: PendingCall) -> Result<C::Reply, CallError> {
+    C::decode_reply(pending.await?).ok_or(CallError::Unanswered)
 }
 
 /// Concurrent requests to several hosts.
