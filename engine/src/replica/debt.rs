@@ -9,7 +9,7 @@ use longboat_raft::{Core, Index, ReplicaId, Time};
 use std::sync::Arc;
 
 /// One voter's part of the debt. It exists from when the voter has committed entries that are not even sent, until it
-/// has been sent them all, or stops responding or advancing.
+/// has been sent them all and writes are not slowed, or until it stops responding or advancing.
 pub(super) struct Debt {
     host: Arc<HostShared>,
     peer: Arc<Peer>,
@@ -33,9 +33,9 @@ impl Debt {
             && !core.membership().is_witness(member)
     }
 
-    pub(super) fn new(host: &Arc<HostShared>, peer: &Arc<Peer>, log_bytes: u64, last: Index) -> Self {
+    pub(super) fn new(host: &Arc<HostShared>, peer: &Arc<Peer>, log_bytes: u64, last: Index, matched: Index) -> Self {
         let (host, peer) = (Arc::clone(host), Arc::clone(peer));
-        Self { host, peer, bytes: 0, sample: (0, 0), log_bytes, last, matched: Default::default(), turn: None }
+        Self { host, peer, bytes: 0, sample: (0, 0), log_bytes, last, matched: (matched, Time::ZERO), turn: None }
     }
 
     /// Adds entries to the estimate of their size.
@@ -49,10 +49,11 @@ impl Debt {
     }
 
     /// Recomputes the debt, and charges the group for what it has appended. Returns whether the debt still counts.
-    pub(super) fn update(&mut self, now: Time, core: &Core, member: ReplicaId, log_bytes: u64, acked: u64) -> bool {
+    pub(super) fn update(&mut self, now: Time, core: &Core, member: ReplicaId, log_bytes: u64) -> bool {
         let responds = !core.is_absent(member) && !core.awaits_answer_of(member);
         let Some(progress) = core.progress(member).filter(|_| responds) else { return false };
-        if progress.matched() > self.matched.0 {
+        let acknowledged = progress.matched().0.saturating_sub(self.matched.0.0);
+        if acknowledged > 0 {
             self.matched = (progress.matched(), now);
         }
         let advances = core.replicating(member).is_some()
@@ -66,14 +67,16 @@ impl Debt {
         let waits_until = self.turn.map(|(at, _)| at);
         let (turn, is_lagging) = self.change(|catch_up| {
             catch_up.change_debt(before, bytes);
-            catch_up.acknowledged(acked);
+            catch_up.acknowledged(acknowledged.saturating_mul(entry_bytes));
             let next = if appended > 0 { catch_up.appended(now, appended) } else { waits_until };
             catch_up.review(now);
             (catch_up.turn_bytes().map(|bytes| (next.unwrap_or(now), bytes)), catch_up.is_lagging())
         });
         self.turn = turn;
         // A host that has fallen behind the log's start is still lagging while it gets a snapshot.
-        Self::is_owed(core, member) && (advances || is_lagging)
+        let is_behind = Self::is_owed(core, member) && (advances || is_lagging);
+        // Unrestrained, a group that has just caught up would fall behind again at the others' expense.
+        is_behind || (advances && turn.is_some())
     }
 
     /// Changes the host's account, and reports if that changes whether it is lagging.

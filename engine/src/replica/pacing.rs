@@ -23,8 +23,8 @@ pub(super) struct PacedMember {
     id: ReplicaId,
     peer: Arc<Peer>,
     position: Position,
-    /// The last index and the bytes of each append in the window, oldest first.
-    in_flight: SmallVec<[(Index, usize, AppendId); 4]>,
+    /// The last index of each append in the window, oldest first.
+    in_flight: SmallVec<[(Index, AppendId); 4]>,
     debt: Option<Box<Debt>>,
     /// What its host had acknowledged for all groups, when this replica last looked.
     delivered_bytes: u64,
@@ -34,7 +34,7 @@ impl Drop for PacedMember {
     fn drop(&mut self) {
         let mut queue = self.peer.appends.lock();
         queue.leave(&mut self.position);
-        self.in_flight.iter().for_each(|&(.., id)| queue.window.abandon(id));
+        self.in_flight.iter().for_each(|&(_, id)| queue.window.abandon(id));
     }
 }
 
@@ -67,10 +67,10 @@ impl Replica {
         members.retain(|member| {
             let peer = Arc::clone(&member.peer);
             let mut queue = peer.appends.lock();
-            let acknowledged_bytes = self.release_appends(now, member, &mut queue);
+            self.release_appends(now, member, &mut queue);
             again |= self.serve_demand(cx, now, member, &mut queue, out);
             drop(queue);
-            self.update_debt(cx, now, member, acknowledged_bytes);
+            self.update_debt(cx, now, member);
             cx.outbound.watch(&peer);
             member.position.is_queued() || !member.in_flight.is_empty() || member.debt.is_some()
         });
@@ -78,12 +78,14 @@ impl Replica {
         again
     }
 
-    fn update_debt(&self, cx: &StepContext, now: Time, member: &mut PacedMember, acknowledged_bytes: usize) {
+    fn update_debt(&self, cx: &StepContext, now: Time, member: &mut PacedMember) {
         let log_bytes = self.sending.log_bytes();
         if member.debt.is_none() && member.position.is_queued() && Debt::is_owed(&self.core, member.id) {
-            member.debt = Some(Box::new(Debt::new(&cx.io.host, &member.peer, log_bytes, self.core.last().index)));
+            let matched = self.core.progress(member.id).map_or(Index::ZERO, Progress::matched);
+            member.debt =
+                Some(Box::new(Debt::new(&cx.io.host, &member.peer, log_bytes, self.core.last().index, matched)));
         }
-        member.debt.take_if(|debt| !debt.update(now, &self.core, member.id, log_bytes, acknowledged_bytes as u64));
+        member.debt.take_if(|debt| !debt.update(now, &self.core, member.id, log_bytes));
     }
 
     /// When proposals may next be appended and how many bytes, if they are slowed for a voter that is catching up.
@@ -117,19 +119,15 @@ impl Replica {
         }
     }
 
-    /// Frees the member's appends that were acknowledged or lost. Returns the acknowledged bytes.
-    fn release_appends(&mut self, now: Time, member: &mut PacedMember, queue: &mut AppendQueue) -> usize {
-        let mut acknowledged_bytes = 0;
+    /// Frees the member's appends that were acknowledged or lost.
+    fn release_appends(&mut self, now: Time, member: &mut PacedMember, queue: &mut AppendQueue) {
         let progress = self.core.replicating(member.id);
         if let Some((sent_at, acked_at)) = progress.and_then(Progress::last_round_trip) {
             queue.window.note_round_trip(sent_at, acked_at);
         }
-        member.in_flight.retain(|&mut (last, bytes, id)| {
+        member.in_flight.retain(|&mut (last, id)| {
             match progress {
-                Some(progress) if last <= progress.matched() => {
-                    queue.window.acknowledged(now, id);
-                    acknowledged_bytes += bytes;
-                }
+                Some(progress) if last <= progress.matched() => queue.window.acknowledged(now, id),
                 Some(progress) if last < progress.next() => return true,
                 _ => queue.window.abandon(id),
             }
@@ -139,7 +137,6 @@ impl Replica {
         if std::mem::replace(&mut member.delivered_bytes, delivered_bytes) != delivered_bytes {
             self.core.link_advanced(member.id);
         }
-        acknowledged_bytes
     }
 
     fn last_sent(&self, member: ReplicaId) -> Index {
@@ -178,7 +175,7 @@ impl Replica {
             if let Some(debt) = debt {
                 debt.sample(bytes as u64, last.0 - prev.0);
             }
-            in_flight.push((last, bytes, queue.sent(now, position, bytes)));
+            in_flight.push((last, queue.sent(now, position, bytes)));
             budget = budget.saturating_sub(bytes);
         }
         queue.leave(position);

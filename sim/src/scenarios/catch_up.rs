@@ -5,7 +5,7 @@ use crate::World;
 use crate::env::host::Role;
 use crate::faults::gray::GrayFault;
 use longboat_engine::{HealthCause, HostHealth, Problem};
-use longboat_raft::{Core, GroupId, HostId};
+use longboat_raft::{Core, GroupId, HostId, ReplicaId};
 use std::sync::atomic::Ordering;
 
 const KIB: u64 = 1 << 10;
@@ -184,6 +184,8 @@ pub fn a_follower_that_receives_a_snapshot_for_long_needs_no_other() {
 /// The rate of the leader's links, and the clients that saturate them.
 const LINK_BYTES_PER_S: u64 = 4 * MIB;
 const CLIENTS: usize = 64;
+/// On a full link, the commands in progress may wait for their turn.
+const UNSENT_MAX: u64 = CLIENTS as u64;
 
 /// Saturates equal links with 4 KiB commands through `host`. Returns the commands per second too.
 fn saturated(seed: u64, groups: u64, host: HostId) -> (Cluster, Load, u64) {
@@ -194,8 +196,43 @@ fn saturated(seed: u64, groups: u64, host: HostId) -> (Cluster, Load, u64) {
     (cluster, load, rate)
 }
 
+/// The committed entries of all groups that the leader has not sent to [`THIRD`].
+fn unsent(cluster: &Cluster) -> u64 {
+    let unsent = |group| {
+        let leader = core(&cluster.world, LEADER, group);
+        leader.commit().0.saturating_sub(leader.progress(ReplicaId(3)).expect("host 1 leads").next().prev().0)
+    };
+    cluster.groups().into_iter().map(unsent).sum()
+}
+
 fn loss_percent(before: u64, after: u64) -> u64 {
     100 * before.saturating_sub(after) / before
+}
+
+/// A follower falls behind in a surge. The ordinary load that follows would leave it no capacity to catch up.
+pub fn followers_catch_up_after_a_surge() {
+    for (seed, groups, host) in [(1, 8, LEADER), (2, 1, VOTER)] {
+        let (mut cluster, mut load, before) = saturated(seed, groups, host);
+        limit(&cluster, THIRD, LINK_BYTES_PER_S / 8);
+        load.saturate(&mut cluster, 5 * CLIENTS, 3 * SECOND / 2);
+        limit(&cluster, THIRD, LINK_BYTES_PER_S);
+        assert!(lag(&cluster, THIRD) > 1000, "seed {seed}: the follower must fall behind");
+        let (mut seconds, mut slowest) = (0, before);
+        while seconds < 12 && unsent(&cluster) > UNSENT_MAX {
+            slowest = slowest.min(load.saturate(&mut cluster, CLIENTS, SECOND));
+            seconds += 1;
+        }
+        let after = load.saturate(&mut cluster, CLIENTS, 2 * SECOND);
+        let measurements = [
+            ("seconds to catch up", seconds, 10),
+            ("rate lost meanwhile in %", loss_percent(before, slowest), 55),
+            ("rate lost afterwards in %", loss_percent(before, after), 10),
+            ("committed entries not sent", unsent(&cluster), UNSENT_MAX),
+            ("entries behind, with those in flight", lag(&cluster, THIRD), 400),
+            ("failed writes", cluster.world.clients.outcomes.errors, 0),
+        ];
+        cluster.finish(&measurements);
+    }
 }
 
 /// A follower that is a little slower than the quorum sets the rate, and so stays close.

@@ -18,6 +18,7 @@ scenario_tests! {
     catch_up::a_witness_stands_in_for_a_stalled_voter_until_it_has_caught_up,
     catch_up::a_follower_that_loads_a_snapshot_for_long_needs_no_other,
     catch_up::a_follower_that_receives_a_snapshot_for_long_needs_no_other,
+    catch_up::followers_catch_up_after_a_surge,
     catch_up::a_slightly_slower_follower_does_not_fall_behind,
     catch_up::a_follower_on_a_slow_link_does_not_slow_the_rest,
     client::a_command_whose_reply_is_lost_is_applied_once,
