@@ -63,8 +63,6 @@ struct Targets {
     fit: Vec<HostId>,
     /// Those that take a leader only if its group has no fit host.
     reluctant: Vec<HostId>,
-    /// If this host's disk is stalled, the peers that can vote in its place.
-    voters: Option<Vec<HostId>>,
 }
 
 impl Targets {
@@ -72,14 +70,13 @@ impl Targets {
         let must_leave = own.willingness() == Willingness::Unwilling;
         let mut fit = host.peers_with(HostHealth::is_fit);
         let mut reluctant = host.peers_with(|peer| must_leave && peer.willingness() == Willingness::Reluctant);
-        let is_stalled = own == HostHealth::Unfit(HealthCause::DiskStalled);
-        let mut voters = is_stalled.then(|| host.peers_with(|peer| !peer.is_unfit()));
-        if let Some(voters) = &mut voters {
+        if own == HostHealth::Unfit(HealthCause::DiskStalled) {
             // Hosts that share storage stall together, but do not notice at the same moment.
-            voters.retain(|peer| !host.peers.has_overdue_write(*peer));
-            [&mut fit, &mut reluctant].into_iter().for_each(|hosts| hosts.retain(|peer| voters.contains(peer)));
+            for hosts in [&mut fit, &mut reluctant] {
+                hosts.retain(|peer| !host.peers.has_overdue_write(*peer));
+            }
         }
-        Self { fit, reluctant, voters }
+        Self { fit, reluctant }
     }
 
     fn is_empty(&self) -> bool {
@@ -88,9 +85,6 @@ impl Targets {
 
     /// The members that may take the replica's place as leader, and their hosts.
     fn successors(&self, replica: &mut Replica) -> SmallVec<[(ReplicaId, HostId); 4]> {
-        if self.voters.as_ref().is_some_and(|voters| replica.is_needed_for_quorum(voters)) {
-            return SmallVec::new();
-        }
         let fit = replica.successors(&self.fit);
         if fit.is_empty() { replica.successors(&self.reluctant) } else { fit }
     }

@@ -11,7 +11,7 @@ use crate::replica::admin::leader_transfer::TransferRequester;
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
 
-use longboat_raft::{Body, History, HostId, Message, Term, Time};
+use longboat_raft::{Body, History, HostId, Message, Term, Time, Willingness};
 use longboat_transport::{Lane, wire};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -164,6 +164,13 @@ impl StepWorker {
                 if replica.core.is_absent(message.from) && replica.ignores_stalled_disk(&self.host.peers, from) =>
             {
                 return;
+            }
+            // A campaign would only depose the leader, which cannot know what this host reaches.
+            Body::TimeoutNow if !replica.could_be_elected(&self.host.peers) => {
+                replica.core.set_willingness(Willingness::Unwilling);
+                let stepped = replica.core.step(now, message);
+                replica.core.set_willingness(self.handover.willingness());
+                return self.after_step(slot, stepped);
             }
             // Only members may request a leader transfer.
             Body::Transfer { to, question } if replica.core.membership().contains(message.from) => {

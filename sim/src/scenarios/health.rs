@@ -4,6 +4,7 @@ use super::cluster::{Cluster, LEADER, MIB, MILLI, SECOND};
 use crate::World;
 use crate::env::host::Role;
 use crate::faults::gray::GrayFault;
+use crate::swarm::Swarm;
 use longboat_engine::{AdminRequest, Balancing, HealthCause, HostHealth};
 use longboat_raft::{GroupId, HostId, ReplicaId};
 use longboat_rsm::{RequestError, TransferError};
@@ -12,6 +13,11 @@ const HOSTS: [HostId; 3] = [HostId(1), HostId(2), HostId(3)];
 const SLOW: HostHealth = HostHealth::Degraded(HealthCause::SlowDisk);
 /// Three election timeouts.
 const FAILOVER_MS: u64 = 3_000;
+
+fn five_voters(swarm: &mut Swarm) {
+    swarm.hosts = 5;
+    swarm.groups = vec![(GroupId(1), (1..=5).map(HostId).collect())];
+}
 
 fn slow_down(cluster: &mut Cluster, host: HostId, sync_ms: u64, nanos: u64) {
     cluster.world.inject(GrayFault::SlowDisk { host, sync_nanos: sync_ms * MILLI }, nanos);
@@ -102,12 +108,37 @@ pub fn a_leader_with_a_hung_disk_stays_if_it_is_needed_for_a_quorum() {
     cluster.finish(&[("new terms", new_terms, 0)]);
 }
 
+/// The leader cannot tell this from a crash of host 3, but its successor can.
+pub fn a_leader_with_a_hung_disk_leaves_for_a_quorum_that_it_does_not_reach() {
+    let mut cluster = Cluster::start(1, 4, |_| {});
+    let groups = cluster.groups();
+    cluster.world.inject(GrayFault::Cut(LEADER, HostId(3)), 20 * SECOND);
+    cluster.pass(2 * SECOND);
+    cluster.world.inject(GrayFault::HungDisk(LEADER), 18 * SECOND);
+    let outage_ms = cluster.write_via(HostId(2), &groups, 0);
+    cluster.finish(&[("outage in ms", outage_ms, FAILOVER_MS)]);
+}
+
+/// The preferred leader reaches only the current one, so each of its campaigns would cost the group its leader.
+pub fn a_transfer_is_declined_by_a_target_that_reaches_no_quorum() {
+    let mut cluster = Cluster::start(1, 1, five_voters);
+    cluster.shared(LEADER).set_draining(true);
+    cluster.wait("the leader moves", |world| are_led_elsewhere(world, LEADER));
+    let bridge = cluster.world.leader_of(GroupId(1)).expect("it has a leader");
+    for other in (2..=5).map(HostId).filter(|other| *other != bridge) {
+        cluster.world.inject(GrayFault::Cut(LEADER, other), 30 * SECOND);
+    }
+    cluster.pass(2 * SECOND);
+    cluster.shared(LEADER).set_draining(false);
+    let terms = cluster.terms();
+    write_until(&mut cluster, bridge, &[GroupId(1)], 15 * SECOND, |_| false);
+    let new_terms = cluster.terms() - terms;
+    cluster.finish(&[("new terms", new_terms, 0)]);
+}
+
 /// The leader reaches one healthy voter, and one that answers heartbeats but stores nothing. That is no quorum.
 pub fn a_voter_with_a_hung_disk_does_not_keep_a_cut_off_leader_in_office() {
-    let mut cluster = Cluster::start(1, 1, |swarm| {
-        swarm.hosts = 5;
-        swarm.groups = vec![(GroupId(1), (1..=5).map(HostId).collect())];
-    });
+    let mut cluster = Cluster::start(1, 1, five_voters);
     let groups = cluster.groups();
     cluster.world.inject(GrayFault::HungDisk(HostId(2)), 30 * SECOND);
     [4, 5].into_iter().for_each(|other| cluster.world.inject(GrayFault::Cut(LEADER, HostId(other)), 30 * SECOND));

@@ -43,6 +43,8 @@ scenario_tests! {
     health::a_host_with_a_hung_disk_and_a_backlog_loses_its_leaders,
     health::a_host_with_a_stuck_worker_loses_its_leaders,
     health::a_leader_with_a_hung_disk_stays_if_it_is_needed_for_a_quorum,
+    health::a_leader_with_a_hung_disk_leaves_for_a_quorum_that_it_does_not_reach,
+    health::a_transfer_is_declined_by_a_target_that_reaches_no_quorum,
     health::a_voter_with_a_hung_disk_does_not_keep_a_cut_off_leader_in_office,
     health::leaders_leave_a_slow_disk_until_it_recovers,
     health::balancing_drains_and_elections_pass_over_a_slow_disk,
