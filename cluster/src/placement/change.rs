@@ -6,6 +6,7 @@ use super::steps::{self, Step, Wanted};
 use super::{Placement, PlacementError, Result};
 use longboat_engine::group::admin::{Changed, Replacement, Reply};
 use longboat_engine::replica::admin::replace::is_done;
+use longboat_engine::state::peers::fencing::STORE_NOT_KNOWN;
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_raft::{
     ChangeError, ConfigChange, GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, changer,
@@ -155,7 +156,9 @@ impl Changer {
     async fn place(mut self, mut wanted: Option<Wanted>, to: HostId) -> Result<ReplicaChange> {
         self.op.check_known(to)?;
         loop {
-            let (leader, view) = self.find_leader().await?;
+            let (leader, mut view) = self.find_leader().await?;
+            let fenced = self.fenced_elsewhere(&view.leader, to).await;
+            view.leader.fenced.extend(fenced);
             let error = match self.advance(&mut wanted, to, leader, &view).await {
                 Ok(Some(change)) => return Ok(change),
                 Ok(None) => continue,
@@ -171,6 +174,21 @@ impl Changer {
                 return Err(self.roll_back(error).await);
             }
         }
+    }
+
+    /// The member on `host`, if its store is not recorded and only other hosts than the leader's have fenced it. Only a
+    /// host that has met the former store knows that such a member is lost.
+    async fn fenced_elsewhere(&self, group: &HostedReplica, host: HostId) -> Option<ReplicaId> {
+        let members = &group.membership;
+        let member = steps::member_on(members, host, None).filter(|id| !group.fenced.contains(id))?;
+        let store = members.hosts[&member].store;
+        if !store.is_zero() && store != STORE_NOT_KNOWN {
+            return None;
+        }
+        let others: Vec<_> = members.hosts.values().map(|other| other.host).filter(|other| *other != host).collect();
+        let answers = self.op.ask_all::<Inspection>(others, &Ask::Inspect { group: self.group, machine: None }).await;
+        let mut replicas = answers.into_values().filter_map(|answer| answer.ok()?.replica);
+        replicas.any(|other| other.may_share(group.history()) && other.fenced.contains(&member)).then_some(member)
     }
 
     /// Takes one step, and returns the result after the last.
