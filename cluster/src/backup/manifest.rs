@@ -1,4 +1,4 @@
-//! The manifest and its encoding. See `docs/operate/backup.md`.
+//! The manifest and its encoding. See `docs/internals/backup-format.md`.
 //!
 //! The fuzz target includes this file, so it depends on no other module of the crate but `envelope`.
 

@@ -1,4 +1,4 @@
-//! Takes and verifies backups: directories with one export per group and a manifest. See `docs/operate/backup.md`.
+//! Takes and verifies backups: directories with one export per group and a manifest. See `docs/reference/backup.md`.
 //! A restore works on a stopped host, and so is not in this crate.
 //!
 //! Invariants:

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 const CHILDREN_MAX: usize = 4096;
 
 /// The children of a deleted group, and the cursors that had consumed it.
-/// `docs/guide/change-streams.md` has the format.
+/// `docs/internals/splits.md` has the format.
 #[derive(Clone, PartialEq, Message)]
 pub struct Remains {
     #[prost(uint64, repeated, tag = "1")]

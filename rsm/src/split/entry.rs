@@ -1,4 +1,4 @@
-//! The two control entries of a split. `docs/guide/splits.md` describes their format.
+//! The two control entries of a split. `docs/internals/splits.md` describes their format.
 //!
 //! Invariant: decoding checks every limit, so a leader appends only entries that all replicas can use.
 

@@ -1,4 +1,4 @@
-//! Restores backups, which `longboat_cluster::backup` takes. See `docs/operate/backup.md`.
+//! Restores backups, which `longboat_cluster::backup` takes. See `docs/reference/backup.md`.
 //!
 //! Invariants:
 //! - A restored directory never holds a split's child beside its parent from before the split.

@@ -1,4 +1,4 @@
-//! The encoding of the `unrestored` file. See `docs/operate/backup.md`.
+//! The encoding of the `unrestored` file. See `docs/internals/backup-format.md`.
 //!
 //! The fuzz target includes this file, so it depends on no other module of the crate but `envelope`.
 
