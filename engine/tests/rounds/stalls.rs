@@ -250,7 +250,7 @@ fn group_continues_with_a_save_after_its_stalled_call_returns() {
     fixture.put(0..2, 1);
     // The first value is committed but not applied, so the save queues behind it.
     let shared = &fixture.members[0].shared;
-    let asked = request_snapshot(&shared);
+    let asked = request_snapshot(shared);
     fixture.commit();
     worker.run_round(fixture.now());
     assert!(worker.is_replaced());

@@ -275,7 +275,7 @@ fn draw_faults(rng: &mut Rng, kind: Kind, host: HostId, swarm: &Swarm) -> Vec<Gr
         Kind::Bridge => others.iter().filter(|other| **other != peer).map(|to| GrayFault::Cut(host, *to)).collect(),
         Kind::RandomLinks => {
             let pairs = (1..=swarm.hosts).flat_map(|one| (1..one).map(move |other| (HostId(one), HostId(other))));
-            pairs.filter_map(|(one, other)| rng.chance(350).then(|| cut(rng, one, other))).collect()
+            pairs.filter_map(|(one, other)| if rng.chance(350) { Some(cut(rng, one, other)) } else { None }).collect()
         }
         Kind::SlowLinks => {
             let bytes_per_s = rng.magnitude(20_000, 256 << 10);
