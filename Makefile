@@ -32,7 +32,7 @@ check: ## the short loop: format, clippy, tests of the crates changed since BASE
 	@scripts/check.sh $(BASE)
 
 test: lint ## what CI runs: lint, 200 simulator seeds, then every ordinary test
-	@scripts/setup.sh btrfs openssl prometheus
+	@scripts/setup.sh btrfs openssl prometheus strace
 	@python3 -B -m unittest discover --start-directory compat
 	@scripts/cargo.sh test --no-run
 	$(BIN)/longboat-sim --seeds 0..200 --threads $$(nproc) --json
@@ -55,6 +55,7 @@ compat: ## compare with both releases: public API, command lines, stored data, a
 	@scripts/compat.sh
 
 chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability; ARGS=--tls uses TLS
+	@scripts/setup.sh strace
 	@scripts/cargo.sh build --bin chaos --bin sharded_kv --bin longboat
 	@$(BIN)/chaos --minutes $(MINUTES) $(ARGS)
 

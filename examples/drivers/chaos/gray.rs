@@ -174,7 +174,11 @@ pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64, tls: boo
         let host = rng.below(FIRST_MEMBERS as u64) as usize;
         let fault = Fault { kind, host, peer: (host + rng.between(1, 2) as usize) % FIRST_MEMBERS };
         load.reconnect();
-        let Some(seen) = fault.observe(&mut hosts, &mut rng)? else { continue };
+        let Some(seen) = fault.observe(&mut hosts, &mut rng)? else {
+            violations
+                .push(format!("{fault} was not injected: it needs strace, and the right to attach it to a process"));
+            continue;
+        };
         let pause = seen.values().map(|group| group.longest_pause).max().unwrap_or_default();
         let elections: usize = seen.values().map(|group| group.leaders.len().saturating_sub(1)).sum();
         println!("{:32} longest pause {:.1} s, {elections} new leaders", fault.to_string(), pause.as_secs_f64());
