@@ -296,9 +296,9 @@ impl World {
             FaultKind::Suspend => {
                 let until = self.cap_to_fault_phase(now.plus_nanos(duration));
                 self.say(|_| format!("host {host}: the process is stopped for {} ms", until.nanos_since(now) / MILLI));
-                let life = self.hosts[host.0 as usize - 1].life.as_mut();
-                sometimes!(life.is_some(), "process-suspended");
-                life.map(|life| life.suspend(until)).is_some()
+                let incarnation = self.hosts[host.0 as usize - 1].incarnation.as_mut();
+                sometimes!(incarnation.is_some(), "process-suspended");
+                incarnation.map(|incarnation| incarnation.suspend(until)).is_some()
             }
             FaultKind::Reset => {
                 let other = self.any_host();
@@ -318,8 +318,8 @@ impl World {
             FaultKind::Pause => {
                 let (worker, until) = (self.plan.rng.next(), self.cap_to_fault_phase(now.plus_nanos(duration)));
                 self.say(|_| format!("host {host}: a thread pauses for {} ms", until.nanos_since(now) / MILLI));
-                let life = self.hosts[host.0 as usize - 1].life.as_mut();
-                life.map(|life| life.pause(worker, until)).is_some()
+                let incarnation = self.hosts[host.0 as usize - 1].incarnation.as_mut();
+                incarnation.map(|incarnation| incarnation.pause(worker, until)).is_some()
             }
         }
     }
@@ -338,7 +338,7 @@ impl World {
     }
 
     fn runs(&self, host: HostId) -> bool {
-        self.hosts[host.0 as usize - 1].life.is_some()
+        self.hosts[host.0 as usize - 1].incarnation.is_some()
     }
 
     fn both_run(&self, one: HostId, other: HostId) -> bool {
@@ -466,7 +466,7 @@ impl World {
         self.say(|w| format!("host {host}: syncs hang for {} ms", until.nanos_since(w.now()) / MILLI));
         let host = &mut self.hosts[host.0 as usize - 1];
         host.disk.stall_until(until);
-        host.life.as_mut().map(|life| life.stall(until)).is_some()
+        host.incarnation.as_mut().map(|incarnation| incarnation.stall(until)).is_some()
     }
 }
 

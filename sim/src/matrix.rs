@@ -234,7 +234,7 @@ fn inject(world: &mut World, fault: Fault, target: HostId) -> Time {
         Fault::ClockForward => world.hosts[at].clock.set(60 * SECOND as i64),
         Fault::ClockBack => world.hosts[at].clock.set(-5 * SECOND as i64),
         Fault::Suspended => {
-            world.hosts[at].life.as_mut().expect("it runs").suspend(after(60));
+            world.hosts[at].incarnation.as_mut().expect("it runs").suspend(after(60));
             return after(60);
         }
         Fault::CutOff | Fault::Unheard | Fault::Deaf | Fault::Flapping => cut(world, fault, target, true),

@@ -486,9 +486,9 @@ impl Swarm {
     }
 
     /// Like [`Self::engine`], but with different settings on every other start if `varies` is set.
-    pub(crate) fn engine_in(&self, life: u64, host: HostId, seed: u64, incarnation: u64) -> EngineConfig {
+    pub(crate) fn engine_in(&self, starts: u64, host: HostId, seed: u64, incarnation: u64) -> EngineConfig {
         let config = self.engine(host, seed, incarnation);
-        if !self.varies || life.is_multiple_of(2) {
+        if !self.varies || starts.is_multiple_of(2) {
             return config;
         }
         // Change the worker counts, halve the cache per group, and trigger admission control at a low load.
@@ -503,9 +503,9 @@ impl Swarm {
     }
 
     /// Like [`Self::store`], but with different settings on every other start if `varies` is set.
-    pub(crate) fn store_in(&self, life: u64, host: HostId, seed: u64) -> SharedLogConfig {
+    pub(crate) fn store_in(&self, starts: u64, host: HostId, seed: u64) -> SharedLogConfig {
         let config = self.store(host, seed);
-        if !self.varies || life.is_multiple_of(2) {
+        if !self.varies || starts.is_multiple_of(2) {
             return config;
         }
         // Segments written with the other size remain on disk.

@@ -327,12 +327,12 @@ impl World {
 
     /// The replica of a group on a host, if its process runs.
     pub fn replica(&self, host: HostId, group: GroupId) -> Option<Arc<GroupShared>> {
-        self.hosts[host.0 as usize - 1].life.as_ref()?.groups.get(&group).cloned()
+        self.hosts[host.0 as usize - 1].incarnation.as_ref()?.groups.get(&group).cloned()
     }
 
     /// The host whose replica leads the group in the highest term, if any does.
     pub fn leader_of(&self, group: GroupId) -> Option<HostId> {
-        let cores = self.hosts.iter().filter_map(|host| Some((host.life.as_ref()?.core(group)?, host.id)));
+        let cores = self.hosts.iter().filter_map(|host| Some((host.incarnation.as_ref()?.core(group)?, host.id)));
         let leaders = cores.filter(|(core, _)| core.role() == longboat_raft::Role::Leader);
         leaders.max_by_key(|(core, _)| core.term()).map(|(_, host)| host)
     }
@@ -340,7 +340,7 @@ impl World {
     /// Describes each replica of a group.
     pub(crate) fn describe(&self, group: GroupId) -> String {
         let describe = |h: &SimHost| {
-            let running = h.life.as_ref().and_then(|life| life.describe(group));
+            let running = h.incarnation.as_ref().and_then(|incarnation| incarnation.describe(group));
             running.or_else(|| Some(format!("{:?} on host {} does not run", h.replicas.get(&group)?, h.id)))
         };
         self.hosts.iter().filter_map(describe).collect::<Vec<String>>().join(", ")
@@ -348,7 +348,7 @@ impl World {
 
     /// Makes every host rescan its workers, after an action that may have notified them.
     fn rescan(&mut self) {
-        self.hosts.iter_mut().filter_map(|host| host.life.as_mut()).for_each(|life| life.rescan());
+        self.hosts.iter_mut().filter_map(|host| host.incarnation.as_mut()).for_each(|incarnation| incarnation.rescan());
     }
 
     /// Runs one round of a random runnable worker, or advances time if there is none.
@@ -358,8 +358,8 @@ impl World {
         if self.steps.is_multiple_of(NOTIFICATION_CHECK_EVERY) {
             self.check_notifications(now);
         }
-        let lives = self.hosts.iter_mut().filter_map(|host| host.life.as_mut());
-        let runnable: usize = lives.map(|life| life.runnable(now, job_step_nanos).len()).sum();
+        let incarnations = self.hosts.iter_mut().filter_map(|host| host.incarnation.as_mut());
+        let runnable: usize = incarnations.map(|incarnation| incarnation.runnable(now, job_step_nanos).len()).sum();
         if runnable == 0 {
             let next = self.next().max(now.plus_nanos(1)).min(until);
             self.around.clock.advance_to(next);
@@ -369,8 +369,8 @@ impl World {
         let (at, role) = self.nth_runnable(nth);
         self.stamp(self.hosts[at].id);
         let host = &mut self.hosts[at];
-        let life = host.life.as_mut().expect("its worker can run");
-        life.run(role, now, &self.around, host.id);
+        let incarnation = host.incarnation.as_mut().expect("its worker can run");
+        incarnation.run(role, now, &self.around, host.id);
         self.steps += 1;
         self.around.clock.advance_to(now.plus_nanos(1 + self.schedule.below(ROUND_NANOS_MAX)));
         self.after_round(at);
@@ -379,7 +379,7 @@ impl World {
     /// The host and role of the nth runnable worker.
     fn nth_runnable(&self, mut nth: usize) -> (usize, Role) {
         for (at, host) in self.hosts.iter().enumerate() {
-            let ready = host.life.as_ref().map_or(&[][..], |life| life.ready());
+            let ready = host.incarnation.as_ref().map_or(&[][..], |incarnation| incarnation.ready());
             match ready.get(nth) {
                 Some(role) => return (at, *role),
                 None => nth -= ready.len(),
@@ -391,9 +391,9 @@ impl World {
     /// Checks that no host has missed a worker notification.
     fn check_notifications(&mut self, now: Time) {
         let job_step_nanos = self.around.swarm.job_step_nanos;
-        let lives = self.hosts.iter_mut().filter_map(|host| Some((host.id, host.life.as_mut()?)));
-        for (id, life) in lives {
-            if life.is_surprised(now, job_step_nanos) {
+        let incarnations = self.hosts.iter_mut().filter_map(|host| Some((host.id, host.incarnation.as_mut()?)));
+        for (id, incarnation) in incarnations {
+            if incarnation.is_surprised(now, job_step_nanos) {
                 self.around
                     .oracle
                     .violate(format!("a worker of host {id} has new input, but the driver was not notified"));
@@ -443,12 +443,12 @@ impl World {
         if self.busy {
             next = next.min(self.next_request);
         }
-        let lives = self.hosts.iter().filter_map(|h| match &h.life {
-            Some(life) => life.next(),
+        let incarnations = self.hosts.iter().filter_map(|h| match &h.incarnation {
+            Some(incarnation) => incarnation.next(),
             None => h.restart_at,
         });
         let splits = self.splits.as_ref().and_then(Splits::next);
-        lives.chain(self.around.network.next()).chain(splits).fold(next, Time::min)
+        incarnations.chain(self.around.network.next()).chain(splits).fold(next, Time::min)
     }
 
     /// Runs the deliveries, restarts, faults and requests that are due.
@@ -463,13 +463,13 @@ impl World {
             if let Some(group) = self.trace.group {
                 self.say_messages(&delivery, group);
             }
-            if let Some(life) = &mut self.hosts[delivery.to.0 as usize - 1].life {
-                life.arrived();
+            if let Some(incarnation) = &mut self.hosts[delivery.to.0 as usize - 1].incarnation {
+                incarnation.arrived();
             }
         }
         for at in 0..self.hosts.len() {
             let host = &self.hosts[at];
-            if host.life.is_none() && host.restart_at.is_some_and(|t| t <= now) {
+            if host.incarnation.is_none() && host.restart_at.is_some_and(|t| t <= now) {
                 let id = host.id;
                 self.stamp(id);
                 self.hosts[at].start();

@@ -32,8 +32,8 @@ const EXPORTS: &str = "/data/exports";
 impl SimHost {
     /// Describes an unexpected failure in this incarnation, if any.
     pub(crate) fn complaint(&self) -> Option<String> {
-        let life = self.life.as_ref()?;
-        let counters = &life.host.shared.counters;
+        let incarnation = self.incarnation.as_ref()?;
+        let counters = &incarnation.host.shared.counters;
         let count = |c: &std::sync::atomic::AtomicU64| c.load(Ordering::Relaxed);
         let (violations, machines, bad) =
             (count(&counters.violations), count(&counters.machine_failures), count(&counters.bad_frames));
@@ -51,12 +51,12 @@ impl SimHost {
                 "host {id} quarantined {violations} replicas, {machines} machines failed, {bad} frames were malformed"
             ));
         }
-        let beyond = life.rounds.is_multiple_of(CHECK_EVERY_ROUNDS).then(|| self.exceeded_limit(life))?;
+        let beyond = incarnation.rounds.is_multiple_of(CHECK_EVERY_ROUNDS).then(|| self.exceeded_limit(incarnation))?;
         beyond.map(|what| format!("host {id} exceeds a resource limit: {what}"))
     }
 
-    fn exceeded_limit(&self, life: &Incarnation) -> Option<String> {
-        let (shared, swarm) = (&life.host.shared, &self.around.swarm);
+    fn exceeded_limit(&self, incarnation: &Incarnation) -> Option<String> {
+        let (shared, swarm) = (&incarnation.host.shared, &self.around.swarm);
         let config = &shared.config;
         let over =
             |what: &str, holds: u64, max: u64| (holds > max).then(|| format!("{holds} {what}, the limit is {max}"));
@@ -72,13 +72,13 @@ impl SimHost {
         // Count groups: a transfer superseded by a newer one of the same group ends only in its next step.
         let receiving = receiving.map(|t| t.group).collect::<BTreeSet<_>>().len() as u64;
         let sent = transfers.iter().filter(|t| t.direction == Direction::Sending).count() as u64;
-        let saves = life.host.snapshots.save_permits.own() as u64;
-        let (memory, memory_max) = log_in_memory(life, swarm);
-        let log = life.host.writer.log().stats();
+        let saves = incarnation.host.snapshots.save_permits.own() as u64;
+        let (memory, memory_max) = log_in_memory(incarnation, swarm);
+        let log = incarnation.host.writer.log().stats();
         let journal = log.segments + log.free_segments + log.archived_segments;
-        let files = journal + (FILES_PER_JOB * life.jobs.len() + OTHER_FILES) as u64;
+        let files = journal + (FILES_PER_JOB * incarnation.jobs.len() + OTHER_FILES) as u64;
         over("bytes of log are in memory", memory, memory_max)
-            .or_else(|| life.groups.values().find_map(|group| queue(group)))
+            .or_else(|| incarnation.groups.values().find_map(|group| queue(group)))
             .or_else(|| over("automatic snapshots are being saved", saves, config.snapshot_saves_max as u64))
             .or_else(|| over("snapshots are being sent", sent, config.snapshot_sends_max as u64))
             .or_else(|| over("snapshots are being received", receiving, config.snapshot_receives_max as u64))
@@ -87,21 +87,23 @@ impl SimHost {
 
     /// Describes a file or log data that the host should have released by the time the cluster is idle.
     pub(crate) fn leftover(&self) -> Option<String> {
-        let life = self.life.as_ref()?;
+        let incarnation = self.incarnation.as_ref()?;
         let temporary = temporary(&self.disk.process(), Path::new(DATA));
         let found = temporary.map(|path| format!("{} was not removed", path.display()));
-        let found = found.or_else(|| self.leftover_snapshot(life)).or_else(|| leftover_log(life, &self.around.swarm));
+        let found = found
+            .or_else(|| self.leftover_snapshot(incarnation))
+            .or_else(|| leftover_log(incarnation, &self.around.swarm));
         found.map(|what| format!("host {}: {what}", self.id))
     }
 
-    fn leftover_snapshot(&self, life: &Incarnation) -> Option<String> {
-        let store = life.host.snapshots.store();
+    fn leftover_snapshot(&self, incarnation: &Incarnation) -> Option<String> {
+        let store = incarnation.host.snapshots.store();
         let replicas = match store.replicas() {
             Ok(replicas) => replicas,
             Err(error) => return Some(format!("snapshots can't be listed: {error}")),
         };
         replicas.into_iter().find_map(|(group, replica)| {
-            if !life.has(group, replica) {
+            if !incarnation.has(group, replica) {
                 return Some(format!("orphaned snapshots of replica {replica} of group {group}"));
             }
             let kept = store.list(group, replica).map_or(usize::MAX, |kept| kept.len());
@@ -125,25 +127,25 @@ impl Incarnation {
 /// A single step worker ends each round within the limit, or with nothing durable and applied left to evict. With
 /// several workers, each evicts only in its own rounds. The total may then reach what the other hosts' limits allow,
 /// plus the client proposals queued on each forwarding host.
-fn log_in_memory(life: &Incarnation, swarm: &Swarm) -> (u64, u64) {
-    let cores = || life.host.steps.iter().flat_map(|step| step.replicas()).map(|replica| &replica.core);
+fn log_in_memory(incarnation: &Incarnation, swarm: &Swarm) -> (u64, u64) {
+    let cores = || incarnation.host.steps.iter().flat_map(|step| step.replicas()).map(|replica| &replica.core);
     let held = cores().map(Core::cached_bytes).sum::<usize>() as u64;
-    let bound = life.host.shared.config.log_memory_bytes_max;
-    let max = if life.host.steps.len() == 1 {
+    let bound = incarnation.host.shared.config.log_memory_bytes_max;
+    let max = if incarnation.host.steps.len() == 1 {
         bound.max(cores().map(Core::needed_bytes).sum::<usize>() as u64)
     } else {
-        LOG_MEMORY_FACTOR * bound + life.groups.len() as u64 * swarm.hosts * swarm.queue_bytes()
+        LOG_MEMORY_FACTOR * bound + incarnation.groups.len() as u64 * swarm.hosts * swarm.queue_bytes()
     };
     (held, max)
 }
 
 /// Checks the log's memory and journal limits, and that the archive exceeds its allowance by at most four times the
 /// live log.
-fn leftover_log(life: &Incarnation, swarm: &Swarm) -> Option<String> {
-    let log = life.host.writer.log().stats();
+fn leftover_log(incarnation: &Incarnation, swarm: &Swarm) -> Option<String> {
+    let log = incarnation.host.writer.log().stats();
     let archive_max = swarm.journal_bytes_max() / 2 + 4 * log.log_bytes + swarm.segment_bytes;
     let (memory, memory_max) =
-        (life.host.shared.budgets.memory().bytes(), life.host.shared.config.log_memory_bytes_max);
+        (incarnation.host.shared.budgets.memory().bytes(), incarnation.host.shared.config.log_memory_bytes_max);
     let is_over = log.pressure_percent > 100 || log.archived_file_bytes > archive_max || memory > memory_max;
     is_over.then(|| format!("the log is too large: {memory} bytes in memory, {log:?} on disk"))
 }

@@ -114,10 +114,10 @@ pub struct SimHost {
     pub(crate) runs_controller: bool,
     /// Whether it sends exports to a cluster backup, from its next start on.
     pub(crate) serves_backups: bool,
-    lives: u64,
+    starts: u64,
     seed: u64,
     /// The storage of its on-disk state machines.
-    pub(crate) cabinets: Mutex<BTreeMap<(GroupId, ReplicaId), on_disk::Shared>>,
+    pub(crate) storages: Mutex<BTreeMap<(GroupId, ReplicaId), on_disk::Shared>>,
     /// The disk operations that failed because of injected faults.
     pub(crate) strikes: FaultCounter,
     /// A disk error is armed, or has occurred in this incarnation.
@@ -150,7 +150,7 @@ pub struct SimHost {
     /// It was wiped, and runs with its former replica IDs.
     as_before: bool,
     /// Its process, while it runs.
-    pub life: Option<Box<Incarnation>>,
+    pub incarnation: Option<Box<Incarnation>>,
     /// The state of past incarnations, released when the run ends: groups and jobs form reference cycles within a host.
     lived: Vec<(Arc<HostShared>, Arc<SimSpawner>)>,
     /// When its stopped process restarts.
@@ -176,9 +176,9 @@ impl SimHost {
             serves_planner: false,
             runs_controller: false,
             serves_backups: false,
-            lives: 0,
+            starts: 0,
             seed,
-            cabinets: Mutex::default(),
+            storages: Mutex::default(),
             strikes: FaultCounter::default(),
             disk_fails: false,
             is_worn: false,
@@ -194,7 +194,7 @@ impl SimHost {
             unreadable: BTreeSet::new(),
             is_refused: false,
             as_before: false,
-            life: None,
+            incarnation: None,
             lived: Vec::new(),
             restart_at: Some(Time::ZERO),
         }
@@ -203,16 +203,16 @@ impl SimHost {
     /// Starts the process: opens the store, starts all replicas.
     pub fn start(&mut self) {
         self.restart_at = None;
-        self.lives += 1;
+        self.starts += 1;
         self.disk_fails |= self.limited.is_some();
         let around = &self.around;
         self.disk.set_now(around.clock.now());
         self.begin_to_die();
         self.around.oracle.planned.started(self.id);
         let around = &self.around;
-        let life_seed = self.seed.wrapping_mul(0x9E37_79B9).wrapping_add(self.lives << 32);
+        let incarnation_seed = self.seed.wrapping_mul(0x9E37_79B9).wrapping_add(self.starts << 32);
         let disk = self.process();
-        let opened = match SharedLog::open(Arc::clone(&disk), around.swarm.store_in(self.lives, self.id, self.seed)) {
+        let opened = match SharedLog::open(Arc::clone(&disk), around.swarm.store_in(self.starts, self.id, self.seed)) {
             Ok(opened) => opened,
             Err(error) => return self.not_opened(error),
         };
@@ -229,7 +229,7 @@ impl SimHost {
         let around = &self.around;
         around.oracle.recovered_store(self.id, &found);
         // The operator may forget a removal notice too. The replica must then be notified again.
-        if self.lives.is_multiple_of(2) {
+        if self.starts.is_multiple_of(2) {
             self.replicas.values_mut().filter(|p| p.told).for_each(|p| p.told = false);
         }
         let log = Recorder::new(opened.log, Arc::clone(&around.oracle), self.id);
@@ -239,7 +239,7 @@ impl SimHost {
             Ok(incarnations) => incarnations,
             Err(error) => return self.not_opened(error),
         };
-        let config = around.swarm.engine_in(self.lives, self.id, life_seed, incarnations.incarnation());
+        let config = around.swarm.engine_in(self.starts, self.id, incarnation_seed, incarnations.incarnation());
         let notifiers = Notifiers::separate(&config);
         let (spawner, incarnation) = (SimSpawner::new(), incarnations.incarnation());
         let shipped = around.swarm.streams.is_some();
@@ -333,8 +333,8 @@ impl SimHost {
             longboat_cluster::controller::start(&node, spawner.clone());
         }
         let (disk, jobs, looks) = (self.disk.clone(), Vec::new(), vec![Vec::new(); host.steps.len()]);
-        let (clock, clock_sets, pace) = (Arc::clone(&self.clock), self.clock.sets(), Rng::new(life_seed));
-        self.life = Some(Box::new(Incarnation {
+        let (clock, clock_sets, pace) = (Arc::clone(&self.clock), self.clock.sets(), Rng::new(incarnation_seed));
+        self.incarnation = Some(Box::new(Incarnation {
             host,
             node,
             notifiers,
@@ -391,7 +391,7 @@ impl SimHost {
         self.replace_disk(SimDisk::new(seed, self.around.swarm.disk()));
         self.disk.set_now(self.around.clock.now());
         self.seed = seed;
-        self.cabinets.lock().clear();
+        self.storages.lock().clear();
         if !as_before {
             self.replicas.clear();
         }
@@ -432,8 +432,8 @@ impl SimHost {
         } else if let Some(flush_every) = swarm.on_disk.get(&group) {
             let oracle = Arc::clone(&self.around.oracle);
             let new = || DiskStorage::new(*flush_every);
-            let cabinet = Arc::clone(self.cabinets.lock().entry((group, placed.replica)).or_insert_with(new));
-            let machine = on_disk::over(cabinet, swarm.ballast);
+            let storage = Arc::clone(self.storages.lock().entry((group, placed.replica)).or_insert_with(new));
+            let machine = on_disk::over(storage, swarm.ballast);
             (Box::new(Watched::new(oracle, group, self.id, machine)), TypeId::of::<DiskStorage>())
         } else {
             let oracle = Arc::clone(&self.around.oracle);
@@ -467,18 +467,18 @@ impl SimHost {
         self.clear_faults();
         (self.is_failing, self.dies) = (false, None);
         self.around.network.leave(self.address, power);
-        if let Some(life) = self.life.take() {
+        if let Some(incarnation) = self.incarnation.take() {
             // Disable any remaining references to the previous incarnation.
-            life.transport.close();
+            incarnation.transport.close();
         }
-        self.cabinets.lock().values().for_each(|cabinet| cabinet.lock().stop(power));
+        self.storages.lock().values().for_each(|storage| storage.lock().stop(power));
         self.restart_at = Some(restart_at);
     }
 
     /// Releases all incarnations at the end of the run. Returns weak references for the leak check.
     pub fn end(&mut self) -> Vec<Weak<HostShared>> {
         self.disk.discard();
-        self.life = None;
+        self.incarnation = None;
         let end = |(shared, spawner): (Arc<HostShared>, Arc<SimSpawner>)| {
             // As in a clean shutdown, drop the jobs first, because they send messages to the workers as they end.
             while !spawner.take_new().is_empty() {}

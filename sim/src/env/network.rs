@@ -64,7 +64,7 @@ struct Flight {
     to: HostId,
     lane: u8,
     /// The sender's incarnation.
-    life: PeerIncarnation,
+    incarnation: PeerIncarnation,
     frame: Bytes,
 }
 
@@ -95,7 +95,7 @@ struct Net {
     flying: BinaryHeap<Reverse<Flight>>,
     number: u64,
     ports: BTreeMap<HostId, Arc<Port>>,
-    lives: BTreeMap<HostId, PeerIncarnation>,
+    incarnations: BTreeMap<HostId, PeerIncarnation>,
     /// The number of host starts so far.
     joined: u64,
     cuts: BTreeSet<(HostId, HostId)>,
@@ -153,7 +153,7 @@ impl Network {
             flying: BinaryHeap::new(),
             number: 0,
             ports: BTreeMap::new(),
-            lives: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             joined: 0,
             cuts: BTreeSet::new(),
             slow: BTreeMap::new(),
@@ -178,10 +178,10 @@ impl Network {
         host: HostId,
         at: HostId,
         store: StoreId,
-        life: u64,
+        incarnation: u64,
         hosts: u64,
     ) -> Arc<ShippedTransport> {
-        ShippedTransport::join(self, host, at, store, life, hosts)
+        ShippedTransport::join(self, host, at, store, incarnation, hosts)
     }
 
     fn instant(&self, time: Time) -> Instant {
@@ -220,8 +220,8 @@ impl Network {
         let mut net = self.net.lock();
         net.ports.insert(host, Arc::clone(&port));
         net.joined += 1;
-        let life = PeerIncarnation { number: net.joined, store, incarnation };
-        net.lives.insert(host, life);
+        let incarnation = PeerIncarnation { number: net.joined, store, incarnation };
+        net.incarnations.insert(host, incarnation);
         let others: Vec<HostId> = net.ports.keys().copied().filter(|other| *other != host).collect();
         others.into_iter().for_each(|other| net.shake_hands(host, other));
         drop(net);
@@ -341,7 +341,7 @@ impl Network {
         while net.flying.peek().is_some_and(|f| f.0.at <= now) {
             let Reverse(flight) = net.flying.pop().expect("just seen");
             let open = |port: &&Arc<Port>| {
-                !net.cuts.contains(&(flight.from, flight.to)) && !port.is_of_lost_store(flight.from, flight.life)
+                !net.cuts.contains(&(flight.from, flight.to)) && !port.is_of_lost_store(flight.from, flight.incarnation)
             };
             let Some(port) = net.ports.get(&flight.to).filter(open) else {
                 net.dropped += 1;
@@ -350,7 +350,7 @@ impl Network {
             self.oracle.note(&[flight.at.0, flight.from.0, flight.to.0, u64::from(flight.lane)]);
             self.oracle.note_bytes(&flight.frame);
             let lane = Lane::ALL[usize::from(flight.lane)];
-            let is_new = port.introduce(flight.from, flight.life);
+            let is_new = port.introduce(flight.from, flight.incarnation);
             port.arrived.lock().push_back((flight.from, lane, flight.frame.clone()));
             if is_new {
                 net.shake_hands(flight.from, flight.to);
@@ -391,22 +391,24 @@ impl Network {
 
 impl Port {
     /// Records a handshake from this incarnation. Returns whether it is new.
-    fn introduce(&self, host: HostId, life: PeerIncarnation) -> bool {
+    fn introduce(&self, host: HostId, incarnation: PeerIncarnation) -> bool {
         let mut introduced = self.introduced.lock();
         // A late frame from a previous incarnation is not a handshake.
-        let is_new = introduced.get(&host).is_none_or(|known| known.number < life.number);
+        let is_new = introduced.get(&host).is_none_or(|known| known.number < incarnation.number);
         if is_new {
-            introduced.insert(host, life);
-            self.connected.lock().push((host, life.store, life.incarnation));
+            introduced.insert(host, incarnation);
+            self.connected.lock().push((host, incarnation.store, incarnation.incarnation));
         }
         is_new
     }
 
     /// Whether the incarnation ran on a store that its host has since lost. The production transport closes such
     /// connections.
-    fn is_of_lost_store(&self, host: HostId, life: PeerIncarnation) -> bool {
+    fn is_of_lost_store(&self, host: HostId, incarnation: PeerIncarnation) -> bool {
         let introduced = self.introduced.lock();
-        introduced.get(&host).is_some_and(|newest| newest.number > life.number && newest.store != life.store)
+        introduced
+            .get(&host)
+            .is_some_and(|newest| newest.number > incarnation.number && newest.store != incarnation.store)
     }
 }
 
@@ -424,10 +426,10 @@ impl Net {
     /// Completes a handshake between two hosts if the link is open in both directions.
     fn shake_hands(&self, one: HostId, other: HostId) {
         let open = !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one));
-        let ends = [one, other].map(|host| Some((self.ports.get(&host)?, *self.lives.get(&host)?)));
-        if let ([Some((port, life)), Some((other_port, other_life))], true) = (ends, open) {
-            port.introduce(other, other_life);
-            other_port.introduce(one, life);
+        let ends = [one, other].map(|host| Some((self.ports.get(&host)?, *self.incarnations.get(&host)?)));
+        if let ([Some((port, incarnation)), Some((other_port, other_incarnation))], true) = (ends, open) {
+            port.introduce(other, other_incarnation);
+            other_port.introduce(one, incarnation);
         }
     }
 
@@ -435,7 +437,7 @@ impl Net {
         let on_the_way = self.on_the_way(frame.len() as u64);
         let mut at = self.carried(now, from, to, frame.len() as u64).plus_nanos(on_the_way);
         let lane = lane as u8;
-        let life = self.lives.get(&from).copied().unwrap_or_default();
+        let incarnation = self.incarnations.get(&from).copied().unwrap_or_default();
         let latest = self.latest.entry((from, to, lane)).or_default();
         // Snapshot chunks are never reordered.
         if !self.faults.reorder || lane == Lane::Snapshot as u8 {
@@ -444,7 +446,7 @@ impl Net {
         *latest = at.max(*latest);
         self.number += 1;
         self.expect(at);
-        self.flying.push(Reverse(Flight { at, number: self.number, from, to, lane, life, frame }));
+        self.flying.push(Reverse(Flight { at, number: self.number, from, to, lane, incarnation, frame }));
     }
 
     /// The transit time of `bytes` after they leave the sender, in nanoseconds.
@@ -501,8 +503,8 @@ impl Transport for SimTransport {
     }
 
     fn poll(&self, sink: &mut dyn FrameSink) -> usize {
-        for (other, store, life) in std::mem::take(&mut *self.port.connected.lock()) {
-            sink.connected(other, store, life);
+        for (other, store, incarnation) in std::mem::take(&mut *self.port.connected.lock()) {
+            sink.connected(other, store, incarnation);
         }
         let arrived = std::mem::take(&mut *self.port.arrived.lock());
         let count = arrived.len();

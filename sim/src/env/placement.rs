@@ -42,16 +42,16 @@ impl Placed {
 impl SimHost {
     /// Passes a replica's state machine storage on to another replica of the group.
     pub(crate) fn hand_storage_on(&self, group: GroupId, from: ReplicaId, to: ReplicaId) {
-        let mut cabinets = self.cabinets.lock();
-        if let Some(cabinet) = cabinets.remove(&(group, from)) {
-            cabinets.insert((group, to), cabinet);
+        let mut storages = self.storages.lock();
+        if let Some(storage) = storages.remove(&(group, from)) {
+            storages.insert((group, to), storage);
         }
     }
 
     /// Stops one replica while the process keeps running.
     pub fn stop_replica(&self, group: GroupId) {
-        if let Some(life) = &self.life {
-            life.host.starter.stop(group);
+        if let Some(incarnation) = &self.incarnation {
+            incarnation.host.starter.stop(group);
         }
     }
 
@@ -60,14 +60,14 @@ impl SimHost {
         let down = |l: &Incarnation| {
             l.closing.is_none() && l.host.shared.group(group).is_none() && !self.unreadable.contains(&group)
         };
-        if self.life.as_deref().is_some_and(down) {
+        if self.incarnation.as_deref().is_some_and(down) {
             self.start_replica(group);
         }
     }
 
     /// Records a removal notice for the group's replica. Returns whether one is new.
     pub fn note_told(&mut self, group: GroupId) -> bool {
-        let shared = self.life.as_ref().and_then(|l| l.groups.get(&group));
+        let shared = self.incarnation.as_ref().and_then(|l| l.groups.get(&group));
         let told = shared.is_some_and(|s| s.refusal() == Some(RequestError::Removed));
         let Some(placed) = self.replicas.get_mut(&group).filter(|p| told && !p.told) else { return false };
         let its = shared.is_some_and(|s| s.replica == placed.replica);
@@ -77,13 +77,13 @@ impl SimHost {
 
     /// Whether the group's replica runs, and none of the voters that it knows is among `members`.
     pub fn knows_none_of(&self, group: GroupId, members: &Membership) -> bool {
-        let core = self.life.as_ref().and_then(|l| l.core(group));
+        let core = self.incarnation.as_ref().and_then(|l| l.core(group));
         core.is_some_and(|c| !c.membership().voters.iter().any(|v| members.contains(*v)))
     }
 
     /// Stops a replica and removes its data. Returns `None` while the process is down.
     pub fn remove_data(&mut self, group: GroupId) -> Option<Result<Pending<()>, RequestError>> {
-        let starter = &self.life.as_ref()?.host.starter;
+        let starter = &self.incarnation.as_ref()?.host.starter;
         starter.stop(group);
         Some(starter.remove_data(group))
     }
@@ -96,10 +96,12 @@ impl SimHost {
         if self.has_failed() {
             return;
         }
-        let Some(life) = self.life.as_mut().filter(|life| life.closing.is_none()) else { return };
+        let Some(incarnation) = self.incarnation.as_mut().filter(|incarnation| incarnation.closing.is_none()) else {
+            return;
+        };
         self.around.oracle.started(self.id, group);
-        match life.host.starter.start(specs) {
-            Ok(started) => life.groups.extend(started.into_iter().map(|s| (s.group, s))),
+        match incarnation.host.starter.start(specs) {
+            Ok(started) => incarnation.groups.extend(started.into_iter().map(|s| (s.group, s))),
             // The replica was quarantined for its lost data, and stays so until it is replaced.
             Err(StartError::Quarantined(_)) if self.lacks_something() => {}
             // The operator retries later.

@@ -120,7 +120,7 @@ impl World {
     /// Copies the host's directory. Returns the time at which to roll back to the copy.
     pub(crate) fn copy_directory(&mut self, host: HostId, now: Time) -> Option<Time> {
         let at = self.at(host);
-        let standing = self.hosts[at].life.as_ref()?.own_standing();
+        let standing = self.hosts[at].incarnation.as_ref()?.own_standing();
         let disk = self.hosts[at].disk.fork();
         disk.kill();
         // Only files are copied, not armed sync failures or space limits.
@@ -261,8 +261,8 @@ impl World {
     /// did.
     fn abandon_quarantined(&mut self, host: HostId) -> bool {
         let at = self.at(host);
-        let Some(life) = &self.hosts[at].life else { return false };
-        let quarantined = life.quarantined();
+        let Some(incarnation) = &self.hosts[at].incarnation else { return false };
+        let quarantined = incarnation.quarantined();
         // A quarantined replica with an unknown ID can be cleared only by wiping the directory.
         if quarantined.is_empty() || quarantined.iter().any(|q| q.replica.is_none()) || !self.operator.rng.chance(700) {
             return false;
@@ -344,7 +344,7 @@ impl World {
             }
             return;
         }
-        if self.hosts[at].life.is_none() || loss.unnoticed_until.is_some() {
+        if self.hosts[at].incarnation.is_none() || loss.unnoticed_until.is_some() {
             return;
         }
         let host = loss.host;
@@ -372,8 +372,8 @@ impl World {
         // A new member gets the store ID that the requesting host knows, so ask a host that knows the current one.
         let store = self.hosts[at].store;
         let knows = |h: &HostId| {
-            let life = self.hosts[self.at(*h)].life.as_ref();
-            life.and_then(|l| l.standing_of(host)).is_some_and(|s| s.store == store)
+            let incarnation = self.hosts[self.at(*h)].incarnation.as_ref();
+            incarnation.and_then(|l| l.standing_of(host)).is_some_and(|s| s.store == store)
         };
         let others: Vec<HostId> = self.hosts_of(group).into_iter().filter(|h| *h != host && knows(h)).collect();
         if others.is_empty() {
@@ -420,7 +420,7 @@ impl World {
 
     /// Whether some replica knows that the members removed through `change` may stop.
     fn removal_is_final(&self, group: GroupId, change: Index) -> bool {
-        let mut cores = self.hosts.iter().filter_map(|h| h.life.as_ref()?.core(group));
+        let mut cores = self.hosts.iter().filter_map(|h| h.incarnation.as_ref()?.core(group));
         cores.any(|core| core.membership().change_id >= change && core.removed_may_go())
     }
 

@@ -86,6 +86,6 @@ impl SimHost {
             failures.saturating_sub(self.around.oracle.planned.struck(self.id))
         };
         let failed = |l: &Incarnation| l.host.shared.lifecycle.has_failed() || (self.disk_fails && machines(l) > 0);
-        self.life.as_deref().is_some_and(failed)
+        self.incarnation.as_deref().is_some_and(failed)
     }
 }

@@ -82,12 +82,14 @@ impl World {
             GrayFault::HungDisk(host) => {
                 let host = &mut self.hosts[at(host)];
                 host.disk.stall_until(until);
-                host.life.iter_mut().for_each(|life| life.stall(until));
+                host.incarnation.iter_mut().for_each(|incarnation| incarnation.stall(until));
             }
             GrayFault::StuckWorker(host, role) => {
-                self.hosts[at(host)].life.iter_mut().for_each(|life| life.pause_role(role, until));
+                self.hosts[at(host)].incarnation.iter_mut().for_each(|incarnation| incarnation.pause_role(role, until));
             }
-            GrayFault::Paused(host) => self.hosts[at(host)].life.iter_mut().for_each(|life| life.suspend(until)),
+            GrayFault::Paused(host) => {
+                self.hosts[at(host)].incarnation.iter_mut().for_each(|incarnation| incarnation.suspend(until))
+            }
             GrayFault::Cut(one, other) => {
                 self.cut(one, other, until);
                 self.cut(other, one, until);

@@ -50,11 +50,11 @@ impl SimHost {
 
     /// Seals the store, as the last step of a clean shutdown. Disk faults may make this fail.
     fn seal(&mut self) {
-        let Some(life) = self.life.take() else { return };
+        let Some(incarnation) = self.incarnation.take() else { return };
         // Closing a store blocks on the disk, so its operations must complete at once.
         self.disk.set_now(self.around.clock.now());
         self.disk.set_delays(0, 0);
-        let sealed = life.seal(self.clock.now());
+        let sealed = incarnation.seal(self.clock.now());
         let delays = self.around.swarm.disk();
         self.disk.set_delays(delays.latency_nanos, delays.jitter_nanos);
         sometimes!(sealed.is_ok(), "host-closed-in-order");
@@ -108,7 +108,7 @@ impl World {
         if starting {
             self.hosts[at].dies_starting = Some(midway);
             self.kill(host);
-        } else if self.hosts[at].life.is_some() {
+        } else if self.hosts[at].incarnation.is_some() {
             self.hosts[at].disk.stop_after(midway.changes);
             self.hosts[at].dies = Some(midway);
         }
@@ -117,8 +117,8 @@ impl World {
     /// Starts a clean shutdown, followed by a restart. Returns whether the host was running.
     pub(crate) fn close(&mut self, host: HostId) -> bool {
         let now = self.now();
-        let Some(life) = &mut self.hosts[host.0 as usize - 1].life else { return false };
-        life.close(now);
+        let Some(incarnation) = &mut self.hosts[host.0 as usize - 1].incarnation else { return false };
+        incarnation.close(now);
         self.say(|_| format!("host {host}: closing"));
         true
     }
@@ -130,18 +130,18 @@ impl World {
             && self.hosts[at].disk.is_stopped()
             && let Some(midway) = self.hosts[at].dies.take()
         {
-            sometimes!(self.hosts[at].life.is_none(), "process-ended-while-starting");
+            sometimes!(self.hosts[at].incarnation.is_none(), "process-ended-while-starting");
             sometimes!("process-ended-midway");
             self.plan.strike();
             let nanos = self.plan.downtime_nanos();
             return self.stop(host, midway.power, nanos);
         }
-        let Some(life) = &mut self.hosts[at].life else { return };
-        if life.has_closed(now) {
+        let Some(incarnation) = &mut self.hosts[at].incarnation else { return };
+        if incarnation.has_closed(now) {
             self.hosts[at].seal();
             let nanos = self.plan.downtime_nanos();
             self.stop(host, false, nanos);
-        } else if life.closing.is_some_and(|closing| closing.by <= now) {
+        } else if incarnation.closing.is_some_and(|closing| closing.by <= now) {
             let nanos = self.plan.downtime_nanos();
             self.stop(host, false, nanos);
         }

@@ -114,7 +114,7 @@ fn groups(world: &World) -> Vec<GroupId> {
 }
 
 fn incarnation(world: &World, host: HostId) -> Option<u64> {
-    world.hosts[host.0 as usize - 1].life.as_ref().map(|life| life.own_standing().incarnation)
+    world.hosts[host.0 as usize - 1].incarnation.as_ref().map(|incarnation| incarnation.own_standing().incarnation)
 }
 
 fn applied(world: &World, host: HostId) -> Index {
@@ -128,15 +128,15 @@ fn replicas(world: &World, host: HostId) -> BTreeMap<GroupId, ReplicaId> {
 
 /// Whether the group's replica on this host runs and is not quiesced.
 fn is_awake(world: &World, host: HostId, group: GroupId) -> bool {
-    let life = world.hosts[host.0 as usize - 1].life.as_ref();
-    life.and_then(|life| life.core(group)).is_some_and(|core| !core.is_quiesced())
+    let incarnation = world.hosts[host.0 as usize - 1].incarnation.as_ref();
+    incarnation.and_then(|incarnation| incarnation.core(group)).is_some_and(|core| !core.is_quiesced())
 }
 
 /// The host of the group's leader with the highest term.
 fn leader(world: &World) -> Option<HostId> {
     let term = |host: &HostId| -> Option<Term> {
-        let life = world.hosts[host.0 as usize - 1].life.as_ref()?;
-        Some(life.core(GROUP)?.term())
+        let incarnation = world.hosts[host.0 as usize - 1].incarnation.as_ref()?;
+        Some(incarnation.core(GROUP)?.term())
     };
     (1..=4).map(HostId).filter(|host| leads(world, *host, GROUP)).max_by_key(term)
 }
@@ -283,7 +283,8 @@ impl Expected {
     pub(super) fn in_the_end(&self, world: &mut World) {
         let members = world.around.oracle.members(GROUP);
         for host in world.hosts_of(GROUP) {
-            let core = world.hosts[host.0 as usize - 1].life.as_ref().and_then(|life| life.core(GROUP));
+            let core =
+                world.hosts[host.0 as usize - 1].incarnation.as_ref().and_then(|incarnation| incarnation.core(GROUP));
             assert_eq!(core.map(|core| core.membership()), Some(&members), "members at host {host}: {self}");
         }
         if matches!(self.fault, Fault::Wiped | Fault::PutBack) {

@@ -97,8 +97,11 @@ impl Scene {
 
     /// Whether the leader has an uncommitted membership change in its log.
     fn has_uncommitted_change(&self, world: &World) -> bool {
-        let life = world.hosts[self.leader.0 as usize - 1].life.as_ref();
-        let Some(core) = life.and_then(|life| life.core(GROUP)).filter(|core| core.commit() < core.last().index) else {
+        let incarnation = world.hosts[self.leader.0 as usize - 1].incarnation.as_ref();
+        let Some(core) = incarnation
+            .and_then(|incarnation| incarnation.core(GROUP))
+            .filter(|core| core.commit() < core.last().index)
+        else {
             return false;
         };
         core.tail_from(core.commit().next()).is_some_and(|runs| runs.iter().any(Run::has_config))

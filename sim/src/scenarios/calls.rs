@@ -31,7 +31,9 @@ impl Cluster {
     }
 
     pub(super) fn calls(&self, host: HostId) -> Arc<Calls> {
-        Arc::clone(&self.world.hosts[host.0 as usize - 1].life.as_ref().expect("the host runs").host.shared.calls)
+        Arc::clone(
+            &self.world.hosts[host.0 as usize - 1].incarnation.as_ref().expect("the host runs").host.shared.calls,
+        )
     }
 }
 

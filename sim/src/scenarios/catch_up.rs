@@ -60,7 +60,11 @@ fn limit(cluster: &Cluster, host: HostId, bytes_per_s: u64) {
 }
 
 fn core(world: &World, host: HostId, group: GroupId) -> &Core {
-    world.hosts[host.0 as usize - 1].life.as_ref().and_then(|life| life.core(group)).expect("the replica runs")
+    world.hosts[host.0 as usize - 1]
+        .incarnation
+        .as_ref()
+        .and_then(|incarnation| incarnation.core(group))
+        .expect("the replica runs")
 }
 
 /// The entries of all groups that were applied somewhere, and that the host lacks.

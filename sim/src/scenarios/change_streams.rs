@@ -97,7 +97,11 @@ pub fn a_cursor_created_during_compaction_misses_no_command() {
         scene.write(LEADER, 20);
         scene.cluster.catch_up();
         scene.compact(&MEMBERS);
-        let log = scene.cluster.world.hosts[0].life.as_ref().and_then(|life| life.core(GROUP)).expect("it runs");
+        let log = scene.cluster.world.hosts[0]
+            .incarnation
+            .as_ref()
+            .and_then(|incarnation| incarnation.core(GROUP))
+            .expect("it runs");
         assert_eq!(log.start(), log.last(), "no log is left");
         scene.consume(true);
         scene.finish(20);

@@ -49,7 +49,7 @@ enum Open {
 }
 
 fn serve(cluster: &Cluster, host: HostId) -> Client<Ledger> {
-    let node = &cluster.world.hosts[host.0 as usize - 1].life.as_ref().expect("the host runs").node;
+    let node = &cluster.world.hosts[host.0 as usize - 1].incarnation.as_ref().expect("the host runs").node;
     let clients = Clients::start(node.rpc());
     clients.client::<Ledger, Watched>(NAME).expect("a valid name")
 }

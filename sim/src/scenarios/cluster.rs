@@ -60,7 +60,7 @@ impl Cluster {
     }
 
     pub(super) fn shared(&self, host: HostId) -> &HostShared {
-        &self.world.hosts[host.0 as usize - 1].life.as_ref().expect("the host runs").host.shared
+        &self.world.hosts[host.0 as usize - 1].incarnation.as_ref().expect("the host runs").host.shared
     }
 
     pub(super) fn deadline(&self) -> Time {
@@ -182,8 +182,11 @@ impl Cluster {
 
     /// The sum of all replicas' terms, which every election raises.
     pub(super) fn terms(&self) -> u64 {
-        let lives = self.world.hosts.iter().filter_map(|host| host.life.as_ref());
-        lives.flat_map(|life| life.groups.keys().filter_map(|group| life.core(*group))).map(|core| core.term().0).sum()
+        let incarnations = self.world.hosts.iter().filter_map(|host| host.incarnation.as_ref());
+        incarnations
+            .flat_map(|incarnation| incarnation.groups.keys().filter_map(|group| incarnation.core(*group)))
+            .map(|core| core.term().0)
+            .sum()
     }
 
     /// Ends the run, prints each (name, value, limit), and panics if a value exceeds its limit.

@@ -23,7 +23,7 @@ fn pass(world: &mut World, nanos: u64) {
     let until = world.now().plus_nanos(nanos);
     world.run_until(until, |_| false);
     assert_eq!(world.around.oracle.violation(), None);
-    assert!(world.hosts.iter().all(|host| host.life.is_some()), "a host failed");
+    assert!(world.hosts.iter().all(|host| host.incarnation.is_some()), "a host failed");
 }
 
 fn fill(world: &mut World, host: HostId, percent: u64) {
@@ -32,7 +32,7 @@ fn fill(world: &mut World, host: HostId, percent: u64) {
 }
 
 pub(crate) fn leads(world: &World, host: HostId, group: GroupId) -> bool {
-    let core = world.hosts[host.0 as usize - 1].life.as_ref().and_then(|life| life.core(group));
+    let core = world.hosts[host.0 as usize - 1].incarnation.as_ref().and_then(|incarnation| incarnation.core(group));
     core.is_some_and(|core| core.role() == Role::Leader)
 }
 
@@ -76,8 +76,8 @@ pub fn a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up() {
         fill(&mut world, tight, 40);
         pass(&mut world, SECOND);
         let applied = |world: &World, group: GroupId| {
-            let life = world.hosts[tight.0 as usize - 1].life.as_ref();
-            life.and_then(|l| l.core(group)).expect("it runs").last().index
+            let incarnation = world.hosts[tight.0 as usize - 1].incarnation.as_ref();
+            incarnation.and_then(|l| l.core(group)).expect("it runs").last().index
         };
         let followed: Vec<GroupId> = (1..=GROUPS).map(GroupId).filter(|g| !leads(&world, tight, *g)).collect();
         assert!(!followed.is_empty(), "it leads everything");

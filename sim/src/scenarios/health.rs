@@ -62,7 +62,10 @@ pub fn a_host_with_a_hung_disk_and_a_backlog_loses_its_leaders() {
     cluster.world.inject(GrayFault::HungDisk(LEADER), 8 * SECOND);
     (0..18).for_each(|nth| cluster.propose(groups[nth % 2], 4 * MIB - 64));
     let mut failover_ms = cluster.wait("proposals pause", |world| {
-        world.hosts[0].life.as_ref().is_some_and(|life| !life.host.shared.budgets.takes_proposals())
+        world.hosts[0]
+            .incarnation
+            .as_ref()
+            .is_some_and(|incarnation| !incarnation.host.shared.budgets.takes_proposals())
     });
     failover_ms += write_until(&mut cluster, LEADER, &groups[2..], 7 * SECOND, |w| are_led_elsewhere(w, LEADER));
     let write_ms = cluster.write_via(HostId(2), &groups, 0);
@@ -214,7 +217,11 @@ pub fn equally_slow_hosts_are_all_fit() {
     (1..=5).for_each(|host| slow_down(&mut cluster, HostId(host), 300, 60 * SECOND));
     let terms = cluster.terms();
     let is_any_unwell = |world: &World| {
-        world.hosts.iter().flat_map(|host| &host.life).any(|life| !life.host.shared.own_health().is_fit())
+        world
+            .hosts
+            .iter()
+            .flat_map(|host| &host.incarnation)
+            .any(|incarnation| !incarnation.host.shared.own_health().is_fit())
     };
     assert_eq!(write_until(&mut cluster, LEADER, &[GroupId(1)], 20 * SECOND, is_any_unwell), 20_000);
     let new_terms = cluster.terms() - terms;
@@ -227,7 +234,7 @@ pub fn leaders_stay_when_all_disks_stall_together() {
     let (groups, terms) = (cluster.groups(), cluster.terms());
     HOSTS.into_iter().for_each(|host| cluster.world.inject(GrayFault::HungDisk(host), 1_950 * MILLI));
     write_until(&mut cluster, LEADER, &groups, 1_900 * MILLI, |world| {
-        world.hosts[0].life.as_ref().is_some_and(|life| life.host.shared.own_health().is_unfit())
+        world.hosts[0].incarnation.as_ref().is_some_and(|incarnation| incarnation.host.shared.own_health().is_unfit())
     });
     assert_eq!(cluster.shared(LEADER).own_health(), HostHealth::Unfit(HealthCause::DiskStalled));
     write_until(&mut cluster, LEADER, &groups, 10 * SECOND, |_| false);

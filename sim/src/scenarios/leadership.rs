@@ -13,7 +13,7 @@ const GROUPS_PER_TURN: u64 = 10;
 const TURN_NANOS: u64 = 15 * MILLI;
 
 fn shared(world: &World, host: HostId) -> &HostShared {
-    &world.hosts[host.0 as usize - 1].life.as_ref().expect("the host runs").host.shared
+    &world.hosts[host.0 as usize - 1].incarnation.as_ref().expect("the host runs").host.shared
 }
 
 fn leaders(world: &World) -> [u32; 3] {
@@ -82,7 +82,7 @@ pub fn a_rolling_restart_neither_fails_nor_pauses_requests() {
         drain_ms = drain_ms.max(serve_until(&mut cluster, &HOSTS, |world| has_drained(world, host)));
         assert_eq!(leaders(&cluster.world)[at], 0);
         cluster.world.close(host);
-        cluster.wait("the host has closed", |world| world.hosts[at].life.is_none());
+        cluster.wait("the host has closed", |world| world.hosts[at].incarnation.is_none());
         cluster.world.hosts[at].restart_at = None;
         let restart_at = cluster.world.now().plus_nanos(downtime);
         down_ms = down_ms.max(serve_until(&mut cluster, &others, |world| world.now() >= restart_at));

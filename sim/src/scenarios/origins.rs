@@ -66,7 +66,11 @@ fn expect_stopped(world: &mut World, odd: &[Arc<GroupShared>], healthy: &[Arc<Gr
     write(world, healthy);
     odd.iter().for_each(|replica| assert_eq!(replica.refusal(), Some(RequestError::OriginMismatch)));
     pass(world, 2 * SECOND);
-    assert_eq!(world.hosts.iter().find_map(|host| host.life.as_ref()?.awake()), None, "a group still sends messages");
+    assert_eq!(
+        world.hosts.iter().find_map(|host| host.incarnation.as_ref()?.awake()),
+        None,
+        "a group still sends messages"
+    );
 }
 
 fn world(seed: u64) -> World {
@@ -92,8 +96,8 @@ fn bootstrap(hosts: u64) -> Start {
 fn start(world: &World, host: u64, start: Start) -> Result<Arc<GroupShared>, StartError> {
     let config = world.around.swarm.replica(GROUP, ReplicaId(host), false);
     let spec = StartSpec { start, config, machine: Ledger::new(0).into_dyn(), machine_type: TypeId::of::<Ledger>() };
-    let life = world.hosts[host as usize - 1].life.as_ref().expect("the host runs");
-    Ok(life.host.starter.start(vec![spec])?.remove(0))
+    let incarnation = world.hosts[host as usize - 1].incarnation.as_ref().expect("the host runs");
+    Ok(incarnation.host.starter.start(vec![spec])?.remove(0))
 }
 
 /// Writes five commands, and checks that all of `replicas` apply them.

@@ -244,7 +244,7 @@ struct Scene {
 }
 
 fn replica(world: &World, host: u64) -> Option<Arc<GroupShared>> {
-    world.hosts[host as usize - 1].life.as_ref()?.host.shared.group(GROUP)
+    world.hosts[host as usize - 1].incarnation.as_ref()?.host.shared.group(GROUP)
 }
 
 fn new_group(voters: u64) -> NewGroup {
@@ -276,7 +276,7 @@ impl Scene {
     }
 
     fn at(&self, host: u64) -> Arc<Placement> {
-        Arc::clone(self.world.hosts[host as usize - 1].life.as_ref().expect("the host runs").node.placement())
+        Arc::clone(self.world.hosts[host as usize - 1].incarnation.as_ref().expect("the host runs").node.placement())
     }
 
     fn run(&mut self, nanos: u64, mut stop: impl FnMut(&World) -> bool) -> bool {
@@ -353,7 +353,7 @@ impl Scene {
         self.pass(nanos);
         self.world.stop(HostId(victim), true, self.rng.below(2 * SECOND));
         let succeeded = caller != victim && self.outcome(first).is_ok();
-        self.wait("all hosts run", |w| w.hosts.iter().all(|host| host.life.is_some()));
+        self.wait("all hosts run", |w| w.hosts.iter().all(|host| host.incarnation.is_some()));
         if !succeeded {
             let caller = self.rng.below(5) + 1;
             let again = operation(&self.at(caller));
@@ -366,8 +366,8 @@ impl Scene {
         let wanted: BTreeSet<_> = hosts.iter().copied().map(HostId).collect();
         self.wait("the replicas are in place", |w| {
             w.hosts.iter().all(|host| {
-                let Some(life) = &host.life else { return false };
-                life.host.shared.hosted_replica(GROUP).map_or(!wanted.contains(&host.id), |hosted| {
+                let Some(incarnation) = &host.incarnation else { return false };
+                incarnation.host.shared.hosted_replica(GROUP).map_or(!wanted.contains(&host.id), |hosted| {
                     let m = &hosted.membership;
                     let voters: BTreeSet<_> = m.voters.iter().filter_map(|id| m.host_of(*id)).collect();
                     wanted.contains(&host.id)

@@ -26,7 +26,7 @@ pub(super) fn until(world: &mut World, what: &str, nanos: u64, holds: impl Fn(&W
 }
 
 pub(super) fn all_silent(world: &World) -> bool {
-    world.hosts.iter().filter_map(|h| h.life.as_ref()).all(|life| life.awake().is_none())
+    world.hosts.iter().filter_map(|h| h.incarnation.as_ref()).all(|incarnation| incarnation.awake().is_none())
 }
 
 /// A cluster in which every group has served requests and then quiesced.
@@ -46,7 +46,7 @@ fn groups() -> impl Iterator<Item = GroupId> {
 }
 
 pub(super) fn core(world: &World, host: HostId, group: GroupId) -> Option<&Core> {
-    world.hosts[host.0 as usize - 1].life.as_ref()?.core(group)
+    world.hosts[host.0 as usize - 1].incarnation.as_ref()?.core(group)
 }
 
 fn role(world: &World, host: HostId, group: GroupId) -> Option<Role> {
@@ -58,8 +58,8 @@ pub(super) fn leader_of(world: &World, group: GroupId) -> Option<HostId> {
 }
 
 fn is_quiesced_on(world: &World, host: HostId, group: GroupId) -> bool {
-    let life = world.hosts[host.0 as usize - 1].life.as_ref();
-    life.and_then(|l| l.core(group)).is_some_and(|core| core.is_quiesced())
+    let incarnation = world.hosts[host.0 as usize - 1].incarnation.as_ref();
+    incarnation.and_then(|l| l.core(group)).is_some_and(|core| core.is_quiesced())
 }
 
 pub(super) fn others(host: HostId) -> impl Iterator<Item = HostId> {
@@ -143,7 +143,7 @@ pub fn a_host_that_is_back_before_its_groups_turn_came_goes_on_leading() {
     let groups = led(&world, paused);
     assert!(groups.len() > 200, "{} groups", groups.len());
     others(paused).for_each(|other| world.around.network.set_cut(paused, other, true));
-    let by = |w: &World, h: HostId| w.hosts[h.0 as usize - 1].life.as_ref().is_some_and(|l| l.suspects(paused));
+    let by = |w: &World, h: HostId| w.hosts[h.0 as usize - 1].incarnation.as_ref().is_some_and(|l| l.suspects(paused));
     let suspects = |w: &World| others(paused).all(|h| by(w, h));
     until(&mut world, "it is suspected", 2 * SECOND, suspects);
     world.around.network.mend();
@@ -177,7 +177,7 @@ pub fn a_dead_host_wakes_the_groups_that_it_led_and_no_others() {
         until(&mut world, "the group is written and quiesced again", 10 * SECOND, |w| {
             w.clients.open() == 0 && all_silent(w)
         });
-        until(&mut world, "the host is back", 30 * SECOND, |w| w.hosts.iter().all(|h| h.life.is_some()));
+        until(&mut world, "the host is back", 30 * SECOND, |w| w.hosts.iter().all(|h| h.incarnation.is_some()));
         let equal = |w: &World| groups().all(|g| applied(w, g, dead) == applied(w, g, other));
         until(&mut world, "the host has everything", 10 * SECOND, equal);
         until(&mut world, "all groups are quiesced again", 10 * SECOND, all_silent);

@@ -211,8 +211,8 @@ struct Checks {
 
 impl Checks {
     fn check(&mut self, world: &World) {
-        for life in world.hosts.iter().filter_map(|host| host.life.as_ref()) {
-            for shared in GROUPS.into_iter().filter_map(|group| life.host.shared.group(group)) {
+        for incarnation in world.hosts.iter().filter_map(|host| host.incarnation.as_ref()) {
+            for shared in GROUPS.into_iter().filter_map(|group| incarnation.host.shared.group(group)) {
                 if let Some((term, leader)) = shared.leader() {
                     assert_eq!(*self.leaders.entry((shared.group, term)).or_insert(leader), leader, "two leaders");
                 }
@@ -294,7 +294,7 @@ impl Scene {
     fn lose(&mut self, host: u64, pauses: bool) {
         let until = self.world.now().plus_nanos(1000 * SECOND);
         match pauses {
-            true => self.world.hosts[host as usize - 1].life.as_mut().expect("the host runs").suspend(until),
+            true => self.world.hosts[host as usize - 1].incarnation.as_mut().expect("the host runs").suspend(until),
             false => self.world.stop(HostId(host), false, 1000 * SECOND),
         }
     }

@@ -24,7 +24,10 @@ fn leaders(world: &World) -> Vec<(GroupId, HostId)> {
 }
 
 fn count(world: &World, host: HostId, is: impl Fn(&Core) -> bool) -> usize {
-    world.hosts[host.0 as usize - 1].life.as_ref().map_or(0, |life| life.cores().filter(|core| is(core)).count())
+    world.hosts[host.0 as usize - 1]
+        .incarnation
+        .as_ref()
+        .map_or(0, |incarnation| incarnation.cores().filter(|core| is(core)).count())
 }
 
 /// Each write costs two appends, two acknowledgements and two commit indexes. A host that is down gets one append.

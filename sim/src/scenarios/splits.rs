@@ -170,14 +170,14 @@ impl Store {
 
     /// Starts the host's stopped replicas.
     fn resume(&mut self, host: HostId) {
-        let failures = self.host(host).life.as_ref().expect("it runs").node.placement().resume();
+        let failures = self.host(host).incarnation.as_ref().expect("it runs").node.placement().resume();
         assert!(failures.is_empty(), "{failures:?}");
     }
 
     /// The host's replicas go on voting and appending, but apply nothing.
     fn pause_applies(&mut self, host: HostId, paused: bool) {
         let until = if paused { self.world.now().plus_nanos(600 * SECOND) } else { Time::ZERO };
-        self.host(host).life.as_mut().expect("it runs").pause(APPLY_WORKER, until);
+        self.host(host).incarnation.as_mut().expect("it runs").pause(APPLY_WORKER, until);
     }
 
     /// Waits until the host has dropped the child's keys so many times.
@@ -189,7 +189,7 @@ impl Store {
 
     #[track_caller]
     fn finish(mut self) {
-        for host in self.world.hosts.iter_mut().filter(|host| host.life.is_none()) {
+        for host in self.world.hosts.iter_mut().filter(|host| host.incarnation.is_none()) {
             host.restart_at = Some(Time::ZERO);
         }
         self.world.heal();
@@ -201,11 +201,11 @@ impl Store {
 }
 
 fn replica(world: &World, host: HostId, group: GroupId) -> Option<Arc<GroupShared>> {
-    world.hosts[host.0 as usize - 1].life.as_ref()?.host.shared.group(group)
+    world.hosts[host.0 as usize - 1].incarnation.as_ref()?.host.shared.group(group)
 }
 
 fn core(world: &World, host: HostId, group: GroupId) -> Option<&Core> {
-    world.hosts[host.0 as usize - 1].life.as_ref()?.core(group)
+    world.hosts[host.0 as usize - 1].incarnation.as_ref()?.core(group)
 }
 
 fn is_empty(child: &Core) -> bool {
@@ -222,8 +222,11 @@ pub fn a_split_sends_no_state_to_replicas_that_are_up_to_date() {
         let mut store = Store::start(1, kind);
         store.begin_split();
         store.wait("the child has replicated writes", |world| {
-            let mut hosts = world.hosts.iter().filter_map(|host| host.life.as_ref());
-            assert!(hosts.all(|life| life.host.shared.transfers.list().is_empty()), "a snapshot is transferred");
+            let mut hosts = world.hosts.iter().filter_map(|host| host.incarnation.as_ref());
+            assert!(
+                hosts.all(|incarnation| incarnation.host.shared.transfers.list().is_empty()),
+                "a snapshot is transferred"
+            );
             let has_writes = |child: &Core| !is_empty(child) && child.commit().0 > child.start().index.0 + 10;
             (1..=3).all(|host| core(world, HostId(host), CHILD).is_some_and(has_writes))
         });

@@ -277,11 +277,11 @@ impl From<StreamError> for Failure {
 impl World {
     /// The cluster layer of `host`, if that runs.
     pub(crate) fn node(&self, host: HostId) -> Option<Arc<longboat_cluster::Node>> {
-        self.hosts[host.0 as usize - 1].life.as_ref().map(|life| Arc::clone(&life.node))
+        self.hosts[host.0 as usize - 1].incarnation.as_ref().map(|incarnation| Arc::clone(&incarnation.node))
     }
 
     fn host_shared(&self, host: HostId) -> Option<Arc<HostShared>> {
-        self.hosts[host.0 as usize - 1].life.as_ref().map(|life| Arc::clone(&life.host.shared))
+        self.hosts[host.0 as usize - 1].incarnation.as_ref().map(|incarnation| Arc::clone(&incarnation.host.shared))
     }
 
     /// Gives each consumer a turn, and now and then moves one to another host.

@@ -115,8 +115,8 @@ impl World {
     pub(crate) fn run_gray(&mut self, plan: &GrayPlan, until: Time) {
         let (mut rng, swarm) = (plan.rng.clone(), Arc::clone(&self.around.swarm));
         self.run_for(MILLI);
-        for life in self.hosts.iter().filter_map(|host| host.life.as_ref()) {
-            plan.balancing.into_iter().for_each(|balancing| life.host.shared.leadership.balance(balancing));
+        for incarnation in self.hosts.iter().filter_map(|host| host.incarnation.as_ref()) {
+            plan.balancing.into_iter().for_each(|balancing| incarnation.host.shared.leadership.balance(balancing));
         }
         loop {
             self.recover();

@@ -48,7 +48,8 @@ impl World {
         let Some(plan) = &mut self.operator.leadership else { return };
         let toggled = (!is_healed && plan.rng.chance(plan.toggle_permille)).then(|| plan.rng.pick(&self.hosts).id);
         let (balancing, undrains) = (plan.balancing, is_healed && plan.undrains);
-        let running: Vec<_> = self.hosts.iter().filter_map(|h| Some(h.life.as_ref()?.host.shared.clone())).collect();
+        let running: Vec<_> =
+            self.hosts.iter().filter_map(|h| Some(h.incarnation.as_ref()?.host.shared.clone())).collect();
         for shared in running {
             let (host, draining) = (shared.config.host, shared.leadership.is_draining());
             balancing.into_iter().for_each(|balancing| shared.leadership.balance(balancing));

@@ -286,7 +286,7 @@ impl World {
             let members = self.around.oracle.members(group);
             let asked = self.clients.asks(group) || self.is_lost(group);
             // An addition may be in a leader's log, waiting for a quorum member to receive a snapshot.
-            let mut cores = self.hosts.iter().filter_map(|h| h.life.as_ref()?.core(group));
+            let mut cores = self.hosts.iter().filter_map(|h| h.incarnation.as_ref()?.core(group));
             let is_open = cores.any(|core| members.contains(core.replica()) && has_uncommitted_entries(core));
             if clears_preferences {
                 self.clear_preferred_leader(group);

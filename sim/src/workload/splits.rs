@@ -253,12 +253,12 @@ impl World {
     /// Keeps a victim of a mishap down, or lets it restart.
     fn hold(&mut self, id: HostId, holds: bool) {
         let (now, at) = (self.now(), id.0 as usize - 1);
-        if holds && self.hosts[at].life.is_some() {
+        if holds && self.hosts[at].incarnation.is_some() {
             self.plan.strike();
             self.stop(id, true, 0);
         }
         let victim = &mut self.hosts[at];
-        if victim.life.is_none() {
+        if victim.incarnation.is_none() {
             victim.restart_at = if holds || victim.is_refused { None } else { victim.restart_at.or(Some(now)) };
         }
     }

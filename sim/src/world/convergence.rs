@@ -129,7 +129,7 @@ impl World {
 
     /// Finds a replica that is not quiesced.
     pub fn awake(&self) -> Option<(GroupId, HostId)> {
-        self.hosts.iter().find_map(|h| Some((h.life.as_ref()?.awake()?, h.id)))
+        self.hosts.iter().find_map(|h| Some((h.incarnation.as_ref()?.awake()?, h.id)))
     }
 
     /// Proposes an empty write through a host.

@@ -209,7 +209,7 @@ pub enum HostMessage {
     },
 }
 
-const BEAT: u8 = 1;
+const HEARTBEAT: u8 = 1;
 const DIGEST: u8 = 2;
 const SILENT: u8 = 3;
 const DIFFERING: u8 = 4;
@@ -223,7 +223,7 @@ const LEADERSHIP: u8 = 16;
 /// Later kinds are not sent to a peer at feature level 0.
 pub(super) const LEVEL_ZERO_KIND_MAX: u8 = ANSWERED;
 
-const BEAT_BYTES: usize = 72;
+const HEARTBEAT_BYTES: usize = 72;
 const DIGEST_BYTES: usize = 2 * DIGEST_BUCKETS * 8;
 const SILENT_BYTES: usize = 48;
 const DIFFERING_BYTES: usize = 8;
@@ -249,7 +249,7 @@ impl HostMessage {
     /// The frame. Panics on a list of more than [`HOST_ITEMS_MAX`] items: a caller's mistake.
     pub fn encode(&self) -> Bytes {
         let (kind, side, count, item_bytes) = match self {
-            Self::Heartbeat(_) => (BEAT, 0, 0, BEAT_BYTES),
+            Self::Heartbeat(_) => (HEARTBEAT, 0, 0, HEARTBEAT_BYTES),
             Self::Digest(_) => (DIGEST, 0, 0, DIGEST_BYTES),
             Self::Quiesced(side, list) => (SILENT, *side as u8, list.len(), SILENT_BYTES),
             Self::Differing(list) => (DIFFERING, 0, list.len(), DIFFERING_BYTES),
@@ -328,7 +328,7 @@ impl HostMessage {
         let (kind, side, count) = (fields.u8()?, fields.u8()?, fields.u32()? as usize);
         let extra = fields.u64()?;
         let item_bytes = match kind {
-            BEAT => BEAT_BYTES,
+            HEARTBEAT => HEARTBEAT_BYTES,
             DIGEST => DIGEST_BYTES,
             SILENT => SILENT_BYTES,
             DIFFERING => DIFFERING_BYTES,
@@ -341,7 +341,7 @@ impl HostMessage {
             ANSWERED => ANSWERED_BYTES,
             kind => return Err(WireError::Kind { what: "host message", kind }),
         };
-        let items = if matches!(kind, BEAT | DIGEST | ASKED | ANSWERED | READ_CHECK | READ_REPLY | LEADERSHIP) {
+        let items = if matches!(kind, HEARTBEAT | DIGEST | ASKED | ANSWERED | READ_CHECK | READ_REPLY | LEADERSHIP) {
             1
         } else {
             count
@@ -356,7 +356,7 @@ impl HostMessage {
         let mut words = fields.0.chunks_exact(8).map(|w| u64::from_le_bytes(w.try_into().expect("eight bytes")));
         let mut word = || words.next().expect("as many as were checked");
         Ok(match kind {
-            BEAT => Self::Heartbeat(HostHeartbeat {
+            HEARTBEAT => Self::Heartbeat(HostHeartbeat {
                 incarnation: word(),
                 interval_nanos: word(),
                 writing_nanos: word(),

@@ -475,12 +475,12 @@ fn membership_matches_the_log_in_every_incarnation() {
     is_violated("wrong membership", |t| t.observes(&knows(1..=2), 0));
     let begun = GroupState { group: GROUP, bootstrap: bootstrap(1), ..GroupState::default() };
     type Begins<'a> = &'a dyn Fn(&Oracle);
-    let lives: [(&str, Begins<'_>); 3] = [
+    let incarnations: [(&str, Begins<'_>); 3] = [
         ("started", &|oracle| oracle.started(HostId(1), GROUP)),
         ("recovered", &|oracle| oracle.recovered_store(HostId(1), std::slice::from_ref(&begun))),
         ("forgot", &|oracle| oracle.forgot(HostId(1))),
     ];
-    for (name, begins) in lives {
+    for (name, begins) in incarnations {
         let then = |ids| {
             first_violation(|t| {
                 t.observes(&knows(1..=3), 0);

@@ -279,17 +279,17 @@ mod tests {
         let until = world.now().plus_nanos(100_000_000);
         world.run_until(until, |_| false);
         let now = world.now();
-        let life = world.hosts[0].life.as_mut().expect("it runs");
+        let incarnation = world.hosts[0].incarnation.as_mut().expect("it runs");
         for _ in 0..1000 {
-            let Some(role) = life.runnable(now, 0).first().copied() else { break };
-            life.run(role, now, &world.around, HostId(1));
+            let Some(role) = incarnation.runnable(now, 0).first().copied() else { break };
+            incarnation.run(role, now, &world.around, HostId(1));
         }
-        assert!(life.ready().is_empty());
-        assert!(!life.is_surprised(now, 0));
-        life.notifiers.step[0].notify();
-        assert!(life.is_surprised(now, 0));
-        life.notifiers.writer.notify();
-        life.rescan();
-        assert!(!life.is_surprised(now, 0), "this time it was said");
+        assert!(incarnation.ready().is_empty());
+        assert!(!incarnation.is_surprised(now, 0));
+        incarnation.notifiers.step[0].notify();
+        assert!(incarnation.is_surprised(now, 0));
+        incarnation.notifiers.writer.notify();
+        incarnation.rescan();
+        assert!(!incarnation.is_surprised(now, 0), "this time it was said");
     }
 }

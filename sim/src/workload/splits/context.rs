@@ -99,9 +99,14 @@ impl Context {
 
     /// Notes which hosts run.
     pub(super) fn update(&self, hosts: &[SimHost]) {
-        let running = hosts.iter().filter_map(|host| host.life.as_ref()).filter(|life| life.closing.is_none());
-        let handles =
-            running.map(|life| RunningHost { shared: Arc::clone(&life.host.shared), node: Arc::clone(&life.node) });
+        let running = hosts
+            .iter()
+            .filter_map(|host| host.incarnation.as_ref())
+            .filter(|incarnation| incarnation.closing.is_none());
+        let handles = running.map(|incarnation| RunningHost {
+            shared: Arc::clone(&incarnation.host.shared),
+            node: Arc::clone(&incarnation.node),
+        });
         self.hosts.replace(handles.collect());
         self.disks.replace(hosts.iter().map(|host| (host.disk.clone(), host.store_seed())).collect());
     }
