@@ -76,9 +76,8 @@ impl Coordinator {
             }
         }
         for round in 0.. {
-            let listing = self.list().await?;
-            let suspects = listing.suspects(&self.lost).into_iter().map(|group| (group, None));
-            let steps = self.plan(&listing, suspects.collect()).await?;
+            let mut listing = self.list().await?;
+            let steps = self.plan_suspects(&mut listing).await?;
             let is_over = self.options.dry_run || round == ROUNDS_MAX;
             let orders = if is_over { Vec::new() } else { self.next_orders(&listing, &steps).await? };
             if orders.is_empty() {
@@ -157,6 +156,20 @@ impl Coordinator {
 
     fn planner<'a>(&'a self, listing: &'a Listing) -> Planner<'a> {
         Planner { listing, named: &self.options.lost, lost: &self.lost }
+    }
+
+    /// Plans for the groups that may lack a quorum. Only the catalog knows the ancestors of a group whose parent is gone.
+    async fn plan_suspects(&self, listing: &mut Listing) -> Result<BTreeMap<GroupId, Step>> {
+        let suspects: Vec<(GroupId, Option<GroupEpoch>)> =
+            listing.suspects(&self.lost).into_iter().map(|group| (group, None)).collect();
+        let steps = self.plan(listing, suspects.clone()).await?;
+        if !listing.has_orphans() || !steps.values().any(|step| matches!(step, Step::Propose(_))) {
+            return Ok(steps);
+        }
+        let records = self.records(&steps).await.unwrap_or_default();
+        let parents: BTreeMap<GroupId, GroupId> =
+            records.into_iter().filter_map(|(group, record)| Some((group, record.parent?))).collect();
+        if listing.trace_orphans(&parents) { self.plan(listing, suspects).await } else { Ok(steps) }
     }
 
     /// Inspects groups on all survivors, after stopping their replicas below the given epochs.
@@ -265,14 +278,20 @@ impl Coordinator {
         })
     }
 
-    /// The groups that exist according to the catalog, or to the replica that would continue it.
+    /// The groups that exist according to the catalog.
     async fn recorded_groups(&self, steps: &BTreeMap<GroupId, Step>) -> Option<Vec<GroupId>> {
-        let (catalog, mut groups, mut after) = (self.node.catalog().ok()?, Vec::new(), None);
+        let records = self.records(steps).await?;
         let exists = |record: &GroupRecord| match record.state {
             // A creation succeeds even if its outcome is not recorded.
             GroupState::Creating => record.hosts.iter().all(|host| self.lost.contains(host)),
             state => state == GroupState::Live,
         };
+        Some(records.iter().filter(|(_, record)| exists(record)).map(|(group, _)| *group).collect())
+    }
+
+    /// The records of the catalog, or of the replica that would continue it.
+    async fn records(&self, steps: &BTreeMap<GroupId, Step>) -> Option<Vec<(GroupId, GroupRecord)>> {
+        let (catalog, mut groups, mut after) = (self.node.catalog().ok()?, Vec::new(), None);
         loop {
             let page = match steps.get(&catalog.id()) {
                 None | Some(Step::Nothing) => {
@@ -282,7 +301,7 @@ impl Coordinator {
                 Some(Step::Gone | Step::Refuse(_)) => return None,
             };
             let page = page.ok()?;
-            groups.extend(page.groups.iter().filter(|(_, record)| exists(record)).map(|(group, _)| *group));
+            groups.extend(page.groups);
             after = page.next;
             if after.is_none() {
                 return Some(groups);

@@ -12,6 +12,7 @@
 //!   so a group has one per epoch.
 //! - A superseded replica is deleted only after the new epoch has had a leader.
 //! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused.
+//!   So is one that lacks the split towards a later descendant, if the catalog has recorded the groups between them.
 
 mod coordinator;
 #[doc(hidden)]

@@ -26,6 +26,8 @@ pub(super) struct Listing {
     groups: BTreeMap<GroupId, Vec<(HostId, Listed)>>,
     /// The children of each parent that have a replica, with the indexes of their splits.
     splits: BTreeMap<GroupId, BTreeMap<GroupId, Index>>,
+    /// The children of each parent that no survivor has, each with a descendant that one has.
+    bypassed: BTreeMap<GroupId, BTreeMap<GroupId, GroupId>>,
 }
 
 impl Listing {
@@ -34,6 +36,36 @@ impl Listing {
             self.splits.entry(parent).or_default().insert(listed.group, index);
         }
         self.groups.entry(listed.group).or_default().push((host, listed));
+    }
+
+    /// Whether a survivor has a group whose parent none has.
+    pub(super) fn has_orphans(&self) -> bool {
+        self.splits.keys().any(|parent| !self.has_state(*parent))
+    }
+
+    /// Finds the nearest ancestor that a survivor has of each such group. Returns whether any has one.
+    pub(super) fn trace_orphans(&mut self, parents: &BTreeMap<GroupId, GroupId>) -> bool {
+        let mut bypassed: BTreeMap<GroupId, BTreeMap<GroupId, GroupId>> = BTreeMap::new();
+        for (&parent, orphans) in self.splits.iter().filter(|(parent, _)| !self.has_state(**parent)) {
+            // Imports can make the parents form a cycle.
+            let line = std::iter::successors(Some(parent), |group| parents.get(group).copied()).take(parents.len() + 1);
+            let link =
+                line.filter_map(|child| Some((*parents.get(&child)?, child))).find(|(up, _)| self.has_state(*up));
+            if let (Some((ancestor, child)), Some(orphan)) = (link, orphans.keys().next()) {
+                bypassed.entry(ancestor).or_default().insert(child, *orphan);
+            }
+        }
+        self.bypassed = bypassed;
+        !self.bypassed.is_empty()
+    }
+
+    /// Whether the lineage of the group's replica on `host` names the child.
+    fn names_child(&self, group: GroupId, host: HostId, child: GroupId) -> bool {
+        self.groups
+            .get(&group)
+            .into_iter()
+            .flatten()
+            .any(|(at, listed)| *at == host && listed.children.contains(&child))
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
@@ -169,7 +201,11 @@ impl Planner<'_> {
         let unknown = splits(group).filter(|(child, index)| **index > log.commit && !log.splits.contains(child));
         // A child that is created from the log has none of its own splits.
         let recreated = log.splits.iter().filter(|child| !self.listing.has_state(**child));
-        let (child, _) = unknown.chain(recreated.flat_map(|child| splits(*child))).next()?;
+        let bypassed = self.listing.bypassed.get(&group).into_iter().flatten();
+        let distant = bypassed
+            .filter(|(child, _)| log.splits.contains(*child) || !self.listing.names_child(group, log.host, **child));
+        let near = unknown.chain(recreated.flat_map(|child| splits(*child))).map(|(child, _)| child);
+        let child = near.chain(distant.map(|(_, orphan)| orphan)).next()?;
         Some(format!(
             "group {child} was split off after the end of the survivor's log, so both would own its keys; \
              run `longboat cluster delete-group {child}` and repeat the recovery, or restore both with `longboat restore`"

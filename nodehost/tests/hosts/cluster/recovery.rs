@@ -173,6 +173,31 @@ fn parent_that_lacks_the_split_of_a_surviving_child_is_refused() {
 }
 
 #[test]
+fn parent_that_lacks_the_split_towards_a_surviving_grandchild_is_refused() {
+    let (mut hosts, grandchild) = (start::<Counters>(5), GroupId(3));
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(G, "m", &[1, 2, 3]).unwrap();
+    hosts.put::<Counters>(3, G, 60);
+    hosts[3].stop_replica(G).unwrap();
+    wait_for("the stop", || hosts[3].replica(G).is_err());
+    for (parent, child, key) in [(G, OTHER, 30_u8), (OTHER, grandchild, 50)] {
+        until("the split", || {
+            let split = || hosts.group::<Counters>(1, parent).split(child, "m", &[key], TIMEOUT).ok()?.wait().ok();
+            split().map(drop).or(hosts[1].has_replica(child).then_some(()))
+        });
+        assert_eq!(hosts.read::<Counters>(3, child).from, u64::from(key));
+        let record = || hosts[1].cluster().group_record(child, TIMEOUT).wait().unwrap();
+        wait_for("the record of its parent", || record().is_some_and(|record| record.parent == Some(parent)));
+    }
+    until("the removal", || hosts[1].remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
+    wait_for("the child's data to go", || !hosts[3].has_replica(OTHER));
+    [1, 2].into_iter().for_each(|id| hosts.abort(id));
+    let report = recover(&hosts, 3, &[1, 2]);
+    assert_eq!(outcomes(&report), [(G, NotRecovered), (OTHER, Gone), (grandchild, MayHaveLostWrites)]);
+    assert_has(report.groups[0].reason.as_ref().unwrap(), "group 3 was split off");
+}
+
+#[test]
 fn two_coordinators_agree_and_leave_healthy_groups_alone() {
     let mut hosts = start::<List>(4);
     let (healthy, witnessed) = (OTHER, GroupId(3));
