@@ -26,6 +26,10 @@ use longboat_rsm::{MachineError, MachineKind, WitnessMachine, panic_text};
 use parking_lot::Mutex;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// The pause before a job that waits for the disk takes another step.
+const BLOCKED_PAUSE: Duration = Duration::from_micros(200);
 
 /// Why a replay failed.
 #[derive(Debug, thiserror::Error)]
@@ -194,7 +198,13 @@ impl Replay<'_> {
     ) -> std::result::Result<T, SnapshotError> {
         let (report, outcome) = crossbeam_channel::bounded(1);
         let mut job = job(Box::new(move |result| drop(report.send(result))));
-        while !self.starter.host.lifecycle.is_closing() && job.step(STEP_BYTES) != JobState::Done {}
+        while !self.starter.host.lifecycle.is_closing() {
+            match job.step(STEP_BYTES) {
+                JobState::Again => {}
+                JobState::Blocked => std::thread::sleep(BLOCKED_PAUSE),
+                JobState::Done => break,
+            }
+        }
         drop(job);
         outcome.try_recv().unwrap_or(Err(SnapshotError::Stopped))
     }
