@@ -12,6 +12,7 @@ use std::time::Duration;
 use testkit::*;
 
 const FIXTURE: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-2-cluster");
+const FIXTURE_ZONES: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-2-zones");
 
 fn proceed(_: BackupProgress) -> ControlFlow<()> {
     ControlFlow::Continue(())
@@ -284,6 +285,11 @@ fn the_version_2_manifest_of_a_cluster_is_read() {
     assert_eq!((cluster.id, cluster.next_id, cluster.repair_after_ms), (0xabc, GroupId(8), Some(600_000)));
     assert_eq!((cluster.groups[0].factory.as_deref(), cluster.groups[0].parent), (Some("kv"), Some(GroupId(7))));
     assert_eq!(cluster.deleted_groups().collect::<BTreeSet<_>>(), [GroupId(7)].into());
+    assert!(cluster.zones.is_empty());
+
+    std::fs::write(dir.path().join("manifest"), FIXTURE_ZONES).unwrap();
+    let zones = Vec::from_iter(inspect_backup(&dir).unwrap().cluster.unwrap().zones);
+    assert_eq!(zones, [(HostId(1), "a".to_owned()), (HostId(3), "b".to_owned())]);
 }
 
 #[test]
