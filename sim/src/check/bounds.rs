@@ -134,7 +134,9 @@ fn log_in_memory(incarnation: &Incarnation, swarm: &Swarm) -> (u64, u64) {
     let max = if incarnation.host.steps.len() == 1 {
         bound.max(cores().map(Core::needed_bytes).sum::<usize>() as u64)
     } else {
-        LOG_MEMORY_FACTOR * bound + incarnation.groups.len() as u64 * swarm.hosts * swarm.queue_bytes()
+        // The replicas that factories start are not among the incarnation's groups.
+        let replicas = cores().count().max(incarnation.groups.len());
+        LOG_MEMORY_FACTOR * bound + replicas as u64 * swarm.hosts * swarm.queue_bytes()
     };
     (held, max)
 }
