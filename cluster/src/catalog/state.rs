@@ -10,6 +10,7 @@ use super::{
 };
 use crate::rpc::encode;
 use bytes::Bytes;
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, History, HostId, Index, ReplicaKind, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -260,7 +261,7 @@ impl State {
 
     fn begin(&mut self, index: Index, group: GroupId, new: GroupRecord, intent: Intent) -> Option<GroupRecord> {
         use GroupState::{Creating, Deleted, Reserved, Splitting};
-        let (record, intent) = match (self.groups.get(&group), intent) {
+        let (mut record, intent) = match (self.groups.get(&group), intent) {
             (None, intent) => (new, intent),
             (Some(old), Intent::Create(_))
                 if (old.state, old.history(), &old.factory) == (Creating, new.history(), &new.factory) =>
@@ -282,6 +283,11 @@ impl State {
             }
             (Some(old), _) => return Some(old.clone()),
         };
+        // A child begins with its parent's members, and must regain as many.
+        let parent = record.parent.and_then(|parent| self.groups.get(&parent));
+        if let Some(parent) = parent.filter(|parent| parent.is_regrowing && record.state == Splitting) {
+            (record.voters, record.is_regrowing) = (parent.voters, true);
+        }
         self.set(group, Some(record));
         self.intents.insert(group, (index, intent));
         None
@@ -298,9 +304,18 @@ impl State {
     }
 
     fn mirror(&mut self, group: GroupId, report: &GroupRecord) {
-        if let Ok(merged) = merge(self.groups.get(&group), report) {
-            self.set(group, Some(merged));
+        let known = self.groups.get(&group);
+        let Ok(mut merged) = merge(known, report) else { return };
+        // A split may have had no intent, or one from before the first report of its parent's new epoch.
+        let is_first = report.epoch == FIRST_EPOCH && !report.is_deleted() && known.is_none_or(|old| old.voters == 0);
+        if let Some(parent) = merged.parent.and_then(|parent| self.groups.get(&parent))
+            && is_first
+            && (parent.is_regrowing || (known.is_some() && parent.epoch > FIRST_EPOCH))
+            && merged.voters < parent.voters
+        {
+            (merged.voters, merged.is_regrowing) = (parent.voters, true);
         }
+        self.set(group, Some(merged));
     }
 
     fn allocate(&mut self) -> GroupId {
@@ -448,6 +463,29 @@ mod tests {
             let merged = merge(known.as_ref(), &survivor).expect("is new");
             assert_eq!((merged.voters, merged.is_regrowing), (voters, true));
             assert_eq!(merge(Some(&merged), &survivor), Err(Comparison::Known));
+        }
+    }
+
+    #[test]
+    fn a_child_of_a_group_that_lacks_voters_regains_them_too() {
+        let parent = GroupId(1);
+        let report =
+            |epoch: u64, voters: u8| GroupRecord { voters, change_id: Index(voters.into()), ..record(Live, epoch, 5) };
+        let child = |voters: u8| GroupRecord { parent: Some(parent), ..report(1, voters) };
+        // The intent comes before the parent's new epoch is reported, after that, or never.
+        for intent_at in [0, 1, 2] {
+            let state = &mut State::default();
+            for (at, news) in [report(1, 3), report(2, 1)].iter().enumerate() {
+                state.mirror(parent, news);
+                assert!(at != intent_at || split(state, parent.0, 10));
+            }
+            if intent_at < 2 {
+                state.mirror(parent, &report(2, 3));
+            }
+            for (voters, is_regrowing) in [(1, true), (2, true), (3, false)] {
+                state.mirror(GROUP, &child(voters));
+                assert_eq!((state.groups[&GROUP].voters, state.groups[&GROUP].is_regrowing), (3, is_regrowing));
+            }
         }
     }
 

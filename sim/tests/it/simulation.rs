@@ -108,14 +108,18 @@ fn backups_beside_splits_restore_every_key_once_and_are_deterministic() {
     assert_eq!(first, second);
 }
 
+/// In the last two, a recovered group split before it had regained its voters, and its child never got them.
 #[test]
 fn a_cluster_recovers_from_a_lost_quorum_and_its_report_is_true() {
-    assert!(expect_pass(run(5_000_003, Trace::default()), "").counts.outcomes.recoveries > 0);
+    let recoveries = |seed| expect_pass(run(seed, Trace::default()), "").counts.outcomes.recoveries;
+    assert!([5_000_015, 5_000_027, 5_000_147, 5_000_183].map(recoveries).iter().any(|groups| *groups > 1));
 }
 
+/// The catalog loses its quorum, is rebuilt, and meets the import of a deleted group.
 #[test]
-fn a_catalog_is_rebuilt_while_the_only_copy_of_a_group_is_away() {
-    assert!(expect_pass(run(5_000_011, Trace::default()), "").counts.outcomes.splits > 0);
+fn a_cluster_is_backed_up_beside_the_races_of_its_catalog() {
+    let exports = |seed| expect_pass(run(seed, Trace::default()), "").counts.outcomes.exports;
+    assert!([5_000_007, 5_000_011, 5_000_019].map(exports).iter().any(|exports| *exports > 0));
 }
 
 #[test]
