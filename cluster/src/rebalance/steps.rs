@@ -5,7 +5,7 @@
 
 use super::{RebalanceOptions, RebalanceProgress};
 use crate::placement::{Basis, PendingPlacement, Placement, PlacementError, ReplicaChange};
-use crate::planner::{Action, GroupLayout, Layout, MemberChange, Plan, Reason, Step};
+use crate::planner::{Action, GroupLayout, Layout, MemberChange, MemberState, Plan, Reason, Step};
 use longboat_raft::{GroupId, HostId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -15,6 +15,9 @@ use std::time::Duration;
 
 /// How often the steps are polled. The rate limit allows the starts of one tick at once.
 pub(crate) const TICK: Duration = Duration::from_millis(10);
+
+/// The plans, which take a few seconds, after which a move whose new member has not started is taken over.
+const ABANDONED_PLANS: u32 = 8;
 
 #[derive(Default)]
 pub(crate) struct Steps {
@@ -27,6 +30,8 @@ pub(crate) struct Steps {
     remaining: usize,
     /// Groups whose step failed. They queue last, so that they cannot starve the others.
     failed: BTreeSet<GroupId>,
+    /// For each group whose new member has not started although no step drives it, the plans in a row that found it so.
+    abandoned: BTreeMap<GroupId, u32>,
     next_start: Duration,
     done: Vec<Step>,
     problem: Option<String>,
@@ -49,6 +54,10 @@ impl Steps {
     pub(crate) fn overlay(&self, layout: &mut Layout) {
         for Running { step, basis, .. } in &self.running {
             let Some(group) = layout.groups.get_mut(&step.group) else { continue };
+            // A step that was taken over is in the membership from its start.
+            if group.members.iter().any(|member| member.change.is_some() && Some(member.host) == step.action.target()) {
+                continue;
+            }
             if basis_of(group) == *basis {
                 layout.apply(step);
             } else if let Action::Move { replica, to, .. } = step.action
@@ -71,7 +80,9 @@ impl Steps {
         let busy: BTreeSet<_> = self.running.iter().map(|running| running.step.group).collect();
         let mut firsts: Vec<_> = plan.steps.chunk_by(|a, b| a.group == b.group).map(|steps| steps[0]).collect();
         firsts.sort_by_key(|step| self.failed.contains(&step.group));
-        (self.queued, self.remaining) = (BTreeMap::new(), plan.steps.len());
+        let resumed = self.take_over(plan, layout, &busy);
+        firsts.extend(resumed.values().copied());
+        (self.queued, self.remaining) = (BTreeMap::new(), plan.steps.len() + resumed.len());
         for (rank, step) in firsts.into_iter().enumerate() {
             let basis = basis_of(&layout.groups[&step.group]);
             // An abort overtakes the move that it ends.
@@ -87,7 +98,23 @@ impl Steps {
             let mut members = layout.groups[group].members.iter();
             members.find(|member| matches!(member.change, Some(MemberChange::Promotion(_)))).map(|member| member.host)
         };
-        self.others = plan.pending.iter().filter(|group| !busy.contains(group)).map(target).collect();
+        let others = plan.pending.iter().filter(|group| !busy.contains(group) && !resumed.contains_key(group));
+        self.others = others.map(target).collect();
+    }
+
+    /// Returns steps that resume the moves which were given up before their new member started. A target that cannot start
+    /// it tells only the caller that invites it.
+    fn take_over(&mut self, plan: &Plan, layout: &Layout, busy: &BTreeSet<GroupId>) -> BTreeMap<GroupId, Step> {
+        let (earlier, mut resumed) = (std::mem::take(&mut self.abandoned), BTreeMap::new());
+        for &group in plan.pending.iter().filter(|group| !busy.contains(group)) {
+            let Some(step) = unstarted_step(group, layout) else { continue };
+            let plans = earlier.get(&group).copied().unwrap_or(0).saturating_add(1);
+            self.abandoned.insert(group, plans);
+            if plans >= ABANDONED_PLANS {
+                resumed.insert(group, step);
+            }
+        }
+        resumed
     }
 
     /// Drops the queue, because its plan is stale.
@@ -190,4 +217,25 @@ fn describe_impaired(layout: &Layout) -> Option<String> {
     };
     let remedy = health.cause()?.remedy();
     Some(format!("host {id} is {health}, so it gets only the replicas that no other host can take{others}: {remedy}"))
+}
+
+/// The step under way in a group, if its new member does not run.
+fn unstarted_step(group: GroupId, layout: &Layout) -> Option<Step> {
+    let members = &layout.groups[&group].members;
+    let (to, replaced) = members.iter().find_map(|member| match member.change {
+        Some(MemberChange::Promotion(old)) if member.state == MemberState::Unavailable => Some((member.host, old)),
+        _ => None,
+    })?;
+    let Some(replica) = replaced else {
+        return Some(Step { group, action: Action::Add { to }, reason: Reason::Replicas });
+    };
+    let old = members.iter().find(|member| member.replica == replica)?;
+    let reason = if old.state == MemberState::Lost {
+        Reason::Repair
+    } else if layout.hosts.get(&old.host).is_some_and(|host| host.leaving) {
+        Reason::Decommission
+    } else {
+        Reason::Balance
+    };
+    Some(Step { group, action: Action::Move { replica, from: old.host, to }, reason })
 }
