@@ -202,12 +202,19 @@ impl Surveyor {
 
     /// Returns the health to plan with, for a host that has reported `health`.
     fn remember(&mut self, host: HostId, health: HostHealth) -> HostHealth {
-        let (time, slow) = (now(&self.host), HostHealth::Degraded(HealthCause::SlowDisk));
-        if matches!(health.cause(), Some(HealthCause::SlowDisk | HealthCause::DiskStalled)) {
-            self.slow_at.insert(host, time);
-        }
+        let time = now(&self.host);
         let was_slow = self.slow_at.get(&host).is_some_and(|at| time < *at + SLOW_DISK_MEMORY);
-        if health.is_fit() && was_slow { slow } else { health }
+        match health {
+            HostHealth::Degraded(HealthCause::SlowDisk) => {
+                self.slow_at.insert(host, time);
+                health
+            }
+            // A stall that has ended keeps leaders away for a while, but does not hinder a move.
+            HostHealth::Fit | HostHealth::Degraded(HealthCause::DiskStalled | HealthCause::WorkerStalled) => {
+                if was_slow { HostHealth::Degraded(HealthCause::SlowDisk) } else { HostHealth::Fit }
+            }
+            _ => health,
+        }
     }
 
     /// Reads the listings of the hosts that are up, a page of each at a time. Also returns their stores.
