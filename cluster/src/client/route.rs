@@ -16,7 +16,7 @@ const AVOID_NANOS: u64 = 5_000_000_000;
 
 #[derive(Default)]
 pub(super) struct Route {
-    /// The highest epoch in any reply.
+    /// The highest epoch in any reply, or of the local replica.
     epoch: GroupEpoch,
     target: Option<HostId>,
     /// Hosts, and until when they are avoided.
@@ -44,6 +44,10 @@ pub(super) struct Lease {
 impl Route {
     pub(super) fn epoch(&self) -> GroupEpoch {
         self.epoch
+    }
+
+    pub(super) fn learn_epoch(&mut self, epoch: GroupEpoch) {
+        self.epoch = self.epoch.max(epoch);
     }
 
     pub(super) fn target(&self) -> Option<HostId> {

@@ -200,6 +200,10 @@ impl Path {
     }
 
     async fn search(&self, timeout: Duration) -> Result<(), Failure> {
+        // An imported replica here supersedes the others, which may not have heard of it yet.
+        if let Some(local) = self.host().hosted_replica(self.group).filter(|replica| !replica.is_blank()) {
+            self.route.lock().learn_epoch(local.epoch);
+        }
         let found = self.choose_host(timeout).await;
         let mut route = self.route.lock();
         match &found {
