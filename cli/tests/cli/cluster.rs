@@ -70,7 +70,9 @@ pub(crate) fn refusal(dir: &Path, command: &str) -> String {
 }
 
 pub(crate) fn json_lines(dir: &Path, command: &str) -> Vec<Value> {
-    text(dir, &format!("{command} --json")).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    let output = on(dir, &format!("{command} --json"));
+    assert!(output.status.success(), "{command}: {}", said(&output));
+    String::from_utf8_lossy(&output.stdout).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 pub(crate) fn json(dir: &Path, command: &str) -> Value {
