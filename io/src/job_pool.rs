@@ -31,7 +31,8 @@ pub struct RayonSpawner(Arc<Inner>);
 
 struct Inner {
     name: String,
-    pool: ThreadPool,
+    /// `None` once closed, so that the threads end although handles remain.
+    pool: Mutex<Option<ThreadPool>>,
     /// Spare threads, created on the first stall.
     spares: Mutex<Option<Arc<ThreadPool>>>,
     line: Line<Box<dyn Job>>,
@@ -62,7 +63,7 @@ impl RayonSpawner {
 
     fn start(name: &str, threads: usize, is_background: bool) -> std::io::Result<Self> {
         let (name, threads) = (name.to_owned(), threads.max(1));
-        let pool = pool(&name, threads, is_background)?;
+        let pool = Mutex::new(Some(pool(&name, threads, is_background)?));
         let line = Line::new(threads, SPARES_MAX);
         let (spares, running, waiting, closed) = Default::default();
         Ok(Self(Arc::new(Inner { name, pool, spares, line, running, waiting, closed })))
@@ -79,10 +80,12 @@ impl RayonSpawner {
     }
 
     /// Drops the queued jobs, which notify their owners. They might otherwise wait forever behind stalled steps.
-    /// Running jobs are dropped when their step ends.
+    /// Running jobs are dropped when their step ends, and then the threads end.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::SeqCst);
         self.drop_waiting();
+        drop(self.0.pool.lock().take());
+        drop(self.0.spares.lock().take());
     }
 
     fn drop_waiting(&self) {
@@ -135,7 +138,11 @@ impl RayonSpawner {
     /// Schedules a turn, on the spare pool too if any step is stalled.
     fn call(&self) {
         let spawner = self.clone();
-        self.0.pool.spawn_fifo(move || spawner.turn());
+        match &*self.0.pool.lock() {
+            Some(pool) => pool.spawn_fifo(move || spawner.turn()),
+            // The turn drops a late job, which notifies its owner. The caller may hold the owner's lock.
+            None => drop(std::thread::Builder::new().spawn(move || spawner.turn())),
+        }
         let spares = self.0.spares.lock().as_ref().filter(|_| self.0.line.replaced() > 0).cloned();
         if let Some(spares) = spares {
             let spawner = self.clone();
@@ -146,7 +153,7 @@ impl RayonSpawner {
     /// Creates the spare pool if needed. Returns whether it exists.
     fn has_spares(&self) -> bool {
         let mut spares = self.0.spares.lock();
-        if spares.is_none() {
+        if spares.is_none() && !self.0.closed.load(Ordering::SeqCst) {
             match pool(&format!("{}-spare", self.0.name), SPARES_MAX, true) {
                 Ok(made) => *spares = Some(Arc::new(made)),
                 Err(error) => tracing::error!(%error, "failed to start spare threads for the job pool"),
