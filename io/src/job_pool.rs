@@ -214,7 +214,7 @@ fn pool(name: &str, threads: usize, is_background: bool) -> std::io::Result<Thre
 
 impl std::fmt::Debug for RayonSpawner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RayonSpawner").field("threads", &self.0.pool.current_num_threads()).finish_non_exhaustive()
+        f.debug_struct("RayonSpawner").field("name", &self.0.name).finish_non_exhaustive()
     }
 }
 
@@ -277,6 +277,18 @@ mod tests {
             std::thread::sleep(Duration::from_millis(1));
         }
         false
+    }
+
+    #[test]
+    fn closing_ends_the_threads_although_a_handle_remains() {
+        thread_local!(static HELD: std::cell::Cell<Option<Panics>> = const { std::cell::Cell::new(None) });
+        let (spawner, dropped) = (RayonSpawner::new("test", 1).expect("threads"), Arc::new(AtomicUsize::new(0)));
+        let held = Panics(Arc::clone(&dropped));
+        spawner.0.pool.lock().as_ref().expect("open").install(|| HELD.set(Some(held)));
+        spawner.close();
+        assert!(wait(|| dropped.load(Ordering::SeqCst) == 1), "the thread ends");
+        spawner.spawn(Box::new(Panics(Arc::clone(&dropped))));
+        assert!(wait(|| dropped.load(Ordering::SeqCst) == 2), "a late job is dropped");
     }
 
     #[test]
