@@ -27,13 +27,17 @@ fn a_host_whose_directory_is_an_older_copy_serves_no_more() {
     cluster.close(2);
     cluster.wipe(2);
     copy_dir(older.path(), cluster.dir(2));
-    cluster.open(2);
+    cluster.hosts.open(2);
+    let started = cluster.start_replica(2, 1).map(drop);
     // It marks the directory: the first byte after what every such file begins with.
     let file = cluster.dir(2).join("openings");
     wait_for("host 2 to find out", || std::fs::read(&file).is_ok_and(|bytes| bytes[12] == 1));
-    assert!(
-        crate::status::await_problem(cluster.host(2), GroupId(1), Problem::HostFailed).cause.contains("older copy")
-    );
+    // It may find out before the replica starts.
+    let cause = match started {
+        Ok(()) => crate::status::await_problem(cluster.host(2), GroupId(1), Problem::HostFailed).cause,
+        Err(error) => error.to_string(),
+    };
+    assert!(cause.contains("older copy"), "{cause}");
     let _ = cluster.take(2).close(Duration::from_secs(5));
     let error = NodeHost::open(cluster.hosts.config(2)).expect_err("it is not opened again");
     assert!(error.to_string().contains("older copy"), "{error}");
