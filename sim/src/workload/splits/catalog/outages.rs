@@ -3,6 +3,7 @@
 use super::{Context, LEDGER, LONG_TIMEOUT, MILLI, RETRY_NANOS, SECOND, SUBJECT, VICTIM};
 use crate::machines::in_memory::{Add, Ledger};
 use longboat::{InitOptions, InitialMembers, NewGroup, PlacementError, RestoreOptions, RestorePlacement};
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_io::sim::SimDisk;
 use longboat_raft::{HostId, ProposeOptions, ReplicaId};
 use longboat_rsm::{Pending, PendingBatch};
@@ -127,6 +128,14 @@ impl Context {
         self.facts.held.borrow_mut().remove(&IMPORTER.1);
         self.pause(SECOND).await;
         self.facts.held.take();
+        // A replica that has missed the deletion is superseded now, and only an operator removes its data.
+        let is_clean = |host: HostId| {
+            self.host(host)
+                .is_some_and(|host| host.shared.hosted_replica(SUBJECT).is_none_or(|r| r.epoch > FIRST_EPOCH))
+        };
+        while !(1..=self.host_count).map(HostId).all(is_clean) {
+            self.insist("the cleanup", |host| host.cluster().remove_stray_replicas(LONG_TIMEOUT)).await;
+        }
     }
 
     /// Creates [`SUBJECT`], and has it acknowledge a write.
