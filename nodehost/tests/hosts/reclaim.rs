@@ -47,13 +47,12 @@ fn compaction_frees_rocksdb_rows() {
     wait_for("checkpoint", || host.info().log.settled_entries > 600 && host.info().log.segments == 1);
     let before = file_bytes(&dir, "kv", "sst");
     compact(&groups[0]);
-    let half = file_bytes(&dir, "kv", "sst");
-    assert!(half < before * 2 / 3, "{half} of {before} bytes remain");
+    // RocksDB can report a compaction as done just before its thread deletes the inputs.
+    wait_for("a third of the space", || file_bytes(&dir, "kv", "sst") < before * 2 / 3);
     let kept = groups[1].query_entries(Index(2)..Index(102), EntryLimits::default(), TIMEOUT).unwrap().wait();
     assert_eq!(kept.unwrap().entries.len(), 100);
     compact(&groups[1]);
-    let after = file_bytes(&dir, "kv", "sst");
-    assert!(after < before / 16, "{after} of {before} bytes remain");
+    wait_for("nearly all of the space", || file_bytes(&dir, "kv", "sst") < before / 16);
 }
 
 #[test]
