@@ -11,8 +11,8 @@ use longboat_rsm::{AnyReads, DynMachine, Lookups, MachineKind, RequestError, Tim
 use parking_lot::{Mutex, MutexGuard};
 use std::any::TypeId;
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 /// How much of a state machine is prefetched.
 const PREFETCH_BYTES: usize = 128;
@@ -21,8 +21,9 @@ const PREFETCH_BYTES: usize = 128;
 pub struct MachineHandle {
     /// Locked once per batch by the apply worker, and by stale reads if there are no `lookups`.
     machine: SharedMachine,
-    /// Answers reads without the lock, for the kinds of state machine that can.
-    lookups: Option<Arc<dyn Lookups>>,
+    /// Answers reads without the lock, for the kinds of state machine that can. The state machine owns it, so that a
+    /// replica's handle keeps no view alive.
+    lookups: Option<Weak<dyn Lookups>>,
     /// Where the state machine was allocated, for prefetching without its lock.
     address: usize,
     machine_type: TypeId,
@@ -36,7 +37,7 @@ impl MachineHandle {
     pub(super) fn new(machine: Box<dyn DynMachine>, machine_type: TypeId) -> Self {
         Self {
             kind: machine.kind(),
-            lookups: machine.lookups(),
+            lookups: machine.lookups().as_ref().map(Arc::downgrade),
             address: std::ptr::from_ref(&*machine).addr(),
             machine: Arc::new(Mutex::new(machine)),
             machine_type,
@@ -96,12 +97,16 @@ impl GroupShared {
     /// Answers reads without the lock if the kind allows, else with `machine`, else under the lock. A panic fails only
     /// the reads.
     pub fn lookup(&self, machine: Option<&dyn DynMachine>, reads: Box<dyn AnyReads>) {
+        let answer = |lookups: Option<Arc<dyn Lookups>>, reads: Box<dyn AnyReads>| match lookups {
+            Some(lookups) => lookups.lookup(reads),
+            None => reads.fail(&self.refusal().unwrap_or(RequestError::Stopped)),
+        };
         self.guarded(reads, |reads| match (&self.machine.lookups, machine) {
-            (Some(lookups), Some(_)) => lookups.lookup(reads),
-            (Some(lookups), None) => match MachineUse::for_lookup(self) {
-                Some(_use) => lookups.lookup(reads),
-                None => reads.fail(&self.refusal().unwrap_or(RequestError::Stopped)),
-            },
+            (Some(lookups), Some(_)) => answer(lookups.upgrade(), reads),
+            (Some(lookups), None) => {
+                let in_use = MachineUse::for_lookup(self);
+                answer(in_use.as_ref().and_then(|_| lookups.upgrade()), reads);
+            }
             (None, Some(machine)) => machine.lookup(reads),
             (None, None) => {
                 let machine = self.machine.lock();
@@ -165,6 +170,7 @@ impl Drop for GroupShared {
     /// Any thread may drop the last handle, and must not see a panic of the state machine's destructor.
     fn drop(&mut self) {
         self.try_close_machine();
+        self.host.machine_closes.forget(self);
         if Arc::get_mut(&mut self.machine.machine).is_some() {
             self.release_machine(self.machine.lock());
         }

@@ -140,7 +140,7 @@ impl HostShared {
         if self.close_machines().is_err() {
             self.machine_closes.abandon();
         }
-        for shared in self.registry.take_running() {
+        for shared in self.registry.take_running().into_iter().chain(self.machine_closes.closed()) {
             shared.close(RequestError::Stopped);
             if let Some(inbox) = shared.inbox.take() {
                 inbox.fail(&RequestError::Stopped);

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 
 impl NodeHost {
-    /// Starts the admin socket, if it is enabled. Call this before the handle is cloned.
-    pub(super) fn with_admin(mut self, dir: &Path, options: AdminOptions) -> Result<Self, OpenError> {
+    /// Starts the admin socket, if it is enabled.
+    pub(super) fn with_admin(self, dir: &Path, options: AdminOptions) -> Result<Self, OpenError> {
         if options.enabled {
             let server = Server::start(self.internal_handle(), dir, options);
             let server = server.map_err(|source| OpenError::Admin { path: dir.join(SOCKET_NAME), source })?;
@@ -20,9 +20,7 @@ impl NodeHost {
 
     /// Answers other hosts' requests for a debug bundle, whether or not this one has an admin socket.
     pub(super) fn with_diagnostics(self, settings: serde_json::Value) -> Self {
-        let inner = std::sync::Arc::downgrade(&self.inner);
-        let handle = move || Some(Self { inner: inner.upgrade()?, owner: None });
-        crate::ops::diagnostics::serve(&self.inner.node, handle, settings);
+        crate::ops::diagnostics::serve(&self.inner.node, self.weak_handle(), settings);
         self
     }
 

@@ -1,6 +1,7 @@
 //! Host shutdown: moves leaders away and completes requests, then waits for threads, pool jobs and concurrent API calls.
 //!
-//! Invariant: after a clean shutdown, none of them holds the log store or, through it, the directory lock.
+//! Invariant: after a clean shutdown, none of them holds the log store or, through it, the directory lock. Nor
+//! does any handle hold a state machine or a factory.
 
 use super::{Inner, NodeHost};
 use crate::after;
@@ -60,6 +61,7 @@ impl Inner {
         let closed = closed.and(starter.map_or(Ok(()), |starter| drop_last(starter, deadline)));
         let closed = closed.and(self.close_machines(deadline));
         self.shared.release_replicas();
+        self.shared.factories.release();
         self.shared.mailboxes.close();
         let metrics_listener = self.metrics_listener.lock().take();
         drop(metrics_listener);
@@ -104,29 +106,27 @@ impl Inner {
 pub(super) struct Owner(Arc<Inner>);
 
 impl NodeHost {
-    /// Returns a handle for one of the host's own threads, which does not keep the host open. Call this only before
-    /// the application has `self`.
-    pub(super) fn internal_handle(&mut self) -> Self {
-        self.owner.get_or_insert_with(|| Arc::new(Owner(Arc::clone(&self.inner))));
-        Self { inner: Arc::clone(&self.inner), owner: None }
+    /// Returns the application's first handle.
+    pub(super) fn owning(inner: Inner) -> Self {
+        let inner = Arc::new(inner);
+        Self { _owner: Some(Arc::new(Owner(Arc::clone(&inner)))), inner }
+    }
+
+    /// Returns a handle for one of the host's own threads, which does not keep the host open.
+    pub(super) fn internal_handle(&self) -> Self {
+        Self { inner: Arc::clone(&self.inner), _owner: None }
+    }
+
+    /// Returns a source of such handles for a service. The host owns its services, so a handle would form a cycle.
+    pub(super) fn weak_handle(&self) -> impl Fn() -> Option<Self> + use<> {
+        let inner = Arc::downgrade(&self.inner);
+        move || Some(Self { inner: inner.upgrade()?, _owner: None })
     }
 }
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        self.0.close_on_drop();
-    }
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        self.close_on_drop();
-    }
-}
-
-impl Inner {
-    fn close_on_drop(&self) {
-        if let Err(error) = self.close(DROP_DEADLINE) {
+        if let Err(error) = self.0.close(DROP_DEADLINE) {
             tracing::error!(%error, "host did not shut down cleanly");
         }
     }

@@ -19,7 +19,7 @@ type PerReplica<T> = Arc<dyn Fn(GroupId, ReplicaId) -> Result<T, MachineError> +
 ///
 /// The host restarts the factory's replicas when it opens, and deletes their data when they are removed. The closures
 /// run on the host's snapshot threads or in `open`. They must not wait for a placement operation. A panic counts as an
-/// error.
+/// error. Closing the host drops them, after its state machines.
 ///
 /// # Examples
 /// ```

@@ -52,7 +52,7 @@ impl NodeHost {
     }
 
     /// Serves the socket from [`bind`].
-    pub(super) fn with_metrics(mut self, bound: Option<Bound>) -> Result<Self, OpenError> {
+    pub(super) fn with_metrics(self, bound: Option<Bound>) -> Result<Self, OpenError> {
         if let Some(bound) = bound {
             let (address, host) = (bound.address(), self.inner.shared.config.host);
             let listener = bound.serve(&format!("lb{host}"), Arc::new(self.internal_handle()));

@@ -210,8 +210,8 @@ struct Inner {
 #[derive(Clone)]
 pub struct NodeHost {
     inner: Arc<Inner>,
-    /// `None` in the handles of the host's own threads, and if there are no such handles.
-    owner: Option<Arc<close::Owner>>,
+    /// `None` in the handles of the host's own threads.
+    _owner: Option<Arc<close::Owner>>,
 }
 
 /// The minimum default size of the snapshot pool. Its threads mostly wait for disks and rate limits.
@@ -332,28 +332,25 @@ impl NodeHost {
         discovery.directory.hosts().into_iter().for_each(|peer| transport.connect(peer));
         tracing::info!(host = %config.host_id, address = %transport.local_address(), "host opened");
         let (threads, starter) = (Mutex::new(Some(threads)), Mutex::new(Some(starter)));
-        Ok(Self {
-            owner: None,
-            inner: Arc::new(Inner {
-                admin: Mutex::new(None),
-                hottest: Mutex::default(),
-                shared,
-                starter,
-                node,
-                writer,
-                transport,
-                tls,
-                discovery,
-                store,
-                pools: [spawner, housekeeping, cold_reads],
-                snapshots,
-                threads,
-                listener,
-                metrics_listener: Mutex::new(None),
-                catch_up: catch_up::CatchUp::default(),
-                close_drain: Duration::from_millis(options.leadership.close_drain_ms),
-            }),
-        })
+        Ok(Self::owning(Inner {
+            admin: Mutex::new(None),
+            hottest: Mutex::default(),
+            shared,
+            starter,
+            node,
+            writer,
+            transport,
+            tls,
+            discovery,
+            store,
+            pools: [spawner, housekeeping, cold_reads],
+            snapshots,
+            threads,
+            listener,
+            metrics_listener: Mutex::new(None),
+            catch_up: catch_up::CatchUp::default(),
+            close_drain: Duration::from_millis(options.leadership.close_drain_ms),
+        }))
     }
 
     /// Returns the handle for operations on the whole cluster.
@@ -659,7 +656,8 @@ impl NodeHost {
     /// [`close_drain_ms`](crate::LeadershipOptions::close_drain_ms). In-flight requests have until `deadline` to complete and then fail. The
     /// host then seals its log and joins its threads. Only the first call does this; other calls return `Ok` immediately.
     ///
-    /// After a clean shutdown, the data directory and listen address can be reused immediately.
+    /// After a clean shutdown, the data directory and listen address can be reused immediately, and the state machines
+    /// and [factories](crate::Factory) have been dropped, whichever handles remain.
     ///
     /// # Errors
     /// Fails if the log cannot be sealed, or if a host thread or a concurrent call does not finish in time. The host is

@@ -1,7 +1,9 @@
 //! The blocking calls that rebalance a cluster, and decommission or repair a host.
 
 use super::{NodeHost, OpenError};
-use crate::{DiscoveryError, HostId, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
+use crate::{
+    ClusterError, DiscoveryError, HostId, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport,
+};
 use longboat_cluster::blocking::block_on;
 use longboat_cluster::controller;
 use longboat_cluster::planner::{Goal, Layout};
@@ -91,21 +93,25 @@ impl NodeHost {
         Surveyor::new(&self.inner.node)
     }
 
-    /// Starts answering executors, and the controller. Call this before the handle is cloned.
-    pub(super) fn with_planner(mut self, file: PeerFile, zone: Option<String>) -> Result<Self, OpenError> {
-        let local = self.internal_handle();
-        let retire = move |host| match local.retire_host(host) {
-            Ok(()) | Err(DiscoveryError::GossipOff | DiscoveryError::UnknownHost(_)) => {
-                local.remove_peer(host);
-                Ok(())
+    /// Starts answering executors, and the controller.
+    pub(super) fn with_planner(self, file: PeerFile, zone: Option<String>) -> Result<Self, OpenError> {
+        let local = self.weak_handle();
+        let retire = move |host| {
+            let local = local().ok_or_else(|| ClusterError::Closed.to_string())?;
+            match local.retire_host(host) {
+                Ok(()) | Err(DiscoveryError::GossipOff | DiscoveryError::UnknownHost(_)) => {
+                    local.remove_peer(host);
+                    Ok(())
+                }
+                Err(error) => Err(error.to_string()),
             }
-            Err(error) => Err(error.to_string()),
         };
         let [_, housekeeping, _] = &self.inner.pools;
         let pool = Arc::new(housekeeping.clone());
         PlannerService::start(&self.inner.shared, file, Arc::clone(&pool) as _, zone, Box::new(retire))?;
-        let local = self.internal_handle();
-        controller::serve_replacements(&self.inner.node, move |host, address| local.admit_replacement(host, address));
+        let local = self.weak_handle();
+        let admit = move |host, address| local().ok_or(ClusterError::Closed)?.admit_replacement(host, address);
+        controller::serve_replacements(&self.inner.node, admit);
         controller::start(&self.inner.node, pool);
         Ok(self)
     }

@@ -1,5 +1,7 @@
 //! A cleanly closed host holds neither its directory nor its port.
 
+mod references;
+
 use crate::forked::Forked;
 use crossbeam_channel::{Sender, unbounded};
 use longboat::*;

@@ -10,7 +10,7 @@ use crate::state::HostShared;
 use crate::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile};
 use longboat_raft::{GroupId, History, ReplicaId};
 use longboat_rsm::{DynMachine, panic_text};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use std::any::TypeId;
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
@@ -55,7 +55,9 @@ pub struct BuiltReplica {
 /// The factories of a host.
 #[derive(Default)]
 pub struct Factories {
-    installed: OnceLock<(Vec<Arc<dyn MachineFactory>>, PlacementFile)>,
+    /// Empty once the host has closed. No factory is called or dropped under the lock.
+    all: RwLock<Arc<[Arc<dyn MachineFactory>]>>,
+    file: OnceLock<PlacementFile>,
     refuses: AtomicBool,
     /// The groups that the host's cluster record has named since it opened.
     cluster_catalogs: Mutex<BTreeSet<GroupId>>,
@@ -64,20 +66,31 @@ pub struct Factories {
 impl Factories {
     /// Registers the factories, before the host's workers run. Only the first call has an effect.
     pub fn install(&self, factories: Vec<Arc<dyn MachineFactory>>, catalog: PlacementFile) {
-        self.installed.get_or_init(|| (factories, catalog));
+        if self.file.set(catalog).is_ok() {
+            *self.all.write() = factories.into();
+        }
     }
 
-    fn all(&self) -> &[Arc<dyn MachineFactory>] {
-        self.installed.get().map_or(&[], |(factories, _)| factories)
+    /// Drops the factories of a closed host. They may hold the application's database, which must not stay open for as
+    /// long as some handle keeps the host's shared state. A panic in a destructor is only logged.
+    pub fn release(&self) {
+        let all = std::mem::take(&mut *self.all.write());
+        if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| drop(all))) {
+            tracing::error!(reason = panic_text(&*panic), "factory panicked while being dropped");
+        }
     }
 
-    fn find(&self, machine: &str) -> Option<&dyn MachineFactory> {
-        self.all().iter().map(|factory| &**factory).find(|factory| factory.name() == machine)
+    fn all(&self) -> Arc<[Arc<dyn MachineFactory>]> {
+        Arc::clone(&self.all.read())
+    }
+
+    fn find(&self, machine: &str) -> Option<Arc<dyn MachineFactory>> {
+        self.all().iter().find(|factory| factory.name() == machine).cloned()
     }
 
     /// The catalog, if the host has factories.
     pub fn catalog(&self) -> Option<&PlacementFile> {
-        self.installed.get().map(|(_, catalog)| catalog)
+        self.file.get()
     }
 
     /// Whether a factory has this name.
@@ -136,7 +149,7 @@ impl Factories {
 
     /// The groups that were deleted, sorted, each with its last history.
     pub fn deletions(&self) -> Vec<(GroupId, History)> {
-        self.installed.get().map(|(_, file)| file.deletions()).unwrap_or_default()
+        self.catalog().map(PlacementFile::deletions).unwrap_or_default()
     }
 
     /// Whether the group was deleted, so that its ID cannot be used again.

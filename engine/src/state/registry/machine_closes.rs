@@ -23,6 +23,8 @@ pub(crate) struct MachineCloses(Mutex<State>);
 struct State {
     /// By group and address, because several incarnations of a replica may be here.
     unclosed: BTreeMap<(GroupId, usize), Unclosed>,
+    /// The replicas whose state machine is closed, until their last handle is dropped.
+    closed: BTreeMap<(GroupId, usize), Weak<GroupShared>>,
     /// The first error that had no waiter.
     unreported: Option<(GroupId, ReplicaId, String)>,
     /// The number of such errors after it.
@@ -67,7 +69,9 @@ impl MachineCloses {
     pub(crate) fn finish(&self, shared: &GroupShared, error: Option<String>, mark_closed: impl FnOnce()) {
         let mut state = self.0.lock();
         mark_closed();
-        let waiters = state.unclosed.remove(&key(shared)).map(|entry| entry.waiters).unwrap_or_default();
+        let entry = state.unclosed.remove(&key(shared));
+        state.closed.extend(entry.as_ref().map(|entry| (key(shared), Weak::clone(&entry.shared))));
+        let waiters = entry.map(|entry| entry.waiters).unwrap_or_default();
         match error.filter(|_| waiters.is_empty()) {
             Some(_) if state.unreported.is_some() => state.others += 1,
             Some(reason) => state.unreported = Some((shared.group, shared.replica, reason)),
@@ -75,6 +79,16 @@ impl MachineCloses {
         }
         drop(state);
         waiters.into_iter().for_each(|mut waiter| waiter.resolve(shared.close_result()));
+    }
+
+    /// Called when the replica's last handle is dropped.
+    pub(crate) fn forget(&self, shared: &GroupShared) {
+        self.0.lock().closed.remove(&key(shared));
+    }
+
+    /// The stopped replicas whose handles may still keep their closed state machines.
+    pub(crate) fn closed(&self) -> Vec<Arc<GroupShared>> {
+        self.0.lock().closed.values().filter_map(Weak::upgrade).collect()
     }
 
     fn unclosed(&self) -> Vec<Arc<GroupShared>> {
