@@ -28,7 +28,8 @@ pub enum ClientErrorKind {
     UnknownGroup,
     /// The group runs another type of state machine than the client's.
     WrongMachine,
-    /// The deadline passed, and the last host that was asked has a replica but does not serve its type to clients.
+    /// The deadline passed, and the last host that was asked has a replica but does not serve its type to clients, or
+    /// runs a release that cannot check the expected term.
     NotServed,
     /// The deadline passed.
     Timeout,
@@ -44,6 +45,10 @@ pub enum ClientErrorKind {
     Failed,
     /// The client's host is closed.
     Closed,
+    /// The proposal must not be forwarded, and the client's host does not lead the group.
+    NotLeader,
+    /// The group is not in the term that the proposal expects.
+    TermChanged,
 }
 
 impl fmt::Display for ClientErrorKind {
@@ -59,6 +64,8 @@ impl fmt::Display for ClientErrorKind {
             Self::Codec => "cannot decode",
             Self::Failed => "request failed",
             Self::Closed => "host closed",
+            Self::NotLeader => "not the leader",
+            Self::TermChanged => "term changed",
         })
     }
 }
@@ -86,6 +93,10 @@ pub enum Cause {
     Codec = 9,
     /// Any other permanent failure.
     Failed = 10,
+    /// The group is not in the expected term. Sent only for a request that has one.
+    TermChanged = 11,
+    /// The client's host does not lead. Never sent.
+    NotLeader,
     /// No known host has a replica. Never sent.
     UnknownGroup,
     /// The client's host is closed. Never sent.
@@ -94,7 +105,7 @@ pub enum Cause {
 
 impl Cause {
     /// The causes that a reply may carry.
-    pub(super) const SENT: [Self; 10] = [
+    pub(super) const SENT: [Self; 11] = [
         Self::NoReplica,
         Self::Unavailable,
         Self::Timeout,
@@ -105,6 +116,7 @@ impl Cause {
         Self::SessionExpired,
         Self::Codec,
         Self::Failed,
+        Self::TermChanged,
     ];
 
     /// Whether the next attempt should go to another host.
@@ -128,6 +140,8 @@ impl Cause {
             Self::SessionExpired => ClientErrorKind::SessionExpired,
             Self::Codec => ClientErrorKind::Codec,
             Self::Failed => ClientErrorKind::Failed,
+            Self::TermChanged => ClientErrorKind::TermChanged,
+            Self::NotLeader => ClientErrorKind::NotLeader,
             Self::UnknownGroup => ClientErrorKind::UnknownGroup,
             Self::Closed => ClientErrorKind::Closed,
         }
@@ -167,6 +181,8 @@ impl Failure {
             E::TooMany { .. } | E::PayloadTooLarge { .. } => Cause::TooLarge,
             E::SessionExpired => Cause::SessionExpired,
             E::ResultUnreadable(_) => Cause::Codec,
+            E::TermChanged { .. } => Cause::TermChanged,
+            E::NotLeader { .. } => Cause::NotLeader,
             _ => Cause::Failed,
         };
         Self::new(cause, error)

@@ -5,9 +5,10 @@
 pub use super::error::{Cause, Failure};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use longboat_engine::calls::CALL_BYTES_MAX;
-use longboat_raft::{GroupEpoch, GroupId, History, HostId, SessionCall, SessionId};
+use longboat_engine::calls::{CALL_BYTES_MAX, nanos};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, ProposeOptions, SessionCall, SessionId, Term};
 use smallvec::SmallVec;
+use std::time::Duration;
 
 /// The most commands or queries in a request.
 pub const ITEMS_MAX: usize = 64 << 10;
@@ -17,6 +18,12 @@ pub const NAME_BYTES_MAX: usize = 64;
 const DETAIL_BYTES_MAX: usize = 1 << 10;
 /// Bytes of a request without its name and items.
 const REQUEST_BYTES: usize = 54;
+/// Bytes of a condition.
+const CONDITION_BYTES: usize = 8;
+/// Added to the action of a request that has a condition.
+const CONDITIONAL: u8 = 0x10;
+/// The feature level from which a host reads conditions.
+pub(super) const CONDITION_LEVEL: u32 = 2;
 
 /// Encoded commands or queries.
 pub type Items = SmallVec<[Bytes; 1]>;
@@ -45,6 +52,15 @@ pub struct InSession {
     pub history: History,
 }
 
+/// What a request requires beyond its action.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// A proposal's options. One that forbids forwarding is never sent to another host.
+    Options(ProposeOptions),
+    /// A read may miss the proposals that completed within this time.
+    Staleness(Duration),
+}
+
 /// A request to a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
@@ -56,6 +72,8 @@ pub struct Request {
     pub epoch: GroupEpoch,
     /// Only for a proposal of one command.
     pub session: Option<InSession>,
+    /// Only for a proposal or read.
+    pub condition: Option<Condition>,
     /// At least one for a proposal or read, and otherwise none.
     pub items: Items,
 }
@@ -74,7 +92,7 @@ pub struct Reply {
 impl Request {
     /// A request without items.
     pub(super) fn new(action: Action, group: GroupId, epoch: GroupEpoch) -> Self {
-        Self { action, group, epoch, session: None, items: Items::new() }
+        Self { action, group, epoch, session: None, condition: None, items: Items::new() }
     }
 
     /// Whether the request may be sent again while its outcome is unknown.
@@ -82,10 +100,15 @@ impl Request {
         self.action != Action::Propose || self.session.is_some()
     }
 
+    /// A proposal's options.
+    pub(super) fn options(&self) -> ProposeOptions {
+        if let Some(Condition::Options(options)) = self.condition { options } else { ProposeOptions::default() }
+    }
+
     /// Checks the limits, which hold for local requests too.
     pub(super) fn check_size(&self) -> Result<(), Failure> {
-        let (count, bytes, limit) =
-            (self.items.len(), self.items_len(), CALL_BYTES_MAX - REQUEST_BYTES - NAME_BYTES_MAX);
+        let header = REQUEST_BYTES + NAME_BYTES_MAX + self.condition.map_or(0, |_| CONDITION_BYTES);
+        let (count, bytes, limit) = (self.items.len(), self.items_len(), CALL_BYTES_MAX - header);
         if count > ITEMS_MAX || bytes > limit {
             let detail =
                 format!("{count} items of {bytes} bytes exceed the limit of {ITEMS_MAX} or {limit}; split them");
@@ -100,8 +123,12 @@ impl Request {
 
     /// Encodes the request for the state machine type `name`.
     pub fn encode(&self, name: &str) -> Bytes {
-        let mut out = BytesMut::with_capacity(REQUEST_BYTES + name.len() + self.items_len());
-        out.put_slice(&[self.action as u8, name.len() as u8]);
+        let condition = self.condition.and_then(|condition| match condition {
+            Condition::Options(options) => options.expected_term.map(|term| term.0),
+            Condition::Staleness(bound) => Some(nanos(bound)),
+        });
+        let mut out = BytesMut::with_capacity(REQUEST_BYTES + CONDITION_BYTES + name.len() + self.items_len());
+        out.put_slice(&[self.action as u8 | condition.map_or(0, |_| CONDITIONAL), name.len() as u8]);
         out.put_slice(name.as_bytes());
         let session = match self.session {
             Some(InSession { call: SessionCall::Propose { session, series, responded_to }, history }) => {
@@ -109,7 +136,11 @@ impl Request {
             }
             _ => [0; 4],
         };
-        [self.group.0, self.epoch.0].into_iter().chain(session).for_each(|field| out.put_u64_le(field));
+        [self.group.0, self.epoch.0]
+            .into_iter()
+            .chain(session)
+            .chain(condition)
+            .for_each(|field| out.put_u64_le(field));
         out.put_u32_le(self.items.len() as u32);
         self.items.iter().for_each(|item| put_bytes(&mut out, item));
         out.freeze()
@@ -117,21 +148,29 @@ impl Request {
 
     /// Returns the type's name and the request, or `None` if `input` is malformed.
     pub fn decode(input: &Bytes) -> Option<(&str, Self)> {
-        let (&[action, name_bytes], rest) = input.split_first_chunk()?;
+        let (&[code, name_bytes], rest) = input.split_first_chunk()?;
         let actions = [Action::Locate, Action::Register, Action::Propose, Action::Read];
-        let action = actions.into_iter().find(|known| *known as u8 == action)?;
+        let action = actions.into_iter().find(|known| *known as u8 == code & !CONDITIONAL)?;
         let (name, mut rest) = rest.split_at_checked(name_bytes.into())?;
         let name = str::from_utf8(name).ok().filter(|name| name.len() <= NAME_BYTES_MAX)?;
         let mut word = || rest.try_get_u64_le().ok();
         let (group, epoch) = (GroupId(word()?), GroupEpoch(word()?));
         let (session, series, responded_to, history) = (SessionId(word()?), word()?, word()?, History(word()?));
+        let condition = match action {
+            _ if code & CONDITIONAL == 0 => None,
+            Action::Propose => {
+                Some(Condition::Options(ProposeOptions { forward: true, expected_term: Some(Term(word()?)) }))
+            }
+            Action::Read => Some(Condition::Staleness(Duration::from_nanos(word()?))),
+            Action::Locate | Action::Register => return None,
+        };
         let call = SessionCall::Propose { session, series, responded_to };
         let session = (!session.is_zero()).then_some(InSession { call, history });
         let items: Items = (0..take_count(&mut rest)?).map(|_| take_bytes(input, &mut rest)).collect::<Option<_>>()?;
         let is_valid = rest.is_empty()
             && items.is_empty() == matches!(action, Action::Locate | Action::Register)
             && (session.is_none() || (action == Action::Propose && items.len() == 1 && responded_to < series));
-        is_valid.then_some((name, Self { action, group, epoch, session, items }))
+        is_valid.then_some((name, Self { action, group, epoch, session, condition, items }))
     }
 }
 

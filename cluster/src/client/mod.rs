@@ -3,6 +3,7 @@
 //! Each request is a task of the host's [`Calls`](longboat_engine::calls::Calls), so it needs no thread or runtime and
 //! runs in the simulator. Below this file, commands and results are bytes.
 
+mod conditions;
 mod epochs;
 mod error;
 pub mod message;
@@ -17,9 +18,9 @@ pub use pending::{PendingRequest, PendingRequests};
 
 use crate::rpc::Rpc;
 use bytes::BytesMut;
-use longboat_raft::{GroupEpoch, GroupId};
+use longboat_raft::{GroupEpoch, GroupId, ProposeOptions};
 use longboat_rsm::{Codec, Machine, Pending};
-use message::{Action, Items, NAME_BYTES_MAX, Request};
+use message::{Action, Condition, Items, NAME_BYTES_MAX, Request};
 use operation::Operation;
 use parking_lot::Mutex;
 use pending::{Results, Submitted};
@@ -57,7 +58,25 @@ impl<S: RemoteMachine> Client<S> {
     /// If the state machine supports client sessions, the command is retried until `timeout` and applied exactly once
     /// if it succeeds. Otherwise it is retried only while no attempt can have been applied.
     pub fn propose(&self, group: GroupId, command: &S::Command, timeout: Duration) -> PendingRequest<S::Output> {
-        PendingRequest::new(self.submit(Action::Propose, group, encode([command]), self.uses_sessions, timeout))
+        self.propose_with(group, command, ProposeOptions::default(), timeout)
+    }
+
+    /// Proposes a command with preconditions, for databases that evaluate commands on the leader.
+    ///
+    /// With `expected_term`, the command is appended only in that term, and otherwise fails with
+    /// [`ClientErrorKind::TermChanged`]. Without `forward`, it never leaves the client's host, and fails with
+    /// [`ClientErrorKind::NotLeader`] unless that leads. It is retried like [`Client::propose`], so check
+    /// [`ClientError::may_have_applied`]: an earlier attempt may have met the preconditions.
+    pub fn propose_with(
+        &self,
+        group: GroupId,
+        command: &S::Command,
+        options: ProposeOptions,
+        timeout: Duration,
+    ) -> PendingRequest<S::Output> {
+        let condition = (options != ProposeOptions::default()).then_some(Condition::Options(options));
+        let request = Request { condition, ..request(Action::Propose, group, [command]) };
+        PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
     }
 
     /// Proposes commands in order and without a session, so each is applied at most once.
@@ -69,12 +88,27 @@ impl<S: RemoteMachine> Client<S> {
         commands: impl IntoIterator<Item = &'a S::Command>,
         timeout: Duration,
     ) -> PendingRequests<S::Output> {
-        PendingRequests::new(self.submit(Action::Propose, group, encode(commands), false, timeout))
+        PendingRequests::new(self.submit(request(Action::Propose, group, commands), false, timeout))
     }
 
     /// Performs a linearizable read. The answer reflects every proposal that completed before this call.
     pub fn read(&self, group: GroupId, query: &S::Query, timeout: Duration) -> PendingRequest<S::Answer> {
-        PendingRequest::new(self.submit(Action::Read, group, encode([query]), false, timeout))
+        PendingRequest::new(self.submit(request(Action::Read, group, [query]), false, timeout))
+    }
+
+    /// Performs a read whose answer reflects every proposal that completed `staleness_max` or longer before this call.
+    ///
+    /// A replica answers by itself if it has confirmed its state with a quorum within the bound. Otherwise this is a
+    /// [`Client::read`]. A later read may see an older state, if another replica answers it.
+    pub fn bounded_read(
+        &self,
+        group: GroupId,
+        query: &S::Query,
+        staleness_max: Duration,
+        timeout: Duration,
+    ) -> PendingRequest<S::Answer> {
+        let condition = Some(Condition::Staleness(staleness_max));
+        PendingRequest::new(self.submit(Request { condition, ..request(Action::Read, group, [query]) }, false, timeout))
     }
 
     /// Performs several linearizable reads at the same applied index.
@@ -84,7 +118,7 @@ impl<S: RemoteMachine> Client<S> {
         queries: impl IntoIterator<Item = &'a S::Query>,
         timeout: Duration,
     ) -> PendingRequests<S::Answer> {
-        PendingRequests::new(self.submit(Action::Read, group, encode(queries), false, timeout))
+        PendingRequests::new(self.submit(request(Action::Read, group, queries), false, timeout))
     }
 
     /// Returns a client that registers no sessions, and so applies each command at most once.
@@ -93,17 +127,9 @@ impl<S: RemoteMachine> Client<S> {
         Self { uses_sessions: false, ..self.clone() }
     }
 
-    fn submit(
-        &self,
-        action: Action,
-        group: GroupId,
-        items: Items,
-        in_session: bool,
-        timeout: Duration,
-    ) -> (Pending<Results>, Submitted) {
-        let (pending, completion) = Pending::single();
-        let submitted = Submitted { group, items: items.len(), writes: action == Action::Propose };
-        let request = Request { items, ..Request::new(action, group, GroupEpoch::default()) };
+    fn submit(&self, request: Request, in_session: bool, timeout: Duration) -> (Pending<Results>, Submitted) {
+        let (group, (pending, completion)) = (request.group, Pending::single());
+        let submitted = Submitted { group, items: request.items.len(), writes: request.action == Action::Propose };
         let operation = Operation::new(self.router.path(group), request, in_session, timeout, completion);
         self.router.host().calls.spawn(operation.run());
         (pending, submitted)
@@ -120,6 +146,10 @@ impl<S> fmt::Debug for Client<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client").field("machine", &self.router.name).finish_non_exhaustive()
     }
+}
+
+fn request<'a, T: Codec>(action: Action, group: GroupId, values: impl IntoIterator<Item = &'a T>) -> Request {
+    Request { items: encode(values), ..Request::new(action, group, GroupEpoch::default()) }
 }
 
 /// Encodes values into one buffer.

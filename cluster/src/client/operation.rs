@@ -100,7 +100,9 @@ impl Operation {
             }
             let timeout = self.remaining(now).min(self.attempt_timeout);
             // Whatever has to wait starts over, so `now` stays current.
-            let target = match self.path.target(now, timeout).await {
+            let local = self.request.condition.map_or(Ok(None), |c| c.local_target(&self.path, self.request.group))?;
+            let found = if local.is_some() { Ok(local) } else { self.path.target(now, timeout).await };
+            let target = match found {
                 // A shared search may have begun before the group existed. The next one begins after this request.
                 Err(failure) if failure.cause == Cause::UnknownGroup && !has_searched => {
                     has_searched = true;
@@ -109,6 +111,12 @@ impl Operation {
                 found => found?,
             };
             let Some(target) = target else { continue };
+            let condition = self.request.condition.map_or(Ok(None), |c| c.sent_to(self.path.host(), target));
+            let condition = condition.map_err(|mut failure| {
+                self.path.route.lock().failed(target, now);
+                failure.at(target);
+                failure
+            })?;
             if self.in_session && self.lease.is_none() {
                 self.lease = self.path.lease(target, timeout).await?;
                 if self.lease.is_none() {
@@ -116,7 +124,7 @@ impl Operation {
                 }
             }
             let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(|lease| lease.session));
-            let request = Request { epoch, session, ..self.request.clone() };
+            let request = Request { epoch, session, condition, ..self.request.clone() };
             let timeout = if request.is_repeatable() { timeout } else { self.remaining(now) };
             return Ok(self.path.send(target, request, timeout).await.outcomes);
         }

@@ -5,7 +5,7 @@
 
 use super::RemoteMachine;
 use super::epochs::LaterEpochs;
-use super::message::{Action, Cause, Failure, NAME_BYTES_MAX, Outcomes, Reply, Request};
+use super::message::{Action, Cause, Condition, Failure, NAME_BYTES_MAX, Outcomes, Reply, Request};
 use bytes::{Bytes, BytesMut};
 use longboat_engine::calls::{self, Service};
 use longboat_engine::group::GroupShared;
@@ -178,7 +178,12 @@ async fn execute<S: RemoteMachine>(
         Action::Propose => propose::<S>(&replica, request, timeout).await,
         Action::Read => {
             let queries = request.items.iter().map(decode).collect::<Result<SmallVec<[S::Query; 1]>, _>>()?;
-            let enqueue = |times| replica.enqueue_reads::<S>(queries.into_iter(), times);
+            let enqueue = |times| match request.condition {
+                Some(Condition::Staleness(bound)) => {
+                    replica.enqueue_bounded_reads::<S>(queries.into_iter(), bound, times)
+                }
+                _ => replica.enqueue_reads::<S>(queries.into_iter(), times),
+            };
             let part = replica.submit(Operation::Read, request.items.len(), timeout, enqueue);
             Ok(outcomes(SmallVec::from_buf([part.map_err(Failure::refused)?])).await)
         }
@@ -190,7 +195,10 @@ async fn propose<S: RemoteMachine>(
     request: Request,
     mut timeout: Duration,
 ) -> Result<Outcomes, Failure> {
-    if request.session.is_none() && !is_ready(replica) {
+    let options = request.options();
+    // A replica that has not heard of the expected term yet would refuse a valid command.
+    let is_behind = options.expected_term.is_some_and(|term| replica.published.term() < term);
+    if is_behind || (request.session.is_none() && !is_ready(replica)) {
         // A cut-off or lagging replica would hold the command until its deadline. A read can be given up, and still
         // hastens an election.
         let begun = replica.host.clock.now();
@@ -199,7 +207,7 @@ async fn propose<S: RemoteMachine>(
         timeout = timeout.saturating_sub(Duration::from_nanos(replica.host.clock.now().nanos_since(begun)));
     }
     let call = request.session.map(|session| session.call);
-    let enqueue = |times| replica.enqueue_encoded::<S>(call, &request.items, times);
+    let enqueue = |times| replica.enqueue_encoded::<S>(call, &request.items, options, times);
     let parts = replica.submit(Operation::Proposal, request.items.len(), timeout, enqueue);
     Ok(outcomes(parts.map_err(Failure::refused)?).await)
 }

@@ -394,17 +394,8 @@ impl GroupShared {
         times: impl Into<RequestTimes>,
     ) -> Result<Part<S::Answer>, RequestError> {
         let times = times.into();
-        self.check_open()?;
         let (count, limit) = (queries.len(), self.host.config.queue_reads_max);
-        if count > limit {
-            return Err(RequestError::TooMany { asked: count, limit });
-        }
-        self.admit(count)?;
-        // Unanswered reads count too, or they would pile up while the state machine is stalled or being saved.
-        let (done, taken) = (&self.published.reads_done, &self.published.reads_taken);
-        if taken.load(Ordering::Relaxed).saturating_sub(done.load(Ordering::Relaxed)) > READS_UNDER_WAY_MAX {
-            return Err(RequestError::Busy);
-        }
+        self.admit_reads(count)?;
         // Collected outside the lock: the iterator is user code, and the worker may need the queue.
         let queries: SmallVec<[S::Query; 1]> = queries.collect();
         let part = {
@@ -425,6 +416,20 @@ impl GroupShared {
         };
         self.notify_worker();
         Ok(part)
+    }
+
+    #[inline]
+    pub(super) fn admit_reads(&self, count: usize) -> Result<(), RequestError> {
+        self.check_open()?;
+        let limit = self.host.config.queue_reads_max;
+        if count > limit {
+            return Err(RequestError::TooMany { asked: count, limit });
+        }
+        self.admit(count)?;
+        // Unanswered reads count too, or they would pile up while the state machine is stalled or being saved.
+        let (done, taken) = (&self.published.reads_done, &self.published.reads_taken);
+        let is_full = taken.load(Ordering::Relaxed).saturating_sub(done.load(Ordering::Relaxed)) > READS_UNDER_WAY_MAX;
+        if is_full { Err(RequestError::Busy) } else { Ok(()) }
     }
 
     /// Requests a snapshot.

@@ -16,6 +16,7 @@ impl GroupShared {
         &self,
         call: Option<SessionCall>,
         payloads: &[Bytes],
+        options: ProposeOptions,
         times: RequestTimes,
     ) -> Result<Parts<S::Output>, RequestError> {
         self.check_open()?;
@@ -32,7 +33,7 @@ impl GroupShared {
         if self.entry_compression != Compression::None {
             std::mem::take(&mut plain).iter().for_each(|payload| packed.add(self.entry_compression, payload));
         }
-        let (mut parts, options) = (Parts::new(), ProposeOptions::default());
+        let mut parts = Parts::new();
         {
             let mut slot = self.inbox.lock();
             let inbox = slot.get_or_insert_with(Box::default);

@@ -4,6 +4,7 @@
 
 pub mod admin;
 mod backlog;
+mod bounded_read;
 pub mod client;
 mod commit_notice;
 mod control;
@@ -105,7 +106,7 @@ const fn spread(group: GroupId) -> usize {
     (group.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as usize
 }
 
-/// State allocated only while snapshots, consistency checks, cursors or splits need it.
+/// State allocated only while snapshots, consistency checks, cursors, splits or bounded reads need it.
 #[derive(Default)]
 struct ColdShared {
     /// The fallback snapshots for the first recovery, newest first.
@@ -118,6 +119,7 @@ struct ColdShared {
     /// Why closing the state machine failed.
     close_error: Option<String>,
     tables: cursors::Tables,
+    barriers: bounded_read::Barriers,
 }
 
 fn new_stop(among: &mut Vec<Weak<AtomicBool>>) -> Arc<AtomicBool> {
@@ -301,14 +303,15 @@ impl GroupShared {
         stop
     }
 
-    /// Drops a quiesced group's queue buffer and check hashes, and all cold state unless a snapshot or a cursor needs it.
+    /// Drops a quiesced group's queue buffer and check hashes, and all cold state unless something needs it.
     pub(crate) fn shrink(&self) {
         drop(self.inbox.lock().take_if(|inbox| inbox.is_empty()));
         let mut cold = self.cold.lock();
         let Some(held) = cold.as_mut() else { return };
         held.checks = Vec::new();
         let stops = held.saves.iter().chain(&held.recoveries);
-        if held.fallbacks.is_empty() && held.tables.is_empty() && stops.map(Weak::strong_count).sum::<usize>() == 0 {
+        let is_empty = held.fallbacks.is_empty() && held.tables.is_empty() && held.barriers.is_empty();
+        if is_empty && stops.map(Weak::strong_count).sum::<usize>() == 0 {
             *cold = None;
         }
     }

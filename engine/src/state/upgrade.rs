@@ -4,6 +4,7 @@
 //! so that there is nothing to roll back to.
 
 use super::HostShared;
+use longboat_raft::HostId;
 use longboat_rsm::RequestError;
 use longboat_transport::{FEATURE_LEVEL, UpgradeError};
 
@@ -11,6 +12,11 @@ impl HostShared {
     /// The feature level whose formats may be stored and sent. Zero once the host has closed.
     pub fn finalized_level(&self) -> u32 {
         self.transport.upgrade().map_or(0, |transport| transport.finalized_level())
+    }
+
+    /// The feature level of a peer's build, or `None` if it is not connected.
+    pub fn peer_level(&self, host: HostId) -> Option<u32> {
+        self.transport.upgrade()?.peer_level(host)
     }
 
     /// Checks that `level` is finalized. A cluster without an older store finalizes it on the spot, even if it has one

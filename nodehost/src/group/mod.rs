@@ -165,6 +165,25 @@ impl<S: Machine> Group<S> {
         Ok(PendingBatch::new(vec![self.shared.submit(Operation::Read, count, timeout, enqueue)?]))
     }
 
+    /// Performs a read whose answer reflects every proposal that completed `staleness_max` or longer before this call.
+    ///
+    /// It needs no other host if this replica has confirmed its state with a quorum within the bound, which such reads
+    /// renew in the background. Otherwise it is a [`Group::read`]. The bound is measured on this host's monotonic clock,
+    /// which may stand still while the machine is suspended.
+    ///
+    /// # Errors
+    /// See [`Group::read`].
+    pub fn bounded_read(
+        &self,
+        query: S::Query,
+        staleness_max: Duration,
+        timeout: Duration,
+    ) -> Result<Pending<S::Answer>, RequestError> {
+        let enqueue = |times| self.shared.enqueue_bounded_reads::<S>(std::iter::once(query), staleness_max, times);
+        let (completion, slots) = self.shared.submit(Operation::Read, 1, timeout, enqueue)?;
+        Ok(Pending::new(completion, slots.start))
+    }
+
     /// Queries the local state machine, provided that it has applied the log through `at`.
     ///
     /// Pass an index from [`Replica::read_index`], or that of a write that has completed on this replica. The query

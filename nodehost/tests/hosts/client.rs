@@ -1,5 +1,6 @@
 //! The client for any group from any host.
 
+mod conditions;
 mod machines;
 mod messages;
 mod splits;

@@ -1,0 +1,46 @@
+//! Routes the requests that have a [`Condition`].
+//!
+//! Invariant: a condition is sent only to a host whose build can read it.
+
+use super::message::{CONDITION_LEVEL, Cause, Condition, Failure};
+use super::router::Path;
+use longboat_engine::state::HostShared;
+use longboat_raft::{GroupId, HostId};
+
+impl Condition {
+    /// The client's own host, if the request must or should stay there whatever the route.
+    pub(super) fn local_target(self, path: &Path, group: GroupId) -> Result<Option<HostId>, Failure> {
+        let (own, replica) = (path.host().config.host, path.host().group(group));
+        match self {
+            Self::Options(options) if options.forward => Ok(None),
+            Self::Options(_) => {
+                let leads = replica.is_some_and(|r| r.leader().is_some_and(|(_, leader)| leader == r.replica));
+                let refusal = || Failure::new(Cause::NotLeader, format!("host {own} does not lead the group"));
+                leads.then_some(Some(own)).ok_or_else(refusal)
+            }
+            // Also while the replica has no leader.
+            Self::Staleness(bound) => {
+                let is_fresh = replica.is_some_and(|replica| replica.is_within(bound));
+                Ok((is_fresh && !path.route.lock().avoids(own, path.now())).then_some(own))
+            }
+        }
+    }
+
+    /// What `target` is sent of this condition.
+    pub(super) fn sent_to(self, host: &HostShared, target: HostId) -> Result<Option<Self>, Failure> {
+        if target == host.config.host { Ok(Some(self)) } else { self.at_level(host.peer_level(target)) }
+    }
+
+    fn at_level(self, level: Option<u32>) -> Result<Option<Self>, Failure> {
+        match (self, level) {
+            (_, Some(CONDITION_LEVEL..)) => Ok(Some(self)),
+            // A linearizable read is within any bound.
+            (Self::Staleness(_), _) => Ok(None),
+            // Any upgraded replica will do: leaders of all releases check the term of a forwarded proposal.
+            (Self::Options(_), Some(_)) => {
+                Err(Failure::new(Cause::NotServed, "its release cannot check an expected term; upgrade the host"))
+            }
+            (Self::Options(_), None) => Err(Failure::new(Cause::Unavailable, "it is not connected")),
+        }
+    }
+}
