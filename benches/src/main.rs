@@ -17,6 +17,7 @@ use longboat_bench::scenarios::idle::IdleReport;
 use longboat_bench::scenarios::interference::InterferenceReport;
 use longboat_bench::scenarios::kill::KillReport;
 use longboat_bench::scenarios::links::LinkReport;
+use longboat_bench::scenarios::placement::{self, PlacementReport};
 use longboat_bench::scenarios::replace::ReplaceReport;
 use longboat_bench::scenarios::restart::RestartReport;
 use longboat_bench::scenarios::rolling_restart::{self, RollingRestartReport};
@@ -85,6 +86,8 @@ enum Command {
     Journal(Run<journal::Options>),
     /// Time the creation of many groups on three hosts, until each has completed a write.
     Create(Run<create::Options>),
+    /// Time the creation of groups through factories, and the moves of their empty replicas.
+    Placement(Run<placement::Options>),
     /// Time a clean restart of three hosts with many groups, until each group has completed a write.
     Restart(Run<restart::Options>),
     /// Drain and restart three hosts in turn under load, and measure the clients' pauses (three host processes and a client).
@@ -326,6 +329,7 @@ fn run(command: Command) -> Result<(), BoxError> {
             run.print("journal", &report, journal::JournalReport::table)
         }),
         Command::Create(run) => run.report("create", create::run, CreateReport::table),
+        Command::Placement(run) => run.report("placement", placement::run, PlacementReport::table),
         Command::Restart(run) => run.report("restart", restart::run, RestartReport::table),
         Command::RollingRestart(run) => run.in_dir(|options, dir| {
             let Some(report) = rolling_restart::run(options, dir)? else { return Ok(()) };

@@ -12,6 +12,7 @@ pub mod interference;
 pub mod journal;
 pub mod kill;
 pub mod links;
+pub mod placement;
 pub mod replace;
 pub mod restart;
 pub mod rolling_restart;

@@ -233,7 +233,9 @@ impl Changer {
             }
             Step::Await(new) => {
                 (self.new, self.op.has_begun) = (Some((new, target.store)), true);
-                self.op.pause(&format!("replica {new} on host {to} has not caught up")).await?;
+                self.op
+                    .await_change(self.group, Some(new), &format!("replica {new} on host {to} has not caught up"))
+                    .await?;
             }
             Step::Remove(replica) => {
                 self.new = self.new.filter(|(new, _)| *new != replica);
@@ -253,7 +255,7 @@ impl Changer {
                 return Ok(Some(ReplicaChange { replica, membership: m.clone(), data_left }));
             }
             Step::AwaitOther | Step::Discard(_) | Step::Done(_) => {
-                self.op.pause("a membership change is not complete").await?;
+                self.op.await_change(self.group, None, "a membership change is not complete").await?;
             }
         }
         Ok(None)
@@ -289,7 +291,7 @@ impl Changer {
                 let data_left = self.discard(group, replica).await;
                 return Ok(ReplicaChange { replica, membership: m.clone(), data_left });
             } else if m.removed.contains(&replica) || (m.is_joint() && m.auto_leave) {
-                self.op.pause("a membership change is not complete").await?;
+                self.op.await_change(self.group, None, "a membership change is not complete").await?;
                 continue;
             } else if !m.contains(replica) {
                 return Err(PlacementError::NotAMember(replica));

@@ -15,6 +15,10 @@ use std::time::Duration;
 
 /// The longest wait for one reply. The request is then repeated.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest wait at a leader for a membership change. The operation then checks its target again.
+pub(super) const SETTLE_WAIT: Duration = Duration::from_millis(250);
+/// The feature level from which a host answers [`Ask::Settle`].
+const SETTLE_LEVEL: u32 = 2;
 /// How long an operation that has changed nothing waits for a host that is unreachable, or unknown to the leader.
 const CONNECT_GRACE: Duration = Duration::from_secs(5);
 
@@ -178,6 +182,16 @@ impl Operation {
         let (pause, remaining) = (self.pause_length(), self.remaining());
         self.placement.sleep(pause.min(remaining)).await?;
         if pause < remaining { Ok(()) } else { Err(PlacementError::Timeout(reason.to_string())) }
+    }
+
+    /// Waits until the leader has finished its membership change, which adds `member`. Pauses if the leader cannot tell.
+    pub(super) async fn await_change(&self, group: GroupId, member: Option<ReplicaId>, reason: &str) -> Result<()> {
+        let placement = &self.placement;
+        let answers = |host: &HostId| *host == placement.id() || placement.host.peer_level(*host) >= Some(SETTLE_LEVEL);
+        match self.leader.filter(answers).filter(|_| self.remaining() > 2 * SETTLE_WAIT) {
+            Some(leader) if self.half().ask(leader, &Ask::Settle { group, member }).await == Ok(true) => Ok(()),
+            _ => self.pause(reason).await,
+        }
     }
 
     /// Pauses if another attempt may succeed, and returns the error otherwise.

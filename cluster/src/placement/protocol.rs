@@ -36,6 +36,9 @@ pub(super) enum Ask {
     Watch { group: GroupId },
     /// Deletes a group. A [`Receipt`].
     Notify(Box<Notice>),
+    /// Waits briefly at a leader for the end of its membership change, and for this new member. A `bool`: whether it
+    /// waited. Needs feature level 2.
+    Settle { group: GroupId, member: Option<ReplicaId> },
 }
 
 /// Tells a host that a group is deleted. It never affects a replica of a later epoch.

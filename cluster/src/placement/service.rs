@@ -1,12 +1,13 @@
 //! Answers the placement requests of other hosts, and of this one.
 
+use super::operation::SETTLE_WAIT;
 use super::protocol::{Ask, Inspection, Notice, Receipt, Role, View, decode, encode};
 use super::{Placement, PlacementError, Result};
 use bytes::Bytes;
 use longboat_engine::calls::Request;
 use longboat_engine::group::admin::AdminRequest;
 use longboat_engine::state::registry::placement_file::Remains;
-use longboat_raft::{ChangeError, ConfigChange, GroupId, History, Membership, Time};
+use longboat_raft::{ChangeError, ConfigChange, GroupId, History, Membership, ReplicaId, Time};
 use longboat_rsm::RequestError;
 use serde::Serialize;
 use std::sync::Arc;
@@ -50,7 +51,16 @@ impl Placement {
                 }
             }
             Ask::Notify(notice) => self.delete_here(*notice, deadline).await.map(ok)?,
+            Ask::Settle { group, member } => ok(self.settle(group, member).await),
         })
+    }
+
+    async fn settle(&self, group: GroupId, member: Option<ReplicaId>) -> bool {
+        let (until, request) = (self.rpc.after(SETTLE_WAIT), |reply| AdminRequest::Settle(member, reply));
+        let Some(Ok(waited)) = self.host.group(group).map(|shared| shared.request(until, request)) else {
+            return false;
+        };
+        waited.await.unwrap_or(false)
     }
 
     pub(super) fn inspect(&self, group: GroupId, machine: Option<String>) -> Inspection {

@@ -40,6 +40,9 @@ pub enum AdminRequest {
     Prefer(Option<ReplicaId>, Reply<()>),
     /// Report the membership, and whether all removals in it are confirmed.
     Removals(Reply<(Changed, bool)>),
+    /// Have a leader finish its membership change without waiting for heartbeat intervals, including the catch-up of
+    /// this new member. Resolves when that is done, the replica stops leading or the deadline passes, to whether it waited.
+    Settle(Option<ReplicaId>, Reply<bool>),
     /// A log request.
     Log(LogRequest),
 }

@@ -7,8 +7,8 @@
 //! Invariants: a promotion is proposed like any other change, only when none is pending. It is never proposed twice: it
 //! is pending until it takes effect, which removes it from the membership.
 
-use super::Core;
 use super::progress::ProgressState;
+use super::{Core, Role};
 use crate::ids::{Index, ReplicaId, Time};
 use crate::lazy_box::{Emptied, LazyBox};
 use crate::log::run::{EntryKind, Origin, RunBuilder};
@@ -36,6 +36,15 @@ impl Emptied for CatchUpRounds {
 }
 
 impl Core {
+    /// Makes a leader's next heartbeat due now. It probes new members, promotes learners and confirms removals, so a
+    /// caller that waits for one of these need not wait for the interval. No election timer changes.
+    pub fn expedite_heartbeat(&mut self, now: Time) {
+        if self.role == Role::Leader {
+            self.heartbeat_base =
+                self.heartbeat_base.min(Time(now.0.saturating_sub(self.config.heartbeat_interval_nanos)));
+        }
+    }
+
     /// Proposes at most one promotion. Called once per heartbeat.
     pub(super) fn promote_caught_up_learner(&mut self) {
         if self.membership.promotions.is_empty() {

@@ -31,6 +31,31 @@ fn catch_up_round_of_a_whole_election_timeout_does_not_promote() {
 }
 
 #[test]
+fn expedited_heartbeats_promote_a_learner_only_once_it_has_caught_up_and_without_time_passing() {
+    let mut c = Cluster::elected();
+    c.pass(HEARTBEAT);
+    c.join(4, |_| {});
+    c.isolate(4);
+    let mut add = ConfigChange::add_learner(id(4), Member::default());
+    add.changes[0].promotion = Promotion::WhenCaughtUp;
+    c.write_change(1, add);
+    let (now, follower_deadline) = (c.now, c.core(2).deadline());
+    c.core(2).expedite_heartbeat(now);
+    assert_eq!(c.core(2).deadline(), follower_deadline);
+    let expedite = |c: &mut Cluster| {
+        assert!(c.core(1).deadline() > now);
+        c.core(1).expedite_heartbeat(now);
+        assert!(c.core(1).deadline() <= now);
+        c.core(1).advance(now);
+        c.settle();
+        kind(c, 1, 4)
+    };
+    assert_eq!([expedite(&mut c), expedite(&mut c)], [Some(ReplicaKind::NonVoting); 2]);
+    c.heal();
+    assert_eq!([expedite(&mut c), expedite(&mut c)], [Some(ReplicaKind::NonVoting), Some(ReplicaKind::Voter)]);
+}
+
+#[test]
 fn transfer_attempts_reset_only_after_the_longest_backoff() {
     for (late, timeouts) in [(0, 4), (1, 2)] {
         let mut c = Cluster::with(&[1, 2, 3], |config| config.preferred = Some(id(3)));

@@ -26,6 +26,24 @@ const GROUP: GroupId = GroupId(9);
 const HOSTS: [u64; 5] = [1, 2, 3, 4, 5];
 const OLD: ReplicaId = ReplicaId(3);
 
+/// The leader and its followers each move in a fraction of a heartbeat interval.
+pub fn a_move_waits_for_no_heartbeat() {
+    for seed in 0..3 {
+        let mut scene = Scene::tuned(seed, |swarm| swarm.set_heartbeat(SECOND, 4));
+        let created = scene.at(5).create_group(new_group(3), TIMEOUT);
+        scene.outcome(created).expect("created");
+        scene.write();
+        let took = [(1, 4), (2, 5), (3, 1)].map(|(old, to)| {
+            let began = scene.world.now();
+            let moved = scene.at(3).move_replica(GROUP, ReplicaId(old), HostId(to), None, TIMEOUT);
+            assert!(!scene.outcome(moved).expect("moved").data_left);
+            scene.world.now().nanos_since(began) / MILLI
+        });
+        assert!(took.iter().all(|ms| *ms < 200), "seed {seed}: the moves took {took:?} ms");
+        scene.finish(&[1, 4, 5]);
+    }
+}
+
 /// The target loses its disk at each point of a move. The move starts over, or reports the loss for a repair.
 pub fn a_target_that_is_wiped_in_mid_move_gets_a_new_replica_id() {
     let mut restarted = 0;
@@ -253,9 +271,14 @@ fn new_group(voters: u64) -> NewGroup {
 
 impl Scene {
     fn new(seed: u64) -> Self {
+        Self::tuned(seed, |_| {})
+    }
+
+    fn tuned(seed: u64, tune: impl FnOnce(&mut Swarm)) -> Self {
         let mut rng = Rng::new(seed);
         let mut swarm = Swarm::quiet(&mut rng, 1);
         swarm.hosts = 5;
+        tune(&mut swarm);
         let mut world = World::with(rng, swarm, Trace::default());
         world.around.oracle.exempt(GROUP);
         world.busy = false;

@@ -65,6 +65,7 @@ scenario_tests! {
     placement::a_target_that_is_wiped_in_mid_move_gets_a_new_replica_id,
     placement::an_invitation_after_the_removal_leaves_no_replica,
     placement::of_two_movers_one_wins_unless_they_agree,
+    placement::a_move_waits_for_no_heartbeat,
     placement::a_move_completes_without_its_mover,
     placement::a_replica_whose_peers_have_all_moved_deletes_itself,
     placement::a_repeated_creation_does_not_bootstrap_a_wiped_host,

@@ -12,15 +12,17 @@ pub(crate) mod leader_transfer;
 pub(crate) mod membership;
 mod placement;
 pub mod replace;
+mod settle;
 
 use crate::group::admin::AdminRequest;
 use crate::replica::Replica;
 use crate::replica::admin::leader_transfer::{Transfer, TransferRequester};
 use crate::replica::admin::membership::Change;
 use crate::replica::admin::replace::Replace;
+use crate::replica::admin::settle::Settle;
 use crate::replica::context::{Deferred, StepContext};
 use crate::util::NEVER;
-use longboat_raft::{Message, Time};
+use longboat_raft::{Core, Index, Message, Time};
 use longboat_rsm::RequestError;
 
 /// The most pending admin requests per replica.
@@ -35,13 +37,14 @@ pub(crate) struct AdminState {
     requesters: Vec<TransferRequester>,
     changes: Vec<Change>,
     replaces: Vec<Replace>,
+    settles: Vec<Settle>,
     sequences: u64,
     messages: Vec<Message>,
 }
 
 impl AdminState {
     fn count(&self) -> usize {
-        self.transfers.len() + self.changes.len() + self.replaces.len()
+        self.transfers.len() + self.changes.len() + self.replaces.len() + self.settles.len()
     }
 
     /// Makes the waiting changes retry on the next drive.
@@ -53,12 +56,19 @@ impl AdminState {
         self.transfers.retain(Transfer::is_open);
         self.changes.retain(Change::is_open);
         self.replaces.retain(Replace::is_open);
+        self.settles.retain(Settle::is_open);
     }
 
-    fn deadline(&self) -> Time {
+    fn deadline(&self, core: &Core, snapshot: Index) -> Time {
         let transfers = self.transfers.iter().map(Transfer::deadline);
         let changes = self.changes.iter().map(Change::deadline);
-        transfers.chain(changes).chain(self.replaces.iter().map(Replace::deadline)).min().unwrap_or(NEVER)
+        let settles = self.settles.iter().map(|settle| settle.deadline(core, snapshot));
+        transfers
+            .chain(changes)
+            .chain(settles)
+            .chain(self.replaces.iter().map(Replace::deadline))
+            .min()
+            .unwrap_or(NEVER)
     }
 }
 
@@ -72,7 +82,9 @@ impl Replica {
         if let AdminRequest::Log(request) = admin {
             return cx.defer(self.at, Deferred::Log(Box::new(request)));
         }
-        self.core.wake(now);
+        if !matches!(admin, AdminRequest::Settle(..)) {
+            self.core.wake(now);
+        }
         let mut state = self.admin.take().unwrap_or_default();
         let full = state.count() >= ADMIN_REQUESTS_MAX;
         match admin {
@@ -80,6 +92,8 @@ impl Replica {
             AdminRequest::Change(_, mut reply) | AdminRequest::Replace(_, mut reply) if full => {
                 reply.resolve(Err(RequestError::Busy))
             }
+            AdminRequest::Settle(_, mut reply) if full => reply.resolve(Err(RequestError::Busy)),
+            AdminRequest::Settle(member, reply) => state.settles.extend(Settle::begin(&self.core, member, reply)),
             AdminRequest::Transfer(to, reply) => {
                 state.transfers.push(Transfer::new(to, now, reply));
             }
@@ -99,7 +113,7 @@ impl Replica {
 
     /// When the admin requests next need ready handling.
     pub(crate) fn admin_deadline(&self) -> Time {
-        self.admin.as_ref().map_or(NEVER, |state| state.deadline())
+        self.admin.as_ref().map_or(NEVER, |state| state.deadline(&self.core, self.shared.published.snapshot()))
     }
 
     pub(crate) fn admin_count(&self) -> usize {
@@ -121,6 +135,7 @@ impl Replica {
         for replace in &mut state.replaces {
             replace.drive(self, now, &mut state.sequences);
         }
+        state.settles.iter_mut().for_each(|settle| settle.drive(&mut self.core, self.shared.published.snapshot(), now));
         state.forget_resolved();
         self.admin = Some(state);
     }

@@ -1,0 +1,85 @@
+//! Waits at a leader for the end of a membership change, and hastens it.
+//!
+//! A core probes a new member, promotes it and confirms a removal at its heartbeats. A waiting request makes a heartbeat
+//! due as soon as one of these is possible.
+//!
+//! Invariant: a request expedites each step once, so a step that fails cannot make the leader spin.
+
+use crate::group::admin::Reply;
+use longboat_raft::{Core, Index, ProgressState, ReplicaId, Role, Time};
+
+/// What the next heartbeat would do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Probe,
+    /// Probe again, because the snapshot that the member needs has been saved meanwhile.
+    Offer,
+    Promote,
+    Confirm,
+}
+
+/// A waiting request.
+#[derive(Debug)]
+pub(super) struct Settle {
+    /// The new member, if the request waits for one.
+    member: Option<ReplicaId>,
+    /// The latest step that was expedited, and the change that it followed.
+    expedited: Option<(Index, Step)>,
+    reply: Reply<bool>,
+}
+
+impl Settle {
+    /// Returns the request unless it has nothing to wait for.
+    pub(super) fn begin(core: &Core, member: Option<ReplicaId>, reply: Reply<bool>) -> Option<Self> {
+        let mut settle = Self { member, expedited: None, reply };
+        if settle.is_over(core) {
+            settle.reply.resolve(Ok(false));
+        }
+        Some(settle).filter(Self::is_open)
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.reply.is_open()
+    }
+
+    /// Depends on the core, because an acknowledgement of the new member causes no ready handling.
+    pub(super) fn deadline(&self, core: &Core, snapshot: Index) -> Time {
+        if self.is_over(core) || self.due_step(core, snapshot).is_some() { Time::ZERO } else { self.reply.deadline }
+    }
+
+    pub(super) fn drive(&mut self, core: &mut Core, snapshot: Index, now: Time) {
+        if self.is_over(core) || self.reply.deadline <= now {
+            self.reply.resolve(Ok(true));
+        } else if let Some(step) = self.due_step(core, snapshot) {
+            self.expedited = Some(step);
+            core.expedite_heartbeat(now);
+        }
+    }
+
+    fn is_over(&self, core: &Core) -> bool {
+        let m = core.membership();
+        let lags = |id| m.promotions.contains_key(&id) || core.progress(id).is_some_and(|p| p.matched() < m.change_id);
+        core.role() != Role::Leader || !(m.is_joint() || is_unconfirmed(core) || self.member.is_some_and(lags))
+    }
+
+    /// `snapshot` is the index of the newest snapshot.
+    fn due_step(&self, core: &Core, snapshot: Index) -> Option<(Index, Step)> {
+        let m = core.membership();
+        let is_idle = !core.has_pending_change() && !m.is_joint();
+        let has_caught_up = |id| {
+            core.progress(id).is_some_and(|p| p.state() == ProgressState::Replicate && p.matched() >= core.commit())
+        };
+        let is_probed = |id| core.progress(id).is_some_and(|p| p.state() == ProgressState::Probe);
+        let step = match self.member {
+            Some(id) if core.awaits_added(id) => Step::Probe,
+            Some(id) if is_probed(id) => (snapshot >= m.change_id).then_some(Step::Offer)?,
+            Some(id) if m.promotions.contains_key(&id) => (is_idle && has_caught_up(id)).then_some(Step::Promote)?,
+            _ => (is_idle && is_unconfirmed(core)).then_some(Step::Confirm)?,
+        };
+        Some((m.change_id, step)).filter(|step| Some(*step) > self.expedited)
+    }
+}
+
+fn is_unconfirmed(core: &Core) -> bool {
+    !core.membership().removed.is_empty() && !core.removed_may_go()
+}
