@@ -24,6 +24,7 @@ pub struct Node {
     methods: Mutex<BTreeMap<u8, Handler>>,
     pub(crate) catalog: OnceLock<crate::catalog::Local>,
     pub(crate) sizes: crate::rebalance::Sizes,
+    pub(crate) decommissions: crate::rebalance::Decommissions,
     pub(crate) controller: crate::controller::Published,
     pub(crate) missing: MissingReplicas,
 }
@@ -42,6 +43,7 @@ impl Node {
             methods: Mutex::default(),
             catalog: OnceLock::new(),
             sizes: Default::default(),
+            decommissions: Default::default(),
             controller: Default::default(),
             missing: MissingReplicas::default(),
         });

@@ -61,14 +61,14 @@ impl Catalog {
         }
     }
 
-    /// Moves the catalog off a leaving host, and records that the host has left.
-    pub(crate) async fn retire(&self, host: HostId, timeout: Duration) -> Result<()> {
+    /// Moves the catalog off a leaving host.
+    pub(crate) async fn vacate(&self, host: HostId, timeout: Duration) -> Result<()> {
         self.place_voters(&[host].into(), timeout).await?;
         let members = self.node.placement().locate_group(self.id(), timeout).await?.membership;
         if members.hosts.values().any(|member| member.host == host) {
             return Err(ClusterError::Invalid(format!("no other host can take the catalog's replica on host {host}")));
         }
-        self.set_host_state(host, HostState::Retired, timeout).await
+        Ok(())
     }
 }
 

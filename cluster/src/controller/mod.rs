@@ -5,10 +5,12 @@
 //! Invariants:
 //! - Each step is conditional on an epoch and a change ID, so a controller that has lost the leadership does no harm.
 //! - It acts only while most of the hosts that have replicas answer, and gives up one host or zone at a time.
-//! - A host is given up only after one controller has missed it for the whole repair delay. It is never retired.
+//! - A host is given up only after one controller has missed it for the whole repair delay.
+//! - It retires a host only to finish an operator's decommission.
 
 mod decide;
 mod fenced;
+mod interrupted;
 mod pooled;
 mod replace;
 mod status;
@@ -50,7 +52,8 @@ async fn run_while_leader(node: Arc<Node>, pool: Arc<dyn Spawner>) {
         if let Ok(catalog) = node.catalog()
             && let Some(term) = catalog.leader_term()
         {
-            pooled::run(Arc::clone(&pool), term::Controller::new(Arc::clone(&node), catalog).run(term)).await;
+            let controller = term::Controller::new(Arc::clone(&node), catalog, Arc::clone(&pool));
+            pooled::run(Arc::clone(&pool), controller.run(term)).await;
         }
     }
 }

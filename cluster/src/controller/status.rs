@@ -77,6 +77,14 @@ pub enum ControllerWait {
         /// The first ten of them.
         groups: Vec<GroupId>,
     },
+    /// A decommission is unfinished, and no host runs it.
+    #[non_exhaustive]
+    Decommission {
+        /// The leaving host.
+        host: HostId,
+        /// The seconds until the controller finishes or undoes it, unless the policy forbids repairs.
+        remaining_s: Option<u64>,
+    },
 }
 
 impl ControllerStatus {
@@ -122,6 +130,11 @@ impl fmt::Display for ControllerWait {
                 "host {host} is down or has lost replicas, and repair is off; run `longboat cluster set --repair-after 10m`"
             ),
             Self::Queued { host } => write!(f, "host {host} is down, and is replaced after the current one"),
+            Self::Decommission { host, remaining_s } => {
+                write!(f, "the decommission of host {host} was interrupted")?;
+                remaining_s.iter().try_for_each(|seconds| write!(f, ", and is taken over in {seconds} s"))?;
+                write!(f, "; `longboat decommission {host}` finishes it, and --undo keeps the host")
+            }
             Self::Skipped { reason, count, groups } => {
                 let more =
                     if *count > groups.len() { format!(" and {} more", count - groups.len()) } else { String::new() };

@@ -1,12 +1,14 @@
 //! The controller's loop during one term of the catalog: when to probe, when to survey, and what to publish.
 
 use super::decide::{self, Decision, Downtimes, Unseen};
+use super::interrupted::Interrupted;
 use super::{ControllerStatus, ControllerWait};
 use crate::catalog::{Catalog, GroupState, Policy};
 use crate::planner::{HostLayout, Layout};
 use crate::rebalance::{RebalanceOptions, Steps, Survey, Surveyor, TICK, now};
 use crate::{ClusterError, Node, PendingCluster};
 use longboat_engine::config::FIRST_EPOCH;
+use longboat_io::Spawner;
 use longboat_raft::{HostId, StoreId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -56,13 +58,18 @@ pub(super) struct Controller {
     placing: Option<PendingCluster<usize>>,
     /// Why the last one failed.
     catalog_problem: Option<String>,
+    interrupted: Interrupted,
+    /// The waits for interrupted decommissions, as of the last probe.
+    decommissions: Vec<ControllerWait>,
     status: ControllerStatus,
 }
 
 impl Controller {
-    pub(super) fn new(node: Arc<Node>, catalog: Catalog) -> Self {
+    pub(super) fn new(node: Arc<Node>, catalog: Catalog, pool: Arc<dyn Spawner>) -> Self {
         Self {
             surveyor: Surveyor::new(&node),
+            interrupted: Interrupted::new(Arc::clone(&node), pool),
+            decommissions: Vec::new(),
             node,
             catalog,
             steps: Steps::default(),
@@ -144,8 +151,9 @@ impl Controller {
 
     async fn probe(&mut self) -> Outcome<Probe> {
         let summary = self.catalog.summary(READ_TIMEOUT).await?;
-        self.zones.extend(summary.hosts.into_iter().filter_map(|(id, host)| Some((id, host.zone?))));
         let hosts = self.surveyor.exchange(false).await?;
+        self.decommissions = self.interrupted.review(&summary, &hosts).await;
+        self.zones.extend(summary.hosts.into_iter().filter_map(|(id, host)| Some((id, host.zone?))));
         for (id, host) in &hosts {
             self.note_host(*id, host.up);
         }
@@ -249,7 +257,8 @@ impl Controller {
         let problem = failure.or(of_steps).or_else(|| self.catalog_problem.clone());
         (self.status.running, self.status.remaining, self.status.problem) =
             (progress.running, progress.remaining, problem);
-        self.node.controller.status.lock().clone_from(&self.status);
+        let waiting = [&self.status.waiting[..], &self.decommissions].concat();
+        *self.node.controller.status.lock() = ControllerStatus { waiting, ..self.status.clone() };
     }
 
     fn now(&self) -> Duration {

@@ -5,7 +5,8 @@ use super::service::{CALL_TIMEOUT, Call, call};
 use super::steps::{Steps, TICK};
 use super::survey::{Survey, Surveyor};
 use super::{RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport, now};
-use crate::planner::{Goal, Layout, Plan, SkipReason};
+use crate::catalog::{self, Catalog};
+use crate::planner::{Goal, Layout, Plan, PlanError, PlanOptions, SkipReason};
 use longboat_engine::HostShared;
 use longboat_raft::{GroupId, HostId, ReplicaId, Rng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,8 @@ pub struct Executor {
     surveyor: Surveyor,
     goal: Goal,
     options: RebalanceOptions,
+    /// Whether it only continues a decommission that the catalog records.
+    is_resuming: bool,
     steps: Steps,
     /// The leftover replicas whose deletion was requested.
     cleaned: BTreeSet<(GroupId, ReplicaId)>,
@@ -56,6 +59,7 @@ impl Executor {
             surveyor,
             goal,
             options,
+            is_resuming: false,
             steps: Steps::default(),
             cleaned: BTreeSet::new(),
             least_work: usize::MAX,
@@ -64,6 +68,11 @@ impl Executor {
             was_done: false,
             awaited: String::new(),
         }
+    }
+
+    /// Makes a decommission fail with [`RebalanceError::Undone`] if the catalog records that its host stays.
+    pub(crate) fn resuming(self) -> Self {
+        Self { is_resuming: true, ..self }
     }
 
     /// Runs until the goal is reached.
@@ -78,6 +87,8 @@ impl Executor {
         if self.leaving() == Some(self.host.config.host) {
             return Err(RebalanceError::LocalHost(self.host.config.host));
         }
+        let _entry =
+            self.leaving().filter(|_| !self.options.dry_run).map(|host| self.surveyor.decommissions().enter(host));
         let mut survey = self.surveyor.survey(false).await?;
         self.check_policy().await?;
         let before = survey.layout.replica_counts();
@@ -115,12 +126,27 @@ impl Executor {
                 let leaving = catalog.summary(CALL_TIMEOUT).await?.leaving();
                 layout.hosts.iter_mut().for_each(|(id, other)| other.leaving |= leaving.contains(id));
                 let plan = layout.plan_for(self.goal, &self.options.plan)?;
+                if self.is_resuming {
+                    return if leaving.contains(&host) { Ok(plan) } else { Err(RebalanceError::Undone(host)) };
+                }
+                self.check_others(host, &leaving, layout)?;
                 if self.options.dry_run || catalog.begin_leaving(host, leaving, CALL_TIMEOUT).await? {
                     return Ok(plan);
                 }
             }
         }
         Ok(layout.plan_for(self.goal, &self.options.plan)?)
+    }
+
+    /// Fails if one of the hosts that are `leaving` can be emptied only while `host` stays.
+    fn check_others(&self, host: HostId, leaving: &BTreeSet<HostId>, layout: &Layout) -> Result<(), PlanError> {
+        if leaving.is_empty() || leaving.contains(&host) {
+            return Ok(());
+        }
+        let (options, mut without) = (PlanOptions { balance: false, ..self.options.plan.clone() }, layout.clone());
+        without.hosts.entry(host).or_default().leaving = true;
+        let mut possible = leaving.iter().filter(|other| layout.plan_decommission(**other, &options).is_ok());
+        possible.try_for_each(|other| without.plan_decommission(*other, &options).map(drop))
     }
 
     /// Returns the final survey, and its empty plan.
@@ -238,10 +264,13 @@ impl Executor {
         }
     }
 
-    /// Retires a host here, and then on the others, which may not gossip.
+    /// Retires a host here, and then on the others, which may not gossip. The catalog records it last, so that the
+    /// controller finishes a retirement that is interrupted.
     async fn retire(&self, host: HostId, layout: &Layout) -> Result<(), RebalanceError> {
-        if let Some(catalog) = self.surveyor.catalog().await? {
-            catalog.retire(host, self.options.stall_timeout.max(CALL_TIMEOUT)).await?;
+        let (catalog, timeout) = (self.surveyor.catalog().await?, self.options.stall_timeout.max(CALL_TIMEOUT));
+        if let Some(catalog) = &catalog {
+            self.check_recorded(host, catalog).await?;
+            catalog.vacate(host, timeout).await?;
         }
         let (local, request) = (self.host.config.host, Call::Retire(host));
         let answer = call(&self.host, local, &request).await.unwrap_or_else(|error| Err(error.to_string()));
@@ -254,7 +283,18 @@ impl Executor {
                 tracing::warn!(%host, %other, reason, "another host did not confirm the retirement");
             }
         }
+        if let Some(catalog) = catalog {
+            catalog.set_host_state(host, catalog::HostState::Retired, timeout).await?;
+        }
         Ok(())
+    }
+
+    /// An operator may have undone a decommission before its resumption marked the host on the others.
+    async fn check_recorded(&self, host: HostId, catalog: &Catalog) -> Result<(), RebalanceError> {
+        match self.is_resuming && !catalog.summary(CALL_TIMEOUT).await?.leaving().contains(&host) {
+            true => Err(RebalanceError::Undone(host)),
+            false => Ok(()),
+        }
     }
 
     /// A replica that missed its removal would keep its host from taking the group again.

@@ -13,6 +13,7 @@ mod executor;
 mod marks;
 mod options;
 mod report;
+mod running;
 mod service;
 mod sizes;
 mod steps;
@@ -22,15 +23,22 @@ pub use error::RebalanceError;
 pub use executor::Executor;
 pub use options::RebalanceOptions;
 pub use report::{HostReport, HostState, RebalanceProgress, RebalanceReport};
+pub(crate) use running::{Decommissions, running_decommissions};
 pub use service::PlannerService;
 pub use service::verify_marks;
-pub(crate) use sizes::{Sizes, serve};
+pub(crate) use sizes::Sizes;
 pub(crate) use steps::{Steps, TICK};
 pub(crate) use survey::Survey;
 pub use survey::Surveyor;
 
+use crate::Node;
 use longboat_engine::HostShared;
 use std::time::Duration;
+
+pub(crate) fn serve(node: &Node) {
+    running::serve(node);
+    sizes::serve(node);
+}
 
 /// The time on the host's clock.
 pub(crate) fn now(host: &HostShared) -> Duration {

@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
 
 /// The most sizes in a reply: about 80 KB.
 const PAGE_SIZES: usize = 4096;
@@ -43,7 +42,7 @@ impl Method for ListSizes {
     type Reply = (Vec<(GroupId, u64)>, Option<GroupId>);
 }
 
-pub(crate) fn serve(node: &Arc<Node>) {
+pub(super) fn serve(node: &Node) {
     node.serve(|node, ListSizes { after }, _| async move {
         let mut sizes = node.sizes.0.lock();
         let following = sizes.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));

@@ -4,7 +4,7 @@
 
 use super::marks::Marks;
 use super::service::{Answer, CALL_TIMEOUT, Call, call};
-use super::{RebalanceError, now, sizes};
+use super::{Decommissions, RebalanceError, now, sizes};
 use crate::Node;
 use crate::catalog::{Catalog, HostState};
 use crate::placement::{Basis, Placement, PlacementError};
@@ -30,6 +30,7 @@ pub struct Surveyor {
     host: Arc<HostShared>,
     placement: Arc<Placement>,
     rpc: Rpc,
+    decommissions: Decommissions,
     /// The merged table of all hosts that have answered.
     marks: Marks,
     /// The hosts that failed their last call. They get no grace.
@@ -89,6 +90,7 @@ impl Surveyor {
             host,
             placement,
             rpc: node.rpc().clone(),
+            decommissions: node.decommissions.clone(),
             marks: Marks::default(),
             down: BTreeSet::new(),
             slow_at: BTreeMap::new(),
@@ -101,6 +103,10 @@ impl Surveyor {
 
     pub(super) fn placement(&self) -> &Arc<Placement> {
         &self.placement
+    }
+
+    pub(super) fn decommissions(&self) -> &Decommissions {
+        &self.decommissions
     }
 
     /// Returns the layout, and changes nothing.

@@ -1,6 +1,7 @@
 //! The controller on real hosts.
 
 use longboat::*;
+use std::ops::ControlFlow;
 use std::time::Duration;
 use testkit::*;
 
@@ -163,7 +164,65 @@ fn a_rebalance_that_the_controller_would_undo_is_refused() {
     let (hosts, mut options) = (start(3), RebalanceOptions::default());
     set(&hosts, PolicyChange::default().replicas(Some(3)));
     options.plan.replicas = Some(1);
-    let refused = hosts[2].rebalance(&options, |_| std::ops::ControlFlow::Continue(()));
+    let refused = hosts[2].rebalance(&options, |_| ControlFlow::Continue(()));
     assert!(matches!(refused, Err(RebalanceError::AgainstPolicy { asked: 1, policy: 3, .. })), "{refused:?}");
     assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 3]));
+}
+
+/// Begins the decommission of a host, and cancels the call before any move.
+fn interrupt_decommission(hosts: &Hosts, id: u64) {
+    let outcome = hosts[1].decommission(HostId(id), &RebalanceOptions::default(), |_| ControlFlow::Break(()));
+    assert_eq!(outcome, Err(RebalanceError::Cancelled));
+}
+
+fn standing(hosts: &Hosts, id: u64) -> HostStanding {
+    hosts[1].cluster().catalog(TIMEOUT).wait().unwrap().summary.hosts[&HostId(id)].state
+}
+
+fn await_kept(hosts: &Hosts, id: u64) {
+    let is_leaving = || hosts[1].cluster_layout().unwrap().hosts[&HostId(id)].leaving;
+    wait_for("the host stays", || standing(hosts, id) == HostStanding::Active && !is_leaving());
+    await_catalog(hosts, |voters| voters.len() == 3);
+}
+
+#[test]
+fn an_interrupted_decommission_keeps_its_spare_host_and_is_finished_after_the_delay() {
+    let hosts = start(4);
+    interrupt_decommission(&hosts, 3);
+    waits(&hosts, "the decommission of host 3 was interrupted, and is taken over in");
+    let refused = hosts[1].decommission(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    assert!(matches!(refused, Err(RebalanceError::Plan(_))), "{refused:?}");
+    assert_eq!([3, 4].map(|id| standing(&hosts, id)), [HostStanding::Leaving, HostStanding::Active]);
+    assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 3]));
+
+    set(&hosts, repair_after(1));
+    wait_for("the retirement", || standing(&hosts, 3) == HostStanding::Retired);
+    await_groups_on(&hosts, &[1, 2, 4]);
+    await_catalog(&hosts, |voters| voters == [1, 2, 4]);
+    wait_for("the controller is idle", || status(&hosts).is_idle());
+}
+
+#[test]
+fn an_interrupted_decommission_that_cannot_finish_is_undone() {
+    let hosts = start(4);
+    let mut options = RebalanceOptions::default();
+    hosts.create(GroupId(9), "list", &[1, 2, 3, 4]).unwrap();
+    // Only this call may shrink group 9.
+    options.plan.replicas = Some(3);
+    assert_eq!(hosts[1].decommission(HostId(3), &options, |_| ControlFlow::Break(())), Err(RebalanceError::Cancelled));
+    set(&hosts, repair_after(1));
+    await_kept(&hosts, 3);
+    await_groups_on(&hosts, &[1, 2, 3]);
+}
+
+#[test]
+fn an_undo_that_reached_only_the_catalog_is_finished() {
+    let hosts = start(4);
+    interrupt_decommission(&hosts, 3);
+    let node = std::sync::Arc::clone(hosts[1].cluster().node());
+    let catalog = node.catalog().unwrap();
+    node.run(async move { catalog.set_host_state(HostId(3), HostStanding::Active, TIMEOUT).await }).wait().unwrap();
+    set(&hosts, repair_after(1));
+    await_kept(&hosts, 3);
+    await_groups_on(&hosts, &[1, 2, 3]);
 }

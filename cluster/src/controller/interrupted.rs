@@ -1,0 +1,107 @@
+//! Ends the decommissions that no host has run for the repair delay. That delay leaves an operator time to undo one.
+//!
+//! The catalog says which way each goes. A host that it records as leaving is emptied and retired, unless too few hosts
+//! or zones would remain. A host that it records as active stays.
+
+use super::{ControllerWait, decide, pooled};
+use crate::Node;
+use crate::catalog::{HostState, Summary};
+use crate::planner::{Goal, HostLayout, PlanError, SkipReason};
+use crate::rebalance::{Executor, RebalanceError, RebalanceOptions, Surveyor, now, running_decommissions};
+use longboat_io::Spawner;
+use longboat_raft::HostId;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(super) struct Interrupted {
+    node: Arc<Node>,
+    pool: Arc<dyn Spawner>,
+    /// When each unfinished decommission was first found without an executor.
+    since: BTreeMap<HostId, Duration>,
+    /// The task that ends one holds a clone.
+    task: Arc<()>,
+}
+
+impl Interrupted {
+    pub(super) fn new(node: Arc<Node>, pool: Arc<dyn Spawner>) -> Self {
+        Self { node, pool, since: BTreeMap::new(), task: Arc::default() }
+    }
+
+    /// Takes over one decommission that is overdue, and returns the waits for the others.
+    pub(super) async fn review(
+        &mut self,
+        summary: &Summary,
+        hosts: &BTreeMap<HostId, HostLayout>,
+    ) -> Vec<ControllerWait> {
+        let is_marked = |id| hosts.get(id).is_some_and(|host: &HostLayout| host.up && host.leaving);
+        let unfinished = summary.hosts.iter().filter(|(id, host)| match host.state {
+            HostState::Active => is_marked(*id),
+            HostState::Leaving => true,
+            HostState::Retired => false,
+        });
+        let mut unfinished: BTreeMap<_, _> = unfinished.map(|(id, host)| (*id, host.state)).collect();
+        if !unfinished.is_empty() {
+            let up = hosts.iter().filter(|(_, host)| host.up).map(|(id, _)| *id).collect();
+            let running = running_decommissions(self.node.rpc(), up).await;
+            unfinished.retain(|host, _| !running.contains(host));
+        }
+        self.since.retain(|host, _| unfinished.contains_key(host));
+        let (time, mut waiting) = (now(self.node.host()), Vec::new());
+        for (host, state) in unfinished {
+            let idle = time.saturating_sub(*self.since.entry(host).or_insert(time));
+            // A host cannot decommission itself. The catalog moves off it, and the controller with it.
+            let is_possible = state == HostState::Active || host != self.node.rpc().id();
+            if decide::is_overdue(&summary.policy, idle) && is_possible && Arc::strong_count(&self.task) == 1 {
+                self.since.remove(&host);
+                self.take_over(host, state);
+            }
+            let remaining_s = summary.policy.repair_after.map(|delay| delay.saturating_sub(idle).as_secs());
+            waiting.push(ControllerWait::Decommission { host, remaining_s });
+        }
+        waiting
+    }
+
+    fn take_over(&self, host: HostId, state: HostState) {
+        let (node, task) = (Arc::clone(&self.node), Arc::clone(&self.task));
+        let entry = node.decommissions.enter(host);
+        self.node.spawn(pooled::run(Arc::clone(&self.pool), async move {
+            let outcome = match state {
+                HostState::Leaving => finish(&node, host, &task).await,
+                _ => undo(&node, host, "the catalog records that it stays").await,
+            };
+            match outcome {
+                Ok(()) | Err(RebalanceError::Cancelled | RebalanceError::Closed | RebalanceError::Undone(_)) => {}
+                Err(error) => tracing::warn!(%host, %error, "cannot end an interrupted decommission; will retry"),
+            }
+            drop(entry);
+        }));
+    }
+}
+
+/// Stops once the controller has dropped its clone of `task`.
+async fn finish(node: &Node, host: HostId, task: &Arc<()>) -> Result<(), RebalanceError> {
+    tracing::warn!(%host, "resuming an interrupted decommission");
+    let mut options = RebalanceOptions::default();
+    options.plan.balance = false;
+    let executor = Executor::new(Surveyor::new(node), Goal::Decommission(host), options).resuming();
+    let proceed = |_: &_| if Arc::strong_count(task) > 1 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
+    let Err(error) = executor.run(proceed).await else { return Ok(()) };
+    let RebalanceError::Plan(PlanError::Group { reason: SkipReason::TooFewHosts | SkipReason::TooFewZones, .. }) =
+        error
+    else {
+        return Err(error);
+    };
+    // A host that is down may have the room once it returns. A leaving host that is down is of no use if it stays.
+    let hosts = Surveyor::new(node).exchange(false).await?;
+    if hosts.iter().any(|(id, other)| !other.up && (*id == host || !other.leaving)) {
+        return Err(error);
+    }
+    undo(node, host, &error.to_string()).await
+}
+
+async fn undo(node: &Node, host: HostId, reason: &str) -> Result<(), RebalanceError> {
+    tracing::warn!(%host, reason, "undoing an interrupted decommission");
+    Surveyor::new(node).undo(host).await
+}
