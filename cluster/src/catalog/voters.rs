@@ -6,7 +6,8 @@ use super::record::{Description, Exchange};
 use super::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::ClusterError;
 use crate::placement::{Basis, GroupLocation, PlacementError};
-use longboat_raft::{HostId, ReplicaId, ReplicaKind};
+use longboat_engine::STORE_NOT_KNOWN;
+use longboat_raft::{HostId, Member, ReplicaId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -84,11 +85,13 @@ fn next_step(location: &GroupLocation, up: &BTreeMap<HostId, Description>, going
             None => Step::Add(member.host),
         });
     }
-    let is_lost =
-        |host: &HostId, store| up.get(host).is_some_and(|host| host.store != store && !host.refuses_new_replicas);
-    if let Some(lost) =
-        members.hosts.values().find(|member| !member.store.is_zero() && is_lost(&member.host, member.store))
-    {
+    let is_lost = |(id, member): &(&ReplicaId, &Member)| {
+        let Some(host) = up.get(&member.host).filter(|host| !host.refuses_new_replicas) else { return false };
+        // A restore cannot record the stores of other hosts.
+        let is_recorded = !member.store.is_zero() && member.store != STORE_NOT_KNOWN;
+        if is_recorded { host.store != member.store } else { location.fenced.contains(*id) }
+    };
+    if let Some((_, lost)) = members.hosts.iter().find(is_lost) {
         return Some(Step::Repair(lost.host));
     }
     let hosts = BTreeSet::from_iter(members.hosts.values().map(|member| member.host));
