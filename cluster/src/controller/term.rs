@@ -7,7 +7,6 @@ use crate::catalog::{Catalog, GroupState, Policy};
 use crate::planner::{HostLayout, Layout};
 use crate::rebalance::{RebalanceOptions, Steps, Survey, Surveyor, TICK, now};
 use crate::{ClusterError, Node, PendingCluster};
-use longboat_engine::config::FIRST_EPOCH;
 use longboat_io::Spawner;
 use longboat_raft::{HostId, StoreId, Term};
 use std::collections::{BTreeMap, BTreeSet};
@@ -191,14 +190,11 @@ impl Controller {
         self.down_since.iter().map(|(host, since)| (*host, downtime(*host, *since))).collect()
     }
 
-    /// Sets the voters that the groups in a new epoch had before. Returns the groups that no answering host has.
+    /// Sets the voters that recovered groups and their children must regain. Returns the groups that no answering host has.
     async fn consult_catalog(&self, layout: &mut Layout) -> Outcome<Unseen> {
         let mut unseen = Unseen::new();
         let is_awaited = |host: &HostId| self.down_since.contains_key(host) && !is_declared_lost(&self.node, *host);
         let awaited: BTreeSet<_> = layout.hosts.keys().copied().filter(is_awaited).collect();
-        if awaited.is_empty() && layout.groups.values().all(|group| group.epoch == FIRST_EPOCH) {
-            return Ok(unseen);
-        }
         let records = self.catalog.contents(CATALOG_TIMEOUT).await?.groups;
         for (id, record) in records.into_iter().filter(|(_, record)| record.state == GroupState::Live) {
             match layout.groups.get_mut(&id) {

@@ -48,6 +48,13 @@ fn append<T>(replica: &Replica, request: impl FnOnce() -> T) -> T {
     pending
 }
 
+fn split(hosts: &Hosts, parent: GroupId, child: GroupId, key: u8) {
+    until("the split", || {
+        let split = || hosts.group::<Counters>(1, parent).split(child, "m", &[key], TIMEOUT).ok()?.wait().ok();
+        split().map(drop).or(hosts[1].has_replica(child).then_some(()))
+    });
+}
+
 fn snapshot(replica: &Replica) {
     replica.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
 }
@@ -411,6 +418,23 @@ fn recovered_group_regains_its_five_voters() {
     (6..=8).for_each(|id| hosts.open(id));
     wait_for("five replicas", || hosts.holders(G) == [1, 2, 6, 7, 8]);
     assert_eq!(hosts.read::<List>(8, G), [7]);
+}
+
+#[test]
+fn child_of_a_recovered_group_regains_its_voters_after_the_parent_is_deleted() {
+    let mut hosts = start::<Counters>(3);
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(G, "m", &[1, 2, 3]).unwrap();
+    hosts.put::<Counters>(1, G, 60);
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    assert!(recover(&hosts, 1, &[2, 3]).is_complete());
+    let record = |group| hosts[1].cluster().group_record(group, TIMEOUT).wait().unwrap();
+    wait_for("the new epoch's record", || record(G).is_some_and(|record| record.epoch == GroupEpoch(2)));
+    split(&hosts, G, OTHER, 50);
+    wait_for("the child's record", || record(OTHER).is_some_and(|record| record.voters == 3));
+    hosts[1].delete_group(G, TIMEOUT).wait().unwrap();
+    (4..=5).for_each(|id| hosts.open(id));
+    wait_for("three replicas", || hosts.holders(OTHER) == [1, 4, 5]);
 }
 
 #[test]
