@@ -83,7 +83,7 @@ pub(super) fn decide(
         }
     };
     waiting.extend(overdue.into_iter().map(|host| ControllerWait::Queued { host }));
-    for reason in [SkipReason::NoQuorum, SkipReason::TooFewHosts, SkipReason::Unmanaged] {
+    for reason in [SkipReason::NoQuorum, SkipReason::TooFewHosts, SkipReason::Unmanaged, SkipReason::StrayReplica] {
         let groups = || {
             let skipped = plan.skipped.iter().filter(|skipped| skipped.reason == reason).map(|skipped| skipped.group);
             skipped.chain(unseen.keys().copied().filter(move |_| reason == SkipReason::NoQuorum))

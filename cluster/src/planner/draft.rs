@@ -25,6 +25,7 @@ pub(super) struct Draft<'a> {
     id: GroupId,
     machine_type: &'a str,
     size: Option<u64>,
+    strays: &'a [HostId],
     /// It needs more hosts than it can get.
     is_short: bool,
     seats: Vec<Seat>,
@@ -64,7 +65,7 @@ pub(super) fn place(
 
 impl<'a> Draft<'a> {
     fn new(id: GroupId, machine_type: &'a str, size: Option<u64>) -> Self {
-        Self { id, machine_type, size, is_short: false, seats: Vec::new(), removals: Vec::new() }
+        Self { id, machine_type, size, strays: &[], is_short: false, seats: Vec::new(), removals: Vec::new() }
     }
 
     /// Makes every change but those for balance, and updates the load of `hosts` unless it fails.
@@ -76,7 +77,7 @@ impl<'a> Draft<'a> {
         hosts: &mut Hosts,
     ) -> Result<Outcome<'a>, SkipReason> {
         let machine_type = group.machine_type.as_deref();
-        let mut draft = Self::new(id, machine_type.unwrap_or(""), group.size);
+        let mut draft = Self { strays: &group.strays, ..Self::new(id, machine_type.unwrap_or(""), group.size) };
         let is_pending = draft.read(group, goal, options, hosts);
         let has_witness = draft.seats.iter().any(|seat| seat.kind == ReplicaKind::Witness);
         let voters = draft.voters().count();
@@ -146,7 +147,7 @@ impl<'a> Draft<'a> {
 
     fn resize(&mut self, wanted: usize, hosts: &Hosts) -> Result<(), SkipReason> {
         while self.voters().count() < wanted {
-            let host = self.best(None, hosts).ok_or(SkipReason::TooFewHosts)?;
+            let host = self.best(None, hosts).ok_or_else(|| self.shortage(hosts))?;
             let forced = Some(Reason::Replicas);
             self.seats.push(Seat {
                 kind: ReplicaKind::Voter,
@@ -175,7 +176,7 @@ impl<'a> Draft<'a> {
     fn evacuate(&mut self, hosts: &Hosts) -> Result<(), SkipReason> {
         for at in 0..self.seats.len() {
             if self.must_leave(&self.seats[at], hosts) {
-                self.seats[at].host = self.best(Some(at), hosts).ok_or(SkipReason::TooFewHosts)?;
+                self.seats[at].host = self.best(Some(at), hosts).ok_or_else(|| self.shortage(hosts))?;
             }
         }
         Ok(())
@@ -209,6 +210,12 @@ impl<'a> Draft<'a> {
         self.is_short
     }
 
+    /// Why no host is free.
+    pub(super) fn shortage(&self, hosts: &Hosts) -> SkipReason {
+        let is_blocked = |at| self.strays.contains(&hosts.id(at)) && hosts.accepts(at, self.machine_type);
+        if hosts.targets().any(is_blocked) { SkipReason::StrayReplica } else { SkipReason::TooFewHosts }
+    }
+
     fn must_leave(&self, seat: &Seat, hosts: &Hosts) -> bool {
         seat.forced.is_some() && !hosts.accepts(seat.host, self.machine_type)
     }
@@ -233,7 +240,9 @@ impl<'a> Draft<'a> {
         // A host that a member of the same kind leaves is free, because `relocate` swaps the two seats.
         let blocks = |other: &Seat, host| other.host == host || (other.kind != kind && other.origin() == Some(host));
         let is_free = |host| {
-            !self.seats.iter().any(|other| blocks(other, host)) && !self.removals.iter().any(|(_, at, _)| *at == host)
+            !self.strays.contains(&hosts.id(host))
+                && !self.seats.iter().any(|other| blocks(other, host))
+                && !self.removals.iter().any(|(_, at, _)| *at == host)
         };
         let voters = |zone| if kind == ReplicaKind::NonVoting { 0 } else { self.voters_in(zone, seat, hosts) };
         hosts.best(self.machine_type, voters, is_free)
@@ -347,6 +356,7 @@ fn can_spare(group: &GroupLayout, new: &MemberLayout, options: &PlanOptions, hos
     };
     let voters = |zone| others().filter(|other| is_in(other, zone)).count();
     let is_free = |at| group.members.iter().all(|other| other.replica == new.replica || other.host != hosts.id(at));
+    let is_free = |at| is_free(at) && !group.strays.contains(&hosts.id(at));
     hosts.best(machine_type, voters, is_free).is_some_and(|at| !hosts.is_impaired(at))
 }
 

@@ -48,6 +48,8 @@ pub struct GroupLayout {
     pub(crate) voters_min: usize,
     /// The epoch of its membership.
     pub(crate) epoch: GroupEpoch,
+    /// The hosts that cannot take a member until an operator removes another replica of the group there.
+    pub(crate) strays: Vec<HostId>,
 }
 
 /// A member in a [`GroupLayout`].

@@ -109,7 +109,7 @@ impl Layout {
             return Err(PlanError::Group { group, reason, others: others.to_vec() });
         }
         let short = drafts.iter().filter(|draft| draft.is_short());
-        plan.skipped.extend(short.map(|draft| Skipped { group: draft.id(), reason: SkipReason::TooFewHosts }));
+        plan.skipped.extend(short.map(|draft| Skipped { group: draft.id(), reason: draft.shortage(&hosts) }));
         if let Goal::Repair(host) = goal {
             let is_missing = |member: &MemberLayout| member.host == host && member.state == MemberState::Unavailable;
             plan.unhealthy

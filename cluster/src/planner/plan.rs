@@ -138,6 +138,11 @@ pub enum SkipReason {
     /// No factory can start a new replica of the group.
     #[error("it was not started by a factory; replace its replica by hand")]
     Unmanaged,
+    /// A host could take a replica, but keeps one of the group that is not a member.
+    #[error(
+        "a host that could take it keeps a stray replica of it; run `longboat cluster cleanup` or `longboat remove-data`"
+    )]
+    StrayReplica,
 }
 
 /// The reason why there is no plan.

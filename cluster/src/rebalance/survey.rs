@@ -79,6 +79,7 @@ struct Report {
     epoch: GroupEpoch,
     replica: ReplicaId,
     is_running: bool,
+    is_managed: bool,
     names: Vec<HostId>,
 }
 
@@ -310,7 +311,14 @@ impl Reports {
         let reports = groups.entry(replica.group).or_insert_with(new);
         let (epoch, is_running) = (replica.epoch, replica.state == HostedState::Running);
         let names = replica.membership.hosts.values().map(|member| member.host).collect();
-        reports.replicas.push(Report { host, epoch, replica: replica.replica, is_running, names });
+        reports.replicas.push(Report {
+            host,
+            epoch,
+            replica: replica.replica,
+            is_running,
+            is_managed: replica.machine.is_some(),
+            names,
+        });
         reports.fenced.extend(replica.fenced.iter().map(|fenced| (epoch, *fenced)));
         reports.machine = reports.machine.take().or_else(|| replica.machine.clone());
         let age = |of: &HostedReplica| (!of.membership.hosts.is_empty(), of.epoch, of.membership.change_id);
@@ -349,12 +357,20 @@ impl Reports {
             };
             Some(MemberLayout { replica, host: member.host, kind, state, change: change_of(membership, replica) })
         };
-        let members = membership.replicas().filter_map(member).collect();
+        let members: Vec<_> = membership.replicas().filter_map(member).collect();
+        // A move deletes a removed replica itself, and one that has never had members goes by itself.
+        let is_stray = |report: &&Report| {
+            let is_leftover =
+                report.epoch == epoch && report.is_managed && membership.removed.contains(&report.replica);
+            !is_leftover && !report.names.is_empty() && members.iter().all(|member| member.host != report.host)
+        };
+        let strays = self.replicas.iter().filter(is_stray).map(|report| report.host).collect();
         GroupLayout {
             machine_type: self.machine.clone(),
             epoch,
             change_id: membership.change_id,
             members,
+            strays,
             ..GroupLayout::default()
         }
     }

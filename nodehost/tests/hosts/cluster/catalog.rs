@@ -346,6 +346,34 @@ fn import(hosts: &mut Hosts, id: u64, export: &std::path::Path) {
 }
 
 #[test]
+fn no_replica_is_planned_for_a_host_with_a_stray_until_that_is_removed() {
+    let mut hosts = Hosts::start(3, |s: &mut Setup| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
+    init(&hosts, 1);
+    let set = |hosts: &Hosts, count| {
+        hosts[3].cluster().set_policy(PolicyChange::default().replicas(Some(count)), TIMEOUT).wait()
+    };
+    set(&hosts, 1).expect("sets");
+    let (dir, group) = (temp_dir(), GroupId(1));
+    hosts.create(group, "sum", &[1]).expect("creates");
+    hosts.put::<Sum>(1, group, 5);
+    let exported = export(&hosts[1].replica(group).expect("runs"), dir.path());
+    import(&mut hosts, 2, &exported);
+    wait_for("the stop", || hosts[1].stopped_groups() == [group]);
+
+    set(&hosts, 3).expect("sets");
+    wait_for("the controller to name the stray", || {
+        let status = hosts[3].cluster().controller_status(TIMEOUT).wait().expect("answers");
+        let is_named = status.waiting.iter().any(|wait| wait.to_string().contains("`longboat cluster cleanup`"));
+        is_named && status.running + status.remaining == 0 && hosts[3].has_replica(group)
+    });
+    wait_for("the removal", || {
+        hosts[3].cluster().remove_stray_replicas(TIMEOUT).wait().expect("answers").removed.len() == 1
+    });
+    wait_for("the new member", || hosts[1].replica(group).is_ok());
+    assert_eq!(hosts.read::<Sum>(1, group), 5);
+}
+
+#[test]
 fn an_import_supersedes_old_replicas_and_brings_a_deleted_group_back() {
     let mut hosts = Hosts::start(3, |s: &mut Setup| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
     init(&hosts, 1);
