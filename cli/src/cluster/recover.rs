@@ -15,6 +15,9 @@ pub(super) struct Recover {
     /// Show what would happen to each group, and change nothing.
     #[arg(long)]
     dry_run: bool,
+    /// Also recover a group that may be the ancestor of a surviving one. If it is, both will own the same keys.
+    #[arg(long)]
+    accept_overlap: bool,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
@@ -38,7 +41,8 @@ impl Recover {
     }
 
     fn request(&self, host: &Session, dry_run: bool) -> Outcome<RecoveryReport> {
-        let args = json!({ "lost": self.lost, "dry_run": dry_run, "timeout_ms": self.timeout.as_millis() as u64 });
+        let mut args = json!({ "lost": self.lost, "dry_run": dry_run, "timeout_ms": self.timeout.as_millis() as u64 });
+        args["accept_overlap"] = self.accept_overlap.into();
         let (groups, mut report) = host.request_rows("recover", args)?;
         report["groups"] = groups.into();
         Ok(serde_json::from_value(report)?)

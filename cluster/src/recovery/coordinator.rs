@@ -155,10 +155,10 @@ impl Coordinator {
     }
 
     fn planner<'a>(&'a self, listing: &'a Listing) -> Planner<'a> {
-        Planner { listing, named: &self.options.lost, lost: &self.lost }
+        Planner { listing, named: &self.options.lost, lost: &self.lost, accepts_overlap: self.options.accepts_overlap }
     }
 
-    /// Plans for the groups that may lack a quorum. Only the catalog knows the ancestors of a group whose parent is gone.
+    /// Plans for the groups that may lack a quorum. The catalog helps to find the ancestors of a group whose parent is gone.
     async fn plan_suspects(&self, listing: &mut Listing) -> Result<BTreeMap<GroupId, Step>> {
         let suspects: Vec<(GroupId, Option<GroupEpoch>)> =
             listing.suspects(&self.lost).into_iter().map(|group| (group, None)).collect();
@@ -167,9 +167,7 @@ impl Coordinator {
             return Ok(steps);
         }
         let records = self.records(&steps).await.unwrap_or_default();
-        let parents: BTreeMap<GroupId, GroupId> =
-            records.into_iter().filter_map(|(group, record)| Some((group, record.parent?))).collect();
-        if listing.trace_orphans(&parents) { self.plan(listing, suspects).await } else { Ok(steps) }
+        if listing.trace_orphans(&records) { self.plan(listing, suspects).await } else { Ok(steps) }
     }
 
     /// Inspects groups on all survivors, after stopping their replicas below the given epochs.

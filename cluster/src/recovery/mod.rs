@@ -12,7 +12,7 @@
 //!   so a group has one per epoch.
 //! - A superseded replica is deleted only after the new epoch has had a leader.
 //! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused.
-//!   So is one that lacks the split towards a later descendant, if the catalog has recorded the groups between them.
+//!   So is one that lacks the split towards a later descendant, or may lack it because nothing records the groups between them.
 
 mod coordinator;
 #[doc(hidden)]
@@ -35,6 +35,7 @@ use std::time::Duration;
 pub struct RecoverOptions {
     lost: BTreeSet<HostId>,
     dry_run: bool,
+    accepts_overlap: bool,
     timeout: Duration,
 }
 
@@ -42,13 +43,25 @@ impl RecoverOptions {
     /// Recovers from the loss of these hosts. Do not name a host that has come back with an empty data directory: its
     /// former replicas count as lost anyway.
     pub fn new(lost: impl IntoIterator<Item = HostId>) -> Self {
-        Self { lost: lost.into_iter().collect(), dry_run: false, timeout: Duration::from_secs(600) }
+        Self {
+            lost: lost.into_iter().collect(),
+            dry_run: false,
+            accepts_overlap: false,
+            timeout: Duration::from_secs(600),
+        }
     }
 
     /// Changes nothing, and reports the outcomes that a recovery would have.
     #[must_use]
     pub fn dry_run(self, dry_run: bool) -> Self {
         Self { dry_run, ..self }
+    }
+
+    /// Also recovers a group that may be the ancestor of a surviving one, which is refused by default if neither the
+    /// catalog nor a survivor knows the groups between them. **If it is, both will own the same keys.**
+    #[must_use]
+    pub fn accept_overlap(self, accepts_overlap: bool) -> Self {
+        Self { accepts_overlap, ..self }
     }
 
     /// Limits the whole call. The default is ten minutes.

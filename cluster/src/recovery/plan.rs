@@ -2,6 +2,7 @@
 
 use super::decide::Survivors;
 use super::service::{Inspected, Listed};
+use crate::catalog::{FACTORY, GroupRecord};
 use longboat_engine::{EPOCH_MAX, EpochOrder, HostedReplica, HostedState, ReplicaLog};
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId};
@@ -28,6 +29,10 @@ pub(super) struct Listing {
     splits: BTreeMap<GroupId, BTreeMap<GroupId, Index>>,
     /// The children of each parent that no survivor has, each with a descendant that one has.
     bypassed: BTreeMap<GroupId, BTreeMap<GroupId, GroupId>>,
+    /// The groups that no survivor has and whose parents are unknown, each with a descendant that one has.
+    untraced: BTreeMap<GroupId, GroupId>,
+    /// The parent of each group, as far as the survivors or the catalog know it.
+    parents: BTreeMap<GroupId, GroupId>,
 }
 
 impl Listing {
@@ -43,20 +48,41 @@ impl Listing {
         self.splits.keys().any(|parent| !self.has_state(*parent))
     }
 
-    /// Finds the nearest ancestor that a survivor has of each such group. Returns whether any has one.
-    pub(super) fn trace_orphans(&mut self, parents: &BTreeMap<GroupId, GroupId>) -> bool {
-        let mut bypassed: BTreeMap<GroupId, BTreeMap<GroupId, GroupId>> = BTreeMap::new();
+    /// Finds the nearest ancestor that a survivor has of each such group. Returns whether any has one, or may have.
+    pub(super) fn trace_orphans(&mut self, records: &[(GroupId, GroupRecord)]) -> bool {
+        let recorded = records.iter().filter_map(|(group, record)| Some((*group, record.parent?)));
+        let listed = self.groups.values().flatten().flat_map(|(_, listed)| {
+            let children = listed.children.iter().map(|child| (*child, listed.group));
+            children.chain(listed.parent.map(|(parent, _)| (listed.group, parent)))
+        });
+        self.parents = recorded.chain(listed).collect();
+        // A record without hosts is only that of a deletion, which names no parent.
+        let roots = records.iter().filter(|(_, record)| record.parent.is_none() && !record.hosts.is_empty());
+        let roots: BTreeSet<GroupId> = roots.map(|(group, _)| *group).collect();
+        let (mut bypassed, mut untraced) = (BTreeMap::<GroupId, BTreeMap<_, _>>::new(), BTreeMap::new());
         for (&parent, orphans) in self.splits.iter().filter(|(parent, _)| !self.has_state(**parent)) {
-            // Imports can make the parents form a cycle.
-            let line = std::iter::successors(Some(parent), |group| parents.get(group).copied()).take(parents.len() + 1);
-            let link =
-                line.filter_map(|child| Some((*parents.get(&child)?, child))).find(|(up, _)| self.has_state(*up));
-            if let (Some((ancestor, child)), Some(orphan)) = (link, orphans.keys().next()) {
-                bypassed.entry(ancestor).or_default().insert(child, *orphan);
+            let gone = self.line(parent).take_while(|group| !self.has_state(*group)).last();
+            let (Some(gone), Some(&orphan)) = (gone, orphans.keys().next()) else { continue };
+            if let Some(ancestor) = self.parents.get(&gone) {
+                bypassed.entry(*ancestor).or_default().insert(gone, orphan);
+            } else if !roots.contains(&gone) {
+                untraced.insert(gone, orphan);
             }
         }
-        self.bypassed = bypassed;
-        !self.bypassed.is_empty()
+        (self.bypassed, self.untraced) = (bypassed, untraced);
+        !self.bypassed.is_empty() || !self.untraced.is_empty()
+    }
+
+    /// The group and its known ancestors. Imports can make them form a cycle.
+    fn line(&self, group: GroupId) -> impl Iterator<Item = GroupId> + '_ {
+        std::iter::successors(Some(group), |group| self.parents.get(group).copied()).take(self.parents.len() + 1)
+    }
+
+    /// A group that is gone and may have split off this one, with a descendant of it that a survivor has.
+    fn possible_descendant(&self, group: GroupId) -> Option<(GroupId, GroupId)> {
+        let is_catalog = self.replicas(group).any(|(_, replica)| replica.machine.as_deref() == Some(FACTORY));
+        let is_no_ancestor = |(gone, _): &(GroupId, GroupId)| !is_catalog && self.line(group).all(|own| own != *gone);
+        self.untraced.iter().map(|(gone, orphan)| (*gone, *orphan)).find(is_no_ancestor)
     }
 
     /// Whether the lineage of the group's replica on `host` names the child.
@@ -140,6 +166,7 @@ pub(super) struct Planner<'a> {
     pub(super) named: &'a BTreeSet<HostId>,
     /// Those, and the hosts that were banned earlier.
     pub(super) lost: &'a BTreeSet<HostId>,
+    pub(super) accepts_overlap: bool,
 }
 
 impl Planner<'_> {
@@ -175,13 +202,25 @@ impl Planner<'_> {
         // An order whose replica has vanished may have been carried out, and have acknowledged writes.
         let has_lost_an_epoch = open.is_some() && chosen.is_none();
         let was_whole = order.as_ref().is_none_or(|order| open.is_some() || order.is_whole || !self.is_own(order));
+        let is_whole = choice.is_whole && was_whole && !has_lost_an_epoch;
         let children = choice.log.splits.iter().filter(|child| !self.listing.has_state(**child));
+        let may_lack_a_split = !is_whole || children.clone().next().is_some();
+        if may_lack_a_split
+            && !self.accepts_overlap
+            && let Some((gone, orphan)) = self.listing.possible_descendant(group)
+        {
+            return Step::Refuse(format!(
+                "group {orphan} descends from group {gone}, which is gone and may have split off this one, so both may own \
+                 its keys; if it did not, repeat the recovery with --accept-overlap, and otherwise first run \
+                 `longboat cluster delete-group {orphan}`"
+            ));
+        }
         Step::Propose(EpochOrder {
             group,
             epoch,
             host: choice.log.host,
             replica: choice.log.replica,
-            is_whole: choice.is_whole && was_whole && !has_lost_an_epoch,
+            is_whole,
             lost: self.named.clone(),
             children: children.map(|child| (*child, self.listing.next_epoch(*child).min(EPOCH_MAX))).collect(),
         })

@@ -205,6 +205,27 @@ fn parent_that_lacks_the_split_towards_a_surviving_grandchild_is_refused() {
 }
 
 #[test]
+fn without_a_catalog_a_possible_ancestor_of_a_surviving_group_is_refused_unless_that_is_accepted() {
+    let (mut hosts, grandchild) = (start::<Counters>(3), GroupId(3));
+    hosts.create(G, "m", &[1, 2, 3]).unwrap();
+    hosts.put::<Counters>(3, G, 60);
+    hosts[3].stop_replica(G).unwrap();
+    wait_for("the stop", || hosts[3].replica(G).is_err());
+    for (parent, child, key) in [(G, OTHER, 30), (OTHER, grandchild, 50)] {
+        split(&hosts, parent, child, key);
+        assert_eq!(hosts.read::<Counters>(3, child).from, u64::from(key));
+    }
+    until("the removal", || hosts[1].remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
+    wait_for("the child's data to go", || !hosts[3].has_replica(OTHER));
+    [1, 2].into_iter().for_each(|id| hosts.abort(id));
+    let report = recover(&hosts, 3, &[1, 2]);
+    assert_eq!(outcomes(&report), [(G, NotRecovered), (grandchild, MayHaveLostWrites)]);
+    assert_has(report.groups[0].reason.as_ref().unwrap(), "group 3 descends from group 2");
+    let report = hosts[3].cluster().recover(options(&[1, 2]).accept_overlap(true)).wait().unwrap();
+    assert_eq!(outcomes(&report), [(G, MayHaveLostWrites), (grandchild, MayHaveLostWrites)]);
+}
+
+#[test]
 fn two_coordinators_agree_and_leave_healthy_groups_alone() {
     let mut hosts = start::<List>(4);
     let (healthy, witnessed) = (OTHER, GroupId(3));

@@ -12,12 +12,17 @@ use std::sync::Arc;
 pub(super) struct Recover {
     lost: Vec<HostId>,
     dry_run: bool,
+    #[serde(default)]
+    accept_overlap: bool,
     timeout_ms: ExportTimeout,
 }
 
 /// Sends the groups as rows, and returns the rest of the report.
 pub(super) fn recover(host: &NodeHost, args: Recover, reply: &mut Reply) -> Result<RecoveryReport, Failure> {
-    let options = RecoverOptions::new(args.lost).dry_run(args.dry_run).timeout(args.timeout_ms.millis());
+    let options = RecoverOptions::new(args.lost)
+        .dry_run(args.dry_run)
+        .accept_overlap(args.accept_overlap)
+        .timeout(args.timeout_ms.millis());
     let latest = Arc::new(Mutex::new(None));
     let shown = Arc::clone(&latest);
     let recovery = host.cluster().recover_with_progress(options, move |progress| *latest.lock() = Some(progress));
