@@ -246,7 +246,7 @@ fn a_paused_host_is_reported_and_not_waited_for() {
     health(&hosts[1], &[]);
 }
 
-/// Prints the time of each view while one of three hosts is paused. `LONGBOAT_VIEW_GROUPS` sets the size.
+/// Prints the time of each view while one of three hosts is paused, with a catalog. `LONGBOAT_VIEW_GROUPS` sets the size.
 #[test]
 #[ignore = "a measurement, which needs an optimized build and an idle machine"]
 fn views_answer_within_two_seconds_with_a_host_paused() {
@@ -256,20 +256,31 @@ fn views_answer_within_two_seconds_with_a_host_paused() {
     let config = |group, id| GroupConfig { group: GroupId(group), replica: ReplicaId(id), ..GroupConfig::default() };
     (1..=3).for_each(|id| start_groups(&hosts[id], id, count, config));
     (1..=3).for_each(|id| hosts[id].wait_ready(10 * TIMEOUT).unwrap());
+    let start = Instant::now();
+    let recorded = hosts[1].cluster().init(InitOptions::default()).wait().unwrap().groups;
+    println!("init: {:?}", start.elapsed());
+    assert_eq!(recorded, count);
     health(&hosts[1], &[]);
     let _paused = pause(&hosts[3]);
     let (cluster, mut slowest) = (hosts[1].cluster(), Duration::ZERO);
     let mut timed = |name: &str, view: &dyn Fn() -> Coverage| {
         let start = Instant::now();
-        let unanswered = view().unanswered;
-        println!("{name}: {:?}, no answer from {unanswered:?}", start.elapsed());
+        let Coverage { unanswered, catalog, .. } = view();
+        println!("{name}: {:?}, catalog {catalog:?}, no answer from {unanswered:?}", start.elapsed());
         assert_eq!(unanswered, [HostId(3)]);
         slowest = slowest.max(start.elapsed());
+        catalog
     };
-    for _ in 0..3 {
-        timed("health", &|| cluster.health(DEFAULT_TIMEOUT).wait().unwrap().coverage);
-        timed("hosts", &|| cluster.hosts(DEFAULT_TIMEOUT).wait().unwrap().coverage);
-        timed("groups", &|| cluster.groups(GroupFilter::default(), DEFAULT_TIMEOUT).wait().unwrap().coverage);
-    }
+    let mut round = || {
+        [
+            timed("health", &|| cluster.health(DEFAULT_TIMEOUT).wait().unwrap().coverage),
+            timed("hosts", &|| cluster.hosts(DEFAULT_TIMEOUT).wait().unwrap().coverage),
+            timed("groups", &|| cluster.groups(GroupFilter::default(), DEFAULT_TIMEOUT).wait().unwrap().coverage),
+        ]
+    };
+    // The paused host may lead the catalog, which the first views then do without.
+    round();
+    cluster.policy(TIMEOUT).wait().unwrap();
+    (0..2).for_each(|_| assert_eq!(round(), [CatalogAccess::Available; 3]));
     assert!(slowest < Duration::from_secs(2), "{slowest:?}");
 }
