@@ -7,8 +7,8 @@ use crate::server::Shards;
 use crate::server::admin::{Admin, Answering, CursorAction, Kind, Said};
 use crate::slot_map::{MAP_GROUP, Operation, SlotMap};
 use longboat::{
-    ChangeError, Changed, ConfigChange, ConfigFile, GroupId, HostId, Membership, Pending, PlacementError, Replica,
-    ReplicaId, ReplicaKind, ReplicaStart, RequestError, SnapshotOptions, SnapshotOutcome, TransferError,
+    ChangeError, Changed, ConfigChange, ConfigFile, GroupId, GroupState, HostId, Membership, Pending, PlacementError,
+    Replica, ReplicaId, ReplicaKind, ReplicaStart, RequestError, SnapshotOptions, SnapshotOutcome, TransferError,
 };
 use std::error::Error;
 use std::sync::Arc;
@@ -107,7 +107,10 @@ impl KvHost {
             Admin::Forget { group } => {
                 let pending = match self.host.remove_data(GroupId(group)) {
                     // A removed replica deletes its own data.
-                    Err(RequestError::NotHere(group)) if self.is_group(group) => return Ok(ok()),
+                    Err(RequestError::NotHere(group)) => {
+                        let state = self.state_of(group, timeout);
+                        return Ok(Box::pin(async move { state.await.map(|_| Said::Line("OK".to_owned())) }));
+                    }
                     pending => pending.map_err(|error| failed(&error))?,
                 };
                 Ok(Box::pin(async move {
@@ -121,22 +124,26 @@ impl KvHost {
             }
             Admin::Join { group, replica, kind } => {
                 let (group, replica) = (GroupId(group), ReplicaId(replica));
-                if !self.is_group(group) {
-                    return Err(format!("ERR no group {group}"));
-                }
-                let started = match kind {
-                    Kind::Witness => {
-                        self.host.start_witness(ReplicaStart::Join, self.machines.config(group, replica)).map(drop)
+                let (state, host, machines) =
+                    (self.state_of(group, timeout), self.host.clone(), Arc::clone(&self.machines));
+                Ok(Box::pin(async move {
+                    if matches!(state.await?, GroupState::Deleting | GroupState::Deleted) {
+                        return Err(format!("ERR group {group} was deleted"));
                     }
-                    _ => self.machines.start(&self.host, ReplicaStart::Join, group, replica),
-                };
-                match started {
-                    // A member that was added first is invited, and starts by itself.
-                    Err(error) if !self.host.replica(group).is_ok_and(|running| running.replica() == replica) => {
-                        Err(format!("ERR {error}"))
+                    let started = match kind {
+                        Kind::Witness => {
+                            host.start_witness(ReplicaStart::Join, machines.config(group, replica)).map(drop)
+                        }
+                        _ => machines.start(&host, ReplicaStart::Join, group, replica),
+                    };
+                    match started {
+                        // A member that was added first is invited, and starts by itself.
+                        Err(error) if !host.replica(group).is_ok_and(|running| running.replica() == replica) => {
+                            Err(format!("ERR {error}"))
+                        }
+                        _ => Ok(Said::Line("OK".to_owned())),
                     }
-                    _ => Ok(ok()),
-                }
+                }))
             }
             Admin::Snapshot { group, export_to } => {
                 let replica = self.replica(group)?;
@@ -173,8 +180,17 @@ impl KvHost {
         }
     }
 
-    fn is_group(&self, group: GroupId) -> bool {
-        (1..=self.layout.groups.into()).contains(&group.0) || group >= MAP_GROUP
+    /// The state of a group that exists or has existed. Without a catalog, every ID that a group can have counts as live.
+    fn state_of(&self, group: GroupId, timeout: Duration) -> impl Future<Output = Result<GroupState, String>> + use<> {
+        let record = self.cluster.has_catalog().then(|| self.host.cluster().group_record(group, timeout));
+        let is_possible = (1..=self.layout.groups.into()).contains(&group.0) || group >= MAP_GROUP;
+        async move {
+            let state = match record {
+                Some(record) => record.await.map_err(|error| format!("TRYAGAIN {error}"))?.map(|record| record.state),
+                None => is_possible.then_some(GroupState::Live),
+            };
+            state.filter(|state| *state != GroupState::Reserved).ok_or_else(|| format!("ERR no group {group}"))
+        }
     }
 
     /// Keeps splits, merges, cursors and the slot map's group from hosts of release 0.1.0.

@@ -57,6 +57,20 @@ fn keys_are_served_while_the_catalog_has_no_quorum_but_splits_and_merges_wait() 
 }
 
 #[test]
+fn join_and_forget_refuse_a_group_that_the_catalog_does_not_record() {
+    let mut cluster = initialized(1, "");
+    cluster.start(2);
+    let ask = |command: &str| until(command, || cluster.ask(1, command), |reply| !is_error(reply, "TRYAGAIN"));
+    for command in ["LONGBOAT JOIN 1000077 2", "LONGBOAT FORGET 1000077"] {
+        let reply = ask(command);
+        assert!(is_error(&reply, "ERR no group 1000077"), "{reply:?}");
+    }
+    for command in ["LONGBOAT FORGET 1", "LONGBOAT JOIN 1 2"] {
+        assert_eq!(cluster.done(2, command), Reply::Simple("OK".into()));
+    }
+}
+
+#[test]
 fn a_merge_waits_for_a_cluster_backup() {
     let mut cluster = initialized(3, "--replicas 1");
     let keys = cluster.fill(1, 1);
