@@ -267,11 +267,12 @@ impl Hosts {
     }
 }
 
-/// Starts a joining replica in place of a removed one. Returns whether the host replied.
+/// Starts a joining replica in place of a removed one. Returns whether the host gave a final reply.
 pub(crate) fn join(address: SocketAddr, group: u64, replica: u64) -> bool {
     // Fails harmlessly if a replica is running or there is no data.
     let _ = ask(address, &format!("LONGBOAT FORGET {group}"));
-    ask(address, &format!("LONGBOAT JOIN {group} {replica}")).is_some()
+    let reply = ask(address, &format!("LONGBOAT JOIN {group} {replica}"));
+    reply.is_some_and(|reply| !matches!(reply, Reply::Error(error) if error.starts_with("TRYAGAIN")))
 }
 
 /// Sends an admin command to a RESP address.
