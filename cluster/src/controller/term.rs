@@ -4,7 +4,7 @@ use super::decide::{self, Decision, Downtimes, Unseen};
 use super::interrupted::Interrupted;
 use super::{ControllerStatus, ControllerWait};
 use crate::catalog::{Catalog, GroupState, Policy};
-use crate::planner::{HostLayout, Layout};
+use crate::planner::{HostLayout, Layout, SkipReason};
 use crate::rebalance::{RebalanceOptions, Steps, Survey, Surveyor, TICK, now};
 use crate::{ClusterError, Node, PendingCluster};
 use longboat_io::Spawner;
@@ -139,8 +139,11 @@ impl Controller {
         }
         (self.status.surveyed, self.status.replacing, self.status.waiting) = (true, replacing, waiting);
         let (elapsed, progress) = (self.now() - started, self.steps.progress());
+        let awaits_cleanup = plan.skipped.iter().any(|skipped| skipped.reason == SkipReason::StrayReplica);
         self.survey_due = match progress.running + progress.remaining {
             _ if is_outage => started,
+            // No probe shows that an operator has removed a stray.
+            0 if awaits_cleanup => self.now() + IDLE_INTERVAL_MIN.max(elapsed * BUSY_SHARE),
             0 => self.now() + (elapsed * IDLE_SHARE).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX),
             _ => self.now() + elapsed * BUSY_SHARE,
         };
