@@ -128,9 +128,10 @@ pub(crate) fn report(
     let ok = !is_fixable && (allow_partial || manifest.skipped.is_empty());
     warn_of_gaps(&manifest);
     for host in silent.iter().filter(|host| !manifest.unreachable.contains(host)) {
-        text::note(format_args!(
-            "warning: host {host} did not list its groups; a group that only it has would be missed"
-        ));
+        text::note(match manifest.cluster {
+            Some(_) => format!("warning: host {host} did not answer; its groups were taken from the catalog's list"),
+            None => format!("warning: host {host} did not list its groups; a group that only it has would be missed"),
+        });
     }
     Out::with(|out| {
         if json {

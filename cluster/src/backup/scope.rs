@@ -33,6 +33,7 @@ impl ClusterScope {
         let timeout = timeout.max(TIMEOUT_MIN);
         let catalog = node.find_catalog(timeout).await?;
         let lock = catalog.lock(LockKind::Backup, &format!("a backup at host {}", node.rpc().id()), timeout).await?;
+        catalog.take_in_new_hosts(timeout).await?;
         let (contents, epoch) = read(node, &catalog, timeout).await?;
         let remote = Remote::new(Arc::clone(node), seed);
         Ok(Self { remote, node: Arc::clone(node), catalog, timeout, _lock: lock, contents, epoch })

@@ -142,10 +142,6 @@ impl Init {
             None => (self.propose(&hosts, established).await?, true),
         };
         let catalog = Catalog::new(&self.node, record);
-        for (host, Description { store, zone, .. }) in &hosts {
-            let register = Command::Register(*host, *store, zone.clone());
-            catalog.propose::<()>(&register, self.remaining().min(2 * REQUEST_TIMEOUT)).await?;
-        }
         let reports = self.node.rpc().call_all(hosts.keys().copied(), &Reconcile::report(record), self.remaining());
         for (host, report) in reports.all().await {
             report.map_err(|error| ClusterError::of_call(host, error))??;

@@ -6,7 +6,7 @@
 //! recorded deletion or its group's leader confirms its removal. The exception is a catalog that has been replaced.
 
 use super::state::{Command, Comparison, Query};
-use super::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, TICK};
+use super::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, Summary, TICK};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
@@ -85,7 +85,7 @@ pub struct StrayReport {
 
 pub(super) type Strays = BTreeMap<GroupId, StrayReplica>;
 
-/// Has a host make a full pass.
+/// Has a host register and make a full pass.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Reconcile {
     record: ClusterRecord,
@@ -106,6 +106,7 @@ impl Method for Reconcile {
 pub(super) fn serve(node: &Arc<Node>) {
     node.serve(|node, Reconcile { record, remove }, _| async move {
         let catalog = Catalog::new(&node, record);
+        catalog.register(&catalog.summary(REQUEST_TIMEOUT).await?).await?;
         Reconciler::default().pass(&catalog).await?;
         let mut report = StrayReport::default();
         for stray in node.stray_replicas().into_iter().take(LISTED_MAX) {
@@ -134,6 +135,23 @@ async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
 }
 
 impl Catalog {
+    /// Records this host's store and zone, unless `summary` has them.
+    async fn register(&self, summary: &Summary) -> Result<()> {
+        let (id, store, zone) = (self.node.rpc().id(), self.node.host().incarnations.store(), &self.node.local().zone);
+        if summary.hosts.get(&id).is_some_and(|known| (known.store, &known.zone) == (store, zone)) {
+            return Ok(());
+        }
+        self.propose(&Command::Register(id, store, zone.clone()), REQUEST_TIMEOUT).await
+    }
+
+    /// Has the hosts that have joined since their last round report now. One that does not answer stays unknown.
+    pub(crate) async fn take_in_new_hosts(&self, timeout: Duration) -> Result<()> {
+        let known = self.summary(timeout).await?.hosts;
+        let new = self.node.hosts().into_iter().filter(|host| !known.contains_key(host));
+        self.node.rpc().call_all(new, &Reconcile::report(self.record()), timeout).all().await;
+        Ok(())
+    }
+
     /// Has every host compare its replicas with the catalog and, with `remove`, delete the strays.
     pub(super) async fn strays(&self, remove: bool, timeout: Duration) -> Result<StrayReport> {
         let (rpc, mut all) = (self.node.rpc(), StrayReport::default());
@@ -251,10 +269,7 @@ fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
 impl Reconciler {
     async fn round(&mut self, catalog: &Catalog) -> Result<()> {
         let (node, summary) = (&catalog.node, catalog.summary(REQUEST_TIMEOUT).await?);
-        let (id, store, zone) = (node.rpc().id(), node.host().incarnations.store(), &node.local().zone);
-        if summary.hosts.get(&id).is_none_or(|known| (known.store, &known.zone) != (store, zone)) {
-            catalog.propose::<()>(&Command::Register(id, store, zone.clone()), REQUEST_TIMEOUT).await?;
-        }
+        catalog.register(&summary).await?;
         if std::mem::replace(&mut self.retractions, summary.retractions) != summary.retractions {
             self.compared.clear();
         }
