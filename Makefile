@@ -10,7 +10,6 @@ MINUTES = 10
 SECONDS = 60
 STATES = 3000000
 BIN := "$(or $(CARGO_TARGET_DIR),target)/release"
-VENV := "$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/longboat/venv"
 
 help: ## list the targets
 	@echo "Longboat: a multi-group Raft engine. The first build compiles RocksDB: 10 to 20 minutes on 2 cores, once."
@@ -31,13 +30,8 @@ demo-scale: setup ## under load, grow 3 hosts to 5, split 16 groups to 64, repla
 check: ## the short loop: format, clippy, tests of the crates changed since BASE, 20 simulator seeds
 	@scripts/check.sh $(BASE)
 
-test: lint ## what CI runs: lint, 200 simulator seeds, then every ordinary test
-	@scripts/setup.sh btrfs openssl prometheus strace
-	@python3 -B -m unittest discover --start-directory compat
-	@scripts/cargo.sh test --no-run
-	$(BIN)/longboat-sim --seeds 0..200 --threads $$(nproc) --json
-	@scripts/cargo.sh test --no-fail-fast
-	@SHARDED_KV=$(BIN)/sharded_kv $(VENV)/bin/python3 -B -m unittest discover --start-directory examples/tests/redis_py
+test: ## what CI runs: every ordinary test, 200 simulator seeds and lint
+	@scripts/test.sh
 
 verify: plants portable models compat chaos fuzz ## the long checks: the next six targets
 

@@ -7,6 +7,7 @@
 source "$(dirname "$0")/common.sh"
 
 [ $# -ge 1 ] || die "usage: scripts/cargo.sh build|test|doc ARGS..."
+export RUSTC_WORKSPACE_WRAPPER=${RUSTC_WORKSPACE_WRAPPER:-$PWD/scripts/rustc-quick.sh}
 options=(--locked --release --workspace)
 [ "$1" = test ] || options+=(--examples)
 with_progress cargo "$1" "${options[@]}" "${@:2}"

@@ -22,7 +22,7 @@ step "format"
 cargo fmt --all --check
 
 step "clippy"
-with_progress scripts/clippy.sh --locked --release --workspace --all-targets
+with_progress scripts/clippy.sh --locked --release --workspace --all-targets --all-features
 
 step "tests of the crates changed since $base"
 if [ -n "$selection" ]; then

@@ -22,16 +22,16 @@ shellcheck --external-sources --source-path=scripts .ci/run scripts/*.sh
 "$venv/bin/mypy" --strict --cache-dir "$cache/mypy" "${python[@]}"
 
 step "clippy"
-with_progress scripts/clippy.sh --locked --release --workspace --all-targets
+with_progress scripts/clippy.sh --locked --release --workspace --all-targets --all-features
 
-step "clippy, with planted bugs and fuzzing hooks"
-scripts/clippy.sh --locked --release --workspace --all-features --lib --bins --test plants --test interleavings
+step "clippy, the code that those features replace"
+scripts/clippy.sh --locked --release --package longboat-io --package longboat-raft --all-targets
 
 step "clippy, fuzz targets"
 scripts/clippy.sh --locked --manifest-path fuzz/Cargo.toml --target-dir "$cache/fuzz/target"
 
 step "rustdoc"
-doc() { RUSTDOCFLAGS="-D warnings" scripts/clippy.sh exec scripts/cargo.sh doc --no-deps "$@"; }
+doc() { RUSTDOCFLAGS="-D warnings" scripts/clippy.sh exec scripts/cargo.sh doc --no-deps --all-features "$@"; }
 # Binaries named after a library share its output directory: hence a run of its own for `longboat`, and no --bins.
 doc --bin longboat
 doc --lib --bin={change_stream,chaos,demo,demo_scale,disk_kv,export_import,hello,on_disk,sharded_kv,tls,tokio_tasks}
