@@ -11,9 +11,11 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+mod intercepted;
 mod named;
 mod read_only;
 mod real;
+pub use intercepted::Interceptor;
 pub use named::NamedDisk;
 pub(crate) use named::os_error;
 pub use read_only::ReadOnlyDisk;

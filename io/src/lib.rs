@@ -23,8 +23,8 @@ pub mod throttle;
 
 pub use clock::{Clock, MonotonicClock};
 pub use disk::{
-    Disk, DiskFile, DiskLock, NamedDisk, ReadOnlyDisk, RealDisk, SharedDisk, allow_open_files, is_lost_on_disk, random,
-    says_lost_on_disk,
+    Disk, DiskFile, DiskLock, Interceptor, NamedDisk, ReadOnlyDisk, RealDisk, SharedDisk, allow_open_files,
+    is_lost_on_disk, random, says_lost_on_disk,
 };
 pub use job::{Job, JobState, Progress, Replaced, Spawner};
 pub use job_pool::{RayonSpawner, SPARES_MAX, STEP_BYTES};
