@@ -114,7 +114,7 @@ impl Core {
             && self.quiesce.phase == Phase::Awake
             && (self.peers.iter().all(is_settled) || plant::is("rest-before-match"))
             && (!self.quiesce.has_absent() || self.quorum_is_present())
-            && !(self.machine_stalled || self.durability.in_flight())
+            && !(self.machine_is_unavailable() || self.durability.in_flight())
             && self.reads.is_idle()
             && !self.has_pending_admin_work()
             && !self.has_removals_to_confirm()

@@ -155,9 +155,13 @@ impl Core {
     }
 
     fn election_deadline(&self) -> Time {
-        let delay =
-            if self.willingness == Willingness::Willing || self.is_needed { 0 } else { RELUCTANT_DELAY_TIMEOUTS };
+        let delay = if self.is_reluctant() && !self.is_needed { RELUCTANT_DELAY_TIMEOUTS } else { 0 };
         self.election_base.plus_nanos(self.election_timeout_nanos + delay * self.config.election_timeout_nanos)
+    }
+
+    /// Whether this replica should lead only if no other can.
+    fn is_reluctant(&self) -> bool {
+        self.willingness != Willingness::Willing || self.spilling
     }
 
     fn advance_leader(&mut self, heard_until: Time) {
@@ -260,7 +264,7 @@ impl Core {
 
     /// A non-voter campaigns only to help out (see `help_out`). A replica with a committed membership change not yet in
     /// effect could win with an outdated quorum: after {1,2,3} adds 4 and 5, replicas 1 and 2 elect under the old
-    /// configuration while {3,4,5} commit under the new one. Uncached entries are assumed to contain a change.
+    /// configuration while {3,4,5} commit under the new one.
     pub(super) fn may_campaign(&self) -> bool {
         (self.is_voter || self.asked_to_help) && self.could_campaign()
     }
@@ -528,7 +532,7 @@ impl Core {
         let granted = may && (last >= self.log.last() || plant::is("vote-for-an-older-log"));
         sometimes!(may && !granted, "vote-refused-for-an-older-log");
         sometimes!(!may, "vote-refused-for-another");
-        self.is_needed |= self.willingness != Willingness::Willing && last < self.log.last();
+        self.is_needed |= self.is_reluctant() && last < self.log.last();
         if granted && !pre {
             self.vote = from;
             self.election_base = self.now;
@@ -584,7 +588,7 @@ impl Core {
     }
 
     pub(super) fn on_timeout_now(&mut self, from: ReplicaId) {
-        if self.willingness == Willingness::Unwilling || self.machine_stalled {
+        if self.willingness == Willingness::Unwilling || self.machine_is_unavailable() {
             // Declining keeps leadership from circling between such hosts. The reply spares the leader its timeout.
             let body = Body::HeartbeatResponse { read_round: 0, overloaded: true, delegated: self.is_delegated() };
             self.send_early(from, self.term, body);

@@ -559,12 +559,18 @@ impl Core {
     }
 
     /// Sets whether committed entries wait for the state machine on disk instead of in memory. They are then evicted
-    /// once durable, and read back when those handed out so far are applied. Has no effect on a leader.
+    /// once durable, and read back when those handed out so far are applied. Such a replica campaigns last and
+    /// declines transfers. If it is elected anyway, it keeps new entries in memory and hands over as soon as it can.
     pub fn set_spilling(&mut self, spilling: bool) {
         if spilling && !self.spilling {
             self.apply.cold_from = self.apply.handed;
         }
         self.spilling = spilling;
+    }
+
+    /// Whether the state machine cannot answer clients for now.
+    fn machine_is_unavailable(&self) -> bool {
+        self.machine_stalled || self.spilling
     }
 
     fn spills(&self) -> bool {

@@ -44,7 +44,8 @@ impl Core {
         let Some(mut check) = self.transfer.check.filter(|check| (check.to, check.index) == (from, index)) else {
             return;
         };
-        let is_needed = !check.is_automatic || self.machine_stalled || self.willingness == Willingness::Unwilling;
+        let is_needed =
+            !check.is_automatic || self.machine_is_unavailable() || self.willingness == Willingness::Unwilling;
         let may_lead = target == Willingness::Willing || (target == Willingness::Reluctant && is_needed);
         if !may_lead || !self.membership.is_voter(from) {
             return self.fail_target_check();

@@ -235,9 +235,9 @@ impl Core {
 
     /// Whether this leader has committed in its term, and has no membership change in progress.
     pub(super) fn is_settled_leader(&self) -> bool {
-        self.pending_change <= self.apply.handed
-            && !self.membership.is_joint()
-            && self.log.term_at(self.commit) == Some(self.term)
+        // One that was elected while it spills would otherwise stay until it has replayed its whole log.
+        let is_changing = if self.spilling { self.has_pending_config() } else { self.has_pending_change() };
+        !is_changing && !self.membership.is_joint() && self.log.term_at(self.commit) == Some(self.term)
     }
 
     /// A failed check has disrupted nothing, so the next attempt follows after one election timeout.
@@ -254,10 +254,10 @@ impl Core {
         able.min_by_key(|id| (*id <= last, *id))
     }
 
-    /// Starts a transfer to the preferred replica, or to any voter if the local state machine is stalled, provided that
-    /// the target is ready and nothing would be disrupted. Called once per heartbeat.
+    /// Starts a transfer to the preferred replica, or to any voter if the local state machine is unavailable, provided
+    /// that the target is ready and nothing would be disrupted. Called once per heartbeat.
     pub(super) fn maybe_transfer_automatically(&mut self) {
-        let unfit = self.machine_stalled;
+        let unfit = self.machine_is_unavailable();
         let to = if unfit { self.successor() } else { self.config.preferred.filter(|to| *to != self.id) };
         let Some(to) = to else { return };
         let idle = self.transfer_target().is_none() && self.now >= self.transfer.not_before && self.is_settled_leader();

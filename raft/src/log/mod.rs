@@ -40,6 +40,8 @@ pub(crate) struct Log {
     terms: SmallVec<[LogPos; 2]>,
     runs: VecDeque<Run>,
     bytes: usize,
+    /// No entry after this index that is only on disk is a config entry. Zero if none at all is.
+    cold_config_to: Index,
 }
 
 impl Log {
@@ -59,7 +61,7 @@ impl Log {
         if terms.last().map_or(start.term, |t| t.term) != last.term {
             return bad("the last term boundary does not match the last entry's term");
         }
-        let mut log = Self { start, last, terms: terms.into(), runs: VecDeque::new(), bytes: 0 };
+        let mut log = Self { last, terms: terms.into(), ..Self::empty(start) };
         let contiguous = runs.windows(2).all(|w| w[0].last().next() == w[1].first());
         if !contiguous || runs.last().is_some_and(|r| r.last() != last.index) {
             return bad("runs are not a suffix of the log");
@@ -76,7 +78,15 @@ impl Log {
             log.bytes += run.encoded_len();
             log.runs.push_back(run);
         }
+        if log.cached_from() > start.index.next() {
+            log.cold_config_to = log.cached_from().prev();
+        }
         Ok(log)
+    }
+
+    fn empty(pos: LogPos) -> Self {
+        let (terms, runs) = Default::default();
+        Self { start: pos, last: pos, terms, runs, bytes: 0, cold_config_to: Index::ZERO }
     }
 
     /// The position just before the first entry.
@@ -207,7 +217,7 @@ impl Log {
 
     /// Forgets everything: the log starts after `pos` and is empty.
     pub(crate) fn reset(&mut self, pos: LogPos) {
-        *self = Self { start: pos, last: pos, terms: SmallVec::new(), runs: VecDeque::new(), bytes: 0 };
+        *self = Self::empty(pos);
     }
 
     /// Forgets the entries through `to`.
@@ -217,6 +227,9 @@ impl Log {
         }
         (self.start, self.terms) = self.without(to);
         self.drop_front(|run| run.last() <= to);
+        if self.cold_config_to <= to {
+            self.cold_config_to = Index::ZERO;
+        }
     }
 
     /// Where the log starts without the entries through `to`, and the first entry of every term that it has then.
@@ -254,6 +267,9 @@ impl Log {
         while self.runs.front().is_some_and(&mut drop) {
             let run = self.runs.pop_front().expect("the queue is not empty");
             self.bytes -= run.encoded_len();
+            if run.has_config() {
+                self.cold_config_to = self.cold_config_to.max(run.last());
+            }
         }
         if self.runs.is_empty() {
             // Rewinds the ring. One that a backlog has enlarged would otherwise use a new cache line for every run.
@@ -313,12 +329,13 @@ impl Log {
         }
     }
 
-    /// Whether `lo..=hi` may contain a config entry. True if part of it is not cached.
+    /// Whether `lo..=hi` may contain a config entry. Exact for cached entries, and true for those that were never
+    /// cached.
     pub(crate) fn may_have_config(&self, lo: Index, hi: Index) -> bool {
         if lo > hi {
             return false;
         }
-        if lo < self.cached_from() {
+        if lo < self.cached_from() && lo <= self.cold_config_to.max(self.start.index) {
             return true;
         }
         let at = self.run_of(lo);
@@ -447,7 +464,7 @@ mod tests {
         assert_eq!(log.tail_from(Index(8)), None);
         log.compact(Index(6));
         assert_eq!(log.entries(Index(6), Index(12), usize::MAX), Slice::Compacted);
-        assert!(log.may_have_config(Index(7), Index(9)) && !log.may_have_config(Index(9), Index(12)));
+        assert!(log.may_have_config(Index(6), Index(9)) && !log.may_have_config(Index(7), Index(12)));
     }
 
     #[test]

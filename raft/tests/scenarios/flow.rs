@@ -427,6 +427,58 @@ fn a_follower_that_spills_acknowledges_entries_and_reads_them_back() {
     assert_eq!(c.node(2).payloads(), ["a", "b"]);
 }
 
+/// Replica 2 spills, and alone has the committed entries that `write` adds. The leader has failed.
+fn spilled(write: impl FnOnce(&mut Cluster)) -> Cluster {
+    let mut c = Cluster::elected();
+    let handed = c.core(2).handed();
+    c.core(2).applied(handed);
+    c.core(2).set_spilling(true);
+    c.isolate(3);
+    write(&mut c);
+    c.core(2).trim();
+    assert!(c.core(2).cached_bytes() == 0 && c.core(2).handed() < c.core(2).commit());
+    c.heal();
+    c.isolate(1);
+    c
+}
+
+#[test]
+fn a_voter_that_spills_is_elected_for_its_log_and_hands_over() {
+    let mut c = spilled(|c| c.write(1, &["a", "b"]));
+    // The read for its state machine never completes.
+    c.node(2).fetches.clear();
+    c.campaign(2);
+    assert_eq!(c.core(2).role(), Role::Leader);
+    let timeout = config(2).election_timeout_nanos;
+    for _ in 0..50 {
+        c.pass(timeout / 10);
+        c.serve_fetches(2);
+        c.settle();
+    }
+    assert_eq!((c.leaders().last(), c.node(2).payloads().len()), (Some(&3), 0));
+    assert_eq!(c.node(3).payloads(), ["a", "b"]);
+}
+
+#[test]
+fn a_voter_does_not_campaign_before_a_spilled_change_is_in_effect() {
+    let mut c = spilled(|c| {
+        c.write_change(1, ConfigChange::add_learner(id(4), Default::default()));
+        c.write(1, &["a"]);
+    });
+    c.start_campaign(2);
+    assert_eq!(c.core(2).role(), Role::Follower);
+}
+
+#[test]
+fn a_voter_does_not_campaign_before_it_has_read_the_entries_that_it_started_without() {
+    let mut c = Cluster::elected();
+    c.write(1, &["a", "b"]);
+    let restored = Restored { runs: Vec::new(), ..c.node(2).disk.restored() };
+    let mut core = Core::new(config(2), restored, Time::ZERO).unwrap();
+    core.campaign(Time::ZERO);
+    assert!(core.handed() < core.commit() && core.role() == Role::Follower);
+}
+
 /// A re-elected leader can get responses to appends from its earlier term. They carry the new term and index zero.
 #[test]
 fn response_to_an_earlier_terms_append_does_not_end_a_probe() {

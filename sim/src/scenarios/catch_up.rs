@@ -177,6 +177,22 @@ pub fn a_follower_that_loads_a_snapshot_for_long_needs_no_other() {
     }
 }
 
+/// The other voter lacks the last writes, so only the one that loads can be elected. It then hands over.
+pub fn a_voter_that_loads_a_snapshot_does_not_hold_up_an_election() {
+    let mut cluster = Cluster::start(1, 1, |swarm| swarm.log_memory_bytes_max = 12 * MIB);
+    let mut load = Load::new(LEADER, 20 * KIB);
+    restart_behind_the_log(&mut cluster);
+    cluster.world.inject(GrayFault::StuckWorker(THIRD, Role::Apply(0)), 30 * SECOND);
+    load.offer(&mut cluster, 800 * KIB, 5 * SECOND);
+    cluster.world.inject(GrayFault::Cut(LEADER, VOTER), SECOND);
+    load.offer(&mut cluster, 800 * KIB, SECOND / 2);
+    assert!(lag(&cluster, VOTER) > lag(&cluster, THIRD));
+    let failover_ms = fail_over(&mut cluster);
+    cluster.pass(2 * SECOND);
+    assert_eq!(cluster.world.leader_of(GroupId(1)), Some(VOTER), "after a failover of {failover_ms} ms");
+    cluster.finish(&[("failover in ms", failover_ms, 3000)]);
+}
+
 /// The leader compacts several times while the follower fetches what was written during the transfer.
 pub fn a_follower_that_receives_a_snapshot_for_long_needs_no_other() {
     let mut cluster = Cluster::start(1, 1, |swarm| swarm.ballast = 8 * MIB as usize);

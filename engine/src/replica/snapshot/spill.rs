@@ -2,8 +2,8 @@
 //!
 //! Otherwise the entries that wait for the state machine would fill its share of memory. It would pause replication,
 //! fall behind the leader's log and need another snapshot. So it *spills* until it has loaded the snapshot and replayed
-//! the entries that came meanwhile. It votes, but does not campaign while committed entries are only on disk, since the
-//! core assumes that they contain a membership change.
+//! the entries that came meanwhile. Meanwhile it leads only if no other voter can be elected, and only until one has its
+//! log.
 //!
 //! Invariant: a state machine that never catches up cannot fill the disk. Beyond a bound, entries wait in memory again.
 
