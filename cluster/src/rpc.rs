@@ -149,8 +149,8 @@ impl Rpc {
         call(&self.host, to, request, timeout)
     }
 
-    /// Like [`Rpc::call`], but a host that is paused or cut off soon fails as if it had crashed. For requests that are
-    /// safe to repeat.
+    /// Like [`Rpc::call`], but a host that is paused or cut off soon fails as if it had crashed. The request may still
+    /// run there afterwards.
     pub fn ask<C: Call>(
         &self,
         to: HostId,

@@ -185,12 +185,7 @@ impl Path {
             let results = request.items.len().max(1);
             let is_complete = |reply: &Reply| reply.outcomes.len() == results || matches!(reply.outcomes[..], [Err(_)]);
             let malformed = || Failure { may_have_applied: true, ..Failure::new(Cause::Failed, "malformed reply") };
-            let call = (name.as_str(), &request);
-            let reply = match request.is_repeatable() {
-                true => rpc.ask(target, &call, timeout).await,
-                false => rpc.call(target, &call, timeout).await,
-            };
-            match reply {
+            match rpc.ask(target, &(name.as_str(), &request), timeout).await {
                 Ok(reply) => reply.filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),
                 Err(error) => Reply::failure(Failure::of_call(error)),
             }

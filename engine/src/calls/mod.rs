@@ -123,7 +123,7 @@ impl Calls {
     }
 
     /// Like [`Calls::call`], but fails with [`CallError::Disconnected`] if the host stops answering pings, which takes
-    /// about a second. For requests that are safe to repeat.
+    /// about a second. The request may still run there afterwards.
     pub fn call_watched(&self, to: HostId, service: Service, payload: Bytes, timeout: Duration) -> PendingCall {
         self.start(to, service, payload, timeout, to != self.host)
     }

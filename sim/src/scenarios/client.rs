@@ -6,6 +6,7 @@
 use super::calls::poll;
 use super::cluster::{Cluster, LEADER, MIB, MILLI, SECOND};
 use crate::env::network::NetworkFaults;
+use crate::faults::gray::GrayFault;
 use crate::machines::in_memory::{Add, Ledger, Seen};
 use crate::machines::watched::Watched;
 use bytes::BytesMut;
@@ -163,6 +164,30 @@ pub fn a_command_whose_reply_is_lost_is_applied_once() {
         assert!(if in_session { outcome.is_ok() } else { is_unknown }, "{outcome:?}");
         assert_eq!(scene.length(), before + 1);
         scene.finish(&[]);
+    }
+}
+
+/// The command cannot be repeated, but its caller need not wait for the timeout to learn that the outcome is unknown.
+pub fn a_command_without_a_session_is_interrupted_when_its_host_goes_silent() {
+    for (fault, from) in [
+        (GrayFault::Paused(LEADER), OUTSIDE),
+        (GrayFault::Cut(LEADER, OUTSIDE), OUTSIDE),
+        // The local replica forwards the command.
+        (GrayFault::Paused(LEADER), HostId(2)),
+    ] {
+        let mut scene = Scene::start(1, 1, true);
+        scene.client = serve(&scene.cluster, from);
+        scene.length();
+        scene.cluster.world.inject(fault, 30 * SECOND);
+        let begun = scene.cluster.world.now();
+        let outcome = scene.write(false).map_err(|error| (error.kind, error.may_have_applied));
+        let wait_ms = scene.cluster.world.now().nanos_since(begun) / MILLI;
+        // A replica can tell that a forwarded command was lost, and then it is sent again.
+        let is_repeated = from != OUTSIDE && outcome.is_ok();
+        assert!(is_repeated || outcome == Err((ClientErrorKind::Interrupted, true)), "{fault:?}: {outcome:?}");
+        assert_eq!(scene.write(false), Ok(()), "{fault:?}");
+        scene.cluster.pass(30 * SECOND);
+        scene.finish(&[("wait in ms", wait_ms, if from == OUTSIDE { 1300 } else { 3000 })]);
     }
 }
 
