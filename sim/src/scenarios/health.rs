@@ -97,6 +97,30 @@ pub fn a_host_with_a_stuck_worker_loses_its_leaders() {
     }
 }
 
+/// The poller judges the host, so nothing is reported. Its leaders hear no quorum and step down, and none returns early.
+pub fn a_host_with_a_stuck_poller_loses_its_leaders() {
+    for (seed, is_quiesced) in [(1, false), (2, true)] {
+        let mut cluster = Cluster::start(seed, 10, |_| {});
+        let groups = cluster.groups();
+        if is_quiesced {
+            cluster.wait("all groups quiesce", |world| world.awake().is_none());
+        }
+        cluster.world.inject(GrayFault::StuckWorker(LEADER, Role::Poller), 15 * SECOND);
+        // The groups without a write must move too.
+        let failover_ms = write_until(&mut cluster, LEADER, &groups[..5], 9 * SECOND, |w| are_led_elsewhere(w, LEADER));
+        let write_ms = cluster.write_via(HostId(2), &groups, 0);
+        let terms = cluster.terms();
+        write_until(&mut cluster, HostId(2), &groups, 4 * SECOND, |_| false);
+        let measured = [
+            ("new leaders in ms", failover_ms, 5_000),
+            ("next write in ms", write_ms, 500),
+            ("later terms", cluster.terms() - terms, 0),
+        ];
+        cluster.wait("the leaders return", |world| led_by(world, LEADER) == groups.len());
+        cluster.finish(&measured);
+    }
+}
+
 /// No other member could win without the stalled host's vote, so an election would only end the reads.
 pub fn a_leader_with_a_hung_disk_stays_if_it_is_needed_for_a_quorum() {
     let mut cluster = Cluster::start(1, 4, |_| {});
