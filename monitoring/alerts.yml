@@ -19,7 +19,7 @@ groups:
           runbook: docs/operate/operations.md#longboathostfailed
 
       - alert: LongboatHostNotFit
-        expr: max without (state, cause) (longboat_host_health{cause=~"slow_disk|disk_stalled|worker_stalled"}) == 1
+        expr: max without (state, cause) (longboat_host_health{cause=~"slow_disk|disk_stalled|worker_stalled|snapshots_stalled"}) == 1
         for: 2m
         labels: {severity: warning}
         annotations:

@@ -73,11 +73,14 @@ impl LeadershipExchange {
             });
             let is_stalled = health == HostHealth::Unfit(HealthCause::DiskStalled);
             let misleads = |peer| is_stalled && transport.peer_level(peer).is_some_and(|level| level < HEALTH_LEVEL);
-            host.peers
-                .sharing()
-                .into_iter()
-                .filter(|peer| !misleads(*peer))
-                .for_each(|peer| status.send(transport, peer));
+            let mut peers = host.peers.sharing();
+            if health.cause() == Some(HealthCause::SnapshotsStalled) {
+                // A joining replica learns its members only from the snapshot.
+                peers.extend(host.transfers.list().iter().map(|transfer| transfer.host));
+                peers.sort_unstable();
+                peers.dedup();
+            }
+            peers.into_iter().filter(|peer| !misleads(*peer)).for_each(|peer| status.send(transport, peer));
         }
         if let Some((balancing, own)) = balancing.zip(leaders).filter(|_| self.plan_at.is_some_and(|at| at <= now)) {
             let load = |peer| Some((peer, host.status_of(now, peer).leaders?));

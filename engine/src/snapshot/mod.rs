@@ -62,7 +62,7 @@ impl SnapshotIo {
         reader: Arc<dyn LogReader>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            store,
+            store: store.with_wrapped_disk(|disk, root| host.vitals.snapshot_calls.watch(disk, root)),
             spawner,
             housekeeping,
             cold_reads,

@@ -5,6 +5,7 @@
 //! - A group has one stream. One with a later term or newer snapshot, or restarted by the same sender, replaces it.
 //!   Chunks of other streams are answered and dropped.
 //! - A stream is refused or aborted before it takes disk space that other groups need; see [`SpaceFloor`].
+//! - Only jobs call the file system. The poller, which hands over the chunks, must outlast a hung snapshot directory.
 //! - A stream that is idle for `STALL_NANOS` is abandoned.
 //! - Streams share the rate limit fairly: each job step takes one chunk, and both running and throttled jobs take
 //!   turns.
@@ -61,6 +62,8 @@ struct Receive {
     meta: SnapshotMeta,
     /// The announced size; 0 if unknown.
     total: u64,
+    /// Whether there was space for it, or for the stream that it replaced.
+    is_admitted: AtomicBool,
     chunks: Mutex<Waiting>,
     /// Bytes that are in the file.
     received: AtomicU64,
@@ -112,12 +115,6 @@ impl Receives {
         self.streams.lock().values().map(|stream| stream.chunks.lock().bytes).sum()
     }
 
-    /// The bytes that streams of known size have yet to write.
-    fn promised_bytes(&self) -> u64 {
-        let left = |stream: &Arc<Receive>| stream.total.saturating_sub(stream.received.load(Ordering::Relaxed));
-        self.streams.lock().values().map(left).fold(0, u64::saturating_add)
-    }
-
     /// The length of a finished stream.
     fn finished(&self, stream_id: u64) -> Option<u64> {
         self.finished.lock().iter().find(|f| f.0 == stream_id).map(|f| f.1)
@@ -128,6 +125,12 @@ impl Receives {
         finished.truncate(FINISHED_MAX - 1);
         finished.push_front((stream_id, bytes));
     }
+}
+
+/// The bytes that the admitted streams of known size have yet to write.
+fn promised_bytes(streams: &AHashMap<GroupId, Arc<Receive>>) -> u64 {
+    let left = |stream: &Arc<Receive>| stream.total.saturating_sub(stream.received.load(Ordering::Relaxed));
+    streams.values().filter(|stream| stream.is_admitted.load(Ordering::Relaxed)).map(left).fold(0, u64::saturating_add)
 }
 
 impl SnapshotIo {
@@ -220,20 +223,24 @@ impl SnapshotIo {
         self.host.mailboxes.step(worker).command(Command::Deliver { shared, history: key.history, from, message });
     }
 
-    /// Admits a stream of `total` bytes, or of unknown size if that is 0, if it fits beside the `promised` bytes.
-    fn check_space(&self, group: GroupId, total: u64, promised: u64) -> Result<(), Reply> {
-        let (now, free) = (self.host.clock.now(), self.free_bytes());
+    /// Admits a stream if it fits beside the others. Returns the space that it must leave.
+    fn admit(&self, group: GroupId, stream: &Receive) -> Option<SpaceFloor> {
+        let (now, free, total) = (self.host.clock.now(), self.free_bytes(), stream.total);
         let shortage = self.receives.shortages.lock().current(&group, now);
         // Another attempt is worthwhile if it can get clearly further than the last.
         let size = if total > 0 { total } else { shortage.map_or(0, |size| size.saturating_add(size / 4)) };
-        let needed = SpaceFloor::new(self.host.config.disk_reserve_bytes, free).needed(0, size);
-        if self.host.budgets.disk().takes_snapshots() && free >= needed.saturating_add(promised) {
-            return Ok(());
+        let floor = SpaceFloor::new(self.host.config.disk_reserve_bytes, free);
+        let streams = self.receives.streams.lock();
+        let needed = floor.needed(0, size).saturating_add(promised_bytes(&streams));
+        let fits = self.host.budgets.disk().takes_snapshots() && free >= needed;
+        if stream.is_admitted.fetch_or(fits, Ordering::Relaxed) || fits {
+            return Some(floor);
         }
+        drop(streams);
         if shortage.is_none() {
             self.record_shortage(group, size);
         }
-        Err(Reply { outcome: ChunkOutcome::Busy, no_space: true })
+        None
     }
 
     fn free_bytes(&self) -> u64 {
@@ -270,7 +277,6 @@ impl SnapshotIo {
             }
             return Err(ChunkOutcome::Refused.into());
         }
-        let promised = self.receives.promised_bytes();
         let mut streams = self.receives.streams.lock();
         if let Some(old) = streams.get(&chunk.group) {
             if old.stream_id == chunk.stream_id && old.from == from {
@@ -289,9 +295,8 @@ impl SnapshotIo {
             old.replaced.store(true, Ordering::Relaxed);
         } else if streams.len() >= self.host.config.snapshot_receives_max {
             return Err(ChunkOutcome::Busy.into());
-        } else {
-            self.check_space(chunk.group, chunk.total, promised)?;
         }
+        let is_admitted = streams.get(&chunk.group).is_some_and(|old| old.is_admitted.load(Ordering::Relaxed));
         let index = meta.pos.index;
         tracing::debug!(group = %chunk.group, replica = %shared.replica, from = %chunk.from, %index, "receiving snapshot");
         let stream = Arc::new(Receive {
@@ -300,6 +305,7 @@ impl SnapshotIo {
             term: chunk.term,
             meta,
             total: chunk.total,
+            is_admitted: AtomicBool::new(is_admitted),
             chunks: Mutex::default(),
             received: AtomicU64::new(0),
             is_whole: AtomicBool::new(false),
@@ -317,7 +323,7 @@ impl SnapshotIo {
             stream,
             key: *key,
             from,
-            floor: SpaceFloor::new(self.host.config.disk_reserve_bytes, self.free_bytes()),
+            floor: None,
             ack_at: None,
             file: None,
             moved: self.host.clock.now(),
@@ -360,7 +366,8 @@ struct ReceiveJob {
     stream: Arc<Receive>,
     key: ChunkKey,
     from: HostId,
-    floor: SpaceFloor,
+    /// Set when the first step admits the stream.
+    floor: Option<SpaceFloor>,
     /// When to retry an acknowledgement that the transport did not take.
     ack_at: Option<Time>,
     file: Option<IncomingSnapshot>,
@@ -409,7 +416,7 @@ impl ReceiveJob {
         self.ack_at = (sent != Sent::Queued).then(|| now.plus_nanos(ACK_RETRY_NANOS));
     }
 
-    fn take(&mut self) -> Result<JobState, SnapshotError> {
+    fn take(&mut self, floor: SpaceFloor) -> Result<JobState, SnapshotError> {
         if self.file.is_none() {
             // The snapshot being deleted has the same name as this one.
             if self.io.is_removing(self.key.group, self.stream.meta.pos.index) {
@@ -437,10 +444,10 @@ impl ReceiveJob {
         };
         // Streams of unknown size yield to those that were admitted with theirs.
         let (size, promised) = match self.stream.total {
-            0 => (chunk.offset + chunk.data.len() as u64, self.io.receives.promised_bytes()),
+            0 => (chunk.offset + chunk.data.len() as u64, promised_bytes(&self.io.receives.streams.lock())),
             total => (total, 0),
         };
-        if self.io.free_bytes() < self.floor.needed(file.received(), size).saturating_add(promised) {
+        if self.io.free_bytes() < floor.needed(file.received(), size).saturating_add(promised) {
             self.io.record_shortage(self.key.group, size);
             return Err(SnapshotError::NoRoom);
         }
@@ -490,7 +497,9 @@ impl Job for ReceiveJob {
         if gone || stalled || self.stream.replaced.load(Ordering::Relaxed) {
             return self.end(ChunkOutcome::Refused);
         }
-        match self.take() {
+        self.floor = self.floor.or_else(|| self.io.admit(self.key.group, &self.stream));
+        let Some(floor) = self.floor else { return self.end(Reply { outcome: ChunkOutcome::Busy, no_space: true }) };
+        match self.take(floor) {
             Ok(JobState::Done) => self.hand_over(),
             Ok(state) => state,
             Err(error) => {

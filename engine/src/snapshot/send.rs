@@ -72,6 +72,8 @@ struct Answers {
     barrier: Mutex<Option<u64>>,
     /// The receiver is busy and drops chunks, so its responses to them are ignored.
     receiver_busy: AtomicBool,
+    /// Another follower has asked for the state machine's only streamed view.
+    is_awaited: AtomicBool,
     outcome: AtomicU8,
 }
 
@@ -130,6 +132,13 @@ impl Sends {
         let _ = answers.outcome.compare_exchange(OPEN, outcome, Ordering::AcqRel, Ordering::Relaxed);
     }
 
+    /// Records that `waiter` cannot be sent a snapshot until the group's other transfers have ended.
+    pub(crate) fn note_waiter(&self, group: GroupId, waiter: ReplicaId) {
+        for answers in self.answers.lock().values().filter(|a| a.group == group && a.to != waiter) {
+            answers.is_awaited.store(true, Ordering::Relaxed);
+        }
+    }
+
     pub(crate) fn abort(&self, group: GroupId, to: ReplicaId) {
         for answers in self.answers.lock().values().filter(|a| a.group == group && a.to == to) {
             let _ = answers.outcome.compare_exchange(OPEN, REFUSED, Ordering::AcqRel, Ordering::Relaxed);
@@ -143,9 +152,12 @@ impl SnapshotIo {
         self.sends.shortages.lock().current(&(group, to), self.host.clock.now()).is_some()
     }
 
-    /// Whether a peer reports that its disk is stalled, so that it cannot store a snapshot.
+    /// Whether a peer reports that its disk or its snapshot directory is stalled, so that it cannot store a snapshot.
     pub(crate) fn has_hung_disk(&self, host: HostId) -> bool {
-        self.host.health_of(host) == HostHealth::Unfit(HealthCause::DiskStalled)
+        matches!(
+            self.host.health_of(host),
+            HostHealth::Unfit(HealthCause::DiskStalled) | HostHealth::Degraded(HealthCause::SnapshotsStalled)
+        )
     }
 
     /// Seeded per host start, so that a response to an earlier incarnation's stream matches nothing.
@@ -259,6 +271,7 @@ impl SendJob {
             window: AtomicU64::new(0),
             barrier: Mutex::default(),
             receiver_busy: AtomicBool::new(false),
+            is_awaited: AtomicBool::new(false),
             outcome: AtomicU8::new(OPEN),
         });
         io.sends.answers.lock().insert(stream_id, Arc::clone(&answers));
@@ -315,11 +328,11 @@ impl SendJob {
         }
     }
 
-    /// Whether the receiver stores nothing, while other followers wait for this transfer's permit.
+    /// Whether the receiver stores nothing, while other followers wait for this transfer's permit or view.
     fn holds_up_others(&self, now: Time) -> bool {
         let idle = now.nanos_since(self.advanced);
         let is_hung = idle > STALL_NANOS || (idle > HUNG_DISK_NANOS && self.io.has_hung_disk(self.ticket.host));
-        is_hung && self.io.send_permits.is_contended()
+        is_hung && (self.io.send_permits.is_contended() || self.answers.is_awaited.load(Ordering::Relaxed))
     }
 
     /// Probes a busy receiver periodically. After a long wait the permit goes to another follower, and the next

@@ -4,6 +4,7 @@
 
 use crate::state::HostShared;
 use crate::state::flow::disk_space::DiskLevel;
+use crate::state::snapshots::disk_calls::DiskCalls;
 use crate::status::health::{HealthCause, HostHealth};
 use longboat_raft::Time;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,9 +15,10 @@ const SYNCS_KEPT: usize = 5;
 /// The part of a sync's duration that its size explains, in nanoseconds per byte: 100 MB/s.
 const NANOS_PER_BYTE: u64 = 10;
 
-/// What the log writer measures, and what the poller has concluded.
+/// What the log writer and the snapshot store measure, and what the poller has concluded.
 #[derive(Debug, Default)]
 pub(crate) struct Vitals {
+    pub(crate) snapshot_calls: DiskCalls,
     judged: AtomicU8,
     writer_rounds: AtomicU64,
     syncs: AtomicU64,

@@ -41,6 +41,8 @@ named_enum! {
         Lagging = "lagging",
         /// It has stopped serving.
         Failed = "failed",
+        /// A call in its snapshot directory does not return, or did not a moment ago. Its log may still work.
+        SnapshotsStalled = "snapshots_stalled",
     }
 }
 
@@ -97,7 +99,7 @@ impl HealthCause {
         match self {
             Self::Draining => "restart it, or run `longboat drain --undo` there",
             Self::LowDiskSpace => "add disk space, or run `longboat status` there to find what uses it",
-            Self::SlowDisk | Self::DiskStalled => {
+            Self::SlowDisk | Self::DiskStalled | Self::SnapshotsStalled => {
                 "check its disk; if that does not recover, run `longboat decommission`"
             }
             Self::WorkerStalled => "run `longboat status` there to look for stalled state machines, or restart it",

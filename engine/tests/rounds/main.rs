@@ -18,6 +18,7 @@ mod full_disk;
 mod guards;
 mod hostile;
 mod hosts;
+mod hung_directory;
 mod hung_saves;
 mod hung_streams;
 mod interleavings;

@@ -175,6 +175,8 @@ pub struct ThreeHosts {
     pub engine: fn(&mut EngineConfig),
     /// Disable the log cache, and use a journal so small that it is checkpointed early.
     pub short: bool,
+    /// Wraps the snapshot store's disk of the hosts that start from now on.
+    pub snapshot_disk: Box<dyn Fn(SharedDisk) -> SharedDisk + Send>,
 }
 
 pub fn member(host: u64) -> Member {
@@ -211,7 +213,8 @@ impl ThreeHosts {
         let wires = Arc::new(Wires::default());
         *wires.arrived.lock() = (0..count).map(|_| VecDeque::new()).collect();
         let hosts = (0..count).map(|_| None).collect();
-        Self { clock, wires, hosts, change, disks: Vec::new(), in_memory: false, engine: |_| {}, short: false }
+        let (disks, snapshot_disk) = (Vec::new(), Box::new(|disk| disk));
+        Self { clock, wires, hosts, change, disks, in_memory: false, engine: |_| {}, short: false, snapshot_disk }
     }
 
     /// Starts all hosts, each with a voter.
@@ -298,7 +301,7 @@ impl ThreeHosts {
             incarnations: Incarnations::begin(file.clone(), log.store, self.clock.now().0, log.place).expect("written"),
             log,
             stores: PeerStores::open(file).expect("readable"),
-            snapshots: SnapshotStore::new(disk, path.join("snapshots")),
+            snapshots: SnapshotStore::new((self.snapshot_disk)(disk), path.join("snapshots")),
             spawner: Arc::clone(&jobs) as Arc<dyn Spawner>,
             housekeeping: Arc::clone(&jobs) as Arc<dyn Spawner>,
             cold_reads: Arc::clone(&jobs) as Arc<dyn Spawner>,

@@ -2,7 +2,7 @@
 
 use crate::list::List;
 use crate::single_host::{MILLI, SingleHost, spec};
-use crate::three_hosts::{Frame, ThreeHosts};
+use crate::three_hosts::{Frame, One, ThreeHosts};
 use crate::transfers::{decoded, hold_chunks, led};
 use longboat_engine::{ReplicaConfig, Start};
 use longboat_io::Clock;
@@ -115,14 +115,15 @@ fn snapshots_of_known_size_are_admitted_only_if_they_fit_together() {
     let held = hold_chunks(&three, 0);
     three.until("a chunk", |_| !held.lock().is_empty());
     let first = decoded(&held.lock()[0]).unwrap();
-    let host = &three.one(2).host;
+    let One { host, jobs, .. } = three.one(2);
     for (id, total, is_admitted) in [(101, MIB, false), (102, MIB / 2, true), (103, MIB / 2, false), (104, 1000, true)]
     {
         let group = GroupId(id);
         let config = ReplicaConfig { group, ..SingleHost::config(2) };
         host.starter.start(vec![spec(config, Start::Join, List::default())]).unwrap();
-        let chunk = Chunk { group, total, stream_id: id, ..first.clone() };
+        let chunk = Chunk { group, total, stream_id: id, data: Default::default(), ..first.clone() };
         host.snapshots.frame(HostId(1), chunk.encode().concat().into());
+        jobs.step_all();
         assert_eq!(host.shared.transfers.list().iter().any(|info| info.group == group), is_admitted, "group {id}");
     }
 }

@@ -85,6 +85,12 @@ impl SnapshotStore {
         Self { no_room, ..self }
     }
 
+    /// Replaces the disk by a wrapper of it. `wrap` also gets the store's directory.
+    #[must_use]
+    pub fn with_wrapped_disk(self, wrap: impl FnOnce(&SharedDisk, &Path) -> SharedDisk) -> Self {
+        Self { disk: wrap(&self.disk, &self.root), ..self }
+    }
+
     /// The free space on the snapshot file system, if known.
     pub fn free_bytes(&self) -> Option<u64> {
         // Without a snapshot there is no directory yet.

@@ -18,6 +18,8 @@ const DISK_STALL_QUARTERS: u64 = 6;
 /// Shorter delays are normal on a busy machine, whatever the election timeout.
 const WORKER_STALL_NANOS_MIN: u64 = 300 * MILLI;
 const DISK_STALL_NANOS_MIN: u64 = 500 * MILLI;
+/// The time for which a call in the snapshot directory must hang. It is long, since one may sync or delete a large file.
+const SNAPSHOT_STALL_NANOS: u64 = 10_000 * MILLI;
 /// A write has not stalled before it has taken this many times as long as those of the peers.
 const DISK_STALL_FACTOR: u64 = 2;
 /// A slow disk syncs at least this slowly, and this many times slower than its peers. Both are halved once it is slow.
@@ -48,6 +50,7 @@ pub(super) struct Sample {
     pub(super) disk: Progress,
     pub(super) steps: Vec<Progress>,
     pub(super) applies: Vec<Progress>,
+    pub(super) snapshots: Progress,
     /// The number of syncs so far, their recent latency, and that of the peers.
     pub(super) syncs: u64,
     pub(super) sync_nanos: u64,
@@ -76,6 +79,7 @@ pub(super) struct Judge {
     disk: Waiting,
     steps: Vec<Waiting>,
     applies: Vec<Waiting>,
+    snapshots: Waiting,
     /// Since when the disk has looked slow, and the number of syncs then.
     slow_since: Option<(Time, u64)>,
     symptom_at: Option<Time>,
@@ -97,7 +101,7 @@ impl Judge {
 
     /// Whether some part may be stalling, so that the next sample should be on time.
     pub(super) fn is_waiting(&self) -> bool {
-        self.steps.iter().chain(&self.applies).chain([&self.disk]).any(|part| part.nanos > 0)
+        self.steps.iter().chain(&self.applies).chain([&self.disk, &self.snapshots]).any(|part| part.nanos > 0)
     }
 
     /// Whether the judgement depends on further syncs.
@@ -108,10 +112,11 @@ impl Judge {
     /// Updates the judgement. `timeout` is the shortest election timeout, in nanoseconds.
     pub(super) fn observe(&mut self, now: Time, timeout: u64, sample: &Sample) {
         let stall = self.find_stall(now, timeout, sample).map(HostHealth::Unfit);
-        let slow = self.is_slow(now, sample).then_some(HostHealth::Degraded(HealthCause::SlowDisk));
+        let slow = self.is_slow(now, sample).then_some(HealthCause::SlowDisk);
+        let hung = (self.snapshots.nanos >= SNAPSHOT_STALL_NANOS).then_some(HealthCause::SnapshotsStalled);
         let calm_nanos = self.symptom_at.map_or(u64::MAX, |at| now.nanos_since(at));
         let recovery_nanos = (RECOVERY_TIMEOUTS * timeout).min(RECOVERY_NANOS_MAX) << self.relapses;
-        self.health = match stall.or(slow) {
+        self.health = match stall.or(hung.or(slow).map(HostHealth::Degraded)) {
             Some(symptom) => {
                 if self.health.is_fit() {
                     let is_relapse = calm_nanos < recovery_nanos + RELAPSE_NANOS;
@@ -129,6 +134,7 @@ impl Judge {
         // A sample is this late only if this thread was paused, and then the others probably were too.
         let elapsed = now.nanos_since(std::mem::replace(&mut self.sampled_at, now)).min(timeout / 2);
         self.disk.observe(sample.disk, elapsed);
+        self.snapshots.observe(sample.snapshots, elapsed);
         for (parts, seen) in [(&mut self.steps, &sample.steps), (&mut self.applies, &sample.applies)] {
             parts.resize(seen.len(), Waiting::default());
             parts.iter_mut().zip(seen).for_each(|(part, progress)| part.observe(*progress, elapsed));

@@ -62,6 +62,7 @@ impl HealthWatch {
             disk: disk_progress(host),
             steps: host.mailboxes.all_step().iter().map(|inbox| inbox.progress()).collect(),
             applies: host.mailboxes.all_apply().iter().map(|inbox| host.stalls.progress_of(inbox)).collect(),
+            snapshots: host.vitals.snapshot_calls.oldest(),
             syncs: host.vitals.syncs(),
             sync_nanos: host.vitals.sync_nanos(),
             // Of two the slower, since a leader elsewhere is faster only if a quorum is.

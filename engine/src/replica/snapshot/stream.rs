@@ -61,6 +61,9 @@ impl Replica {
         let is_useful =
             self.core.membership().contains(to) && index >= self.core.snapshot_floor(to) && !index.is_zero();
         // A state machine has one streamed view at a time.
+        if is_useful && self.sending.is_under_way() {
+            io.sends.note_waiter(self.config.group, to);
+        }
         let is_ready =
             self.cold.installing.is_none() && self.core.guard() == Guard::None && !self.sending.is_under_way();
         let is_ready = is_ready && !self.has_unsettled_split();

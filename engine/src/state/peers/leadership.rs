@@ -178,7 +178,8 @@ impl HostHealth {
     /// Whether the host gives its leaders away. After a stall it keeps those that it still has: otherwise, when all
     /// hosts have stalled together, the first to be fit again would get them all.
     pub(crate) fn sheds_leaders(self) -> bool {
-        self.willingness() == Willingness::Unwilling || self == Self::Degraded(HealthCause::SlowDisk)
+        self.willingness() == Willingness::Unwilling
+            || matches!(self, Self::Degraded(HealthCause::SlowDisk | HealthCause::SnapshotsStalled))
     }
 }
 
