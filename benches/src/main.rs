@@ -64,7 +64,7 @@ enum Command {
     Failover(Run<failover::Options>),
     /// Time the recovery from a host that is slow, stuck or partly connected.
     ///
-    /// Host 1 leads every group when the fault begins. Each group has one client on a healthy host, which waits 50 ms
+    /// In the failover cases, host 1 leads every group at first. Each group has one client on a healthy host, which waits 50 ms
     /// between requests. Groups have the default election timeout of 1 s.
     #[command(after_long_help = GRAY_FIELDS)]
     Gray(Run<gray::Options>),
@@ -213,6 +213,8 @@ Fields of the JSON line. Counts and times cover the measured interval unless not
     recovered_s                 from the end of the surge to the end of the first second in which the ordinary load
                                 is back at 90% of its rate, also on average with the next two; null if not reached
     after_per_s                 the ordinary load's rate in each second after the surge
+    lag_entries                 the committed entries that replicas lack, at the end of the surge and of each such second
+    caught_up_s                 the first of those times at which that is at most a tenth of a second's requests
     errors_by_cause, elections, peak_rss_mb
                                 as above, for the surge and the recovery";
 
@@ -239,7 +241,10 @@ Fields of the JSON lines, one per case. A time counts from the start of the faul
   longest_pause_s            the longest time for which a client completed none
   stalls                     the most pauses of over a second that one client had
   leaders_left_s             until other hosts than host 1 led all groups, and went on doing so
-  elections                  the increase of all groups' terms";
+  elections                  the increase of all groups' terms
+In place of the last two, slow-load, slow-target and missed-splits have:
+  done_s                     until the follower had caught up, the host was retired, or the last host was back
+  snapshots                  installed by the replicas that run at the end, since they started";
 
 const THROUGHPUT_FIELDS: &str = "\
 Fields of the JSON line. Counts and times cover the measured interval unless noted.

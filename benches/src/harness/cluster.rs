@@ -193,6 +193,16 @@ impl<S: StateMachine + Default> Cluster<S> {
         self.groups.iter().filter_map(term).sum()
     }
 
+    /// The committed entries that each group's shortest log lacks, over all groups.
+    pub fn lag_entries(&self) -> u64 {
+        let lag = |handles: &[Group<S>; HOSTS]| {
+            let infos = handles.each_ref().map(|group| group.info());
+            let commit = infos.iter().map(|info| info.commit.0).max().unwrap_or(0);
+            infos.iter().map(|info| commit.saturating_sub(info.last_index.0)).max().unwrap_or(0)
+        };
+        self.groups.iter().map(lag).sum()
+    }
+
     /// What the hosts' journals have done so far.
     pub fn log_figures(&self) -> LogFigures {
         let mut sum = LogFigures::default();

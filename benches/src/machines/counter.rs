@@ -1,7 +1,7 @@
 //! A state machine that only counts commands and bytes, so that the benchmark measures the engine.
 
 use bytes::BytesMut;
-use longboat::{Codec, CodecError, Index, MachineError, OutputCodec, Payload, StateMachine};
+use longboat::{Codec, CodecError, Index, MachineError, OutputCodec, Payload, Split, SplitRefusal, StateMachine};
 use std::io;
 
 /// A command of a given size.
@@ -77,6 +77,19 @@ impl StateMachine for Counter {
             input.read_exact(&mut bytes)?;
             *field = u64::from_le_bytes(bytes);
         }
+        Ok(())
+    }
+
+    fn check_split(&self, _: &Split) -> Result<(), SplitRefusal> {
+        Ok(())
+    }
+
+    /// A child counts from zero.
+    fn save_split(&self, _: &Split, out: &mut dyn io::Write) -> Result<(), MachineError> {
+        Self::default().save(out)
+    }
+
+    fn apply_split(&mut self, _: &Split) -> Result<(), MachineError> {
         Ok(())
     }
 

@@ -26,6 +26,8 @@ const SURGE_FACTOR: f64 = 5.0;
 const RECOVERED_SHARE: f64 = 0.9;
 /// The seconds for which that share must hold on average, so that one burst does not count.
 const RECOVERED_SECONDS: usize = 3;
+/// Followers have caught up if they lack the ordinary load of at most this many seconds. Some is always in transit.
+const CAUGHT_UP_S: f64 = 0.1;
 
 /// The cluster and its load.
 #[derive(Clone, Debug, clap::Args)]
@@ -212,11 +214,14 @@ impl<'a> Loaded<'a> {
         sum.merge(&extra.take());
         let ops_per_s = sum.completed() as f64 / begun.elapsed().as_secs_f64();
         let (mut after_per_s, mut recovered_s) = (Vec::new(), None);
+        let mut lag_entries = vec![self.cluster.lag_entries()];
+        let caught_up = |lags: &[u64]| lags.iter().position(|lag| *lag as f64 <= CAUGHT_UP_S * before_per_s);
         for (tally, elapsed_s) in self.each_second(options.ready_limit) {
             after_per_s.push((tally.completed() as f64 / elapsed_s).round());
             sum.merge(&tally);
             recovered_s = recovery(&after_per_s, before_per_s);
-            if recovered_s.is_some() {
+            lag_entries.push(self.cluster.lag_entries());
+            if recovered_s.is_some() && caught_up(&lag_entries).is_some() {
                 break;
             }
         }
@@ -227,6 +232,8 @@ impl<'a> Loaded<'a> {
             ops_per_s,
             recovered_s,
             after_per_s,
+            caught_up_s: caught_up(&lag_entries),
+            lag_entries,
             errors_by_cause: sum.errors,
             elections,
             peak_rss_mb,

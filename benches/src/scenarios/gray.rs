@@ -1,8 +1,9 @@
 //! Times the recovery from a host that is alive but unwell.
 //!
-//! Host 1 leads every group at first. Each group has one client, which writes through a healthy host.
+//! Host 1 leads every group at first, except in the cases of `operations`. Each group has one client, which writes through a healthy host.
 
 mod clients;
+mod operations;
 
 use crate::BoxError;
 use crate::harness::slow_link::{Link, Relay};
@@ -10,7 +11,7 @@ use crate::machines::counter::{Counter, Load};
 use crate::report::{rows, time_or};
 use crate::scenarios::throughput::seconds;
 use clap::ValueEnum;
-use clients::{ATTEMPT, Outcome, Write, measure};
+use clients::{ATTEMPT, Detail, Outcome, Write, measure};
 use longboat::{
     Factory, Group, GroupConfig, GroupId, HostId, InitialMembers, Machine, NodeHostConfig, ReplicaId, ReplicaStart,
 };
@@ -53,6 +54,12 @@ pub enum Case {
     SilentHost,
     /// The clients' host, which has no replicas, is cut from host 1.
     PartialPartition,
+    /// A follower needs --duration to load a snapshot, while its group takes 24 MiB/s.
+    SlowLoad,
+    /// A host is decommissioned. Of the two that can take its replicas, one syncs in 1.2 s.
+    SlowTarget,
+    /// Each group splits three times while a host is down. It returns, and the others are drained and restarted.
+    MissedSplits,
 }
 
 /// The options of `longboat-bench gray`.
@@ -81,13 +88,22 @@ pub struct GrayReport {
 impl GrayReport {
     /// The report as a table.
     pub fn table(&self) -> String {
-        let Outcome { served_s, longest_pause_s, stalls, leaders_left_s, elections } = self.outcome;
+        let Outcome { served_s, longest_pause_s, stalls, detail } = self.outcome;
+        let [time, count] = match detail {
+            Detail::Failover { leaders_left_s, elections } => [
+                ("leaders left host 1 after", time_or(leaders_left_s, "they stayed")),
+                ("elections", elections.to_string()),
+            ],
+            Detail::Operation { done_s, snapshots } => {
+                [("done after", time_or(done_s, "not done")), ("snapshots installed", snapshots.to_string())]
+            }
+        };
         let table = [
             ("all groups served after", time_or(served_s, "not served")),
             ("longest pause of a group", format!("{longest_pause_s:.2} s")),
             ("most pauses over 1 s in a group", stalls.to_string()),
-            ("leaders left host 1 after", time_or(leaders_left_s, "they stayed")),
-            ("elections", elections.to_string()),
+            time,
+            count,
         ];
         let case = self.case.to_possible_value().expect("no case is hidden");
         format!("gray, {}: {} groups, hosts in this process, fsync on\n{}", case.get_name(), self.groups, rows(&table))
@@ -112,6 +128,9 @@ pub fn run(case: Case, options: &Options, dir: &Path) -> Result<GrayReport, BoxE
         Case::LostQuorums => run.lost_quorums(),
         Case::SilentHost => run.silent_host(),
         Case::PartialPartition => run.partial_partition(),
+        Case::SlowLoad => run.slow_load(),
+        Case::SlowTarget => run.slow_target(),
+        Case::MissedSplits => run.missed_splits(),
     };
     // A host cannot stop while it is blocked.
     run.disk.recover();
@@ -141,8 +160,11 @@ impl Run {
             }
         };
         let hosts = match case {
-            Case::Witness | Case::HungDisk | Case::StuckWorker | Case::SlowDisk => Hosts::start(3, configure),
-            Case::LostQuorums => Hosts::start(5, configure),
+            Case::Witness | Case::HungDisk | Case::StuckWorker | Case::SlowDisk | Case::SlowLoad => {
+                Hosts::start(3, configure)
+            }
+            Case::MissedSplits => Hosts::start(4, configure),
+            Case::LostQuorums | Case::SlowTarget => Hosts::start(5, configure),
             Case::SilentHost => Hosts::in_memory(5, configure),
             Case::PartialPartition => Hosts::in_memory(4, configure),
         };
@@ -240,9 +262,7 @@ impl Run {
         let replicas = self.start_counters()?;
         (1..=3).try_for_each(|id| self.hosts[id].serve_clients::<Counter>("counter"))?;
         let client = &self.hosts[4].client::<Counter>("counter")?;
-        let write =
-            |group| Box::new(move || client.propose(GroupId(group), &SMALL, TIMEOUT).wait().is_ok()) as Write<'_>;
-        let writes: Vec<_> = (1..=self.groups).map(write).collect();
+        let writes = operations::writes(client, self.groups);
         wait_for("the client's routes", || writes.iter().all(|write| write()));
         self.hosts.network().intercept(|from, to, _| matches!((from, to), (1, 4) | (4, 1)));
         Ok(measure(writes, &replicas[1], self.duration))

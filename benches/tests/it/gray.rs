@@ -11,5 +11,6 @@ fn every_case_reports_its_times() {
         let report =
             serde_json::to_value(gray::run(*case, &options, dir.path()).expect("the case runs")).expect("JSON");
         assert!(report["longest_pause_s"].as_f64() > Some(0.0), "{report}");
+        assert!(report.get("done_s").is_none_or(|time| time.is_number()), "{report}");
     }
 }

@@ -63,6 +63,8 @@ pub(super) struct Surge {
     pub(super) ops_per_s: f64,
     pub(super) recovered_s: Option<usize>,
     pub(super) after_per_s: Vec<f64>,
+    pub(super) caught_up_s: Option<usize>,
+    pub(super) lag_entries: Vec<u64>,
     pub(super) errors_by_cause: BTreeMap<&'static str, u64>,
     pub(super) elections: u64,
     pub(super) peak_rss_mb: f64,
@@ -144,6 +146,10 @@ impl ClientsReport {
                 ("surge: errors", errors(&surge.errors_by_cause)),
                 ("surge: memory, peak", format!("{:.0} MB", surge.peak_rss_mb)),
                 ("surge: recovered within", surge.recovered_s.map_or("not recovered".to_owned(), |s| format!("{s} s"))),
+                (
+                    "surge: followers caught up within",
+                    surge.caught_up_s.map_or("not caught up".to_owned(), |s| format!("{s} s")),
+                ),
             ]);
         }
         out

@@ -1,5 +1,6 @@
 //! Repeats a request for each group while a fault lasts, and watches the leaders.
 
+use crossbeam_channel::{Receiver, RecvTimeoutError};
 use longboat::{Group, Machine, ReplicaId};
 use serde::Serialize;
 use std::thread;
@@ -21,43 +22,67 @@ pub(super) struct Outcome {
     pub(super) served_s: Option<f64>,
     pub(super) longest_pause_s: f64,
     pub(super) stalls: usize,
-    pub(super) leaders_left_s: Option<f64>,
-    pub(super) elections: u64,
+    #[serde(flatten)]
+    pub(super) detail: Detail,
 }
 
-/// Runs one client per element of `writes`. `replicas` are those of a healthy host.
+/// What happened while the clients wrote.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(untagged)]
+pub(super) enum Detail {
+    Failover { leaders_left_s: Option<f64>, elections: u64 },
+    Operation { done_s: Option<f64>, snapshots: u64 },
+}
+
+/// Runs one client per element of `writes` for `duration`. `replicas` are those of a healthy host.
 pub(super) fn measure<S: Machine>(writes: Vec<Write<'_>>, replicas: &[Group<S>], duration: Duration) -> Outcome {
     let terms = || replicas.iter().map(|group| group.info().term.0).sum::<u64>();
-    let (began, terms_before, mut left) = (Instant::now(), terms(), None);
-    let pauses: Vec<Vec<Duration>> = thread::scope(|scope| {
-        let clients: Vec<_> = writes.iter().map(|write| scope.spawn(move || pauses(write, began, duration))).collect();
+    let (terms_before, mut left) = (terms(), None);
+    measure_during(writes, |began| {
         while began.elapsed() < duration {
             let has_left =
                 replicas.iter().all(|group| group.info().leader.is_some_and(|leader| leader != ReplicaId(1)));
-            left = has_left.then(|| left.unwrap_or_else(|| began.elapsed()));
+            left = has_left.then(|| left.unwrap_or_else(|| began.elapsed().as_secs_f64()));
             thread::sleep(INTERVAL);
         }
-        clients.into_iter().map(|client| client.join().expect("a client thread panicked")).collect()
+        Detail::Failover { leaders_left_s: left, elections: terms() - terms_before }
+    })
+}
+
+/// Runs one client per element of `writes`, until `work` returns. It is given the time at which they began.
+pub(super) fn measure_during(writes: Vec<Write<'_>>, work: impl FnOnce(Instant) -> Detail) -> Outcome {
+    let began = Instant::now();
+    let (pauses, detail): (Vec<Vec<Duration>>, _) = thread::scope(|scope| {
+        // The clients end when the sender is dropped, also by a panic.
+        let (working, ended) = crossbeam_channel::bounded(0);
+        let spawn = |write| {
+            let ended = ended.clone();
+            scope.spawn(move || pauses(write, began, &ended))
+        };
+        let clients: Vec<_> = writes.iter().map(spawn).collect();
+        let detail = work(began);
+        drop(working);
+        (clients.into_iter().map(|client| client.join().expect("a client thread panicked")).collect(), detail)
     });
     let served = pauses.iter().try_fold(Duration::ZERO, |last, pauses| (pauses.len() > 1).then(|| last.max(pauses[0])));
     Outcome {
         served_s: served.map(|time| time.as_secs_f64()),
         longest_pause_s: pauses.iter().flatten().max().map_or(0.0, Duration::as_secs_f64),
         stalls: pauses.iter().map(|pauses| pauses.iter().filter(|pause| **pause > STALL).count()).max().unwrap_or(0),
-        leaders_left_s: left.map(|time| time.as_secs_f64()),
-        elections: terms() - terms_before,
+        detail,
     }
 }
 
 /// Returns the time before each success, and the time after the last.
-fn pauses(write: &Write<'_>, began: Instant, duration: Duration) -> Vec<Duration> {
+fn pauses(write: &Write<'_>, began: Instant, ended: &Receiver<()>) -> Vec<Duration> {
     let (mut pauses, mut last) = (Vec::new(), began);
-    while began.elapsed() < duration {
+    loop {
         if write() {
             pauses.push(std::mem::replace(&mut last, Instant::now()).elapsed());
         }
-        thread::sleep(INTERVAL);
+        if ended.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout) {
+            pauses.push(last.elapsed());
+            return pauses;
+        }
     }
-    pauses.push(last.elapsed());
-    pauses
 }
