@@ -402,7 +402,7 @@ impl CheckpointJob {
             }
             if next <= span.hi {
                 row.finish(group, rows, batch).into_iter().for_each(&mut written);
-                sometimes!("settled-in-place");
+                sometimes!("segment-archived");
                 let key = log_key(group, next);
                 batch.put(Table::Log, key, source.refer(span).encode());
                 written(key);
@@ -440,7 +440,7 @@ impl CheckpointJob {
         let shared = &*self.shared;
         shared.kv.flush()?;
         let Some(pass) = shared.written_pass.lock().take() else { return Ok(()) };
-        sometimes!(pass.segments.len() > 1, "several-segments-settled-at-once");
+        sometimes!(pass.segments.len() > 1, "several-segments-checkpointed-at-once");
         shared.row_bytes.store(shared.kv.bytes(), Ordering::Relaxed);
         shared.checkpointed_entries.fetch_add(pass.entries, Ordering::Relaxed);
         let through = pass.segments.last().expect("a pass has segments").segment.use_number;

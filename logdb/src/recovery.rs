@@ -368,7 +368,7 @@ impl Replay {
                         return Ok(None);
                     }
                     segment.begin_incarnation(self.position, record.header.incarnation);
-                    sometimes!(segment.incarnations().len() > 1, "segment-of-two-openings-replayed");
+                    sometimes!(segment.incarnations().len() > 1, "segment-of-two-incarnations-replayed");
                     self.record(&segment, record)?;
                     let again = |part: Range<u64>| LastWritten {
                         file: Arc::clone(&file),

@@ -78,7 +78,7 @@ impl Replica {
     /// entries exceed the host's budget, the store asks again later.
     pub(super) fn rewrite_tail(&self, cx: &mut StepContext) {
         let host = &cx.io.host;
-        sometimes!("newest-words-sealed-again");
+        sometimes!("hard-state-sealed-again");
         let mut update = self.empty_update();
         // With nothing durable beyond the commit index, what is still in flight is in a younger segment anyway.
         let (first, last) = (self.core.commit().next(), self.core.durable());

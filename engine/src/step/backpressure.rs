@@ -67,8 +67,8 @@ impl Backpressure {
         if std::mem::replace(&mut self.disk, level) == level {
             return;
         }
-        sometimes!(level == DiskLevel::Low, "disk-has-little-room");
-        sometimes!(level == DiskLevel::Full, "disk-has-no-room-for-entries");
+        sometimes!(level == DiskLevel::Low, "disk-space-low");
+        sometimes!(level == DiskLevel::Full, "no-disk-space-for-entries");
         for slot in table.slots() {
             if table.get(slot).is_some() {
                 table.activate(slot);

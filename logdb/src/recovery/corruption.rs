@@ -52,7 +52,7 @@ impl Corruption {
     /// Returns the effect that stands in for a corrupt frame.
     pub(crate) fn on_corrupt_frame(&mut self, state: &GroupState, record: u64) -> Effect {
         let (group, replica) = (state.group, replica_to_quarantine(state));
-        sometimes!("group-quarantined-as-rotten");
+        sometimes!("group-quarantined-as-corrupt");
         sometimes!(replica == REPLICA_NOT_KNOWN, "quarantined-replica-not-known");
         tracing::error!(%group, %replica, record, "journal frame is corrupt; the replica is quarantined and must be replaced");
         self.hit.insert(group);

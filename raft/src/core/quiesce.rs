@@ -189,7 +189,7 @@ impl Core {
         if self.role != Role::Follower {
             return;
         }
-        sometimes!(self.is_quiesced(), "leaders-host-suspected-in-silence");
+        sometimes!(self.is_quiesced(), "leaders-host-suspected-while-quiesced");
         self.wake(now);
         if !plant::is("suspected-leader-kept") {
             self.forget_leader();
@@ -272,8 +272,8 @@ impl Core {
         if before == Phase::Awake {
             return;
         }
-        sometimes!(before == Phase::Quiesced, "woken-from-silence");
-        sometimes!(before != Phase::Quiesced, "woken-while-falling-silent");
+        sometimes!(before == Phase::Quiesced, "woken-while-quiesced");
+        sometimes!(before != Phase::Quiesced, "woken-while-quiescing");
         self.delegation.changed = true;
         self.quiesce.idle_since = self.now;
         self.quiesce.end_round();

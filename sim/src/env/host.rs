@@ -216,7 +216,7 @@ impl SimHost {
             Ok(opened) => opened,
             Err(error) => return self.not_opened(error),
         };
-        sometimes!(self.corrupt == Corruption::Unseen, "rotten-host-opened");
+        sometimes!(self.corrupt == Corruption::Unseen, "corrupt-host-opened");
         self.store = opened.store;
         // A replica with a durable tombstone is gone, even if its removal was never acknowledged.
         for state in &opened.groups {
@@ -370,7 +370,7 @@ impl SimHost {
             OpenError::Corrupt(_) if self.is_worn => self.try_again(),
             OpenError::RolledBack(_) => self.refuse("host-refused-as-an-older-copy"),
             OpenError::Corrupt(_) | OpenError::Format(_) if self.corrupt == Corruption::Unseen => {
-                self.refuse("host-refused-as-rotten")
+                self.refuse("host-refused-as-corrupt")
             }
             error => self.around.oracle.violate(format!("host {} can't open its store: {error}", self.id)),
         }
@@ -378,7 +378,7 @@ impl SimHost {
 
     /// Keeps the process down until an operator replaces its directory.
     fn refuse(&mut self, point: &str) {
-        sometimes!(point == "host-refused-as-rotten", "host-refused-as-rotten");
+        sometimes!(point == "host-refused-as-corrupt", "host-refused-as-corrupt");
         sometimes!(point == "host-refused-as-an-older-copy", "host-refused-as-an-older-copy");
         self.stop(false, Time::ZERO);
         self.restart_at = None;

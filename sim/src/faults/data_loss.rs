@@ -221,7 +221,7 @@ impl World {
         let nanos = self.plan.downtime_nanos();
         self.say(|_| format!("host {host}: byte {byte} of {} is corrupted", path.display()));
         self.stop(host, false, nanos);
-        sometimes!("snapshot-file-rots");
+        sometimes!("snapshot-file-corrupted");
         self.hosts[at].disk.damage(&path, |bytes| bytes[byte] ^= FLIPPED).expect("just listed");
         true
     }
