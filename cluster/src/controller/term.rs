@@ -115,7 +115,7 @@ impl Controller {
     /// Probes, and then surveys and plans if that is due.
     async fn review(&mut self) -> Outcome<()> {
         self.collect_placing();
-        let probe = self.probe().await?;
+        let mut probe = self.probe().await?;
         if self.surveyed.as_ref() == Some(&probe) && self.now() < self.survey_due {
             self.count_down(&probe.policy);
             return Ok(());
@@ -123,6 +123,8 @@ impl Controller {
         let started = self.now();
         let mut survey = self.surveyor.survey(false).await?;
         self.note_hosts(&mut survey.layout);
+        // A host that answered only the probe must count as a change in the next one.
+        probe.hosts.iter_mut().for_each(|(id, host)| host.up &= !self.down_since.contains_key(id));
         let unseen = self.consult_catalog(&mut survey.layout).await?;
         self.prepare(&mut survey);
         let Decision { plan, replacing, waiting, is_outage } =
@@ -139,11 +141,12 @@ impl Controller {
         }
         (self.status.surveyed, self.status.replacing, self.status.waiting) = (true, replacing, waiting);
         let (elapsed, progress) = (self.now() - started, self.steps.progress());
-        let awaits_cleanup = plan.skipped.iter().any(|skipped| skipped.reason == SkipReason::StrayReplica);
+        let may_change = |reason| matches!(reason, SkipReason::StrayReplica | SkipReason::NoQuorum);
+        let awaits_group = plan.skipped.iter().any(|skipped| may_change(skipped.reason));
         self.survey_due = match progress.running + progress.remaining {
             _ if is_outage => started,
-            // No probe shows that an operator has removed a stray.
-            0 if awaits_cleanup => self.now() + IDLE_INTERVAL_MIN.max(elapsed * BUSY_SHARE),
+            // No probe shows that a group has elected a leader, or that an operator has removed a stray.
+            0 if awaits_group => self.now() + IDLE_INTERVAL_MIN.max(elapsed * BUSY_SHARE),
             0 => self.now() + (elapsed * IDLE_SHARE).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX),
             _ => self.now() + elapsed * BUSY_SHARE,
         };
