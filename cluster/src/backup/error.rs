@@ -146,12 +146,12 @@ pub enum BackupError {
         /// The hosts that it would get.
         found: usize,
     },
-    /// A group would get its former members, of which some are on hosts that a recovery has declared lost.
-    #[error("group {group} would have members on these lost hosts: {}; name other hosts", list(hosts.iter()))]
+    /// A group would get its former members, of which some are on retired hosts or on hosts that were declared lost.
+    #[error("group {group} would have members on these lost or retired hosts: {}; name other hosts", list(hosts.iter()))]
     LostMembers {
         /// The group's ID.
         group: GroupId,
-        /// The lost hosts.
+        /// Those hosts.
         hosts: Vec<HostId>,
     },
     /// The data directory has groups that a cluster backup lacks, and `remove_unknown_groups` is not set.

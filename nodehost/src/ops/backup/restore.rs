@@ -11,6 +11,7 @@ use super::placement::Placer;
 use super::{
     BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, RestorePlacement, SkipCause, unrestored,
 };
+use crate::host::discovery::read_table;
 use crate::ops::import::{self, Planned};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
 use longboat_cluster::backup::check_cluster;
@@ -130,12 +131,15 @@ pub fn restore_into(
     let mut restore = Restore { disk, config, options, dir, reporter };
     config.validate().map_err(|error| restore.failed(error))?;
     let manifest = restore.dir.read_finished_manifest()?;
-    let record = read_record(&PeerFile::new(Arc::clone(&restore.disk), &config.data_dir));
+    let file = PeerFile::new(Arc::clone(&restore.disk), &config.data_dir);
+    let record = read_record(&file);
     // A corrupt record is a reason to restore.
     let record =
         record.or_else(|error| if error.kind() == io::ErrorKind::InvalidData { Ok(None) } else { Err(error) })?;
     record.iter().try_for_each(|record| check_cluster(&manifest, record.cluster))?;
-    let selection = select(&restore.dir, &manifest, options, config, record.is_some())?;
+    // An unreadable table is reported when the host opens.
+    let table = read_table(&file).unwrap_or_default();
+    let selection = select(&restore.dir, &manifest, options, config, record.is_some(), table.retired())?;
     let (restored, unrestored) = restore.run(log, &manifest, &selection)?;
     tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
     let elsewhere = selection.elsewhere.iter().map(|export| export.group).collect();
@@ -168,6 +172,7 @@ fn select(
     options: &RestoreOptions,
     config: &NodeHostConfig,
     is_in_cluster: bool,
+    retired: &BTreeSet<HostId>,
 ) -> Result<Selection, BackupError> {
     let host = config.host_id;
     let is_absent = |group: &&GroupId| manifest.groups.binary_search_by_key(*group, |export| export.group).is_err();
@@ -194,6 +199,10 @@ fn select(
         if manifest.cluster.is_some() {
             // Every host refuses a placement that fails on any.
             let hosts = check_members(config, group, &members.membership, exported)?;
+            if hosts.iter().any(|host| retired.contains(host)) {
+                let hosts = hosts.into_iter().filter(|host| retired.contains(host)).collect();
+                return Err(BackupError::LostMembers { group, hosts });
+            }
             layout.insert(group, (options.epoch.unwrap_or(GroupEpoch(export.epoch.0.saturating_add(1))), hosts));
         }
         if options.groups.is_some() && options.placement == RestorePlacement::SameHosts {
