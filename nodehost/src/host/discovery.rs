@@ -203,6 +203,16 @@ impl NodeHost {
         hosts.into_iter().map(describe).collect()
     }
 
+    /// Whether seeds have told this host of others, and none accepts its connection, as before its store is approved.
+    pub(super) fn awaits_admission(&self) -> bool {
+        let (table, _) = self.inner.transport.tcp().map(|tcp| tcp.gossiped()).unwrap_or_default();
+        let local = self.inner.shared.config.host;
+        let mut peers = table.records().map(|record| record.host).filter(|host| *host != local).peekable();
+        !self.inner.discovery.options.seeds.is_empty()
+            && peers.peek().is_some()
+            && !peers.any(|host| self.inner.transport.is_connected(host))
+    }
+
     /// Like [`NodeHost::set_peer_address`], but also takes a DNS name. Does not block: the name is resolved in the
     /// background, and again on every reconnect.
     ///

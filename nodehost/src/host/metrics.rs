@@ -46,8 +46,10 @@ impl NodeHost {
             Some("retired")
         } else if self.cluster().fenced().is_some() {
             Some("fenced")
+        } else if tcp.is_some_and(|tcp| tcp.awaits_seed()) {
+            Some("seed not reached")
         } else {
-            tcp.is_some_and(|tcp| tcp.awaits_seed()).then_some("seed not reached")
+            (shared.registry.running_count() == 0 && self.awaits_admission()).then_some("not admitted")
         }
     }
 

@@ -191,6 +191,23 @@ fn a_host_is_not_ready_before_it_reaches_a_seed_or_after_it_is_retired() {
 }
 
 #[test]
+fn a_new_machine_is_not_ready_until_it_may_take_over_its_host_id() {
+    let dirs = [(); 3].map(|()| temp_dir());
+    let first = gossiping(dirs[0].path(), 1, None);
+    let old = gossiping(dirs[1].path(), 2, Some(first.local_address()));
+    let is_connected = || first.hosts().iter().any(|known| known.host == HostId(2) && known.connected);
+    wait_for("the old machine", is_connected);
+    // It is opened first, so that it cannot get the old one's port.
+    let new = gossiping(dirs[2].path(), 2, Some(first.local_address()));
+    old.abort().unwrap();
+    wait_for("the refusal", || !is_connected() && first.hosts()[1].conflict.is_some());
+    wait_for("the new machine to hear of its seed", || new.hosts().len() == 2);
+    wait_for("the new machine to notice", || readiness(&new) == "503 not admitted");
+    first.cluster().replace_host(HostId(2), None, TIMEOUT).wait().unwrap();
+    wait_for("readiness", || readiness(&new) == "200 ok");
+}
+
+#[test]
 fn a_fenced_host_is_not_ready_until_it_is_repaired() {
     let mut hosts = Hosts::start(3, |s| {
         s.factory::<Sum>("sum");
