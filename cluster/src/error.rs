@@ -20,7 +20,7 @@ pub enum ClusterError {
     #[error("timed out: {0}")]
     Timeout(String),
     /// A host whose answer is required gave none.
-    #[error("host {0} does not answer")]
+    #[error("host {0} does not answer; start or reconnect it, or see `longboat cluster health`")]
     Unreachable(HostId),
     /// A host runs a build that lacks the operation.
     #[error("host {0} runs an older build; upgrade it")]

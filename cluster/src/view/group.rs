@@ -142,7 +142,10 @@ impl Cause {
     pub(super) fn remedy(self) -> String {
         match self {
             Self::Unanswered(host) => {
-                format!("start or reconnect host {host}; if it is lost for good, run `longboat decommission {host}`")
+                format!(
+                    "start or reconnect host {host}; if it is lost for good, run `longboat decommission {host}`, or \
+                     `longboat cluster replace {host}` if a new machine has its ID"
+                )
             }
             Self::DeclaredLost(host) => {
                 format!("wait for the controller, which needs a spare host, or run `longboat decommission {host}`")
