@@ -157,7 +157,7 @@ impl KvHost {
         let host = factories.fold(builder, |builder, factory| builder.factory(factory)).open()?;
         if !record.has_layout {
             if layout.join {
-                layout.learn(&host);
+                layout.learn(&host)?;
             }
             layout.check_storage(&file, &host)?;
             machines.choose(layout.on_disk);

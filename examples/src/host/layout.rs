@@ -145,15 +145,21 @@ impl Layout {
         )
     }
 
-    /// Waits until a host gossips the settings.
-    pub(super) fn learn(&mut self, host: &NodeHost) {
+    /// Waits until a host gossips the settings. Fails in a restored cluster whose hosts all wait for them.
+    pub(super) fn learn(&mut self, host: &NodeHost) -> Result<(), Box<dyn Error>> {
         let mut warned = Instant::now();
         loop {
             if let Some(found) = host.hosts().iter().find_map(|known| Keyspace::from_metadata(&known.metadata)) {
                 (self.groups, self.on_disk) = (found.groups, found.on_disk);
-                return;
+                return Ok(());
             }
             if warned.elapsed() > JOIN_WARNING {
+                let hosts = Vec::from_iter(host.hosts().into_iter().filter(|known| !known.retired));
+                if host.cluster().record().is_some() && hosts.len() > 1 && hosts.iter().all(|known| known.connected) {
+                    return Err("no host knows the settings; after a restore, start one with --members and --groups \
+                                instead of --join"
+                        .into());
+                }
                 tracing::warn!(
                     "waiting for a seed; check that it runs with --gossip at the address in --join or in `seeds`"
                 );
