@@ -394,21 +394,21 @@ fn a_group_is_not_restored_with_members_on_lost_hosts() {
 
 #[test]
 fn a_cluster_is_not_restored_with_members_on_retired_hosts() {
-    let mut hosts = Hosts::start(3, |s: &mut Setup| {
+    let mut hosts = Hosts::start(4, |s: &mut Setup| {
         setup(s);
         (s.options.discovery.gossip, s.options.discovery.insecure) = (true, true);
     });
     hosts.finalized();
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
-    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
+    hosts.create(GroupId(1), "sum", &[1, 2, 4]).unwrap();
     let dir = temp_dir();
     _ = back_up(&hosts, 1, dir.path());
-    hosts.abort(3);
-    wait_for("the retirement", || hosts[1].retire_host(HostId(3)).is_ok() || hosts[1].hosts()[2].retired);
+    let report = hosts[1].decommission(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    assert!(report.unwrap().complete);
     hosts.close(1);
     let refused = restore_backup(&hosts.config(1), &dir, RestoreOptions::default(), proceed);
-    assert!(matches!(&refused, Err(BackupError::LostMembers { hosts, .. }) if *hosts == [HostId(3)]), "{refused:?}");
-    restore_backup(&hosts.config(1), &dir, onto(&[1, 2, 4]), proceed).unwrap();
+    assert!(matches!(&refused, Err(BackupError::LostMembers { hosts, .. }) if *hosts == [HostId(4)]), "{refused:?}");
+    restore_backup(&hosts.config(1), &dir, onto(&[1, 2, 3]), proceed).unwrap();
 }
 
 #[test]
