@@ -6,6 +6,7 @@ use crate::restore::assert_serves_only;
 use longboat_examples::client::Reply;
 use longboat_examples::slots::slot;
 use std::fs;
+use testkit::Process;
 
 /// A new cluster that has created its catalog.
 fn initialized(members: u64, flags: &'static str) -> Cluster {
@@ -114,6 +115,25 @@ fn a_wiped_host_does_not_start_its_only_copy_of_a_group_again_without_keys() {
     fs::remove_dir_all(cluster.dir.path().join("2")).unwrap();
     cluster.start(2);
     assert_serves_only(&cluster, 2, &keys, |key| slot(key.as_bytes()) < 8192);
+}
+
+#[test]
+fn restored_hosts_do_not_all_wait_for_a_seed() {
+    let mut cluster = initialized(2, "");
+    cluster.run("cluster backup --data-dir 1 --to backup");
+    cluster.kill_all();
+    let mut hosts = [1, 2].map(|id| {
+        fs::remove_dir_all(cluster.dir.path().join(id.to_string())).unwrap();
+        cluster.run(&format!("restore --from backup --data-dir {id} --host-id {id}"));
+        let (own, seed) = (cluster.raft[&id], cluster.raft[&(3 - id)]);
+        let flags = format!("--host-id {id} --data {id} --insecure --listen {own} --join {seed}");
+        let log = cluster.dir.path().join(format!("{id}.log"));
+        (Process::spawn(cluster.sharded_kv(&flags).stderr(fs::File::create(&log).unwrap())), log)
+    });
+    let exited = || hosts.iter_mut().find_map(|(host, log)| Some((host.0.try_wait().unwrap()?, log.clone())));
+    let (status, log) = until("a host to exit", exited, Option::is_some).unwrap();
+    let said = fs::read_to_string(log).unwrap();
+    assert!(!status.success() && said.contains("start one with --members"), "{said}");
 }
 
 #[test]

@@ -57,7 +57,7 @@ impl Cluster {
         })
     }
 
-    fn sharded_kv(&self, flags: &str) -> Command {
+    pub fn sharded_kv(&self, flags: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_sharded_kv"));
         command.current_dir(self.dir.path()).args(["--resp", "127.0.0.1:0", "--die-with-parent"]);
         command.args(flags.split_whitespace());
