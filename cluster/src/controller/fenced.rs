@@ -78,7 +78,7 @@ pub(super) fn serve(node: &Arc<Node>) {
                 let is_callers = |id: &_| hosted.membership.host_of(*id) == Some(call.from);
                 hosted.fenced.iter().any(is_callers)
             });
-            Ok(fenced.map(|hosted| hosted.group).take(GROUPS_MAX).collect())
+            Ok(BTreeSet::from_iter(fenced.map(|hosted| hosted.group)).into_iter().take(GROUPS_MAX).collect())
         };
         node.placement().on_pool(list).await.ok()
     });
