@@ -5,9 +5,10 @@
 
 use super::lock::LEASE;
 use super::state::{Command, Intent, Query, Unfinished};
-use super::{Catalog, REQUEST_TIMEOUT, Result, TICK};
+use super::{Catalog, HostState, REQUEST_TIMEOUT, Result, TICK};
 use crate::Node;
-use longboat_raft::{GroupId, Index, Term, Time};
+use crate::placement::PlacementError;
+use longboat_raft::{GroupId, HostId, Index, Term, Time};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,13 +85,30 @@ impl Duties {
     }
 }
 
+/// Whether one of a new group's hosts is retired, and every host confirms that it has no replica of the group.
+async fn cannot_begin(catalog: &Catalog, group: GroupId, hosts: &[HostId]) -> bool {
+    let Ok(summary) = catalog.summary(REQUEST_TIMEOUT).await else { return false };
+    hosts.iter().filter_map(|host| summary.hosts.get(host)).any(|host| host.state == HostState::Retired)
+        && matches!(
+            catalog.node.placement().locate_group(group, REQUEST_TIMEOUT).await,
+            Err(PlacementError::UnknownGroup(_))
+        )
+}
+
 async fn finish(catalog: Catalog, Unfinished { group, record, since, intent }: Unfinished) {
     let (placement, history) = (catalog.node.placement(), record.history());
     let outcome = match intent {
         Intent::Create(members) => {
             let created =
                 placement.finish_creation(group, record.factory.unwrap_or_default(), members, ATTEMPT_TIMEOUT);
-            created.await.map(|_| Command::Created(group, history.0))
+            match created.await {
+                // Deleting it, rather than freeing its ID, also removes a member whose invitation is late.
+                Err(_) if cannot_begin(&catalog, group, &record.hosts).await => {
+                    tracing::warn!(%group, "giving up a creation that names a retired host");
+                    placement.delete_group(group, ATTEMPT_TIMEOUT).await.map(|()| Command::Deleted(group, history.0))
+                }
+                created => created.map(|_| Command::Created(group, history.0)),
+            }
         }
         Intent::Delete => placement
             .finish_deletion(group, history, ATTEMPT_TIMEOUT)

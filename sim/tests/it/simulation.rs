@@ -60,6 +60,8 @@ macro_rules! seed_tests {
 seed_tests! {
     /// The executor of one decommission is killed. A second one then took the only host that the first could move to.
     an_interrupted_decommission_leaves_no_host_leaving: [5_000_767],
+    /// A creation is recorded, and one of its hosts is retired before any member has started.
+    a_creation_that_names_a_retired_host_is_given_up: [5_001_439],
     /// Leaders stayed on a host with a stuck apply worker, and on one with a slow disk.
     leaders_leave_a_stuck_or_slow_host: [6_000_014, 6_000_017],
 
