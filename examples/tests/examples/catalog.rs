@@ -78,8 +78,7 @@ fn a_merge_waits_for_a_cluster_backup() {
     cluster.done(1, "LONGBOAT SPLIT 4096");
     // The backup waits for group 2.
     cluster.kill(2);
-    let mut backup =
-        testkit::Process::spawn(&mut cluster.longboat("cluster backup --data-dir 1 --to backup --timeout 5m"));
+    let mut backup = Process::spawn(&mut cluster.longboat("cluster backup --data-dir 1 --to backup --timeout 5m"));
     until("the backup to begin", || cluster.dir.path().join("backup/manifest").exists(), |exists| *exists);
     let merge = || cluster.ask(3, "LONGBOAT MERGE 4096");
     let is_unavailable = |reply: &Reply| format!("{reply:?}").contains("catalog is unavailable");
