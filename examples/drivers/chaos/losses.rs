@@ -79,16 +79,20 @@ impl Operator {
             }
             let begun_at = *begun.get_or_insert_with(Instant::now);
             // Repeating the command resumes the same replacement.
-            if is_done(asked, &format!("LONGBOAT REPLACE {group} {old} {new} {host}")) {
-                self.next += 1;
-                return Some(new);
-            }
-            if begun_at.elapsed() > CATCH_UP_TIMEOUT
-                && self.is_learner(asked, group, new)
-                && is_done(asked, &format!("LONGBOAT REMOVE {group} {new}"))
-            {
-                println!("group {group}: replica {new} on host {host} did not catch up; retrying with a new ID");
-                (self.next, begun) = (new + 1, None);
+            match hosts::ask(asked, &format!("LONGBOAT REPLACE {group} {old} {new} {host}")) {
+                Some(Reply::Simple(_)) => {
+                    self.next += 1;
+                    return Some(new);
+                }
+                Some(Reply::Error(error)) if error.contains(&format!("replica {new} was removed")) => {
+                    println!("group {group}: replica {new} on host {host} did not catch up; retrying with a new ID");
+                    (self.next, begun) = (new + 1, None);
+                }
+                // The reply may be lost, so the next attempt finds out whether this has removed it.
+                _ if begun_at.elapsed() > CATCH_UP_TIMEOUT && self.is_learner(asked, group, new) => {
+                    hosts::ask(asked, &format!("LONGBOAT REMOVE {group} {new}"));
+                }
+                _ => {}
             }
         }
         None
@@ -116,8 +120,4 @@ impl Operator {
         let line = format!("replica {replica} on host {} nonvoting", self.host + 1);
         lines.contains(&Reply::Bulk(Some(line.into_bytes())))
     }
-}
-
-fn is_done(asked: SocketAddr, command: &str) -> bool {
-    matches!(hosts::ask(asked, command), Some(Reply::Simple(_)))
 }
