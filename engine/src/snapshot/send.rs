@@ -339,7 +339,7 @@ impl SendJob {
     /// heartbeat response restarts the transfer. The last probe gets time for an answer, or the receiver might reserve
     /// a slot for an abandoned stream.
     fn wait_for_receiver(&mut self, now: Time) -> JobState {
-        sometimes!("receiver-without-disk-space");
+        sometimes!("receiver-without-permit");
         let at =
             *self.receiver_busy.get_or_insert(ReceiverBusy { since: now, ask_at: now.plus_nanos(BUSY_RETRY_NANOS) });
         // Nothing was accepted, so resend everything.
