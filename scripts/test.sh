@@ -38,16 +38,21 @@ jq --raw-output 'select(.profile.test and .executable)
 
 step "tests"
 lane &
+pids=($!)
 lane &
+pids+=($!)
 {
     job "doctests" . nice -n 19 scripts/cargo.sh test --doc --no-fail-fast
     job "lint" . nice -n 19 scripts/lint.sh
 } &
+pids+=($!)
 {
     job "compat: Python" . python3 -B -m unittest discover --start-directory compat
     job "simulator seeds" . nice -n 19 "$bin/longboat-sim" --seeds 0..200 --threads "$(nproc)" --json
 } &
-wait
+for pid in "${pids[@]}" $!; do
+    wait "$pid" || die "a job ended without a result"
+done
 job "examples: redis-py" . env SHARDED_KV="$bin/sharded_kv" "$venv/bin/python3" -B -m unittest discover --start-directory examples/tests/redis_py
 
 [ ! -e "$scratch/failed" ] || die "failed: $(paste -sd ',' "$scratch/failed")"
