@@ -3,7 +3,7 @@
 //! Invariants: each task is taken exactly once, in its group's order. The worker is woken after the push.
 
 use crate::group::GroupShared;
-use crate::mailbox::apply_queue::{ApplyQueue, Call, Next};
+use crate::mailbox::apply_queue::{ApplyQueue, Backlog, Call, Next};
 use crate::mailbox::{ApplyTask, MachineJob};
 use crate::util::notify::Notifier;
 use crate::util::sync::Mutex;
@@ -80,9 +80,10 @@ impl ApplyInbox {
         self.queue.call()
     }
 
-    /// Whether tasks wait for the worker to take them.
-    pub(crate) fn has_tasks(&self) -> bool {
-        !self.tasks.lock().is_empty()
+    /// The worker's progress, if tasks wait for it.
+    pub(crate) fn backlog(&self) -> Option<Backlog> {
+        let has_new = !self.tasks.lock().is_empty();
+        self.queue.backlog(has_new)
     }
 
     /// The replicas whose state machines are in use.

@@ -66,8 +66,8 @@ struct State {
     owner: u64,
     /// Tasks begun.
     begun: u64,
-    /// How often its owners have looked for new tasks.
-    refills: u64,
+    /// How often an owner has finished a task or found none. Replacing an owner is no progress.
+    progress: u64,
     /// The replica of the running task.
     current: Option<ReplicaKey>,
     tasks: VecDeque<ApplyTask>,
@@ -95,6 +95,15 @@ pub(crate) struct Call {
     /// The number of the task.
     pub(crate) begun: u64,
     pub(crate) who: ReplicaKey,
+}
+
+/// A sample of a worker that has waiting tasks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Backlog {
+    /// Changes whenever the worker finishes a task.
+    pub(crate) progress: u64,
+    /// One of its threads is in a state machine.
+    pub(crate) is_in_call: bool,
 }
 
 #[derive(Default)]
@@ -174,7 +183,6 @@ impl ApplyQueue {
             if queue.owner != runner {
                 return None;
             }
-            queue.refills += 1;
             ended = std::mem::take(&mut *done.lock());
             if queue.tasks.is_empty() {
                 // Producer and consumer swap buffers to reuse them.
@@ -200,6 +208,7 @@ impl ApplyQueue {
         if queue.owner != runner && !plant::is("replaced-runner-goes-on") {
             return Next::Replaced;
         }
+        queue.progress += u64::from(queue.current.is_some());
         while let Some(mut task) = queue.tasks.pop_front() {
             let who = ReplicaKey::of(&task.shared);
             if let Some(at) = queue.busy_at(who)
@@ -214,6 +223,7 @@ impl ApplyQueue {
             return Next::Task(task);
         }
         queue.current = None;
+        queue.progress += 1;
         Next::Nothing
     }
 
@@ -249,6 +259,7 @@ impl ApplyQueue {
         if queue.owner != runner {
             return Next::Replaced;
         }
+        queue.progress += 1;
         queue.current = queue.preempted.pop_front();
         let Some(who) = queue.current else { return Next::Nothing };
         let at = queue.busy_at(who).expect("a preempted group is parked until its turn");
@@ -267,10 +278,12 @@ impl ApplyQueue {
         is_its
     }
 
-    /// A number that changes whenever the owner takes a task or looks for new ones.
-    pub(crate) fn progress(&self) -> u64 {
+    /// The worker's progress, if tasks wait in the queue or, with `has_new`, in its inbox.
+    pub(crate) fn backlog(&self, has_new: bool) -> Option<Backlog> {
         let queue = self.0.lock();
-        queue.begun + queue.refills
+        let is_replaced = |busy: &Busy| matches!(busy.holder, Holder::Runner { .. });
+        let is_in_call = queue.current.is_some() || queue.busy.iter().any(is_replaced);
+        (has_new || !queue.tasks.is_empty()).then_some(Backlog { progress: queue.progress, is_in_call })
     }
 
     /// The call that the owner is in.

@@ -100,13 +100,6 @@ impl Stalls {
         self.returned(host, stalled.call.who);
     }
 
-    /// If an apply worker has work that only its own thread can do, a number that changes with its progress. A call
-    /// that leaves the worker to a spare thread concerns only its group, and not the health of the host.
-    pub(crate) fn progress_of(&self, inbox: &ApplyInbox) -> Option<u64> {
-        let has_work = inbox.has_tasks() && inbox.current().is_none_or(|call| self.is_waited_for(call.who));
-        has_work.then(|| inbox.queue.progress())
-    }
-
     /// Whether the call's worker waits for it, for lack of a spare.
     fn is_waited_for(&self, who: ReplicaKey) -> bool {
         self.0.lock().iter().any(|s| s.0 == who && !s.1.others_go_on)

@@ -6,6 +6,7 @@
 //! Invariants: time in which the whole process was paused makes no stall. A host is fit again only after a time without
 //! symptoms, which doubles with each relapse.
 
+use crate::mailbox::apply_queue::Backlog;
 use crate::status::health::{HealthCause, HostHealth};
 use longboat_raft::Time;
 use longboat_transport::wire::StalledWorkers;
@@ -49,7 +50,9 @@ pub(super) type Progress = Option<u64>;
 pub(super) struct Sample {
     pub(super) disk: Progress,
     pub(super) steps: Vec<Progress>,
-    pub(super) applies: Vec<Progress>,
+    pub(super) applies: Vec<Option<Backlog>>,
+    /// The time after which an apply worker leaves a state machine call to a spare thread.
+    pub(super) apply_stall_nanos: u64,
     pub(super) snapshots: Progress,
     /// The number of syncs so far, their recent latency, and that of the peers.
     pub(super) syncs: u64,
@@ -135,7 +138,8 @@ impl Judge {
         let elapsed = now.nanos_since(std::mem::replace(&mut self.sampled_at, now)).min(timeout / 2);
         self.disk.observe(sample.disk, elapsed);
         self.snapshots.observe(sample.snapshots, elapsed);
-        for (parts, seen) in [(&mut self.steps, &sample.steps), (&mut self.applies, &sample.applies)] {
+        let applies = sample.applies.iter().map(|backlog| backlog.map(|backlog| backlog.progress)).collect();
+        for (parts, seen) in [(&mut self.steps, &sample.steps), (&mut self.applies, &applies)] {
             parts.resize(seen.len(), Waiting::default());
             parts.iter_mut().zip(seen).for_each(|(part, progress)| part.observe(*progress, elapsed));
         }
@@ -149,8 +153,14 @@ impl Judge {
         if self.disk.nanos >= DISK_STALL_NANOS_MIN.max(timeout / 4 * DISK_STALL_QUARTERS).max(usual_nanos) {
             return Some(HealthCause::DiskStalled);
         }
-        let mut workers = self.steps.iter().chain(&self.applies);
-        workers.any(|worker| worker.nanos >= worker_limit).then_some(HealthCause::WorkerStalled)
+        // One stalled call concerns only its group, since a spare thread takes over within this time.
+        let call_limit = worker_limit.max(2 * sample.apply_stall_nanos);
+        let apply_has_stalled = |(worker, backlog): (&Waiting, &Option<Backlog>)| {
+            backlog.is_some_and(|backlog| worker.nanos >= if backlog.is_in_call { call_limit } else { worker_limit })
+        };
+        let has_stalled = self.steps.iter().any(|step| step.nanos >= worker_limit)
+            || self.applies.iter().zip(&sample.applies).any(apply_has_stalled);
+        has_stalled.then_some(HealthCause::WorkerStalled)
     }
 
     fn is_slow(&mut self, now: Time, sample: &Sample) -> bool {
@@ -202,6 +212,14 @@ mod tests {
         assert_eq!((run(judge, 4_900, &syncs(1, 1)), run(judge, 100, &syncs(1, 1))), (SLOW, HostHealth::Fit));
         assert_eq!(run(judge, 4_000, &syncs(300, 1)), SLOW);
         assert_eq!((run(judge, 9_900, &syncs(1, 1)), run(judge, 100, &syncs(1, 1))), (SLOW, HostHealth::Fit));
+    }
+
+    #[test]
+    fn an_apply_worker_has_stalled_if_its_spare_thread_finishes_nothing_either() {
+        let applies = vec![Some(Backlog { progress: 1, is_in_call: true })];
+        let (judge, blocked) = (&mut Judge::default(), Sample { applies, apply_stall_nanos: TIMEOUT, ..syncs(1, 1) });
+        assert_eq!(run(judge, 1_900, &blocked), HostHealth::Fit);
+        assert_eq!(run(judge, 200, &blocked), HostHealth::Unfit(HealthCause::WorkerStalled));
     }
 
     #[test]

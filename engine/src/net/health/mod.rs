@@ -61,7 +61,8 @@ impl HealthWatch {
         let sample = Sample {
             disk: disk_progress(host),
             steps: host.mailboxes.all_step().iter().map(|inbox| inbox.progress()).collect(),
-            applies: host.mailboxes.all_apply().iter().map(|inbox| host.stalls.progress_of(inbox)).collect(),
+            applies: host.mailboxes.all_apply().iter().map(|inbox| inbox.backlog()).collect(),
+            apply_stall_nanos: host.config.apply_stall_nanos,
             snapshots: host.vitals.snapshot_calls.oldest(),
             syncs: host.vitals.syncs(),
             sync_nanos: host.vitals.sync_nanos(),
