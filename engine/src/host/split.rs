@@ -33,9 +33,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 impl SplitRunner for Starter {
     fn run(self: Arc<Self>, task: SplitTask) {
         let split = task.begin.at(task.pos.index);
-        let (progress, backoff) = Default::default();
-        let stage = Stage::Check;
-        Seeder { starter: self, task, split, stage, built: None, saved: None, stopped: false, backoff, progress }
+        let (built, saved, has_files, stopped, backoff, progress) = Default::default();
+        Seeder { starter: self, task, split, stage: Stage::Check, built, saved, has_files, stopped, backoff, progress }
             .spawn();
     }
 }
@@ -50,6 +49,8 @@ struct Seeder {
     built: Option<BuiltReplica>,
     /// The child's snapshot, once its file is durable.
     saved: Option<SavedSnapshot>,
+    /// It has begun to write that snapshot.
+    has_files: bool,
     /// A blank child was stopped, and must be started again.
     stopped: bool,
     backoff: Backoff,
@@ -280,7 +281,9 @@ impl Seeder {
             (Ok(built), None) => {
                 let kind = self.built.insert(built).machine.kind();
                 let is_full = starter.host.budgets.disk().blocks_snapshots.load(Ordering::Relaxed);
-                let must_wait = is_full || starter.snapshots.is_removing(child, self.split.index());
+                let must_wait = is_full
+                    || starter.host.registry.is_removing(child)
+                    || starter.snapshots.is_removing(child, self.split.index());
                 return Ok(if must_wait { Next::Poll(JobState::Blocked) } else { Next::Save(kind) });
             }
             (Err(error), _) => Err(error),
@@ -309,6 +312,7 @@ impl Seeder {
             Ok(parent.at_finalized_level(prepared))
         };
         let Ok(prepared) = self.with_machine(prepare) else { return };
+        self.has_files = true;
         let header = SnapshotHeader {
             group: self.split.child(),
             epoch: self.task.child_history().epoch(),
@@ -376,6 +380,10 @@ impl Drop for Seeder {
             self.fail("its job was interrupted");
         }
         let parent = self.parent();
+        // First, since a restarted parent writes the same files. A closing host leaves them to its next start.
+        if self.has_files && !self.starter.host.lifecycle.is_closing() {
+            self.starter.snapshots.remove_unstarted(self.split.child(), parent.replica);
+        }
         parent.job_done(MachineJob::Alone);
     }
 }

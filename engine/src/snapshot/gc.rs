@@ -88,7 +88,15 @@ impl SnapshotIo {
     /// Deletes all files of a replica whose tombstone is durable, then completes the removal.
     pub(crate) fn remove_replica(&self, group: GroupId, replica: ReplicaId, reply: Reply<()>) {
         let (host, store, backoff) = (Arc::clone(&self.host), self.store.clone(), Backoff::default());
-        self.spawner.spawn(Box::new(DeleteJob { host, store, group, replica, reply, backoff }));
+        self.spawner.spawn(Box::new(DeleteJob { host, store, group, replica, reply: Some(reply), backoff }));
+    }
+
+    /// Deletes the files that were written for a replica which did not start, unless the group has a replica here.
+    pub(crate) fn remove_unstarted(&self, group: GroupId, replica: ReplicaId) {
+        if self.host.registry.begin_cleanup(group) {
+            let (host, store, backoff) = (Arc::clone(&self.host), self.store.clone(), Backoff::default());
+            self.spawner.spawn(Box::new(DeleteJob { host, store, group, replica, reply: None, backoff }));
+        }
     }
 
     /// Deletes any copy of a lost snapshot that a former leader sent. One being received now is left to the core.
@@ -178,12 +186,13 @@ impl Job for RemoveJob {
     }
 }
 
-/// Deletes the files of a replica whose tombstone is durable.
+/// Deletes the files of a replica whose tombstone is durable, or that never started.
 struct DeleteJob {
     host: Arc<HostShared>,
     store: SnapshotStore,
     group: GroupId,
-    reply: Reply<()>,
+    /// The request to remove the replica, whose state machine's storage is then deleted too.
+    reply: Option<Reply<()>>,
     replica: ReplicaId,
     backoff: Backoff,
 }
@@ -201,13 +210,14 @@ impl Job for DeleteJob {
             // The next start deletes them as orphans.
             tracing::warn!(%group, %replica, %error, "cannot delete the files of a removed replica");
         }
-        if let Err(error) = self.host.factories.delete_storage(group, replica) {
+        if self.reply.is_some()
+            && let Err(error) = self.host.factories.delete_storage(group, replica)
+        {
             tracing::warn!(%group, error, "a removed replica's storage remains until the host restarts");
         }
         // Before replying, since the client may immediately start the group under a new ID.
         let waiting = self.host.registry.finish_removal(group);
-        self.reply.resolve(Ok(()));
-        waiting.into_iter().for_each(|mut reply| reply.resolve(Ok(())));
+        self.reply.take().into_iter().chain(waiting).for_each(|mut reply| reply.resolve(Ok(())));
         JobState::Done
     }
 }

@@ -337,6 +337,18 @@ impl ReplicaRegistry {
         Some((replica, reply))
     }
 
+    /// Blocks starts of a group that has no replica here until [`Registry::finish_removal`], so that its files can be
+    /// deleted. Returns false if it has a replica, or is being removed.
+    pub(crate) fn begin_cleanup(&self, group: GroupId) -> bool {
+        let stopped = self.stopped.lock();
+        let is_used = stopped.contains_key(&group) || self.get(group).is_some() || self.is_quarantined(group);
+        let is_free = !is_used && !self.is_removing(group);
+        if is_free {
+            self.removing.lock().insert(group, Vec::new());
+        }
+        is_free
+    }
+
     /// Lets the group start under a new replica ID. Returns the requests that joined the removal.
     pub(crate) fn finish_removal(&self, group: GroupId) -> Vec<Reply<()>> {
         self.removing.lock().remove(&group).unwrap_or_default()
