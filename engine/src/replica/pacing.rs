@@ -156,7 +156,7 @@ impl Replica {
         let mut budget = self.core.shared_config().peer_round_bytes_max;
         while let Some(demand) = self.core.demand(*id) {
             if demand == Demand::Read {
-                if queue.admit_read(position) {
+                if queue.admit_read(position, self.core.last().index.0 - self.last_sent(*id).0) {
                     out.fetches.extend(self.core.read_paced(*id, queue.window.append_bytes_max()));
                 }
                 return false;

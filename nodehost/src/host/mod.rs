@@ -218,8 +218,8 @@ pub struct NodeHost {
 const SNAPSHOT_THREADS: usize = 4;
 /// Threads that checkpoint the journal and answer log queries. They mostly wait for the disk.
 const HOUSEKEEPING_THREADS: usize = 2;
-/// Threads that read uncached entries for lagging followers and state machines.
-const COLD_READ_THREADS: usize = 2;
+/// Threads that read uncached entries for lagging followers and state machines. They mostly wait for small reads.
+const COLD_READ_THREADS: usize = 8;
 
 impl NodeHost {
     /// Opens or creates the data directory and starts the host's threads, blocking until that is done.

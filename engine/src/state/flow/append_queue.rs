@@ -4,6 +4,9 @@
 //! sent at the same rate. So a group with little to send overtakes those with a backlog, and none starves. Groups wait
 //! here without their entries, and only a few at a time may read theirs from disk, which bounds the memory.
 //!
+//! The shortest backlog is read first. A member that has caught up is sent new entries from memory, so the reads that
+//! remain diminish. If all members advanced in turn, every new entry would need a read for as long as any did.
+//!
 //! Invariant: an append is admitted out of order only if it leaves room for all that rank before it.
 
 use crate::state::flow::append_window::{AppendId, AppendWindow};
@@ -24,8 +27,8 @@ pub(crate) struct AppendQueue {
     pub(crate) window: AppendWindow,
     /// By virtual end time, then by arrival.
     senders: BTreeMap<(u64, u64), Waiter>,
-    /// By arrival. The first `READERS_MAX` may read.
-    readers: BTreeMap<u64, Waiter>,
+    /// By backlog, which is zero once admitted, then by arrival. The first `READERS_MAX` may read.
+    readers: BTreeMap<(u64, u64), Waiter>,
     arrivals: u64,
     /// The virtual time: the bytes that a group with a permanent backlog would have sent.
     share_bytes: u64,
@@ -45,7 +48,7 @@ pub(crate) struct Position {
     worker: usize,
     at: SlotRef,
     sender: Option<(u64, u64)>,
-    reader: Option<u64>,
+    reader: Option<(u64, u64)>,
     /// The virtual end time of its last append.
     end_bytes: u64,
 }
@@ -65,19 +68,22 @@ impl Position {
 }
 
 impl AppendQueue {
-    /// Whether the group may read entries. It stays queued until it sends them or leaves.
-    pub(crate) fn admit_read(&mut self, position: &mut Position) -> bool {
+    /// Whether the group, which has `unsent` entries, may read some. It stays queued until it sends them or leaves.
+    pub(crate) fn admit_read(&mut self, position: &mut Position, unsent: u64) -> bool {
         if position.sender.is_some() {
             // Its entries were evicted while it waited.
             self.leave(position);
         }
-        if position.reader.is_none() {
+        let key = position.reader.unwrap_or_else(|| {
             self.arrivals += 1;
-            position.reader = Some(self.arrivals);
-            let woken = self.readers.len() < READERS_MAX;
-            self.readers.insert(self.arrivals, Waiter { woken, ..position.waiter(0) });
-        }
-        self.readers.keys().take(READERS_MAX).any(|key| Some(*key) == position.reader)
+            (unsent.max(1), self.arrivals)
+        });
+        self.readers.remove(&key);
+        let woken = self.readers.range(..key).take(READERS_MAX).count() < READERS_MAX;
+        let key = if woken { (0, key.1) } else { key };
+        self.readers.insert(key, Waiter { woken, ..position.waiter(0) });
+        position.reader = Some(key);
+        woken
     }
 
     /// Returns the size limit of the append that the group may send now, or else queues the group. `bytes` gives the
@@ -187,12 +193,25 @@ mod tests {
     fn readers_are_limited_and_do_not_block_senders() {
         let mut queue = AppendQueue::default();
         let mut readers: Vec<_> = (0..100).map(position).collect();
-        let admitted = readers.iter_mut().map(|reader| queue.admit_read(reader)).filter(|admitted| *admitted).count();
+        let admitted = readers.iter_mut().map(|reader| queue.admit_read(reader, 9)).filter(|admitted| *admitted).count();
         assert_eq!(admitted, READERS_MAX);
         assert!(queue.admit_send(NOW, &mut position(100), |_| 1 << 20).is_some());
         queue.leave(&mut readers[3]);
         let mut woken = Vec::new();
         assert!(queue.wake(NOW, |_, at| woken.push(at.slot as usize)));
         assert_eq!(woken, [READERS_MAX]);
+    }
+
+    #[test]
+    fn the_shortest_backlog_is_read_first_but_displaces_no_reader() {
+        let mut queue = AppendQueue::default();
+        let mut readers: Vec<_> = (0..100).map(position).collect();
+        readers.iter_mut().for_each(|reader| _ = queue.admit_read(reader, 1000));
+        let mut short = position(100);
+        assert!(!queue.admit_read(&mut short, 10));
+        assert!(readers[..READERS_MAX].iter_mut().all(|reader| queue.admit_read(reader, 1000)));
+        queue.leave(&mut readers[3]);
+        assert!(!queue.admit_read(&mut readers[READERS_MAX], 1000));
+        assert!(queue.admit_read(&mut short, 10));
     }
 }
