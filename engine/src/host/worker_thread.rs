@@ -3,6 +3,7 @@
 //! Invariants:
 //! - One thread at a time holds the poller and step workers, and never during a state machine call, so a stall does not
 //!   lock them. The replacement thread takes them over together with the apply queues.
+//! - While a call is stalled, the apply workers have a thread of their own, so that further stalls block nothing else.
 //! - A replaced thread only finishes the tasks of its stalled group, then exits.
 
 use crate::apply::ApplyWorker;
@@ -41,8 +42,20 @@ pub(crate) struct WorkerThread {
     workers: Mutex<Vec<Box<dyn Worker>>>,
     /// Its apply workers, by index.
     applies: Range<usize>,
+    /// Set if it has both kinds of workers.
+    detached: Option<Detached>,
     /// The current thread and its stalled predecessors.
     threads: Mutex<Vec<JoinHandle<()>>>,
+}
+
+/// The state of apply workers that have left the thread of the step workers.
+#[derive(Default)]
+struct Detached {
+    is_active: AtomicBool,
+    /// Their mailboxes still wake the step workers' thread, which passes that on.
+    notifier: Notifier,
+    /// They wait here for that thread once the stalls have ended.
+    returning: Mutex<Vec<ApplyWorker>>,
 }
 
 impl WorkerThread {
@@ -56,8 +69,9 @@ impl WorkerThread {
         applies: Range<usize>,
     ) -> Arc<Self> {
         let (shared, notifier, stop) = (Arc::clone(shared), Arc::clone(notifier), Arc::clone(stop));
+        let detached = (!workers.is_empty() && !applies.is_empty()).then(Detached::default);
         let (workers, threads) = (Mutex::new(workers), Mutex::default());
-        Arc::new(Self { name, shared, notifier, transport, stop, workers, applies, threads })
+        Arc::new(Self { name, shared, notifier, transport, stop, workers, applies, detached, threads })
     }
 
     /// Starts the first thread.
@@ -81,28 +95,71 @@ impl WorkerThread {
         loop {
             self.notifier.take();
             let stopping = self.stop.load(Ordering::SeqCst);
-            let Some((mut again, mut next)) = self.run_workers() else { return };
-            let mut applied = false;
-            for worker in &mut applies {
-                let Some(work) = round_or_end(&self.shared, worker) else { return };
-                if worker.is_replaced() {
-                    return;
-                }
-                applied |= work.did;
-                again |= work.again;
-                next = earlier(next, work.next);
+            let Some((again, next)) = self.run_workers() else { return };
+            if let Some(detached) = self.detached.as_ref().filter(|it| it.is_active.load(Ordering::SeqCst)) {
+                detached.notifier.notify();
+                applies = std::mem::take(&mut *detached.returning.lock());
+                detached.is_active.store(applies.is_empty(), Ordering::SeqCst);
             }
-            if applied {
+            let Some(applied) = self.run_applies(&mut applies) else { return };
+            if applied.did {
                 let now = clock.now();
                 self.workers.lock().iter_mut().for_each(|worker| worker.after_apply(now));
             }
-            if stopping && !again {
+            if again || applied.again {
+                continue;
+            }
+            if stopping {
                 return;
             }
-            if !again {
-                self.notifier.park(until(&*clock, next));
+            self.notifier.park(until(&*clock, earlier(next, applied.next)));
+        }
+    }
+
+    /// Runs only the apply workers, until no call is stalled.
+    fn run_detached(&self, detached: &Detached, mut applies: Vec<ApplyWorker>) {
+        detached.notifier.attach(None);
+        loop {
+            detached.notifier.take();
+            let stopping = self.stop.load(Ordering::SeqCst);
+            let Some(work) = self.run_applies(&mut applies) else { return };
+            if stopping && !work.again {
+                return;
+            }
+            // The flag is read under the lock, since the other thread takes no workers after its last round.
+            let mut returning = detached.returning.lock();
+            if self.shared.stalls.list().is_empty() && !self.stop.load(Ordering::SeqCst) {
+                *returning = applies;
+                return self.notifier.notify();
+            }
+            drop(returning);
+            if !work.again {
+                detached.notifier.park(until(&*self.shared.clock, work.next));
             }
         }
+    }
+
+    /// Continues the work of a thread that has stalled.
+    fn take_over(self: &Arc<Self>, applies: Vec<ApplyWorker>) {
+        let Some(detached) = &self.detached else { return self.run(applies) };
+        if !detached.is_active.swap(true, Ordering::SeqCst) {
+            let this = Arc::clone(self);
+            if self.spawn(move || this.run(Vec::new())).is_err() {
+                detached.is_active.store(false, Ordering::SeqCst);
+                return self.run(applies);
+            }
+        }
+        self.run_detached(detached, applies);
+    }
+
+    /// Returns `None` if the thread must end.
+    fn run_applies(&self, applies: &mut [ApplyWorker]) -> Option<Work> {
+        let mut all = Work::idle();
+        for worker in applies {
+            let work = round_or_end(&self.shared, worker).filter(|_| !worker.is_replaced())?;
+            all = Work { did: all.did | work.did, again: all.again | work.again, next: earlier(all.next, work.next) };
+        }
+        Some(all)
     }
 
     fn run_workers(&self) -> Option<(bool, Option<Time>)> {
@@ -128,14 +185,14 @@ impl WorkerThread {
                     worker_thread.applies.clone().filter(|&other| other != at).map(|other| template.beside(other));
                 let mut applies: Vec<_> = beside.collect();
                 applies.push(spare);
-                worker_thread.run(applies);
+                worker_thread.take_over(applies);
             }
         });
         spawned.is_ok() && told.recv().unwrap_or(false)
     }
 
-    /// Shuts down the poller and step workers of a stalled thread that got no spare, so that their clients do not wait
-    /// forever. If the thread resumes, it finds them gone.
+    /// Shuts down the poller and step workers of a stalled thread that was not replaced, so that their clients do not
+    /// wait forever. If the thread resumes, it finds them gone.
     pub(crate) fn finish_workers(&self) {
         let workers = self.workers.try_lock().map(|mut workers| std::mem::take(&mut *workers));
         for mut worker in workers.into_iter().flatten() {
@@ -147,6 +204,7 @@ impl WorkerThread {
     /// Wakes the thread to check whether it should stop.
     pub(crate) fn wake(&self) {
         self.notifier.notify();
+        self.detached.iter().for_each(|detached| detached.notifier.notify());
     }
 
     /// Whether all threads, including replaced ones, have exited.
@@ -183,9 +241,9 @@ impl Watchdog {
         let (mut watch, shared) = (StallWatch::new(shared), Arc::clone(shared));
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
-        // A stall is detected within 1.5 times its threshold.
+        // A stall is detected within 1.25 times its threshold.
         let stall_nanos = shared.config.apply_stall_nanos.min(shared.config.snapshot_stall_nanos);
-        let every = Duration::from_nanos(stall_nanos / 2).max(Duration::from_millis(1));
+        let every = Duration::from_nanos(stall_nanos / 4).max(Duration::from_millis(1));
         let thread = spawn(name, move || {
             while !stopped.load(Ordering::SeqCst) {
                 for (at, stalled) in watch.look(shared.clock.now()) {

@@ -12,7 +12,7 @@
 //!   groups wait for one time slice however long the backlogs are.
 //! - The lock is never held while a state machine is called or dropped.
 //!
-//! The normal path reads no clock and takes one lock per task, contended only by the watchdog twice a second.
+//! The normal path reads no clock and takes one lock per task, contended only by the watchdog four times a second.
 
 use crate::group::GroupShared;
 use crate::mailbox::{ApplyItem, ApplyItems, ApplyTask, MachineJob};
@@ -68,6 +68,8 @@ struct State {
     begun: u64,
     /// How often an owner has finished a task or found none. Replacing an owner is no progress.
     progress: u64,
+    /// The progress at the last replacement, and the replacements at that progress.
+    replaced: (u64, u64),
     /// The replica of the running task.
     current: Option<ReplicaKey>,
     tasks: VecDeque<ApplyTask>,
@@ -104,6 +106,8 @@ pub(crate) struct Backlog {
     pub(crate) progress: u64,
     /// One of its threads is in a state machine.
     pub(crate) is_in_call: bool,
+    /// The calls that have stalled since it last finished a task.
+    pub(crate) stalled_calls: u64,
 }
 
 #[derive(Default)]
@@ -112,6 +116,10 @@ pub(crate) struct ApplyQueue(Mutex<State>);
 impl State {
     fn busy_at(&self, who: ReplicaKey) -> Option<usize> {
         self.busy.iter().position(|busy| busy.who == who)
+    }
+
+    fn stalled_calls(&self) -> u64 {
+        if self.replaced.0 == self.progress { self.replaced.1 } else { 0 }
     }
 
     fn has_views(&self, shared: &Arc<GroupShared>) -> bool {
@@ -283,7 +291,8 @@ impl ApplyQueue {
         let queue = self.0.lock();
         let is_replaced = |busy: &Busy| matches!(busy.holder, Holder::Runner { .. });
         let is_in_call = queue.current.is_some() || queue.busy.iter().any(is_replaced);
-        (has_new || !queue.tasks.is_empty()).then_some(Backlog { progress: queue.progress, is_in_call })
+        let backlog = Backlog { progress: queue.progress, is_in_call, stalled_calls: queue.stalled_calls() };
+        (has_new || !queue.tasks.is_empty()).then_some(backlog)
     }
 
     /// The call that the owner is in.
@@ -308,6 +317,7 @@ impl ApplyQueue {
             let holder = Holder::Runner { of: queue.owner, job_ended: false };
             queue.busy.push(Busy { who: call.who, holder, waiting: VecDeque::new() });
         }
+        queue.replaced = (queue.progress, queue.stalled_calls() + 1);
         queue.owner += 1;
         Some(queue.owner)
     }

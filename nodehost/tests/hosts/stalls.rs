@@ -125,8 +125,10 @@ fn when_five_state_machines_hang_the_others_wait_until_one_returns() {
     let mut others: Vec<_> = others().map(|g| many.group(g).propose(1, TIMEOUT).unwrap()).collect();
     let first = others.remove(0).wait_timeout(Duration::from_millis(200));
     let first = first.expect_err("whoever shares the fifth one's worker waits for it");
+    // The step workers continue, so the host can report it and give up its leaders.
+    wait_for("an unfit host", || many.host.health_of(HostId(1)) == HostHealth::Unfit(HealthCause::WorkerStalled));
     let rows = many.host.group_summaries();
-    assert!(rows.len() as u64 == GROUPS && rows.iter().all(|row| row.problem == Some(Problem::WorkerStalled)));
+    assert_eq!(rows.iter().filter(|row| row.problem == Some(Problem::MachineStalled)).count(), 5);
 
     many.probe(2).release();
     assert_eq!(hanging.remove(1).wait(), Ok(2));
@@ -142,6 +144,19 @@ fn when_five_state_machines_hang_the_others_wait_until_one_returns() {
     assert!(hanging.into_iter().all(|p| p.wait() == Ok(2)));
     wait_for("end of all stalls", || stalled(&many).is_empty());
     wait_for("event", || (1..=5).all(|g| events.of(g).contains(&ReplicaEvent::MachineReturned)));
+    many.close();
+}
+
+#[test]
+fn the_replicas_of_a_blocked_step_worker_are_reported_as_stalled() {
+    let many = ManyGroups::<Sum>::open(Threads::Compact, |host| host.config.apply_stall_ms = 600_000);
+    many.probe(APPLY).hang(Call::Apply);
+    let hanging = many.group(APPLY).propose(1, TIMEOUT).unwrap();
+    many.probe(APPLY).wait_until_held();
+    let rows = many.host.group_summaries();
+    assert!(rows.len() as u64 == GROUPS && rows.iter().all(|row| row.problem == Some(Problem::WorkerStalled)));
+    many.probe(APPLY).release();
+    assert_eq!(hanging.wait(), Ok(1));
     many.close();
 }
 

@@ -156,7 +156,11 @@ impl Judge {
         // One stalled call concerns only its group, since a spare thread takes over within this time.
         let call_limit = worker_limit.max(2 * sample.apply_stall_nanos);
         let apply_has_stalled = |(worker, backlog): (&Waiting, &Option<Backlog>)| {
-            backlog.is_some_and(|backlog| worker.nanos >= if backlog.is_in_call { call_limit } else { worker_limit })
+            backlog.is_some_and(|backlog| {
+                // On few cores those calls have blocked this thread too, which looks like a pause of the process.
+                let nanos = worker.nanos.max(backlog.stalled_calls * sample.apply_stall_nanos);
+                nanos >= if backlog.is_in_call { call_limit } else { worker_limit }
+            })
         };
         let has_stalled = self.steps.iter().any(|step| step.nanos >= worker_limit)
             || self.applies.iter().zip(&sample.applies).any(apply_has_stalled);
@@ -216,10 +220,13 @@ mod tests {
 
     #[test]
     fn an_apply_worker_has_stalled_if_its_spare_thread_finishes_nothing_either() {
-        let applies = vec![Some(Backlog { progress: 1, is_in_call: true })];
-        let (judge, blocked) = (&mut Judge::default(), Sample { applies, apply_stall_nanos: TIMEOUT, ..syncs(1, 1) });
-        assert_eq!(run(judge, 1_900, &blocked), HostHealth::Fit);
-        assert_eq!(run(judge, 200, &blocked), HostHealth::Unfit(HealthCause::WorkerStalled));
+        let blocked = |stalled_calls| {
+            let applies = vec![Some(Backlog { progress: 1, is_in_call: true, stalled_calls })];
+            Sample { applies, apply_stall_nanos: TIMEOUT, ..syncs(1, 1) }
+        };
+        let (judge, stalled) = (&mut Judge::default(), HostHealth::Unfit(HealthCause::WorkerStalled));
+        assert_eq!((run(judge, 1_900, &blocked(1)), run(judge, 200, &blocked(1))), (HostHealth::Fit, stalled));
+        assert_eq!(run(&mut Judge::default(), 100, &blocked(2)), stalled);
     }
 
     #[test]
