@@ -198,6 +198,9 @@ impl Executor {
         let was_done = std::mem::take(&mut self.was_done);
         self.delete_leftovers(&survey);
         self.steps.overlay(&mut survey.layout);
+        if self.leaving().is_some() {
+            self.steps.avoid_given_up(&mut survey.layout);
+        }
         let plan = match survey.layout.plan_for(self.goal, &self.options.plan) {
             Ok(plan) => plan,
             Err(error) => {

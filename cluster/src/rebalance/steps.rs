@@ -6,6 +6,7 @@
 use super::{RebalanceOptions, RebalanceProgress};
 use crate::placement::{Basis, PendingPlacement, Placement, PlacementError, ReplicaChange};
 use crate::planner::{Action, GroupLayout, Layout, MemberChange, MemberState, Plan, Reason, Step};
+use longboat_engine::{HealthCause, HostHealth};
 use longboat_raft::{GroupId, HostId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -32,6 +33,8 @@ pub(crate) struct Steps {
     failed: BTreeSet<GroupId>,
     /// For each group whose new member has not started although no step drives it, the plans in a row that found it so.
     abandoned: BTreeMap<GroupId, u32>,
+    /// The targets of aborted moves.
+    given_up: BTreeSet<HostId>,
     next_start: Duration,
     done: Vec<Step>,
     problem: Option<String>,
@@ -67,6 +70,14 @@ impl Steps {
                 let old = group.members.iter_mut().find(|m| m.replica == replica && m.kind == ReplicaKind::NonVoting);
                 old.into_iter().for_each(|old| old.change = Some(MemberChange::Removal));
             }
+        }
+    }
+
+    /// Makes the target of an aborted move a last resort. A host that is too slow to answer every survey may not know it.
+    pub(crate) fn avoid_given_up(&self, layout: &mut Layout) {
+        for (_, host) in layout.hosts.iter_mut().filter(|(id, host)| self.given_up.contains(id) && host.health.is_fit())
+        {
+            host.health = HostHealth::Degraded(HealthCause::Unreachable);
         }
     }
 
@@ -134,6 +145,9 @@ impl Steps {
                 Action::Add { to } => placement.add_replica(group, to, ReplicaKind::Voter, after, timeout),
                 Action::Remove { replica, .. } => placement.remove_replica(group, replica, after, timeout),
             };
+            if let (Action::Remove { from, .. }, Reason::Abort) = (step.action, step.reason) {
+                self.given_up.insert(from);
+            }
             self.running.push(Running { step, basis: after, result });
             self.remaining -= 1;
             self.next_start += Duration::from_secs(1) / options.moves_per_second;
