@@ -24,7 +24,7 @@ fn recover_needs_confirmation_and_reports_each_group() {
     assert_has(&String::from_utf8_lossy(&unconfirmed.stderr), "--yes");
     assert!(!unconfirmed.status.success() && !dir.join("recovery").exists());
 
-    let report = json(&dir, "cluster recover --lost 2,3 --yes");
+    let report = json(&dir, "cluster recover --lost 2,3 --yes --accept-overlap");
     let group =
         serde_json::json!({ "group": 1, "outcome": "may_have_lost_writes", "host": 1, "epoch": 2, "reason": null });
     assert_eq!(report["groups"], serde_json::json!([group]));

@@ -99,6 +99,7 @@ pub struct MemberView {
 pub(super) enum Cause {
     Unanswered(HostId),
     DeclaredLost(HostId),
+    Retired(HostId),
     Lost(HostId),
     Absent(HostId),
     Stopped(HostId),
@@ -132,7 +133,7 @@ impl Cause {
     pub(super) fn host(self) -> Option<HostId> {
         match self {
             Self::Unanswered(host) | Self::Lost(host) | Self::Absent(host) | Self::Stopped(host) => Some(host),
-            Self::DeclaredLost(host) => Some(host),
+            Self::DeclaredLost(host) | Self::Retired(host) => Some(host),
             Self::Reported(host, _) | Self::Twin(host) | Self::Outsider(host) | Self::Stray(host) => Some(host),
             Self::CatchingUp | Self::FewVoters { .. } | Self::Electing => None,
         }
@@ -147,7 +148,7 @@ impl Cause {
                      `longboat cluster replace {host}` if a new machine has its ID"
                 )
             }
-            Self::DeclaredLost(host) => {
+            Self::DeclaredLost(host) | Self::Retired(host) => {
                 format!("wait for the controller, which needs a spare host, or run `longboat decommission {host}`")
             }
             Self::Lost(host) | Self::Absent(host) => format!("run `longboat repair {host}`"),
@@ -177,6 +178,7 @@ impl fmt::Display for Cause {
         match self {
             Self::Unanswered(host) => write!(f, "host {host} does not answer"),
             Self::DeclaredLost(host) => write!(f, "host {host} was declared lost"),
+            Self::Retired(host) => write!(f, "host {host} is retired"),
             Self::Lost(host) => write!(f, "host {host} has lost its data directory"),
             Self::Absent(host) => write!(f, "host {host} does not have its replica"),
             Self::Stopped(host) => write!(f, "the replica on host {host} is stopped"),

@@ -150,9 +150,9 @@ impl Finding {
 
     fn of_groups(kind: FindingKind, causes: &[Cause]) -> Self {
         let joined = |text: fn(&Cause) -> String| causes.iter().map(text).collect::<Vec<_>>().join("; ");
-        let away = causes
-            .iter()
-            .filter(|cause| matches!(cause, Cause::Unanswered(_) | Cause::DeclaredLost(_) | Cause::Lost(_)));
+        let away = causes.iter().filter(|cause| {
+            matches!(cause, Cause::Unanswered(_) | Cause::DeclaredLost(_) | Cause::Retired(_) | Cause::Lost(_))
+        });
         let may_return = causes.iter().any(|cause| matches!(cause, Cause::Unanswered(_)));
         let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Cause::DeclaredLost(_)));
         let away = away.filter_map(|cause| Some(cause.host()?.to_string())).collect::<Vec<_>>().join(",");
@@ -167,6 +167,9 @@ impl Finding {
             }
             FindingKind::Missing => {
                 "start the missing hosts; if the data is lost, run `longboat restore` with a backup".to_owned()
+            }
+            FindingKind::NoQuorum if !may_return && !away.is_empty() => {
+                format!("run `longboat cluster recover --lost {away}`")
             }
             FindingKind::NoQuorum if !away.is_empty() => format!(
                 "start or reconnect the missing hosts; if they are lost for good, run `longboat cluster recover --lost {away}`"

@@ -116,7 +116,11 @@ impl Survey {
 
     /// Why the members on a host that has not answered are away.
     pub(super) fn absence(&self, host: HostId) -> Cause {
-        if self.lost.contains(&host) { Cause::DeclaredLost(host) } else { Cause::Unanswered(host) }
+        match self.lost.contains(&host) {
+            true => Cause::DeclaredLost(host),
+            false if self.is_retired(host) => Cause::Retired(host),
+            false => Cause::Unanswered(host),
+        }
     }
 
     /// Every host that discovery, the catalog or a replica names.
