@@ -43,6 +43,9 @@ const REPLY_WAIT_NANOS: u64 = 1_000_000_000;
 /// The most bytes of such replies per host.
 const DELAYED_BYTES_MAX: usize = 64 << 20;
 
+/// How long a closing host gets no client calls, unless it reconnects.
+const CLOSING_NANOS: u64 = 5_000_000_000;
+
 /// The services that a host can offer. The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
@@ -58,6 +61,8 @@ pub enum Service {
     Split = 5,
     /// The methods of the cluster layer.
     Cluster = 6,
+    /// The notice that the caller is about to close. [`Calls`] handles it.
+    Closing = 7,
 }
 
 type Handler = Arc<dyn Fn(Request) + Send + Sync>;
@@ -128,6 +133,17 @@ impl Calls {
         self.start(to, service, payload, timeout, to != self.host)
     }
 
+    /// Asks the peers whose clients use this host to stop. Each reply follows that peer's last request, so no request is
+    /// in transit when the connections close, and no outcome is unknown.
+    pub fn announce_closing(&self, timeout: Duration) -> Vec<PendingCall> {
+        let users = |state: &mut State| {
+            let users = state.peers.iter().filter(|(host, peer)| peer.has_clients() && **host != self.host);
+            users.map(|(host, _)| *host).collect::<Vec<_>>()
+        };
+        let users = self.with(users).into_iter().flatten();
+        users.map(|to| self.call(to, Service::Closing, Bytes::new(), timeout)).collect()
+    }
+
     /// Whether the peer has stopped answering pings. Calls to it then fail with [`CallError::Unreachable`].
     pub(crate) fn is_silent(&self, peer: HostId) -> bool {
         self.has_silent.load(Ordering::Relaxed)
@@ -146,7 +162,11 @@ impl Calls {
             let id = CallId { store: self.store, incarnation: self.incarnation, number: state.number };
             let kind = CallKind::Request { service: service as u8, timeout_nanos };
             state.expire_at = Some(state.expire_at.map_or(deadline, |at| at.min(deadline)));
-            state.peers.entry(to).or_default().call(CallRecord { id, kind, payload }, &caller, deadline, is_watched)?;
+            let peer = state.peers.entry(to).or_default();
+            if service == Service::Client && peer.is_closing(now) {
+                return Err(CallError::Unreachable);
+            }
+            peer.call(CallRecord { id, kind, payload }, &caller, deadline, is_watched)?;
             if is_watched {
                 state.ping_at.get_or_insert(now.plus_nanos(PING_NANOS));
             }
@@ -242,8 +262,12 @@ impl Calls {
                     send_control(&*transport, from, id, CallKind::Reply { status: 0 });
                 }
             }
+            CallKind::Request { service, .. } if service == Service::Closing as u8 => {
+                self.with(|state| state.peers.entry(from).or_default().closes(id, now.plus_nanos(CLOSING_NANOS)));
+            }
             CallKind::Request { service, timeout_nanos } => {
-                let admit = |state: &mut State| match state.peers.entry(from).or_default().admit(payload.len()) {
+                let admit = |state: &mut State| match state.peers.entry(from).or_default().admit(service, payload.len())
+                {
                     true => state.handlers.get(&service).cloned().ok_or(CallError::NoService),
                     false => Err(CallError::Busy),
                 };
@@ -281,7 +305,7 @@ impl Calls {
     }
 
     pub(crate) fn connected(&self, peer: HostId) {
-        self.reset_pings(peer);
+        self.with(|state| state.peers.get_mut(&peer).map(Peer::connected));
         self.with(|state| state.on_connect.clone()).into_iter().flatten().for_each(|listener| listener(peer));
     }
 

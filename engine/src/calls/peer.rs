@@ -36,6 +36,10 @@ pub(super) struct Peer {
     /// The peer's requests that handlers hold.
     served: usize,
     served_bytes: usize,
+    /// It has called the client service.
+    has_clients: bool,
+    /// It has announced that it closes, and gets no client calls until then.
+    closing_until: Time,
     /// The unsent requests and replies, in order.
     unsent: Vec<CallRecord>,
     unsent_reply_bytes: usize,
@@ -110,6 +114,26 @@ impl Peer {
         self.pings = Pings::default();
     }
 
+    /// Forgets what was known of the peer's previous connection.
+    pub(super) fn connected(&mut self) {
+        self.reset_pings();
+        self.closing_until = Time::ZERO;
+    }
+
+    pub(super) fn has_clients(&self) -> bool {
+        self.has_clients
+    }
+
+    pub(super) fn is_closing(&self, now: Time) -> bool {
+        now < self.closing_until
+    }
+
+    /// Records the notice `id` that the peer closes, and queues its reply.
+    pub(super) fn closes(&mut self, id: CallId, until: Time) {
+        self.closing_until = until;
+        self.unsent.push(CallRecord { id, kind: CallKind::Reply { status: 0 }, payload: Bytes::new() });
+    }
+
     /// Ends the calls whose deadline is not after `now`. Also returns the next deadline.
     pub(super) fn end_due(&mut self, now: Time) -> (Vec<Caller>, Time) {
         let due: Vec<_> = self.calls.iter().filter(|(_, call)| call.deadline <= now).map(|(at, _)| *at).collect();
@@ -126,7 +150,8 @@ impl Peer {
     }
 
     /// Counts a request of the peer until [`Peer::reply`]. Returns whether it is within the limits.
-    pub(super) fn admit(&mut self, bytes: usize) -> bool {
+    pub(super) fn admit(&mut self, service: u8, bytes: usize) -> bool {
+        self.has_clients |= service == Service::Client as u8;
         self.served += 1;
         self.served_bytes += bytes;
         self.served <= CALLS_MAX && self.served_bytes <= BYTES_MAX

@@ -7,7 +7,9 @@ use super::{Inner, NodeHost};
 use crate::after;
 use longboat_engine::{CloseError, Starter, Threads};
 use longboat_io::RayonSpawner;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -15,6 +17,8 @@ use std::time::{Duration, Instant};
 const DROP_DEADLINE: Duration = Duration::from_secs(5);
 /// How long an abort waits for the host's threads.
 const ABORT_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a closing host waits for a peer to acknowledge that.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extra time for threads to exit after the request deadline, and again for jobs to finish their last step.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -23,6 +27,7 @@ impl Inner {
         let deadline = after(deadline);
         let Some(threads) = self.begin_closing() else { return Ok(()) };
         self.drain_for_close(deadline);
+        self.dismiss_clients(deadline);
         wait_until(deadline, || self.drained());
         self.stop(threads, deadline)
     }
@@ -31,6 +36,17 @@ impl Inner {
         let Some(threads) = self.begin_closing() else { return Ok(()) };
         self.transport.close();
         self.stop(threads, after(ABORT_DEADLINE))
+    }
+
+    /// Waits until the clients on other hosts have stopped sending requests here.
+    fn dismiss_clients(&self, deadline: Instant) {
+        let timeout = NOTICE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+        let (mut notices, until) = (self.shared.calls.announce_closing(timeout), after(timeout));
+        // A failed or stalled poller would never resolve them.
+        wait_until(until, || {
+            notices.retain_mut(|notice| Pin::new(notice).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            notices.is_empty()
+        });
     }
 
     /// Refuses new requests. Only the first call returns the threads.
@@ -139,7 +155,7 @@ fn drop_last(starter: Arc<Starter>, deadline: Instant) -> Result<(), CloseError>
     if is_last() { Ok(()) } else { Err(CloseError::InUse) }
 }
 
-pub(super) fn wait_until(deadline: Instant, is_so: impl Fn() -> bool) {
+pub(super) fn wait_until(deadline: Instant, mut is_so: impl FnMut() -> bool) {
     while !is_so() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));
     }

@@ -7,6 +7,7 @@ mod splits;
 
 use longboat::*;
 use machines::{ALL, Bag, FAILS, PANICS, Texts};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use testkit::*;
 
@@ -208,6 +209,32 @@ fn closing_the_host_resolves_its_requests() {
     assert_eq!(failure(client.propose(GROUP, &3, TIMEOUT)), (ClientErrorKind::Closed, false));
     // The old client does not hold the directory or the port.
     cluster.hosts.open(OUTSIDE);
+}
+
+/// Without sessions, a request that its host does not answer has an unknown outcome.
+#[test]
+fn closing_the_leaders_host_leaves_no_outcome_unknown() {
+    let (mut cluster, clients) = start();
+    let (client, stop) = (clients[3].without_sessions(), AtomicBool::new(false));
+    let write = || {
+        let outcomes = (0..).map_while(|_| {
+            (!stop.load(Ordering::Relaxed)).then(|| client.propose(GROUP, &1, TIMEOUT).wait().map(drop))
+        });
+        outcomes.collect::<Vec<_>>()
+    };
+    count(&client, ALL);
+    let leader = cluster.leader(1);
+    let outcomes = std::thread::scope(|scope| {
+        let writers = [(); 4].map(|()| scope.spawn(write));
+        wait_for("some writes", || count(&client, ALL) > 100);
+        cluster.close(leader);
+        let before = count(&client, ALL);
+        wait_for("more writes", || count(&client, ALL) > before);
+        stop.store(true, Ordering::Relaxed);
+        writers.map(|writer| writer.join().unwrap()).concat()
+    });
+    assert_eq!(outcomes.iter().find(|outcome| outcome.is_err()), None);
+    assert_eq!(count(&client, ALL), outcomes.len() as u64);
 }
 
 #[test]

@@ -193,7 +193,8 @@ mod tests {
     fn readers_are_limited_and_do_not_block_senders() {
         let mut queue = AppendQueue::default();
         let mut readers: Vec<_> = (0..100).map(position).collect();
-        let admitted = readers.iter_mut().map(|reader| queue.admit_read(reader, 9)).filter(|admitted| *admitted).count();
+        let admitted =
+            readers.iter_mut().map(|reader| queue.admit_read(reader, 9)).filter(|admitted| *admitted).count();
         assert_eq!(admitted, READERS_MAX);
         assert!(queue.admit_send(NOW, &mut position(100), |_| 1 << 20).is_some());
         queue.leave(&mut readers[3]);
