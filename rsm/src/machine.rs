@@ -290,6 +290,12 @@ pub trait DynMachine: Send {
         None
     }
 
+    /// The last durable command, if the storage reports it and only commands follow it. A metadata snapshot at that index
+    /// needs no sync, and has the current term, membership and tables.
+    fn durable_command(&self) -> Option<Index> {
+        None
+    }
+
     /// Resumes after the snapshot at `index` from the state machine's own storage, without reading the snapshot.
     ///
     /// # Errors

@@ -30,6 +30,7 @@ use longboat_raft::{Index, Run, SnapshotMeta, Time};
 use longboat_rsm::snapshot::{Content, Prepared, SavedSnapshot, SnapshotHeader};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, TimeSlice, panic_text};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -275,7 +276,7 @@ impl ApplyWorker {
         &self,
         shared: &Arc<GroupShared>,
         machine: &mut dyn DynMachine,
-        task: SaveTask,
+        mut task: SaveTask,
         failed: Option<RequestError>,
     ) -> bool {
         if let Some(error) = failed {
@@ -295,8 +296,10 @@ impl ApplyWorker {
             self.snapshots.not_saved(shared, task, NotSaved::Overlaps);
             return false;
         }
-        if self.snapshots.is_removing(shared.group, applied) && task.request.export_to().is_none() {
-            let text = format!("an unused snapshot at index {applied} is still being deleted; retry");
+        let durable = prepare_durable(shared, machine, task.earliest..applied);
+        let index = durable.as_ref().map_or(applied, |(index, _)| *index);
+        if self.snapshots.is_removing(shared.group, index) && task.request.export_to().is_none() {
+            let text = format!("an unused snapshot at index {index} is still being deleted; retry");
             self.snapshots.not_saved(shared, task, NotSaved::Failed(RequestError::Snapshot(text)));
             return false;
         }
@@ -304,8 +307,10 @@ impl ApplyWorker {
             self.snapshots.not_saved(shared, task, NotSaved::Failed(RequestError::SnapshotAborted));
             return false;
         }
-        match prepare(shared, machine, content_of(shared, &task), applied) {
+        let content = content_of(shared, &task);
+        match durable.map_or_else(|| prepare(shared, machine, content, applied), |(_, prepared)| Ok(prepared)) {
             Ok(prepared) => {
+                task.meta.pos.index = index;
                 let alone = prepared.holds_machine();
                 if !alone {
                     self.queue().saves(shared);
@@ -423,6 +428,14 @@ fn prepare(
         Ok(prepared) => prepared.map_err(|e| e.to_string()),
         Err(panic) => Err(panic_text(&*panic)),
     }
+}
+
+/// Prepares a snapshot that needs no sync, if the storage reports a durable index `among` these.
+fn prepare_durable(shared: &GroupShared, machine: &dyn DynMachine, among: Range<Index>) -> Option<(Index, Prepared)> {
+    // `prepare` meets a panic again, and reports it.
+    let durable = std::panic::catch_unwind(AssertUnwindSafe(|| machine.durable_command())).ok()?;
+    let index = durable.filter(|index| among.contains(index))?;
+    Some((index, shared.at_finalized_level(Prepared::at_durable(machine, index))))
 }
 
 impl ApplyWorker {

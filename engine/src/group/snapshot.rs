@@ -184,6 +184,8 @@ pub struct SaveTask {
     pub meta: SnapshotMeta,
     /// The previous request's index, restored if this one fails.
     pub previous: Index,
+    /// The earliest index that may be saved instead, if that spares the state machine a sync.
+    pub earliest: Index,
     /// The request.
     pub request: SnapshotRequest,
 }

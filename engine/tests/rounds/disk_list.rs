@@ -23,6 +23,9 @@ pub struct Stored {
     pub open: bool,
     /// Report everything as durable, so that a save needs no sync.
     pub is_durable: bool,
+    /// The entries by which that report lags.
+    pub durable_lag: u64,
+    pub syncs: usize,
     pub when_opened: Option<Hook>,
     /// Whether the stop signal was set during `open`.
     pub told_to_stop: bool,
@@ -115,6 +118,7 @@ impl DiskMachine for DiskList {
     }
 
     fn sync(&mut self) -> Result<(), MachineError> {
+        self.storage.lock().syncs += 1;
         Ok(())
     }
 
@@ -124,7 +128,7 @@ impl DiskMachine for DiskList {
 
     fn durable_applied(&self) -> Option<Index> {
         let storage = self.storage.lock();
-        storage.is_durable.then_some(Index(storage.applied))
+        storage.is_durable.then_some(Index(storage.applied.saturating_sub(storage.durable_lag)))
     }
 
     fn prepare(&mut self) -> Result<View, MachineError> {

@@ -1,12 +1,14 @@
 //! The storage of on-disk state machines: when it is opened, when it is trusted, and what may be saved from it.
 
 use crate::disk_list::{DiskList, Storage};
-use crate::single_host::{GROUP, MILLI, SingleHost, voters};
+use crate::fixtures::submit;
+use crate::single_host::{GROUP, MILLI, SingleHost, outcome, voters};
 use crate::three_hosts::ThreeHosts;
 use crate::transfers::installed;
 use longboat_engine::group::snapshot::{SaveTask, SnapshotRequest};
 use longboat_engine::mailbox::{ApplyItem, ApplyTask, Command};
-use longboat_engine::{GroupShared, SnapshotOptions, Start, StartError, Worker};
+use longboat_engine::util::NEVER;
+use longboat_engine::{GroupShared, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start, StartError, Worker};
 use longboat_io::Clock;
 use longboat_raft::{Body, GroupId, HostId, Index, LogPos, Membership, Message, ReplicaId, SnapshotMeta, Term, Time};
 use longboat_rsm::{OnDisk, RequestError};
@@ -87,6 +89,36 @@ fn a_replica_whose_storage_took_too_long_to_open_is_not_started() {
     assert!(matches!(start(&single, &storage), Err(StartError::Closed(_))));
     assert!(storage.lock().told_to_stop, "the state machine's open was not signalled to stop");
     assert!(single.host.shared.group(GROUP).is_none(), "a replica started on a closed host");
+}
+
+#[test]
+fn periodic_snapshots_follow_the_reported_durable_index_without_a_sync() {
+    let (mut single, storage) = (SingleHost::temporary(), Storage::default());
+    (storage.lock().is_durable, storage.lock().durable_lag) = (true, 3);
+    let config = ReplicaConfig { snapshot_entries: 10, compaction_overhead: 0, ..SingleHost::config(1) };
+    let shared = single.start_machine(config, voters(1), OnDisk(DiskList::on(&storage)));
+    single.pass_with_jobs(10, 100);
+    for first in (0..50).step_by(10) {
+        drop(submit::<OnDisk<DiskList>>(&shared, first..first + 10, NEVER));
+        single.pass_with_jobs(3, 5);
+        assert_eq!(recorded(&single), Index(shared.published.applied().0 - 3));
+    }
+    assert_eq!(storage.lock().syncs, 0);
+
+    let requested = shared.enqueue_snapshot(SnapshotOptions::default(), NEVER).unwrap();
+    single.pass_with_jobs(3, 5);
+    assert_eq!(outcome(requested), Ok(SnapshotOutcome::Saved { index: shared.published.applied() }));
+    assert_eq!(storage.lock().syncs, 1);
+
+    // The report does not advance.
+    storage.lock().durable_lag = u64::MAX;
+    drop(submit::<OnDisk<DiskList>>(&shared, 50..60, NEVER));
+    single.pass_with_jobs(3, 5);
+    assert_eq!((recorded(&single), storage.lock().syncs), (shared.published.applied(), 2));
+}
+
+fn recorded(single: &SingleHost) -> Index {
+    single.host.steps[0].replicas().next().expect("the replica runs").snapshots().recorded()
 }
 
 /// A follower that has applied 0..305, restarted in isolation with `by` more commands in its storage than in its log.
@@ -190,7 +222,7 @@ fn an_assertion_in_an_apply_worker_stops_one_replica() {
     // Queue a save whose index differs from the state machine's applied index.
     let meta = SnapshotMeta { pos: LogPos::new(Term(1), Index(999)), membership: Default::default() };
     let request = SnapshotRequest::periodic(&shared);
-    let save = Box::new(SaveTask { meta, previous: Index::ZERO, request });
+    let save = Box::new(SaveTask { earliest: meta.pos.index, meta, previous: Index::ZERO, request });
     let task = ApplyTask { shared: Arc::clone(&shared), items: [ApplyItem::Save(save)].into() };
     single.host.shared.mailboxes.apply(0).push(&mut vec![task]);
     single.host.applies[0].run_round(single.clock.now());

@@ -81,7 +81,8 @@ pub trait DiskMachine: Send + 'static {
     /// Returns the index of the last command that would survive a power loss, if the storage tracks it.
     ///
     /// With the default, `None`, [`DiskMachine::sync`] is called before the log is compacted. Implement this to avoid
-    /// one sync per group when many groups share a store.
+    /// one sync per group when many groups share a store: a periodic snapshot is then taken at this index, if it has
+    /// advanced since the last snapshot and only commands follow it.
     fn durable_applied(&self) -> Option<Index> {
         None
     }
@@ -233,6 +234,8 @@ struct TypedDisk<M: DiskMachine> {
     applier: Applier<M::Output>,
     reader: Arc<ReaderCell<M>>,
     state: StorageState,
+    /// Every entry that was applied after this one is a command.
+    commands_after: Index,
     opened: bool,
     /// A recovery has started but not succeeded: the storage holds the old state, the new state, or none.
     half_recovered: bool,
@@ -246,6 +249,7 @@ impl<M: DiskMachine> TypedDisk<M> {
             applier: Applier::new(None),
             reader,
             state: StorageState::default(),
+            commands_after: Index::ZERO,
             opened: false,
             half_recovered: false,
         }
@@ -277,9 +281,10 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         let applied = self.applier.apply(&mut self.machine, run, after, through, slice);
         if let Ok(last) = applied {
             self.state.applied = through.max(last);
-            let entries = run.entries().take_while(|e| e.index <= last);
-            if let Some(command) = entries.filter(|e| e.kind == EntryKind::Command).last() {
-                self.state.last_command = self.state.last_command.max(command.index);
+            for entry in run.entries().take_while(|entry| entry.index <= last) {
+                let is_command = entry.kind == EntryKind::Command;
+                let latest = if is_command { &mut self.state.last_command } else { &mut self.commands_after };
+                *latest = entry.index.max(*latest);
             }
         }
         applied
@@ -387,19 +392,23 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         Some(state)
     }
 
+    fn durable_command(&self) -> Option<Index> {
+        self.machine.0.durable_applied().filter(|durable| *durable > self.commands_after)
+    }
+
     fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
         self.check_open()?;
         let applied = self.state.applied;
         if self.half_recovered || applied < last_command {
             return Err(MachineError::Behind { applied, needed: last_command });
         }
-        self.state.applied = applied.max(index);
+        (self.state.applied, self.commands_after) = (applied.max(index), index);
         Ok(())
     }
 
     fn recovered_at(&mut self, index: Index, last_command: Index) {
         self.state = StorageState { applied: index, last_command, durable: index };
-        self.half_recovered = false;
+        (self.commands_after, self.half_recovered) = (index, false);
         self.publish_reader();
     }
 

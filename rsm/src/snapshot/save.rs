@@ -76,6 +76,11 @@ impl Prepared {
         Ok(Self { source, sessions: machine.sessions(), last_command })
     }
 
+    /// Prepares a metadata snapshot at [`DynMachine::durable_command`], which is `index`.
+    pub fn at_durable(machine: &dyn DynMachine, index: Index) -> Self {
+        Self { source: Source::Nothing, sessions: machine.sessions(), last_command: index }
+    }
+
     /// Prepares the first snapshot of a split's child, whose state machine is of this `kind`. `machine` is that of
     /// `parent`, locked as for [`Prepared::new`]. The child inherits its cursors, but no client session.
     pub fn of_child(

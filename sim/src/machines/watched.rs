@@ -123,6 +123,10 @@ impl DynMachine for Watched {
         self.inner.storage()
     }
 
+    fn durable_command(&self) -> Option<Index> {
+        self.inner.durable_command()
+    }
+
     fn cursors(&self) -> Option<longboat_rsm::cursor::Cursors> {
         self.inner.cursors()
     }

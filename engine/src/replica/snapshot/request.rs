@@ -65,8 +65,11 @@ impl Replica {
         let term = self.core.term_at(index).expect("an entry handed to apply is in the log or at its start");
         let meta = SnapshotMeta { pos: LogPos::new(term, index), membership: self.core.membership().clone() };
         let previous = self.snapshots.begin_save(index, export);
+        let unsaved = previous.max(self.snapshots.newest_index()).next();
+        let earliest = if request.is_from_client() { index } else { unsaved.max(meta.membership.change_id) };
         tracing::debug!(%group, %replica, %index, export, "snapshot save queued");
-        cx.apply(&self.shared, smallvec::smallvec![ApplyItem::Save(Box::new(SaveTask { meta, previous, request }))]);
+        let task = SaveTask { meta, previous, earliest, request };
+        cx.apply(&self.shared, smallvec::smallvec![ApplyItem::Save(Box::new(task))]);
     }
 }
 

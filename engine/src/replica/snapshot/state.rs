@@ -119,6 +119,10 @@ impl SnapshotState {
 
     /// Makes the replica's own snapshot the newest.
     pub(super) fn saved(&mut self, record: SnapshotRecord, log_bytes: u64) {
+        if self.saves == 0 {
+            // It may be older than its request.
+            self.last_request = self.last_request.min(record.meta.pos.index);
+        }
         self.set_newest(record);
         self.log_bytes_saved = log_bytes;
     }

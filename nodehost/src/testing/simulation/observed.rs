@@ -330,6 +330,10 @@ impl<S: Checkable> DynMachine for Observed<S> {
         self.machine.storage()
     }
 
+    fn durable_command(&self) -> Option<Index> {
+        self.machine.durable_command()
+    }
+
     fn cursors(&self) -> Option<longboat_rsm::cursor::Cursors> {
         self.machine.cursors()
     }
