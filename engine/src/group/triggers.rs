@@ -27,9 +27,13 @@ impl GroupShared {
 
     /// Counts the entries until the next periodic snapshot from `index`.
     pub(crate) fn schedule_snapshot(&self, index: Index) {
-        if self.snapshot_entries() > 0 {
-            self.triggers.snapshot_at.store(index.0.saturating_add(self.snapshot_entries()), Ordering::Relaxed);
-        }
+        let due = if self.snapshot_entries() > 0 { index.0.saturating_add(self.snapshot_entries()) } else { NEVER };
+        self.triggers.snapshot_at.store(due, Ordering::Relaxed);
+    }
+
+    /// Makes a periodic snapshot due after the next entry.
+    pub(crate) fn hasten_snapshot(&self) {
+        self.triggers.snapshot_at.store(0, Ordering::Relaxed);
     }
 
     /// Requests a periodic snapshot if one is due at the end of a run.

@@ -321,6 +321,22 @@ fn replaying_a_split_does_not_bring_back_a_removed_child() {
 }
 
 #[test]
+fn an_on_disk_group_keeps_no_copy_of_its_state_after_a_split_or_a_move() {
+    let mut shards = with_counts::<Filed<Counters>>();
+    shards.split(1, PARENT, CHILD, 50).unwrap();
+    shards.add_host();
+    until("the move", || shards[1].move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().ok());
+    assert_eq!(shards.increment(1, CHILD, 70), 3);
+    for (id, replica) in [(1, 1), (2, 2), (4, 4)] {
+        let dir = shards.dir(id).join(format!("snapshots/{CHILD}/{replica}"));
+        let saved = || shards.group(id, CHILD).info().snapshots_saved;
+        wait_for("a snapshot that replaces the first", || saved() > 0 && count_files(&dir) == 1);
+    }
+    shards.restart(4);
+    shards.expect(4, CHILD, 50..KEYS, &[(70, 3)]);
+}
+
+#[test]
 fn an_unrelated_group_on_an_absent_host_stops_its_parent_replica_before_the_drop() {
     let mut shards = with_counts::<Filed<Counters>>();
     shards.start_replica(3, CHILD, bootstrap([3]));

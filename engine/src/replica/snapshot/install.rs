@@ -57,6 +57,7 @@ impl Replica {
         shared.published.counters.installed.fetch_add(1, Ordering::Relaxed);
         shared.published.snapshot.store(index.0, Ordering::Relaxed);
         shared.schedule_snapshot(index);
+        self.replace_redundant_file();
         sometimes!("snapshot-installed");
         tracing::info!(%group, %replica, %index, "snapshot installed");
         shared.emit(|| ReplicaEvent::SnapshotInstalled { index });

@@ -12,8 +12,8 @@ use crate::snapshot::SnapshotIo;
 use crate::state::metrics::Counted;
 use longboat_logdb::{Record, SnapshotRecord, Update};
 use longboat_raft::{Index, LogPos, SnapshotMeta, sometimes};
-use longboat_rsm::RequestError;
 use longboat_rsm::snapshot::{SavedSnapshot, export_path};
+use longboat_rsm::{MachineKind, RequestError};
 use std::sync::atomic::Ordering;
 
 impl Replica {
@@ -66,7 +66,9 @@ impl Replica {
         }
         self.abort_lagging_transfers(&cx.io);
         self.keep_previous();
-        let compact_to = self.compaction_point(index, request.options());
+        // The other members may be just behind a snapshot that only replaces a file.
+        let compacts = request.is_from_client() || !self.has_redundant_file();
+        let compact_to = compacts.then(|| self.compaction_point(index, request.options())).flatten();
         let record = SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: false };
         self.snapshots.saved(record.clone(), self.sending.log_bytes());
         tracing::debug!(%group, %replica, %index, ?compact_to, "snapshot record submitted");
@@ -121,6 +123,19 @@ impl Replica {
         }
         // A power loss may have undone an earlier deletion.
         self.remove_obsolete_snapshots(io);
+        self.replace_redundant_file();
+    }
+
+    /// Whether the newest snapshot came from elsewhere, with a copy of the state that is recovered into storage.
+    fn has_redundant_file(&self) -> bool {
+        self.shared.machine.kind() == MachineKind::OnDisk && self.snapshots.newest().is_some_and(|s| s.resets_log)
+    }
+
+    /// Has such a snapshot replaced by one that holds only metadata. That needs a later index for its name.
+    pub(super) fn replace_redundant_file(&self) {
+        if self.has_redundant_file() {
+            self.shared.hasten_snapshot();
+        }
     }
 
     /// How many snapshots are kept beside the newest.
