@@ -82,7 +82,7 @@ pub trait DiskMachine: Send + 'static {
     ///
     /// With the default, `None`, [`DiskMachine::sync`] is called before the log is compacted. Implement this to avoid
     /// one sync per group when many groups share a store: a periodic snapshot is then taken at this index, if it has
-    /// advanced since the last snapshot and only commands follow it.
+    /// advanced since the last snapshot, only commands follow it, and the group has no change stream.
     fn durable_applied(&self) -> Option<Index> {
         None
     }
@@ -393,7 +393,9 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
     }
 
     fn durable_command(&self) -> Option<Index> {
-        self.machine.0.durable_applied().filter(|durable| *durable > self.commands_after)
+        // The cursor table retains commands, so it changes with each.
+        let has_fixed_tables = self.applier.cursors().is_none();
+        self.machine.0.durable_applied().filter(|durable| has_fixed_tables && *durable > self.commands_after)
     }
 
     fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
