@@ -27,8 +27,9 @@ impl GroupShared {
 
     /// Counts the entries until the next periodic snapshot from `index`.
     pub(crate) fn schedule_snapshot(&self, index: Index) {
-        let due = if self.snapshot_entries() > 0 { index.0.saturating_add(self.snapshot_entries()) } else { NEVER };
-        self.triggers.snapshot_at.store(due, Ordering::Relaxed);
+        if self.snapshot_entries() > 0 {
+            self.triggers.snapshot_at.store(index.0.saturating_add(self.snapshot_entries()), Ordering::Relaxed);
+        }
     }
 
     /// Makes a periodic snapshot due after the next entry.

@@ -322,18 +322,24 @@ fn replaying_a_split_does_not_bring_back_a_removed_child() {
 
 #[test]
 fn an_on_disk_group_keeps_no_copy_of_its_state_after_a_split_or_a_move() {
-    let mut shards = with_counts::<Filed<Counters>>();
-    shards.split(1, PARENT, CHILD, 50).unwrap();
-    shards.add_host();
-    until("the move", || shards[1].move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().ok());
-    assert_eq!(shards.increment(1, CHILD, 70), 3);
-    for (id, replica) in [(1, 1), (2, 2), (4, 4)] {
-        let dir = shards.dir(id).join(format!("snapshots/{CHILD}/{replica}"));
-        let saved = || shards.group(id, CHILD).info().snapshots_saved;
-        wait_for("a snapshot that replaces the first", || saved() > 0 && count_files(&dir) == 1);
+    type Stored = Filed<Counters>;
+    let periodic =
+        |factory: Factory| factory.config(|group| GroupConfig { snapshot_entries: 1000, ..config(group, 0) });
+    let mut hosts = Hosts::start(4, move |host| host.factory_with::<Stored>(TYPE, periodic));
+    hosts.finalized();
+    hosts.create(PARENT, TYPE, &[1, 2, 3]).unwrap();
+    assert_eq!(hosts.put::<Stored>(1, PARENT, 70), 1);
+    until("the split", || hosts[1].split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).ok()?.wait().ok());
+    until("the move", || hosts[1].move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().ok());
+    for id in [1, 2, 4] {
+        let dir = hosts.dir(id).join(format!("snapshots/{CHILD}/{id}"));
+        wait_for("a snapshot that replaces the first", || {
+            hosts.put::<Stored>(id, CHILD, 60);
+            hosts.group::<Stored>(id, CHILD).info().snapshots_saved > 0 && count_files(&dir) == 1
+        });
     }
-    shards.restart(4);
-    shards.expect(4, CHILD, 50..KEYS, &[(70, 3)]);
+    hosts.restart(4);
+    assert_eq!(hosts.put::<Stored>(4, CHILD, 70), 2);
 }
 
 #[test]

@@ -126,9 +126,11 @@ impl Replica {
         self.replace_redundant_file();
     }
 
-    /// Whether the newest snapshot came from elsewhere, with a copy of the state that is recovered into storage.
+    /// Whether the newest snapshot came from elsewhere, with a copy of the state that is recovered into storage. Without
+    /// periodic snapshots, the application decides when to replace it.
     fn has_redundant_file(&self) -> bool {
-        self.shared.machine.kind() == MachineKind::OnDisk && self.snapshots.newest().is_some_and(|s| s.resets_log)
+        let is_copy = self.snapshots.newest().is_some_and(|newest| newest.resets_log);
+        is_copy && self.shared.machine.kind() == MachineKind::OnDisk && self.shared.snapshot_entries() > 0
     }
 
     /// Has such a snapshot replaced by one that holds only metadata. That needs a later index for its name.
