@@ -257,7 +257,10 @@ fn replicas_that_an_import_left_behind_refuse_clients() {
     let (mut cluster, clients) = start();
     assert_eq!(clients[0].propose(GROUP, &7, TIMEOUT).wait(), Ok(1));
     let target = temp_dir();
-    let dir = export(&cluster[1].replica(GROUP).unwrap(), &target);
+    let replica = cluster[1].replica(GROUP).unwrap();
+    // The client may have used another host.
+    until("a read barrier", || replica.read_index(TIMEOUT).ok()?.wait().ok());
+    let dir = export(&replica, &target);
 
     // The new epoch shares no host with the old one, which keeps its quorum.
     let new = cluster.add_closed();
