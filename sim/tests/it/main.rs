@@ -4,3 +4,7 @@ mod matrix;
 mod model;
 mod scenarios;
 mod simulation;
+
+/// Simulation runs allocate heavily.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
