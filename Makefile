@@ -75,7 +75,7 @@ bench: setup ## measure this machine, then run every load scenario: about ten mi
 bench-report: setup ## the same, written to docs/bench with plots
 	@cargo run --locked --release -p longboat-bench -- all --out docs/bench
 
-bench-compare: ## compare with dragonboat (needs Go 1.23): about 30 minutes; ARGS=--help lists the options
+bench-compare: ## compare with raft-rs, openraft and dragonboat (needs Go 1.23): about an hour; ARGS=--help lists the options
 	@scripts/bench-compare.sh $(ARGS)
 
 setup:

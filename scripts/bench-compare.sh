@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# bench-compare.sh [ARGS...]: checks and builds dragonboat's load generator, builds ours, and passes ARGS to
+# bench-compare.sh [ARGS...]: checks and builds the peers' load generators, builds ours, and passes ARGS to
 # benches/compare/compare.py.
 source "$(dirname "$0")/common.sh"
-scripts/setup.sh go python3
+scripts/setup.sh go python3 rust_linters
 
 source=benches/compare/dragonboat
 peer=$cache/dragonboat-bench
@@ -13,9 +13,17 @@ unformatted=$(gofmt -l "$source")
 go -C "$source" vet .
 go -C "$source" build -buildvcs=false -o "$peer" .
 
+for name in raft-rs openraft; do
+    step "$name's load generator"
+    options=(--locked --release --manifest-path "benches/compare/$name/Cargo.toml" --target-dir "$cache/peers")
+    scripts/clippy.sh "${options[@]}"
+    cargo build "${options[@]}"
+done
+
 step "longboat-bench"
-# With -p for the same reason as `make bench`.
-with_progress cargo build --locked --release -p longboat-bench --bin longboat-bench
+# With the peers' allocator and link-time optimization, and with -p for the same reason as `make bench`.
+with_progress cargo build --locked --release -p longboat-bench --bin longboat-bench --features mimalloc --config 'profile.release.lto="fat"'
 
 step "comparison"
-exec python3 -B benches/compare/compare.py --ours "$target_dir/release/longboat-bench" --peer "$peer" "$@"
+exec python3 -B benches/compare/compare.py --ours "$target_dir/release/longboat-bench" --peer "$peer" \
+    --raft-rs "$cache/peers/release/raft-rs-peer" --openraft "$cache/peers/release/openraft-peer" "$@"

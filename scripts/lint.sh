@@ -4,16 +4,17 @@ source "$(dirname "$0")/common.sh"
 scripts/setup.sh rust_linters script_linters
 export RUFF_NO_CACHE=true
 python=(compat benches/compare examples/tests/redis_py)
+others=(fuzz/Cargo.toml benches/compare/{raft-rs,openraft}/Cargo.toml)
 
 if [ "${1:-}" = format ]; then
     cargo fmt --all
-    cargo fmt --manifest-path fuzz/Cargo.toml
+    for manifest in "${others[@]}"; do cargo fmt --manifest-path "$manifest"; done
     exec "$venv/bin/ruff" format "${python[@]}"
 fi
 
 step "format"
 cargo fmt --all --check
-cargo fmt --manifest-path fuzz/Cargo.toml --check
+for manifest in "${others[@]}"; do cargo fmt --manifest-path "$manifest" --check; done
 "$venv/bin/ruff" format --check "${python[@]}"
 
 step "scripts"

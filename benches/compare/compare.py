@@ -1,4 +1,4 @@
-"""Compares longboat-bench with dragonboat, with another build of longboat-bench, or with both.
+"""Compares longboat-bench with hosts built on dragonboat, raft-rs and openraft, and with another build of itself.
 
 The systems take turns, so that a drift of the machine affects all of them. Each figure is the median of the runs. All
 systems run their hosts in one process over loopback TCP, with fsync on and no snapshots. Dragonboat's figures are those
@@ -20,7 +20,8 @@ from pathlib import Path
 RUN_TIMEOUT_S = 300  # beyond the warm-up and the measurement
 WARMUP_S = 3
 TAN_GROUPS_MAX = 100  # dragonboat's tan store preallocates 64 MB per replica
-PEER_GROUPS_MAX = 1_000  # the peer's settings were tuned up to here
+PEER_GROUPS_MAX = 1_000  # dragonboat's and openraft's settings were tuned up to here
+RAFT_RS_GROUPS_MAX = 10_000
 PEER_ENVIRONMENT = {"GOGC": "400"}  # trades memory for dragonboat's best throughput
 
 
@@ -55,6 +56,7 @@ SECTIONS = {
         Case(1_000, clients=256, reads=95),
         Case(1_000, clients=16),
         Case(1, clients=256),
+        Case(48, clients=256),
         Case(1_000, clients=256, hosts=25),
         Case(10_000, clients=256),
         Case(30_000, clients=256),
@@ -90,7 +92,7 @@ class Figures:
     @staticmethod
     def parse(line: str) -> "Figures":
         report = json.loads(line)
-        per_s = report["proposals_per_s"] + report["reads_per_s"]
+        per_s = report["ops_per_s"] if "ops_per_s" in report else report["proposals_per_s"] + report["reads_per_s"]
         costs = [report["cpu_us_per_op"], report["p50_us"] / 1e3, report["p99_us"] / 1e3] if per_s else [math.inf] * 3
         return Figures(per_s, costs[0], costs[1], costs[2], report["peak_rss_mb"], report["errors"])
 
@@ -122,13 +124,17 @@ class Runner:
         commands = [[*command, f"-logdb={store}", f"-exec={n}", f"-shards={n}", "-dir"] for store, n in stores]
         return max((self.run(command, PEER_ENVIRONMENT) for command in commands), key=lambda figures: figures.per_s)
 
+    def rust_peer(self, binary: Path, case: Case) -> Figures:
+        return self.run([str(binary), *case.flags(""), f"seconds={self.seconds}"], {})
+
     def run(self, command: list[str], environment: dict[str, str]) -> Figures:
+        """Runs in a new directory, which is the TMPDIR, and the value of a final flag."""
         with tempfile.TemporaryDirectory(prefix="compare-", dir=self.parent) as directory:
             timeout = RUN_TIMEOUT_S + WARMUP_S + self.seconds
+            command = command + [directory] * command[-1].endswith("-dir")
+            environment = os.environ | environment | {"TMPDIR": directory}
             try:
-                done = subprocess.run(
-                    [*command, directory], capture_output=True, text=True, timeout=timeout, env=os.environ | environment
-                )
+                done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, env=environment)
             except (OSError, subprocess.TimeoutExpired) as error:
                 raise RunError(str(error)) from error
         lines = [line for line in done.stdout.splitlines() if line.startswith("{")]
@@ -145,8 +151,8 @@ def row(*cells: str) -> None:
     print(f"| {' | '.join(cells)} |", flush=True)
 
 
-def compare(case: Case, systems: dict[str, Callable[[Case], Figures]], runs: int) -> bool:
-    """Prints a row for each system; the first is the reference of the ratios. Returns whether all runs had a result."""
+def compare(case: Case, systems: dict[str, Callable[[Case], Figures]], runs: int) -> dict[str, Figures]:
+    """Prints a row for each system; the first is the reference of the ratios. Returns the medians, if complete."""
     results: dict[str, list[Figures]] = {name: [] for name in systems}
     try:
         for _ in range(runs):
@@ -154,7 +160,7 @@ def compare(case: Case, systems: dict[str, Callable[[Case], Figures]], runs: int
                 results[name].append(measure(case))
     except RunError as error:
         print(f"{case.name}: {error}", file=sys.stderr)
-        return False
+        return {}
     medians = {name: Figures.median(figures) for name, figures in results.items()}
     ours = next(iter(medians.values()))
     for name, median in medians.items():
@@ -168,7 +174,7 @@ def compare(case: Case, systems: dict[str, Callable[[Case], Figures]], runs: int
             *(f"{value:,.0f}" for value in (median.peak_mb, median.errors)),
             *ratios,
         )
-    return True
+    return medians
 
 
 def executable(text: str) -> Path:
@@ -187,6 +193,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ours", type=executable, required=True, help="the longboat-bench to measure")
     parser.add_argument("--peer", type=executable, help="dragonboat-bench")
+    parser.add_argument("--raft-rs", type=executable, help="raft-rs-peer")
+    parser.add_argument("--openraft", type=executable, help="openraft-peer")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the medians there, for `longboat-bench plot`")
     parser.add_argument("--baseline", type=executable, help="another longboat-bench")
     parser.add_argument("--runs", type=count, default=3, help="runs of each system in each case (default: 3)")
     parser.add_argument("--seconds", type=count, default=6, help="measured seconds of a run (default: 6)")
@@ -205,6 +214,7 @@ def main() -> None:
         parser.error(f"--only matches none of these cases:\n{names}")
 
     runner, complete = Runner(args.seconds, args.dir), True
+    records: list[dict[str, object]] = []
     header = ["Case", "System", "Requests/s (range)", "Core-us", "p50, ms", "p99, ms", "Peak MB", "Errors"]
     header += ["Longboat's rate over this", "This CPU over Longboat's"]
     for title, cases in sections.items():
@@ -215,9 +225,20 @@ def main() -> None:
             systems: dict[str, Callable[[Case], Figures]] = {"Longboat": lambda case: runner.longboat(args.ours, case)}
             if args.baseline:
                 systems["baseline"] = lambda case: runner.longboat(args.baseline, case)
+            has_rust_peers = case.clients > 0 and case.hosts == 3
+            if args.raft_rs and has_rust_peers and case.groups <= RAFT_RS_GROUPS_MAX:
+                systems["raft-rs"] = lambda case: runner.rust_peer(args.raft_rs, case)
+            if args.openraft and has_rust_peers and case.groups <= PEER_GROUPS_MAX:
+                systems["openraft"] = lambda case: runner.rust_peer(args.openraft, case)
             if args.peer and case.hosts == 3 and case.groups <= PEER_GROUPS_MAX:
                 systems["dragonboat"] = lambda case: runner.dragonboat(args.peer, case)
-            complete &= compare(case, systems, args.runs)
+            medians = compare(case, systems, args.runs)
+            complete &= bool(medians)
+            for system, median in medians.items():
+                p99_us = median.p99_ms * 1e3 if median.per_s else 0
+                records.append(vars(case) | {"system": system, "proposals_per_s": median.per_s, "p99_us": p99_us})
+    if args.json:
+        args.json.write_text(json.dumps(records) + "\n")
     sys.exit(0 if complete else "some cases have no result")
 
 

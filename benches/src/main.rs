@@ -6,7 +6,7 @@ use clap::{Args, Parser, Subcommand};
 use longboat_bench::BoxError;
 use longboat_bench::harness::probe::Probe;
 use longboat_bench::harness::process;
-use longboat_bench::report::Report;
+use longboat_bench::report::{Report, figures};
 use longboat_bench::scenarios::busy_neighbour::{self, BusyNeighbourReport};
 use longboat_bench::scenarios::clients::{self, ClientsReport};
 use longboat_bench::scenarios::contrast::Scenario;
@@ -36,6 +36,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use tracing_subscriber::EnvFilter;
+
+#[cfg(feature = "mimalloc")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Benchmarks for Longboat and for the machine that it runs on.
 ///
@@ -120,6 +124,11 @@ enum Command {
     Kill(Run<kill::Options>),
     /// Measure saving, sending and recovering snapshots, relative to this machine's raw speed.
     Snapshot(Run<snapshot::Options>),
+    /// Draw the plots of a report again.
+    Plot {
+        /// A `latest.json` or `compare.json`. The plots are written beside it.
+        file: PathBuf,
+    },
     /// Measure this machine: fdatasync latency, loopback round trips and sequential writes.
     Probe {
         /// Directory for a temporary 64 MiB file [default: a new directory in the current one]
@@ -376,6 +385,12 @@ fn run(command: Command) -> Result<(), BoxError> {
             if report.is_good() { Ok(()) } else { Err("not every replica was replaced, or writes were lost".into()) }
         }),
         Command::Snapshot(run) => snapshots(&run),
+        Command::Plot { file } => {
+            let (dir, name) = file.parent().zip(file.file_name()).ok_or("expected the path of a JSON file")?;
+            let drawn = figures::draw(dir, &name.to_string_lossy())?;
+            drawn.iter().for_each(|(_, file)| println!("{}", dir.join(file).display()));
+            if drawn.is_empty() { Err(format!("{} has no runs to plot", file.display()).into()) } else { Ok(()) }
+        }
         Command::Probe { dir, json } => in_dir(dir, |dir| print(json, &Probe::run(dir)?, Probe::table)),
     }
 }

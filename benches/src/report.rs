@@ -1,5 +1,6 @@
 //! Benchmark results, as one line of JSON or as a table.
 
+pub mod figures;
 pub mod plot;
 
 use hdrhistogram::Histogram;

@@ -1,7 +1,7 @@
 //! Runs all scenarios, each in its own process, and tabulates the results.
 
 use crate::BoxError;
-use crate::report::plot::{self, Point};
+use crate::report::figures;
 use serde_json::{Map, Value};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -102,39 +102,6 @@ const COLUMNS: &[(&str, &str)] = &[
     ("errors", "errors"),
 ];
 
-/// A plot of throughput and p99, drawn if any of its runs was made.
-struct Plot {
-    file: &'static str,
-    title: &'static str,
-    /// The field on the horizontal axis, and its label.
-    axis: (&'static str, &'static str),
-    shows: fn(&Outcome) -> bool,
-}
-
-const PLOTS: &[Plot] = &[
-    Plot {
-        file: "clients-groups.svg",
-        title: "256 independent clients, writes of 128 bytes",
-        axis: ("groups", "groups"),
-        shows: |run| run.arguments.starts_with("clients --groups"),
-    },
-    Plot {
-        file: "clients-load.svg",
-        title: "Open loop on 1,000 groups, writes of 128 bytes",
-        axis: ("rate", "offered requests per second"),
-        shows: |run| run.arguments.starts_with("clients --rate"),
-    },
-    Plot {
-        file: "latest.svg",
-        title: "Batch calls with deep queues, writes of 16 bytes",
-        axis: ("groups", "groups"),
-        shows: |run| {
-            let writes = run.number("payload") == Some(16.0) && run.number("reads_per_s") == Some(0.0);
-            writes && run.number("inflight") > Some(1.0)
-        },
-    },
-];
-
 /// What to do with the results.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
@@ -174,12 +141,8 @@ pub fn run(options: &Options, dir: &Path, is_json: bool) -> Result<String, BoxEr
         std::fs::create_dir_all(out)?;
         std::fs::write(out.join("latest.json"), format!("{json}\n"))?;
         let mut page = markdown(&outcomes);
-        for plot in PLOTS {
-            let points = plot.points(&outcomes);
-            if !points.is_empty() {
-                std::fs::write(out.join(plot.file), plot::throughput_and_p99(plot.title, plot.axis.1, &points)?)?;
-                page.push_str(&format!("\n![{}]({})\n", plot.title, plot.file));
-            }
+        for (title, file) in figures::draw(out, "latest.json")? {
+            page.push_str(&format!("\n![{title}]({file})\n"));
         }
         std::fs::write(out.join("latest.md"), page)?;
     }
@@ -269,39 +232,12 @@ fn markdown(outcomes: &[Outcome]) -> String {
     out
 }
 
-impl Plot {
-    /// In ascending order. Of several runs at one position, the one with the most in flight is shown.
-    fn points(&self, outcomes: &[Outcome]) -> Vec<Point> {
-        let point = |run: &Outcome| {
-            let (x, per_s, p99_us) = (run.number(self.axis.0)?, run.number("proposals_per_s")?, run.number("p99_us")?);
-            Some((Point { x, per_s, p99_ms: p99_us / 1e3 }, run.number("inflight").unwrap_or(0.0)))
-        };
-        let mut points: Vec<_> = outcomes.iter().filter(|run| (self.shows)(run)).filter_map(point).collect();
-        points.sort_by(|(a, a_inflight), (b, b_inflight)| a.x.total_cmp(&b.x).then(b_inflight.total_cmp(a_inflight)));
-        points.dedup_by_key(|(point, _)| point.x);
-        points.into_iter().map(|(point, _)| point).collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn outcome(arguments: &'static str, json: &str) -> Outcome {
         Outcome { title: "t", arguments, report: serde_json::from_str(json).expect("an object") }
-    }
-
-    #[test]
-    fn the_plot_takes_the_deepest_run_of_each_number_of_groups() {
-        let run = |groups, inflight, per_s| {
-            let json = format!(
-                r#"{{"groups":{groups},"inflight":{inflight},"payload":16,"proposals_per_s":{per_s},"reads_per_s":0.0,"p99_us":5000.0}}"#
-            );
-            outcome("throughput", &json)
-        };
-        let points = PLOTS[2].points(&[run(48, 256, 10.0), run(48, 2048, 20.0), run(1000, 16, 5.0), run(1, 1, 1.0)]);
-        let seen: Vec<_> = points.iter().map(|p| (p.x, p.per_s, p.p99_ms)).collect();
-        assert_eq!(seen, [(48.0, 20.0, 5.0), (1000.0, 5.0, 5.0)]);
     }
 
     #[test]
