@@ -109,12 +109,13 @@ impl Change {
             }
             Self::Rename(from, to, node) => {
                 let below: Vec<_> = below(names, &from.0).cloned().collect();
-                names.insert(to.clone(), *node);
                 for name in below {
                     let node = names.remove(&name).expect("just listed");
                     let rest = name.rest_after(&from.0).expect("the name is a descendant");
                     names.insert(Name(format!("{}{rest}", to.0)), node);
                 }
+                // Last, because `from` may still name an earlier file, whose removal was lost.
+                names.insert(to.clone(), *node);
             }
         }
     }
@@ -298,5 +299,19 @@ mod tests {
         tree.sync(Path::new("a")).expect("synced");
         tree.power_loss(&mut Rng::new(1), 0);
         assert_eq!(tree.file(Path::new("a/x/f")).expect("the file was synced before the rename"), 1);
+    }
+
+    #[test]
+    fn a_rename_never_publishes_an_earlier_file_of_the_same_name() {
+        let (next, done) = (Path::new("next"), Path::new("done"));
+        for seed in 0..100 {
+            let mut tree = Tree::default();
+            tree.make_file(next, 1).expect("made");
+            tree.remove_file(next).expect("removed");
+            tree.make_file(next, 2).expect("made");
+            tree.rename(next, done).expect("renamed");
+            tree.power_loss(&mut Rng::new(seed), 128);
+            assert_ne!(tree.file(done).ok(), Some(1), "seed {seed}");
+        }
     }
 }
