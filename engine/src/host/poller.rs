@@ -172,6 +172,7 @@ impl Worker for Poller {
             let suspected = || host.peers.suspected().into_iter().filter(|id| !host.links.get(*id).is_idle()).collect();
             self.calls_at = calls.round(now, &*self.transport, suspected);
         }
+        self.sink.host.vitals.expect_poll(next.max(self.sink.host.clock.now()));
         Work { did: frames > 0, again: calls.has_work(), next: Some(next.min(self.calls_at)) }
     }
 }

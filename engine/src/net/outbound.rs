@@ -89,9 +89,12 @@ impl Outbound {
     }
 
     /// Sends the queued messages. Returns the entries that did not leave this host.
-    pub(crate) fn flush(&mut self, now: Time) -> Vec<(GroupId, Unsent)> {
-        self.read_checks.flush(&*self.transport);
-        self.early.send(now, &*self.transport, &mut self.unsent);
+    ///
+    /// A host whose poller has stalled receives nothing. It sends nothing either, or its peers would never suspect it.
+    pub(crate) fn flush(&mut self, now: Time, host: &HostShared) -> Vec<(GroupId, Unsent)> {
+        let transport = (!host.has_stalled_poller(now)).then_some(&*self.transport);
+        transport.into_iter().for_each(|transport| self.read_checks.flush(transport));
+        self.early.send(now, transport, &mut self.unsent);
         std::mem::take(&mut self.unsent)
     }
 

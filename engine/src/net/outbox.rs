@@ -247,15 +247,17 @@ impl Outbox {
         }
     }
 
-    /// Sends everything except delayed commit indexes, and adds the entries that were dropped to `unsent`.
-    pub(crate) fn send(&mut self, now: Time, transport: &dyn Transport, unsent: &mut Vec<(GroupId, Unsent)>) {
+    /// Sends everything except delayed commit indexes, and adds the entries that were dropped to `unsent`. Without a
+    /// transport, everything is dropped.
+    pub(crate) fn send(&mut self, now: Time, transport: Option<&dyn Transport>, unsent: &mut Vec<(GroupId, Unsent)>) {
         for OutFrame { to, lane, parts, first_entry } in self.take_due(now) {
+            let send = || transport.is_some_and(|transport| transport.send(to, lane, &parts) == Sent::Queued);
             if lane != Lane::Bulk {
-                transport.send(to, lane, &parts);
+                send();
                 continue;
             }
             let out = self.host(to);
-            if !out.dropped && transport.send(to, lane, &parts) != Sent::Queued {
+            if !out.dropped && !send() {
                 out.dropped = true;
                 unsent.extend(out.entries.drain(first_entry..));
             }

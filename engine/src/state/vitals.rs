@@ -15,11 +15,16 @@ const SYNCS_KEPT: usize = 5;
 /// The part of a sync's duration that its size explains, in nanoseconds per byte: 100 MB/s.
 const NANOS_PER_BYTE: u64 = 10;
 
+/// Shorter delays of the poller are normal on a busy machine, whatever the election timeout.
+const POLLER_STALL_NANOS_MIN: u64 = 300_000_000;
+
 /// What the log writer and the snapshot store measure, and what the poller has concluded.
 #[derive(Debug, Default)]
 pub(crate) struct Vitals {
     pub(crate) snapshot_calls: DiskCalls,
     judged: AtomicU8,
+    /// When the poller's next round is due, or zero before its first.
+    poll_at: AtomicU64,
     writer_rounds: AtomicU64,
     syncs: AtomicU64,
     synced_at: AtomicU64,
@@ -27,6 +32,11 @@ pub(crate) struct Vitals {
 }
 
 impl Vitals {
+    /// Records when the poller's next round is due. Only its thread calls this.
+    pub(crate) fn expect_poll(&self, at: Time) {
+        self.poll_at.store(at.0, Relaxed);
+    }
+
     /// Counts a round of the log writer. Only its thread calls this.
     pub(crate) fn count_writer_round(&self) {
         self.writer_rounds.store(self.writer_rounds() + 1, Relaxed);
@@ -77,6 +87,12 @@ impl Vitals {
 }
 
 impl HostShared {
+    /// Whether the poller is so late that it counts as stalled. It cannot report that itself.
+    pub(crate) fn has_stalled_poller(&self, now: Time) -> bool {
+        let (due, timeout) = (self.vitals.poll_at.load(Relaxed), self.peers.shortest_timeout().unwrap_or(u64::MAX));
+        due > 0 && now.nanos_since(Time(due)) > POLLER_STALL_NANOS_MIN.max(timeout / 2) && !self.lifecycle.is_closing()
+    }
+
     /// This host's health.
     pub fn own_health(&self) -> HostHealth {
         let judged = self.vitals.judged();

@@ -356,7 +356,7 @@ impl StepWorker {
         if self.cx.pipeline.open_bytes() >= WRITE_FIRST_BYTES {
             self.cx.pipeline.seal(&self.host.budgets);
         }
-        let unsent = self.cx.outbound.flush(now);
+        let unsent = self.cx.outbound.flush(now, &self.host);
         self.cx.pipeline.seal(&self.host.budgets);
         for (group, unsent) in unsent {
             if let Some(slot) = self.table.find(group) {

@@ -97,7 +97,7 @@ pub fn a_host_with_a_stuck_worker_loses_its_leaders() {
     }
 }
 
-/// The poller judges the host, so nothing is reported. Its leaders hear no quorum and step down, and none returns early.
+/// The poller judges the host, so nothing is reported. The host falls silent instead, and no leader returns early.
 pub fn a_host_with_a_stuck_poller_loses_its_leaders() {
     for (seed, is_quiesced) in [(1, false), (2, true)] {
         let mut cluster = Cluster::start(seed, 10, |_| {});
@@ -112,7 +112,7 @@ pub fn a_host_with_a_stuck_poller_loses_its_leaders() {
         let terms = cluster.terms();
         write_until(&mut cluster, HostId(2), &groups, 4 * SECOND, |_| false);
         let measured = [
-            ("new leaders in ms", failover_ms, 5_000),
+            ("new leaders in ms", failover_ms, FAILOVER_MS),
             ("next write in ms", write_ms, 500),
             ("later terms", cluster.terms() - terms, 0),
         ];
