@@ -13,7 +13,7 @@ use crate::swarm::{Swarm, members};
 use crate::workload::client::applied_here;
 use crate::world::World;
 use longboat_engine::Balancing;
-use longboat_raft::{GroupId, HostId, ReplicaId, Rng, Time};
+use longboat_raft::{GroupId, HostId, Index, ReplicaId, Rng, Time};
 use std::sync::Arc;
 
 /// The first seed with gray faults. These seeds have no other faults and no operator.
@@ -166,27 +166,30 @@ impl World {
         self.run_for(BURST_NANOS);
     }
 
-    /// Runs a calm period, until every replica has what was applied at its start.
+    /// Runs a calm period, until every replica keeps up: it has what was applied an election timeout earlier.
     fn recover(&mut self) {
         let swarm = Arc::clone(&self.around.swarm);
-        let (start, oracle) = (self.now(), &self.around.oracle);
-        let targets: Vec<_> = swarm.groups.iter().map(|(group, _)| oracle.last_applied(*group)).collect();
-        let obstacle = |w: &Self| {
-            swarm.groups.iter().zip(&targets).find_map(|((group, hosts), target)| {
+        let applied = |w: &Self| Vec::from_iter(swarm.groups.iter().map(|group| w.around.oracle.last_applied(group.0)));
+        let (start, mut targets) = (self.now(), applied(self));
+        let obstacle = |w: &Self, targets: &[Index]| {
+            swarm.groups.iter().zip(targets).find_map(|((group, hosts), target)| {
                 let lags = |host: &&HostId| w.replica(**host, *group).is_none_or(|r| applied_here(&r) < *target);
                 let leaderless = || w.leader_of(*group).is_none().then(|| format!("group {group} has no leader"));
                 hosts.iter().find(lags).map(|host| format!("group {group} lags on host {host}")).or_else(leaderless)
             })
         };
-        let mut calm_since = start;
+        let (mut calm_since, mut checked_at, mut found) = (start, None, None);
         self.check_period(&[], |w| {
-            if obstacle(w).is_some() {
+            if checked_at.replace(w.now()) != Some(w.now()) {
+                found = obstacle(w, &std::mem::replace(&mut targets, applied(w)));
+            }
+            if found.is_some() {
                 calm_since = w.now();
             }
             let is_calm = w.now().nanos_since(calm_since) >= 2 * swarm.election_timeout_nanos;
             is_calm || w.now().nanos_since(start) >= RECOVER_NANOS
         });
-        if let Some(what) = obstacle(self).filter(|_| self.now().nanos_since(start) >= RECOVER_NANOS) {
+        if let Some(what) = found.filter(|_| self.now().nanos_since(start) >= RECOVER_NANOS) {
             self.around.oracle.violate(format!("no recovery from gray faults: {what}"));
         }
     }
