@@ -327,7 +327,10 @@ fn closing_a_host_ends_its_operations_and_frees_its_directory() {
     hosts.create(GROUP, "list", &[1, 2]).unwrap();
     hosts.abort(2);
     wait_for("the leader's loss", || hosts[1].replica(GROUP).unwrap().leader().is_none());
-    let timed_out = hosts[1].locate_group(GROUP, Duration::from_millis(200)).wait();
+    // If even the local replica does not answer in time, the error names the host that is down.
+    let locate = || hosts[1].locate_group(GROUP, Duration::from_millis(200)).wait();
+    let timed_out =
+        until("a local answer", || Some(locate()).filter(|r| *r != Err(PlacementError::Unreachable(HostId(2)))));
     assert!(matches!(timed_out, Err(PlacementError::Timeout(_))), "{timed_out:?}");
 
     let (waiting, closed) = (hosts[1].locate_group(GROUP, Duration::MAX), hosts[1].clone());
