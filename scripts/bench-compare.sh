@@ -21,8 +21,9 @@ for name in raft-rs openraft; do
 done
 
 step "longboat-bench"
-# With the peers' allocator and link-time optimization, and with -p for the same reason as `make bench`.
-with_progress cargo build --locked --release -p longboat-bench --bin longboat-bench --features mimalloc --config 'profile.release.lto="fat"'
+# With the peers' allocator, and with -p for the same reason as `make bench`. Link-time optimization, which the peers have,
+# would compile RocksDB again.
+with_progress cargo build --locked --release -p longboat-bench --bin longboat-bench --features mimalloc
 
 step "comparison"
 exec python3 -B benches/compare/compare.py --ours "$target_dir/release/longboat-bench" --peer "$peer" \
