@@ -167,3 +167,18 @@ pub struct ConfigError {
 pub const CATALOG_GROUPS: std::ops::Range<u64> = 0x001C_A7A1_0600_0000..0x001C_A7A1_0700_0000;
 /// The name of the factory that builds the catalog's replicas.
 pub const CATALOG_FACTORY: &str = "longboat.catalog";
+
+/// The read leases that a host's leaders propose.
+#[derive(Clone)]
+pub struct LeasePolicy {
+    /// Their duration, at most [`longboat_raft::LEASE_NANOS_MAX`].
+    pub nanos: u64,
+    /// Selects the groups. It is called when a replica starts.
+    pub covers: std::sync::Arc<dyn Fn(GroupId) -> bool + Send + Sync>,
+}
+
+impl std::fmt::Debug for LeasePolicy {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LeasePolicy").field("nanos", &self.nanos).finish_non_exhaustive()
+    }
+}

@@ -1,7 +1,7 @@
 //! The monotonic clock.
 
+use crate::platform;
 use longboat_raft::Time;
-use std::time::Instant;
 
 /// A monotonic time source.
 pub trait Clock: Send + Sync + 'static {
@@ -9,16 +9,16 @@ pub trait Clock: Send + Sync + 'static {
     fn now(&self) -> Time;
 }
 
-/// The machine's monotonic clock; its start is when it was made.
+/// The machine's monotonic clock; its start is when it was made. It runs while the machine is suspended, as leases need.
 #[derive(Clone, Copy, Debug)]
 pub struct MonotonicClock {
-    start: Instant,
+    start_nanos: u64,
 }
 
 impl MonotonicClock {
     /// A clock that starts one second above zero, so that "long ago" can be expressed.
     pub fn new() -> Self {
-        Self { start: Instant::now() }
+        Self { start_nanos: platform::uptime_nanos() }
     }
 }
 
@@ -30,6 +30,6 @@ impl Default for MonotonicClock {
 
 impl Clock for MonotonicClock {
     fn now(&self) -> Time {
-        Time(self.start.elapsed().as_nanos() as u64 + 1_000_000_000)
+        Time(platform::uptime_nanos() - self.start_nanos + 1_000_000_000)
     }
 }

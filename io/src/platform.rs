@@ -34,6 +34,13 @@ mod tests {
                 use $platform as platform;
 
                 #[test]
+                fn the_clock_advances_during_a_sleep() {
+                    let before = uptime_nanos();
+                    std::thread::sleep(Duration::from_millis(1));
+                    assert!(uptime_nanos() >= before + 1_000_000);
+                }
+
+                #[test]
                 fn allocating_extends_a_file_with_zeros_and_never_shortens_it() -> io::Result<()> {
                     let file = tempfile::tempfile()?;
                     file.write_all_at(b"abc", 0)?;

@@ -86,7 +86,7 @@ pub mod sharding {
     };
     pub use longboat_engine::{HostedReplica, HostedState, ReplicaPage};
     pub use longboat_rsm::lineage::{SplitChild, SplitParent};
-    pub use longboat_rsm::split::{Split, SplitDone, SplitError, SplitRefusal};
+    pub use longboat_rsm::split::{Split, SplitDone, SplitError, SplitMethod, SplitRefusal};
 }
 
 /// Change streams: following the commands that a group applies.

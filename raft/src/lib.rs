@@ -32,6 +32,7 @@ mod testing;
 
 pub use crate::core::config::{ChangeChecks, CoreConfig};
 pub use crate::core::durability::PersistToken;
+pub use crate::core::lease::LEASE_NANOS_MAX;
 pub use crate::core::output::{
     ClosedForwards, Event, Fetch, FetchError, Output, Persist, ProposeOptions, Proposed, ReadReady, Refused,
     RefusedForward, RefusedWhy,

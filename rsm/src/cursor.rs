@@ -3,7 +3,7 @@
 //! Both are replicated state, like the session table: only log entries change them, and snapshots include them. Every
 //! replica can therefore serve every cursor, whatever its log still holds.
 //!
-//! Invariants: the backlog has exactly the commands that the state machine was given after the oldest live cursor. A
+//! Invariants: the backlog has exactly the commands that the state machine accepted after the oldest live cursor. A
 //! cursor whose lag exceeds its bound expires at the same index on every replica. A group without cursors has no table,
 //! unless it has a fence (see [`Update::CreateOnce`]).
 
@@ -238,14 +238,13 @@ impl Cursors {
         self.0.lock().accept_split(index);
     }
 
-    /// Takes the entries of `run` in `(after, last]`, which the state machine has applied. Of the entries of client
-    /// sessions, it was given only those at the ascending indexes `given`. Its storage was at `stored`. Returns
-    /// the result of a cursor update.
+    /// Takes the entries of `run` in `(after, last]`, which the state machine has applied, except for those at the
+    /// ascending indexes `omitted`. Its storage was at `stored`. Returns the result of a cursor update.
     pub(crate) fn applied(
         slot: &mut Option<Self>,
         run: &Run,
         (after, last): (Index, Index),
-        given: &[Index],
+        omitted: &[Index],
         stored: Index,
     ) -> Result<Option<Updated>, MachineError> {
         if let Some((ControlKind::Cursor, body)) = run.control().filter(|_| after < last) {
@@ -262,8 +261,8 @@ impl Cursors {
             table.close_split();
         }
         for entry in run.entries().skip_while(|e| e.index <= after).take_while(|e| e.index <= last) {
-            let is_given = entry.session.is_none() || given.binary_search(&entry.index).is_ok();
-            if entry.kind == EntryKind::Command && is_given && table.is_recording() {
+            let is_change = entry.kind == EntryKind::Command && omitted.binary_search(&entry.index).is_err();
+            if is_change && table.is_recording() {
                 let unpacked = crate::packed::unpack(&entry);
                 let unpacked = unpacked.map_err(|source| MachineError::Decode { index: entry.index, source })?;
                 // Copied, because the run may share a receive buffer with other groups.

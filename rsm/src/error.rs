@@ -286,12 +286,16 @@ pub enum RequestError {
     /// The session has too many unacknowledged results, or the sequence number is invalid. The command was not applied.
     #[error("the session has too many unacknowledged results, or the sequence number is invalid")]
     SessionWindow,
-    /// The state machine is on disk, or does not implement [`crate::StateMachine::session_results`].
-    #[error("client sessions require an in-memory state machine that implements session_results")]
+    /// The state machine does not implement [`session_results`](crate::StateMachine::session_results).
+    #[error("client sessions require a state machine that implements session_results")]
     SessionsUnsupported,
     /// An earlier attempt applied the command, but its cached result cannot be decoded.
     #[error("the command was already applied, but its cached result cannot be decoded: {0}")]
     ResultUnreadable(String),
+    /// An earlier attempt applied the command to an on-disk state machine, but this replica does not have its output:
+    /// it has restarted since, or the group's cached outputs were at their limit. Do not send the command again.
+    #[error("the command was already applied, but its output is no longer available")]
+    OutputUnavailable,
     /// The requested entries are outside the range that this replica's log holds.
     #[error("log index out of range: this replica has entries {first} to {last}")]
     LogRange {
@@ -352,7 +356,8 @@ impl RequestError {
         match self {
             Self::Timeout { may_have_applied, .. } => *may_have_applied,
             Self::OutcomeUnknown | Self::StateLost | Self::HostFailed(_) | Self::MachineFailed { .. } => true,
-            Self::Removed | Self::Superseded | Self::OriginMismatch | Self::ResultUnreadable(_) => true,
+            Self::Removed | Self::Superseded | Self::OriginMismatch => true,
+            Self::ResultUnreadable(_) | Self::OutputUnavailable => true,
             _ => false,
         }
     }

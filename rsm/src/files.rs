@@ -70,7 +70,7 @@ impl RecoveredFile {
         self.id
     }
 
-    /// The file's temporary path. Rename the file to keep it. It has not been synced to disk.
+    /// The file's temporary path. Rename the file to keep it. It has been synced only for an on-disk state machine.
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -34,4 +34,4 @@ pub use plants::PLANTS;
 pub use reads::{AnyReads, IndexReads, Reads, panic_text};
 pub use session::{SessionAnswer, SessionTable};
 pub use slice::TimeSlice;
-pub use split::{Split, SplitDone, SplitError, SplitRefusal};
+pub use split::{Split, SplitDone, SplitError, SplitMethod, SplitRefusal};

@@ -1,4 +1,4 @@
-//! The splits that link a group to its parent and its children.
+//! The splits that link a group to its parent and its children, and the group's lease setting, which is stored with them.
 //!
 //! Like the cursors, the lineage is replicated state that snapshots include: it precedes their session section. Builds
 //! below feature level 2 cannot read it, so the engine omits it until that level is finalized, and a lineage may lack
@@ -14,7 +14,7 @@ pub use remains::Remains;
 
 use crate::machine::MachineError;
 use bytes::{Buf, BufMut};
-use longboat_raft::{GroupId, Index};
+use longboat_raft::{GroupId, Index, LEASE_NANOS_MAX};
 use std::sync::Arc;
 
 /// The feature level from which a lineage may be stored.
@@ -23,6 +23,8 @@ pub const LINEAGE_LEVEL: u32 = 2;
 pub const CHILDREN_MAX: usize = 65_536;
 /// The first bytes of a session section that starts with a lineage.
 const VERSION: [u8; 4] = 3u32.to_le_bytes();
+/// The same, if a lease setting precedes the links.
+const LEASE_VERSION: [u8; 4] = 4u32.to_le_bytes();
 /// The size of an encoded group ID and index.
 const LINK_BYTES: usize = 16;
 
@@ -54,15 +56,16 @@ pub struct Lineage(Option<Arc<Links>>);
 struct Links {
     parent: Option<SplitParent>,
     children: Vec<SplitChild>,
+    lease_nanos: u64,
 }
 
 impl Lineage {
     /// The lineage with which a child of `parent` begins.
     pub(crate) fn of_child(parent: GroupId, index: Index) -> Self {
-        Self(Some(Arc::new(Links { parent: Some(SplitParent { parent, index }), children: Vec::new() })))
+        Self(Some(Arc::new(Links { parent: Some(SplitParent { parent, index }), ..Links::default() })))
     }
 
-    /// Whether it names no group.
+    /// Whether it names no group and has no lease setting.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
@@ -75,6 +78,16 @@ impl Lineage {
     /// The groups that split off this one, oldest first.
     pub fn children(&self) -> &[SplitChild] {
         self.0.as_ref().map_or(&[], |links| &links.children)
+    }
+
+    /// The duration of the group's read leases; zero if it has none.
+    pub fn lease_nanos(&self) -> u64 {
+        self.0.as_ref().map_or(0, |links| links.lease_nanos)
+    }
+
+    pub(crate) fn set_lease_nanos(&mut self, nanos: u64) {
+        Arc::make_mut(self.0.get_or_insert_default()).lease_nanos = nanos;
+        self.0.take_if(|links| **links == Links::default());
     }
 
     /// Records an accepted split. Replaying it changes nothing.
@@ -99,7 +112,10 @@ impl Lineage {
     /// The session section that has this lineage before `tables`. An empty lineage adds nothing.
     pub(crate) fn prepend_to(&self, mut tables: Vec<u8>) -> Vec<u8> {
         let Some(links) = &self.0 else { return tables };
-        let mut out = VERSION.to_vec();
+        let mut out = match links.lease_nanos {
+            0 => VERSION.to_vec(),
+            nanos => [&LEASE_VERSION[..], &nanos.to_le_bytes()].concat(),
+        };
         out.put_u32_le(links.children.len() as u32);
         let parent = links.parent.map(|link| (link.parent, link.index)).unwrap_or_default();
         for (group, index) in std::iter::once(parent).chain(links.children.iter().map(|link| (link.child, link.index)))
@@ -113,8 +129,15 @@ impl Lineage {
 
     /// The lineage of a session section, and the tables that follow it.
     pub(crate) fn split_off(section: &[u8]) -> Result<(Self, &[u8]), MachineError> {
-        let Some(mut rest) = section.strip_prefix(&VERSION) else { return Ok((Self::default(), section)) };
         let invalid = |reason: &str| MachineError::Sessions(format!("lineage: {reason}"));
+        let (lease_nanos, mut rest) = match section.split_first_chunk() {
+            Some((&VERSION, rest)) => (0, rest),
+            Some((&LEASE_VERSION, mut rest)) => {
+                let nanos = rest.try_get_u64_le().ok().filter(|nanos| (1..=LEASE_NANOS_MAX).contains(nanos));
+                (nanos.ok_or_else(|| invalid("invalid lease setting"))?, rest)
+            }
+            _ => return Ok((Self::default(), section)),
+        };
         let bytes =
             rest.try_get_u32_le().ok().and_then(|count| (count as usize).checked_add(1)?.checked_mul(LINK_BYTES));
         let (links, tables) =
@@ -125,6 +148,7 @@ impl Lineage {
         let links = Links {
             parent: parent.map(|(parent, index)| SplitParent { parent, index }),
             children: links.map(|(child, index)| SplitChild { child, index }).collect(),
+            lease_nanos,
         };
         if links == Links::default() || !links.children.is_sorted_by(|one, next| one.index < next.index) {
             return Err(invalid("it is empty, or its children are not in order"));

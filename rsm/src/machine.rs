@@ -22,7 +22,7 @@ use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::lineage::Lineage;
 use crate::reads::AnyReads;
 use crate::slice::TimeSlice;
-use crate::split::{Split, SplitRefusal, not_implemented};
+use crate::split::{Split, SplitMethod, SplitRefusal, not_implemented};
 use longboat_raft::{Index, Run};
 use std::io;
 use std::sync::Arc;
@@ -63,6 +63,14 @@ pub enum MachineError {
     /// A snapshot's session table is invalid, or a state machine without session support was given session data.
     #[error("session table: {0}")]
     Sessions(String),
+    /// For [`DiskMachine::recover`]: another group on this host still holds the snapshot's keys, because it has yet to
+    /// apply the split that gave them away. The recovery is repeated until it succeeds. The text names that group.
+    #[error("the recovery is deferred: {0}")]
+    RecoveryDeferred(String),
+    /// For [`DiskMachine::recover`]: the snapshot precedes a split whose child is on this host. The replica requests a newer
+    /// one. [`DiskMachine::apply_batch`] may return it likewise for a first command that claims keys. The text names the child.
+    #[error("the state is obsolete: {0}")]
+    StateObsolete(String),
     /// Reading or writing a snapshot failed.
     #[error("state machine I/O failed: {0}")]
     Io(#[from] io::Error),
@@ -126,7 +134,7 @@ impl StopSignal {
 /// | --- | --- | --- | --- | --- |
 /// | [`StateMachine`] | in memory | block applies | optional | `machine` |
 /// | [`ConcurrentMachine`] | in memory | run alongside applies | optional | [`Concurrent(machine)`](Concurrent) |
-/// | [`DiskMachine`] | in its own storage | run alongside applies | no | [`OnDisk(machine)`](OnDisk) |
+/// | [`DiskMachine`] | in its own storage | run alongside applies | optional | [`OnDisk(machine)`](OnDisk) |
 pub trait Machine: Send + Sized + 'static {
     /// A write operation, replicated through the log.
     type Command: Codec;
@@ -260,6 +268,16 @@ pub trait DynMachine: Send {
     /// See [`StateMachine::check_split`].
     fn check_split(&self, _split: &Split) -> Result<(), SplitRefusal> {
         Err(SplitRefusal::Unsupported)
+    }
+
+    /// See [`DiskMachine::split_in_place`].
+    fn split_in_place(&mut self, _split: &Split) -> Result<SplitMethod, MachineError> {
+        Ok(SplitMethod::Copy)
+    }
+
+    /// See [`DiskMachine::forget_refusals`].
+    fn forget_refusals(&mut self, _through: Index) -> Result<(), MachineError> {
+        Ok(())
     }
 
     /// See [`StateMachine::save_split`].

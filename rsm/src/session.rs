@@ -1,7 +1,8 @@
 //! Client sessions: a table of applied commands and their results, used to deduplicate retries.
 //!
 //! The table is replicated state. Only log entries change it, the registration entries carry its size limit, and
-//! snapshots include it. Every replica therefore has the same table at the same index.
+//! snapshots include it. Every replica therefore has the same table at the same index, except that one with an on-disk
+//! state machine may lack results.
 //!
 //! Invariants: each (session, series) is applied at most once; session IDs are never reused, so an evicted session
 //! cannot return without its history; the table's size is bounded.
@@ -42,6 +43,8 @@ pub(crate) enum Verdict {
     Apply,
     /// It was applied: this was its result.
     Answered(Bytes),
+    /// It was applied, and its result is no longer known.
+    Unavailable,
     /// The session is not known.
     Expired,
     /// The client has already acknowledged the result.
@@ -57,6 +60,7 @@ impl Verdict {
             Self::Expired => RequestError::SessionExpired,
             Self::Acknowledged => RequestError::SessionAnswered,
             Self::Window => RequestError::SessionWindow,
+            Self::Unavailable => RequestError::OutputUnavailable,
             Self::Apply | Self::Answered(_) => unreachable!("not a refusal"),
         }
     }
@@ -68,13 +72,13 @@ struct Session {
     used: Index,
     /// The client has the results through this number; they are not kept.
     responded_to: u64,
-    /// Encoded results of the commands after that which were applied.
-    results: BTreeMap<u64, Bytes>,
+    /// Encoded results of the commands after that which were applied. Only an on-disk state machine's may be missing.
+    results: BTreeMap<u64, Option<Bytes>>,
 }
 
 impl Session {
     fn result_bytes(&self) -> u64 {
-        self.results.values().map(|bytes| bytes.len() as u64).sum()
+        self.results.values().flatten().map(|bytes| bytes.len() as u64).sum()
     }
 }
 
@@ -144,7 +148,7 @@ impl SessionTable {
         }
         if responded_to > session.responded_to {
             while let Some(gone) = session.results.first_entry().filter(|result| *result.key() <= responded_to) {
-                table.result_bytes -= gone.remove().len() as u64;
+                table.result_bytes -= gone.remove().map_or(0, |bytes| bytes.len() as u64);
             }
             session.responded_to = responded_to;
         }
@@ -152,7 +156,7 @@ impl SessionTable {
             return Verdict::Acknowledged;
         }
         if let Some(bytes) = session.results.get(&series) {
-            return Verdict::Answered(bytes.clone());
+            return bytes.clone().map_or(Verdict::Unavailable, Verdict::Answered);
         }
         if session.results.len() >= SESSION_WINDOW { Verdict::Window } else { Verdict::Apply }
     }
@@ -162,7 +166,7 @@ impl SessionTable {
         let Some(table) = slot else { return };
         let Some(session) = table.sessions.get_mut(&id) else { return };
         table.result_bytes += result.len() as u64;
-        if let Some(old) = session.results.insert(series, result) {
+        if let Some(old) = session.results.insert(series, Some(result)).flatten() {
             table.result_bytes -= old.len() as u64;
         }
         // This session was just used, so it is evicted last. If its results alone exceed the limit it must go too, or
@@ -173,6 +177,17 @@ impl SessionTable {
         if table.is_empty() {
             *slot = None;
         }
+    }
+
+    /// Records a command that an on-disk state machine has applied, with its result if that is known and fits.
+    ///
+    /// A replica that rebuilds the table from the log lacks the results. So their size must not evict a session.
+    pub(crate) fn keep_applied(slot: &mut Option<Box<Self>>, id: SessionId, series: u64, result: Option<Bytes>) {
+        let Some(table) = slot else { return };
+        let Some(session) = table.sessions.get_mut(&id) else { return };
+        let result = result.filter(|result| table.result_bytes + result.len() as u64 <= SESSION_RESULT_BYTES_MAX);
+        table.result_bytes += result.as_ref().map_or(0, |result| result.len() as u64);
+        session.results.insert(series, result);
     }
 
     fn evict_oldest(&mut self) {

@@ -12,6 +12,7 @@ mod digest;
 mod encoder;
 mod error;
 mod export;
+mod external;
 mod format;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzzing;

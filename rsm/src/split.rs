@@ -43,6 +43,16 @@ impl Split {
     }
 }
 
+/// How a child gets its state on one host. See [`DiskMachine::split_in_place`](crate::DiskMachine::split_in_place).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SplitMethod {
+    /// Nothing has changed yet. `save_split` writes the child's state, and `apply_split` drops it from the parent.
+    Copy,
+    /// The storage now has both states.
+    InPlace,
+}
+
 /// A completed split. The child has elected a leader and committed an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -27,6 +27,7 @@ mod configs;
 mod explore;
 mod forwarded;
 mod hash;
+mod leases;
 mod node;
 mod read_checks;
 mod recovery;

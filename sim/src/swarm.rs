@@ -221,6 +221,8 @@ pub struct Swarm {
     pub job_step_nanos: u64,
     /// The clock drift of each drifting host, in parts per million.
     pub drift_ppm: BTreeMap<HostId, i64>,
+    /// The duration of all groups' read leases; 0 for none.
+    pub lease_nanos: u64,
     /// A host alternates between two configurations across restarts.
     pub varies: bool,
     /// The time that applying one entry takes, for in-memory state machines that are slow.
@@ -291,6 +293,7 @@ impl Swarm {
             consumers: None,
             job_step_nanos: 0,
             drift_ppm: BTreeMap::new(),
+            lease_nanos: 0,
             varies: false,
             apply_nanos: BTreeMap::new(),
             is_production: false,
@@ -380,6 +383,15 @@ impl Swarm {
     pub(crate) fn set_heartbeat(&mut self, nanos: u64, times: u64) {
         self.quiesce_after_nanos = self.quiesce_after_nanos / self.heartbeat_interval_nanos * nanos;
         (self.heartbeat_interval_nanos, self.election_timeout_nanos) = (nanos, nanos * times);
+    }
+
+    /// Gives some runs read leases. Their clocks drift, by less than leases allow, but do not jump.
+    pub fn draw_leases(&mut self, rng: &mut Rng) {
+        if rng.chance(300) {
+            self.lease_nanos = rng.between(20, 400) * MILLI;
+            self.drift_ppm = (1..=self.hosts).map(|host| (HostId(host), *rng.pick(&[-55_000, 0, 55_000]))).collect();
+            self.faults.retain(|kind| !matches!(kind, FaultKind::ClockForward | FaultKind::ClockBack));
+        }
     }
 
     /// The host's clock drift, in parts per million.

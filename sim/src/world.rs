@@ -156,6 +156,7 @@ impl World {
         if attended {
             swarm.draw_splits(seed);
         }
+        swarm.draw_leases(&mut Rng::new(seed.rotate_left(48) ^ SESSIONS));
         swarm.sessions = seed.rotate_left(32) ^ SESSIONS;
         (rng, swarm)
     }

@@ -97,10 +97,15 @@ async fn cannot_begin(catalog: &Catalog, group: GroupId, hosts: &[HostId]) -> bo
 
 async fn finish(catalog: Catalog, Unfinished { group, record, since, intent }: Unfinished) {
     let (placement, history) = (catalog.node.placement(), record.history());
+    let command = if let Intent::CreateWith(_, command) = &intent { Some(command.clone()) } else { None };
     let outcome = match intent {
-        Intent::Create(members) => {
-            let created =
-                placement.finish_creation(group, record.factory.unwrap_or_default(), members, ATTEMPT_TIMEOUT);
+        Intent::Create(members) | Intent::CreateWith(members, _) => {
+            let created = placement.finish_creation(
+                group,
+                record.factory.unwrap_or_default(),
+                (members, command),
+                ATTEMPT_TIMEOUT,
+            );
             match created.await {
                 // Deleting it, rather than freeing its ID, also removes a member whose invitation is late.
                 Err(_) if cannot_begin(&catalog, group, &record.hosts).await => {

@@ -38,6 +38,8 @@ pub(crate) enum Intent {
         timeout: Duration,
     },
     Delete,
+    /// A creation with a first command.
+    CreateWith(Vec<(HostId, ReplicaKind)>, Vec<u8>),
 }
 
 /// A log entry. Its output is the type named here, or `()`.
@@ -263,7 +265,7 @@ impl State {
         use GroupState::{Creating, Deleted, Reserved, Splitting};
         let (mut record, intent) = match (self.groups.get(&group), intent) {
             (None, intent) => (new, intent),
-            (Some(old), Intent::Create(_))
+            (Some(old), Intent::Create(_) | Intent::CreateWith(..))
                 if (old.state, old.history(), &old.factory) == (Creating, new.history(), &new.factory) =>
             {
                 return None;

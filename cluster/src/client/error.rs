@@ -49,6 +49,8 @@ pub enum ClientErrorKind {
     NotLeader,
     /// The group is not in the term that the proposal expects.
     TermChanged,
+    /// The command was applied once, but its on-disk state machine has restarted and lost the output.
+    OutputUnavailable,
 }
 
 impl fmt::Display for ClientErrorKind {
@@ -66,6 +68,7 @@ impl fmt::Display for ClientErrorKind {
             Self::Closed => "host closed",
             Self::NotLeader => "not the leader",
             Self::TermChanged => "term changed",
+            Self::OutputUnavailable => "applied, output unavailable",
         })
     }
 }
@@ -95,6 +98,8 @@ pub enum Cause {
     Failed = 10,
     /// The group is not in the expected term. Sent only for a request that has one.
     TermChanged = 11,
+    /// An earlier attempt was applied to an on-disk state machine. Its sessions need feature level 2.
+    OutputUnavailable = 12,
     /// The client's host does not lead. Never sent.
     NotLeader,
     /// No known host has a replica. Never sent.
@@ -105,7 +110,7 @@ pub enum Cause {
 
 impl Cause {
     /// The causes that a reply may carry.
-    pub(super) const SENT: [Self; 11] = [
+    pub(super) const SENT: [Self; 12] = [
         Self::NoReplica,
         Self::Unavailable,
         Self::Timeout,
@@ -117,6 +122,7 @@ impl Cause {
         Self::Codec,
         Self::Failed,
         Self::TermChanged,
+        Self::OutputUnavailable,
     ];
 
     /// Whether the next attempt should go to another host.
@@ -141,6 +147,7 @@ impl Cause {
             Self::Codec => ClientErrorKind::Codec,
             Self::Failed => ClientErrorKind::Failed,
             Self::TermChanged => ClientErrorKind::TermChanged,
+            Self::OutputUnavailable => ClientErrorKind::OutputUnavailable,
             Self::NotLeader => ClientErrorKind::NotLeader,
             Self::UnknownGroup => ClientErrorKind::UnknownGroup,
             Self::Closed => ClientErrorKind::Closed,
@@ -181,6 +188,7 @@ impl Failure {
             E::TooMany { .. } | E::PayloadTooLarge { .. } => Cause::TooLarge,
             E::SessionExpired => Cause::SessionExpired,
             E::ResultUnreadable(_) => Cause::Codec,
+            E::OutputUnavailable => Cause::OutputUnavailable,
             E::TermChanged { .. } => Cause::TermChanged,
             E::NotLeader { .. } => Cause::NotLeader,
             _ => Cause::Failed,

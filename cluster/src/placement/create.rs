@@ -9,6 +9,7 @@ use super::protocol::{Ask, Inspection, Invitation};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{self, Catalog, Command, GroupRecord, GroupState, Intent};
 use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, StoreId};
+use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,9 @@ use std::time::Duration;
 const MEMBERS_MAX: usize = 64;
 /// The longest name of a factory.
 const NAME_BYTES_MAX: usize = 64;
+/// The largest encoded first command, and the feature level that one needs.
+const FIRST_COMMAND_BYTES_MAX: usize = 64 << 10;
+const FIRST_COMMAND_LEVEL: u32 = 2;
 
 /// A group to create. Its replicas are numbered from 1, in the order of their hosts' IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +28,7 @@ pub struct NewGroup {
     machine: String,
     members: Vec<(HostId, ReplicaKind)>,
     unreachable_hosts_max: Option<usize>,
+    first_command: Option<Vec<u8>>,
 }
 
 /// What the attempts of one creation have learned from the catalog.
@@ -39,7 +44,7 @@ impl NewGroup {
     /// Describes a group with a voter on each of `voters`, built by the factory named `machine`.
     pub fn new(group: GroupId, machine: &str, voters: impl IntoIterator<Item = HostId>) -> Self {
         let members = voters.into_iter().map(|host| (host, ReplicaKind::Voter)).collect();
-        Self { group, machine: machine.to_owned(), members, unreachable_hosts_max: None }
+        Self { group, machine: machine.to_owned(), members, unreachable_hosts_max: None, first_command: None }
     }
 
     /// Adds a witness.
@@ -53,6 +58,16 @@ impl NewGroup {
     #[must_use]
     pub fn and_non_voting(mut self, host: HostId) -> Self {
         self.members.push((host, ReplicaKind::NonVoting));
+        self
+    }
+
+    /// Sets a command of the state machine `S` that every replica applies before any other, for example to give the group its
+    /// range of keys. Its output is discarded. It may have 64 KiB, and a repeated call must pass the same one.
+    #[must_use]
+    pub fn first_command<S: longboat_rsm::Machine>(mut self, command: &S::Command) -> Self {
+        let mut encoded = bytes::BytesMut::new();
+        longboat_rsm::Codec::encode(command, &mut encoded);
+        self.first_command = Some(encoded.into());
         self
     }
 
@@ -78,6 +93,8 @@ impl NewGroup {
             format!("the factory's name must have 1 to {NAME_BYTES_MAX} bytes")
         } else if self.members.len() > MEMBERS_MAX {
             format!("a new group has at most {MEMBERS_MAX} members")
+        } else if self.first_command.as_ref().is_some_and(|command| command.len() > FIRST_COMMAND_BYTES_MAX) {
+            format!("the first command must have at most {FIRST_COMMAND_BYTES_MAX} bytes")
         } else if let Some(pair) = self.members.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             format!("host {} is listed twice; give each member its own host", pair[0].0)
         } else if count(ReplicaKind::Voter) < count(ReplicaKind::Witness).max(1) {
@@ -102,7 +119,7 @@ impl NewGroup {
         }
         let replicas = answers().filter_map(|(host, answer)| Some((host, answer.replica.as_ref()?)));
         // A child of a split, or an imported group, may have the same members but has another history.
-        let history = first_history(&self.first_members(|_| Ok(StoreId::default()))?);
+        let history = self.history()?;
         if let Some((host, _)) = replicas.clone().find(|(_, r)| !r.may_share(history)) {
             return Err(PlacementError::GroupExists { group, host });
         }
@@ -146,6 +163,10 @@ impl NewGroup {
         Ok((membership, missing))
     }
 
+    fn history(&self) -> Result<History> {
+        Ok(first_history(&self.first_members(|_| Ok(StoreId::default()))?, self.first_command.as_deref()))
+    }
+
     fn first_members(&self, store_of: impl Fn(HostId) -> Result<StoreId>) -> Result<Membership> {
         let mut membership = Membership::default();
         for (replica, &(host, kind)) in (1..).map(ReplicaId).zip(&self.members) {
@@ -167,10 +188,14 @@ impl NewGroup {
         has_replica: bool,
         decision: &mut Decision,
     ) -> Result<()> {
-        let history = first_history(&self.first_members(|_| Ok(StoreId::default()))?);
+        let history = self.history()?;
         let mut record = GroupRecord::new(GroupState::Creating, Some(self.machine.clone()), history);
         record.hosts = self.members.iter().map(|(host, _)| *host).collect();
-        let (group, first, intent) = (self.group, self.members[0].0, Intent::Create(self.members.clone()));
+        let (group, first) = (self.group, self.members[0].0);
+        let intent = match self.first_command.clone() {
+            Some(command) => Intent::CreateWith(self.members.clone(), command),
+            None => Intent::Create(self.members.clone()),
+        };
         match catalog.begin(group, record, intent, op.remaining()).await? {
             None => decision.intent = Some((catalog.clone(), history)),
             Some(other) if other.is_deleted() => return Err(PlacementError::GroupDeleted(group)),
@@ -195,7 +220,7 @@ impl NewGroup {
             return Err(PlacementError::Busy(*host));
         }
         let (membership, missing) = self.plan(&survey)?;
-        let (group, history) = (self.group, first_history(&membership).0);
+        let (group, history) = (self.group, self.history()?.0);
         if !missing.is_empty()
             && let Some(catalog) = op.placement.catalog_after(&survey, op.remaining() / 4).await?
         {
@@ -210,7 +235,11 @@ impl NewGroup {
             for &(replica, host) in members {
                 let (membership, machine) = (membership.clone(), Some(self.machine.clone()));
                 let invitation = Box::new(Invitation { group, history, replica, membership, machine });
-                invitations.push(op.ask::<()>(host, &Ask::Invite(invitation)));
+                let ask = match self.first_command.clone() {
+                    Some(command) => Ask::Create(invitation, command),
+                    None => Ask::Invite(invitation),
+                };
+                invitations.push(op.ask::<()>(host, &ask));
             }
             for invitation in invitations {
                 invitation.await?;
@@ -228,6 +257,22 @@ impl NewGroup {
     }
 }
 
+impl Operation {
+    /// Waits until a new cluster has finalized `level`, or fails if an upgrade has not.
+    async fn require_level(&mut self, level: u32) -> Result<()> {
+        while self.placement.host.finalized_level() < level {
+            match self.placement.on_pool(move |this, _| Ok(this.host.require_level(level))).await? {
+                Ok(()) => break,
+                Err(RequestError::NotFinalized { waiting_for: Some(host) }) => {
+                    self.retry(PlacementError::Busy(host)).await?
+                }
+                Err(error) => return Err(PlacementError::Invalid(error.to_string())),
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Placement {
     /// Creates a group, or starts its missing members, and waits for a leader.
     pub fn create_group(self: &Arc<Self>, group: NewGroup, timeout: Duration) -> PendingPlacement<GroupLocation> {
@@ -235,6 +280,9 @@ impl Placement {
             let is_catalog = op.placement.host.factories.is_catalog(group.group);
             let new = group.checked(is_catalog)?;
             new.members.iter().try_for_each(|(host, _)| op.check_known(*host))?;
+            if new.first_command.is_some() {
+                op.require_level(FIRST_COMMAND_LEVEL).await?;
+            }
             let mut decision = Decision::default();
             while let Err(error) = new.start_members(&mut op, &mut decision).await {
                 op.retry(error).await?;
@@ -252,10 +300,13 @@ impl Placement {
         self: &Arc<Self>,
         group: GroupId,
         machine: String,
-        members: Vec<(HostId, ReplicaKind)>,
+        (members, first_command): (Vec<(HostId, ReplicaKind)>, Option<Vec<u8>>),
         timeout: Duration,
     ) -> PendingPlacement<GroupLocation> {
-        self.create_group(NewGroup { group, machine, members, unreachable_hosts_max: Some(usize::MAX) }, timeout)
+        self.create_group(
+            NewGroup { group, machine, members, unreachable_hosts_max: Some(usize::MAX), first_command },
+            timeout,
+        )
     }
 
     /// Starts a group with one voter on exactly this store, unless that has been done before.
@@ -267,7 +318,7 @@ impl Placement {
         timeout: Duration,
     ) -> Result<()> {
         let membership = NewGroup::new(group, machine, [host]).first_members(|_| Ok(store))?;
-        let (history, machine) = (first_history(&membership).0, Some(machine.to_owned()));
+        let (history, machine) = (first_history(&membership, None).0, Some(machine.to_owned()));
         let invitation = Box::new(Invitation { group, history, replica: ReplicaId(1), membership, machine });
         match self.operation(timeout).ask(host, &Ask::Invite(invitation)).await {
             Err(PlacementError::Tombstone { .. } | PlacementError::HostOccupied { .. }) => Ok(()),

@@ -13,7 +13,7 @@ use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec, Starter};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::Managed;
-use longboat_raft::{Fingerprint, GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, Time};
+use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, Time};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,9 +26,9 @@ const STRAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most groups that are followed up at a time.
 const STRAYS_MAX: usize = 1024;
 
-/// The history of a group that is bootstrapped with these members.
-pub(super) fn first_history(members: &Membership) -> History {
-    History::new(FIRST_EPOCH, Fingerprint::of(members, None))
+/// The history of a group that is bootstrapped with these members, and this first command if any.
+pub(super) fn first_history(members: &Membership, command: Option<&[u8]>) -> History {
+    History::new(FIRST_EPOCH, longboat_engine::host::first_state::first_fingerprint(members, command))
 }
 
 impl Placement {
@@ -63,12 +63,22 @@ impl Placement {
     }
 
     /// Starts the invited replica, unless the host has it.
-    pub(super) async fn accept(self: &Arc<Self>, invitation: Invitation, deadline: Time) -> Result<()> {
+    pub(super) async fn accept(
+        self: &Arc<Self>,
+        invitation: Invitation,
+        first_command: Option<Vec<u8>>,
+        deadline: Time,
+    ) -> Result<()> {
         let _claim = self.claim(invitation.group, deadline).await?;
-        self.on_pool(move |this, starter| this.start_invited(starter, invitation)).await
+        self.on_pool(move |this, starter| this.start_invited(starter, invitation, first_command)).await
     }
 
-    fn start_invited(self: &Arc<Self>, starter: &Starter, invitation: Invitation) -> Result<()> {
+    fn start_invited(
+        self: &Arc<Self>,
+        starter: &Starter,
+        invitation: Invitation,
+        first_command: Option<Vec<u8>>,
+    ) -> Result<()> {
         let Invitation { group, history, replica, membership, machine } = invitation;
         let (host, history, here) = (self.id(), History(history), self.inspect(group, None));
         if membership.hosts.get(&replica) != Some(&Member { host, store: here.store }) {
@@ -87,9 +97,12 @@ impl Placement {
         let machine = self.check_admits(group, machine)?;
         self.host.factories.catalog().into_iter().for_each(|catalog| catalog.forget_deletion(group));
         let witness = membership.is_witness(replica);
-        let start = match membership.change_id.is_zero() && history == first_history(&membership) {
-            true => Start::Bootstrap(Arc::new(membership)),
-            false => Start::Join,
+        let is_initial =
+            membership.change_id.is_zero() && history == first_history(&membership, first_command.as_deref());
+        let start = match first_command {
+            _ if !is_initial => Start::Join,
+            Some(command) => Start::Create(Arc::new(membership), command.into()),
+            None => Start::Bootstrap(Arc::new(membership)),
         };
         let built = self.host.prepare_replica(&machine, group, replica, witness);
         built.and_then(|built| starter.start(vec![StartSpec::of(start, built)])).map_err(|error| match error {
@@ -150,7 +163,7 @@ impl Placement {
         }
         let member = newest.filter(|(_, member)| **member == here).map(|(id, _)| *id);
         let Some(replica) = member else { return Ok(()) };
-        self.accept(Invitation::of(&sender, replica), self.host.clock.now()).await
+        self.accept(Invitation::of(&sender, replica), None, self.host.clock.now()).await
     }
 
     /// Restarts the stopped managed replicas, and finishes interrupted deletions. Blocks, and returns the failures.

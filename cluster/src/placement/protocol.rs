@@ -39,6 +39,8 @@ pub(super) enum Ask {
     /// Waits briefly at a leader for the end of its membership change, and for this new member. A `bool`: whether it
     /// waited. Needs feature level 2.
     Settle { group: GroupId, member: Option<ReplicaId> },
+    /// Like [`Ask::Invite`], to an initial member of a group that begins with this command. Needs feature level 2.
+    Create(Box<Invitation>, Vec<u8>),
 }
 
 /// Tells a host that a group is deleted. It never affects a replica of a later epoch.

@@ -36,7 +36,8 @@ impl Placement {
             Ask::Change { group, history, change } => {
                 self.propose(group, History(history), &change, deadline).await.map(ok)?
             }
-            Ask::Invite(invitation) => self.accept(*invitation, deadline).await.map(ok)?,
+            Ask::Invite(invitation) => self.accept(*invitation, None, deadline).await.map(ok)?,
+            Ask::Create(invitation, command) => self.accept(*invitation, Some(command), deadline).await.map(ok)?,
             Ask::Discard { group, history, replica } => {
                 ok(self.discard_after_notice(group, History(history), replica, deadline).await?)
             }

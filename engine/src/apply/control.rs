@@ -18,8 +18,10 @@ impl ApplyWorker {
     ) -> Option<ApplyItem> {
         let after = run.first().prev();
         match run.control().map(|(kind, _)| kind) {
-            // The state machine's adapter owns the cursor table. A witness has neither that nor the payload.
-            Some(ControlKind::Cursor) | None => self.apply(shared, machine, (run, waiter, after), failed),
+            // The state machine's adapter owns the cursors and the lease setting. A witness has no payload.
+            Some(ControlKind::Cursor | ControlKind::Lease) | None => {
+                self.apply(shared, machine, (run, waiter, after), failed)
+            }
             // `ApplyItem::Split` has applied a split by now, and the replica answers its requester.
             Some(ControlKind::Split) => {
                 fail_waiter(waiter, 1, &RequestError::Dropped);

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - A group's tasks run in order. They wait while its state machine recovers or is saved under its lock.
-//! - A stalled call blocks its thread and its group. The worker's other groups continue on a spare thread (see
-//!   `mailbox::apply_queue` and `state::stalls`).
+//! - A stalled call or a long lookup blocks its thread and its group. The worker's other groups continue on a spare thread
+//!   (see `mailbox::apply_queue` and `state::stalls`).
 //! - At most one save and one stream of a view run alongside the applies. A recovery waits for both, and aborts the
 //!   stream, whose state is obsolete.
 //! - A state machine is closed after its last task.
@@ -128,6 +128,9 @@ impl ApplyWorker {
             let (mut rest, mut reads_answered) = (None, 0);
             let submitted = item.submitted().filter(|_| failed.is_none());
             let has_clients = item.has_clients();
+            if item.is_lookup() {
+                self.host.stalls.watch_lookups();
+            }
             let starts_job = match item {
                 ApplyItem::Run(run, waiter) if run.is_control() => {
                     rest = self.apply_control(shared, locked, (run, waiter), failed);
@@ -257,7 +260,7 @@ impl ApplyWorker {
                 compression: shared.compression,
                 ..SnapshotHeader::default()
             };
-            prepared.into_live(header, Arc::clone(&stop)).map_err(|e| e.to_string())
+            prepared.into_live(header, self.snapshots.store(), Arc::clone(&stop)).map_err(|e| e.to_string())
         });
         match live {
             Ok(live) => {
@@ -294,6 +297,11 @@ impl ApplyWorker {
         }
         if self.queue().is_saving(shared) {
             self.snapshots.not_saved(shared, task, NotSaved::Overlaps);
+            return false;
+        }
+        let start = Index(shared.published.start.load(Ordering::Relaxed));
+        if let Err(text) = guarded(|| machine.forget_refusals(start)) {
+            self.snapshots.not_saved(shared, task, NotSaved::Failed(RequestError::Snapshot(text)));
             return false;
         }
         let durable = prepare_durable(shared, machine, task.earliest..applied);
@@ -363,6 +371,12 @@ impl ApplyWorker {
         match std::panic::catch_unwind(AssertUnwindSafe(apply)) {
             Ok(Ok(last)) if last < run.last() => return Some(ApplyItem::Resume(Box::new((run, waiter, last)))),
             Ok(Ok(last)) => shared.check_snapshot_due(last),
+            Ok(Err(MachineError::StateObsolete(reason))) if shared.machine.kind() == MachineKind::OnDisk => {
+                tracing::info!(group = %shared.group, replica = %shared.replica, reason, "obsolete state; requesting a snapshot");
+                fail_waiter(waiter, run.count() as u32, &RequestError::StateLost);
+                shared.machine.set_lost(true);
+                shared.command(Command::Recovered(Arc::clone(shared), after, Recovery::Lost));
+            }
             Ok(Err(error)) => self.apply_failed(shared, &error.to_string(), waiter, &run),
             Err(panic) => self.apply_failed(shared, &panic_text(&*panic), waiter, &run),
         }
@@ -417,15 +431,19 @@ fn prepare(
     content: Content,
     applied: Index,
 ) -> Result<Prepared, String> {
-    let prepare = || {
+    guarded(|| {
         let ahead = machine.storage().map(|s| s.applied).filter(|&at| at > applied && content == Content::Full);
         match ahead {
             Some(at) => Err(MachineError::user(format!("storage is ahead at index {at}; retry once that is applied"))),
             None => Prepared::new(shared.machine.shared(), machine, content).map(|new| shared.at_finalized_level(new)),
         }
-    };
-    match std::panic::catch_unwind(AssertUnwindSafe(prepare)) {
-        Ok(prepared) => prepared.map_err(|e| e.to_string()),
+    })
+}
+
+/// Calls user code, and turns its error or panic into text.
+fn guarded<T>(call: impl FnOnce() -> Result<T, MachineError>) -> Result<T, String> {
+    match std::panic::catch_unwind(AssertUnwindSafe(call)) {
+        Ok(result) => result.map_err(|e| e.to_string()),
         Err(panic) => Err(panic_text(&*panic)),
     }
 }
@@ -443,7 +461,9 @@ impl ApplyWorker {
     /// the group to the successor.
     fn finish_group(&self, shared: &Arc<GroupShared>) {
         while let Some(items) = self.queue().give_back(self.runner, shared) {
-            self.run(shared, items, &mut Round::begin(self.host.clock.now()));
+            let now = self.host.clock.now();
+            self.host.stalls.progressed(ReplicaKey::of(shared), now);
+            self.run(shared, items, &mut Round::begin(now));
         }
         shared.resume_close();
         self.host.stalls.returned(&self.host, ReplicaKey::of(shared));

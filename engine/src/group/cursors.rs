@@ -35,7 +35,7 @@ impl GroupShared {
         self.cold.lock().as_ref()?.tables.cursors.clone()
     }
 
-    /// The group's parent and children, at or past the applied index. A witness knows neither.
+    /// The group's parent, children and lease setting, at or past the applied index. A witness knows neither.
     pub fn lineage(&self) -> Lineage {
         self.cold.lock().as_ref().map(|cold| cold.tables.lineage.clone()).unwrap_or_default()
     }

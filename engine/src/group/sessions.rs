@@ -14,6 +14,9 @@ use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{Machine, Pending, RequestError, SessionAnswer};
 use std::panic::AssertUnwindSafe;
 
+/// The feature level from which an on-disk state machine may have sessions.
+const DISK_SESSIONS_LEVEL: u32 = 2;
+
 impl GroupShared {
     /// The call that registers a session in the group's current epoch.
     ///
@@ -118,6 +121,9 @@ impl GroupShared {
         self.check_open()?;
         if S::session_results().is_none() {
             return Err(RequestError::SessionsUnsupported);
+        }
+        if S::KIND == longboat_rsm::MachineKind::OnDisk {
+            self.host.require_level(DISK_SESSIONS_LEVEL)?;
         }
         self.check_takes_commands()
     }

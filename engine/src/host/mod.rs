@@ -1,5 +1,6 @@
 //! Assembles a host from its parts, in the same way for real threads and for the simulator.
 
+pub mod first_state;
 pub(crate) mod load_log;
 pub(crate) mod open_machine;
 pub mod poller;
@@ -144,6 +145,7 @@ impl<L: LogDb> Host<L> {
             calls: Calls::new(identity, Arc::clone(&clock), Arc::downgrade(&transport)),
             budgets: Budgets::new(&config),
             registry: ReplicaRegistry::default(),
+            leases: std::sync::OnceLock::new(),
             factories: Default::default(),
             hooks: Default::default(),
             machine_closes: Default::default(),

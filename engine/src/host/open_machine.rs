@@ -10,6 +10,17 @@ use longboat_rsm::snapshot::{Content, SnapshotStore, empty_file_bytes};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, StopSignal, panic_text};
 use std::panic::AssertUnwindSafe;
 
+/// What a new replica expects of its storage.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NewStorage {
+    /// Nothing is in it, because the group is new.
+    Empty,
+    /// A snapshot replaces whatever is in it.
+    Replaced,
+    /// It has the state that a split in place has left there.
+    Seeded,
+}
+
 /// A state machine after the attempt to open its storage.
 pub(crate) struct Opened {
     pub(crate) machine: Box<dyn DynMachine>,
@@ -46,24 +57,26 @@ impl Opened {
         &self,
         store: &SnapshotStore,
         (group, replica): (GroupId, ReplicaId),
-        from_elsewhere: bool,
+        storage: NewStorage,
     ) -> Result<(), String> {
         if self.machine.kind() != MachineKind::OnDisk {
             return Ok(());
         }
-        if !from_elsewhere && !self.has.is_zero() {
+        if storage == NewStorage::Empty && !self.has.is_zero() {
             return Err(format!(
                 "the group is new, but the storage holds commands through index {} from another history; use empty storage",
                 self.has
             ));
         }
-        if !from_elsewhere && let Some(failed) = &self.failed {
+        if storage == NewStorage::Empty
+            && let Some(failed) = &self.failed
+        {
             // It may hold commands of another history, which a later start would mistake for this group's.
             return Err(format!("cannot verify that the new group's storage is empty: {failed}"));
         }
         // Storage that cannot be opened may contain anything.
         let is_unknown = self.failed.is_some();
-        let marked = match from_elsewhere && (is_unknown || !self.has.is_zero()) {
+        let marked = match storage == NewStorage::Replaced && (is_unknown || !self.has.is_zero()) {
             true => store.distrust_storage(group, replica, FIRST_EPOCH),
             false => store.trust_storage(group, replica),
         };

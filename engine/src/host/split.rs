@@ -1,10 +1,14 @@
 //! Applies a committed split on the snapshot pool: creates the child's local replica, then has the parent's state
 //! machine drop the child's part. The parent applies nothing meanwhile. `replica::split` runs the rest of the protocol.
 //!
+//! A split *in place* has the reverse order: the state machine creates the child's state and drops it from its own in one
+//! write, which is synced before the child's first record. The parent applies nothing more until that record is durable. So
+//! storage whose last command is the split may lack it, and any other storage does not.
+//!
 //! The journal is not atomic across groups, so every step is idempotent, and a restart repeats them all.
 //!
 //! Invariants:
-//! - The part is dropped only once the child's records are durable, or if this host must not have the child.
+//! - The part is dropped only in place, once the child's records are durable, or if this host must not have the child.
 //! - A child that has a snapshot is never overwritten, and a blank one keeps its term and vote.
 //! - A failure, or a local child of another origin, stops the parent replica before the drop.
 
@@ -24,7 +28,7 @@ use longboat_logdb::SnapshotRecord;
 use longboat_raft::{History, ReplicaId, SnapshotMeta};
 use longboat_rsm::snapshot::{Content, Prepared, SaveJob, SaveTask, SavedSnapshot, SnapshotError, SnapshotHeader};
 use longboat_rsm::split::is_stored;
-use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, Split, panic_text};
+use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, Split, SplitMethod, panic_text};
 use std::io::ErrorKind;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -34,7 +38,8 @@ impl SplitRunner for Starter {
     fn run(self: Arc<Self>, task: SplitTask) {
         let split = task.begin.at(task.pos.index);
         let (built, saved, has_files, stopped, backoff, progress) = Default::default();
-        Seeder { starter: self, task, split, stage: Stage::Check, built, saved, has_files, stopped, backoff, progress }
+        let (stage, method) = (Stage::Check, SplitMethod::Copy);
+        Seeder { starter: self, task, split, stage, method, built, saved, has_files, stopped, backoff, progress }
             .spawn();
     }
 }
@@ -45,6 +50,8 @@ struct Seeder {
     task: SplitTask,
     split: Split,
     stage: Stage,
+    /// In place, the parent's state machine has applied the split already.
+    method: SplitMethod,
     /// The child's state machine and settings, until it starts.
     built: Option<BuiltReplica>,
     /// The child's snapshot, once its file is durable.
@@ -167,7 +174,7 @@ impl Seeder {
     fn check(&mut self) -> Result<Next, String> {
         let split = &self.split;
         match self.with_machine(|machine| Ok((!is_stored(machine, split)).then(|| machine.check_split(split))))? {
-            None => Ok(self.replay()),
+            None => self.replay(),
             Some(Err(refusal)) => Ok(self.applied(SplitOutcome::Refused(refusal))),
             Some(Ok(())) if !self.names_this_store() => self.drop_part(),
             Some(Ok(())) => {
@@ -178,14 +185,20 @@ impl Seeder {
     }
 
     /// Infers the outcome of a split that the parent's storage has passed. The child was durable before that, if the
-    /// split was accepted.
-    fn replay(&mut self) -> Next {
+    /// split was accepted and is not the storage's last command.
+    fn replay(&mut self) -> Result<Next, String> {
+        let last_command = self.with_machine(|machine| Ok(machine.storage().map(|storage| storage.last_command)))?;
+        let may_be_unfinished = last_command == Some(self.split.index()) && self.names_this_store();
         let accepted = match self.local_child() {
+            LocalChild::Absent | LocalChild::Blank { .. } | LocalChild::Gone if may_be_unfinished => {
+                (self.method, self.stage) = (SplitMethod::InPlace, Stage::Seed);
+                return self.seed();
+            }
             LocalChild::Seeded { .. } => Some(true),
             LocalChild::Absent if self.names_this_store() => Some(false),
             _ => None,
         };
-        self.applied(SplitOutcome::Stored(accepted))
+        Ok(self.applied(SplitOutcome::Stored(accepted)))
     }
 
     /// Whether the child's member with this replica's ID is on this store. A store that has replaced that one could
@@ -257,7 +270,8 @@ impl Seeder {
             LocalChild::Blank { is_running: false } | LocalChild::Absent => {
                 let fingerprint = self.task.child_history().fingerprint();
                 let start = self.saved.clone().map(|SavedSnapshot { meta, bytes }| {
-                    Start::Snapshot(Box::new(SnapshotRecord { meta, bytes, resets_log: true }), fingerprint)
+                    let start = if self.method == SplitMethod::InPlace { Start::InPlace } else { Start::Snapshot };
+                    start(Box::new(SnapshotRecord { meta, bytes, resets_log: true }), fingerprint)
                 });
                 self.start_child(start)
             }
@@ -308,17 +322,24 @@ impl Seeder {
     fn save(mut self, kind: MachineKind) {
         let (io, parent) = (Arc::clone(&self.starter.snapshots), Arc::clone(self.parent()));
         let prepare = |machine: &mut dyn DynMachine| {
+            let may_split = self.method == SplitMethod::Copy && kind == MachineKind::OnDisk;
+            let method = if may_split { machine.split_in_place(&self.split)? } else { self.method };
             let prepared = Prepared::of_child(parent.machine.shared(), machine, parent.group, &self.split, kind);
-            Ok(parent.at_finalized_level(prepared))
+            let prepared = parent.at_finalized_level(prepared);
+            if method == SplitMethod::Copy {
+                return Ok((method, prepared, Content::Full));
+            }
+            machine.sync()?;
+            Ok((method, prepared.without_state(), Content::Metadata))
         };
-        let Ok(prepared) = self.with_machine(prepare) else { return };
-        self.has_files = true;
+        let Ok((method, prepared, content)) = self.with_machine(prepare) else { return };
+        (self.method, self.has_files) = (method, true);
         let header = SnapshotHeader {
             group: self.split.child(),
             epoch: self.task.child_history().epoch(),
             meta: SnapshotMeta { pos: self.task.pos, membership: self.task.begin.members.clone() },
             kind,
-            content: Content::Full,
+            content,
             compression: parent.compression,
             ..SnapshotHeader::default()
         };
@@ -358,8 +379,14 @@ impl Seeder {
     }
 
     fn drop_part(&mut self) -> Result<Next, String> {
-        self.with_machine(|machine| machine.apply_split(&self.split))?;
         let (parent, child, index) = (self.parent(), self.split.child(), self.split.index());
+        if self.method == SplitMethod::Copy {
+            self.with_machine(|machine| machine.apply_split(&self.split))?;
+        } else if parent.host.hosted_replica(child).is_none() {
+            // The child was removed before it could start.
+            let factories = &parent.host.factories;
+            self.call(|| factories.delete_unused(&self.task.begin.machine_type, child, parent.replica))??;
+        }
         tracing::info!(group = %parent.group, replica = %parent.replica, %child, %index, "split applied");
         parent.emit(|| ReplicaEvent::Split { child, index });
         Ok(self.applied(SplitOutcome::Accepted))

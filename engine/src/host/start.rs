@@ -1,12 +1,13 @@
 //! Starting and stopping replicas. Never blocks on workers, and may be called from inside a state machine.
 
-use crate::config::{CHUNK_BYTES_MAX, FIRST_EPOCH, ReplicaConfig};
+use crate::config::{CHUNK_BYTES_MAX, ReplicaConfig};
 use crate::error::{HOW_TO_GROW, StartError};
 use crate::events::ReplicaEvent;
 use crate::group::admin::Reply;
 use crate::group::{GroupParts, GroupShared};
+use crate::host::first_state::{first_run, first_update, initial_state};
 use crate::host::load_log::read_log;
-use crate::host::open_machine::{Opened, StartPoint};
+use crate::host::open_machine::{NewStorage, Opened, StartPoint};
 use crate::host::restart_check::check_members;
 use crate::host::stored::{QuarantinedReplica, is_blank};
 use crate::log::inbox::WriterInbox;
@@ -19,11 +20,12 @@ use crate::state::HostShared;
 use crate::state::registry::factories::BuiltReplica;
 use crate::util::NEVER;
 use ahash::{AHashMap, AHashSet};
+use bytes::Bytes;
 use crossbeam_channel::Sender;
-use longboat_logdb::{Bootstrap, GroupState, LogReader, Record, SnapshotRecord, Update};
+use longboat_logdb::{GroupState, LogReader, Record, SnapshotRecord};
 use longboat_raft::{
-    Core, CoreConfig, Fingerprint, GroupId, Guard, HardState, HostId, Index, LogPos, Membership, ReplicaId,
-    ReplicaKind, Restored, SnapshotMeta,
+    Core, CoreConfig, Fingerprint, GroupId, Guard, HardState, Index, LogPos, Membership, ReplicaId, ReplicaKind,
+    Restored, Run, SnapshotMeta,
 };
 use longboat_rsm::{DynMachine, Pending, RequestError, WitnessMachine};
 use parking_lot::Mutex;
@@ -48,6 +50,10 @@ pub enum Start {
     Restart,
     /// Begins a group's history from this locally durable snapshot, as every member's host does.
     Snapshot(Box<SnapshotRecord>, Fingerprint),
+    /// The same, for a child whose state its parent has put in the storage. The snapshot holds only metadata.
+    InPlace(Box<SnapshotRecord>, Fingerprint),
+    /// Like [`Start::Bootstrap`], with an encoded command as the first entry. It must be the same on every host too.
+    Create(Arc<Membership>, Bytes),
 }
 
 /// One replica to start.
@@ -91,6 +97,9 @@ pub struct Starter {
     loaders: Vec<Sender<Box<Replica>>>,
     pub(super) snapshots: Arc<SnapshotIo>,
 }
+
+/// A new replica's hard state, and its first entry if it begins with one.
+type FirstState = (HardState, Option<Run>);
 
 /// Groups that one call is about to start.
 struct Claim<'a> {
@@ -190,7 +199,7 @@ impl Starter {
             if let Some(state) = state.as_mut().filter(|state| spec.start == Start::Join && can_rejoin(state)) {
                 state.bootstrap.membership = Membership::default();
                 state.bootstrap.fingerprint = Fingerprint::UNKNOWN;
-                new.push((built.len(), state.hard_state));
+                new.push((built.len(), (state.hard_state, None)));
             }
             let (replica, first) = self.build(spec, opened, state, room)?;
             room = room.saturating_sub(replica.core.cached_bytes());
@@ -198,7 +207,7 @@ impl Starter {
                 return Err(StartError::Machine { group, reason: error.to_string() });
             }
             match first {
-                Some(hard_state) => new.push((built.len(), hard_state)),
+                Some(first) => new.push((built.len(), first)),
                 None => continued.push(group),
             }
             built.push(replica);
@@ -207,9 +216,10 @@ impl Starter {
         self.host.registry.start(&started, &continued, &self.host.lifecycle)?;
         // Allocated after all replicas: interleaved with thousands of them, these would fragment the heap.
         let first = |record: fn(&Replica) -> Option<Record>| {
-            let records =
-                new.iter().filter_map(|(at, hard_state)| Some((&built[*at], *hard_state, record(&built[*at])?)));
-            records.map(|(replica, hard_state, record)| first_update(replica, hard_state, record)).collect::<Vec<_>>()
+            let records = new.iter().filter_map(|(at, first)| Some((&built[*at], first.clone(), record(&built[*at])?)));
+            records
+                .map(|(replica, (hard_state, run), record)| first_update(replica, hard_state, run, record))
+                .collect::<Vec<_>>()
         };
         let updates = first(|replica| Some(Record::Bootstrap(replica.stored_state().bootstrap)));
         let snapshots = first(|replica| replica.snapshots().newest().cloned().map(Record::Snapshot));
@@ -259,14 +269,14 @@ impl Starter {
         Ok((specs.into_iter().map(open).collect(), claim))
     }
 
-    /// Builds a stored or new replica, and returns a new one's initial hard state. Reads at most `room` bytes of log.
+    /// Builds a stored or new replica, and returns a new one's initial state. Reads at most `room` bytes of log.
     fn build(
         &self,
         spec: StartSpec,
         mut opened: Opened,
         state: Option<GroupState>,
         room: usize,
-    ) -> Result<(Box<Replica>, Option<HardState>), StartError> {
+    ) -> Result<(Box<Replica>, Option<FirstState>), StartError> {
         let StartSpec { start, config, machine_type, .. } = spec;
         let (group, id) = (config.group, config.replica);
         if state.as_ref().is_some_and(|s| s.bootstrap.gone.contains(&id)) {
@@ -275,15 +285,24 @@ impl Starter {
         if let Some(corrupt) = state.as_ref().and_then(QuarantinedReplica::of) {
             return Err(corrupt.refusal());
         }
-        let from_elsewhere = matches!(start, Start::Join | Start::Snapshot(..));
-        let given = if let Start::Bootstrap(members) = &start { Some(Arc::clone(members)) } else { None };
+        let has_snapshot = matches!(start, Start::Snapshot(..) | Start::InPlace(..));
+        let storage = match start {
+            Start::InPlace(..) => NewStorage::Seeded,
+            Start::Join | Start::Snapshot(..) => NewStorage::Replaced,
+            _ => NewStorage::Empty,
+        };
+        let first_run =
+            if let Start::Create(_, command) = &start { Some(first_run(command, config.witness)) } else { None };
+        let given = if let Start::Bootstrap(members) | Start::Create(members, _) = &start {
+            Some(Arc::clone(members))
+        } else {
+            None
+        };
         let is_recovered = opened.recovered.is_some();
         let (state, new) = match opened.recovered.take().map(|recovered| *recovered).or(state) {
             Some(state) if is_recovered => (state, true),
             // A crash during a start from a snapshot may have left only the first record.
-            Some(state) if !(state.removed || matches!(start, Start::Snapshot(..)) && is_blank(&state)) => {
-                (state, false)
-            }
+            Some(state) if !(state.removed || has_snapshot && is_blank(&state)) => (state, false),
             _ if given.is_some() && self.unrestored.get().is_some_and(|groups| groups.contains(&group)) => {
                 return Err(StartError::NotRestored(group));
             }
@@ -301,7 +320,7 @@ impl Starter {
             }
         };
         if new && !is_recovered {
-            let begun = opened.prepare_new(self.snapshots.store(), (group, id), from_elsewhere);
+            let begun = opened.prepare_new(self.snapshots.store(), (group, id), storage);
             begun.map_err(|reason| StartError::Machine { group, reason })?;
         }
         if state.bootstrap.replica != id {
@@ -316,13 +335,17 @@ impl Starter {
         let epoch = state.bootstrap.epoch;
         let start_point =
             StartPoint::find(&mut opened, self.snapshots.store(), (group, id, epoch), state.snapshot.as_ref());
+        let first_run = first_run.filter(|_| new && !is_recovered);
         let restored = Restored {
             hard_state: state.hard_state,
             membership: Arc::clone(&membership),
             start: state.start,
             last: state.last,
             terms: state.terms.clone(),
-            runs: read_log(&*self.reader, &state, applied, room)?,
+            runs: match &first_run {
+                Some(run) => vec![run.clone()],
+                None => read_log(&*self.reader, &state, applied, room)?,
+            },
             applied,
             machine: start_point.machine,
             guard: start_point.guard,
@@ -334,7 +357,7 @@ impl Starter {
         let shared_config = self.host.interner.config(core.shared_config());
         core.share(&membership, &shared_config);
         core.start_early(mix(0, group.0, 0));
-        if new && snapshot.is_some() {
+        if new && (snapshot.is_some() || first_run.is_some()) {
             core.await_restored_state();
         }
         let snapshot_entries = config.snapshot_entries;
@@ -364,6 +387,7 @@ impl Starter {
         shared.schedule_snapshot(applied);
         if start_point.is_current {
             shared.published.applied.store(applied.0, Ordering::Release);
+            core.restore_lease(shared.lineage().lease_nanos());
         }
         shared.machine.set_lost(start_point.former);
         if start_point.guard != Guard::None {
@@ -378,7 +402,7 @@ impl Starter {
         replica.restore_snapshots(&self.snapshots, state.snapshot, &older, start_point.recover, start_point.is_current);
         // Makes the initial state visible before the worker's first round.
         replica.publish();
-        Ok((Box::new(replica), new.then_some(state.hard_state)))
+        Ok((Box::new(replica), new.then_some((state.hard_state, first_run))))
     }
 
     /// The older snapshots that the log continues from, in ascending order: the fallbacks for the first recovery.
@@ -430,6 +454,13 @@ impl Starter {
             delegates: self.delegates(config),
             paced_elections: true,
             checks_transfer_target: true,
+            leases: true,
+            lease_nanos: self
+                .host
+                .leases
+                .get()
+                .filter(|policy| (policy.covers)(config.group))
+                .map_or(0, |policy| policy.nanos),
             disk_timeout_nanos: DISK_STALL_TIMEOUTS * config.election_timeout_nanos,
             ..CoreConfig::default()
         }
@@ -472,57 +503,6 @@ impl std::fmt::Debug for Starter {
 /// that it must keep.
 fn can_rejoin(state: &GroupState) -> bool {
     !state.removed && !is_blank(state) && state.snapshot.is_none() && state.last.index.is_zero()
-}
-
-/// The first write of a new or rejoining replica. A bootstrap record replaces all that the store knows of it.
-fn first_update(replica: &Replica, hard_state: HardState, record: Record) -> Update {
-    let precedes_snapshot = matches!(record, Record::Bootstrap(_)) && replica.snapshots().newest().is_some();
-    let hard_state = if precedes_snapshot { HardState { commit: Index::ZERO, ..hard_state } } else { hard_state };
-    Update { group: replica.config.group, hard_state, record: Some(Box::new(record)), ..Update::default() }
-}
-
-/// The state of a new replica.
-fn initial_state(start: Start, group: GroupId, replica: ReplicaId, host: HostId) -> Result<GroupState, StartError> {
-    let membership = match start {
-        Start::Bootstrap(membership) => {
-            let here = membership.host_of(replica) == Some(host);
-            if !here || !(membership.voters.contains(&replica) || membership.learners.contains(&replica)) {
-                return Err(StartError::NotAMember { group, replica, host });
-            }
-            if membership.hosts.iter().any(|(id, member)| id.is_zero() || member.host.is_zero()) {
-                return Err(StartError::Config("a member's replica ID and host ID must not be zero".to_owned()));
-            }
-            membership.check_distinct_hosts().map_err(StartError::Config)?;
-            if !membership.is_consistent() || membership.voters.is_subset(&membership.witnesses) {
-                let text =
-                    "each member must be either voting or non-voting, and at least one voter must not be a witness";
-                return Err(StartError::Config(text.to_owned()));
-            }
-            (*membership).clone()
-        }
-        Start::Join => Membership::default(),
-        Start::Snapshot(record, fingerprint) => return Ok(state_of(*record, fingerprint, group, replica)),
-        Start::Restart => return Err(StartError::NotFound(group)),
-    };
-    let fingerprint =
-        if membership.hosts.is_empty() { Fingerprint::UNKNOWN } else { Fingerprint::of(&membership, None) };
-    let bootstrap = Bootstrap { replica, epoch: FIRST_EPOCH, fingerprint, membership, ..Bootstrap::default() };
-    Ok(GroupState { group, bootstrap, ..GroupState::default() })
-}
-
-/// The state of a replica that starts from a snapshot. Only the snapshot holds the members, so an interrupted start
-/// leaves a joining replica, which decides nothing.
-fn state_of(record: SnapshotRecord, fingerprint: Fingerprint, group: GroupId, replica: ReplicaId) -> GroupState {
-    let pos = record.meta.pos;
-    GroupState {
-        group,
-        bootstrap: Bootstrap { replica, epoch: FIRST_EPOCH, fingerprint, ..Bootstrap::default() },
-        hard_state: HardState { term: pos.term, commit: pos.index, ..HardState::default() },
-        snapshot: Some(record),
-        start: pos,
-        last: pos,
-        ..GroupState::default()
-    }
 }
 
 /// Checks that exactly the witnesses are started as such. A replica absent from the membership is joining, and passes.

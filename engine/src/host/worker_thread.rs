@@ -9,7 +9,7 @@
 use crate::apply::ApplyWorker;
 use crate::snapshot::SnapshotIo;
 use crate::state::HostShared;
-use crate::state::stalls::{StallWatch, Stalled};
+use crate::state::stalls::{LONG_LOOKUP_NANOS, StallWatch, Stalled};
 use crate::util::{Notifier, Work, Worker};
 use crossbeam_channel::bounded;
 use longboat_io::Clock;
@@ -128,7 +128,7 @@ impl WorkerThread {
             }
             // The flag is read under the lock, since the other thread takes no workers after its last round.
             let mut returning = detached.returning.lock();
-            if self.shared.stalls.list().is_empty() && !self.stop.load(Ordering::SeqCst) {
+            if !self.shared.stalls.has_any() && !self.stop.load(Ordering::SeqCst) {
                 *returning = applies;
                 return self.notifier.notify();
             }
@@ -245,6 +245,7 @@ impl Watchdog {
         let stall_nanos = shared.config.apply_stall_nanos.min(shared.config.snapshot_stall_nanos);
         let every = Duration::from_nanos(stall_nanos / 4).max(Duration::from_millis(1));
         let thread = spawn(name, move || {
+            shared.stalls.attach_watchdog();
             while !stopped.load(Ordering::SeqCst) {
                 for (at, stalled) in watch.look(shared.clock.now()) {
                     let worker_thread = worker_threads.iter().find(|worker_thread| worker_thread.applies.contains(&at));
@@ -255,7 +256,11 @@ impl Watchdog {
                     }
                 }
                 snapshots.check_stalls(shared.clock.now());
-                std::thread::park_timeout(every);
+                if watch.is_watching_lookups() {
+                    std::thread::sleep(every.min(Duration::from_nanos(LONG_LOOKUP_NANOS / 2)));
+                } else {
+                    std::thread::park_timeout(every);
+                }
             }
         })?;
         Ok(Self { stop, thread })

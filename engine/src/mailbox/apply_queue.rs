@@ -12,7 +12,7 @@
 //!   groups wait for one time slice however long the backlogs are.
 //! - The lock is never held while a state machine is called or dropped.
 //!
-//! The normal path reads no clock and takes one lock per task, contended only by the watchdog four times a second.
+//! The normal path reads no clock and takes one lock per task, contended only by the watchdog.
 
 use crate::group::GroupShared;
 use crate::mailbox::{ApplyItem, ApplyItems, ApplyTask, MachineJob};
@@ -72,6 +72,8 @@ struct State {
     replaced: (u64, u64),
     /// The replica of the running task.
     current: Option<ReplicaKey>,
+    /// Whether that task has a lookup.
+    has_lookup: bool,
     tasks: VecDeque<ApplyTask>,
     busy: Vec<Busy>,
     /// The preempted groups, in the order of their turns.
@@ -97,6 +99,7 @@ pub(crate) struct Call {
     /// The number of the task.
     pub(crate) begun: u64,
     pub(crate) who: ReplicaKey,
+    pub(crate) has_lookup: bool,
 }
 
 /// A sample of a worker that has waiting tasks.
@@ -228,6 +231,7 @@ impl ApplyQueue {
             ApplyTask::prefetch(&queue.tasks);
             queue.begun += 1;
             queue.current = Some(who);
+            queue.has_lookup = task.items.iter().any(ApplyItem::is_lookup);
             return Next::Task(task);
         }
         queue.current = None;
@@ -273,7 +277,9 @@ impl ApplyQueue {
         let at = queue.busy_at(who).expect("a preempted group is parked until its turn");
         queue.resume(at);
         queue.begun += 1;
-        Next::Task(queue.tasks.pop_front().expect("the group was just resumed"))
+        let task = queue.tasks.pop_front().expect("the group was just resumed");
+        queue.has_lookup = task.items.iter().any(ApplyItem::is_lookup);
+        Next::Task(task)
     }
 
     /// Finishes the previous task without taking another. Returns false, and has no effect, if `runner` was replaced.
@@ -298,7 +304,7 @@ impl ApplyQueue {
     /// The call that the owner is in.
     pub(crate) fn call(&self) -> Option<Call> {
         let queue = self.0.lock();
-        queue.current.map(|who| Call { begun: queue.begun, who })
+        queue.current.map(|who| Call { begun: queue.begun, who, has_lookup: queue.has_lookup })
     }
 
     /// Replaces the runner if it is still in `call`, and returns the successor's number. A call ends when its group is

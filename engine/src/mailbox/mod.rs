@@ -224,6 +224,14 @@ pub enum ApplyItem {
 }
 
 impl ApplyItem {
+    /// Whether it only reads the state, possibly all of it: queries, or a consistency check.
+    pub(crate) fn is_lookup(&self) -> bool {
+        match self {
+            Self::Run(run, _) => run.is_check(),
+            other => matches!(other, Self::Reads(_)),
+        }
+    }
+
     /// Whether it completes requests of this replica's clients.
     pub(crate) fn has_clients(&self) -> bool {
         match self {

@@ -14,6 +14,8 @@ use smallvec::SmallVec;
 const READ_RETRY_HEARTBEATS: u64 = 2;
 /// The most times that this timeout doubles.
 const READ_BACKOFF_MAX: u32 = 5;
+/// The feature level from which a group may have leases.
+const LEASE_LEVEL: u32 = 2;
 
 /// The part of the read path that outlives individual reads.
 pub(super) struct ReadState {
@@ -64,6 +66,9 @@ impl Replica {
         if let Some(index) = self.core.confirmed_read_index(|_| false) {
             return self.waiting.confirmed.push((index, chunk));
         }
+        if let Some(index) = self.lease_read_index(cx, now) {
+            return self.waiting.confirmed.push((index, chunk));
+        }
         let is_delegated =
             |member| self.core.progress(member).is_some_and(Progress::is_delegated) && !self.core.is_absent(member);
         let members: SmallVec<[_; 4]> = self.indexed_members().filter(|&(_, member)| is_delegated(member)).collect();
@@ -75,6 +80,22 @@ impl Replica {
         members.into_iter().for_each(|(host, _)| checks.ask(host, self.at));
         let via = Via::Hosts { number: checks.number(), term: self.core.term(), confirmed: SmallVec::new() };
         self.waiting.asked.push_back(Asked { via, since: now, is_early: false, chunk });
+    }
+
+    /// The index for the reads that have been taken from the queue, if this replica has a lease. A leader also brings its
+    /// group's setting up to date here, so a group without reads never has leases.
+    fn lease_read_index(&mut self, cx: &StepContext, now: Time) -> Option<Index> {
+        if !self.core.uses_leases() {
+            return None;
+        }
+        let host = &cx.io.host;
+        if self.core.wants_other_lease() && host.finalized_level() >= LEASE_LEVEL {
+            self.core.propose_lease(now);
+        }
+        // The round's time may precede the reads.
+        let index = self.core.lease_read_index(host.clock.now());
+        longboat_raft::sometimes!(index.is_some(), "lease-read");
+        index
     }
 
     /// The members that this host's sums count as following this leader in its current term, with their hosts.
@@ -114,9 +135,9 @@ impl Replica {
                 at += 1;
                 continue;
             }
-            let Asked { chunk, .. } = self.waiting.asked.remove(at).expect("the position is valid");
+            let Asked { chunk, since, .. } = self.waiting.asked.remove(at).expect("the position is valid");
             match index {
-                Some(index) => self.waiting.confirmed.push((index, chunk)),
+                Some(index) => self.confirm_reads(index, since, chunk),
                 None => self.waiting.unasked.push(chunk),
             }
         }
@@ -125,6 +146,12 @@ impl Replica {
             self.ask_reads(now);
         }
         has_changed
+    }
+
+    /// Records that a quorum has confirmed the reads, which asked for it at `since`.
+    fn confirm_reads(&mut self, index: Index, since: Time, chunk: ReadChunk) {
+        self.core.renew_lease(since);
+        self.waiting.confirmed.push((index, chunk));
     }
 
     /// Requests one read index for all reads that lack one.
@@ -181,7 +208,7 @@ impl Replica {
             self.reads.backoff = self.reads.backoff.saturating_sub(1);
         }
         match index {
-            Some(index) => self.waiting.confirmed.push((index, reads)),
+            Some(index) => self.confirm_reads(index, since, reads),
             None if is_early && self.term_has_begun() => {
                 self.waiting.unasked.push(reads);
                 self.reads.retry_at = now;

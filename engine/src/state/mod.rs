@@ -65,6 +65,8 @@ pub struct HostShared {
     pub registry: ReplicaRegistry,
     /// The state machine factories.
     pub factories: Factories,
+    /// Which groups this host proposes read leases for, if any. Set before a replica starts.
+    pub leases: std::sync::OnceLock<crate::config::LeasePolicy>,
     /// The cluster layer, if there is one.
     pub hooks: Hooks,
     /// The state machines of stopping replicas.

@@ -5,6 +5,9 @@
 //! other groups wait until some call returns. Restarting or removing a stopped replica whose state machine is stalled
 //! fails instead of waiting.
 //!
+//! A lookup cannot be preempted either, and a scan may take seconds. So a *long lookup* loses its worker in the same way,
+//! but after milliseconds and without a report, unless it goes on to stall.
+//!
 //! This module only decides; the driver of the workers manages the threads.
 
 use crate::config::APPLY_SPARES_MAX;
@@ -16,7 +19,14 @@ use crate::mailbox::apply_queue::{Call, ReplicaKey};
 use crate::state::HostShared;
 use longboat_raft::{GroupId, ReplicaId, Time};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread::Thread;
+
+/// The duration from which a lookup is long.
+pub(crate) const LONG_LOOKUP_NANOS: u64 = 6_000_000;
+/// The most long lookups that have a thread to themselves.
+const LONG_LOOKUPS_MAX: usize = 16;
 
 /// A stalled state machine call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,22 +60,74 @@ pub struct StalledMachine {
 
 /// A host's stalled state machines, oldest first. Each incarnation of a replica has its own entry and spare thread.
 #[derive(Debug, Default)]
-pub struct Stalls(Mutex<Vec<(ReplicaKey, StalledMachine)>>);
+pub struct Stalls {
+    stalled: Mutex<Vec<(ReplicaKey, StalledMachine)>>,
+    /// The long lookups, each with the start of its current task. Locked while one is reported as stalled or returns.
+    long_lookups: Mutex<Vec<(ReplicaKey, Time)>>,
+    /// A lookup has begun since the last check.
+    has_lookups: AtomicBool,
+    watchdog: OnceLock<Thread>,
+}
 
 impl Stalls {
     /// The currently stalled state machines.
     pub fn list(&self) -> Vec<StalledMachine> {
-        self.0.lock().iter().map(|s| s.1).collect()
+        self.stalled.lock().iter().map(|s| s.1).collect()
+    }
+
+    /// Whether any call has stalled, or has a thread to itself.
+    pub(crate) fn has_any(&self) -> bool {
+        // In the order of a long lookup's transitions.
+        let has_long_lookups = !self.long_lookups.lock().is_empty();
+        has_long_lookups || !self.stalled.lock().is_empty()
+    }
+
+    /// Has [`Stalls::watch_lookups`] unpark the calling thread.
+    pub(crate) fn attach_watchdog(&self) {
+        self.watchdog.get_or_init(std::thread::current);
+    }
+
+    /// Called before each lookup. The watchdog checks often only while there are any, so an idle host is not woken.
+    pub(crate) fn watch_lookups(&self) {
+        if !self.has_lookups.load(Ordering::Relaxed) && !self.has_lookups.swap(true, Ordering::SeqCst) {
+            self.watchdog.get().into_iter().for_each(Thread::unpark);
+        }
+    }
+
+    /// Claims a thread for a long lookup, if one is left.
+    fn takes_thread(&self, who: ReplicaKey, since: Time) -> bool {
+        let mut lookups = self.long_lookups.lock();
+        let is_free = lookups.len() < LONG_LOOKUPS_MAX && lookups.iter().all(|lookup| lookup.0 != who);
+        lookups.extend(is_free.then_some((who, since)));
+        is_free
+    }
+
+    /// Records that the thread of a long lookup begins another task of its group.
+    pub(crate) fn progressed(&self, who: ReplicaKey, now: Time) {
+        self.long_lookups.lock().iter_mut().filter(|lookup| lookup.0 == who).for_each(|lookup| lookup.1 = now);
+    }
+
+    /// Reports the long lookups that have stalled.
+    fn review_lookups(&self, host: &HostShared, now: Time) {
+        let has_stalled = |lookup: &mut (ReplicaKey, Time)| now.nanos_since(lookup.1) >= host.config.apply_stall_nanos;
+        for (who, since) in self.long_lookups.lock().extract_if(.., has_stalled) {
+            self.report(host, who, since, true);
+        }
     }
 
     /// Reports a stall, and claims a spare thread for the worker's other groups if one is left.
     fn takes_spare(&self, host: &HostShared, stalled: &Stalled, since: Time) -> bool {
-        let ((group, replica), who) = (stalled.of(), stalled.call.who);
-        let mut all = self.0.lock();
-        let others_go_on = all.iter().filter(|s| s.1.others_go_on).count() < APPLY_SPARES_MAX;
+        let others_go_on = self.stalled.lock().iter().filter(|s| s.1.others_go_on).count() < APPLY_SPARES_MAX;
+        self.report(host, stalled.call.who, since, others_go_on);
+        others_go_on
+    }
+
+    fn report(&self, host: &HostShared, who: ReplicaKey, since: Time, others_go_on: bool) {
+        let ReplicaKey { group, replica, .. } = who;
+        let mut all = self.stalled.lock();
         let known = all.iter_mut().find(|s| s.0 == who).map(|s| &mut s.1);
         if known.as_ref().is_some_and(|known| known.others_go_on == others_go_on) {
-            return others_go_on;
+            return;
         }
         match known {
             Some(known) => known.others_go_on = others_go_on,
@@ -76,14 +138,14 @@ impl Stalls {
         host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineStalled { others_go_on } });
         host.notify_stalled(group);
         host.machine_stalled(who, true);
-        others_go_on
     }
 
     /// Records that the call has returned and the group has no immediate work.
     pub(crate) fn returned(&self, host: &HostShared, who: ReplicaKey) {
         let ReplicaKey { group, replica, .. } = who;
+        self.long_lookups.lock().retain(|lookup| lookup.0 != who);
         let before = {
-            let mut all = self.0.lock();
+            let mut all = self.stalled.lock();
             let before = all.len();
             all.retain(|s| s.0 != who);
             before > all.len()
@@ -102,14 +164,14 @@ impl Stalls {
 
     /// Whether the call's worker waits for it, for lack of a spare.
     fn is_waited_for(&self, who: ReplicaKey) -> bool {
-        self.0.lock().iter().any(|s| s.0 == who && !s.1.others_go_on)
+        self.stalled.lock().iter().any(|s| s.0 == who && !s.1.others_go_on)
     }
 }
 
 impl HostShared {
     pub(crate) fn is_stalled(&self, shared: &Arc<GroupShared>) -> bool {
         let who = ReplicaKey::of(shared);
-        self.stalls.0.lock().iter().any(|s| s.0 == who) || self.snapshot_stalls.is_stalled(who)
+        self.stalls.stalled.lock().iter().any(|s| s.0 == who) || self.snapshot_stalls.is_stalled(who)
     }
 
     /// Notifies the group's worker, so that no request waits for a stalled replica to stop.
@@ -139,9 +201,16 @@ impl StallWatch {
         Self { host: Arc::clone(host), seen: vec![None; host.mailboxes.all_apply().len()] }
     }
 
-    /// Returns the apply workers to replace: those in one call for `apply_stall`, while spares last.
+    /// Whether a lookup has begun since the last call or may become long, so that the next check is due soon.
+    pub(crate) fn is_watching_lookups(&self) -> bool {
+        let may_be_long = |(stalled, _): &(Stalled, Time)| stalled.call.has_lookup;
+        self.host.stalls.has_lookups.swap(false, Ordering::SeqCst) || self.seen.iter().flatten().any(may_be_long)
+    }
+
+    /// Returns the apply workers to replace: those in one call for `apply_stall` or in a long lookup, while spares last.
     pub fn look(&mut self, now: Time) -> Vec<(usize, Stalled)> {
         let host = Arc::clone(&self.host);
+        host.stalls.review_lookups(&host, now);
         let mut stalled = Vec::new();
         for (at, (inbox, seen)) in host.mailboxes.all_apply().iter().zip(&mut self.seen).enumerate() {
             let call = inbox.call();
@@ -154,7 +223,13 @@ impl StallWatch {
             }
             let Some(call) = call else { continue };
             let (_, since) = *seen.get_or_insert((call, now));
-            if now.nanos_since(since) >= host.config.apply_stall_nanos && host.stalls.takes_spare(&host, &call, since) {
+            let is_replaced = match now.nanos_since(since) {
+                nanos if nanos >= host.config.apply_stall_nanos => host.stalls.takes_spare(&host, &call, since),
+                nanos => {
+                    nanos >= LONG_LOOKUP_NANOS && call.call.has_lookup && host.stalls.takes_thread(call.call.who, since)
+                }
+            };
+            if is_replaced {
                 stalled.push((at, call));
             }
         }

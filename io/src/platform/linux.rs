@@ -181,6 +181,12 @@ pub fn trim_heap() {
     let _ = unsafe { libc::malloc_trim(0) };
 }
 
+/// The time since an arbitrary start, including suspension.
+pub fn uptime_nanos() -> u64 {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

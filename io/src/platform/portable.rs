@@ -91,3 +91,9 @@ pub fn prefer_huge_pages<T>(_memory: &[T]) {}
 
 /// Leaves free pages to the allocator.
 pub fn trim_heap() {}
+
+/// The time since an arbitrary start. On macOS this clock includes suspension.
+pub fn uptime_nanos() -> u64 {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}

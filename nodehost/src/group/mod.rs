@@ -168,8 +168,7 @@ impl<S: Machine> Group<S> {
     /// Performs a read whose answer reflects every proposal that completed `staleness_max` or longer before this call.
     ///
     /// It needs no other host if this replica has confirmed its state with a quorum within the bound, which such reads
-    /// renew in the background. Otherwise it is a [`Group::read`]. The bound is measured on this host's monotonic clock,
-    /// which may stand still while the machine is suspended.
+    /// renew in the background. Otherwise it is a [`Group::read`]. The bound is measured on this host's monotonic clock.
     ///
     /// # Errors
     /// See [`Group::read`].

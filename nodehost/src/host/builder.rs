@@ -8,10 +8,13 @@ use crate::{
     Factory, FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
 };
 use longboat_engine::PeerFile;
+use longboat_engine::config::LeasePolicy;
 use longboat_io::NamedDisk;
 use longboat_logdb::{CustomBackend, SharedLog};
+use longboat_raft::{GroupId, LEASE_NANOS_MAX};
 use longboat_rsm::snapshot::SnapshotStore;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Opens a host with options or listeners. Created by [`NodeHost::builder`].
 ///
@@ -34,6 +37,7 @@ pub struct NodeHostBuilder {
     listeners: Listeners,
     storage: Storage,
     factories: Vec<Factory>,
+    leases: Option<LeasePolicy>,
     pub(super) network: NetworkParts,
 }
 
@@ -46,6 +50,7 @@ impl NodeHost {
             listeners: Listeners::default(),
             storage: Storage::default(),
             factories: Vec::new(),
+            leases: None,
             network: NetworkParts::default(),
         }
     }
@@ -72,6 +77,18 @@ impl NodeHostBuilder {
     pub fn factory(mut self, factory: Factory) -> Self {
         self.factories.push(factory);
         self
+    }
+
+    /// Lets the leaders of the groups for which `covers` is true serve linearizable reads without asking a quorum, for
+    /// `duration` after a quorum has confirmed one. Pass the same on all hosts. Range: 1 ms to 2 s; 500 ms is typical.
+    ///
+    /// Such reads rely on the hosts' clocks: their rates must differ by less than an eighth, and none may stop, as that of a
+    /// paused virtual machine can. After a failure, a new leader waits for `duration` before it serves any request.
+    ///
+    /// `covers` is called when a replica starts, and must not block. Leases begin once the upgrade is finalized.
+    pub fn read_leases(self, duration: Duration, covers: impl Fn(GroupId) -> bool + Send + Sync + 'static) -> Self {
+        let nanos = longboat_engine::calls::nanos(duration);
+        Self { leases: Some(LeasePolicy { nanos, covers: Arc::new(covers) }), ..self }
     }
 
     /// Keeps the data and journal directories on `file_system`. Always open the host with the same one.
@@ -116,12 +133,30 @@ impl NodeHostBuilder {
     pub fn open(self) -> Result<NodeHost, OpenError> {
         self.config.validate()?;
         self.options.validate()?;
+        if let Some(policy) = &self.leases {
+            crate::config::within(
+                "the duration of read_leases in ms",
+                policy.nanos.div_ceil(1_000_000),
+                1,
+                LEASE_NANOS_MAX / 1_000_000,
+            )?;
+        }
         let (dir, admin) = (self.config.data_dir.clone(), self.options.admin.clone());
         let (file, zone) = (PeerFile::new(self.storage.disk(&self.config), &dir), self.options.discovery.zone.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
         let settings = crate::ops::diagnostics::settings(&self.config, &self.options);
-        NodeHost::assemble(self.config, self.options, self.listeners, &self.storage, self.network, &self.factories)?
-            .with_diagnostics(settings)
+        let host = NodeHost::assemble(
+            self.config,
+            self.options,
+            self.listeners,
+            &self.storage,
+            self.network,
+            &self.factories,
+        )?;
+        if let Some(policy) = self.leases {
+            host.inner.shared.leases.get_or_init(|| policy);
+        }
+        host.with_diagnostics(settings)
             .with_metrics(metrics)?
             .with_planner(file, zone)?
             .with_admin(&dir, admin)

@@ -69,6 +69,11 @@ pub struct CoreConfig {
     /// A leader transfer first checks the target's applied index. The caller must answer `Check` messages, and pass the
     /// answers to [`Core::target_answered`](crate::Core::target_answered).
     pub checks_transfer_target: bool,
+    /// The group may have read leases, which a new leader then waits for. The caller must pass the setting of each snapshot
+    /// to [`Core::restore_lease`](crate::Core::restore_lease).
+    pub leases: bool,
+    /// The lease duration that this replica proposes as a leader, at most [`LEASE_NANOS_MAX`](crate::LEASE_NANOS_MAX); 0 for none.
+    pub lease_nanos: u64,
 }
 
 impl Default for CoreConfig {
@@ -101,6 +106,8 @@ impl Default for CoreConfig {
             delegates: false,
             paced_elections: false,
             checks_transfer_target: false,
+            leases: false,
+            lease_nanos: 0,
         }
     }
 }

@@ -46,6 +46,7 @@ impl Core {
     /// one of those could prevent are postponed by that much, and [`Core::deadline`] stays in the past meanwhile.
     pub fn advance_behind(&mut self, now: Time, backlog_nanos: u64) {
         self.set_time(now);
+        self.review_lease_wait();
         let heard_until = Time(self.now.0.saturating_sub(backlog_nanos));
         if self.is_quiesced() {
             return;
@@ -98,6 +99,10 @@ impl Core {
 
     /// When to call [`Core::advance`] next; `Time(u64::MAX)` when there is nothing to wait for.
     pub fn deadline(&self) -> Time {
+        self.timers_deadline().min(self.lease_wait_end().unwrap_or(Time(u64::MAX)))
+    }
+
+    fn timers_deadline(&self) -> Time {
         if let Some(deadline) = self.quiesce_deadline() {
             return deadline;
         }
@@ -311,6 +316,9 @@ impl Core {
         self.reset(self.term.next());
         self.role = Role::Candidate;
         self.vote = self.id;
+        if transfer {
+            self.waive_lease_wait();
+        }
         // The own vote is counted when it is durable, in `persisted`.
         self.ask_for_votes(false, transfer);
     }
@@ -353,8 +361,12 @@ impl Core {
     fn become_leader(&mut self) {
         assert_eq!(self.role, Role::Candidate, "only a candidate becomes leader");
         assert_eq!(self.vote, self.id, "a candidate votes for itself");
+        let must_wait = self.must_wait_for_leases();
         self.reset(self.term);
         self.role = Role::Leader;
+        if must_wait {
+            self.begin_lease_wait();
+        }
         self.leader = Some(self.id);
         self.helps_out = !self.is_voter;
         sometimes!(self.helps_out, "elected-though-no-voter");
@@ -407,6 +419,7 @@ impl Core {
         if let Some(transfer) = self.transfer.get_mut() {
             transfer.deferred_until = Time::ZERO;
         }
+        self.end_lease();
         self.fail_reads();
         drop(self.fences.take());
         self.witness_hold = LazyBox::default();

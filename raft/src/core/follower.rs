@@ -280,6 +280,7 @@ impl Core {
     fn hand_out_after(&mut self, index: Index, meta: &SnapshotMeta) {
         self.guard = Guard::None;
         self.apply.handed = index;
+        self.forget_lease_setting();
         self.apply.cold = LazyBox::default();
         self.membership = Arc::new(meta.membership.clone());
         self.is_voter = self.membership.is_voter(self.id);

@@ -2,7 +2,7 @@
 //!
 //! [`Core`] is a state machine: every input is a method, and [`Core::take_output`] collects every output. Each
 //! submodule implements one part of the protocol: `election`, `replication` (leader side), `follower`, `proposals`,
-//! `pacing`, `forwards`, `read`, `transfer`, `target_check`, `promotion`, `removal`, `delegation`, `quiesce`,
+//! `pacing`, `forwards`, `read`, `lease`, `transfer`, `target_check`, `promotion`, `removal`, `delegation`, `quiesce`,
 //! `witness_hold`, and `ready` (building the output).
 //!
 //! An entry is *handed out* when it is returned to the caller to be applied.
@@ -17,6 +17,7 @@ pub(crate) mod durability;
 mod election;
 mod follower;
 mod forwards;
+pub(crate) mod lease;
 #[cfg(feature = "model")]
 mod model;
 pub(crate) mod output;
@@ -281,6 +282,7 @@ pub struct Core {
     round_bytes: usize,
     first_peer: usize,
     reads: LazyBox<Reads>,
+    lease: LazyBox<lease::Lease>,
     /// Leader: forwarded proposals that must no longer be appended.
     fences: LazyBox<Fences>,
     witness_hold: LazyBox<WitnessHold>,
@@ -364,6 +366,7 @@ impl Core {
             round_bytes: 0,
             first_peer: 0,
             reads: LazyBox::default(),
+            lease: LazyBox::default(),
             fences: LazyBox::default(),
             witness_hold: LazyBox::default(),
             quiesce: QuiesceState::restored(hard_state.commit),
@@ -376,6 +379,9 @@ impl Core {
             config: Arc::new(CoreConfig { replica: ReplicaId::ZERO, seed: 0, ..config }),
         };
         core.election_timeout_nanos = core.rng.jittered(core.config.election_timeout_nanos);
+        if !applied.is_zero() {
+            core.forget_lease_setting();
+        }
         Ok(core)
     }
 
@@ -510,6 +516,11 @@ impl Core {
     pub fn applied(&mut self, index: Index) {
         assert!(index <= self.apply.handed, "applied {index}, handed out {}", self.apply.handed);
         self.apply.applied = self.apply.applied.max(index);
+    }
+
+    /// Whether entries that the state machine stored before the start have yet to be handed out again.
+    pub fn is_replaying(&self) -> bool {
+        self.guard == Guard::None && self.apply.handed < self.catch_up_to && self.catch_up_to <= self.commit
     }
 
     /// Discards the entries through `to`, which must be applied. The caller persists the compaction.

@@ -57,6 +57,7 @@ impl Core {
             round_bytes: _,
             first_peer,
             reads,
+            lease,
             fences,
             witness_hold,
             quiesce,
@@ -77,6 +78,7 @@ impl Core {
         (removal, first_peer, verified, leader_commit).hash(state);
         self.hash_transfer(transfer, state);
         self.hash_rounds(rounds, state);
+        self.hash_lease(lease, state);
         peers.hash(state);
         (dirty, asked_to_help, helps_out, transferee).hash(state);
         (reads, fences, witness_hold, spilling, last_ticket, announced).hash(state);
@@ -104,6 +106,11 @@ impl Core {
     /// Whether it would campaign if its election timeout passed now.
     pub fn would_campaign(&self) -> bool {
         self.role != Role::Leader && self.may_time_out() && self.may_campaign()
+    }
+
+    /// Whether it leads, and still waits for the leases of earlier leaders.
+    pub fn waits_for_leases(&self) -> bool {
+        self.lease_wait_end().is_some()
     }
 
     /// Whether it leads although it was removed, until the others know what is committed.

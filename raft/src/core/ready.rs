@@ -139,6 +139,7 @@ impl Core {
                 self.hand_out_run(run, committed);
             }
         }
+        self.review_lease_wait();
         self.maybe_leave_joint();
         self.end_round();
     }
@@ -181,6 +182,7 @@ impl Core {
         self.apply.handed = run.last();
         if run.count() == 1 {
             self.learn_confirmed_change(&run);
+            run.lease_nanos().into_iter().for_each(|nanos| self.set_lease(nanos));
         }
         committed.push(run);
     }

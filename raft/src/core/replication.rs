@@ -190,7 +190,7 @@ impl Core {
             self.peers.iter().filter(|p| p.incoming).map(|p| p.matched),
             self.peers.iter().filter(|p| p.outgoing).map(|p| p.matched),
         );
-        if index <= self.commit || self.peers.is_empty() {
+        if index <= self.commit || self.peers.is_empty() || self.lease_wait_end().is_some() {
             return;
         }
         assert!(index <= self.log.last().index, "majority at {index}, log ends at {:?}", self.log.last());

@@ -153,6 +153,7 @@ impl Core {
             && (self.peers[at].matched == self.log.last().index || plant::is("transfer-to-a-laggard"))
         {
             self.transfer.timeout_now_sent = true;
+            self.give_up_lease();
             self.send_held(to, Body::TimeoutNow);
         }
     }

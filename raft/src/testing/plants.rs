@@ -24,6 +24,12 @@ pub const PLANTS: &[(&str, &str)] = &[
     ("read-before-own-commit", "a leader serves reads before it committed in its own term"),
     ("read-joins-a-running-round", "a read is confirmed by a round that began before it arrived"),
     ("leader-reads-alone", "a leader skips check-quorum and serves reads without confirming its leadership"),
+    ("lease-wait-skipped", "a new leader commits without waiting for its predecessor's lease"),
+    (
+        "lease-wait-always-waived",
+        "the target of a transfer skips the wait although the old leader had not finished its own",
+    ),
+    ("lease-kept-after-a-transfer", "a leader uses its lease after it has told another replica to campaign"),
     ("forward-of-another-term-appended", "a leader appends a run forwarded to the leader of another term"),
     ("closed-forward-appended", "a leader appends a forwarded run that it has closed"),
     ("closed-at-the-commit-index", "a leader that closes forwarded proposals forgets its uncommitted entries"),

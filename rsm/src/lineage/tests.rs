@@ -19,6 +19,18 @@ fn the_fixture_is_read_and_written_unchanged() {
 }
 
 #[test]
+fn a_lease_setting_is_read_and_written_unchanged() {
+    const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-4");
+    let mut lineage = Lineage::default();
+    lineage.set_lease_nanos(500_000_000);
+    assert_eq!(lineage.prepend_to(Vec::new()), FIXTURE);
+    assert_eq!(Lineage::split_off(FIXTURE).expect("valid").0, lineage);
+    (1..FIXTURE.len()).for_each(|at| assert!(check_tables(&FIXTURE[..at]).is_err(), "{at} bytes"));
+    lineage.set_lease_nanos(0);
+    assert!(lineage.is_empty());
+}
+
+#[test]
 fn a_truncated_unordered_or_nested_lineage_is_invalid() {
     let end = FIXTURE.len() - NO_SESSIONS.len();
     (VERSION.len()..end).for_each(|at| assert!(check_tables(&FIXTURE[..at]).is_err(), "{at} bytes"));

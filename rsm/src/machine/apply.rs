@@ -14,7 +14,7 @@ use crate::session::{SessionAnswer, SessionTable, Verdict};
 use crate::slice::TimeSlice;
 use crate::split::{Split, SplitEntry};
 use longboat_raft::run::Entries;
-use longboat_raft::{EntryKind, EntryRef, Index, PayloadCodec, Run, SessionCall, plant, sometimes};
+use longboat_raft::{EntryKind, EntryRef, Index, PayloadCodec, Run, SessionCall, SessionId, plant, sometimes};
 use std::any::Any;
 use std::cell::Cell;
 
@@ -127,12 +127,31 @@ fn decode_packed<C: Codec>(entry: &EntryRef<'_>) -> Result<C, CodecError> {
 pub(super) trait Applies {
     type Command: Codec;
     type Output: Send + 'static;
+    /// Whether its state outlives the process, and so may be ahead of the session table and the cursors.
+    const HAS_STORAGE: bool = false;
 
     fn apply_batch(
         &mut self,
         commands: &mut Commands<'_, Self::Command>,
         outputs: &mut Vec<Self::Output>,
     ) -> Result<(), MachineError>;
+
+    fn is_refused(output: &Self::Output) -> bool;
+
+    /// Called only if it has storage.
+    fn was_refused(&self, _index: Index) -> Result<bool, MachineError> {
+        Ok(false)
+    }
+}
+
+/// What the session table makes of an entry.
+enum Admission<O> {
+    /// Apply the command, which has this sequence number in this session.
+    Apply(SessionId, u64),
+    /// The command is not applied, and has this result.
+    Skip(Result<O, RequestError>),
+    /// The entry registers or closes a session.
+    Answer(SessionAnswer),
 }
 
 /// The results of the run being applied.
@@ -143,8 +162,10 @@ struct Results<O> {
     mixed: Vec<Result<O, RequestError>>,
     /// The results of session registrations and closes, by position in the run.
     answers: Vec<(usize, Result<SessionAnswer, RequestError>)>,
-    /// The session commands that reached the state machine. Collected only if there are cursors.
-    given: Vec<Index>,
+    /// The entries that change streams omit, in order. Collected only if there are cursors.
+    omitted: Vec<Index>,
+    /// The last command that reached the state machine, or zero.
+    last_command: Index,
     /// The result of a cursor entry.
     updated: Option<Updated>,
 }
@@ -164,7 +185,8 @@ impl<O: Send + 'static> Results<O> {
                 outputs: Vec::new(),
                 mixed: Vec::new(),
                 answers: Vec::new(),
-                given: Vec::new(),
+                omitted: Vec::new(),
+                last_command: Index::ZERO,
                 updated: None,
             })
         })
@@ -194,7 +216,8 @@ impl<O: Send + 'static> Results<O> {
         self.outputs.clear();
         self.mixed.clear();
         self.answers.clear();
-        self.given.clear();
+        self.omitted.clear();
+        self.last_command = Index::ZERO;
         self.updated = None;
         BUFFERS.set(Some(self));
     }
@@ -234,19 +257,49 @@ impl<O: Send + 'static> Applier<O> {
         if skipped >= run.first() {
             entries.nth((skipped.0 - run.first().0) as usize);
             results.mixed.extend((after.0..skipped.0).map(|_| Err(RequestError::OutcomeUnknown)));
+            self.replay(machine, run, (after, skipped), &mut results.omitted)?;
         }
         let mut commands = Commands::new(run, Some(entries), slice);
         let applied = self.apply_to(machine, &mut commands, &mut results).and_then(|()| {
             let last = Index(run.last().0 - commands.entries_left() as u64);
             // Including the skipped entries: cursors follow the log, not the state machine's storage.
             if self.cursors.is_some() || run.is_control() {
-                results.updated = Cursors::applied(&mut self.cursors, run, (after, last), &results.given, stored)?;
+                results.updated = Cursors::applied(&mut self.cursors, run, (after, last), &results.omitted, stored)?;
                 self.note_split(run, stored);
+                run.lease_nanos().into_iter().for_each(|nanos| self.lineage.set_lease_nanos(nanos));
             }
             Ok(last)
         });
         self.results = Some(results);
         applied
+    }
+
+    /// The last command of the slice that reached the state machine, or zero.
+    pub(super) fn last_command(&self) -> Index {
+        self.results.as_ref().map_or(Index::ZERO, |results| results.last_command)
+    }
+
+    /// Updates the session table with the entries in `(after, last]`, which the state machine already stores, and lists
+    /// those that change streams omit.
+    fn replay<M: Applies<Output = O>>(
+        &mut self,
+        machine: &M,
+        run: &Run,
+        (after, last): (Index, Index),
+        omitted: &mut Vec<Index>,
+    ) -> Result<(), MachineError> {
+        let entries = run.entries().skip_while(|entry| entry.index <= after).take_while(|entry| entry.index <= last);
+        for entry in entries.filter(|entry| entry.kind == EntryKind::Command) {
+            let admission = entry.session.map(|call| self.admit(entry.index, call)).transpose()?;
+            if let Some(Admission::Apply(session, series)) = admission {
+                SessionTable::keep_applied(&mut self.table, session, series, None);
+            }
+            let was_applied = matches!(admission, None | Some(Admission::Apply(..)));
+            if self.cursors.is_some() && (!was_applied || machine.was_refused(entry.index)?) {
+                omitted.push(entry.index);
+            }
+        }
+        Ok(())
     }
 
     /// Updates the lineage if `run` is an entry of a split. Storage that has reached the split is assumed to have accepted
@@ -271,7 +324,7 @@ impl<O: Send + 'static> Applier<O> {
         loop {
             commands.given = 0;
             commands.ahead = commands.advance();
-            Self::batch(machine, commands, results)?;
+            self.batch(machine, commands, results)?;
             let Some(entry) = commands.session.take() else { return Ok(()) };
             commands.start_slice();
             results.mixed.extend(results.outputs.drain(..).map(Ok));
@@ -282,6 +335,7 @@ impl<O: Send + 'static> Applier<O> {
 
     /// Applies one batch, which ends at a session's entry or with the slice.
     fn batch<M>(
+        &self,
         machine: &mut M,
         commands: &mut Commands<'_, M::Command>,
         results: &mut Results<O>,
@@ -289,9 +343,9 @@ impl<O: Send + 'static> Applier<O> {
     where
         M: Applies<Output = O>,
     {
-        let outputs = &mut results.outputs;
-        let before = outputs.len();
-        if commands.ahead.is_some() {
+        let Results { outputs, omitted, last_command, .. } = results;
+        let (before, first) = (outputs.len(), commands.ahead.as_ref().map(|(index, _)| *index));
+        if first.is_some() {
             machine.apply_batch(commands, outputs)?;
         }
         // Replicas would diverge if a state machine skipped or miscounted commands.
@@ -302,7 +356,33 @@ impl<O: Send + 'static> Applier<O> {
             outputs.truncate(before);
             return Err(MachineError::Results { results, commands: given, last });
         }
+        if let Some(first) = first {
+            *last_command = commands.last;
+            if self.cursors.is_some() && outputs[before..].iter().any(M::is_refused) {
+                Self::omit_refused(machine, commands.run, first, &outputs[before..], omitted)?;
+            }
+        }
         commands.error.take().map_or(Ok(()), Err)
+    }
+
+    /// Lists the refused commands among those from `first` on, which have these outputs.
+    fn omit_refused<M: Applies<Output = O>>(
+        machine: &M,
+        run: &Run,
+        first: Index,
+        outputs: &[O],
+        omitted: &mut Vec<Index>,
+    ) -> Result<(), MachineError> {
+        let commands = run.entries().filter(|entry| entry.index >= first && entry.kind == EntryKind::Command);
+        for (EntryRef { index, .. }, _) in commands.zip(outputs).filter(|(_, output)| M::is_refused(output)) {
+            // After a restart this replica would deliver the command.
+            if M::HAS_STORAGE && !machine.was_refused(index)? {
+                let text = format!("command {index} is refused, but was_refused denies it; store each refusal");
+                return Err(MachineError::user(text));
+            }
+            omitted.push(index);
+        }
+        Ok(())
     }
 
     /// Applies one session entry.
@@ -316,45 +396,58 @@ impl<O: Send + 'static> Applier<O> {
     where
         M: Applies<Output = O>,
     {
-        let call = entry.session.expect("called for entries of sessions");
+        let skipped = match self.admit(entry.index, entry.session.expect("called for entries of sessions"))? {
+            Admission::Apply(session, series) => {
+                self.batch(machine, &mut Commands::only(run, entry), results)?;
+                let output = results.outputs.pop().expect("a batch of one command has one result, that was checked");
+                let encoded = self.codec.expect("an admitted entry has a codec").encode(&output);
+                if M::HAS_STORAGE {
+                    SessionTable::keep_applied(&mut self.table, session, series, Some(encoded));
+                } else {
+                    SessionTable::keep_result(&mut self.table, session, series, encoded);
+                }
+                return Ok(Ok(output));
+            }
+            Admission::Skip(result) => result,
+            Admission::Answer(answer) => {
+                results.answers.push((results.mixed.len(), Ok(answer)));
+                Err(RequestError::OutcomeUnknown)
+            }
+        };
+        if self.cursors.is_some() {
+            results.omitted.push(entry.index);
+        }
+        Ok(skipped)
+    }
+
+    /// Passes the session entry at `index` through the table.
+    fn admit(&mut self, index: Index, call: SessionCall) -> Result<Admission<O>, MachineError> {
         let Some(codec) = self.codec else {
             // The proposer runs a version of this state machine that applies the entry, so skipping it would diverge.
-            return Err(MachineError::Sessions(format!(
-                "entry {} uses a session; implement session_results on every replica",
-                entry.index
-            )));
+            let text = format!("entry {index} uses a session; implement session_results on every replica");
+            return Err(MachineError::Sessions(text));
         };
-        let (session, series) = match call {
+        Ok(match call {
             SessionCall::Propose { session, series, responded_to } => {
-                match SessionTable::propose(&mut self.table, entry.index, session, series, responded_to) {
-                    Verdict::Apply => (session, series),
-                    Verdict::Answered(_) if plant::is("session-retry-applied") => (session, series),
-                    Verdict::Expired if plant::is("evicted-session-applied") => (session, series),
-                    Verdict::Answered(bytes) => return Ok(codec.decode(bytes)),
+                match SessionTable::propose(&mut self.table, index, session, series, responded_to) {
+                    Verdict::Apply => Admission::Apply(session, series),
+                    Verdict::Answered(_) if plant::is("session-retry-applied") => Admission::Apply(session, series),
+                    Verdict::Expired if plant::is("evicted-session-applied") => Admission::Apply(session, series),
+                    Verdict::Answered(bytes) => Admission::Skip(codec.decode(bytes)),
                     refused => {
                         sometimes!(matches!(refused, Verdict::Expired), "command-of-an-evicted-session");
-                        return Ok(Err(refused.error()));
+                        Admission::Skip(Err(refused.error()))
                     }
                 }
             }
             SessionCall::Register { sessions_max, history } => {
-                let id = SessionTable::register(&mut self.table, entry.index, history, sessions_max);
-                results.answers.push((results.mixed.len(), Ok(SessionAnswer::Registered(id))));
-                return Ok(Err(RequestError::OutcomeUnknown));
+                let session = SessionTable::register(&mut self.table, index, history, sessions_max);
+                Admission::Answer(SessionAnswer::Registered(session))
             }
             SessionCall::Close { session } => {
-                let existed = SessionTable::close(&mut self.table, session);
-                results.answers.push((results.mixed.len(), Ok(SessionAnswer::Closed { existed })));
-                return Ok(Err(RequestError::OutcomeUnknown));
+                Admission::Answer(SessionAnswer::Closed { existed: SessionTable::close(&mut self.table, session) })
             }
-        };
-        Self::batch(machine, &mut Commands::only(run, entry), results)?;
-        let output = results.outputs.pop().expect("a batch of one command has one result, that was checked");
-        if self.cursors.is_some() {
-            results.given.push(entry.index);
-        }
-        SessionTable::keep_result(&mut self.table, session, series, codec.encode(&output));
-        Ok(Ok(output))
+        })
     }
 
     /// Delivers the last slice's results. Registrations and closes use a completion of their own type.
@@ -364,6 +457,11 @@ impl<O: Send + 'static> Applier<O> {
             of_run.complete(completion, first);
         }
         of_run.done();
+    }
+
+    /// Whether commands leave the session table and the cursors as they are.
+    pub(super) fn has_fixed_tables(&self) -> bool {
+        self.table.is_none() && self.cursors.is_none()
     }
 
     /// The lineage, the session table and the cursors, encoded; empty when there are none.

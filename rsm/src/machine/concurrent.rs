@@ -150,6 +150,11 @@ pub trait ConcurrentMachine: Send + 'static {
         None
     }
 
+    /// See [`StateMachine::is_refused`](super::StateMachine::is_refused).
+    fn is_refused(_output: &Self::Output) -> bool {
+        false
+    }
+
     /// See [`StateMachine::close_state_machine`](super::StateMachine::close_state_machine). No lookup or save is
     /// running. The last view is dropped later, with the state machine.
     ///
@@ -190,6 +195,10 @@ impl<M: ConcurrentMachine> Applies for Concurrent<M> {
         outputs: &mut Vec<M::Output>,
     ) -> Result<(), MachineError> {
         self.0.apply_batch(commands, outputs)
+    }
+
+    fn is_refused(output: &M::Output) -> bool {
+        M::is_refused(output)
     }
 }
 

@@ -8,10 +8,11 @@ use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::cursor::Cursors;
 use crate::error::RequestError;
+use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::lineage::Lineage;
 use crate::reads::{AnyReads, Reads};
 use crate::slice::TimeSlice;
-use crate::split::{Split, SplitRefusal, not_implemented};
+use crate::split::{Split, SplitMethod, SplitRefusal, not_implemented};
 use longboat_raft::{EntryKind, Index, Run};
 use parking_lot::RwLock;
 use std::io;
@@ -24,7 +25,7 @@ use std::sync::Arc;
 /// and only later commands are applied.
 ///
 /// Its local snapshots hold only metadata. The full state is written for exports and for followers that need a
-/// snapshot. Client sessions are not supported, because the session table would have to be part of the atomic write.
+/// snapshot. The `range_kv` example shows groups that share one RocksDB.
 ///
 /// Wrap it in [`OnDisk`] to start it.
 pub trait DiskMachine: Send + 'static {
@@ -82,7 +83,7 @@ pub trait DiskMachine: Send + 'static {
     ///
     /// With the default, `None`, [`DiskMachine::sync`] is called before the log is compacted. Implement this to avoid
     /// one sync per group when many groups share a store: a periodic snapshot is then taken at this index, if it has
-    /// advanced since the last snapshot, only commands follow it, and the group has no change stream.
+    /// advanced since the last snapshot, only commands follow it, and the group has no session or change stream.
     fn durable_applied(&self) -> Option<Index> {
         None
     }
@@ -118,13 +119,23 @@ pub trait DiskMachine: Send + 'static {
         Self::save_part(view, out)
     }
 
+    /// Lists immutable files that belong to the view, such as SST files. Called after the last part. The files must exist
+    /// until the view is dropped.
+    ///
+    /// # Errors
+    /// An error fails only the export or snapshot transfer that needed the view.
+    fn save_files(_view: &mut Self::View, _files: &mut SnapshotFiles) -> Result<(), MachineError> {
+        Ok(())
+    }
+
     /// Durably replaces the whole state with one written by [`DiskMachine::save_part`], possibly on another host.
     ///
     /// If this is interrupted, [`DiskMachine::open`] must find the old state, the new state, or an empty state at index
     /// zero. If the snapshot proves corrupt, this is called again with another one before any command is applied.
     ///
     /// # Errors
-    /// Any other error stops this replica.
+    /// Groups that share keys must not recover over each other. Return [`MachineError::RecoveryDeferred`] or
+    /// [`MachineError::StateObsolete`] then, before changing anything. Any other error stops this replica.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
 
     /// See [`StateMachine::recover_with_stop_signal`](super::StateMachine::recover_with_stop_signal). An early return
@@ -136,12 +147,37 @@ pub trait DiskMachine: Send + 'static {
         self.recover(input)
     }
 
+    /// Receives the files of [`DiskMachine::save_files`], verified and synced, after [`DiskMachine::recover`]. Ingest, link
+    /// or rename them: they are deleted when this returns.
+    ///
+    /// A state that has files is complete only now, so this call must store its index and make it durable, not `recover`.
+    ///
+    /// # Errors
+    /// An error stops this replica. The default implementation fails if the snapshot has any files.
+    fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
+        files.none_expected()
+    }
+
     /// See [`StateMachine::check_split`](super::StateMachine::check_split).
     ///
     /// # Errors
     /// A refusal changes nothing. The default refuses every split.
     fn check_split(&self, _split: &Split) -> Result<(), SplitRefusal> {
         Err(SplitRefusal::Unsupported)
+    }
+
+    /// Splits without copying, for groups that share a store. The default declines with [`SplitMethod::Copy`].
+    ///
+    /// One atomic write must shrink this state and create the child's, both with [`Split::index`] as the index of their
+    /// last command. The engine then calls [`DiskMachine::sync`], which must make both durable, and opens the child.
+    ///
+    /// It is called only if this host needs the child's state. Otherwise [`DiskMachine::apply_split`] drops that part, so
+    /// implement it too. Parent and child now share keys: see the errors of [`DiskMachine::recover`].
+    ///
+    /// # Errors
+    /// An error stops this replica.
+    fn split_in_place(&mut self, _split: &Split) -> Result<SplitMethod, MachineError> {
+        Ok(SplitMethod::Copy)
     }
 
     /// See [`StateMachine::save_split`](super::StateMachine::save_split). The saved state must have [`Split::index`] as
@@ -167,6 +203,36 @@ pub trait DiskMachine: Send + 'static {
         None
     }
 
+    /// See [`StateMachine::session_results`](super::StateMachine::session_results). The engine stores the session table.
+    ///
+    /// A restart loses the outputs since the last snapshot. A retry of such a command is not applied again, and fails with
+    /// [`RequestError::OutputUnavailable`].
+    fn session_results() -> Option<OutputCodec<Self::Output>> {
+        None
+    }
+
+    /// See [`StateMachine::is_refused`](super::StateMachine::is_refused). Implement [`DiskMachine::was_refused`] too.
+    fn is_refused(_output: &Self::Output) -> bool {
+        false
+    }
+
+    /// Returns whether the stored command at `index` was refused, so that a restart can rebuild the change streams.
+    /// [`DiskMachine::apply_batch`] must store each refusal in its atomic write.
+    ///
+    /// # Errors
+    /// An error stops this replica.
+    fn was_refused(&self, _index: Index) -> Result<bool, MachineError> {
+        Ok(false)
+    }
+
+    /// Deletes the stored refusals through this index, which have left the log. Called before each snapshot.
+    ///
+    /// # Errors
+    /// An error fails only that snapshot.
+    fn forget_refusals(&mut self, _through: Index) -> Result<(), MachineError> {
+        Ok(())
+    }
+
     /// Closes the storage. Called exactly once if [`DiskMachine::open`] succeeded, after all readers and views have been
     /// dropped. See [`StateMachine::close_state_machine`](super::StateMachine::close_state_machine).
     ///
@@ -189,7 +255,7 @@ impl<M: DiskMachine> Machine for OnDisk<M> {
     const KIND: MachineKind = MachineKind::OnDisk;
 
     fn session_results() -> Option<OutputCodec<M::Output>> {
-        None
+        M::session_results()
     }
 
     fn into_dyn(self) -> Box<dyn DynMachine> {
@@ -200,6 +266,7 @@ impl<M: DiskMachine> Machine for OnDisk<M> {
 impl<M: DiskMachine> Applies for OnDisk<M> {
     type Command = M::Command;
     type Output = M::Output;
+    const HAS_STORAGE: bool = true;
 
     fn apply_batch(
         &mut self,
@@ -207,6 +274,14 @@ impl<M: DiskMachine> Applies for OnDisk<M> {
         outputs: &mut Vec<M::Output>,
     ) -> Result<(), MachineError> {
         self.0.apply_batch(commands, outputs)
+    }
+
+    fn is_refused(output: &M::Output) -> bool {
+        M::is_refused(output)
+    }
+
+    fn was_refused(&self, index: Index) -> Result<bool, MachineError> {
+        self.0.was_refused(index)
     }
 }
 
@@ -234,7 +309,7 @@ struct TypedDisk<M: DiskMachine> {
     applier: Applier<M::Output>,
     reader: Arc<ReaderCell<M>>,
     state: StorageState,
-    /// Every entry that was applied after this one is a command.
+    /// Every entry that was applied after this one is a command without a session.
     commands_after: Index,
     opened: bool,
     /// A recovery has started but not succeeded: the storage holds the old state, the new state, or none.
@@ -246,7 +321,7 @@ impl<M: DiskMachine> TypedDisk<M> {
         let reader = Arc::new(ReaderCell(RwLock::new(None)));
         Self {
             machine,
-            applier: Applier::new(None),
+            applier: Applier::new(M::session_results()),
             reader,
             state: StorageState::default(),
             commands_after: Index::ZERO,
@@ -281,10 +356,10 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         let applied = self.applier.apply(&mut self.machine, run, after, through, slice);
         if let Ok(last) = applied {
             self.state.applied = through.max(last);
-            for entry in run.entries().take_while(|entry| entry.index <= last) {
-                let is_command = entry.kind == EntryKind::Command;
-                let latest = if is_command { &mut self.state.last_command } else { &mut self.commands_after };
-                *latest = entry.index.max(*latest);
+            self.state.last_command = self.state.last_command.max(self.applier.last_command());
+            let entries = run.entries().take_while(|entry| entry.index <= last);
+            for entry in entries.filter(|entry| entry.kind != EntryKind::Command || entry.session.is_some()) {
+                self.commands_after = self.commands_after.max(entry.index);
             }
         }
         applied
@@ -319,7 +394,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
     }
 
     fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
-        if !crate::cursor::split_tables(Lineage::split_off(bytes)?.1)?.0.is_empty() {
+        if M::session_results().is_none() && !crate::cursor::split_tables(Lineage::split_off(bytes)?.1)?.0.is_empty() {
             return Err(MachineError::Sessions("sessions are not enabled".to_owned()));
         }
         self.applier.restore_sessions(bytes)
@@ -340,9 +415,29 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
 
     fn recover_until(&mut self, input: &mut dyn io::Read, stop: &StopSignal) -> Result<(), MachineError> {
         self.check_open()?;
-        self.state = StorageState::default();
-        self.half_recovered = true;
-        self.machine.0.recover_with_stop_signal(input, stop)
+        let before = (std::mem::take(&mut self.state), std::mem::replace(&mut self.half_recovered, true));
+        let recovered = self.machine.0.recover_with_stop_signal(input, stop);
+        if let Err(MachineError::RecoveryDeferred(_) | MachineError::StateObsolete(_)) = recovered {
+            (self.state, self.half_recovered) = before;
+        }
+        recovered
+    }
+
+    fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
+        self.machine.0.recover_files(files)
+    }
+
+    fn forget_refusals(&mut self, through: Index) -> Result<(), MachineError> {
+        self.machine.0.forget_refusals(through)
+    }
+
+    fn split_in_place(&mut self, split: &Split) -> Result<SplitMethod, MachineError> {
+        self.check_open()?;
+        let method = self.machine.0.split_in_place(split)?;
+        if method == SplitMethod::InPlace {
+            (self.state.applied, self.state.last_command) = (split.index(), split.index());
+        }
+        Ok(method)
     }
 
     fn check_split(&self, split: &Split) -> Result<(), SplitRefusal> {
@@ -393,8 +488,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
     }
 
     fn durable_command(&self) -> Option<Index> {
-        // The cursor table retains commands, so it changes with each.
-        let has_fixed_tables = self.applier.cursors().is_none();
+        let has_fixed_tables = self.applier.has_fixed_tables();
         self.machine.0.durable_applied().filter(|durable| has_fixed_tables && *durable > self.commands_after)
     }
 
@@ -440,5 +534,9 @@ impl<M: DiskMachine> SaveView for DiskSave<M> {
 
     fn write_part_until(&mut self, out: &mut dyn io::Write, stop: &StopSignal) -> Result<SavePart, MachineError> {
         M::save_part_with_stop_signal(&mut self.0, out, stop)
+    }
+
+    fn files(&mut self, files: &mut SnapshotFiles) -> Result<(), MachineError> {
+        M::save_files(&mut self.0, files)
     }
 }

@@ -160,6 +160,12 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// Returns whether the command with this output was refused, such as a failed compare-and-swap or a write to a key
+    /// that has moved. Change streams omit refused commands. Like `apply`, it must give the same answer on every replica.
+    fn is_refused(_output: &Self::Output) -> bool {
+        false
+    }
+
     /// Releases the state machine's resources, where a destructor could not report a failure.
     ///
     /// Called exactly once when the replica has stopped for any reason, after every other call has returned. The state
@@ -198,6 +204,10 @@ impl<S: StateMachine> Applies for S {
         outputs: &mut Vec<S::Output>,
     ) -> Result<(), MachineError> {
         StateMachine::apply_batch(self, commands, outputs)
+    }
+
+    fn is_refused(output: &S::Output) -> bool {
+        <S as StateMachine>::is_refused(output)
     }
 }
 

@@ -8,12 +8,16 @@ use bytes::Bytes;
 use longboat_raft::{Index, SessionId};
 
 const TABLE_VERSION: u32 = 1;
+/// The version of a table that lacks results. The numbers in between mark other parts of a session section.
+const PARTIAL_VERSION: u32 = 5;
+/// The length that stands for a missing result.
+const MISSING: u32 = u32::MAX;
 
 impl SessionTable {
     /// The table as bytes: sessions in the order in which they would be evicted.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(8 + self.sessions.len() * 28 + self.result_bytes as usize);
-        out.extend_from_slice(&TABLE_VERSION.to_le_bytes());
+        out.extend_from_slice(&self.version().to_le_bytes());
         out.extend_from_slice(&(self.sessions.len() as u32).to_le_bytes());
         for id in self.by_use.values() {
             let session = &self.sessions[id];
@@ -23,19 +27,24 @@ impl SessionTable {
             out.extend_from_slice(&(session.results.len() as u32).to_le_bytes());
             for (series, result) in &session.results {
                 out.extend_from_slice(&series.to_le_bytes());
-                out.extend_from_slice(&(result.len() as u32).to_le_bytes());
-                out.extend_from_slice(result);
+                out.extend_from_slice(&result.as_ref().map_or(MISSING, |result| result.len() as u32).to_le_bytes());
+                out.extend_from_slice(result.as_deref().unwrap_or_default());
             }
         }
         out
+    }
+
+    fn version(&self) -> u32 {
+        let is_partial = self.sessions.values().flat_map(|session| session.results.values()).any(Option::is_none);
+        if is_partial { PARTIAL_VERSION } else { TABLE_VERSION }
     }
 
     /// Decodes and validates a table.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
         let mut input = Input(bytes);
         let version = input.u32()?;
-        if version != TABLE_VERSION {
-            return Err(wrong(format!("version {version}, this build reads {TABLE_VERSION}")));
+        if ![TABLE_VERSION, PARTIAL_VERSION].contains(&version) {
+            return Err(wrong(format!("version {version}, this build reads {TABLE_VERSION} and {PARTIAL_VERSION}")));
         }
         let count = input.u32()?;
         if count > SESSIONS_LIMIT {
@@ -53,6 +62,9 @@ impl SessionTable {
             if table.sessions.insert(id, session).is_some() {
                 return Err(wrong("duplicate session ID"));
             }
+        }
+        if table.version() != version {
+            return Err(wrong("the version does not match the results"));
         }
         if input.0.is_empty() { Ok(table) } else { Err(wrong("trailing bytes after the last session")) }
     }
@@ -101,8 +113,11 @@ impl<'a> Input<'a> {
                 return Err(wrong("results of a session are not in order"));
             }
             before = series;
-            let bytes = self.u32()? as usize;
-            session.results.insert(series, Bytes::copy_from_slice(self.take(bytes)?));
+            let result = match self.u32()? {
+                MISSING => None,
+                bytes => Some(Bytes::copy_from_slice(self.take(bytes as usize)?)),
+            };
+            session.results.insert(series, result);
         }
         Ok(session)
     }

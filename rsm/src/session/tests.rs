@@ -195,6 +195,19 @@ fn results_that_take_too_much_memory_evict_the_oldest_sessions() {
 }
 
 #[test]
+fn a_table_on_disk_drops_results_and_keeps_its_sessions() {
+    const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-5");
+    let mut table = None;
+    let session = SessionTable::register(&mut table, Index(7), 0, 4);
+    SessionTable::keep_applied(&mut table, session, 1, Some(Bytes::from_static(b"ok")));
+    SessionTable::keep_applied(&mut table, session, 2, Some(vec![0; SESSION_RESULT_BYTES_MAX as usize].into()));
+    assert_eq!(table.as_ref().expect("a table").encode(), FIXTURE);
+    let mut table = Some(Box::new(SessionTable::decode(FIXTURE).expect("valid")));
+    let verdicts = [1, 2, 3].map(|series| SessionTable::propose(&mut table, Index(7 + series), session, series, 0));
+    assert_eq!(verdicts, [Verdict::Answered(Bytes::from_static(b"ok")), Verdict::Unavailable, Verdict::Apply]);
+}
+
+#[test]
 fn machine_without_an_output_codec_has_no_sessions() {
     let mut machine = Typed::new(Echo::<false>);
     // Another version of it has them, and applies what this one would pass over.

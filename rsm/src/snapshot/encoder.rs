@@ -55,6 +55,17 @@ impl Encoder {
         Ok(())
     }
 
+    /// Starts an external file of this length, whose contents follow.
+    pub(crate) fn begin_file(
+        &mut self,
+        (id, bytes, metadata): (u64, u64, &[u8]),
+        sink: &mut dyn BlockSink,
+    ) -> Result<(), SnapshotError> {
+        self.enter(Section::FileHead, sink)?;
+        self.write(&[&id.to_le_bytes()[..], &bytes.to_le_bytes(), metadata].concat(), sink)?;
+        self.enter(Section::FileData, sink)
+    }
+
     /// Appends to the current section. Full blocks are encoded without copying.
     pub(crate) fn write(&mut self, mut bytes: &[u8], sink: &mut dyn BlockSink) -> Result<(), SnapshotError> {
         while !bytes.is_empty() {

@@ -53,6 +53,12 @@ pub enum SnapshotError {
     /// The snapshot holds only metadata, and the state machine's storage lacks the corresponding state.
     #[error("cannot recover from a metadata-only snapshot: {0}")]
     Behind(String),
+    /// The state machine cannot recover yet, because another group holds the snapshot's keys.
+    #[error("the recovery is deferred: {0}")]
+    Deferred(String),
+    /// The state machine needs a newer snapshot, because another group has taken over some of this one's keys.
+    #[error("the snapshot is obsolete: {0}")]
+    Obsolete(String),
     /// The user's state machine returned an error.
     #[error("state machine failed: {0}")]
     Machine(String),
@@ -76,6 +82,7 @@ impl SnapshotError {
     pub fn is_unusable(&self) -> bool {
         match self {
             Self::Corrupt(_) | Self::Mismatch { .. } | Self::Behind(_) | Self::Unreadable(_) => true,
+            Self::Obsolete(_) => true,
             Self::Io(error) => error.kind() == io::ErrorKind::NotFound,
             _ => false,
         }

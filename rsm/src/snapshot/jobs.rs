@@ -68,6 +68,8 @@ pub(crate) fn run_user_code(
     let _inside = progress.inside();
     match catch_unwind(AssertUnwindSafe(code)) {
         Ok(Ok(())) => Ok(()),
+        Ok(Err(MachineError::RecoveryDeferred(reason))) => Err(SnapshotError::Deferred(reason)),
+        Ok(Err(MachineError::StateObsolete(reason))) => Err(SnapshotError::Obsolete(reason)),
         Ok(Err(error)) => Err(SnapshotError::Machine(error.to_string())),
         Err(panic) => Err(SnapshotError::Panicked(crate::panic_text(panic.as_ref()))),
     }

@@ -2,12 +2,14 @@
 
 use super::encoder::Encoder;
 use super::error::SnapshotError;
+use super::external::FileCopy;
 use super::format::{Section, SnapshotHeader};
 use super::jobs::{Watched, run_user_code};
 use super::transfer::{Chunk, TransferKey};
+use crate::files::{NamedFile, SnapshotFiles};
 use crate::machine::{SavePart, SaveView, StopSignal};
 use bytes::BytesMut;
-use longboat_io::Progress;
+use longboat_io::{Progress, SharedDisk};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,6 +27,11 @@ pub struct LiveSnapshot {
     /// Encoded bytes that have not been sent.
     made: BytesMut,
     offset: u64,
+    /// The disk of the view's external files.
+    disk: SharedDisk,
+    /// Once the state is written, the files that have not been begun, and the one being copied.
+    files: Option<std::vec::IntoIter<NamedFile>>,
+    copy: Option<FileCopy>,
     whole: bool,
     sent: bool,
     stop: Arc<AtomicBool>,
@@ -58,11 +65,29 @@ impl io::Write for Blocks<'_> {
 
 impl LiveSnapshot {
     /// Starts streaming `view`, until `stop` is set. Fails if the header is too large.
-    pub fn new(view: Box<dyn SaveView>, header: SnapshotHeader, stop: Arc<AtomicBool>) -> Result<Self, SnapshotError> {
+    pub fn new(
+        view: Box<dyn SaveView>,
+        header: SnapshotHeader,
+        disk: SharedDisk,
+        stop: Arc<AtomicBool>,
+    ) -> Result<Self, SnapshotError> {
         let mut made = BytesMut::new();
         let encoder = Encoder::begin(&header, &mut made)?;
         let progress = Arc::default();
-        Ok(Self { view, encoder, header, made, offset: 0, whole: false, sent: false, stop, progress })
+        Ok(Self {
+            view,
+            encoder,
+            header,
+            made,
+            offset: 0,
+            disk,
+            files: None,
+            copy: None,
+            whole: false,
+            sent: false,
+            stop,
+            progress,
+        })
     }
 
     /// Writes the session section, whose length is in the header. Call this before the first chunk is taken.
@@ -110,23 +135,35 @@ impl LiveSnapshot {
         if self.stop.load(Ordering::Relaxed) {
             return Err(SnapshotError::Stopped);
         }
+        let Some(files) = &mut self.files else { return self.write_state() };
+        if let Some(copy) = &mut self.copy {
+            if !copy.step(&mut self.encoder, &mut self.made)? {
+                self.copy = None;
+            }
+        } else if let Some(file) = files.next() {
+            self.copy = Some(FileCopy::begin(&self.disk, &file, &mut self.encoder, &mut self.made)?);
+        } else {
+            let footer = self.encoder.end(&mut self.made)?;
+            self.made.extend_from_slice(&footer);
+            self.whole = true;
+        }
+        Ok(())
+    }
+
+    fn write_state(&mut self) -> Result<(), SnapshotError> {
         let Self { view, encoder, made, stop, progress, .. } = self;
-        let mut part = SavePart::Done;
+        let (mut part, mut files) = (SavePart::Done, SnapshotFiles::default());
         let signal = StopSignal::new(Arc::clone(stop));
         let mut blocks = Blocks { encoder, made, stop };
         let written = run_user_code(progress, || {
             part = view.write_part_until(&mut Watched { inner: &mut blocks, progress }, &signal)?;
-            Ok(())
+            if part == SavePart::Done && !signal.is_set() { view.files(&mut files) } else { Ok(()) }
         });
         if self.stop.load(Ordering::Relaxed) {
             return Err(SnapshotError::Stopped);
         }
         written?;
-        if part == SavePart::Done {
-            let footer = self.encoder.end(&mut self.made)?;
-            self.made.extend_from_slice(&footer);
-            self.whole = true;
-        }
+        self.files = (part == SavePart::Done).then(|| files.into_files().into_iter());
         Ok(())
     }
 }

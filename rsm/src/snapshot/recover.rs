@@ -72,8 +72,8 @@ impl Drop for FilesDir<'_> {
 }
 
 impl FilesDir<'_> {
-    /// Verifies and extracts the remaining files in `reader`.
-    fn extract(&mut self, reader: &mut SnapshotReader) -> Result<RecoveredFiles, SnapshotError> {
+    /// Verifies and extracts the remaining files in `reader`. With `syncs`, makes their contents durable.
+    fn extract(&mut self, reader: &mut SnapshotReader, syncs: bool) -> Result<RecoveredFiles, SnapshotError> {
         let mut files = Vec::new();
         while let Some(entry) = reader.next_file()? {
             if !self.made {
@@ -89,6 +89,9 @@ impl FilesDir<'_> {
             }
             if bytes != entry.bytes {
                 return Err(SnapshotError::corrupt(format!("length mismatch in external file {}", entry.id)));
+            }
+            if syncs {
+                file.sync_data()?;
             }
             files.push(RecoveredFile { id: entry.id, path, metadata: entry.metadata, bytes });
         }
@@ -111,7 +114,8 @@ impl RecoverJob {
         loop {
             let recovered = self.recover_from(index);
             let Err(error) = recovered else { return recovered };
-            if !error.is_unusable() {
+            // An older snapshot would be obsolete too.
+            if !error.is_unusable() || matches!(error, SnapshotError::Obsolete(_)) {
                 return Err(error);
             }
             tracing::error!(
@@ -189,7 +193,7 @@ impl RecoverJob {
         recovered?;
         let path: &Path = &self.store.files_dir(self.group, self.replica, index);
         let mut dir = FilesDir { store: &self.store, path: path.to_owned(), made: false };
-        let files = dir.extract(reader)?;
+        let files = dir.extract(reader, machine.kind() == MachineKind::OnDisk)?;
         reader.drain()?;
         let last_command = reader.header().last_command;
         run_user_code(&self.progress, || {

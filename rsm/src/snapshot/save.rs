@@ -100,6 +100,12 @@ impl Prepared {
         }
     }
 
+    /// Omits the state of a child that was split off in place.
+    #[must_use]
+    pub fn without_state(self) -> Self {
+        Self { source: Source::Nothing, ..self }
+    }
+
     /// Omits the lineage, which builds below feature level 2 cannot read.
     #[must_use]
     pub fn without_lineage(mut self) -> Self {
@@ -140,12 +146,13 @@ impl Prepared {
     pub fn into_live(
         mut self,
         mut header: SnapshotHeader,
+        store: &SnapshotStore,
         stop: Arc<AtomicBool>,
     ) -> Result<LiveSnapshot, SnapshotError> {
         self.fill_in(&mut header);
         let sessions = std::mem::take(&mut self.sessions);
         let view = self.into_view().ok_or(SnapshotError::Stateless)?;
-        let mut live = LiveSnapshot::new(view, header, stop)?;
+        let mut live = LiveSnapshot::new(view, header, Arc::clone(&store.disk), stop)?;
         live.write_sessions(&sessions)?;
         Ok(live)
     }

@@ -2,12 +2,13 @@
 
 use super::encoder::{BlockSink, Encoder};
 use super::error::SnapshotError;
+use super::external::FileCopy;
 use super::format::{Section, SnapshotHeader};
 use super::publish::{Destination, Publication, TempDir};
 use super::store::SnapshotStore;
 use super::writeback::Writeback;
 use longboat_io::disk::SharedDisk;
-use longboat_io::{DiskFile, NamedDisk, Throttle};
+use longboat_io::{DiskFile, Throttle};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,8 +16,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// The rate limiter's charge for a snapshot's syncs (file, directory, parent), which occupy the disk however small the
 /// snapshot is.
 const SYNCS_BYTES: usize = 256 << 10;
-/// Bytes of a user's file that are read at once.
-const COPY_BYTES: usize = 256 << 10;
 
 /// This much of a snapshot is written even when the disk is nearly full. A small snapshot frees more log than it uses,
 /// and is the only way out when the log has filled the disk.
@@ -96,29 +95,14 @@ impl SnapshotWriter {
         disk: &SharedDisk,
         named: &crate::files::NamedFile,
     ) -> Result<(), SnapshotError> {
-        let file = NamedDisk::wrap(disk).open_read(&named.path)?;
-        let bytes = file.len()?;
-        self.begin_file(named.id, bytes, &named.metadata)?;
-        let mut buffer = vec![0; COPY_BYTES.min(bytes as usize)];
-        let mut offset = 0;
-        while offset < bytes {
-            let part = &mut buffer[..(bytes - offset).min(COPY_BYTES as u64) as usize];
-            file.read_exact_at(part, offset)?;
-            self.write_file_part(part)?;
-            offset += part.len() as u64;
-        }
+        let mut copy = FileCopy::begin(disk, named, &mut self.encoder, &mut self.sink)?;
+        while copy.step(&mut self.encoder, &mut self.sink)? {}
         Ok(())
     }
 
     /// Begins a user's file of this length. State can't follow.
     pub(crate) fn begin_file(&mut self, id: u64, bytes: u64, metadata: &[u8]) -> Result<(), SnapshotError> {
-        let mut head = Vec::with_capacity(16 + metadata.len());
-        head.extend_from_slice(&id.to_le_bytes());
-        head.extend_from_slice(&bytes.to_le_bytes());
-        head.extend_from_slice(metadata);
-        self.encoder.enter(Section::FileHead, &mut self.sink)?;
-        self.encoder.write(&head, &mut self.sink)?;
-        self.encoder.enter(Section::FileData, &mut self.sink)
+        self.encoder.begin_file((id, bytes, metadata), &mut self.sink)
     }
 
     /// The next bytes of the file that was begun.

@@ -309,6 +309,10 @@ impl SimHost {
         {
             return self.not_opened(error);
         }
+        host.shared.leases.get_or_init(|| longboat_engine::config::LeasePolicy {
+            nanos: around.swarm.lease_nanos,
+            covers: Arc::new(|_| true),
+        });
         if let Some(placement_file) = placement_file {
             host.shared.factories.install(self.factories.clone(), placement_file);
             if self.runs_controller

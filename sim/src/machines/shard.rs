@@ -7,10 +7,12 @@ use crate::hash::Hash64;
 use crate::swarm::Swarm;
 use bytes::{BufMut, BytesMut};
 use longboat_engine::{BuiltReplica, MachineFactory, ReplicaConfig};
+use longboat_raft::sometimes;
 use longboat_raft::{GroupId, HostId, Index, ReplicaId};
 use longboat_rsm::{
     Codec, CodecError, Commands, Concurrent, ConcurrentMachine, DiskMachine, DynMachine, Machine, MachineError,
-    MachineKind, OnDisk, OutputCodec, Payload, SavePart, Split, SplitRefusal, StateMachine, StopSignal, WitnessMachine,
+    MachineKind, OnDisk, OutputCodec, Payload, SavePart, Split, SplitMethod, SplitRefusal, StateMachine, StopSignal,
+    WitnessMachine,
 };
 use parking_lot::Mutex;
 use std::any::TypeId;
@@ -143,8 +145,8 @@ pub(crate) struct Storage {
 }
 
 impl Storage {
-    fn new(group: GroupId) -> Arc<Mutex<Self>> {
-        let lists = (0..KEYS).filter(|_| group == ROOT).map(|key| (key, Vec::new())).collect();
+    fn new(has_all_keys: bool) -> Arc<Mutex<Self>> {
+        let lists = (0..KEYS).filter(|_| has_all_keys).map(|key| (key, Vec::new())).collect();
         let shard = Shard { applied: Index::ZERO, lists };
         Arc::new(Mutex::new(Self { current: shard.clone(), durable: shard }))
     }
@@ -158,6 +160,9 @@ impl Storage {
 #[derive(Debug)]
 pub(crate) struct ShardMachine {
     storage: SharedStorage,
+    /// That of all on-disk machines of the host.
+    store: Store,
+    replica: ReplicaId,
     oracle: Arc<SplitOracle>,
     host: HostId,
     group: GroupId,
@@ -172,6 +177,8 @@ pub(crate) struct ShardSettings {
     pub(crate) ballast: usize,
     /// Whether each change is durable at once, and so before the writes of the journal.
     pub(crate) syncs: bool,
+    /// Whether the on-disk machines of a host share their keys and their syncs, and split in place.
+    pub(crate) shares_store: bool,
 }
 
 impl ShardMachine {
@@ -181,11 +188,32 @@ impl ShardMachine {
 
     fn store(&self, shard: Shard) {
         self.oracle.state(self.host, self.group, shard.applied, shard.hash());
-        let mut storage = self.storage.lock();
-        storage.current = shard;
-        if self.settings.syncs {
-            storage.sync();
+        if let Some((other, _)) = self.overlap(&shard) {
+            self.oracle.violate(format!("groups {} and {other} share keys on host {}", self.group, self.host));
         }
+        self.storage.lock().current = shard;
+        if self.settings.syncs {
+            self.make_durable();
+        }
+    }
+
+    fn make_durable(&self) {
+        self.storage.lock().sync();
+        if self.settings.shares_store {
+            self.store.lock().values().for_each(|storage| storage.lock().sync());
+        }
+    }
+
+    /// Another group in a shared store that has some of the shard's keys, and whether it has them all.
+    fn overlap(&self, shard: &Shard) -> Option<(GroupId, bool)> {
+        let store = self.store.lock();
+        store.iter().filter(|((group, _), _)| self.settings.shares_store && *group != self.group).find_map(
+            |((group, _), storage)| {
+                let theirs = &storage.lock().current.lists;
+                let common = shard.lists.keys().filter(|key| theirs.contains_key(key)).count();
+                (common > 0).then_some((*group, common == shard.lists.len()))
+            },
+        )
     }
 
     fn advance(&self, shard: Shard) -> Result<(), MachineError> {
@@ -209,8 +237,15 @@ impl ShardMachine {
     }
 
     fn restore(&self, input: &mut dyn io::Read) -> Result<(), MachineError> {
-        self.store(Shard::read(input)?);
-        self.storage.lock().sync();
+        let shard = Shard::read(input)?;
+        let overlap = self.overlap(&shard);
+        sometimes!(overlap.is_some_and(|(_, is_older)| is_older), "recovery-deferred");
+        if let Some((other, is_older)) = overlap {
+            let error = if is_older { MachineError::RecoveryDeferred } else { MachineError::StateObsolete };
+            return Err(error(format!("group {other} has the keys")));
+        }
+        self.store(shard);
+        self.make_durable();
         Ok(())
     }
 }
@@ -321,8 +356,28 @@ impl DiskMachine for ShardMachine {
     }
 
     fn sync(&mut self) -> Result<(), MachineError> {
-        self.storage.lock().sync();
+        self.make_durable();
         Ok(())
+    }
+
+    fn split_in_place(&mut self, split: &Split) -> Result<SplitMethod, MachineError> {
+        if !self.settings.shares_store {
+            return Ok(SplitMethod::Copy);
+        }
+        sometimes!("split-in-place");
+        let (parent, child) = self.state().halves(split)?;
+        self.oracle.dropped(self.host, split.child());
+        self.oracle.state(self.host, split.child(), child.applied, child.hash());
+        let storage =
+            Arc::clone(self.store.lock().entry((split.child(), self.replica)).or_insert_with(|| Storage::new(false)));
+        if !std::mem::replace(&mut storage.lock().current, child).applied.is_zero() {
+            self.oracle.violate(format!("a split overwrites group {} on host {}", split.child(), self.host));
+        }
+        self.advance(parent).map(|()| SplitMethod::InPlace)
+    }
+
+    fn session_results() -> Option<OutputCodec<u64>> {
+        Some(OutputCodec::new())
     }
 
     fn prepare(&mut self) -> Result<Self::View, MachineError> {
@@ -335,6 +390,7 @@ impl DiskMachine for ShardMachine {
 }
 
 type SharedStorage = Arc<Mutex<Storage>>;
+type Store = Arc<Mutex<BTreeMap<(GroupId, ReplicaId), SharedStorage>>>;
 
 /// Builds the machines of one host, and owns the storage of the on-disk ones.
 #[derive(Debug)]
@@ -343,12 +399,12 @@ pub(crate) struct ShardFactory {
     swarm: Arc<Swarm>,
     oracle: Arc<SplitOracle>,
     settings: ShardSettings,
-    storage: Mutex<BTreeMap<(GroupId, ReplicaId), SharedStorage>>,
+    storage: Store,
 }
 
 impl ShardFactory {
     pub(crate) fn new(host: HostId, swarm: Arc<Swarm>, oracle: Arc<SplitOracle>, settings: ShardSettings) -> Self {
-        Self { host, swarm, oracle, settings, storage: Mutex::default() }
+        Self { host, swarm, oracle, settings, storage: Store::default() }
     }
 
     pub(crate) fn wipe(&self) {
@@ -375,11 +431,21 @@ impl MachineFactory for ShardFactory {
 
     fn build(&self, group: GroupId, replica: ReplicaId, witness: bool) -> Result<BuiltReplica, String> {
         self.oracle.built(self.host, group);
-        let (host, settings, mut storage) = (self.host, self.settings, Storage::new(group));
+        // A replica of the root that comes to a host after a descendant is joining, and gets its keys from a snapshot.
+        let is_first = !self.settings.shares_store || self.storage.lock().is_empty();
+        let (host, settings, mut storage) = (self.host, self.settings, Storage::new(group == ROOT && is_first));
         if settings.kind == MachineKind::OnDisk {
             storage = Arc::clone(self.storage.lock().entry((group, replica)).or_insert(storage));
         }
-        let machine = ShardMachine { storage, oracle: Arc::clone(&self.oracle), host, group, settings };
+        let machine = ShardMachine {
+            storage,
+            store: Arc::clone(&self.storage),
+            replica,
+            oracle: Arc::clone(&self.oracle),
+            host,
+            group,
+            settings,
+        };
         let (machine, machine_type) = match settings.kind {
             _ if witness => (Box::new(WitnessMachine) as Box<dyn DynMachine>, TypeId::of::<WitnessMachine>()),
             MachineKind::Exclusive => erase(machine),

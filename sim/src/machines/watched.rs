@@ -115,6 +115,10 @@ impl DynMachine for Watched {
         call.ended(self.inner.open(stop))
     }
 
+    fn forget_refusals(&mut self, through: Index) -> Result<(), MachineError> {
+        self.inner.forget_refusals(through)
+    }
+
     fn sync(&mut self) -> Result<(), MachineError> {
         self.inner.sync()
     }

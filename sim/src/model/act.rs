@@ -36,6 +36,10 @@ pub(crate) enum Action {
     Change { node: u8, which: u8, stall: bool },
     /// A client asks for a read index.
     Read { node: u8 },
+    /// The duration of a lease passes on all clocks.
+    Elapse,
+    /// The part of that on one clock. It is never enabled by itself.
+    Tick { node: u8 },
     /// A follower asks its leader to close its forwarded proposals.
     Close { node: u8 },
     /// A leader transfer is requested.
@@ -194,6 +198,11 @@ impl Model {
         let heads = state.heads(link_of).map(|at| (state.net[at], false));
         let late = state.late.iter().enumerate().filter(|(at, p)| *at == 0 || state.late[*at - 1] != **p);
         for (packet, is_late) in heads.chain(late.map(|(_, p)| (*p, true))) {
+            let is_of_later_term =
+                matches!(&self.packets.at(packet).packet, Packet::Raft(message) if message.term > Term(1));
+            if self.config.cuts_off && self.packets.at(packet).to == Some(0) && is_of_later_term {
+                continue;
+            }
             if let Some(to) = self.packets.at(packet).to {
                 let idle = self.node(state, to).flying.is_empty();
                 let stalls = if idle { stalls } else { &[false] };
@@ -213,6 +222,7 @@ impl Model {
             }
         }
         (0..state.nodes.len() as u8).for_each(|node| self.actions_of(state, node, stalls, actions));
+        actions.extend(left(Budget::Elapses).then_some(Action::Elapse));
     }
 
     fn actions_of(&self, state: &State, node: u8, stalls: &[bool], actions: &mut Vec<Action>) {
@@ -289,6 +299,9 @@ impl Model {
 
     /// The state after an action.
     pub(crate) fn next(&mut self, state: &State, action: Action) -> Next {
+        if action == Action::Elapse {
+            return self.elapse(state);
+        }
         let mut next = Box::new(state.clone());
         match self.change(&mut next, action) {
             Ok(Changed::Replica(at)) => match self.check(state, &mut next, at) {
@@ -329,6 +342,8 @@ impl Model {
             A::Compact { node } => (node, false, Some(Budget::Compactions)),
             A::Crash { node, .. } => (node, false, Some(Budget::Crashes)),
             A::Fetch { node } | A::Finish { node } | A::Write { node } | A::Tell { node } => (node, false, None),
+            A::Tick { node } => (node, false, None),
+            A::Elapse => unreachable!("it consists of ticks"),
         };
         if let A::Read { .. } = action {
             let floor = self.committed.at(next.committed).len() as u8;
@@ -513,7 +528,16 @@ impl Model {
             }
             A::Read { .. } => {
                 let now = node.now();
-                node.read_checks.start(&mut node.core, now, number, said);
+                match node.read_times.start(&node.core, now, number) {
+                    Some(ready) => said.reads.push(ready),
+                    None => node.read_checks.start(&mut node.core, now, number, said),
+                }
+            }
+            A::Tick { .. } => {
+                node.clock += longboat_raft::LEASE_NANOS_MAX;
+                if node.core.waits_for_leases() {
+                    node.core.advance(node.now());
+                }
             }
             A::Close { .. } => {
                 if let Some(forwards) = node.forwarded.to_close(node.core.term()) {
@@ -532,10 +556,17 @@ impl Model {
             A::Write { .. } => return node.write(said),
             A::Tell { .. } => node.tell(said),
             A::Crash { kept, .. } => return node.crash(&mut self.rules, self.config.core(at), usize::from(kept), said),
-            A::Lose { .. } | A::Copy { .. } | A::Delay { .. } => unreachable!("these concern the network alone"),
+            A::Lose { .. } | A::Copy { .. } | A::Delay { .. } | A::Elapse => {
+                unreachable!("these concern no single replica")
+            }
         }
         if said.wrong.is_none() {
             node.settle(&mut self.rules, stalls, snapshot_log.as_deref(), said);
+        }
+        node.read_times.finish(&mut node.core, &said.reads);
+        if said.wrong.is_none() && node.core.wants_other_lease() {
+            node.core.propose_lease(node.now());
+            node.settle(&mut self.rules, stalls, None, said);
         }
     }
 

@@ -12,6 +12,7 @@
 //! - A read index is at least the commit index at the time of the request (checked in `act`).
 //! - When a leader has stopped its heartbeats, a follower without a timer has its log and commit index.
 //! - A command reported as lost is never committed.
+//! - No later leader may commit while a replica has a lease (checked in `leases`).
 
 use super::act::{Committed, Model, View};
 use super::hash::Hash128;
@@ -103,6 +104,7 @@ impl Model {
         self.check_leaders_logs(now)?;
         self.check_electable(now)?;
         self.check_lost(now)?;
+        self.check_leases(now)?;
         self.check_recovery(before, now, at)?;
         self.check_not_stranded(now)?;
         self.check_delegation(now)?;

@@ -37,6 +37,10 @@ pub struct Config {
     pub(crate) silent: bool,
     /// Failure detection is left to the hosts, which also confirm reads.
     pub(crate) delegates: bool,
+    /// The replicas that propose leases. The others propose to have none.
+    pub(crate) leases: &'static [u64],
+    /// Replica 1 hears nothing of later terms than the first.
+    pub(crate) cuts_off: bool,
     /// Every state is also recovered from the loss of each set of replicas.
     pub(crate) recovers: bool,
     /// The search also starts from a state in which replica 1 leads term 1.
@@ -75,6 +79,8 @@ impl Config {
             cold: false,
             silent: false,
             delegates: false,
+            leases: &[],
+            cuts_off: false,
             recovers: false,
             led: true,
         };
@@ -112,6 +118,8 @@ impl Config {
             check_quorum: self.check_quorum,
             delegates: self.delegates,
             paced_elections: self.delegates,
+            leases: !self.leases.is_empty(),
+            lease_nanos: if self.leases.contains(&(u64::from(at) + 1)) { longboat_raft::LEASE_NANOS_MAX } else { 0 },
             step_down_on_removal: self.step_down,
             witness: self.witnesses.contains(&(u64::from(at) + 1)),
             ..CoreConfig::default()
@@ -140,6 +148,8 @@ pub fn all() -> Vec<Config> {
         quiesce(),
         delegation(),
         host_reads(),
+        leases(),
+        leases_cut_off(),
         remove_readd(),
         forwards(),
         recover_changes(),
@@ -251,6 +261,41 @@ fn host_reads() -> Config {
     c.allow(&[(Budget::Reads, 3), (Budget::Suspicions, 2), (Budget::Stalls, 1), (Budget::Delays, 2)]);
     (c.delegates, c.lanes) = (true, true);
     c.plants = &["leader-reads-alone", "read-before-own-commit"];
+    c
+}
+
+fn leases() -> Config {
+    let mut c =
+        Config::new("leases", "lease reads beside transfers, a removal, and a leader that turns them off", &[1, 2, 3]);
+    c.allow(&[
+        (Budget::Reads, 4),
+        (Budget::Elapses, 3),
+        (Budget::Transfers, 2),
+        (Budget::Changes, 1),
+        (Budget::Stalls, 1),
+    ]);
+    c.allow(&[(Budget::Proposals, 1), (Budget::Delays, 2)]);
+    (c.leases, c.changes) = (&[1, 3], vec![ConfigChange::remove(ReplicaId(1)), ConfigChange::remove(ReplicaId(3))]);
+    c.plants = &["lease-wait-skipped", "lease-kept-after-a-transfer"];
+    c
+}
+
+fn leases_cut_off() -> Config {
+    let mut c = Config::new(
+        "leases-cut-off",
+        "two quick leader changes that the holder of a lease does not notice",
+        &[1, 2, 3],
+    );
+    c.budgets = [0; BUDGETS];
+    c.allow(&[
+        (Budget::Reads, 2),
+        (Budget::Elapses, 1),
+        (Budget::Transfers, 1),
+        (Budget::Timeouts, 2),
+        (Budget::Crashes, 1),
+    ]);
+    (c.leases, c.cuts_off) = (&[1, 2, 3], true);
+    c.plants = &["lease-wait-skipped", "lease-wait-always-waived"];
     c
 }
 

@@ -310,7 +310,7 @@ fn cost_of(action: &Action) -> usize {
         Action::Finish { .. } | Action::Tell { .. } | Action::Write { .. } | Action::Fetch { .. } => 1,
         Action::Read { .. } | Action::Transfer { .. } | Action::Close { .. } => 1,
         Action::Heartbeat { .. } | Action::Compact { .. } | Action::Lapse { .. } => 2,
-        Action::Suspect { .. } | Action::Doubt { .. } => 2,
+        Action::Suspect { .. } | Action::Doubt { .. } | Action::Elapse | Action::Tick { .. } => 2,
         Action::Crash { .. } | Action::Lose { .. } | Action::Delay { .. } | Action::Copy { .. } => 3,
     }
 }
@@ -325,7 +325,7 @@ fn weight(action: &Action) -> u64 {
         Action::Read { .. } | Action::Close { .. } => 20,
         Action::Timeout { stall: false, .. } | Action::Heartbeat { .. } => 10,
         Action::Compact { .. } | Action::Transfer { .. } | Action::Lapse { .. } => 10,
-        Action::Suspect { .. } | Action::Doubt { .. } => 4,
+        Action::Suspect { .. } | Action::Doubt { .. } | Action::Elapse | Action::Tick { .. } => 4,
         Action::Deliver { .. } | Action::Timeout { .. } | Action::Propose { .. } | Action::Change { .. } => 4,
         Action::Crash { .. } | Action::Lose { .. } | Action::Copy { .. } | Action::Delay { .. } => 4,
     }

@@ -85,6 +85,7 @@ pub(crate) struct Node {
     pub(crate) forwarded: Forwarded,
     /// The reads that wait for confirmation by hosts.
     pub(crate) read_checks: ReadChecks,
+    pub(crate) read_times: super::leases::ReadTimes,
     /// Not part of the hashed state; see the `model` module.
     pub(crate) clock: u64,
 }
@@ -131,19 +132,33 @@ impl Node {
             promised: Vec::new(),
             forwarded: Forwarded::default(),
             read_checks: ReadChecks::default(),
+            read_times: Default::default(),
             clock: 0,
         }
     }
 
     /// Hashes everything that determines the replica's future behaviour.
     pub(crate) fn hash(&self) -> [u64; 2] {
-        let Self { core, disk, flying, written, history, fetches, gone, promised, forwarded, read_checks, clock: _ } =
-            self;
+        let Self {
+            core,
+            disk,
+            flying,
+            written,
+            history,
+            fetches,
+            gone,
+            promised,
+            forwarded,
+            read_checks,
+            read_times,
+            clock: _,
+        } = self;
         let mut hash = Hash128::new();
         core.replica().hash(&mut hash);
         core.hash_timeless(&mut hash);
         disk.hash(&mut hash);
         flying.hash(&mut hash);
+        read_times.hash(self.now(), &mut hash);
         (written, history, gone, promised, forwarded, read_checks).hash(&mut hash);
         for Fetch { ticket, lo, hi, bytes_max: _ } in fetches {
             (ticket, lo, hi).hash(&mut hash);
@@ -358,7 +373,7 @@ impl Node {
         self.flying.clear();
         self.fetches.clear();
         self.forwarded.forget();
-        self.read_checks = ReadChecks::default();
+        (self.read_checks, self.read_times) = Default::default();
         self.written = 0;
         self.history = self.disk.history.clone();
         match Core::new(config, self.disk.restored(), self.now()) {

@@ -1,11 +1,13 @@
-//! An exhaustive check of the split protocol, on two abstract models.
+//! An exhaustive check of the split protocol, on three abstract models.
 //!
 //! `replicas` models how the replicas of the parent hand a part of their state to the replicas of the child. `sessions`
-//! models clients whose requests cross the split. Every [`Rule`] of the protocol can be switched off, and the search
+//! models clients whose requests cross the split, and `in_place` a parent and a child that share a store.
+//! Every [`Rule`] of the protocol can be switched off, and the search
 //! must then find a counterexample: that shows both that the rule is needed and that the model can see its absence.
 //!
 //! These models contain no production code and use only `std`. The simulator's split runs check the implementation.
 
+mod in_place;
 mod replicas;
 mod search;
 mod sessions;
@@ -72,10 +74,26 @@ pub enum Rule {
     CheckOwnerInApply,
     /// The state machine checks ownership in lookups.
     CheckOwnerInLookup,
+    /// A split in place creates the child's state only if the host neither has nor had the child.
+    CreateOnlyAbsentChild,
+    /// That state is durable before the child's first record.
+    SyncBeforeChildRecord,
+    /// Replaying the storage's last command, if that is a split, records the child.
+    ReplayRecordsChild,
+    /// A child does not recover while its parent still has the keys.
+    DeferOverlappingSnapshot,
+    /// It acknowledges the snapshot meanwhile.
+    AcknowledgeBeforeRecovery,
+    /// A parent does not recover from a snapshot that has the keys of a local child.
+    RefuseObsoleteSnapshot,
+    /// A recovery deletes the keys of the state that it replaces.
+    ClearOldRange,
+    /// A removed replica deletes only the range that is stored for it.
+    DeleteOwnRange,
 }
 
 /// Every rule, with a configuration that fails without it.
-pub const RULES: [(Rule, &str); 27] = [
+pub const RULES: [(Rule, &str); 35] = [
     (Rule::WaitForDurableChild, "split-on-disk"),
     (Rule::StopOnError, "split-on-disk"),
     (Rule::CheckOrigin, "split-used-id"),
@@ -103,6 +121,14 @@ pub const RULES: [(Rule, &str); 27] = [
     (Rule::SessionsDoNotFollow, "split-sessions"),
     (Rule::CheckOwnerInApply, "split-sessions"),
     (Rule::CheckOwnerInLookup, "split-sessions"),
+    (Rule::CreateOnlyAbsentChild, "split-in-place"),
+    (Rule::SyncBeforeChildRecord, "split-in-place"),
+    (Rule::ReplayRecordsChild, "split-in-place"),
+    (Rule::DeferOverlappingSnapshot, "split-in-place"),
+    (Rule::AcknowledgeBeforeRecovery, "split-in-place"),
+    (Rule::RefuseObsoleteSnapshot, "split-in-place"),
+    (Rule::ClearOldRange, "split-in-place"),
+    (Rule::DeleteOwnRange, "split-in-place"),
 ];
 
 /// A configuration of one of the models.
@@ -112,31 +138,59 @@ pub struct Config {
     pub name: &'static str,
     /// A one-line description.
     pub about: &'static str,
-    /// `None` selects the model of client sessions.
-    replicas: Option<(Storage, Setting)>,
+    subject: Subject,
+}
+
+/// One of the models.
+#[derive(Clone, Copy, Debug)]
+enum Subject {
+    Replicas(Storage, Setting),
+    Sessions,
+    InPlace,
 }
 
 /// Every configuration.
 pub fn all() -> Vec<Config> {
     use {Setting::*, Storage::*};
-    let config = |name, about, replicas| Config { name, about, replicas };
+    let config = |name, about, subject| Config { name, about, subject };
     vec![
-        config("split-in-memory", "an in-memory parent splits", Some((InMemory, Plain))),
-        config("split-on-disk", "an on-disk parent splits", Some((OnDisk, Plain))),
-        config("split-lagging", "one replica of an on-disk parent needs a snapshot", Some((OnDisk, Lagging))),
-        config("split-witness", "one member is a witness", Some((OnDisk, Witness))),
-        config("split-child-moves", "the child moves away and its replicas are deleted", Some((InMemory, ChildMoves))),
-        config("split-later-member", "a member that is added later replays the split", Some((InMemory, LaterMember))),
+        config("split-in-memory", "an in-memory parent splits", Subject::Replicas(InMemory, Plain)),
+        config("split-on-disk", "an on-disk parent splits", Subject::Replicas(OnDisk, Plain)),
+        config(
+            "split-lagging",
+            "one replica of an on-disk parent needs a snapshot",
+            Subject::Replicas(OnDisk, Lagging),
+        ),
+        config("split-witness", "one member is a witness", Subject::Replicas(OnDisk, Witness)),
+        config(
+            "split-child-moves",
+            "the child moves away and its replicas are deleted",
+            Subject::Replicas(InMemory, ChildMoves),
+        ),
+        config(
+            "split-later-member",
+            "a member that is added later replays the split",
+            Subject::Replicas(InMemory, LaterMember),
+        ),
         config(
             "split-wiped-host",
             "a wiped host rejoins the parent and replays the split",
-            Some((InMemory, WipedHost)),
+            Subject::Replicas(InMemory, WipedHost),
         ),
-        config("split-used-id", "the child's ID belongs to another group", Some((OnDisk, UsedId))),
-        config("split-old-tombstone", "one host has deleted another group with that ID", Some((OnDisk, OldTombstone))),
-        config("split-other-store", "one member does not have the store that is named", Some((OnDisk, OtherStore))),
-        config("split-refused", "the state machine refuses the split", Some((OnDisk, Refused))),
-        config("split-sessions", "retries and reads cross a split", None),
+        config("split-used-id", "the child's ID belongs to another group", Subject::Replicas(OnDisk, UsedId)),
+        config(
+            "split-old-tombstone",
+            "one host has deleted another group with that ID",
+            Subject::Replicas(OnDisk, OldTombstone),
+        ),
+        config(
+            "split-other-store",
+            "one member does not have the store that is named",
+            Subject::Replicas(OnDisk, OtherStore),
+        ),
+        config("split-refused", "the state machine refuses the split", Subject::Replicas(OnDisk, Refused)),
+        config("split-sessions", "retries and reads cross a split", Subject::Sessions),
+        config("split-in-place", "parent and child share a store, and get snapshots in any order", Subject::InPlace),
     ]
 }
 
@@ -150,9 +204,10 @@ impl Config {
     /// violation. `without` switches one rule off.
     pub fn check(&self, elections: u8, without: Option<Rule>) -> Outcome {
         let rules = Rules { without };
-        match self.replicas {
-            Some((storage, setting)) => search::exhaust(&Replicas::new(storage, setting, elections, rules)),
-            None => search::exhaust(&Sessions::new(rules)),
+        match self.subject {
+            Subject::InPlace => search::exhaust(&in_place::InPlace(rules)),
+            Subject::Replicas(storage, setting) => search::exhaust(&Replicas::new(storage, setting, elections, rules)),
+            Subject::Sessions => search::exhaust(&Sessions::new(rules)),
         }
     }
 }

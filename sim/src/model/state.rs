@@ -45,10 +45,12 @@ pub(crate) enum Budget {
     Stalls,
     /// Requests to close forwarded proposals.
     Closings,
+    /// Lease durations that pass.
+    Elapses,
 }
 
 /// The number of budget kinds.
-pub(crate) const BUDGETS: usize = 15;
+pub(crate) const BUDGETS: usize = 16;
 
 /// A message in the model's network.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

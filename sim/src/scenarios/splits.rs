@@ -52,7 +52,7 @@ impl Store {
         let mut swarm = Swarm::quiet(&mut rng, 1);
         (swarm.hosts, swarm.groups[0].1, swarm.ballast) = (BYSTANDER.0, vec![BYSTANDER], 0);
         (swarm.step_workers, swarm.apply_workers, swarm.snapshot_entries) = (1, 1, 0);
-        let machines = ShardSettings { kind, ballast: 0, syncs: true };
+        let machines = ShardSettings { kind, ballast: 0, syncs: true, shares_store: false };
         swarm.splits = Some(SplitPlan {
             deletes: false,
             backs_up: false,

@@ -141,7 +141,9 @@ impl Swarm {
             FaultKind::NoRoom,
         ]));
         let kind = *rng.pick(&[MachineKind::Exclusive, MachineKind::Concurrent, MachineKind::OnDisk]);
-        let machines = ShardSettings { kind, ballast: *rng.pick(&[0, 40_000]), syncs: rng.chance(500) };
+        let (ballast, syncs) = (*rng.pick(&[0, 40_000]), rng.chance(500));
+        let machines =
+            ShardSettings { kind, ballast, syncs, shares_store: kind == MachineKind::OnDisk && rng.chance(700) };
         let operate_every_nanos = Some(rng.magnitude(100, 800) * MILLI);
         let wipe = (self.hosts >= 3 && !has_catalog && rng.chance(300))
             .then(|| (HostId(rng.between(1, 3)), rng.between(1, 4) as usize));

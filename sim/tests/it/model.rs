@@ -31,7 +31,7 @@ fn two_searches_visit_the_same_states() {
 /// `longboat-sim model` checks the larger configurations too.
 #[test]
 fn the_split_protocol_is_safe_and_completes() {
-    for name in ["in-memory", "witness", "used-id", "old-tombstone", "other-store", "refused", "sessions"] {
+    for name in ["in-memory", "witness", "used-id", "old-tombstone", "other-store", "refused", "sessions", "in-place"] {
         let config = split::named(&format!("split-{name}")).expect("it is one of them");
         if let Some(found) = config.check(1, None).counterexample {
             panic!("{name}: {found}");

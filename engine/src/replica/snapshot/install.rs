@@ -24,7 +24,8 @@ impl Replica {
         }
         // Set before the sender is checked, so that the file of a rejected sender is deleted too.
         self.cold.delivered = Some(index);
-        true
+        // The replay may have to finish a split in place, whose child is in the storage but not yet in the journal.
+        !self.core.is_replaying()
     }
 
     /// Deletes a delivered snapshot that the core did not install.
@@ -82,6 +83,7 @@ impl Replica {
             return self.shared.emit(|| ReplicaEvent::StateLost { index });
         };
         self.core.applied(index);
+        self.core.restore_lease(self.shared.lineage().lease_nanos());
         self.snapshots.recovered(index, used);
         self.remove_obsolete_snapshots(&cx.io);
         if used < index {

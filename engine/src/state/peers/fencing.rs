@@ -138,6 +138,13 @@ impl PeerFile {
         Ok(next)
     }
 
+    /// Writes to an existing file durably.
+    pub(crate) fn write_at(&self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let mut file = self.disk.open(&self.path(name))?;
+        file.write_all_at(bytes, offset)?;
+        file.sync_data()
+    }
+
     /// Replaces a file durably.
     pub fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let next = self.forget_next(name)?;

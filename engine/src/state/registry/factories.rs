@@ -7,7 +7,7 @@
 use crate::config::{CATALOG_FACTORY, CATALOG_GROUPS, ReplicaConfig};
 use crate::error::StartError;
 use crate::state::HostShared;
-use crate::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile};
+use crate::state::registry::placement_file::{APPEND_LEVEL, DeletedGroup, Managed, PlacementFile};
 use longboat_raft::{GroupId, History, ReplicaId};
 use longboat_rsm::{DynMachine, panic_text};
 use parking_lot::{Mutex, RwLock};
@@ -179,6 +179,11 @@ impl Factories {
             .map_err(|reason| StartError::Machine { group, reason })
     }
 
+    /// Deletes the storage that a split in place has created for a replica with a tombstone.
+    pub(crate) fn delete_unused(&self, machine: &str, group: GroupId, replica: ReplicaId) -> Result<(), String> {
+        self.find(machine).map_or(Ok(()), |factory| factory.delete(group, replica))
+    }
+
     /// Deletes the storage of a managed replica that has a tombstone, and then its record.
     pub(crate) fn delete_storage(&self, group: GroupId, replica: ReplicaId) -> Result<(), String> {
         let Some(factory) = self.machine_of(group, replica).and_then(|name| self.find(&name)) else { return Ok(()) };
@@ -232,6 +237,9 @@ impl HostShared {
         self.delete_leftover_storage(group).map_err(failed)?;
         let managed = Managed { replica, machine: machine.to_owned(), witness, deleting: None };
         let built = self.factories.build(group, &managed)?;
+        if self.finalized_level() >= APPEND_LEVEL {
+            catalog.allow_appends();
+        }
         catalog.set_replica(group, Some(managed));
         catalog.flush().map_err(|error| failed(error.to_string()))?;
         Ok(built)

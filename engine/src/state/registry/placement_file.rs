@@ -3,23 +3,26 @@
 //! Invariants: a replica is recorded before its first journal record, and stays recorded until its state machine's
 //! storage is deleted. A change counts only once [`PlacementFile::flush`] has returned.
 
+mod format;
+
 use crate::state::peers::fencing::PeerFile;
-use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, ReplicaId, crc};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, ReplicaId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 const FILE: &str = "placement";
-const MAGIC_1: [u8; 8] = *b"LBPLACE1";
-/// Written only while there are remains, which need feature level 2.
-const MAGIC_2: [u8; 8] = *b"LBPLACE2";
+/// The feature level from which changes may be appended to the file.
+pub(crate) const APPEND_LEVEL: u32 = 2;
+/// The file is replaced once it has this many times the size of its first record, or of [`FIRST_BYTES_MIN`].
+const GROWTH_MAX: u64 = 5;
+const FIRST_BYTES_MIN: u64 = 256 << 10;
 /// The size limit of one group's remains.
 const REMAINS_BYTES_MAX: usize = 64 << 10;
 /// Among the hosts of a deleted group, it stands for all hosts. Release 0.1.1 ignores it, as it does a retired host.
 const ANY_HOST: HostId = HostId(0);
-/// Enough for more than half a million groups with the longest names.
-const FILE_BYTES_MAX: u64 = 64 << 20;
+const FILE_BYTES_MAX: u64 = GROWTH_MAX * format::RECORD_BYTES_MAX;
 
 /// In [`Managed::deleting`], it marks a replica that a restore has removed without a tombstone.
 pub(crate) const DISCARDED: GroupEpoch = GroupEpoch(0);
@@ -109,7 +112,7 @@ impl Remains {
 }
 
 /// The file's body. Its format depends on the order of the fields.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Records {
     replicas: BTreeMap<GroupId, Managed>,
     deleted: BTreeMap<GroupId, DeletedGroup>,
@@ -122,14 +125,34 @@ struct Records {
 struct State {
     records: Records,
     version: u64,
+    /// The groups that have changed since the last write began.
+    changed: BTreeSet<GroupId>,
+    may_append: bool,
+}
+
+impl State {
+    fn note(&mut self, group: GroupId, has_changed: bool) {
+        if has_changed {
+            self.version += 1;
+            self.changed.insert(group);
+        }
+    }
+}
+
+/// What is durable.
+#[derive(Default)]
+struct Written {
+    version: u64,
+    /// Where the next record goes and the file must end, if this process has written the file and no write has failed.
+    room: Option<std::ops::Range<u64>>,
 }
 
 /// The contents of the `placement` file.
 pub struct PlacementFile {
     file: PeerFile,
     state: Mutex<State>,
-    /// The durable version. Locked during a write, so that concurrent changes share the next one.
-    written: Mutex<u64>,
+    /// Locked during a write, so that concurrent changes share the next one.
+    written: Mutex<Written>,
 }
 
 impl PlacementFile {
@@ -139,13 +162,13 @@ impl PlacementFile {
     /// If the file is unreadable, is corrupt or has an unknown version.
     pub fn open(file: PeerFile) -> io::Result<Self> {
         let records = match file.read_bytes(FILE, FILE_BYTES_MAX) {
-            Ok(bytes) => bytes.map_or_else(|| Some(Records::default()), |bytes| decode(&bytes)),
+            Ok(bytes) => bytes.map_or_else(|| Some(Records::default()), |bytes| format::decode(&bytes)),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
             Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", file.path(FILE).display()))),
         };
         let corrupt = || format!("{} is corrupt or has an unknown version", file.path(FILE).display());
         let records = records.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, corrupt()))?;
-        Ok(Self { file, state: Mutex::new(State { records, version: 0 }), written: Mutex::default() })
+        Ok(Self { file, state: Mutex::new(State { records, ..State::default() }), written: Mutex::default() })
     }
 
     pub(crate) fn replica(&self, group: GroupId) -> Option<Managed> {
@@ -170,7 +193,8 @@ impl PlacementFile {
     /// Sets or clears the record of a group's replica, in memory.
     pub fn set_replica(&self, group: GroupId, replica: Option<Managed>) {
         let mut state = self.state.lock();
-        state.version += u64::from(set(&mut state.records.replicas, group, replica));
+        let has_changed = set(&mut state.records.replicas, group, replica);
+        state.note(group, has_changed);
     }
 
     /// Whether the group was deleted.
@@ -201,7 +225,8 @@ impl PlacementFile {
 
     /// Merges a deletion into the group's record.
     pub fn record_deletion(&self, group: GroupId, deleted: DeletedGroup, remains: Remains) {
-        let State { records, version } = &mut *self.state.lock();
+        let State { records, version, changed, .. } = &mut *self.state.lock();
+        changed.insert(group);
         let (history, earlier) = (deleted.history, records.deleted.remove(&group));
         let before = earlier.as_ref().map(|earlier| (earlier.history, earlier.is_final()));
         let merged = earlier.into_iter().fold(deleted, |deleted, earlier| earlier.merge(deleted));
@@ -218,7 +243,8 @@ impl PlacementFile {
     pub fn forget_deletion(&self, group: GroupId) {
         let mut state = self.state.lock();
         state.records.remains.remove(&group);
-        state.version += u64::from(set(&mut state.records.deleted, group, None));
+        let has_changed = set(&mut state.records.deleted, group, None);
+        state.note(group, has_changed);
     }
 
     /// Records a restored replica, and its factory if it has one.
@@ -240,20 +266,43 @@ impl PlacementFile {
         groups.into_iter().filter(|group| !keep(*group)).for_each(|group| self.forget_deletion(group));
     }
 
+    /// Lets later flushes use version 3, which older builds cannot read.
+    pub(crate) fn allow_appends(&self) {
+        self.state.lock().may_append = true;
+    }
+
     /// Makes all changes durable. Blocks on the disk.
     pub fn flush(&self) -> io::Result<()> {
         let wanted = self.state.lock().version;
         let mut written = self.written.lock();
-        if *written >= wanted {
+        if written.version >= wanted {
             return Ok(());
         }
-        let state = self.state.lock();
-        let (bytes, version) = (encode(&state.records), state.version);
-        drop(state);
         let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", self.file.path(FILE).display()));
-        bytes.and_then(|bytes| self.file.write(FILE, &bytes)).map_err(with_path)?;
-        *written = version;
+        *written = self.write(written.room.take()).map_err(with_path)?;
         Ok(())
+    }
+
+    /// Appends the changed groups if they fit in `room`, and otherwise replaces the file.
+    fn write(&self, room: Option<std::ops::Range<u64>>) -> io::Result<Written> {
+        let mut state = self.state.lock();
+        let (version, may_append, changed) = (state.version, state.may_append, std::mem::take(&mut state.changed));
+        let records = &state.records;
+        if let Some(room) = room {
+            let record = format::encode_record(records, changed)?;
+            let end = room.start + record.len() as u64;
+            if end <= room.end {
+                drop(state);
+                self.file.write_at(FILE, room.start, &record)?;
+                return Ok(Written { version, room: Some(end..room.end) });
+            }
+        }
+        let groups = || records.replicas.keys().chain(records.deleted.keys()).copied().collect::<BTreeSet<_>>();
+        let bytes = if may_append { format::encode_record(records, groups()) } else { format::encode(records) }?;
+        drop(state);
+        self.file.write(FILE, &bytes)?;
+        let first = bytes.len() as u64;
+        Ok(Written { version, room: may_append.then(|| first..GROWTH_MAX * first.max(FIRST_BYTES_MIN)) })
     }
 }
 
@@ -273,69 +322,9 @@ fn set<T: PartialEq>(map: &mut BTreeMap<GroupId, T>, group: GroupId, value: Opti
     changes
 }
 
-fn encode(records: &Records) -> io::Result<Vec<u8>> {
-    let (magic, body) = match records.remains.is_empty() {
-        true => (MAGIC_1, postcard::to_extend(records, Vec::new())),
-        false => (MAGIC_2, postcard::to_extend(&(records, &records.remains), Vec::new())),
-    };
-    let body = body.map_err(|error| io::Error::other(error.to_string()))?;
-    let bytes = [&magic[..], &crc::crc32c(0, &body).to_le_bytes(), &body].concat();
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, "too many managed replicas and deleted groups"));
-    }
-    Ok(bytes)
-}
-
-fn decode(bytes: &[u8]) -> Option<Records> {
-    let (magic, rest) = bytes.split_first_chunk()?;
-    let (sum, body) = rest.split_first_chunk()?;
-    if crc::crc32c(0, body) != u32::from_le_bytes(*sum) {
-        return None;
-    }
-    let (records, rest) = postcard::take_from_bytes(body).ok()?;
-    let (remains, rest) = match *magic {
-        MAGIC_1 => (BTreeMap::new(), rest),
-        MAGIC_2 => postcard::take_from_bytes(rest).ok()?,
-        _ => return None,
-    };
-    rest.is_empty().then_some(Records { remains, ..records })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/placement-1");
-    const FIXTURE_2: &[u8] = include_bytes!("../../../tests/fixtures/placement-2");
-
-    #[test]
-    fn the_first_version_is_read_and_written_unchanged() {
-        let managed = |replica, witness, deleting| Managed {
-            replica: ReplicaId(replica),
-            machine: "kv".to_owned(),
-            witness,
-            deleting,
-        };
-        let records = Records {
-            replicas: [(GroupId(1), managed(4, false, None)), (GroupId(300), managed(3, true, Some(GroupEpoch(1))))]
-                .into(),
-            deleted: [(GroupId(7), DeletedGroup { history: 1, hosts: [HostId(1), HostId(2)].into() })].into(),
-            remains: BTreeMap::new(),
-        };
-        assert_eq!(encode(&records).expect("encodes"), FIXTURE);
-        assert_eq!(decode(FIXTURE), Some(records));
-    }
-
-    #[test]
-    fn the_second_version_is_read_and_written_unchanged() {
-        let records = Records {
-            replicas: BTreeMap::new(),
-            deleted: [(GroupId(7), DeletedGroup { history: 1, hosts: [ANY_HOST, HostId(2)].into() })].into(),
-            remains: [(GroupId(7), Remains::new((Index(9), Index(10)), b"abc".to_vec()))].into(),
-        };
-        assert_eq!(encode(&records).expect("encodes"), FIXTURE_2);
-        assert_eq!(decode(FIXTURE_2), Some(records));
-    }
 
     #[test]
     fn merged_records_keep_the_later_epoch_and_what_either_has_ruled_out() {
@@ -347,15 +336,6 @@ mod tests {
             (record(1, &[]), record(2, &[0]), record(2, &[0])),
         ] {
             assert_eq!([one.clone().merge(other.clone()), other.merge(one)], [merged.clone(), merged]);
-        }
-    }
-
-    #[test]
-    fn a_changed_or_truncated_file_is_refused() {
-        for at in 0..FIXTURE.len() {
-            let mut changed = FIXTURE.to_vec();
-            changed[at] ^= 1;
-            assert_eq!((decode(&changed), decode(&FIXTURE[..at])), (None, None), "byte {at}");
         }
     }
 }

@@ -285,6 +285,14 @@ impl<S: Checkable> DynMachine for Observed<S> {
         self.machine.check_split(split)
     }
 
+    fn split_in_place(&mut self, split: &Split) -> Result<longboat_rsm::SplitMethod, MachineError> {
+        self.machine.split_in_place(split)
+    }
+
+    fn forget_refusals(&mut self, through: Index) -> Result<(), MachineError> {
+        self.process.call("forget_refusals", || self.machine.forget_refusals(through))
+    }
+
     fn save_split(&self, split: &Split, out: &mut dyn io::Write) -> Result<(), MachineError> {
         self.machine.save_split(split, out)
     }

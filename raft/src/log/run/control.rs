@@ -19,6 +19,8 @@ pub enum ControlKind {
     Split = 1,
     /// Creates, advances or deletes a change stream cursor.
     Cursor = 2,
+    /// Sets the duration of the leaders' read leases. Needs feature level 2.
+    Lease = 3,
 }
 
 impl ControlKind {
@@ -26,6 +28,7 @@ impl ControlKind {
         match subtype {
             1 => Some(Self::Split),
             2 => Some(Self::Cursor),
+            3 => Some(Self::Lease),
             _ => None,
         }
     }

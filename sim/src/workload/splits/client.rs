@@ -110,7 +110,7 @@ impl Client {
         };
         let series = session.begin()?;
         for _ in 0..ATTEMPTS_MAX {
-            let is_lost = !session.is_noop() && self.context.rng().chance(LOST_PERMILLE);
+            let is_lost = self.context.rng().chance(LOST_PERMILLE);
             match self.send(group, session.call(series), command).await {
                 Ok(_) if is_lost => self.context.pause(LOST_NANOS).await,
                 Ok(output) => {
@@ -118,20 +118,17 @@ impl Client {
                     self.sessions.insert(group, session);
                     return Some(output);
                 }
-                Err(RequestError::SessionExpired) => break,
+                Err(RequestError::SessionExpired | RequestError::OutputUnavailable) => break,
                 Err(_) if self.context.is_paused() => break,
-                Err(error) if session.is_noop() && error.may_have_applied() => break,
+
                 Err(_) => self.context.pause(REQUEST_NANOS).await,
             }
         }
         None
     }
 
-    /// On-disk state machines have no sessions, and get a no-op one.
+    /// Registers a session through any replica.
     pub(crate) async fn register(&self, group: GroupId) -> Option<ClientSession> {
-        if self.context.kind == MachineKind::OnDisk {
-            return Some(ClientSession::noop());
-        }
         let replica = self.context.any_replica(group)?;
         let deadline = replica.deadline_after(self.context.timeout());
         let request = replica.enqueue_session_call::<ShardMachine>(replica.registration().ok()?, deadline);

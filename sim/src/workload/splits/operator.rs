@@ -3,7 +3,7 @@
 //! Invariant: it removes no voter without a replacement, so every group can make progress once the faults heal.
 
 use super::{Context, MILLI};
-use crate::machines::shard::{KEYS, MACHINE, ROOT};
+use crate::machines::shard::{Append, KEYS, MACHINE, ROOT, ShardMachine};
 use longboat_cluster::placement::{NewGroup, PlacementError};
 use longboat_engine::{GroupShared, SnapshotOptions};
 use longboat_raft::{GroupId, HostId, ReplicaKind};
@@ -18,7 +18,10 @@ const RETRY_NANOS: u64 = 50 * MILLI;
 impl Context {
     pub(super) async fn operate(self, every_nanos: u64) {
         let voters = (1..=self.host_count.min(VOTERS)).map(HostId);
-        self.create(NewGroup::new(ROOT, MACHINE, voters)).await;
+        let root = NewGroup::new(ROOT, MACHINE, voters);
+        // No group owns its key, so it changes only the applied index.
+        let (command, has_command) = (Append { key: u8::MAX, serial: 0 }, self.rng().chance(500));
+        self.create(if has_command { root.first_command::<ShardMachine>(&command) } else { root }).await;
         while !self.is_stopped() {
             self.operate_once().await;
             self.pause(every_nanos).await;

@@ -1,0 +1,95 @@
+//! The state with which a new replica begins, and its first records.
+
+use crate::config::FIRST_EPOCH;
+use crate::error::StartError;
+use crate::host::start::Start;
+use crate::replica::Replica;
+use longboat_logdb::{Bootstrap, GroupState, Record, SnapshotRecord, Update};
+use longboat_raft::{
+    EntryKind, Fingerprint, GroupId, HardState, HostId, Index, LogPos, Membership, Origin, ReplicaId, Run, RunBuilder,
+    Term, stable_hash,
+};
+
+/// The position of a group's first command. It is not committed yet, but every replica that can lead has it: the
+/// fingerprint covers it, and a member that joins instead starts from a snapshot.
+const FIRST_COMMAND: LogPos = LogPos::new(Term(1), Index(1));
+
+/// The fingerprint of a group that begins with these members, and with this command if any.
+pub fn first_fingerprint(members: &Membership, command: Option<&[u8]>) -> Fingerprint {
+    Fingerprint::of(members, command.map(|command| stable_hash(command.iter().copied().map(u64::from))))
+}
+
+/// The first entry of a group that begins with `command`.
+pub(super) fn first_run(command: &[u8], is_witness: bool) -> Run {
+    let mut chunk = RunBuilder::new();
+    chunk.push(EntryKind::Command, 0, command);
+    let run = chunk.seal(FIRST_COMMAND.term, FIRST_COMMAND.index, Origin { replica: ReplicaId::ZERO, start: 0 });
+    if is_witness { run.strip() } else { run }
+}
+
+/// The first write of a new or rejoining replica. A bootstrap record replaces all that the store knows of it.
+pub(super) fn first_update(replica: &Replica, hard_state: HardState, run: Option<Run>, record: Record) -> Update {
+    let precedes_snapshot = matches!(record, Record::Bootstrap(_)) && replica.snapshots().newest().is_some();
+    let hard_state = if precedes_snapshot { HardState { commit: Index::ZERO, ..hard_state } } else { hard_state };
+    let runs = run.into_iter().collect();
+    Update { group: replica.config.group, hard_state, runs, record: Some(Box::new(record)), ..Update::default() }
+}
+
+/// The state of a new replica.
+pub(super) fn initial_state(
+    start: Start,
+    group: GroupId,
+    replica: ReplicaId,
+    host: HostId,
+) -> Result<GroupState, StartError> {
+    let command = if let Start::Create(_, command) = &start { Some(command.clone()) } else { None };
+    let membership = match start {
+        Start::Bootstrap(membership) | Start::Create(membership, _) => {
+            let here = membership.host_of(replica) == Some(host);
+            if !here || !(membership.voters.contains(&replica) || membership.learners.contains(&replica)) {
+                return Err(StartError::NotAMember { group, replica, host });
+            }
+            if membership.hosts.iter().any(|(id, member)| id.is_zero() || member.host.is_zero()) {
+                return Err(StartError::Config("a member's replica ID and host ID must not be zero".to_owned()));
+            }
+            membership.check_distinct_hosts().map_err(StartError::Config)?;
+            if !membership.is_consistent() || membership.voters.is_subset(&membership.witnesses) {
+                let text =
+                    "each member must be either voting or non-voting, and at least one voter must not be a witness";
+                return Err(StartError::Config(text.to_owned()));
+            }
+            (*membership).clone()
+        }
+        Start::Join => Membership::default(),
+        Start::Snapshot(record, fingerprint) | Start::InPlace(record, fingerprint) => {
+            return Ok(state_of(*record, fingerprint, group, replica));
+        }
+        Start::Restart => return Err(StartError::NotFound(group)),
+    };
+    let fingerprint = if membership.hosts.is_empty() {
+        Fingerprint::UNKNOWN
+    } else {
+        first_fingerprint(&membership, command.as_deref())
+    };
+    let bootstrap = Bootstrap { replica, epoch: FIRST_EPOCH, fingerprint, membership, ..Bootstrap::default() };
+    let mut state = GroupState { group, bootstrap, ..GroupState::default() };
+    if command.is_some() {
+        (state.hard_state.term, state.last, state.terms) = (FIRST_COMMAND.term, FIRST_COMMAND, vec![FIRST_COMMAND]);
+    }
+    Ok(state)
+}
+
+/// The state of a replica that starts from a snapshot. Only the snapshot holds the members, so an interrupted start
+/// leaves a joining replica, which decides nothing.
+fn state_of(record: SnapshotRecord, fingerprint: Fingerprint, group: GroupId, replica: ReplicaId) -> GroupState {
+    let pos = record.meta.pos;
+    GroupState {
+        group,
+        bootstrap: Bootstrap { replica, epoch: FIRST_EPOCH, fingerprint, ..Bootstrap::default() },
+        hard_state: HardState { term: pos.term, commit: pos.index, ..HardState::default() },
+        snapshot: Some(record),
+        start: pos,
+        last: pos,
+        ..GroupState::default()
+    }
+}

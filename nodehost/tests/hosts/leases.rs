@@ -1,0 +1,82 @@
+//! Lease reads on real hosts. The simulator and the model check them against time; nothing here depends on it.
+
+use longboat::{GroupId, HostId, NodeHost, OpenError, ReplicaId};
+use std::time::Duration;
+use testkit::{Hosts, List, TIMEOUT, host_config, snapshot, temp_dir, until, wait_for};
+
+const GROUP: GroupId = GroupId(1);
+const LEASE: Duration = Duration::from_secs(1);
+
+fn start() -> Hosts {
+    let hosts = Hosts::in_memory(3, |setup| {
+        setup.factory::<List>("list");
+        setup.builder(|builder| builder.read_leases(LEASE, |group| group == GROUP));
+    });
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts
+}
+
+/// Cuts off a leader that then still serves a read, which only a lease allows.
+fn cut_off_lease_holder(hosts: &Hosts) -> u64 {
+    until("a read under a lease", || {
+        hosts.partition(&[]);
+        let leader = hosts.leader(GROUP);
+        hosts.read::<List>(leader, GROUP);
+        hosts.partition(&[leader]);
+        hosts.group::<List>(leader, GROUP).read((), LEASE / 4).ok()?.wait().ok().map(|_| leader)
+    })
+}
+
+/// Writes through the majority. From then on the old leader must not answer from its state.
+fn assert_lease_has_ended_after_a_write(hosts: &Hosts, old: u64, value: u64) {
+    let other = old % 3 + 1;
+    wait_for("a new leader", || {
+        hosts.group::<List>(other, GROUP).leader().is_some_and(|leader| leader.replica != ReplicaId(old))
+    });
+    hosts.put::<List>(other, GROUP, value);
+    assert!(hosts.group::<List>(old, GROUP).read((), LEASE / 4).and_then(|read| read.wait()).is_err());
+}
+
+#[test]
+fn a_new_leader_outwaits_the_lease_also_after_restarts_from_snapshots() {
+    let mut hosts = start();
+    assert_lease_has_ended_after_a_write(&hosts, cut_off_lease_holder(&hosts), 1);
+    hosts.partition(&[]);
+    for id in 1..=3 {
+        hosts.read::<List>(id, GROUP);
+        snapshot(&hosts[id].replica(GROUP).unwrap());
+        hosts.restart(id);
+    }
+    assert_lease_has_ended_after_a_write(&hosts, cut_off_lease_holder(&hosts), 2);
+}
+
+#[test]
+fn a_transfer_ends_the_lease() {
+    let hosts = start();
+    cut_off_lease_holder(&hosts);
+    hosts.partition(&[]);
+    let old = until("a transfer", || {
+        let old = hosts.leader(GROUP);
+        hosts.read::<List>(old, GROUP);
+        hosts[old]
+            .replica(GROUP)
+            .unwrap()
+            .transfer_leader(ReplicaId(old % 3 + 1), TIMEOUT)
+            .ok()?
+            .wait()
+            .ok()
+            .map(|_| old)
+    });
+    hosts.partition(&[old]);
+    assert_lease_has_ended_after_a_write(&hosts, old, 1);
+}
+
+#[test]
+fn a_duration_out_of_range_is_refused() {
+    let dir = temp_dir();
+    for duration in [Duration::ZERO, Duration::from_millis(2_001), Duration::MAX] {
+        let opened = NodeHost::builder(host_config(dir.path(), HostId(1).0)).read_leases(duration, |_| true).open();
+        assert!(matches!(opened, Err(OpenError::Config(_))), "{duration:?}");
+    }
+}

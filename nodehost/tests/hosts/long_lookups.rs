@@ -1,0 +1,81 @@
+//! A long lookup or consistency check gives up its worker long before it counts as stalled.
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use longboat::{Index, MachineError, StateMachine, Threads};
+use std::io;
+use testkit::{Hosts, List, TIMEOUT, put, start_alone, wait_for};
+
+/// Reports each lookup and hash, and then waits for permission to return.
+struct Gated(Sender<()>, Receiver<()>);
+
+impl Gated {
+    fn pass(&self) {
+        self.0.send(()).unwrap();
+        self.1.recv().unwrap();
+    }
+}
+
+impl StateMachine for Gated {
+    type Command = u64;
+    type Output = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: Index, _: u64) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn lookup(&self, (): ()) -> Result<(), MachineError> {
+        self.pass();
+        Ok(())
+    }
+
+    fn save(&self, _: &mut dyn io::Write) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn recover(&mut self, _: &mut dyn io::Read) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.pass();
+        Some(1)
+    }
+}
+
+fn start(threads: Threads, apply_stall_ms: u64) -> Hosts {
+    Hosts::start(1, move |setup| {
+        let config = &mut setup.config;
+        (config.threads, config.apply_workers, config.apply_stall_ms) = (threads, 1, apply_stall_ms);
+    })
+}
+
+#[test]
+fn other_groups_continue_beside_lookups_and_checks_that_are_not_reported() {
+    for threads in [Threads::Compact, Threads::Separate] {
+        let (hosts, (entered, entries), (release, released)) = (start(threads, 600_000), unbounded(), unbounded());
+        let gated: Vec<_> =
+            (1..=6).map(|group| start_alone(&hosts[1], group, Gated(entered.clone(), released.clone()))).collect();
+        let other = start_alone(&hosts[1], 7, List::default());
+        let reads: Vec<_> = gated[1..].iter().map(|group| group.read((), TIMEOUT).unwrap()).collect();
+        let check = gated[0].verify(TIMEOUT).unwrap();
+        gated.iter().for_each(|_| entries.recv_timeout(TIMEOUT).unwrap());
+        put(&other, 1);
+        assert_eq!(hosts[1].info().stalled, []);
+        gated.iter().for_each(|_| release.send(()).unwrap());
+        reads.into_iter().for_each(|read| read.wait().unwrap());
+        assert!(check.wait().unwrap().is_equal());
+        gated.iter().for_each(|group| put(group, 1));
+    }
+}
+
+#[test]
+fn a_lookup_that_does_not_return_is_reported_as_stalled() {
+    let (hosts, (entered, _entries), (release, released)) = (start(Threads::Compact, 100), unbounded(), unbounded());
+    let read = start_alone(&hosts[1], 1, Gated(entered, released)).read((), TIMEOUT).unwrap();
+    wait_for("the report", || hosts[1].info().stalled.len() == 1);
+    release.send(()).unwrap();
+    read.wait().unwrap();
+    wait_for("the end of the stall", || hosts[1].info().stalled.is_empty());
+}

@@ -1,0 +1,193 @@
+//! Lease reads: a leader that a quorum has confirmed serves reads alone for a while, because its successors wait.
+//!
+//! A control entry sets the duration, and snapshots carry it. A lease begins when the confirmed request was *made*, and
+//! ends an eighth early, which allows for clocks whose rates differ by that much. Votes do not depend on leases.
+//!
+//! Invariants:
+//! - From its election, a leader commits nothing, and so serves no read, for the longest of the setting that was handed out
+//!   and those in its later entries. While it does not know them all, it assumes [`LEASE_NANOS_MAX`].
+//! - A leader uses a setting only once it is handed out, and none while a later one may be in its log.
+//! - A leader that has sent `TimeoutNow` has no lease for the rest of its term. The target skips the wait in the next term,
+//!   if that leader has committed an entry and so has finished its own wait.
+
+use super::{Core, Role};
+use crate::lazy_box::Emptied;
+use crate::{ControlKind, Index, Origin, Run, RunBuilder, Term, Time, plant};
+
+/// The longest lease.
+pub const LEASE_NANOS_MAX: u64 = 2_000_000_000;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Lease {
+    /// The setting as of the last entry that was handed out; zero for no leases.
+    nanos: u64,
+    /// That setting is in a snapshot which has not been loaded yet.
+    is_unknown: bool,
+    /// Candidate: the term in which it need not wait.
+    waived: Term,
+    /// Leader: when it was elected and until when it waits, if it still does.
+    wait: Option<(Time, Time)>,
+    /// Leader: the last setting that it has appended.
+    appended: Index,
+    /// Leader: a quorum was in its term after this time.
+    confirmed_at: Option<Time>,
+    is_given_up: bool,
+}
+
+impl Emptied for Lease {
+    const EMPTY: &'static Self = &Self {
+        nanos: 0,
+        is_unknown: false,
+        waived: Term::ZERO,
+        wait: None,
+        appended: Index::ZERO,
+        confirmed_at: None,
+        is_given_up: false,
+    };
+
+    fn is_emptied(&self) -> bool {
+        self == Self::EMPTY
+    }
+}
+
+impl Run {
+    /// The lease duration that this run sets, if it is such a control entry.
+    pub fn lease_nanos(&self) -> Option<u64> {
+        let (_, body) = self.control().filter(|(kind, _)| *kind == ControlKind::Lease)?;
+        Some(body.try_into().map_or(0, u64::from_le_bytes).min(LEASE_NANOS_MAX))
+    }
+}
+
+impl Core {
+    /// Whether reads may be served by a lease, or the group's setting differs from the configured one.
+    pub fn uses_leases(&self) -> bool {
+        self.lease.nanos > 0 || self.config.lease_nanos > 0
+    }
+
+    /// The index at which reads that arrived before `now` can be served without asking a quorum. `now` must come from a
+    /// clock that never pauses.
+    pub fn lease_read_index(&self, now: Time) -> Option<Index> {
+        let Lease { nanos, confirmed_at, is_given_up, .. } = *self.lease;
+        let is_valid = now.nanos_since(confirmed_at?) < nanos - nanos / 8 && !is_given_up;
+        (is_valid && self.knows_lease_setting()).then_some(self.commit)
+    }
+
+    /// Reports that a read index which was requested at `since` has been confirmed.
+    pub fn renew_lease(&mut self, since: Time) {
+        if self.role == Role::Leader && self.lease.nanos > 0 {
+            self.lease.confirmed_at = self.lease.confirmed_at.max(Some(since));
+        }
+    }
+
+    /// Whether this leader should call [`Core::propose_lease`].
+    pub fn wants_other_lease(&self) -> bool {
+        self.lease.nanos != self.config.lease_nanos && self.knows_lease_setting()
+    }
+
+    /// Appends the configured setting, unless this leader takes no entries at present.
+    pub fn propose_lease(&mut self, now: Time) {
+        if self.wants_other_lease() && self.refuses_change().is_none() {
+            self.note_request(now);
+            let mut chunk = RunBuilder::new();
+            // No request has this origin and sequence number.
+            chunk.push_control(ControlKind::Lease, u64::MAX, &self.config.lease_nanos.to_le_bytes());
+            self.lease.appended = self.append_own(chunk, Origin { replica: self.id, start: 0 });
+        }
+    }
+
+    /// Reports the setting of the newest snapshot, once that is loaded. A later entry takes precedence.
+    pub fn restore_lease(&mut self, nanos: u64) {
+        if self.lease.is_unknown {
+            self.set_lease(nanos);
+            self.review_lease_wait();
+        }
+    }
+
+    /// Whether it leads, and its log has no setting after the one in effect.
+    fn knows_lease_setting(&self) -> bool {
+        let handed = self.apply.handed;
+        let is_current = self.log.term_at(handed) == Some(self.term) && self.lease.appended <= handed;
+        self.role == Role::Leader && is_current && !self.lease.is_unknown
+    }
+
+    pub(super) fn set_lease(&mut self, nanos: u64) {
+        (self.lease.nanos, self.lease.is_unknown) = (nanos, false);
+        self.lease.shrink();
+    }
+
+    /// Called when the replica continues from a snapshot.
+    pub(super) fn forget_lease_setting(&mut self) {
+        if self.config.leases && !self.is_witness {
+            self.lease.is_unknown = true;
+        }
+    }
+
+    /// Called when the role or the term changes.
+    pub(super) fn end_lease(&mut self) {
+        if let Some(lease) = self.lease.get_mut() {
+            *lease = Lease { nanos: lease.nanos, is_unknown: lease.is_unknown, ..Lease::default() };
+            self.lease.shrink();
+        }
+    }
+
+    /// Called before `TimeoutNow` is sent. It may arrive at any later time.
+    pub(super) fn give_up_lease(&mut self) {
+        if self.config.leases && !plant::is("lease-kept-after-a-transfer") {
+            self.lease.is_given_up = true;
+        }
+    }
+
+    /// Called by a candidate that the leader of the previous term has told to campaign.
+    pub(super) fn waive_lease_wait(&mut self) {
+        let has_waited = self.log.term_at(self.commit).is_some_and(|term| term.next() == self.term);
+        if self.config.leases && (has_waited || plant::is("lease-wait-always-waived")) {
+            self.lease.waived = self.term;
+        }
+    }
+
+    pub(super) fn must_wait_for_leases(&self) -> bool {
+        self.config.leases && self.lease.waived != self.term && !plant::is("lease-wait-skipped")
+    }
+
+    /// Called by a new leader, before it appends anything.
+    pub(super) fn begin_lease_wait(&mut self) {
+        let nanos = self.longest_lease();
+        if nanos > 0 {
+            self.lease.wait = Some((self.now, self.now.plus_nanos(nanos)));
+        }
+    }
+
+    /// When the wait for earlier leaders' leases ends, if there is one.
+    pub(super) fn lease_wait_end(&self) -> Option<Time> {
+        self.lease.wait.map(|(_, end)| end)
+    }
+
+    /// Shortens the wait if more settings are known, and commits if it is over.
+    pub(super) fn review_lease_wait(&mut self) {
+        let Some((elected, _)) = self.lease.wait else { return };
+        let end = elected.plus_nanos(self.longest_lease());
+        self.lease.wait = (self.now < end).then_some((elected, end));
+        if self.lease.wait.is_none() {
+            self.lease.shrink();
+            self.maybe_commit();
+        }
+    }
+
+    fn longest_lease(&self) -> u64 {
+        let has_tail = self.apply.handed < self.log.last().index;
+        let tail = if has_tail { self.log.tail_from(self.apply.handed.next()) } else { Some(Default::default()) };
+        match tail.filter(|_| !self.lease.is_unknown) {
+            Some(runs) => runs.iter().filter_map(Run::lease_nanos).fold(self.lease.nanos, u64::max),
+            None => LEASE_NANOS_MAX,
+        }
+    }
+
+    /// As [`Core::hash_timeless`] says. Between two inputs, either a whole lease passes or a negligible part of one.
+    #[cfg(feature = "model")]
+    pub(super) fn hash_lease<H: std::hash::Hasher>(&self, lease: &Lease, state: &mut H) {
+        use std::hash::Hash;
+        let Lease { nanos, is_unknown, waived, wait, appended, confirmed_at, is_given_up } = lease;
+        let is_recent = confirmed_at.is_some_and(|at| self.now.nanos_since(at) < LEASE_NANOS_MAX / 2);
+        (nanos, is_unknown, waived, wait.is_some(), appended, is_recent, is_given_up).hash(state);
+    }
+}
