@@ -50,7 +50,7 @@ compat: ## compare with both releases: public API, command lines, stored data, a
 
 chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability; ARGS=--tls uses TLS
 	@scripts/setup.sh strace
-	@scripts/cargo.sh build --bin chaos --bin sharded_kv --bin longboat
+	@scripts/cargo.sh build --bin chaos --bin range_kv --bin sharded_kv --bin longboat
 	@$(BIN)/chaos --minutes $(MINUTES) $(ARGS)
 
 fuzz: setup ## run each fuzz target for SECONDS (default 60)

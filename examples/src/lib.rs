@@ -1,5 +1,5 @@
-//! Library code for the examples: `sharded_kv`, a key-value server that spreads hash slots over Raft groups, and
-//! `disk_kv`, which has an on-disk state machine.
+//! Library code for the examples: `sharded_kv`, a key-value server that spreads hash slots over Raft groups,
+//! `range_kv`, which keeps ranges of keys in RocksDB, and `disk_kv`, which has one on-disk group.
 
 #![forbid(unsafe_code)]
 
@@ -9,6 +9,7 @@ pub mod disk;
 pub mod drivers;
 pub mod host;
 pub mod kv;
+pub mod range;
 pub mod resp;
 pub mod server;
 pub mod slot_map;

@@ -34,6 +34,8 @@ pub(crate) enum Only {
     Losses,
     /// Slow and hung disks, stuck workers, pauses, and partial and one-way partitions, with checks of availability.
     Gray,
+    /// Kills, pauses and partitions of range_kv, while its ranges split and move.
+    Ranges,
 }
 
 /// A fault with a duration.

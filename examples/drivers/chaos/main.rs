@@ -9,6 +9,7 @@ mod hosts;
 mod losses;
 mod network;
 mod proxy;
+mod ranges;
 mod runbooks;
 
 use clap::Parser;
@@ -28,7 +29,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// Inject faults into a cluster of sharded_kv processes and check linearizability.
 #[derive(Debug, Parser)]
 struct Options {
-    /// How long to inject faults, in minutes. From one minute on, gray faults follow for 40% of that time.
+    /// How long to inject faults, in minutes. From one minute on, gray faults and range_kv follow, each for 40% of that time.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
     /// Seed of the fault schedule [default: the current time]
@@ -65,8 +66,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(5 * FAULT_MS_MAX);
 const JUDGED_FROM: f64 = 1.0;
 /// The minimum run length, in minutes, for the fault coverage check.
 const ALL_KINDS_FROM: f64 = 10.0;
-/// The length of the gray phase, relative to the phase before it.
-const GRAY_SHARE: f64 = 0.4;
+/// The length of each later phase, relative to the first.
+const LATER_SHARE: f64 = 0.4;
 /// The capacity of the small disk.
 const SMALL_DISK_BYTES: u64 = 2 << 30;
 
@@ -97,8 +98,10 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
             runbooks::run(&old, dir.path(), options.clients, seed)
         }
         None if options.only == Some(Only::Gray) => run_gray(options, options.minutes, seed, dir.path()),
+        None if options.only == Some(Only::Ranges) => run_ranges(options, options.minutes, seed, dir.path()),
         None if options.only.is_none() && options.minutes >= JUDGED_FROM => run(options, seed, dir.path())
-            .and_then(|()| run_gray(options, GRAY_SHARE * options.minutes, seed, &dir.path().join("gray"))),
+            .and_then(|()| run_gray(options, LATER_SHARE * options.minutes, seed, &dir.path().join("gray")))
+            .and_then(|()| run_ranges(options, LATER_SHARE * options.minutes, seed, &dir.path().join("ranges"))),
         None => run(options, seed, dir.path()),
     };
     if run.is_err() {
@@ -171,6 +174,13 @@ fn run_gray(options: &Options, minutes: f64, seed: u64, dir: &std::path::Path) -
         return Err(format!("{} availability checks failed under gray faults", violations.len()).into());
     }
     Ok(())
+}
+
+fn run_ranges(options: &Options, minutes: f64, seed: u64, dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
+    if options.inside {
+        network::raise_loopback()?;
+    }
+    ranges::run(dir, Duration::from_secs_f64(60.0 * minutes), options.clients, seed)
 }
 
 /// Rejects a vacuous run: a cluster that serves no requests is trivially linearizable.

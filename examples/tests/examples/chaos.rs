@@ -12,6 +12,12 @@ fn chaos_with_tls_leaves_every_key_linearizable() {
     chaos(&["--minutes", "0.15", "--seed", "12", "--tls"]);
 }
 
+#[test]
+fn range_kv_loses_no_key_while_it_splits_and_moves() {
+    let output = run(&["--minutes", "0.15", "--seed", "11", "--only", "ranges"]);
+    assert!(output.contains("every key is linearizable"), "{output}");
+}
+
 /// One period, whose timing is not judged.
 #[test]
 fn a_gray_fault_leaves_every_key_linearizable() {
@@ -33,8 +39,15 @@ fn wiped_host_gets_all_its_replicas_back() {
     assert!(said.contains("host's replicas replaced"), "{said}");
 }
 
-/// Runs the driver, checks that it succeeds, and returns its output.
+/// Runs the driver on `sharded_kv`, and returns its output.
 fn chaos(arguments: &[&str]) -> String {
+    let output = run(arguments);
+    assert!(output.contains("keys linearizable            96 of 96"), "{output}");
+    output
+}
+
+/// Runs the driver, checks that it succeeds, and returns its output.
+fn run(arguments: &[&str]) -> String {
     let dir = tempfile::TempDir::new().unwrap();
     let out = Command::new(env!("CARGO_BIN_EXE_chaos"))
         .args(arguments)
@@ -44,6 +57,5 @@ fn chaos(arguments: &[&str]) -> String {
         .unwrap();
     let said = String::from_utf8_lossy(&out.stdout).into_owned();
     assert!(out.status.success(), "{said}\n{}", String::from_utf8_lossy(&out.stderr));
-    assert!(said.contains("keys linearizable            96 of 96"), "{said}");
     said
 }

@@ -11,6 +11,7 @@ mod journal;
 mod layout;
 mod power;
 mod processes;
+mod ranges;
 mod resharding;
 mod restore;
 mod scale;

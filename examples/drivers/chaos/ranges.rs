@@ -1,0 +1,254 @@
+//! Kills, pauses and isolates `range_kv` hosts while their ranges split and move, and checks every key afterwards.
+
+use crate::proxy::{LinkFaults, Proxy};
+use longboat::driven::Rng;
+use longboat_examples::drivers::history::{self, ABSENT, OPEN, Operation};
+use longboat_examples::drivers::process::{Process, check_log, free_addresses};
+use longboat_examples::drivers::programs::sibling;
+use longboat_examples::drivers::{Result, retry};
+use longboat_examples::range::{END, Reply};
+use parking_lot::Mutex;
+use rustix::process::Signal;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+const HOSTS: usize = 4;
+const REGISTERS: u64 = 32;
+/// A range splits after this many keys with a value of [`FILLER_BYTES`].
+const KEYS_PER_RANGE: usize = 100;
+const FILLER_BYTES: usize = 1 << 10;
+/// A client gives a host up after this long.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// Sends one request on a new connection.
+fn ask<T: serde::de::DeserializeOwned>(address: SocketAddr, request: &str) -> Result<T> {
+    let (mut stream, mut line) = (TcpStream::connect(address)?, String::new());
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.write_all(format!("{request}\n").as_bytes())?;
+    BufReader::new(stream).read_line(&mut line)?;
+    serde_json::from_str(&line).map_err(|_| format!("{request:.40}: {line}").into())
+}
+
+fn register(number: u64) -> String {
+    format!("k{number:02}")
+}
+
+fn read(address: SocketAddr, number: u64) -> Result<u64> {
+    match ask(address, &format!("get {}", register(number)))? {
+        Reply::Value(value) => Ok(value.map_or(Ok(ABSENT), |value| value.parse())?),
+        other => Err(format!("a read returned {other:?}").into()),
+    }
+}
+
+/// The numbers of keys and of ranges.
+fn count(address: SocketAddr) -> Result<(u64, u64)> {
+    let (mut from, mut keys, mut ranges) = (register(0), 0, 0);
+    while from != END {
+        let Reply::Count(count, end) = ask(address, &format!("count {from}"))? else {
+            return Err("not a count".into());
+        };
+        (from, keys, ranges) = (end, keys + count, ranges + 1);
+    }
+    Ok((keys, ranges))
+}
+
+/// The clients' shared state.
+struct Load {
+    addresses: Vec<SocketAddr>,
+    epoch: Instant,
+    stop: AtomicBool,
+    /// The last value that was written. It also names the keys that make the ranges grow.
+    serial: AtomicU64,
+    histories: Mutex<BTreeMap<u64, Vec<Operation>>>,
+    /// The numbers of such keys that were sent and that were acknowledged.
+    fillers: [AtomicU64; 2],
+    moves: AtomicU64,
+}
+
+impl Load {
+    fn now(&self) -> u64 {
+        self.epoch.elapsed().as_nanos() as u64
+    }
+
+    fn read(&self, address: SocketAddr, number: u64) -> Result {
+        let (start, value) = (self.now(), read(address, number)?);
+        self.histories.lock().entry(number).or_default().push(Operation {
+            start,
+            end: self.now(),
+            value,
+            write: false,
+        });
+        Ok(())
+    }
+
+    fn client(&self, mut rng: Rng) {
+        while !self.stop.load(Ordering::Relaxed) {
+            let (address, number, start) = (*rng.pick(&self.addresses), rng.below(REGISTERS), self.now());
+            let (key, value) = (register(number), self.serial.fetch_add(1, Ordering::Relaxed) + 1);
+            match rng.below(8) {
+                0 => {
+                    self.fillers[0].fetch_add(1, Ordering::Relaxed);
+                    let put = ask::<Reply>(address, &format!("put {key}-{value} {}", "v".repeat(FILLER_BYTES)));
+                    self.fillers[1].fetch_add(u64::from(put.is_ok()), Ordering::Relaxed);
+                }
+                1..=3 => {
+                    let end = ask::<Reply>(address, &format!("put {key} {value}")).map_or(OPEN, |_| self.now());
+                    self.histories.lock().entry(number).or_default().push(Operation { start, end, value, write: true });
+                }
+                _ => drop(self.read(address, number)),
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Moves random replicas to random hosts. Many attempts fail, because that host has a replica or is down.
+    fn mover(&self, mut rng: Rng) {
+        while !self.stop.load(Ordering::Relaxed) {
+            let (from, to) = (*rng.pick(&self.addresses), rng.below(HOSTS as u64) + 1);
+            let list = |address| ask::<Vec<(u64, u64)>>(address, "replicas").unwrap_or_default();
+            let present: BTreeSet<u64> =
+                list(self.addresses[to as usize - 1]).iter().map(|replica| replica.0).collect();
+            let movable: Vec<_> = list(from).into_iter().filter(|(group, _)| !present.contains(group)).collect();
+            if !movable.is_empty() {
+                let (group, replica) = rng.pick(&movable);
+                let moved = ask::<Reply>(from, &format!("move {group} {replica} {to}"));
+                self.moves.fetch_add(u64::from(moved.is_ok()), Ordering::Relaxed);
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+}
+
+/// The processes, and a proxy for each direction between two of them.
+struct Hosts<'a> {
+    dir: &'a Path,
+    addresses: &'a [SocketAddr],
+    proxies: BTreeMap<(usize, usize), Proxy>,
+    processes: Vec<Option<Process>>,
+}
+
+impl<'a> Hosts<'a> {
+    fn start(dir: &'a Path, addresses: &'a [SocketAddr]) -> Result<Self> {
+        let (listen, processes) = (free_addresses(HOSTS)?, (0..HOSTS).map(|_| None).collect());
+        let mut hosts = Self { dir, addresses, proxies: BTreeMap::new(), processes };
+        for host in 0..HOSTS {
+            let (id, address) = (host + 1, listen[host]);
+            let mut config = format!("[host]\nhost_id = {id}\ndata_dir = 'host-{id}'\nlisten_address = '{address}'\n");
+            config += "journal_segment_bytes = '16MiB'\npayload_bytes_max = '1MiB'\n[host.peers]\n";
+            for peer in (0..HOSTS).filter(|peer| *peer != host) {
+                let proxy = Proxy::start(Ipv4Addr::LOCALHOST.into(), listen[peer])?;
+                config += &format!("{} = '{}'\n", peer + 1, proxy.address());
+                hosts.proxies.insert((host, peer), proxy);
+            }
+            std::fs::write(dir.join(format!("host-{id}.toml")), config)?;
+            hosts.restart(host)?;
+        }
+        Ok(hosts)
+    }
+
+    /// Kills the host if it runs, and starts it.
+    fn restart(&mut self, host: usize) -> Result {
+        self.processes[host] = None;
+        let (id, address, bytes) = (host + 1, self.addresses[host], KEYS_PER_RANGE * FILLER_BYTES);
+        let arguments = format!("--config host-{id}.toml --store store-{id} --listen {address} --split-bytes {bytes}");
+        let (mut command, log) = (Command::new(sibling("range_kv")?), self.dir.join(format!("host-{id}.log")));
+        self.processes[host] =
+            Some(Process::spawn(command.args(arguments.split(' ')).current_dir(self.dir), Some(&log))?);
+        Ok(())
+    }
+
+    fn isolate(&self, host: usize, held: bool) {
+        for (_, proxy) in self.proxies.iter().filter(|((from, to), _)| *from == host || *to == host) {
+            proxy.set_towards(LinkFaults { held, ..LinkFaults::default() });
+            proxy.set_back(LinkFaults { held, ..LinkFaults::default() });
+        }
+    }
+
+    fn signal(&mut self, host: usize, signal: Signal) -> Result {
+        Ok(self.processes[host].as_mut().ok_or("the host is down")?.signal(signal)?)
+    }
+
+    /// Injects one fault, and ends it.
+    fn fault(&mut self, rng: &mut Rng) -> Result {
+        let (host, lasts) = (rng.below(HOSTS as u64) as usize, Duration::from_millis(rng.between(200, 4_000)));
+        match rng.below(7) {
+            0 => {
+                self.processes.fill_with(|| None);
+                (0..HOSTS).try_for_each(|host| self.restart(host))
+            }
+            1 | 2 => {
+                self.processes[host] = None;
+                std::thread::sleep(lasts);
+                self.restart(host)
+            }
+            3 | 4 => {
+                self.signal(host, Signal::STOP)?;
+                std::thread::sleep(lasts);
+                self.signal(host, Signal::CONT)
+            }
+            _ => {
+                self.isolate(host, true);
+                std::thread::sleep(lasts);
+                self.isolate(host, false);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Runs for `lasts`, and in any case until a range has split and a replica has moved.
+pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Result {
+    println!("seed {seed}, range_kv for {lasts:?}, {HOSTS} hosts in {}", dir.display());
+    std::fs::create_dir_all(dir)?;
+    let (addresses, epoch, mut rng) = (free_addresses(HOSTS)?, Instant::now(), Rng::new(seed));
+    let (stop, serial, histories, fillers, moves) = Default::default();
+    let load = &Load { addresses, epoch, stop, serial, histories, fillers, moves };
+    let mut hosts = Hosts::start(dir, &load.addresses)?;
+    retry("the first range", || ask::<Reply>(load.addresses[0], "init 1 2 3"))?;
+    let faults = std::thread::scope(|scope| {
+        for (client, rng) in (0..=clients).map(|client| (client, rng.fork())) {
+            scope.spawn(move || if client == 0 { load.mover(rng) } else { load.client(rng) });
+        }
+        let mut inject = || -> Result<u64> {
+            let mut faults = 0;
+            while epoch.elapsed() < lasts {
+                std::thread::sleep(Duration::from_millis(rng.between(500, 3_000)));
+                faults += hosts.fault(&mut rng).map(|()| 1)?;
+            }
+            let has_both = || Ok(count(load.addresses[0])?.1 > 1 && load.moves.load(Ordering::Relaxed) > 0);
+            retry("a split and a move", || has_both().and_then(|has| has.then_some(faults).ok_or("none yet".into())))
+        };
+        let faults = inject();
+        load.stop.store(true, Ordering::Relaxed);
+        faults
+    })?;
+    let [sent, acknowledged] = load.fillers.each_ref().map(|count| count.load(Ordering::Relaxed));
+    let mut ranges = 0;
+    // A host's client prefers its own replica, so this reads all of them.
+    for (id, &address) in (1..).zip(&load.addresses) {
+        (0..REGISTERS).try_for_each(|number| retry("a read", || load.read(address, number)))?;
+        let keys;
+        (keys, ranges) = retry("the count", || count(address))?;
+        let is_set = |history: &&Vec<Operation>| history.last().is_some_and(|read| read.value != ABSENT);
+        let registers = load.histories.lock().values().filter(is_set).count() as u64;
+        if !(acknowledged + registers..=sent + REGISTERS).contains(&keys) {
+            return Err(format!(
+                "host {id} has {keys} keys; {acknowledged} of {sent} and {registers} more were written"
+            )
+            .into());
+        }
+        check_log(&dir.join(format!("host-{id}.log")))?;
+    }
+    let histories = load.histories.lock();
+    histories
+        .iter()
+        .try_for_each(|(key, history)| history::check(history).map_err(|error| format!("key {key}: {error}")))?;
+    let (operations, moves) = (histories.values().map(Vec::len).sum::<usize>(), load.moves.load(Ordering::Relaxed));
+    println!("{faults} faults, {moves} moves, {ranges} ranges, {operations} operations: every key is linearizable");
+    Ok(())
+}

@@ -1,0 +1,362 @@
+//! The state machine of `range_kv`: each group owns a range of keys, and all groups of a host share one RocksDB.
+//!
+//! Keys are stored as they are, so a split moves no data. Invariants: the stored ranges never overlap, and every key lies
+//! in one of them. A range without an applied index is incomplete, and is not read.
+
+use longboat::{
+    Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RecoveredFiles, SavePart,
+    SnapshotFiles, Split, SplitMethod, SplitRefusal, StopSignal,
+};
+use parking_lot::Mutex;
+use rocksdb::{
+    ColumnFamily, DB, Direction, IngestExternalFileOptions, IteratorMode, Options, Snapshot, SstFileWriter, WriteBatch,
+};
+use serde::{Deserialize, Serialize};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{Read, Write};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+type Result<T = ()> = std::result::Result<T, MachineError>;
+
+/// Follows every key.
+pub const END: &str = "\u{10FFFF}";
+/// The size of each SST file of a snapshot.
+const FILE_BYTES: u64 = 16 << 20;
+
+/// A write.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Command {
+    /// Gives a new group its keys.
+    Own(Range<String>),
+    /// Sets a key.
+    Put(String, String),
+}
+
+/// A read.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Query {
+    /// A key's value.
+    Get(String),
+    /// The number of keys from this one to the end of its range.
+    Count(String),
+}
+
+/// The result of either.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub enum Reply {
+    /// The command was applied.
+    Done,
+    /// The key's value.
+    Value(Option<String>),
+    /// The number of keys, and the end of the range.
+    Count(u64, String),
+    /// The group does not own the key. It has given the keys from this one on to that child, if it ever had the key.
+    Moved(Option<(String, GroupId)>),
+}
+
+/// A group's row in the column family `meta`. Its refused commands have rows in `refused`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Meta {
+    keys: Range<String>,
+    applied: Index,
+    /// The first key of each child, in descending order.
+    children: Vec<(String, GroupId)>,
+}
+
+impl Meta {
+    fn moved(&self, key: &String) -> Option<Reply> {
+        (!self.keys.contains(key)).then(|| Reply::Moved(self.children.iter().find(|child| child.0 <= *key).cloned()))
+    }
+}
+
+/// A host's database.
+#[derive(Debug)]
+pub struct Store {
+    db: DB,
+    /// The directory for the files of outgoing snapshots.
+    scratch: PathBuf,
+    /// Held from the check for an overlap until the claim is written.
+    claims: Mutex<()>,
+}
+
+fn user<T>(result: std::result::Result<T, impl Into<Box<dyn std::error::Error + Send + Sync>>>) -> Result<T> {
+    result.map_err(MachineError::user)
+}
+
+fn refusal_key(group: GroupId, index: u64) -> [u8; 16] {
+    (u128::from(group.0) << 64 | u128::from(index)).to_be_bytes()
+}
+
+/// The keys and values in `keys`.
+fn scan<'a>(at: &'a Snapshot<'_>, keys: Range<&'a str>) -> impl Iterator<Item = Result<(Box<[u8]>, Box<[u8]>)>> {
+    let rows = at.iterator(IteratorMode::From(keys.start.as_bytes(), Direction::Forward)).map(user);
+    rows.take_while(move |row| !row.as_ref().is_ok_and(|(key, _)| **key >= *keys.end.as_bytes()))
+}
+
+impl Store {
+    /// Opens or creates the database in `dir`.
+    pub fn open(dir: &Path) -> Result<Arc<Self>> {
+        let (mut options, scratch) = (Options::default(), dir.join("scratch"));
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        std::fs::create_dir_all(&scratch)?;
+        let db = user(DB::open_cf(&options, dir.join("db"), ["meta", "refused"]))?;
+        std::fs::read_dir(&scratch)?.try_for_each(|leftover| std::fs::remove_dir_all(leftover?.path()))?;
+        Ok(Arc::new(Self { db, scratch, claims: Mutex::default() }))
+    }
+
+    /// Deletes a group's state. Its range is the one stored here, which no child on this host overlaps.
+    pub fn delete(&self, group: GroupId) -> Result {
+        let mut batch = self.clear(group)?;
+        batch.delete_cf(self.cf("meta"), group.0.to_be_bytes());
+        user(self.db.write(batch).and_then(|()| self.db.flush_wal(true)))
+    }
+
+    /// The key after the first half of `bytes`, if the group has more than `bytes`.
+    pub fn split_key(&self, group: GroupId, bytes: usize) -> Result<Option<Vec<u8>>> {
+        let at = self.db.snapshot();
+        let (keys, mut size, mut middle) = (self.meta(&at, group)?.keys, 0, None);
+        for row in scan(&at, &keys.start..&keys.end) {
+            let (key, value) = row?;
+            middle = middle.or_else(|| (size > bytes / 2).then(|| key.to_vec()));
+            size += key.len() + value.len();
+            if size > bytes && middle.is_some() {
+                return Ok(middle);
+            }
+        }
+        Ok(None)
+    }
+
+    fn cf(&self, name: &str) -> &ColumnFamily {
+        self.db.cf_handle(name).expect("it was opened")
+    }
+
+    fn meta(&self, at: &Snapshot<'_>, group: GroupId) -> Result<Meta> {
+        let row = user(at.get_cf(self.cf("meta"), group.0.to_be_bytes()))?;
+        row.map_or(Ok(Meta::default()), |row| user(serde_json::from_slice(&row)))
+    }
+
+    /// Writes `batch` and these groups' rows atomically.
+    fn write(&self, mut batch: WriteBatch, rows: &[(GroupId, &Meta)]) -> Result {
+        for (group, meta) in rows {
+            batch.put_cf(self.cf("meta"), group.0.to_be_bytes(), user(serde_json::to_vec(meta))?);
+        }
+        user(self.db.write(batch))
+    }
+
+    /// A batch that deletes a group's keys and refusals.
+    fn clear(&self, group: GroupId) -> Result<WriteBatch> {
+        let (mut batch, keys) = (WriteBatch::default(), self.meta(&self.db.snapshot(), group)?.keys);
+        batch.delete_range(keys.start, keys.end);
+        batch.delete_range_cf(self.cf("refused"), refusal_key(group, 0), refusal_key(group, u64::MAX));
+        Ok(batch)
+    }
+
+    /// Replaces a group's state by an incomplete one with `keys`, unless another group has any of them. Ranges only
+    /// shrink, so the wider of two that overlap is the older.
+    fn claim(&self, group: GroupId, keys: &Range<String>) -> Result {
+        let _claims = self.claims.lock();
+        for row in self.db.iterator_cf(self.cf("meta"), IteratorMode::Start) {
+            let (id, row) = user(row)?;
+            let (other, theirs) =
+                (u64::from_be_bytes(user(id[..].try_into())?), user(serde_json::from_slice::<Meta>(&row))?.keys);
+            if other != group.0 && theirs.start < keys.end && keys.start < theirs.end {
+                let is_older = theirs.start <= keys.start && keys.end <= theirs.end;
+                let error = if is_older { MachineError::RecoveryDeferred } else { MachineError::StateObsolete };
+                return Err(error(format!("group {other} has the keys {theirs:?}")));
+            }
+        }
+        self.write(self.clear(group)?, &[(group, &Meta { keys: keys.clone(), ..Meta::default() })])
+    }
+}
+
+self_cell::self_cell!(
+    struct Pinned {
+        owner: Arc<Store>,
+        #[covariant]
+        dependent: Snapshot,
+    }
+);
+
+/// A range at one index. Its keys are written to SST files, and `meta.keys` is reduced to those that remain.
+pub struct View {
+    at: Pinned,
+    meta: Meta,
+    dir: tempfile::TempDir,
+    files: Vec<PathBuf>,
+}
+
+/// One replica.
+#[derive(Debug)]
+pub struct RangeKv {
+    store: Arc<Store>,
+    group: GroupId,
+    meta: Meta,
+}
+
+impl RangeKv {
+    /// The replica of `group` in `store`.
+    pub fn new(store: &Arc<Store>, group: GroupId) -> Self {
+        Self { store: Arc::clone(store), group, meta: Meta::default() }
+    }
+
+    /// Gives up the keys from the split's argument on, in memory. Returns the child's row.
+    fn divide(&mut self, split: &Split) -> Meta {
+        let start = String::from_utf8_lossy(split.argument()).into_owned();
+        let end = std::mem::replace(&mut self.meta.keys.end, start.clone());
+        self.meta.children.push((start.clone(), split.child()));
+        self.meta.applied = split.index();
+        Meta { keys: start..end, applied: split.index(), children: Vec::new() }
+    }
+}
+
+impl DiskMachine for RangeKv {
+    type Command = Postcard<Command>;
+    type Output = Postcard<Reply>;
+    type Query = Postcard<Query>;
+    type Answer = Postcard<Reply>;
+    type Reader = (Arc<Store>, GroupId);
+    type View = View;
+
+    fn open(&mut self, _stop: &StopSignal) -> Result<Index> {
+        self.meta = self.store.meta(&self.store.db.snapshot(), self.group)?;
+        Ok(self.meta.applied)
+    }
+
+    fn reader(&self) -> Self::Reader {
+        (Arc::clone(&self.store), self.group)
+    }
+
+    fn lookup((store, group): &Self::Reader, Postcard(query): Self::Query) -> Result<Self::Answer> {
+        let (at, Query::Get(key) | Query::Count(key)) = (store.db.snapshot(), &query);
+        let meta = user(
+            Some(store.meta(&at, *group)?).filter(|meta| !meta.applied.is_zero()).ok_or("the range is incomplete"),
+        )?;
+        Ok(Postcard(match (meta.moved(key), &query) {
+            (Some(moved), _) => moved,
+            (None, Query::Get(_)) => Reply::Value(user(user(at.get(key))?.map(String::from_utf8).transpose())?),
+            (None, Query::Count(_)) => {
+                let count = scan(&at, key..&meta.keys.end).map(|row| row.map(|_| 1)).sum::<Result<u64>>()?;
+                Reply::Count(count, meta.keys.end)
+            }
+        }))
+    }
+
+    fn apply_batch(&mut self, commands: &mut Commands<'_, Self::Command>, outputs: &mut Vec<Self::Output>) -> Result {
+        let mut batch = WriteBatch::default();
+        for (index, Postcard(command)) in commands {
+            let refusal = match command {
+                Command::Own(keys) if self.meta.applied.is_zero() => {
+                    self.store.claim(self.group, &keys)?;
+                    self.meta.keys = keys;
+                    None
+                }
+                Command::Own(_) => Some(Reply::Moved(None)),
+                Command::Put(key, value) => self.meta.moved(&key).or_else(|| {
+                    batch.put(key, value);
+                    None
+                }),
+            };
+            if refusal.is_some() {
+                batch.put_cf(self.store.cf("refused"), refusal_key(self.group, index.0), []);
+            }
+            self.meta.applied = index;
+            outputs.push(Postcard(refusal.unwrap_or(Reply::Done)));
+        }
+        self.store.write(batch, &[(self.group, &self.meta)])
+    }
+
+    fn sync(&mut self) -> Result {
+        user(self.store.db.flush_wal(true))
+    }
+
+    fn session_results() -> Option<OutputCodec<Self::Output>> {
+        Some(OutputCodec::new())
+    }
+
+    fn is_refused(output: &Self::Output) -> bool {
+        output.0 != Reply::Done
+    }
+
+    fn was_refused(&self, index: Index) -> Result<bool> {
+        Ok(user(self.store.db.get_cf(self.store.cf("refused"), refusal_key(self.group, index.0)))?.is_some())
+    }
+
+    fn forget_refusals(&mut self, through: Index) -> Result {
+        let [from, to] = [0, through.0 + 1].map(|index| refusal_key(self.group, index));
+        user(self.store.db.delete_range_cf(self.store.cf("refused"), from, to))
+    }
+
+    fn prepare(&mut self) -> Result<View> {
+        let at = Pinned::new(Arc::clone(&self.store), |store| store.db.snapshot());
+        Ok(View { at, meta: self.meta.clone(), dir: tempfile::tempdir_in(&self.store.scratch)?, files: Vec::new() })
+    }
+
+    fn save_part(View { at, meta, dir, files }: &mut View, out: &mut dyn Write) -> Result<SavePart> {
+        if files.is_empty() {
+            user(serde_json::to_writer(out, meta))?;
+        }
+        let (options, keys) = (Options::default(), meta.keys.clone());
+        let mut rows = scan(at.borrow_dependent(), &keys.start..&keys.end).peekable();
+        if rows.peek().is_some() {
+            let (mut file, path) = (SstFileWriter::create(&options), dir.path().join(files.len().to_string()));
+            user(file.open(&path))?;
+            while let Some(row) = rows.next_if(|_| file.file_size() < FILE_BYTES) {
+                row.and_then(|(key, value)| user(file.put(key, value)))?;
+            }
+            files.push(user(file.finish()).map(|()| path)?);
+        }
+        let Some(next) = rows.next() else { return Ok(SavePart::Done) };
+        meta.keys.start = user(String::from_utf8(next?.0.into()))?;
+        Ok(SavePart::More)
+    }
+
+    fn save_files(view: &mut View, files: &mut SnapshotFiles) -> Result {
+        (0..).zip(&view.files).try_for_each(|(id, path)| files.add(id, path, &[]))
+    }
+
+    fn recover(&mut self, input: &mut dyn Read) -> Result {
+        let meta: Meta = user(serde_json::from_reader(input))?;
+        self.store.claim(self.group, &meta.keys)?;
+        self.meta = meta;
+        // Otherwise a power loss could leave the ingested keys without their range.
+        self.sync()
+    }
+
+    fn recover_files(&mut self, files: &RecoveredFiles) -> Result {
+        let mut options = IngestExternalFileOptions::default();
+        options.set_move_files(true);
+        if !files.is_empty() {
+            user(self.store.db.ingest_external_file_opts(&options, files.iter().map(|file| file.path()).collect()))?;
+        }
+        self.store.write(WriteBatch::default(), &[(self.group, &self.meta)])?;
+        self.sync()
+    }
+
+    fn check_split(&self, split: &Split) -> std::result::Result<(), SplitRefusal> {
+        let is_inside = |key: &str| *self.meta.keys.start < *key && *key < *self.meta.keys.end;
+        str::from_utf8(split.argument())
+            .is_ok_and(is_inside)
+            .then_some(())
+            .ok_or(SplitRefusal::rejected("not inside the range"))
+    }
+
+    fn split_in_place(&mut self, split: &Split) -> Result<SplitMethod> {
+        let child = self.divide(split);
+        self.store.write(WriteBatch::default(), &[(self.group, &self.meta), (split.child(), &child)])?;
+        Ok(SplitMethod::InPlace)
+    }
+
+    fn apply_split(&mut self, split: &Split) -> Result {
+        let (mut batch, child) = (WriteBatch::default(), self.divide(split));
+        batch.delete_range(child.keys.start, child.keys.end);
+        self.store.write(batch, &[(self.group, &self.meta)])
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        let (at, Range { start, end }, mut hasher) = (self.store.db.snapshot(), &self.meta.keys, DefaultHasher::new());
+        scan(&at, start..end).try_for_each(|row| row.map(|row| row.hash(&mut hasher))).ok().map(|()| hasher.finish())
+    }
+}

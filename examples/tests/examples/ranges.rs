@@ -1,0 +1,202 @@
+//! Groups that share one RocksDB: splits in place, overlapping snapshots, SST files, sessions and change streams.
+
+use longboat::{
+    ChangeKind, Client, ClientSession, CursorOptions, DiskMachine, Factory, GroupConfig, GroupId, HostId, Index,
+    MachineError, NewGroup, OnDisk, PlacementError, Postcard, ReplicaId, ReplicaKind, RequestError, SavePart, Split,
+    SplitMethod, StopSignal,
+};
+use longboat_examples::range::{Command, END, Query, RangeKv, Reply, Store};
+use std::sync::Arc;
+use testkit::{Hosts, TIMEOUT, count_files, group_config, snapshot, temp_dir, until, wait_for};
+
+type Kv = OnDisk<RangeKv>;
+
+const PARENT: GroupId = GroupId(1);
+const CHILD: GroupId = GroupId(2);
+
+fn put_command(key: &str, value: &str) -> Postcard<Command> {
+    Postcard(Command::Put(key.to_owned(), value.to_owned()))
+}
+
+fn new_group(end: &str) -> NewGroup {
+    let own = Postcard(Command::Own(String::new()..end.to_owned()));
+    NewGroup::new(PARENT, "range", [1, 2, 3].map(HostId)).first_command::<Kv>(&own)
+}
+
+/// Hosts of which the first three have the parent, with the keys "a" and "z".
+fn start(count: u64) -> Hosts {
+    let hosts = Hosts::in_memory(count, |setup| {
+        let store = until("the store's lock", || Store::open(&setup.storage).ok());
+        let to_delete = Arc::clone(&store);
+        let factory = Factory::new("range", move |group, _| Ok(OnDisk(RangeKv::new(&store, group)))).config(|group| {
+            GroupConfig { snapshot_entries: 1_000, compaction_overhead: 0, ..group_config(group.0, 0) }
+        });
+        setup.factories.push(factory.on_delete(move |group, _| to_delete.delete(group)));
+    });
+    hosts.finalized();
+    hosts[1].create_group(new_group(END), TIMEOUT).wait().unwrap();
+    ["a", "z"].into_iter().for_each(|key| assert_eq!(put(&hosts, PARENT, key, "old"), Reply::Done));
+    hosts
+}
+
+fn client(hosts: &Hosts) -> Client<Kv> {
+    hosts.iter().map(|host| host.client("range").unwrap()).collect::<Vec<_>>().swap_remove(0)
+}
+
+fn put(hosts: &Hosts, group: GroupId, key: &str, value: &str) -> Reply {
+    client(hosts).propose(group, &put_command(key, value), TIMEOUT).wait().unwrap().0
+}
+
+/// Reads through one host's own replica.
+fn get(hosts: &Hosts, id: u64, group: GroupId, key: &str) -> Reply {
+    until("a read", || {
+        hosts.group::<Kv>(id, group).read(Postcard(Query::Get(key.to_owned())), TIMEOUT).ok()?.wait().ok()
+    })
+    .0
+}
+
+fn value(text: &str) -> Reply {
+    Reply::Value(Some(text.to_owned()))
+}
+
+fn split(hosts: &Hosts) {
+    until("the split", || match hosts[1].split_group(PARENT, CHILD, "range", b"m", TIMEOUT).unwrap().wait() {
+        Err(RequestError::SplitRefused(why)) if why.is_transient() => None,
+        done => Some(done.unwrap()),
+    });
+}
+
+#[test]
+fn a_split_in_place_survives_a_restart_and_its_child_moves_as_files() {
+    let mut hosts = start(4);
+    // More than a snapshot's block.
+    let large = "v".repeat(600_000);
+    put(&hosts, PARENT, "y", &large);
+    split(&hosts);
+    for id in 1..=3 {
+        assert_eq!(get(&hosts, id, CHILD, "z"), value("old"));
+
+        hosts.restart(id);
+        assert_eq!(get(&hosts, id, PARENT, "z"), Reply::Moved(Some(("m".to_owned(), CHILD))));
+    }
+    hosts[1].move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
+    assert_eq!(get(&hosts, 4, CHILD, "y"), value(&large));
+    assert_eq!(get(&hosts, 3, PARENT, "a"), value("old"));
+    assert!(hosts[4].replica(CHILD).unwrap().verify(TIMEOUT).unwrap().wait().unwrap().is_equal());
+    wait_for("the sender's files to be deleted", || {
+        (1..=4).all(|id| count_files(&hosts.storage(id).join("scratch")) == 0)
+    });
+}
+
+#[test]
+fn a_host_that_misses_the_split_gets_both_halves_from_snapshots() {
+    let mut hosts = start(3);
+    get(&hosts, 3, PARENT, "z");
+    hosts.abort(3);
+    split(&hosts);
+    put(&hosts, CHILD, "z", "new");
+    for id in [1, 2] {
+        assert_eq!(get(&hosts, id, PARENT, "a"), value("old"));
+        snapshot(&hosts[id].replica(PARENT).unwrap());
+    }
+    hosts.open(3);
+    assert_eq!([get(&hosts, 3, CHILD, "z"), get(&hosts, 3, PARENT, "a")], [value("new"), value("old")]);
+}
+
+#[test]
+fn a_child_waits_for_a_stopped_parent_and_counts_towards_its_quorum_meanwhile() {
+    let mut hosts = start(3);
+    get(&hosts, 3, PARENT, "z");
+    hosts[3].stop_replica(PARENT).unwrap();
+    split(&hosts);
+    wait_for("the child's snapshot", || hosts[3].replica(CHILD).is_ok_and(|child| !child.info().commit.is_zero()));
+    hosts.abort(2);
+    assert_eq!(put(&hosts, CHILD, "z", "new"), Reply::Done);
+    assert_eq!(hosts[3].replica(CHILD).unwrap().info().applied, Index::ZERO);
+    assert!(hosts[3].resume_managed().is_empty());
+    assert_eq!([get(&hosts, 3, CHILD, "z"), get(&hosts, 3, PARENT, "a")], [value("new"), value("old")]);
+}
+
+#[test]
+fn a_parent_comes_to_a_host_that_has_its_child_and_leaves_again() {
+    let hosts = start(4);
+    split(&hosts);
+    hosts[1].add_replica(CHILD, HostId(4), ReplicaKind::NonVoting, None, TIMEOUT).wait().unwrap();
+    hosts[1].move_replica(PARENT, ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
+    assert_eq!(get(&hosts, 4, PARENT, "a"), value("old"));
+    assert_eq!([3, 4].map(|id| get(&hosts, id, CHILD, "z")), [value("old"), value("old")]);
+}
+
+#[test]
+fn a_snapshot_from_before_a_split_is_obsolete_beside_the_child() {
+    let dir = temp_dir();
+    let store = Store::open(dir.path()).unwrap();
+    let mut parent = RangeKv::new(&store, PARENT);
+    let own = Postcard(Command::Own(String::new()..END.to_owned()));
+    parent.open(&StopSignal::default()).unwrap();
+    parent
+        .apply_batch(
+            &mut longboat::testing::CommandBatch::starting_at(Index(1), [own]).unwrap().commands(),
+            &mut Vec::new(),
+        )
+        .unwrap();
+    let mut before = Vec::new();
+    assert_eq!(RangeKv::save_part(&mut parent.prepare().unwrap(), &mut before).unwrap(), SavePart::Done);
+    assert_eq!(parent.split_in_place(&Split::new(Index(2), CHILD, "m")).unwrap(), SplitMethod::InPlace);
+    assert!(matches!(parent.recover(&mut &before[..]), Err(MachineError::StateObsolete(_))));
+    assert_eq!(RangeKv::new(&store, CHILD).open(&StopSignal::default()).unwrap(), Index(2));
+}
+
+#[test]
+fn a_creation_is_repeatable_only_with_the_same_first_command() {
+    let hosts = start(3);
+    hosts[2].create_group(new_group(END), TIMEOUT).wait().unwrap();
+    assert!(matches!(hosts[2].create_group(new_group("q"), TIMEOUT).wait(), Err(PlacementError::GroupExists { .. })));
+    let too_large = hosts[2].create_group(new_group(&"q".repeat(64 << 10)), TIMEOUT).wait();
+    assert!(matches!(too_large, Err(PlacementError::Invalid(_))));
+    assert_eq!(get(&hosts, 3, PARENT, "z"), value("old"));
+}
+
+#[test]
+fn a_retry_after_a_restart_is_not_applied_again() {
+    let mut hosts = start(3);
+    let group = hosts.group::<Kv>(1, PARENT);
+    let mut session: ClientSession = until("a session", || group.register_session(TIMEOUT).ok()?.wait().ok());
+    let series = session.begin().unwrap();
+    let attempt = |hosts: &Hosts| {
+        let group = hosts.group::<Kv>(1, PARENT);
+        until("an answer", || {
+            match group.propose_in(&session, series, put_command("a", "first"), TIMEOUT).ok()?.wait() {
+                Err(RequestError::OutputUnavailable) => Some(None),
+                outcome => outcome.ok().map(|reply| Some(reply.0)),
+            }
+        })
+    };
+    assert_eq!(attempt(&hosts), Some(Reply::Done));
+    put(&hosts, PARENT, "a", "second");
+    assert_eq!(attempt(&hosts), Some(Reply::Done));
+    hosts.restart(1);
+    assert_eq!(attempt(&hosts), None);
+    // The snapshot records that the output is missing.
+    snapshot(&hosts[1].replica(PARENT).unwrap());
+    hosts.restart(1);
+    assert_eq!(attempt(&hosts), None);
+    assert_eq!(get(&hosts, 1, PARENT, "a"), value("second"));
+}
+
+#[test]
+fn a_refused_command_stays_out_of_change_streams_after_restarts() {
+    let mut hosts = start(3);
+    split(&hosts);
+    hosts[1].cursor(PARENT, "feed").unwrap().create(CursorOptions::default(), TIMEOUT).wait().unwrap();
+    assert_eq!(["b", "y", "c"].map(|key| put(&hosts, PARENT, key, "v") == Reply::Done), [true, false, true]);
+    for _ in 0..2 {
+        let mut stream = hosts[1].cursor(PARENT, "feed").unwrap().changes::<Postcard<Command>>(TIMEOUT);
+        let keys = [(); 2].map(|()| match stream.next_timeout(TIMEOUT).unwrap().unwrap().kind {
+            ChangeKind::Command(Postcard(Command::Put(key, _))) => key,
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(keys, ["b", "c"]);
+        (1..=3).for_each(|id| hosts.restart(id));
+    }
+}
