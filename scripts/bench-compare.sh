@@ -21,10 +21,9 @@ for name in raft-rs openraft; do
 done
 
 step "longboat-bench"
-# With the peers' allocator, and with -p for the same reason as `make bench`. Link-time optimization, which the peers have,
-# would compile RocksDB again.
-with_progress cargo build --locked --release -p longboat-bench --bin longboat-bench --features mimalloc
+# With the peers' allocator, and with -p for the same reason as `make bench`. The profile compiles RocksDB again.
+with_progress cargo build --locked --profile compare -p longboat-bench --bin longboat-bench --features mimalloc
 
 step "comparison"
-exec python3 -B benches/compare/compare.py --ours "$target_dir/release/longboat-bench" --peer "$peer" \
+exec python3 -B benches/compare/compare.py --ours "$target_dir/compare/longboat-bench" --peer "$peer" \
     --raft-rs "$cache/peers/release/raft-rs-peer" --openraft "$cache/peers/release/openraft-peer" "$@"

@@ -3,3 +3,4 @@
 pub mod bulk;
 pub mod chain;
 pub mod counter;
+pub mod stored;

@@ -18,6 +18,7 @@ use longboat_bench::scenarios::interference::InterferenceReport;
 use longboat_bench::scenarios::kill::KillReport;
 use longboat_bench::scenarios::links::LinkReport;
 use longboat_bench::scenarios::placement::{self, PlacementReport};
+use longboat_bench::scenarios::ranges::{self, RangesReport};
 use longboat_bench::scenarios::replace::ReplaceReport;
 use longboat_bench::scenarios::restart::RestartReport;
 use longboat_bench::scenarios::rolling_restart::{self, RollingRestartReport};
@@ -104,6 +105,8 @@ enum Command {
     All(Run<all::Options>),
     /// Give one group batches of slow commands and measure the pauses of the others.
     BusyNeighbour(Run<busy_neighbour::Options>),
+    /// Scan, verify, split and move a large range in RocksDB, and measure the writes beside it.
+    Ranges(Run<ranges::Options>),
     /// Split groups under load and measure the pause of their writes.
     Split(Run<split::Options>),
     /// Put half of the load on one group and measure the latency of the others.
@@ -356,6 +359,7 @@ fn run(command: Command) -> Result<(), BoxError> {
             Ok(())
         }),
         Command::BusyNeighbour(run) => run.report("busy-neighbour", busy_neighbour::run, BusyNeighbourReport::table),
+        Command::Ranges(run) => run.report("ranges", ranges::run, RangesReport::table),
         Command::Split(run) => run.report("split", split::run, SplitReport::table),
         Command::Skewed(run) => contrast(Scenario::Skewed, &run),
         Command::SlowFollower(run) => contrast(Scenario::SlowFollower, &run),

@@ -3,8 +3,8 @@
 use crate::harness::process;
 use crate::harness::slow_link::{Link, Relay};
 use longboat::{
-    Client, Compression, Group, GroupConfig, GroupId, HostId, NodeHost, NodeHostConfig, RemoteMachine, ReplicaId,
-    ReplicaStart, StateMachine, Threads,
+    Client, Compression, Group, GroupConfig, GroupId, HostId, Machine, NodeHost, NodeHostConfig, RemoteMachine,
+    ReplicaId, ReplicaStart, StateMachine, Threads,
 };
 use std::error::Error;
 use std::net::SocketAddr;
@@ -59,13 +59,15 @@ pub struct ClusterConfig {
     pub backlog_ms: Option<u64>,
     /// Turns off the recording of request metrics.
     pub no_request_metrics: bool,
+    /// The duration of read leases; zero for none.
+    pub lease: Duration,
     /// Makes the state machine factory of each host.
     pub factory: Option<fn() -> longboat::Factory>,
 }
 
 /// A running cluster.
 #[derive(Debug)]
-pub struct Cluster<S: StateMachine> {
+pub struct Cluster<S: Machine> {
     hosts: Vec<NodeHost>,
     _relays: Vec<Relay>,
     /// A host that was closed.
@@ -134,6 +136,16 @@ impl<S: StateMachine + Default> Cluster<S> {
     /// # Errors
     /// When a host can't be opened or a replica not be started.
     pub fn launch(config: &ClusterConfig) -> Result<Self, BoxError> {
+        Self::launch_with(config, |_, _| S::default())
+    }
+}
+
+impl<S: Machine> Cluster<S> {
+    /// As [`Cluster::launch`], with state machines that `build` makes from a host's position and a group.
+    ///
+    /// # Errors
+    /// As [`Cluster::launch`].
+    pub fn launch_with(config: &ClusterConfig, build: impl Fn(usize, GroupId) -> S + Sync) -> Result<Self, BoxError> {
         let begun = Instant::now();
         let dirs = host_dirs(config);
         let mut hosts = Vec::new();
@@ -142,7 +154,7 @@ impl<S: StateMachine + Default> Cluster<S> {
         }
         let _relays = introduce(&hosts, config.round_trip)?;
         let opened = begun.elapsed();
-        let groups = start_groups(config, &hosts[..config.hosts.max(HOSTS)])?;
+        let groups = start_groups(config, &hosts[..config.hosts.max(HOSTS)], build)?;
         let started = begun.elapsed();
         Ok(Self { hosts, _relays, closed: None, dirs, groups, opened, started, elected: Duration::ZERO })
     }
@@ -175,16 +187,15 @@ impl<S: StateMachine + Default> Cluster<S> {
         }
     }
 
-    /// Makes every host serve clients, and returns a client on the last one.
+    /// Makes every host serve clients, and returns a client on each.
     ///
     /// # Errors
     /// If a host serves another type under the same name.
-    pub fn client(&self) -> Result<Client<S>, BoxError>
+    pub fn clients(&self) -> Result<Vec<Client<S>>, BoxError>
     where
         S: RemoteMachine,
     {
-        let mut clients = self.hosts.iter().map(|host| host.client("bench")).collect::<Result<Vec<_>, _>>()?;
-        Ok(clients.pop().expect("a cluster has hosts"))
+        Ok(self.hosts.iter().map(|host| host.client("bench")).collect::<Result<_, _>>()?)
     }
 
     /// The sum of all groups' terms. Every election raises it.
@@ -288,7 +299,7 @@ fn host_dirs(config: &ClusterConfig) -> Vec<PathBuf> {
 }
 
 /// Which host leads a group, as a position in its handles.
-pub fn leader_of<S: StateMachine>(handles: &[Group<S>; HOSTS]) -> Option<usize> {
+pub fn leader_of<S: Machine>(handles: &[Group<S>; HOSTS]) -> Option<usize> {
     handles.iter().position(|group| group.is_leader())
 }
 
@@ -307,6 +318,9 @@ fn open_host(config: &ClusterConfig, id: u64, dir: &Path) -> Result<NodeHost, Bo
     options.metrics.record_requests = !config.no_request_metrics;
     options.admission.backlog_ms_max = config.backlog_ms.unwrap_or(options.admission.backlog_ms_max);
     builder = builder.options(options);
+    if !config.lease.is_zero() {
+        builder = builder.read_leases(config.lease, |_| true);
+    }
     if let Some(factory) = config.factory {
         builder = builder.factory(factory());
     }
@@ -355,21 +369,26 @@ fn on_each<T: Send>(hosts: &[NodeHost], work: impl Fn(usize, &NodeHost) -> T + S
 }
 
 /// Starts all groups, on all hosts at once, each host's replicas in one batch. Those that were there before are resumed.
-fn start_groups<S: StateMachine + Default>(
+fn start_groups<S: Machine>(
     config: &ClusterConfig,
     hosts: &[NodeHost],
+    build: impl Fn(usize, GroupId) -> S + Sync,
 ) -> Result<Vec<[Group<S>; HOSTS]>, BoxError> {
     let placements: Vec<_> = (0..config.groups).map(|group| placement(group, hosts.len())).collect();
     let start = |n: usize, host: &NodeHost| {
         if !host.stopped_groups().is_empty() {
             let template = group_config(config, GroupId::ZERO, ReplicaId::ZERO);
-            let resumed = host.resume_all(&template, |_, _| S::default());
+            let resumed = host.resume_all(&template, |group, _| build(n, group));
             return resumed.failed.into_iter().next().map_or(Ok(resumed.groups), |(_, error)| Err(error));
         }
         host.start_replicas((1..).zip(&placements).filter_map(|(group, placement)| {
             let replica = ReplicaId(placement.iter().position(|&host| host == n)? as u64 + 1);
             let members = (1..).zip(placement).map(|(replica, &host)| (ReplicaId(replica), HostId(host as u64 + 1)));
-            Some((ReplicaStart::bootstrap(members), group_config(config, GroupId(group), replica), S::default()))
+            Some((
+                ReplicaStart::bootstrap(members),
+                group_config(config, GroupId(group), replica),
+                build(n, GroupId(group)),
+            ))
         }))
     };
     let mut columns = Vec::new();

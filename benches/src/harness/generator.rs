@@ -4,10 +4,10 @@
 //! the generator no allocation and no timer.
 
 use crate::harness::cluster::{HOSTS, leader_of};
-use crate::machines::counter::{Counter, Load};
+use crate::machines::counter::Load;
 use crate::report::Latencies;
 use fastrand::Rng;
-use longboat::{Client, ClientError, ClientErrorKind, Group, GroupId, Pending, PendingRequest, RequestError};
+use longboat::{Client, ClientError, ClientErrorKind, Group, GroupId, Machine, Pending, PendingRequest, RequestError};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -72,15 +72,29 @@ pub struct Requests {
     pub timeout: Duration,
 }
 
-/// The groups under load.
+/// A state machine that takes the generator's requests.
+pub trait Loadable: Machine<Command = Load, Output = u64, Query = (), Answer = u64> {}
+
+impl<S: Machine<Command = Load, Output = u64, Query = (), Answer = u64>> Loadable for S {}
+
+/// Where requests are submitted.
 #[derive(Debug)]
+pub enum Entry<S> {
+    /// At the group's leader.
+    Leader,
+    /// At any of its replicas.
+    AnyReplica,
+    /// At any of these clients. The group at position n, from 1, must have the ID n.
+    Clients(Vec<Client<S>>),
+}
+
+/// Submits a command, or else a read, to the group at a position.
+type Submit = dyn Fn(usize, Option<Load>, Duration, &mut Rng) -> Result<Reply, RequestError> + Send + Sync;
+
+/// The groups under load.
 pub struct Targets {
-    groups: Vec<[Group<Counter>; HOSTS]>,
-    /// Each group's last known leader, as a position in its handles.
-    leaders: Vec<AtomicU8>,
+    submit: Box<Submit>,
     popularity: Popularity,
-    /// If set, requests go through it instead of the leaders' handles.
-    client: Option<Client<Counter>>,
 }
 
 /// The outcomes of the requests that ended in an interval.
@@ -306,15 +320,8 @@ impl ClientThread {
     fn send(&self, random: &mut Rng) -> Option<Request> {
         let Requests { payload, reads_percent, timeout } = self.requests;
         let (group, is_read) = (self.targets.popularity.sample(random), random.u32(..100) < reads_percent);
-        let command = Load::Sent(payload);
-        let reply = if let Some(client) = &self.targets.client {
-            let id = GroupId(group as u64 + 1);
-            Reply::Remote(if is_read { client.read(id, &(), timeout) } else { client.propose(id, &command, timeout) })
-        } else {
-            let group = self.targets.leader(group);
-            let pending = if is_read { group.read((), timeout) } else { group.propose(command, timeout) };
-            Reply::Local(pending.inspect_err(|error| self.tally.lock().fail(cause(error), 1)).ok()?)
-        };
+        let reply = (self.targets.submit)(group, (!is_read).then_some(Load::Sent(payload)), timeout, random);
+        let reply = reply.inspect_err(|error| self.tally.lock().fail(cause(error), 1)).ok()?;
         Some(Request { reply, is_read })
     }
 
@@ -347,27 +354,43 @@ impl Request {
 
 impl Targets {
     /// The group at position n, from 1, gets requests in proportion to n to the power of `-zipf`.
-    pub fn new(groups: Vec<[Group<Counter>; HOSTS]>, zipf: f64) -> Arc<Self> {
-        Self::through(None, groups, zipf)
+    pub fn new<S: Loadable>(entry: Entry<S>, groups: Vec<[Group<S>; HOSTS]>, zipf: f64) -> Arc<Self> {
+        let leaders: Vec<_> =
+            groups.iter().map(|handles| AtomicU8::new(leader_of(handles).unwrap_or(0) as u8)).collect();
+        let popularity = Popularity::new(groups.len(), zipf);
+        let submit = move |at: usize, command: Option<Load>, timeout, random: &mut Rng| {
+            let group = match &entry {
+                Entry::Leader => leader(&groups[at], &leaders[at]),
+                Entry::AnyReplica => &groups[at][random.usize(..HOSTS)],
+                Entry::Clients(clients) => {
+                    let (client, id) = (&clients[random.usize(..clients.len())], GroupId(at as u64 + 1));
+                    let read = || client.read(id, &(), timeout);
+                    return Ok(Reply::Remote(
+                        command.map_or_else(read, |command| client.propose(id, &command, timeout)),
+                    ));
+                }
+            };
+            command.map_or_else(|| group.read((), timeout), |command| group.propose(command, timeout)).map(Reply::Local)
+        };
+        Arc::new(Self { submit: Box::new(submit), popularity })
     }
+}
 
-    /// Like [`Targets::new`]. With a client, requests go through it; the group at position n must have the ID n.
-    pub fn through(client: Option<Client<Counter>>, groups: Vec<[Group<Counter>; HOSTS]>, zipf: f64) -> Arc<Self> {
-        let leaders = groups.iter().map(|handles| AtomicU8::new(leader_of(handles).unwrap_or(0) as u8)).collect();
-        Arc::new(Self { popularity: Popularity::new(groups.len(), zipf), groups, leaders, client })
+impl std::fmt::Debug for Targets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Targets").finish_non_exhaustive()
     }
+}
 
-    /// The leader of a group, or its last known leader if it has none.
-    fn leader(&self, group: usize) -> &Group<Counter> {
-        let (handles, known) = (&self.groups[group], &self.leaders[group]);
-        let last = &handles[usize::from(known.load(Ordering::Relaxed))];
-        if last.is_leader() {
-            return last;
-        }
-        let Some(leader) = leader_of(handles) else { return last };
-        known.store(leader as u8, Ordering::Relaxed);
-        &handles[leader]
+/// The leader of a group, or else the last known one, whose position is in `known`.
+fn leader<'a, S: Machine>(handles: &'a [Group<S>; HOSTS], known: &AtomicU8) -> &'a Group<S> {
+    let last = &handles[usize::from(known.load(Ordering::Relaxed))];
+    if last.is_leader() {
+        return last;
     }
+    let Some(leader) = leader_of(handles) else { return last };
+    known.store(leader as u8, Ordering::Relaxed);
+    &handles[leader]
 }
 
 impl Popularity {

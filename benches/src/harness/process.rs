@@ -86,6 +86,12 @@ pub fn disk_bytes(dir: &Path) -> u64 {
     entries.flatten().map(of).sum()
 }
 
+/// The bytes that this process has written to storage; 0 where the system does not tell.
+pub fn written_bytes() -> u64 {
+    let counters = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
+    counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok()).unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,14 +5,17 @@ mod report;
 pub use report::ClientsReport;
 
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, HOSTS};
-use crate::harness::generator::{Arrivals, Generator, Requests, Tally, Targets};
+use crate::harness::generator::{Arrivals, Entry, Generator, Loadable, Requests, Tally, Targets};
 use crate::harness::process;
 use crate::harness::roles::ThreadTimes;
 use crate::harness::tuning::Tuning;
 use crate::machines::counter::Counter;
+use crate::machines::stored::Stored;
 use crate::scenarios::throughput::{rate, seconds};
 use clap::value_parser;
+use longboat::{GroupId, Machine, OnDisk};
 use report::Surge;
+use rocksdb::DB;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
@@ -53,6 +56,15 @@ pub struct Options {
     /// With --remote, propose without client sessions, as the local load does.
     #[arg(long, requires = "remote")]
     pub no_sessions: bool,
+    /// Where requests are submitted, without --remote.
+    #[arg(long, value_enum, default_value_t = At::Leader, conflicts_with = "remote")]
+    pub at: At,
+    /// Use an on-disk state machine instead of a counter in memory.
+    #[arg(long, value_enum, value_name = "STORE", num_args = 0..=1, default_missing_value = "rocksdb")]
+    pub on_disk: Option<DiskStore>,
+    /// Give the groups read leases of this many milliseconds.
+    #[arg(long, value_name = "MS", default_value_t = 0, value_parser = value_parser!(u32).range(0..=2_000))]
+    pub lease_ms: u32,
     /// Choose groups by Zipf's law with this exponent, such as 0.99; 0 is uniform.
     #[arg(long, value_name = "EXPONENT", default_value_t = 0.0, value_parser = exponent)]
     pub zipf: f64,
@@ -88,10 +100,30 @@ pub struct Options {
     pub tuning: Tuning,
 }
 
+/// Where requests are submitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum At {
+    /// The group's leader.
+    Leader,
+    /// A random replica of the group.
+    Replica,
+    /// The `Client` of a random host.
+    Client,
+}
+
+/// The storage of an on-disk state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum DiskStore {
+    /// One RocksDB per host, with its write-ahead log.
+    Rocksdb,
+    /// None.
+    Empty,
+}
+
 /// A cluster under its ordinary load.
-struct Loaded<'a> {
+struct Loaded<'a, S: Machine> {
     options: &'a Options,
-    cluster: &'a Cluster<Counter>,
+    cluster: &'a Cluster<S>,
     targets: Arc<Targets>,
     requests: Requests,
     generator: Generator,
@@ -108,10 +140,23 @@ pub fn run(options: &Options, dir: &Path) -> Result<ClientsReport, BoxError> {
         );
     }
     let dir = tempfile::tempdir_in(dir)?;
+    let Some(store) = options.on_disk else { return run_with(options, dir.path(), |_, _| Counter::default()) };
+    let open = |host| {
+        (store == DiskStore::Rocksdb).then(|| DB::open_default(dir.path().join(format!("store-{host}"))).map(Arc::new))
+    };
+    let stores = (0..options.hosts).map(|host| open(host).transpose()).collect::<Result<Vec<_>, _>>()?;
+    run_with(options, dir.path(), move |host, group| OnDisk(Stored::new(stores[host].clone(), group)))
+}
+
+fn run_with<S: Loadable>(
+    options: &Options,
+    dir: &Path,
+    build: impl Fn(usize, GroupId) -> S + Send + Sync + 'static,
+) -> Result<ClientsReport, BoxError> {
     let mut report = ClientsReport::new(options);
     let (before, begun) = (process::memory(), Instant::now());
     let deadline = begun + Duration::from_secs_f64(options.ready_limit);
-    let cluster = launch(options, dir.path(), deadline)?;
+    let cluster = launch(options, dir, deadline, build)?;
     if let Some(cluster) = &cluster {
         report.start_s = Some(cluster.started.as_secs_f64());
         report.leaderless = cluster.await_leaders(deadline);
@@ -136,15 +181,21 @@ pub fn run(options: &Options, dir: &Path) -> Result<ClientsReport, BoxError> {
 }
 
 /// Starts the cluster. Returns `None` at `deadline`, and leaves the start running, since it cannot be cancelled.
-fn launch(options: &Options, dir: &Path, deadline: Instant) -> Result<Option<Cluster<Counter>>, BoxError> {
+fn launch<S: Machine>(
+    options: &Options,
+    dir: &Path,
+    deadline: Instant,
+    build: impl Fn(usize, GroupId) -> S + Send + Sync + 'static,
+) -> Result<Option<Cluster<S>>, BoxError> {
     let config = ClusterConfig {
         hosts: options.hosts as usize,
         client_host: options.remote,
+        lease: Duration::from_millis(options.lease_ms.into()),
         round_trip: Duration::from_millis(options.rtt_ms.into()),
         ..options.tuning.cluster_config(dir.to_path_buf(), options.groups as usize)
     };
     let (sender, launched) = crossbeam_channel::bounded(1);
-    thread::spawn(move || drop(sender.send(Cluster::launch(&config))));
+    thread::spawn(move || drop(sender.send(Cluster::launch_with(&config, build))));
     match launched.recv_deadline(deadline) {
         Ok(cluster) => cluster.map(Some),
         Err(error) if error.is_timeout() => Ok(None),
@@ -159,11 +210,18 @@ impl Options {
     }
 }
 
-impl<'a> Loaded<'a> {
-    fn start(options: &'a Options, cluster: &'a Cluster<Counter>) -> Result<Self, BoxError> {
-        let client = options.remote.then(|| cluster.client()).transpose()?;
-        let client = client.map(|client| if options.no_sessions { client.without_sessions() } else { client });
-        let targets = Targets::through(client, cluster.groups.clone(), options.zipf);
+impl<'a, S: Loadable> Loaded<'a, S> {
+    fn start(options: &'a Options, cluster: &'a Cluster<S>) -> Result<Self, BoxError> {
+        let entry = match options.at {
+            _ if options.remote => {
+                let client = cluster.clients()?.pop().expect("a cluster has hosts");
+                Entry::Clients(vec![if options.no_sessions { client.without_sessions() } else { client }])
+            }
+            At::Leader => Entry::Leader,
+            At::Replica => Entry::AnyReplica,
+            At::Client => Entry::Clients(cluster.clients()?),
+        };
+        let targets = Targets::new(entry, cluster.groups.clone(), options.zipf);
         // Lives as long as the process: commands share it without counting references.
         let payload = Vec::leak(vec![7; options.payload as usize]);
         let requests =

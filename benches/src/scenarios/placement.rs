@@ -74,14 +74,14 @@ pub fn run(options: &Options, dir: &Path) -> Result<PlacementReport, BoxError> {
     testkit::connect(&hosts);
     testkit::until("finalization", || hosts[0].finalize_upgrade().ok());
 
-    let (began, cpu, written) = (Instant::now(), process::cpu_time(), written_bytes());
+    let (began, cpu, written) = (Instant::now(), process::cpu_time(), process::written_bytes());
     create(&hosts[0], options)?;
     let (create_s, groups) = (began.elapsed().as_secs_f64(), f64::from(options.groups));
     let report = PlacementReport {
         groups: options.groups,
         create_s,
         create_cpu_ms: (process::cpu_time() - cpu).as_secs_f64() * 1e3 / groups,
-        create_written_kb: (written_bytes() - written) as f64 / 1024.0 / groups,
+        create_written_kb: (process::written_bytes() - written) as f64 / 1024.0 / groups,
         move_s: options.moves.map(|moves| decommission(&hosts[0], options, moves as usize)).transpose()?,
     };
     hosts.iter().try_for_each(|host| host.close(TIMEOUT))?;
@@ -106,10 +106,4 @@ fn decommission(host: &NodeHost, options: &Options, moves: usize) -> Result<f64,
     limits.moves_per_second = options.moves_per_second;
     host.decommission(HostId(3), &limits, |_| ControlFlow::Continue(()))?;
     Ok(began.elapsed().as_secs_f64())
-}
-
-/// The bytes that this process has sent to storage, or 0 where the system does not say.
-fn written_bytes() -> u64 {
-    let counters = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
-    counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok()).unwrap_or(0)
 }

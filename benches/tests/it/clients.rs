@@ -2,7 +2,7 @@
 
 use crate::{bench, report};
 use longboat_bench::harness::cluster::{Cluster, ClusterConfig};
-use longboat_bench::harness::generator::{Arrivals, Generator, Requests, Tally, Targets};
+use longboat_bench::harness::generator::{Arrivals, Entry, Generator, Requests, Tally, Targets};
 use longboat_bench::machines::counter::Counter;
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ fn load(reads_percent: u32, arrivals: Arrivals, is_done: impl Fn(&Tally) -> bool
     let config = ClusterConfig { dir: dir.path().into(), groups: 5, hosts: 4, ..ClusterConfig::default() };
     let cluster = Cluster::<Counter>::start(&config).expect("a cluster");
     let requests = Requests { payload: &[7; 16], reads_percent, timeout: TIMEOUT };
-    let generator =
-        Generator::start(&Targets::new(cluster.groups.clone(), 0.0), requests, arrivals, 2).expect("threads");
+    let generator = Generator::start(&Targets::new(Entry::Leader, cluster.groups.clone(), 0.0), requests, arrivals, 2)
+        .expect("threads");
     let mut tally = Tally::default();
     while !is_done(&tally) {
         std::thread::sleep(Duration::from_millis(10));
@@ -86,7 +86,8 @@ fn remote_clients_write_and_read_through_one_more_host() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = ClusterConfig { dir: dir.path().into(), groups: 5, client_host: true, ..ClusterConfig::default() };
     let cluster = Cluster::<Counter>::start(&config).expect("a cluster");
-    let targets = Targets::through(Some(cluster.client().expect("a client")), cluster.groups.clone(), 0.0);
+    let targets =
+        Targets::new(Entry::Clients(cluster.clients().expect("clients").split_off(3)), cluster.groups.clone(), 0.0);
     let requests = Requests { payload: &[7; 16], reads_percent: 50, timeout: TIMEOUT };
     let arrivals = Arrivals::Open { per_s: 800.0, lasts: Duration::from_millis(250), inflight_max: 200 };
     let (generator, mut tally) =

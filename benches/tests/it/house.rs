@@ -25,7 +25,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("docs", &["nodehost"]),
     ("examples", &["nodehost"]),
     ("compat", &["nodehost", "examples"]),
-    ("benches", &["raft", "io", "rsm", "logdb", "transport", "engine", "nodehost", "testkit"]),
+    ("benches", &["raft", "io", "rsm", "logdb", "transport", "engine", "nodehost", "testkit", "examples"]),
 ];
 
 fn root() -> PathBuf {
