@@ -3,20 +3,12 @@
 //! Keys are stored as they are, so a split moves no data. Invariants: the stored ranges never overlap, and every key lies
 //! in one of them. A range without an applied index is incomplete, and is not read.
 
-use longboat::{
-    Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RecoveredFiles, SavePart,
-    SnapshotFiles, Split, SplitMethod, SplitRefusal, StopSignal,
-};
-use parking_lot::Mutex;
-use rocksdb::{
-    ColumnFamily, DB, Direction, IngestExternalFileOptions, IteratorMode, Options, Snapshot, SstFileWriter, WriteBatch,
-};
+use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RecoveredFiles, SavePart};
+use longboat::{SnapshotFiles, Split, SplitMethod, SplitRefusal, StopSignal};
+use rocksdb::{DB, Direction, IngestExternalFileOptions, IteratorMode, Options, Snapshot, SstFileWriter, WriteBatch};
 use serde::{Deserialize, Serialize};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::{Read, Write};
-use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::{io::Read, io::Write, ops::Range, path::Path, path::PathBuf, sync::Arc};
 
 type Result<T = ()> = std::result::Result<T, MachineError>;
 
@@ -78,7 +70,7 @@ pub struct Store {
     /// The directory for the files of outgoing snapshots.
     scratch: PathBuf,
     /// Held from the check for an overlap until the claim is written.
-    claims: Mutex<()>,
+    claims: parking_lot::Mutex<()>,
 }
 
 fn user<T>(result: std::result::Result<T, impl Into<Box<dyn std::error::Error + Send + Sync>>>) -> Result<T> {
@@ -104,7 +96,7 @@ impl Store {
         std::fs::create_dir_all(&scratch)?;
         let db = user(DB::open_cf(&options, dir.join("db"), ["meta", "refused"]))?;
         std::fs::read_dir(&scratch)?.try_for_each(|leftover| std::fs::remove_dir_all(leftover?.path()))?;
-        Ok(Arc::new(Self { db, scratch, claims: Mutex::default() }))
+        Ok(Arc::new(Self { db, scratch, claims: Default::default() }))
     }
 
     /// Deletes a group's state. Its range is the one stored here, which no child on this host overlaps.
@@ -129,7 +121,7 @@ impl Store {
         Ok(None)
     }
 
-    fn cf(&self, name: &str) -> &ColumnFamily {
+    fn cf(&self, name: &str) -> &rocksdb::ColumnFamily {
         self.db.cf_handle(name).expect("it was opened")
     }
 
@@ -231,9 +223,8 @@ impl DiskMachine for RangeKv {
 
     fn lookup((store, group): &Self::Reader, Postcard(query): Self::Query) -> Result<Self::Answer> {
         let (at, Query::Get(key) | Query::Count(key)) = (store.db.snapshot(), &query);
-        let meta = user(
-            Some(store.meta(&at, *group)?).filter(|meta| !meta.applied.is_zero()).ok_or("the range is incomplete"),
-        )?;
+        let meta = store.meta(&at, *group)?;
+        user((!meta.applied.is_zero()).then_some(()).ok_or("the range is incomplete"))?;
         Ok(Postcard(match (meta.moved(key), &query) {
             (Some(moved), _) => moved,
             (None, Query::Get(_)) => Reply::Value(user(user(at.get(key))?.map(String::from_utf8).transpose())?),
@@ -247,20 +238,14 @@ impl DiskMachine for RangeKv {
     fn apply_batch(&mut self, commands: &mut Commands<'_, Self::Command>, outputs: &mut Vec<Self::Output>) -> Result {
         let mut batch = WriteBatch::default();
         for (index, Postcard(command)) in commands {
-            let refusal = match command {
-                Command::Own(keys) if self.meta.applied.is_zero() => {
-                    self.store.claim(self.group, &keys)?;
-                    self.meta.keys = keys;
-                    None
-                }
-                Command::Own(_) => Some(Reply::Moved(None)),
-                Command::Put(key, value) => self.meta.moved(&key).or_else(|| {
-                    batch.put(key, value);
-                    None
-                }),
+            let refusal = match &command {
+                Command::Own(_) => (!self.meta.applied.is_zero()).then_some(Reply::Moved(None)),
+                Command::Put(key, _) => self.meta.moved(key),
             };
-            if refusal.is_some() {
-                batch.put_cf(self.store.cf("refused"), refusal_key(self.group, index.0), []);
+            match command {
+                _ if refusal.is_some() => batch.put_cf(self.store.cf("refused"), refusal_key(self.group, index.0), []),
+                Command::Own(keys) => self.store.claim(self.group, &keys).map(|()| self.meta.keys = keys)?,
+                Command::Put(key, value) => batch.put(key, value),
             }
             self.meta.applied = index;
             outputs.push(Postcard(refusal.unwrap_or(Reply::Done)));
@@ -336,11 +321,9 @@ impl DiskMachine for RangeKv {
     }
 
     fn check_split(&self, split: &Split) -> std::result::Result<(), SplitRefusal> {
-        let is_inside = |key: &str| *self.meta.keys.start < *key && *key < *self.meta.keys.end;
-        str::from_utf8(split.argument())
-            .is_ok_and(is_inside)
-            .then_some(())
-            .ok_or(SplitRefusal::rejected("not inside the range"))
+        let Range { start, end } = &self.meta.keys;
+        let is_inside = str::from_utf8(split.argument()).is_ok_and(|key| **start < *key && *key < **end);
+        is_inside.then_some(()).ok_or(SplitRefusal::rejected("not inside the range"))
     }
 
     fn split_in_place(&mut self, split: &Split) -> Result<SplitMethod> {

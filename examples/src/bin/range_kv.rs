@@ -1,18 +1,16 @@
 //! A key-value server whose ranges split as they grow. `examples/README.md` lists its requests, which are lines of text.
 
 use clap::Parser;
-use longboat::{
-    Client, ConfigFile, Factory, GroupConfig, GroupId, HostId, NewGroup, NodeHost, OnDisk, Postcard, ReplicaId,
-};
+use longboat::{Client, ConfigFile, Factory, GroupConfig, GroupId, HostId, NewGroup, NodeHost, OnDisk, Postcard};
 use longboat_examples::range::{Command, END, Query, RangeKv, Reply, Store};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+
 use std::hash::{BuildHasher, RandomState};
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type Outcome = std::result::Result<Postcard<Reply>, longboat::ClientError>;
 
 const MACHINE: &str = "range";
 const ROOT: GroupId = GroupId(1);
@@ -48,10 +46,7 @@ struct Server {
 
 impl Server {
     /// Sends a request to the group that owns `key`.
-    async fn ask<F>(&self, key: &str, request: impl Fn(GroupId) -> F) -> Result<Reply>
-    where
-        F: Future<Output = std::result::Result<Postcard<Reply>, longboat::ClientError>>,
-    {
+    async fn ask<F: Future<Output = Outcome>>(&self, key: &str, request: impl Fn(GroupId) -> F) -> Result<Reply> {
         loop {
             let group = self.routes.lock().range(..=key.to_owned()).next_back().map_or(ROOT, |route| *route.1);
             match request(group).await?.0 {
@@ -73,10 +68,8 @@ impl Server {
                 let bound = staleness.first().map(|ms| ms.parse().map(Duration::from_millis)).transpose()?;
                 let get = Postcard(Query::Get(key.into()));
                 let bounded = |group, bound| client.bounded_read(group, &get, bound, TIMEOUT);
-                self.ask(key, |group| {
-                    bound.map_or_else(|| client.read(group, &get, TIMEOUT), |bound| bounded(group, bound))
-                })
-                .await?
+                let read = |group| bound.map_or_else(|| client.read(group, &get, TIMEOUT), |max| bounded(group, max));
+                self.ask(key, read).await?
             }
             ["count", key] if key < END => {
                 self.ask(key, |group| client.read(group, &Postcard(Query::Count(key.into())), TIMEOUT)).await?
@@ -88,20 +81,21 @@ impl Server {
                 host.create_group(root, TIMEOUT).await.map(|_| Reply::Done)?
             }
             ["replicas"] => {
-                return Ok(serde_json::to_string(&Vec::from_iter(
-                    host.replicas().iter().map(|it| (it.group, it.replica)),
-                ))?);
+                let ids: Vec<_> = host.replicas().iter().map(|it| (it.group, it.replica)).collect();
+                return Ok(serde_json::to_string(&ids)?);
             }
             ["move", group, replica, to] => {
-                let (group, replica, to) = (GroupId(group.parse()?), ReplicaId(replica.parse()?), HostId(to.parse()?));
-                host.move_replica(group, replica, to, None, 6 * TIMEOUT).await.map(|_| Reply::Done)?
+                let (group, replica, to) = (GroupId(group.parse()?), replica.parse()?, HostId(to.parse()?));
+                host.move_replica(group, longboat::ReplicaId(replica), to, None, 6 * TIMEOUT)
+                    .await
+                    .map(|_| Reply::Done)?
             }
             _ => return Err("expected put, get, count, init, replicas or move, with its arguments".into()),
         };
         Ok(serde_json::to_string(&reply)?)
     }
 
-    async fn serve(self: Arc<Self>, stream: TcpStream) -> Result {
+    async fn serve(self: Arc<Self>, stream: tokio::net::TcpStream) -> Result {
         let (mut stream, mut line) = (BufReader::new(stream), String::new());
         while (&mut stream).take(LINE_BYTES_MAX).read_line(&mut line).await? > 0 && line.ends_with('\n') {
             let reply = self.execute(&std::mem::take(&mut line)).await;
@@ -122,9 +116,8 @@ impl Server {
                     && let Some(key) = tokio::task::spawn_blocking(move || store.split_key(group, bytes)).await??
                 {
                     let child = GroupId(RandomState::new().hash_one(group) >> 16);
-                    if let Err(error) =
-                        async { self.host.split_group(group, child, MACHINE, &key, TIMEOUT)?.await }.await
-                    {
+                    let split = async { self.host.split_group(group, child, MACHINE, &key, TIMEOUT)?.await };
+                    if let Err(error) = split.await {
                         tracing::warn!(%group, %error, "cannot split; retrying");
                         measured.remove(&group);
                     }
@@ -140,6 +133,7 @@ async fn main() -> Result {
     let options = Options::parse();
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(options.die_with_parent.then_some(rustix::process::Signal::KILL))?;
+
     let (file, store) = (ConfigFile::load(&options.config)?, Store::open(&options.store)?);
     let (to_build, to_delete) = (Arc::clone(&store), Arc::clone(&store));
     let factory = Factory::new(MACHINE, move |group, _| Ok(OnDisk(RangeKv::new(&to_build, group))))
@@ -148,7 +142,7 @@ async fn main() -> Result {
     let builder = NodeHost::builder(file.host).options(file.options).factory(factory);
     let host = builder.read_leases(Duration::from_millis(500), |_| true).open()?;
     let server = Arc::new(Server { client: host.client(MACHINE)?, host, routes: Mutex::default() });
-    let listener = TcpListener::bind(options.listen).await?;
+    let listener = tokio::net::TcpListener::bind(options.listen).await?;
     let mut splitter = tokio::spawn(Arc::clone(&server).split_large_ranges(store, options.split_bytes));
     loop {
         tokio::select! {
