@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 RUN_TIMEOUT_S = 300  # beyond the warm-up and the measurement
@@ -23,6 +23,14 @@ TAN_GROUPS_MAX = 100  # dragonboat's tan store preallocates 64 MB per replica
 PEER_GROUPS_MAX = 1_000  # dragonboat's and openraft's settings were tuned up to here
 RAFT_RS_GROUPS_MAX = 10_000
 PEER_ENVIRONMENT = {"GOGC": "400"}  # trades memory for dragonboat's best throughput
+LEASE_MS = 500
+# Loads that only Longboat's generator has. Each is compared with the plain case.
+VARIANTS = {
+    "at any replica": ["--at=replica"],
+    "empty DiskMachine through Client": ["--on-disk=empty", "--at=client", "--snapshot-entries=1000"],
+    "RocksDB": ["--on-disk=rocksdb", "--snapshot-entries=1000"],
+    "RocksDB through Client": ["--on-disk=rocksdb", "--at=client", "--snapshot-entries=1000"],
+}
 
 
 @dataclass(frozen=True)
@@ -35,14 +43,15 @@ class Case:
     inflight: int = 0
     reads: int = 0
     hosts: int = 3
+    leases: bool = False
+    variant: str = ""  # a key of VARIANTS
 
     @property
     def name(self) -> str:
         load = f"{self.clients:,} clients" if self.clients else f"batch calls, {self.inflight:,} in flight each"
         parts = [f"{self.groups:,} group{'s' * (self.groups > 1)}", load, f"{self.payload:,} B"]
-        return ", ".join(
-            parts + [f"{self.reads} % reads"] * (self.reads > 0) + [f"{self.hosts} hosts"] * (self.hosts > 3)
-        )
+        parts += [f"{self.reads} % reads"] * (self.reads > 0) + [f"{self.hosts} hosts"] * (self.hosts > 3)
+        return ", ".join(parts + ["leases"] * self.leases + [self.variant] * bool(self.variant))
 
     def flags(self, dash: str) -> list[str]:
         names = ["groups", "payload", "reads", "clients" if self.clients else "inflight"] + ["hosts"] * (self.hosts > 3)
@@ -54,6 +63,7 @@ SECTIONS = {
         Case(1_000, clients=256),
         Case(1_000, clients=4_096),
         Case(1_000, clients=256, reads=95),
+        Case(1_000, clients=256, reads=95, leases=True),
         Case(1_000, clients=16),
         Case(1, clients=256),
         Case(48, clients=256),
@@ -61,6 +71,9 @@ SECTIONS = {
         Case(10_000, clients=256),
         Case(30_000, clients=256),
         Case(100_000, clients=256),
+    ],
+    "A database's calls, against a counter in memory at its leader": [
+        Case(1_000, clients=256, reads=95 * (variant == "at any replica"), variant=variant) for variant in VARIANTS
     ],
     "Deep queues: Longboat makes batch calls, dragonboat single calls": [
         Case(1, 16, inflight=1),
@@ -116,6 +129,7 @@ class Runner:
 
     def longboat(self, binary: Path, case: Case) -> Figures:
         command = [str(binary), "clients" if case.clients else "throughput", *case.flags("--"), "--json"]
+        command += [f"--lease-ms={LEASE_MS}"] * case.leases + VARIANTS.get(case.variant, [])
         return self.run([*command, f"--warmup={WARMUP_S}", f"--duration={self.seconds}", "--dir"], {})
 
     def dragonboat(self, binary: Path, case: Case) -> Figures:
@@ -125,7 +139,7 @@ class Runner:
         return max((self.run(command, PEER_ENVIRONMENT) for command in commands), key=lambda figures: figures.per_s)
 
     def rust_peer(self, binary: Path, case: Case) -> Figures:
-        return self.run([str(binary), *case.flags(""), f"seconds={self.seconds}"], {})
+        return self.run([str(binary), *case.flags(""), f"seconds={self.seconds}", *["lease=1"] * case.leases], {})
 
     def run(self, command: list[str], environment: dict[str, str]) -> Figures:
         """Runs in a new directory, which is the TMPDIR, and the value of a final flag."""
@@ -177,6 +191,23 @@ def compare(case: Case, systems: dict[str, Callable[[Case], Figures]], runs: int
     return medians
 
 
+def systems_for(case: Case, runner: Runner, args: argparse.Namespace) -> dict[str, Callable[[Case], Figures]]:
+    """Longboat, and then the given systems that can run `case`."""
+    systems: dict[str, Callable[[Case], Figures]] = {"Longboat": lambda case: runner.longboat(args.ours, case)}
+    if case.variant:
+        return systems | {"counter at leader": lambda case: runner.longboat(args.ours, replace(case, variant=""))}
+    if args.baseline and not case.leases:
+        systems["baseline"] = lambda case: runner.longboat(args.baseline, case)
+    if args.raft_rs and case.clients and case.hosts == 3 and case.groups <= RAFT_RS_GROUPS_MAX:
+        systems["raft-rs"] = lambda case: runner.rust_peer(args.raft_rs, case)
+    if case.hosts == 3 and case.groups <= PEER_GROUPS_MAX and not case.leases:
+        if args.openraft and case.clients:
+            systems["openraft"] = lambda case: runner.rust_peer(args.openraft, case)
+        if args.peer:
+            systems["dragonboat"] = lambda case: runner.dragonboat(args.peer, case)
+    return systems
+
+
 def executable(text: str) -> Path:
     if not (Path(text).is_file() and os.access(text, os.X_OK)):
         raise argparse.ArgumentTypeError(f"{text!r} is not an executable file")
@@ -199,14 +230,14 @@ def main() -> None:
     parser.add_argument("--baseline", type=executable, help="another longboat-bench")
     parser.add_argument("--runs", type=count, default=3, help="runs of each system in each case (default: 3)")
     parser.add_argument("--seconds", type=count, default=6, help="measured seconds of a run (default: 6)")
-    parser.add_argument("--only", action="append", metavar="TEXT", help="cases whose name contains TEXT; repeatable")
+    parser.add_argument("--only", action="append", metavar="TEXT", help="cases with TEXT in their name; $ is its end")
     parser.add_argument("--dir", type=Path, default=Path(), help="parent of the data directories (default: .)")
     args = parser.parse_args()
     if not args.dir.is_dir():
         parser.error(f"--dir: {str(args.dir)!r} is not a directory")
 
     def is_wanted(case: Case) -> bool:
-        return any(text in case.name for text in args.only or [""])
+        return any(text in case.name + "$" for text in args.only or [""])
 
     sections = {title: wanted for title, cases in SECTIONS.items() if (wanted := list(filter(is_wanted, cases)))}
     if not sections:
@@ -222,17 +253,7 @@ def main() -> None:
         row(*header)
         row(*["---"] * len(header))
         for case in cases:
-            systems: dict[str, Callable[[Case], Figures]] = {"Longboat": lambda case: runner.longboat(args.ours, case)}
-            if args.baseline:
-                systems["baseline"] = lambda case: runner.longboat(args.baseline, case)
-            has_rust_peers = case.clients > 0 and case.hosts == 3
-            if args.raft_rs and has_rust_peers and case.groups <= RAFT_RS_GROUPS_MAX:
-                systems["raft-rs"] = lambda case: runner.rust_peer(args.raft_rs, case)
-            if args.openraft and has_rust_peers and case.groups <= PEER_GROUPS_MAX:
-                systems["openraft"] = lambda case: runner.rust_peer(args.openraft, case)
-            if args.peer and case.hosts == 3 and case.groups <= PEER_GROUPS_MAX:
-                systems["dragonboat"] = lambda case: runner.dragonboat(args.peer, case)
-            medians = compare(case, systems, args.runs)
+            medians = compare(case, systems_for(case, runner, args), args.runs)
             complete &= bool(medians)
             for system, median in medians.items():
                 p99_us = median.p99_ms * 1e3 if median.per_s else 0
