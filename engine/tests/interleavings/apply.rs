@@ -29,6 +29,12 @@ pub enum ApplyItem {
     Alone(u32),
 }
 
+impl ApplyItem {
+    pub fn is_lookup(&self) -> bool {
+        false
+    }
+}
+
 /// The state machine operations that a runner performs.
 pub trait Machines {
     /// Runs an item.
