@@ -11,6 +11,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::{io::Read, io::Write, ops::Range, path::Path, path::PathBuf, sync::Arc};
 
 type Result<T = ()> = std::result::Result<T, MachineError>;
+type Row = (Box<[u8]>, Box<[u8]>);
 
 /// Follows every key.
 pub const END: &str = "\u{10FFFF}";
@@ -82,7 +83,7 @@ fn refusal_key(group: GroupId, index: u64) -> [u8; 16] {
 }
 
 /// The keys and values in `keys`.
-fn scan<'a>(at: &'a Snapshot<'_>, keys: Range<&'a str>) -> impl Iterator<Item = Result<(Box<[u8]>, Box<[u8]>)>> {
+fn scan<'a>(at: &'a Snapshot<'_>, keys: Range<&'a str>) -> impl Iterator<Item = Result<Row>> {
     let rows = at.iterator(IteratorMode::From(keys.start.as_bytes(), Direction::Forward)).map(user);
     rows.take_while(move |row| !row.as_ref().is_ok_and(|(key, _)| **key >= *keys.end.as_bytes()))
 }

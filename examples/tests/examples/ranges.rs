@@ -84,7 +84,7 @@ fn a_split_in_place_survives_a_restart_and_its_child_moves_as_files() {
     assert_eq!(get(&hosts, 3, PARENT, "a"), value("old"));
     assert!(hosts[4].replica(CHILD).unwrap().verify(TIMEOUT).unwrap().wait().unwrap().is_equal());
     wait_for("the sender's files to be deleted", || {
-        (1..=4).all(|id| count_files(&hosts.storage(id).join("scratch")) == 0)
+        (1..=4).all(|id| count_files(hosts.storage(id).join("scratch")) == 0)
     });
 }
 

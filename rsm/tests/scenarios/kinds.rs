@@ -110,7 +110,8 @@ fn an_on_disk_machine_streams_its_state_without_a_file_of_its_own() {
     let ready = prepared(&machine, Content::Full);
     let mut header = SnapshotHeader { kind: MachineKind::OnDisk, ..header(1000, Content::Full) };
     ready.fill_in(&mut header);
-    let mut live = LiveSnapshot::new(ready.into_view().unwrap(), header, Arc::default()).unwrap();
+    let mut live =
+        LiveSnapshot::new(ready.into_view().unwrap(), header, Arc::new(longboat_io::RealDisk), Arc::default()).unwrap();
     machine.lock().apply_run(&commands(1001, &[5, 6]), None).unwrap();
 
     let target = TempDir::new().unwrap();

@@ -339,7 +339,7 @@ fn a_live_snapshot_arrives_whole_for_any_chunk_size_without_a_file_at_the_sender
         let view = Held(Arc::new(Mutex::new(parts))).prepare().unwrap().unwrap();
         let kind = MachineKind::OnDisk;
         let header = SnapshotHeader { compression, kind, last_command: Index(5), ..header(5) };
-        let mut live = LiveSnapshot::new(view, header.clone(), Arc::default()).unwrap();
+        let mut live = LiveSnapshot::new(view, header.clone(), Arc::new(RealDisk), Arc::default()).unwrap();
         let (_target, receiver) = temporary_store();
         let mut incoming = IncomingSnapshot::begin(&receiver, REPLICA, live.key()).unwrap();
         let mut last = false;
@@ -368,11 +368,12 @@ fn a_live_snapshot_ends_when_it_is_stopped_or_its_machine_fails() {
         }
     }
     let stop = Arc::new(AtomicBool::new(false));
-    let mut live = LiveSnapshot::new(Box::new(Failing(false)), header(5), Arc::clone(&stop)).unwrap();
+    let mut live =
+        LiveSnapshot::new(Box::new(Failing(false)), header(5), Arc::new(RealDisk), Arc::clone(&stop)).unwrap();
     assert!(live.next_chunk(500).unwrap().is_some());
     stop.store(true, Ordering::Relaxed);
     assert!(matches!(live.next_chunk(1 << 20), Err(SnapshotError::Stopped)));
-    let mut live = LiveSnapshot::new(Box::new(Failing(true)), header(5), Arc::default()).unwrap();
+    let mut live = LiveSnapshot::new(Box::new(Failing(true)), header(5), Arc::new(RealDisk), Arc::default()).unwrap();
     assert!(matches!(live.next_chunk(1 << 20), Err(SnapshotError::Panicked(_))));
 }
 
