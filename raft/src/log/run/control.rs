@@ -138,7 +138,7 @@ mod tests {
         let mut shared = control(ControlKind::Cursor, b"");
         shared.push(EntryKind::Command, 8, b"x");
         assert!(matches!(decode(&seal(&mut shared)), Err(RunError::Malformed(_))));
-        for payload in [&[][..], &[0], &[3]] {
+        for payload in [&[][..], &[0], &[4]] {
             let mut chunk = RunBuilder::new();
             chunk.push(EntryKind::Empty, 7, payload);
             chunk.descriptors[0][0] = KIND_CONTROL;
