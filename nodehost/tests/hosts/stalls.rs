@@ -38,7 +38,8 @@ fn hangs_anywhere_and_holds_up_no_other_group<M: Summing>(threads: Threads) {
     let looking = many.group(LOOKUP).read((), TIMEOUT).unwrap();
     many.probe(LOOKUP).wait_until_held();
     assert!(many.add_one(others()).into_iter().all(|count| count == 3));
-    assert_eq!(stalled(&many), [(APPLY, true), (LOOKUP, true)]);
+    // A long lookup releases its worker before it counts as stalled.
+    wait_for("the lookup's stall", || stalled(&many) == [(APPLY, true), (LOOKUP, true)]);
 
     many.probe(SAVE).hang(Call::Save);
     let options = SnapshotOptions::export_to(many.export_dir(SAVE));
