@@ -89,7 +89,10 @@ impl SnapshotIo {
         if deferrals == 1 {
             shared.command(Command::MachineStalled(Arc::clone(&shared), true));
         } else if deferrals.is_multiple_of(DEFERRALS_PER_WARNING) {
-            tracing::warn!(group = %shared.group, replica = %shared.replica, %index, reason, "recovery waits for another group on this host; if its replica is stopped, start or remove it");
+            tracing::warn!(
+                group = %shared.group, replica = %shared.replica, %index, reason,
+                "recovery waits for another group on this host; if its replica is stopped, start or remove it"
+            );
         }
         let until = self.host.clock.now().plus_nanos(DEFERRAL_NANOS << (deferrals - 1).min(DEFERRAL_DOUBLINGS_MAX));
         let spawner = Arc::clone(&self.spawner);

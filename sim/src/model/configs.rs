@@ -89,6 +89,11 @@ impl Config {
         config
     }
 
+    /// Whether its budgets allow three proposals and two crashes.
+    pub fn allows_long_histories(&self) -> bool {
+        self.budgets[Budget::Proposals as usize] >= 3 && self.budgets[Budget::Crashes as usize] >= 2
+    }
+
     fn allow(&mut self, budgets: &[(Budget, u8)]) {
         for (budget, times) in budgets {
             self.budgets[*budget as usize] = *times;

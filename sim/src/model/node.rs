@@ -352,7 +352,8 @@ impl Node {
             }
             Body::TimeoutNow if core.role() == Role::Leader => {
                 let matched = core.progress(to).map(|p| p.matched());
-                if matched != Some(core.last().index) {
+                // The acknowledgement that completes a transfer may also commit the target's removal.
+                if matched != Some(core.last().index) && core.membership().contains(to) {
                     said.wrong(|| format!("{to} is asked to take over with {matched:?} of {:?}", core.last()));
                 }
             }

@@ -16,7 +16,8 @@ fn shallow_search_of_every_configuration_finds_no_violation() {
             panic!("{name}: {}\n{}", found.what, found.trace.join("\n"));
         }
         assert!(outcome.states >= STATES, "{name} ends after {} states", outcome.states);
-        assert!(outcome.states_far > 0, "{name} never has 3 terms, 3 proposals and 2 crashes");
+        let is_short = !model::named(name).expect("it is one of them").allows_long_histories();
+        assert!(is_short || outcome.states_far > 0, "{name} never has 3 terms, 3 proposals and 2 crashes");
     }
 }
 
