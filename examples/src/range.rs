@@ -45,7 +45,7 @@ pub enum Reply {
     Value(Option<String>),
     /// The number of keys, and the end of the range.
     Count(u64, String),
-    /// The group does not own the key. It has given the keys from this one on to that child, if it ever had the key.
+    /// The group does not own the key. The next group to ask begins at this key, unless the key precedes the range.
     Moved(Option<(String, GroupId)>),
 }
 
@@ -54,13 +54,13 @@ pub enum Reply {
 struct Meta {
     keys: Range<String>,
     applied: Index,
-    /// The first key of each child, in descending order.
-    children: Vec<(String, GroupId)>,
+    /// The first key and group of some later ranges, in descending order. The last one begins where `keys` ends.
+    later: Vec<(String, GroupId)>,
 }
 
 impl Meta {
     fn moved(&self, key: &String) -> Option<Reply> {
-        (!self.keys.contains(key)).then(|| Reply::Moved(self.children.iter().find(|child| child.0 <= *key).cloned()))
+        (!self.keys.contains(key)).then(|| Reply::Moved(self.later.iter().find(|range| range.0 <= *key).cloned()))
     }
 }
 
@@ -94,6 +94,7 @@ impl Store {
         let (mut options, scratch) = (Options::default(), dir.join("scratch"));
         options.create_if_missing(true);
         options.create_missing_column_families(true);
+        options.set_bytes_per_sync(1 << 20); // else the journal's syncs wait behind that of a whole SST file
         std::fs::create_dir_all(&scratch)?;
         let db = user(DB::open_cf(&options, dir.join("db"), ["meta", "refused"]))?;
         std::fs::read_dir(&scratch)?.try_for_each(|leftover| std::fs::remove_dir_all(leftover?.path()))?;
@@ -199,9 +200,10 @@ impl RangeKv {
     fn divide(&mut self, split: &Split) -> Meta {
         let start = String::from_utf8_lossy(split.argument()).into_owned();
         let end = std::mem::replace(&mut self.meta.keys.end, start.clone());
-        self.meta.children.push((start.clone(), split.child()));
+        let later = Vec::from_iter(self.meta.later.last().cloned());
+        self.meta.later.push((start.clone(), split.child()));
         self.meta.applied = split.index();
-        Meta { keys: start..end, applied: split.index(), children: Vec::new() }
+        Meta { keys: start..end, applied: split.index(), later }
     }
 }
 

@@ -4,7 +4,6 @@ use clap::Parser;
 use longboat::{Client, ConfigFile, Factory, GroupConfig, GroupId, HostId, NewGroup, NodeHost, OnDisk, Postcard};
 use longboat_examples::range::{Command, END, Query, RangeKv, Reply, Store};
 use parking_lot::Mutex;
-
 use std::hash::{BuildHasher, RandomState};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -50,7 +49,7 @@ impl Server {
         loop {
             let group = self.routes.lock().range(..=key.to_owned()).next_back().map_or(ROOT, |route| *route.1);
             match request(group).await?.0 {
-                Reply::Moved(Some((start, child))) => self.routes.lock().insert(start, child),
+                Reply::Moved(Some((start, next))) => self.routes.lock().insert(start, next),
                 Reply::Moved(None) => return Err("the key is out of range".into()),
                 reply => return Ok(reply),
             };
@@ -86,9 +85,8 @@ impl Server {
             }
             ["move", group, replica, to] => {
                 let (group, replica, to) = (GroupId(group.parse()?), replica.parse()?, HostId(to.parse()?));
-                host.move_replica(group, longboat::ReplicaId(replica), to, None, 6 * TIMEOUT)
-                    .await
-                    .map(|_| Reply::Done)?
+                let moved = host.move_replica(group, longboat::ReplicaId(replica), to, None, 6 * TIMEOUT);
+                moved.await.map(|_| Reply::Done)?
             }
             _ => return Err("expected put, get, count, init, replicas or move, with its arguments".into()),
         };

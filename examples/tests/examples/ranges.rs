@@ -60,7 +60,11 @@ fn value(text: &str) -> Reply {
 }
 
 fn split(hosts: &Hosts) {
-    until("the split", || match hosts[1].split_group(PARENT, CHILD, "range", b"m", TIMEOUT).unwrap().wait() {
+    split_at(hosts, CHILD, b"m");
+}
+
+fn split_at(hosts: &Hosts, child: GroupId, key: &[u8]) {
+    until("the split", || match hosts[1].split_group(PARENT, child, "range", key, TIMEOUT).unwrap().wait() {
         Err(RequestError::SplitRefused(why)) if why.is_transient() => None,
         done => Some(done.unwrap()),
     });
@@ -86,6 +90,14 @@ fn a_split_in_place_survives_a_restart_and_its_child_moves_as_files() {
     wait_for("the sender's files to be deleted", || {
         (1..=4).all(|id| count_files(hosts.storage(id).join("scratch")) == 0)
     });
+}
+
+#[test]
+fn a_child_refers_to_the_range_that_follows_it() {
+    let hosts = start(3);
+    split(&hosts);
+    split_at(&hosts, GroupId(3), b"f");
+    assert_eq!(get(&hosts, 1, GroupId(3), "z"), Reply::Moved(Some(("m".to_owned(), CHILD))));
 }
 
 #[test]
