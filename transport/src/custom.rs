@@ -15,7 +15,7 @@ pub use envelope::fuzz;
 pub use inbox::{DeliverError, TransportInbox};
 
 use crate::counters::bump;
-use crate::tcp::upgrade::Upgrade;
+use crate::tcp::upgrade::{Finalizer, Upgrade};
 use crate::wire::FRAME_BYTES_LIMIT;
 use crate::{FEATURE_LEVEL, FrameSink, Lane, Registry, Sent, Transport, TransportStats, UpgradeError};
 use bytes::Bytes;
@@ -174,7 +174,7 @@ impl Adapter {
             bump(&self.inbox.counters().closed_bad);
             return false;
         }
-        if let Err(error) = self.upgrade.finalize(finalized) {
+        if let Err(error) = self.upgrade.finalize(finalized, Finalizer::Poller) {
             tracing::warn!(host = from.host.0, %error, "dropped a finalized peer's frame: cannot write the store version");
             return false;
         }
@@ -261,7 +261,7 @@ impl Transport for Adapter {
     }
 
     /// Probes the hosts that are not connected, so that a later call can succeed.
-    fn finalize_level(&self, level: u32, members: &[HostId]) -> Result<(), UpgradeError> {
+    fn finalize_level(&self, level: u32, by: Finalizer, members: &[HostId]) -> Result<(), UpgradeError> {
         let listed = self.registry.hosts().into_iter().chain(self.senders().into_keys());
         let mut hosts: BTreeSet<_> = listed.filter(|host| self.knows(*host)).chain(members.iter().copied()).collect();
         hosts.remove(&self.local.host);
@@ -269,7 +269,12 @@ impl Transport for Adapter {
             self.send(host, PROBE_LANE, &[]);
         }
         // Custom transports begin at level 1.
-        self.upgrade.finalize_with(level, &hosts, |host| if level == 1 { Some(1) } else { self.peer_level(host) })?;
+        self.upgrade.finalize_with(
+            level,
+            by,
+            &hosts,
+            |host| if level == 1 { Some(1) } else { self.peer_level(host) },
+        )?;
         hosts.into_iter().for_each(|host| self.connect(host));
         Ok(())
     }

@@ -25,7 +25,7 @@ pub mod wire;
 pub use in_process::{InProcessHub, InProcessTransport};
 pub use plants::PLANTS;
 pub use registry::{Registry, StaticRegistry};
-pub use tcp::{BindError, TcpConfig, TcpTransport, UpgradeError};
+pub use tcp::{BindError, Finalizer, TcpConfig, TcpTransport, UpgradeError};
 pub use wire::FEATURE_LEVEL;
 
 /// A traffic class. Each has its own connection, so bulk data never delays control messages.
@@ -96,11 +96,11 @@ pub trait Transport: Send + Sync + 'static {
     fn shrink(&self) {}
 
     /// Finalizes `level` if `members` and all hosts in the registry are connected at that level or above.
-    /// Blocks on the disk. A transport that cannot reach another build has nothing to do.
+    /// Waits for the disk. A transport that cannot reach another build has nothing to do.
     ///
     /// # Errors
     /// Names the first host that is in the way, or the failed write.
-    fn finalize_level(&self, _level: u32, _members: &[HostId]) -> Result<(), UpgradeError> {
+    fn finalize_level(&self, _level: u32, _by: Finalizer, _members: &[HostId]) -> Result<(), UpgradeError> {
         Ok(())
     }
 

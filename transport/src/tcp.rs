@@ -37,7 +37,7 @@ mod wake;
 mod warnings;
 
 pub use peer_stats::PeerStats;
-pub use upgrade::UpgradeError;
+pub use upgrade::{Finalizer, UpgradeError};
 
 use crate::counters::{Counters, bump};
 use crate::registry::Registry;
@@ -393,8 +393,8 @@ impl Transport for TcpTransport {
         self.shared.sockets.wake();
     }
 
-    fn finalize_level(&self, level: u32, members: &[HostId]) -> Result<(), UpgradeError> {
-        self.finalize_with(level, members)
+    fn finalize_level(&self, level: u32, by: Finalizer, members: &[HostId]) -> Result<(), UpgradeError> {
+        self.finalize_with(level, by, members)
     }
 
     fn finalized_level(&self) -> u32 {

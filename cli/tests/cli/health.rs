@@ -21,8 +21,8 @@ fn start() -> (Groups, SlowDisk) {
             setup.builder(|builder| builder.file_system(disk));
         }
     });
-    // Finalization syncs a file on the poller, which a hung disk would block.
-    wait_for("finalization", || hosts[1].finalize_upgrade().is_ok());
+    // A host that cannot write its store version closes the connections of finalized peers.
+    hosts.finalized();
     let transfer = || hosts.group(1, 1).transfer_leader(ReplicaId(1), TIMEOUT).unwrap().wait();
     wait_for("host 1 to lead", || transfer().is_ok());
     (hosts, disk)

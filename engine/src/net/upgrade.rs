@@ -5,7 +5,7 @@
 
 use crate::state::HostShared;
 use longboat_raft::Time;
-use longboat_transport::{Transport, UpgradeError};
+use longboat_transport::{Finalizer, Transport, UpgradeError};
 
 /// The minimum interval between checks.
 const CHECK_NANOS: u64 = 100_000_000;
@@ -24,7 +24,7 @@ pub(crate) fn finalize_new_cluster(host: &HostShared, transport: &dyn Transport,
         return Some(now.plus_nanos(CHECK_NANOS));
     }
     // A host may run an older build than the one that created its store.
-    let mut outcomes = levels.rev().map(|level| transport.finalize_level(level, &members));
+    let mut outcomes = levels.rev().map(|level| transport.finalize_level(level, Finalizer::Poller, &members));
     match outcomes.find(|outcome| !matches!(outcome, Err(UpgradeError::OlderBuild(_))))? {
         Ok(()) => None,
         Err(UpgradeError::Unreachable(_)) => Some(now.plus_nanos(CHECK_NANOS)),

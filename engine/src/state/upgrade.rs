@@ -6,7 +6,7 @@
 use super::HostShared;
 use longboat_raft::HostId;
 use longboat_rsm::RequestError;
-use longboat_transport::{FEATURE_LEVEL, UpgradeError};
+use longboat_transport::{FEATURE_LEVEL, Finalizer, UpgradeError};
 
 impl HostShared {
     /// The feature level whose formats may be stored and sent. Zero once the host has closed.
@@ -32,7 +32,7 @@ impl HostShared {
         if self.oldest_store_level() < level {
             return Err(RequestError::NotFinalized { waiting_for: None });
         }
-        transport.finalize_level(level, &self.peers.sharing()).map_err(|error| match error {
+        transport.finalize_level(level, Finalizer::Caller, &self.peers.sharing()).map_err(|error| match error {
             UpgradeError::Unreachable(host) => RequestError::NotFinalized { waiting_for: Some(host) },
             UpgradeError::OlderBuild(_) => RequestError::NotFinalized { waiting_for: None },
             error => {

@@ -2,6 +2,7 @@
 
 use super::NodeHost;
 use crate::{RequestError, UpgradeError};
+use longboat_transport::Finalizer;
 
 /// The feature level of this build. Formats of a level are stored only once the cluster has finalized it.
 pub const FEATURE_LEVEL: u32 = longboat_transport::FEATURE_LEVEL;
@@ -23,7 +24,7 @@ impl NodeHost {
     /// if the store cannot be written.
     pub fn finalize_upgrade(&self) -> Result<(), UpgradeError> {
         let _directory_lock = self.starter().ok_or(UpgradeError::Closed)?;
-        self.inner.transport.finalize_level(FEATURE_LEVEL, &self.inner.shared.peers.sharing())
+        self.inner.transport.finalize_level(FEATURE_LEVEL, Finalizer::Caller, &self.inner.shared.peers.sharing())
     }
 
     /// Returns the feature level below which this host refuses other builds. It never falls.

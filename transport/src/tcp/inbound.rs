@@ -7,7 +7,7 @@ use super::sockets::Connection;
 use super::stall::{RECEIPT_BYTES, RECEIPT_LEVEL, RENEWAL_REQUEST};
 use super::tls::{self, Credentials, Refusal, Session};
 use super::token;
-use super::upgrade::Upgrade;
+use super::upgrade::{Finalizer, Upgrade};
 use crate::counters::Counters;
 use crate::{FrameSink, Lane};
 use longboat_raft::HostId;
@@ -221,7 +221,7 @@ impl Inbound {
             }
             let body = bytes.split_to(total).freeze().slice(FRAME_HEADER_BYTES..);
             header.check(&body)?;
-            upgrade.finalize(header.finalized).map_err(CloseReason::Finalize)?;
+            upgrade.finalize(header.finalized, Finalizer::Poller).map_err(CloseReason::Finalize)?;
             counters.received(body.len());
             self.delivered += total as u64;
             *frames += 1;

@@ -2,7 +2,7 @@
 //!
 //! Every frame states its sender's finalized level, so the news needs no reconnect and no frame can overtake it.
 //! Invariants: the level never falls. A host claims a level only once it is durable, and finalizes it before it reads
-//! a frame that claims it.
+//! a frame that claims it. The polling thread waits for that write only briefly, so a hung disk cannot block it.
 
 use super::TcpTransport;
 use super::hello::{Greeting, HelloError};
@@ -13,6 +13,12 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// How long the polling thread waits for the disk. After that, frames of finalized peers are lost until the write ends.
+const POLLER_WAIT: Duration = Duration::from_secs(1);
 
 /// The reason why an upgrade was not finalized.
 #[derive(Debug, thiserror::Error)]
@@ -36,22 +42,50 @@ pub enum UpgradeError {
 
 type Persist = Box<dyn Fn(u32) -> io::Result<()> + Send>;
 
+/// Which thread finalizes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Finalizer {
+    /// One that may block for as long as the disk takes.
+    Caller,
+    /// The polling thread.
+    Poller,
+}
+
 /// The feature level that this host has finalized.
 #[derive(Default)]
 pub(crate) struct Upgrade {
+    stored: Arc<StoredLevel>,
+    /// The latest write on behalf of the polling thread.
+    writer: Mutex<Option<JoinHandle<()>>>,
+}
+
+#[derive(Default)]
+struct StoredLevel {
     level: AtomicU32,
     /// `None` for a transport without a store. The lock serializes writes.
     persist: Mutex<Option<Persist>>,
 }
 
+impl StoredLevel {
+    fn raise(&self, level: u32) -> io::Result<()> {
+        let persist = self.persist.lock();
+        if self.level.load(Ordering::Acquire) < level {
+            persist.as_ref().map_or(Ok(()), |persist| persist(level))?;
+            self.level.store(level, Ordering::Release);
+            tracing::info!(level, "upgrade finalized; builds below this feature level are refused from now on");
+        }
+        Ok(())
+    }
+}
+
 impl Upgrade {
     pub(crate) fn attach(&self, level: u32, persist: Persist) {
-        *self.persist.lock() = Some(persist);
-        self.level.store(level, Ordering::Release);
+        *self.stored.persist.lock() = Some(persist);
+        self.stored.level.store(level, Ordering::Release);
     }
 
     pub(crate) fn level(&self) -> u32 {
-        self.level.load(Ordering::Acquire)
+        self.stored.level.load(Ordering::Acquire)
     }
 
     /// Refuses a peer whose build is below the finalized level.
@@ -63,6 +97,7 @@ impl Upgrade {
     pub(crate) fn finalize_with(
         &self,
         level: u32,
+        by: Finalizer,
         hosts: &BTreeSet<HostId>,
         peer_level: impl Fn(HostId) -> Option<u32>,
     ) -> Result<(), UpgradeError> {
@@ -71,21 +106,30 @@ impl Upgrade {
                 return Err(UpgradeError::OlderBuild(host));
             }
         }
-        Ok(self.finalize(level)?)
+        Ok(self.finalize(level, by)?)
     }
 
-    /// Raises the level durably. Blocks on the disk, once per level in the life of a store.
-    pub(crate) fn finalize(&self, level: u32) -> io::Result<()> {
+    /// Raises the level durably, which takes one write per level in the life of a store.
+    pub(crate) fn finalize(&self, level: u32, by: Finalizer) -> io::Result<()> {
         if self.level() >= level {
             return Ok(());
         }
-        let persist = self.persist.lock();
-        if self.level() < level {
-            persist.as_ref().map_or(Ok(()), |persist| persist(level))?;
-            self.level.store(level, Ordering::Release);
-            tracing::info!(level, "upgrade finalized; builds below this feature level are refused from now on");
+        if by == Finalizer::Caller {
+            return self.stored.raise(level);
         }
-        Ok(())
+        let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "the disk has not completed the write");
+        let mut writer = self.writer.lock();
+        if writer.as_ref().is_some_and(|writer| !writer.is_finished()) {
+            return Err(timed_out());
+        }
+        let (stored, (sender, outcome)) = (Arc::clone(&self.stored), mpsc::channel());
+        let span = tracing::Span::current();
+        let write = move || drop(sender.send(span.in_scope(|| stored.raise(level))));
+        let thread = std::thread::Builder::new().name("lb-finalize".to_owned()).spawn(write)?;
+        outcome.recv_timeout(POLLER_WAIT).unwrap_or_else(|_| {
+            *writer = Some(thread);
+            Err(timed_out())
+        })
     }
 }
 
@@ -96,15 +140,34 @@ impl TcpTransport {
     }
 
     /// See [`Transport::finalize_level`].
-    pub(super) fn finalize_with(&self, level: u32, members: &[HostId]) -> Result<(), UpgradeError> {
+    pub(super) fn finalize_with(&self, level: u32, by: Finalizer, members: &[HostId]) -> Result<(), UpgradeError> {
         let shared = &self.shared;
         let mut hosts: BTreeSet<_> = shared.registry.hosts().into_iter().chain(members.iter().copied()).collect();
         hosts.remove(&shared.config.host_id);
-        shared.upgrade.finalize_with(level, &hosts, |host| self.peer_level(host))?;
+        shared.upgrade.finalize_with(level, by, &hosts, |host| self.peer_level(host))?;
         // Any frame carries the news. This one reaches the hosts that share no group with this host.
         for host in hosts {
             self.send(host, Lane::Control, &[HostMessage::Origins(Vec::new()).encode()]);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hung_write_releases_the_poller_and_raises_the_level_only_when_it_ends() {
+        let (upgrade, (release, hung)) = (Upgrade::default(), mpsc::channel());
+        upgrade.attach(0, Box::new(move |_| hung.recv().map_err(io::Error::other)));
+        for _ in 0..2 {
+            let outcome = upgrade.finalize(1, Finalizer::Poller).map_err(|error| error.kind());
+            assert_eq!((outcome, upgrade.level()), (Err(io::ErrorKind::TimedOut), 0));
+        }
+        release.send(()).expect("the write waits");
+        drop(release);
+        upgrade.writer.lock().take().expect("it was given up on").join().expect("it does not panic");
+        assert_eq!(upgrade.level(), 1);
     }
 }
