@@ -29,6 +29,13 @@ use longboat_transport::Transport;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
+/// What a replica needs to know of a received file before it is loaded.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Received {
+    pub(crate) bytes: u64,
+    pub(crate) lease_nanos: Option<u64>,
+}
+
 /// The files, pools and transport that snapshot jobs use.
 pub struct SnapshotIo {
     pub(crate) host: Arc<HostShared>,
@@ -46,8 +53,8 @@ pub struct SnapshotIo {
     /// Limits concurrent saves.
     pub save_permits: Arc<SavePermits>,
     receives: Receives,
-    /// The sizes of received files that are not recorded yet.
-    received: Mutex<AHashMap<(GroupId, Index), u64>>,
+    /// The received files that are not recorded yet.
+    received: Mutex<AHashMap<(GroupId, Index), Received>>,
     /// Individual snapshots being deleted, whose names must not be reused yet.
     removing: Arc<Mutex<AHashSet<(GroupId, Index)>>>,
 }
@@ -88,9 +95,16 @@ impl SnapshotIo {
         self.received.lock().contains_key(&(group, index))
     }
 
-    /// Claims a received snapshot file, to record or discard it. Returns its size.
-    pub(crate) fn take_received(&self, group: GroupId, index: Index) -> Option<u64> {
+    /// Claims a received snapshot file, to record or discard it.
+    pub(crate) fn take_received(&self, group: GroupId, index: Index) -> Option<Received> {
         self.received.lock().remove(&(group, index))
+    }
+
+    /// The lease setting in a snapshot, if that can be read. A replica that is elected while it loads the snapshot would
+    /// otherwise have to wait for the longest possible lease. Blocks on the disk.
+    pub(crate) fn lease_nanos(&self, shared: &GroupShared, index: Index) -> Option<u64> {
+        let lineage = self.store.open(shared.group, shared.replica, index).and_then(|mut reader| reader.lineage());
+        lineage.ok().map(|lineage| lineage.lease_nanos())
     }
 
     /// Checks for state machines that have stalled on the pool.

@@ -14,9 +14,9 @@ use crate::config::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_WINDOW_BYTES};
 use crate::events::{Direction, ReplicaEvent, TransferInfo};
 use crate::group::GroupShared;
 use crate::mailbox::Command;
-use crate::snapshot::SnapshotIo;
 use crate::snapshot::send::STALL_NANOS;
 use crate::snapshot::space::{Shortages, SpaceFloor};
+use crate::snapshot::{Received, SnapshotIo};
 use crate::state::snapshots::transfers::TransferProgress;
 use crate::util::RateLimit;
 use ahash::AHashMap;
@@ -479,7 +479,8 @@ impl ReceiveJob {
             return self.end(ChunkOutcome::Refused);
         }
         let bytes = self.file.as_ref().map_or(0, IncomingSnapshot::received);
-        self.io.received.lock().insert((self.key.group, meta.pos.index), bytes);
+        let lease_nanos = self.io.lease_nanos(&self.shared, meta.pos.index);
+        self.io.received.lock().insert((self.key.group, meta.pos.index), Received { bytes, lease_nanos });
         tracing::debug!(group = %self.key.group, replica = %self.shared.replica, index = %meta.pos.index, bytes, "snapshot received");
         self.shared.emit(|| ReplicaEvent::SnapshotReceived { from: self.key.from, index: meta.pos.index });
         let shared = Arc::clone(&self.shared);

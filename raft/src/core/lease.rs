@@ -21,7 +21,7 @@ pub const LEASE_NANOS_MAX: u64 = 2_000_000_000;
 pub(super) struct Lease {
     /// The setting as of the last entry that was handed out; zero for no leases.
     nanos: u64,
-    /// That setting is in a snapshot which has not been loaded yet.
+    /// That setting is in a snapshot which has not been read yet.
     is_unknown: bool,
     /// Candidate: the term in which it need not wait.
     waived: Term,
@@ -95,7 +95,7 @@ impl Core {
         }
     }
 
-    /// Reports the setting of the newest snapshot, once that is loaded. A later entry takes precedence.
+    /// Reports the setting of the newest snapshot. A later entry takes precedence.
     pub fn restore_lease(&mut self, nanos: u64) {
         if self.lease.is_unknown {
             self.set_lease(nanos);

@@ -190,8 +190,7 @@ pub fn a_voter_that_loads_a_snapshot_does_not_hold_up_an_election() {
     let failover_ms = fail_over(&mut cluster);
     cluster.pass(2 * SECOND);
     assert_eq!(cluster.world.leader_of(GroupId(1)), Some(VOTER), "after a failover of {failover_ms} ms");
-    // The group's lease setting is in the snapshot, so the new leader waits for the longest possible lease.
-    cluster.finish(&[("failover in ms", failover_ms, 3000 + longboat_raft::LEASE_NANOS_MAX / 1_000_000)]);
+    cluster.finish(&[("failover in ms", failover_ms, 3000)]);
 }
 
 /// The leader compacts several times while the follower fetches what was written during the transfer.

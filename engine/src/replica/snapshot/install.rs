@@ -9,7 +9,7 @@ use crate::log::pipeline::AfterDurable;
 use crate::mailbox::{ApplyItem, Recovery};
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::snapshot::SnapshotIo;
+use crate::snapshot::{Received, SnapshotIo};
 use crate::state::metrics::Counted;
 use longboat_logdb::{Record, SnapshotRecord};
 use longboat_raft::{Guard, Index, SnapshotMeta, sometimes};
@@ -39,7 +39,9 @@ impl Replica {
 
     /// Returns the record of a snapshot that the core has accepted, for the caller to add to the open batch.
     pub(crate) fn record_install(&mut self, cx: &mut StepContext, meta: SnapshotMeta, resets_log: bool) -> Box<Record> {
-        let bytes = cx.io.take_received(self.config.group, meta.pos.index).unwrap_or(0);
+        let Received { bytes, lease_nanos } =
+            cx.io.take_received(self.config.group, meta.pos.index).unwrap_or_default();
+        lease_nanos.into_iter().for_each(|nanos| self.core.restore_lease(nanos));
         let record = SnapshotRecord { meta: meta.clone(), bytes, resets_log };
         self.snapshots.installed(record.clone());
         cx.pipeline.after_durable(AfterDurable::Installed { at: self.at, meta: Box::new(meta), resets_log });
