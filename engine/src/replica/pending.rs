@@ -26,6 +26,8 @@ pub(crate) struct Asked {
 pub(crate) enum Via {
     /// By the core, under this context.
     Core(u64),
+    /// By the leader, under this context. The core does not know of the request.
+    Leader(u64),
     /// By the members' hosts, in the exchange with this number or a later one.
     Hosts {
         number: u64,

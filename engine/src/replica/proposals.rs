@@ -17,7 +17,7 @@ const DRAIN_BYTES_MAX: usize = 4 << 20;
 
 impl Replica {
     /// Acts on the ready flags in `reasons`. `take_proposals` is false while the disk is behind. Returns whether
-    /// the replica needs ready handling, which reads that wait for other hosts do not.
+    /// the replica needs ready handling, which reads that bypass the core do not.
     pub(crate) fn drain(&mut self, cx: &mut StepContext, now: Time, reasons: u32, take_proposals: bool) -> bool {
         if reasons & reason::MAY_SEND != 0 {
             self.sending.has_turn();
@@ -39,8 +39,7 @@ impl Replica {
         if reasons & reason::COMPACT != 0 {
             cx.defer(self.at, Deferred::Compact);
         }
-        let is_waiting = only_reads && reasons == reason::QUEUE && self.waiting.confirmed.is_empty();
-        !is_waiting || self.has_ready()
+        !only_reads || reasons != reason::QUEUE || self.has_ready()
     }
 
     /// Passes the queued requests to the core. `take_proposals` is false while the host has too many unsynced bytes.

@@ -7,7 +7,7 @@ use crate::replica::context::StepContext;
 use crate::replica::liveness::PeerRole;
 use crate::replica::pending::{Asked, Via};
 use crate::util::NEVER;
-use longboat_raft::{Guard, HostId, Index, Progress, ReplicaId, Run, Time};
+use longboat_raft::{Body, Guard, HostId, Index, Message, Progress, ReplicaId, Run, Term, Time};
 use smallvec::SmallVec;
 
 /// The heartbeat intervals after which a read index request is presumed lost and retried.
@@ -60,9 +60,14 @@ impl Replica {
         number
     }
 
-    /// Has new reads confirmed: by the members' hosts if this replica leads a quorum of delegated members, else by the core.
+    /// Has new reads confirmed. Delegated groups bypass the core: a follower asks its leader, and a leader its members' hosts.
     pub(crate) fn start_reads(&mut self, cx: &mut StepContext, now: Time, chunk: ReadChunk) {
         cx.spares.pending.fill(&mut self.waiting);
+        if let Some(leader) = self.core.leader_for_reads() {
+            let (context, is_early) = (self.next_context(), !self.term_has_begun());
+            self.send_read_message(cx, leader, Body::ReadIndex { context });
+            return self.waiting.asked.push_back(Asked { via: Via::Leader(context), since: now, is_early, chunk });
+        }
         if let Some(index) = self.core.confirmed_read_index(|_| false) {
             return self.waiting.confirmed.push((index, chunk));
         }
@@ -80,6 +85,37 @@ impl Replica {
         members.into_iter().for_each(|(host, _)| checks.ask(host, self.at));
         let via = Via::Hosts { number: checks.number(), term: self.core.term(), confirmed: SmallVec::new() };
         self.waiting.asked.push_back(Asked { via, since: now, is_early: false, chunk });
+    }
+
+    fn send_read_message(&self, cx: &mut StepContext, to: ReplicaId, body: Body) {
+        let message = Message { from: self.config.replica, to, term: Term::ZERO, body };
+        cx.outbound.push(self.host_of(to), self.config.group, self.history, &message);
+    }
+
+    /// Answers a follower's request without the core, if it needs no round. Returns whether it did.
+    pub(crate) fn answer_read(&self, cx: &mut StepContext, follower: ReplicaId, context: u64) -> bool {
+        let is_delegated =
+            self.core.progress(follower).is_some_and(Progress::is_delegated) && !self.core.is_absent(follower);
+        let index = self.core.read_index_for(follower).filter(|_| is_delegated);
+        if index.is_some() {
+            longboat_raft::sometimes!("follower-read-without-a-round");
+            self.send_read_message(cx, follower, Body::ReadIndexResponse { context, index });
+        }
+        index.is_some()
+    }
+
+    /// Handles the leader's response to a request that bypassed the core. Returns whether it was one.
+    pub(crate) fn on_leader_response(&mut self, now: Time, context: u64, index: Option<Index>) -> bool {
+        let at = self.waiting.asked.iter().position(|asked| asked.via == Via::Leader(context));
+        at.map(|at| self.read_answered(now, at, index)).is_some()
+    }
+
+    /// Withdraws those requests after the leader has changed.
+    pub(super) fn withdraw_leader_reads(&mut self) {
+        let Some(waiting) = self.waiting.get_mut() else { return };
+        while let Some(at) = waiting.asked.iter().position(|asked| matches!(asked.via, Via::Leader(_))) {
+            waiting.unasked.extend(waiting.asked.remove(at).map(|asked| asked.chunk));
+        }
     }
 
     /// The index for the reads that have been taken from the queue, if this replica has a lease. A leader also brings its
@@ -200,9 +236,13 @@ impl Replica {
     }
 
     pub(crate) fn read_ready(&mut self, now: Time, context: u64, index: Option<Index>) {
-        let Some(at) = self.waiting.asked.iter().position(|r| r.via == Via::Core(context)) else {
-            return self.admin_read_ready(context, index);
-        };
+        match self.waiting.asked.iter().position(|r| r.via == Via::Core(context)) {
+            Some(at) => self.read_answered(now, at, index),
+            None => self.admin_read_ready(context, index),
+        }
+    }
+
+    fn read_answered(&mut self, now: Time, at: usize, index: Option<Index>) {
         let Asked { since, is_early, chunk: reads, .. } = self.waiting.asked.remove(at).expect("the position is valid");
         if now.nanos_since(since) < self.read_timeout_nanos() / 4 {
             self.reads.backoff = self.reads.backoff.saturating_sub(1);

@@ -167,6 +167,7 @@ impl Replica {
         if moved {
             tracing::debug!(group = %self.config.group, replica = %self.config.replica, term = %self.core.term(), leader = ?self.core.leader(), "leader changed");
             self.admin_leader_changed(now);
+            self.withdraw_leader_reads();
         }
         if (moved || retries_reads) && !self.waiting.unasked.is_empty() {
             self.ask_reads(now);

@@ -186,6 +186,10 @@ impl StepWorker {
                 );
                 return self.table.activate(slot);
             }
+            Body::ReadIndex { context } if replica.answer_read(&mut self.cx, message.from, context) => return,
+            Body::ReadIndexResponse { context, index } if replica.on_leader_response(now, context, index) => {
+                return self.serve_reads(now, slot);
+            }
             Body::Check { index } => {
                 let body = Body::CheckAnswer { index, answer: replica.shared.check_at(index) };
                 let answer = Message { from: message.to, to: message.from, term: Term::ZERO, body };

@@ -4,6 +4,9 @@
 //! are batched: one round of heartbeats confirms all that arrived before it started. Responses carry the round number,
 //! which restarts in each term; messages from other terms are dropped.
 //!
+//! A follower's request needs no round if the two are a quorum: it shows that the follower was in no later term after its
+//! read arrived.
+//!
 //! Invariants: a read joins only a round that starts after it arrived; a round's index is the commit index at its
 //! start; no round starts before the leader commits an entry of its own term, because until then it does not know which
 //! earlier entries are committed.
@@ -114,6 +117,17 @@ impl Core {
         (self.role == Role::Leader && self.knows_commit() && result == VoteResult::Won).then_some(self.commit)
     }
 
+    /// The answer to a [`Body::ReadIndex`] that has just come from `follower`, if it needs no round.
+    pub fn read_index_for(&self, follower: ReplicaId) -> Option<Index> {
+        let may_read = self.membership.contains(follower) && !self.membership.is_witness(follower);
+        self.confirmed_read_index(|id| id == follower).filter(|_| may_read)
+    }
+
+    /// The leader to which the caller may itself send a [`Body::ReadIndex`], because a read would not change this replica.
+    pub fn leader_for_reads(&self) -> Option<ReplicaId> {
+        self.leader.filter(|_| self.role == Role::Follower && self.is_delegated() && !self.cannot_lead())
+    }
+
     /// Before its first commit in its own term a leader may not know of what its predecessors committed.
     fn knows_commit(&self) -> bool {
         self.log.term_at(self.commit) == Some(self.term) || plant::is("read-before-own-commit")
@@ -144,7 +158,9 @@ impl Core {
     }
 
     pub(super) fn on_read_index(&mut self, from: ReplicaId, context: u64) {
-        if self.role == Role::Leader && !self.membership.is_witness(from) {
+        if let Some(index) = self.read_index_for(from) {
+            self.answer_read(ReadRequest { by: Some(from), context }, Some(index));
+        } else if self.role == Role::Leader && !self.membership.is_witness(from) {
             self.gather_read(ReadRequest { by: Some(from), context });
         } else {
             self.answer_read(ReadRequest { by: Some(from), context }, None);
