@@ -8,6 +8,7 @@ use super::operation::{GroupLocation, Operation, PendingPlacement, Survey};
 use super::protocol::{Ask, Inspection, Invitation};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{self, Catalog, Command, GroupRecord, GroupState, Intent};
+use longboat_engine::host::start::first_candidate;
 use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, StoreId};
 use longboat_rsm::RequestError;
 use std::sync::Arc;
@@ -211,7 +212,8 @@ impl NewGroup {
         Ok(())
     }
 
-    async fn start_members(&self, op: &mut Operation, decision: &mut Decision) -> Result<()> {
+    /// Returns the host of the first candidate, if any member had to be started.
+    async fn start_members(&self, op: &mut Operation, decision: &mut Decision) -> Result<Option<HostId>> {
         let hosts: Vec<_> = self.members.iter().map(|(host, _)| *host).collect();
         let survey = op.half().survey(self.group, Some(self.machine.clone()), &hosts).await;
         // A host that is resuming its replicas may have the group.
@@ -253,7 +255,7 @@ impl NewGroup {
                 return Err(PlacementError::GroupExists { group, host });
             }
         }
-        Ok(())
+        Ok(first_candidate(group, &membership).and_then(|id| membership.host_of(id)).filter(|_| !missing.is_empty()))
     }
 }
 
@@ -284,10 +286,13 @@ impl Placement {
                 op.require_level(FIRST_COMMAND_LEVEL).await?;
             }
             let mut decision = Decision::default();
-            while let Err(error) = new.start_members(&mut op, &mut decision).await {
-                op.retry(error).await?;
-            }
-            let location = GroupLocation::of(op.find_leader(new.group).await?.1);
+            let candidate = loop {
+                match new.start_members(&mut op, &mut decision).await {
+                    Ok(candidate) => break candidate,
+                    Err(error) => op.retry(error).await?,
+                }
+            };
+            let location = GroupLocation::of(op.elect(new.group, candidate).await?);
             if let Some((catalog, history)) = decision.intent {
                 catalog.finish(Command::Created(new.group, history.0)).await;
             }

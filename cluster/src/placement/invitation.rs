@@ -11,6 +11,7 @@ use super::{Placement, PlacementError, Result};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec, Starter};
+use longboat_engine::state::registry::factories::RecordedReplica;
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::Managed;
 use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, Time};
@@ -70,15 +71,35 @@ impl Placement {
         deadline: Time,
     ) -> Result<()> {
         let _claim = self.claim(invitation.group, deadline).await?;
-        self.on_pool(move |this, starter| this.start_invited(starter, invitation, first_command)).await
+        let (group, replica) = (invitation.group, invitation.replica);
+        let recorded = self.on_pool(move |this, _| this.record_invited(invitation, first_command)).await?;
+        let Some((start, recorded)) = recorded else { return Ok(()) };
+        // A second job lets the invitations that are queued meanwhile share the sync.
+        self.on_pool(move |this, starter| {
+            let started = recorded.flush(&this.host).and_then(|built| starter.start(vec![StartSpec::of(start, built)]));
+            started.map(drop).map_err(|error| this.not_started(error))
+        })
+        .await?;
+        tracing::info!(%group, %replica, "started an invited replica");
+        self.watch(group);
+        Ok(())
     }
 
-    fn start_invited(
-        self: &Arc<Self>,
-        starter: &Starter,
+    fn not_started(&self, error: StartError) -> PlacementError {
+        match error {
+            StartError::AlreadyStarted(_) | StartError::BeingRemoved(_) | StartError::Closed(_) => {
+                PlacementError::Busy(self.id())
+            }
+            error => self.failed(error),
+        }
+    }
+
+    /// Builds and records the invited replica. Returns `None` if the host has it.
+    fn record_invited(
+        &self,
         invitation: Invitation,
         first_command: Option<Vec<u8>>,
-    ) -> Result<()> {
+    ) -> Result<Option<(Start, RecordedReplica)>> {
         let Invitation { group, history, replica, membership, machine } = invitation;
         let (host, history, here) = (self.id(), History(history), self.inspect(group, None));
         if membership.hosts.get(&replica) != Some(&Member { host, store: here.store }) {
@@ -89,7 +110,7 @@ impl Placement {
             return Err(PlacementError::GroupDeleted(group));
         }
         if let Some(existing) = here.replica {
-            return check_same(host, &existing, replica, history, &membership);
+            return check_same(host, &existing, replica, history, &membership).map(|()| None);
         }
         if here.tombstones.contains(&replica) {
             return Err(PlacementError::Tombstone { host, replica });
@@ -104,16 +125,8 @@ impl Placement {
             Some(command) => Start::Create(Arc::new(membership), command.into()),
             None => Start::Bootstrap(Arc::new(membership)),
         };
-        let built = self.host.prepare_replica(&machine, group, replica, witness);
-        built.and_then(|built| starter.start(vec![StartSpec::of(start, built)])).map_err(|error| match error {
-            StartError::AlreadyStarted(_) | StartError::BeingRemoved(_) | StartError::Closed(_) => {
-                PlacementError::Busy(host)
-            }
-            error => self.failed(error),
-        })?;
-        tracing::info!(%group, %replica, machine, "started an invited replica");
-        self.watch(group);
-        Ok(())
+        let recorded = self.host.record_replica(&machine, group, replica, witness);
+        Ok(Some((start, recorded.map_err(|error| self.not_started(error))?)))
     }
 
     /// Follows up a message for a group that has no replica here.

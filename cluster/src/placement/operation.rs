@@ -17,7 +17,7 @@ use std::time::Duration;
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait at a leader for a membership change. The operation then checks its target again.
 pub(super) const SETTLE_WAIT: Duration = Duration::from_millis(250);
-/// The feature level from which a host answers [`Ask::Settle`].
+/// The feature level from which a host answers [`Ask::Settle`] and [`Ask::Elect`].
 const SETTLE_LEVEL: u32 = 2;
 /// How long an operation that has changed nothing waits for a host that is unreachable, or unknown to the leader.
 const CONNECT_GRACE: Duration = Duration::from_secs(5);
@@ -184,11 +184,25 @@ impl Operation {
         if pause < remaining { Ok(()) } else { Err(PlacementError::Timeout(reason.to_string())) }
     }
 
+    /// Whether `host` serves the requests that wait, and there is time for one.
+    fn may_wait_at(&self, host: HostId) -> bool {
+        let serves = host == self.placement.id() || self.placement.host.peer_level(host) >= Some(SETTLE_LEVEL);
+        serves && self.remaining() > 2 * SETTLE_WAIT
+    }
+
+    /// Has a new group's `candidate` campaign without waiting for its timeout, and finds the leader.
+    pub(super) async fn elect(&mut self, group: GroupId, candidate: Option<HostId>) -> Result<View> {
+        if let Some(host) = candidate.filter(|host| self.may_wait_at(*host))
+            && let Ok(Role::Leader(view)) = self.half().ask(host, &Ask::Elect { group }).await
+        {
+            return Ok(*view);
+        }
+        Ok(self.find_leader(group).await?.1)
+    }
+
     /// Waits until the leader has finished its membership change, which adds `member`. Pauses if the leader cannot tell.
     pub(super) async fn await_change(&self, group: GroupId, member: Option<ReplicaId>, reason: &str) -> Result<()> {
-        let placement = &self.placement;
-        let answers = |host: &HostId| *host == placement.id() || placement.host.peer_level(*host) >= Some(SETTLE_LEVEL);
-        match self.leader.filter(answers).filter(|_| self.remaining() > 2 * SETTLE_WAIT) {
+        match self.leader.filter(|host| self.may_wait_at(*host)) {
             Some(leader) if self.half().ask(leader, &Ask::Settle { group, member }).await == Ok(true) => Ok(()),
             _ => self.pause(reason).await,
         }

@@ -41,6 +41,8 @@ pub(super) enum Ask {
     Settle { group: GroupId, member: Option<ReplicaId> },
     /// Like [`Ask::Invite`], to an initial member of a group that begins with this command. Needs feature level 2.
     Create(Box<Invitation>, Vec<u8>),
+    /// Like [`Ask::Lead`], after a new group's replica has campaigned at once and had a moment to win. Needs feature level 2.
+    Elect { group: GroupId },
 }
 
 /// Tells a host that a group is deleted. It never affects a replica of a later epoch.

@@ -2,7 +2,7 @@
 
 use super::operation::SETTLE_WAIT;
 use super::protocol::{Ask, Inspection, Notice, Receipt, Role, View, decode, encode};
-use super::{Placement, PlacementError, Result};
+use super::{LOCAL_POLL, Placement, PlacementError, Result};
 use bytes::Bytes;
 use longboat_engine::calls::Request;
 use longboat_engine::group::admin::AdminRequest;
@@ -53,6 +53,7 @@ impl Placement {
             }
             Ask::Notify(notice) => self.delete_here(*notice, deadline).await.map(ok)?,
             Ask::Settle { group, member } => ok(self.settle(group, member).await),
+            Ask::Elect { group } => ok(self.elect(group, deadline).await?),
         })
     }
 
@@ -62,6 +63,17 @@ impl Placement {
             return false;
         };
         waited.await.unwrap_or(false)
+    }
+
+    async fn elect(&self, group: GroupId, deadline: Time) -> Result<Role> {
+        let until = self.rpc.after(SETTLE_WAIT);
+        if let Some(shared) = self.host.group(group).filter(|shared| shared.request(until, AdminRequest::Elect).is_ok())
+        {
+            while shared.leader().is_none() && self.rpc.now() < until {
+                self.sleep(LOCAL_POLL).await?;
+            }
+        }
+        Ok(self.role(group, deadline).await)
     }
 
     pub(super) fn inspect(&self, group: GroupId, machine: Option<String>) -> Inspection {

@@ -79,6 +79,19 @@ impl StartSpec {
 const INFLIGHT_BYTES_MAX: u64 = 64 << 20;
 /// The maximum unacknowledged appends per follower.
 const INFLIGHT_APPENDS_MAX: usize = 256;
+/// The size from which a snapshot's lease setting is read ahead of its state. A smaller one is loaded about as fast.
+const LARGE_SNAPSHOT_BYTES: u64 = 1 << 20;
+
+fn election_spread(group: GroupId) -> u64 {
+    mix(0, group.0, 0)
+}
+
+/// The voter whose turn to campaign comes first after a start; see [`Core::start_early`].
+pub fn first_candidate(group: GroupId, membership: &Membership) -> Option<ReplicaId> {
+    let voters = membership.voters.len() as u64;
+    let at = (voters - election_spread(group).checked_rem(voters)?) % voters;
+    membership.voters.iter().nth(at as usize).copied()
+}
 
 /// Starts and stops replicas of one host.
 pub struct Starter {
@@ -221,7 +234,7 @@ impl Starter {
                 .map(|(replica, (hard_state, run), record)| first_update(replica, hard_state, run, record))
                 .collect::<Vec<_>>()
         };
-        let updates = first(|replica| Some(Record::Bootstrap(replica.stored_state().bootstrap)));
+        let updates = first(|replica| Some(Record::Bootstrap(replica.bootstrap())));
         let snapshots = first(|replica| replica.snapshots().newest().cloned().map(Record::Snapshot));
         // Submitted before the replicas are loaded, so that their writes follow their bootstrap records.
         for updates in [updates, snapshots].into_iter().filter(|u| !u.is_empty()) {
@@ -356,7 +369,7 @@ impl Starter {
             .map_err(|source| StartError::Contradiction { group, source })?;
         let shared_config = self.host.interner.config(core.shared_config());
         core.share(&membership, &shared_config);
-        core.start_early(mix(0, group.0, 0));
+        core.start_early(election_spread(group));
         if new && (snapshot.is_some() || first_run.is_some()) {
             core.await_restored_state();
         }
@@ -388,6 +401,8 @@ impl Starter {
         if start_point.is_current {
             shared.published.applied.store(applied.0, Ordering::Release);
             core.restore_lease(shared.lineage().lease_nanos());
+        } else if state.snapshot.as_ref().is_some_and(|record| record.bytes >= LARGE_SNAPSHOT_BYTES) {
+            self.snapshots.lease_nanos(&shared, applied).into_iter().for_each(|nanos| core.restore_lease(nanos));
         }
         shared.machine.set_lost(start_point.former);
         if start_point.guard != Guard::None {

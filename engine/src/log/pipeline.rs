@@ -16,9 +16,10 @@ use crate::log::writer::SealedBatch;
 use crate::net::outbox::Outbox;
 use crate::state::HostShared;
 use crate::state::flow::budgets::Budgets;
+use crate::state::registry::Settled;
 use crate::util::SlotRef;
 use longboat_logdb::{GroupState, Update};
-use longboat_raft::{GroupId, History, HostId, Index, LogPos, Message, PersistToken, ReplicaId, SnapshotMeta, Term};
+use longboat_raft::{GroupId, History, HostId, Index, LogPos, Message, PersistToken, ReplicaId, SnapshotMeta};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -55,8 +56,8 @@ pub(crate) enum AfterDurable {
     Barrier(Arc<AtomicBool>),
     /// A replica has stopped with this stored state.
     Stopped(Box<GroupState>),
-    /// A replica was quarantined with this stored term and vote.
-    Quarantined { group: GroupId, term: Term, vote: ReplicaId },
+    /// A replica was quarantined with this stored state.
+    Quarantined(GroupId, Box<Settled>),
     /// A replica's tombstone is written, so its files can be deleted.
     Tombstoned { group: GroupId, replica: ReplicaId, reply: Reply<()> },
 }
@@ -101,6 +102,11 @@ impl WritePipeline {
     /// Has the worker woken for the batches sealed up to the end of this round, if `wanted`.
     pub(crate) fn wake_when_durable(&mut self, wanted: bool) {
         self.wants_wake |= wanted;
+    }
+
+    /// Whether a sealed batch is not durable yet.
+    pub(crate) fn is_writing(&self) -> bool {
+        !self.sealed.is_empty()
     }
 
     /// The approximate size of the open batch.

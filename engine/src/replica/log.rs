@@ -104,13 +104,7 @@ impl Replica {
         let (start, terms) = self.core.log_without(self.retention.compacted());
         GroupState {
             group: self.config.group,
-            bootstrap: Bootstrap {
-                replica: self.config.replica,
-                epoch: self.history.epoch(),
-                fingerprint: self.history.fingerprint(),
-                membership: (*self.initial_membership).clone(),
-                gone: self.cold.gone.clone(),
-            },
+            bootstrap: self.bootstrap(),
             hard_state: self.core.hard_state(),
             snapshot: self.snapshots.newest().cloned(),
             start,
@@ -118,6 +112,17 @@ impl Replica {
             terms,
             removed: false,
             quarantined: None,
+        }
+    }
+
+    /// The replica's first record.
+    pub(crate) fn bootstrap(&self) -> Bootstrap {
+        Bootstrap {
+            replica: self.config.replica,
+            epoch: self.history.epoch(),
+            fingerprint: self.history.fingerprint(),
+            membership: (*self.initial_membership).clone(),
+            gone: self.cold.gone.clone(),
         }
     }
 }

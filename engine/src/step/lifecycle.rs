@@ -8,6 +8,7 @@ use crate::log::pipeline::AfterDurable;
 use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
 use crate::state::peers::counted_timeout;
+use crate::state::registry::Settled;
 use crate::step::StepWorker;
 use crate::step::teardown::Teardown;
 use longboat_raft::{Time, sometimes};
@@ -88,21 +89,23 @@ impl StepWorker {
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica stopped");
     }
 
-    /// Stops a replica after an invariant violation, until the host restarts.
+    /// Stops a replica after an invariant violation.
     pub(super) fn quarantine(&mut self, slot: u32, why: &str) {
         let replica = self.table.replica(slot);
         let (group, id) = (replica.config.group, replica.config.replica);
-        let (term, vote) = replica.core.sealed_vote();
+        let settled = Settled {
+            vote: replica.core.sealed_vote(),
+            bootstrap: replica.bootstrap(),
+            shared: Arc::downgrade(&replica.shared),
+        };
         let members = replica.shared.membership();
         tracing::error!(%group, replica = %id, why, "replica quarantined");
         replica.shared.emit(|| ReplicaEvent::Quarantined { reason: why.to_owned() });
         self.host.counters.violations.fetch_add(1, Ordering::Relaxed);
         self.host.registry.record_failure(Failure::quarantined(&replica.shared, why));
         self.host.registry.quarantine(group, replica.history.epoch(), members);
-        self.cx.pipeline.after_durable(AfterDurable::Quarantined { group, term, vote });
+        self.cx.pipeline.after_durable(AfterDurable::Quarantined(group, Box::new(settled)));
         self.unload(slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);
-        // No further unload follows, so answer the waiting removals now.
-        self.teardown.run_removals(&mut self.cx, group);
     }
 
     /// Fails every request and stops sending, after a log store failure.

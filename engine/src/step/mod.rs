@@ -7,6 +7,7 @@
 mod admission;
 mod backpressure;
 mod commands;
+mod convoy;
 mod corruption;
 mod elections;
 mod epochs;
@@ -34,6 +35,7 @@ use crate::snapshot::SnapshotIo;
 use crate::state::HostShared;
 use crate::step::admission::Admission;
 use crate::step::backpressure::Backpressure;
+use crate::step::convoy::Convoy;
 use crate::step::elections::Elections;
 use crate::step::handover::Handover;
 use crate::step::liveness::Wakeups;
@@ -78,6 +80,7 @@ pub struct StepWorker {
     /// Commands and ready replicas that were taken from the mailbox, and wait for a round.
     commands: VecDeque<Command>,
     ready: VecDeque<SlotRef>,
+    convoy: Convoy,
     inbound: Inbound,
     cx: StepContext,
     admission: Admission,
@@ -135,6 +138,7 @@ impl StepWorker {
             health: HealthCheck::default(),
             out: None,
             ready: VecDeque::new(),
+            convoy: Convoy::default(),
             slots: Vec::new(),
             failed: false,
             shrink_seen: 0,
@@ -155,7 +159,10 @@ impl StepWorker {
         self.hand_over_leaders(now);
         self.complete_durable(now);
         let behind = self.take_frames(now);
-        self.take_ready(now, if behind { DRAINS_PER_ROUND_BEHIND } else { DRAINS_PER_ROUND });
+        let is_held = self.holds_requests(now);
+        if !is_held {
+            self.take_ready(now, if behind { DRAINS_PER_ROUND_BEHIND } else { DRAINS_PER_ROUND });
+        }
         self.expire(now);
         self.wake_due(now);
         let busy = self.table.has_active();
@@ -165,13 +172,16 @@ impl StepWorker {
         self.run_deferred();
         self.admission.review_due(now, &mut self.table);
         self.backpressure.end_round(now, &self.host.budgets, &mut self.table);
+        self.convoy.end_round(now, || self.host.clock.now());
+        self.cx.pipeline.wake_when_durable(self.convoy.deadline().is_some());
         self.flush(now);
         if self.host.shrink.is_new(&mut self.shrink_seen) {
             self.shrink();
         }
-        let more = self.check_health(now) || behind || !self.commands.is_empty() || !self.ready.is_empty();
+        let more = self.check_health(now) || behind || !self.commands.is_empty() || !(is_held || self.ready.is_empty());
         let deadlines = [
             self.timers.next(),
+            self.convoy.deadline(),
             self.elections.deadline(),
             self.wakeups.next(),
             self.cx.outbound.due(),
@@ -230,6 +240,12 @@ impl StepWorker {
         }
     }
 
+    fn holds_requests(&mut self, now: Time) -> bool {
+        let (table, is_writing) = (&mut self.table, self.cx.pipeline.is_writing());
+        self.convoy
+            .holds(now, |at, index| is_writing || table.replica_at(at).is_some_and(|it| it.core.commit() < index))
+    }
+
     fn take_ready(&mut self, now: Time, drains_max: usize) {
         self.host.mailboxes.step(self.index).take_ready(&mut self.ready);
         let take_proposals = self.host.budgets.takes_proposals();
@@ -253,7 +269,11 @@ impl StepWorker {
             let error = replica.shared.refusal().unwrap_or(RequestError::OutcomeUnknown);
             return self.stop(now, at.slot, &RequestError::Stopped, &error);
         }
+        let last = replica.core.last().index;
         let needs_ready = replica.drain(&mut self.cx, now, reasons, take_proposals);
+        if replica.core.last().index > last {
+            self.convoy.add(at, replica.core.last().index);
+        }
         if !take_proposals {
             self.backpressure.pause(replica);
         }

@@ -57,8 +57,10 @@ impl StepWorker {
             }
             AfterDurable::Barrier(durable) => durable.store(true, Ordering::Release),
             AfterDurable::Stopped(state) => self.teardown.stop_durable(&mut self.cx, state),
-            AfterDurable::Quarantined { group, term, vote } => {
-                self.host.registry.set_quarantined_vote(group, term, vote)
+            AfterDurable::Quarantined(group, settled) => {
+                self.host.registry.settle_quarantine(group, settled);
+                // No further unload follows, so answer the waiting removals now.
+                self.teardown.run_removals(&mut self.cx, group);
             }
             AfterDurable::Tombstoned { group, replica, reply } => self.cx.io.remove_replica(group, replica, reply),
         }

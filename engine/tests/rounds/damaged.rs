@@ -1,7 +1,7 @@
 //! Committed entries that are corrupted on disk after their segment was checkpointed. A replica that needs such an
 //! entry gets a snapshot instead.
 
-use crate::single_host::GROUP;
+use crate::single_host::{GROUP, outcome};
 use crate::three_hosts::ThreeHosts;
 use longboat_engine::{Problem, ReplicaRole};
 use std::fs::OpenOptions;
@@ -117,7 +117,7 @@ fn copy_of_a_lost_snapshot_is_deleted_when_an_older_one_replaces_it() {
 }
 
 #[test]
-fn replica_without_a_recovery_source_stops() {
+fn replica_without_a_recovery_source_stops_and_its_data_can_be_removed() {
     let (mut three, leader) = in_memory(1);
     three.put_on(leader, 0..VALUES);
     damage_at(&mut three, leader);
@@ -127,4 +127,9 @@ fn replica_without_a_recovery_source_stops() {
     assert_eq!((status.role, status.problem), (ReplicaRole::Stopped, Some(Problem::Quarantined)));
     assert!(status.diagnoses[0].cause.contains("a committed entry is corrupt"), "{status:?}");
     assert_eq!(three.one(1).host.shared.group_summaries(None), [status.summary]);
+
+    let removal = three.one(1).host.starter.remove_data(GROUP).expect("it has data");
+    three.pass(100);
+    assert_eq!(outcome(removal), Ok(()));
+    assert!(three.one(1).host.shared.registry.failed().is_empty());
 }

@@ -525,7 +525,7 @@ impl NodeHost {
         }
     }
 
-    /// Deletes all local data of a stopped or removed replica.
+    /// Deletes all local data of a stopped, quarantined or removed replica.
     ///
     /// The request waits for the replica to unload, writes a durable tombstone and deletes the files. The replica ID
     /// cannot be used on this host again, but the group can return under a new replica ID. If a
@@ -538,7 +538,8 @@ impl NodeHost {
     /// # Errors
     /// Returns [`RequestError::StillRunning`] if the replica is neither stopping nor removed, or [`RequestError::NotHere`]
     /// if the host has no data for it. Resolves to [`RequestError::MachineHangs`] if a stalled on-disk state machine
-    /// still holds its storage; retry after the stalled call returns.
+    /// still holds its storage; retry after the stalled call returns. Resolves to [`RequestError::Busy`] while a quarantined
+    /// replica is still unloading.
     pub fn remove_data(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
         let request = || self.inner.starter().ok_or(RequestError::Stopped)?.remove_data(group);
         let replica = self.replica(group);

@@ -154,6 +154,13 @@ impl Core {
         }
     }
 
+    /// Ends the election timeout of a replica that knows no leader and is not collecting votes.
+    pub fn expedite_election(&mut self) {
+        if self.leader.is_none() && self.role != Role::Candidate {
+            self.election_timeout_nanos = 0;
+        }
+    }
+
     /// Replaces the election timeout drawn at random, until the next is drawn. For tests that play a known schedule.
     pub fn set_election_timeout(&mut self, nanos: u64) {
         self.election_timeout_nanos = nanos;

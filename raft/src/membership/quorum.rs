@@ -30,7 +30,7 @@ pub fn majority_index(reached: impl IntoIterator<Item = Index>) -> Index {
     }
     reached.sort_unstable();
     // With n voters, n / 2 + 1 are at or above the element at n - (n / 2 + 1).
-    let quorum = if plant::is("two-of-five") { reached.len() / 2 } else { reached.len() / 2 + 1 };
+    let quorum = if plant::is("two-of-five") { (reached.len() / 2).max(1) } else { reached.len() / 2 + 1 };
     reached[reached.len() - quorum]
 }
 

@@ -78,6 +78,10 @@ impl Replica {
         if let AdminRequest::Removals(mut reply) = admin {
             return reply.resolve(Ok((self.changed(), self.core.removed_may_go())));
         }
+        if let AdminRequest::Elect(mut reply) = admin {
+            self.core.expedite_election();
+            return reply.resolve(Ok(()));
+        }
         self.mark_busy();
         if let AdminRequest::Log(request) = admin {
             return cx.defer(self.at, Deferred::Log(Box::new(request)));
@@ -101,7 +105,7 @@ impl Replica {
                 state.changes.push(Change::new(change, now, reply));
             }
             AdminRequest::Replace(what, reply) => state.replaces.push(Replace::new(what, now, reply)),
-            AdminRequest::Log(_) | AdminRequest::Removals(_) => unreachable!("handled above"),
+            AdminRequest::Log(_) | AdminRequest::Removals(_) | AdminRequest::Elect(_) => unreachable!("handled above"),
             AdminRequest::Prefer(replica, mut reply) => {
                 self.core.set_preferred(replica);
                 reply.resolve(Ok(()));

@@ -52,6 +52,25 @@ pub struct BuiltReplica {
     pub machine_type: TypeId,
 }
 
+/// A built replica whose record may not be durable yet.
+pub struct RecordedReplica {
+    built: BuiltReplica,
+    version: u64,
+}
+
+impl RecordedReplica {
+    /// Makes the record durable. Blocks.
+    ///
+    /// # Errors
+    /// If the `placement` file cannot be written.
+    pub fn flush(self, host: &HostShared) -> Result<BuiltReplica, StartError> {
+        let group = self.built.config.group;
+        let file = host.factories.catalog().ok_or(StartError::NoMachine(group))?;
+        file.flush_through(self.version).map_err(|error| StartError::Machine { group, reason: error.to_string() })?;
+        Ok(self.built)
+    }
+}
+
 /// The factories of a host.
 #[derive(Default)]
 pub struct Factories {
@@ -213,6 +232,20 @@ impl HostShared {
         replica: ReplicaId,
         witness: bool,
     ) -> Result<BuiltReplica, StartError> {
+        self.record_replica(machine, group, replica, witness)?.flush(self)
+    }
+
+    /// Like [`HostShared::prepare_replica`], but leaves the sync for later, so that many replicas can share it.
+    ///
+    /// # Errors
+    /// As [`HostShared::prepare_replica`].
+    pub fn record_replica(
+        &self,
+        machine: &str,
+        group: GroupId,
+        replica: ReplicaId,
+        witness: bool,
+    ) -> Result<RecordedReplica, StartError> {
         let catalog = self.factories.catalog().ok_or(StartError::NoMachine(group))?;
         let stored = self.registry.stored(group);
         if self.factories.is_deleted(group) || stored.as_ref().is_some_and(|s| s.bootstrap.gone.contains(&replica)) {
@@ -241,8 +274,7 @@ impl HostShared {
             catalog.allow_appends();
         }
         catalog.set_replica(group, Some(managed));
-        catalog.flush().map_err(|error| failed(error.to_string()))?;
-        Ok(built)
+        Ok(RecordedReplica { built, version: catalog.version() })
     }
 
     /// Deletes the storage that a crash or an error left behind after a managed replica's tombstone. Blocks.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! stopped -> running -> (unloading) -> stopped -> removing -> tombstone
-//!               `-----> quarantined
+//!               `-----> quarantined -------------'
 //! ```
 //!
 //! Lock order: `stopped`, then `unloading`, `removing` or `tombstones`, then `running`, then `quarantined` or `failed`.
@@ -22,12 +22,12 @@ use crate::group::admin::Reply;
 use crate::group::status::Failure;
 use crate::state::lifecycle::Lifecycle;
 use ahash::AHashMap;
-use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
+use longboat_logdb::{Bootstrap, GroupState, REPLICA_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, Membership, ReplicaId, Term};
 use longboat_rsm::RequestError;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use tombstones::Tombstones;
 
 /// The replicas of a host, by lifecycle state.
@@ -42,7 +42,7 @@ pub struct ReplicaRegistry {
     /// Groups whose tombstone is not durable yet or whose files are being deleted, with repeated removal requests.
     removing: Mutex<AHashMap<GroupId, Vec<Reply<()>>>>,
     running: RwLock<AHashMap<GroupId, Arc<GroupShared>>>,
-    /// Replicas stopped by an invariant violation. They stay here until the host restarts.
+    /// Replicas stopped by an invariant violation. They stay here until the host restarts or their data is removed.
     quarantined: Mutex<AHashMap<GroupId, Quarantined>>,
     /// The replicas that stopped without being asked to or being removed.
     failed: Mutex<BTreeMap<GroupId, Failure>>,
@@ -51,8 +51,15 @@ pub struct ReplicaRegistry {
 struct Quarantined {
     epoch: GroupEpoch,
     members: Arc<Membership>,
-    /// The stored term and vote, known once all of the replica's batches are durable.
-    vote: Option<(Term, ReplicaId)>,
+    /// Known once all of the replica's batches are durable.
+    settled: Option<Box<Settled>>,
+}
+
+/// The final state of a quarantined replica.
+pub(crate) struct Settled {
+    pub(crate) vote: (Term, ReplicaId),
+    pub(crate) bootstrap: Bootstrap,
+    pub(crate) shared: Weak<GroupShared>,
 }
 
 /// Lookups.
@@ -146,7 +153,7 @@ impl ReplicaRegistry {
     }
 
     pub(crate) fn quarantined_vote(&self, group: GroupId) -> Option<(Term, ReplicaId)> {
-        self.quarantined.lock().get(&group)?.vote
+        self.quarantined.lock().get(&group)?.settled.as_ref().map(|settled| settled.vote)
     }
 
     /// The membership of every group, including stopped and quarantined ones, which may run again.
@@ -265,16 +272,16 @@ impl ReplicaRegistry {
         self.failed.lock().insert(failure.status.group, failure);
     }
 
-    /// Keeps the group from running until the host restarts.
+    /// Keeps the group from running until the host restarts, or its data is removed.
     pub fn quarantine(&self, group: GroupId, epoch: GroupEpoch, members: Arc<Membership>) {
-        self.quarantined.lock().insert(group, Quarantined { epoch, members, vote: None });
+        self.quarantined.lock().insert(group, Quarantined { epoch, members, settled: None });
         self.running.write().remove(&group);
     }
 
-    /// Records the final term and vote of a quarantined replica, once they are durable.
-    pub(crate) fn set_quarantined_vote(&self, group: GroupId, term: Term, vote: ReplicaId) {
+    /// Records the final state of a quarantined replica, once it is durable.
+    pub(crate) fn settle_quarantine(&self, group: GroupId, settled: Box<Settled>) {
         if let Some(quarantined) = self.quarantined.lock().get_mut(&group) {
-            quarantined.vote = Some((term, vote));
+            quarantined.settled = Some(settled);
         }
     }
 
@@ -301,7 +308,7 @@ impl ReplicaRegistry {
             return Ok(None);
         }
         let state = stopped.get(&group);
-        if running.is_none() && state.is_none() {
+        if running.is_none() && state.is_none() && !self.is_quarantined(group) {
             return Err(RequestError::NotHere(group));
         }
         if state.is_some_and(|s| s.quarantined.is_some() && s.bootstrap.replica == REPLICA_NOT_KNOWN) {
@@ -318,23 +325,37 @@ impl ReplicaRegistry {
             waiting.push(reply);
             return None;
         }
-        let Some(state) = stopped.remove(&group) else {
+        let Some(bootstrap) =
+            stopped.remove(&group).map(|state| state.bootstrap).or_else(|| self.removable_quarantine(group))
+        else {
             // It was restarted or removed since the request was validated.
             let is_running = self.running.read().contains_key(&group);
             reply.resolve(Err(if is_running {
                 RequestError::StillRunning(group)
+            } else if self.is_quarantined(group) {
+                RequestError::Busy
             } else {
                 RequestError::NotHere(group)
             }));
             return None;
         };
-        let replica = state.bootstrap.replica;
+        let replica = bootstrap.replica;
         self.failed.lock().remove(&group);
         // Blocks starts: a bootstrap record is submitted at once, and would overtake the tombstone in this round's
         // batch.
         self.removing.lock().insert(group, Vec::new());
-        self.tombstones.lock().insert(group, &state.bootstrap);
+        self.tombstones.lock().insert(group, &bootstrap);
+        self.quarantined.lock().remove(&group);
         Some((replica, reply))
+    }
+
+    /// The first record of a quarantined replica that no longer uses the log or its storage.
+    fn removable_quarantine(&self, group: GroupId) -> Option<Bootstrap> {
+        let quarantined = self.quarantined.lock();
+        let Settled { bootstrap, shared, .. } = quarantined.get(&group)?.settled.as_deref()?;
+        let (bootstrap, shared) = (bootstrap.clone(), Weak::clone(shared));
+        drop(quarantined);
+        shared.upgrade().is_none_or(|shared| !shared.machine.holds_storage()).then_some(bootstrap)
     }
 
     /// Blocks starts of a group that has no replica here until [`Registry::finish_removal`], so that its files can be

@@ -273,7 +273,16 @@ impl PlacementFile {
 
     /// Makes all changes durable. Blocks on the disk.
     pub fn flush(&self) -> io::Result<()> {
-        let wanted = self.state.lock().version;
+        self.flush_through(self.version())
+    }
+
+    /// Identifies the changes so far.
+    pub(crate) fn version(&self) -> u64 {
+        self.state.lock().version
+    }
+
+    /// Makes the changes through a [`version`](Self::version) durable, unless an earlier write has.
+    pub(crate) fn flush_through(&self, wanted: u64) -> io::Result<()> {
         let mut written = self.written.lock();
         if written.version >= wanted {
             return Ok(());
