@@ -174,12 +174,8 @@ impl Core {
     }
 
     fn longest_lease(&self) -> u64 {
-        let has_tail = self.apply.handed < self.log.last().index;
-        let tail = if has_tail { self.log.tail_from(self.apply.handed.next()) } else { Some(Default::default()) };
-        match tail.filter(|_| !self.lease.is_unknown) {
-            Some(runs) => runs.iter().filter_map(Run::lease_nanos).fold(self.lease.nanos, u64::max),
-            None => LEASE_NANOS_MAX,
-        }
+        let later = self.log.longest_lease_from(self.apply.handed.next()).filter(|_| !self.lease.is_unknown);
+        later.map_or(LEASE_NANOS_MAX, |later| later.max(self.lease.nanos))
     }
 
     /// As [`Core::hash_timeless`] says. Between two inputs, either a whole lease passes or a negligible part of one.

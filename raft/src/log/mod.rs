@@ -42,6 +42,8 @@ pub(crate) struct Log {
     bytes: usize,
     /// No entry after this index that is only on disk is a config entry. Zero if none at all is.
     cold_config_to: Index,
+    /// The same for lease settings.
+    cold_lease_to: Index,
 }
 
 impl Log {
@@ -80,13 +82,14 @@ impl Log {
         }
         if log.cached_from() > start.index.next() {
             log.cold_config_to = log.cached_from().prev();
+            log.cold_lease_to = log.cold_config_to;
         }
         Ok(log)
     }
 
     fn empty(pos: LogPos) -> Self {
         let (terms, runs) = Default::default();
-        Self { start: pos, last: pos, terms, runs, bytes: 0, cold_config_to: Index::ZERO }
+        Self { start: pos, last: pos, terms, runs, bytes: 0, cold_config_to: Index::ZERO, cold_lease_to: Index::ZERO }
     }
 
     /// The position just before the first entry.
@@ -230,6 +233,9 @@ impl Log {
         if self.cold_config_to <= to {
             self.cold_config_to = Index::ZERO;
         }
+        if self.cold_lease_to <= to {
+            self.cold_lease_to = Index::ZERO;
+        }
     }
 
     /// Where the log starts without the entries through `to`, and the first entry of every term that it has then.
@@ -269,6 +275,8 @@ impl Log {
             self.bytes -= run.encoded_len();
             if run.has_config() {
                 self.cold_config_to = self.cold_config_to.max(run.last());
+            } else if run.lease_nanos().is_some() {
+                self.cold_lease_to = self.cold_lease_to.max(run.last());
             }
         }
         if self.runs.is_empty() {
@@ -327,6 +335,13 @@ impl Log {
             Slice::Runs(runs) => Some(runs),
             Slice::Cold { .. } | Slice::Compacted => None,
         }
+    }
+
+    /// The longest lease that an entry from `lo` on sets, or `None` if such an entry may be only on disk.
+    pub(crate) fn longest_lease_from(&self, lo: Index) -> Option<u64> {
+        let is_known = lo >= self.cached_from() || lo > self.cold_lease_to.max(self.start.index);
+        let settings = self.runs.iter().rev().take_while(|run| run.last() >= lo).filter_map(Run::lease_nanos);
+        is_known.then(|| settings.max().unwrap_or(0))
     }
 
     /// Whether `lo..=hi` may contain a config entry. Exact for cached entries, and true for those that were never
