@@ -237,6 +237,8 @@ pub fn a_split_sends_no_state_to_replicas_that_are_up_to_date() {
 /// The power fails in the middle of each disk operation between the commit of the split and the child's first commit:
 /// on the leader's host, on a follower's, or on all hosts.
 pub fn a_split_survives_a_power_loss_at_each_step() {
+    // The number of operations varies with the seed, the victim and the kind of state machine.
+    let (mut losses, mut completions) = (0, 0);
     for changes in 0.. {
         let mut store = Store::start(changes, KINDS[changes as usize % KINDS.len()]);
         store.commit_split();
@@ -251,8 +253,9 @@ pub fn a_split_survives_a_power_loss_at_each_step() {
         let victims = if changes % 4 < 2 { vec![victim] } else { (1..=3).map(HostId).collect() };
         victims.into_iter().for_each(|host| store.stop(host));
         store.finish();
-        if is_last {
-            return assert!(changes > 8, "the split made only {changes} changes");
+        *(if is_last { &mut completions } else { &mut losses }) += 1;
+        if completions == KINDS.len() {
+            return assert!(losses > 8, "the power failed at only {losses} steps");
         }
     }
 }
