@@ -380,6 +380,13 @@ impl Core {
         self.now.nanos_since(self.quiesce.idle_since) >= self.config.quiesce_after_nanos && self.ask_to_quiesce()
     }
 
+    /// Restarts the idle time for a read that needed no round, unless it could have left the group quiesced.
+    pub(super) fn note_read(&mut self) {
+        if !self.all_delegated() {
+            self.quiesce.idle_since = self.now;
+        }
+    }
+
     /// Restarts the idle time if the group was used since the last call, and returns whether it was.
     pub(super) fn note_activity(&mut self) -> bool {
         let (last, commit) = (self.log.last().index, self.commit);

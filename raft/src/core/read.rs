@@ -159,6 +159,7 @@ impl Core {
 
     pub(super) fn on_read_index(&mut self, from: ReplicaId, context: u64) {
         if let Some(index) = self.read_index_for(from) {
+            self.note_read();
             self.answer_read(ReadRequest { by: Some(from), context }, Some(index));
         } else if self.role == Role::Leader && !self.membership.is_witness(from) {
             self.gather_read(ReadRequest { by: Some(from), context });
