@@ -84,7 +84,10 @@ impl Core {
         if std::mem::take(&mut self.campaign_due) {
             self.election_base = self.now;
             self.back_off_election();
-            self.hup(false);
+            // Its vote requests still wait for the disk. A further term would depose whoever wins this one.
+            if self.role != Role::Candidate || self.votes.has(self.id) {
+                self.hup(false);
+            }
         }
     }
 

@@ -27,6 +27,20 @@ fn followers_may_commit_before_the_leader_has_written() {
 }
 
 #[test]
+fn a_candidate_keeps_its_term_until_its_vote_is_durable() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.node(1).slow_disk = true;
+    c.campaign(1);
+    for _ in 0..3 {
+        c.run_timers_after(1, 2 * ELECTION);
+    }
+    assert_eq!((c.core(1).role(), c.core(1).term()), (Role::Candidate, Term(1)));
+    c.complete_all(1);
+    c.settle();
+    assert_eq!(c.leaders(), [1]);
+}
+
+#[test]
 fn stepping_continues_during_a_write() {
     let mut c = Cluster::elected();
     c.node(2).slow_disk = true;
