@@ -65,8 +65,9 @@ impl PlacementReport {
 /// # Errors
 /// When a host can't be opened or closed, or an operation fails.
 pub fn run(options: &Options, dir: &Path) -> Result<PlacementReport, BoxError> {
+    let dir = tempfile::tempdir_in(dir)?;
     let open = |id| {
-        let data_dir = dir.join(format!("host-{id}"));
+        let data_dir = dir.path().join(format!("host-{id}"));
         let config = NodeHostConfig { data_dir, host_id: HostId(id), ..NodeHostConfig::default() };
         NodeHost::builder(config).factory(Factory::new(FACTORY, |_, _| Ok(Counter::default()))).open()
     };
