@@ -149,6 +149,15 @@ impl TryFrom<Fields> for HostHealth {
     }
 }
 
+/// A slow disk syncs at least this slowly, and this many times slower than its peers. Both are halved once it is slow.
+const SLOW_SYNC_NANOS: u64 = 100_000_000;
+const SLOW_FACTOR: u64 = 4;
+
+/// Whether a disk that syncs in `nanos` looks slow beside one that syncs in `other_nanos`.
+pub(crate) fn looks_slow(nanos: u64, other_nanos: u64) -> bool {
+    nanos >= SLOW_SYNC_NANOS.max(other_nanos.saturating_mul(SLOW_FACTOR))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

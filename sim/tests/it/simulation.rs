@@ -64,6 +64,10 @@ seed_tests! {
     a_creation_that_names_a_retired_host_is_given_up: [5_001_439],
     /// Leaders stayed on a host with a stuck apply worker, and on one with a slow disk.
     leaders_leave_a_stuck_or_slow_host: [6_000_014, 6_000_017],
+    /// A leader was handed back to a host whose disk was slow, but not yet judged so.
+    no_automatic_transfer_goes_to_a_disk_that_looks_slow: [7_001_418, 7_001_750],
+    /// A candidate with a hung disk entered further terms. Its late vote requests deposed the next leader.
+    a_candidate_with_a_hung_disk_deposes_no_leader: [7_000_602],
 
     /// The only process is suspended shortly before the faults end, for longer than the progress timeout.
     paused_process_resumes_when_faults_end: [3030],

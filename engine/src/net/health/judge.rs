@@ -7,7 +7,7 @@
 //! symptoms, which doubles with each relapse.
 
 use crate::mailbox::apply_queue::Backlog;
-use crate::status::health::{HealthCause, HostHealth};
+use crate::status::health::{HealthCause, HostHealth, looks_slow};
 use longboat_raft::Time;
 use longboat_transport::wire::StalledWorkers;
 
@@ -23,9 +23,6 @@ const DISK_STALL_NANOS_MIN: u64 = 500 * MILLI;
 const SNAPSHOT_STALL_NANOS: u64 = 10_000 * MILLI;
 /// A write has not stalled before it has taken this many times as long as those of the peers.
 const DISK_STALL_FACTOR: u64 = 2;
-/// A slow disk syncs at least this slowly, and this many times slower than its peers. Both are halved once it is slow.
-const SLOW_SYNC_NANOS: u64 = 100 * MILLI;
-const SLOW_FACTOR: u64 = 4;
 /// The time, and the further syncs, for which a disk must look slow.
 const SLOW_NANOS: u64 = 3000 * MILLI;
 const SLOW_SYNCS: u64 = 2;
@@ -36,11 +33,6 @@ const RECOVERY_NANOS_MAX: u64 = 10_000 * MILLI;
 const RELAPSES_MAX: u32 = 3;
 /// A symptom is a relapse if the host has been fit for less than this.
 const RELAPSE_NANOS: u64 = 300_000 * MILLI;
-
-/// Whether a disk that syncs in `nanos` looks slow beside one that syncs in `other_nanos`.
-pub(super) fn looks_slow(nanos: u64, other_nanos: u64) -> bool {
-    nanos >= SLOW_SYNC_NANOS.max(other_nanos.saturating_mul(SLOW_FACTOR))
-}
 
 /// For a part that has work, a number that changes whenever it finishes some.
 pub(super) type Progress = Option<u64>;

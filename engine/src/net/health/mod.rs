@@ -9,9 +9,9 @@ mod judge;
 
 use crate::group::reason;
 use crate::state::HostShared;
-use crate::status::health::HostHealth;
+use crate::status::health::{HostHealth, looks_slow};
 use crate::util::NEVER;
-use judge::{Judge, Progress, Sample, looks_slow};
+use judge::{Judge, Progress, Sample};
 use longboat_raft::{GroupId, Time};
 use longboat_transport::wire::StalledWorkers;
 use std::sync::atomic::Ordering;

@@ -7,8 +7,8 @@ use super::{LAST_RESORT, Peer, PeerTable};
 use crate::group::GroupShared;
 use crate::mailbox::{Command, PeerEvent};
 use crate::state::HostShared;
-use crate::status::health::{HealthCause, HostHealth};
-use longboat_raft::{GroupId, HostId, Time};
+use crate::status::health::{HealthCause, HostHealth, looks_slow};
+use longboat_raft::{GroupId, HostId, Time, Willingness};
 use longboat_transport::wire::{HostHeartbeat, StalledWorkers};
 use std::sync::atomic::Ordering;
 
@@ -101,6 +101,21 @@ impl HostShared {
             return HostHealth::Unfit(HealthCause::Unreachable);
         }
         self.peers.peers.read().get(&host).map_or(HostHealth::Fit, |peer| peer.health())
+    }
+
+    /// Whether a peer should be handed leaders. A disk that looks slow counts at once, since judging it takes seconds.
+    pub(crate) fn willingness_of(&self, host: HostId) -> Willingness {
+        let reported = self.peers.known(host).map_or(0, |peer| peer.health.lock().sync_nanos);
+        let median = || {
+            let peers = self.peers.sync_latencies().into_iter().map(|(_, nanos)| nanos);
+            let mut all: Vec<u64> = peers.chain([self.vitals.sync_nanos()]).collect();
+            all.sort_unstable();
+            all[(all.len() - 1) / 2]
+        };
+        match self.health_of(host).willingness() {
+            Willingness::Willing if looks_slow(reported, median()) => Willingness::Reluctant,
+            willingness => willingness,
+        }
     }
 
     /// Records whether a peer fails to keep up with the leaders here. The caller provides the hysteresis.
