@@ -1,5 +1,6 @@
 //! Traffic between hosts: batching of outgoing messages, host heartbeats and failure detection.
 
+mod commit_queue;
 pub(crate) mod failure_detector;
 pub(crate) mod health;
 pub(crate) mod leadership;

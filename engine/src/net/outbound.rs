@@ -6,7 +6,7 @@ use crate::net::outbox::{Outbox, Unsent};
 use crate::net::read_checks::ReadChecks;
 use crate::state::HostShared;
 use crate::state::peers::Peer;
-use longboat_raft::{GroupId, History, HostId, Message, Time};
+use longboat_raft::{GroupId, History, HostId, Index, Message, Time};
 use longboat_transport::Transport;
 use longboat_transport::wire::{HostMessage, OriginNotice, StoppedReplica};
 use std::collections::BTreeMap;
@@ -81,6 +81,16 @@ impl Outbound {
     /// Stops delaying commit indexes for a host that is waiting for one.
     pub(crate) fn expedite(&mut self, now: Time, host: HostId) {
         self.early.expedite(now, host);
+    }
+
+    /// The same for one group, until its commit index has reached `through`.
+    pub(crate) fn expedite_group(&mut self, host: HostId, group: GroupId, through: Index) {
+        self.early.expedite_group(host, group, through);
+    }
+
+    /// Lowers the longest delay of a commit index.
+    pub(crate) fn limit_commit_delay(&mut self, nanos: u64) {
+        self.early.limit_commit_delay(nanos);
     }
 
     /// Sends a host message at once.

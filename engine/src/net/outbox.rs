@@ -1,23 +1,22 @@
 //! Batches a round's messages into one frame per remote host and lane.
 //!
-//! Commit indexes travel with the appends, which saves a frame and a wakeup of the follower's host. A frame with only
-//! commit indexes is delayed by up to `COMMIT_HOLD_NANOS` for the next append. Hosts that forward proposals or request
-//! read indexes get theirs at once on the control lane, so the delay never holds up a follower's own requests.
+//! Commit indexes are delayed, so that appends replace them or share their frame (see `commit_queue`). One that a follower's
+//! own request waits for is sent at once, and so is that of a membership change, a control entry or a check.
 //!
 //! Invariant: appends to a host leave in order and without gaps. After a dropped bulk frame the round's later ones are
 //! dropped too, and all are reported.
 
+use crate::net::commit_queue::{Commit, CommitQueue, DELAY_NANOS_MAX, DELAY_NANOS_MIN};
 use ahash::AHashMap;
-use longboat_raft::{Body, GroupId, History, HostId, Index, Message, RefusedForward, RefusedReason, ReplicaId, Time};
+use longboat_raft::{
+    Body, GroupId, History, HostId, Index, Message, RefusedForward, RefusedReason, ReplicaId, Run, Time,
+};
 use longboat_transport::wire::{FrameBuilder, Parts};
 use longboat_transport::{Lane, Sent, Transport};
 
 /// The size at which a frame is finished before the round ends.
 const FRAME_FLUSH_BYTES: usize = 1 << 20;
 
-/// How long a commit index waits for an append: longer than the gaps between those of a busy host, yet too short to
-/// notice on a follower.
-const COMMIT_HOLD_NANOS: u64 = 2_000_000;
 /// How long a host is exempt from the delay after a request.
 const PROMPT_NANOS: u64 = 100_000_000;
 
@@ -98,10 +97,9 @@ struct HostOut {
     framed: usize,
     /// The transport has dropped a bulk frame of this round.
     dropped: bool,
-    /// The bulk frame has more than commit indexes.
-    is_urgent: bool,
-    /// When the delayed commit indexes must leave, set by the first round that delayed one.
-    commits_due: Option<Time>,
+    commits: CommitQueue,
+    /// The groups whose commit indexes are not delayed, through these.
+    awaited: AHashMap<GroupId, Index>,
     /// Nothing is delayed until this time, and whether that was so in the last round.
     prompt_until: Time,
     is_prompt: bool,
@@ -116,9 +114,9 @@ impl HostOut {
             entries: Vec::new(),
             framed: 0,
             dropped: false,
-            is_urgent: false,
+            commits: CommitQueue::default(),
             is_prompt: false,
-            commits_due: None,
+            awaited: AHashMap::new(),
             prompt_until: Time::ZERO,
         }
     }
@@ -134,33 +132,60 @@ impl HostOut {
         }
         let first_entry = self.framed;
         if lane == Lane::Bulk {
-            (self.framed, self.is_urgent) = (self.entries.len(), false);
+            self.framed = self.entries.len();
         }
         Some(OutFrame { to: self.host, lane, parts: self.builder(lane).finish(), first_entry })
     }
 
-    /// Whether the bulk frame has only commit indexes that may still wait. Sets their deadline.
-    fn waits(&mut self, now: Time) -> bool {
-        let may_wait = !(self.bulk.is_empty() || self.is_urgent || self.is_prompt);
-        let due = may_wait.then(|| self.commits_due.unwrap_or(now.plus_nanos(COMMIT_HOLD_NANOS)));
-        self.commits_due = due.filter(|&due| now < due);
-        self.commits_due.is_some()
+    fn push_commit(&mut self, lane: Lane, commit: Commit) {
+        self.builder(lane).push(commit.group, commit.history, &commit.message());
+    }
+
+    /// Accounts for a message with `commit`. Returns whether it has been queued instead, which needs it to be `is_bare`.
+    fn delays(&mut self, commit: Commit, is_bare: bool) -> bool {
+        let awaited = self.awaited.get(&commit.group).copied();
+        if awaited.is_some_and(|index| index <= commit.index) {
+            self.awaited.remove(&commit.group);
+        }
+        let delays = is_bare && !self.is_prompt && awaited.is_none();
+        let earlier = if delays { self.commits.insert(commit) } else { self.commits.remove(commit.group) };
+        if let Some(earlier) = earlier.filter(|earlier| !commit.supersedes(earlier)) {
+            self.push_commit(Lane::Bulk, earlier);
+        }
+        delays
+    }
+
+    /// If a bulk frame leaves anyway or a commit index is due, adds those that have waited for half of the delay.
+    fn release_commits(&mut self, now: Time, nanos_max: u64, frames: &mut Vec<OutFrame>) {
+        self.commits.end_round(now);
+        let delay = if self.is_prompt { 0 } else { self.commits.delay_nanos(nanos_max) };
+        if !self.bulk.is_empty() || self.commits.due(delay).is_some_and(|due| due <= now) {
+            while let Some(commit) = self.commits.pop(now, delay / 2) {
+                self.push_commit(Lane::Bulk, commit);
+                frames.extend(self.finish(Lane::Bulk, FRAME_FLUSH_BYTES));
+            }
+        }
     }
 }
 
 /// Batches messages by host and lane. Hosts are flushed in order of first use.
-#[derive(Default)]
 pub struct Outbox {
     hosts: Vec<HostOut>,
     index: AHashMap<HostId, usize>,
     full: Vec<OutFrame>,
+    commit_delay_nanos_max: u64,
+}
+
+impl Default for Outbox {
+    fn default() -> Self {
+        Self { hosts: Vec::new(), index: AHashMap::new(), full: Vec::new(), commit_delay_nanos_max: DELAY_NANOS_MAX }
+    }
 }
 
 impl Outbox {
     /// The lane on which a message travels: bulk never delays control.
-    fn lane(message: &Message, is_prompt: bool) -> Lane {
+    fn lane(message: &Message) -> Lane {
         match &message.body {
-            Body::Commit { .. } if !is_prompt => Lane::Bulk,
             // An empty append that overtook entries would be rejected, and they would be sent again.
             Body::Append { .. } => Lane::Bulk,
             // A query about forwarded runs must follow them.
@@ -180,9 +205,15 @@ impl Outbox {
 
     /// Adds a message for `host`.
     pub fn push(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
+        if let Some(index) = awaited_index(message) {
+            self.expedite_group(host, group, index);
+        }
         let out = self.host(host);
-        let lane = Self::lane(message, out.is_prompt);
-        out.is_urgent |= lane == Lane::Bulk && !matches!(message.body, Body::Commit { .. });
+        let is_bare = matches!(message.body, Body::Commit { .. });
+        if Commit::of(group, history, message).is_some_and(|commit| out.delays(commit, is_bare)) {
+            return;
+        }
+        let lane = Self::lane(message);
         out.builder(lane).push(group, history, message);
         out.entries.extend(Unsent::of(message).map(|unsent| (group, unsent)));
         if let Some(frame) = out.finish(lane, FRAME_FLUSH_BYTES) {
@@ -202,15 +233,30 @@ impl Outbox {
         (out.prompt_until, out.is_prompt) = (now.plus_nanos(PROMPT_NANOS), true);
     }
 
+    /// Suspends it for one group, until its commit index has reached `through`.
+    pub(crate) fn expedite_group(&mut self, host: HostId, group: GroupId, through: Index) {
+        let out = self.host(host);
+        let awaited = out.awaited.entry(group).or_default();
+        *awaited = through.max(*awaited);
+        if let Some(commit) = out.commits.remove(group) {
+            self.push(host, group, commit.history, &commit.message());
+        }
+    }
+
+    /// Lowers the longest delay of a commit index.
+    pub(crate) fn limit_commit_delay(&mut self, nanos: u64) {
+        self.commit_delay_nanos_max = nanos.clamp(DELAY_NANOS_MIN, self.commit_delay_nanos_max);
+    }
+
     /// Whether nothing is queued.
     pub fn is_empty(&self) -> bool {
-        let is_idle = |h: &HostOut| h.control.is_empty() && h.bulk.is_empty();
+        let is_idle = |h: &HostOut| h.control.is_empty() && h.bulk.is_empty() && h.commits.is_empty();
         self.full.is_empty() && self.hosts.iter().all(is_idle)
     }
 
     /// When the delayed messages must be sent, if there are any.
     pub fn due(&self) -> Option<Time> {
-        self.hosts.iter().filter_map(|h| h.commits_due).min()
+        self.hosts.iter().filter_map(|h| h.commits.due(h.commits.delay_nanos(self.commit_delay_nanos_max))).min()
     }
 
     /// Takes all frames, control first.
@@ -232,9 +278,8 @@ impl Outbox {
         let mut frames = std::mem::take(&mut self.full);
         for h in &mut self.hosts {
             frames.extend(h.finish(Lane::Control, 0));
-            if !h.waits(now) {
-                frames.extend(h.finish(Lane::Bulk, 0));
-            }
+            h.release_commits(now, self.commit_delay_nanos_max, &mut frames);
+            frames.extend(h.finish(Lane::Bulk, 0));
             h.is_prompt = now < h.prompt_until;
         }
         frames
@@ -243,7 +288,7 @@ impl Outbox {
     /// Frees the buffers if they are empty.
     pub fn shrink(&mut self) {
         if self.is_empty() {
-            *self = Self::default();
+            *self = Self { commit_delay_nanos_max: self.commit_delay_nanos_max, ..Self::default() };
         }
     }
 
@@ -263,6 +308,17 @@ impl Outbox {
             }
         }
         self.end_round();
+    }
+}
+
+/// The index whose commit the recipient of `message` must learn without delay, if there is one.
+fn awaited_index(message: &Message) -> Option<Index> {
+    match &message.body {
+        Body::ReadIndexResponse { index, .. } => *index,
+        Body::Append { runs, .. } => {
+            runs.iter().rfind(|run| run.has_config() || run.is_control() || run.is_check()).map(Run::last)
+        }
+        _ => None,
     }
 }
 
@@ -317,17 +373,17 @@ mod tests {
     #[test]
     fn merging_leaves_one_frame_per_host_and_lane_and_keeps_their_order() {
         let (ack, other) = (|index| Body::AppendAccepted { matched: Index(index) }, HostId(3));
-        let all = [(HOST, commit(9).body), (other, ack(1)), (HOST, ack(4)), (HOST, ack(2)), (HOST, ack(3))];
+        let all = [(HOST, append(9).body), (other, ack(1)), (HOST, ack(4)), (HOST, ack(2)), (HOST, ack(3))];
         assert_eq!(
             merged(&all),
-            [(HOST, vec![ack(4), ack(2), ack(3)]), (other, vec![ack(1)]), (HOST, vec![commit(9).body])]
+            [(HOST, vec![ack(4), ack(2), ack(3)]), (other, vec![ack(1)]), (HOST, vec![append(9).body])]
         );
     }
 
     #[test]
     fn merging_keeps_large_runs_and_stops_at_the_frame_size() {
         let large = |fill| forward(fill, FRAME_FLUSH_BYTES * 2 / 5);
-        let all = [large(1), commit(5).body, commit(6).body, forward(2, 10), large(3), large(4), commit(7).body];
+        let all = [large(1), append(5).body, append(6).body, forward(2, 10), large(3), large(4), append(7).body];
         let expected = [(HOST, all[..5].to_vec()), (HOST, all[5..].to_vec())];
         assert_eq!(merged(&all.map(|body| (HOST, body))), expected);
     }
@@ -337,24 +393,69 @@ mod tests {
         let mut outbox = Outbox::default();
         outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
         assert_eq!(sent(&mut outbox, 10), []);
-        assert_eq!(outbox.due(), Some(Time(10 + COMMIT_HOLD_NANOS)));
+        assert_eq!(outbox.due(), Some(Time(10 + DELAY_NANOS_MIN)));
         assert!(!outbox.is_empty());
         outbox.push(HOST, GroupId(1), HISTORY, &commit(6));
-        assert_eq!(sent(&mut outbox, 9 + COMMIT_HOLD_NANOS), []);
-        assert_eq!(sent(&mut outbox, 10 + COMMIT_HOLD_NANOS), [commit(5).body, commit(6).body]);
+        assert_eq!(sent(&mut outbox, 9 + DELAY_NANOS_MIN), []);
+        assert_eq!(sent(&mut outbox, 10 + DELAY_NANOS_MIN), [commit(6).body]);
+        assert!(outbox.is_empty() && outbox.due().is_none());
+    }
+
+    fn append(commit: u64) -> Message {
+        let commit = Index(commit);
+        message(2, Body::Append { prev: LogPos::new(Term(1), commit), commit, runs: SmallVec::new() })
+    }
+
+    #[test]
+    fn an_append_replaces_its_groups_commit_index_and_shares_its_frame_with_older_ones() {
+        let mut outbox = Outbox::default();
+        outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
+        outbox.push(HOST, GroupId(2), HISTORY, &commit(7));
+        assert_eq!(sent(&mut outbox, 0), []);
+        outbox.push(HOST, GroupId(1), HISTORY, &append(5));
+        assert_eq!(sent(&mut outbox, DELAY_NANOS_MIN / 2), [append(5).body, commit(7).body]);
         assert!(outbox.is_empty() && outbox.due().is_none());
     }
 
     #[test]
-    fn delayed_commit_indexes_share_the_frame_of_the_next_append() {
+    fn a_message_to_another_replica_of_the_host_replaces_nothing() {
+        let mut outbox = Outbox::default();
+        outbox.push(HOST, GroupId(1), HISTORY, &message(3, commit(5).body));
+        outbox.push(HOST, GroupId(1), HISTORY, &append(5));
+        assert_eq!(sent(&mut outbox, 0), [commit(5).body, append(5).body]);
+    }
+
+    #[test]
+    fn the_commit_indexes_of_many_groups_wait_longer_up_to_the_limit() {
+        let mut outbox = Outbox::default();
+        (1..=1_000).for_each(|group| outbox.push(HOST, GroupId(group), HISTORY, &commit(5)));
+        assert_eq!((sent(&mut outbox, 0), outbox.due()), (vec![], Some(Time(DELAY_NANOS_MAX))));
+        let limit = DELAY_NANOS_MAX / 2;
+        outbox.limit_commit_delay(limit);
+        assert_eq!([limit - 1, limit].map(|now| sent(&mut outbox, now).len()), [0, 1_000]);
+    }
+
+    #[test]
+    fn an_expedited_group_is_exempt_until_the_awaited_index() {
         let mut outbox = Outbox::default();
         outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
-        outbox.push(HOST, GroupId(2), HISTORY, &commit(7));
-        assert_eq!(sent(&mut outbox, 10), []);
-        let append = Body::Append { prev: LogPos::new(Term(1), Index(5)), commit: Index(5), runs: SmallVec::new() };
-        outbox.push(HOST, GroupId(1), HISTORY, &message(2, append.clone()));
-        assert_eq!(sent(&mut outbox, 11), [commit(5).body, commit(7).body, append]);
-        assert!(outbox.is_empty() && outbox.due().is_none());
+        outbox.push(HOST, GroupId(2), HISTORY, &commit(1));
+        outbox.expedite_group(HOST, GroupId(1), Index(6));
+        (6..=7).for_each(|index| outbox.push(HOST, GroupId(1), HISTORY, &commit(index)));
+        assert_eq!(sent(&mut outbox, 0), [commit(5).body, commit(6).body]);
+        assert_eq!(sent(&mut outbox, DELAY_NANOS_MAX), [commit(1).body, commit(7).body]);
+    }
+
+    #[test]
+    fn a_read_index_releases_its_commit_index_and_keeps_a_later_one_awaited() {
+        let (mut outbox, response) = (Outbox::default(), Body::ReadIndexResponse { context: 1, index: Some(Index(5)) });
+        outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
+        outbox.push(HOST, GroupId(1), HISTORY, &message(2, response.clone()));
+        assert_eq!(sent(&mut outbox, 0), [commit(5).body, response.clone()]);
+        outbox.expedite_group(HOST, GroupId(1), Index(7));
+        outbox.push(HOST, GroupId(1), HISTORY, &message(2, response.clone()));
+        (6..=7).for_each(|index| outbox.push(HOST, GroupId(1), HISTORY, &commit(index)));
+        assert_eq!(sent(&mut outbox, 0), [response, commit(6).body, commit(7).body]);
     }
 
     #[test]

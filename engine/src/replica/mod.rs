@@ -133,6 +133,8 @@ impl Replica {
     /// Gives the replica its slot, and queues the recovery that must precede its first apply.
     pub(crate) fn load(&mut self, cx: &mut StepContext, at: SlotRef) {
         self.at = at;
+        // Its followers expect a commit index within two heartbeat intervals.
+        cx.outbound.limit_commit_delay(self.heartbeat_nanos() / 2);
         if let Some(meta) = self.cold.get_mut().and_then(|s| s.recover_first.take()) {
             cx.apply(&self.shared, smallvec![ApplyItem::Recover(meta)]);
         }

@@ -11,7 +11,7 @@ use crate::replica::admin::leader_transfer::TransferRequester;
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
 
-use longboat_raft::{Body, History, HostId, Message, Term, Time, Willingness};
+use longboat_raft::{Body, History, HostId, Index, Message, Term, Time, Willingness};
 use longboat_transport::{Lane, wire};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -150,8 +150,13 @@ impl StepWorker {
         if history == replica.history {
             replica.clear_mismatch(message.from, from);
         }
-        if matches!(message.body, Body::Forward(_) | Body::CloseForwards { .. } | Body::ReadIndex { .. }) {
-            self.cx.outbound.expedite(now, from);
+        let group = replica.config.group;
+        match &message.body {
+            Body::Forward(run) if !replica.holds_forwards() => {
+                self.cx.outbound.expedite_group(from, group, Index(replica.core.last().index.0 + run.count() as u64));
+            }
+            Body::Forward(_) | Body::CloseForwards { .. } => self.cx.outbound.expedite(now, from),
+            _ => {}
         }
         match message.body {
             // The candidate may have noticed the leader's failure before this replica's turn to be told.
@@ -193,7 +198,6 @@ impl StepWorker {
             Body::Check { index } => {
                 let body = Body::CheckAnswer { index, answer: replica.shared.check_at(index) };
                 let answer = Message { from: message.to, to: message.from, term: Term::ZERO, body };
-                let group = replica.config.group;
                 return self.cx.outbound.push(Some(from), group, replica.history, &answer);
             }
             Body::CheckAnswer { index, answer } => {

@@ -1,0 +1,98 @@
+//! The commit indexes that one host has yet to be sent.
+//!
+//! Every append carries the commit index, so a group's next append makes a separate message redundant, and saves its
+//! follower a visit. The delay grows with the number of groups that wait, since each is then written less often.
+//!
+//! Invariant: a queued index is sent, or superseded by a message with one at least as high, within the longest delay.
+
+use crate::util::NEVER;
+use ahash::AHashMap;
+use longboat_raft::{Body, GroupId, History, Index, Message, ReplicaId, Term, Time};
+use std::collections::VecDeque;
+
+/// The delay of a single commit index, what each further one adds to it, and its bound.
+pub(super) const DELAY_NANOS_MIN: u64 = 2_000_000;
+const DELAY_NANOS_PER_GROUP: u64 = 250_000;
+pub(super) const DELAY_NANOS_MAX: u64 = 50_000_000;
+
+/// A commit index on its way to a follower.
+#[derive(Clone, Copy)]
+pub(super) struct Commit {
+    pub(super) group: GroupId,
+    pub(super) history: History,
+    route: (ReplicaId, ReplicaId, Term),
+    pub(super) index: Index,
+}
+
+impl Commit {
+    /// The commit index that `message` carries, if it is an append or has nothing else.
+    pub(super) fn of(group: GroupId, history: History, message: &Message) -> Option<Self> {
+        let (Body::Commit { commit } | Body::Append { commit, .. }) = message.body else { return None };
+        Some(Self { group, history, route: (message.from, message.to, message.term), index: commit })
+    }
+
+    pub(super) fn message(&self) -> Message {
+        let (from, to, term) = self.route;
+        Message { from, to, term, body: Body::Commit { commit: self.index } }
+    }
+
+    pub(super) fn supersedes(&self, earlier: &Self) -> bool {
+        (self.history, self.route) == (earlier.history, earlier.route) && self.index >= earlier.index
+    }
+}
+
+/// At most one commit index per group, oldest first.
+#[derive(Default)]
+pub(super) struct CommitQueue {
+    /// Each with the time at which it was queued. A removed one leaves a gap, though never at the front.
+    queue: VecDeque<(Time, Option<Commit>)>,
+    /// The groups' positions, which count the `popped` items too.
+    positions: AHashMap<GroupId, usize>,
+    popped: usize,
+}
+
+impl CommitQueue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Queues `commit`. If its group has one already, takes its place and returns it.
+    pub(super) fn insert(&mut self, commit: Commit) -> Option<Commit> {
+        let position = *self.positions.entry(commit.group).or_insert_with(|| {
+            self.queue.push_back((NEVER, None));
+            self.popped + self.queue.len() - 1
+        });
+        self.queue[position - self.popped].1.replace(commit)
+    }
+
+    pub(super) fn remove(&mut self, group: GroupId) -> Option<Commit> {
+        let commit = self.queue[self.positions.remove(&group)? - self.popped].1.take();
+        while self.queue.front().is_some_and(|(_, commit)| commit.is_none()) {
+            self.queue.pop_front();
+            self.popped += 1;
+        }
+        commit
+    }
+
+    /// Starts the delay of those that were queued in this round.
+    pub(super) fn end_round(&mut self, now: Time) {
+        self.queue.iter_mut().rev().take_while(|(since, _)| *since == NEVER).for_each(|(since, _)| *since = now);
+    }
+
+    /// The current delay, given its bound.
+    pub(super) fn delay_nanos(&self, nanos_max: u64) -> u64 {
+        let further = self.positions.len().saturating_sub(1) as u64;
+        (DELAY_NANOS_MIN + further * DELAY_NANOS_PER_GROUP).min(nanos_max)
+    }
+
+    /// When the oldest will have waited for `nanos`.
+    pub(super) fn due(&self, nanos: u64) -> Option<Time> {
+        self.queue.front().map(|(since, _)| since.plus_nanos(nanos))
+    }
+
+    /// Takes the oldest, if it has waited for `nanos`.
+    pub(super) fn pop(&mut self, now: Time, nanos: u64) -> Option<Commit> {
+        self.due(nanos).filter(|due| *due <= now)?;
+        self.remove(self.queue.front()?.1?.group)
+    }
+}
