@@ -164,7 +164,11 @@ impl WorkerThread {
 
     fn run_workers(&self) -> Option<(bool, Option<Time>)> {
         let (mut again, mut next) = (false, None);
-        for worker in &mut *self.workers.lock() {
+        for (nth, worker) in self.workers.lock().iter_mut().enumerate() {
+            if nth == 1 {
+                // The first of several is the poller. It notifies the workers that follow, which need no second round for that.
+                self.notifier.take();
+            }
             let work = round_or_end(&self.shared, &mut **worker)?;
             again |= work.again;
             next = earlier(next, work.next);

@@ -8,7 +8,7 @@ use crate::util::SlotRef;
 use longboat_raft::{Index, Time};
 
 /// Proposals to fewer groups in one round cause no wait.
-const GROUPS_MIN: usize = 64;
+const GROUPS_MIN: usize = 128;
 /// The longest wait, in durations of that round and absolutely.
 const WAIT_ROUNDS_MAX: u64 = 16;
 const WAIT_NANOS_MAX: u64 = 30_000_000;
