@@ -10,6 +10,7 @@ mod commit_notice;
 mod control;
 mod cursors;
 mod encoded;
+mod inline_read;
 pub mod log;
 pub mod machine;
 pub(crate) mod machine_close;

@@ -1,6 +1,6 @@
 //! The status that a replica's workers publish to other threads.
 
-use longboat_raft::{Index, ReplicaId, Term};
+use longboat_raft::{Index, ReplicaId, Term, Time};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// A replica's status, which clients read without involving its worker.
@@ -12,6 +12,8 @@ pub struct Published {
     leader: AtomicU64,
     /// The commit index.
     pub(crate) commit: AtomicU64,
+    /// The time at which the leader's lease ends; 0 without one. Stored after the commit index.
+    pub(crate) lease_end: AtomicU64,
     /// The index just before the first kept entry.
     pub(crate) start: AtomicU64,
     /// The last index.
@@ -64,6 +66,11 @@ impl Published {
         if self.leader.load(Ordering::Relaxed) != leader {
             self.leader.store(leader, Ordering::Release);
         }
+    }
+
+    /// Whether a lease proves that the state machine has every write that completed before `now`.
+    pub(super) fn is_current_at(&self, now: Time) -> bool {
+        now.0 < self.lease_end.load(Ordering::Acquire) && self.commit() <= self.applied()
     }
 
     /// The commit index.

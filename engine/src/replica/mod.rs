@@ -266,6 +266,7 @@ impl Replica {
         let (p, core) = (&self.shared.published, &self.core);
         p.set_leader(core.term(), core.leader());
         update(&p.commit, core.commit().0);
+        update(&p.lease_end, core.lease_end().map_or(0, |end| end.0));
         update(&p.start, core.start().index.0);
         update(&p.last, core.last().index.0);
         let requests = self.tracker.under_way() + self.waiting.count() + self.admin_count();

@@ -48,7 +48,7 @@ pub enum Counted {
 #[derive(Clone, Copy, Debug)]
 pub struct RequestTimes {
     pub(crate) deadline: Time,
-    submitted: Option<Time>,
+    pub(crate) submitted: Option<Time>,
 }
 
 impl From<Time> for RequestTimes {
@@ -112,7 +112,7 @@ impl Metrics {
         }
     }
 
-    /// Records `requests` that an apply worker has completed `nanos` after their submission.
+    /// Records `requests` of an apply worker's groups that have completed `nanos` after their submission.
     pub(crate) fn record_requests(&self, worker: usize, operation: Operation, nanos: u64, requests: u64) {
         self.apply[worker].requests[operation as usize].record(nanos, requests);
     }

@@ -150,6 +150,17 @@ impl<S: Machine> Group<S> {
         Ok(Pending::new(completion, slots.start))
     }
 
+    /// Like [`Group::read`], but may run the lookup on the calling thread. Use it for queries that are quick enough for that.
+    ///
+    /// The result is ready on return if this replica holds a [lease](crate::NodeHostBuilder::read_leases) and has applied
+    /// all that is committed. Otherwise the read is queued: the call never waits for an apply, a save or another host.
+    ///
+    /// # Errors
+    /// See [`Group::read`].
+    pub fn read_inline(&self, query: S::Query, timeout: Duration) -> Result<Pending<S::Answer>, RequestError> {
+        self.shared.submit(Operation::Read, 1, timeout, |times| self.shared.read_inline::<S>(query, times))
+    }
+
     /// Performs several linearizable reads at the same applied index, with a single pending result.
     ///
     /// # Errors

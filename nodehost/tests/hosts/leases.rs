@@ -36,6 +36,22 @@ fn assert_lease_has_ended_after_a_write(hosts: &Hosts, old: u64, value: u64) {
     });
     hosts.put::<List>(other, GROUP, value);
     assert!(hosts.group::<List>(old, GROUP).read((), LEASE / 4).and_then(|read| read.wait()).is_err());
+    assert!(hosts.group::<List>(old, GROUP).read_inline((), LEASE / 4).and_then(|read| read.wait()).is_err());
+}
+
+#[test]
+fn inline_reads_see_every_completed_write_at_any_replica_and_fail_after_a_restart() {
+    let mut hosts = start();
+    let groups = [1, 2, 3].map(|id| hosts.group::<List>(id, GROUP));
+    for value in 1..=30 {
+        hosts.put::<List>(value % 3 + 1, GROUP, value);
+        for group in &groups {
+            assert!(until("a read", || group.read_inline((), TIMEOUT).ok()?.wait().ok()).contains(&value));
+        }
+    }
+    let leader = hosts.leader(GROUP);
+    hosts.restart(leader);
+    assert!(groups[leader as usize - 1].read_inline((), TIMEOUT).is_err());
 }
 
 #[test]

@@ -67,9 +67,14 @@ impl Core {
     /// The index at which reads that arrived before `now` can be served without asking a quorum. `now` must come from a
     /// clock that never pauses.
     pub fn lease_read_index(&self, now: Time) -> Option<Index> {
+        (now < self.lease_end()?).then_some(self.commit)
+    }
+
+    /// When this leader's lease ends, unless it is renewed or given up.
+    pub fn lease_end(&self) -> Option<Time> {
         let Lease { nanos, confirmed_at, is_given_up, .. } = *self.lease;
-        let is_valid = now.nanos_since(confirmed_at?) < nanos - nanos / 8 && !is_given_up;
-        (is_valid && self.knows_lease_setting()).then_some(self.commit)
+        let end = confirmed_at?.plus_nanos(nanos - nanos / 8);
+        (nanos > 0 && !is_given_up && self.knows_lease_setting()).then_some(end)
     }
 
     /// Reports that a read index which was requested at `since` has been confirmed.

@@ -116,6 +116,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("split-in-place", "a state machine splits without copying"),
     ("recovery-deferred", "a child's snapshot waits for its parent to give up the keys"),
     ("lease-read", "a leader serves reads without asking a quorum"),
+    ("inline-read", "a read is answered on its caller's thread"),
     ("follower-read-without-a-round", "a leader answers a follower's read at once, because the two are a quorum"),
     ("batch-split-over-records", "a batch is too large for one record"),
     ("settling-interrupted-by-a-crash", "a process crashes in the middle of a checkpoint"),

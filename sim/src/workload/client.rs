@@ -259,14 +259,12 @@ impl Clients {
     /// Reads linearizably.
     pub fn read(&mut self, host: HostId, shared: &GroupShared, deadline: Time) {
         let floor = self.oracle.read_begins(shared.group);
-        let query = std::iter::once(());
         let asked = match shared.machine.kind() {
-            MachineKind::OnDisk => shared.enqueue_reads::<OnDisk<DiskList>>(query, deadline),
-            MachineKind::Concurrent => shared.enqueue_reads::<Concurrent<ConcurrentList>>(query, deadline),
-            MachineKind::Exclusive => shared.enqueue_reads::<Ledger>(query, deadline),
+            MachineKind::OnDisk => shared.read_inline::<OnDisk<DiskList>>((), deadline),
+            MachineKind::Concurrent => shared.read_inline::<Concurrent<ConcurrentList>>((), deadline),
+            MachineKind::Exclusive => shared.read_inline::<Ledger>((), deadline),
         };
-        if let Ok((completion, slots)) = asked {
-            let pending = Pending::new(completion, slots.start);
+        if let Ok(pending) = asked {
             self.wait(host, shared.group, Request::Read { floor, pending });
         }
     }

@@ -1,0 +1,40 @@
+//! Linearizable reads on the caller's thread, under the lease that the step worker publishes.
+//!
+//! Invariant: the worker publishes a commit index, and the end of a lease, before it sends the messages or queues the applies of
+//! the same round. So no write has completed beyond the published index, and no successor is released from a published lease.
+
+use crate::group::GroupShared;
+use crate::state::metrics::{Operation, RequestTimes};
+use longboat_rsm::{Machine, MachineKind, Pending, Reads, RequestError};
+
+impl GroupShared {
+    /// Answers `query` on this thread if that needs no wait, and otherwise enqueues it. The replica's state machine must have type `S`.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue_reads`].
+    pub fn read_inline<S: Machine>(
+        &self,
+        query: S::Query,
+        times: impl Into<RequestTimes>,
+    ) -> Result<Pending<S::Answer>, RequestError> {
+        let (times, needs_lock) = (times.into(), S::KIND == MachineKind::Exclusive);
+        let is_current = self.published.is_current_at(times.submitted.unwrap_or_else(|| self.host.clock.now()));
+        let machine = (is_current && needs_lock).then(|| self.machine.try_lock()).flatten();
+        if !is_current || (needs_lock && machine.is_none()) {
+            let (completion, slots) = self.enqueue_reads::<S>(std::iter::once(query), times)?;
+            return Ok(Pending::new(completion, slots.start));
+        }
+        // After the lock, since an apply may have failed under it.
+        self.check_open()?;
+        longboat_raft::sometimes!("inline-read");
+        let mut reads = Reads::<S>::measured(self.measured(Operation::Read, times));
+        let pending = reads.add(query);
+        self.lookup(machine.as_ref().map(|machine| &***machine), Box::new(reads));
+        drop(machine);
+        if let Some(submitted) = times.submitted {
+            let nanos = self.host.clock.now().nanos_since(submitted);
+            self.host.metrics.record_requests(self.apply_worker(), Operation::Read, nanos, 1);
+        }
+        Ok(pending)
+    }
+}
