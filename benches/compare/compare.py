@@ -44,6 +44,7 @@ class Case:
     reads: int = 0
     hosts: int = 3
     leases: bool = False
+    inline: bool = False  # Longboat's reads use `read_inline`
     variant: str = ""  # a key of VARIANTS
 
     @property
@@ -51,7 +52,8 @@ class Case:
         load = f"{self.clients:,} clients" if self.clients else f"batch calls, {self.inflight:,} in flight each"
         parts = [f"{self.groups:,} group{'s' * (self.groups > 1)}", load, f"{self.payload:,} B"]
         parts += [f"{self.reads} % reads"] * (self.reads > 0) + [f"{self.hosts} hosts"] * (self.hosts > 3)
-        return ", ".join(parts + ["leases"] * self.leases + [self.variant] * bool(self.variant))
+        parts += ["leases"] * self.leases + ["inline"] * self.inline
+        return ", ".join(parts + [self.variant] * bool(self.variant))
 
     def flags(self, dash: str) -> list[str]:
         names = ["groups", "payload", "reads", "clients" if self.clients else "inflight"] + ["hosts"] * (self.hosts > 3)
@@ -64,6 +66,7 @@ SECTIONS = {
         Case(1_000, clients=4_096),
         Case(1_000, clients=256, reads=95),
         Case(1_000, clients=256, reads=95, leases=True),
+        Case(1_000, clients=256, reads=95, leases=True, inline=True),
         Case(1_000, clients=16),
         Case(1, clients=256),
         Case(48, clients=256),
@@ -130,6 +133,7 @@ class Runner:
     def longboat(self, binary: Path, case: Case) -> Figures:
         command = [str(binary), "clients" if case.clients else "throughput", *case.flags("--"), "--json"]
         command += [f"--lease-ms={LEASE_MS}"] * case.leases + VARIANTS.get(case.variant, [])
+        command += ["--at=leader-inline"] * case.inline
         return self.run([*command, f"--warmup={WARMUP_S}", f"--duration={self.seconds}", "--dir"], {})
 
     def dragonboat(self, binary: Path, case: Case) -> Figures:

@@ -82,6 +82,8 @@ impl<S: Machine<Command = Load, Output = u64, Query = (), Answer = u64>> Loadabl
 pub enum Entry<S> {
     /// At the group's leader.
     Leader,
+    /// The same, with `read_inline` for reads.
+    LeaderInline,
     /// At any of its replicas.
     AnyReplica,
     /// At any of these clients. The group at position n, from 1, must have the ID n.
@@ -360,7 +362,10 @@ impl Targets {
         let popularity = Popularity::new(groups.len(), zipf);
         let submit = move |at: usize, command: Option<Load>, timeout, random: &mut Rng| {
             let group = match &entry {
-                Entry::Leader => leader(&groups[at], &leaders[at]),
+                Entry::LeaderInline if command.is_none() => {
+                    return leader(&groups[at], &leaders[at]).read_inline((), timeout).map(Reply::Local);
+                }
+                Entry::Leader | Entry::LeaderInline => leader(&groups[at], &leaders[at]),
                 Entry::AnyReplica => &groups[at][random.usize(..HOSTS)],
                 Entry::Clients(clients) => {
                     let (client, id) = (&clients[random.usize(..clients.len())], GroupId(at as u64 + 1));

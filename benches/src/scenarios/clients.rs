@@ -105,6 +105,8 @@ pub struct Options {
 pub enum At {
     /// The group's leader.
     Leader,
+    /// The same, with `read_inline` for reads.
+    LeaderInline,
     /// A random replica of the group.
     Replica,
     /// The `Client` of a random host.
@@ -218,6 +220,7 @@ impl<'a, S: Loadable> Loaded<'a, S> {
                 Entry::Clients(vec![if options.no_sessions { client.without_sessions() } else { client }])
             }
             At::Leader => Entry::Leader,
+            At::LeaderInline => Entry::LeaderInline,
             At::Replica => Entry::AnyReplica,
             At::Client => Entry::Clients(cluster.clients()?),
         };

@@ -18,6 +18,7 @@ const MACHINE: &str = "range";
 const LARGE: GroupId = GroupId(1);
 const OTHER: GroupId = GroupId(2);
 const CHILD: GroupId = GroupId(3);
+const SECOND_CHILD: GroupId = GroupId(4);
 const VALUE_BYTES: usize = 1 << 10;
 /// The time for RocksDB's compactions and the log's checkpoints after the load.
 const SETTLE: Duration = Duration::from_secs(10);
@@ -52,6 +53,8 @@ pub struct RangesReport {
     pub mib: u32,
     /// The operations, in order.
     pub steps: Vec<Step>,
+    /// What all hosts wrote to storage for a split of the lower half, without writers, in MiB.
+    pub split_written_mib: f64,
     /// The snapshot files that all hosts have at the end, in MiB.
     pub snapshots_mib: f64,
 }
@@ -65,6 +68,7 @@ impl RangesReport {
             )
         };
         let mut table: Vec<_> = self.steps.iter().map(|step| (step.name, text(step))).collect();
+        table.push(("split without writers", format!("{:.2} MiB written", self.split_written_mib)));
         table.push(("snapshot files left", format!("{:.1} MiB", self.snapshots_mib)));
         format!("ranges: {} MiB in one range, four hosts in this process, fsync on\n", self.mib) + &rows(&table)
     }
@@ -172,6 +176,14 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangesReport, BoxError> {
     ];
     count(&clients[3], CHILD, middle, options.mib - lower)?;
     std::thread::sleep(Duration::from_millis(500));
+    let (quarter, written) = (format!("a{:05}", lower / 2), process::written_bytes());
+    host.split_group(LARGE, SECOND_CHILD, MACHINE, quarter.as_bytes(), TIMEOUT)?.wait()?;
+    let split_written_mib = (process::written_bytes() - written) as f64 / f64::from(1 << 20);
     let snapshots: u64 = (1..=4).map(|id| process::disk_bytes(&dir.path().join(format!("host-{id}/snapshots")))).sum();
-    Ok(RangesReport { mib: options.mib, steps, snapshots_mib: snapshots as f64 / f64::from(1 << 20) })
+    Ok(RangesReport {
+        mib: options.mib,
+        steps,
+        split_written_mib,
+        snapshots_mib: snapshots as f64 / f64::from(1 << 20),
+    })
 }
