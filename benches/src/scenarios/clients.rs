@@ -158,14 +158,14 @@ fn run_with<S: Loadable>(
     let mut report = ClientsReport::new(options);
     let (before, begun) = (process::memory(), Instant::now());
     let deadline = begun + Duration::from_secs_f64(options.ready_limit);
-    let cluster = launch(options, dir, deadline, build)?;
-    if let Some(cluster) = &cluster {
+    let cluster = Cluster::launch_with(&options.cluster_config(dir), build)?;
+    // A start cannot be cancelled. Left running, it would race with the removal of `dir` and with the exit.
+    if Instant::now() < deadline {
         report.start_s = Some(cluster.started.as_secs_f64());
         report.leaderless = cluster.await_leaders(deadline);
     }
     let memory = process::memory();
     (report.rss_mb, report.peak_rss_mb) = (megabytes(memory.resident_kb), megabytes(memory.peak_kb));
-    let Some(cluster) = cluster else { return Ok(report) };
     if report.leaderless == 0 {
         (report.ready, report.elected_s) = (true, Some(begun.elapsed().as_secs_f64()));
         let replicas = (HOSTS * cluster.groups.len()) as f64;
@@ -182,30 +182,17 @@ fn run_with<S: Loadable>(
     Ok(report)
 }
 
-/// Starts the cluster. Returns `None` at `deadline`, and leaves the start running, since it cannot be cancelled.
-fn launch<S: Machine>(
-    options: &Options,
-    dir: &Path,
-    deadline: Instant,
-    build: impl Fn(usize, GroupId) -> S + Send + Sync + 'static,
-) -> Result<Option<Cluster<S>>, BoxError> {
-    let config = ClusterConfig {
-        hosts: options.hosts as usize,
-        client_host: options.remote,
-        lease: Duration::from_millis(options.lease_ms.into()),
-        round_trip: Duration::from_millis(options.rtt_ms.into()),
-        ..options.tuning.cluster_config(dir.to_path_buf(), options.groups as usize)
-    };
-    let (sender, launched) = crossbeam_channel::bounded(1);
-    thread::spawn(move || drop(sender.send(Cluster::launch_with(&config, build))));
-    match launched.recv_deadline(deadline) {
-        Ok(cluster) => cluster.map(Some),
-        Err(error) if error.is_timeout() => Ok(None),
-        Err(_) => Err("starting the cluster panicked".into()),
-    }
-}
-
 impl Options {
+    fn cluster_config(&self, dir: &Path) -> ClusterConfig {
+        ClusterConfig {
+            hosts: self.hosts as usize,
+            client_host: self.remote,
+            lease: Duration::from_millis(self.lease_ms.into()),
+            round_trip: Duration::from_millis(self.rtt_ms.into()),
+            ..self.tuning.cluster_config(dir.to_path_buf(), self.groups as usize)
+        }
+    }
+
     fn client_threads(&self) -> usize {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         self.client_threads.map_or((cores / 4).max(1), |threads| threads as usize)

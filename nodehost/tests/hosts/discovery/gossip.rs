@@ -106,8 +106,8 @@ fn a_peer_that_does_not_offer_gossip_receives_none(mut hosts: Deployment) {
     hosts[1].set_host_metadata(BTreeMap::new()).unwrap();
     let before = hosts[2].info().transport.frames_received;
     wait_for("rounds of gossip", || hosts[2].info().transport.frames_received > before + 20);
-    // Hosts 1 and 3 ask each other once whether they are fenced: one request and one reply.
-    assert!(hosts[3].info().transport.frames_received <= 2);
+    // Without gossip, its transport would pass such a frame to the engine, which cannot decode it.
+    assert_eq!(hosts[3].info().bad_frames, 0);
     assert_eq!((hosts.ids(2), hosts.ids(3)), (vec![1, 2], vec![1, 3]));
     assert!(matches!(hosts[3].retire_host(HostId(1)), Err(DiscoveryError::GossipOff)));
 }
