@@ -1,9 +1,10 @@
 //! A client for any group from any host, and the service that answers it. See `docs/guide/client.md`.
 //!
-//! Each request is a task of the host's [`Calls`](longboat_engine::calls::Calls), so it needs no thread or runtime and
-//! runs in the simulator. Below this file, commands and results are bytes.
+//! A request that the local replica does not complete at once is a task of the host's [`Calls`](longboat_engine::calls::Calls),
+//! so it needs no thread or runtime and runs in the simulator. Below this file, commands and results are bytes.
 
 mod conditions;
+mod direct;
 mod epochs;
 mod error;
 pub mod message;
@@ -131,7 +132,11 @@ impl<S: RemoteMachine> Client<S> {
         let (group, (pending, completion)) = (request.group, Pending::single());
         let submitted = Submitted { group, items: request.items.len(), writes: request.action == Action::Propose };
         let operation = Operation::new(self.router.path(group), request, in_session, timeout, completion);
-        self.router.host().calls.spawn(operation.run());
+        if submitted.writes {
+            operation.start(server::enqueue_commands::<S>);
+        } else {
+            operation.start(server::enqueue_reads::<S>);
+        }
         (pending, submitted)
     }
 }
@@ -161,6 +166,10 @@ fn encode<'a, T: Codec>(values: impl IntoIterator<Item = &'a T>) -> Items {
         ranges.push(start..out.len());
     }
     let out = out.freeze();
+    if ranges.len() == 1 {
+        // Slicing would allocate.
+        return Items::from_buf([out]);
+    }
     ranges.into_iter().map(|range| out.slice(range)).collect()
 }
 

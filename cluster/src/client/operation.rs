@@ -3,15 +3,20 @@
 //! Invariants: a command that may have been applied is sent again only with the same session and sequence number, and
 //! only to the same group. A retry never overtakes an earlier command of its batch.
 
+use super::direct::continue_after;
 use super::error::ClientError;
 use super::message::{Action, Cause, Failure, Outcomes, Request};
 use super::pending::Results;
 use super::route::Lease;
 use super::router::Path;
+use bytes::Bytes;
 use longboat_engine::calls::nanos;
+use longboat_engine::group::GroupShared;
+use longboat_engine::group::client::Parts;
 use longboat_raft::Time;
 use longboat_rsm::retry::{BACKOFF_MS_MAX, BACKOFF_MS_MIN};
-use longboat_rsm::{AnyCompletion, Completion, RequestError};
+use longboat_rsm::{AnyCompletion, Codec, Completion, Pending, RequestError};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,10 +60,74 @@ impl Operation {
         }
     }
 
-    pub(super) async fn run(mut self) {
+    /// Begins the first attempt. If it can go to the local replica as it is, `enqueue` submits it there.
+    pub(super) fn start<T: Codec>(
+        mut self,
+        enqueue: impl FnOnce(&GroupShared, &Request, Duration) -> Result<Parts<T>, Failure>,
+    ) {
+        let now = self.path.now();
+        let Some(replica) = self.prepare_local(now) else { return self.spawn(None) };
+        let timeout = self.timeout_of(&self.request, now);
+        match catch_unwind(AssertUnwindSafe(|| enqueue(&replica, &self.request, timeout))) {
+            Ok(Ok(mut parts)) => {
+                let (completion, slots) = parts.swap_remove(0);
+                continue_after(self, Pending::new(completion, slots.start));
+            }
+            Ok(Err(failure)) => self.fail_locally(failure),
+            // Nothing was queued. The task meets the codec's panic again, and reports it.
+            Err(_) => self.spawn(None),
+        }
+    }
+
+    /// Returns the local replica if a single, unconditional item needs no search, registration or wait there.
+    fn prepare_local(&mut self, now: Time) -> Option<Arc<GroupShared>> {
+        let is_plain = self.request.items.len() == 1 && self.request.condition.is_none();
+        if !is_plain || now >= self.deadline || self.request.check_size().is_err() {
+            return None;
+        }
+        let (replica, leader) = self.path.local_replica()?;
+        {
+            let (own, history, mut route) = (self.path.host().config.host, replica.history(), self.path.route.lock());
+            if !route.accepts(own, history.epoch(), now) {
+                return None;
+            }
+            route.succeeded(own, Some(leader), history, now);
+            if self.in_session {
+                self.request.session = Some(self.lease.insert(route.lease()?).session);
+            }
+        }
+        self.path.serves(&replica, &self.request).then_some(replica)
+    }
+
+    /// Ends an operation of one item.
+    pub(super) fn succeed(mut self, result: Bytes) {
+        self.results.push(Ok(result));
+        self.finish();
+    }
+
+    /// Continues after the first attempt has failed at the local replica.
+    pub(super) fn fail_locally(self, mut failure: Failure) {
+        let own = self.path.host().config.host;
+        failure.at(own);
+        if failure.cause.blames_host() {
+            self.path.route.lock().failed(own, self.path.now());
+        }
+        self.spawn(Some(failure));
+    }
+
+    fn spawn(self, failed: Option<Failure>) {
+        Arc::clone(&self.path.host().calls).spawn(self.run(failed));
+    }
+
+    /// Makes attempts until all items are final. `failed` is the outcome of one that has been made.
+    async fn run(mut self, mut failed: Option<Failure>) {
         let mut backoff_ms = BACKOFF_MS_MIN;
         while !self.request.items.is_empty() {
-            let mut outcomes = self.attempt().await.unwrap_or_else(|failure| Outcomes::from_buf([Err(failure)]));
+            let attempt = match failed.take() {
+                Some(failure) => Err(failure),
+                None => self.attempt().await,
+            };
+            let mut outcomes = attempt.unwrap_or_else(|failure| Outcomes::from_buf([Err(failure)]));
             if outcomes.len() < self.request.items.len() {
                 outcomes.resize(self.request.items.len(), outcomes[0].clone());
             }
@@ -76,6 +145,10 @@ impl Operation {
                 self.settle(outcomes.into_iter(), true);
             }
         }
+        self.finish();
+    }
+
+    fn finish(&mut self) {
         self.release();
         if let Some(completion) = self.completion.take() {
             completion.complete(0, std::iter::once(Ok(std::mem::take(&mut self.results))));
@@ -84,6 +157,11 @@ impl Operation {
 
     fn remaining(&self, now: Time) -> Duration {
         Duration::from_nanos(self.deadline.nanos_since(now))
+    }
+
+    /// The timeout of an attempt. One that cannot be repeated gets all the remaining time.
+    fn timeout_of(&self, request: &Request, now: Time) -> Duration {
+        if request.is_repeatable() { self.remaining(now).min(self.attempt_timeout) } else { self.remaining(now) }
     }
 
     /// Sends the remaining items once. An error means that nothing was sent.
@@ -125,7 +203,7 @@ impl Operation {
             }
             let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(|lease| lease.session));
             let request = Request { epoch, session, condition, ..self.request.clone() };
-            let timeout = if request.is_repeatable() { timeout } else { self.remaining(now) };
+            let timeout = self.timeout_of(&request, now);
             return Ok(self.path.send(target, request, timeout).await.outcomes);
         }
     }
@@ -156,7 +234,7 @@ impl Operation {
     }
 
     /// Makes the outcomes of the first items final.
-    fn settle(&mut self, outcomes: impl ExactSizeIterator<Item = Result<bytes::Bytes, Failure>>, is_overdue: bool) {
+    fn settle(&mut self, outcomes: impl ExactSizeIterator<Item = Result<Bytes, Failure>>, is_overdue: bool) {
         self.request.items.drain(..outcomes.len());
         let (group, earlier, writes) = (self.request.group, self.may_have_applied, self.request.action != Action::Read);
         self.results.extend(outcomes.map(|outcome| {
@@ -201,7 +279,7 @@ mod tests {
     /// `a` is applied, `r` refused for now, and `u` unknown.
     fn settled(outcomes: &str) -> usize {
         let outcome = |letter| match letter {
-            'a' => Ok(bytes::Bytes::new()),
+            'a' => Ok(Bytes::new()),
             _ => Err(Failure { may_have_applied: letter == 'u', ..Failure::new(Cause::Unavailable, "") }),
         };
         settled_without_session(&outcomes.chars().map(outcome).collect())

@@ -58,6 +58,11 @@ impl Route {
         self.avoided.iter().any(|(avoided, until)| *avoided == host && now < *until)
     }
 
+    /// Whether requests may go to a replica in `epoch` on `host`.
+    pub(super) fn accepts(&self, host: HostId, epoch: GroupEpoch, now: Time) -> bool {
+        epoch >= self.epoch && !self.avoids(host, now)
+    }
+
     /// Records the host that a search has chosen.
     pub(super) fn found(&mut self, host: HostId, history: History) {
         self.avoided.retain(|(avoided, _)| *avoided != host);

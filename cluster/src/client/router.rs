@@ -9,6 +9,7 @@ use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_engine::HealthCause;
 use longboat_engine::calls::Service;
+use longboat_engine::group::GroupShared;
 use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
 use longboat_rsm::Pending;
@@ -77,16 +78,26 @@ impl Path {
         host == leader || (is_prompt() && !(host == rpc.id() && rpc.is_unreachable(leader)))
     }
 
+    /// The local replica and its leader's host, if it is ready and relays.
+    pub(super) fn local_replica(&self) -> Option<(Arc<GroupShared>, HostId)> {
+        let replica = self.host().group(self.group)?;
+        let leader = leader_host(&replica).filter(|leader| self.relays(self.host().config.host, *leader))?;
+        Some((replica, leader))
+    }
+
+    /// Whether the local replica would be given `request`.
+    pub(super) fn serves(&self, replica: &GroupShared, request: &Request) -> bool {
+        self.router.server.check(&self.router.name, replica, request).is_ok()
+    }
+
     /// The host for the next attempt: this one if its replica is ready and relays, else the cached one. If there is none, searches
     /// and returns `None`.
     pub(super) async fn target(&self, now: Time, timeout: Duration) -> Result<Option<HostId>, Failure> {
         let own = self.host().config.host;
-        let local = self.host().group(self.group);
-        let local_epoch =
-            local.filter(|r| leader_host(r).is_some_and(|leader| self.relays(own, leader))).map(|r| r.epoch());
+        let local_epoch = self.local_replica().map(|(replica, _)| replica.epoch());
         let (outcome, is_first) = {
             let mut route = self.route.lock();
-            if local_epoch.is_some_and(|epoch| epoch >= route.epoch()) && !route.avoids(own, now) {
+            if local_epoch.is_some_and(|epoch| route.accepts(own, epoch, now)) {
                 return Ok(Some(own));
             }
             if let Some(target) = route.target() {

@@ -99,7 +99,7 @@ impl Server {
         }
     }
 
-    /// Finds the replica, and checks its type and history against the request.
+    /// Finds and checks the replica.
     fn admit(&self, name: &str, request: &Request) -> Result<(Arc<GroupShared>, MachineType), Failure> {
         let Some(replica) = self.host.group(request.group) else {
             let stopped = self.host.hosted_replica(request.group);
@@ -111,6 +111,11 @@ impl Server {
             let cause = if exists { Cause::Unavailable } else { Cause::NoReplica };
             return Err(Failure::new(cause, self.host.not_running(request.group)));
         };
+        self.check(name, &replica, request).map(|machine| (replica, machine))
+    }
+
+    /// Checks a replica's type and history against the request.
+    pub(super) fn check(&self, name: &str, replica: &GroupShared, request: &Request) -> Result<MachineType, Failure> {
         replica.check_open().map_err(Failure::refused)?;
         if replica.witness {
             return Err(Failure::new(Cause::Unavailable, "the replica is a witness"));
@@ -121,11 +126,11 @@ impl Server {
             let detail = format!("the replica is in epoch {}, and the group in {latest}", history.epoch());
             return Err(Failure::new(Cause::Unavailable, detail));
         }
-        let machine = self.machine_type(name, &replica)?;
+        let machine = self.machine_type(name, replica)?;
         if request.session.is_some_and(|s| s.history.epoch() != history.epoch() || s.history.conflicts_with(history)) {
             return Err(Failure::new(Cause::SessionExpired, "the group was imported or recreated"));
         }
-        Ok((replica, machine))
+        Ok(machine)
     }
 
     fn machine_type(&self, name: &str, replica: &GroupShared) -> Result<MachineType, Failure> {
@@ -176,18 +181,32 @@ async fn execute<S: RemoteMachine>(
             }
         }
         Action::Propose => propose::<S>(&replica, request, timeout).await,
-        Action::Read => {
-            let queries = request.items.iter().map(decode).collect::<Result<SmallVec<[S::Query; 1]>, _>>()?;
-            let enqueue = |times| match request.condition {
-                Some(Condition::Staleness(bound)) => {
-                    replica.enqueue_bounded_reads::<S>(queries.into_iter(), bound, times)
-                }
-                _ => replica.enqueue_reads::<S>(queries.into_iter(), times),
-            };
-            let part = replica.submit(Operation::Read, request.items.len(), timeout, enqueue);
-            Ok(outcomes(SmallVec::from_buf([part.map_err(Failure::refused)?])).await)
-        }
+        Action::Read => Ok(outcomes(enqueue_reads::<S>(&replica, &request, timeout)?).await),
     }
+}
+
+pub(super) fn enqueue_reads<S: RemoteMachine>(
+    replica: &GroupShared,
+    request: &Request,
+    timeout: Duration,
+) -> Result<Parts<S::Answer>, Failure> {
+    let queries = request.items.iter().map(decode).collect::<Result<SmallVec<[S::Query; 1]>, _>>()?;
+    let enqueue = |times| match request.condition {
+        Some(Condition::Staleness(bound)) => replica.enqueue_bounded_reads::<S>(queries.into_iter(), bound, times),
+        _ => replica.enqueue_reads::<S>(queries.into_iter(), times),
+    };
+    let part = replica.submit(Operation::Read, request.items.len(), timeout, enqueue);
+    Ok(Parts::from_buf([part.map_err(Failure::refused)?]))
+}
+
+pub(super) fn enqueue_commands<S: RemoteMachine>(
+    replica: &GroupShared,
+    request: &Request,
+    timeout: Duration,
+) -> Result<Parts<S::Output>, Failure> {
+    let call = request.session.map(|session| session.call);
+    let enqueue = |times| replica.enqueue_encoded::<S>(call, &request.items, request.options(), times);
+    replica.submit(Operation::Proposal, request.items.len(), timeout, enqueue).map_err(Failure::refused)
 }
 
 async fn propose<S: RemoteMachine>(
@@ -195,9 +214,8 @@ async fn propose<S: RemoteMachine>(
     request: Request,
     mut timeout: Duration,
 ) -> Result<Outcomes, Failure> {
-    let options = request.options();
     // A replica that has not heard of the expected term yet would refuse a valid command.
-    let is_behind = options.expected_term.is_some_and(|term| replica.published.term() < term);
+    let is_behind = request.options().expected_term.is_some_and(|term| replica.published.term() < term);
     if is_behind || (request.session.is_none() && !is_ready(replica)) {
         // A cut-off or lagging replica would hold the command until its deadline. A read can be given up, and still
         // hastens an election.
@@ -206,10 +224,7 @@ async fn propose<S: RemoteMachine>(
         read.map_err(Failure::refused)?.await.map_err(Failure::refused)?;
         timeout = timeout.saturating_sub(Duration::from_nanos(replica.host.clock.now().nanos_since(begun)));
     }
-    let call = request.session.map(|session| session.call);
-    let enqueue = |times| replica.enqueue_encoded::<S>(call, &request.items, options, times);
-    let parts = replica.submit(Operation::Proposal, request.items.len(), timeout, enqueue);
-    Ok(outcomes(parts.map_err(Failure::refused)?).await)
+    Ok(outcomes(enqueue_commands::<S>(replica, &request, timeout)?).await)
 }
 
 /// Waits for the results in `parts`, and encodes them.

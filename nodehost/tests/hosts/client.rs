@@ -211,6 +211,18 @@ fn closing_the_host_resolves_its_requests() {
     cluster.hosts.open(OUTSIDE);
 }
 
+#[test]
+fn closing_the_host_resolves_a_request_at_its_own_replica() {
+    let (mut cluster, clients) = start();
+    let leader = cluster.leader(1);
+    let client = &clients[leader as usize - 1];
+    assert_eq!(client.propose(GROUP, &1, TIMEOUT).wait(), Ok(1));
+    (1..=3).filter(|i| *i != leader).for_each(|i| cluster.abort(i));
+    let pending = client.propose(GROUP, &2, Duration::MAX);
+    cluster.close(leader);
+    assert_eq!(failure(pending).0, ClientErrorKind::Closed);
+}
+
 /// Without sessions, a request that its host does not answer has an unknown outcome.
 #[test]
 fn closing_the_leaders_host_leaves_no_outcome_unknown() {

@@ -288,16 +288,18 @@ pub fn a_replica_refuses_a_newer_epoch_and_a_session_of_another_history() {
 }
 
 /// Hosts crash, links fail in one direction and frames are lost or reordered, under concurrent requests of every kind.
+/// The client's host has no replica, the first leader or a follower.
 pub fn requests_stay_linearizable_under_random_faults() {
-    for seed in 1..=12 {
+    for (seed, own) in (1..=18).zip([OUTSIDE, LEADER, HostId(2)].into_iter().cycle()) {
         let (mut scene, mut rng) = (Scene::start(seed, 2, seed % 2 == 0), Rng::new(seed));
+        scene.client = serve(&scene.cluster, own);
         let network = Arc::clone(&scene.cluster.world.around.network);
         let calm = scene.cluster.world.around.swarm.network;
         network.set_faults(NetworkFaults { drop_permille: 20, jitter_nanos: 20 * MILLI, reorder: true, ..calm });
         let (mut open, mut succeeded) = (Vec::new(), 0);
         for step in 0..400 {
             if step % 25 == 0 {
-                inject_fault(&mut scene.cluster, &mut rng);
+                inject_fault(&mut scene.cluster, &mut rng, own);
             }
             let (group, timeout) = (GroupId(rng.between(1, 2)), Duration::from_millis(rng.magnitude(50, 10_000)));
             open.push(match rng.below(3) {
@@ -317,13 +319,15 @@ pub fn requests_stay_linearizable_under_random_faults() {
     }
 }
 
-fn inject_fault(cluster: &mut Cluster, rng: &mut Rng) {
-    let (host, network) = (HostId(rng.between(1, 3)), Arc::clone(&cluster.world.around.network));
+/// Disturbs a host with a replica, other than the client's `own`.
+fn inject_fault(cluster: &mut Cluster, rng: &mut Rng, own: HostId) {
+    let others: Vec<_> = (1..=3).map(HostId).filter(|host| *host != own).collect();
+    let (host, network) = (others[rng.below(others.len() as u64) as usize], Arc::clone(&cluster.world.around.network));
     network.mend();
     match rng.below(5) {
-        0 => network.set_cut(host, OUTSIDE, true),
-        1 => network.set_cut(OUTSIDE, host, true),
-        2 => network.reset(host, OUTSIDE),
+        0 => network.set_cut(host, own, true),
+        1 => network.set_cut(own, host, true),
+        2 => network.reset(host, own),
         3 => (1..=3).map(HostId).filter(|other| *other != host).for_each(|other| network.set_cut(host, other, true)),
         _ => {
             cluster.stop(host);
