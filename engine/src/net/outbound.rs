@@ -104,6 +104,9 @@ impl Outbound {
     pub(crate) fn flush(&mut self, now: Time, host: &HostShared) -> Vec<(GroupId, Unsent)> {
         let transport = (!host.has_stalled_poller(now)).then_some(&*self.transport);
         transport.into_iter().for_each(|transport| self.read_checks.flush(transport));
+        if self.watched.is_empty() {
+            self.early.share_frames();
+        }
         self.early.send(now, transport, &mut self.unsent);
         std::mem::take(&mut self.unsent)
     }

@@ -1,7 +1,8 @@
 //! Batches a round's messages into one frame per remote host and lane.
 //!
 //! Commit indexes are delayed, so that appends replace them or share their frame (see `commit_queue`). One that a follower's
-//! own request waits for is sent at once, and so is that of a membership change, a control entry or a check.
+//! own request waits for is sent at once, and so is that of a membership change, a control entry or a check. It then
+//! takes the control lane, unless it would be alone there and a small bulk frame is leaving on an uncongested link.
 //!
 //! Invariant: appends to a host leave in order and without gaps. After a dropped bulk frame the round's later ones are
 //! dropped too, and all are reported.
@@ -16,6 +17,10 @@ use longboat_transport::{Lane, Sent, Transport};
 
 /// The size at which a frame is finished before the round ends.
 const FRAME_FLUSH_BYTES: usize = 1 << 20;
+
+/// The size up to which a bulk frame takes along the commit indexes that are not delayed. Sending it takes about as long
+/// as a system call for a second frame.
+const SHARED_FRAME_BYTES: usize = 64 << 10;
 
 /// How long a host is exempt from the delay after a request.
 const PROMPT_NANOS: u64 = 100_000_000;
@@ -91,6 +96,8 @@ impl Unsent {
 struct HostOut {
     host: HostId,
     control: FrameBuilder,
+    /// The control frame has more than commit indexes.
+    needs_control: bool,
     bulk: FrameBuilder,
     /// The round's messages with entries, of which the first `framed` are in finished frames.
     entries: Vec<(GroupId, Unsent)>,
@@ -110,6 +117,7 @@ impl HostOut {
         Self {
             host,
             control: FrameBuilder::new(),
+            needs_control: false,
             bulk: FrameBuilder::new(),
             entries: Vec::new(),
             framed: 0,
@@ -153,6 +161,14 @@ impl HostOut {
             self.push_commit(Lane::Bulk, earlier);
         }
         delays
+    }
+
+    /// Moves a control frame with only commit indexes into the round's bulk frame, if that is its only one and small.
+    fn share_frame(&mut self) {
+        let is_small = self.framed == 0 && (1..SHARED_FRAME_BYTES).contains(&self.bulk.len_bytes());
+        if is_small && !self.needs_control && !self.control.is_empty() {
+            self.bulk.append(&self.control.finish());
+        }
     }
 
     /// If a bulk frame leaves anyway or a commit index is due, adds those that have waited for half of the delay.
@@ -214,6 +230,7 @@ impl Outbox {
             return;
         }
         let lane = Self::lane(message);
+        out.needs_control |= lane == Lane::Control && !is_bare;
         out.builder(lane).push(group, history, message);
         out.entries.extend(Unsent::of(message).map(|unsent| (group, unsent)));
         if let Some(frame) = out.finish(lane, FRAME_FLUSH_BYTES) {
@@ -259,6 +276,11 @@ impl Outbox {
         self.hosts.iter().filter_map(|h| h.commits.due(h.commits.delay_nanos(self.commit_delay_nanos_max))).min()
     }
 
+    /// Saves the control frames that have only commit indexes. Not for a congested link, where bulk frames wait.
+    pub(crate) fn share_frames(&mut self) {
+        self.hosts.iter_mut().filter(|h| !h.is_prompt).for_each(HostOut::share_frame);
+    }
+
     /// Takes all frames, control first.
     pub fn take(&mut self) -> Vec<OutFrame> {
         let frames = self.take_due(Time(u64::MAX));
@@ -269,7 +291,7 @@ impl Outbox {
     fn end_round(&mut self) {
         for h in &mut self.hosts {
             h.entries.clear();
-            (h.framed, h.dropped) = (0, false);
+            (h.framed, h.dropped, h.needs_control) = (0, false, false);
         }
     }
 
@@ -444,6 +466,23 @@ mod tests {
         (6..=7).for_each(|index| outbox.push(HOST, GroupId(1), HISTORY, &commit(index)));
         assert_eq!(sent(&mut outbox, 0), [commit(5).body, commit(6).body]);
         assert_eq!(sent(&mut outbox, DELAY_NANOS_MAX), [commit(1).body, commit(7).body]);
+    }
+
+    #[test]
+    fn an_awaited_commit_index_shares_only_a_small_bulk_frame_and_only_to_save_a_frame() {
+        let lanes = |others: &[Body]| {
+            let mut outbox = Outbox::default();
+            outbox.expedite_group(HOST, GroupId(1), Index(5));
+            outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
+            others.iter().for_each(|body| outbox.push(HOST, GroupId(2), HISTORY, &message(2, body.clone())));
+            outbox.share_frames();
+            let frames = outbox.take_due(Time(0));
+            frames.iter().filter(|frame| bodies(frame).contains(&commit(5).body)).map(|f| f.lane).collect::<Vec<_>>()
+        };
+        assert_eq!(lanes(&[forward(1, 10)]), [Lane::Bulk]);
+        assert_eq!(lanes(&[]), [Lane::Control]);
+        assert_eq!(lanes(&[forward(1, SHARED_FRAME_BYTES)]), [Lane::Control]);
+        assert_eq!(lanes(&[forward(1, 10), Body::TimeoutNow]), [Lane::Control]);
     }
 
     #[test]
