@@ -49,9 +49,17 @@ impl WorkerInbox {
         }
     }
 
-    /// Lists a replica that became ready, and wakes the worker.
+    /// Lists a replica that became ready. The first one wakes the worker, which may leave the list for a later round.
     pub fn ready(&self, at: SlotRef) {
-        self.notifier.after(|| self.ready.lock().push(at));
+        if plant::is("woken-before-it-is-left") {
+            return self.notifier.after(|| self.ready.lock().push(at));
+        }
+        let mut ready = self.ready.lock();
+        ready.push(at);
+        if ready.len() == 1 {
+            drop(ready);
+            self.notifier.notify();
+        }
     }
 
     /// Appends the replicas that are listed.
