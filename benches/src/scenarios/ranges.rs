@@ -147,6 +147,10 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangesReport, BoxError> {
         let puts: Vec<_> = (0..(1 << 20) / VALUE_BYTES).map(|n| Postcard(Command::Put(key(mib, n), value()))).collect();
         client.propose_batch(LARGE, &puts, TIMEOUT).wait().into_iter().try_for_each(|put| put.map(drop))?;
     }
+    // The first release of a snapshot makes RocksDB compact the loaded files. Each lookup takes one.
+    for client in &clients[..3] {
+        client.read(LARGE, &Postcard(Query::Get(key(0, 0))), TIMEOUT).wait()?;
+    }
     std::thread::sleep(SETTLE.min(Duration::from_millis(40) * options.mib));
     let count = |client: &Kv, group, from: String, mib: u32| match client
         .read(group, &Postcard(Query::Count(from)), TIMEOUT)
