@@ -206,6 +206,9 @@ const LINK_BYTES_PER_S: u64 = 4 * MIB;
 const CLIENTS: usize = 64;
 /// On a full link, the commands in progress may wait for their turn.
 const UNSENT_MAX: u64 = CLIENTS as u64;
+/// Followers on equally full links drift apart. Writes are slowed only from a debt of 1 MiB.
+const UNSENT_DRIFT_MAX: u64 = MIB / (4 * KIB);
+const SAMPLES: u64 = 20;
 
 /// Saturates equal links with 4 KiB commands through `host`. Returns the commands per second too.
 fn saturated(seed: u64, groups: u64, host: HostId) -> (Cluster, Load, u64) {
@@ -242,12 +245,16 @@ pub fn followers_catch_up_after_a_surge() {
             slowest = slowest.min(load.saturate(&mut cluster, CLIENTS, SECOND));
             seconds += 1;
         }
-        let after = load.saturate(&mut cluster, CLIENTS, 2 * SECOND);
+        let (mut after, mut unsent_peak) = (0, 0);
+        for _ in 0..SAMPLES {
+            after += load.saturate(&mut cluster, CLIENTS, 2 * SECOND / SAMPLES);
+            unsent_peak = unsent_peak.max(unsent(&cluster));
+        }
         let measurements = [
             ("seconds to catch up", seconds, 10),
             ("rate lost meanwhile in %", loss_percent(before, slowest), 55),
-            ("rate lost afterwards in %", loss_percent(before, after), 10),
-            ("committed entries not sent", unsent(&cluster), UNSENT_MAX),
+            ("rate lost afterwards in %", loss_percent(before, after / SAMPLES), 10),
+            ("most committed entries not sent afterwards", unsent_peak, UNSENT_DRIFT_MAX),
             ("entries behind, with those in flight", lag(&cluster, THIRD), 400),
             ("failed writes", cluster.world.clients.outcomes.errors, 0),
         ];
