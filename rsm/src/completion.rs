@@ -105,6 +105,11 @@ impl<T: Send + 'static> Completion<T> {
         }
     }
 
+    /// Takes a slot's result, or leaves `waker` there until the slot is resolved or the completion is dropped.
+    pub fn poll_slot(&self, slot: u32, waker: &Waker) -> Poll<Result<T, RequestError>> {
+        if self.register(slot..slot + 1, waker) { Poll::Pending } else { Poll::Ready(self.take(slot)) }
+    }
+
     fn wait_ready(&self, range: Range<u32>, deadline: Option<Instant>) -> bool {
         let mut inner = self.inner.lock();
         loop {
@@ -261,11 +266,9 @@ impl<T: Send + 'static> Future for Pending<T> {
     type Output = Result<T, RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.registered = self.completion.register(self.slot..self.slot + 1, cx.waker());
-        if self.registered {
-            return Poll::Pending;
-        }
-        Poll::Ready(self.completion.take(self.slot))
+        let polled = self.completion.poll_slot(self.slot, cx.waker());
+        self.registered = polled.is_pending();
+        polled
     }
 }
 

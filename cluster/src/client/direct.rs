@@ -1,32 +1,33 @@
 //! Awaits a first attempt at the local replica without a task, which most calls then never need.
 //!
-//! Invariant: the replica resolves every request that it accepts, which also frees the waker that owns the operation.
+//! Invariant: the attempt's completion owns the operation, and not the reverse. So a replica that is dropped with the
+//! attempt unresolved ends the operation too, which releases the host.
 
 use super::message::Failure;
 use super::operation::Operation;
 use super::server::encode;
-use longboat_rsm::{Codec, Pending};
+use longboat_rsm::{Codec, Completion};
 use parking_lot::Mutex;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::sync::{Arc, Weak};
+use std::task::{Poll, Wake, Waker};
 
 /// Continues an operation on the thread that resolves its attempt.
-struct Continuation<T>(Mutex<Option<(Operation, Pending<T>)>>);
+struct Continuation<T> {
+    operation: Mutex<Option<Operation>>,
+    attempt: Weak<Completion<T>>,
+    slot: u32,
+}
 
-/// Continues `operation` with the result of `attempt`.
-pub(super) fn continue_after<T: Codec>(operation: Operation, attempt: Pending<T>) {
-    Arc::new(Continuation(Mutex::new(Some((operation, attempt))))).wake();
+/// Continues `operation` with the result in a slot of `attempt`.
+pub(super) fn continue_after<T: Codec>(operation: Operation, attempt: &Arc<Completion<T>>, slot: u32) {
+    Arc::new(Continuation { operation: Mutex::new(Some(operation)), attempt: Arc::downgrade(attempt), slot }).wake();
 }
 
 impl<T: Codec> Wake for Continuation<T> {
     fn wake(self: Arc<Self>) {
-        let mut slot = self.0.lock();
-        let Some((_, attempt)) = &mut *slot else { return };
-        let waker = Waker::from(Arc::clone(&self));
-        let Poll::Ready(result) = Pin::new(attempt).poll(&mut Context::from_waker(&waker)) else { return };
-        let (operation, _) = slot.take().expect("it was just polled");
-        drop(slot);
+        let attempt = self.attempt.upgrade().expect("the caller holds the completion");
+        let Poll::Ready(result) = attempt.poll_slot(self.slot, &Waker::from(Arc::clone(&self))) else { return };
+        let operation = self.operation.lock().take().expect("a slot is resolved once");
         match result {
             Ok(value) => operation.succeed(encode(&value)),
             Err(error) => operation.fail_locally(Failure::failed(error)),

@@ -15,7 +15,7 @@ use longboat_engine::group::GroupShared;
 use longboat_engine::group::client::Parts;
 use longboat_raft::Time;
 use longboat_rsm::retry::{BACKOFF_MS_MAX, BACKOFF_MS_MIN};
-use longboat_rsm::{AnyCompletion, Codec, Completion, Pending, RequestError};
+use longboat_rsm::{AnyCompletion, Codec, Completion, RequestError};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,10 +69,7 @@ impl Operation {
         let Some(replica) = self.prepare_local(now) else { return self.spawn(None) };
         let timeout = self.timeout_of(&self.request, now);
         match catch_unwind(AssertUnwindSafe(|| enqueue(&replica, &self.request, timeout))) {
-            Ok(Ok(mut parts)) => {
-                let (completion, slots) = parts.swap_remove(0);
-                continue_after(self, Pending::new(completion, slots.start));
-            }
+            Ok(Ok(parts)) => continue_after(self, &parts[0].0, parts[0].1.start),
             Ok(Err(failure)) => self.fail_locally(failure),
             // Nothing was queued. The task meets the codec's panic again, and reports it.
             Err(_) => self.spawn(None),
