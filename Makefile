@@ -38,8 +38,9 @@ verify: plants portable models compat chaos fuzz ## the long checks: the next si
 plants: setup ## check that the simulator, models, interleaving tests and chaos run catch the planted bugs
 	@scripts/cargo.sh test --features plant --test plants --test interleavings
 
+# btrfs exists only on Linux, so the fallbacks do not handle its copy-on-write.
 portable: setup ## test the transport, the log store and whole hosts on the fallbacks for systems other than Linux
-	@scripts/cargo.sh test --features longboat-io/portable --test transport --test log_db --test hosts
+	@scripts/cargo.sh test --features longboat-io/portable --test transport --test log_db --test hosts -- --skip btrfs::
 
 models: setup ## model-check every configuration to STATES states (default 3000000)
 	@scripts/cargo.sh build --bin longboat-sim
