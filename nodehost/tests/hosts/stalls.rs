@@ -135,10 +135,7 @@ fn when_five_state_machines_hang_the_others_wait_until_one_returns() {
     assert_eq!(hanging.remove(1).wait(), Ok(2));
     assert_eq!(first.wait(), Ok(2));
     assert!(others.into_iter().all(|p| p.wait() == Ok(2)));
-    assert!(
-        events.of(5).contains(&ReplicaEvent::MachineStalled { others_go_on: true }),
-        "it got the spare that was freed"
-    );
+    wait_for("the freed spare", || events.of(5).contains(&ReplicaEvent::MachineStalled { others_go_on: true }));
     for group in [1, 3, 4, 5] {
         many.probe(group).release();
     }
