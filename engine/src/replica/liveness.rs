@@ -63,9 +63,9 @@ impl Replica {
             && !quorum::is_blocked(self.core.membership(), |member| member == self.config.replica || is_stalled(member))
     }
 
-    /// Whether the voters that this replica hears from, and that can store a vote, are a quorum.
+    /// Whether the voters that this replica reaches in both directions, and that can store a vote, are a quorum.
     pub(crate) fn could_be_elected(&self, peers: &PeerTable) -> bool {
-        let is_lost = |host| self.suspects(peers, host) || peers.has_stalled_disk(host);
+        let is_lost = |host| self.suspects(peers, host) || peers.is_suspected_by(host) || peers.has_stalled_disk(host);
         !quorum::is_blocked(self.core.membership(), |member| self.host_of(member).is_some_and(is_lost))
     }
 

@@ -76,6 +76,11 @@ impl Vitals {
         recent[SYNCS_KEPT / 2]
     }
 
+    /// The latency of the fastest of those syncs.
+    pub(crate) fn fastest_sync_nanos(&self) -> u64 {
+        self.sync_nanos.iter().map(|nanos| nanos.load(Relaxed)).min().unwrap_or(0)
+    }
+
     /// The health that follows from the speed of the disk and the progress of the workers.
     pub(crate) fn judged(&self) -> HostHealth {
         HostHealth::from_code(self.judged.load(Relaxed)).unwrap_or_default()

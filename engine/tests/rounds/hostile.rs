@@ -188,6 +188,7 @@ fn host_message(b: &mut Input<'_>) -> HostMessage {
             interval_nanos: b.near(25 * MILLI),
             writing_nanos: b.near(0),
             sync_nanos: 0,
+            suspects_receiver: false,
             starts: b.near(1),
             place: b.near(1),
             led: sum(b),

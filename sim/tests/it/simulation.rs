@@ -68,6 +68,10 @@ seed_tests! {
     no_automatic_transfer_goes_to_a_disk_that_looks_slow: [7_001_418, 7_001_750],
     /// A candidate with a hung disk entered further terms. Its late vote requests deposed the next leader.
     a_candidate_with_a_hung_disk_deposes_no_leader: [7_000_602],
+    /// The quorum needed a leader's slow disk, which took 5 s to be judged so.
+    a_slow_disk_is_judged_from_its_first_slow_sync: [7_101_794],
+    /// Leaders were handed to a replica that heard a quorum, but whose own messages were lost.
+    a_target_that_no_quorum_hears_declines: [7_101_214],
 
     /// The only process is suspended shortly before the faults end, for longer than the progress timeout.
     paused_process_resumes_when_faults_end: [3030],

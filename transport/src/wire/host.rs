@@ -32,6 +32,8 @@ pub struct HostHeartbeat {
     pub writing_nanos: u64,
     /// The latency of the sender's recent log syncs, in nanoseconds; 0 if unknown, as from builds below feature level 2.
     pub sync_nanos: u64,
+    /// The sender suspects the receiver, so the link works in this direction only. Never set below feature level 2.
+    pub suspects_receiver: bool,
     /// Replicas that the sender has started since its own start.
     pub starts: u64,
     /// The durable position of the sender's store.
@@ -249,7 +251,7 @@ impl HostMessage {
     /// The frame. Panics on a list of more than [`HOST_ITEMS_MAX`] items: a caller's mistake.
     pub fn encode(&self) -> Bytes {
         let (kind, side, count, item_bytes) = match self {
-            Self::Heartbeat(_) => (HEARTBEAT, 0, 0, HEARTBEAT_BYTES),
+            Self::Heartbeat(beat) => (HEARTBEAT, u8::from(beat.suspects_receiver), 0, HEARTBEAT_BYTES),
             Self::Digest(_) => (DIGEST, 0, 0, DIGEST_BYTES),
             Self::Quiesced(side, list) => (SILENT, *side as u8, list.len(), SILENT_BYTES),
             Self::Differing(list) => (DIFFERING, 0, list.len(), DIFFERING_BYTES),
@@ -361,6 +363,7 @@ impl HostMessage {
                 interval_nanos: word(),
                 writing_nanos: word(),
                 sync_nanos: extra,
+                suspects_receiver: side & 1 != 0,
                 starts: word(),
                 place: word(),
                 led: QuiescedSum { count: word(), sum: word() },
@@ -482,6 +485,7 @@ mod tests {
                     interval_nanos: n[1],
                     writing_nanos: n[2],
                     sync_nanos: n[5],
+                    suspects_receiver: n[5] % 2 == 1,
                     starts: n[3],
                     place: n[4],
                     led,

@@ -178,6 +178,7 @@ impl FailureDetector {
             interval_nanos,
             writing_nanos: if since == 0 { 0 } else { now.nanos_since(Time(since)) },
             sync_nanos: self.health.sync_nanos(&self.host),
+            suspects_receiver: peer.suspected.load(Ordering::SeqCst),
             starts: self.host.peers.starts(),
             place: self.host.incarnations.place(),
             led: peer.led.total(),
@@ -366,7 +367,7 @@ impl FailureDetector {
             (self.host.stores.heard(from, beat.incarnation, beat.place), watch.rollback_check.is_some());
         self.positions_dirty |= fell.is_none();
         watch.last_heartbeat = Some(now);
-        peer.note_disk(beat);
+        peer.note_heartbeat(beat);
         self.host.links.heartbeat(now, from, beat.incarnation);
         watch.interval_nanos = beat.interval_nanos.min(INTERVAL_NANOS_MAX);
         if watch.starts < beat.starts {

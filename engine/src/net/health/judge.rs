@@ -26,6 +26,8 @@ const DISK_STALL_FACTOR: u64 = 2;
 /// The time, and the further syncs, for which a disk must look slow.
 const SLOW_NANOS: u64 = 3000 * MILLI;
 const SLOW_SYNCS: u64 = 2;
+/// The slow syncs that have ended before the median shows them.
+const UNSEEN_SYNCS: u64 = 3;
 /// The election timeouts without symptoms after which a host is fit, and the limit of that time, before any relapse.
 const RECOVERY_TIMEOUTS: u64 = 5;
 const RECOVERY_NANOS_MAX: u64 = 10_000 * MILLI;
@@ -50,6 +52,8 @@ pub(super) struct Sample {
     pub(super) syncs: u64,
     pub(super) sync_nanos: u64,
     pub(super) peer_sync_nanos: Option<u64>,
+    /// The latency of the fastest recent sync.
+    pub(super) fastest_sync_nanos: u64,
 }
 
 /// How long a part has had work without finishing any.
@@ -167,7 +171,8 @@ impl Judge {
         let is_slow = self.health.cause() == Some(HealthCause::SlowDisk);
         let has_symptom = sample.peer_sync_nanos.or(is_slow.then_some(0)).is_some_and(|peers| looks_slow(nanos, peers));
         self.slow_since = has_symptom.then(|| self.slow_since.unwrap_or((now, sample.syncs)));
-        let has_lasted = |(at, syncs)| now.nanos_since(at) >= SLOW_NANOS && sample.syncs >= syncs + SLOW_SYNCS;
+        let left_nanos = SLOW_NANOS.saturating_sub(sample.fastest_sync_nanos.saturating_mul(UNSEEN_SYNCS));
+        let has_lasted = |(at, syncs)| now.nanos_since(at) >= left_nanos && sample.syncs >= syncs + SLOW_SYNCS;
         self.slow_since.is_some_and(|since| was_slow || has_lasted(since))
     }
 }
@@ -198,6 +203,14 @@ mod tests {
         assert_eq!(run(&mut Judge::default(), 60_000, &syncs(90, 1)), HostHealth::Fit);
         assert_eq!(run(&mut Judge::default(), 2_900, &syncs(300, 1)), HostHealth::Fit);
         assert_eq!(run(&mut Judge::default(), 3_200, &syncs(300, 1)), SLOW);
+    }
+
+    #[test]
+    fn the_syncs_that_raised_the_median_count_unless_a_recent_one_was_fast() {
+        let slow = Sample { fastest_sync_nanos: 600 * MILLI, ..syncs(600, 1) };
+        assert_eq!(run(&mut Judge::default(), 1_100, &slow), HostHealth::Fit);
+        assert_eq!(run(&mut Judge::default(), 1_400, &slow), SLOW);
+        assert_eq!(run(&mut Judge::default(), 2_900, &Sample { fastest_sync_nanos: MILLI, ..slow }), HostHealth::Fit);
     }
 
     #[test]

@@ -66,6 +66,7 @@ impl HealthWatch {
             snapshots: host.vitals.snapshot_calls.oldest(),
             syncs: host.vitals.syncs(),
             sync_nanos: host.vitals.sync_nanos(),
+            fastest_sync_nanos: host.vitals.fastest_sync_nanos(),
             // Of two the slower, since a leader elsewhere is faster only if a quorum is.
             peer_sync_nanos: peers.get(peers.len() / 2).map(|(_, nanos)| *nanos),
         };

@@ -24,6 +24,8 @@ pub(super) struct PeerHealth {
     /// Its sync latency, or 0 if that is unknown, and the age of its oldest pending write, as of its last heartbeat.
     sync_nanos: u64,
     writing_nanos: u64,
+    /// As of its last heartbeat, it hears nothing from this host.
+    suspects_this_host: bool,
 }
 
 impl PeerHealth {
@@ -48,9 +50,10 @@ impl Peer {
     }
 
     /// Records the measurements in a heartbeat.
-    pub(crate) fn note_disk(&self, beat: &HostHeartbeat) {
+    pub(crate) fn note_heartbeat(&self, beat: &HostHeartbeat) {
         let mut known = self.health.lock();
         (known.sync_nanos, known.writing_nanos) = (beat.sync_nanos, beat.writing_nanos);
+        known.suspects_this_host = beat.suspects_receiver;
     }
 }
 
@@ -66,6 +69,11 @@ impl PeerTable {
     /// Whether the peer reports that its disk is stalled.
     pub(crate) fn has_stalled_disk(&self, host: HostId) -> bool {
         self.peers.read().get(&host).is_some_and(|peer| peer.health.lock().stalls().1)
+    }
+
+    /// Whether the peer reports that it hears nothing from this host.
+    pub(crate) fn is_suspected_by(&self, host: HostId) -> bool {
+        self.peers.read().get(&host).is_some_and(|peer| peer.health.lock().suspects_this_host)
     }
 
     /// The health and the sync latency of each reachable peer that shares a group and has reported a latency.
