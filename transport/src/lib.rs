@@ -64,6 +64,14 @@ pub trait Transport: Send + Sync + 'static {
     /// checksums of their own, as runs and chunk data do, so that no payload byte is summed twice.
     fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent;
 
+    /// Sends the small frames `before` and then `parts`, with one system call if it can. The result is that of `parts`.
+    fn send_after(&self, to: HostId, lane: Lane, before: &[Bytes], parts: &[Bytes]) -> Sent {
+        for frame in before {
+            self.send(to, lane, std::slice::from_ref(frame));
+        }
+        self.send(to, lane, parts)
+    }
+
     /// Whether the host has an address, reachable or not. A transport without addresses knows every host.
     fn knows(&self, _host: HostId) -> bool {
         true

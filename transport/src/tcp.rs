@@ -321,6 +321,10 @@ impl TcpTransport {
 
 impl Transport for TcpTransport {
     fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent {
+        self.send_after(to, lane, &[], parts)
+    }
+
+    fn send_after(&self, to: HostId, lane: Lane, before: &[Bytes], parts: &[Bytes]) -> Sent {
         let shared = &*self.shared;
         let len = parts.iter().map(Bytes::len).sum();
         if len == 0 {
@@ -336,12 +340,12 @@ impl Transport for TcpTransport {
             let mut outbound = peer.links[lane as usize].lock();
             // Checked under the lane's lock, which `close` takes after setting the flag.
             if !shared.closed.load(SeqCst) {
-                return outbound.send(shared, parts, len);
+                return outbound.send_after(shared, before, parts, len);
             }
         } else {
             drop(peers);
             if let Some(peer) = shared.make_peer(to) {
-                return peer.links[lane as usize].lock().send(shared, parts, len);
+                return peer.links[lane as usize].lock().send_after(shared, before, parts, len);
             }
         }
         bump(&shared.counters.dropped_unreachable);

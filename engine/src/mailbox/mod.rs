@@ -18,7 +18,7 @@ use longboat_raft::prefetch::prefetch;
 use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Term, Time};
 use longboat_rsm::{AnyCompletion, AnyReads};
 use longboat_transport::Lane;
-use longboat_transport::wire::{OriginNotice, QuiescedGroup, Side, StoppedReplica};
+use longboat_transport::wire::{OriginNotice, QuiescedGroup, QuiescedSum, ReadCheck, Side, StoppedReplica};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -124,6 +124,15 @@ pub enum PeerEvent {
     Suspected(HostId),
     /// The peer is no longer suspected.
     Reachable(HostId),
+    /// The peer's read check, which the worker answers.
+    ReadCheck {
+        /// The peer.
+        from: HostId,
+        /// The exchange.
+        check: ReadCheck,
+        /// The sum over the followers that it leads, as of the check's arrival.
+        followed: QuiescedSum,
+    },
     /// The peer's reply to a read check.
     ReadReply {
         /// The peer.

@@ -93,6 +93,11 @@ impl Outbound {
         self.early.limit_commit_delay(nanos);
     }
 
+    /// Queues a host message, to be written together with the round's control frame.
+    pub(crate) fn push_host_message(&mut self, host: HostId, message: &HostMessage) {
+        self.early.push_host_message(host, message);
+    }
+
     /// Sends a host message at once.
     pub(crate) fn send_to_host(&self, host: HostId, message: &HostMessage) {
         message.send(&*self.transport, host);
@@ -103,7 +108,7 @@ impl Outbound {
     /// A host whose poller has stalled receives nothing. It sends nothing either, or its peers would never suspect it.
     pub(crate) fn flush(&mut self, now: Time, host: &HostShared) -> Vec<(GroupId, Unsent)> {
         let transport = (!host.has_stalled_poller(now)).then_some(&*self.transport);
-        transport.into_iter().for_each(|transport| self.read_checks.flush(transport));
+        self.read_checks.flush(&mut self.early);
         if self.watched.is_empty() {
             self.early.share_frames();
         }

@@ -9,10 +9,11 @@
 
 use crate::net::commit_queue::{Commit, CommitQueue, DELAY_NANOS_MAX, DELAY_NANOS_MIN};
 use ahash::AHashMap;
+use bytes::Bytes;
 use longboat_raft::{
     Body, GroupId, History, HostId, Index, Message, RefusedForward, RefusedReason, ReplicaId, Run, Time,
 };
-use longboat_transport::wire::{FrameBuilder, Parts};
+use longboat_transport::wire::{FrameBuilder, HostMessage, Parts};
 use longboat_transport::{Lane, Sent, Transport};
 
 /// The size at which a frame is finished before the round ends.
@@ -96,7 +97,9 @@ impl Unsent {
 struct HostOut {
     host: HostId,
     control: FrameBuilder,
-    /// The control frame has more than commit indexes.
+    /// Host messages, which are written together with the control frame.
+    host_frames: Vec<Bytes>,
+    /// The control lane has more than commit indexes.
     needs_control: bool,
     bulk: FrameBuilder,
     /// The round's messages with entries, of which the first `framed` are in finished frames.
@@ -117,6 +120,7 @@ impl HostOut {
         Self {
             host,
             control: FrameBuilder::new(),
+            host_frames: Vec::new(),
             needs_control: false,
             bulk: FrameBuilder::new(),
             entries: Vec::new(),
@@ -238,6 +242,13 @@ impl Outbox {
         }
     }
 
+    /// Adds a message from this host to `host`.
+    pub(crate) fn push_host_message(&mut self, host: HostId, message: &HostMessage) {
+        let out = self.host(host);
+        out.host_frames.push(message.encode());
+        out.needs_control = true;
+    }
+
     /// Finishes the bulk frame for `host` if it has reached `bytes`.
     pub(crate) fn limit_frame(&mut self, host: HostId, bytes: usize) {
         let frame = self.host(host).finish(Lane::Bulk, bytes);
@@ -267,7 +278,8 @@ impl Outbox {
 
     /// Whether nothing is queued.
     pub fn is_empty(&self) -> bool {
-        let is_idle = |h: &HostOut| h.control.is_empty() && h.bulk.is_empty() && h.commits.is_empty();
+        let is_idle =
+            |h: &HostOut| h.host_frames.is_empty() && h.control.is_empty() && h.bulk.is_empty() && h.commits.is_empty();
         self.full.is_empty() && self.hosts.iter().all(is_idle)
     }
 
@@ -317,14 +329,18 @@ impl Outbox {
     /// Sends everything except delayed commit indexes, and adds the entries that were dropped to `unsent`. Without a
     /// transport, everything is dropped.
     pub(crate) fn send(&mut self, now: Time, transport: Option<&dyn Transport>, unsent: &mut Vec<(GroupId, Unsent)>) {
-        for OutFrame { to, lane, parts, first_entry } in self.take_due(now) {
-            let send = || transport.is_some_and(|transport| transport.send(to, lane, &parts) == Sent::Queued);
-            if lane != Lane::Bulk {
-                send();
-                continue;
+        for out in self.hosts.iter_mut().filter(|out| out.control.is_empty()) {
+            if let Some((last, transport)) = out.host_frames.pop().zip(transport) {
+                transport.send_after(out.host, Lane::Control, &out.host_frames, &[last]);
             }
+            out.host_frames.clear();
+        }
+        for OutFrame { to, lane, parts, first_entry } in self.take_due(now) {
             let out = self.host(to);
-            if !out.dropped && !send() {
+            if lane != Lane::Bulk {
+                transport.map(|transport| transport.send_after(to, lane, &out.host_frames, &parts));
+                out.host_frames.clear();
+            } else if !out.dropped && transport.is_none_or(|it| it.send(to, lane, &parts) != Sent::Queued) {
                 out.dropped = true;
                 unsent.extend(out.entries.drain(first_entry..));
             }

@@ -6,11 +6,10 @@
 //!
 //! Invariant: an exchange is sent after the reads that carry its number have arrived.
 
-use crate::net::failure_detector::SendToHost;
+use crate::net::outbox::Outbox;
 use crate::util::SlotRef;
 use ahash::AHashMap;
 use longboat_raft::HostId;
-use longboat_transport::Transport;
 use longboat_transport::wire::{HostMessage, ReadCheck};
 use std::collections::VecDeque;
 
@@ -50,10 +49,10 @@ impl ReadChecks {
         waiting.push_back((self.open.number, at));
     }
 
-    /// Sends the round's exchange, if it has reads.
-    pub(crate) fn flush(&mut self, transport: &dyn Transport) {
+    /// Queues the round's exchange, if it has reads.
+    pub(crate) fn flush(&mut self, outbox: &mut Outbox) {
         if !self.due.is_empty() {
-            self.due.drain(..).for_each(|host| HostMessage::ReadCheck(self.open).send(transport, host));
+            self.due.drain(..).for_each(|host| outbox.push_host_message(host, &HostMessage::ReadCheck(self.open)));
             self.open.number += 1;
         }
     }

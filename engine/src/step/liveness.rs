@@ -117,6 +117,9 @@ impl StepWorker {
                 self.wake_side(host, Side::Followed, WakeReason::Restarted(host));
                 self.wake_side(host, Side::Led, WakeReason::Differs);
             }
+            PeerEvent::ReadCheck { from, check, followed } => {
+                self.cx.outbound.push_host_message(from, &HostMessage::ReadReply(check, followed));
+            }
             PeerEvent::ReadReply { from, number, followed } => self.on_read_reply(now, from, number, followed),
             PeerEvent::Started(host) => {
                 let missing = self.wakeups.index.missing(host).collect();

@@ -211,6 +211,18 @@ impl Outbound {
 
     /// Sends a frame of `len` bytes, or says why not. Never blocks.
     pub(super) fn send(&mut self, shared: &Shared, parts: &[Bytes], len: usize) -> Sent {
+        self.send_after(shared, &[], parts, len)
+    }
+
+    /// Like [`Outbound::send`], with the small frames `before` in the same write.
+    pub(super) fn send_after(&mut self, shared: &Shared, mut before: &[Bytes], parts: &[Bytes], len: usize) -> Sent {
+        // Otherwise each frame may need to be queued, rewritten or dropped.
+        let is_direct = self.queue.is_empty() && matches!(&self.link, Link::Up { greeting, .. } if greeting.level > 0);
+        if !is_direct {
+            for frame in std::mem::take(&mut before) {
+                self.send(shared, std::slice::from_ref(frame), frame.len());
+            }
+        }
         let Link::Up { socket, greeting, since } = &self.link else {
             if let Some(backlog) = &mut self.backlog {
                 if backlog.bytes > 0 && backlog.bytes + FRAME_HEADER_BYTES + len > self.queue_bytes_max {
@@ -243,7 +255,13 @@ impl Outbound {
         if greeting.level < finalized {
             return Sent::Unreachable;
         }
-        let header = FrameHeader::encode(greeting.version, finalized, &parts[0], len);
+        let mut header = SmallVec::<[u8; 256]>::new();
+        for frame in before {
+            header.extend_from_slice(&FrameHeader::encode(greeting.version, finalized, frame, frame.len()));
+            header.extend_from_slice(frame);
+        }
+        let total = total + header.len();
+        header.extend_from_slice(&FrameHeader::encode(greeting.version, finalized, &parts[0], len));
         let mut written = 0;
         if self.queue.is_empty() {
             let buffers = std::iter::once(&header[..]).chain(parts.iter().map(|part| &part[..]));
@@ -258,8 +276,10 @@ impl Outbound {
                 }
             };
         }
-        shared.counters.sent(len);
-        self.bytes_sent += len as u64;
+        for len in before.iter().map(Bytes::len).chain([len]) {
+            shared.counters.sent(len);
+            self.bytes_sent += len as u64;
+        }
         self.stall.sent(total);
         if written < total {
             self.enqueue(shared, &header, parts, written);

@@ -330,7 +330,11 @@ impl FailureDetector {
             }
             HostMessage::ReadCheck(check) => {
                 let followed = self.watches.get(&from).map(|watch| watch.peer.followed.total()).unwrap_or_default();
-                HostMessage::ReadReply(check, followed).send(&*self.transport, from);
+                match self.host.mailboxes.all_step() {
+                    // The only worker most likely writes to that host in its next round.
+                    [worker] => worker.command(Command::Peer(PeerEvent::ReadCheck { from, check, followed })),
+                    _ => HostMessage::ReadReply(check, followed).send(&*self.transport, from),
+                }
             }
             HostMessage::ReadReply(check, followed) => self.on_read_reply(from, check, followed),
             HostMessage::RollbackCheck { store, incarnation, place } => {

@@ -198,11 +198,15 @@ impl FrameSink for CapturingSink<'_> {
 
 impl Transport for ShippedTransport {
     fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent {
+        self.send_after(to, lane, &[], parts)
+    }
+
+    fn send_after(&self, to: HostId, lane: Lane, before: &[Bytes], parts: &[Bytes]) -> Sent {
         let frame: Bytes = parts.concat().into();
         if lane != Lane::Snapshot && !wire::HostMessage::is_one(&frame) && !wire::CallRecord::is_frame(&frame) {
             self.network.oracle.sent(self.host, frame);
         }
-        let sent = self.tcp.send(to, lane, parts);
+        let sent = self.tcp.send_after(to, lane, before, parts);
         self.network.count(sent);
         sent
     }
