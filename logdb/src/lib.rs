@@ -126,10 +126,17 @@ impl Bootstrap {
 pub struct SnapshotRecord {
     /// The snapshot's log position and membership.
     pub meta: SnapshotMeta,
-    /// The size of its file, in bytes.
+    /// The size of its file, in bytes, or 0 if it has none.
     pub bytes: u64,
     /// Whether it came from a leader and replaces the log: all entries are discarded and the log starts after it.
     pub resets_log: bool,
+}
+
+impl SnapshotRecord {
+    /// Whether `replica` took it as a witness. Other snapshots without a file name their replica as a full member.
+    pub fn is_of_witness(&self, replica: ReplicaId) -> bool {
+        self.bytes == 0 && !self.meta.membership.has_full_member(replica)
+    }
 }
 
 /// A group's recovered state.

@@ -18,10 +18,13 @@ const READ_BYTES: usize = 1 << 20;
 pub fn stored_lineage(snapshots: &SnapshotStore, log: &dyn LogReader, state: &GroupState) -> io::Result<Lineage> {
     let (group, mut lineage, mut last) = (state.group, Lineage::default(), Index::ZERO);
     let failed = |what: String| io::Error::other(format!("cannot read the splits of group {group} from {what}"));
-    if let Some(snapshot) = state.snapshot.as_ref().filter(|snapshot| snapshot.bytes > 0) {
+    let replica = state.bootstrap.replica;
+    if let Some(snapshot) = state.snapshot.as_ref().filter(|snapshot| !snapshot.is_of_witness(replica)) {
         last = snapshot.meta.pos.index;
-        let read = snapshots.open(group, state.bootstrap.replica, last).and_then(|mut reader| reader.lineage());
-        lineage = read.map_err(|error| failed(format!("its snapshot at index {last}: {error}")))?;
+        if snapshot.bytes > 0 {
+            let read = snapshots.open(group, replica, last).and_then(|mut reader| reader.lineage());
+            lineage = read.map_err(|error| failed(format!("its snapshot at index {last}: {error}")))?;
+        }
     }
     last = last.max(state.start.index);
     while last < state.last.index {

@@ -11,6 +11,9 @@ use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
 use std::path::Path;
 use std::sync::Arc;
 
+/// The feature level from which an on-disk state machine's snapshot may have no file.
+const FILELESS_LEVEL: u32 = 2;
+
 impl SnapshotIo {
     /// Step 2 of a snapshot: saves the state prepared at the task's index, on the pool.
     pub fn save(self: &Arc<Self>, shared: &Arc<GroupShared>, task: SaveTask, prepared: Prepared) {
@@ -29,6 +32,10 @@ impl SnapshotIo {
         let (group_shared, io) = (Arc::clone(shared), Arc::clone(self));
         let (stop, export_to) = (Arc::clone(task.request.stop()), task.request.export_to().map(Path::to_owned));
         let index = task.meta.pos.index;
+        // Older builds take every record without a file for a witness's.
+        let may_omit_file = !task.request.is_from_client()
+            && task.meta.membership.has_full_member(shared.replica)
+            && self.host.finalized_level() >= FILELESS_LEVEL;
         let place = task.request.permit.as_ref().map_or(HeldPermit::Nothing, |permit| HeldPermit::Save(permit.turn()));
         let on_done = move |result: Result<SavedSnapshot, SnapshotError>| {
             // Storage that cannot be synced must not take further writes.
@@ -53,7 +60,7 @@ impl SnapshotIo {
             stop,
             on_done: Box::new(on_done),
         });
-        self.spawn_watched(shared, place, job);
+        self.spawn_watched(shared, place, if may_omit_file { job.omitting_empty_file() } else { job });
     }
 
     /// Reports a save that did not start, which ends its request and restores the previous request's index.

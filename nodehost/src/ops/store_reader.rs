@@ -241,7 +241,7 @@ impl StoreReader {
             Ok::<_, StoreReaderError>(())
         });
         found.problems.extend(read.err().map(|error| error.to_string()));
-        // A witness records snapshots without a file.
+        // A witness records snapshots without a file, and an on-disk state machine may.
         if let Some(index) = state.snapshot.as_ref().filter(|s| s.bytes > 0).map(|s| s.meta.pos.index) {
             match self.snapshots.verify(group, state.bootstrap.replica, index) {
                 Ok(_) => found.snapshot = true,

@@ -114,6 +114,17 @@ fn a_replica_whose_storage_was_lost_gets_a_full_snapshot() {
 }
 
 #[test]
+fn a_replica_whose_storage_was_lost_after_periodic_snapshots_gets_a_full_one() {
+    let mut disks = start(1, 40);
+    disks.put_all(1, 1, 0..200);
+    wait_for("a compaction", || disks.group(3, 1).info().first_index.0 > 100);
+    disks.close(3);
+    std::fs::remove_file(storage(&disks, 3, 1)).unwrap();
+    disks.open(3);
+    assert_eq!(disks.read(3, 1), (0..200).collect::<Vec<_>>());
+}
+
+#[test]
 fn storage_that_can_not_be_opened_stops_its_replica_and_no_other() {
     let mut disks = start(3, 0);
     disks.put_all(1, 1, 0..5);

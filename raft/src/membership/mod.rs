@@ -123,6 +123,11 @@ impl Membership {
         }
     }
 
+    /// Whether the replica is a member with a state machine.
+    pub fn has_full_member(&self, replica: ReplicaId) -> bool {
+        self.contains(replica) && !self.is_witness(replica)
+    }
+
     /// Whether the replica is a witness.
     pub fn is_witness(&self, replica: ReplicaId) -> bool {
         self.witnesses.contains(&replica)

@@ -16,7 +16,7 @@ use crate::lineage::Lineage;
 use crate::machine::{DynMachine, MachineError, MachineKind, SavePart, SaveView, StopSignal};
 use crate::split::Split;
 use longboat_io::{Job, JobState, Progress};
-use longboat_raft::{GroupEpoch, GroupId, Index, ReplicaId, SnapshotMeta, plant};
+use longboat_raft::{GroupEpoch, GroupId, Index, ReplicaId, SnapshotMeta, plant, sometimes};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub struct SavedSnapshot {
     /// Its log position and membership.
     pub meta: SnapshotMeta,
-    /// The size of its file.
+    /// The size of its file, or 0 if it has none.
     pub bytes: u64,
 }
 
@@ -192,6 +192,8 @@ pub struct SaveTask {
 
 #[derive(Debug)]
 enum Stage {
+    /// There is no file to write.
+    Sync,
     Begin,
     Write(Box<SnapshotWriter>),
     Publish(Box<Publication>),
@@ -219,6 +221,16 @@ impl SaveJob {
         let outcome = Outcome::new(on_done);
         let progress = Arc::default();
         Self { prepared, replica, header, store, export_to, stop, progress, stage: Stage::Begin, outcome }
+    }
+
+    /// Writes no file if it would hold only the position: no state, no tables, and a last command at the snapshot's index.
+    #[must_use]
+    pub fn omitting_empty_file(mut self) -> Self {
+        let SnapshotHeader { content, session_bytes, last_command, meta, .. } = &self.header;
+        if *content == Content::Metadata && *session_bytes == 0 && *last_command == meta.pos.index {
+            self.stage = Stage::Sync;
+        }
+        self
     }
 
     fn begin(&self) -> Result<SnapshotWriter, SnapshotError> {
@@ -277,6 +289,13 @@ impl SaveJob {
     fn next(&mut self) -> Result<JobState, SnapshotError> {
         self.check_stop()?;
         match std::mem::replace(&mut self.stage, Stage::Begin) {
+            Stage::Sync => {
+                sometimes!("snapshot-without-a-file");
+                if let Source::Durable(machine) = &self.prepared.source {
+                    run_user_code(&self.progress, || make_durable(&mut **machine.lock(), self.header.meta.pos.index))?;
+                }
+                return Ok(JobState::Done);
+            }
             Stage::Begin => self.stage = Stage::Write(Box::new(self.begin()?)),
             Stage::Write(mut writer) => {
                 self.stage = match self.write(&mut writer)? {
@@ -314,10 +333,7 @@ impl Job for SaveJob {
     fn step(&mut self, _budget: usize) -> JobState {
         match self.next() {
             Ok(JobState::Done) => {
-                let Stage::Publish(publication) = &self.stage else {
-                    unreachable!("a snapshot is published only after it was written");
-                };
-                let bytes = publication.bytes();
+                let bytes = if let Stage::Publish(publication) = &self.stage { publication.bytes() } else { 0 };
                 self.drop_view();
                 self.outcome.report(Ok(SavedSnapshot { meta: self.header.meta.clone(), bytes }));
                 JobState::Done

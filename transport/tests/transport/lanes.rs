@@ -89,6 +89,20 @@ fn a_frame_of_very_many_parts_arrives() {
     assert!(two.seen.frames[0].2 == parts.concat());
 }
 
+/// The first frames share a write. Later ones meet a full socket, and then a queue.
+#[test]
+fn frames_that_are_sent_together_arrive_separately_and_in_order() {
+    let (_registry, mut one, mut two) = connected_pair(Lane::Bulk);
+    let before = one.transport.stats().frames_sent;
+    for first in (0..48).step_by(3) {
+        let [a, b, c] = [(0, 8), (1, 300), (2, 512 << 10)].map(|(nth, len)| Bytes::from(numbered(first + nth, len)));
+        assert_eq!(one.transport.send_after(HostId(2), Lane::Bulk, &[a, b], &[c]), Sent::Queued);
+    }
+    until("all of them", &mut [&mut one, &mut two], |hosts| hosts[1].seen.frames.len() == 48);
+    assert!(two.seen.frames.iter().map(|(_, _, frame)| number(frame)).eq(0..48));
+    assert_eq!((one.transport.stats().frames_sent - before, two.closed_bad()), (48, 0));
+}
+
 /// What a socket did not take waits, and nothing is written past it.
 #[test]
 fn frames_of_a_full_lane_arrive_in_order() {

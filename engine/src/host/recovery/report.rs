@@ -51,7 +51,7 @@ impl Starter {
         let base = snapshot.map_or(&state.bootstrap.membership, |meta| &meta.membership);
         let known = memberships(&*self.reader, &state, base);
         let lineage = stored_lineage(self.snapshots.store(), &*self.reader, &state).ok();
-        let is_witness = base.is_witness(replica) || state.snapshot.as_ref().is_some_and(|s| s.bytes == 0);
+        let is_witness = base.is_witness(replica) || state.snapshot.as_ref().is_some_and(|s| s.is_of_witness(replica));
         let needs_snapshot = running.as_ref().is_some_and(|shared| shared.witness || shared.machine.is_lost());
         let is_readable = known.is_some() && lineage.is_some() && !is_blank(&state) && !base.voters.is_empty();
         // The files of the old epoch may be gone once the first snapshot of the new one exists.

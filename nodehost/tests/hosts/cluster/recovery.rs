@@ -111,6 +111,37 @@ fn on_disk_survivor_continues_with_its_whole_log() {
 }
 
 #[test]
+fn on_disk_survivor_whose_snapshot_has_no_file_is_not_taken_for_a_witness() {
+    type M = Filed<List>;
+    let config = |group: GroupId| GroupConfig { snapshot_entries: 20, ..group_config(group.0, 0) };
+    let mut hosts = Hosts::start(3, move |s| s.factory_with::<M>("m", |factory| factory.config(config)));
+    hosts.connected();
+    hosts.finalized();
+    hosts.create(G, "m", &[1, 2, 3]).unwrap();
+    let mut written = Vec::new();
+    wait_for("a compaction without a file", || {
+        written.push(written.len() as u64);
+        hosts.put::<M>(1, G, written[written.len() - 1]);
+        hosts.group::<M>(1, G).info().first_index > Index(1) && !has_files(&hosts.dir(1).join("snapshots"))
+    });
+    hosts.restart(1);
+    assert_eq!(hosts.read::<M>(1, G), written);
+    assert_eq!(hosts.group::<M>(1, G).info().snapshots_installed, 0);
+
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    assert_eq!(outcomes(&recover(&hosts, 1, &[2, 3])), [(G, MayHaveLostWrites)]);
+    assert_eq!(hosts.read::<M>(1, G), written);
+}
+
+fn has_files(dir: &Path) -> bool {
+    std::fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .any(|entry| entry.path().is_file() || has_files(&entry.path()))
+}
+
+#[test]
 fn session_command_in_the_tail_is_applied_once() {
     let mut hosts = start::<Sum>(3);
     hosts.create(G, "m", &[1, 2, 3]).unwrap();
