@@ -77,8 +77,8 @@ impl Stalls {
 
     /// Whether any call has stalled, or has a thread to itself.
     pub(crate) fn has_any(&self) -> bool {
-        // In the order of a long lookup's transitions.
-        let has_long_lookups = !self.long_lookups.lock().is_empty();
+        // In the order of a long lookup's transitions. Workers ask in each round, and must not wait for the logging of a report.
+        let has_long_lookups = self.long_lookups.try_lock().is_none_or(|lookups| !lookups.is_empty());
         has_long_lookups || !self.stalled.lock().is_empty()
     }
 
