@@ -1,36 +1,128 @@
-//! Awaits a first attempt at the local replica without a task, which most calls then never need.
+//! Makes a call's first attempt at the local replica without a task, and without a route if the group needs none. Most
+//! calls then never become an [`Operation`].
 //!
-//! Invariant: the attempt's completion owns the operation, and not the reverse. So a replica that is dropped with the
-//! attempt unresolved ends the operation too, which releases the host.
+//! Invariant: the attempt's completion owns the call, and not the reverse. So a replica that is dropped with the attempt
+//! unresolved ends the call too, which releases the host.
 
-use super::message::Failure;
-use super::operation::Operation;
+use super::message::{Action, Failure, Items, Request};
+use super::operation::{Operation, first_timeout};
+use super::pending::{Caller, Results};
+use super::route::HeldLease;
+use super::router::Router;
 use super::server::encode;
+use bytes::Bytes;
+use longboat_engine::calls::nanos;
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::group::GroupShared;
+use longboat_engine::group::client::Parts;
+use longboat_raft::{GroupEpoch, GroupId, Time};
 use longboat_rsm::{Codec, Completion};
 use parking_lot::Mutex;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::task::{Poll, Wake, Waker};
+use std::time::Duration;
 
-/// Continues an operation on the thread that resolves its attempt.
-struct Continuation<T> {
-    operation: Mutex<Option<Operation>>,
-    attempt: Weak<Completion<T>>,
-    slot: u32,
+/// Begins a call. If it can go to the local replica as it is, `enqueue` submits it there.
+pub(super) fn start<T: Codec>(
+    router: &Arc<Router>,
+    (mut request, in_session): (Request, bool),
+    timeout: Duration,
+    caller: Caller,
+    enqueue: impl FnOnce(&GroupShared, &Request, Duration) -> Result<Parts<T>, Failure>,
+) {
+    let (now, group) = (router.host().clock.now(), request.group);
+    let deadline = now.plus_nanos(nanos(timeout));
+    let local = (now < deadline).then(|| prepare(router, &mut request, in_session, now)).flatten();
+    let Some((replica, lease)) = local else {
+        return Operation::new(router.path(group), request, in_session, None, deadline, caller).spawn(None);
+    };
+    let failure = match catch_unwind(AssertUnwindSafe(|| enqueue(&replica, &request, first_timeout(&request, timeout))))
+    {
+        Ok(Ok(parts)) => {
+            let (router, action, item) = (Arc::clone(router), request.action, request.items.swap_remove(0));
+            let call = Call { router, group, action, item, deadline, lease: lease.map(Box::new), caller };
+            let (attempt, slot) = (Arc::downgrade(&parts[0].0), parts[0].1.start);
+            return Arc::new(Continuation { call: Mutex::new(Some(call)), attempt, slot }).wake();
+        }
+        Ok(Err(failure)) => Some(failure),
+        // Nothing was queued. The task meets the codec's panic again, and reports it.
+        Err(_) => None,
+    };
+    Operation::new(router.path(group), request, in_session, lease, deadline, caller).spawn(failure);
 }
 
-/// Continues `operation` with the result in a slot of `attempt`.
-pub(super) fn continue_after<T: Codec>(operation: Operation, attempt: &Arc<Completion<T>>, slot: u32) {
-    Arc::new(Continuation { operation: Mutex::new(Some(operation)), attempt: Arc::downgrade(attempt), slot }).wake();
+/// Returns the local replica if a single, unconditional item needs no search, registration or wait there.
+fn prepare(
+    router: &Router,
+    request: &mut Request,
+    in_session: bool,
+    now: Time,
+) -> Option<(Arc<GroupShared>, Option<HeldLease>)> {
+    if request.items.len() != 1 || request.condition.is_some() || request.check_size().is_err() {
+        return None;
+    }
+    let (replica, leader) = router.local_replica(request.group)?;
+    let (own, history, mut lease) = (router.host().config.host, replica.history(), None);
+    let needs_route = in_session || history.epoch() > FIRST_EPOCH;
+    if let Some(shared) =
+        if needs_route { Some(router.route(request.group)) } else { router.known_route(request.group) }
+    {
+        let mut route = shared.lock();
+        if !route.accepts(own, history.epoch(), now) {
+            return None;
+        }
+        route.succeeded(own, Some(leader), history, now);
+        drop(route);
+        if in_session {
+            request.session = Some(lease.insert(HeldLease::take(&shared)?).session());
+        }
+    }
+    router.serves(&replica, request).then_some((replica, lease))
+}
+
+/// What it takes to end or retry a call. It is small, since another thread reads it.
+struct Call {
+    router: Arc<Router>,
+    group: GroupId,
+    action: Action,
+    item: Bytes,
+    deadline: Time,
+    lease: Option<Box<HeldLease>>,
+    caller: Caller,
+}
+
+/// Continues a call on the thread that resolves its attempt.
+struct Continuation<T> {
+    call: Mutex<Option<Call>>,
+    attempt: Weak<Completion<T>>,
+    slot: u32,
 }
 
 impl<T: Codec> Wake for Continuation<T> {
     fn wake(self: Arc<Self>) {
         let attempt = self.attempt.upgrade().expect("the caller holds the completion");
         let Poll::Ready(result) = attempt.poll_slot(self.slot, &Waker::from(Arc::clone(&self))) else { return };
-        let operation = self.operation.lock().take().expect("a slot is resolved once");
+        let Call { router, group, action, item, deadline, lease, caller } =
+            self.call.lock().take().expect("a slot is resolved once");
         match result {
-            Ok(value) => operation.succeed(encode(&value)),
-            Err(error) => operation.fail_locally(Failure::failed(error)),
+            Ok(value) => {
+                drop(lease);
+                caller.deliver(Results::from_buf([Ok(encode(&value))]));
+            }
+            Err(error) => {
+                let request =
+                    Request { items: Items::from_buf([item]), ..Request::new(action, group, GroupEpoch::default()) };
+                Operation::new(
+                    router.path(group),
+                    request,
+                    lease.is_some(),
+                    lease.map(|lease| *lease),
+                    deadline,
+                    caller,
+                )
+                .spawn(Some(Failure::failed(error)));
+            }
         }
     }
 }

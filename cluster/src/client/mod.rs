@@ -22,9 +22,8 @@ use bytes::BytesMut;
 use longboat_raft::{GroupEpoch, GroupId, ProposeOptions};
 use longboat_rsm::{Codec, Machine, Pending};
 use message::{Action, Condition, Items, NAME_BYTES_MAX, Request};
-use operation::Operation;
 use parking_lot::Mutex;
-use pending::{Results, Submitted};
+use pending::{Caller, Results, Submitted};
 use router::Router;
 use server::{MachineType, Server};
 use smallvec::SmallVec;
@@ -129,13 +128,12 @@ impl<S: RemoteMachine> Client<S> {
     }
 
     fn submit(&self, request: Request, in_session: bool, timeout: Duration) -> (Pending<Results>, Submitted) {
-        let (group, (pending, completion)) = (request.group, Pending::single());
+        let (group, (pending, caller)) = (request.group, Caller::new());
         let submitted = Submitted { group, items: request.items.len(), writes: request.action == Action::Propose };
-        let operation = Operation::new(self.router.path(group), request, in_session, timeout, completion);
         if submitted.writes {
-            operation.start(server::enqueue_commands::<S>);
+            direct::start(&self.router, (request, in_session), timeout, caller, server::enqueue_commands::<S>);
         } else {
-            operation.start(server::enqueue_reads::<S>);
+            direct::start(&self.router, (request, in_session), timeout, caller, server::enqueue_reads::<S>);
         }
         (pending, submitted)
     }

@@ -3,20 +3,14 @@
 //! Invariants: a command that may have been applied is sent again only with the same session and sequence number, and
 //! only to the same group. A retry never overtakes an earlier command of its batch.
 
-use super::direct::continue_after;
 use super::error::ClientError;
 use super::message::{Action, Cause, Failure, Outcomes, Request};
-use super::pending::Results;
-use super::route::Lease;
+use super::pending::{Caller, Results};
+use super::route::HeldLease;
 use super::router::Path;
 use bytes::Bytes;
-use longboat_engine::calls::nanos;
-use longboat_engine::group::GroupShared;
-use longboat_engine::group::client::Parts;
 use longboat_raft::Time;
 use longboat_rsm::retry::{BACKOFF_MS_MAX, BACKOFF_MS_MIN};
-use longboat_rsm::{AnyCompletion, Codec, Completion, RequestError};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,14 +23,13 @@ pub(super) struct Operation {
     /// Its items are those without a final result.
     request: Request,
     in_session: bool,
-    lease: Option<Lease>,
+    lease: Option<HeldLease>,
     deadline: Time,
     attempt_timeout: Duration,
     /// Whether an earlier attempt in the session may have been applied.
     may_have_applied: bool,
     results: Results,
-    /// Taken when the results are delivered.
-    completion: Option<Arc<Completion<Results>>>,
+    caller: Caller,
 }
 
 impl Operation {
@@ -44,75 +37,23 @@ impl Operation {
         path: Path,
         request: Request,
         in_session: bool,
-        timeout: Duration,
-        completion: Arc<Completion<Results>>,
+        lease: Option<HeldLease>,
+        deadline: Time,
+        caller: Caller,
     ) -> Self {
-        Self {
-            deadline: path.now().plus_nanos(nanos(timeout)),
-            path,
-            request,
-            in_session,
-            lease: None,
-            attempt_timeout: ATTEMPT_TIMEOUT,
-            may_have_applied: false,
-            results: Results::new(),
-            completion: Some(completion),
-        }
+        let (attempt_timeout, results) = (ATTEMPT_TIMEOUT, Results::new());
+        Self { path, request, in_session, lease, deadline, attempt_timeout, may_have_applied: false, results, caller }
     }
 
-    /// Begins the first attempt. If it can go to the local replica as it is, `enqueue` submits it there.
-    pub(super) fn start<T: Codec>(
-        mut self,
-        enqueue: impl FnOnce(&GroupShared, &Request, Duration) -> Result<Parts<T>, Failure>,
-    ) {
-        let now = self.path.now();
-        let Some(replica) = self.prepare_local(now) else { return self.spawn(None) };
-        let timeout = self.timeout_of(&self.request, now);
-        match catch_unwind(AssertUnwindSafe(|| enqueue(&replica, &self.request, timeout))) {
-            Ok(Ok(parts)) => continue_after(self, &parts[0].0, parts[0].1.start),
-            Ok(Err(failure)) => self.fail_locally(failure),
-            // Nothing was queued. The task meets the codec's panic again, and reports it.
-            Err(_) => self.spawn(None),
-        }
-    }
-
-    /// Returns the local replica if a single, unconditional item needs no search, registration or wait there.
-    fn prepare_local(&mut self, now: Time) -> Option<Arc<GroupShared>> {
-        let is_plain = self.request.items.len() == 1 && self.request.condition.is_none();
-        if !is_plain || now >= self.deadline || self.request.check_size().is_err() {
-            return None;
-        }
-        let (replica, leader) = self.path.local_replica()?;
-        {
-            let (own, history, mut route) = (self.path.host().config.host, replica.history(), self.path.route.lock());
-            if !route.accepts(own, history.epoch(), now) {
-                return None;
-            }
-            route.succeeded(own, Some(leader), history, now);
-            if self.in_session {
-                self.request.session = Some(self.lease.insert(route.lease()?).session);
+    /// Runs as a task. `failed` is the outcome of a first attempt at the local replica.
+    pub(super) fn spawn(self, mut failed: Option<Failure>) {
+        if let Some(failure) = &mut failed {
+            let own = self.path.host().config.host;
+            failure.at(own);
+            if failure.cause.blames_host() {
+                self.path.route.lock().failed(own, self.path.now());
             }
         }
-        self.path.serves(&replica, &self.request).then_some(replica)
-    }
-
-    /// Ends an operation of one item.
-    pub(super) fn succeed(mut self, result: Bytes) {
-        self.results.push(Ok(result));
-        self.finish();
-    }
-
-    /// Continues after the first attempt has failed at the local replica.
-    pub(super) fn fail_locally(self, mut failure: Failure) {
-        let own = self.path.host().config.host;
-        failure.at(own);
-        if failure.cause.blames_host() {
-            self.path.route.lock().failed(own, self.path.now());
-        }
-        self.spawn(Some(failure));
-    }
-
-    fn spawn(self, failed: Option<Failure>) {
         Arc::clone(&self.path.host().calls).spawn(self.run(failed));
     }
 
@@ -142,23 +83,12 @@ impl Operation {
                 self.settle(outcomes.into_iter(), true);
             }
         }
-        self.finish();
-    }
-
-    fn finish(&mut self) {
-        self.release();
-        if let Some(completion) = self.completion.take() {
-            completion.complete(0, std::iter::once(Ok(std::mem::take(&mut self.results))));
-        }
+        drop(self.lease);
+        self.caller.deliver(self.results);
     }
 
     fn remaining(&self, now: Time) -> Duration {
         Duration::from_nanos(self.deadline.nanos_since(now))
-    }
-
-    /// The timeout of an attempt. One that cannot be repeated gets all the remaining time.
-    fn timeout_of(&self, request: &Request, now: Time) -> Duration {
-        if request.is_repeatable() { self.remaining(now).min(self.attempt_timeout) } else { self.remaining(now) }
     }
 
     /// Sends the remaining items once. An error means that nothing was sent.
@@ -198,9 +128,9 @@ impl Operation {
                     continue;
                 }
             }
-            let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(|lease| lease.session));
+            let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(HeldLease::session));
             let request = Request { epoch, session, condition, ..self.request.clone() };
-            let timeout = self.timeout_of(&request, now);
+            let timeout = timeout_of(&request, self.remaining(now), self.attempt_timeout);
             return Ok(self.path.send(target, request, timeout).await.outcomes);
         }
     }
@@ -223,9 +153,7 @@ impl Operation {
         if failure.cause != Cause::SessionExpired {
             return usize::from(!failure.cause.is_transient());
         }
-        if let Some(lease) = self.lease.take() {
-            self.path.route.lock().expired(lease);
-        }
+        self.lease.take().into_iter().for_each(HeldLease::expire);
         // A new session could not detect a duplicate.
         usize::from(self.may_have_applied)
     }
@@ -241,23 +169,16 @@ impl Operation {
             })
         }));
     }
-
-    fn release(&mut self) {
-        if let Some(lease) = self.lease.take() {
-            self.path.route.lock().release(lease);
-        }
-    }
 }
 
-impl Drop for Operation {
-    /// An unfinished operation is dropped if the host closes or a codec panics.
-    fn drop(&mut self) {
-        self.release();
-        if let Some(completion) = self.completion.take() {
-            let error = if std::thread::panicking() { RequestError::OutcomeUnknown } else { RequestError::Stopped };
-            completion.fail(0, 1, &error);
-        }
-    }
+/// The timeout of an attempt. One that cannot be repeated gets all the remaining time.
+fn timeout_of(request: &Request, remaining: Duration, attempt_timeout: Duration) -> Duration {
+    if request.is_repeatable() { remaining.min(attempt_timeout) } else { remaining }
+}
+
+/// The same for a call's first attempt.
+pub(super) fn first_timeout(request: &Request, timeout: Duration) -> Duration {
+    timeout_of(request, timeout, ATTEMPT_TIMEOUT)
 }
 
 /// Only a suffix of a batch is retried, only if it was not applied, and only if no earlier command may still be.

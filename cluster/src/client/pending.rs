@@ -5,15 +5,42 @@ use super::message::Failure;
 use super::server::decode;
 use bytes::Bytes;
 use longboat_raft::GroupId;
-use longboat_rsm::{Codec, Pending, RequestError};
+use longboat_rsm::{AnyCompletion, Codec, Completion, Pending, RequestError};
 use smallvec::SmallVec;
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// The encoded result of each item.
 pub(super) type Results = SmallVec<[Result<Bytes, ClientError>; 1]>;
+
+/// The receiver of a call's results.
+pub(super) struct Caller(Option<Arc<Completion<Results>>>);
+
+impl Caller {
+    pub(super) fn new() -> (Pending<Results>, Self) {
+        let (pending, completion) = Pending::single();
+        (pending, Self(Some(completion)))
+    }
+
+    pub(super) fn deliver(mut self, results: Results) {
+        if let Some(completion) = self.0.take() {
+            completion.complete(0, std::iter::once(Ok(results)));
+        }
+    }
+}
+
+impl Drop for Caller {
+    /// An unfinished call is dropped if the host closes or a codec panics.
+    fn drop(&mut self) {
+        if let Some(completion) = self.0.take() {
+            let error = if std::thread::panicking() { RequestError::OutcomeUnknown } else { RequestError::Stopped };
+            completion.fail(0, 1, &error);
+        }
+    }
+}
 
 /// What is needed to interpret the results of a call.
 #[derive(Clone, Copy, Debug)]

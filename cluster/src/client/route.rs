@@ -7,12 +7,15 @@ use super::message::{Failure, InSession};
 use longboat_raft::{GroupEpoch, History, HostId, SessionId, Time};
 use longboat_rsm::retry::{ClientSession, Series};
 use longboat_rsm::{Completion, Pending};
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The most sessions per host and group. Each carries 64 concurrent commands.
 const SESSIONS_MAX: usize = 16;
 /// How long a host is avoided after a failed attempt, so that hints do not lead straight back to it.
 const AVOID_NANOS: u64 = 5_000_000_000;
+
+pub(super) type SharedRoute = Arc<Mutex<Route>>;
 
 #[derive(Default)]
 pub(super) struct Route {
@@ -35,10 +38,43 @@ struct Session {
 }
 
 /// A command's sequence number in one of the sessions.
-pub(super) struct Lease {
+struct Lease {
     key: u64,
     series: Series,
-    pub(super) session: InSession,
+    session: InSession,
+}
+
+/// A lease that ends when it is dropped, which locks its route. The command must not be sent again then.
+pub(super) struct HeldLease {
+    route: SharedRoute,
+    lease: Lease,
+}
+
+impl HeldLease {
+    /// Leases a number, if a session of the route has one.
+    pub(super) fn take(route: &SharedRoute) -> Option<Self> {
+        Self::take_locked(route, &mut route.lock())
+    }
+
+    /// The same for a caller that has locked the route.
+    pub(super) fn take_locked(route: &SharedRoute, locked: &mut Route) -> Option<Self> {
+        Some(Self { lease: locked.lease()?, route: Arc::clone(route) })
+    }
+
+    pub(super) fn session(&self) -> InSession {
+        self.lease.session
+    }
+
+    /// Ends the lease and drops its session, which the group no longer knows.
+    pub(super) fn expire(self) {
+        self.route.lock().sessions.retain(|session| session.key != self.lease.key);
+    }
+}
+
+impl Drop for HeldLease {
+    fn drop(&mut self) {
+        self.route.lock().release(&self.lease);
+    }
 }
 
 impl Route {
@@ -90,23 +126,17 @@ impl Route {
     }
 
     /// Leases a number in the first session whose window has one.
-    pub(super) fn lease(&mut self) -> Option<Lease> {
+    fn lease(&mut self) -> Option<Lease> {
         self.sessions.iter_mut().find_map(|Session { key, history, state }| {
             let series = state.begin()?;
             Some(Lease { key: *key, series, session: InSession { call: state.call(series)?, history: *history } })
         })
     }
 
-    /// Ends a lease. The command must not be sent again.
-    pub(super) fn release(&mut self, lease: Lease) {
+    fn release(&mut self, lease: &Lease) {
         if let Some(session) = self.sessions.iter_mut().find(|session| session.key == lease.key) {
             session.state.end(lease.series);
         }
-    }
-
-    /// Ends a lease, and drops its session, which the group no longer knows.
-    pub(super) fn expired(&mut self, lease: Lease) {
-        self.sessions.retain(|session| session.key != lease.key);
     }
 
     pub(super) fn may_add_session(&self) -> bool {
@@ -172,7 +202,7 @@ mod tests {
         route.forget();
         route.add_session(SessionId(5), History(1));
         let _open = route.lease();
-        route.release(old);
+        route.release(&old);
         let call = route.lease().map(|lease| lease.session.call);
         assert_eq!(call, Some(SessionCall::Propose { session: SessionId(5), series: 2, responded_to: 0 }));
     }

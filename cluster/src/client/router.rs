@@ -1,7 +1,7 @@
 //! Chooses the host for each attempt, and searches for groups and registers sessions on behalf of all requests.
 
 use super::message::{Action, Cause, Failure, Reply, Request};
-use super::route::{Lease, Route};
+use super::route::{HeldLease, SharedRoute};
 use super::server::{Server, decode, leader_host};
 use crate::locate::{Located, locate};
 use crate::rpc::{Call, Rpc};
@@ -25,8 +25,6 @@ const ROUTES_MAX: usize = 256 << 10;
 /// The bounds of the timeout of a search or registration, whatever that of the request which starts it.
 const SHARED_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const SHARED_TIMEOUT_MAX: Duration = Duration::from_secs(16);
-
-type SharedRoute = Arc<Mutex<Route>>;
 
 /// The routes of a host's clients of one state machine type.
 pub(super) struct Router {
@@ -54,11 +52,39 @@ impl Router {
     }
 
     pub(super) fn path(self: &Arc<Self>, group: GroupId) -> Path {
+        Path { router: Arc::clone(self), route: self.route(group), group }
+    }
+
+    /// Gets or creates a route.
+    pub(super) fn route(&self, group: GroupId) -> SharedRoute {
         let mut routes = self.routes.lock();
         if routes.len() >= ROUTES_MAX && !routes.contains_key(&group) {
             routes.retain(|_, route| Arc::strong_count(route) > 1);
         }
-        Path { router: Arc::clone(self), route: Arc::clone(routes.entry(group).or_default()), group }
+        Arc::clone(routes.entry(group).or_default())
+    }
+
+    pub(super) fn known_route(&self, group: GroupId) -> Option<SharedRoute> {
+        self.routes.lock().get(&group).cloned()
+    }
+
+    /// Whether a request through `host` is likely to reach the leader on `leader`, and to be answered without delay.
+    fn relays(&self, host: HostId, leader: HostId) -> bool {
+        let rpc = &self.rpc;
+        let is_prompt = || matches!(rpc.host().health_of(host).cause(), None | Some(HealthCause::Draining));
+        host == leader || (is_prompt() && !(host == rpc.id() && rpc.is_unreachable(leader)))
+    }
+
+    /// The local replica and its leader's host, if it is ready and relays.
+    pub(super) fn local_replica(&self, group: GroupId) -> Option<(Arc<GroupShared>, HostId)> {
+        let replica = self.host().group(group)?;
+        let leader = leader_host(&replica).filter(|leader| self.relays(self.host().config.host, *leader))?;
+        Some((replica, leader))
+    }
+
+    /// Whether the local replica would be given `request`.
+    pub(super) fn serves(&self, replica: &GroupShared, request: &Request) -> bool {
+        self.server.check(&self.name, replica, request).is_ok()
     }
 }
 
@@ -71,30 +97,11 @@ impl Path {
         self.host().clock.now()
     }
 
-    /// Whether a request through `host` is likely to reach the leader on `leader`, and to be answered without delay.
-    fn relays(&self, host: HostId, leader: HostId) -> bool {
-        let rpc = &self.router.rpc;
-        let is_prompt = || matches!(rpc.host().health_of(host).cause(), None | Some(HealthCause::Draining));
-        host == leader || (is_prompt() && !(host == rpc.id() && rpc.is_unreachable(leader)))
-    }
-
-    /// The local replica and its leader's host, if it is ready and relays.
-    pub(super) fn local_replica(&self) -> Option<(Arc<GroupShared>, HostId)> {
-        let replica = self.host().group(self.group)?;
-        let leader = leader_host(&replica).filter(|leader| self.relays(self.host().config.host, *leader))?;
-        Some((replica, leader))
-    }
-
-    /// Whether the local replica would be given `request`.
-    pub(super) fn serves(&self, replica: &GroupShared, request: &Request) -> bool {
-        self.router.server.check(&self.router.name, replica, request).is_ok()
-    }
-
     /// The host for the next attempt: this one if its replica is ready and relays, else the cached one. If there is none, searches
     /// and returns `None`.
     pub(super) async fn target(&self, now: Time, timeout: Duration) -> Result<Option<HostId>, Failure> {
         let own = self.host().config.host;
-        let local_epoch = self.local_replica().map(|(replica, _)| replica.epoch());
+        let local_epoch = self.router.local_replica(self.group).map(|(replica, _)| replica.epoch());
         let (outcome, is_first) = {
             let mut route = self.route.lock();
             if local_epoch.is_some_and(|epoch| route.accepts(own, epoch, now)) {
@@ -117,10 +124,10 @@ impl Path {
     }
 
     /// Leases a sequence number. If none is free, registers a session at `target` and returns `None`.
-    pub(super) async fn lease(&self, target: HostId, timeout: Duration) -> Result<Option<Lease>, Failure> {
+    pub(super) async fn lease(&self, target: HostId, timeout: Duration) -> Result<Option<HeldLease>, Failure> {
         let (outcome, is_first) = {
             let mut route = self.route.lock();
-            if let Some(lease) = route.lease() {
+            if let Some(lease) = HeldLease::take_locked(&self.route, &mut route) {
                 return Ok(Some(lease));
             }
             if !route.may_add_session() {
@@ -231,7 +238,7 @@ impl Path {
                 Ok(_) => {
                     let (route, now) = (self.route.lock(), self.now());
                     let is_out_of_reach = |host| route.avoids(host, now) || self.router.rpc.is_unreachable(host);
-                    let relays = leader.is_some_and(|leader| self.relays(host, leader));
+                    let relays = leader.is_some_and(|leader| self.router.relays(host, leader));
                     let rank = (!route.avoids(host, now), relays, leader.is_some());
                     if rank.0 && relays && leader.is_some_and(|leader| leader == host || is_out_of_reach(leader)) {
                         return Located::Found(Ok((host, history)));
