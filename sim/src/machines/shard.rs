@@ -434,7 +434,7 @@ impl MachineFactory for ShardFactory {
         // A replica of the root that comes to a host after a descendant is joining, and gets its keys from a snapshot.
         let is_first = !self.settings.shares_store || self.storage.lock().is_empty();
         let (host, settings, mut storage) = (self.host, self.settings, Storage::new(group == ROOT && is_first));
-        if settings.kind == MachineKind::OnDisk {
+        if settings.kind == MachineKind::OnDisk && !witness {
             storage = Arc::clone(self.storage.lock().entry((group, replica)).or_insert(storage));
         }
         let machine = ShardMachine {
