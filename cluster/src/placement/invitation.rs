@@ -176,7 +176,18 @@ impl Placement {
         }
         let member = newest.filter(|(_, member)| **member == here).map(|(id, _)| *id);
         let Some(replica) = member else { return Ok(()) };
-        self.accept(Invitation::of(&sender, replica), None, self.host.clock.now()).await
+        // An initial member must not join before the first commit: it would wait for a snapshot, which may need its log.
+        let members = &sender.membership;
+        let may_have_command = members.change_id.is_zero() && sender.history() != first_history(members, None);
+        let first_command = match may_have_command && sender.applied.is_zero() {
+            true => match op.ask(from, &Ask::FirstCommand { group }).await {
+                // A release that has no first commands does not know the request.
+                Err(PlacementError::Invalid(_)) => None,
+                answer => answer?,
+            },
+            false => None,
+        };
+        self.accept(Invitation::of(&sender, replica), first_command, self.host.clock.now()).await
     }
 
     /// Restarts the stopped managed replicas, and finishes interrupted deletions. Blocks, and returns the failures.

@@ -43,6 +43,8 @@ pub(super) enum Ask {
     Create(Box<Invitation>, Vec<u8>),
     /// Like [`Ask::Lead`], after a new group's replica has campaigned at once and had a moment to win. Needs feature level 2.
     Elect { group: GroupId },
+    /// An `Option<Vec<u8>>`: the command with which the group's log begins, unless it is compacted. Needs feature level 2.
+    FirstCommand { group: GroupId },
 }
 
 /// Tells a host that a group is deleted. It never affects a replica of a later epoch.

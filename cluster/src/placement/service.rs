@@ -54,6 +54,9 @@ impl Placement {
             Ask::Notify(notice) => self.delete_here(*notice, deadline).await.map(ok)?,
             Ask::Settle { group, member } => ok(self.settle(group, member).await),
             Ask::Elect { group } => ok(self.elect(group, deadline).await?),
+            Ask::FirstCommand { group } => ok(self
+                .on_pool(move |this, starter| starter.first_command(group).map_err(|_| PlacementError::Busy(this.id())))
+                .await?),
         })
     }
 

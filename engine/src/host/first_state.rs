@@ -2,9 +2,9 @@
 
 use crate::config::FIRST_EPOCH;
 use crate::error::StartError;
-use crate::host::start::Start;
+use crate::host::start::{Start, Starter};
 use crate::replica::Replica;
-use longboat_logdb::{Bootstrap, GroupState, Record, SnapshotRecord, Update};
+use longboat_logdb::{Bootstrap, GroupState, ReadError, Record, SnapshotRecord, Update};
 use longboat_raft::{
     EntryKind, Fingerprint, GroupId, HardState, HostId, Index, LogPos, Membership, Origin, ReplicaId, Run, RunBuilder,
     Term, stable_hash,
@@ -25,6 +25,20 @@ pub(super) fn first_run(command: &[u8], is_witness: bool) -> Run {
     chunk.push(EntryKind::Command, 0, command);
     let run = chunk.seal(FIRST_COMMAND.term, FIRST_COMMAND.index, Origin { replica: ReplicaId::ZERO, start: 0 });
     if is_witness { run.strip() } else { run }
+}
+
+impl Starter {
+    /// The payload of a group's first entry, unless it is compacted. Blocks.
+    ///
+    /// # Errors
+    /// If the entry is not durable yet, or cannot be read.
+    pub fn first_command(&self, group: GroupId) -> Result<Option<Vec<u8>>, ReadError> {
+        match self.reader.entries(group, FIRST_COMMAND.index, FIRST_COMMAND.index, usize::MAX) {
+            Ok(runs) => Ok(runs.iter().flat_map(Run::entries).next().map(|entry| entry.payload.to_vec())),
+            Err(ReadError::Compacted(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
 }
 
 /// The first write of a new or rejoining replica. A bootstrap record replaces all that the store knows of it.

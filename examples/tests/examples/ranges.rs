@@ -7,6 +7,7 @@ use longboat::{
 };
 use longboat_examples::range::{Command, END, Query, RangeKv, Reply, Store};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use testkit::{Hosts, TIMEOUT, count_files, group_config, snapshot, temp_dir, until, wait_for};
 
 type Kv = OnDisk<RangeKv>;
@@ -23,17 +24,30 @@ fn new_group(end: &str) -> NewGroup {
     NewGroup::new(PARENT, "range", [1, 2, 3].map(HostId)).first_command::<Kv>(&own)
 }
 
-/// Hosts of which the first three have the parent, with the keys "a" and "z".
-fn start(count: u64) -> Hosts {
-    let hosts = Hosts::in_memory(count, |setup| {
+/// Hosts with a store each. A factory fails while `fails` returns true for its replica.
+fn open(count: u64, fails: impl Fn(ReplicaId) -> bool + Clone + Send + Sync + 'static) -> Hosts {
+    let hosts = Hosts::in_memory(count, move |setup| {
         let store = until("the store's lock", || Store::open(&setup.storage).ok());
         let to_delete = Arc::clone(&store);
-        let factory = Factory::new("range", move |group, _| Ok(OnDisk(RangeKv::new(&store, group)))).config(|group| {
-            GroupConfig { snapshot_entries: 1_000, compaction_overhead: 0, ..group_config(group.0, 0) }
+        let fails = fails.clone();
+        let build = move |group, replica| match fails(replica) {
+            true => Err(MachineError::user("the factory fails")),
+            false => Ok(OnDisk(RangeKv::new(&store, group))),
+        };
+        let factory = Factory::new("range", build).config(|group| GroupConfig {
+            snapshot_entries: 1_000,
+            compaction_overhead: 0,
+            ..group_config(group.0, 0)
         });
         setup.factories.push(factory.on_delete(move |group, _| to_delete.delete(group)));
     });
     hosts.finalized();
+    hosts
+}
+
+/// Hosts of which the first three have the parent, with the keys "a" and "z".
+fn start(count: u64) -> Hosts {
+    let hosts = open(count, |_| false);
     hosts[1].create_group(new_group(END), TIMEOUT).wait().unwrap();
     ["a", "z"].into_iter().for_each(|key| assert_eq!(put(&hosts, PARENT, key, "old"), Reply::Done));
     hosts
@@ -167,6 +181,15 @@ fn a_creation_is_repeatable_only_with_the_same_first_command() {
     let too_large = hosts[2].create_group(new_group(&"q".repeat(64 << 10)), TIMEOUT).wait();
     assert!(matches!(too_large, Err(PlacementError::Invalid(_))));
     assert_eq!(get(&hosts, 3, PARENT, "z"), value("old"));
+}
+
+#[test]
+fn a_creation_that_started_one_member_completes_with_its_first_command() {
+    let failed = Arc::new([AtomicBool::new(true), AtomicBool::new(false), AtomicBool::new(false)]);
+    let hosts = open(3, move |replica| !failed[replica.0 as usize - 1].swap(true, Ordering::SeqCst));
+    assert!(matches!(hosts[1].create_group(new_group(END), TIMEOUT).wait(), Err(PlacementError::Failed { .. })));
+    assert_eq!(put(&hosts, PARENT, "a", "new"), Reply::Done);
+    assert_eq!([1, 2, 3].map(|id| get(&hosts, id, PARENT, "a")), [value("new"), value("new"), value("new")]);
 }
 
 #[test]
