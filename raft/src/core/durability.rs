@@ -40,6 +40,7 @@ struct Batch {
     last: Index,
     cut: Option<Index>,
     ballot: Ballot,
+    changes_ballot: bool,
 }
 
 /// A term, and who got this replica's vote in it.
@@ -109,6 +110,11 @@ impl Durability {
         self.sealed_ballot
     }
 
+    /// Whether the disk holds `ballot`, which is the replica's current one.
+    pub(super) fn is_durable(&self, ballot: Ballot) -> bool {
+        ballot == self.sealed_ballot && !self.batches.iter().any(|batch| batch.changes_ballot)
+    }
+
     /// Whether a batch is in progress.
     pub(super) fn in_flight(&self) -> bool {
         !self.batches.is_empty()
@@ -149,7 +155,8 @@ impl Durability {
         self.sequence += 1;
         // A reset removes everything that was in the log before it.
         let cut = if self.reset { Some(Index(1)) } else { self.cut };
-        self.batches.push(Batch { sequence: self.sequence, sealed_at: now, last, cut, ballot });
+        let changes_ballot = ballot != self.sealed_ballot;
+        self.batches.push(Batch { sequence: self.sequence, sealed_at: now, last, cut, ballot, changes_ballot });
         self.sealed_last = last;
         self.sealed_ballot = ballot;
         self.cut = None;
@@ -189,8 +196,8 @@ impl Durability {
         use std::hash::Hash as _;
         let Self { sequence: _, batches, durable, sealed_last, sealed_ballot, cut, reset } = self;
         state.write_usize(batches.len());
-        for Batch { sequence: _, sealed_at: _, last, cut, ballot } in batches {
-            (last, cut, ballot).hash(state);
+        for Batch { sequence: _, sealed_at: _, last, cut, ballot, changes_ballot } in batches {
+            (last, cut, ballot, changes_ballot).hash(state);
         }
         (durable, sealed_last, sealed_ballot, cut, reset).hash(state);
     }

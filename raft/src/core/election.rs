@@ -5,6 +5,7 @@
 //! that it knows to be committed is in effect.
 
 use super::delegation::Delegation;
+use super::durability::Ballot;
 use super::progress::{Progress, ProgressState};
 use super::quiesce::Phase;
 use super::{Core, Guard, Role, Willingness};
@@ -84,8 +85,8 @@ impl Core {
         if std::mem::take(&mut self.campaign_due) {
             self.election_base = self.now;
             self.back_off_election();
-            // Its vote requests still wait for the disk. A further term would depose whoever wins this one.
-            if self.role != Role::Candidate || self.votes.has(self.id) {
+            // Its vote, or its vote requests, still wait for the disk. A further term would depose whoever wins this one.
+            if self.vote.is_zero() || self.durability.is_durable(Ballot { term: self.term, vote: self.vote }) {
                 self.hup(false);
             }
         }

@@ -48,6 +48,19 @@ fn single_replica_elects_itself_once_its_vote_is_durable() {
 }
 
 #[test]
+fn a_replica_does_not_campaign_until_its_vote_is_durable() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.node(3).slow_disk = true;
+    c.give(request_vote(1, 3, 5, LogPos::ZERO));
+    for (timeouts, role) in [(3, Role::Follower), (6, Role::Candidate)] {
+        let now = c.now.plus_nanos(timeouts * ELECTION);
+        c.core(3).advance(now);
+        assert_eq!(c.core(3).role(), role);
+        c.complete_all(3);
+    }
+}
+
+#[test]
 fn one_vote_is_granted_per_term_and_repeated_on_request() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(request_vote(1, 3, 5, LogPos::ZERO));
