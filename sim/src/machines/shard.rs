@@ -29,6 +29,8 @@ pub(crate) const ROOT: GroupId = GroupId(1_000);
 pub(crate) const MACHINE: &str = "shard";
 /// The output of a command for a key that the group does not own. Positions start at 1.
 pub(crate) const NOT_OWNER: u64 = 0;
+/// Gives the root its keys in a shared store. Otherwise it changes only the applied index, as no group owns its key.
+pub(crate) const FIRST_COMMAND: Append = Append { key: u8::MAX, serial: 0 };
 /// More than the clients of a run use, so that sessions rarely expire.
 const SESSIONS_MAX: u32 = 32;
 
@@ -83,6 +85,10 @@ pub(crate) struct Shard {
 impl Shard {
     pub(crate) fn len(&self, key: u64) -> Length {
         Length(self.lists.get(&(key as u8)).map(|list| list.len() as u64))
+    }
+
+    fn with_all_keys(applied: Index) -> Self {
+        Self { applied, lists: (0..KEYS).map(|key| (key, Vec::new())).collect() }
     }
 
     /// The keys that move. The argument is the first of them, and each side must keep a key.
@@ -146,8 +152,7 @@ pub(crate) struct Storage {
 
 impl Storage {
     fn new(has_all_keys: bool) -> Arc<Mutex<Self>> {
-        let lists = (0..KEYS).filter(|_| has_all_keys).map(|key| (key, Vec::new())).collect();
-        let shard = Shard { applied: Index::ZERO, lists };
+        let shard = if has_all_keys { Shard::with_all_keys(Index::ZERO) } else { Shard::default() };
         Arc::new(Mutex::new(Self { current: shard.clone(), durable: shard }))
     }
 
@@ -204,6 +209,15 @@ impl ShardMachine {
         }
     }
 
+    /// Checks that no other group in a shared store has any of the shard's keys.
+    fn claim(&self, shard: &Shard) -> Result<(), MachineError> {
+        let overlap = self.overlap(shard);
+        sometimes!(overlap.is_some_and(|(_, is_older)| is_older), "recovery-deferred");
+        let Some((other, is_older)) = overlap else { return Ok(()) };
+        let error = if is_older { MachineError::RecoveryDeferred } else { MachineError::StateObsolete };
+        Err(error(format!("group {other} has the keys")))
+    }
+
     /// Another group in a shared store that has some of the shard's keys, and whether it has them all.
     fn overlap(&self, shard: &Shard) -> Option<(GroupId, bool)> {
         let store = self.store.lock();
@@ -227,6 +241,10 @@ impl ShardMachine {
 
     fn append(&self, index: Index, command: Append) -> Result<u64, MachineError> {
         let mut shard = Shard { applied: index, ..self.state() };
+        if command == FIRST_COMMAND && self.settings.shares_store {
+            shard = Shard::with_all_keys(index);
+            self.claim(&shard)?;
+        }
         let mut position = NOT_OWNER;
         if let Some(list) = shard.lists.get_mut(&command.key) {
             list.push(command.serial);
@@ -238,12 +256,7 @@ impl ShardMachine {
 
     fn restore(&self, input: &mut dyn io::Read) -> Result<(), MachineError> {
         let shard = Shard::read(input)?;
-        let overlap = self.overlap(&shard);
-        sometimes!(overlap.is_some_and(|(_, is_older)| is_older), "recovery-deferred");
-        if let Some((other, is_older)) = overlap {
-            let error = if is_older { MachineError::RecoveryDeferred } else { MachineError::StateObsolete };
-            return Err(error(format!("group {other} has the keys")));
-        }
+        self.claim(&shard)?;
         self.store(shard);
         self.make_durable();
         Ok(())
@@ -431,10 +444,9 @@ impl MachineFactory for ShardFactory {
 
     fn build(&self, group: GroupId, replica: ReplicaId, witness: bool) -> Result<BuiltReplica, String> {
         self.oracle.built(self.host, group);
-        // A replica of the root that comes to a host after a descendant is joining, and gets its keys from a snapshot.
-        let is_first = !self.settings.shares_store || self.storage.lock().is_empty();
-        let (host, settings, mut storage) = (self.host, self.settings, Storage::new(group == ROOT && is_first));
-        if settings.kind == MachineKind::OnDisk && !witness {
+        let (host, settings) = (self.host, self.settings);
+        let mut storage = Storage::new(group == ROOT && !settings.shares_store);
+        if settings.kind == MachineKind::OnDisk {
             storage = Arc::clone(self.storage.lock().entry((group, replica)).or_insert(storage));
         }
         let machine = ShardMachine {

@@ -72,6 +72,12 @@ seed_tests! {
     a_slow_disk_is_judged_from_its_first_slow_sync: [7_101_794],
     /// Leaders were handed to a replica that heard a quorum, but whose own messages were lost.
     a_target_that_no_quorum_hears_declines: [7_101_214],
+    /// A slow disk released a vote together with the voter's own request for the next term.
+    a_replica_whose_vote_is_not_durable_does_not_campaign: [7_200_374],
+    /// The simulator gave every key to a witness of the root, and to a replica that never started.
+    only_the_first_command_claims_keys_in_a_shared_store: [5_200_180, 5_300_004],
+    /// Two of three initial members started from a stray message, and waited for a snapshot of a group with no commit.
+    an_interrupted_creation_with_a_first_command_completes: [5_200_085],
 
     /// The only process is suspended shortly before the faults end, for longer than the progress timeout.
     paused_process_resumes_when_faults_end: [3030],

@@ -279,7 +279,7 @@ impl Context {
         }
         if !self.facts.creates_root.replace(true) {
             let voters = if mishap == Mishap::LostQuorum { [2, 3, 4] } else { [1, 2, 3] };
-            self.create(NewGroup::new(ROOT, MACHINE, voters.map(HostId))).await;
+            self.create(self.root(voters.map(HostId), false)).await;
             self.facts.has_root.set(true);
         }
         self.wait_until(|| self.facts.record.get().is_some()).await;

@@ -32,6 +32,7 @@ pub(crate) struct Shared {
     pub(crate) oracle: Arc<SplitOracle>,
     pub(super) swarm: Arc<Swarm>,
     pub(super) kind: MachineKind,
+    pub(super) shares_store: bool,
     pub(super) host_count: u64,
     /// The host that may lose its directory.
     pub(super) wiped: Option<HostId>,
@@ -79,6 +80,7 @@ impl Context {
             oracle,
             swarm: Arc::clone(&around.swarm),
             kind: plan.machines.kind,
+            shares_store: plan.machines.shares_store,
             host_count: around.swarm.hosts,
             wiped: plan.wipe.map(|(host, _)| host),
             has_catalog: plan.mishap.is_some(),

@@ -3,7 +3,7 @@
 //! Invariant: it removes no voter without a replacement, so every group can make progress once the faults heal.
 
 use super::{Context, MILLI};
-use crate::machines::shard::{Append, KEYS, MACHINE, ROOT, ShardMachine};
+use crate::machines::shard::{FIRST_COMMAND, KEYS, MACHINE, ROOT, ShardMachine};
 use longboat_cluster::placement::{NewGroup, PlacementError};
 use longboat_engine::{GroupShared, SnapshotOptions};
 use longboat_raft::{GroupId, HostId, ReplicaKind};
@@ -18,14 +18,18 @@ const RETRY_NANOS: u64 = 50 * MILLI;
 impl Context {
     pub(super) async fn operate(self, every_nanos: u64) {
         let voters = (1..=self.host_count.min(VOTERS)).map(HostId);
-        let root = NewGroup::new(ROOT, MACHINE, voters);
-        // No group owns its key, so it changes only the applied index.
-        let (command, has_command) = (Append { key: u8::MAX, serial: 0 }, self.rng().chance(500));
-        self.create(if has_command { root.first_command::<ShardMachine>(&command) } else { root }).await;
+        let has_command = self.rng().chance(500);
+        self.create(self.root(voters, has_command)).await;
         while !self.is_stopped() {
             self.operate_once().await;
             self.pause(every_nanos).await;
         }
+    }
+
+    /// Describes the root group. In a shared store, it always has the first command.
+    pub(super) fn root(&self, voters: impl IntoIterator<Item = HostId>, has_command: bool) -> NewGroup {
+        let root = NewGroup::new(ROOT, MACHINE, voters);
+        if has_command || self.shares_store { root.first_command::<ShardMachine>(&FIRST_COMMAND) } else { root }
     }
 
     /// Returns once the group exists.
