@@ -6,10 +6,9 @@
 
 use super::message::{Action, Failure, Items, Request};
 use super::operation::{Operation, first_timeout};
-use super::pending::{Caller, Results};
+use super::pending::{Caller, Outcome};
 use super::route::HeldLease;
 use super::router::Router;
-use super::server::encode;
 use bytes::Bytes;
 use longboat_engine::calls::nanos;
 use longboat_engine::config::FIRST_EPOCH;
@@ -18,6 +17,7 @@ use longboat_engine::group::client::Parts;
 use longboat_raft::{GroupEpoch, GroupId, Time};
 use longboat_rsm::{Codec, Completion};
 use parking_lot::Mutex;
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::task::{Poll, Wake, Waker};
@@ -41,9 +41,10 @@ pub(super) fn start<T: Codec>(
     {
         Ok(Ok(parts)) => {
             let (router, action, item) = (Arc::clone(router), request.action, request.items.swap_remove(0));
-            let call = Call { router, group, action, item, deadline, lease: lease.map(Box::new), caller };
+            let call = Call { group, action, deadline, lease: lease.map(Box::new), caller };
+            let state = Mutex::new(State::Waiting(call));
             let (attempt, slot) = (Arc::downgrade(&parts[0].0), parts[0].1.start);
-            return Arc::new(Continuation { call: Mutex::new(Some(call)), attempt, slot }).wake();
+            return Arc::new(Continuation { state, router, item, attempt, slot }).wake();
         }
         Ok(Err(failure)) => Some(failure),
         // Nothing was queued. The task meets the codec's panic again, and reports it.
@@ -83,18 +84,24 @@ fn prepare(
 
 /// What it takes to end or retry a call. It is small, since another thread reads it.
 struct Call {
-    router: Arc<Router>,
     group: GroupId,
     action: Action,
-    item: Bytes,
     deadline: Time,
     lease: Option<Box<HeldLease>>,
     caller: Caller,
 }
 
+enum State<T> {
+    Waiting(Call),
+    Succeeded(T),
+    Ended,
+}
+
 /// Continues a call on the thread that resolves its attempt.
 struct Continuation<T> {
-    call: Mutex<Option<Call>>,
+    state: Mutex<State<T>>,
+    router: Arc<Router>,
+    item: Bytes,
     attempt: Weak<Completion<T>>,
     slot: u32,
 }
@@ -103,26 +110,32 @@ impl<T: Codec> Wake for Continuation<T> {
     fn wake(self: Arc<Self>) {
         let attempt = self.attempt.upgrade().expect("the caller holds the completion");
         let Poll::Ready(result) = attempt.poll_slot(self.slot, &Waker::from(Arc::clone(&self))) else { return };
-        let Call { router, group, action, item, deadline, lease, caller } =
-            self.call.lock().take().expect("a slot is resolved once");
-        match result {
-            Ok(value) => {
-                drop(lease);
-                caller.deliver(Results::from_buf([Ok(encode(&value))]));
-            }
-            Err(error) => {
-                let request =
-                    Request { items: Items::from_buf([item]), ..Request::new(action, group, GroupEpoch::default()) };
-                Operation::new(
-                    router.path(group),
-                    request,
-                    lease.is_some(),
-                    lease.map(|lease| *lease),
-                    deadline,
-                    caller,
-                )
-                .spawn(Some(Failure::failed(error)));
-            }
-        }
+        let (next, error) = result.map_or_else(|e| (State::Ended, Some(e)), |value| (State::Succeeded(value), None));
+        let previous = std::mem::replace(&mut *self.state.lock(), next);
+        let State::Waiting(Call { group, action, deadline, lease, caller }) = previous else {
+            unreachable!("a slot is resolved once")
+        };
+        let Some(error) = error else {
+            drop(lease);
+            return caller.deliver(Outcome::Local(LocalResult(self)));
+        };
+        let items = Items::from_buf([self.item.clone()]);
+        let request = Request { items, ..Request::new(action, group, GroupEpoch::default()) };
+        Operation::new(self.router.path(group), request, lease.is_some(), lease.map(|lease| *lease), deadline, caller)
+            .spawn(Some(Failure::failed(error)));
+    }
+}
+
+/// The result of a first attempt, never encoded. It holds the call's memory, so that the calling thread frees it.
+#[derive(Debug)]
+pub(super) struct LocalResult(Arc<dyn Any + Send + Sync>);
+
+impl LocalResult {
+    /// `T` is the type with which the call was started.
+    pub(super) fn take<T: Codec>(self) -> T {
+        let continuation: &Continuation<T> = self.0.downcast_ref().expect("a call has one type of result");
+        let state = std::mem::replace(&mut *continuation.state.lock(), State::Ended);
+        let State::Succeeded(value) = state else { unreachable!("only a success is delivered") };
+        value
     }
 }

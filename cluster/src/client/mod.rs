@@ -1,7 +1,7 @@
 //! A client for any group from any host, and the service that answers it. See `docs/guide/client.md`.
 //!
 //! A request that the local replica does not complete at once is a task of the host's [`Calls`](longboat_engine::calls::Calls),
-//! so it needs no thread or runtime and runs in the simulator. Below this file, commands and results are bytes.
+//! so it needs no thread or runtime and runs in the simulator. Its commands and results are bytes.
 
 mod conditions;
 mod direct;
@@ -23,7 +23,7 @@ use longboat_raft::{GroupEpoch, GroupId, ProposeOptions};
 use longboat_rsm::{Codec, Machine, Pending};
 use message::{Action, Condition, Items, NAME_BYTES_MAX, Request};
 use parking_lot::Mutex;
-use pending::{Caller, Results, Submitted};
+use pending::{Caller, Outcome, Submitted};
 use router::Router;
 use server::{MachineType, Server};
 use smallvec::SmallVec;
@@ -127,7 +127,7 @@ impl<S: RemoteMachine> Client<S> {
         Self { uses_sessions: false, ..self.clone() }
     }
 
-    fn submit(&self, request: Request, in_session: bool, timeout: Duration) -> (Pending<Results>, Submitted) {
+    fn submit(&self, request: Request, in_session: bool, timeout: Duration) -> (Pending<Outcome>, Submitted) {
         let (group, (pending, caller)) = (request.group, Caller::new());
         let submitted = Submitted { group, items: request.items.len(), writes: request.action == Action::Propose };
         if submitted.writes {

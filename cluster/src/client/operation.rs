@@ -5,7 +5,7 @@
 
 use super::error::ClientError;
 use super::message::{Action, Cause, Failure, Outcomes, Request};
-use super::pending::{Caller, Results};
+use super::pending::{Caller, Outcome, Results};
 use super::route::HeldLease;
 use super::router::Path;
 use bytes::Bytes;
@@ -84,7 +84,7 @@ impl Operation {
             }
         }
         drop(self.lease);
-        self.caller.deliver(self.results);
+        self.caller.deliver(Outcome::Encoded(Box::new(self.results)));
     }
 
     fn remaining(&self, now: Time) -> Duration {

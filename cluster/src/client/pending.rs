@@ -1,5 +1,6 @@
-//! The future results of a client's requests. They are decoded on the thread that takes them.
+//! The future results of a client's requests. Encoded ones are decoded on the thread that takes them.
 
+use super::direct::LocalResult;
 use super::error::{ClientError, ClientErrorKind};
 use super::message::Failure;
 use super::server::decode;
@@ -16,18 +17,26 @@ use std::time::Duration;
 /// The encoded result of each item.
 pub(super) type Results = SmallVec<[Result<Bytes, ClientError>; 1]>;
 
+/// How a call ended.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    /// Its first attempt succeeded at the local replica.
+    Local(LocalResult),
+    Encoded(Box<Results>),
+}
+
 /// The receiver of a call's results.
-pub(super) struct Caller(Option<Arc<Completion<Results>>>);
+pub(super) struct Caller(Option<Arc<Completion<Outcome>>>);
 
 impl Caller {
-    pub(super) fn new() -> (Pending<Results>, Self) {
+    pub(super) fn new() -> (Pending<Outcome>, Self) {
         let (pending, completion) = Pending::single();
         (pending, Self(Some(completion)))
     }
 
-    pub(super) fn deliver(mut self, results: Results) {
+    pub(super) fn deliver(mut self, outcome: Outcome) {
         if let Some(completion) = self.0.take() {
-            completion.complete(0, std::iter::once(Ok(results)));
+            completion.complete(0, std::iter::once(Ok(outcome)));
         }
     }
 }
@@ -51,20 +60,25 @@ pub(super) struct Submitted {
 }
 
 impl Submitted {
-    fn decode<T: Codec>(self, results: Result<Results, RequestError>) -> impl Iterator<Item = Result<T, ClientError>> {
-        let error = move |kind, detail| ClientError { group: self.group, may_have_applied: self.writes, kind, detail };
-        let results = results.unwrap_or_else(|cause| {
-            let error = match cause {
-                RequestError::Stopped => error(ClientErrorKind::Closed, Failure::closed().detail),
-                _ => error(ClientErrorKind::Failed, "a codec panicked".to_owned()),
-            };
-            Results::from_elem(Err(error), self.items)
-        });
-        results.into_iter().map(move |bytes| decode(&bytes?).map_err(|f| error(ClientErrorKind::Codec, f.detail)))
+    fn decode<T: Codec>(self, outcome: Result<Outcome, RequestError>) -> Vec<Result<T, ClientError>> {
+        let error = |kind, detail| ClientError { group: self.group, may_have_applied: self.writes, kind, detail };
+        let error = match outcome {
+            Ok(Outcome::Local(result)) => return vec![Ok(result.take())],
+            Ok(Outcome::Encoded(results)) => {
+                let decode = |bytes| decode(&bytes).map_err(|failure| error(ClientErrorKind::Codec, failure.detail));
+                return results.into_iter().map(|bytes| bytes.and_then(decode)).collect();
+            }
+            Err(RequestError::Stopped) => error(ClientErrorKind::Closed, Failure::closed().detail),
+            Err(_) => error(ClientErrorKind::Failed, "a codec panicked".to_owned()),
+        };
+        (0..self.items).map(|_| Err(error.clone())).collect()
     }
 
-    fn decode_one<T: Codec>(self, results: Result<Results, RequestError>) -> Result<T, ClientError> {
-        self.decode(results).next().expect("one item has one result")
+    fn decode_one<T: Codec>(self, outcome: Result<Outcome, RequestError>) -> Result<T, ClientError> {
+        match outcome {
+            Ok(Outcome::Local(result)) => Ok(result.take()),
+            outcome => self.decode(outcome).pop().expect("one item has one result"),
+        }
     }
 }
 
@@ -76,13 +90,13 @@ impl Submitted {
 #[must_use = "the request may fail; use `.await` or `.wait()` to get its result"]
 #[derive(Debug)]
 pub struct PendingRequest<T> {
-    results: Pending<Results>,
+    results: Pending<Outcome>,
     submitted: Submitted,
     result: PhantomData<fn() -> T>,
 }
 
 impl<T: Codec> PendingRequest<T> {
-    pub(super) fn new((results, submitted): (Pending<Results>, Submitted)) -> Self {
+    pub(super) fn new((results, submitted): (Pending<Outcome>, Submitted)) -> Self {
         Self { results, submitted, result: PhantomData }
     }
 
@@ -118,19 +132,19 @@ impl<T: Codec> Future for PendingRequest<T> {
 #[must_use = "the requests may fail; use `.await` or `.wait()` to get their results"]
 #[derive(Debug)]
 pub struct PendingRequests<T> {
-    results: Pending<Results>,
+    results: Pending<Outcome>,
     submitted: Submitted,
     result: PhantomData<fn() -> T>,
 }
 
 impl<T: Codec> PendingRequests<T> {
-    pub(super) fn new((results, submitted): (Pending<Results>, Submitted)) -> Self {
+    pub(super) fn new((results, submitted): (Pending<Outcome>, Submitted)) -> Self {
         Self { results, submitted, result: PhantomData }
     }
 
     /// Blocks the current thread until all requests resolve. Each one succeeds or fails individually.
     pub fn wait(self) -> Vec<Result<T, ClientError>> {
-        self.submitted.decode(self.results.wait()).collect()
+        self.submitted.decode(self.results.wait())
     }
 }
 
@@ -138,6 +152,6 @@ impl<T: Codec> Future for PendingRequests<T> {
     type Output = Vec<Result<T, ClientError>>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.results).poll(cx).map(|results| self.submitted.decode(results).collect())
+        Pin::new(&mut self.results).poll(cx).map(|results| self.submitted.decode(results))
     }
 }
