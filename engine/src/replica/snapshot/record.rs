@@ -165,10 +165,10 @@ impl Replica {
     }
 
     /// Deletes the snapshots that neither a restart, a recovery nor a fallback needs.
-    pub(super) fn remove_obsolete_snapshots(&self, io: &SnapshotIo) {
+    pub(super) fn remove_obsolete_snapshots(&mut self, io: &SnapshotIo) {
         let keep = self.snapshots.oldest_needed();
         let keep = self.cold.older.first().map_or(keep, |&oldest| keep.min(oldest));
-        if !keep.is_zero() {
+        if !keep.is_zero() && self.snapshots.release_files(keep) {
             io.remove_older(self.config.group, self.config.replica, keep);
         }
     }

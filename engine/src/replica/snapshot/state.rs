@@ -13,6 +13,8 @@ pub struct SnapshotState {
     newest: Option<Box<SnapshotRecord>>,
     /// The files of `newest` are corrupt, so the next save runs even if nothing new was applied.
     newest_is_corrupt: bool,
+    /// The replica's directory may hold a snapshot.
+    may_have_files: bool,
     last_request: Index,
     /// Saves that are queued or running.
     saves: u32,
@@ -30,7 +32,8 @@ impl SnapshotState {
     pub(super) fn restored(newest: Option<SnapshotRecord>, recovered: bool) -> Self {
         let index = newest.as_ref().map_or(Index::ZERO, |s| s.meta.pos.index);
         let recovered = if recovered { index } else { Index::ZERO };
-        Self { newest: newest.map(Box::new), last_request: index, recorded: index, recovered, ..Self::default() }
+        let (may_have_files, newest) = (newest.is_some(), newest.map(Box::new));
+        Self { newest, may_have_files, last_request: index, recorded: index, recovered, ..Self::default() }
     }
 
     /// The newest snapshot whose record is durable or being written.
@@ -65,6 +68,14 @@ impl SnapshotState {
     /// The oldest snapshot that a restart or a running recovery may need.
     pub(super) fn oldest_needed(&self) -> Index {
         self.recorded.min(self.recovered)
+    }
+
+    /// Notes that the files below `keep` are deleted. Returns whether there may be any.
+    pub(super) fn release_files(&mut self, keep: Index) -> bool {
+        let keeps_none = self.newest().is_some_and(|newest| newest.bytes == 0 && newest.meta.pos.index <= keep);
+        let may_have_files = self.may_have_files;
+        self.may_have_files &= !keeps_none;
+        may_have_files
     }
 
     /// Whether a record or a running save may refer to the files of the snapshot at `index`.
@@ -135,6 +146,7 @@ impl SnapshotState {
     }
 
     fn set_newest(&mut self, record: SnapshotRecord) {
+        self.may_have_files |= record.bytes > 0;
         self.newest = Some(Box::new(record));
         self.newest_is_corrupt = false;
     }
