@@ -8,7 +8,7 @@
 
 use crate::job::{Job, JobState, Progress, Replaced, Spawner};
 use crate::line::Line;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use rayon::ThreadPool;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -24,6 +24,9 @@ pub const SPARES_MAX: usize = 4;
 const NICENESS: i32 = 5;
 /// How long a thread naps when all jobs wait.
 const NAP: Duration = Duration::from_micros(500);
+/// How long a thread sleeps for another turn before it returns to rayon. An idle rayon thread spins first, which costs
+/// far more than a short job.
+const LINGER: Duration = Duration::from_millis(100);
 
 /// Runs jobs on a rayon pool of its own. A step ends before the next begins, so that many jobs share few threads.
 #[derive(Clone)]
@@ -36,6 +39,9 @@ struct Inner {
     /// Spare threads, created on the first stall.
     spares: Mutex<Option<Arc<ThreadPool>>>,
     line: Line<Box<dyn Job>>,
+    /// The turns in the queue of `pool`. No thread lingers while there are any.
+    queued: Mutex<usize>,
+    lingering: Condvar,
     /// Jobs that were spawned and are not done.
     running: AtomicUsize,
     /// Steps in a row that found their job waiting.
@@ -65,8 +71,8 @@ impl RayonSpawner {
         let (name, threads) = (name.to_owned(), threads.max(1));
         let pool = Mutex::new(Some(pool(&name, threads, is_background)?));
         let line = Line::new(threads, SPARES_MAX);
-        let (spares, running, waiting, closed) = Default::default();
-        Ok(Self(Arc::new(Inner { name, pool, spares, line, running, waiting, closed })))
+        let (spares, queued, lingering, running, waiting, closed) = Default::default();
+        Ok(Self(Arc::new(Inner { name, pool, spares, line, queued, lingering, running, waiting, closed })))
     }
 
     /// Jobs that were spawned and are not done.
@@ -83,6 +89,9 @@ impl RayonSpawner {
     /// Running jobs are dropped when their step ends, and then the threads end.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::SeqCst);
+        // A thread that has yet to linger sees the flag.
+        drop(self.0.queued.lock());
+        self.0.lingering.notify_all();
         self.drop_waiting();
         drop(self.0.pool.lock().take());
         drop(self.0.spares.lock().take());
@@ -95,8 +104,23 @@ impl RayonSpawner {
         }
     }
 
+    /// Takes a queued turn, and then those that wake this thread.
+    fn take_turns(self) {
+        *self.0.queued.lock() -= 1;
+        loop {
+            self.turn();
+            let mut queued = self.0.queued.lock();
+            if *queued > 0
+                || self.0.closed.load(Ordering::SeqCst)
+                || self.0.lingering.wait_for(&mut queued, LINGER).timed_out()
+            {
+                return;
+            }
+        }
+    }
+
     /// Runs one step of the oldest queued job, if a slot is free.
-    fn turn(self) {
+    fn turn(&self) {
         if self.0.closed.load(Ordering::SeqCst) {
             return self.drop_waiting();
         }
@@ -139,7 +163,13 @@ impl RayonSpawner {
     fn call(&self) {
         let spawner = self.clone();
         match &*self.0.pool.lock() {
-            Some(pool) => pool.spawn_fifo(move || spawner.turn()),
+            Some(pool) => {
+                let mut queued = self.0.queued.lock();
+                if !self.0.lingering.notify_one() {
+                    *queued += 1;
+                    pool.spawn_fifo(move || spawner.take_turns());
+                }
+            }
             // The turn drops a late job, which notifies its owner. The caller may hold the owner's lock.
             None => drop(std::thread::Builder::new().spawn(move || spawner.turn())),
         }

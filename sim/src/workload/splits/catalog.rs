@@ -11,7 +11,7 @@ mod recovery;
 use super::context::RunningHost;
 use super::{Context, MILLI, SECOND};
 use crate::machines::in_memory::Ledger;
-use crate::machines::shard::{KEYS, MACHINE, ROOT};
+use crate::machines::shard::{KEYS, MACHINE};
 use crate::swarm::Swarm;
 use longboat::{Cluster, ClusterRecord, GroupState, InitOptions, NewGroup, PolicyChange, RebalanceOptions};
 use longboat_cluster::planner::Goal;
