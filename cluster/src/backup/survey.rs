@@ -1,8 +1,9 @@
 //! Asks every known host for its groups.
 //!
 //! A host that does not answer proves nothing. But a group has replicas on a quorum of its voters, so silent hosts hide
-//! one only if they are a quorum. The survey takes the smallest quorum that it has seen as the bound, and assumes
-//! nothing about a silent host that is a member of no group that it has seen.
+//! one only if they are a quorum. The survey takes the smallest quorum that it has seen as the bound, and at most
+//! two for hosts whose groups no catalog lists. It assumes nothing about a silent host that is a member of no group that
+//! it has seen.
 
 use super::error::list;
 use super::scope::ClusterScope;
@@ -20,6 +21,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long hosts are asked again if they could hide a group, and if they could not.
 const RETRY_TIME: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_secs(1);
+/// The smallest quorum of a group with more than one voter.
+const REPLICATED_QUORUM_MIN: usize = 2;
 
 /// The groups of the cluster, as far as its hosts have reported them.
 #[derive(Default)]
@@ -141,7 +144,9 @@ impl Survey {
     }
 
     fn may_hide_groups(&self, hosts: &BTreeSet<HostId>) -> bool {
-        hosts.difference(&self.members).any(|host| !self.mirrored.contains(host))
+        let unlisted = hosts - &self.mirrored;
+        !unlisted.is_subset(&self.members)
+            || unlisted.len() >= REPLICATED_QUORUM_MIN
             || self.smallest_quorum.is_some_and(|quorum| hosts.len() >= quorum)
     }
 

@@ -78,6 +78,8 @@ seed_tests! {
     only_the_first_command_claims_keys_in_a_shared_store: [5_200_180, 5_300_004],
     /// Two of three initial members started from a stray message, and waited for a snapshot of a group with no commit.
     an_interrupted_creation_with_a_first_command_completes: [5_200_085],
+    /// Two silent hosts were no quorum of the only reported group, but had another.
+    a_backup_without_two_hosts_is_incomplete: [5_400_193],
 
     /// The only process is suspended shortly before the faults end, for longer than the progress timeout.
     paused_process_resumes_when_faults_end: [3030],
