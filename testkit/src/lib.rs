@@ -27,5 +27,5 @@ pub use network::Network;
 pub use probe::{Call, Probe};
 pub use requests::{export, put, put_batch, read, read_once, snapshot, start_alone, write};
 pub use states::{Counters, KEYS, List, Shard, Sum};
-pub use system::{Process, copy_dir, count_files, flip_a_bit, relay, temp_dir, tunnel};
+pub use system::{Process, copy_dir, count_files, flip_a_bit, has_files, relay, temp_dir, tunnel};
 pub use wait::{TIMEOUT, assert_has, until, wait_for};

@@ -17,6 +17,11 @@ pub fn count_files(dir: impl AsRef<Path>) -> usize {
     fs::read_dir(dir).unwrap().count()
 }
 
+/// Whether there is a file anywhere below a directory.
+pub fn has_files(dir: &Path) -> bool {
+    fs::read_dir(dir).into_iter().flatten().flatten().any(|entry| entry.path().is_file() || has_files(&entry.path()))
+}
+
 /// Copies the contents of a directory.
 pub fn copy_dir(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {

@@ -1,5 +1,6 @@
 //! Online splits, for each kind of state machine.
 
+mod fileless;
 mod lineage;
 mod refusals;
 mod restarts;

@@ -1,4 +1,4 @@
-//! `write_fixture DIR` writes the stores and exports that `layout.rs`, `cluster.rs` and `catalog.rs` describe.
+//! `write_fixture DIR` writes the stores and exports that `layout.rs`, `cluster.rs`, `catalog.rs` and `fileless.rs` describe.
 //!
 //! `scripts/compat.sh fixture COMMIT` compiles this directory inside a checkout of that commit, so it may use only
 //! `std` and the public API of `longboat`.
@@ -6,6 +6,7 @@
 
 mod catalog;
 mod cluster;
+mod fileless;
 mod layout;
 mod machines;
 mod write_catalog;
@@ -33,8 +34,18 @@ fn main() -> Result {
     write_peers(&root, &host)?;
     host.close(TIMEOUT)?;
     import_exports(&root, 4)?;
+    write_fileless(&root.join(fileless::DIR))?;
     write_cluster::write_cluster(&root)?;
     write_catalog::write_catalog(&root.join(catalog::DIR))
+}
+
+fn write_fileless(root: &Path) -> Result {
+    fs::create_dir(root)?;
+    let (host, group) = fileless::open(root, ReplicaStart::Bootstrap(sole_voter(1)))?;
+    group.assert_commands(0);
+    (0..fileless::COMMANDS).try_for_each(|n| group.write(n, ClientSession::noop()))?;
+    wait_for("a compaction", || group.info().first_index.0 > 1);
+    Ok(host.close(TIMEOUT)?)
 }
 
 /// With the smallest journal, every segment is checkpointed as soon as it is full.

@@ -133,14 +133,6 @@ fn on_disk_survivor_whose_snapshot_has_no_file_is_not_taken_for_a_witness() {
     assert_eq!(hosts.read::<M>(1, G), written);
 }
 
-fn has_files(dir: &Path) -> bool {
-    std::fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .any(|entry| entry.path().is_file() || has_files(&entry.path()))
-}
-
 #[test]
 fn session_command_in_the_tail_is_applied_once() {
     let mut hosts = start::<Sum>(3);
