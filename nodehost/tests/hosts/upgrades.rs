@@ -44,9 +44,17 @@ fn a_host_reads_no_frame_of_a_finalized_peer_until_its_own_store_is_finalized() 
     std::fs::create_dir(&obstacle).unwrap();
     let blocked = cluster.host(2);
     wait_for("write error", || matches!(blocked.finalize_upgrade(), Err(UpgradeError::Io(_))));
-    let before = blocked.info().transport;
     let announce = || cluster.host(1).finalize_upgrade().ok();
-    until("closed connection", || announce().filter(|()| blocked.info().transport.closed_bad > before.closed_bad));
+    let await_closes = |count: u64| {
+        let goal = blocked.info().transport.closed_bad + count;
+        until("closed connections", || announce().filter(|()| blocked.info().transport.closed_bad >= goal));
+    };
+    until("finalization", announce);
+    expect_finalized(&cluster, 3);
+    // Frames from before the finalization may be in transit. They are read by the time that a peer has reconnected.
+    await_closes(3);
+    let before = blocked.info().transport;
+    await_closes(1);
     assert_eq!((blocked.info().transport.frames_received, store_version(&cluster, 2)), (before.frames_received, 3));
     std::fs::remove_dir(&obstacle).unwrap();
     until("frame", || announce().filter(|()| blocked.info().transport.frames_received > before.frames_received));
