@@ -129,15 +129,16 @@ impl Placement {
         Ok(Some((start, recorded.map_err(|error| self.not_started(error))?)))
     }
 
-    /// Follows up a message for a group that has no replica here.
+    /// Follows up a message for a group that has no replica here, or one of unknown kind.
     pub(crate) fn follow_up(self: Arc<Self>, from: HostId, group: GroupId) {
         if !self.host.factories.may_manage(group) {
             return;
         }
         let mut is_stored = false;
         self.host.registry.inspect(group, |stored, running| is_stored = stored.is_some() || running.is_some());
+        let is_settled = is_stored && !self.of_unknown_kind.lock().contains(&group);
         let mut strays = self.strays.lock();
-        if is_stored || strays.len() >= STRAYS_MAX || !strays.insert(group) {
+        if is_settled || strays.len() >= STRAYS_MAX || !strays.insert(group) {
             return;
         }
         drop(strays);
@@ -168,6 +169,9 @@ impl Placement {
         {
             return op.ask(from, &Ask::Delete { group, deleted, exact: true }).await;
         }
+        if self.of_unknown_kind.lock().contains(&group) {
+            self.resume_as_known_to(&sender).await?;
+        }
         let here = Member { host: self.id(), store: self.host.incarnations.store() };
         let tombstones = self.host.registry.stored(group).map(|state| state.bootstrap.gone).unwrap_or_default();
         let newest = sender.membership.hosts.iter().rev().find(|(_, member)| member.host == here.host);
@@ -190,6 +194,23 @@ impl Placement {
         self.accept(Invitation::of(&sender, replica), first_command, self.host.clock.now()).await
     }
 
+    /// Restarts a replica of unknown kind, if it is among the members that `sender` knows.
+    async fn resume_as_known_to(self: &Arc<Self>, sender: &HostedReplica) -> Result<()> {
+        let (group, members) = (sender.group, &sender.membership);
+        let _claim = self.claim(group, self.host.clock.now()).await?;
+        let own = self.host.hosted_replica(group).filter(|own| own.state == HostedState::Stopped && own.is_blank());
+        if let Some(HostedReplica { replica, machine: Some(machine), .. }) = own {
+            if members.host_of(replica) != Some(self.id()) {
+                return Ok(());
+            }
+            let managed = Managed { replica, machine, witness: members.is_witness(replica), deleting: None };
+            self.on_pool(move |this, starter| this.restart(starter, group, &managed).map_err(|e| this.not_started(e)))
+                .await?;
+        }
+        self.of_unknown_kind.lock().remove(&group);
+        Ok(())
+    }
+
     /// Restarts the stopped managed replicas, and finishes interrupted deletions. Blocks, and returns the failures.
     pub fn resume(self: &Arc<Self>) -> Vec<(GroupId, StartError)> {
         let mut failures = Vec::new();
@@ -207,8 +228,9 @@ impl Placement {
                 let (group, replica, factories) = (stored.group, stored.replica, &self.host.factories);
                 // A replica that was started by hand and is still blank may or may not be a witness.
                 let adopted = || {
-                    let witness = stored.kind? == ReplicaKind::Witness;
-                    Some(Managed { replica, machine: factories.adopter(group)?, witness, deleting: None })
+                    let machine = factories.adopter(group)?;
+                    self.of_unknown_kind.lock().extend(stored.kind.is_none().then_some(group));
+                    Some(Managed { replica, machine, witness: stored.kind? == ReplicaKind::Witness, deleting: None })
                 };
                 if let Some(managed) = factories.record_of(group, replica).or_else(adopted) {
                     failures.extend(self.restart(&starter, group, &managed).err().map(|error| (group, error)));

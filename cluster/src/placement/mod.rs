@@ -64,6 +64,8 @@ pub struct Placement {
     claimed: Mutex<BTreeSet<GroupId>>,
     /// The groups without a replica here whose messages are being followed up.
     strays: Mutex<BTreeSet<GroupId>>,
+    /// The groups whose adopted replica has not been resumed, because only a member can tell whether it is a witness.
+    of_unknown_kind: Mutex<BTreeSet<GroupId>>,
     unsettled: Mutex<cleanup::Unsettled>,
     deleting: Mutex<BTreeMap<GroupId, cleanup::Deleting>>,
     /// A task repeats the unfinished deletions.
@@ -90,6 +92,7 @@ impl Placement {
             is_resumed: AtomicBool::new(false),
             claimed: Mutex::default(),
             strays: Mutex::default(),
+            of_unknown_kind: Mutex::default(),
             unsettled: Mutex::default(),
             deleting: Mutex::default(),
             is_spreading: AtomicBool::new(false),

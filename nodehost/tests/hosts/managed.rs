@@ -173,6 +173,35 @@ fn groups_that_were_started_by_hand_move_once_a_factory_adopts_them() {
 }
 
 #[test]
+fn adopted_replicas_that_were_started_to_join_resume_once_their_groups_contact_them() {
+    let (mut hosts, witnessed) = (Hosts::start(4, factories), GroupId(ADOPTED.0 + 1));
+    for group in [ADOPTED, witnessed] {
+        for id in 1..=3 {
+            hosts[id].start_replica(bootstrap(1..=3), group_config(group.0, id), List::default).unwrap();
+        }
+        append::<List>(&hosts, 1, group, 7);
+    }
+    hosts[4].start_replica(ReplicaStart::Join, group_config(ADOPTED.0, 4), List::default).unwrap();
+    hosts[4].start_witness(ReplicaStart::Join, group_config(witnessed.0, 4)).unwrap();
+    hosts.restart(4);
+    assert_eq!(hosts[4].stopped_groups(), [ADOPTED, witnessed]);
+
+    for (group, kind) in [(ADOPTED, ReplicaKind::Voter), (witnessed, ReplicaKind::Witness)] {
+        wait_for("the new member", || {
+            let member = hosts[1].replica(group).unwrap();
+            let added = match kind {
+                ReplicaKind::Witness => member.add_witness(ReplicaId(4), HostId(4), TIMEOUT),
+                _ => member.add_voter(ReplicaId(4), HostId(4), TIMEOUT),
+            };
+            drop(added.and_then(|pending| pending.wait()));
+            hosts[4].replica(group).is_ok_and(|new| new.membership().kind(ReplicaId(4)) == Some(kind))
+        });
+    }
+    assert_eq!(hosts.read::<List>(4, ADOPTED), [7]);
+    assert!(hosts[4].group::<List>(witnessed).is_err(), "a witness has no state machine");
+}
+
+#[test]
 fn a_host_that_lost_its_disk_is_repaired_in_place() {
     let mut hosts = Hosts::start(3, factories);
     let with_witness = GroupId(2);
