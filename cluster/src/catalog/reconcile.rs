@@ -274,11 +274,7 @@ impl Reconciler {
             self.compared.clear();
         }
         let scan = self.pass(catalog).await?;
-        let stored = node.local().records.stored();
-        let in_use = [stored.established, stored.proposed.map(|proposal| proposal.record), Some(catalog.record())];
-        for old in scan.catalogs.iter().filter(|r| in_use.iter().flatten().all(|record| record.group != r.group)) {
-            node.placement().remove_obsolete(old.group, old.replica, old.epoch).await?;
-        }
+        remove_replaced(catalog, &scan.catalogs).await?;
         if let Some(own) = scan.catalogs.iter().find(|own| own.group == catalog.id() && own.leader.is_none()) {
             let current = node.placement().locate_group(own.group, REQUEST_TIMEOUT).await?;
             if !own.is_blank() && own.epoch < current.epoch {
@@ -347,6 +343,25 @@ impl Reconciler {
         }
         Ok(())
     }
+}
+
+/// Deletes the replicas of catalogs that no record names. One may instead belong to a later catalog, whose invitation
+/// has overtaken its record. So the other hosts are asked first, and the host of its leader must answer.
+async fn remove_replaced(catalog: &Catalog, replicas: &[HostedReplica]) -> Result<()> {
+    let node = &catalog.node;
+    let is_unused = |replica: &HostedReplica| {
+        let stored = node.local().records.stored();
+        let in_use = [stored.established, stored.proposed.map(|proposal| proposal.record), Some(catalog.record())];
+        in_use.iter().flatten().all(|record| record.group != replica.group)
+    };
+    for old in replicas.iter().filter(|replica| is_unused(replica)) {
+        let answered = node.refresh_record().await?;
+        let has_answered = |leader| old.membership.host_of(leader).is_some_and(|host| answered.contains(&host));
+        if is_unused(old) && old.leader.is_none_or(has_answered) {
+            node.placement().remove_obsolete(old.group, old.replica, old.epoch).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Compares the reports with the catalog, and commits those that are new.

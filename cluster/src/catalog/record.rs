@@ -269,6 +269,14 @@ impl Node {
         Ok(is_complete)
     }
 
+    /// Exchanges the established record with every host again. Returns those that have answered, and this one.
+    pub(super) async fn refresh_record(self: &Arc<Self>) -> Result<BTreeSet<HostId>> {
+        let compared = &self.local().records.compared;
+        compared.lock().clear();
+        self.compare_records(self.hosts(), REQUEST_TIMEOUT).await?;
+        Ok(compared.lock().iter().copied().chain([self.rpc().id()]).collect())
+    }
+
     /// The catalog, if this host or one of `hosts` that answers knows of one.
     pub(crate) async fn catalog_among(
         self: &Arc<Self>,

@@ -80,6 +80,8 @@ seed_tests! {
     an_interrupted_creation_with_a_first_command_completes: [5_200_085],
     /// Two silent hosts were no quorum of the only reported group, but had another.
     a_backup_without_two_hosts_is_incomplete: [5_400_193],
+    /// A host deleted its replica of a rebuilt catalog, because it still had the record of the former one.
+    a_catalog_that_a_host_has_not_heard_of_is_not_obsolete: [5_500_171],
 
     /// The only process is suspended shortly before the faults end, for longer than the progress timeout.
     paused_process_resumes_when_faults_end: [3030],
