@@ -81,6 +81,10 @@ impl Coordinator {
             let is_over = self.options.dry_run || round == ROUNDS_MAX;
             let orders = if is_over { Vec::new() } else { self.next_orders(&listing, &steps).await? };
             if orders.is_empty() {
+                // Another call may have recovered a suspect since the listing, which then lacks its order.
+                if steps.values().any(|step| matches!(step, Step::Nothing)) {
+                    listing = self.list().await?;
+                }
                 return self.finish(&listing, steps).await;
             }
             let size = (orders.len() / BATCHES).clamp(BATCH_ORDERS_MIN, PAGE_GROUPS);
