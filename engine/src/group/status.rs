@@ -58,10 +58,10 @@ impl GroupShared {
     }
 }
 
-/// The diagnosis of a replica that refuses requests with `error`. There is none if it stopped on request or was removed.
+/// The diagnosis of a replica that refuses requests with `error`. There is none if it stopped on request, was removed,
+/// or its host failed: see [`ReplicaStatus::with_host_failure`].
 fn diagnose(error: RequestError) -> Option<Diagnosis> {
     let (problem, cause) = match &error {
-        RequestError::HostFailed(_) => (Problem::HostFailed, error.to_string()),
         RequestError::MachineFailed { .. } => (Problem::MachineFailed, error.to_string()),
         RequestError::OriginMismatch => {
             (Problem::OriginMismatch, "it was created from other members or another export than its peers".to_owned())
@@ -103,6 +103,16 @@ impl ReplicaStatus {
             ..Diagnosis::new(Problem::Quarantined, format!("its part of journal record {record} is corrupt"))
         });
         Self::new(summary, state.start.index, state.last.index, snapshot).with(corrupt)
+    }
+
+    /// Puts the host's failure, if any, before the replica's own problem. That may be only a symptom, and its remedy
+    /// needs a working host.
+    pub(crate) fn with_host_failure(mut self, reason: Option<String>) -> Self {
+        if let Some(reason) = reason {
+            self.summary.problem = Some(Problem::HostFailed);
+            self.diagnoses.insert(0, Diagnosis::new(Problem::HostFailed, RequestError::HostFailed(reason).to_string()));
+        }
+        self
     }
 
     /// Makes `diagnosis` the only one.

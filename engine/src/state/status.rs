@@ -40,7 +40,8 @@ impl GroupShared {
     pub(crate) fn unloaded_status(&self) -> ReplicaStatus {
         // A handle does not tell a quarantine from a requested stop.
         let failure = self.host.registry.failure(self.group).filter(|f| f.status.problem == Some(Problem::Quarantined));
-        failure.map(|f| f.status).filter(|s| s.replica == self.replica).unwrap_or_else(|| self.published_status())
+        let status = failure.map(|f| f.status).filter(|s| s.replica == self.replica);
+        status.unwrap_or_else(|| self.published_status()).with_host_failure(self.host.lifecycle.failure())
     }
 }
 
@@ -56,7 +57,7 @@ impl HostShared {
         let stored = || self.registry.stored(group).filter(|state| !state.removed).as_ref().map(ReplicaStatus::stored);
         let status = self.registry.failure(group).map(|failure| failure.status).or_else(stored);
         let (pending, mut reply) = Reply::new(NEVER);
-        reply.resolve(Ok(status.ok_or(RequestError::NotHere(group))?));
+        reply.resolve(Ok(status.ok_or(RequestError::NotHere(group))?.with_host_failure(self.lifecycle.failure())));
         Ok(pending)
     }
 
@@ -123,6 +124,9 @@ impl HostShared {
             rows.sort_by_key(|row| row.group);
         }
         rows.dedup_by_key(|row| row.group);
+        if self.lifecycle.has_failed() {
+            rows.iter_mut().for_each(|row| row.problem = Some(Problem::HostFailed));
+        }
         rows
     }
 

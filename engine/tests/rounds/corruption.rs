@@ -4,7 +4,7 @@ use crate::disk_list::{DiskList, Storage};
 use crate::fixtures::{append_one, heartbeat, submit};
 use crate::list::List;
 use crate::single_host::{GROUP, SingleHost, voters};
-use longboat_engine::{EngineConfig, QuarantinedReplica, ReplicaConfig, StartError};
+use longboat_engine::{EngineConfig, Problem, QuarantinedReplica, ReplicaConfig, StartError};
 use longboat_logdb::{Bootstrap, GroupState, REPLICA_NOT_KNOWN};
 use longboat_raft::{
     Body, EntryKind, GroupEpoch, GroupId, HardState, Index, LogPos, Origin, ReplicaId, RunBuilder, Term,
@@ -103,6 +103,26 @@ fn stopped_replica_with_a_stalled_machine_does_not_pin_the_journal() {
     wrap_journal(&mut single, GroupId(2));
     drop((single, shared));
     assert_vote_and_entries_survived(&dir, small_journal(2));
+}
+
+/// On a rolled-back store, a heartbeat can reveal the lost entries before a peer's check fails the host.
+#[test]
+fn a_host_failure_is_reported_before_the_quarantine_that_preceded_it() {
+    let mut single = SingleHost::temporary();
+    let shared = single.start(1, voters(3)).unwrap();
+    single.pass(5);
+    vote_and_append(&mut single);
+    hear(&mut single, heartbeat(50));
+    let host = &single.host.shared;
+    host.fail("an older copy");
+    for status in [shared.status(), host.group_status(GROUP)] {
+        let status = status.unwrap().wait().unwrap();
+        let problems = Vec::from_iter(status.diagnoses.iter().map(|diagnosis| diagnosis.problem));
+        assert_eq!(problems, [Problem::HostFailed, Problem::Quarantined]);
+        assert!(status.diagnoses[0].cause.contains("an older copy"), "{status:?}");
+        assert_eq!(status.problem, Some(Problem::HostFailed));
+        assert_eq!(host.group_summaries(None), [status.summary]);
+    }
 }
 
 /// Its vote and its possibly uncommitted entries are rewritten, so that their segment can be reused.
