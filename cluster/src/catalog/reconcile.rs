@@ -345,20 +345,11 @@ impl Reconciler {
     }
 }
 
-/// Deletes the replicas of catalogs that no record names. One may instead belong to a later catalog, whose invitation
-/// has overtaken its record. So the other hosts are asked first, and the host of its leader must answer.
+/// Deletes the replicas of catalogs that have been replaced.
 async fn remove_replaced(catalog: &Catalog, replicas: &[HostedReplica]) -> Result<()> {
-    let node = &catalog.node;
-    let is_unused = |replica: &HostedReplica| {
-        let stored = node.local().records.stored();
-        let in_use = [stored.established, stored.proposed.map(|proposal| proposal.record), Some(catalog.record())];
-        in_use.iter().flatten().all(|record| record.group != replica.group)
-    };
-    for old in replicas.iter().filter(|replica| is_unused(replica)) {
-        let answered = node.refresh_record().await?;
-        let has_answered = |leader| old.membership.host_of(leader).is_some_and(|host| answered.contains(&host));
-        if is_unused(old) && old.leader.is_none_or(has_answered) {
-            node.placement().remove_obsolete(old.group, old.replica, old.epoch).await?;
+    for old in replicas.iter().filter(|replica| replica.group != catalog.id()) {
+        if catalog.node.is_replaced(old.group).await {
+            catalog.node.placement().remove_obsolete(old.group, old.replica, old.epoch).await?;
         }
     }
     Ok(())

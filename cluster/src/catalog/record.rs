@@ -81,15 +81,21 @@ pub(super) struct Stored {
 }
 
 impl Stored {
+    fn records(self) -> impl Iterator<Item = ClusterRecord> {
+        self.established.into_iter().chain(self.proposed.map(|proposal| proposal.record))
+    }
+
+    fn names(self, catalog: GroupId) -> bool {
+        self.records().any(|record| record.group == catalog)
+    }
+
     pub(super) fn generation(&self) -> u64 {
-        let records = self.established.into_iter().chain(self.proposed.map(|proposal| proposal.record));
-        records.map(|record| record.generation).max().unwrap_or(0)
+        self.records().map(|record| record.generation).max().unwrap_or(0)
     }
 
     /// Has the host keep these groups from the application.
     pub(super) fn note_catalogs(&self, host: &HostShared) {
-        let records = self.established.into_iter().chain(self.proposed.map(|proposal| proposal.record));
-        records.for_each(|record| host.factories.note_catalog(record.group));
+        self.records().for_each(|record| host.factories.note_catalog(record.group));
     }
 
     fn merged(mut self, offered: Self) -> Self {
@@ -148,11 +154,14 @@ pub(super) struct Records {
     stored: Mutex<Stored>,
     /// The hosts that have compared their record with this one since they connected.
     compared: Mutex<BTreeSet<HostId>>,
+    /// The catalogs that the record has stopped naming since the host opened.
+    former: Mutex<BTreeSet<GroupId>>,
 }
 
 impl Records {
     pub(super) fn open(file: PeerFile) -> io::Result<Self> {
-        Ok(Self { stored: Mutex::new(Stored::read(&file)?), file: Mutex::new(file), compared: Mutex::default() })
+        let stored = Mutex::new(Stored::read(&file)?);
+        Ok(Self { stored, file: Mutex::new(file), compared: Mutex::default(), former: Mutex::default() })
     }
 
     pub(super) fn stored(&self) -> Stored {
@@ -171,6 +180,7 @@ impl Records {
         merged.write(&file)?;
         merged.note_catalogs(host);
         *self.stored.lock() = merged;
+        self.former.lock().extend(before.records().map(|record| record.group).filter(|group| !merged.names(*group)));
         if merged.established != before.established {
             self.compared.lock().clear();
         }
@@ -269,12 +279,19 @@ impl Node {
         Ok(is_complete)
     }
 
-    /// Exchanges the established record with every host again. Returns those that have answered, and this one.
-    pub(super) async fn refresh_record(self: &Arc<Self>) -> Result<BTreeSet<HostId>> {
-        let compared = &self.local().records.compared;
-        compared.lock().clear();
-        self.compare_records(self.hosts(), REQUEST_TIMEOUT).await?;
-        Ok(compared.lock().iter().copied().chain([self.rpc().id()]).collect())
+    /// Whether no host's record names this catalog any more. An invitation can overtake the record of a later catalog, so
+    /// all hosts must answer unless this host's own record has moved past it.
+    pub(super) async fn is_replaced(&self, catalog: GroupId) -> bool {
+        let records = &self.local().records;
+        if records.stored().names(catalog) {
+            return false;
+        }
+        let was_recorded = records.former.lock().contains(&catalog);
+        let answers = self.rpc().call_all(self.hosts(), &Exchange::default(), REQUEST_TIMEOUT).all().await;
+        answers.into_iter().all(|(_, answer)| match answer {
+            Ok(Ok(Description { stored, .. })) => !stored.names(catalog),
+            _ => was_recorded,
+        })
     }
 
     /// The catalog, if this host or one of `hosts` that answers knows of one.

@@ -235,11 +235,40 @@ fn a_rebuild_takes_in_the_group_of_a_host_that_returns() {
     let report = hosts[1].cluster().init(rebuild(&[2, 3])).wait().expect("rebuilds");
     assert_eq!((report.record.cluster, report.record.generation, report.groups), (old.cluster, 2, 1));
     assert!(hosts[1].cluster().allocate_group_ids(1, TIMEOUT).wait().expect("allocates")[0] > GroupId(2));
+    wait_for("its deletion on the host that has seen it replaced", || !hosts[1].has_replica(old.group));
     hosts.open(2);
     hosts.open(3);
     wait_for("the returned group", || state(&hosts[1], 2) == Some(GroupState::Live));
     wait_for("the old catalog's deletion", || (1..=3).all(|id| !hosts[id].has_replica(old.group)));
     assert_eq!(hosts[3].cluster().record(), Some(report.record));
+}
+
+/// Host 4 has the state of a host whose invitation to the rebuilt catalog overtook the record.
+#[test]
+fn a_replica_of_an_unknown_catalog_is_kept_while_the_hosts_that_know_it_are_down() {
+    let mut hosts = initialized(3);
+    let old = hosts[1].cluster().record().expect("has one");
+    for id in [(); 3].map(|()| hosts.add_host()) {
+        wait_for("the record", || hosts[id].cluster().record() == Some(old));
+    }
+    let file = hosts.dir(4).join("cluster");
+    let old_file = std::fs::read(&file).expect("reads");
+    (1..=3).for_each(|id| hosts.abort(id));
+    let rebuild = InitOptions::default().rebuild([1, 2, 3].map(HostId));
+    let new = hosts[5].cluster().init(rebuild).wait().expect("rebuilds").record;
+    (4..=6).for_each(|id| hosts.close(id));
+    std::fs::write(&file, old_file).expect("writes");
+    (1..=4).for_each(|id| hosts.open(id));
+    // The second group is mirrored after the end of the round that mirrored the first.
+    for group in [1, 2] {
+        by_hand(&hosts[4], group, 1, &[4]);
+        wait_for("the mirror", || state(&hosts[1], group) == Some(GroupState::Live));
+    }
+    assert!(hosts[4].has_replica(new.group));
+
+    hosts.open(5);
+    wait_for("the old catalog's deletion", || (1..=3).all(|id| !hosts[id].has_replica(old.group)));
+    wait_for("a quorum of hosts 4 and 5", || state(&hosts[5], 2) == Some(GroupState::Live));
 }
 
 #[test]
