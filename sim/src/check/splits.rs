@@ -164,6 +164,11 @@ impl SplitOracle {
         *self.state.lock().drops.entry((host, child)).or_default() += 1;
     }
 
+    /// Records that a host has lost its storage, and with it the splits that it had finished.
+    pub(crate) fn wiped(&self, host: HostId) {
+        self.state.lock().drops.retain(|(dropper, _), _| *dropper != host);
+    }
+
     /// Records that a factory built a replica.
     pub(crate) fn built(&self, host: HostId, group: GroupId) {
         if !self.groups().contains(&group) {
@@ -232,6 +237,9 @@ impl SplitOracle {
 
     /// Whether a child may have been deleted with its parent, because no replica of the parent finished the split.
     pub(crate) fn may_be_unborn(&self, child: GroupId) -> bool {
+        if self.has_written(child) {
+            return false;
+        }
         let state = self.state.lock();
         let is_orphan = state.parents.get(&child).is_some_and(|parent| state.deletions.contains_key(parent));
         is_orphan && state.drops.keys().all(|(_, dropped)| *dropped != child)

@@ -272,7 +272,10 @@ impl World {
         let at = id.0 as usize - 1;
         let seed = !self.hosts[at].store_seed();
         self.hosts[at].wipe(seed, false);
-        self.splits.iter().for_each(|splits| splits.factories[at].wipe());
+        if let Some(splits) = &self.splits {
+            splits.factories[at].wipe();
+            splits.context.oracle.wiped(id);
+        }
         self.around.oracle.forgot(id);
     }
 

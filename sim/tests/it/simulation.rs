@@ -82,6 +82,8 @@ seed_tests! {
     a_backup_without_two_hosts_is_incomplete: [5_400_193],
     /// A host deleted its replica of a rebuilt catalog, because it still had the record of the former one.
     a_catalog_that_a_host_has_not_heard_of_is_not_obsolete: [5_500_171],
+    /// The only host that had split in place was wiped before the child started. The parent was then deleted.
+    a_split_on_a_wiped_host_does_not_outlive_its_deleted_parent: [5_600_010],
 
     /// The only process is suspended shortly before the faults end, for longer than the progress timeout.
     paused_process_resumes_when_faults_end: [3030],
