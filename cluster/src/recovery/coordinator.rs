@@ -77,13 +77,12 @@ impl Coordinator {
         }
         for round in 0.. {
             let mut listing = self.list().await?;
-            let steps = self.plan_suspects(&mut listing).await?;
+            let mut steps = self.plan_suspects(&mut listing).await?;
             let is_over = self.options.dry_run || round == ROUNDS_MAX;
-            let orders = if is_over { Vec::new() } else { self.next_orders(&listing, &steps).await? };
+            let orders = if is_over { Vec::new() } else { self.next_orders(&listing, &mut steps).await? };
             if orders.is_empty() {
-                // Another call may have recovered a suspect since the listing, which then lacks its order.
-                if steps.values().any(|step| matches!(step, Step::Nothing)) {
-                    listing = self.list().await?;
+                if round < ROUNDS_MAX && self.is_overtaken(&listing, &steps).await? {
+                    continue;
                 }
                 return self.finish(&listing, steps).await;
             }
@@ -158,6 +157,15 @@ impl Coordinator {
         Ok(listing)
     }
 
+    /// Whether another call has advanced one of these groups since the listing, so that a report would be out of date.
+    async fn is_overtaken(&self, listing: &Listing, steps: &BTreeMap<GroupId, Step>) -> Result<bool> {
+        if steps.is_empty() {
+            return Ok(false);
+        }
+        let current = self.list().await?;
+        Ok(steps.keys().any(|group| current.epochs(*group) != listing.epochs(*group)))
+    }
+
     fn planner<'a>(&'a self, listing: &'a Listing) -> Planner<'a> {
         Planner { listing, named: &self.options.lost, lost: &self.lost, accepts_overlap: self.options.accepts_overlap }
     }
@@ -197,20 +205,12 @@ impl Coordinator {
     }
 
     /// The orders that this call has not tried. New ones are decided again once their groups' logs cannot change.
-    async fn next_orders(&self, listing: &Listing, steps: &BTreeMap<GroupId, Step>) -> Result<Vec<EpochOrder>> {
-        let (mut orders, mut stops) = (Vec::new(), Vec::new());
-        for step in steps.values() {
-            match step {
-                Step::Propose(order) => stops.push((order.group, Some(order.epoch))),
-                Step::Finish(order) => orders.push(order.clone()),
-                _ => {}
-            }
-        }
-        for step in self.plan(listing, stops).await?.into_values() {
-            if let Step::Propose(order) | Step::Finish(order) = step {
-                orders.push(order);
-            }
-        }
+    async fn next_orders(&self, listing: &Listing, steps: &mut BTreeMap<GroupId, Step>) -> Result<Vec<EpochOrder>> {
+        let stop =
+            |step: &Step| if let Step::Propose(order) = step { Some((order.group, Some(order.epoch))) } else { None };
+        let stops = steps.values().filter_map(stop).collect();
+        steps.extend(self.plan(listing, stops).await?);
+        let mut orders = Vec::from_iter(steps.values().filter_map(Step::order).cloned());
         // A crash may have come between the start of a parent and that of its child.
         let is_unborn = |child: &GroupId| matches!(steps.get(child), Some(Step::Gone));
         let unfinished = listing.orders().filter(|order| self.survivors.contains(&order.host));
@@ -339,10 +339,8 @@ impl Coordinator {
         for (&group, reason) in &self.failures {
             groups.insert(group, without(group, RecoveryOutcome::NotRecovered, Some(reason.clone())));
         }
-        for step in steps.values().filter(|_| self.options.dry_run) {
-            if let Step::Propose(order) | Step::Finish(order) = step {
-                groups.extend(recovered(order));
-            }
+        if self.options.dry_run {
+            groups.extend(steps.values().filter_map(Step::order).flat_map(recovered));
         }
         groups
     }

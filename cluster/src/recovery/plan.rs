@@ -21,6 +21,12 @@ pub(super) enum Step {
     Refuse(String),
 }
 
+impl Step {
+    pub(super) fn order(&self) -> Option<&EpochOrder> {
+        if let Self::Propose(order) | Self::Finish(order) = self { Some(order) } else { None }
+    }
+}
+
 /// The groups of all survivors.
 #[derive(Default)]
 pub(super) struct Listing {
@@ -148,6 +154,11 @@ impl Listing {
         self.replicas(group).any(|(_, HostedReplica { replica, state, membership, .. })| {
             *state != HostedState::Quarantined && !membership.hosts.is_empty() && !membership.is_witness(*replica)
         })
+    }
+
+    /// The epoch that the group has begun, and its next unused one. Each step of a recovery raises one of them.
+    pub(super) fn epochs(&self, group: GroupId) -> (Option<GroupEpoch>, GroupEpoch) {
+        (self.newest(group).map(|newest| newest.epoch), self.next_epoch(group))
     }
 
     /// An epoch that the group has not used, as far as the survivors know.

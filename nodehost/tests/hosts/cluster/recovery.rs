@@ -3,6 +3,8 @@
 use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, NotRecovered, Whole};
 use longboat::*;
 use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use testkit::*;
 
 const G: GroupId = GroupId(1);
@@ -266,7 +268,7 @@ fn two_coordinators_agree_and_leave_healthy_groups_alone() {
 
     for pending in [1, 2].map(|id| hosts[id].cluster().recover(options(&[3, 4]))) {
         let report = pending.wait().unwrap();
-        assert_eq!((outcomes(&report), report.healthy), (vec![(G, Whole), (witnessed, Gone)], 1));
+        assert_eq!((outcomes(&report), report.healthy), (vec![(G, Whole), (witnessed, Gone)], 1), "{report:?}");
         assert_eq!((report.groups[0].host, report.groups[0].epoch), (Some(HostId(2)), Some(GroupEpoch(2))));
     }
     assert_eq!(hosts.read::<List>(2, G), written);
@@ -274,6 +276,33 @@ fn two_coordinators_agree_and_leave_healthy_groups_alone() {
     hosts[2].add_replica(G, HostId(1), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
     assert_eq!(hosts.read::<List>(1, G), written);
     until("a read by the old handle", || untouched.read((), TIMEOUT).ok()?.wait().ok());
+}
+
+/// Host 1 inspects the group a second time to stop it. That request reaches host 2 after host 5 has recovered the group.
+#[test]
+fn an_overtaken_coordinator_reports_the_recovery_of_the_other() {
+    let mut hosts = Hosts::in_memory(5, |s| s.factory::<List>("m"));
+    hosts.finalized();
+    hosts.create(G, "m", &[2, 3, 4]).unwrap();
+    hosts.put::<List>(2, G, 7);
+    [3, 4].into_iter().for_each(|id| hosts.abort(id));
+    let (held, inspections) = (Arc::new(Mutex::new(None::<Vec<_>>)), AtomicU32::new(0));
+    let (link, switch) = (Arc::clone(&held), Arc::clone(&held));
+    hosts.network().intercept(move |from, to, frame| {
+        (from, to) == (1, 2) && link.lock().unwrap().as_mut().map(|frames| frames.push(frame.clone())).is_some()
+    });
+    let overtaken = hosts[1].cluster().recover_with_progress(options(&[3, 4]), move |progress| {
+        if progress.phase == RecoveryPhase::Inspect && inspections.fetch_add(1, Ordering::SeqCst) == 1 {
+            *switch.lock().unwrap() = Some(Vec::new());
+        }
+    });
+    wait_for("the second inspection", || held.lock().unwrap().is_some());
+    let report = recover(&hosts, 5, &[3, 4]);
+    assert_eq!(outcomes(&report), [(G, MayHaveLostWrites)]);
+    let frames = held.lock().unwrap().take();
+    frames.into_iter().flatten().for_each(|frame| hosts.network().deliver(1, 2, frame));
+    assert_eq!(overtaken.wait().unwrap().groups, report.groups);
+    assert_eq!(hosts.read::<List>(2, G), [7]);
 }
 
 #[test]
