@@ -215,7 +215,8 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
     let mut states = Vec::new();
     for (group, _) in groups {
         let state = loop {
-            let Some(running) = host.group(group) else { break host.registry.stored(group) };
+            let (running, stored) = host.registry.find(group);
+            let Some(running) = running else { break stored };
             if let Ok(pending) = running.request(call.deadline, |reply| AdminRequest::Log(LogRequest::Stored(reply)))
                 && let Ok(state) = pending.await
             {

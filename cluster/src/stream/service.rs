@@ -40,7 +40,7 @@ pub(crate) fn serve(host: &Arc<HostShared>) {
 
 /// The response of a host that runs no replica with state.
 fn absence(host: &HostShared, group: GroupId) -> Response {
-    if host.group(group).is_some() || host.registry.stored(group).is_some_and(|stored| !stored.removed) {
+    if host.hosted_replica(group).is_some() {
         return Response::Inactive;
     }
     host.factories.remains(group).and_then(|bytes| Remains::decode(&bytes)).map_or(Response::NotHere, Response::Deleted)

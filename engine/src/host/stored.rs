@@ -77,10 +77,11 @@ impl Starter {
         stored
     }
 
-    /// Whether the store has a replica of this group that can be started again, or is quarantined.
-    pub fn has_stored(&self, group: GroupId) -> bool {
+    /// Whether the group has a replica that runs, can be started again, or is quarantined.
+    pub fn has_replica(&self, group: GroupId) -> bool {
         let is_something = |s: &GroupState| !s.removed && (s.quarantined.is_some() || !is_blank(s));
-        self.host.registry.stored(group).as_ref().is_some_and(is_something)
+        let (running, stored) = self.host.registry.find(group);
+        running.is_some() || stored.as_ref().is_some_and(is_something) || self.host.registry.is_quarantined(group)
     }
 
     /// Whether the replica was removed from its group or its data was removed, so that its ID cannot be reused.

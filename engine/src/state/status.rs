@@ -51,10 +51,11 @@ impl HostShared {
     /// # Errors
     /// [`RequestError::NotHere`] if there is none. See also [`GroupShared::status`].
     pub fn group_status(&self, group: GroupId) -> Result<Pending<ReplicaStatus>, RequestError> {
-        if let Some(shared) = self.group(group) {
+        let (running, stored) = self.registry.find(group);
+        if let Some(shared) = running {
             return shared.status();
         }
-        let stored = || self.registry.stored(group).filter(|state| !state.removed).as_ref().map(ReplicaStatus::stored);
+        let stored = || stored.filter(|state| !state.removed).as_ref().map(ReplicaStatus::stored);
         let status = self.registry.failure(group).map(|failure| failure.status).or_else(stored);
         let (pending, mut reply) = Reply::new(NEVER);
         reply.resolve(Ok(status.ok_or(RequestError::NotHere(group))?.with_host_failure(self.lifecycle.failure())));

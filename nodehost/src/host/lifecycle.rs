@@ -86,7 +86,7 @@ impl NodeHost {
 
     /// Returns `true` if this host has a running, stopped or quarantined replica of `group`.
     pub fn has_replica(&self, group: GroupId) -> bool {
-        self.replica(group).is_ok() || self.starter().is_some_and(|s| s.has_stored(group))
+        self.replica(group).is_ok() || self.starter().is_some_and(|starter| starter.has_replica(group))
     }
 
     /// Restarts every stopped replica in its stored role: voter, non-voting member or witness.

@@ -247,14 +247,14 @@ impl HostShared {
         witness: bool,
     ) -> Result<RecordedReplica, StartError> {
         let catalog = self.factories.catalog().ok_or(StartError::NoMachine(group))?;
-        let stored = self.registry.stored(group);
+        let (running, stored) = self.registry.find(group);
         if self.factories.is_deleted(group) || stored.as_ref().is_some_and(|s| s.bootstrap.gone.contains(&replica)) {
             return Err(StartError::Removed { group, replica });
         }
         if self.registry.is_quarantined(group) || stored.as_ref().is_some_and(|s| s.quarantined.is_some()) {
             return Err(StartError::Quarantined(group));
         }
-        let running = self.group(group).map(|shared| shared.replica);
+        let running = running.map(|shared| shared.replica);
         let stopped = stored.filter(|s| !s.removed).map(|s| s.bootstrap.replica);
         if let Some(found) = running.or(stopped).filter(|found| *found != replica) {
             return Err(StartError::OtherReplica { group, asked: replica, found });

@@ -96,6 +96,13 @@ impl ReplicaRegistry {
         stopped.get(&group).cloned().or_else(|| self.tombstones.lock().state(group))
     }
 
+    /// The group's running replica and its [stored](Self::stored) state at one moment. Separate lookups could both miss
+    /// a replica that starts or stops.
+    pub fn find(&self, group: GroupId) -> (Option<Arc<GroupShared>>, Option<GroupState>) {
+        let stopped = self.stopped.lock();
+        (self.get(group), stopped.get(&group).cloned().or_else(|| self.tombstones.lock().state(group)))
+    }
+
     /// The number of tombstones recorded since the host opened, including those loaded from the log store.
     pub(crate) fn removals(&self) -> u64 {
         self.tombstones.lock().inserted()

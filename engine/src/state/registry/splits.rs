@@ -105,11 +105,7 @@ impl HostShared {
     pub fn has_used(&self, parent: GroupId, group: GroupId) -> bool {
         // In the order of a child's transitions, so that none is missed.
         let is_seeded_by_other = self.splits.seeding.lock().iter().any(|task| task.0 != parent && task.1 == group);
-        is_seeded_by_other
-            || self.group(group).is_some()
-            || self.registry.stored(group).is_some()
-            || self.registry.is_quarantined(group)
-            || self.group(group).is_some()
+        is_seeded_by_other || !matches!(self.registry.find(group), (None, None)) || self.registry.is_quarantined(group)
     }
 }
 
