@@ -474,7 +474,8 @@ impl Starter {
                 .host
                 .leases
                 .get()
-                .filter(|policy| (policy.covers)(config.group))
+                // A read of the catalog must prove a quorum: a change that lacks one could still be committed later.
+                .filter(|policy| !self.host.factories.is_catalog(config.group) && (policy.covers)(config.group))
                 .map_or(0, |policy| policy.nanos),
             disk_timeout_nanos: DISK_STALL_TIMEOUTS * config.election_timeout_nanos,
             ..CoreConfig::default()

@@ -1,6 +1,8 @@
 //! Lease reads on real hosts. The simulator and the model check them against time; nothing here depends on it.
 
-use longboat::{GroupId, HostId, NodeHost, OpenError, ReplicaId};
+use longboat::{GroupId, HostId, InitOptions, NodeHost, OpenError, ReplicaId};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use testkit::{Hosts, List, TIMEOUT, host_config, snapshot, temp_dir, until, wait_for};
 
@@ -52,6 +54,26 @@ fn inline_reads_see_every_completed_write_at_any_replica_and_fail_after_a_restar
     let leader = hosts.leader(GROUP);
     hosts.restart(leader);
     assert!(groups[leader as usize - 1].read_inline((), TIMEOUT).is_err());
+}
+
+/// Under a lease, a leader without a quorum would accept a change instead of refusing it.
+#[test]
+fn a_policy_that_covers_every_group_is_not_asked_about_the_catalog() {
+    let asked = Arc::new(Mutex::new(BTreeSet::new()));
+    let record = Arc::clone(&asked);
+    let mut hosts = Hosts::in_memory(3, move |setup| {
+        let record = Arc::clone(&record);
+        let covers = move |group| {
+            record.lock().unwrap().insert(group);
+            true
+        };
+        setup.factory::<List>("list");
+        setup.builder(|builder| builder.read_leases(LEASE, covers));
+    });
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.restart(2);
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    assert_eq!(*asked.lock().unwrap(), [GROUP].into());
 }
 
 #[test]
