@@ -204,6 +204,14 @@ impl SplitOracle {
         });
     }
 
+    /// Records that `group` reported a write as applied, but has lost its output. That was a refusal if the key has moved.
+    pub(crate) fn applied_without_output(&self, group: GroupId, Append { key, serial }: Append) {
+        self.check(|state| match state.serials.contains(&serial) || state.keys[usize::from(key)].owner != group {
+            true => Ok(()),
+            false => Err(format!("write {serial} is reported as applied, but is not")),
+        });
+    }
+
     /// Records that a write was reported as not applied.
     pub(crate) fn not_applied(&self, Append { serial, .. }: Append) {
         self.check(|state| {
@@ -321,6 +329,7 @@ mod tests {
         assert!(violation(|o| o.appended(ROOT, Index(6), SECOND, 2)).contains("writes key 9"));
         assert!(violation(|o| o.appended(CHILD, Index(7), FIRST, 2)).contains("applied twice"));
         assert!(violation(|o| o.appended(CHILD, Index(7), SECOND, 1)).contains("is both"));
+        assert!(violation(|o| o.applied_without_output(CHILD, SECOND)).contains("but is not"));
         assert!(violation(|o| o.not_applied(FIRST)).contains("but is applied"));
         let append_after = |first: fn(&SplitOracle)| {
             violation(|o| {

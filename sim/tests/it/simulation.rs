@@ -84,6 +84,10 @@ seed_tests! {
     a_catalog_that_a_host_has_not_heard_of_is_not_obsolete: [5_500_171],
     /// The only host that had split in place was wiped before the child started. The parent was then deleted.
     a_split_on_a_wiped_host_does_not_outlive_its_deleted_parent: [5_600_010],
+    /// The catalog's leader held a lease, so it accepted a creation after it had lost its quorum.
+    a_catalog_without_a_quorum_accepts_no_change_under_a_lease: [5_800_311],
+    /// A client's retry reached an on-disk replica that had restarted since it applied the command.
+    a_client_learns_that_an_output_is_lost: [5_800_506],
 
     /// The only process is suspended shortly before the faults end, for longer than the progress timeout.
     paused_process_resumes_when_faults_end: [3030],

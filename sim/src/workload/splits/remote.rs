@@ -107,6 +107,12 @@ impl<S: Shards> Caller<S> {
                     // The next command of the batch must follow it.
                     floor = position;
                 }
+                // A replica that has restarted no longer has the outputs of its sessions.
+                Err(error)
+                    if error.kind == ClientErrorKind::OutputUnavailable && context.kind == MachineKind::OnDisk =>
+                {
+                    context.oracle.applied_without_output(group, command);
+                }
                 Err(error) => {
                     if !error.may_have_applied {
                         context.oracle.not_applied(command);
