@@ -48,6 +48,7 @@ pids+=($!)
 pids+=($!)
 {
     job "compat: Python" . python3 -B -m unittest discover --start-directory compat
+    job "benches: Python" . python3 -B -m unittest discover --start-directory benches/compare
     job "simulator seeds" . nice -n 19 "$bin/longboat-sim" --seeds 0..200 --threads "$(nproc)" --json
 } &
 for pid in "${pids[@]}" $!; do

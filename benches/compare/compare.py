@@ -1,8 +1,8 @@
 """Compares longboat-bench with hosts built on dragonboat, raft-rs and openraft, and with another build of itself.
 
 The systems take turns, so that a drift of the machine affects all of them. Each figure is the median of the runs. All
-systems run their hosts in one process over loopback TCP, with fsync on and no snapshots. Dragonboat's figures are those
-of its faster log store in each run.
+systems run their hosts in one process over loopback TCP, with fsync on, no snapshots, and Longboat's default heartbeat
+interval and election timeout. Dragonboat's figures are those of its faster log store in each run.
 """
 
 import argparse
@@ -24,6 +24,14 @@ PEER_GROUPS_MAX = 1_000  # dragonboat's and openraft's settings were tuned up to
 RAFT_RS_GROUPS_MAX = 10_000
 PEER_ENVIRONMENT = {"GOGC": "400"}  # trades memory for dragonboat's best throughput
 LEASE_MS = 500
+# Longboat's defaults. More frequent heartbeats would cost a peer much of its rate at thousands of groups.
+TIMING = {"heartbeat_ms": 250, "election_ms": 1_000}
+RUST_PEER_SETTINGS = {
+    "raft-rs": TIMING,
+    # No heartbeat follows an append within `suppress_ms`. openraft requires that this, a heartbeat interval and a tick
+    # end before the election timeout. The log writer waits `linger_us` for more entries to share its sync.
+    "openraft": TIMING | {"suppress_ms": 650, "linger_us": 1_000},
+}
 # Loads that only Longboat's generator has. Each is compared with the plain case.
 VARIANTS = {
     "at any replica": ["--at=replica"],
@@ -119,6 +127,10 @@ class Figures:
         )
 
 
+def peer_settings(name: str) -> list[str]:
+    return [f"{key}={value}" for key, value in RUST_PEER_SETTINGS[name].items()]
+
+
 class RunError(Exception):
     """A load generator gave no result."""
 
@@ -142,8 +154,9 @@ class Runner:
         commands = [[*command, f"-logdb={store}", f"-exec={n}", f"-shards={n}", "-dir"] for store, n in stores]
         return max((self.run(command, PEER_ENVIRONMENT) for command in commands), key=lambda figures: figures.per_s)
 
-    def rust_peer(self, binary: Path, case: Case) -> Figures:
-        return self.run([str(binary), *case.flags(""), f"seconds={self.seconds}", *["lease=1"] * case.leases], {})
+    def rust_peer(self, name: str, binary: Path, case: Case) -> Figures:
+        command = [str(binary), *case.flags(""), f"seconds={self.seconds}", *["lease=1"] * case.leases]
+        return self.run([*command, *peer_settings(name)], {})
 
     def run(self, command: list[str], environment: dict[str, str]) -> Figures:
         """Runs in a new directory, which is the TMPDIR, and the value of a final flag."""
@@ -203,10 +216,10 @@ def systems_for(case: Case, runner: Runner, args: argparse.Namespace) -> dict[st
     if args.baseline and not case.leases:
         systems["baseline"] = lambda case: runner.longboat(args.baseline, case)
     if args.raft_rs and case.clients and case.hosts == 3 and case.groups <= RAFT_RS_GROUPS_MAX:
-        systems["raft-rs"] = lambda case: runner.rust_peer(args.raft_rs, case)
+        systems["raft-rs"] = lambda case: runner.rust_peer("raft-rs", args.raft_rs, case)
     if case.hosts == 3 and case.groups <= PEER_GROUPS_MAX and not case.leases:
         if args.openraft and case.clients:
-            systems["openraft"] = lambda case: runner.rust_peer(args.openraft, case)
+            systems["openraft"] = lambda case: runner.rust_peer("openraft", args.openraft, case)
         if args.peer:
             systems["dragonboat"] = lambda case: runner.dragonboat(args.peer, case)
     return systems
@@ -247,6 +260,10 @@ def main() -> None:
     if not sections:
         names = "\n".join(case.name for cases in SECTIONS.values() for case in cases)
         parser.error(f"--only matches none of these cases:\n{names}")
+
+    for name, binary in [("raft-rs", args.raft_rs), ("openraft", args.openraft)]:
+        if binary:
+            print(f"- {name} runs with `{' '.join(peer_settings(name))}`")
 
     runner, complete = Runner(args.seconds, args.dir), True
     records: list[dict[str, object]] = []
