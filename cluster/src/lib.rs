@@ -1,7 +1,8 @@
 //! The cluster layer: everything that involves groups on other hosts. The engine runs without it.
 //!
 //! A [`Node`] is this layer on one host. Its operations are tasks on the host's poller that use only the host's clock
-//! and calls, so they need no threads and the simulator can drive them.
+//! and calls, so the simulator can drive them. The exceptions block: a rebalance and a host's backup run on the caller's
+//! thread, and a cluster backup on a thread of its own.
 //!
 //! - [`rpc`]: the known hosts, and typed calls to them.
 //! - [`catalog`]: the record of the cluster's groups, hosts and policy.

@@ -66,8 +66,9 @@ impl<S: Machine> Group<S> {
     ///
     /// # Errors
     /// Returns [`RequestError::NoLeader`] if the replica is joining and has not heard from its group, or
-    /// [`RequestError::SessionsUnsupported`] if the state machine is on-disk or provides no
-    /// [`OutputCodec`](crate::OutputCodec). See also [`Group::propose`].
+    /// [`RequestError::SessionsUnsupported`] if the state machine provides no [`OutputCodec`](crate::OutputCodec). An
+    /// on-disk one needs feature level 2, and gets [`RequestError::NotFinalized`] until that is finalized. See also
+    /// [`Group::propose`].
     pub fn register_session(&self, timeout: Duration) -> Result<PendingSession<ClientSession>, RequestError> {
         let call = self.shared.registration()?;
         let read = |answer| match answer {
@@ -79,7 +80,8 @@ impl<S: Machine> Group<S> {
 
     /// Proposes or retries the command numbered `series` in a session, at any replica.
     ///
-    /// The command is applied once however many attempts reach the log, and each attempt receives the same result. Call
+    /// The command is applied once however many attempts reach the log, and each attempt receives the same result. After
+    /// an on-disk state machine has restarted, a retry may get [`RequestError::OutputUnavailable`] instead. Call
     /// [`ClientSession::end`] when you have the result or stop retrying. With [`ClientSession::noop`], this is
     /// equivalent to [`Group::propose`].
     ///

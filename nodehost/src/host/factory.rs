@@ -46,7 +46,7 @@ impl Factory {
     /// Creates a factory. `name` has 1 to 64 bytes, is stored with each replica, and must be the same on all hosts.
     ///
     /// `build` returns an empty state machine of any of the three kinds. It is not called for witnesses. An on-disk one
-    /// needs separate storage for each group, and [`on_delete`](Self::on_delete).
+    /// needs [`on_delete`](Self::on_delete). Its groups may have separate storage, or share one store.
     pub fn new<S: Machine>(
         name: &str,
         build: impl Fn(GroupId, ReplicaId) -> Result<S, MachineError> + Send + Sync + 'static,
