@@ -46,7 +46,7 @@ models: setup ## model-check every configuration to STATES states (default 30000
 	@scripts/cargo.sh build --bin longboat-sim
 	@$(BIN)/longboat-sim model --states $(STATES)
 
-compat: ## compare with both releases: public API, command lines, stored data, a rolling upgrade under load
+compat: ## compare with releases 0.1.0, 0.1.1 and 0.1.2: public API, command lines, stored data, a rolling upgrade under load
 	@scripts/compat.sh
 
 chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability; ARGS=--tls uses TLS

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# compat.sh: checks this checkout against both releases.
+# compat.sh: checks this checkout against every release.
 # compat.sh fixture COMMIT: builds the fixture generator against COMMIT and writes compat/fixtures/COMMIT.tar.gz.
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh git python3
 
-# The released commits, by feature level: 0.1.0 and 0.1.1.
-releases=(de78fd6 ab347b5)
+# The released commits, by feature level: 0.1.0, 0.1.1 and 0.1.2.
+releases=(de78fd6 ab347b5 5ed098cb)
 root=$PWD
 target_dir=$(readlink -m "$target_dir")
 scratch=$(mktemp -d)
@@ -29,17 +29,39 @@ cargo_in() (
     CARGO_BUILD_BUILD_DIR=$target_dir with_progress cargo "${@:3}" --locked --release --workspace --examples --target-dir "$2"
 )
 
+# cargo_old OUTPUT ARGS...: runs cargo on the unpacked commit, without optimizing its own crates, which would take many
+# minutes. The wrapper's path is part of their build hash, so each commit has its own.
+cargo_old() {
+    local wrapper=$old/rustc-unoptimized.sh
+    cat >"$wrapper" <<'END'
+#!/usr/bin/env bash
+# Cargo's queries name no package.
+[ -n "${CARGO_PKG_NAME:-}" ] || exec "$@"
+exec "$@" -C opt-level=0 -C debug-assertions=off -C debuginfo=0 -C lto=off
+END
+    chmod +x "$wrapper"
+    RUSTC_WORKSPACE_WRAPPER=$wrapper cargo_in "$old" "$@"
+}
+
+build_old() {
+    [ ! -e "$old/out/built" ] || return 0
+    cargo_old "$old/out" build --bins
+    touch "$old/out/built"
+}
+
 write_api() { RUSTDOC=$root/scripts/rustdoc-json.sh cargo_in "$1" "$2" doc --no-deps --lib; }
 
 write_fixture() {
     local commit
-    commit=$(git rev-parse --verify --short=7 "$1^{commit}")
+    commit=$(git rev-parse --verify --short=8 "$1^{commit}")
     unpack "$commit"
+    # Before the generator is among its programs.
+    [[ " ${releases[*]} " != *" $commit "* ]] || build_old
     # A name of its own, since later commits have a write_fixture already.
     generator=$old/examples/src/bin/fixture_generator
     trap 'rm -rf "$scratch" "$generator"' EXIT
     cp -RT compat/src/bin/write_fixture "$generator"
-    cargo_in "$old" "$scratch" build --bin fixture_generator
+    cargo_old "$scratch" build --bin fixture_generator
     mkdir "$scratch/data"
     (cd "$scratch/data" && ../release/fixture_generator "$PWD")
     # RocksDB's diagnostic logs describe the machine, and nothing reads them.
@@ -51,13 +73,11 @@ write_fixture() {
 # check_release LEVEL: compares the build in $scratch with the release of that feature level.
 check_release() {
     local release=${releases[$1]} binaries=(chaos demo disk_kv longboat longboat-bench longboat-sim sharded_kv)
-    [ "$1" = 0 ] || binaries+=(demo_scale)
+    [ "$1" -lt 1 ] || binaries+=(demo_scale)
+    [ "$1" -lt 2 ] || binaries+=(range_kv)
     step "$release: build"
     unpack "$release"
-    if [ ! -e "$old/out/built" ]; then
-        cargo_in "$old" "$old/out" build --bins
-        touch "$old/out/built"
-    fi
+    build_old
     # The JSON format depends on the toolchain.
     if [ "$(cat "$old/out/documented" 2>/dev/null)" != "$(rustdoc --version)" ]; then
         write_api "$old" "$old/out"
