@@ -153,11 +153,14 @@ impl ApplyWorker {
                     rest = runner.is_some().then_some(ApplyItem::Run(run, None));
                     runner.map(|runner| runner.run(task)).is_some()
                 }
-                ApplyItem::Reads(reads) => {
+                ApplyItem::Reads(needed, reads) => {
                     let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS, u32::MAX);
                     let count = reads.len() as u64;
                     match failed {
-                        None => rest = shared.lookup_slice(locked, reads, slice).map(ApplyItem::Reads),
+                        None => {
+                            let left = shared.lookup_slice(locked, needed, reads, slice);
+                            rest = left.map(|reads| ApplyItem::Reads(needed, reads));
+                        }
                         Some(error) => reads.fail(&error),
                     }
                     if rest.is_none() {

@@ -18,18 +18,19 @@ impl GroupShared {
         times: impl Into<RequestTimes>,
     ) -> Result<Pending<S::Answer>, RequestError> {
         let (times, needs_lock) = (times.into(), S::KIND == MachineKind::Exclusive);
-        let is_current = self.published.is_current_at(times.submitted.unwrap_or_else(|| self.host.clock.now()));
-        let machine = (is_current && needs_lock).then(|| self.machine.try_lock()).flatten();
-        if !is_current || (needs_lock && machine.is_none()) {
+        let index = self.published.lease_read_index(times.submitted.unwrap_or_else(|| self.host.clock.now()));
+        let index = index.filter(|index| *index <= self.published.applied());
+        let machine = (index.is_some() && needs_lock).then(|| self.machine.try_lock()).flatten();
+        let Some(index) = index.filter(|_| !needs_lock || machine.is_some()) else {
             let (completion, slots) = self.enqueue_reads::<S>(std::iter::once(query), times)?;
             return Ok(Pending::new(completion, slots.start));
-        }
+        };
         // After the lock, since an apply may have failed under it.
         self.check_open()?;
         longboat_raft::sometimes!("inline-read");
         let mut reads = Reads::<S>::measured(self.measured(Operation::Read, times));
         let pending = reads.add(query);
-        self.lookup(machine.as_ref().map(|machine| &***machine), Box::new(reads));
+        self.lookup_at(machine.as_ref().map(|machine| &***machine), index, Box::new(reads));
         drop(machine);
         if let Some(submitted) = times.submitted {
             let nanos = self.host.clock.now().nanos_since(submitted);

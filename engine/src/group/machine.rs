@@ -1,4 +1,7 @@
 //! The handle through which threads share a replica's state machine, and the isolation of its failures.
+//!
+//! Invariant: every read names the index that it needs, and is answered only by a state machine that has reached it. No
+//! path leads to a lookup without that check, so a mistake elsewhere can fail a read, but cannot make it stale.
 
 use crate::events::ReplicaEvent;
 use crate::group::machine_close::MachineUse;
@@ -94,14 +97,19 @@ impl MachineHandle {
 }
 
 impl GroupShared {
-    /// Answers reads without the lock if the kind allows, else with `machine`, else under the lock. A panic fails only
-    /// the reads.
+    /// Like [`GroupShared::lookup_at`], for reads that accept any state.
     pub fn lookup(&self, machine: Option<&dyn DynMachine>, reads: Box<dyn AnyReads>) {
+        self.lookup_at(machine, Index::ZERO, reads);
+    }
+
+    /// Answers reads that need the index `needed`: without the lock if the kind allows, else with `machine`, else under
+    /// the lock. A panic fails only the reads.
+    pub fn lookup_at(&self, machine: Option<&dyn DynMachine>, needed: Index, reads: Box<dyn AnyReads>) {
         let answer = |lookups: Option<Arc<dyn Lookups>>, reads: Box<dyn AnyReads>| match lookups {
             Some(lookups) => lookups.lookup(reads),
             None => reads.fail(&self.refusal().unwrap_or(RequestError::Stopped)),
         };
-        self.guarded(reads, |reads| match (&self.machine.lookups, machine) {
+        self.guarded(needed, reads, |reads| match (&self.machine.lookups, machine) {
             (Some(lookups), Some(_)) => answer(lookups.upgrade(), reads),
             (Some(lookups), None) => {
                 let in_use = MachineUse::for_lookup(self);
@@ -124,16 +132,28 @@ impl GroupShared {
     pub(crate) fn lookup_slice(
         &self,
         machine: &dyn DynMachine,
+        needed: Index,
         reads: Box<dyn AnyReads>,
         slice: TimeSlice<'_>,
     ) -> Option<Box<dyn AnyReads>> {
-        self.guarded(reads, |reads| machine.lookup_slice(reads, slice))?
+        self.guarded(needed, reads, |reads| machine.lookup_slice(reads, slice))?
     }
 
-    /// Calls `lookup` if the reads need the state machine and it has its state. A lookup changes no replicated state,
-    /// so a panic fails only its reads.
-    fn guarded<T>(&self, mut reads: Box<dyn AnyReads>, lookup: impl FnOnce(Box<dyn AnyReads>) -> T) -> Option<T> {
-        if reads.answer_applied(Index(self.published.applied.load(Ordering::Acquire))) {
+    /// Calls `lookup` if the reads need the state machine and it has its state through `needed`. A lookup changes no
+    /// replicated state, so a panic fails only its reads.
+    fn guarded<T>(
+        &self,
+        needed: Index,
+        mut reads: Box<dyn AnyReads>,
+        lookup: impl FnOnce(Box<dyn AnyReads>) -> T,
+    ) -> Option<T> {
+        // A view is published before its index, so the one that `lookup` finds is at least as new.
+        let applied = self.published.applied();
+        if applied < needed {
+            reads.fail(&RequestError::NotApplied { asked: needed, applied });
+            return None;
+        }
+        if reads.answer_applied(applied) {
             return None;
         }
         if self.machine.is_lost() {

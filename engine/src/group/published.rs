@@ -68,9 +68,9 @@ impl Published {
         }
     }
 
-    /// Whether a lease proves that the state machine has every write that completed before `now`.
-    pub(super) fn is_current_at(&self, now: Time) -> bool {
-        now.0 < self.lease_end.load(Ordering::Acquire) && self.commit() <= self.applied()
+    /// An index that covers every write that completed before `now`, if a lease proves one.
+    pub(super) fn lease_read_index(&self, now: Time) -> Option<Index> {
+        (now.0 < self.lease_end.load(Ordering::Acquire)).then(|| self.commit())
     }
 
     /// The commit index.

@@ -198,7 +198,7 @@ impl ApplyTask {
                     run.prefetch();
                     waiter.iter().for_each(|waiter| prefetch(&*waiter.results));
                 }
-                Some(ApplyItem::Reads(reads)) => prefetch(&**reads),
+                Some(ApplyItem::Reads(_, reads)) => prefetch(&**reads),
                 _ => {}
             }
         }
@@ -220,8 +220,8 @@ pub enum ApplyItem {
     Resume(Box<(Run, Option<Waiter>, Index)>),
     /// Apply a split, and then the run that holds it.
     Split(Box<(SplitTask, Run)>),
-    /// Answer reads.
-    Reads(Box<dyn AnyReads>),
+    /// Answer reads, which need the state machine to have reached this index.
+    Reads(Index, Box<dyn AnyReads>),
     /// Save a snapshot at this point.
     Save(Box<SaveTask>),
     /// Send a follower the state as it is at this point.
@@ -237,7 +237,7 @@ impl ApplyItem {
     pub(crate) fn is_lookup(&self) -> bool {
         match self {
             Self::Run(run, _) => run.is_check(),
-            other => matches!(other, Self::Reads(_)),
+            other => matches!(other, Self::Reads(..)),
         }
     }
 
@@ -246,7 +246,7 @@ impl ApplyItem {
         match self {
             Self::Run(_, waiter) => waiter.is_some(),
             Self::Resume(part) => part.1.is_some(),
-            other => matches!(other, Self::Reads(_)),
+            other => matches!(other, Self::Reads(..)),
         }
     }
 
@@ -255,7 +255,7 @@ impl ApplyItem {
         match self {
             Self::Run(_, waiter) => waiter.as_ref()?.results.submitted(),
             Self::Resume(part) => part.1.as_ref()?.results.submitted(),
-            Self::Reads(reads) => reads.submitted(),
+            Self::Reads(_, reads) => reads.submitted(),
             _ => None,
         }
     }

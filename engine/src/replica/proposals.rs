@@ -39,7 +39,7 @@ impl Replica {
         if reasons & reason::COMPACT != 0 {
             cx.defer(self.at, Deferred::Compact);
         }
-        !only_reads || reasons != reason::QUEUE || self.has_ready()
+        !only_reads || reasons != reason::QUEUE
     }
 
     /// Passes the queued requests to the core. `take_proposals` is false while the host has too many unsynced bytes.

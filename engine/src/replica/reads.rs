@@ -280,12 +280,12 @@ impl Replica {
         let Some(waiting) = self.waiting.get_mut() else { return };
         let handed = self.core.handed();
         let reached = waiting.waits.reached(handed);
-        let confirmed = waiting.confirmed.extract_if(.., |(index, _)| *index <= handed).map(|(_, chunk)| chunk);
-        for chunk in reached.into_iter().chain(confirmed) {
+        let confirmed = waiting.confirmed.extract_if(.., |(index, _)| *index <= handed);
+        for (index, chunk) in reached.into_iter().chain(confirmed) {
             let count = chunk.reads.len() as u32;
             self.reads.handed += 1;
             self.tracker.handed_reads(chunk.reads.results(), count, (handed, self.reads.handed), chunk.deadlines);
-            items.push(ApplyItem::Reads(chunk.reads));
+            items.push(ApplyItem::Reads(index, chunk.reads));
         }
     }
 }

@@ -53,11 +53,12 @@ impl AppliedWaiters {
         self.earliest
     }
 
-    /// Takes the requests for indexes through `handed`.
-    pub(crate) fn reached(&mut self, handed: Index) -> Vec<ReadChunk> {
+    /// Takes the requests for indexes through `handed`, each with its index.
+    pub(crate) fn reached(&mut self, handed: Index) -> Vec<(Index, ReadChunk)> {
         let mut reached = Vec::new();
         while let Some(entry) = self.by_index.first_entry().filter(|e| *e.key() <= handed) {
-            reached.append(&mut entry.remove());
+            let (index, chunks) = entry.remove_entry();
+            reached.extend(chunks.into_iter().map(|chunk| (index, chunk)));
         }
         self.count -= reached.len();
         reached

@@ -175,11 +175,9 @@ impl StepWorker {
     }
 
     fn decide_reads(&mut self, now: Time, slot: u32, (from, number): (HostId, u64), agrees: bool) {
-        let replica = self.table.replica(slot);
-        if !replica.on_read_reply(now, from, number, agrees) {
-            return;
+        if self.table.replica(slot).on_read_reply(now, from, number, agrees) {
+            self.serve_reads(now, slot);
         }
-        if replica.has_ready() { self.table.activate(slot) } else { self.serve_reads(now, slot) }
     }
 
     fn wake_later(&mut self, slots: Vec<u32>, why: WakeReason) {

@@ -281,9 +281,12 @@ impl StepWorker {
         if needs_ready { self.table.activate(at.slot) } else { self.serve_reads(now, at.slot) }
     }
 
-    /// The part of ready handling that reads need, for a replica whose core has no output.
+    /// Hands confirmed reads to apply. If the core has output, such as a snapshot to install, they follow that output.
     fn serve_reads(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
+        if replica.has_ready() {
+            return self.table.activate(slot);
+        }
         if replica.serve_reads(&mut self.cx) {
             self.applying.push_back((replica.at(), now));
         }

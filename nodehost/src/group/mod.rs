@@ -202,11 +202,14 @@ impl<S: Machine> Group<S> {
     /// # Errors
     /// Returns [`RequestError::NotApplied`] if `at` has not been applied yet. See also [`Group::stale_read`].
     pub fn local_read(&self, at: Index, query: S::Query) -> Result<S::Answer, RequestError> {
-        let applied = self.shared.published.applied();
-        if applied < at {
-            return Err(RequestError::NotApplied { asked: at, applied });
+        self.shared.check_open()?;
+        if self.shared.published.is_origin_disputed() {
+            return Err(RequestError::NoLeader);
         }
-        self.stale_read(query)
+        let mut reads = Reads::<S>::new();
+        let pending = reads.add(query);
+        self.shared.lookup_at(None, at, Box::new(reads) as Box<dyn AnyReads>);
+        pending.wait()
     }
 
     /// Queries the local state machine on the calling thread. The answer may be arbitrarily stale.
@@ -219,13 +222,6 @@ impl<S: Machine> Group<S> {
     /// Fails if the lookup fails or the replica is not accepting requests. Returns [`RequestError::NoLeader`] between
     /// an [`OriginMismatch`](crate::ReplicaEvent::OriginMismatch) of a new replica and its first leader.
     pub fn stale_read(&self, query: S::Query) -> Result<S::Answer, RequestError> {
-        self.shared.check_open()?;
-        if self.shared.published.is_origin_disputed() {
-            return Err(RequestError::NoLeader);
-        }
-        let mut reads = Reads::<S>::new();
-        let pending = reads.add(query);
-        self.shared.lookup(None, Box::new(reads) as Box<dyn AnyReads>);
-        pending.wait()
+        self.local_read(Index::ZERO, query)
     }
 }

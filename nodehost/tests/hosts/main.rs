@@ -42,6 +42,7 @@ mod disk;
 mod faulty;
 mod file_system;
 mod files;
+mod follower_reads;
 mod forked;
 mod gray_reports;
 mod import;
