@@ -1,7 +1,7 @@
 //! Linearizable reads on the caller's thread, under the lease that the step worker publishes.
 //!
-//! Invariant: the worker publishes a commit index, and the end of a lease, before it sends the messages or queues the applies of
-//! the same round. So no write has completed beyond the published index, and no successor is released from a published lease.
+//! Invariant: the worker publishes a commit index, and the end of a lease, before it uses the core's output. So no
+//! client knows of a commit beyond the published index, and no successor is released from a published lease.
 
 use crate::group::GroupShared;
 use crate::state::metrics::{Operation, RequestTimes};

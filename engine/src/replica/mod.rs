@@ -261,14 +261,20 @@ impl Replica {
         }
     }
 
+    /// Publishes what inline reads rely on.
+    fn publish_commit(&self) {
+        let (p, core) = (&self.shared.published, &self.core);
+        update(&p.last, core.last().index.0);
+        update(&p.commit, core.commit().0);
+        update(&p.lease_end, core.lease_end().map_or(0, |end| end.0));
+    }
+
     /// Publishes the replica's status to clients.
     pub fn publish(&self) {
         let (p, core) = (&self.shared.published, &self.core);
         p.set_leader(core.term(), core.leader());
-        update(&p.commit, core.commit().0);
-        update(&p.lease_end, core.lease_end().map_or(0, |end| end.0));
+        self.publish_commit();
         update(&p.start, core.start().index.0);
-        update(&p.last, core.last().index.0);
         let requests = self.tracker.under_way() + self.waiting.count() + self.admin_count();
         update(&p.under_way, (requests + self.cold.comparisons.len()) as u64);
         update(&p.reads_taken, self.reads.handed() + self.waiting.reads() as u64);

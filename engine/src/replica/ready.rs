@@ -1,7 +1,10 @@
 //! Ready handling: routes the output of a replica's core to the log, the network and the apply worker.
 //!
-//! Invariant: a message leaves before the round's batch is durable only if the core marked it as early, or if it is a
-//! leader transfer or consistency check message, which promises nothing.
+//! Invariants:
+//! - A message leaves before the round's batch is durable only if the core marked it as early, or if it is a leader
+//!   transfer or consistency check message, which promises nothing.
+//! - The commit index and the lease are published before any output is used. A notice, a result or a message reveals a
+//!   commit only through that output.
 
 use crate::events::ReplicaEvent;
 use crate::mailbox::{ApplyItem, ApplyItems};
@@ -18,6 +21,7 @@ impl Replica {
         self.sync_suspicions(now, &cx.io.host.peers);
         self.take_applied();
         self.core.take_output(now, out);
+        self.publish_commit();
         self.keep_routes(out);
         // First, so that a panic further down cannot separate acknowledgements and votes from the writes that they
         // depend on.

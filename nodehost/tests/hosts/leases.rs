@@ -1,8 +1,11 @@
 //! Lease reads on real hosts. The simulator and the model check them against time; nothing here depends on it.
 
-use longboat::{GroupId, HostId, InitOptions, NodeHost, OpenError, ReplicaId};
+use crate::wakers::OnWake;
+use longboat::{GroupId, HostId, InitOptions, NodeHost, OpenError, ProposeOptions, ReplicaId};
 use std::collections::BTreeSet;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
 use std::time::Duration;
 use testkit::{Hosts, List, TIMEOUT, host_config, snapshot, temp_dir, until, wait_for};
 
@@ -54,6 +57,30 @@ fn inline_reads_see_every_completed_write_at_any_replica_and_fail_after_a_restar
     let leader = hosts.leader(GROUP);
     hosts.restart(leader);
     assert!(groups[leader as usize - 1].read_inline((), TIMEOUT).is_err());
+}
+
+/// The notice's waker reads, which is the earliest moment at which a client can know of the commit.
+#[test]
+fn an_inline_read_sees_the_command_of_a_commit_notice() {
+    let hosts = start();
+    let (report, reads) = crossbeam_channel::unbounded();
+    let (mut value, mut checked) = (0, 0);
+    wait_for("reads from wakers", || {
+        let leader = hosts.leader(GROUP);
+        hosts.read::<List>(leader, GROUP);
+        let (group, report) = (hosts.group::<List>(leader, GROUP), report.clone());
+        value += 1;
+        let mut proposal = group.propose_with_commit_notice(value, ProposeOptions::default(), TIMEOUT).unwrap();
+        let waker = Waker::from(Arc::new(OnWake(move || report.send(group.read_inline((), TIMEOUT)).unwrap())));
+        if Pin::new(&mut proposal.committed).poll(&mut Context::from_waker(&waker)).is_pending() {
+            let read = reads.recv_timeout(TIMEOUT).unwrap().and_then(|read| read.wait());
+            if let (Ok(_), Ok(values)) = (proposal.committed.wait(), read) {
+                assert!(values.contains(&value), "{value} is not in {values:?}");
+                checked += 1;
+            }
+        }
+        checked == 10
+    });
 }
 
 /// Under a lease, a leader without a quorum would accept a change instead of refusing it.

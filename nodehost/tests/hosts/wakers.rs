@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use testkit::*;
 
-struct OnWake<F>(F);
+/// A waker that calls a function.
+pub(crate) struct OnWake<F>(pub(crate) F);
 
 impl<F: Fn()> Wake for OnWake<F> {
     fn wake(self: Arc<Self>) {
