@@ -121,6 +121,8 @@ impl Chunk {
 
     /// Resolves every entry with an error.
     pub fn fail(&self, error: &RequestError) {
+        // `Removed` allows for a proposal in the log, and no entry of a chunk is.
+        let error = if *error == RequestError::Removed { &RequestError::Dropped } else { error };
         self.completion.fail(0, self.builder.count() as u32, error);
     }
 }

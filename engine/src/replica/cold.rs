@@ -5,6 +5,7 @@
 use crate::group::snapshot::SnapshotRequest;
 use crate::replica::origin::Mismatch;
 use crate::replica::redirect::HeldForwards;
+use crate::replica::removal::RemovalNotice;
 use crate::replica::split::OpenSplit;
 use crate::replica::verify::Comparison;
 use longboat_raft::lazy_box::Emptied;
@@ -14,8 +15,8 @@ use std::collections::BTreeSet;
 
 #[derive(Debug, Default)]
 pub(crate) struct ColdState {
-    /// The membership change that removed the replica, once known.
-    pub(crate) removed: Option<Index>,
+    /// The notice of the replica's removal, once it has arrived.
+    pub(crate) removed: Option<RemovalNotice>,
     /// Replicas of the group that were removed from this host before.
     pub(crate) gone: BTreeSet<ReplicaId>,
     /// A snapshot request that waits for the running saves.

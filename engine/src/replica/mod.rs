@@ -19,6 +19,7 @@ pub(crate) mod proposals;
 mod reads;
 mod ready;
 mod redirect;
+mod removal;
 mod retention;
 mod routes;
 pub mod snapshot;
@@ -150,11 +151,6 @@ impl Replica {
         &self.snapshots
     }
 
-    /// The membership change that removed this replica, once it has learned of it.
-    pub(crate) fn removed_by(&self) -> Option<Index> {
-        self.cold.removed
-    }
-
     /// Frees request buffers and applied entries after the group has quiesced.
     pub(crate) fn shrink(&mut self) {
         self.take_applied();
@@ -197,7 +193,7 @@ impl Replica {
     /// Like [`Replica::deadline`], excluding the core.
     pub(crate) fn requests_deadline(&self) -> Time {
         let pending = if self.waiting.is_empty() { NEVER } else { self.waiting.deadline(self.read_timeout_nanos()) };
-        let waiting = pending.min(self.queued_until).min(self.admin_deadline());
+        let waiting = pending.min(self.queued_until).min(self.admin_deadline()).min(self.removal_deadline());
         let waiting =
             waiting.min(self.retention.deadline()).min(self.reads.retry_at()).min(self.comparisons_deadline());
         self.tracker.deadline().min(waiting).min(self.splits_deadline()).min(self.turn_deadline())

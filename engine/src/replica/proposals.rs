@@ -114,6 +114,9 @@ impl Replica {
         if chunk.builder.is_empty() {
             return;
         }
+        if self.is_leaving() {
+            return chunk.fail(&RequestError::NoLeader);
+        }
         if !self.waiting.parked.is_empty() || self.awaits_term() {
             return self.park(chunk);
         }

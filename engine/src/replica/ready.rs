@@ -10,6 +10,7 @@ use crate::events::ReplicaEvent;
 use crate::mailbox::{ApplyItem, ApplyItems};
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
+use crate::replica::removal::RemovalNotice;
 use longboat_logdb::Update;
 use longboat_raft::{Body, Event, LogPos, Output, Persist, Time};
 use std::sync::Arc;
@@ -144,7 +145,7 @@ impl Replica {
                     "replica responds but makes no progress; retrying with backoff. Check its host's log, disk and link"
                 ),
                 Event::RoleChanged { role, .. } => self.shared.host.metrics.role_changed(role),
-                Event::Removed { change } => self.cold.removed = Some(change),
+                Event::Removed { change } => self.cold.removed = Some(RemovalNotice::new(now, change)),
                 Event::MembershipChanged { .. } => {
                     // The new members' hosts have not been checked for suspicion.
                     self.suspicions = 0;

@@ -107,7 +107,9 @@ impl Replica {
 
     fn step_forward(&mut self, now: Time, message: Message) {
         // Not on arrival: the outcome of the check can change while a proposal is held.
-        if matches!(&message.body, Body::Forward(run) if (run.has_config() || run.is_control()) && self.refuse_misplaced(message.from, run))
+        if let Body::Forward(run) = &message.body
+            && (self.refuse_if_leaving(message.from, run)
+                || ((run.has_config() || run.is_control()) && self.refuse_misplaced(message.from, run)))
         {
             return;
         }

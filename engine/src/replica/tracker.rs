@@ -447,6 +447,11 @@ impl Tracker {
         !self.handed.is_empty()
     }
 
+    /// Whether a proposal has no result yet.
+    pub(crate) fn has_proposals(&self) -> bool {
+        !self.local.is_empty() || !self.forwarded.is_empty() || self.handed.iter().any(|handed| handed.reads.is_none())
+    }
+
     /// The number of chunks in flight.
     pub fn under_way(&self) -> usize {
         self.local.len() + self.forwarded.len() + self.handed.len()

@@ -137,7 +137,7 @@ impl StepWorker {
     /// Stops a replica that has learned of its removal, and fails its requests accordingly.
     pub(super) fn stop_if_removed(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
-        let Some(change) = replica.removed_by() else { return };
+        let Some(change) = replica.removed_by().filter(|_| !replica.awaits_last_results(now)) else { return };
         let shared = Arc::clone(&replica.shared);
         tracing::info!(group = %shared.group, replica = %shared.replica, %change, "replica was removed from its group; stopping it");
         shared.begin_stopping();

@@ -161,7 +161,12 @@ impl StepWorker {
         match message.body {
             // The candidate may have noticed the leader's failure before this replica's turn to be told.
             Body::RequestVote { .. } => replica.sync_suspicions(now, &self.host.peers),
-            Body::Forward(ref run) if run.has_config() || run.is_control() || replica.holds_forwards() => {
+            Body::Forward(ref run)
+                if run.has_config()
+                    || run.is_control()
+                    || replica.holds_forwards()
+                    || replica.core.is_leaving(message.from) =>
+            {
                 replica.take_forward(now, message);
                 return self.table.activate(slot);
             }

@@ -3,6 +3,7 @@
 mod conditions;
 mod machines;
 mod messages;
+mod moves;
 mod splits;
 
 use longboat::*;

@@ -22,7 +22,9 @@ use super::output::Event;
 use super::{Core, Role};
 use crate::ids::{Index, ReplicaId, Term};
 use crate::lazy_box::Emptied;
+use crate::log::Slice;
 use crate::log::run::{EntryKind, Origin, Run, RunBuilder};
+use crate::membership::changer::ConfigChange;
 use crate::message::Body;
 use crate::sometimes;
 
@@ -94,6 +96,27 @@ impl Core {
     /// entry follows. A snapshot may have covered both.
     pub fn will_hear_who_may_go(&self) -> bool {
         self.config.see_off_removed && self.removal.seen >= self.membership.change_id
+    }
+
+    /// Whether `replica` is removed, or this leader has appended the change that removes it. It is not sent the entries
+    /// after that change, so it could not learn the outcome of a proposal among them.
+    pub fn is_leaving(&self, replica: ReplicaId) -> bool {
+        self.membership.removed.contains(&replica)
+            || self
+                .pending_config()
+                .is_some_and(|change| self.membership.after(&change, self.pending_change).removed.contains(&replica))
+    }
+
+    /// The membership change that this leader has appended, until it takes effect.
+    fn pending_config(&self) -> Option<ConfigChange> {
+        if self.role != Role::Leader || !self.has_pending_change() {
+            return None;
+        }
+        let Slice::Runs(runs) = self.log.entries(self.pending_change, self.pending_change, usize::MAX) else {
+            return None;
+        };
+        let entry = runs.first()?.entries().find(|entry| entry.kind == EntryKind::Config)?;
+        ConfigChange::decode(entry.payload).ok()
     }
 
     /// Whether all replicas removed so far can delete their logs and votes. Until then, members that do not know that

@@ -153,6 +153,11 @@ impl Replica {
         self.admin.as_mut().map(|state| std::mem::take(&mut state.messages)).unwrap_or_default()
     }
 
+    /// Queues a message for [`Replica::admin_messages`].
+    pub(crate) fn send_admin_message(&mut self, message: Message) {
+        self.admin.get_or_insert_default().messages.push(message);
+    }
+
     /// Fails all requests on stop. Queued ones were never proposed; those in flight may have taken effect.
     pub(crate) fn admin_fail(&mut self, queued: &RequestError, under_way: &RequestError) {
         let Some(mut state) = self.admin.take() else { return };

@@ -65,8 +65,7 @@ impl Replica {
         let Some(why) = refusal else { return false };
         let reason = RefusedReason::ConfigChange(why);
         let body = Body::ForwardRefused { first_sequence: entry.sequence, count: 1, reason };
-        let refusal = Message { from: self.config.replica, to: from, term: Term::ZERO, body };
-        self.admin.get_or_insert_default().messages.push(refusal);
+        self.send_admin_message(Message { from: self.config.replica, to: from, term: Term::ZERO, body });
         true
     }
 

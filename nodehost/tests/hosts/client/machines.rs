@@ -61,11 +61,12 @@ impl StateMachine for Texts {
         Ok(self.0.clone())
     }
 
-    fn save(&self, _: &mut dyn Write) -> Result<(), MachineError> {
-        Err(MachineError::user("snapshots are not expected"))
+    fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
+        Ok(out.write_all(self.0.as_bytes())?)
     }
 
-    fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
-        Err(MachineError::user("snapshots are not expected"))
+    fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
+        self.0 = std::io::read_to_string(input)?;
+        Ok(())
     }
 }

@@ -1,0 +1,50 @@
+//! Commands without a session, while the replica that takes them is moved away.
+
+use super::GROUP;
+use super::machines::Texts;
+use longboat::*;
+use std::sync::atomic::{AtomicBool, Ordering};
+use testkit::*;
+
+const WRITERS: usize = 32;
+const MOVES: usize = 4;
+
+/// Moves the replica on the host that `choose` picks among the leader's and a follower's, under writers on that host.
+fn no_outcome_is_unknown(choose: fn([u64; 2]) -> u64) {
+    let hosts = Hosts::start(4, |setup| {
+        let steady = |group: GroupId| GroupConfig { election_timeout_ms: 3000, ..group_config(group.0, 0) };
+        setup.factories.push(Factory::new("texts", |_, _| Ok(Texts::default())).config(steady));
+    });
+    let clients = Vec::from_iter(hosts.iter().map(|host| host.client::<Texts>("texts").unwrap()));
+    hosts.create(GROUP, "texts", &[1, 2, 3]).unwrap();
+    for _ in 0..MOVES {
+        let (leader, holders) = (hosts.leader(GROUP), hosts.holders(GROUP));
+        let from = choose([leader, *holders.iter().find(|id| **id != leader).unwrap()]);
+        let to = (1..=4).find(|id| !holders.contains(id)).unwrap();
+        let old = hosts[from].replica(GROUP).unwrap().info().replica;
+        let (client, is_moved) = (&clients[from as usize - 1], AtomicBool::new(false));
+        std::thread::scope(|scope| {
+            let write = || {
+                while !is_moved.load(Ordering::SeqCst) {
+                    client.propose(GROUP, &"text".to_owned(), TIMEOUT).wait()?;
+                }
+                Ok::<(), ClientError>(())
+            };
+            let writers = Vec::from_iter((0..WRITERS).map(|_| scope.spawn(write)));
+            let moved = hosts[to].move_replica(GROUP, old, HostId(to), None, TIMEOUT).wait();
+            is_moved.store(true, Ordering::SeqCst);
+            writers.into_iter().for_each(|writer| writer.join().unwrap().unwrap());
+            moved.unwrap();
+        });
+    }
+}
+
+#[test]
+fn moving_the_leader_fails_no_command() {
+    no_outcome_is_unknown(|[leader, _]| leader);
+}
+
+#[test]
+fn moving_a_follower_fails_no_command() {
+    no_outcome_is_unknown(|[_, follower]| follower);
+}
