@@ -14,12 +14,15 @@ use std::path::Path;
 const MAGIC: [u8; 8] = *b"LONGBOAT";
 /// The version at feature level 0. Finalizing a level adds it, so that builds below that level refuse the store.
 const VERSION: u32 = 3;
-/// The version at feature level 2.
-const VERSION_MAX: u32 = 5;
+/// The version at feature level 3.
+const VERSION_MAX: u32 = 6;
 /// The low bits of the ID of a store that was created at feature level 1 or later. An older store's are random.
 const LEVEL_1_TAG: u32 = 0x4C42_0001;
 /// The same for level 2. It includes level 1's tag, so that builds of that level see a new store.
 const LEVEL_2_TAG: u64 = 0x4C42_0002 << 32 | LEVEL_1_TAG as u64;
+/// The same for level 3, in the low [`LEVEL_3_TAG_BITS`] bits.
+const LEVEL_3_TAG: u128 = 0x4C_0003 << 64 | LEVEL_2_TAG as u128;
+const LEVEL_3_TAG_BITS: u32 = 88;
 pub(crate) const FILE: &str = "store";
 const FILE_NEXT: &str = "store.next";
 const BYTES: usize = 40;
@@ -34,7 +37,12 @@ pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// The feature level of the build that created a store.
 pub fn created_level(store: StoreId) -> u32 {
-    if store.0 as u64 == LEVEL_2_TAG { 2 } else { u32::from(store.0 as u32 == LEVEL_1_TAG) }
+    let tags = [
+        store.0 as u32 == LEVEL_1_TAG,
+        store.0 as u64 == LEVEL_2_TAG,
+        store.0 % (1 << LEVEL_3_TAG_BITS) == LEVEL_3_TAG,
+    ];
+    tags.into_iter().map(u32::from).sum()
 }
 
 /// The feature level that the store in `dir` has finalized.
@@ -119,7 +127,7 @@ pub(crate) enum Ids {
 impl Ids {
     pub(crate) fn store(self) -> io::Result<StoreId> {
         match self {
-            Self::Random => Ok(StoreId(u128::from_le_bytes(random()?) << 64 | u128::from(LEVEL_2_TAG))),
+            Self::Random => Ok(StoreId(u128::from_le_bytes(random()?) << LEVEL_3_TAG_BITS | LEVEL_3_TAG)),
             Self::Seeded(seed) => Ok(StoreId(u128::from(mix(seed, 1)) << 64 | u128::from(mix(seed, 2)))),
         }
     }

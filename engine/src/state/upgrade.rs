@@ -19,12 +19,24 @@ impl HostShared {
         self.transport.upgrade()?.peer_level(host)
     }
 
-    /// Checks that `level` is finalized. A cluster without an older store finalizes it on the spot, even if it has one
-    /// host. That blocks on the disk once.
+    /// Checks that `level` is finalized. If it is not, a cluster finalizes the level of its oldest store on the spot, even
+    /// if it has one host. That blocks on the disk once.
     ///
     /// # Errors
     /// [`RequestError::NotFinalized`] if the upgrade must be finalized first.
     pub fn require_level(&self, level: u32) -> Result<(), RequestError> {
+        if self.finalized_level() >= level {
+            return Ok(());
+        }
+        let has_later = (level + 1..=FEATURE_LEVEL).rev().any(|later| self.require_exact_level(later).is_ok());
+        if has_later { Ok(()) } else { self.require_exact_level(level) }
+    }
+
+    /// Like [`HostShared::require_level`], but finalizes no later level.
+    ///
+    /// # Errors
+    /// As [`HostShared::require_level`].
+    pub fn require_exact_level(&self, level: u32) -> Result<(), RequestError> {
         let transport = self.transport.upgrade().ok_or(RequestError::Stopped)?;
         if transport.finalized_level() >= level {
             return Ok(());
@@ -47,7 +59,13 @@ impl HostShared {
     /// # Errors
     /// As [`HostShared::require_level`].
     pub fn require_finalized(&self) -> Result<(), RequestError> {
-        self.require_level(FEATURE_LEVEL).or_else(|_| self.require_level(1))
+        self.require_level(2).or_else(|_| self.require_exact_level(1))
+    }
+
+    /// The highest level whose formats an imported snapshot may have: the finalized one, or the one that the host will
+    /// finalize by itself.
+    pub fn storable_level(&self) -> u32 {
+        self.finalized_level().max(self.oldest_store_level())
     }
 
     /// The lowest level at which this host's store, or the latest store of any peer that it has met, was created.

@@ -71,9 +71,9 @@ mod tests {
         let from = Identity { deployment_id: 7, host: HostId(1), store: StoreId(9), incarnation: 5 };
         let envelope = Envelope { from, to: HostId(2), lane: Lane::Bulk, finalized: 2, level: 2 };
         assert_eq!(envelope.seal(&[])[4..8], [1, 1, 2, 1]);
-        let later_build = Envelope { level: 3, ..envelope };
+        let later_build = Envelope { level: FEATURE_LEVEL + 1, ..envelope };
         assert_eq!(Envelope::open(later_build.seal(&[])), Some((later_build, Bytes::new())));
-        assert_eq!(Envelope::open(Envelope { finalized: 3, ..later_build }.seal(&[])), None);
+        assert_eq!(Envelope::open(Envelope { finalized: FEATURE_LEVEL + 1, ..later_build }.seal(&[])), None);
     }
 
     #[test]
