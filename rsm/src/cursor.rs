@@ -14,7 +14,7 @@ mod tests;
 pub mod wire;
 
 pub use encoding::check_tables;
-pub(crate) use encoding::{imported_tables, join_tables, split_tables};
+pub(crate) use encoding::{imported_tables, join_tables, split_tables, without_refusals};
 
 use crate::machine::MachineError;
 use crate::split::SplitEntry;

@@ -296,6 +296,10 @@ pub enum RequestError {
     /// it has restarted since, or the group's cached outputs were at their limit. Do not send the command again.
     #[error("the command was already applied, but its output is no longer available")]
     OutputUnavailable,
+    /// An on-disk state machine [refused](crate::DiskMachine::is_refused) an earlier attempt, and this replica does not
+    /// have the output. No attempt with this sequence number takes effect. Send the command again under a new one.
+    #[error("the state machine refused the command, and its output is no longer available; send it as a new command")]
+    CommandRefused,
     /// The requested entries are outside the range that this replica's log holds.
     #[error("log index out of range: this replica has entries {first} to {last}")]
     LogRange {

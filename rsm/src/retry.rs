@@ -144,7 +144,7 @@ impl Attempts {
 
     fn after(&mut self, error: &RequestError, may_have_applied: bool) -> NextStep {
         self.failed += 1;
-        self.may_have_applied |= may_have_applied;
+        self.may_have_applied = (self.may_have_applied || may_have_applied) && *error != RequestError::CommandRefused;
         let safe = self.in_session || !self.may_have_applied || plant::is("unknown-outcome-sent-again");
         if safe && is_transient(error) {
             let doubled = BACKOFF_MS_MIN.checked_shl(self.failed.min(32) - 1).unwrap_or(BACKOFF_MS_MAX);

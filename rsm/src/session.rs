@@ -22,6 +22,8 @@ pub const SESSIONS_LIMIT: u32 = 65_536;
 pub const SESSION_WINDOW: usize = 64;
 /// The maximum size of a group's cached results. Above it, the least recently used sessions are evicted.
 pub const SESSION_RESULT_BYTES_MAX: u64 = 64 << 20;
+/// The feature level from which a table may be stored with refusals, and a client may be told of one.
+pub const REFUSALS_LEVEL: u32 = 3;
 
 /// The result of registering or closing a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +47,8 @@ pub(crate) enum Verdict {
     Answered(Bytes),
     /// It was applied, and its result is no longer known.
     Unavailable,
+    /// The state machine refused it, and its result is no longer known.
+    Refused,
     /// The session is not known.
     Expired,
     /// The client has already acknowledged the result.
@@ -61,8 +65,26 @@ impl Verdict {
             Self::Acknowledged => RequestError::SessionAnswered,
             Self::Window => RequestError::SessionWindow,
             Self::Unavailable => RequestError::OutputUnavailable,
+            Self::Refused => RequestError::CommandRefused,
             Self::Apply | Self::Answered(_) => unreachable!("not a refusal"),
         }
+    }
+}
+
+/// What a table keeps of an applied command. Only an on-disk state machine's may lack the result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Kept {
+    /// The encoded result.
+    Result(Bytes),
+    /// The result is lost.
+    Applied,
+    /// The result is lost, and was a refusal.
+    Refused,
+}
+
+impl Kept {
+    fn bytes(&self) -> &[u8] {
+        if let Self::Result(bytes) = self { bytes } else { &[] }
     }
 }
 
@@ -72,13 +94,13 @@ struct Session {
     used: Index,
     /// The client has the results through this number; they are not kept.
     responded_to: u64,
-    /// Encoded results of the commands after that which were applied. Only an on-disk state machine's may be missing.
-    results: BTreeMap<u64, Option<Bytes>>,
+    /// The commands after that which were applied.
+    results: BTreeMap<u64, Kept>,
 }
 
 impl Session {
     fn result_bytes(&self) -> u64 {
-        self.results.values().flatten().map(|bytes| bytes.len() as u64).sum()
+        self.results.values().map(|kept| kept.bytes().len() as u64).sum()
     }
 }
 
@@ -148,17 +170,20 @@ impl SessionTable {
         }
         if responded_to > session.responded_to {
             while let Some(gone) = session.results.first_entry().filter(|result| *result.key() <= responded_to) {
-                table.result_bytes -= gone.remove().map_or(0, |bytes| bytes.len() as u64);
+                table.result_bytes -= gone.remove().bytes().len() as u64;
             }
             session.responded_to = responded_to;
         }
         if series <= session.responded_to {
             return Verdict::Acknowledged;
         }
-        if let Some(bytes) = session.results.get(&series) {
-            return bytes.clone().map_or(Verdict::Unavailable, Verdict::Answered);
+        match session.results.get(&series) {
+            Some(Kept::Result(bytes)) => Verdict::Answered(bytes.clone()),
+            Some(Kept::Applied) => Verdict::Unavailable,
+            Some(Kept::Refused) => Verdict::Refused,
+            None if session.results.len() >= SESSION_WINDOW => Verdict::Window,
+            None => Verdict::Apply,
         }
-        if session.results.len() >= SESSION_WINDOW { Verdict::Window } else { Verdict::Apply }
     }
 
     /// Caches the result of an applied command.
@@ -166,8 +191,8 @@ impl SessionTable {
         let Some(table) = slot else { return };
         let Some(session) = table.sessions.get_mut(&id) else { return };
         table.result_bytes += result.len() as u64;
-        if let Some(old) = session.results.insert(series, Some(result)).flatten() {
-            table.result_bytes -= old.len() as u64;
+        if let Some(old) = session.results.insert(series, Kept::Result(result)) {
+            table.result_bytes -= old.bytes().len() as u64;
         }
         // This session was just used, so it is evicted last. If its results alone exceed the limit it must go too, or
         // snapshots could hold a table too large to read back.
@@ -182,12 +207,25 @@ impl SessionTable {
     /// Records a command that an on-disk state machine has applied, with its result if that is known and fits.
     ///
     /// A replica that rebuilds the table from the log lacks the results. So their size must not evict a session.
-    pub(crate) fn keep_applied(slot: &mut Option<Box<Self>>, id: SessionId, series: u64, result: Option<Bytes>) {
+    pub(crate) fn keep_applied(
+        slot: &mut Option<Box<Self>>,
+        id: SessionId,
+        series: u64,
+        result: Option<Bytes>,
+        is_refused: bool,
+    ) {
         let Some(table) = slot else { return };
         let Some(session) = table.sessions.get_mut(&id) else { return };
         let result = result.filter(|result| table.result_bytes + result.len() as u64 <= SESSION_RESULT_BYTES_MAX);
-        table.result_bytes += result.as_ref().map_or(0, |result| result.len() as u64);
-        session.results.insert(series, result);
+        let kept = result.map_or(if is_refused { Kept::Refused } else { Kept::Applied }, Kept::Result);
+        table.result_bytes += kept.bytes().len() as u64;
+        session.results.insert(series, kept);
+    }
+
+    /// Keeps refusals without a result like other commands without one, as builds below [`REFUSALS_LEVEL`] do.
+    pub(crate) fn forget_refusals(&mut self) {
+        let all = self.sessions.values_mut().flat_map(|session| session.results.values_mut());
+        all.filter(|kept| **kept == Kept::Refused).for_each(|kept| *kept = Kept::Applied);
     }
 
     fn evict_oldest(&mut self) {

@@ -51,6 +51,8 @@ pub enum ClientErrorKind {
     TermChanged,
     /// The command was applied once, but its on-disk state machine has restarted and lost the output.
     OutputUnavailable,
+    /// An on-disk state machine refused the command, and has restarted and lost the output. The command had no effect.
+    CommandRefused,
 }
 
 impl fmt::Display for ClientErrorKind {
@@ -69,6 +71,7 @@ impl fmt::Display for ClientErrorKind {
             Self::NotLeader => "not the leader",
             Self::TermChanged => "term changed",
             Self::OutputUnavailable => "applied, output unavailable",
+            Self::CommandRefused => "refused, output unavailable",
         })
     }
 }
@@ -100,6 +103,8 @@ pub enum Cause {
     TermChanged = 11,
     /// An earlier attempt was applied to an on-disk state machine. Its sessions need feature level 2.
     OutputUnavailable = 12,
+    /// An on-disk state machine refused an earlier attempt. Sent only to hosts of feature level 3.
+    CommandRefused = 13,
     /// The client's host does not lead. Never sent.
     NotLeader,
     /// No known host has a replica. Never sent.
@@ -110,7 +115,7 @@ pub enum Cause {
 
 impl Cause {
     /// The causes that a reply may carry.
-    pub(super) const SENT: [Self; 12] = [
+    pub(super) const SENT: [Self; 13] = [
         Self::NoReplica,
         Self::Unavailable,
         Self::Timeout,
@@ -123,6 +128,7 @@ impl Cause {
         Self::Failed,
         Self::TermChanged,
         Self::OutputUnavailable,
+        Self::CommandRefused,
     ];
 
     /// Whether the next attempt should go to another host.
@@ -148,6 +154,7 @@ impl Cause {
             Self::Failed => ClientErrorKind::Failed,
             Self::TermChanged => ClientErrorKind::TermChanged,
             Self::OutputUnavailable => ClientErrorKind::OutputUnavailable,
+            Self::CommandRefused => ClientErrorKind::CommandRefused,
             Self::NotLeader => ClientErrorKind::NotLeader,
             Self::UnknownGroup => ClientErrorKind::UnknownGroup,
             Self::Closed => ClientErrorKind::Closed,
@@ -180,7 +187,7 @@ impl Failure {
     pub(super) fn refused(error: RequestError) -> Self {
         use RequestError as E;
         let cause = match error {
-            E::Busy | E::Dropped => Cause::Busy,
+            E::Busy | E::Dropped | E::NotApplied { .. } => Cause::Busy,
             E::Timeout { .. } => Cause::Timeout,
             E::DiskFull { .. } | E::NoLeader | E::OutcomeUnknown | E::Stopped | E::NotHere(_) => Cause::Unavailable,
             E::HostFailed(_) | E::MachineFailed { .. } | E::StateLost => Cause::Unavailable,
@@ -189,6 +196,7 @@ impl Failure {
             E::SessionExpired => Cause::SessionExpired,
             E::ResultUnreadable(_) => Cause::Codec,
             E::OutputUnavailable => Cause::OutputUnavailable,
+            E::CommandRefused => Cause::CommandRefused,
             E::TermChanged { .. } => Cause::TermChanged,
             E::NotLeader { .. } => Cause::NotLeader,
             _ => Cause::Failed,

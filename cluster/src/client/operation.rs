@@ -149,7 +149,9 @@ impl Operation {
             return settled_without_session(outcomes);
         }
         let Some(failure) = failures.next() else { return 1 };
-        self.may_have_applied |= failure.may_have_applied;
+        // A refusal is the outcome of all attempts.
+        self.may_have_applied =
+            (self.may_have_applied || failure.may_have_applied) && failure.cause != Cause::CommandRefused;
         if failure.cause != Cause::SessionExpired {
             return usize::from(!failure.cause.is_transient());
         }

@@ -14,6 +14,7 @@ use longboat_engine::group::machine::MachineHandle;
 use longboat_engine::state::HostShared;
 use longboat_engine::state::metrics::Operation;
 use longboat_raft::HostId;
+use longboat_rsm::session::REFUSALS_LEVEL;
 use longboat_rsm::{Codec, Payload, Pending, PendingBatch, RequestError, SessionAnswer};
 use parking_lot::RwLock;
 use smallvec::SmallVec;
@@ -83,9 +84,16 @@ impl Server {
             Ok((replica, machine, request)) => {
                 let remaining = call.remaining();
                 let timeout = remaining - (remaining / 10).min(REPLY_MARGIN_MAX);
-                self.host
-                    .calls
-                    .spawn(async move { call.reply(run(replica, machine, request, timeout).await.encode()) });
+                let host = Arc::clone(&self.host);
+                self.host.calls.spawn(async move {
+                    let mut reply = run(replica, machine, request, timeout).await;
+                    if let [Err(Failure { cause: cause @ Cause::CommandRefused, .. })] = &mut reply.outcomes[..]
+                        && host.peer_level(call.from()) < Some(REFUSALS_LEVEL)
+                    {
+                        *cause = Cause::Failed;
+                    }
+                    call.reply(reply.encode());
+                });
             }
             Err(failure) => call.reply(Reply::failure(failure).encode()),
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use longboat_raft::Index;
 use longboat_rsm::DynMachine;
 use longboat_rsm::cursor::Cursors;
-use longboat_rsm::lineage::{LINEAGE_LEVEL, Lineage, Remains};
+use longboat_rsm::lineage::{Lineage, Remains};
 use longboat_rsm::snapshot::Prepared;
 use std::sync::atomic::Ordering;
 
@@ -60,6 +60,6 @@ impl GroupShared {
 
     /// Removes from a snapshot what a peer, or this host after a rollback, might be unable to read.
     pub(crate) fn at_finalized_level(&self, prepared: Prepared) -> Prepared {
-        if self.host.finalized_level() >= LINEAGE_LEVEL { prepared } else { prepared.without_lineage() }
+        prepared.at_level(self.host.finalized_level())
     }
 }

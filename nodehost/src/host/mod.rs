@@ -459,7 +459,8 @@ impl NodeHost {
                 if starter.is_gone(group, replica) {
                     return Err(StartError::Removed { group, replica });
                 }
-                begin_from(&self.inner.snapshots, &dir, *members.membership, (group, replica, host))?
+                let level = self.inner.shared.storable_level();
+                begin_from(&self.inner.snapshots, level, &dir, *members.membership, (group, replica, host))?
             }
         })
     }
@@ -687,6 +688,7 @@ fn closed() -> StartError {
 /// Copies an export into the snapshot store as the initial state of a new group's replica.
 fn begin_from(
     snapshots: &SnapshotStore,
+    level: u32,
     dir: &Path,
     members: Membership,
     (group, replica, host): (GroupId, ReplicaId, HostId),
@@ -704,7 +706,7 @@ fn begin_from(
         header.meta.membership = members;
     };
     let failed = |source| StartError::Snapshot { group, dir: dir.to_owned(), source };
-    let staged = snapshots.import_keeping(Keep::Sessions, dir, replica, change).map_err(failed)?;
+    let staged = snapshots.import_keeping(Keep::Sessions, level, dir, replica, change).map_err(failed)?;
     let digest = export_digest(&(Arc::new(RealDisk) as SharedDisk), dir).map_err(failed)?;
     let saved = staged.publish().map_err(failed)?;
     let fingerprint = Fingerprint::of(&saved.meta.membership, Some(digest));

@@ -74,6 +74,7 @@ mod replication;
 mod reports;
 mod restarts;
 mod serde_types;
+mod session_refusals;
 mod sessions;
 mod snapshots;
 mod splits;

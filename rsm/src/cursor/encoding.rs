@@ -49,6 +49,15 @@ pub fn check_tables(section: &[u8]) -> Result<usize, MachineError> {
     if sessions.is_empty() { Ok(0) } else { Ok(SessionTable::decode(sessions)?.len()) }
 }
 
+/// A session section as builds below feature level 3 read it, or `None` if they read it as it is.
+pub(crate) fn without_refusals(section: &[u8]) -> Option<Vec<u8>> {
+    let (lineage, tables) = Lineage::split_off(section).ok()?;
+    let (sessions, cursors) = split_tables(tables).ok().filter(|(sessions, _)| SessionTable::has_refusals(sessions))?;
+    let mut table = SessionTable::decode(sessions).ok()?;
+    table.forget_refusals();
+    Some(lineage.prepend_to(join_tables(table.encode(), cursors.as_ref())))
+}
+
 /// The section of the snapshot at `index` after its import as `epoch`.
 pub(crate) fn imported_tables(section: Vec<u8>, epoch: GroupEpoch, index: Index) -> Result<Vec<u8>, MachineError> {
     let (sessions, Some(cursors)) = split_tables(&section)? else { return Ok(section) };

@@ -291,11 +291,16 @@ impl<O: Send + 'static> Applier<O> {
         let entries = run.entries().skip_while(|entry| entry.index <= after).take_while(|entry| entry.index <= last);
         for entry in entries.filter(|entry| entry.kind == EntryKind::Command) {
             let admission = entry.session.map(|call| self.admit(entry.index, call)).transpose()?;
-            if let Some(Admission::Apply(session, series)) = admission {
-                SessionTable::keep_applied(&mut self.table, session, series, None);
-            }
-            let was_applied = matches!(admission, None | Some(Admission::Apply(..)));
-            if self.cursors.is_some() && (!was_applied || machine.was_refused(entry.index)?) {
+            let is_omitted = match admission {
+                Some(Admission::Apply(session, series)) => {
+                    let is_refused = machine.was_refused(entry.index)?;
+                    SessionTable::keep_applied(&mut self.table, session, series, None, is_refused);
+                    is_refused
+                }
+                Some(_) => true,
+                None => self.cursors.is_some() && machine.was_refused(entry.index)?,
+            };
+            if is_omitted && self.cursors.is_some() {
                 omitted.push(entry.index);
             }
         }
@@ -402,7 +407,7 @@ impl<O: Send + 'static> Applier<O> {
                 let output = results.outputs.pop().expect("a batch of one command has one result, that was checked");
                 let encoded = self.codec.expect("an admitted entry has a codec").encode(&output);
                 if M::HAS_STORAGE {
-                    SessionTable::keep_applied(&mut self.table, session, series, Some(encoded));
+                    SessionTable::keep_applied(&mut self.table, session, series, Some(encoded), M::is_refused(&output));
                 } else {
                     SessionTable::keep_result(&mut self.table, session, series, encoded);
                 }

@@ -206,7 +206,7 @@ pub trait DiskMachine: Send + 'static {
     /// See [`StateMachine::session_results`](super::StateMachine::session_results). The engine stores the session table.
     ///
     /// A restart loses the outputs since the last snapshot. A retry of such a command is not applied again, and fails with
-    /// [`RequestError::OutputUnavailable`].
+    /// [`RequestError::OutputUnavailable`], or with [`RequestError::CommandRefused`] if [`DiskMachine::was_refused`] says so.
     fn session_results() -> Option<OutputCodec<Self::Output>> {
         None
     }
@@ -216,7 +216,7 @@ pub trait DiskMachine: Send + 'static {
         false
     }
 
-    /// Returns whether the stored command at `index` was refused, so that a restart can rebuild the change streams.
+    /// Returns whether the stored command at `index` was refused, so that a restart can rebuild change streams and sessions.
     /// [`DiskMachine::apply_batch`] must store each refusal in its atomic write.
     ///
     /// # Errors

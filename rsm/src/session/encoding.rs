@@ -2,7 +2,7 @@
 //!
 //! Invariants: equal tables have equal encodings, and only valid tables decode.
 
-use super::{SESSION_WINDOW, SESSIONS_LIMIT, Session, SessionTable};
+use super::{Kept, SESSION_WINDOW, SESSIONS_LIMIT, Session, SessionTable};
 use crate::machine::MachineError;
 use bytes::Bytes;
 use longboat_raft::{Index, SessionId};
@@ -10,8 +10,11 @@ use longboat_raft::{Index, SessionId};
 const TABLE_VERSION: u32 = 1;
 /// The version of a table that lacks results. The numbers in between mark other parts of a session section.
 const PARTIAL_VERSION: u32 = 5;
-/// The length that stands for a missing result.
+/// The version of a table that lacks the result of a refused command.
+const REFUSALS_VERSION: u32 = 6;
+/// The lengths that stand for a missing result, and for that of a refused command.
 const MISSING: u32 = u32::MAX;
+const REFUSED: u32 = u32::MAX - 1;
 
 impl SessionTable {
     /// The table as bytes: sessions in the order in which they would be evicted.
@@ -25,26 +28,41 @@ impl SessionTable {
                 out.extend_from_slice(&word.to_le_bytes());
             }
             out.extend_from_slice(&(session.results.len() as u32).to_le_bytes());
-            for (series, result) in &session.results {
+            for (series, kept) in &session.results {
+                let length = match kept {
+                    Kept::Result(bytes) => bytes.len() as u32,
+                    Kept::Applied => MISSING,
+                    Kept::Refused => REFUSED,
+                };
                 out.extend_from_slice(&series.to_le_bytes());
-                out.extend_from_slice(&result.as_ref().map_or(MISSING, |result| result.len() as u32).to_le_bytes());
-                out.extend_from_slice(result.as_deref().unwrap_or_default());
+                out.extend_from_slice(&length.to_le_bytes());
+                out.extend_from_slice(kept.bytes());
             }
         }
         out
     }
 
     fn version(&self) -> u32 {
-        let is_partial = self.sessions.values().flat_map(|session| session.results.values()).any(Option::is_none);
-        if is_partial { PARTIAL_VERSION } else { TABLE_VERSION }
+        let version = |kept: &Kept| match kept {
+            Kept::Result(_) => TABLE_VERSION,
+            Kept::Applied => PARTIAL_VERSION,
+            Kept::Refused => REFUSALS_VERSION,
+        };
+        self.sessions.values().flat_map(|session| session.results.values()).map(version).max().unwrap_or(TABLE_VERSION)
+    }
+
+    /// Whether an encoded table needs [`REFUSALS_LEVEL`](super::REFUSALS_LEVEL).
+    pub(crate) fn has_refusals(encoded: &[u8]) -> bool {
+        encoded.starts_with(&REFUSALS_VERSION.to_le_bytes())
     }
 
     /// Decodes and validates a table.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
         let mut input = Input(bytes);
         let version = input.u32()?;
-        if ![TABLE_VERSION, PARTIAL_VERSION].contains(&version) {
-            return Err(wrong(format!("version {version}, this build reads {TABLE_VERSION} and {PARTIAL_VERSION}")));
+        let known = [TABLE_VERSION, PARTIAL_VERSION, REFUSALS_VERSION];
+        if !known.contains(&version) {
+            return Err(wrong(format!("version {version}, this build reads {known:?}")));
         }
         let count = input.u32()?;
         if count > SESSIONS_LIMIT {
@@ -114,8 +132,9 @@ impl<'a> Input<'a> {
             }
             before = series;
             let result = match self.u32()? {
-                MISSING => None,
-                bytes => Some(Bytes::copy_from_slice(self.take(bytes as usize)?)),
+                MISSING => Kept::Applied,
+                REFUSED => Kept::Refused,
+                bytes => Kept::Result(Bytes::copy_from_slice(self.take(bytes as usize)?)),
             };
             session.results.insert(series, result);
         }

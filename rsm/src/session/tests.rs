@@ -199,12 +199,26 @@ fn a_table_on_disk_drops_results_and_keeps_its_sessions() {
     const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-5");
     let mut table = None;
     let session = SessionTable::register(&mut table, Index(7), 0, 4);
-    SessionTable::keep_applied(&mut table, session, 1, Some(Bytes::from_static(b"ok")));
-    SessionTable::keep_applied(&mut table, session, 2, Some(vec![0; SESSION_RESULT_BYTES_MAX as usize].into()));
+    SessionTable::keep_applied(&mut table, session, 1, Some(Bytes::from_static(b"ok")), false);
+    SessionTable::keep_applied(&mut table, session, 2, Some(vec![0; SESSION_RESULT_BYTES_MAX as usize].into()), false);
     assert_eq!(table.as_ref().expect("a table").encode(), FIXTURE);
     let mut table = Some(Box::new(SessionTable::decode(FIXTURE).expect("valid")));
     let verdicts = [1, 2, 3].map(|series| SessionTable::propose(&mut table, Index(7 + series), session, series, 0));
     assert_eq!(verdicts, [Verdict::Answered(Bytes::from_static(b"ok")), Verdict::Unavailable, Verdict::Apply]);
+}
+
+#[test]
+fn a_refusal_without_its_result_is_stored_in_version_6_and_omitted_for_older_builds() {
+    const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-6");
+    let mut table = None;
+    let session = SessionTable::register(&mut table, Index(7), 0, 4);
+    SessionTable::keep_applied(&mut table, session, 1, Some(Bytes::from_static(b"ok")), true);
+    SessionTable::keep_applied(&mut table, session, 2, None, true);
+    assert_eq!(table.as_ref().expect("a table").encode(), FIXTURE);
+    let mut table = Some(Box::new(SessionTable::decode(FIXTURE).expect("valid")));
+    assert_eq!(SessionTable::propose(&mut table, Index(8), session, 2, 0), Verdict::Refused);
+    let older = crate::cursor::without_refusals(FIXTURE).expect("it has a refusal");
+    assert_eq!(older, include_bytes!("../../corpus/cursors/version-5"));
 }
 
 #[test]

@@ -13,8 +13,9 @@ use super::reader::{SnapshotReader, lineage_of};
 use super::save::SavedSnapshot;
 use super::store::{FILE_NAME, SnapshotStore};
 use super::writer::SnapshotWriter;
-use crate::cursor::{imported_tables, split_tables};
+use crate::cursor::{imported_tables, split_tables, without_refusals};
 use crate::machine::MachineKind;
+use crate::session::REFUSALS_LEVEL;
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, Index, ReplicaId};
 use std::io::{self, Read};
@@ -77,16 +78,17 @@ impl SnapshotStore {
         replica: ReplicaId,
         change: impl FnOnce(&mut SnapshotHeader),
     ) -> Result<StagedImport, SnapshotError> {
-        self.import_keeping(Keep::All, dir, replica, change)
+        self.import_keeping(Keep::All, REFUSALS_LEVEL, dir, replica, change)
     }
 
-    /// Like [`SnapshotStore::import`], with a part of the session section.
+    /// Like [`SnapshotStore::import`], with a part of the session section, for a store of feature level `level`.
     ///
     /// # Errors
     /// As [`SnapshotStore::import`].
     pub fn import_keeping(
         &self,
         keep: Keep,
+        level: u32,
         dir: &Path,
         replica: ReplicaId,
         change: impl FnOnce(&mut SnapshotHeader),
@@ -98,6 +100,7 @@ impl SnapshotStore {
         }
         change(&mut header);
         let section = reader.sessions()?;
+        let section = (level < REFUSALS_LEVEL).then(|| without_refusals(&section)).flatten().unwrap_or(section);
         let (lineage, tables) = lineage_of(&section)?;
         let continued = || imported_tables(tables.to_vec(), header.epoch, header.meta.pos.index);
         let sessions = match keep {

@@ -12,8 +12,9 @@ use super::store::SnapshotStore;
 use super::writer::SnapshotWriter;
 use crate::cursor::imported_tables;
 use crate::files::SnapshotFiles;
-use crate::lineage::Lineage;
+use crate::lineage::{LINEAGE_LEVEL, Lineage};
 use crate::machine::{DynMachine, MachineError, MachineKind, SavePart, SaveView, StopSignal};
+use crate::session::REFUSALS_LEVEL;
 use crate::split::Split;
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{GroupEpoch, GroupId, Index, ReplicaId, SnapshotMeta, plant, sometimes};
@@ -106,10 +107,17 @@ impl Prepared {
         Self { source: Source::Nothing, ..self }
     }
 
-    /// Omits the lineage, which builds below feature level 2 cannot read.
+    /// Omits what builds of feature level `level` cannot read.
     #[must_use]
-    pub fn without_lineage(mut self) -> Self {
-        if let Ok((_, tables)) = Lineage::split_off(&self.sessions) {
+    pub fn at_level(mut self, level: u32) -> Self {
+        if level < REFUSALS_LEVEL
+            && let Some(section) = crate::cursor::without_refusals(&self.sessions)
+        {
+            self.sessions = section;
+        }
+        if level < LINEAGE_LEVEL
+            && let Ok((_, tables)) = Lineage::split_off(&self.sessions)
+        {
             self.sessions.drain(..self.sessions.len() - tables.len());
         }
         self

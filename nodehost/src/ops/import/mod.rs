@@ -125,6 +125,8 @@ pub(crate) struct Planned {
     group: GroupId,
     witness: bool,
     was_done: bool,
+    /// The highest feature level whose formats the store may hold.
+    level: u32,
     lineage_dropped: bool,
     prevents_rollback: bool,
     /// The local replica being replaced, if its ID differs.
@@ -222,29 +224,28 @@ pub(crate) fn plan_all(
         if !asked.insert(header.group) {
             return Err(ImportError::Twice(header.group));
         }
-        let level = import.level;
         match plan(import, &header, host, found.get(&header.group)) {
             Err(error @ ImportError::EpochTaken { .. }) => match &mut taken {
                 Some(ImportError::EpochTaken { others, .. }) => others.push(header.group),
                 _ => taken = Some(error),
             },
-            plan => planned.push(fit_to_level(plan?, disk, level)?),
+            plan => planned.push(fit_to_level(plan?, disk)?),
         }
     }
     taken.map_or(Ok(planned), Err)
 }
 
-/// Notes what the export has beyond the store's feature `level`.
+/// Notes what the export has beyond the store's feature level.
 ///
 /// Replicas may differ in their lineage, so that is dropped. Cursors are kept: a member with a newer store would keep
 /// them, and a consumer that changed replicas could then miss changes.
-fn fit_to_level(mut plan: Planned, disk: &SharedDisk, level: u32) -> Result<Planned, ImportError> {
-    if level >= LINEAGE_LEVEL || plan.witness {
+fn fit_to_level(mut plan: Planned, disk: &SharedDisk) -> Result<Planned, ImportError> {
+    if plan.level >= LINEAGE_LEVEL || plan.witness {
         return Ok(plan);
     }
     let (group, failed) = (plan.group, |source| ImportError::Snapshot { dir: plan.dir.clone(), source });
     plan.lineage_dropped = !export_lineage(disk, &plan.dir).map_err(failed)?.is_empty();
-    plan.prevents_rollback = level == 0 && export_has_cursors(disk, &plan.dir).map_err(failed)?;
+    plan.prevents_rollback = plan.level == 0 && export_has_cursors(disk, &plan.dir).map_err(failed)?;
     if plan.lineage_dropped {
         tracing::warn!(%group, "the upgrade is not finalized, so the import omits the group's parent and children");
     }
@@ -280,7 +281,7 @@ fn plan(
     host: HostId,
     found: Option<&GroupState>,
 ) -> Result<Planned, ImportError> {
-    let Import { dir, replica, members, epoch, origin, .. } = import;
+    let Import { dir, replica, members, epoch, origin, level, .. } = import;
     let group = header.group;
     let membership = new_membership(group, &members.membership, &header.meta.membership)?;
     if membership.host_of(replica) != Some(host) {
@@ -351,6 +352,7 @@ fn plan(
         group,
         witness,
         was_done,
+        level,
         lineage_dropped: false,
         prevents_rollback: false,
         former,
@@ -411,7 +413,8 @@ pub(crate) fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned
         header.meta.membership = membership;
     };
     let keep = if plan.lineage_dropped { Keep::Tables } else { Keep::All };
-    plan.staged = Some(store.import_keeping(keep, &plan.dir, plan.bootstrap.replica, change).map_err(failed)?);
+    plan.staged =
+        Some(store.import_keeping(keep, plan.level, &plan.dir, plan.bootstrap.replica, change).map_err(failed)?);
     Ok(())
 }
 
