@@ -134,8 +134,12 @@ impl Core {
     }
 
     /// A read leaves a delegated group quiesced: its heartbeats change nothing, and the caller retries if they are lost.
+    ///
+    /// A follower that can delegate leaves the decision to its leader, whose heartbeats wake it if need be. Otherwise it
+    /// would stay awake for good beside a leader that wrongly counts it as delegated.
     pub(super) fn wake_for_read(&mut self) {
-        if !(self.is_delegated() || (self.role == Role::Leader && self.all_delegated())) {
+        let stays = if self.role == Role::Leader { self.all_delegated() } else { self.config.delegates };
+        if !stays {
             self.unquiesce();
         }
     }

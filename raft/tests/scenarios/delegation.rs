@@ -72,6 +72,27 @@ fn a_quiesced_group_is_written_without_heartbeats_and_read_without_waking() {
 }
 
 #[test]
+fn a_read_leaves_a_group_quiesced_whose_leader_missed_a_revocation() {
+    let mut c = Cluster::elected_among(&[1, 2, 3, 4, 5], |config| {
+        tune(config);
+        config.quiesce_after_nanos = 2 * HEARTBEAT;
+    });
+    c.write(1, &["a"]);
+    c.lost = is_heartbeat;
+    let now = c.now;
+    c.core(5).wake(now);
+    c.end_round(5);
+    c.pass(5 * HEARTBEAT);
+    assert!((1..=5).all(|n| c.core(n).is_quiesced()) && !c.core(5).is_delegated());
+    c.lost = |_| false;
+    c.read(5, 7);
+    c.end_round(5);
+    c.pass(5 * HEARTBEAT);
+    assert_eq!(c.node(5).reads, [ReadReady { context: 7, index: Some(Index(2)) }]);
+    assert!((1..=5).all(|n| c.core(n).is_quiesced()));
+}
+
+#[test]
 fn a_lost_append_acknowledgement_or_commit_index_is_repaired() {
     let losses: [fn(&Message) -> bool; 3] = [
         |m| m.to == id(3) && matches!(m.body, Body::Append { .. }),
