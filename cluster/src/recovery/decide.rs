@@ -43,9 +43,14 @@ impl<'a> Survivors<'a> {
         if [current, next].iter().any(|members| is_blocked(members, |id| self.is_missing(members, id))) {
             return false;
         }
-        // A witness that is ahead of all others votes for nobody.
+        // A witness that is ahead of all others votes for nobody. A replica without state first supplies its log.
         let can_win = |candidate: &ReplicaLog| {
-            let is_ahead = |id| self.latest().any(|log| log.replica == id && log.last > candidate.last);
+            let supplies = |log: &ReplicaLog| {
+                let reaches = log.terms.first().is_some_and(|start| *start <= candidate.last);
+                reaches && !log.is_intact && !current.is_witness(log.replica)
+            };
+            let is_ahead =
+                |id| self.latest().any(|log| log.replica == id && log.last > candidate.last && !supplies(log));
             candidate.is_intact && !is_blocked(current, |id| self.is_missing(current, id) || is_ahead(id))
         };
         let is_complete = !current.all_voters().any(|id| self.is_missing(current, id));

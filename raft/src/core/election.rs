@@ -198,7 +198,7 @@ impl Core {
             let reached = reached || plant::is("leader-reads-alone");
             sometimes!(!reached, "leader-misses-its-quorum");
             sometimes!(yields, "leader-with-a-hung-disk-makes-way");
-            if yields || !reached {
+            if yields || !reached || self.has_supplied_all_it_can() {
                 return self.become_follower(self.term, None);
             }
             self.transfer_times_out();
@@ -262,7 +262,7 @@ impl Core {
             return;
         }
         if !self.may_campaign() {
-            if self.role != Role::Follower && !self.is_voter {
+            if self.role != Role::Follower && (!self.is_voter || self.cannot_lead()) {
                 // A candidate that is no longer a voter, or that helped out and got no response, steps down.
                 self.become_follower(self.term, None);
             } else if self.role == Role::Follower && !transfer && self.may_query_removal() {
@@ -293,12 +293,15 @@ impl Core {
         // Its own vote would not become durable, and meanwhile others would wait for it.
         let ready = !waiting && !behind && !self.disk_stalled();
         sometimes!(waiting, "campaign-waits-for-a-change");
-        !self.removal.notified && ready && !self.cannot_lead() && self.outbox.cold.install.is_none()
+        !self.removal.notified
+            && ready
+            && (!self.cannot_lead() || self.asked_to_help)
+            && self.outbox.cold.install.is_none()
     }
 
     /// Whether a membership change may be committed that is not in effect here.
     fn waits_for_a_change(&self) -> bool {
-        self.log.may_have_config(self.apply.handed.next(), self.commit)
+        self.log.may_have_config(self.configured().next(), self.commit)
     }
 
     /// Whether the election timer applies to this replica.
@@ -379,8 +382,8 @@ impl Core {
             self.begin_lease_wait();
         }
         self.leader = Some(self.id);
-        self.helps_out = !self.is_voter;
-        sometimes!(self.helps_out, "elected-though-no-voter");
+        self.helps_out = !self.is_voter || self.guard != Guard::None;
+        sometimes!(!self.is_voter, "elected-though-no-voter");
         sometimes!(self.membership.is_joint(), "elected-in-a-joint-configuration");
         sometimes!(self.log.last().index > self.commit, "elected-with-an-uncommitted-tail");
         self.heartbeat_base = self.now;
@@ -571,8 +574,8 @@ impl Core {
             // The answer names the term that was asked about.
             self.outbox.held.last_mut().expect("just pushed").term = term;
         }
-        if last < self.log.last() && self.role == Role::Follower && self.membership.is_voter(from) {
-            self.help_out();
+        if last < self.log.last() && self.role == Role::Follower {
+            self.help_out(from, last);
         }
     }
 
@@ -589,10 +592,11 @@ impl Core {
     /// Handles a vote request that reaches a removed or demoted replica from a voter unaware of that change. The voter
     /// may need this vote under the old configuration but cannot get it, because its log is older, so the group would
     /// be stuck. This replica therefore campaigns unless it hears a leader within an election timeout, and leads until
-    /// the remaining voters know what is committed. Only their votes count.
-    fn help_out(&mut self) {
-        if !self.is_voter && !self.hears_leader() && !self.asked_to_help && !self.cannot_lead() {
-            sometimes!("non-voter-helps-out");
+    /// the remaining voters know what is committed. Only their votes count. A replica without state does likewise.
+    fn help_out(&mut self, candidate: ReplicaId, last: LogPos) {
+        let is_former_voter = !self.is_voter && !self.cannot_lead() && self.membership.is_voter(candidate);
+        if (is_former_voter || self.can_supply(candidate, last)) && !self.hears_leader() && !self.asked_to_help {
+            sometimes!(is_former_voter, "non-voter-helps-out");
             self.asked_to_help = true;
             self.election_base = self.now;
         }

@@ -279,7 +279,7 @@ impl Core {
     /// Adopts the snapshot's membership and resumes applying after its index.
     fn hand_out_after(&mut self, index: Index, meta: &SnapshotMeta) {
         self.guard = Guard::None;
-        self.apply.handed = index;
+        (self.apply.handed, self.apply.scanned) = (index, Index::ZERO);
         self.forget_lease_setting();
         self.apply.cold = LazyBox::default();
         self.membership = Arc::new(meta.membership.clone());

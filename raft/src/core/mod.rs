@@ -3,7 +3,7 @@
 //! [`Core`] is a state machine: every input is a method, and [`Core::take_output`] collects every output. Each
 //! submodule implements one part of the protocol: `election`, `replication` (leader side), `follower`, `proposals`,
 //! `pacing`, `forwards`, `read`, `lease`, `transfer`, `target_check`, `promotion`, `removal`, `delegation`, `quiesce`,
-//! `witness_hold`, and `ready` (building the output).
+//! `stateless`, `witness_hold`, and `ready` (building the output).
 //!
 //! An entry is *handed out* when it is returned to the caller to be applied.
 //!
@@ -31,6 +31,7 @@ mod ready;
 mod removal;
 mod replication;
 mod splits;
+mod stateless;
 mod status;
 mod target_check;
 mod transfer;
@@ -98,7 +99,7 @@ pub enum Guard {
     None,
     /// The state machine cannot be recovered locally: no snapshot is readable, or a committed entry that it needs is
     /// corrupt. The hard state and the log's indexes and terms are intact. The replica votes and acknowledges, but does
-    /// not campaign, serve reads or hand out entries.
+    /// not serve reads or hand out entries. It leads only to supply a log that no other candidate has.
     NeedsSnapshot {
         /// The corrupt entry, or zero. The snapshot must cover it.
         through: Index,
@@ -215,6 +216,8 @@ struct ApplyCursor {
     handed: Index,
     /// The applied index reported by the state machine.
     applied: Index,
+    /// The last index that a replica without state has scanned for membership changes, or zero.
+    scanned: Index,
     /// The first index of the last cold read.
     cold_from: Index,
     cold: LazyBox<ColdRead>,
@@ -268,9 +271,9 @@ pub struct Core {
     peers: Vec<Progress>,
     /// Leader: something may be due to members at the end of the round.
     dirty: bool,
-    /// This replica was removed, but the others may need it to be elected once more.
+    /// This replica was removed or has no state, but the others may need it to be elected once more.
     asked_to_help: bool,
-    /// Leader: elected after it was removed, until the others know what is committed.
+    /// Leader: elected after it was removed or without state, until the others know what is committed.
     helps_out: bool,
     /// Leader: the target of the leader transfer in progress.
     transferee: Option<ReplicaId>,
@@ -622,6 +625,8 @@ impl Core {
             if self.role != Role::Follower {
                 self.become_follower(self.term, None);
             }
+        } else if self.guard == (Guard::NeedsSnapshot { through: Index::ZERO }) {
+            self.guard = Guard::NeedsSnapshot { through };
         }
     }
 
@@ -635,7 +640,7 @@ impl Core {
         self.durability.in_flight() && (self.commit > self.durability.durable() || self.is_quiescing() || acts())
     }
 
-    /// Whether this replica is a witness or has lost data, and so cannot lead in any configuration.
+    /// Whether this replica is a witness or has lost data, and so cannot serve as a leader in any configuration.
     fn cannot_lead(&self) -> bool {
         let witness = self.is_witness && !plant::is("witness-campaigns");
         witness || self.guard != Guard::None

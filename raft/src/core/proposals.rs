@@ -5,7 +5,7 @@
 
 use super::config::ChangeChecks;
 use super::output::{ProposeOptions, Proposed, Refused, RefusedWhy};
-use super::{Core, Role};
+use super::{Core, Guard, Role};
 use crate::ids::{Index, ReplicaId, Term, Time};
 use crate::log::run::{EntryKind, Origin, Run, RunBuilder};
 use crate::membership::changer::{ChangeError, ConfigChange};
@@ -123,8 +123,8 @@ impl Core {
             sometimes!("proposal-during-a-transfer");
             return Some(RefusedWhy::Transferring);
         }
-        // Removed, it leads only until its followers have learned of that.
-        if !self.membership.contains(self.id) {
+        // Removed or without state, it leads only until its followers have its log.
+        if !self.membership.contains(self.id) || self.guard != Guard::None {
             return Some(RefusedWhy::NoLeader);
         }
         let bytes_max = self.config.unapplied_bytes_max;

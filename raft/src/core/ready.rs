@@ -69,6 +69,7 @@ impl Core {
         // learn of it.
         self.end_round();
         self.hand_out(&mut out.committed);
+        self.scan();
         self.resume_deferred_campaign();
         self.announce();
         let install = self.outbox.cold.get_mut().and_then(|cold| cold.install.take());
@@ -101,6 +102,7 @@ impl Core {
             || (self.apply.handed < self.may_hand_out()
                 && self.apply.cold.ticket.is_none()
                 && self.reads_on_when_applied().is_none())
+            || self.must_scan()
             || self.durability.is_dirty(self.log.last().index, self.ballot())
             || self.quiesce.save_commit
             || self.announced != (self.role, self.leader, self.term)
@@ -125,7 +127,7 @@ impl Core {
     pub fn reads_on_when_applied(&self) -> Option<Index> {
         let ApplyCursor { handed, applied, cold_from, .. } = self.apply;
         let is_cold = self.spills() || (handed < self.may_hand_out() && handed.next() < self.log.cached_from());
-        (is_cold && applied < cold_from && cold_from <= handed).then_some(cold_from)
+        (is_cold && self.guard == Guard::None && applied < cold_from && cold_from <= handed).then_some(cold_from)
     }
 
     fn hand_out(&mut self, committed: &mut Vec<Run>) {
@@ -146,7 +148,7 @@ impl Core {
 
     /// The committed runs from `lo` on, from a cold read, of which all are handed out, or from memory. `None` when they
     /// must be read first.
-    fn next_committed(&mut self, lo: Index, hi: Index, bytes_max: usize) -> Option<SmallVec<[Run; 1]>> {
+    pub(super) fn next_committed(&mut self, lo: Index, hi: Index, bytes_max: usize) -> Option<SmallVec<[Run; 1]>> {
         let fetched = self.apply.cold.get_mut().map(|cold| std::mem::take(&mut cold.fetched)).unwrap_or_default();
         self.apply.cold.shrink();
         if fetched.first().is_some_and(|r| r.first() <= lo && r.last() >= lo) {
@@ -189,7 +191,7 @@ impl Core {
 
     /// Puts the committed change at `index` into effect. Single changes are safe only after commit, together with the
     /// saved commit index; joint changes are safe either way.
-    fn put_into_effect(&mut self, change: &ConfigChange, index: Index) {
+    pub(super) fn put_into_effect(&mut self, change: &ConfigChange, index: Index) {
         let next = self.membership.after(change, index);
         let gone: SmallVec<[ReplicaId; 4]> = self.membership.replicas().filter(|r| !next.contains(*r)).collect();
         self.membership = Arc::new(next);

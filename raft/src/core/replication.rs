@@ -40,7 +40,7 @@ impl Core {
                 self.send_due(at);
             }
         }
-        // A removed replica leads only until a quorum of the remaining voters knows the commit index.
+        // A replica that helps out leads only until a quorum of the remaining voters knows the commit index.
         if self.helps_out && self.log.term_at(self.commit) == Some(self.term) {
             self.become_follower(self.term, None);
         }
@@ -106,7 +106,7 @@ impl Core {
         if self.apply.cold.ticket == Some(ticket) {
             self.apply.cold = ColdRead { ticket: None, fetched: runs.unwrap_or_default() }.into();
             if damaged {
-                self.need_snapshot(self.apply.handed.next());
+                self.need_snapshot(self.configured().next());
             }
             return;
         }
@@ -352,7 +352,7 @@ impl Core {
     /// Sends a witness the log position and membership that replace compacted entries or the initial membership. The
     /// message is small and needs no stream. If it is lost, the next probe is rejected and it is sent again.
     fn send_witness_snapshot(&mut self, at: usize) {
-        let index = self.apply.handed;
+        let index = self.configured();
         let term = self.log.term_at(index).expect("the last index handed out is in the log or is its start");
         let membership = (*self.membership).clone();
         let peer = &mut self.peers[at];

@@ -192,3 +192,48 @@ fn no_snapshot_is_requested_until_it_would_cover_the_needed_index() {
     c.give(message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(9) }));
     assert_eq!(c.node(1).snapshots_wanted.len(), 1, "requested a second snapshot while the first is being sent");
 }
+
+/// Replica 3 has no state. It has acknowledged what `lead` proposed, which replica 2 lacks. Replica 1 is gone.
+fn with_entries_only_on_a_replica_without_state(lead: impl FnOnce(&mut Cluster)) -> Cluster {
+    let mut c = guarded(3, Guard::NeedsSnapshot { through: Index::ZERO });
+    c.isolate(2);
+    lead(&mut c);
+    c.write(1, &["c"]);
+    assert_eq!(c.node(1).payloads(), ["a", "b", "c"]);
+    c.heal();
+    c.isolate(1);
+    c
+}
+
+#[test]
+fn a_replica_without_state_supplies_its_log_and_steps_down() {
+    let mut c = with_entries_only_on_a_replica_without_state(|_| {});
+    c.pass(20 * ELECTION);
+    assert_eq!((c.core(2).role(), c.node(2).payloads()), (Role::Leader, ["a", "b", "c"].map(String::from).to_vec()));
+    assert!(c.node(3).payloads().is_empty());
+}
+
+#[test]
+fn a_replica_without_state_campaigns_in_the_committed_membership() {
+    let add = ConfigChange::add_learner(id(4), Member::default());
+    let mut c = with_entries_only_on_a_replica_without_state(|c| c.write_change(1, add));
+    assert!(!c.core(3).membership().contains(id(4)));
+    c.pass(20 * ELECTION);
+    assert_eq!((c.core(2).role(), c.node(2).payloads().len()), (Role::Leader, 3));
+    assert!(c.core(3).membership().contains(id(4)) && c.core(3).handed().is_zero());
+}
+
+#[test]
+fn a_replica_without_state_does_not_help_a_candidate_that_needs_a_snapshot() {
+    let mut c = Cluster::elected();
+    c.isolate(2);
+    c.write(1, &["a"]);
+    c.pass(2 * HEARTBEAT);
+    c.compact(3);
+    let now = c.now;
+    c.core(3).lose_machine(now);
+    c.heal();
+    c.isolate(1);
+    c.pass(10 * ELECTION);
+    assert!(c.core(3).role() == Role::Follower && c.core(3).last().term == Term(1));
+}

@@ -22,7 +22,7 @@ pub struct ReplicaLog {
     pub origin: u64,
     /// The position of its last entry.
     pub last: (Term, Index),
-    /// The start of its log, and the first entry of each later term.
+    /// The start of its log, and the first entry of each later term. Empty if the log cannot be read.
     pub terms: Vec<(Term, Index)>,
     /// Its commit index.
     pub commit: Index,
@@ -57,6 +57,8 @@ impl Starter {
         // The files of the old epoch may be gone once the first snapshot of the new one exists.
         let is_pending = host.stores.recoveries.pending(group, Some(&state)).is_some_and(|new| !new.is_child);
         let is_intact = is_pending || (is_readable && !is_witness && !needs_snapshot);
+        let terms = [&state.start].into_iter().chain(&state.terms).filter(|_| is_intact || known.is_some());
+        let terms = terms.map(|pos| (pos.term, pos.index)).collect();
         let memberships = if base.voters.is_empty() { Vec::new() } else { known.unwrap_or_else(|| vec![base.clone()]) };
         let covered = snapshot.map_or(Index::ZERO, |meta| meta.pos.index);
         let splits = lineage.iter().flat_map(Lineage::children).filter(|split| split.index > covered);
@@ -68,7 +70,7 @@ impl Starter {
             epoch: state.bootstrap.epoch,
             origin: state.bootstrap.fingerprint.bits(),
             last,
-            terms: [&state.start].into_iter().chain(&state.terms).map(|pos| (pos.term, pos.index)).collect(),
+            terms,
             commit: state.hard_state.commit.max(covered),
             is_intact: is_intact && !host.stores.recoveries.is_unusable(group, replica),
             has_leader: leader.is_some_and(|leader| !host.is_banned(leader)),
