@@ -93,7 +93,7 @@ impl GroupShared {
     pub(crate) fn check_at(&self, index: Index) -> CheckAnswer {
         // The hash is recorded before the applied index is published.
         let applied = Index(self.published.applied.load(Ordering::Acquire));
-        if applied < index {
+        if applied < index || self.machine.is_lost() || self.published.needs_snapshot() {
             return CheckAnswer::Behind(applied);
         }
         let cold = self.cold.lock();

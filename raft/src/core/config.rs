@@ -66,8 +66,8 @@ pub struct CoreConfig {
     /// A replica whose election timeout has passed waits for
     /// [`Core::permit_campaign`](crate::Core::permit_campaign), and one of two concurrent pre-candidates yields.
     pub paced_elections: bool,
-    /// A leader transfer first checks the target's applied index. The caller must answer `Check` messages, and pass the
-    /// answers to [`Core::target_answered`](crate::Core::target_answered).
+    /// A leader transfer or an automatic promotion first checks the target's applied index. The caller must answer `Check`
+    /// messages, and pass the answers to [`Core::target_answered`](crate::Core::target_answered).
     pub checks_transfer_target: bool,
     /// The group may have read leases, which a new leader then waits for. The caller must pass the setting of each snapshot
     /// to [`Core::restore_lease`](crate::Core::restore_lease).

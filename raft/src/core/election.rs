@@ -114,7 +114,7 @@ impl Core {
             Role::Leader => {
                 let heartbeat = self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos);
                 let quorum_check = self.election_base.plus_nanos(self.config.election_timeout_nanos);
-                heartbeat.min(quorum_check).min(self.target_check_deadline())
+                heartbeat.min(quorum_check).min(self.target_check_deadline()).min(self.state_checks_deadline())
             }
             _ if self.campaign_due => Time(u64::MAX),
             _ if self.may_time_out() || self.transfer.awaited.is_some() => self.election_deadline(),
@@ -204,6 +204,7 @@ impl Core {
             self.transfer_times_out();
         }
         self.advance_target_check();
+        self.advance_state_checks();
         if !self.advance_round() && self.now >= self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos) {
             self.heartbeat_base = self.now;
             self.maybe_transfer_automatically();

@@ -4,16 +4,23 @@
 //! receives, within one election timeout, all entries that the leader had at the start of a *round*. The remainder
 //! takes no longer, so promoting it delays commits less than an election would.
 //!
+//! The log is not enough: a learner acknowledges a snapshot before it has recovered from it, and may never be able to. So
+//! the leader also asks for its applied index, with [`Body::Check`], which every release answers.
+//!
 //! Invariants: a promotion is proposed like any other change, only when none is pending. It is never proposed twice: it
 //! is pending until it takes effect, which removes it from the membership.
 
 use super::progress::ProgressState;
 use super::{Core, Role};
-use crate::ids::{Index, ReplicaId, Time};
+use crate::ids::{Index, ReplicaId, Term, Time};
 use crate::lazy_box::{Emptied, LazyBox};
 use crate::log::run::{EntryKind, Origin, RunBuilder};
 use crate::membership::changer::{Change, ChangeKind, ConfigChange, Promotion};
+use crate::message::{Body, CheckAnswer};
 use crate::sometimes;
+
+/// The shortest pause before a learner is asked for its applied index again. It grows with the wait.
+const ASK_PAUSE_NANOS_MIN: u64 = 1_000_000;
 
 /// A catch-up round: the learner must reach `target`, the leader's last index at `since`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +28,17 @@ pub(super) struct Round {
     learner: ReplicaId,
     target: Index,
     since: Time,
+    /// Set until the learner has confirmed that it has the state.
+    check: Option<StateCheck>,
+}
+
+/// The query whether a learner has applied `index`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct StateCheck {
+    index: Index,
+    since: Time,
+    /// When to ask again, if that is to be before the next heartbeat.
+    ask_at: Option<Time>,
 }
 
 /// The rounds of learners that await promotion. Usually empty.
@@ -45,7 +63,7 @@ impl Core {
         }
     }
 
-    /// Proposes at most one promotion. Called once per heartbeat.
+    /// Proposes at most one promotion. Called once per heartbeat, and when a learner turns out to have the state.
     pub(super) fn promote_caught_up_learner(&mut self) {
         if self.membership.promotions.is_empty() {
             self.rounds = LazyBox::default();
@@ -72,16 +90,74 @@ impl Core {
         let peer = &self.peers[at];
         let here = peer.is_responsive(self.config.check_quorum) && peer.state == ProgressState::Replicate;
         let here = here && !peer.lacks_state();
+        let check = self.new_state_check();
         let Some(round) = self.rounds.0.iter_mut().find(|r| r.learner == learner) else {
-            self.rounds.0.push(Round { learner, target: last, since: now });
+            self.rounds.0.push(Round { learner, target: last, since: now, check });
+            self.ask_for_state(|round| round.learner == learner);
             return false;
         };
+        if round.check.is_some() {
+            self.ask_for_state(|round| round.learner == learner);
+            return false;
+        }
         if peer.matched < round.target || !here {
             return false;
         }
         let took = now.nanos_since(round.since);
         (round.target, round.since) = (last, now);
         took < self.config.election_timeout_nanos
+    }
+
+    fn new_state_check(&self) -> Option<StateCheck> {
+        self.config.checks_transfer_target.then_some(StateCheck { index: self.commit, since: self.now, ask_at: None })
+    }
+
+    /// Forgets that a learner has had the state, because it needs a snapshot.
+    pub(super) fn recheck_state(&mut self, learner: ReplicaId) {
+        let check = self.new_state_check();
+        if let Some(round) = self.round_of(learner) {
+            round.check = check;
+        }
+    }
+
+    fn round_of(&mut self, learner: ReplicaId) -> Option<&mut Round> {
+        self.rounds.get_mut()?.0.iter_mut().find(|round| round.learner == learner)
+    }
+
+    fn ask_for_state(&mut self, is_due: impl Fn(&Round) -> bool) {
+        for at in 0..self.rounds.0.len() {
+            let round = &mut self.rounds.0[at];
+            if is_due(round)
+                && let Some(check) = &mut round.check
+            {
+                check.ask_at = None;
+                let (learner, index) = (round.learner, check.index);
+                self.send_early(learner, Term::ZERO, Body::Check { index });
+            }
+        }
+    }
+
+    /// When a learner is next asked between two heartbeats.
+    pub(super) fn state_checks_deadline(&self) -> Time {
+        self.rounds.0.iter().filter_map(|round| round.check?.ask_at).min().unwrap_or(Time(u64::MAX))
+    }
+
+    pub(super) fn advance_state_checks(&mut self) {
+        let now = self.now;
+        self.ask_for_state(|round| round.check.and_then(|check| check.ask_at).is_some_and(|at| at <= now));
+    }
+
+    /// Handles a member's answer to [`Body::Check`].
+    pub(super) fn learner_answered(&mut self, from: ReplicaId, index: Index, answer: CheckAnswer) {
+        let now = self.now;
+        let Some(round) = self.round_of(from) else { return };
+        let Some(check) = round.check.as_mut().filter(|check| check.index == index) else { return };
+        if let CheckAnswer::Behind(_) = answer {
+            check.ask_at = Some(now.plus_nanos(ASK_PAUSE_NANOS_MIN.max(now.nanos_since(check.since) / 4)));
+        } else {
+            round.check = None;
+            self.promote_caught_up_learner();
+        }
     }
 
     fn promote(&mut self, learner: ReplicaId, replaces: Option<ReplicaId>) -> bool {
@@ -108,7 +184,8 @@ impl Core {
     /// See [`Core::hash_timeless`]. Hashes only whether each round is still within its time limit.
     pub(super) fn hash_rounds<H: std::hash::Hasher>(&self, rounds: &CatchUpRounds, state: &mut H) {
         use std::hash::Hash as _;
-        for Round { learner, target, since } in &rounds.0 {
+        for Round { learner, target, since, check } in &rounds.0 {
+            check.map(|check| check.index).hash(state);
             (learner, target, self.now.nanos_since(*since) < self.config.election_timeout_nanos).hash(state);
         }
     }

@@ -49,6 +49,7 @@ impl Core {
     /// The engine began to stream a snapshot at `pos` to the member: no appends until it is there.
     pub fn snapshot_sending(&mut self, to: ReplicaId, pos: LogPos) {
         let Some(at) = self.peer(to) else { return };
+        self.recheck_state(to);
         let peer = &mut self.peers[at];
         peer.is_sent_snapshot = true;
         if peer.keeps_log {
@@ -371,6 +372,7 @@ impl Core {
             self.dropped += 1;
             return;
         };
+        self.recheck_state(from);
         let handed = self.apply.handed;
         let peer = &mut self.peers[at];
         peer.active = true;

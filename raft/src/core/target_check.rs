@@ -41,6 +41,7 @@ impl Core {
         target: Willingness,
     ) {
         self.set_time(now);
+        self.learner_answered(from, index, answer);
         let Some(mut check) = self.transfer.check.filter(|check| (check.to, check.index) == (from, index)) else {
             return;
         };
