@@ -12,9 +12,13 @@
 //! - A child that has a snapshot is never overwritten, and a blank one keeps its term and vote.
 //! - A failure, or a local child of another origin, stops the parent replica before the drop.
 
+mod abandon;
+
 use crate::error::StartError;
 use crate::events::ReplicaEvent;
 use crate::group::GroupShared;
+use crate::group::admin::Reply;
+use crate::host::split::abandon::AbandonJob;
 use crate::host::start::{Start, StartSpec, Starter};
 use crate::host::stored::is_blank;
 use crate::mailbox::{Command, MachineJob};
@@ -24,7 +28,7 @@ use crate::state::registry::splits::{SplitOutcome, SplitRunner, SplitTask};
 use crate::state::snapshots::stalls::HeldPermit;
 use crate::util::Backoff;
 use longboat_io::{Job, JobState, Progress};
-use longboat_logdb::SnapshotRecord;
+use longboat_logdb::{GroupState, SnapshotRecord};
 use longboat_raft::{History, ReplicaId, SnapshotMeta};
 use longboat_rsm::snapshot::{Content, Prepared, SaveJob, SaveTask, SavedSnapshot, SnapshotError, SnapshotHeader};
 use longboat_rsm::split::is_stored;
@@ -41,6 +45,11 @@ impl SplitRunner for Starter {
         let (stage, method) = (Stage::Check, SplitMethod::Copy);
         Seeder { starter: self, task, split, stage, method, built, saved, has_files, stopped, backoff, progress }
             .spawn();
+    }
+
+    fn abandon_children(self: Arc<Self>, parent: GroupState, reply: Reply<()>) {
+        let spawner = Arc::clone(&self.snapshots.spawner);
+        spawner.spawn(Box::new(AbandonJob { starter: self, parent, children: None, reply: Some(reply) }));
     }
 }
 
@@ -321,6 +330,7 @@ impl Seeder {
     /// Writes the child's snapshot in a job of its own, then continues.
     fn save(mut self, kind: MachineKind) {
         let (io, parent) = (Arc::clone(&self.starter.snapshots), Arc::clone(self.parent()));
+        parent.host.note_unstarted(self.split.child(), &self.task.begin.machine_type);
         let prepare = |machine: &mut dyn DynMachine| {
             let may_split = self.method == SplitMethod::Copy && kind == MachineKind::OnDisk;
             let method = if may_split { machine.split_in_place(&self.split)? } else { self.method };
@@ -387,6 +397,7 @@ impl Seeder {
             let factories = &parent.host.factories;
             self.call(|| factories.delete_unused(&self.task.begin.machine_type, child, parent.replica))??;
         }
+        parent.host.forget_unstarted(child);
         tracing::info!(group = %parent.group, replica = %parent.replica, %child, %index, "split applied");
         parent.emit(|| ReplicaEvent::Split { child, index });
         Ok(self.applied(SplitOutcome::Accepted))

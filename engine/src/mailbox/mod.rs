@@ -41,6 +41,8 @@ pub enum Command {
     },
     /// Remove the group's data once it is unloaded.
     RemoveData(GroupId, Reply<()>),
+    /// Write the tombstone of a replica whose removal has begun.
+    Tombstone(GroupId, ReplicaId, Reply<()>),
     /// List the groups that depend on this host.
     Survey(Reply<DrainSurvey>),
     /// A client's admin request.

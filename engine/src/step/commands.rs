@@ -7,6 +7,7 @@ use crate::mailbox::Command;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::step::StepWorker;
+use crate::step::teardown::write_tombstone;
 use longboat_raft::{Body, Time};
 use longboat_rsm::RequestError;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ impl StepWorker {
                 reply.resolve(state.ok_or(RequestError::Busy));
             }),
             Command::RemoveData(group, reply) => self.teardown.remove_data(&mut self.cx, group, reply),
+            Command::Tombstone(group, replica, reply) => write_tombstone(&mut self.cx, group, replica, reply),
             Command::Survey(mut reply) => reply.resolve(Ok(self.survey())),
             Command::Request(shared, request) => {
                 self.with_replica(&shared, |replica, cx| replica.admin_request(cx, now, request));

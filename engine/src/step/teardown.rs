@@ -6,6 +6,7 @@
 //!   deleted.
 //! - Files are deleted only after the tombstone is durable, so no record that survives a crash refers to a missing
 //!   file.
+//! - The storage of a child that never started is deleted before its parent's tombstone, since only the parent names it.
 
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::group::admin::Reply;
@@ -17,7 +18,7 @@ use crate::state::HostShared;
 use ahash::AHashMap;
 use longboat_io::{Job, JobState};
 use longboat_logdb::{GroupState, Record, Update};
-use longboat_raft::GroupId;
+use longboat_raft::{GroupId, ReplicaId};
 use longboat_rsm::{MachineKind, RequestError};
 use std::sync::Arc;
 
@@ -78,7 +79,7 @@ impl Teardown {
                 self.removals.entry(group).or_default().push(reply);
                 self.refuse_if_stalled(&cx.io.host, group);
             }
-            None => write_tombstone(cx, group, reply),
+            None => remove(cx, group, reply),
         }
     }
 
@@ -97,16 +98,24 @@ impl Teardown {
     /// Runs the removals that waited for the group's replica to stop.
     pub(super) fn run_removals(&mut self, cx: &mut StepContext, group: GroupId) {
         for reply in self.removals.remove(&group).unwrap_or_default() {
-            write_tombstone(cx, group, reply);
+            remove(cx, group, reply);
         }
     }
 }
 
-fn write_tombstone(cx: &mut StepContext, group: GroupId, reply: Reply<()>) {
-    if let Some((replica, reply)) = cx.io.host.registry.begin_removal(group, reply) {
-        cx.pipeline.push(Update { group, record: Some(Box::new(Record::Removed { replica })), ..Update::default() });
-        cx.pipeline.after_durable(AfterDurable::Tombstoned { group, replica, reply });
+fn remove(cx: &mut StepContext, group: GroupId, reply: Reply<()>) {
+    let host = &cx.io.host;
+    let parent = host.has_unstarted().then(|| host.registry.stored(group).zip(host.splits.runner())).flatten();
+    match (host.registry.begin_removal(group, reply), parent) {
+        (Some((_, reply)), Some((parent, runner))) => runner.abandon_children(parent, reply),
+        (Some((replica, reply)), None) => write_tombstone(cx, group, replica, reply),
+        (None, _) => {}
     }
+}
+
+pub(super) fn write_tombstone(cx: &mut StepContext, group: GroupId, replica: ReplicaId, reply: Reply<()>) {
+    cx.pipeline.push(Update { group, record: Some(Box::new(Record::Removed { replica })), ..Update::default() });
+    cx.pipeline.after_durable(AfterDurable::Tombstoned { group, replica, reply });
 }
 
 /// Serves a rewrite request that arrived after the replica left the table. The log store would not repeat it soon.

@@ -2,7 +2,7 @@
 //!
 //! A replica is *managed* if the catalog names its factory, or a factory adopts its group.
 //!
-//! Invariant: a state machine's storage is deleted only while its group has a tombstone and no other replica here.
+//! Invariant: a state machine's storage is deleted only while its group has no replica here.
 
 use crate::config::{CATALOG_FACTORY, CATALOG_GROUPS, ReplicaConfig};
 use crate::error::StartError;
@@ -198,9 +198,9 @@ impl Factories {
             .map_err(|reason| StartError::Machine { group, reason })
     }
 
-    /// Deletes the storage that a split in place has created for a replica with a tombstone.
+    /// Deletes the storage that a split in place has created for a replica that does not start.
     pub(crate) fn delete_unused(&self, machine: &str, group: GroupId, replica: ReplicaId) -> Result<(), String> {
-        self.find(machine).map_or(Ok(()), |factory| factory.delete(group, replica))
+        self.find(machine).map_or(Ok(()), |factory| guarded(|| factory.delete(group, replica)))
     }
 
     /// Deletes the storage of a managed replica that has a tombstone, and then its record.

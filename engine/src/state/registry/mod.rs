@@ -15,6 +15,7 @@ pub(crate) mod machine_closes;
 pub mod placement_file;
 pub mod splits;
 mod tombstones;
+mod unstarted;
 
 use crate::error::StartError;
 use crate::group::GroupShared;

@@ -5,7 +5,10 @@
 
 use crate::config::FIRST_EPOCH;
 use crate::group::GroupShared;
+use crate::group::admin::Reply;
 use crate::state::HostShared;
+use crate::state::registry::unstarted::Unstarted;
+use longboat_logdb::GroupState;
 use longboat_raft::{Fingerprint, GroupId, History, LogPos, Time, stable_hash};
 use longboat_rsm::SplitRefusal;
 use longboat_rsm::split::SplitBegin;
@@ -24,6 +27,7 @@ pub struct Splits {
     reserved: Mutex<BTreeMap<GroupId, Reservation>>,
     /// The parent and child of each [`SplitTask`].
     seeding: Mutex<Vec<(GroupId, GroupId)>>,
+    pub(super) unstarted: Unstarted,
     runner: OnceLock<Weak<dyn SplitRunner>>,
 }
 
@@ -39,6 +43,9 @@ pub(crate) trait SplitRunner: Send + Sync {
     /// Takes the parent's state machine, and returns it with `MachineJob::Alone`. The parent is closed by then unless
     /// the split was applied.
     fn run(self: Arc<Self>, task: SplitTask);
+
+    /// Deletes the storage of the children that a replica has split off and not started, then has its tombstone written.
+    fn abandon_children(self: Arc<Self>, parent: GroupState, reply: Reply<()>);
 }
 
 impl Splits {
