@@ -29,8 +29,10 @@ use crate::state::snapshots::stalls::HeldPermit;
 use crate::util::Backoff;
 use longboat_io::{Job, JobState, Progress};
 use longboat_logdb::{GroupState, SnapshotRecord};
-use longboat_raft::{History, ReplicaId, SnapshotMeta};
-use longboat_rsm::snapshot::{Content, Prepared, SaveJob, SaveTask, SavedSnapshot, SnapshotError, SnapshotHeader};
+use longboat_raft::{GroupId, History, ReplicaId, SnapshotMeta};
+use longboat_rsm::snapshot::{
+    Content, Prepared, SaveJob, SaveTask, SavedSnapshot, SharedMachine, SnapshotError, SnapshotHeader,
+};
 use longboat_rsm::split::is_stored;
 use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, Split, SplitMethod, panic_text};
 use std::io::ErrorKind;
@@ -332,17 +334,10 @@ impl Seeder {
         let (io, parent) = (Arc::clone(&self.starter.snapshots), Arc::clone(self.parent()));
         parent.host.note_unstarted(self.split.child(), &self.task.begin.machine_type);
         let prepare = |machine: &mut dyn DynMachine| {
-            let may_split = self.method == SplitMethod::Copy && kind == MachineKind::OnDisk;
-            let method = if may_split { machine.split_in_place(&self.split)? } else { self.method };
-            let prepared = Prepared::of_child(parent.machine.shared(), machine, parent.group, &self.split, kind);
-            let prepared = parent.at_finalized_level(prepared);
-            if method == SplitMethod::Copy {
-                return Ok((method, prepared, Content::Full));
-            }
-            machine.sync()?;
-            Ok((method, prepared.without_state(), Content::Metadata))
+            prepare_child((parent.group, parent.machine.shared()), machine, &self.split, kind)
         };
-        let Ok((method, prepared, content)) = self.with_machine(prepare) else { return };
+        let Ok((prepared, content)) = self.with_machine(prepare) else { return };
+        let method = if content == Content::Metadata { SplitMethod::InPlace } else { SplitMethod::Copy };
         (self.method, self.has_files) = (method, true);
         let header = SnapshotHeader {
             group: self.split.child(),
@@ -367,7 +362,7 @@ impl Seeder {
             self.spawn();
         };
         let job = SaveJob::new(SaveTask {
-            prepared,
+            prepared: parent.at_finalized_level(prepared),
             header,
             replica: parent.replica,
             // The parent's writes wait for this file, so it is not throttled.
@@ -424,6 +419,24 @@ impl Drop for Seeder {
         }
         parent.job_done(MachineJob::Alone);
     }
+}
+
+/// Prepares the first snapshot of a child of this `kind`, after splitting in place if the parent's state machine can. The
+/// snapshot then holds only metadata. A state machine that stores the split already must have split in place.
+pub(super) fn prepare_child(
+    (parent, shared): (GroupId, &SharedMachine),
+    machine: &mut dyn DynMachine,
+    split: &Split,
+    kind: MachineKind,
+) -> Result<(Prepared, Content), MachineError> {
+    let is_in_place = is_stored(machine, split)
+        || (kind == MachineKind::OnDisk && machine.split_in_place(split)? == SplitMethod::InPlace);
+    let prepared = Prepared::of_child(shared, machine, parent, split, kind);
+    if !is_in_place {
+        return Ok((prepared, Content::Full));
+    }
+    machine.sync()?;
+    Ok((prepared.without_state(), Content::Metadata))
 }
 
 fn is_disk_full(error: &SnapshotError) -> bool {

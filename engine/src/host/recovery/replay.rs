@@ -4,7 +4,7 @@
 //! effect: they never reach a state machine, and the snapshot has its own members.
 //!
 //! Invariants:
-//! - A child's snapshot is durable before its parent drops the part.
+//! - A child's snapshot is durable before its parent drops the part or, after a split in place, applies anything more.
 //! - An interrupted replay can be repeated: on-disk storage skips the entries that it has.
 
 use crate::config::ReplicaConfig;
@@ -12,6 +12,7 @@ use crate::error::StartError;
 use crate::host::load_log::READ_BYTES;
 use crate::host::open_machine::{Opened, StartPoint};
 use crate::host::restart_check::memberships;
+use crate::host::split::prepare_child;
 use crate::host::start::Starter;
 use crate::host::stored::is_blank;
 use crate::state::peers::recoveries::NewEpoch;
@@ -21,7 +22,7 @@ use longboat_raft::{GroupId, Guard, Index, LogPos, Member, Membership, ReplicaId
 use longboat_rsm::snapshot::{
     Content, Prepared, RecoverJob, RecoverTask, SaveJob, SaveTask, SharedMachine, SnapshotError, SnapshotHeader,
 };
-use longboat_rsm::split::{SplitEntry, is_stored, replay_run};
+use longboat_rsm::split::{SplitBegin, SplitEntry, is_stored, replay_run};
 use longboat_rsm::{MachineError, MachineKind, WitnessMachine, panic_text};
 use parking_lot::Mutex;
 use std::panic::AssertUnwindSafe;
@@ -92,8 +93,7 @@ impl Replay<'_> {
                 _ => ReplayError::Failed(error.to_string()),
             })?;
             for run in runs {
-                self.seed_child(&run)?;
-                replay_run(&mut **self.machine.lock(), &run)?;
+                self.apply(&run, old.hard_state.commit)?;
                 applied = run.last();
             }
         }
@@ -133,35 +133,66 @@ impl Replay<'_> {
         }
     }
 
-    /// Saves the first snapshot of a child that no survivor has, if `run` splits one off.
-    fn seed_child(&self, run: &Run) -> Result<()> {
-        let Some(SplitEntry::Begin(begin)) = SplitEntry::of(run) else { return Ok(()) };
+    /// Applies a run. The replica knows the entries through `commit` to be committed.
+    fn apply(&self, run: &Run, commit: Index) -> Result<()> {
+        if let Some(SplitEntry::Begin(begin)) = SplitEntry::of(run) {
+            let host = &self.starter.host;
+            // The split may never have happened, and no other group would have the child's keys.
+            let is_void = run.first() > commit && host.factories.is_deleted(begin.child);
+            if !self.seed_child(run, &begin)? {
+                host.delete_unstarted(begin.child, self.config.replica).map_err(ReplayError::Failed)?;
+            }
+            if is_void {
+                return Ok(self.machine.lock().apply_run(run, None)?);
+            }
+        }
+        Ok(replay_run(&mut **self.machine.lock(), run)?)
+    }
+
+    /// Saves the first snapshot of a split's child, if no survivor has the child. Returns whether that snapshot exists.
+    fn seed_child(&self, run: &Run, begin: &SplitBegin) -> Result<bool> {
         let (host, child, split) = (&self.starter.host, begin.child, begin.at(run.first()));
         let stored = host.registry.stored(child);
         let new = host.stores.recoveries.pending(child, stored.as_ref()).filter(|new| new.is_child);
         let has_state = stored.as_ref().is_some_and(|state| !is_blank(state))
             || host.hosted_replica(child).is_some_and(|hosted| !hosted.membership.hosts.is_empty());
-        let Some(new) = new.filter(|_| !has_state) else { return Ok(()) };
+        let Some(new) = new.filter(|_| !has_state && !host.factories.is_deleted(child)) else { return Ok(false) };
+        if self.starter.first_snapshot(child, new)?.is_some() {
+            return Ok(true);
+        }
         let machine = self.machine.lock();
-        if is_stored(&**machine, &split) || machine.check_split(&split).is_err() {
-            return Ok(());
+        let was_applied = is_stored(&**machine, &split);
+        let may_be_unfinished = machine.storage().is_some_and(|storage| storage.last_command == split.index());
+        if !may_be_unfinished && (was_applied || machine.check_split(&split).is_err()) {
+            return Ok(false);
         }
         drop(machine);
-        if self.starter.first_snapshot(child, new)?.is_some() {
-            return Ok(());
-        }
-        let kind = match host.prepare_replica(&begin.machine_type, child, new.replica, false) {
-            Ok(built) => built.machine.kind(),
-            // The child was deleted.
-            Err(StartError::Removed { .. }) => return Ok(()),
-            Err(error) => return Err(ReplayError::Failed(format!("cannot split off group {child}: {error}"))),
+        let failed = |reason| ReplayError::Failed(format!("cannot split off group {child}: {reason}"));
+        let built = match host.prepare_replica(&begin.machine_type, child, new.replica, false) {
+            Ok(built) => built.machine,
+            Err(StartError::Removed { .. }) => return Ok(false),
+            Err(error) => return Err(failed(error.to_string())),
         };
-        if kind == MachineKind::OnDisk {
-            self.starter.snapshots.store().distrust_storage(child, new.replica, new.epoch)?;
+        let kind = built.kind();
+        if was_applied {
+            // Only a split in place has left the child's state in the storage.
+            match Opened::open(built, &host.lifecycle.closing_signal()) {
+                Opened { failed: Some(reason), .. } => return Err(failed(reason)),
+                Opened { has, .. } if has != split.index() => return Ok(false),
+                _ => {}
+            }
         }
-        let prepared = Prepared::of_child(&self.machine, &**self.machine.lock(), self.config.group, &split, kind);
+        host.note_unstarted(child, &begin.machine_type);
+        let parent = (self.config.group, &self.machine);
+        let (prepared, content) = prepare_child(parent, &mut **self.machine.lock(), &split, kind)?;
+        let store = self.starter.snapshots.store();
+        if content == Content::Metadata {
+            store.trust_storage(child, new.replica)?;
+        } else if kind == MachineKind::OnDisk {
+            store.distrust_storage(child, new.replica, new.epoch)?;
+        }
         let meta = self.only_voter(LogPos::new(run.term(), run.first()), std::slice::from_ref(&begin.members));
-        self.save(prepared, (child, new), meta, (kind, Content::Full)).map(drop)
+        self.save(prepared, (child, new), meta, (kind, content)).map(|_| true)
     }
 
     /// The metadata of a snapshot in which this replica has replaced all `former` members.
