@@ -241,6 +241,7 @@ impl<'a> Judged<'a> {
         let member = |seat| member(survey, seat, sightings.iter().find(|sighting| holds(sighting, seat)));
         let is_member = |sighting: &&Sighting<'_>| seats.iter().any(|seat| holds(sighting, seat));
         let leader = sightings.iter().filter(is_member).filter(|s| s.leads()).max_by_key(|s| s.row.term).copied();
+        let lacks_state = sightings.iter().filter(is_member).any(|s| !s.leads() && s.row.under_replicated);
         let mut judged = Self {
             group,
             condition: Condition::Healthy,
@@ -252,7 +253,7 @@ impl<'a> Judged<'a> {
         };
         judged.condition = match seats {
             [] => judged.judge_unseen(survey, sightings, expected),
-            _ => judged.judge(survey, seats, expected.and_then(|expected| expected.voters_in(epoch?))),
+            _ => judged.judge(survey, seats, lacks_state, expected.and_then(|expected| expected.voters_in(epoch?))),
         };
         if expected.is_some_and(|expected| expected.is_changing) {
             (judged.condition, judged.causes) = (Condition::Changing, Vec::new());
@@ -271,7 +272,7 @@ impl<'a> Judged<'a> {
         if sightings.is_empty() { Condition::Missing } else { Condition::NoQuorum }
     }
 
-    fn judge(&mut self, survey: &Survey, seats: &[Seat], voters_needed: Option<usize>) -> Condition {
+    fn judge(&mut self, survey: &Survey, seats: &[Seat], lacks_state: bool, voters_needed: Option<usize>) -> Condition {
         let members = || seats.iter().zip(&self.members);
         self.causes
             .extend(members().filter(|(seat, _)| !seat.is_joining).filter_map(|(_, member)| Cause::of(survey, member)));
@@ -299,6 +300,7 @@ impl<'a> Judged<'a> {
             let outage = leader.row.problem.filter(|problem| *problem != Problem::LogNotCompacted);
             self.causes.push(outage.map_or(Cause::CatchingUp, |problem| Cause::Reported(leader.host, problem)));
         }
+        self.causes.extend((self.causes.is_empty() && lacks_state).then_some(Cause::CatchingUp));
         let has = seats.iter().filter(|seat| seat.votes[0]).count();
         self.causes.extend(voters_needed.filter(|needs| has < *needs).map(|needs| Cause::FewVoters { has, needs }));
         let lacks_member = !self.causes.is_empty();

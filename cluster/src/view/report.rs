@@ -7,7 +7,7 @@
 use super::{SLICE_GROUPS, yield_now};
 use crate::catalog::StrayReason;
 use crate::{Node, rpc};
-use longboat_engine::{GroupSummary, HostHealth, Problem, ReplicaRole, STORE_NOT_KNOWN};
+use longboat_engine::{GroupShared, GroupSummary, HostHealth, Problem, ReplicaRole, STORE_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -116,6 +116,7 @@ pub(super) struct Row {
     pub(super) term: Term,
     pub(super) applied: Index,
     pub(super) lag: u64,
+    /// As in the summary, or it votes and its state machine has yet to reach its snapshot.
     pub(super) under_replicated: bool,
     pub(super) problem: Option<Problem>,
 }
@@ -188,7 +189,11 @@ async fn describe(node: &Node, Describe { after, budget }: Describe) -> Report {
                 report.layouts.push(seats.clone());
                 report.layouts.len() - 1
             });
-            report.rows.push(Row::new(summary, epoch, layout, members.change_id));
+            let mut row = Row::new(summary, epoch, layout, members.change_id);
+            let is_loading = |own: Arc<GroupShared>| own.published.snapshot() > own.published.applied();
+            let seems_sound = row.problem.is_none() && members.is_voter(row.replica);
+            row.under_replicated |= seems_sound && host.group(row.group).is_some_and(is_loading);
+            report.rows.push(row);
         }
         yield_now().await;
     }

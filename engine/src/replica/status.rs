@@ -9,11 +9,13 @@ use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::state::peers::Peer;
 use crate::state::peers::links::Link;
+use crate::state::registry::deferrals;
 use crate::state::stalls::StalledMachine;
 use crate::status::problem::{Diagnosis, Problem};
 use crate::status::{FollowerState, FollowerStatus, GroupSummary, ReplicaRole, ReplicaStatus};
-use longboat_raft::{Guard, HostId, Index, Progress, ProgressState, ReplicaId, Role, Time, quorum};
+use longboat_raft::{GroupId, Guard, HostId, Index, Progress, ProgressState, ReplicaId, Role, Time, quorum};
 use smallvec::SmallVec;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -29,6 +31,7 @@ pub(crate) struct HostView<'a> {
     /// Sorted by host.
     peers: SmallVec<[(HostId, PeerView); 8]>,
     stalls: Vec<StalledMachine>,
+    deferrals: BTreeMap<GroupId, String>,
 }
 
 struct PeerView {
@@ -42,7 +45,7 @@ impl<'a> HostView<'a> {
     pub(crate) fn new(cx: &'a StepContext) -> Self {
         let mut stalls = cx.io.host.stalls.list();
         stalls.extend(cx.io.host.snapshot_stalls.list());
-        Self { cx, peers: SmallVec::new(), stalls }
+        Self { cx, peers: SmallVec::new(), stalls, deferrals: cx.io.host.splits.deferrals.list() }
     }
 
     fn peer(&mut self, id: HostId) -> &PeerView {
@@ -115,7 +118,10 @@ impl Replica {
         let is_leaderless = core.leader().is_none() && !lacks_quorum;
         found.add(Problem::NoQuorum, lacks_quorum);
         found.add(if self.is_blank() { Problem::NotJoined } else { Problem::NoLeader }, is_leaderless);
-        found.add(Problem::MachineStalled, view.stall(self).is_some());
+        found.add(
+            Problem::MachineStalled,
+            view.stall(self).is_some() || view.deferrals.contains_key(&self.config.group),
+        );
         found.add(Problem::StateLost, core.guard() != Guard::None);
         found.add(Problem::DiskFull, self.shared.host.budgets.disk().refuses_commands().is_some());
         found.add(Problem::SingleCopy, core.single_copy_after().is_some());
@@ -284,11 +290,17 @@ impl Replica {
             Problem::NoLeader if core.role() != Role::Follower => format!("it is campaigning in term {}", core.term()),
             Problem::NoLeader => format!("it has not heard from a leader in term {}", core.term()),
             Problem::MachineStalled => {
+                if let Some(reason) = view.deferrals.get(&self.config.group).filter(|_| view.stall(self).is_none()) {
+                    let cause = format!("it has no state yet, because its recovery is deferred: {reason}");
+                    return vec![Diagnosis { remedy: deferrals::REMEDY, ..Diagnosis::new(problem, cause) }];
+                }
                 let (since, in_snapshot) = view.stall(self).map_or((now, false), |s| (s.since, s.in_snapshot));
                 let call = if in_snapshot { "a snapshot save or recovery" } else { "an apply or lookup" };
                 format!("{call} has not returned for {} ms", now.nanos_since(since) / 1_000_000)
             }
-            Problem::StateLost => "its snapshot or a committed entry is corrupt or missing".to_owned(),
+            Problem::StateLost => {
+                "its snapshot is obsolete, or that or a committed entry is corrupt or missing".to_owned()
+            }
             Problem::DiskFull => {
                 let refusal = self.shared.host.budgets.disk().refuses_commands();
                 refusal.map_or_else(|| "free space was below the reserve".to_owned(), |error| error.to_string())

@@ -3,53 +3,46 @@
 //! The newest intact snapshot is used if the log has all later entries, which are replayed first. If there is none, the
 //! replica requests one from the leader and does not use the state machine until it arrives.
 //!
-//! A state machine whose keys another group still holds *defers* the recovery. The replica has the snapshot and the log on
-//! its disk meanwhile, and counts towards the quorum. A split can therefore settle, which the other group may be waiting for.
-//!
 //! Invariant: a state machine is used only when it is at the index that the replica reports.
+
+mod deferral;
 
 use crate::events::ReplicaEvent;
 use crate::group::GroupShared;
 use crate::log::fetch::RetryingReader;
 use crate::mailbox::{Command, MachineJob, Recovery};
 use crate::snapshot::SnapshotIo;
+use crate::snapshot::recover::deferral::Retry;
 use crate::state::snapshots::stalls::HeldPermit;
 use longboat_io::{Job, JobState, Progress};
-use longboat_raft::{Index, Run, SnapshotMeta, Time, sometimes};
+use longboat_raft::{Index, Run, SnapshotMeta, sometimes};
 use longboat_rsm::snapshot::{RecoverJob, RecoverTask, SnapshotError};
 use longboat_rsm::split::replay_run;
-use longboat_rsm::{MachineError, RequestError, panic_text};
+use longboat_rsm::{MachineError, panic_text};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Bytes of log that are applied in one step.
 const STEP_BYTES: usize = 1 << 20;
-/// The first delay of a deferred recovery, and how often it doubles.
-const DEFERRAL_NANOS: u64 = 10_000_000;
-const DEFERRAL_DOUBLINGS_MAX: u32 = 5;
-/// A warning is logged after each this many deferrals: about 10 seconds.
-const DEFERRALS_PER_WARNING: u32 = 32;
 
 impl SnapshotIo {
     /// Recovers the state machine from a snapshot on the pool. Corruption leaves the replica without state; any other
     /// failure stops it.
     pub fn recover(self: &Arc<Self>, shared: &Arc<GroupShared>, meta: SnapshotMeta) {
-        self.recover_again(shared, meta.pos.index, 0);
+        self.recover_from(shared, meta.pos.index);
     }
 
-    fn recover_again(self: &Arc<Self>, shared: &Arc<GroupShared>, index: Index, deferrals: u32) {
+    pub(super) fn recover_from(self: &Arc<Self>, shared: &Arc<GroupShared>, index: Index) {
         let (group_shared, io) = (Arc::clone(shared), Arc::clone(self));
 
         tracing::debug!(group = %shared.group, replica = %shared.replica, %index, "recovery started");
         let on_done = move |result: Result<SnapshotMeta, SnapshotError>| {
             let shared = group_shared;
             if let Err(SnapshotError::Deferred(reason)) = &result {
-                return io.defer(shared, index, deferrals + 1, reason);
+                return io.defer(&shared, Retry::Recovery(index), reason);
             }
-            if deferrals > 0 {
-                shared.command(Command::MachineStalled(Arc::clone(&shared), false));
-            }
+            io.end_deferral(&shared);
             match result {
                 Ok(used) if used.pos.index < index => {
                     return io.catch_up(shared, used.pos.index, index);
@@ -84,21 +77,6 @@ impl SnapshotIo {
         self.spawn_watched(shared, HeldPermit::Nothing, job);
     }
 
-    /// Repeats a recovery after a delay. Another member should lead meanwhile.
-    fn defer(self: Arc<Self>, shared: Arc<GroupShared>, index: Index, deferrals: u32, reason: &str) {
-        if deferrals == 1 {
-            shared.command(Command::MachineStalled(Arc::clone(&shared), true));
-        } else if deferrals.is_multiple_of(DEFERRALS_PER_WARNING) {
-            tracing::warn!(
-                group = %shared.group, replica = %shared.replica, %index, reason,
-                "recovery waits for another group on this host; if its replica is stopped, start or remove it"
-            );
-        }
-        let until = self.host.clock.now().plus_nanos(DEFERRAL_NANOS << (deferrals - 1).min(DEFERRAL_DOUBLINGS_MAX));
-        let spawner = Arc::clone(&self.spawner);
-        spawner.spawn(Box::new(DeferredJob { io: self, shared: Some(shared), index, deferrals, until }));
-    }
-
     /// Replays the log from the fallback snapshot at `used` through `index`.
     fn catch_up(self: &Arc<Self>, shared: Arc<GroupShared>, used: Index, index: Index) {
         sometimes!("older-snapshot-used");
@@ -127,39 +105,6 @@ fn recovered(shared: &Arc<GroupShared>, index: Index, how: Recovery) {
         shared.emit(|| ReplicaEvent::SnapshotRecovered { index: used });
     }
     shared.command(Command::Recovered(Arc::clone(shared), index, how));
-}
-
-/// Holds a state machine until its recovery is due again.
-struct DeferredJob {
-    io: Arc<SnapshotIo>,
-    /// Taken by the next attempt.
-    shared: Option<Arc<GroupShared>>,
-    index: Index,
-    deferrals: u32,
-    until: Time,
-}
-
-impl Job for DeferredJob {
-    fn step(&mut self, _budget: usize) -> JobState {
-        let is_open = self.shared.as_ref().is_some_and(|shared| shared.check_open().is_ok());
-        if is_open && self.io.host.clock.now() < self.until {
-            return JobState::Blocked;
-        }
-        if let Some(shared) = self.shared.take_if(|_| is_open) {
-            self.io.recover_again(&shared, self.index, self.deferrals);
-        }
-        JobState::Done
-    }
-}
-
-impl Drop for DeferredJob {
-    /// No later task may use a state machine that has not recovered.
-    fn drop(&mut self) {
-        if let Some(shared) = &self.shared {
-            shared.close(RequestError::Stopped);
-            shared.job_done(MachineJob::Alone);
-        }
-    }
 }
 
 /// Replays the log between two snapshots.

@@ -25,7 +25,7 @@ named_enum! {
         NotJoined = "not_joined",
         /// The replica knows no leader, although a quorum seems to be available.
         NoLeader = "no_leader",
-        /// A call of the replica's state machine has not returned.
+        /// A call of the replica's state machine has not returned, or is deferred until another group gives up its keys.
         MachineStalled = "machine_stalled",
         /// The replica has no usable snapshot or log to recover from, and waits for a leader's snapshot.
         StateLost = "state_lost",

@@ -9,6 +9,7 @@
 //! A replica is added to its next map before it leaves the previous one, or with `stopped` locked, so a scan in
 //! lock order finds every replica.
 
+pub(crate) mod deferrals;
 pub mod factories;
 pub mod hosted;
 pub(crate) mod machine_closes;

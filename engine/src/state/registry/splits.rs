@@ -7,6 +7,7 @@ use crate::config::FIRST_EPOCH;
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
 use crate::state::HostShared;
+use crate::state::registry::deferrals::Deferrals;
 use crate::state::registry::unstarted::Unstarted;
 use longboat_logdb::GroupState;
 use longboat_raft::{Fingerprint, GroupId, History, LogPos, Time, stable_hash};
@@ -28,6 +29,7 @@ pub struct Splits {
     /// The parent and child of each [`SplitTask`].
     seeding: Mutex<Vec<(GroupId, GroupId)>>,
     pub(super) unstarted: Unstarted,
+    pub(crate) deferrals: Deferrals,
     runner: OnceLock<Weak<dyn SplitRunner>>,
 }
 
