@@ -16,7 +16,7 @@ pub trait ClusterHooks: Send + Sync {
     /// Asks the hosts of a child's first `voters` for its tombstone, and sets `is_removed` if a majority has one.
     fn confirm_child_removed(&self, child: GroupId, voters: &[HostId], is_removed: Arc<AtomicBool>);
 
-    /// A replica has stopped because it received its removal notice.
+    /// A replica has stopped because it received its removal notice, or in order to be deleted.
     fn replica_removed(self: Arc<Self>, group: GroupId, replica: ReplicaId);
 
     /// A replica was removed while it waited for its own replacement. `known` is the result, if it can infer one.

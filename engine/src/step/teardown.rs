@@ -59,7 +59,7 @@ impl Teardown {
     }
 
     fn finish_stop(&mut self, cx: &mut StepContext, state: GroupState) {
-        let (group, replica) = (state.group, state.bootstrap.replica);
+        let (group, replica, epoch) = (state.group, state.bootstrap.replica, state.bootstrap.epoch);
         if let Some(shared) = cx.io.host.registry.finish_stop(state) {
             rewrite_if_requested(cx, &shared);
             if Arc::strong_count(&shared) == 1 {
@@ -67,6 +67,13 @@ impl Teardown {
             }
         }
         cx.io.host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::Stopped });
+        // Its deletion was refused if its state machine was stalled.
+        let host = &cx.io.host;
+        let is_deleted =
+            host.factories.record_of(group, replica).is_some_and(|managed| managed.deleting == Some(epoch));
+        if let Some(hooks) = host.hooks.get().filter(|_| is_deleted && !self.removals.contains_key(&group)) {
+            hooks.replica_removed(group, replica);
+        }
         self.run_removals(cx, group);
     }
 
