@@ -1,10 +1,12 @@
 //! Online splits, for each kind of state machine.
 
 mod fileless;
+mod in_place;
 mod lineage;
 mod refusals;
 mod restarts;
 pub(crate) mod shards;
+mod shared_store;
 mod survivors;
 
 use lineage::replicas_know_their_children_after_replays_and_snapshots;
