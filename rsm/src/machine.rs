@@ -64,7 +64,8 @@ pub enum MachineError {
     #[error("session table: {0}")]
     Sessions(String),
     /// For [`DiskMachine::recover`]: another group on this host still holds the snapshot's keys, because it has yet to
-    /// apply the split that gave them away. The recovery is repeated until it succeeds. The text names that group.
+    /// apply the split that gave them away. The recovery is repeated until it succeeds, and so is a first command for which
+    /// [`DiskMachine::apply_batch`] returns it. The text names that group.
     #[error("the recovery is deferred: {0}")]
     RecoveryDeferred(String),
     /// For [`DiskMachine::recover`]: the snapshot precedes a split whose child is on this host. The replica requests a newer

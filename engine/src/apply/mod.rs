@@ -143,7 +143,16 @@ impl ApplyWorker {
                 }
                 ApplyItem::Resume(part) => {
                     rest = self.apply(shared, locked, *part, failed);
+                    if !matches!(rest, Some(ApplyItem::Defer(_))) {
+                        self.snapshots.end_deferral(shared);
+                    }
                     false
+                }
+                ApplyItem::Defer(deferred) => {
+                    let (part, reason) = *deferred;
+                    (guard, rest) = (None, Some(ApplyItem::Resume(Box::new(part))));
+                    self.snapshots.defer_apply(shared, &reason);
+                    true
                 }
                 ApplyItem::Split(split) => {
                     let (task, run) = *split;
@@ -374,6 +383,9 @@ impl ApplyWorker {
         match std::panic::catch_unwind(AssertUnwindSafe(apply)) {
             Ok(Ok(last)) if last < run.last() => return Some(ApplyItem::Resume(Box::new((run, waiter, last)))),
             Ok(Ok(last)) => shared.check_snapshot_due(last),
+            Ok(Err(MachineError::RecoveryDeferred(reason))) if shared.machine.kind() == MachineKind::OnDisk => {
+                return Some(ApplyItem::Defer(Box::new(((run, waiter, after), reason))));
+            }
             Ok(Err(MachineError::StateObsolete(reason))) if shared.machine.kind() == MachineKind::OnDisk => {
                 tracing::info!(group = %shared.group, replica = %shared.replica, reason, "obsolete state; requesting a snapshot");
                 fail_waiter(waiter, run.count() as u32, &RequestError::StateLost);

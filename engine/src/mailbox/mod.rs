@@ -220,6 +220,8 @@ pub enum ApplyItem {
     Run(Run, Option<Waiter>),
     /// Continue a run that is applied through this index.
     Resume(Box<(Run, Option<Waiter>, Index)>),
+    /// Do so after a delay, because the state machine has deferred the next command for this reason.
+    Defer(Box<((Run, Option<Waiter>, Index), String)>),
     /// Apply a split, and then the run that holds it.
     Split(Box<(SplitTask, Run)>),
     /// Answer reads, which need the state machine to have reached this index.

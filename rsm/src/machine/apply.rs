@@ -274,6 +274,11 @@ impl<O: Send + 'static> Applier<O> {
         applied
     }
 
+    /// Whether an entry of the slice has a result.
+    pub(super) fn has_results(&self) -> bool {
+        self.results.as_ref().is_some_and(|results| !results.outputs.is_empty() || !results.mixed.is_empty())
+    }
+
     /// The last command of the slice that reached the state machine, or zero.
     pub(super) fn last_command(&self) -> Index {
         self.results.as_ref().map_or(Index::ZERO, |results| results.last_command)

@@ -66,7 +66,8 @@ pub trait DiskMachine: Send + 'static {
     /// the last index atomically with the changes. The write need not be durable on return.
     ///
     /// # Errors
-    /// An error stops this replica.
+    /// A group's first command may claim keys, and fail like [`DiskMachine::recover`] before it changes anything. Any other
+    /// error stops this replica.
     fn apply_batch(
         &mut self,
         commands: &mut Commands<'_, Self::Command>,
@@ -354,6 +355,12 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
             return Err(MachineError::Behind { applied: through, needed: through.next() });
         }
         let applied = self.applier.apply(&mut self.machine, run, after, through, slice);
+        if let Err(MachineError::RecoveryDeferred(reason)) = &applied
+            && self.applier.has_results()
+        {
+            // The engine would repeat the whole slice.
+            return Err(MachineError::user(format!("only a group's first command can be deferred: {reason}")));
+        }
         if let Ok(last) = applied {
             self.state.applied = through.max(last);
             self.state.last_command = self.state.last_command.max(self.applier.last_command());

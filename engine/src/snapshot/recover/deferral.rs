@@ -1,4 +1,4 @@
-//! Repeats a recovery that a state machine has *deferred*, because another group still holds its keys.
+//! Repeats a recovery or a first command that a state machine has *deferred*, because another group still holds its keys.
 //!
 //! The replica has its snapshot and log on its disk meanwhile, and counts towards the quorum. A split can therefore settle,
 //! which the other group may be waiting for. Another member should lead, and the replica reports a problem.
@@ -23,9 +23,16 @@ const DEFERRALS_PER_WARNING: u32 = 32;
 pub(super) enum Retry {
     /// The recovery from the snapshot at this index.
     Recovery(Index),
+    /// The group's next apply item.
+    Apply,
 }
 
 impl SnapshotIo {
+    /// Keeps the group's apply items waiting for a while.
+    pub(crate) fn defer_apply(self: &Arc<Self>, shared: &Arc<GroupShared>, reason: &str) {
+        self.defer(shared, Retry::Apply, reason);
+    }
+
     /// Holds the state machine as a `MachineJob::Alone`, and retries after a delay.
     pub(super) fn defer(self: &Arc<Self>, shared: &Arc<GroupShared>, retry: Retry, reason: &str) {
         let count = self.host.splits.deferrals.add(shared.group, reason);
@@ -65,6 +72,7 @@ impl Job for DeferredJob {
         }
         match (self.shared.take_if(|_| is_open), self.retry) {
             (Some(shared), Retry::Recovery(index)) => self.io.recover_from(&shared, index),
+            (Some(shared), Retry::Apply) => shared.job_done(MachineJob::Alone),
             (None, _) => {}
         }
         JobState::Done
