@@ -13,8 +13,8 @@ use longboat_raft::{
     Run, SessionCall, StoreId, Term,
 };
 use longboat_rsm::lineage::SplitChild;
-use longboat_rsm::packed;
 use longboat_rsm::snapshot::SnapshotStore;
+use longboat_rsm::{MachineKind, packed};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -198,6 +198,20 @@ impl StoreReader {
     pub fn children(&self, group: GroupId) -> Result<Vec<SplitChild>, StoreReaderError> {
         let lineage = stored_lineage(&self.snapshots, &*self.log.reader, self.state(group)?);
         Ok(lineage.map_err(|error| StoreReaderError::Store(OpenError::Io(error)))?.children().to_vec())
+    }
+
+    /// Whether the replica may depend on storage that its state machine keeps by itself.
+    ///
+    /// It does not if it is absent or removed, if its snapshot is that of a witness or of a state machine in memory, or if an
+    /// import or a restore is yet to replace that storage. In doubt, as after a read error, it does.
+    pub fn needs_own_storage(&self, group: GroupId) -> bool {
+        let Some(state) = self.state(group).ok().filter(|state| !state.removed) else { return false };
+        let Some(snapshot) = &state.snapshot else { return true };
+        let replica = state.bootstrap.replica;
+        let file = self.snapshots.open(group, replica, snapshot.meta.pos.index);
+        let is_in_memory = file.is_ok_and(|file| file.header().kind != MachineKind::OnDisk);
+        let is_replaced = self.snapshots.distrusts_storage(group, replica, state.bootstrap.epoch).unwrap_or(false);
+        !(snapshot.meta.membership.is_witness(replica) || is_in_memory || is_replaced)
     }
 
     /// Passes the entries in `range`, committed or not, to `visit` in order, after verifying their checksums.
