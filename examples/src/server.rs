@@ -69,7 +69,7 @@ pub trait Shards: Send + Sync + 'static {
 /// Most connections of one thread; further ones are closed at once.
 const CONNECTIONS_MAX: usize = 10_000;
 /// The backoff after a failed `accept`.
-const ACCEPT_DELAY: Duration = Duration::from_millis(10);
+const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 /// Read from one connection before the next has its turn.
 const READ_BYTES: usize = 64 << 10;
 /// Events taken in one pass.
@@ -161,8 +161,8 @@ struct Slot {
 struct EventLoop<S> {
     poll: Poll,
     listener: TcpListener,
-    /// Connections may be waiting to be accepted.
-    acceptable: bool,
+    /// When to accept connections, if any may be waiting.
+    accept_at: Option<Instant>,
     slots: Vec<Slot>,
     free: Vec<u32>,
     /// Connections to process in this pass.
@@ -184,7 +184,7 @@ impl<S: Shards> EventLoop<S> {
         Ok(Self {
             poll,
             listener,
-            acceptable: false,
+            accept_at: None,
             slots: Vec::new(),
             free: Vec::new(),
             listed: Vec::new(),
@@ -201,7 +201,7 @@ impl<S: Shards> EventLoop<S> {
         self.wait(events)?;
         for event in &*events {
             match event.token() {
-                LISTENER => self.acceptable = true,
+                LISTENER => _ = self.accept_at.get_or_insert_with(Instant::now),
                 READY => {}
                 Token(slot) => self.react(slot as u32, event),
             }
@@ -225,28 +225,28 @@ impl<S: Shards> EventLoop<S> {
     }
 
     fn wait(&mut self, events: &mut Events) -> io::Result<()> {
-        let next = self.timers.peek().map(|Reverse((at, _))| *at).into_iter().chain(self.rounds.next_timer()).min();
+        let next = self.timers.peek().map(|Reverse((at, _))| *at);
+        let next = [next, self.rounds.next_timer(), self.accept_at].into_iter().flatten().min();
         let timeout = next.map(|at| at.saturating_duration_since(Instant::now()));
-        let is_busy = self.acceptable || !self.unread.is_empty();
-        match self.poll.poll(events, if is_busy { Some(Duration::ZERO) } else { timeout }) {
+        match self.poll.poll(events, if self.unread.is_empty() { timeout } else { Some(Duration::ZERO) }) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(()),
             result => result,
         }
     }
 
     fn accept(&mut self) {
-        while self.acceptable {
+        while self.accept_at.is_some_and(|at| at <= Instant::now()) {
             let stream = match self.listener.accept() {
                 Ok((stream, _)) => stream,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.acceptable = false;
+                    self.accept_at = None;
                     return;
                 }
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
                     // Probably out of file descriptors. The connection is still pending, so back off.
-                    std::thread::sleep(ACCEPT_DELAY);
+                    self.accept_at = Some(Instant::now() + ACCEPT_DELAY);
                     return;
                 }
             };

@@ -140,3 +140,31 @@ fn the_version_includes_the_feature_level() {
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(said.starts_with(concat!("sharded_kv ", env!("CARGO_PKG_VERSION"), " (feature level ")), "{said}");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_connection_that_cannot_be_accepted_does_not_delay_the_others() {
+    use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+    let dir = TempDir::new().unwrap();
+    let log = dir.path().join("log");
+    let mut command = sharded_kv(dir.path(), &flags(1, &free_addresses(1)));
+    let mut child =
+        testkit::Process::spawn(command.stdout(Stdio::piped()).stderr(std::fs::File::create(&log).unwrap()));
+    let address = child.read_line().unwrap().rsplit(' ').next().unwrap().parse().unwrap();
+    let connect = || Client::connect(address, TIMEOUT).unwrap();
+    let ping = |client: &mut Client| assert_eq!(client.ask(&[b"PING"]).unwrap(), Reply::Simple("PONG".into()));
+    let failures = || std::fs::read_to_string(&log).unwrap().matches("could not be accepted").count() as u128;
+    let (pid, maximum) = (Pid::from_child(&child.0), getrlimit(Resource::Nofile).maximum);
+    let limit = |current| prlimit(Some(pid), Resource::Nofile, Rlimit { current, maximum }).unwrap();
+
+    let (mut first, began) = (connect(), std::time::Instant::now());
+    ping(&mut first);
+    limit(Some(3));
+    let mut second = connect();
+    until("a failed accept", failures, |count| *count > 0);
+    (0..100).for_each(|_| ping(&mut first));
+    // The server backs off for 100 ms, however many commands it serves meanwhile.
+    assert!(failures() <= 1 + began.elapsed().as_millis() / 100, "{} attempts", failures());
+    limit(maximum);
+    ping(&mut second);
+}
