@@ -3,12 +3,18 @@
 //! Keys are stored as they are, so a split moves no data. Invariants: the stored ranges never overlap, and every key lies
 //! in one of them. A range without an applied index is incomplete, and is not read.
 
+mod pairing;
+
+pub use pairing::Pairing;
+
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RecoveredFiles, SavePart};
 use longboat::{SnapshotFiles, Split, SplitMethod, SplitRefusal, StopSignal};
-use rocksdb::{DB, Direction, IngestExternalFileOptions, IteratorMode, Options, Snapshot, SstFileWriter, WriteBatch};
+use rocksdb::{DB, Direction, IngestExternalFileOptions, IteratorMode, Options, ReadOptions};
+use rocksdb::{Snapshot, SstFileWriter, WriteBatch};
 use serde::{Deserialize, Serialize};
-use std::hash::{DefaultHasher, Hash, Hasher};
-use std::{io::Read, io::Write, ops::Range, path::Path, path::PathBuf, sync::Arc};
+use siphasher::sip::SipHasher13;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{hash::Hasher, io::Read, io::Write, ops::Range, path::Path, path::PathBuf, sync::Arc};
 
 type Result<T = ()> = std::result::Result<T, MachineError>;
 type Row = (Box<[u8]>, Box<[u8]>);
@@ -17,6 +23,8 @@ type Row = (Box<[u8]>, Box<[u8]>);
 pub const END: &str = "\u{10FFFF}";
 /// The size of each SST file of a snapshot.
 const FILE_BYTES: u64 = 16 << 20;
+/// The range deletions after which the memtable is flushed. Nested ones need memory quadratic in their number.
+const RANGE_DELETIONS_MAX: u64 = 100;
 
 /// A write.
 #[derive(Debug, Serialize, Deserialize)]
@@ -72,6 +80,7 @@ pub struct Store {
     scratch: PathBuf,
     /// Held from the check for an overlap until the claim is written.
     claims: parking_lot::Mutex<()>,
+    range_deletions: AtomicU64,
 }
 
 fn user<T>(result: std::result::Result<T, impl Into<Box<dyn std::error::Error + Send + Sync>>>) -> Result<T> {
@@ -89,16 +98,16 @@ fn scan<'a>(at: &'a Snapshot<'_>, keys: Range<&'a str>) -> impl Iterator<Item = 
 }
 
 impl Store {
-    /// Opens or creates the database in `dir`.
+    /// Opens or creates the database in `dir`. [`Pairing::open`] also checks that it belongs to the host.
     pub fn open(dir: &Path) -> Result<Arc<Self>> {
         let (mut options, scratch) = (Options::default(), dir.join("scratch"));
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_bytes_per_sync(1 << 20); // else the journal's syncs wait behind that of a whole SST file
         std::fs::create_dir_all(&scratch)?;
-        let db = user(DB::open_cf(&options, dir.join("db"), ["meta", "refused"]))?;
+        let db = user(DB::open_cf(&options, Self::db_dir(dir), ["meta", "refused"]))?;
         std::fs::read_dir(&scratch)?.try_for_each(|leftover| std::fs::remove_dir_all(leftover?.path()))?;
-        Ok(Arc::new(Self { db, scratch, claims: Default::default() }))
+        Ok(Arc::new(Self { db, scratch, claims: Default::default(), range_deletions: AtomicU64::new(0) }))
     }
 
     /// Deletes a group's state. Its range is the one stored here, which no child on this host overlaps.
@@ -123,6 +132,21 @@ impl Store {
         Ok(None)
     }
 
+    fn db_dir(dir: &Path) -> PathBuf {
+        dir.join("db")
+    }
+
+    /// Every group, with its keys.
+    fn ranges(&self) -> Result<Vec<(GroupId, Range<String>)>> {
+        let parse = |(id, row): Row| {
+            Ok((
+                GroupId(u64::from_be_bytes(user(id[..].try_into())?)),
+                user(serde_json::from_slice::<Meta>(&row))?.keys,
+            ))
+        };
+        self.db.iterator_cf(self.cf("meta"), IteratorMode::Start).map(|row| user(row).and_then(parse)).collect()
+    }
+
     fn cf(&self, name: &str) -> &rocksdb::ColumnFamily {
         self.db.cf_handle(name).expect("it was opened")
     }
@@ -140,10 +164,20 @@ impl Store {
         user(self.db.write(batch))
     }
 
+    /// A batch that deletes `keys`.
+    fn deletion(&self, keys: Range<String>) -> Result<WriteBatch> {
+        if (self.range_deletions.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(RANGE_DELETIONS_MAX) {
+            user(self.db.flush())?;
+        }
+        let mut batch = WriteBatch::default();
+        batch.delete_range(keys.start, keys.end);
+        Ok(batch)
+    }
+
     /// A batch that deletes a group's keys and refusals.
     fn clear(&self, group: GroupId) -> Result<WriteBatch> {
-        let (mut batch, keys) = (WriteBatch::default(), self.meta(&self.db.snapshot(), group)?.keys);
-        batch.delete_range(keys.start, keys.end);
+        let keys = self.meta(&self.db.snapshot(), group)?.keys;
+        let mut batch = self.deletion(keys)?;
         batch.delete_range_cf(self.cf("refused"), refusal_key(group, 0), refusal_key(group, u64::MAX));
         Ok(batch)
     }
@@ -152,11 +186,8 @@ impl Store {
     /// shrink, so the wider of two that overlap is the older.
     fn claim(&self, group: GroupId, keys: &Range<String>) -> Result {
         let _claims = self.claims.lock();
-        for row in self.db.iterator_cf(self.cf("meta"), IteratorMode::Start) {
-            let (id, row) = user(row)?;
-            let (other, theirs) =
-                (u64::from_be_bytes(user(id[..].try_into())?), user(serde_json::from_slice::<Meta>(&row))?.keys);
-            if other != group.0 && theirs.start < keys.end && keys.start < theirs.end {
+        for (other, theirs) in self.ranges()? {
+            if other != group && theirs.start < keys.end && keys.start < theirs.end {
                 let is_older = theirs.start <= keys.start && keys.end <= theirs.end;
                 let error = if is_older { MachineError::RecoveryDeferred } else { MachineError::StateObsolete };
                 return Err(error(format!("group {other} has the keys {theirs:?}")));
@@ -188,12 +219,14 @@ pub struct RangeKv {
     store: Arc<Store>,
     group: GroupId,
     meta: Meta,
+    /// No refusal below this index is stored. It saves skipping the deleted ones again.
+    refusals_from: u64,
 }
 
 impl RangeKv {
     /// The replica of `group` in `store`.
     pub fn new(store: &Arc<Store>, group: GroupId) -> Self {
-        Self { store: Arc::clone(store), group, meta: Meta::default() }
+        Self { store: Arc::clone(store), group, meta: Meta::default(), refusals_from: 0 }
     }
 
     /// Gives up the keys from the split's argument on, in memory. Returns the child's row.
@@ -273,8 +306,17 @@ impl DiskMachine for RangeKv {
     }
 
     fn forget_refusals(&mut self, through: Index) -> Result {
-        let [from, to] = [0, through.0 + 1].map(|index| refusal_key(self.group, index));
-        user(self.store.db.delete_range_cf(self.store.cf("refused"), from, to))
+        // Row by row: refusals are rare, and a range deletion would cost something in each snapshot.
+        let (refused, mut options, mut batch) =
+            (self.store.cf("refused"), ReadOptions::default(), WriteBatch::default());
+        let end = self.refusals_from.max(through.0 + 1);
+        options.set_iterate_range(refusal_key(self.group, self.refusals_from)..refusal_key(self.group, end));
+        for row in self.store.db.iterator_cf_opt(refused, options, IteratorMode::Start) {
+            batch.delete_cf(refused, user(row)?.0);
+        }
+        user(self.store.db.write(batch))?;
+        self.refusals_from = end;
+        Ok(())
     }
 
     fn prepare(&mut self) -> Result<View> {
@@ -308,7 +350,7 @@ impl DiskMachine for RangeKv {
     fn recover(&mut self, input: &mut dyn Read) -> Result {
         let meta: Meta = user(serde_json::from_reader(input))?;
         self.store.claim(self.group, &meta.keys)?;
-        self.meta = meta;
+        (self.meta, self.refusals_from) = (meta, 0);
         // Otherwise a power loss could leave the ingested keys without their range.
         self.sync()
     }
@@ -336,13 +378,19 @@ impl DiskMachine for RangeKv {
     }
 
     fn apply_split(&mut self, split: &Split) -> Result {
-        let (mut batch, child) = (WriteBatch::default(), self.divide(split));
-        batch.delete_range(child.keys.start, child.keys.end);
-        self.store.write(batch, &[(self.group, &self.meta)])
+        let child = self.divide(split);
+        self.store.write(self.store.deletion(child.keys)?, &[(self.group, &self.meta)])
     }
 
+    /// Hosts of different builds compare this, so neither the function nor its input may ever change.
     fn state_hash(&self) -> Option<u64> {
-        let (at, Range { start, end }, mut hasher) = (self.store.db.snapshot(), &self.meta.keys, DefaultHasher::new());
-        scan(&at, start..end).try_for_each(|row| row.map(|row| row.hash(&mut hasher))).ok().map(|()| hasher.finish())
+        let (at, Range { start, end }, mut hasher) = (self.store.db.snapshot(), &self.meta.keys, SipHasher13::new());
+        for row in scan(&at, start..end) {
+            for bytes in <[_; 2]>::from(row.ok()?) {
+                hasher.write(&(bytes.len() as u64).to_le_bytes());
+                hasher.write(&bytes);
+            }
+        }
+        Some(hasher.finish())
     }
 }

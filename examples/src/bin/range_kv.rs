@@ -2,11 +2,18 @@
 
 use clap::Parser;
 use longboat::{Client, ConfigFile, Factory, GroupConfig, GroupId, HostId, NewGroup, NodeHost, OnDisk, Postcard};
-use longboat_examples::range::{Command, END, Query, RangeKv, Reply, Store};
+use longboat::{ClientErrorKind, HostEvent, Listeners, SystemEventListener};
+use longboat_examples::range::{Command, END, Pairing, Query, RangeKv, Reply, Store};
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 use std::hash::{BuildHasher, RandomState};
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::sync::{Arc, mpsc};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, process::ExitCode, time::Duration};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{RwLock, Semaphore};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 type Outcome = std::result::Result<Postcard<Reply>, longboat::ClientError>;
@@ -14,7 +21,11 @@ type Outcome = std::result::Result<Postcard<Reply>, longboat::ClientError>;
 const MACHINE: &str = "range";
 const ROOT: GroupId = GroupId(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
-const LINE_BYTES_MAX: u64 = 1 << 20;
+const LINE_BYTES_MAX: usize = 1 << 20;
+/// The file descriptors that clients cannot take, or half of all if that is less.
+const DESCRIPTORS_RESERVED: u64 = 1_024;
+/// The backoff after a failed `accept`, which leaves the connection pending.
+const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
 /// A key-value server with ranges of keys in one RocksDB per host.
 #[derive(Parser)]
@@ -41,6 +52,8 @@ struct Server {
     client: Client<OnDisk<RangeKv>>,
     /// The known groups by their first key, which never changes.
     routes: Mutex<BTreeMap<String, GroupId>>,
+    /// Each request in progress shares this lock, so that a shutdown can wait for them and hold back others.
+    requests: RwLock<()>,
 }
 
 impl Server {
@@ -48,7 +61,12 @@ impl Server {
     async fn ask<F: Future<Output = Outcome>>(&self, key: &str, request: impl Fn(GroupId) -> F) -> Result<Reply> {
         loop {
             let group = self.routes.lock().range(..=key.to_owned()).next_back().map_or(ROOT, |route| *route.1);
-            match request(group).await?.0 {
+            let reply = match request(group).await {
+                // It had no effect, and a new command learns where the key is.
+                Err(error) if error.kind == ClientErrorKind::CommandRefused => continue,
+                outcome => outcome?.0,
+            };
+            match reply {
                 Reply::Moved(Some((start, next))) => self.routes.lock().insert(start, next),
                 Reply::Moved(None) => return Err("the key is out of range".into()),
                 reply => return Ok(reply),
@@ -93,59 +111,130 @@ impl Server {
         Ok(serde_json::to_string(&reply)?)
     }
 
-    async fn serve(self: Arc<Self>, stream: tokio::net::TcpStream) -> Result {
-        let (mut stream, mut line) = (BufReader::new(stream), String::new());
-        while (&mut stream).take(LINE_BYTES_MAX).read_line(&mut line).await? > 0 && line.ends_with('\n') {
-            let reply = self.execute(&std::mem::take(&mut line)).await;
+    /// Answers each line of a connection.
+    async fn serve(&self, stream: TcpStream) -> Result {
+        let mut stream = BufReader::new(stream);
+        while let Some(line) = read_line(&mut stream).await? {
+            let _request = self.requests.read().await;
+            let reply = async { self.execute(&line?).await }.await;
             let reply = reply.unwrap_or_else(|error| serde_json::json!({ "Error": error.to_string() }).to_string());
             stream.write_all((reply + "\n").as_bytes()).await?;
         }
         Ok(())
     }
 
+    /// Serves as many connections as leave file descriptors for the host and the store. Further ones wait.
+    async fn accept(self: Arc<Self>, listener: TcpListener) {
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(1 << 24);
+        let permits = Arc::new(Semaphore::new((limit - DESCRIPTORS_RESERVED.min(limit / 2)) as usize));
+        while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+            match listener.accept().await {
+                Ok((stream, _)) => {
+                    let server = Arc::clone(&self);
+                    tokio::spawn(async move {
+                        let _permit = permit;
+                        server.serve(stream).await
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection; retrying");
+                    tokio::time::sleep(ACCEPT_DELAY).await;
+                }
+            }
+        }
+    }
+
+    async fn split_if_large(&self, store: Arc<Store>, group: GroupId, bytes: usize) -> Result {
+        if let Some(key) = tokio::task::spawn_blocking(move || store.split_key(group, bytes)).await?? {
+            let child = GroupId(RandomState::new().hash_one(group) >> 16);
+            self.host.split_group(group, child, MACHINE, &key, TIMEOUT)?.await?;
+        }
+        Ok(())
+    }
+
     /// Splits the ranges that this host leads and that have outgrown `bytes`. It measures a range only after writes to it.
-    async fn split_large_ranges(self: Arc<Self>, store: Arc<Store>, bytes: usize) -> Result {
+    async fn split_large_ranges(self: Arc<Self>, store: Arc<Store>, bytes: usize) {
         let mut measured = BTreeMap::new();
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
             for replica in self.host.replicas().into_iter().filter(|replica| replica.leader == Some(replica.replica)) {
-                let (group, store) = (replica.group, Arc::clone(&store));
+                let group = replica.group;
                 if measured.insert(group, replica.applied) != Some(replica.applied)
-                    && let Some(key) = tokio::task::spawn_blocking(move || store.split_key(group, bytes)).await??
+                    && let Err(error) = self.split_if_large(Arc::clone(&store), group, bytes).await
                 {
-                    let child = GroupId(RandomState::new().hash_one(group) >> 16);
-                    let split = async { self.host.split_group(group, child, MACHINE, &key, TIMEOUT)?.await };
-                    if let Err(error) = split.await {
-                        tracing::warn!(%group, %error, "cannot split; retrying");
-                        measured.remove(&group);
-                    }
+                    tracing::warn!(%group, %error, "cannot split; retrying");
+                    measured.remove(&group);
                 }
             }
         }
     }
 }
 
-#[tokio::main]
-async fn main() -> Result {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let options = Options::parse();
+/// Reads a line, or the reason why it is no request. Returns `None` at the end of the input.
+async fn read_line(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Result<String>>> {
+    let (mut line, mut is_too_long) = (Vec::new(), false);
+    while (&mut *stream).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line).await? == LINE_BYTES_MAX
+        && !line.ends_with(b"\n")
+    {
+        is_too_long = true;
+        line.clear();
+    }
+    Ok(Some(match line.last() {
+        _ if is_too_long => Err(format!("the line is longer than {LINE_BYTES_MAX} bytes").into()),
+        None => return Ok(None),
+        Some(b'\n') => String::from_utf8(line).map_err(|error| format!("the line is not UTF-8: {error}").into()),
+        // It may be the beginning of another request.
+        Some(_) => Err("the last line has no line feed, and was not executed".into()),
+    }))
+}
+
+/// Ends the process when the host fails, which only a restart repairs.
+struct Stop(mpsc::Sender<Result>);
+
+impl SystemEventListener for Stop {
+    fn event(&self, event: &HostEvent) {
+        if matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. }) {
+            let _ = self.0.send(Err(format!("the host failed: {event:?}").into()));
+        }
+    }
+}
+
+fn run(options: &Options) -> Result {
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(options.die_with_parent.then_some(rustix::process::Signal::KILL))?;
+    let ((stop, stopped), mut signals) = (mpsc::channel(), Signals::new([SIGTERM, SIGINT])?);
+    let listeners = Listeners { system: Some(Arc::new(Stop(stop.clone()))), raft: None };
+    std::thread::spawn(move || signals.forever().next().map(|_| stop.send(Ok(()))));
 
-    let (file, store) = (ConfigFile::load(&options.config)?, Store::open(&options.store)?);
+    let (file, runtime) = (ConfigFile::load(&options.config)?, tokio::runtime::Runtime::new()?);
+    let (store, pairing) = Pairing::open(&file.host, &options.store)?;
     let (to_build, to_delete) = (Arc::clone(&store), Arc::clone(&store));
     let factory = Factory::new(MACHINE, move |group, _| Ok(OnDisk(RangeKv::new(&to_build, group))))
         .config(|_| GroupConfig { snapshot_entries: 1_000, compaction_overhead: 500, ..GroupConfig::default() })
+        .adopts(|_| true)
         .on_delete(move |group, _| to_delete.delete(group));
-    let builder = NodeHost::builder(file.host).options(file.options).factory(factory);
+    let builder = NodeHost::builder(file.host).options(file.options).listeners(listeners).factory(factory);
     let host = builder.read_leases(Duration::from_millis(500), |_| true).open()?;
-    let server = Arc::new(Server { client: host.client(MACHINE)?, host, routes: Mutex::default() });
-    let listener = tokio::net::TcpListener::bind(options.listen).await?;
-    let mut splitter = tokio::spawn(Arc::clone(&server).split_large_ranges(store, options.split_bytes));
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => drop(tokio::spawn(Arc::clone(&server).serve(accepted?.0))),
-            failed = &mut splitter => return failed?,
-        }
-    }
+    pairing.renew()?;
+
+    let (client, routes, requests) = (host.client(MACHINE)?, Mutex::default(), RwLock::default());
+    let server = Arc::new(Server { host, client, routes, requests });
+    let listener = runtime.block_on(TcpListener::bind(options.listen));
+    let listener = listener.map_err(|error| format!("cannot listen on {}: {error}", options.listen))?;
+    runtime.spawn(Arc::clone(&server).accept(listener));
+    runtime.spawn(Arc::clone(&server).split_large_ranges(store, options.split_bytes));
+
+    let outcome = stopped.recv()?;
+    let _no_requests = runtime.block_on(async { tokio::time::timeout(TIMEOUT, server.requests.write()).await });
+    runtime.shutdown_background();
+    outcome?;
+    server.host.close(TIMEOUT)?;
+    pairing.renew()
+}
+
+fn main() -> ExitCode {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let Err(error) = run(&Options::parse()) else { return ExitCode::SUCCESS };
+    tracing::error!(%error, "exiting");
+    ExitCode::FAILURE
 }

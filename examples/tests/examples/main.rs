@@ -11,6 +11,7 @@ mod journal;
 mod layout;
 mod power;
 mod processes;
+mod range_kv;
 mod ranges;
 mod resharding;
 mod restore;

@@ -1,5 +1,6 @@
 //! Groups that share one RocksDB: splits in place, overlapping snapshots, SST files, sessions and change streams.
 
+use longboat::testing::CommandBatch;
 use longboat::{
     ChangeKind, Client, ClientSession, CursorOptions, DiskMachine, Factory, GroupConfig, GroupId, HostId, Index,
     MachineError, NewGroup, OnDisk, PlacementError, Postcard, ReplicaId, ReplicaKind, RequestError, SavePart, Split,
@@ -8,7 +9,7 @@ use longboat::{
 use longboat_examples::range::{Command, END, Query, RangeKv, Reply, Store};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use testkit::{Hosts, TIMEOUT, count_files, group_config, snapshot, temp_dir, until, wait_for};
+use testkit::{Hosts, TIMEOUT, assert_has, count_files, group_config, snapshot, temp_dir, until, wait_for};
 
 type Kv = OnDisk<RangeKv>;
 
@@ -160,12 +161,7 @@ fn a_snapshot_from_before_a_split_is_obsolete_beside_the_child() {
     let mut parent = RangeKv::new(&store, PARENT);
     let own = Postcard(Command::Own(String::new()..END.to_owned()));
     parent.open(&StopSignal::default()).unwrap();
-    parent
-        .apply_batch(
-            &mut longboat::testing::CommandBatch::starting_at(Index(1), [own]).unwrap().commands(),
-            &mut Vec::new(),
-        )
-        .unwrap();
+    parent.apply_batch(&mut CommandBatch::starting_at(Index(1), [own]).unwrap().commands(), &mut Vec::new()).unwrap();
     let mut before = Vec::new();
     assert_eq!(RangeKv::save_part(&mut parent.prepare().unwrap(), &mut before).unwrap(), SavePart::Done);
     assert_eq!(parent.split_in_place(&Split::new(Index(2), CHILD, "m")).unwrap(), SplitMethod::InPlace);
@@ -234,4 +230,34 @@ fn a_refused_command_stays_out_of_change_streams_after_restarts() {
         assert_eq!(keys, ["b", "c"]);
         (1..=3).for_each(|id| hosts.restart(id));
     }
+}
+
+#[test]
+fn forgetting_refusals_leaves_no_range_deletions() {
+    let dir = temp_dir();
+    let mut range = RangeKv::new(&Store::open(dir.path()).unwrap(), PARENT);
+    // A range without keys refuses them all.
+    let puts = CommandBatch::starting_at(Index(1), (0..400).map(|_| put_command("a", "v"))).unwrap();
+    range.apply_batch(&mut puts.commands(), &mut Vec::new()).unwrap();
+    for through in (0..300).chain([7]) {
+        range.forget_refusals(Index(through)).unwrap();
+    }
+    assert!((1..=400).all(|index| range.was_refused(Index(index)).unwrap() == (index >= 300)));
+    drop(range);
+    let db = rocksdb::DB::open_cf(&Default::default(), dir.path().join("db"), ["meta", "refused"]).unwrap();
+    let tables = db.property_value_cf(db.cf_handle("refused").unwrap(), "rocksdb.aggregated-table-properties");
+    assert_has(&tables.unwrap().unwrap(), "# range deletions=0;");
+}
+
+#[test]
+fn nested_deletions_of_ranges_do_not_pile_up_in_memory() {
+    let dir = temp_dir();
+    let store = Store::open(dir.path()).unwrap();
+    for end in 1_000..1_250 {
+        let own = CommandBatch::starting_at(Index(1), [Postcard(Command::Own(String::new()..end.to_string()))]);
+        RangeKv::new(&store, PARENT).apply_batch(&mut own.unwrap().commands(), &mut Vec::new()).unwrap();
+        store.delete(PARENT).unwrap();
+    }
+    let is_table = |file: std::fs::DirEntry| file.path().extension().is_some_and(|extension| extension == "sst");
+    assert!(std::fs::read_dir(dir.path().join("db")).unwrap().flatten().any(is_table), "nothing was flushed");
 }
