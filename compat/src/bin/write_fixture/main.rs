@@ -1,7 +1,8 @@
-//! `write_fixture DIR` writes the stores and exports that `layout.rs`, `cluster.rs`, `catalog.rs` and `fileless.rs` describe.
+//! `write_fixture DIR` writes the stores and exports that `layout.rs`, `cluster.rs`, `catalog.rs`, `fileless.rs` and
+//! `ranges.rs` describe.
 //!
 //! `scripts/compat.sh fixture COMMIT` compiles this directory inside a checkout of that commit, so it may use only
-//! `std` and the public API of `longboat`.
+//! `std` and the public APIs of `longboat` and `longboat_examples::range`.
 #![forbid(unsafe_code)]
 
 mod catalog;
@@ -9,8 +10,10 @@ mod cluster;
 mod fileless;
 mod layout;
 mod machines;
+mod ranges;
 mod write_catalog;
 mod write_cluster;
+mod write_ranges;
 
 use layout::*;
 use longboat::{
@@ -36,7 +39,8 @@ fn main() -> Result {
     import_exports(&root, 4)?;
     write_fileless(&root.join(fileless::DIR))?;
     write_cluster::write_cluster(&root)?;
-    write_catalog::write_catalog(&root.join(catalog::DIR))
+    write_catalog::write_catalog(&root.join(catalog::DIR))?;
+    write_ranges::write_ranges(&root.join(ranges::DIR))
 }
 
 fn write_fileless(root: &Path) -> Result {
