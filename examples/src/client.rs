@@ -38,6 +38,14 @@ impl Client {
         Ok(Self { stream: BufReader::new(stream) })
     }
 
+    /// Another handle of this connection, so that one thread can send while another reads the replies.
+    ///
+    /// # Errors
+    /// Fails on a socket error.
+    pub fn try_clone(&self) -> io::Result<Self> {
+        Ok(Self { stream: BufReader::new(self.stream.get_ref().try_clone()?) })
+    }
+
     /// Appends a command to `out`.
     pub fn write_command(out: &mut Vec<u8>, args: &[&[u8]]) {
         out.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());

@@ -36,6 +36,8 @@ pub(crate) enum Only {
     Gray,
     /// Kills, pauses and partitions of range_kv, while its ranges split and move.
     Ranges,
+    /// Short partitions after which a follower installs a snapshot, under a stream of reads.
+    Installs,
 }
 
 /// A fault with a duration.

@@ -155,7 +155,8 @@ pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64, tls: boo
     println!("seed {seed}, gray faults for {lasts:.0?}, {HOSTS} hosts in {}", dir.display());
     std::fs::create_dir_all(dir)?;
     let data = std::array::from_fn(|n| dir.join(format!("host-{}", n + 1)));
-    let mut hosts = Hosts::start(dir, data, Endpoint::near(HOSTS)?, tls, &["--balance-leaders"])?;
+    let mut hosts =
+        Hosts::start(dir, data, Endpoint::near(HOSTS)?, tls, &["--compaction-overhead", "50", "--balance-leaders"])?;
     let (addresses, epoch) = (hosts.addresses(), Instant::now());
     let members = &addresses[..FIRST_MEMBERS];
     let mut history = registers::ask_everything(members, 1, epoch, DEADLINE)?;

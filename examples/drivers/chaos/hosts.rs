@@ -129,7 +129,7 @@ impl Hosts {
             .args(["--resp", &host.endpoint.resp.to_string(), "--groups", &GROUPS.to_string()])
             .arg("--data")
             .arg(&host.data)
-            .args(["--snapshot-entries", "500", "--compaction-overhead", "50", "--election-timeout", "300"])
+            .args(["--snapshot-entries", "500", "--election-timeout", "300"])
             .args(self.flags)
             .args(self.tls_dir.iter().flat_map(|dir| [Path::new("--tls-dir"), dir]));
         let process = Process::spawn(&mut command, Some(&host.log))?;

@@ -6,6 +6,7 @@
 mod faults;
 mod gray;
 mod hosts;
+mod installs;
 mod losses;
 mod network;
 mod proxy;
@@ -29,7 +30,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// Inject faults into a cluster of sharded_kv processes and check linearizability.
 #[derive(Debug, Parser)]
 struct Options {
-    /// How long to inject faults, in minutes. From one minute on, gray faults and range_kv follow, each for 40% of that time.
+    /// How long to inject faults, in minutes. From one minute on, gray faults, snapshot installs and range_kv follow, each for
+    /// 40% of that time.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
     /// Seed of the fault schedule [default: the current time]
@@ -99,8 +101,10 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
         }
         None if options.only == Some(Only::Gray) => run_gray(options, options.minutes, seed, dir.path()),
         None if options.only == Some(Only::Ranges) => run_ranges(options, options.minutes, seed, dir.path()),
+        None if options.only == Some(Only::Installs) => run_installs(options, options.minutes, seed, dir.path()),
         None if options.only.is_none() && options.minutes >= JUDGED_FROM => run(options, seed, dir.path())
             .and_then(|()| run_gray(options, LATER_SHARE * options.minutes, seed, &dir.path().join("gray")))
+            .and_then(|()| run_installs(options, LATER_SHARE * options.minutes, seed, &dir.path().join("installs")))
             .and_then(|()| run_ranges(options, LATER_SHARE * options.minutes, seed, &dir.path().join("ranges"))),
         None => run(options, seed, dir.path()),
     };
@@ -127,7 +131,7 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     };
     // `hosts` must be dropped before `faults`, which owns the small disk.
     let mut faults = Faults::new(seed, small, options.only);
-    let mut hosts = Hosts::start(dir, data, endpoints, options.tls, &[])?;
+    let mut hosts = Hosts::start(dir, data, endpoints, options.tls, &["--compaction-overhead", "50"])?;
     let addresses = hosts.addresses();
     // Only the initial members always have every group.
     let members = &addresses[..FIRST_MEMBERS];
@@ -172,6 +176,17 @@ fn run_gray(options: &Options, minutes: f64, seed: u64, dir: &std::path::Path) -
     violations.iter().for_each(|violation| eprintln!("{violation}"));
     if options.minutes >= JUDGED_FROM && !violations.is_empty() {
         return Err(format!("{} availability checks failed under gray faults", violations.len()).into());
+    }
+    Ok(())
+}
+
+fn run_installs(options: &Options, minutes: f64, seed: u64, dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
+    if options.inside {
+        network::raise_loopback()?;
+    }
+    let overlapped = installs::run(dir, Duration::from_secs_f64(60.0 * minutes), seed, options.tls)?;
+    if options.minutes >= JUDGED_FROM && overlapped == 0 {
+        return Err("no read overlapped the install of a snapshot".into());
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,10 @@ pub const KEYS: usize = 96;
 const REPLY_WITHIN: Duration = Duration::from_secs(3);
 /// The delay between a client's requests. The run tests faults, not throughput.
 const PAUSE: Duration = Duration::from_millis(1);
+/// The delay between the reads of a [`ReadStream`].
+const STREAM_PAUSE: Duration = Duration::from_micros(100);
+/// The connections of a [`ReadStream`]. The server works on 256 commands of each at a time.
+const STREAM_CONNECTIONS: usize = 16;
 /// Time until a host that refused a connection is tried again.
 const RECONNECT: Duration = Duration::from_millis(50);
 /// The maximum number of non-linearizable keys to print.
@@ -106,6 +111,52 @@ impl Load {
             }
         }
         by_key
+    }
+}
+
+/// Reads of one key at one host, each sent without waiting for the others' replies.
+#[derive(Debug)]
+pub struct ReadStream {
+    /// Dropping it ends the stream.
+    runs: mpsc::Sender<()>,
+    receivers: Vec<JoinHandle<Vec<Operation>>>,
+}
+
+impl ReadStream {
+    /// Starts the reads. `epoch` is the start of the history.
+    pub fn start(address: SocketAddr, key: usize, epoch: Instant) -> io::Result<Self> {
+        let (mut senders, mut receivers) = (Vec::new(), Vec::new());
+        for _ in 0..STREAM_CONNECTIONS {
+            let (mut client, (sent, starts)) = (Client::connect(address, REPLY_WITHIN)?, mpsc::channel());
+            senders.push((client.try_clone()?, sent));
+            let receive = move || {
+                let replies = starts.iter().map_while(|start| Some((start, client.reply().ok()?)));
+                let reads = replies.filter_map(|(start, reply)| match outcome(Ok(reply), false, ABSENT) {
+                    Outcome::Done(value) => Some(Operation { start, end: nanos(epoch), value, write: false }),
+                    Outcome::Refused | Outcome::Unknown => None,
+                });
+                reads.collect()
+            };
+            receivers.push(thread::Builder::new().spawn(receive)?);
+        }
+        let ((runs, ended), request) = (mpsc::channel(), get(key));
+        let send = move || {
+            for n in (0..senders.len()).cycle() {
+                let (client, sent) = &mut senders[n];
+                let is_over = ended.recv_timeout(STREAM_PAUSE) == Err(mpsc::RecvTimeoutError::Disconnected);
+                if is_over || sent.send(nanos(epoch)).is_err() || client.send(&request).is_err() {
+                    return;
+                }
+            }
+        };
+        thread::Builder::new().spawn(send)?;
+        Ok(Self { runs, receivers })
+    }
+
+    /// Stops sending, and returns the reads that succeed.
+    pub fn finish(self) -> Vec<Operation> {
+        drop(self.runs);
+        self.receivers.into_iter().flat_map(|receiver| receiver.join().expect("client thread panicked")).collect()
     }
 }
 
@@ -232,6 +283,16 @@ fn outcome(answered: io::Result<Reply>, write: bool, value: u64) -> Outcome {
 /// Writes and reads every key through every host, retrying for up to `within`. Each call needs a distinct `pass`.
 pub fn ask_everything(addresses: &[SocketAddr], pass: u64, epoch: Instant, within: Duration) -> Result<History> {
     ask_each(addresses, &[true, false], pass, epoch, within)
+}
+
+/// Writes a key through one host, retrying for up to `within`. Each call needs a distinct `number`.
+pub fn write(address: SocketAddr, key: usize, number: u64, epoch: Instant, within: Duration) -> Result<Vec<Operation>> {
+    let (mut asking, mut history) =
+        (Asking { address, client: None, epoch, deadline: Instant::now() + within }, Vec::new());
+    // Above all values that others write.
+    let answered = asking.until_answered(key, true, 1 << 61 | number << 20, &mut history);
+    answered.ok_or_else(|| format!("{address} did not write {} within {within:?}", self::key(key)))?;
+    Ok(history.into_iter().map(|(_, operation)| operation).collect())
 }
 
 /// Reads every key through every host, retrying for up to `within`.

@@ -18,6 +18,12 @@ fn range_kv_loses_no_key_while_it_splits_and_moves() {
     assert!(output.contains("every key is linearizable"), "{output}");
 }
 
+#[test]
+fn reads_at_a_follower_that_installs_snapshots_are_linearizable() {
+    let output = chaos(&["--minutes", "0.05", "--seed", "11", "--only", "installs"]);
+    assert!(output.contains("installs with a read in progress"), "{output}");
+}
+
 /// One period, whose timing is not judged.
 #[test]
 fn a_gray_fault_leaves_every_key_linearizable() {
