@@ -4,8 +4,8 @@
 //! Each step kills a host, keeps it down until it needs snapshots, restarts it with the other binary and makes it the
 //! leader of every group. So votes, appends, forwarded requests and snapshots cross versions in both directions. After
 //! each step, every acknowledged write is read through every host. From level 1 on, the old cluster is finalized
-//! and has a cursor, and the restarted host splits a group in each step. In the end the upgrade is finalized,
-//! and `longboat cluster init`, which must be beside NEW, takes in the groups.
+//! and has a cursor, and the restarted host splits a group in each step. From level 2 on, it has a catalog. In the end the
+//! upgrade is finalized, and the catalog must have every group. Each binary needs its `longboat` beside it.
 #![forbid(unsafe_code)]
 
 mod finalization;
@@ -26,6 +26,8 @@ const GROUPS: usize = 4;
 const CLIENTS_PER_HOST: usize = 4;
 /// Writes per host and phase: many times the snapshot interval of all groups.
 const WRITES: usize = 1_000;
+/// The feature level of the catalog.
+const CATALOG_LEVEL: u32 = 2;
 const FINALIZE: [&str; 2] = ["LONGBOAT", "FINALIZE"];
 /// Turns a hang into a failure.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -64,6 +66,10 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
         if old_level >= 1 {
             retry("a cursor", || ask(resp[0], &["LONGBOAT", "CURSOR", "CREATE", "1", "feed"]))?;
         }
+        let has_catalog = old_level >= CATALOG_LEVEL;
+        if has_catalog {
+            retry("the catalog", || longboat(old, dir.path(), "cluster init"))?;
+        }
         for (step, (host, binary)) in [(0, new), (1, new), (0, old), (2, new), (0, new)].into_iter().enumerate() {
             drop(processes.remove(host));
             load.wait_for_writes(Some(host))?;
@@ -86,14 +92,16 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
             println!("host {id} runs the {version} binary: all {writes} acknowledged writes are on every host");
         }
         match longboat(new, dir.path(), "cluster init") {
-            Err(error) if error.to_string().contains("not finalized") => expect_levels(old_level)?,
+            Ok(_) if has_catalog => {}
+            Err(error) if !has_catalog && error.to_string().contains("not finalized") => {}
             other => return Err(format!("`cluster init` before finalization: {other:?}").into()),
         }
+        expect_levels(old_level)?;
         retry("finalization", || ask(resp[0], &FINALIZE))?;
         expect_levels(FEATURE_LEVEL)?;
         println!("the upgrade is finalized: all {} acknowledged writes are on every host", verify_all()?);
-        let groups = initialize(new, dir.path(), resp[1])?;
-        println!("the catalog took in {groups} groups: all {} acknowledged writes are on every host", verify_all()?);
+        let groups = initialize(new, dir.path(), resp[1], has_catalog)?;
+        println!("the catalog has {groups} groups: all {} acknowledged writes are on every host", verify_all()?);
         Ok(())
     };
     std::thread::scope(|scope| {
@@ -107,14 +115,14 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
     })
 }
 
-/// Creates the catalog, checks that it has every group, and uses it. Returns the number of groups.
-fn initialize(new: &str, dir: &Path, resp: SocketAddr) -> Result<usize> {
+/// Creates the catalog if there is none, checks that it has every group, and uses it. Returns the number of groups.
+fn initialize(new: &str, dir: &Path, resp: SocketAddr, has_catalog: bool) -> Result<usize> {
     let Reply::Array(ranges) = retry("the slots", || ask(resp, &["LONGBOAT", "SLOTS"]))? else {
         return Err("SLOTS is not an array".into());
     };
     // The first split has created the slot map's group.
     let groups = ranges.len() + usize::from(ranges.len() > GROUPS);
-    for created in [true, false] {
+    for created in [!has_catalog, false] {
         let report = longboat(new, dir, "cluster init --json")?;
         let has = |field: String| [',', '}'].iter().any(|end| report.contains(&format!("{field}{end}")));
         if !has(format!("\"created\":{created}")) || !has(format!("\"groups\":{groups}")) {
@@ -129,9 +137,9 @@ fn initialize(new: &str, dir: &Path, resp: SocketAddr) -> Result<usize> {
     Ok(groups)
 }
 
-/// Runs the `longboat` that is beside `new` at host 1, and returns its output.
-fn longboat(new: &str, dir: &Path, arguments: &str) -> Result<String> {
-    let mut command = Command::new(std::path::absolute(new)?.with_file_name("longboat"));
+/// Runs the `longboat` that is beside `server` at host 1, and returns its output.
+fn longboat(server: &str, dir: &Path, arguments: &str) -> Result<String> {
+    let mut command = Command::new(std::path::absolute(server)?.with_file_name("longboat"));
     let output = command.args(arguments.split(' ')).args(["--data-dir", "1"]).current_dir(dir).output()?;
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if output.status.success() { Ok(said) } else { Err(format!("`longboat {arguments}` failed: {said}").into()) }
