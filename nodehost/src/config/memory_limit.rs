@@ -15,6 +15,12 @@ fn share_of(limit: Option<u64>, divisor: u64, bytes: RangeInclusive<u64>) -> u64
     (limit.unwrap_or(u64::MAX) / divisor).clamp(*bytes.start(), *bytes.end())
 }
 
+/// The files of a cgroup that hold a limit, each with the text before its number. A process above `memory.high` is
+/// throttled almost to a halt.
+const V2_LIMITS: [(&str, &str); 2] = [("memory.max", ""), ("memory.high", "")];
+/// The second includes the ancestors that a container cannot see.
+const V1_LIMITS: [(&str, &str); 2] = [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")];
+
 /// Returns the lowest limit of the process's cgroup and its ancestors, from the files under `root`.
 fn read_limit(root: &Path) -> Option<u64> {
     // A path that is not UTF-8 must not hide the other lines.
@@ -27,9 +33,9 @@ fn read_limit(root: &Path) -> Option<u64> {
 fn limit_in_mount(root: &Path, mount: &str, cgroups: &str) -> Option<u64> {
     let has = |list: &str, name| list.split(',').any(|item| item == name);
     let (place, file_system) = mount.split_once(" - ")?;
-    let (controller, file) = match file_system.split(' ').collect::<Vec<_>>()[..] {
-        ["cgroup2", ..] => ("", "memory.max"),
-        ["cgroup", _, options] if has(options, "memory") => ("memory", "memory.limit_in_bytes"),
+    let (controller, files) = match file_system.split(' ').collect::<Vec<_>>()[..] {
+        ["cgroup2", ..] => ("", V2_LIMITS),
+        ["cgroup", _, options] if has(options, "memory") => ("memory", V1_LIMITS),
         _ => return None,
     };
     let mut memberships = cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
@@ -43,8 +49,11 @@ fn limit_in_mount(root: &Path, mount: &str, cgroups: &str) -> Option<u64> {
     }
     let mount_point = root.join(mount_point.trim_start_matches('/'));
     // Without a limit, version 2 has the word `max`, and version 1 a number near 2^63.
-    let limit = |cgroup| fs::read_to_string(mount_point.join(cgroup).join(file)).ok()?.trim().parse().ok();
-    cgroup.ancestors().filter_map(limit).min()
+    let limit = |cgroup: &Path, (file, prefix): (&str, &str)| {
+        let text = fs::read_to_string(mount_point.join(cgroup).join(file)).ok()?;
+        text.lines().find_map(|line| line.strip_prefix(prefix)?.trim().parse().ok())
+    };
+    cgroup.ancestors().flat_map(|cgroup| files.map(|file| limit(cgroup, file))).flatten().min()
 }
 
 #[cfg(test)]
@@ -82,6 +91,20 @@ mod tests {
         let limits = [("memory.limit_in_bytes", "536870912\n")];
         assert_eq!(mebibytes(mounts, "4:memory:/docker/a b\n", &limits), 64);
         assert_eq!(mebibytes(mounts, "4:memory:/docker/other\n", &limits), 1024);
+    }
+
+    #[test]
+    fn the_limit_of_a_hidden_ancestor_applies() {
+        let stat = "cache 4096\nhierarchical_memory_limit 536870912\nhierarchical_memsw_limit 4096\n";
+        let limits = [("memory.limit_in_bytes", "9223372036854771712\n"), ("memory.stat", stat)];
+        assert_eq!(mebibytes(V1, "4:memory:/\n", &limits), 64);
+    }
+
+    #[test]
+    fn the_throttling_limit_applies_if_it_is_lower() {
+        let limits = |high| [("a/b/memory.max", "1073741824\n"), ("a/memory.high", high)];
+        let shares = ["536870912\n", "2147483648\n", "max\n"].map(|high| mebibytes(V2, "0::/a/b\n", &limits(high)));
+        assert_eq!(shares, [64, 128, 128]);
     }
 
     #[test]
