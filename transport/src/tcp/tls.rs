@@ -9,6 +9,7 @@
 
 mod any_host;
 mod credentials;
+mod ec_key;
 mod keys;
 mod pem;
 mod refusal;

@@ -192,3 +192,28 @@ fn an_unsupported_key_or_signature_is_named_in_a_short_message() {
     openssl(dir, "x509 -req -in request -CA ca.pem -CAkey ca.key -sha224 -extfile extensions -out host-1.pem");
     expect("host-1.pem", "unsupported algorithm");
 }
+
+#[test]
+fn an_ec_key_without_its_public_part_is_completed_from_its_certificate() {
+    let files = temp_dir();
+    let dir = files.path();
+    issue(dir, "ca", P384, "ca", "basicConstraints=critical,CA:TRUE");
+    for (host, key) in (1..).map(HostId).zip([P256_SEC1, P384, P256_SEC1]) {
+        issue(dir, &format!("host-{host}"), key, "ca", &format!("subjectAltName=DNS:{}", certificate_name(host, 0)));
+        openssl(dir, &format!("ec -in host-{host}.key -no_public -out bare.key"));
+        let format = if host.0 == 1 { "ec -no_public" } else { "pkcs8 -topk8 -nocrypt" };
+        openssl(dir, &format!("{format} -in bare.key -out host-{host}.key"));
+        TlsOptions::in_dir(dir, host).check(host, 0).unwrap();
+    }
+    let cluster = start_tls(dir);
+    (1..=3).for_each(|host| write(&cluster.group(host, 1), 1));
+
+    openssl(dir, "ecparam -name secp256k1 -genkey -out other.key");
+    openssl(dir, "ec -in other.key -no_public -out other.key");
+    for (key, reason) in
+        [("host-2.key", "does not belong"), ("host-3.key", "does not belong"), ("other.key", "must be")]
+    {
+        let options = TlsOptions::new(dir.join("ca.pem"), dir.join("host-1.pem"), dir.join(key));
+        assert_has(&options.check(HostId(1), 0).unwrap_err().to_string(), reason);
+    }
+}

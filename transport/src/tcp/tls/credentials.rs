@@ -2,7 +2,7 @@
 
 use super::any_host::AnyHost;
 use super::keys::unsupported_issuer;
-use super::{Direction, Refusal, TlsMode, pem};
+use super::{Direction, Refusal, TlsMode, ec_key, pem};
 use longboat_raft::HostId;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
@@ -215,10 +215,15 @@ fn explain(refusal: &Refusal, roots: &[CertificateDer<'_>], chain: &[Certificate
 
 fn certified_key(chain: Vec<CertificateDer<'static>>, pem: &[u8]) -> Result<CertifiedKey, String> {
     let key = pem::private_key(pem)?;
-    CertifiedKey::from_der(chain, key, &PROVIDER).map_err(|error| match error {
-        rustls::Error::InconsistentKeys(_) => "the key does not belong to the certificate".to_owned(),
-        _ => "the key must be RSA with 2,048 to 4,096 bits, ECDSA on P-256 or P-384, or Ed25519".to_owned(),
-    })
+    let mismatch = || "the key does not belong to the certificate".to_owned();
+    match CertifiedKey::from_der(chain.clone(), key.clone_key(), &PROVIDER) {
+        Ok(certified) => Ok(certified),
+        Err(rustls::Error::InconsistentKeys(_)) => Err(mismatch()),
+        Err(_) => match ec_key::with_public_key(&key, &chain[0]) {
+            Some(key) => CertifiedKey::from_der(chain, key, &PROVIDER).map_err(|_| mismatch()),
+            None => Err("the key must be RSA with 2,048 to 4,096 bits, ECDSA on P-256 or P-384, or Ed25519".to_owned()),
+        },
+    }
 }
 
 impl fmt::Debug for Credentials {
