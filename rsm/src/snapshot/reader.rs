@@ -6,12 +6,17 @@ use super::format::{
     BLOCK_HEADER_BYTES, BlockHeader, FOOTER_BYTES, Footer, Layout, PREFIX_BYTES, Section, SnapshotHeader, block_seed,
     decode_header, header_bytes, u64_at,
 };
+use crate::files::{FILE_METADATA_BYTES_MAX, FILES_MAX};
 use crate::lineage::Lineage;
 use crc32c::crc32c_append;
 use longboat_io::DiskFile;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The bytes of an external file's header before its metadata: the ID and the length.
+const FILE_HEAD_BYTES: usize = 16;
 
 /// Reads a snapshot file, one block in memory at a time. Its [`io::Read`] implementation yields the state section.
 #[derive(Debug)]
@@ -32,6 +37,7 @@ pub struct SnapshotReader {
     /// A compressed payload as it is in the file.
     packed: Vec<u8>,
     decompressor: Decompressor,
+    files: FileCheck,
     ended: bool,
     failed: bool,
     /// The first error, kept because the state machine may swallow it.
@@ -84,6 +90,7 @@ impl SnapshotReader {
             section: None,
             packed: Vec::new(),
             decompressor: Decompressor::default(),
+            files: FileCheck::default(),
             ended: false,
             failed: false,
             failure: None,
@@ -154,12 +161,12 @@ impl SnapshotReader {
         if !self.fill(Section::FileHead)? {
             return Ok(None);
         }
-        if self.block.len() < 16 || self.taken > 0 {
+        if self.taken > 0 {
             return Err(SnapshotError::corrupt("invalid external file header"));
         }
         let (id, bytes) = (u64_at(&self.block, 0), u64_at(&self.block, 8));
         self.taken = self.block.len();
-        Ok(Some(FileEntry { id, bytes, metadata: self.block[16..].to_vec() }))
+        Ok(Some(FileEntry { id, bytes, metadata: self.block[FILE_HEAD_BYTES..].to_vec() }))
     }
 
     /// Reads the next part of the current external file. Returns `None` at its end.
@@ -225,6 +232,7 @@ impl SnapshotReader {
             if self.found != self.footer {
                 return Err(SnapshotError::corrupt("the footer does not match the blocks"));
             }
+            self.files.end_file()?;
             self.ended = true;
             return Ok(false);
         }
@@ -247,6 +255,7 @@ impl SnapshotReader {
             let raw = block.raw as usize;
             self.decompressor.unpack(self.layout.compression, &self.packed, raw, &mut self.block)?;
         }
+        self.files.add(block.section, &self.block)?;
         self.found.add(&head);
         self.section = Some(block.section);
         self.taken = 0;
@@ -278,6 +287,55 @@ impl io::Read for SnapshotReader {
         out[..bytes].copy_from_slice(&self.block[self.taken..self.taken + bytes]);
         self.taken += bytes;
         Ok(bytes)
+    }
+}
+
+/// Holds the external files to the limits under which they are saved, and to their stated lengths.
+#[derive(Debug, Default)]
+struct FileCheck {
+    ids: BTreeSet<u64>,
+    /// The current file, and how many of its bytes are still to come.
+    id: u64,
+    remaining: u64,
+}
+
+impl FileCheck {
+    fn add(&mut self, section: Section, block: &[u8]) -> Result<(), SnapshotError> {
+        match section {
+            Section::Sessions | Section::State => Ok(()),
+            Section::FileHead => self.begin_file(block),
+            Section::FileData => {
+                self.remaining = self.remaining.checked_sub(block.len() as u64).ok_or_else(|| self.mismatch())?;
+                Ok(())
+            }
+        }
+    }
+
+    fn begin_file(&mut self, head: &[u8]) -> Result<(), SnapshotError> {
+        self.end_file()?;
+        let Some(metadata) = head.len().checked_sub(FILE_HEAD_BYTES) else {
+            return Err(SnapshotError::corrupt("invalid external file header"));
+        };
+        let id = u64_at(head, 0);
+        (self.id, self.remaining) = (id, u64_at(head, 8));
+        let reason = if metadata > FILE_METADATA_BYTES_MAX {
+            format!("external file {id} has {metadata} bytes of metadata, the limit is {FILE_METADATA_BYTES_MAX}")
+        } else if self.ids.len() == FILES_MAX {
+            format!("more than {FILES_MAX} external files")
+        } else if !self.ids.insert(id) {
+            format!("duplicate external file {id}")
+        } else {
+            return Ok(());
+        };
+        Err(SnapshotError::corrupt(reason))
+    }
+
+    fn end_file(&self) -> Result<(), SnapshotError> {
+        if self.remaining == 0 { Ok(()) } else { Err(self.mismatch()) }
+    }
+
+    fn mismatch(&self) -> SnapshotError {
+        SnapshotError::corrupt(format!("length mismatch in external file {}", self.id))
     }
 }
 

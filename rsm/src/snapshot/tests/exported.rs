@@ -136,3 +136,31 @@ fn recovery_reads_the_contents_of_an_export() {
     recover_parts(&real_store(&dir), &found, 5, &[]).unwrap();
     assert!(found.lock().state == rich(&dir).state && found.lock().files == rich(&dir).files);
 }
+
+#[test]
+fn external_files_beyond_the_limits_of_a_save_are_refused() {
+    use crate::files::{FILE_METADATA_BYTES_MAX, FILES_MAX};
+    // Each file has an ID, a stated length and a size of metadata, and holds one byte.
+    let verify = |files: Vec<(u64, u64, usize)>| {
+        let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let mut writer = real_store(&dir).begin_export(to.path(), header(5), REPLICA, Arc::default()).unwrap();
+        for (id, bytes, metadata) in files {
+            writer.begin_file(id, bytes, &vec![0; metadata]).unwrap();
+            writer.write_file_part(&[0]).unwrap();
+        }
+        writer.finish().unwrap().complete().unwrap();
+        verify_export(&disk(), &to.path().join("snapshot-7-5")).err().map(|error| error.to_string())
+    };
+    let many = |count: usize| (0..count as u64).map(|id| (id, 1, 0)).collect();
+    assert_eq!((verify(many(FILES_MAX)), verify(vec![(1, 1, FILE_METADATA_BYTES_MAX)])), (None, None));
+    for (files, reason) in [
+        (many(FILES_MAX + 1), "more than 4096"),
+        (vec![(1, 1, FILE_METADATA_BYTES_MAX + 1)], "bytes of metadata"),
+        (vec![(1, 1, 0), (1, 1, 0)], "duplicate"),
+        (vec![(1, 0, 0)], "length mismatch"),
+        (vec![(1, 2, 0)], "length mismatch"),
+        (vec![(1, 2, 0), (2, 1, 0)], "length mismatch"),
+    ] {
+        assert!(verify(files).is_some_and(|error| error.contains(reason)), "{reason}");
+    }
+}
