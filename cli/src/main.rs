@@ -5,7 +5,7 @@
 
 #![forbid(unsafe_code)]
 // `text::Out` escapes what it prints, and does not panic on a closed pipe.
-#![deny(clippy::print_stdout)]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod backup;
 mod cert;
@@ -22,11 +22,12 @@ mod store;
 mod text;
 mod top;
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use longboat::{
     GroupEpoch, GroupId, HostId, Import, ImportError, InitialMembers, NodeHostConfig, ReplicaId, SnapshotInfo,
 };
 use std::error::Error;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -219,10 +220,21 @@ fn exit_code(outcome: Outcome<bool>) -> ExitCode {
 
 /// Exits if the arguments are invalid. clap's message quotes them, so it is made from escaped ones.
 fn parse_options() -> Options {
-    Options::try_parse().unwrap_or_else(|error| {
-        let escaped = std::env::args_os().map(|argument| text::printable(&argument.to_string_lossy()));
-        cluster::exit_with_usage(&Options::try_parse_from(escaped).err().unwrap_or(error))
+    let parse = |arguments: Vec<OsString>| {
+        let mut command = ignore_empty_variables(Options::command());
+        let matches = command.try_get_matches_from_mut(arguments)?;
+        Options::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    };
+    parse(std::env::args_os().collect()).unwrap_or_else(|error| {
+        let escaped = std::env::args_os().map(|argument| text::printable(&argument.to_string_lossy()).into());
+        cluster::exit_with_usage(&parse(escaped.collect()).err().unwrap_or(error))
     })
+}
+
+/// Treats an empty environment variable as unset. clap would refuse it as a flag without a value.
+fn ignore_empty_variables(command: clap::Command) -> clap::Command {
+    let is_empty = |arg: &clap::Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+    command.mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg }).mut_subcommands(ignore_empty_variables)
 }
 
 /// Returns a parser for a time such as `10s`, within an inclusive range.

@@ -77,6 +77,16 @@ fn a_debug_bundle_has_every_host_that_answers_and_replaces_no_file() {
 }
 
 #[test]
+fn an_empty_data_directory_in_the_environment_counts_as_unset() {
+    for words in
+        ["backup verify none", "backup inspect none", "cluster hosts", "status", "top", "cluster hosts --data-dir none"]
+    {
+        let [unset, empty] = [longboat(words).output(), longboat(words).env("LONGBOAT_DATA_DIR", "").output()];
+        assert_eq!(empty.unwrap(), unset.unwrap(), "{words}");
+    }
+}
+
+#[test]
 fn errors_are_json_and_the_data_directory_may_come_from_the_environment() {
     let (hosts, empty) = (Hosts::start(1, |setup| setup.options.admin.enabled = true), temp_dir());
     let error = |command: &mut Command| {

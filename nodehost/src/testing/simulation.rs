@@ -95,7 +95,7 @@ where
     /// At the first failure, with its seed, cause and preceding events. Also if `LONGBOAT_SEED` is not a number.
     #[track_caller]
     pub fn run(&self) -> Report {
-        let outcome = match std::env::var_os(SEED_VARIABLE) {
+        let outcome = match std::env::var_os(SEED_VARIABLE).filter(|text| !text.is_empty()) {
             None => self.try_run(),
             Some(text) => match text.to_str().and_then(|text| text.parse::<u64>().ok()) {
                 Some(seed) => self.run_seeds([seed]),
