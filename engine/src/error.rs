@@ -163,7 +163,7 @@ pub enum CloseError {
     /// The log store failed during or before the close.
     #[error("cannot seal the log: {0}")]
     Log(#[from] LogError),
-    /// The named thread did not stop in time, and is detached.
+    /// The named thread did not stop in time and is detached, or it panicked before it had sealed the log.
     #[error("close timed out: thread {0} did not stop")]
     Hung(String),
     /// A `NodeHost` call on another thread, typically one that starts replicas, did not return in time.

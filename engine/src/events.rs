@@ -66,7 +66,7 @@ pub enum HostEvent {
         /// The peer that reported the rollback.
         told_by: HostId,
     },
-    /// The log store failed, and the host has stopped serving.
+    /// The log store failed or one of the host's threads panicked, and the host has stopped serving.
     LogFailed(String),
     /// The free disk space is below the reserve. The host refuses proposals other than deletions, and moves its leaders
     /// to hosts with space. Take snapshots and compact logs, or add space.

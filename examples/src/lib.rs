@@ -9,6 +9,7 @@ pub mod disk;
 pub mod drivers;
 pub mod host;
 pub mod kv;
+pub mod output;
 pub mod range;
 pub mod resp;
 pub mod server;

@@ -1,13 +1,16 @@
-//! The `tracing` crate, with event macros that escape control characters. The workspace depends on it as `tracing`.
+//! The `tracing` crate, with event macros that escape control characters and never panic. The workspace depends on it as `tracing`.
 //!
 //! Errors, panics and paths carry text from applications and peers, and subscribers print a `%` or `?` field as it is.
 //!
-//! Invariant: the message and the formatted fields of an event are [`Printable`], so they cannot forge a log line or
-//! drive a terminal. Other fields keep their types; subscribers quote strings themselves.
+//! Invariants:
+//! - The message and the formatted fields of an event are [`Printable`], so they cannot forge a log line or drive a
+//!   terminal. Other fields keep their types; subscribers quote strings themselves.
+//! - A panic of the subscriber loses only its event. The usual one panics if it cannot write to standard error.
 
 #![forbid(unsafe_code)]
 
 use std::fmt::{self, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use tracing::*;
 
@@ -41,6 +44,13 @@ impl<W: Write> Write for Escaping<W> {
     }
 }
 
+/// Runs `emit`, and ignores its panic.
+#[doc(hidden)]
+#[inline]
+pub fn contain(emit: impl FnOnce()) {
+    drop(catch_unwind(AssertUnwindSafe(emit)));
+}
+
 /// Moves the fields into the brackets one by one, and emits the event when only its message is left.
 #[doc(hidden)]
 #[macro_export]
@@ -58,7 +68,9 @@ macro_rules! escaped_event {
         $crate::escaped_event!($level [$($done)*] $($name).+ = $sigil $($name).+, $($rest)+)
     };
     ($level:ident [$($done:tt)*] $($message:tt)+) => {
-        $crate::event!($crate::Level::$level, { $($done)* }, "{}", $crate::Printable(format_args!($($message)+)))
+        $crate::contain(|| {
+            $crate::event!($crate::Level::$level, { $($done)* }, "{}", $crate::Printable(format_args!($($message)+)))
+        })
     };
 }
 

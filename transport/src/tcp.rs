@@ -177,6 +177,8 @@ struct Shared {
     upgrade: upgrade::Upgrade,
     tls: tls::Tls,
     gossip: OnceLock<gossip::Gossip>,
+    /// The name of a thread from [`TcpTransport::spawn_vital`] that has panicked.
+    panicked: OnceLock<String>,
     peers: RwLock<Peers>,
     /// Hosts whose address has changed, for the polling thread.
     moved: Mutex<Vec<HostId>>,
@@ -291,6 +293,7 @@ impl TcpTransport {
             upgrade: upgrade::Upgrade::default(),
             tls: tls::Tls::default(),
             gossip: OnceLock::new(),
+            panicked: OnceLock::new(),
             peers: RwLock::default(),
             moved: Mutex::default(),
             failed_attempts: Mutex::default(),
@@ -316,6 +319,25 @@ impl TcpTransport {
     /// Where this host listens.
     pub fn local_address(&self) -> SocketAddr {
         self.local_address
+    }
+}
+
+impl TcpTransport {
+    /// Starts a thread that the transport depends on. If it panics, so does every later poll, which fails the host.
+    ///
+    /// # Errors
+    /// If the operating system cannot start a thread.
+    pub fn spawn_vital(self: &Arc<Self>, name: String, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        let (transport, thread) = (Arc::downgrade(self), std::thread::Builder::new().name(name.clone()));
+        let run = move || {
+            if std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).is_err()
+                && let Some(transport) = transport.upgrade()
+            {
+                transport.shared.panicked.get_or_init(|| name);
+                transport.wake();
+            }
+        };
+        thread.spawn(run).map(drop)
     }
 }
 
@@ -367,6 +389,9 @@ impl Transport for TcpTransport {
     }
 
     fn poll(&self, sink: &mut dyn FrameSink) -> usize {
+        if let Some(name) = self.shared.panicked.get() {
+            panic!("thread {name} has panicked");
+        }
         let mut poller = self.poller.lock();
         let frames = if self.shared.closed.load(SeqCst) { 0 } else { poller.poll(&self.shared, sink) };
         if self.shared.closed.load(SeqCst) {

@@ -67,7 +67,7 @@ fn spawn_writer<L: LogDb>(
     closed: Arc<Mutex<Option<Result<(), LogError>>>>,
 ) -> std::io::Result<WriterThread> {
     let (own, stop) = (Arc::clone(notifier), Arc::clone(stop));
-    let handle = spawn(name, move || {
+    let handle = spawn(name, &Arc::clone(&shared), move || {
         own.attach(None);
         let clock = Arc::clone(&shared.clock);
         loop {
@@ -194,7 +194,10 @@ impl Threads {
         }
         self.stop_writer.store(true, Ordering::SeqCst);
         if let Some(writer) = self.writer.take() {
-            hung = hung.or(join(writer, deadline).map(CloseError::Hung));
+            let name = writer.handle.thread().name().unwrap_or("longboat").to_owned();
+            // One that has panicked has not sealed the log.
+            let has_closed = join(writer, deadline) && self.closed.lock().is_some();
+            hung = hung.or((!has_closed).then_some(CloseError::Hung(name)));
         }
         self.transport.close();
         if let Some(hung) = hung {
@@ -216,21 +219,16 @@ impl Threads {
     }
 }
 
-/// Joins a thread. Returns its name on timeout.
-fn join(shell: WriterThread, deadline: Instant) -> Option<String> {
-    let name = shell.handle.thread().name().unwrap_or("longboat").to_owned();
-    while !shell.handle.is_finished() {
-        shell.notifier.notify();
+/// Returns whether the thread has ended by `deadline`.
+fn join(writer: WriterThread, deadline: Instant) -> bool {
+    while !writer.handle.is_finished() {
+        writer.notifier.notify();
         if Instant::now() >= deadline {
-            return Some(name);
+            return false;
         }
         std::thread::sleep(Duration::from_micros(200));
     }
-    if shell.handle.join().is_err() {
-        tracing::error!(thread = name, "thread panicked");
-        return Some(name);
-    }
-    None
+    writer.handle.join().is_ok()
 }
 
 impl std::fmt::Debug for Threads {

@@ -5,6 +5,7 @@
 //!   lock them. The replacement thread takes them over together with the apply queues.
 //! - While a call is stalled, the apply workers have a thread of their own, so that further stalls block nothing else.
 //! - A replaced thread only finishes the tasks of its stalled group, then exits.
+//! - A panic fails the host, but the thread goes on, so that its workers fail their requests and a close ends it.
 
 use crate::apply::ApplyWorker;
 use crate::snapshot::SnapshotIo;
@@ -14,12 +15,10 @@ use crate::util::{Notifier, Work, Worker};
 use crossbeam_channel::bounded;
 use longboat_io::Clock;
 use longboat_raft::Time;
-use longboat_rsm::panic_text;
 use longboat_transport::Transport;
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::ops::Range;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -27,6 +26,9 @@ use std::time::Duration;
 
 /// Bounds each sleep, so that a lost wakeup would cause only a delay, and idle workers still check for problems.
 const PARK_MAX: Duration = Duration::from_millis(500);
+
+/// The pause between rounds of a thread that can no longer wait for its sockets.
+const FAILED_PAUSE: Duration = Duration::from_millis(20);
 
 /// The most rounds in which a worker drains its work at shutdown.
 const LAST_ROUNDS_MAX: usize = 10_000;
@@ -40,6 +42,8 @@ pub(crate) struct WorkerThread {
     stop: Arc<AtomicBool>,
     /// The poller and step workers, locked only during their own rounds.
     workers: Mutex<Vec<Box<dyn Worker>>>,
+    /// Set once nothing reads the sockets, or waiting for them has panicked.
+    is_broken: AtomicBool,
     /// Its apply workers, by index.
     applies: Range<usize>,
     /// Set if it has both kinds of workers.
@@ -70,8 +74,8 @@ impl WorkerThread {
     ) -> Arc<Self> {
         let (shared, notifier, stop) = (Arc::clone(shared), Arc::clone(notifier), Arc::clone(stop));
         let detached = (!workers.is_empty() && !applies.is_empty()).then(Detached::default);
-        let (workers, threads) = (Mutex::new(workers), Mutex::default());
-        Arc::new(Self { name, shared, notifier, transport, stop, workers, applies, detached, threads })
+        let (workers, is_broken, threads) = (Mutex::new(workers), AtomicBool::new(false), Mutex::default());
+        Arc::new(Self { name, shared, notifier, transport, stop, workers, is_broken, applies, detached, threads })
     }
 
     /// Starts the first thread.
@@ -81,7 +85,7 @@ impl WorkerThread {
     }
 
     fn spawn(&self, work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-        let thread = spawn(self.name.clone(), work)?;
+        let thread = spawn(self.name.clone(), &self.shared, work)?;
         let mut threads = self.threads.lock();
         threads.retain(|t| !t.is_finished());
         threads.push(thread);
@@ -95,7 +99,7 @@ impl WorkerThread {
         loop {
             self.notifier.take();
             let stopping = self.stop.load(Ordering::SeqCst);
-            let Some((again, next)) = self.run_workers() else { return };
+            let (again, next) = self.run_workers();
             if let Some(detached) = self.detached.as_ref().filter(|it| it.is_active.load(Ordering::SeqCst)) {
                 detached.notifier.notify();
                 applies = std::mem::take(&mut *detached.returning.lock());
@@ -104,7 +108,7 @@ impl WorkerThread {
             let Some(applied) = self.run_applies(&mut applies) else { return };
             if applied.did {
                 let now = clock.now();
-                self.workers.lock().iter_mut().for_each(|worker| worker.after_apply(now));
+                self.shared.fail_on_panic(|| self.workers.lock().iter_mut().for_each(|worker| worker.after_apply(now)));
             }
             if again || applied.again {
                 continue;
@@ -112,7 +116,15 @@ impl WorkerThread {
             if stopping {
                 return;
             }
-            self.notifier.park(until(&*clock, earlier(next, applied.next)));
+            self.park(until(&*clock, earlier(next, applied.next)));
+        }
+    }
+
+    fn park(&self, timeout: Duration) {
+        if self.is_broken.load(Ordering::Relaxed) {
+            std::thread::sleep(FAILED_PAUSE);
+        } else if self.shared.fail_on_panic(|| self.notifier.park(timeout)).is_none() {
+            self.is_broken.store(true, Ordering::Relaxed);
         }
     }
 
@@ -156,24 +168,35 @@ impl WorkerThread {
     fn run_applies(&self, applies: &mut [ApplyWorker]) -> Option<Work> {
         let mut all = Work::idle();
         for worker in applies {
-            let work = round_or_end(&self.shared, worker).filter(|_| !worker.is_replaced())?;
+            let work = round_or_end(&self.shared, worker).unwrap_or(Work::idle());
+            if worker.is_replaced() {
+                return None;
+            }
             all = Work { did: all.did | work.did, again: all.again | work.again, next: earlier(all.next, work.next) };
         }
         Some(all)
     }
 
-    fn run_workers(&self) -> Option<(bool, Option<Time>)> {
-        let (mut again, mut next) = (false, None);
-        for (nth, worker) in self.workers.lock().iter_mut().enumerate() {
+    fn run_workers(&self) -> (bool, Option<Time>) {
+        let (mut again, mut next, mut nth) = (false, None, 0);
+        let has_ended = |worker: &mut Box<dyn Worker>| {
             if nth == 1 {
                 // The first of several is the poller. It notifies the workers that follow, which need no second round for that.
                 self.notifier.take();
             }
-            let work = round_or_end(&self.shared, &mut **worker)?;
+            nth += 1;
+            let Some(work) = round_or_end(&self.shared, &mut **worker) else { return true };
             again |= work.again;
             next = earlier(next, work.next);
+            false
+        };
+        for ended in self.workers.lock().extract_if(.., has_ended) {
+            self.is_broken.store(true, Ordering::Relaxed);
+            // These fail the commands of a step worker, and the calls of a poller.
+            self.shared.mailboxes.close();
+            self.shared.fail_on_panic(|| drop(ended));
         }
-        Some((again, next))
+        (again, next)
     }
 
     /// Replaces the thread that is in the `stalled` call, and returns whether that succeeded. Changes nothing if no
@@ -248,7 +271,7 @@ impl Watchdog {
         // A stall is detected within 1.25 times its threshold.
         let stall_nanos = shared.config.apply_stall_nanos.min(shared.config.snapshot_stall_nanos);
         let every = Duration::from_nanos(stall_nanos / 4).max(Duration::from_millis(1));
-        let thread = spawn(name, move || {
+        let thread = spawn(name, &Arc::clone(&shared), move || {
             shared.stalls.attach_watchdog();
             while !stopped.load(Ordering::SeqCst) {
                 for (at, stalled) in watch.look(shared.clock.now()) {
@@ -288,22 +311,22 @@ pub fn is_worker_thread() -> bool {
     IS_WORKER.get()
 }
 
-pub(crate) fn spawn(name: String, work: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(|| {
+/// Starts a thread whose panic fails the host.
+pub(crate) fn spawn(
+    name: String,
+    shared: &Arc<HostShared>,
+    work: impl FnOnce() + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
+    let shared = Arc::clone(shared);
+    std::thread::Builder::new().name(name).spawn(move || {
         IS_WORKER.set(true);
-        work();
+        shared.fail_on_panic(work);
     })
 }
 
 /// Runs one round. A panic that was not isolated to a group fails the host.
 pub(crate) fn round(shared: &HostShared, worker: &mut dyn Worker) -> Option<Work> {
-    match std::panic::catch_unwind(AssertUnwindSafe(|| worker.run_round(shared.clock.now()))) {
-        Ok(work) => Some(work),
-        Err(panic) => {
-            shared.fail(&format!("a worker panicked: {}", panic_text(&*panic)));
-            None
-        }
-    }
+    shared.fail_on_panic(|| worker.run_round(shared.clock.now()))
 }
 
 /// Like [`round`], but after a panic runs another, in which the worker sees the host's failure and notifies its

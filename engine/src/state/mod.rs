@@ -41,9 +41,11 @@ use crate::state::vitals::Vitals;
 use crate::util::{Interner, ShrinkSignal};
 use longboat_io::Clock;
 use longboat_raft::{GroupId, HostId};
-use longboat_rsm::RequestError;
+use longboat_rsm::{RequestError, panic_text};
 use longboat_transport::Transport;
 use longboat_transport::wire::Starts;
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
@@ -159,6 +161,16 @@ impl HostShared {
     /// Fails the host after a log store failure: held messages are dropped, requests fail, and nothing is retried.
     pub fn fail(&self, reason: &str) {
         self.stop_serving(reason, || tracing::error!(reason, "log store failed; the host has stopped serving"));
+    }
+
+    /// Runs `work`, without which the host cannot serve. If it panics, fails the host and returns `None`.
+    pub fn fail_on_panic<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let fail = |panic: Box<dyn Any + Send>| {
+            let thread = std::thread::current();
+            let reason = format!("thread {} panicked: {}", thread.name().unwrap_or("?"), panic_text(&*panic));
+            self.stop_serving(&reason, || tracing::error!(reason, "a thread failed; the host has stopped serving"));
+        };
+        catch_unwind(AssertUnwindSafe(work)).map_err(fail).ok()
     }
 
     /// Calls `log` unless the host has failed before.

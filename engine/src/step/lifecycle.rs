@@ -108,14 +108,20 @@ impl StepWorker {
         self.unload(slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);
     }
 
-    /// Fails every request and stops sending, after a log store failure.
+    /// Fails every request and stops sending, once the host has failed.
     pub(super) fn fail(&mut self) {
         sometimes!("store-failed-under-a-host");
         self.failed = true;
         let reason = self.host.lifecycle.failure().unwrap_or_default();
         let error = RequestError::HostFailed(reason);
         for slot in self.table.slots() {
-            self.unload(slot, &error, &error);
+            // After a panic, the bookkeeping of an unload may panic too.
+            self.guarded(slot, |w| {
+                let Some(replica) = w.table.get(slot).is_some().then(|| w.table.replica(slot)) else { return };
+                replica.shared.close(error.clone());
+                replica.fail_all(&error, &error);
+                w.unload(slot, &error, &error);
+            });
         }
         drop(self.cx.take_deferred());
         self.teardown = Teardown::default();

@@ -17,7 +17,7 @@ use std::any::TypeId;
 use std::io::{Read, Write};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -96,25 +96,43 @@ fn batch_with_a_command_that_panics_in_encode_queues_nothing() {
 }
 
 #[test]
-fn worker_panic_fails_pending_requests() {
+fn a_poller_that_keeps_panicking_fails_the_host_and_its_pending_requests() {
+    for layout in [ThreadLayout::Compact, ThreadLayout::Separate] {
+        host_fails(layout, |wire| &wire.poll_panics);
+    }
+}
+
+#[test]
+fn a_panic_between_rounds_fails_the_host_and_its_pending_requests() {
+    for layout in [ThreadLayout::Compact, ThreadLayout::Separate] {
+        host_fails(layout, |wire| &wire.wait_panics);
+    }
+}
+
+fn host_fails(layout: ThreadLayout, switch: fn(&Wire) -> &AtomicBool) {
     let dir = TempDir::new().unwrap();
     let (clock, jobs) = (Arc::new(TestClock(AtomicU64::new(1000 * MILLI))), Arc::new(Jobs::default()));
     let (wire, config) = (Arc::new(Wire::default()), SingleHost::engine());
-    let notifiers = ThreadLayout::Compact.notifiers(&config);
+    let notifiers = layout.notifiers(&config);
     let parts = parts(Arc::new(RealDisk), dir.path(), KeyValue::Memory, config, (&clock, &jobs, &wire));
     let host = Host::new(parts.expect("opens"), &notifiers);
     let (starter, shared) = (Arc::clone(&host.starter), Arc::clone(&host.shared));
-    let threads = Threads::start(host, &notifiers, ThreadLayout::Compact, Arc::clone(&wire) as Arc<_>).unwrap();
+    let threads = Threads::start(host, &notifiers, layout, Arc::clone(&wire) as Arc<_>).unwrap();
     // The group never elects a leader, so the request stays pending.
     let (machine, machine_type) = (Box::new(WitnessMachine), TypeId::of::<WitnessMachine>());
     let spec = StartSpec { start: voters(3), config: SingleHost::config(1), machine, machine_type };
     let group = starter.start(vec![spec]).unwrap().remove(0);
     let waits = request_change(&group, ConfigChange::add_learner(ReplicaId(4), member(4)), NEVER);
-    wire.panics.store(true, Ordering::Relaxed);
+    let timer = shared.calls.sleep(Duration::MAX);
+    switch(&wire).store(true, Ordering::Relaxed);
     notifiers.step[0].notify();
-    let result = waits.wait_timeout(Duration::from_secs(10)).map_err(drop).expect("the request completes");
+    let result = waits.wait_timeout(Duration::from_secs(30)).map_err(drop).expect("the request completes");
     assert!(result.is_err(), "{result:?}");
-    let _ = threads.close(Instant::now() + Duration::from_secs(10));
+    if wire.poll_panics.load(Ordering::Relaxed) {
+        assert!(timer.wait_timeout(Duration::from_secs(30)).is_ok_and(|result| result.is_err()), "the timer fails");
+    }
+    assert!(shared.lifecycle.failure().is_some_and(|reason| reason.contains("told to panic")));
+    threads.close(Instant::now() + Duration::from_secs(30)).expect("all threads end");
     jobs.clear();
     shared.release_replicas();
 }

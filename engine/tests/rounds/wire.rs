@@ -19,17 +19,24 @@ pub struct Wire {
     arriving: Mutex<VecDeque<(HostId, Lane, Bytes)>>,
     connected: Mutex<Vec<(HostId, StoreId, u64)>>,
     disconnected: Mutex<Vec<HostId>>,
-    /// Makes the next poll panic.
-    pub panics: AtomicBool,
+    /// Makes every poll panic.
+    pub poll_panics: AtomicBool,
+    /// Makes every wait panic.
+    pub wait_panics: AtomicBool,
+    /// Makes the bulk lane refuse frames.
+    pub is_full: AtomicBool,
 }
 
 impl Transport for Wire {
-    fn send(&self, to: HostId, _lane: Lane, parts: &[Bytes]) -> Sent {
+    fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent {
+        if lane == Lane::Bulk && self.is_full.load(Ordering::Relaxed) {
+            return Sent::Full;
+        }
         self.sent.lock().push((to, parts.concat().into()));
         Sent::Queued
     }
     fn poll(&self, sink: &mut dyn FrameSink) -> usize {
-        assert!(!self.panics.swap(false, Ordering::Relaxed), "told to panic");
+        assert!(!self.poll_panics.load(Ordering::Relaxed), "told to panic");
         let connected = std::mem::take(&mut *self.connected.lock());
         connected.into_iter().for_each(|(host, store, incarnation)| sink.connected(host, store, incarnation));
         std::mem::take(&mut *self.disconnected.lock()).into_iter().for_each(|host| sink.disconnected(host));
@@ -38,7 +45,9 @@ impl Transport for Wire {
         arriving.into_iter().for_each(|(from, lane, frame)| sink.frame(from, lane, frame));
         count
     }
-    fn wait(&self, _timeout: Duration) {}
+    fn wait(&self, _timeout: Duration) {
+        assert!(!self.wait_panics.load(Ordering::Relaxed), "told to panic");
+    }
     fn wake(&self) {}
     fn stats(&self) -> TransportStats {
         TransportStats::default()

@@ -70,7 +70,7 @@ fn main() -> ExitCode {
     match run(&Options::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("disk_kv: {error}");
+            longboat_examples::output::print_error(format_args!("disk_kv: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -110,7 +110,7 @@ fn carry_out(group: &Group<OnDisk<DiskKv>>, task: &Task) -> Result<(), Box<dyn E
         }
         Task::Get { key: name } => {
             if let Shown::Value(Some(value)) = group.read(Question::Get(key(name)), TIMEOUT)?.wait()? {
-                println!("{}", String::from_utf8_lossy(&value));
+                writeln!(std::io::stdout(), "{}", String::from_utf8_lossy(&value))?;
             }
         }
         Task::Dump => {
@@ -122,7 +122,8 @@ fn carry_out(group: &Group<OnDisk<DiskKv>>, task: &Task) -> Result<(), Box<dyn E
             }
         }
         Task::Export { to } => {
-            println!("{:?}", group.request_snapshot(SnapshotOptions::export_to(to), TIMEOUT)?.wait()?);
+            let outcome = group.request_snapshot(SnapshotOptions::export_to(to), TIMEOUT)?.wait()?;
+            writeln!(std::io::stdout(), "{outcome:?}")?;
         }
         Task::Load { from } => load(group, *from)?,
     }

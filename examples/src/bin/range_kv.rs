@@ -233,7 +233,7 @@ fn run(options: &Options) -> Result {
 }
 
 fn main() -> ExitCode {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    longboat_examples::output::init_logging("info");
     let Err(error) = run(&Options::parse()) else { return ExitCode::SUCCESS };
     tracing::error!(%error, "exiting");
     ExitCode::FAILURE

@@ -6,17 +6,19 @@
 //! An error that starts with `TRYAGAIN` had no effect; one that starts with `UNKNOWN` may have had it.
 
 #![forbid(unsafe_code)]
+// They panic on a closed pipe, unlike `output`.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
 
 use clap::Parser;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use longboat::{Address, ConfigFile, HostEvent, HostId, Listeners, SystemEventListener, TlsMode, TlsOptions};
 use longboat_examples::host::{KvHost, Layout, Settings};
+use longboat_examples::output;
 use longboat_examples::server::Server;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::io::IsTerminal;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -213,7 +215,7 @@ struct ExitOnFailure;
 impl SystemEventListener for ExitOnFailure {
     fn event(&self, event: &HostEvent) {
         if matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. }) {
-            eprintln!("sharded_kv: host failed, exiting: {event:?}");
+            output::print_error(format_args!("sharded_kv: host failed, exiting: {event:?}"));
             std::process::exit(1);
         }
     }
@@ -252,14 +254,11 @@ fn tls_mode() -> impl TypedValueParser<Value = TlsMode> {
 fn main() -> ExitCode {
     #[cfg(feature = "plant")]
     longboat::plant::set(std::env::var("LONGBOAT_PLANT").ok().as_deref());
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env();
-    let filter = filter.unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn"));
-    let colour = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colour).with_writer(std::io::stderr).init();
+    output::init_logging("warn");
     match serve(&Options::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("sharded_kv: {error}");
+            output::print_error(format_args!("sharded_kv: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -288,7 +287,8 @@ fn close_on_signal(host: Arc<KvHost>) -> std::io::Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let close = move || {
         signals.forever().next();
-        let closed = host.close(CLOSE_TIMEOUT).inspect_err(|error| eprintln!("sharded_kv: {error}"));
+        let closed =
+            host.close(CLOSE_TIMEOUT).inspect_err(|error| output::print_error(format_args!("sharded_kv: {error}")));
         std::process::exit(closed.is_err().into())
     };
     std::thread::Builder::new().name("signals".into()).spawn(close).map(drop)
@@ -306,7 +306,7 @@ fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
     close_on_signal(Arc::clone(&host))?;
     let server = Server::start(options.resp, options.resp_threads, Arc::clone(&host))
         .map_err(|error| format!("cannot serve clients on {}: {error}", options.resp))?;
-    println!("host {id} serves {groups} groups at {}", server.address());
+    output::print(format_args!("host {id} serves {groups} groups at {}", server.address()));
     host.wait_until_serving()?;
     Ok(server.wait()?)
 }

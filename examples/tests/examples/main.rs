@@ -9,6 +9,7 @@ mod disk_kv;
 #[path = "../../../nodehost/tests/hosts/journal.rs"]
 mod journal;
 mod layout;
+mod output;
 mod power;
 mod processes;
 mod range_kv;

@@ -133,6 +133,11 @@ impl NodeHost {
         Self { inner: Arc::clone(&self.inner), _owner: None }
     }
 
+    /// Runs the work of one of the host's own threads, whose panic fails the host.
+    pub(crate) fn run_vital(&self, work: impl FnOnce()) {
+        self.inner.shared.fail_on_panic(work);
+    }
+
     /// Returns a source of such handles for a service. The host owns its services, so a handle would form a cycle.
     pub(super) fn weak_handle(&self) -> impl Fn() -> Option<Self> + use<> {
         let inner = Arc::downgrade(&self.inner);

@@ -77,6 +77,10 @@ impl Source for NodeHost {
         Self::metrics(self)
     }
 
+    fn supervise(&self, run: Box<dyn FnOnce() + '_>) {
+        self.run_vital(run);
+    }
+
     fn health(&self) -> Result<(), &'static str> {
         if self.inner.shared.lifecycle.has_failed() { Err("failed") } else { Ok(()) }
     }

@@ -121,7 +121,7 @@ impl Tls {
     fn start_watcher(self: &Arc<Self>, state: &mut State, transport: &Arc<TcpTransport>) -> Result<(), TlsError> {
         if let Some((options, _)) = &state.loaded {
             let name = format!("lb{}-tls", self.host);
-            let watcher = Watcher::start(Arc::downgrade(self), Arc::downgrade(transport), options, name);
+            let watcher = Watcher::start(Arc::downgrade(self), transport, options, name);
             state.watcher = watcher.map_err(TlsError::Thread)?;
         }
         Ok(())

@@ -1,6 +1,6 @@
-//! Text from state machines reaches the log on one line, without control characters.
+//! Text from state machines reaches the log on one line, without control characters. Logging cannot stop a host.
 
-use crate::tls::{LOG, unique_id};
+use crate::tls::{LOG, UNLOGGABLE, unique_id};
 use longboat::*;
 use testkit::*;
 
@@ -31,4 +31,18 @@ fn errors_and_panics_of_a_state_machine_are_escaped_in_the_log_and_not_in_result
             assert!(line.contains(ESCAPED) && !line.trim_end().contains(char::is_control), "{line:?}");
         }
     }
+}
+
+#[test]
+fn a_subscriber_that_panics_stops_nothing() {
+    let (id, dir, probe) = (unique_id(), temp_dir(), Probe::default());
+    let host = NodeHost::open(host_config(&dir, id.0)).unwrap();
+    let group = start_alone(&host, 1, Sum::probed(&probe));
+    put(&group, 1);
+    probe.on(Call::Save, || Err(MachineError::user(UNLOGGABLE)));
+    let save = group.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap_err();
+    assert_has(&save.to_string(), UNLOGGABLE);
+    assert_eq!(put(&group, 1), 2);
+    drop(group);
+    host.close(TIMEOUT).unwrap();
 }

@@ -16,12 +16,16 @@ use tempfile::TempDir;
 use testkit::*;
 
 pub(crate) static LOG: Mutex<Vec<String>> = Mutex::new(Vec::new());
+/// The subscriber panics at a line with this text.
+pub(crate) const UNLOGGABLE: &str = "unloggable text";
 
 struct LogWriter;
 
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
-        LOG.lock().push(String::from_utf8_lossy(line).into_owned());
+        let text = String::from_utf8_lossy(line).into_owned();
+        assert!(!text.contains(UNLOGGABLE), "planned");
+        LOG.lock().push(text);
         Ok(line.len())
     }
 

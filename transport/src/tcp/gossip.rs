@@ -174,8 +174,7 @@ impl TcpTransport {
         };
         assert!(self.shared.gossip.set(gossip).is_ok(), "gossip was started twice");
         let transport = Arc::clone(self);
-        let thread = std::thread::Builder::new().name(format!("lb{}-gossip", local.host_id));
-        thread.spawn(move || rounds::run(&transport)).map(drop)
+        self.spawn_vital(format!("lb{}-gossip", local.host_id), move || rounds::run(&transport))
     }
 
     /// The table, and the recent claims that were refused for their store. Both are empty without gossip.

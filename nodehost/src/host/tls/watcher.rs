@@ -10,10 +10,10 @@
 use super::{Files, Tls};
 use crate::TlsOptions;
 use longboat_transport::TcpTransport;
-use std::sync::Weak;
+use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 /// The time between two warnings about files that stay unusable.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
@@ -27,7 +27,7 @@ impl Watcher {
     /// Returns `None` if reloading is off, or a file is a pipe or a device, which can be read only once.
     pub(super) fn start(
         tls: Weak<Tls>,
-        transport: Weak<TcpTransport>,
+        transport: &Arc<TcpTransport>,
         options: &TlsOptions,
         name: String,
     ) -> io::Result<Option<Self>> {
@@ -35,8 +35,8 @@ impl Watcher {
         if options.reload_interval_ms == 0 || options.paths().into_iter().any(is_special) {
             return Ok(None);
         }
-        let ((stop, stopped), options) = (channel(), options.clone());
-        thread::Builder::new().name(name).spawn(move || watch(&tls, &transport, &options, &stopped))?;
+        let ((stop, stopped), options, weak) = (channel(), options.clone(), Arc::downgrade(transport));
+        transport.spawn_vital(name, move || watch(&tls, &weak, &options, &stopped))?;
         Ok(Some(Self { _stop: stop }))
     }
 }

@@ -82,7 +82,8 @@ impl Server {
         socket.listen(BACKLOG)?;
         socket.set_nonblocking(true)?;
         let listener = UnixListener::from(OwnedFd::from(socket));
-        server.acceptor = Some(thread::Builder::new().name(name).spawn(move || shared.accept(&listener, &woken))?);
+        let accept = move || shared.host.run_vital(|| shared.accept(&listener, &woken));
+        server.acceptor = Some(thread::Builder::new().name(name).spawn(accept)?);
         Ok(server)
     }
 }

@@ -29,6 +29,8 @@ pub(crate) trait Source: Send + Sync {
     fn metrics(&self) -> String;
     fn health(&self) -> Result<(), &'static str>;
     fn readiness(&self) -> Result<(), &'static str>;
+    /// Runs the listener's loop, and reports its panic.
+    fn supervise(&self, run: Box<dyn FnOnce() + '_>);
 }
 
 /// A bound socket that is not served yet.
@@ -92,7 +94,7 @@ impl Bound {
         let (address, (stop, stopped)) = (self.address, UnixStream::pair()?);
         let mut collector = Collector::start(format!("{name}-metrics"), Arc::clone(&source))?;
         let thread = std::thread::Builder::new().name(format!("{name}-http")).spawn(move || {
-            self.run(&stopped, &*source, &mut collector);
+            source.supervise(Box::new(|| self.run(&stopped, &*source, &mut collector)));
             collector.stop();
         })?;
         Ok(Listener { address, stop, thread: Some(thread) })
@@ -243,6 +245,10 @@ mod tests {
     struct Blocking(Sender<()>, Receiver<&'static str>);
 
     impl Source for Blocking {
+        fn supervise(&self, run: Box<dyn FnOnce() + '_>) {
+            run();
+        }
+
         fn metrics(&self) -> String {
             self.0.send(()).expect("the test is waiting");
             self.1.recv().unwrap_or_default().to_owned()
