@@ -131,7 +131,7 @@ impl Operation {
             let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(HeldLease::session));
             let request = Request { epoch, session, condition, ..self.request.clone() };
             let timeout = timeout_of(&request, self.remaining(now), self.attempt_timeout);
-            return Ok(self.path.send(target, request, timeout).await.outcomes);
+            return Ok(self.path.send(target, request, timeout, self.remaining(now)).await.outcomes);
         }
     }
 

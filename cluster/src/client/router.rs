@@ -147,7 +147,7 @@ impl Path {
     }
 
     async fn register(&self, target: HostId, timeout: Duration) -> Result<(), Failure> {
-        let reply = self.send(target, self.request(Action::Register), timeout).await;
+        let reply = self.send(target, self.request(Action::Register), timeout, SHARED_TIMEOUT_MAX).await;
         let history = reply.history;
         let id = reply.single().and_then(|id| decode(&id)).map(SessionId);
         // A lost registration only leaves an unused session.
@@ -178,9 +178,9 @@ impl Path {
         race.await.unwrap_or_else(|_| Err(Failure::closed()))
     }
 
-    /// Makes one attempt at `target`, and updates the route.
-    pub(super) async fn send(&self, target: HostId, request: Request, timeout: Duration) -> Reply {
-        let reply = self.ask(target, request, timeout).await;
+    /// Makes one attempt at `target`, and updates the route. A congested link extends `timeout` up to `limit`.
+    pub(super) async fn send(&self, target: HostId, request: Request, timeout: Duration, limit: Duration) -> Reply {
+        let reply = self.ask(target, request, timeout, limit).await;
         let blames_host = reply.outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|f| f.cause.blames_host()));
         let (now, mut route) = (self.now(), self.route.lock());
         if blames_host {
@@ -195,7 +195,7 @@ impl Path {
     }
 
     /// Returns a reply with one outcome per result, or with one failure.
-    async fn ask(&self, target: HostId, request: Request, timeout: Duration) -> Reply {
+    async fn ask(&self, target: HostId, request: Request, timeout: Duration, limit: Duration) -> Reply {
         let Router { name, server, rpc, .. } = &*self.router;
         let mut reply = if target == server.host.config.host {
             server.execute(name, request, timeout).await
@@ -203,7 +203,7 @@ impl Path {
             let results = request.items.len().max(1);
             let is_complete = |reply: &Reply| reply.outcomes.len() == results || matches!(reply.outcomes[..], [Err(_)]);
             let malformed = || Failure { may_have_applied: true, ..Failure::new(Cause::Failed, "malformed reply") };
-            match rpc.ask(target, &(name.as_str(), &request), timeout).await {
+            match rpc.attempt(target, &(name.as_str(), &request), timeout, limit).await {
                 Ok(reply) => reply.filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),
                 Err(error) => Reply::failure(Failure::of_call(error)),
             }
@@ -231,7 +231,7 @@ impl Path {
     /// takes the best of all answers.
     async fn choose_host(&self, timeout: Duration) -> Result<(HostId, History), Failure> {
         let (mut fallback, mut failures) = (None, Vec::new());
-        let ask = |host| self.ask(host, self.request(Action::Locate), timeout);
+        let ask = |host| self.ask(host, self.request(Action::Locate), timeout, SHARED_TIMEOUT_MAX);
         let judge = |host, reply: Reply| {
             let (history, leader) = (reply.history, reply.leader);
             match reply.single() {

@@ -7,7 +7,7 @@ use super::RemoteMachine;
 use super::epochs::LaterEpochs;
 use super::message::{Action, Cause, Condition, Failure, NAME_BYTES_MAX, Outcomes, Reply, Request};
 use bytes::{Bytes, BytesMut};
-use longboat_engine::calls::{self, Service};
+use longboat_engine::calls::{self, Access, Service};
 use longboat_engine::group::GroupShared;
 use longboat_engine::group::client::Parts;
 use longboat_engine::group::machine::MachineHandle;
@@ -82,10 +82,16 @@ impl Server {
         };
         match admit() {
             Ok((replica, machine, request)) => {
-                let remaining = call.remaining();
-                let timeout = remaining - (remaining / 10).min(REPLY_MARGIN_MAX);
                 let host = Arc::clone(&self.host);
                 self.host.calls.spawn(async move {
+                    let call = match request.action {
+                        Action::Locate | Action::Register => Some(call),
+                        Action::Read => call.in_turn(Access::Read).await,
+                        Action::Propose => call.in_turn(Access::Write).await,
+                    };
+                    let Some(call) = call else { return };
+                    let remaining = call.remaining();
+                    let timeout = remaining - (remaining / 10).min(REPLY_MARGIN_MAX);
                     let mut reply = run(replica, machine, request, timeout).await;
                     if let [Err(Failure { cause: cause @ Cause::CommandRefused, .. })] = &mut reply.outcomes[..]
                         && host.peer_level(call.from()) < Some(REFUSALS_LEVEL)

@@ -4,17 +4,22 @@
 //!
 //! Invariants: a request is sent at most once. Every call resolves, and only a reply from the called host with this
 //! store, incarnation and number counts. No handler, task or waker is run or dropped while the state is locked.
+//!
+//! A full link holds replies back (`backlog`), and then the requests that would make more (`turns`).
 
+mod backlog;
 mod error;
 mod linger;
 mod peer;
 mod pings;
 mod request;
 mod tasks;
+mod turns;
 
 pub use error::CallError;
 pub use longboat_transport::wire::CALL_BYTES_MAX;
 pub use request::{PendingCall, Request};
+pub use turns::Access;
 
 use crate::util::NEVER;
 use bytes::Bytes;
@@ -25,7 +30,7 @@ use longboat_rsm::{AnyCompletion, Completion, Pending, RequestError, panic_text}
 use longboat_transport::wire::{CallId, CallKind, CallRecord, WireError};
 use longboat_transport::{Lane, Sent, Transport};
 use parking_lot::Mutex;
-use peer::{Caller, Peer};
+use peer::{Caller, Peer, Wait};
 use pings::{PING_NANOS, PING_SERVICE};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -38,10 +43,8 @@ use tasks::{Task, Tasks};
 const FRAME_BYTES: usize = 1 << 20;
 /// The minimum interval between scans for expired calls, and between attempts to send a reply.
 const TICK_NANOS: u64 = 10_000_000;
-/// How long a reply waits for its connection, which may be established later than the request's.
-const REPLY_WAIT_NANOS: u64 = 1_000_000_000;
-/// The most bytes of such replies per host.
-const DELAYED_BYTES_MAX: usize = 64 << 20;
+/// The minimum interval between two warnings about replies that were not sent.
+const WARNING_NANOS: u64 = 30_000_000_000;
 
 /// How long a closing host gets no client calls, unless it reconnects.
 const CLOSING_NANOS: u64 = 5_000_000_000;
@@ -97,10 +100,9 @@ struct State {
     linger: Linger,
     tasks: Tasks,
     ready: Vec<Arc<Task>>,
-    /// Frames of replies that the transport refused, with the time at which they are dropped.
-    delayed: Vec<(HostId, Bytes, Time)>,
-    delayed_bytes: usize,
+    /// When to offer the refused replies to the transport again.
     resend_at: Time,
+    warn_at: Time,
 }
 
 impl Calls {
@@ -124,13 +126,26 @@ impl Calls {
 
     /// Sends a request to `service` on the host `to`, which may be this one. Never blocks and never retries.
     pub fn call(&self, to: HostId, service: Service, payload: Bytes, timeout: Duration) -> PendingCall {
-        self.start(to, service, payload, timeout, false)
+        self.start(to, service, payload, [timeout; 2], false)
     }
 
     /// Like [`Calls::call`], but fails with [`CallError::Disconnected`] if the host stops answering pings, which takes
     /// about a second. The request may still run there afterwards.
     pub fn call_watched(&self, to: HostId, service: Service, payload: Bytes, timeout: Duration) -> PendingCall {
-        self.start(to, service, payload, timeout, to != self.host)
+        self.call_attempt(to, service, payload, timeout, timeout)
+    }
+
+    /// Like [`Calls::call_watched`], for a request that is repeated after `timeout`. While the link from the host is
+    /// congested, the reply is more likely queued than lost, so the call then waits for up to `limit`.
+    pub fn call_attempt(
+        &self,
+        to: HostId,
+        service: Service,
+        payload: Bytes,
+        timeout: Duration,
+        limit: Duration,
+    ) -> PendingCall {
+        self.start(to, service, payload, [timeout, limit], to != self.host)
     }
 
     /// Asks the peers whose clients use this host to stop. Each reply follows that peer's last request, so no request is
@@ -150,10 +165,18 @@ impl Calls {
             && self.with(|state| state.peers.get(&peer).is_some_and(Peer::is_silent)).unwrap_or(false)
     }
 
-    fn start(&self, to: HostId, service: Service, payload: Bytes, timeout: Duration, is_watched: bool) -> PendingCall {
+    fn start(
+        &self,
+        to: HostId,
+        service: Service,
+        payload: Bytes,
+        [timeout, limit]: [Duration; 2],
+        is_watched: bool,
+    ) -> PendingCall {
         let (pending, caller) = Pending::single();
         let (bytes, timeout_nanos, now) = (payload.len(), nanos(timeout), self.clock.now());
         let deadline = now.plus_nanos(timeout_nanos);
+        let wait = Wait { made_at: now, timeout_nanos, limit: now.plus_nanos(nanos(limit)) };
         let queue = |state: &mut State| {
             if bytes > CALL_BYTES_MAX {
                 return Err(CallError::TooLarge { bytes });
@@ -166,7 +189,7 @@ impl Calls {
             if service == Service::Client && peer.is_closing(now) {
                 return Err(CallError::Unreachable);
             }
-            peer.call(CallRecord { id, kind, payload }, &caller, deadline, is_watched)?;
+            peer.call(CallRecord { id, kind, payload }, &caller, wait, is_watched)?;
             if is_watched {
                 state.ping_at.get_or_insert(now.plus_nanos(PING_NANOS));
             }
@@ -236,9 +259,30 @@ impl Calls {
         }
     }
 
+    /// Returns `None` if a request may begin at once, and otherwise whether it may later.
+    fn take_turn(&self, from: HostId, access: Access, deadline: Time) -> Option<Pending<bool>> {
+        let now = self.clock.now();
+        let wait = |state: &mut State| {
+            let peer = state.peers.entry(from).or_default();
+            (!peer.take_turn(now, access)).then(|| {
+                let (pending, turn) = Pending::single();
+                peer.wait_for_turn(access, turn, now.plus_nanos(deadline.nanos_since(now) / 2));
+                pending
+            })
+        };
+        self.with(wait)?.inspect(|_| self.signal())
+    }
+
     /// Queues the reply to a request.
-    fn finish(&self, to: HostId, id: CallId, request_bytes: usize, outcome: Result<Bytes, CallError>) {
-        if self.with(|state| state.peers.entry(to).or_default().reply(id, request_bytes, outcome)).is_some() {
+    fn finish(
+        &self,
+        to: HostId,
+        id: CallId,
+        request_bytes: usize,
+        turn: Option<Access>,
+        outcome: Result<Bytes, CallError>,
+    ) {
+        if self.with(|state| state.peers.entry(to).or_default().reply(id, request_bytes, turn, outcome)).is_some() {
             self.signal();
         }
     }
@@ -282,7 +326,8 @@ impl Calls {
                 }
             }
             CallKind::Reply { status } if (id.store, id.incarnation) == (self.store, self.incarnation) => {
-                if let Some(caller) = self.with(|state| state.peers.get_mut(&from)?.replied(id.number)).flatten() {
+                let replied = |state: &mut State| state.peers.get_mut(&from)?.replied(now, id.number, payload.len());
+                if let Some(caller) = self.with(replied).flatten() {
                     caller.complete(0, std::iter::once(Ok(CallError::from_status(status).map_or(Ok(payload), Err))));
                 }
             }
@@ -345,12 +390,13 @@ impl Calls {
                 frames(&records).for_each(|records| self.send(now, transport, to, records));
             }
         }
+        self.decide_turns(now);
         let next = |state: &mut State| {
             if !state.ready.is_empty() {
                 self.signalled.store(true, Ordering::SeqCst);
             }
             let timer = state.timers.first_key_value().map(|((at, _), _)| *at);
-            let resend = (!state.delayed.is_empty()).then_some(state.resend_at);
+            let resend = state.peers.values().any(Peer::is_waiting).then_some(state.resend_at);
             [timer, resend, linger_at, state.expire_at, state.ping_at].into_iter().flatten().min()
         };
         self.with(next).flatten().unwrap_or(NEVER)
@@ -398,9 +444,11 @@ impl Calls {
         fail(callers, CallError::Timeout);
     }
 
-    /// Sends one frame. If the transport refuses it, its requests fail and its replies are kept for a while.
+    /// Sends one frame. If the transport refuses it, its requests fail and its replies join the backlog.
     fn send(&self, now: Time, transport: &dyn Transport, to: HostId, records: &[CallRecord]) {
-        let error = match transport.send(to, Lane::Bulk, &[CallRecord::encode(records)]) {
+        let frame = CallRecord::encode(records);
+        let sent = transport.send(to, Lane::Bulk, std::slice::from_ref(&frame));
+        let error = match sent {
             Sent::Queued => return,
             Sent::Full => CallError::Busy,
             Sent::Unreachable if transport.peer_level(to) == Some(0) => CallError::OlderBuild,
@@ -410,33 +458,49 @@ impl Calls {
             records.iter().cloned().partition(|record| matches!(record.kind, CallKind::Request { .. }));
         fail(requests.iter().filter_map(|request| self.end(to, request.id.number)), error);
         if !replies.is_empty() {
-            self.delay(now, (to, CallRecord::encode(&replies), now.plus_nanos(REPLY_WAIT_NANOS)));
+            let frame = if requests.is_empty() { frame } else { CallRecord::encode(&replies) };
+            self.with(|state| state.peers.entry(to).or_default().backlog.push(now, frame, sent));
         }
     }
 
-    fn delay(&self, now: Time, delayed: (HostId, Bytes, Time)) {
-        self.with(|state| {
-            if state.delayed.is_empty() {
-                state.resend_at = now.plus_nanos(TICK_NANOS);
-            }
-            if state.delayed_bytes + delayed.1.len() <= DELAYED_BYTES_MAX {
-                state.delayed_bytes += delayed.1.len();
-                state.delayed.push(delayed);
-            }
-        });
-    }
-
     fn resend_replies(&self, now: Time, transport: &dyn Transport) {
-        let take_due = |state: &mut State| {
+        let due = |state: &mut State| {
             (state.resend_at <= now).then(|| {
-                state.delayed_bytes = 0;
-                std::mem::take(&mut state.delayed)
+                state.resend_at = now.plus_nanos(TICK_NANOS);
+                let waiting = state.peers.iter().filter(|(_, peer)| peer.backlog.bytes() > 0);
+                waiting.map(|(host, _)| *host).collect::<Vec<_>>()
             })
         };
-        for (to, frame, until) in self.with(take_due).flatten().into_iter().flatten() {
-            if transport.send(to, Lane::Bulk, std::slice::from_ref(&frame)) != Sent::Queued && now < until {
-                self.delay(now, (to, frame, until));
+        for to in self.with(due).flatten().into_iter().flatten() {
+            while let Some(frame) = self.with(|state| state.peers.get(&to)?.backlog.first()).flatten() {
+                let sent = transport.send(to, Lane::Bulk, &[frame]);
+                let dropped = self.with(|state| state.peers.entry(to).or_default().backlog.attempted(now, sent));
+                match (sent, dropped.unwrap_or(0)) {
+                    (Sent::Queued, _) => continue,
+                    (_, 0) => {}
+                    (Sent::Full, frames) => tracing::warn!(host = %to, frames, "dropped replies: the link takes none"),
+                    (_, frames) => tracing::debug!(host = %to, frames, "dropped replies: the host is not connected"),
+                }
+                break;
             }
+        }
+    }
+
+    /// Begins or refuses the requests that wait for their turn, and reports the replies that did not fit.
+    fn decide_turns(&self, now: Time) {
+        let (mut decided, mut replaced) = (Vec::new(), Vec::new());
+        self.with(|state| {
+            for (host, peer) in &mut state.peers {
+                peer.decide_turns(now, &mut decided);
+                if peer.replaced_replies > 0 && state.warn_at <= now {
+                    state.warn_at = now.plus_nanos(WARNING_NANOS);
+                    replaced.push((*host, std::mem::take(&mut peer.replaced_replies)));
+                }
+            }
+        });
+        decided.into_iter().for_each(|(turn, may_begin)| turn.complete(0, std::iter::once(Ok(may_begin))));
+        for (host, replies) in replaced {
+            tracing::warn!(%host, replies, "too many replies wait for the link; sent errors in place of further ones");
         }
     }
 

@@ -1,6 +1,8 @@
 //! The calls in flight between this host and one peer, and their limits.
 
+use super::backlog::Backlog;
 use super::pings::Pings;
+use super::turns::{Access, Turn, Turns};
 use super::{CallError, Service};
 use crate::util::NEVER;
 use bytes::Bytes;
@@ -12,14 +14,35 @@ use std::sync::Arc;
 
 /// The most calls in flight per peer and direction.
 const CALLS_MAX: usize = 16 << 10;
-/// The most bytes of requests in flight per peer and direction, and of unsent replies per peer.
+/// The most bytes of requests in flight per peer and direction.
 const BYTES_MAX: usize = 64 << 20;
+/// The most bytes of unsent replies per peer. Requests that take turns reach it only if their replies grow suddenly.
+const REPLY_BYTES_MAX: usize = 256 << 20;
+/// The link from a peer is congested while this many bytes of replies keep arriving this late.
+const LATE_BYTES: usize = 64 << 10;
+const LATE_NANOS: u64 = 250_000_000;
 
 pub(super) type Caller = Arc<Completion<Result<Bytes, CallError>>>;
 
+/// How long a call waits for its reply.
+#[derive(Clone, Copy)]
+pub(super) struct Wait {
+    pub(super) made_at: Time,
+    pub(super) timeout_nanos: u64,
+    /// Until when a congested link may extend the timeout.
+    pub(super) limit: Time,
+}
+
+impl Wait {
+    pub(super) fn deadline(&self, congested_at: Time) -> Time {
+        let extended = congested_at.plus_nanos(self.timeout_nanos).min(self.limit);
+        self.made_at.plus_nanos(self.timeout_nanos).max(extended)
+    }
+}
+
 struct Call {
     caller: Caller,
-    deadline: Time,
+    wait: Wait,
     bytes: usize,
     is_client: bool,
     is_watched: bool,
@@ -33,6 +56,9 @@ pub(super) struct Peer {
     client_calls: usize,
     watched_calls: usize,
     pings: Pings,
+    /// When the link from the peer was last seen to be congested, and the bytes of late replies since.
+    congested_at: Time,
+    late_bytes: usize,
     /// The peer's requests that handlers hold.
     served: usize,
     served_bytes: usize,
@@ -43,6 +69,11 @@ pub(super) struct Peer {
     /// The unsent requests and replies, in order.
     unsent: Vec<CallRecord>,
     unsent_reply_bytes: usize,
+    pub(super) backlog: Backlog,
+    /// The replies that were replaced by errors, and have not been logged.
+    pub(super) replaced_replies: usize,
+    /// By [`Access`].
+    turns: [Turns; 2],
 }
 
 impl Peer {
@@ -51,7 +82,7 @@ impl Peer {
         &mut self,
         request: CallRecord,
         caller: &Caller,
-        deadline: Time,
+        wait: Wait,
         is_watched: bool,
     ) -> Result<(), CallError> {
         let bytes = request.payload.len();
@@ -65,7 +96,7 @@ impl Peer {
         self.call_bytes += bytes;
         self.client_calls += usize::from(is_client);
         self.watched_calls += usize::from(is_watched);
-        let call = Call { caller: Arc::clone(caller), deadline, bytes, is_client, is_watched };
+        let call = Call { caller: Arc::clone(caller), wait, bytes, is_client, is_watched };
         self.calls.insert(request.id.number, call);
         self.unsent.push(request);
         Ok(())
@@ -86,7 +117,13 @@ impl Peer {
     }
 
     /// Ends the call that a reply answers, if any.
-    pub(super) fn replied(&mut self, number: u64) -> Option<Caller> {
+    pub(super) fn replied(&mut self, now: Time, number: u64, bytes: usize) -> Option<Caller> {
+        if self.calls.get(&number).is_none_or(|call| now.nanos_since(call.wait.made_at) >= LATE_NANOS) {
+            self.late_bytes += bytes;
+            if self.late_bytes >= LATE_BYTES {
+                (self.congested_at, self.late_bytes) = (now, 0);
+            }
+        }
         self.pings.replied(self.watched_calls > 0);
         self.end(number)
     }
@@ -136,9 +173,11 @@ impl Peer {
 
     /// Ends the calls whose deadline is not after `now`. Also returns the next deadline.
     pub(super) fn end_due(&mut self, now: Time) -> (Vec<Caller>, Time) {
-        let due: Vec<_> = self.calls.iter().filter(|(_, call)| call.deadline <= now).map(|(at, _)| *at).collect();
+        let congested_at = self.congested_at;
+        let deadline = |call: &Call| call.wait.deadline(congested_at);
+        let due: Vec<_> = self.calls.iter().filter(|(_, call)| deadline(call) <= now).map(|(at, _)| *at).collect();
         let ended = due.into_iter().filter_map(|number| self.end(number)).collect();
-        (ended, self.calls.values().map(|call| call.deadline).fold(NEVER, Time::min))
+        (ended, self.calls.values().map(deadline).fold(NEVER, Time::min))
     }
 
     /// Ends the calls whose request was sent.
@@ -157,13 +196,45 @@ impl Peer {
         self.served <= CALLS_MAX && self.served_bytes <= BYTES_MAX
     }
 
-    /// Queues the reply to an admitted request. One that does not fit is replaced by an error.
-    pub(super) fn reply(&mut self, id: CallId, request_bytes: usize, outcome: Result<Bytes, CallError>) {
+    /// Returns whether a request may begin at once. If not, it should [wait](Self::wait_for_turn).
+    pub(super) fn take_turn(&mut self, now: Time, access: Access) -> bool {
+        self.turns[access as usize].take(now, self.backlog.is_link_full())
+    }
+
+    pub(super) fn wait_for_turn(&mut self, access: Access, turn: Turn, until: Time) {
+        self.turns[access as usize].wait(turn, until);
+    }
+
+    /// See [`Turns::decide`].
+    pub(super) fn decide_turns(&mut self, now: Time, decided: &mut Vec<(Turn, bool)>) {
+        self.turns.iter_mut().for_each(|turns| turns.decide(now, self.backlog.is_link_full(), decided));
+    }
+
+    /// Whether replies or requests wait for the link.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.backlog.bytes() > 0 || self.turns.iter().any(Turns::has_waiting)
+    }
+
+    /// Queues the reply to an admitted request, which may have had a turn. One that does not fit is replaced by an error.
+    pub(super) fn reply(
+        &mut self,
+        id: CallId,
+        request_bytes: usize,
+        turn: Option<Access>,
+        outcome: Result<Bytes, CallError>,
+    ) {
         self.served -= 1;
         self.served_bytes -= request_bytes;
+        if let Some(access) = turn {
+            self.turns[access as usize].replied(outcome.as_ref().map_or(0, Bytes::len));
+        }
+        let room = REPLY_BYTES_MAX.saturating_sub(self.unsent_reply_bytes + self.backlog.bytes());
         let (status, payload) = match outcome {
-            Ok(payload) if self.unsent_reply_bytes + payload.len() <= BYTES_MAX => (0, payload),
-            Ok(_) => (CallError::Unanswered.status(), Bytes::new()),
+            Ok(payload) if payload.len() <= room => (0, payload),
+            Ok(_) => {
+                self.replaced_replies += 1;
+                (CallError::Unanswered.status(), Bytes::new())
+            }
             Err(error) => (error.status(), Bytes::new()),
         };
         self.unsent_reply_bytes += payload.len();

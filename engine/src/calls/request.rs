@@ -1,6 +1,6 @@
 //! The two ends of a call: the caller's pending reply, and the request that a handler receives.
 
-use super::{CallError, Calls};
+use super::{Access, CallError, Calls};
 use bytes::Bytes;
 use longboat_raft::{HostId, Time};
 use longboat_rsm::Pending;
@@ -41,12 +41,14 @@ pub struct Request {
     id: CallId,
     payload: Bytes,
     deadline: Time,
+    /// The kind of turn that it has had.
+    turn: Option<Access>,
     outcome: Result<Bytes, CallError>,
 }
 
 impl Request {
     pub(super) fn new(calls: Arc<Calls>, from: HostId, id: CallId, payload: Bytes, deadline: Time) -> Self {
-        Self { calls, from, id, payload, deadline, outcome: Err(CallError::Unanswered) }
+        Self { calls, from, id, payload, deadline, turn: None, outcome: Err(CallError::Unanswered) }
     }
 
     /// The calling host.
@@ -69,7 +71,21 @@ impl Request {
         Duration::from_nanos(self.deadline.nanos_since(self.calls.clock.now()))
     }
 
-    /// Sends the reply, from any thread. It may be lost.
+    /// Waits until the link to the caller is likely to take the reply. For requests whose replies may be large.
+    ///
+    /// Once half of the caller's time has passed, refuses the request as [`CallError::Busy`] and returns `None`.
+    pub async fn in_turn(mut self, access: Access) -> Option<Self> {
+        if let Some(turn) = self.calls.take_turn(self.from, access, self.deadline)
+            && turn.await != Ok(true)
+        {
+            self.refuse(CallError::Busy);
+            return None;
+        }
+        self.turn = Some(access);
+        Some(self)
+    }
+
+    /// Sends the reply, from any thread. It waits for a full link, but may be lost with its connection.
     pub fn reply(mut self, payload: Bytes) {
         self.outcome = if payload.len() > CALL_BYTES_MAX { Err(CallError::ReplyTooLarge) } else { Ok(payload) };
     }
@@ -83,6 +99,6 @@ impl Request {
 impl Drop for Request {
     fn drop(&mut self) {
         let outcome = std::mem::replace(&mut self.outcome, Err(CallError::Unanswered));
-        self.calls.finish(self.from, self.id, self.payload.len(), outcome);
+        self.calls.finish(self.from, self.id, self.payload.len(), self.turn, outcome);
     }
 }

@@ -33,6 +33,7 @@ mod panics;
 mod pipeline;
 mod reads;
 mod replace;
+mod replies;
 mod save_queue;
 mod single_host;
 mod slices;

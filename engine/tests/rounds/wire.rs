@@ -5,7 +5,7 @@ use bytes::Bytes;
 use longboat_engine::Worker;
 use longboat_io::Clock;
 use longboat_raft::{Body, GroupEpoch, HostId, Message, ReplicaId, StoreId, Term};
-use longboat_transport::wire::{self, FrameBuilder, HostMessage};
+use longboat_transport::wire::{self, CallRecord, FrameBuilder, HostMessage};
 use longboat_transport::{FrameSink, Lane, Sent, Transport, TransportStats};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -124,6 +124,13 @@ impl SingleHost {
         let frames = std::mem::take(&mut *self.wire.sent.lock());
         let of_hosts = frames.into_iter().filter(|(_, frame)| HostMessage::is_one(frame));
         of_hosts.map(|(_, frame)| HostMessage::decode(&frame).expect("well formed")).collect()
+    }
+
+    /// Drains the sent frames, and returns their requests and replies.
+    pub fn said_in_calls(&self) -> Vec<CallRecord> {
+        let frames = std::mem::take(&mut *self.wire.sent.lock());
+        let of_calls = frames.into_iter().filter(|(_, frame)| CallRecord::is_frame(frame));
+        of_calls.flat_map(|(_, frame)| CallRecord::decode(&frame).expect("well formed")).collect()
     }
 
     /// Drains the sent frames, and counts the host heartbeats.

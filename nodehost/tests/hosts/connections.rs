@@ -1,5 +1,7 @@
 //! Processes that claim another host's ID, and relays that hang.
 
+mod full_link;
+
 use longboat::*;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr};

@@ -1,0 +1,102 @@
+//! Paces one peer's requests by the size of their replies, so that replies are made no faster than the link takes them.
+//!
+//! A request needs a credit to begin, and none begins while the link is full. The size of a reply is unknown until it is
+//! made, so credits start few. Each reply returns one, or more if it is small and requests wait.
+//!
+//! A request may also keep its credit for long, as one to a group without a quorum does. So credits are added while
+//! nothing is answered, and such requests delay the others only briefly.
+
+use longboat_raft::Time;
+use longboat_rsm::Completion;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// The credits after an idle period. That many of the largest replies fit in a peer's backlog.
+const FIRST_CREDITS: usize = 16;
+const IDLE_NANOS: u64 = 1_000_000_000;
+/// The credits that a reply leaves are worth at most this many bytes of replies like it.
+const WINDOW_BYTES: usize = 32 << 20;
+/// A reply earns as many credits as replies like it fit in this size, up to the limit.
+const GAIN_BYTES: usize = 256 << 10;
+const GAIN_MAX: usize = 16;
+/// How long requests wait without any reply before credits are added. Each further time adds twice as many.
+const STALL_NANOS: u64 = 50_000_000;
+const FIRST_STALL_CREDITS: usize = 4;
+
+/// The requests that share credits. Their replies tend to differ in size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Lookups.
+    Read,
+    /// Commands.
+    Write,
+}
+
+/// Tells a waiting request whether it may begin.
+pub(super) type Turn = Arc<Completion<bool>>;
+
+#[derive(Default)]
+pub(super) struct Turns {
+    credits: usize,
+    /// Each request with the time at which it is refused.
+    waiting: VecDeque<(Turn, Time)>,
+    /// When the next of them is refused, or earlier.
+    refuse_at: Time,
+    /// When the credits are reset, unless a request arrives before.
+    idle_at: Time,
+    /// When credits are added, unless there is a reply before.
+    stalled_at: Option<Time>,
+    stall_credits: usize,
+}
+
+impl Turns {
+    /// Returns whether a new request may begin at once.
+    pub(super) fn take(&mut self, now: Time, is_link_full: bool) -> bool {
+        if std::mem::replace(&mut self.idle_at, now.plus_nanos(IDLE_NANOS)) <= now && self.waiting.is_empty() {
+            (self.credits, self.stall_credits) = (FIRST_CREDITS, FIRST_STALL_CREDITS);
+            self.waiting.shrink_to_fit();
+        }
+        let may_begin = !is_link_full && self.waiting.is_empty() && self.credits > 0;
+        self.credits -= usize::from(may_begin);
+        may_begin
+    }
+
+    /// Queues a request that may not.
+    pub(super) fn wait(&mut self, turn: Turn, until: Time) {
+        self.refuse_at = self.refuse_at.min(until);
+        self.waiting.push_back((turn, until));
+    }
+
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Records the reply to a request that had its turn.
+    pub(super) fn replied(&mut self, bytes: usize) {
+        let gain = (GAIN_BYTES / bytes.max(1)).clamp(1, GAIN_MAX);
+        self.credits += if self.credits < self.waiting.len() { gain } else { 1 };
+        self.credits = self.credits.min(WINDOW_BYTES / bytes.max(1));
+        (self.stalled_at, self.stall_credits) = (None, gain);
+    }
+
+    /// Moves the requests that begin or are refused now to `decided`.
+    pub(super) fn decide(&mut self, now: Time, is_link_full: bool, decided: &mut Vec<(Turn, bool)>) {
+        if is_link_full || self.waiting.is_empty() {
+            self.stalled_at = None;
+        } else {
+            if *self.stalled_at.get_or_insert(now.plus_nanos(STALL_NANOS)) <= now {
+                self.credits += self.stall_credits.min(self.waiting.len());
+                (self.stalled_at, self.stall_credits) = (None, self.stall_credits.saturating_mul(2));
+            }
+            let count = self.credits.min(self.waiting.len());
+            self.credits -= count;
+            decided.extend(self.waiting.drain(..count).map(|(turn, _)| (turn, true)));
+        }
+        if self.refuse_at <= now {
+            let (overdue, waiting): (VecDeque<_>, _) = self.waiting.drain(..).partition(|(_, until)| *until <= now);
+            decided.extend(overdue.into_iter().map(|(turn, _)| (turn, false)));
+            self.waiting = waiting;
+            self.refuse_at = self.waiting.iter().map(|(_, until)| *until).fold(crate::util::NEVER, Time::min);
+        }
+    }
+}

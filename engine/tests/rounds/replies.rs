@@ -1,0 +1,125 @@
+//! Replies to a peer whose link is full, and the requests that wait for them.
+
+use crate::single_host::SingleHost;
+use bytes::Bytes;
+use longboat_engine::calls::{Access, CallError, Request, Service};
+use longboat_raft::{HostId, StoreId};
+use longboat_transport::Lane;
+use longboat_transport::wire::{CallId, CallKind, CallRecord};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+const PEER: u64 = 2;
+const SECOND: u64 = 1_000_000_000;
+/// The statuses of a reply.
+const ANSWERED: u8 = 0;
+const BUSY: u8 = 2;
+const UNANSWERED: u8 = 4;
+
+/// A host that passes the requests that have their turn to the test.
+struct Server {
+    single: SingleHost,
+    begun: Arc<Mutex<Vec<Request>>>,
+}
+
+impl Server {
+    fn with_requests(count: u64, timeout_nanos: u64) -> Self {
+        let (mut single, begun) = (SingleHost::temporary(), Arc::<Mutex<Vec<Request>>>::default());
+        single.connect(PEER, StoreId(2));
+        let (calls, shared) = (Arc::clone(&single.host.shared.calls), Arc::clone(&begun));
+        single.host.shared.calls.serve(Service::Client, move |request| {
+            let begun = Arc::clone(&shared);
+            calls.spawn(async move {
+                let request = request.in_turn(Access::Read).await;
+                begun.lock().extend(request);
+            });
+        });
+        let kind = CallKind::Request { service: Service::Client as u8, timeout_nanos };
+        let id = |number| CallId { store: StoreId(2), incarnation: 1, number };
+        let requests: Vec<_> = (1..=count).map(|n| CallRecord { id: id(n), kind, payload: Bytes::new() }).collect();
+        single.arrive_on(PEER, Lane::Bulk, CallRecord::encode(&requests));
+        single.poll();
+        Self { single, begun }
+    }
+
+    /// Answers the requests that have begun, lets time pass, and returns how many they were.
+    fn answer(&mut self, reply: &Bytes, millis: u64) -> usize {
+        let begun = std::mem::take(&mut *self.begun.lock());
+        let count = begun.len();
+        begun.into_iter().for_each(|request| request.reply(reply.clone()));
+        self.pass(millis);
+        count
+    }
+
+    fn pass(&mut self, millis: u64) {
+        self.single.sleep(millis);
+        (0..3).for_each(|_| self.single.poll());
+    }
+
+    /// How many of the replies sent since the last call were answered, busy and unanswered.
+    fn sent(&self) -> [usize; 3] {
+        let records = self.single.said_in_calls();
+        [ANSWERED, BUSY, UNANSWERED]
+            .map(|status| records.iter().filter(|r| r.kind == CallKind::Reply { status }).count())
+    }
+}
+
+#[test]
+fn a_full_link_holds_back_requests_and_loses_no_reply() {
+    let (mut server, reply) = (Server::with_requests(60, 60 * SECOND), Bytes::from(vec![0; 2 << 20]));
+    server.single.wire.is_full.store(true, Relaxed);
+    assert_eq!((0..20).map(|_| server.answer(&reply, 1000)).sum::<usize>(), 16);
+    server.single.wire.is_full.store(false, Relaxed);
+    assert_eq!([(); 5].map(|()| server.answer(&reply, 10)), [0, 16, 16, 12, 0]);
+    assert_eq!(server.sent(), [60, 0, 0]);
+}
+
+#[test]
+fn a_request_without_a_turn_is_refused_before_its_caller_gives_up() {
+    let mut server = Server::with_requests(20, SECOND);
+    server.single.wire.is_full.store(true, Relaxed);
+    server.answer(&Bytes::new(), 500);
+    server.single.wire.is_full.store(false, Relaxed);
+    assert_eq!((server.answer(&Bytes::new(), 10), server.sent()), (0, [16, 4, 0]));
+}
+
+#[test]
+fn small_replies_and_requests_that_take_long_both_let_more_begin() {
+    let mut server = Server::with_requests(4000, 60 * SECOND);
+    assert_eq!([(); 3].map(|()| server.answer(&Bytes::new(), 1)), [16, 256, 3728]);
+    let mut server = Server::with_requests(1000, 60 * SECOND);
+    (0..10).for_each(|_| server.pass(50));
+    assert_eq!(server.begun.lock().len(), 1000);
+    // If their replies are large after all, those beyond the limit become errors.
+    server.single.wire.is_full.store(true, Relaxed);
+    server.answer(&Bytes::from(vec![0; 16 << 20]), 10);
+    server.single.wire.is_full.store(false, Relaxed);
+    server.pass(10);
+    assert_eq!(server.sent(), [16, 0, 984]);
+}
+
+#[test]
+fn an_attempt_outlasts_its_timeout_only_while_late_replies_arrive() {
+    let mut server = Server::with_requests(0, 0);
+    let (calls, [timeout, limit]) = (Arc::clone(&server.single.host.shared.calls), [1, 5].map(Duration::from_secs));
+    let call = |limit| Box::pin(calls.call_attempt(HostId(PEER), Service::Client, Bytes::new(), timeout, limit));
+    let (mut short, mut long, _others) = (call(timeout * 2), call(limit), [(); 3].map(|()| call(limit)));
+    let mut ended = || {
+        let timed_out = Poll::Ready(Err(CallError::Timeout));
+        [&mut short, &mut long].map(|call| call.as_mut().poll(&mut Context::from_waker(Waker::noop())) == timed_out)
+    };
+    server.pass(0);
+    let mut requests = server.single.said_in_calls();
+    for expected in [[false; 2], [false; 2], [true, false]] {
+        let id = requests.pop().unwrap().id;
+        let reply = CallRecord { id, kind: CallKind::Reply { status: ANSWERED }, payload: vec![0; 1 << 20].into() };
+        server.single.arrive_on(PEER, Lane::Bulk, CallRecord::encode(&[reply]));
+        server.pass(800);
+        assert_eq!(ended(), expected);
+    }
+    server.pass(1000);
+    assert_eq!(long.as_mut().poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Err(CallError::Timeout)));
+}
