@@ -43,6 +43,16 @@ pub trait Spawner: Send + Sync + 'static {
     /// Takes a job. Never blocks.
     fn spawn(&self, job: Box<dyn Job>);
 
+    /// Like [`Self::spawn`], for a job that may block for any time: it takes no thread from the others.
+    fn spawn_apart(&self, job: Box<dyn Job>) {
+        self.spawn(job);
+    }
+
+    /// Like [`Self::spawn_apart`], for a job that holds nothing that a closing host must release.
+    fn spawn_detached(&self, job: Box<dyn Job>) {
+        self.spawn(job);
+    }
+
     /// Hands the slot of this job's stalled step to a spare thread, so that other jobs can run.
     fn replace(&self, _progress: &Arc<Progress>) -> Replaced {
         Replaced::Ended

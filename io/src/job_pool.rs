@@ -4,7 +4,7 @@
 //! local work to injected work, so a few long or blocked jobs would starve new ones.
 //!
 //! A step that stalls in user code keeps its thread. When the watchdog reports it, a thread from a spare pool takes
-//! over its slot. That pool is created on the first stall.
+//! over its slot. That pool is created on the first stall. A job that is expected to block gets a thread of its own.
 
 use crate::job::{Job, JobState, Progress, Replaced, Spawner};
 use crate::line::Line;
@@ -44,6 +44,10 @@ struct Inner {
     lingering: Condvar,
     /// Jobs that were spawned and are not done.
     running: AtomicUsize,
+    /// The same for detached jobs, which `running` omits.
+    detached: AtomicUsize,
+    /// The progress IDs of the jobs that have threads of their own.
+    apart: Mutex<Vec<usize>>,
     /// Steps in a row that found their job waiting.
     waiting: AtomicUsize,
     /// No step begins any more.
@@ -71,13 +75,30 @@ impl RayonSpawner {
         let (name, threads) = (name.to_owned(), threads.max(1));
         let pool = Mutex::new(Some(pool(&name, threads, is_background)?));
         let line = Line::new(threads, SPARES_MAX);
-        let (spares, queued, lingering, running, waiting, closed) = Default::default();
-        Ok(Self(Arc::new(Inner { name, pool, spares, line, queued, lingering, running, waiting, closed })))
+        let (spares, queued, lingering, running, detached, apart, waiting, closed) = Default::default();
+        Ok(Self(Arc::new(Inner {
+            name,
+            pool,
+            spares,
+            line,
+            queued,
+            lingering,
+            running,
+            detached,
+            apart,
+            waiting,
+            closed,
+        })))
     }
 
     /// Jobs that were spawned and are not done.
     pub fn running(&self) -> usize {
         self.0.running.load(Ordering::Acquire)
+    }
+
+    /// The [detached](Spawner::spawn_detached) jobs that are not done. They do not count as running.
+    pub fn detached(&self) -> usize {
+        self.0.detached.load(Ordering::Acquire)
     }
 
     /// The prefix of the pool's thread names.
@@ -180,6 +201,23 @@ impl RayonSpawner {
         }
     }
 
+    /// Runs `job` on a new thread and counts it in `count`, or else on the pool.
+    fn spawn_thread(&self, job: Box<dyn Job>, count: fn(&Inner) -> &AtomicUsize) {
+        let (inner, (sender, jobs)) = (Arc::clone(&self.0), std::sync::mpsc::channel());
+        let run = move || {
+            crate::platform::set_thread_niceness(NICENESS);
+            if let Ok(job) = jobs.recv() {
+                inner.run_apart(job);
+                count(&inner).fetch_sub(1, Ordering::AcqRel);
+            }
+        };
+        if std::thread::Builder::new().name(format!("{}-apart", self.0.name)).spawn(run).is_err() {
+            return self.spawn(job);
+        }
+        count(&self.0).fetch_add(1, Ordering::AcqRel);
+        sender.send(job).expect("the thread waits for its job");
+    }
+
     /// Creates the spare pool if needed. Returns whether it exists.
     fn has_spares(&self) -> bool {
         let mut spares = self.0.spares.lock();
@@ -193,6 +231,24 @@ impl RayonSpawner {
     }
 }
 
+impl Inner {
+    fn run_apart(&self, mut job: Box<dyn Job>) {
+        // Its address is the job's ID.
+        let progress = job.progress().cloned();
+        let id = progress.as_ref().map(id_of);
+        self.apart.lock().extend(id);
+        while !self.closed.load(Ordering::SeqCst) {
+            match std::panic::catch_unwind(AssertUnwindSafe(|| job.step(STEP_BYTES))).unwrap_or(JobState::Done) {
+                JobState::Again => {}
+                JobState::Blocked => std::thread::sleep(NAP),
+                JobState::Done => break,
+            }
+        }
+        self.apart.lock().retain(|other| Some(*other) != id);
+        let_go(job);
+    }
+}
+
 impl Spawner for RayonSpawner {
     fn spawn(&self, job: Box<dyn Job>) {
         self.0.running.fetch_add(1, Ordering::AcqRel);
@@ -200,7 +256,18 @@ impl Spawner for RayonSpawner {
         self.call();
     }
 
+    fn spawn_apart(&self, job: Box<dyn Job>) {
+        self.spawn_thread(job, |inner| &inner.running);
+    }
+
+    fn spawn_detached(&self, job: Box<dyn Job>) {
+        self.spawn_thread(job, |inner| &inner.detached);
+    }
+
     fn replace(&self, progress: &Arc<Progress>) -> Replaced {
+        if self.0.apart.lock().contains(&id_of(progress)) {
+            return Replaced::Yes;
+        }
         if !self.has_spares() {
             return Replaced::NoSpare;
         }

@@ -1,5 +1,7 @@
-//! The progress bar of backup, verification and restore. It is drawn on stderr, and only if that is a terminal.
+//! The progress bar of backup, verification and restore. It is drawn on stderr, and only if that is a terminal. A
+//! stall is reported in any case.
 
+use crate::text::note;
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use longboat::{BackupPhase, BackupProgress};
 use std::ops::ControlFlow;
@@ -8,7 +10,10 @@ const TEMPLATE: &str = "{prefix:>9} [{wide_bar}] {pos}/{len} groups{msg}, {eta} 
 
 /// Shows one phase at a time, and clears itself when dropped.
 #[derive(Default)]
-pub(super) struct Bar(Option<(BackupPhase, ProgressBar)>);
+pub(super) struct Bar {
+    shown: Option<(BackupPhase, ProgressBar)>,
+    is_stalled: bool,
+}
 
 impl Bar {
     /// Returns a progress callback that owns a bar.
@@ -21,8 +26,13 @@ impl Bar {
     }
 
     pub(super) fn show(&mut self, progress: BackupProgress) {
-        self.0.take_if(|(phase, _)| *phase != progress.phase);
-        let (_, bar) = self.0.get_or_insert_with(|| (progress.phase, new_bar(progress)));
+        self.shown.take_if(|(phase, _)| *phase != progress.phase);
+        let (_, bar) = self.shown.get_or_insert_with(|| (progress.phase, new_bar(progress)));
+        match (std::mem::replace(&mut self.is_stalled, progress.stalled_ms > 0), self.is_stalled) {
+            (false, true) => bar.suspend(|| note("the backup is stalled: its directory does not respond")),
+            (true, false) => bar.suspend(|| note("the backup directory responds again")),
+            _ => {}
+        }
         bar.set_length(progress.groups_total as u64);
         bar.set_position(progress.groups_done as u64);
         bar.set_message(match progress.bytes_done {

@@ -1,11 +1,11 @@
-//! [`Cluster::backup`]. The backup is a future that blocks on the backup directory, so a thread of its own polls it.
+//! [`Cluster::backup`]. It returns at once, so a thread supervises the backup.
 
-use super::{BackupError, BackupOptions, BackupProgress, BackupReport, BackupSource};
+use super::{BackupError, BackupOptions, BackupProgress, BackupReport, BackupSource, supervise};
 use crate::Cluster;
 use crate::blocking::block_on;
 use longboat_engine::Reply;
 use longboat_engine::util::NEVER;
-use longboat_io::RealDisk;
+use longboat_io::{RealDisk, SharedDisk};
 use longboat_rsm::Pending;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -35,11 +35,14 @@ impl Cluster {
     ) -> PendingBackup {
         let (node, dir, wanted) = (Arc::clone(&self.node), dir.as_ref().to_owned(), Arc::new(()));
         let ((result, mut reply), caller) = (Reply::new(NEVER), Arc::downgrade(&wanted));
-        let mut run = move || {
+        let run = move || {
             let mut progress = |at| if caller.strong_count() == 0 { ControlFlow::Break(()) } else { progress(at) };
-            let (id, now) = (u64::from_le_bytes(longboat_io::random()?), unix_s);
-            let source = BackupSource::of_node(&node, Arc::new(RealDisk), id, now);
-            block_on(source.back_up_cluster(&node, &dir, &options, &mut progress))
+            let (id, disk): (_, SharedDisk) = (u64::from_le_bytes(longboat_io::random()?), Arc::new(RealDisk));
+            let (host, path) = (Arc::clone(node.host()), dir.clone());
+            supervise(&host, &dir, &mut progress, move |progress| {
+                let source = BackupSource::of_node(&node, node.host().watch_disk(&disk), id, unix_s);
+                block_on(source.back_up_cluster(&node, &path, &options, progress))
+            })
         };
         let thread = thread::Builder::new().name("lb-backup".to_owned());
         let failure = thread.spawn(move || reply.resolve(Ok(run().map_err(Box::new)))).err();

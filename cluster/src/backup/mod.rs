@@ -21,6 +21,7 @@ mod progress;
 mod remote;
 mod scope;
 mod service;
+mod supervise;
 mod survey;
 mod verify;
 mod wait;
@@ -34,6 +35,7 @@ pub use manifest::{BackupGroup, BackupManifest, ClusterGroup, ClusterManifest, S
 pub use progress::{BackupPhase, BackupProgress, Reporter};
 pub use scope::{check_cluster, restored_catalog};
 pub use service::serve;
+pub use supervise::supervise;
 pub use verify::{BackupVerification, inspect_backup, verify_backup};
 
 /// The directory, within a data directory, of the exports that are in transit.

@@ -31,6 +31,14 @@ pub struct BackupProgress {
     pub groups_total: usize,
     /// The size of the finished groups' snapshot files.
     pub bytes_done: u64,
+    /// How long a backup has waited for a call on its directory, once that exceeds two seconds. Otherwise zero.
+    #[serde(default)]
+    pub stalled_ms: u64,
+}
+
+impl BackupProgress {
+    pub(super) const START: Self =
+        Self { phase: BackupPhase::Verify, groups_done: 0, groups_total: 0, bytes_done: 0, stalled_ms: 0 };
 }
 
 /// Counts progress and calls the user's callback. Every method fails if the callback cancels.
@@ -48,8 +56,7 @@ impl std::fmt::Debug for Reporter<'_> {
 impl<'a> Reporter<'a> {
     /// Reports to `callback`.
     pub fn new(callback: &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>) -> Self {
-        let progress = BackupProgress { phase: BackupPhase::Verify, groups_done: 0, groups_total: 0, bytes_done: 0 };
-        Self { callback, progress }
+        Self { callback, progress: BackupProgress::START }
     }
 
     /// Begins a phase.
@@ -61,7 +68,7 @@ impl<'a> Reporter<'a> {
     /// Makes later ticks report this phase, if it has groups.
     pub(super) fn expect(&mut self, phase: BackupPhase, groups_total: usize) {
         if groups_total > 0 {
-            self.progress = BackupProgress { phase, groups_done: 0, groups_total, bytes_done: 0 };
+            self.progress = BackupProgress { phase, groups_total, ..BackupProgress::START };
         }
     }
 

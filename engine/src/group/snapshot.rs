@@ -154,6 +154,12 @@ impl SnapshotRequest {
         Some(Timeout { results, deadline: self.deadline, stage: Stage::Apply })
     }
 
+    /// Moves the client and the permit to a new request, which outlives this one.
+    pub(crate) fn hand_over(&mut self) -> Self {
+        let (results, permit, stop) = (self.results.take(), self.permit.take(), Arc::clone(&self.stop));
+        Self { results, deadline: self.deadline, options: self.options.clone(), stop, permit, is_urgent: false }
+    }
+
     pub(crate) fn refuse(self, shared: &GroupShared, why: RequestError) {
         let index = Index(shared.published.applied.load(Ordering::Relaxed));
         tracing::debug!(group = %shared.group, replica = %shared.replica, %index, %why, "snapshot request refused");

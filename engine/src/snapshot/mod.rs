@@ -52,6 +52,8 @@ pub struct SnapshotIo {
     pub(crate) send_permits: Arc<SendPermits>,
     /// Limits concurrent saves.
     pub save_permits: Arc<SavePermits>,
+    /// Limits concurrent exports, which may wait for their volume and so must not hold up saves.
+    pub(crate) export_permits: Arc<SavePermits>,
     receives: Receives,
     /// The received files that are not recorded yet.
     received: Mutex<AHashMap<(GroupId, Index), Received>>,
@@ -69,13 +71,14 @@ impl SnapshotIo {
         reader: Arc<dyn LogReader>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            store: store.with_wrapped_disk(|disk, root| host.vitals.snapshot_calls.watch(disk, root)),
+            store: store.with_wrapped_disk(|disk, root| host.vitals.snapshot_calls.watch(disk, Some(root))),
             spawner,
             housekeeping,
             cold_reads,
             transport,
             reader,
             save_permits: SavePermits::new(host.config.snapshot_saves_max),
+            export_permits: SavePermits::for_exports(host.config.snapshot_saves_max),
             send_permits: SendPermits::new(host.config.snapshot_sends_max),
             sends: Sends::new(host.config.snapshot_send_bytes_per_s),
             receives: Receives::new(host.config.snapshot_receive_bytes_per_s),
@@ -111,6 +114,7 @@ impl SnapshotIo {
     pub fn check_stalls(&self, now: Time) {
         self.host.snapshot_stalls.check(&self.host, &*self.spawner, now);
         self.save_permits.drop_aborted();
+        self.export_permits.drop_aborted();
         if !self.spawner.is_stuck() {
             self.save_permits.resume();
         }
@@ -118,7 +122,11 @@ impl SnapshotIo {
 
     /// Runs a job that calls the replica's state machine, under the stall watch.
     pub(crate) fn spawn_watched(&self, shared: &Arc<GroupShared>, place: HeldPermit, job: impl Job) {
-        self.spawner.spawn(self.host.snapshot_stalls.watch(shared, place, MachineUse::during(shared, job)));
+        self.spawner.spawn(self.watched(shared, place, job));
+    }
+
+    fn watched(&self, shared: &Arc<GroupShared>, place: HeldPermit, job: impl Job) -> Box<dyn Job> {
+        self.host.snapshot_stalls.watch(shared, place, MachineUse::during(shared, job))
     }
 }
 

@@ -1,22 +1,34 @@
 //! Saves or exports a prepared state machine on the snapshot pool, and reports the outcome to the replica's step
 //! worker.
+//!
+//! Invariant: no thread that others need waits for an export's volume. An export runs on threads of its own, and is
+//! spooled on this host, so that its replica's part ends before the volume is touched. One that does not fit keeps its
+//! state machine, or its view, until it is written.
 
 use crate::group::GroupShared;
-use crate::group::snapshot::{NotSaved, SaveTask};
+use crate::group::snapshot::{NotSaved, SaveTask, SnapshotOutcome, SnapshotRequest};
 use crate::mailbox::{Command, MachineJob};
 use crate::snapshot::SnapshotIo;
+use crate::state::metrics::Counted;
 use crate::state::snapshots::stalls::HeldPermit;
-use longboat_rsm::snapshot::{Content, Prepared, SaveJob, SavedSnapshot, SnapshotError, SnapshotHeader};
+use longboat_raft::Index;
+use longboat_rsm::snapshot::{
+    Content, Prepared, PublishJob, SaveJob, SavedSnapshot, SnapshotError, SnapshotHeader, SnapshotWriter, SpoolLimits,
+    export_path,
+};
 use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 /// The feature level from which an on-disk state machine's snapshot may have no file.
 const FILELESS_LEVEL: u32 = 2;
+/// The most of an on-disk state machine's export that is spooled. It applies commands meanwhile, and its state may be
+/// too large to write twice.
+const ON_DISK_SPOOL_BYTES_MAX: u64 = 256 << 20;
 
 impl SnapshotIo {
     /// Step 2 of a snapshot: saves the state prepared at the task's index, on the pool.
-    pub fn save(self: &Arc<Self>, shared: &Arc<GroupShared>, task: SaveTask, prepared: Prepared) {
+    pub fn save(self: &Arc<Self>, shared: &Arc<GroupShared>, mut task: SaveTask, prepared: Prepared) {
         tracing::debug!(group = %shared.group, replica = %shared.replica, index = %task.meta.pos.index, export = task.request.export_to().is_some(), "snapshot save started");
         let header = SnapshotHeader {
             group: shared.group,
@@ -37,6 +49,7 @@ impl SnapshotIo {
             && task.meta.membership.has_full_member(shared.replica)
             && self.host.finalized_level() >= FILELESS_LEVEL;
         let place = task.request.permit.as_ref().map_or(HeldPermit::Nothing, |permit| HeldPermit::Save(permit.turn()));
+        let (is_export, (written, export)) = (export_to.is_some(), mpsc::channel());
         let on_done = move |result: Result<SavedSnapshot, SnapshotError>| {
             // Storage that cannot be synced must not take further writes.
             if let Err(error @ (SnapshotError::Machine(_) | SnapshotError::Panicked(_))) = &result
@@ -44,12 +57,17 @@ impl SnapshotIo {
             {
                 group_shared.machine_failed(format!("sync at index {index} failed: {error}"));
             }
+            let export =
+                export.try_recv().map(|writer| publish_export(&group_shared, index, writer, task.request.hand_over()));
             let outcome = task.ended(result.map_err(|error| NotSaved::Failed(failure_of(error))));
             group_shared.job_done(job);
             io.host
                 .mailboxes
                 .step(group_shared.worker())
                 .command(Command::SnapshotSaved(group_shared, Box::new(outcome)));
+            if let Ok(job) = export {
+                io.spawner.spawn_detached(Box::new(job));
+            }
         };
         let job = SaveJob::new(longboat_rsm::snapshot::SaveTask {
             prepared,
@@ -60,13 +78,59 @@ impl SnapshotIo {
             stop,
             on_done: Box::new(on_done),
         });
-        self.spawn_watched(shared, place, if may_omit_file { job.omitting_empty_file() } else { job });
+        if is_export {
+            self.spawner.spawn_apart(self.watched(shared, place, job.spooling(spool_limits(shared), written)));
+        } else {
+            self.spawn_watched(shared, place, if may_omit_file { job.omitting_empty_file() } else { job });
+        }
     }
 
     /// Reports a save that did not start, which ends its request and restores the previous request's index.
     pub fn not_saved(&self, shared: &Arc<GroupShared>, task: SaveTask, why: NotSaved) {
         let outcome = Box::new(task.ended(Err(why)));
         self.host.mailboxes.step(shared.worker()).command(Command::SnapshotSaved(Arc::clone(shared), outcome));
+    }
+}
+
+fn spool_limits(shared: &GroupShared) -> SpoolLimits {
+    let bytes_max = if shared.machine.kind() == MachineKind::OnDisk { ON_DISK_SPOOL_BYTES_MAX } else { u64::MAX };
+    // The host must not run short of space for the sake of a spool.
+    SpoolLimits { bytes_max, free_bytes_min: shared.host.config.disk_reserve_bytes.saturating_mul(2) }
+}
+
+/// The job that moves an export to its directory and completes its request. It does not keep the replica alive.
+fn publish_export(
+    shared: &Arc<GroupShared>,
+    index: Index,
+    writer: SnapshotWriter,
+    request: SnapshotRequest,
+) -> PublishJob {
+    let (group, replica, shared, stop) =
+        (shared.group, shared.replica, Arc::downgrade(shared), Arc::clone(request.stop()));
+    let dir = export_path(request.export_to().expect("only an export is spooled"), group, index);
+    let on_done = move |result: Result<(), SnapshotError>| {
+        let outcome = result.map_err(|error| {
+            let Some(shared) = shared.upgrade() else { return RequestError::Stopped };
+            let error = shared.refusal().unwrap_or_else(|| failure_of(error));
+            report_failure(&shared, index, &error);
+            error
+        });
+        if outcome.is_ok() {
+            tracing::info!(%group, %replica, %index, dir = %dir.display(), "snapshot exported");
+        }
+        request.complete(outcome.map(|()| SnapshotOutcome::Exported { index, dir }));
+    };
+    PublishJob::new(writer, stop, Box::new(on_done))
+}
+
+/// Logs and counts a save that has ended without a snapshot.
+pub(crate) fn report_failure(shared: &GroupShared, index: Index, error: &RequestError) {
+    let (group, replica) = (shared.group, shared.replica);
+    if *error == RequestError::SnapshotAborted || shared.is_closed() {
+        tracing::debug!(%group, %replica, %index, "snapshot save aborted");
+    } else {
+        shared.host.metrics.count(Counted::SnapshotSaveFailed);
+        tracing::warn!(%group, %replica, %index, %error, "snapshot save failed");
     }
 }
 

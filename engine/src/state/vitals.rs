@@ -6,7 +6,9 @@ use crate::state::HostShared;
 use crate::state::flow::disk_space::DiskLevel;
 use crate::state::snapshots::disk_calls::DiskCalls;
 use crate::status::health::{HealthCause, HostHealth};
+use longboat_io::SharedDisk;
 use longboat_raft::Time;
+use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicU64};
 
@@ -96,6 +98,16 @@ impl HostShared {
     pub(crate) fn has_stalled_poller(&self, now: Time) -> bool {
         let (due, timeout) = (self.vitals.poll_at.load(Relaxed), self.peers.shortest_timeout().unwrap_or(u64::MAX));
         due > 0 && now.nanos_since(Time(due)) > POLLER_STALL_NANOS_MIN.max(timeout / 2) && !self.lifecycle.is_closing()
+    }
+
+    /// Wraps a disk for [`Self::oldest_disk_call`].
+    pub fn watch_disk(&self, disk: &SharedDisk) -> SharedDisk {
+        self.vitals.snapshot_calls.watch(disk, None)
+    }
+
+    /// Identifies the oldest call on `dir` that has not returned, among those of exports and of watched disks.
+    pub fn oldest_disk_call(&self, dir: &Path) -> Option<u64> {
+        self.vitals.snapshot_calls.oldest_at(dir)
     }
 
     /// This host's health.

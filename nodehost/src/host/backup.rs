@@ -3,6 +3,7 @@
 use super::NodeHost;
 use crate::ops::backup::BackupSource;
 use crate::{BackupError, BackupOptions, BackupProgress, BackupReport, GroupId};
+use longboat_cluster::backup::supervise;
 use longboat_cluster::blocking::block_on;
 use longboat_io::SharedDisk;
 use std::ops::ControlFlow;
@@ -23,7 +24,8 @@ impl NodeHost {
     /// host, that backup is resumed: its intact exports are kept, so it dates from its first attempt.
     ///
     /// `progress` is called on this thread after each group and while waiting. Returning `Break` cancels the backup, and
-    /// aborts the snapshots of the replicas that are being exported.
+    /// aborts the snapshots of the replicas that are being exported. If `dir` stops responding, only the backup waits,
+    /// and reports [that](BackupProgress::stalled_ms).
     ///
     /// # Errors
     /// Fails if `dir` cannot be used, the host stops, or the backup is cancelled. Repeat the call to resume.
@@ -59,17 +61,25 @@ pub fn backup_on(
     options: &BackupOptions,
     progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
 ) -> Result<BackupReport, BackupError> {
-    let handle = host.clone();
-    let hosts = move || handle.hosts().into_iter().filter(|known| !known.retired).map(|known| known.host).collect();
-    let source = BackupSource {
-        host: Arc::clone(&host.inner.shared),
-        store: host.inner.store,
-        placement: Arc::clone(host.inner.node.placement()),
-        hosts: Box::new(hosts),
-        unrestored: host.unrestored_groups(),
-        disk: Arc::clone(disk),
-        new_id: u64::from_le_bytes(longboat_io::random()?),
-        unix_s: || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+    // The backup's thread may outlast this call, and must not keep the host open.
+    let (handle, shared, store) = (host.weak_handle(), Arc::clone(&host.inner.shared), host.inner.store);
+    let hosts = move || {
+        let known = handle().into_iter().flat_map(|host| host.hosts());
+        known.filter(|known| !known.retired).map(|known| known.host).collect()
     };
-    block_on(source.back_up(path, options, progress))
+    let (placement, unrestored) = (Arc::clone(host.inner.node.placement()), host.unrestored_groups());
+    let (disk, dir, options) = (shared.watch_disk(disk), path.to_owned(), options.clone());
+    supervise(&host.inner.shared, path, progress, move |progress| {
+        let source = BackupSource {
+            host: shared,
+            store,
+            placement,
+            hosts: Box::new(hosts),
+            unrestored,
+            disk,
+            new_id: u64::from_le_bytes(longboat_io::random()?),
+            unix_s: || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+        };
+        block_on(source.back_up(&dir, &options, progress))
+    })
 }

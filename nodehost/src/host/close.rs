@@ -105,7 +105,8 @@ impl Inner {
     /// that does not finish may also hold the store, so it is an error.
     fn drop_jobs(&self) -> Result<(), CloseError> {
         self.pools.iter().for_each(RayonSpawner::close);
-        wait_until(after(GRACE), || !self.has_jobs());
+        // An export gets this long to remove its partial files. Its volume may hang, which does not fail the close.
+        wait_until(after(GRACE), || !self.has_jobs() && self.pools.iter().all(|pool| pool.detached() == 0));
         let busy = self.pools.iter().find(|pool| pool.running() > 0);
         busy.map_or(Ok(()), |pool| Err(CloseError::Hung(pool.name().to_owned())))
     }

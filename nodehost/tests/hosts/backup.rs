@@ -1,6 +1,7 @@
 //! Backup and restore of whole hosts.
 
 mod crashes;
+mod frozen;
 mod manifest;
 mod partial;
 mod splits;

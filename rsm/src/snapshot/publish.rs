@@ -5,13 +5,16 @@
 use super::error::SnapshotError;
 use super::export;
 use super::format::{FOOTER_BYTES, SnapshotHeader};
+use super::jobs::{Outcome, Report};
 use super::store::{FILE_NAME, Names, SnapshotStore};
+use super::writer::{SnapshotWriter, check_stop};
 use longboat_io::disk::SharedDisk;
-use longboat_io::{DiskFile, JobState};
+use longboat_io::{DiskFile, Job, JobState};
 use longboat_raft::{GroupId, Index, ReplicaId};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 /// The final location of a snapshot.
 #[derive(Clone, Debug)]
@@ -25,7 +28,7 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    fn parent(&self) -> PathBuf {
+    pub(super) fn parent(&self) -> PathBuf {
         self.export.clone().unwrap_or_else(|| self.store.replica_dir(self.group, self.replica))
     }
 
@@ -37,7 +40,8 @@ impl Destination {
     }
 }
 
-/// A temporary directory, removed on drop unless it was renamed. A failed removal is retried when the next is created.
+/// A temporary directory, removed on drop unless it was renamed. In the store, a failed removal is retried when the
+/// next is created.
 #[derive(Debug)]
 pub(crate) struct TempDir {
     disk: SharedDisk,
@@ -65,7 +69,7 @@ impl Drop for TempDir {
         {
             tracing::warn!(
                 path = %self.path.display(), %error,
-                "cannot remove temporary snapshot; will retry at the next snapshot"
+                "cannot remove a temporary snapshot directory"
             );
             self.names.leave(std::mem::take(&mut self.path));
         }
@@ -262,5 +266,47 @@ impl Drop for Publication {
         if self.stage != Stage::Done {
             self.fail();
         }
+    }
+}
+
+/// Finishes and publishes a snapshot that its state machine has written.
+pub struct PublishJob {
+    writer: Option<SnapshotWriter>,
+    publication: Option<Publication>,
+    stop: Arc<AtomicBool>,
+    /// Declared last, so that a dropped job removes its files before it reports.
+    outcome: Outcome<()>,
+}
+
+impl PublishJob {
+    /// Creates the job. `on_done` is called once, after the snapshot is durable or its files are removed.
+    pub fn new(writer: SnapshotWriter, stop: Arc<AtomicBool>, on_done: Report<()>) -> Self {
+        Self { writer: Some(writer), publication: None, stop, outcome: Outcome::new(on_done) }
+    }
+
+    fn next(&mut self) -> Result<JobState, SnapshotError> {
+        check_stop(&self.stop)?;
+        if let Some(writer) = self.writer.take() {
+            self.publication = Some(writer.finish()?);
+        }
+        self.publication.as_mut().expect("a job that has failed takes no more steps").step()
+    }
+}
+
+impl Job for PublishJob {
+    fn step(&mut self, _budget: usize) -> JobState {
+        let outcome = match self.next() {
+            Ok(state @ (JobState::Again | JobState::Blocked)) => return state,
+            outcome => outcome.map(drop),
+        };
+        (self.writer, self.publication) = (None, None);
+        self.outcome.report(outcome);
+        JobState::Done
+    }
+}
+
+impl std::fmt::Debug for PublishJob {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PublishJob").field("publication", &self.publication).finish_non_exhaustive()
     }
 }

@@ -8,8 +8,9 @@ use super::format::{Content, SnapshotHeader};
 use super::jobs::{Outcome, Report, SharedMachine, Watched, run_user_code};
 use super::live::LiveSnapshot;
 use super::publish::Publication;
+use super::spool::SpoolLimits;
 use super::store::SnapshotStore;
-use super::writer::SnapshotWriter;
+use super::writer::{SnapshotWriter, check_stop};
 use crate::cursor::imported_tables;
 use crate::files::SnapshotFiles;
 use crate::lineage::{LINEAGE_LEVEL, Lineage};
@@ -22,7 +23,8 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
+use std::sync::mpsc::Sender;
 
 /// A snapshot that is durable under its final name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -214,6 +216,7 @@ pub struct SaveJob {
     header: SnapshotHeader,
     store: SnapshotStore,
     export_to: Option<PathBuf>,
+    spool: Option<(SpoolLimits, Sender<SnapshotWriter>)>,
     stop: Arc<AtomicBool>,
     progress: Arc<Progress>,
     stage: Stage,
@@ -228,7 +231,7 @@ impl SaveJob {
         prepared.fill_in(&mut header);
         let outcome = Outcome::new(on_done);
         let progress = Arc::default();
-        Self { prepared, replica, header, store, export_to, stop, progress, stage: Stage::Begin, outcome }
+        Self { prepared, replica, header, store, export_to, spool: None, stop, progress, stage: Stage::Begin, outcome }
     }
 
     /// Writes no file if it would hold only the position: no state, no tables, and a last command at the snapshot's index.
@@ -241,11 +244,22 @@ impl SaveJob {
         self
     }
 
+    /// Holds an export on this host within `limits`, and ends once the state machine has written it. The export is then
+    /// sent to `written`, for a [`PublishJob`](super::PublishJob), before the job reports success.
+    #[must_use]
+    pub fn spooling(mut self, limits: SpoolLimits, written: Sender<SnapshotWriter>) -> Self {
+        self.spool = Some((limits, written));
+        self
+    }
+
     fn begin(&self) -> Result<SnapshotWriter, SnapshotError> {
         let (header, stop) = (self.header.clone(), Arc::clone(&self.stop));
-        let mut writer = match &self.export_to {
-            Some(dir) => self.store.begin_export(dir, header, self.replica, stop)?,
-            None => self.store.begin(header, self.replica, stop)?,
+        let mut writer = match (&self.export_to, &self.spool) {
+            (Some(dir), Some((limits, _))) => {
+                self.store.begin_spooled_export(dir, header, self.replica, stop, *limits)?
+            }
+            (Some(dir), None) => self.store.begin_export(dir, header, self.replica, stop)?,
+            (None, _) => self.store.begin(header, self.replica, stop)?,
         };
         writer.write_sessions(&self.prepared.sessions)?;
         Ok(writer)
@@ -271,7 +285,7 @@ impl SaveJob {
             Source::Durable(machine) => make_durable(&mut **machine.lock(), index),
             Source::Nothing => Ok(()),
         });
-        self.check_stop()?;
+        check_stop(&self.stop)?;
         if let Some(failure) = writer.take_failure() {
             return Err(failure);
         }
@@ -290,12 +304,8 @@ impl SaveJob {
         }
     }
 
-    fn check_stop(&self) -> Result<(), SnapshotError> {
-        if self.stop.load(Ordering::Relaxed) { Err(SnapshotError::Stopped) } else { Ok(()) }
-    }
-
     fn next(&mut self) -> Result<JobState, SnapshotError> {
-        self.check_stop()?;
+        check_stop(&self.stop)?;
         match std::mem::replace(&mut self.stage, Stage::Begin) {
             Stage::Sync => {
                 sometimes!("snapshot-without-a-file");
@@ -306,9 +316,12 @@ impl SaveJob {
             }
             Stage::Begin => self.stage = Stage::Write(Box::new(self.begin()?)),
             Stage::Write(mut writer) => {
-                self.stage = match self.write(&mut writer)? {
-                    SavePart::More => Stage::Write(writer),
-                    SavePart::Done => Stage::Publish(Box::new(writer.finish()?)),
+                self.stage = match (self.write(&mut writer)?, &self.spool) {
+                    (SavePart::More, _) => Stage::Write(writer),
+                    (SavePart::Done, None) => Stage::Publish(Box::new(writer.finish()?)),
+                    (SavePart::Done, Some((_, written))) => {
+                        return written.send(*writer).map(|()| JobState::Done).map_err(|_| SnapshotError::Stopped);
+                    }
                 };
             }
             Stage::Publish(mut publication) => {

@@ -6,7 +6,8 @@ use super::error::SnapshotError;
 use super::format::SnapshotHeader;
 use super::publish::{Destination, TempDir};
 use super::reader::SnapshotReader;
-use super::writer::SnapshotWriter;
+use super::spool::{Spool, SpoolLimits};
+use super::writer::{OpenFile, SnapshotWriter, Target};
 use longboat_io::disk::SharedDisk;
 use longboat_io::{DiskFile, NamedDisk, Throttle};
 use longboat_raft::{GroupId, Index, ReplicaId};
@@ -115,8 +116,8 @@ impl SnapshotStore {
         replica: ReplicaId,
         stop: Arc<AtomicBool>,
     ) -> Result<SnapshotWriter, SnapshotError> {
-        let (place, temp, file) = self.begin_file(header.group, replica, header.meta.pos.index)?;
-        SnapshotWriter::new(place, temp, file, header, stop)
+        let file = OpenFile::new(self.begin_file(header.group, replica, header.meta.pos.index)?);
+        SnapshotWriter::new(Target::File(file), self.throttle.clone(), header, stop)
     }
 
     /// Starts an export, which is published with its metadata file in a subdirectory of `dir`, outside the store.
@@ -130,17 +131,43 @@ impl SnapshotStore {
         replica: ReplicaId,
         stop: Arc<AtomicBool>,
     ) -> Result<SnapshotWriter, SnapshotError> {
-        if !self.disk.exists(dir)? {
-            return Err(SnapshotError::ExportDirectory(dir.to_owned()));
-        }
+        let file = OpenFile::new(self.begin_export_file(self.export_destination(dir, &header, replica))?);
+        SnapshotWriter::new(Target::File(file), self.throttle.clone(), header, stop)
+    }
+
+    /// Like [`SnapshotStore::begin_export`], but touches `dir` only once the export is finished or exceeds `limits`.
+    pub(super) fn begin_spooled_export(
+        &self,
+        dir: &Path,
+        header: SnapshotHeader,
+        replica: ReplicaId,
+        stop: Arc<AtomicBool>,
+        limits: SpoolLimits,
+    ) -> Result<SnapshotWriter, SnapshotError> {
+        let spool = Spool::new(self.export_destination(dir, &header, replica), limits);
+        SnapshotWriter::new(Target::Spool(spool), self.throttle.clone(), header, stop)
+    }
+
+    fn export_destination(&self, dir: &Path, header: &SnapshotHeader, replica: ReplicaId) -> Destination {
         let (group, index) = (header.group, header.meta.pos.index);
-        self.remove_left_exports(dir, group, replica);
+        Destination { store: self.clone(), group, replica, index, export: Some(dir.to_owned()) }
+    }
+
+    pub(super) fn begin_export_file(
+        &self,
+        dest: Destination,
+    ) -> Result<(Destination, TempDir, Box<dyn DiskFile>), SnapshotError> {
+        let (group, replica, index, dir) = (dest.group, dest.replica, dest.index, dest.parent());
+        if !self.disk.exists(&dir)? {
+            return Err(SnapshotError::ExportDirectory(dir));
+        }
+        self.remove_left_exports(&dir, group, replica);
         // The directory may be one that several hosts export to.
         let name = format!("{}-{replica}-{}{TEMP_END}", super::export::dir_name(group, index), self.next_attempt());
-        let store = Self { disk: NamedDisk::wrap(&self.disk), ..self.clone() };
+        // With names of its own, no other snapshot waits for a lock that it holds, or removes what it leaves behind.
+        let store = Self { disk: NamedDisk::wrap(&self.disk), names: Arc::default(), ..self.clone() };
         let (temp, file) = TempDir::make(&store, dir.join(name))?;
-        let place = Destination { store, group, replica, index, export: Some(dir.to_owned()) };
-        SnapshotWriter::new(place, temp, file, header, stop)
+        Ok((Destination { store, ..dest }, temp, file))
     }
 
     /// Removes this replica's partial exports left by a crashed process. Each directory is listed only once.

@@ -5,7 +5,7 @@ use super::error::SnapshotError;
 use super::external::FileCopy;
 use super::format::{Section, SnapshotHeader};
 use super::publish::{Destination, Publication, TempDir};
-use super::store::SnapshotStore;
+use super::spool::Spool;
 use super::writeback::Writeback;
 use longboat_io::disk::SharedDisk;
 use longboat_io::{DiskFile, Throttle};
@@ -26,8 +26,6 @@ const SPACE_EXEMPT_BYTES: u64 = 1 << 20;
 /// After an error every write fails, so a state machine that ignores the error cannot publish an incomplete file.
 #[derive(Debug)]
 pub struct SnapshotWriter {
-    dest: Destination,
-    temp: TempDir,
     sink: FileSink,
     header: SnapshotHeader,
     encoder: Encoder,
@@ -39,25 +37,45 @@ pub struct SnapshotWriter {
 /// Appends to the file, checking for cancellation before each block or block header.
 #[derive(Debug)]
 struct FileSink {
+    target: Target,
+    stop: Arc<AtomicBool>,
+    throttle: Option<Arc<Throttle>>,
+}
+
+/// Where a snapshot's bytes go.
+#[derive(Debug)]
+pub(super) enum Target {
+    File(OpenFile),
+    /// An export whose directory has not been touched yet.
+    Spool(Spool),
+}
+
+/// The file in its temporary directory.
+#[derive(Debug)]
+pub(super) struct OpenFile {
+    dest: Destination,
+    temp: TempDir,
     file: Box<dyn DiskFile>,
     offset: u64,
     writeback: Writeback,
-    stop: Arc<AtomicBool>,
-    throttle: Option<Arc<Throttle>>,
-    /// The store whose free space is checked. `None` for exports, which are exempt.
-    store: Option<SnapshotStore>,
 }
 
-impl BlockSink for FileSink {
-    fn put(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        if self.stop.load(Ordering::Relaxed) {
-            return Err(SnapshotError::Stopped);
-        }
-        if self.offset >= SPACE_EXEMPT_BYTES {
-            self.store.as_ref().map_or(Ok(()), SnapshotStore::check_space)?;
-        }
-        if let Some(throttle) = &self.throttle {
-            throttle.pay(bytes.len());
+impl OpenFile {
+    pub(super) fn new((dest, temp, file): (Destination, TempDir, Box<dyn DiskFile>)) -> Self {
+        Self { dest, temp, file, offset: 0, writeback: Writeback::default() }
+    }
+
+    /// Begins the export that `spool` holds.
+    fn from_spool(spool: &Spool, stop: &AtomicBool) -> Result<Self, SnapshotError> {
+        let mut file = Self::new(spool.dest.store.begin_export_file(spool.dest.clone())?);
+        spool.copy(|bytes| check_stop(stop).and_then(|()| file.append(bytes)))?;
+        Ok(file)
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
+        // Exports are exempt, because they may be on another disk.
+        if self.offset >= SPACE_EXEMPT_BYTES && self.dest.export.is_none() {
+            self.dest.store.check_space()?;
         }
         self.file.write_all_at(bytes, self.offset)?;
         self.offset += bytes.len() as u64;
@@ -66,19 +84,40 @@ impl BlockSink for FileSink {
     }
 }
 
+impl BlockSink for FileSink {
+    fn put(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
+        check_stop(&self.stop)?;
+        if let Some(throttle) = &self.throttle {
+            throttle.pay(bytes.len());
+        }
+        match &mut self.target {
+            Target::File(file) => file.append(bytes),
+            Target::Spool(spool) => {
+                if !spool.push(bytes) {
+                    let mut file = OpenFile::from_spool(spool, &self.stop)?;
+                    file.append(bytes)?;
+                    self.target = Target::File(file);
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+pub(super) fn check_stop(stop: &AtomicBool) -> Result<(), SnapshotError> {
+    if stop.load(Ordering::Relaxed) { Err(SnapshotError::Stopped) } else { Ok(()) }
+}
+
 impl SnapshotWriter {
-    pub(crate) fn new(
-        dest: Destination,
-        temp: TempDir,
-        file: Box<dyn DiskFile>,
+    pub(super) fn new(
+        target: Target,
+        throttle: Option<Arc<Throttle>>,
         header: SnapshotHeader,
         stop: Arc<AtomicBool>,
     ) -> Result<Self, SnapshotError> {
-        let store = dest.export.is_none().then(|| dest.store.clone());
-        let throttle = dest.store.throttle.clone();
-        let mut sink = FileSink { file, offset: 0, writeback: Writeback::default(), stop, throttle, store };
+        let mut sink = FileSink { target, stop, throttle };
         let encoder = Encoder::begin(&header, &mut sink)?;
-        Ok(Self { dest, temp, sink, header, encoder, failed: false, failure: None })
+        Ok(Self { sink, header, encoder, failed: false, failure: None })
     }
 
     /// Writes the table of sessions, which comes before anything else. Its length is that in the header.
@@ -119,7 +158,11 @@ impl SnapshotWriter {
         if let Some(throttle) = &self.sink.throttle {
             throttle.pay(SYNCS_BYTES);
         }
-        Ok(Publication::new(self.dest, self.temp, self.sink.file, self.header, self.sink.offset, footer))
+        let OpenFile { dest, temp, file, offset, .. } = match self.sink.target {
+            Target::File(file) => file,
+            Target::Spool(spool) => OpenFile::from_spool(&spool, &self.sink.stop)?,
+        };
+        Ok(Publication::new(dest, temp, file, self.header, offset, footer))
     }
 
     /// Takes the first write error.

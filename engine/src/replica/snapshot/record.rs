@@ -9,10 +9,11 @@ use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::snapshot::state::SnapshotState;
 use crate::snapshot::SnapshotIo;
+use crate::snapshot::save::report_failure;
 use crate::state::metrics::Counted;
 use longboat_logdb::{Record, SnapshotRecord, Update};
 use longboat_raft::{Index, LogPos, SnapshotMeta, sometimes};
-use longboat_rsm::snapshot::{SavedSnapshot, export_path};
+use longboat_rsm::snapshot::SavedSnapshot;
 use longboat_rsm::{MachineKind, RequestError};
 use std::sync::atomic::Ordering;
 
@@ -23,11 +24,8 @@ impl Replica {
         let SaveOutcome { result, index, previous, request } = outcome;
         match (result, request.export_to()) {
             (Ok(saved), None) => self.record_snapshot(cx, saved, request),
-            (Ok(_), Some(dir)) => {
-                let dir = export_path(dir, self.config.group, index);
-                tracing::info!(group = %self.config.group, replica = %self.config.replica, %index, dir = %dir.display(), "snapshot exported");
-                request.complete(Ok(SnapshotOutcome::Exported { index, dir }));
-            }
+            // The job that publishes the export completes its request.
+            (Ok(_), Some(_)) => {}
             (Err(why), export) => {
                 self.snapshots.save_failed(index, previous, export.is_some());
                 request.complete(self.not_saved(index, why));
@@ -44,13 +42,7 @@ impl Replica {
             tracing::debug!(%group, %replica, %index, "snapshot request ignored: another save is in progress");
             return Ok(SnapshotOutcome::Ignored);
         };
-        match error {
-            RequestError::SnapshotAborted => tracing::debug!(%group, %replica, %index, "snapshot save aborted"),
-            _ => {
-                self.shared.host.metrics.count(Counted::SnapshotSaveFailed);
-                tracing::warn!(%group, %replica, %index, %error, "snapshot save failed");
-            }
-        }
+        report_failure(&self.shared, index, &error);
         Err(error)
     }
 

@@ -29,7 +29,8 @@ impl Replica {
         // none.
         let freed = if request.is_urgent { u64::MAX } else { self.snapshots.unsaved_bytes(self.sending.log_bytes()) };
         if request.is_from_client() {
-            let Some(admitted) = cx.io.save_permits.admit(&self.shared, request) else { return true };
+            let permits = if request.export_to().is_some() { &cx.io.export_permits } else { &cx.io.save_permits };
+            let Some(admitted) = permits.admit(&self.shared, request) else { return true };
             request = admitted;
         } else {
             request.permit = cx.io.save_permits.ask(&self.shared, freed, stuck);

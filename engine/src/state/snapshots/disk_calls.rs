@@ -1,10 +1,10 @@
-//! The file system calls in progress in the snapshot directory, so that `net::health` can tell if one hangs.
+//! The file system calls in progress for snapshots and exports, so that `net::health` and a backup can tell if one hangs.
 
 use longboat_io::{Interceptor, SharedDisk};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The calls of one host, numbered in the order in which they began.
@@ -14,30 +14,39 @@ pub(crate) struct DiskCalls(Arc<Mutex<Numbers>>);
 #[derive(Debug, Default)]
 struct Numbers {
     last: u64,
-    open: BTreeSet<u64>,
+    /// Each call with its path, unless that is in the snapshot directory.
+    open: BTreeMap<u64, Option<PathBuf>>,
 }
 
 impl DiskCalls {
-    /// Wraps `disk` to register its calls under `root`. Exports go elsewhere, and say nothing about this host.
-    pub(crate) fn watch(&self, disk: &SharedDisk, root: &Path) -> SharedDisk {
-        Watch { numbers: Arc::clone(&self.0), root: root.into() }.intercept(disk)
+    /// Wraps `disk` to register its calls. `root` is the snapshot directory, if the disk is used for that.
+    pub(crate) fn watch(&self, disk: &SharedDisk, root: Option<&Path>) -> SharedDisk {
+        Watch { numbers: Arc::clone(&self.0), root: root.map(Arc::from) }.intercept(disk)
     }
 
-    /// The number of the oldest call that has not returned.
+    /// The number of the oldest call in the snapshot directory that has not returned. Exports go elsewhere, and say
+    /// nothing about this host.
     pub(crate) fn oldest(&self) -> Option<u64> {
-        self.0.lock().open.first().copied()
+        self.0.lock().open.iter().find(|(_, path)| path.is_none()).map(|(number, _)| *number)
+    }
+
+    /// The same for another directory, and for its ancestors.
+    pub(crate) fn oldest_at(&self, dir: &Path) -> Option<u64> {
+        let is_at = |path: &PathBuf| path.starts_with(dir) || dir.starts_with(path);
+        self.0.lock().open.iter().find(|(_, path)| path.as_ref().is_some_and(is_at)).map(|(number, _)| *number)
     }
 }
 
 #[derive(Clone, Debug)]
 struct Watch {
     numbers: Arc<Mutex<Numbers>>,
-    root: Arc<Path>,
+    root: Option<Arc<Path>>,
 }
 
 impl Interceptor for Watch {
     fn call<T>(&self, _: &'static str, path: &Path, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let _open = path.starts_with(&self.root).then(|| OpenCall::begin(&self.numbers));
+        let is_in_root = self.root.as_ref().is_some_and(|root| path.starts_with(root));
+        let _open = OpenCall::begin(&self.numbers, (!is_in_root).then(|| path.to_owned()));
         call()
     }
 }
@@ -46,10 +55,10 @@ impl Interceptor for Watch {
 struct OpenCall<'a>(&'a Mutex<Numbers>, u64);
 
 impl<'a> OpenCall<'a> {
-    fn begin(numbers: &'a Mutex<Numbers>) -> Self {
+    fn begin(numbers: &'a Mutex<Numbers>, path: Option<PathBuf>) -> Self {
         let Numbers { last, open } = &mut *numbers.lock();
         *last += 1;
-        open.insert(*last);
+        open.insert(*last, path);
         Self(numbers, *last)
     }
 }

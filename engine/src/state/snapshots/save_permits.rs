@@ -2,7 +2,7 @@
 //!
 //! Among automatic saves, the group whose snapshot frees the most log goes next. User requests count towards that
 //! limit, but wait only for each other, in arrival order. Their limit counts replicas, so that repeated requests to a
-//! slow one cannot use it up.
+//! slow one cannot use it up. Exports have permits of their own.
 //!
 //! Invariant: a permit is held until its request ends in any way or its state machine stalls.
 
@@ -21,6 +21,8 @@ use std::sync::{Arc, Weak};
 
 /// The replicas that may serve user requests at once, unless more automatic saves are allowed.
 const REQUESTED_MAX: usize = 32;
+/// The most exports of one replica that hold permits. Each may keep a thread and a file until its volume responds.
+const REPLICA_EXPORTS_MAX: usize = 4;
 
 #[derive(Debug, Default)]
 struct State {
@@ -43,6 +45,7 @@ struct State {
 #[derive(Debug)]
 pub struct SavePermits {
     max: usize,
+    per_replica_max: usize,
     state: Mutex<State>,
 }
 
@@ -82,7 +85,12 @@ impl SavePermit {
 impl SavePermits {
     /// Allows `max` concurrent saves.
     pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { max, state: Mutex::default() })
+        Arc::new(Self { max, per_replica_max: usize::MAX, state: Mutex::default() })
+    }
+
+    /// The permits of exports, on a host that allows `max` concurrent saves.
+    pub(crate) fn for_exports(max: usize) -> Arc<Self> {
+        Arc::new(Self { max, per_replica_max: REPLICA_EXPORTS_MAX, state: Mutex::default() })
     }
 
     /// The number of permits held.
@@ -124,6 +132,7 @@ impl SavePermits {
 
     fn grant(self: &Arc<Self>, state: &mut State, who: ReplicaKey) -> Option<SavePermit> {
         match state.requested.iter().position(|(key, _)| *key == who) {
+            Some(at) if state.requested[at].1 == self.per_replica_max => return None,
             Some(at) => state.requested[at].1 += 1,
             None if state.requested.len() < self.max.max(REQUESTED_MAX) => state.requested.push((who, 1)),
             None => return None,

@@ -34,7 +34,8 @@ pub(super) fn backup(host: &NodeHost, args: Backup, reply: &mut Reply) -> Result
         *latest.lock() = Some(progress);
         ControlFlow::Continue(())
     });
-    let report = reply.wait_with(backup, || shown.lock().filter(|at| at.groups_total > 0).map(describe))?;
+    let report =
+        reply.wait_with(backup, || shown.lock().filter(|at| at.groups_total > 0 || at.stalled_ms > 0).map(describe))?;
     Ok(json!({ "manifest": report.manifest, "groups_reused": report.groups_reused, "unreachable": report.unreachable }))
 }
 
@@ -44,7 +45,12 @@ fn describe(at: BackupProgress) -> Progress {
         crate::BackupPhase::Barrier => "barrier",
         _ => "exporting",
     };
-    Progress::new(phase, at.groups_done as _, at.groups_total as _).note(format!("{} MiB", at.bytes_done >> 20))
+    let note = match at.stalled_ms {
+        0 => format!("{} MiB", at.bytes_done >> 20),
+        ms => format!("stalled: the backup directory has not responded for {} s", ms / 1000),
+    };
+    // A client shows no line without a total.
+    Progress::new(phase, at.groups_done as _, at.groups_total.max(1) as _).note(note)
 }
 
 impl From<BackupError> for Failure {

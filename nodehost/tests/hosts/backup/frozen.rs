@@ -1,0 +1,248 @@
+//! A backup volume that stops responding stalls only the backup.
+
+use super::{patient, proceed};
+use longboat::*;
+use parking_lot::{Condvar, Mutex};
+use std::ffi::OsString;
+use std::io;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use tempfile::TempDir;
+use testkit::*;
+
+/// The directory that freezes. It is below the data directory, since a custom file system gets no other paths.
+const VOLUME: &str = "volume";
+const GROUPS: u64 = 6;
+/// The values of a group whose export does not fit in a few blocks.
+const LARGE: u64 = 300_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Create,
+    Write,
+    Rename,
+}
+
+/// The real file system, except that one kind of call blocks in the volume.
+#[derive(Clone, Default)]
+struct Volume(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    frozen: Mutex<Option<Action>>,
+    thawed: Condvar,
+    blocked: AtomicU64,
+    /// The snapshot directory takes no more files.
+    is_data_full: AtomicBool,
+}
+
+impl Volume {
+    fn freeze(&self, action: Option<Action>) {
+        *self.0.frozen.lock() = action;
+        self.0.thawed.notify_all();
+    }
+
+    fn enter(&self, action: Action, path: &Path) -> io::Result<OsFileSystem> {
+        let is_in = |name| path.iter().any(|part| part == name);
+        if is_in("snapshots") && self.0.is_data_full.load(SeqCst) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let mut frozen = self.0.frozen.lock();
+        if is_in(VOLUME) && *frozen == Some(action) {
+            self.0.blocked.fetch_add(1, SeqCst);
+            self.0.thawed.wait_while_for(&mut frozen, |frozen| frozen.is_some(), 2 * TIMEOUT);
+        }
+        Ok(OsFileSystem::default())
+    }
+
+    fn wait_until_blocked(&self) {
+        wait_for("a blocked call", || self.0.blocked.load(SeqCst) > 0);
+    }
+}
+
+impl FileSystem for Volume {
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.enter(Action::Create, dir)?.create_dir_all(dir)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<OsString>> {
+        OsFileSystem::default().list(dir)
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
+        let file = self.enter(Action::Create, path)?.create(path)?;
+        Ok(Box::new(File(file, path.to_owned(), self.clone())))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
+        OsFileSystem::default().open(path)
+    }
+
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        OsFileSystem::default().exists(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.enter(Action::Rename, from)?.rename(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        OsFileSystem::default().remove_file(path)
+    }
+
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        OsFileSystem::default().remove_dir_all(dir)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        OsFileSystem::default().sync_dir(dir)
+    }
+
+    fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn Send + Sync>> {
+        OsFileSystem::default().lock_dir(dir)
+    }
+
+    fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
+        OsFileSystem::default().free_bytes(dir)
+    }
+}
+
+struct File(Box<dyn FileHandle>, PathBuf, Volume);
+
+impl FileHandle for File {
+    fn size(&self) -> io::Result<u64> {
+        self.0.size()
+    }
+
+    fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.0.read_exact_at(buf, offset)
+    }
+
+    fn write_all_at(&mut self, buf: &[u8], offset: u64) -> io::Result<()> {
+        self.2.enter(Action::Write, &self.1)?;
+        self.0.write_all_at(buf, offset)
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.0.sync()
+    }
+
+    fn allocate(&mut self, size: u64) -> io::Result<()> {
+        self.0.allocate(size)
+    }
+}
+
+/// Adds up its commands. A snapshot has as many words as the sum.
+type Padded = InMemory<Padding>;
+
+#[derive(Clone, Default)]
+struct Padding(u64);
+
+impl State for Padding {
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, value: u64) -> u64 {
+        self.0.apply(value)
+    }
+
+    fn lookup(&self, (): ()) -> Result<u64, MachineError> {
+        Ok(self.0)
+    }
+
+    fn to_words(&self) -> Vec<u64> {
+        (0..self.0).collect()
+    }
+
+    fn from_words(words: &[u64]) -> Self {
+        Self(words.len() as u64)
+    }
+}
+
+/// A host with small groups and one large one.
+struct Single<M: Machine> {
+    groups: Vec<Group<M>>,
+    host: NodeHost,
+    volume: Volume,
+    backup: PathBuf,
+    _dir: TempDir,
+}
+
+impl<M: TestMachine> Single<M> {
+    fn start() -> Self {
+        let (dir, volume) = (temp_dir(), Volume::default());
+        let host = NodeHost::builder(host_config(&dir, 1)).file_system(Arc::new(volume.clone())).open().unwrap();
+        let groups: Vec<_> = (1..=GROUPS).map(|id| start_alone(&host, id, M::probed(&Probe::default()))).collect();
+        for group in &groups {
+            put(group, if group.id().0 == 1 { LARGE } else { 1 });
+        }
+        let backup = dir.path().join(VOLUME);
+        std::fs::create_dir(&backup).unwrap();
+        Self { groups, host, volume, backup, _dir: dir }
+    }
+
+    fn write_and_save_every_group(&self) {
+        for group in &self.groups {
+            put(group, 1);
+            snapshot(group);
+        }
+    }
+}
+
+#[test]
+fn exclusive_groups_take_writes_and_snapshots_while_their_exports_are_stalled() {
+    groups_continue::<Padded>();
+}
+
+#[test]
+fn on_disk_groups_take_writes_and_snapshots_while_their_exports_are_stalled() {
+    groups_continue::<Filed<Padded>>();
+}
+
+fn groups_continue<M: TestMachine>() {
+    for action in [Action::Create, Action::Write, Action::Rename] {
+        let single = Single::<M>::start();
+        let progress = |at: BackupProgress| {
+            if (at.phase, at.groups_done) == (BackupPhase::Export, 0) && single.volume.0.blocked.load(SeqCst) == 0 {
+                single.volume.freeze(Some(action));
+            }
+            proceed(at)
+        };
+        std::thread::scope(|scope| {
+            let backup = scope.spawn(|| single.host.backup(&single.backup, patient(), progress));
+            single.volume.wait_until_blocked();
+            single.write_and_save_every_group();
+            single.volume.freeze(None);
+            assert!(backup.join().unwrap().unwrap().manifest.is_complete(), "{action:?}");
+        });
+        assert!(verify_backup(&single.backup, proceed).unwrap().corrupt.is_empty());
+    }
+}
+
+#[test]
+fn a_stalled_backup_says_so_and_can_be_cancelled_and_its_host_closed() {
+    for is_exporting in [false, true] {
+        let Single { groups, host, volume, backup, _dir } = Single::<Padded>::start();
+        volume.freeze((!is_exporting).then_some(Action::Create));
+        let progress = |at: BackupProgress| {
+            if at.phase == BackupPhase::Export {
+                volume.freeze(Some(Action::Write));
+            }
+            if at.stalled_ms > 0 && volume.0.blocked.load(SeqCst) > 0 { ControlFlow::Break(()) } else { proceed(at) }
+        };
+        assert!(matches!(host.backup(&backup, patient(), progress), Err(BackupError::Cancelled)));
+        drop(groups);
+        host.close(TIMEOUT).unwrap();
+        volume.freeze(None);
+    }
+}
+
+#[test]
+fn an_export_goes_straight_to_its_directory_if_the_data_disk_is_full() {
+    let single = Single::<Padded>::start();
+    single.volume.0.is_data_full.store(true, SeqCst);
+    let exported = export(&single.groups[0], &single.backup);
+    assert!(inspect_snapshot(&exported).unwrap().state_bytes >= 8 * LARGE);
+}
