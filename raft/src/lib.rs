@@ -15,6 +15,7 @@
 
 #[allow(unsafe_code, reason = "calls the processor's CRC instructions")]
 pub mod crc;
+mod identity;
 pub mod ids;
 mod ids_serde;
 pub mod lazy_box;
@@ -42,6 +43,7 @@ pub use crate::core::progress::{Progress, ProgressState};
 pub use crate::core::{Core, Guard, Restored, Role, Willingness};
 pub use error::Violation;
 pub use history::{Fingerprint, History, stable_hash};
+pub use identity::{GroupIdentity, Relation};
 pub use ids::{GroupEpoch, GroupId, HardState, HostId, Index, LogPos, ReplicaId, SessionId, StoreId, Term, Time};
 pub use log::payload::PayloadCodec;
 pub use log::run::{self, ControlKind, EntryKind, EntryRef, Origin, Run, RunBuilder, RunError};

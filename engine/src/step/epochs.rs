@@ -84,6 +84,7 @@ impl StepWorker {
         }
         let shared = Arc::clone(&replica.shared);
         tracing::info!(group = %shared.group, replica = %shared.replica, %by, "group was imported into a later epoch; stopping the superseded replica");
+        self.host.stores.recoveries.note_successor(shared.group, by);
         self.stop(now, slot, &RequestError::Superseded, &RequestError::Superseded);
         shared.emit(|| ReplicaEvent::Superseded { by });
     }

@@ -8,7 +8,7 @@
 use crate::state::HostShared;
 use crate::state::peers::fencing::{PeerFile, PeerStores};
 use longboat_logdb::GroupState;
-use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, StoreId, crc};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, ReplicaId, StoreId, crc};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ const FILE_BYTES_MAX: u64 = 256 << 20;
 const BANNED: &str = "`longboat cluster recover` has declared this host lost, and the cluster has continued without it; \
     stop it, move its data directory away, and start it with an empty one";
 
-/// The decision that one replica continues a group alone, in a new epoch.
+/// The decision that one replica continues a group alone, in a new epoch. With host zero it only ends the earlier epochs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochOrder {
     /// The group.
@@ -40,6 +40,35 @@ pub struct EpochOrder {
     pub lost: BTreeSet<HostId>,
     /// The children of splits in the log that no survivor has, with the epochs in which this host creates them.
     pub children: BTreeMap<GroupId, GroupEpoch>,
+}
+
+impl EpochOrder {
+    /// Says that the group's lives before `epoch` are over, and has no replica continue it.
+    pub fn ending(group: GroupId, epoch: GroupEpoch) -> Self {
+        let (lost, children) = Default::default();
+        Self { group, epoch, host: HostId::ZERO, replica: ReplicaId::ZERO, is_whole: false, lost, children }
+    }
+
+    /// Says that a gone group's keys belong to its ancestor again, whose life `owner` continues from before their split.
+    pub fn absorbed(group: GroupId, unused: GroupEpoch, owner: GroupIdentity) -> Self {
+        Self { children: [(owner.group, owner.epoch())].into(), ..Self::ending(group, unused) }
+    }
+
+    /// Whether a replica is to carry it out.
+    pub fn has_replica(&self) -> bool {
+        !self.host.is_zero()
+    }
+
+    /// The owner, if this order records that its group was [absorbed](Self::absorbed).
+    pub fn absorbed_by(&self) -> Option<GroupIdentity> {
+        let owner = self.children.first_key_value().filter(|_| !self.has_replica());
+        owner.map(|(group, epoch)| GroupIdentity::new(*group, *epoch))
+    }
+
+    /// The last epoch that the group may have used.
+    pub fn used_epoch(&self) -> GroupEpoch {
+        GroupEpoch(self.epoch.0.saturating_sub(self.absorbed_by().is_some().into()))
+    }
 }
 
 /// An epoch that a local replica begins at its next start.
@@ -69,6 +98,8 @@ pub struct Recoveries {
     has_bans: AtomicBool,
     /// The replicas whose state turned out to be lost when they were to begin an epoch. Not durable.
     unusable: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
+    /// The later epoch for which a local replica of each group was stopped. Not durable.
+    successors: Mutex<BTreeMap<GroupId, GroupEpoch>>,
 }
 
 impl Recoveries {
@@ -90,6 +121,7 @@ impl Recoveries {
             writing: Mutex::default(),
             has_bans,
             unusable: Mutex::default(),
+            successors: Mutex::default(),
         })
     }
 
@@ -179,6 +211,18 @@ impl Recoveries {
             !has_begun && !state.removed && state.quarantined.is_none() && state.bootstrap.replica == new.replica
         };
         state.map_or(new.is_child, is_pending).then_some(new)
+    }
+
+    /// Notes that the group has reached `epoch` or a later one on other hosts.
+    pub fn note_successor(&self, group: GroupId, epoch: GroupEpoch) {
+        let mut successors = self.successors.lock();
+        let known = successors.entry(group).or_insert(epoch);
+        *known = epoch.max(*known);
+    }
+
+    /// The latest epoch that was [noted](Self::note_successor) since the host opened.
+    pub fn successor(&self, group: GroupId) -> Option<GroupEpoch> {
+        self.successors.lock().get(&group).copied()
     }
 
     pub(crate) fn set_unusable(&self, group: GroupId, replica: ReplicaId) {

@@ -1,7 +1,9 @@
 //! Describes a host's replicas and their memberships, without involving a worker.
 
 use crate::state::HostShared;
-use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, Membership, ReplicaId, StoreId};
+use longboat_raft::{
+    GroupEpoch, GroupId, GroupIdentity, History, HostId, Index, Membership, Relation, ReplicaId, StoreId,
+};
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 
@@ -52,6 +54,12 @@ impl HostedReplica {
         History(self.history)
     }
 
+    /// The life of the group that it belongs to.
+    #[doc(hidden)]
+    pub fn identity(&self) -> GroupIdentity {
+        GroupIdentity::new(self.group, self.history())
+    }
+
     /// Whether it knows no members yet.
     pub fn is_blank(&self) -> bool {
         self.membership.hosts.is_empty()
@@ -59,7 +67,7 @@ impl HostedReplica {
 
     /// Whether it may belong to the group that has this history. A blank replica has not learned its own.
     pub fn may_share(&self, history: History) -> bool {
-        self.is_blank() || (self.epoch == history.epoch() && !self.history().conflicts_with(history))
+        self.is_blank() || Relation::of(self.history(), history) == Relation::Same
     }
 }
 
@@ -82,6 +90,11 @@ pub struct ReplicaPage {
 }
 
 impl HostShared {
+    /// The life of the group whose deletion this host has recorded. A later one may exist.
+    pub fn deleted_life(&self, group: GroupId) -> Option<GroupIdentity> {
+        self.factories.deleted(group).map(|deleted| GroupIdentity::new(group, deleted.history()))
+    }
+
     /// The group's running, stopped or quarantined replica.
     pub fn hosted_replica(&self, group: GroupId) -> Option<HostedReplica> {
         let mut found = None;

@@ -197,7 +197,7 @@ impl PlacementFile {
         state.note(group, has_changed);
     }
 
-    /// Whether the group was deleted.
+    /// Whether some life of the group was deleted.
     pub fn is_deleted(&self, group: GroupId) -> bool {
         self.state.lock().records.deleted.contains_key(&group)
     }
@@ -247,9 +247,8 @@ impl PlacementFile {
         state.note(group, has_changed);
     }
 
-    /// Records a restored replica, and its factory if it has one.
+    /// Records a restored replica, and its factory if it has one. The deletion of an earlier life stays recorded.
     pub fn restore(&self, group: GroupId, replica: ReplicaId, factory: Option<String>, witness: bool) {
-        self.forget_deletion(group);
         self.set_replica(group, factory.map(|machine| Managed { replica, machine, witness, deleting: None }));
     }
 
