@@ -13,6 +13,7 @@ pub mod heap;
 pub mod job;
 mod job_pool;
 mod line;
+mod local_path;
 mod plants;
 #[allow(unsafe_code)]
 pub mod platform;
@@ -28,5 +29,6 @@ pub use disk::{
 };
 pub use job::{Job, JobState, Progress, Replaced, Spawner};
 pub use job_pool::{RayonSpawner, SPARES_MAX, STEP_BYTES};
+pub use local_path::check_local_path;
 pub use plants::PLANTS;
 pub use throttle::Throttle;

@@ -109,6 +109,7 @@ pub mod snapshots {
         import_snapshots, inspect_snapshot,
     };
     pub use longboat_engine::{SnapshotOptions, SnapshotOutcome};
+    pub use longboat_io::check_local_path;
     pub use longboat_raft::SnapshotMeta;
     pub use longboat_rsm::SnapshotRefusal;
     pub use longboat_rsm::snapshot::{Compression, SnapshotError};

@@ -111,6 +111,9 @@ impl Replica {
         options: SnapshotOptions,
         timeout: Duration,
     ) -> Result<Pending<SnapshotOutcome>, RequestError> {
+        if let Some(dir) = &options.export_to {
+            longboat_io::check_local_path(dir).map_err(|error| RequestError::Snapshot(error.to_string()))?;
+        }
         self.shared.enqueue_snapshot(options, self.shared.deadline_after(timeout))
     }
 

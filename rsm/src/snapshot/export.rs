@@ -80,6 +80,7 @@ pub fn export_has_cursors(disk: &SharedDisk, dir: &Path) -> Result<bool, Snapsho
 /// # Errors
 /// Fails if a file is missing or corrupt, or the two do not match.
 pub fn open_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, SnapshotError> {
+    longboat_io::check_local_path(dir)?;
     let disk = NamedDisk::wrap(disk);
     let reader = SnapshotReader::new(disk.open_read(&dir.join(FILE_NAME))?)?;
     let file = disk.open_read(&dir.join(METADATA_NAME))?;
