@@ -6,6 +6,7 @@ use super::{
     ClusterRecord, Contents, GroupPage, GroupRecord, HostState, Policy, PolicyChange, RETRY_PAUSE, Result, Summary,
 };
 use crate::client::{ClientError, ClientErrorKind};
+use crate::placement::{GroupLocation, PlacementError};
 use crate::planner::PlanOptions;
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupId, HostId, Term};
@@ -16,8 +17,6 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The most IDs that one call allocates.
-const ALLOCATION_MAX: usize = 65_536;
 const REPAIR_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(366 * 24 * 3600);
 /// The longest that an outcome delays its operation. The catalog's leader records one that is lost.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(3);
@@ -108,12 +107,12 @@ impl Catalog {
         self.change(&Command::SetPolicy(change), timeout).await
     }
 
-    /// Returns IDs that no recorded group has, and that no other call returns.
-    pub async fn allocate_ids(&self, count: usize, timeout: Duration) -> Result<Vec<GroupId>> {
-        if !(1..=ALLOCATION_MAX).contains(&count) {
-            return Err(ClusterError::Invalid(format!("one call allocates 1 to {ALLOCATION_MAX} IDs, not {count}")));
-        }
-        self.change(&Command::Allocate(count as u32), timeout).await
+    /// Finds its leader.
+    pub(super) async fn locate(&self, timeout: Duration) -> Result<GroupLocation> {
+        self.node.placement().locate_group(self.id(), timeout).await.map_err(|error| match error {
+            PlacementError::Closed => ClusterError::Closed,
+            error => ClusterError::CatalogUnavailable { reason: error.to_string() },
+        })
     }
 
     /// Records whether a host stays.

@@ -1,7 +1,7 @@
 //! The catalog: one replicated group that records the cluster's groups, hosts and policy. See `docs/internals/catalog.md`.
 //!
 //! - `types`, `state`, `machine`: its contents, the rules for changing them, and the state machine.
-//! - `record`: how a host knows which group is the catalog. `access` and `lock` send requests to it.
+//! - `record`: how a host knows which group is the catalog. `access`, `ids` and `lock` send requests to it.
 //! - `init` creates it, and `voters` places its replicas.
 //! - `reconcile` compares a host's replicas with it, and `leader` finishes what dead callers have left.
 //!
@@ -11,6 +11,7 @@
 
 mod access;
 mod api;
+mod ids;
 mod init;
 mod leader;
 mod lock;
@@ -28,7 +29,7 @@ pub use longboat_engine::config::CATALOG_FACTORY as FACTORY;
 pub use machine::{factory, restored_state};
 pub use reconcile::{StrayReason, StrayReplica, StrayReport};
 pub use record::{ClusterId, ClusterRecord, read_record, write_record};
-pub(crate) use state::{Command, Intent};
+pub(crate) use state::{Command, Intent, RECOVERED_VOTERS};
 pub use types::{
     Contents, GroupPage, GroupRecord, GroupState, HostRecord, HostState, LockInfo, LockKind, Policy, PolicyChange,
     Summary,

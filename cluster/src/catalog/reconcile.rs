@@ -287,6 +287,9 @@ impl Reconciler {
     async fn pass(&mut self, catalog: &Catalog) -> Result<Scan> {
         let (node, compared) = (&catalog.node, std::mem::take(&mut self.compared));
         if !self.has_reported_deletions {
+            if !node.host().factories.deletions().is_empty() {
+                catalog.compare_records().await?;
+            }
             let deleted = node.host().factories.deletions().into_iter();
             let deleted = deleted.map(|(group, history)| (group, GroupRecord::new(GroupState::Deleted, None, history)));
             for batch in Vec::from_iter(deleted).chunks(BATCH_GROUPS) {
@@ -379,6 +382,9 @@ async fn set_aside(node: &Arc<Node>, hosted: &HostedReplica, reason: StrayReason
             Ok(())
         });
         stop.await?;
+    }
+    if reason == StrayReason::Superseded {
+        node.host().stores.recoveries.note_successor(group, GroupEpoch(epoch.0 + 1));
     }
     let stray = StrayReplica { host: node.rpc().id(), group, replica, epoch, reason };
     if node.local().strays.lock().insert(group, stray) != Some(stray) {

@@ -1,7 +1,12 @@
 //! The `cluster` file, which names the catalog, and how hosts pass its record on.
 //!
 //! A record is *proposed* while an initialization builds its catalog, and *established* once that is complete. Only an
-//! established one is used. Invariant: both only move to higher generations, and are durable before they take effect.
+//! established one is used.
+//!
+//! Invariants:
+//! - Both only move to higher generations, and are durable before they take effect.
+//! - A host that has missed a restore forgets its deletions, which the restore may have undone, before it takes the new
+//!   record. It tells another host of a deletion only after the two have compared their records.
 
 use super::{Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result, TICK};
 use crate::rpc::Method;
@@ -63,6 +68,11 @@ impl ClusterRecord {
     #[must_use]
     pub fn restored(self) -> Self {
         Self { generation: self.generation.saturating_add(1), ..self }
+    }
+
+    /// A rebuild raises the generation too, but gives the catalog another group.
+    fn is_restored_from(self, earlier: Self) -> bool {
+        self.generation > earlier.generation && self.group == earlier.group
     }
 }
 
@@ -177,6 +187,15 @@ impl Records {
         let file = self.file.lock();
         let before = self.stored();
         let merged = before.merged(offered);
+        if let Some((placement, (old, new))) = host.factories.catalog().zip(before.established.zip(merged.established))
+            && new.is_restored_from(old)
+        {
+            tracing::warn!(
+                "the cluster was restored without this host, which forgets the deletions that it had recorded"
+            );
+            placement.retain_deletions(|_| false);
+            placement.flush()?;
+        }
         merged.write(&file)?;
         merged.note_catalogs(host);
         *self.stored.lock() = merged;
@@ -251,7 +270,27 @@ pub(super) fn spread(node: &Arc<Node>) {
     });
 }
 
+impl Catalog {
+    /// Compares this host's record with that of the catalog's leader, which knows of any restore.
+    pub(super) async fn compare_records(&self) -> Result<()> {
+        let location = self.locate(REQUEST_TIMEOUT).await?;
+        let leader = location.membership.host_of(location.leader);
+        match self.node.compare_records(leader.into_iter().collect(), REQUEST_TIMEOUT).await? {
+            true => Ok(()),
+            false => Err(ClusterError::CatalogUnavailable { reason: "its leader's host does not answer".to_owned() }),
+        }
+    }
+}
+
 impl Node {
+    /// The hosts that may know of a restore which this one has missed.
+    pub(crate) fn uncompared_hosts(&self) -> BTreeSet<HostId> {
+        let Some(_) = self.catalog_record() else { return BTreeSet::new() };
+        let mut hosts = &self.hosts() - &self.local().records.compared.lock();
+        hosts.remove(&self.rpc().id());
+        hosts
+    }
+
     /// Exchanges the established record with those of `hosts` that have not done so. Returns whether all answered.
     async fn compare_records(self: &Arc<Self>, hosts: BTreeSet<HostId>, timeout: Duration) -> Result<bool> {
         let records = &self.local().records;

@@ -11,7 +11,7 @@ use super::{
 use crate::rpc::encode;
 use bytes::Bytes;
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_raft::{GroupId, History, HostId, Index, ReplicaKind, StoreId};
+use longboat_raft::{GroupId, History, HostId, Index, Relation, ReplicaKind, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -22,11 +22,11 @@ const PAGE_INTENTS: usize = 1024;
 /// The most holders of the lock and callers that wait for it.
 const LOCKS_MAX: usize = 1024;
 /// Allocation continues above every recorded ID below this one. Larger IDs, such as hashes, would exhaust the range.
-const SEQUENTIAL_IDS_MAX: u64 = 1 << 48;
+pub(super) const SEQUENTIAL_IDS_MAX: u64 = 1 << 48;
 /// The IDs per generation. A rebuilt catalog cannot know all that the lost one allocated, so it starts a new range.
 const GENERATION_IDS: u64 = 1 << 32;
 /// The voters that a recovered group regains if the catalog never knew how many it had.
-const RECOVERED_VOTERS: u8 = 3;
+pub(crate) const RECOVERED_VOTERS: u8 = 3;
 
 /// An operation that has begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -297,7 +297,7 @@ impl State {
 
     fn finish(&mut self, group: GroupId, history: History, state: GroupState) {
         let is_it = |record: &GroupRecord| {
-            let is_same = record.epoch == history.epoch() && !record.history().conflicts_with(history);
+            let is_same = Relation::of(record.history(), history) == Relation::Same;
             is_same && record.is_deleted() == (state == GroupState::Deleted)
         };
         if self.groups.get(&group).is_some_and(is_it) {
@@ -358,16 +358,16 @@ fn merge(known: Option<&GroupRecord>, report: &GroupRecord) -> Result<GroupRecor
     let guessed = if report.is_regrowing { RECOVERED_VOTERS } else { report.voters };
     let Some(known) = known else { return Ok(GroupRecord { voters: guessed, ..report.clone() }) };
     let mut merged = known.clone();
-    if report.epoch < known.epoch {
-        return Err(Comparison::Superseded);
-    } else if report.history().conflicts_with(known.history()) {
-        return Err(Comparison::Clash);
-    } else if report.epoch > known.epoch {
-        let voters = known.former_voters().unwrap_or(guessed);
-        merged = GroupRecord { parent: known.parent, voters, is_regrowing: true, ..report.clone() };
-        merged.factory = merged.factory.or_else(|| known.factory.clone());
-    } else if known.is_deleted() {
-        return Err(Comparison::Deleted);
+    match Relation::of(report.history(), known.history()) {
+        Relation::Superseded => return Err(Comparison::Superseded),
+        Relation::Unrelated => return Err(Comparison::Clash),
+        Relation::Same if known.is_deleted() => return Err(Comparison::Deleted),
+        Relation::Same => {}
+        Relation::Supersedes => {
+            let voters = known.former_voters().unwrap_or(guessed);
+            merged = GroupRecord { parent: known.parent, voters, is_regrowing: true, ..report.clone() };
+            merged.factory = merged.factory.or_else(|| known.factory.clone());
+        }
     }
     // One member does not show that the others have started.
     if merged.state != GroupState::Creating || report.is_deleted() || !report.change_id.is_zero() {

@@ -1,7 +1,7 @@
 //! What the catalog records. These types are stored as postcard, so their fields and variants keep their order.
 
 use super::ClusterRecord;
-use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, StoreId};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Index, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -69,6 +69,11 @@ impl GroupRecord {
 
     pub(crate) fn history(&self) -> History {
         History(self.origin << u16::BITS | self.epoch.0)
+    }
+
+    /// The life that it records of `group`.
+    pub(crate) fn identity(&self, group: GroupId) -> GroupIdentity {
+        GroupIdentity::new(group, self.history())
     }
 
     /// Its voters or, until a host has reported them, its first members.

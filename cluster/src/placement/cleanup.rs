@@ -272,8 +272,9 @@ impl Placement {
         let Some(own) = self.host.hosted_replica(group) else { return };
         let is_abandoned = match search {
             Search::Found(_, view) => is_removed(&own, &view),
+            // A catalog overrules another host's record, which may date from before a restore.
             Search::NotFound { deleted, .. } => {
-                deleted.is_some_and(|history| own.is_blank() || history == own.history())
+                deleted.is_some_and(|history| own.is_blank() || (history == own.history() && !self.has_catalog()))
             }
         };
         if is_abandoned {

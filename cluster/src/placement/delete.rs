@@ -11,12 +11,12 @@
 //! A host that none of them knows is retired.
 
 use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Survey};
-use super::protocol::{Ask, Notice, Receipt};
+use super::protocol::{Ask, Inspection, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
 use longboat_engine::mailbox::deletion::LastState;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
-use longboat_raft::{GroupId, History, HostId, Membership, ReplicaId};
+use longboat_raft::{GroupId, GroupIdentity, History, HostId, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,6 +61,19 @@ impl Placement {
         })
     }
 
+    /// Asks a host, once, which life of the group it records as deleted.
+    pub(crate) fn deleted_life(
+        self: &Arc<Self>,
+        host: HostId,
+        group: GroupId,
+        timeout: Duration,
+    ) -> PendingPlacement<Option<GroupIdentity>> {
+        self.run(timeout, move |op| async move {
+            let inspection: Inspection = op.ask(host, &Ask::Inspect { group, machine: None }).await?;
+            Ok(inspection.deleted.map(|deleted| GroupIdentity::new(group, deleted.history())))
+        })
+    }
+
     /// Repeats a deletion that the catalog has recorded.
     pub(crate) fn finish_deletion(
         self: &Arc<Self>,
@@ -84,11 +97,12 @@ impl Placement {
             while this.sleep(SPREAD_INTERVAL).await.is_ok() {
                 // Cleared first, so that a deletion which is recorded meanwhile is not missed.
                 this.is_spreading.store(false, Ordering::SeqCst);
+                let mut silent = this.uncompared_hosts();
                 let unfinished = catalog.unfinished_deletions();
                 if unfinished.is_empty() || this.is_spreading.swap(true, Ordering::SeqCst) {
                     return;
                 }
-                let (mut earlier, mut silent) = (std::mem::take(&mut deletions), BTreeSet::new());
+                let mut earlier = std::mem::take(&mut deletions);
                 for (group, deleted) in unfinished {
                     let is_same = |deletion: &Deletion| deletion.notice.deleted.history == deleted.history;
                     let deletion = earlier.remove(&group).filter(is_same);
@@ -135,7 +149,9 @@ fn plan(survey: &Survey) -> Result<Option<DeletedGroup>> {
     let earlier = answers().filter_map(|(_, answer)| answer.deleted.clone()).reduce(DeletedGroup::merge);
     let newest = replicas().max_by_key(|(_, r)| (!r.is_blank(), r.epoch, r.membership.change_id));
     let mut deleted = match (earlier, newest) {
-        (Some(earlier), Some((_, r))) if r.may_share(earlier.history()) || r.epoch < earlier.history().epoch() => {
+        (Some(earlier), Some((_, r)))
+            if r.is_blank() || r.identity().ends_with(GroupIdentity::new(r.group, earlier.history())) =>
+        {
             earlier
         }
         (_, Some((_, r))) => DeletedGroup::new(r.history()),

@@ -164,9 +164,13 @@ impl Placement {
         let op = self.operation(STRAY_TIMEOUT);
         let inspection: Inspection = op.ask(from, &Ask::Inspect { group, machine: None }).await?;
         let Some(sender) = inspection.replica else { return Ok(()) };
+        let may_be_undone = self.uncompared_hosts().contains(&from);
         if let Some(deleted) =
             self.host.factories.deleted(group).filter(|deleted| deleted.history == sender.history().0)
         {
+            if may_be_undone {
+                return Err(PlacementError::Busy(self.id()));
+            }
             return op.ask(from, &Ask::Delete { group, deleted, exact: true }).await;
         }
         if self.of_unknown_kind.lock().contains(&group) {

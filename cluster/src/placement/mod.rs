@@ -125,6 +125,16 @@ impl Placement {
         self.node.get_or_init(|| Arc::downgrade(node));
     }
 
+    /// The hosts that must not be told of a recorded deletion yet, since a restore may have undone it.
+    fn uncompared_hosts(&self) -> BTreeSet<HostId> {
+        self.node.get().and_then(Weak::upgrade).map(|node| node.uncompared_hosts()).unwrap_or_default()
+    }
+
+    /// Whether this host knows of a catalog.
+    fn has_catalog(&self) -> bool {
+        self.node.get().and_then(Weak::upgrade).is_some_and(|node| node.catalog_record().is_some())
+    }
+
     /// The catalog, if this host or one of `hosts` that answers knows of one.
     pub(crate) async fn catalog_among(&self, hosts: BTreeSet<HostId>, timeout: Duration) -> Result<Option<Catalog>> {
         let Some(node) = self.node.get().and_then(Weak::upgrade) else { return Ok(None) };
