@@ -1,7 +1,7 @@
 //! The calling host's side of a recovery.
 
 use super::RecoverOptions;
-use super::plan::{Listing, Planner, Step};
+use super::plan::{Deletions, Listing, Planner, Step};
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
 use super::service::{Accept, Ban, Check, Discard, Execute, Inspect, Inspected, List, PAGE_GROUPS, Peek};
 use crate::catalog::{GroupRecord, GroupState};
@@ -10,6 +10,7 @@ use crate::{ClusterError, Node};
 use longboat_engine::EpochOrder;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Time};
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,8 +78,20 @@ impl Coordinator {
         }
         for round in 0.. {
             let mut listing = self.list().await?;
-            let mut steps = self.plan_suspects(&mut listing).await?;
             let is_over = self.options.dry_run || round == ROUNDS_MAX;
+            let catalog = self.node.catalog_record().map(|record| (record.group, None));
+            let mut catalog = self.plan(&listing, Vec::from_iter(catalog)).await?;
+            listing.complete(self.records(&catalog).await);
+            // An interrupted recovery has stopped the catalog's replicas. The other groups are decided by its records.
+            if listing.records().is_none() && !is_over {
+                let orders = self.next_orders(&listing, &mut catalog).await?;
+                if !orders.is_empty() {
+                    self.carry_out(orders).await?;
+                    continue;
+                }
+            }
+            let suspects = listing.suspects(&self.lost).into_iter().map(|group| (group, None));
+            let mut steps = self.plan(&listing, suspects.collect()).await?;
             let orders = if is_over { Vec::new() } else { self.next_orders(&listing, &mut steps).await? };
             if orders.is_empty() {
                 if round < ROUNDS_MAX && self.is_overtaken(&listing, &steps).await? {
@@ -170,18 +183,6 @@ impl Coordinator {
         Planner { listing, named: &self.options.lost, lost: &self.lost, accepts_overlap: self.options.accepts_overlap }
     }
 
-    /// Plans for the groups that may lack a quorum. The catalog helps to find the ancestors of a group whose parent is gone.
-    async fn plan_suspects(&self, listing: &mut Listing) -> Result<BTreeMap<GroupId, Step>> {
-        let suspects: Vec<(GroupId, Option<GroupEpoch>)> =
-            listing.suspects(&self.lost).into_iter().map(|group| (group, None)).collect();
-        let steps = self.plan(listing, suspects.clone()).await?;
-        if !listing.has_orphans() || !steps.values().any(|step| matches!(step, Step::Propose(_))) {
-            return Ok(steps);
-        }
-        let records = self.records(&steps).await.unwrap_or_default();
-        if listing.trace_orphans(&records) { self.plan(listing, suspects).await } else { Ok(steps) }
-    }
-
     /// Inspects groups on all survivors, after stopping their replicas below the given epochs.
     async fn plan(
         &self,
@@ -198,10 +199,22 @@ impl Coordinator {
             }
             for &(group, stopped) in page {
                 let found = found.remove(&group).unwrap_or_default();
-                steps.insert(group, self.planner(listing).step(group, found, stopped));
+                let deletions = self.deletions(listing.deletions_needed(group, &found)).await?;
+                steps.insert(group, self.planner(listing).step(group, found, stopped, &deletions));
             }
         }
         Ok(steps)
+    }
+
+    /// Asks each of these hosts which life of its group was deleted.
+    async fn deletions(&self, records: Vec<(HostId, GroupId)>) -> Result<Deletions> {
+        let (placement, timeout) = (self.node.placement(), self.node.rpc().until(self.deadline));
+        let asked = records.into_iter().map(|(host, group)| placement.deleted_life(host, group, timeout));
+        let mut deletions = Deletions::new();
+        for answer in Vec::from_iter(asked) {
+            answer.await?.into_iter().for_each(|life| deletions.entry(life.group).or_default().push(life));
+        }
+        Ok(deletions)
     }
 
     /// The orders that this call has not tried. New ones are decided again once their groups' logs cannot change.
@@ -218,6 +231,8 @@ impl Coordinator {
         let is_settled = |order: &&EpochOrder| steps.get(&order.group).is_none_or(|step| matches!(step, Step::Nothing));
         orders.extend(unfinished.filter(is_settled).cloned());
         orders.retain(|order| !self.tried.contains(&(order.group, order.epoch)));
+        // Parents go first: a child's new epoch no longer shows which entry has created it.
+        orders.sort_by_cached_key(|order| listing.depth(order.group));
         Ok(orders)
     }
 
@@ -250,13 +265,18 @@ impl Coordinator {
 
     /// Deletes the superseded replicas, and reports.
     async fn finish(&self, listing: &Listing, mut steps: BTreeMap<GroupId, Step>) -> Result<RecoveryReport> {
-        let recorded = self.recorded_groups(&steps).await;
+        let recorded = self.recorded_groups(listing);
         let listed: BTreeSet<GroupId> = listing.groups().collect();
         let unlisted = recorded.iter().flatten().filter(|group| !listed.contains(group) && !steps.contains_key(group));
         let unlisted = self.plan(listing, unlisted.map(|group| (*group, None)).collect()).await?;
         steps.extend(unlisted);
-        let groups = self.outcomes(listing, &steps);
+        let gone = steps.iter().filter(|(_, step)| matches!(step, Step::Gone));
+        let absorbed = Vec::from_iter(gone.filter_map(|(group, _)| self.planner(listing).absorption(*group, &steps)));
+        let groups = self.outcomes(listing, &steps, &absorbed);
         if !self.options.dry_run {
+            for (host, page) in self.survivors.iter().flat_map(|host| repeat(*host).zip(absorbed.chunks(PAGE_GROUPS))) {
+                self.ask(host, &Accept { orders: page.to_vec() }).await?;
+            }
             let mut by_host: BTreeMap<HostId, Vec<_>> = BTreeMap::new();
             for (host, replica) in groups.keys().flat_map(|group| listing.superseded(*group)) {
                 by_host.entry(host).or_default().push(replica);
@@ -281,8 +301,8 @@ impl Coordinator {
     }
 
     /// The groups that exist according to the catalog.
-    async fn recorded_groups(&self, steps: &BTreeMap<GroupId, Step>) -> Option<Vec<GroupId>> {
-        let records = self.records(steps).await?;
+    fn recorded_groups(&self, listing: &Listing) -> Option<Vec<GroupId>> {
+        let records = listing.records()?;
         let exists = |record: &GroupRecord| match record.state {
             // A creation succeeds even if its outcome is not recorded.
             GroupState::Creating => record.hosts.iter().all(|host| self.lost.contains(host)),
@@ -292,8 +312,8 @@ impl Coordinator {
     }
 
     /// The records of the catalog, or of the replica that would continue it.
-    async fn records(&self, steps: &BTreeMap<GroupId, Step>) -> Option<Vec<(GroupId, GroupRecord)>> {
-        let (catalog, mut groups, mut after) = (self.node.catalog().ok()?, Vec::new(), None);
+    async fn records(&self, steps: &BTreeMap<GroupId, Step>) -> Option<BTreeMap<GroupId, GroupRecord>> {
+        let (catalog, mut groups, mut after) = (self.node.catalog().ok()?, BTreeMap::new(), None);
         loop {
             let page = match steps.get(&catalog.id()) {
                 None | Some(Step::Nothing) => {
@@ -311,23 +331,37 @@ impl Coordinator {
         }
     }
 
-    fn outcomes(&self, listing: &Listing, steps: &BTreeMap<GroupId, Step>) -> BTreeMap<GroupId, GroupRecovery> {
+    fn outcomes(
+        &self,
+        listing: &Listing,
+        steps: &BTreeMap<GroupId, Step>,
+        absorbed: &[EpochOrder],
+    ) -> BTreeMap<GroupId, GroupRecovery> {
         let without = |group, outcome, reason| GroupRecovery { group, outcome, host: None, epoch: None, reason };
         let failure = |group| self.failures.get(&group).cloned();
         let has_begun = |group, epoch| listing.newest(group).is_some_and(|newest| newest.epoch >= epoch);
-        let mut groups = BTreeMap::new();
-        for order in listing.orders().filter(|order| self.planner(listing).is_own(order)) {
+        // An order says nothing about the life that a later restore has begun.
+        let is_current = |order: &EpochOrder| listing.newest(order.group).is_none_or(|new| new.epoch <= order.epoch);
+        let owners = absorbed.iter().filter_map(|order| Some((order.group, order.absorbed_by()?.group)));
+        let (owners, mut groups) = (BTreeMap::from_iter(owners), BTreeMap::new());
+        for order in listing.orders().filter(|order| self.planner(listing).is_own(order) && is_current(order)) {
             groups.extend(recovered(order).filter(|(group, r)| r.epoch.is_some_and(|epoch| has_begun(*group, epoch))));
         }
         for (&group, step) in steps {
             let (outcome, reason) = match step {
                 Step::Nothing => continue,
                 Step::Gone => {
-                    let remedy = match self.node.catalog_record().is_some_and(|record| record.group == group) {
-                        true => "`longboat cluster init --rebuild`".to_owned(),
-                        false => format!("`longboat restore`, or `longboat cluster delete-group {group}`"),
+                    let is_catalog = self.node.catalog_record().is_some_and(|record| record.group == group);
+                    let delete = format!("`longboat cluster delete-group {group}`");
+                    let remedy = match owners.get(&group) {
+                        _ if is_catalog => "run `longboat cluster init --rebuild`".to_owned(),
+                        Some(owner) => format!(
+                            "group {owner} owns its keys again, as before their split; run {delete}, or restore both \
+                             with `longboat restore`"
+                        ),
+                        None => format!("run `longboat restore`, or {delete}"),
                     };
-                    (RecoveryOutcome::Gone, Some(format!("no surviving replica has its state; run {remedy}")))
+                    (RecoveryOutcome::Gone, Some(format!("no surviving replica has its state; {remedy}")))
                 }
                 Step::Refuse(reason) => (RecoveryOutcome::NotRecovered, Some(reason.clone())),
                 Step::Propose(_) | Step::Finish(_) => {

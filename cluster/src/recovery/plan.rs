@@ -3,10 +3,17 @@
 use super::decide::Survivors;
 use super::service::{Inspected, Listed};
 use crate::catalog::{FACTORY, GroupRecord};
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EPOCH_MAX, EpochOrder, HostedReplica, HostedState, ReplicaLog};
 use longboat_raft::quorum::is_blocked;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId};
+use longboat_raft::{
+    Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Index, LogPos, Relation, ReplicaId,
+};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// The lives of each group that some survivor records as deleted.
+pub(super) type Deletions = BTreeMap<GroupId, Vec<GroupIdentity>>;
 
 /// What a group needs.
 #[derive(Debug)]
@@ -39,6 +46,8 @@ pub(super) struct Listing {
     untraced: BTreeMap<GroupId, GroupId>,
     /// The parent of each group, as far as the survivors or the catalog know it.
     parents: BTreeMap<GroupId, GroupId>,
+    /// The catalog's records, if it has answered.
+    records: Option<BTreeMap<GroupId, GroupRecord>>,
 }
 
 impl Listing {
@@ -49,21 +58,18 @@ impl Listing {
         self.groups.entry(listed.group).or_default().push((host, listed));
     }
 
-    /// Whether a survivor has a group whose parent none has.
-    pub(super) fn has_orphans(&self) -> bool {
-        self.splits.keys().any(|parent| !self.has_state(*parent))
-    }
-
-    /// Finds the nearest ancestor that a survivor has of each such group. Returns whether any has one, or may have.
-    pub(super) fn trace_orphans(&mut self, records: &[(GroupId, GroupRecord)]) -> bool {
-        let recorded = records.iter().filter_map(|(group, record)| Some((*group, record.parent?)));
+    /// Takes in the catalog's records. For each group whose parent no survivor has, finds the nearest ancestor that one has.
+    pub(super) fn complete(&mut self, records: Option<BTreeMap<GroupId, GroupRecord>>) {
+        self.records = records;
+        let records = || self.records.iter().flatten();
+        let recorded = records().filter_map(|(group, record)| Some((*group, record.parent?)));
         let listed = self.groups.values().flatten().flat_map(|(_, listed)| {
             let children = listed.children.iter().map(|child| (*child, listed.group));
             children.chain(listed.parent.map(|(parent, _)| (listed.group, parent)))
         });
         self.parents = recorded.chain(listed).collect();
         // A record without hosts is only that of a deletion, which names no parent.
-        let roots = records.iter().filter(|(_, record)| record.parent.is_none() && !record.hosts.is_empty());
+        let roots = records().filter(|(_, record)| record.parent.is_none() && !record.hosts.is_empty());
         let roots: BTreeSet<GroupId> = roots.map(|(group, _)| *group).collect();
         let (mut bypassed, mut untraced) = (BTreeMap::<GroupId, BTreeMap<_, _>>::new(), BTreeMap::new());
         for (&parent, orphans) in self.splits.iter().filter(|(parent, _)| !self.has_state(**parent)) {
@@ -76,7 +82,39 @@ impl Listing {
             }
         }
         (self.bypassed, self.untraced) = (bypassed, untraced);
-        !self.bypassed.is_empty() || !self.untraced.is_empty()
+    }
+
+    pub(super) fn records(&self) -> Option<&BTreeMap<GroupId, GroupRecord>> {
+        self.records.as_ref()
+    }
+
+    fn record(&self, group: GroupId) -> Option<&GroupRecord> {
+        self.records()?.get(&group)
+    }
+
+    /// The life that the catalog records, unless it was deleted.
+    fn recorded_life(&self, group: GroupId) -> Option<GroupIdentity> {
+        self.record(group).filter(|record| !record.is_deleted()).map(|record| record.identity(group))
+    }
+
+    /// The lives of a group that a survivor has, or that the catalog expects.
+    fn lives(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<GroupIdentity> {
+        let logs = found.iter().filter_map(|(_, found)| found.log.as_ref());
+        logs.map(|log| identity(group, log)).chain(self.recorded_life(group)).collect()
+    }
+
+    /// The hosts whose record of a deletion decides on this group, each with the group of that record.
+    pub(super) fn deletions_needed(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<(HostId, GroupId)> {
+        let has_life = !self.lives(group, found).is_empty();
+        let own = found.iter().filter(|(_, found)| has_life && found.is_deleted).map(|(host, _)| (*host, group));
+        let logs = found.iter().filter_map(|(_, found)| found.log.as_ref());
+        let children = logs.flat_map(|log| log.splits.iter().map(|child| (log.host, *child)));
+        own.chain(children.filter(|(_, child)| !self.has_state(*child))).collect()
+    }
+
+    /// The number of the group's known ancestors.
+    pub(super) fn depth(&self, group: GroupId) -> usize {
+        self.line(group).skip(1).count()
     }
 
     /// The group and its known ancestors. Imports can make them form a cycle.
@@ -119,10 +157,10 @@ impl Listing {
         self.replicas(group).any(|(_, replica)| replica.epoch == epoch && replica.leader == Some(replica.replica))
     }
 
-    /// The latest order of each group that has one.
+    /// The latest order of each group, if a replica is to carry it out.
     pub(super) fn orders(&self) -> impl Iterator<Item = &EpochOrder> {
         let latest = self.groups.values().map(|all| all.iter().filter_map(|(_, listed)| listed.order.as_ref()));
-        latest.filter_map(|orders| orders.max_by_key(|order| order.epoch))
+        latest.filter_map(|orders| orders.max_by_key(|order| order.epoch)).filter(|order| order.has_replica())
     }
 
     /// The groups that may lack a quorum, and the children of splits that no survivor lists.
@@ -131,6 +169,7 @@ impl Listing {
             let Some(newest) = self.newest(group) else { return false };
             let is_lost = |id| newest.membership.host_of(id).is_some_and(|host| lost.contains(&host));
             self.has_leader(group, newest.epoch)
+                && self.recorded_life(group).is_none_or(|recorded| recorded.epoch() <= newest.epoch)
                 && !is_blocked(&newest.membership, |id| is_lost(id) || newest.fenced.contains(&id))
         };
         let children = self.groups.values().flatten().flat_map(|(_, listed)| listed.children.iter().copied());
@@ -156,18 +195,32 @@ impl Listing {
         })
     }
 
-    /// The epoch that the group has begun, and its next unused one. Each step of a recovery raises one of them.
+    /// The epoch that the group has begun, and the last that it may have used. Each step of a recovery raises one of them.
     pub(super) fn epochs(&self, group: GroupId) -> (Option<GroupEpoch>, GroupEpoch) {
-        (self.newest(group).map(|newest| newest.epoch), self.next_epoch(group))
-    }
-
-    /// An epoch that the group has not used, as far as the survivors know.
-    fn next_epoch(&self, group: GroupId) -> GroupEpoch {
         let listed = self.groups.get(&group).into_iter().flatten().map(|(_, listed)| listed);
         let used =
-            listed.flat_map(|l| l.replica.iter().map(|r| r.epoch).chain(l.order.iter().map(|order| order.epoch)));
-        GroupEpoch(used.max().map_or(1, |epoch| epoch.0.max(1)) + 1)
+            listed.flat_map(|l| l.replica.iter().map(|r| r.epoch).chain(l.order.iter().map(EpochOrder::used_epoch)));
+        (self.newest(group).map(|newest| newest.epoch), used.fold(FIRST_EPOCH, GroupEpoch::max))
     }
+
+    /// An epoch that the group has not used, as far as the survivors and the catalog know.
+    fn next_epoch(&self, group: GroupId) -> GroupEpoch {
+        let recorded = self.record(group).map(|record| record.epoch);
+        GroupEpoch(recorded.unwrap_or_default().max(self.epochs(group).1).0 + 1)
+    }
+}
+
+fn identity(group: GroupId, log: &ReplicaLog) -> GroupIdentity {
+    GroupIdentity::new(group, History::new(log.epoch, Fingerprint::from_bits(log.origin)))
+}
+
+/// Whether the log has the entry that created `child`, at one of these indexes. A child's origin covers its position.
+fn has_created(group: GroupId, log: &ReplicaLog, child: GroupIdentity, indexes: RangeInclusive<u64>) -> bool {
+    let (parent, indexes) = (identity(group, log), indexes.rev().map(Index));
+    let position = |index| log.terms.iter().rfind(|(_, first)| *first <= index).map(|at| LogPos::new(at.0, index));
+    let creates = |split, members| parent.child(child.group, split, members).relation_to(child) == Relation::Same;
+    let mut positions = indexes.filter(|index| *index <= log.last.1).map_while(position);
+    positions.any(|split| log.memberships.iter().any(|members| creates(split, members)))
 }
 
 /// The inputs of a decision that are the same for all groups.
@@ -187,8 +240,14 @@ impl Planner<'_> {
     }
 
     /// Decides on one group. Its replicas below the epoch `stopped` no longer run, so they need an order in any case.
-    pub(super) fn step(&self, group: GroupId, found: Vec<(HostId, Inspected)>, stopped: Option<GroupEpoch>) -> Step {
-        if found.iter().any(|(_, found)| found.is_deleted) {
+    pub(super) fn step(
+        &self,
+        group: GroupId,
+        found: Vec<(HostId, Inspected)>,
+        stopped: Option<GroupEpoch>,
+        deletions: &Deletions,
+    ) -> Step {
+        if self.is_deleted(group, &found, deletions) {
             return Step::Nothing;
         }
         let order = found.iter().filter_map(|(_, found)| found.order.clone()).max_by_key(|order| order.epoch);
@@ -199,21 +258,30 @@ impl Planner<'_> {
         let open = order.as_ref().filter(|order| Some(order.epoch) > latest);
         let chosen =
             open.and_then(|order| logs.iter().find(|log| (log.host, log.replica) == (order.host, order.replica)));
+        let recorded = self.listing.recorded_life(group);
+        let is_latest = recorded.map(GroupIdentity::epoch) <= latest;
         match open {
             Some(order) if chosen.is_some_and(|log| log.is_intact) => return Step::Finish(order.clone()),
-            None if stopped <= latest && survivors.has_quorum() => return Step::Nothing,
+            None if is_latest && stopped <= latest && survivors.has_quorum() => return Step::Nothing,
             _ => {}
         }
         let Some(choice) = survivors.choose() else { return Step::Gone };
         let used = logs.iter().map(|log| log.epoch).chain(order.iter().map(|order| order.epoch));
+        let used = used.chain(self.listing.record(group).map(|record| record.epoch));
         let epoch = GroupEpoch(used.fold(choice.log.epoch, GroupEpoch::max).0 + 1);
-        if let Some(reason) = self.refusal(group, choice.log, survivors, epoch) {
-            return Step::Refuse(reason);
-        }
         // An order whose replica has vanished may have been carried out, and have acknowledged writes.
         let has_lost_an_epoch = open.is_some() && chosen.is_none();
+        let is_current = !has_lost_an_epoch
+            && recorded.is_none_or(|recorded| {
+                matches!(identity(group, choice.log).relation_to(recorded), Relation::Same | Relation::Supersedes)
+            });
+        let refusal = Self::refusal(choice.log, survivors, epoch);
+        let refusal = refusal.or_else(|| self.other_split(group, choice.log, deletions));
+        if let Some(reason) = refusal.or_else(|| self.missing_split(group, choice.log, is_current)) {
+            return Step::Refuse(reason);
+        }
         let was_whole = order.as_ref().is_none_or(|order| open.is_some() || order.is_whole || !self.is_own(order));
-        let is_whole = choice.is_whole && was_whole && !has_lost_an_epoch;
+        let is_whole = choice.is_whole && was_whole && is_current;
         let children = choice.log.splits.iter().filter(|child| !self.listing.has_state(**child));
         let may_lack_a_split = !is_whole || children.clone().next().is_some();
         if may_lack_a_split
@@ -237,7 +305,33 @@ impl Planner<'_> {
         })
     }
 
-    fn refusal(&self, group: GroupId, log: &ReplicaLog, survivors: Survivors<'_>, epoch: GroupEpoch) -> Option<String> {
+    /// Whether one deletion has ended every known life of the group.
+    fn is_deleted(&self, group: GroupId, found: &[(HostId, Inspected)], deletions: &Deletions) -> bool {
+        let lives = self.listing.lives(group, found);
+        let recorded = self.listing.record(group).filter(|record| record.is_deleted());
+        let mut deleted =
+            deletions.get(&group).into_iter().flatten().copied().chain(recorded.map(|r| r.identity(group)));
+        (lives.is_empty() && found.iter().any(|(_, found)| found.is_deleted))
+            || deleted.any(|deleted| lives.iter().all(|life| life.ends_with(deleted)))
+    }
+
+    /// The order that records a gone group as absorbed, if its nearest ancestor continues from before their split.
+    pub(super) fn absorption(&self, gone: GroupId, steps: &BTreeMap<GroupId, Step>) -> Option<EpochOrder> {
+        let listing = self.listing;
+        let mut links = listing.line(gone).zip(listing.line(gone).skip(1));
+        let (child, owner) = links.find(|(_, parent)| listing.has_state(*parent))?;
+        let listed = || listing.groups.get(&owner).into_iter().flatten().map(|(_, listed)| listed);
+        // Only a replica that runs lists the splits in its log.
+        let is_done = |order: &&EpochOrder| self.is_own(order) && listing.has_leader(owner, order.epoch);
+        let done = || listed().filter_map(|listed| listed.order.as_ref()).find(is_done);
+        let order = steps.get(&owner).and_then(Step::order).or_else(done)?;
+        let has_split =
+            order.is_whole || order.children.contains_key(&child) || listed().any(|l| l.children.contains(&child));
+        let owner = GroupIdentity::new(owner, order.epoch);
+        (!has_split).then(|| EpochOrder::absorbed(gone, listing.next_epoch(gone), owner))
+    }
+
+    fn refusal(log: &ReplicaLog, survivors: Survivors<'_>, epoch: GroupEpoch) -> Option<String> {
         if epoch > EPOCH_MAX {
             return Some(format!("it has used its last epoch, {EPOCH_MAX}"));
         }
@@ -247,8 +341,44 @@ impl Planner<'_> {
             let (one, other) = (log.host, other.host);
             return Some(format!("hosts {one} and {other} have unrelated groups with this ID; remove the data of one"));
         }
+        None
+    }
+
+    /// Refuses a log with a split whose child is not created from it, unless that split is the one that did create it.
+    /// A deposed leader may have one at another key, and the parent would drop keys that the child does not have.
+    fn other_split(&self, group: GroupId, log: &ReplicaLog, deletions: &Deletions) -> Option<String> {
+        let listing = self.listing;
+        let is_other = |child: &&GroupId| {
+            let (mut lives, index) = match listing.has_state(**child) {
+                true => {
+                    let replicas = listing.replicas(**child).map(|(_, replica)| replica.identity());
+                    let index = listing.splits.get(&group).and_then(|splits| splits.get(child));
+                    (Vec::from_iter(replicas.chain(listing.recorded_life(**child))), index)
+                }
+                false => (deletions.get(child).cloned().unwrap_or_default(), None),
+            };
+            lives.retain(|life| life.epoch() == FIRST_EPOCH && life.history.has_fingerprint());
+            let is_at = |first, last| lives.iter().any(|life| has_created(group, log, *life, first..=last));
+            match index {
+                Some(index) => *index > log.commit && !is_at(index.0, index.0),
+                None => !lives.is_empty() && !is_at(0, log.last.1.0),
+            }
+        };
+        let child = log.splits.iter().find(is_other)?;
+        Some(format!(
+            "the survivor's log has a split into group {child} that may not be the one which created it, so keys would be \
+             lost or have two owners; restore it with `longboat restore`, or give it up with `longboat cluster delete-group {group}`"
+        ))
+    }
+
+    /// Refuses a log that lacks the split towards a surviving descendant. Its indexes say something about a split only if
+    /// it `is_current`: a superseded life may have passed the index without the split.
+    fn missing_split(&self, group: GroupId, log: &ReplicaLog, is_current: bool) -> Option<String> {
         let splits = |parent| self.listing.splits.get(&parent).into_iter().flatten();
-        let unknown = splits(group).filter(|(child, index)| **index > log.commit && !log.splits.contains(child));
+        let has_applied =
+            |child, index| index <= log.commit && (is_current || self.listing.names_child(group, log.host, child));
+        let unknown =
+            splits(group).filter(|(child, index)| !has_applied(**child, **index) && !log.splits.contains(child));
         // A child that is created from the log has none of its own splits.
         let recreated = log.splits.iter().filter(|child| !self.listing.has_state(**child));
         let bypassed = self.listing.bypassed.get(&group).into_iter().flatten();

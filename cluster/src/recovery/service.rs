@@ -100,7 +100,9 @@ pub(super) struct Inspected {
     pub(super) log: Option<ReplicaLog>,
     /// The replicas that are corrupt or were deleted.
     pub(super) destroyed: BTreeSet<ReplicaId>,
+    /// Some life of the group was deleted.
     pub(super) is_deleted: bool,
+    /// Its latest order, or one that only says that the replica has been superseded.
     pub(super) order: Option<EpochOrder>,
 }
 
@@ -235,8 +237,11 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
             let mut destroyed = state.as_ref().map(|state| state.bootstrap.gone.clone()).unwrap_or_default();
             destroyed.extend(state.iter().filter(|state| state.quarantined.is_some()).map(|s| s.bootstrap.replica));
             let log = state.filter(|s| !s.removed && s.quarantined.is_none()).map(|state| starter.describe_log(state));
-            let (is_deleted, order) = (host.factories.is_deleted(group), host.stores.recoveries.order(group));
-            Inspected { group, log, destroyed, is_deleted, order }
+            let recoveries = &host.stores.recoveries;
+            let successor = recoveries.successor(group).filter(|by| log.as_ref().is_some_and(|log| log.epoch < *by));
+            let orders = successor.map(|by| EpochOrder::ending(group, by)).into_iter().chain(recoveries.order(group));
+            let order = orders.max_by_key(|order| order.epoch);
+            Inspected { group, log, destroyed, is_deleted: host.factories.is_deleted(group), order }
         };
         Ok(states.into_iter().map(one).collect())
     };
