@@ -2,11 +2,12 @@
 //!
 //! Invariant: a group is *known* only if an export names it as a child, or if it existed before the barrier of every
 //! export. Either way its parent's export, if there is one, follows the split. Only known groups are exported.
+//! A stale export has no barrier, so it may predate the split of a known group.
 
 use super::directory::{BackupDir, ExportName};
 use super::{BackupGroup, BackupManifest};
-use longboat_raft::{GroupId, HostId};
-use longboat_rsm::lineage::SplitChild;
+use longboat_raft::{GroupId, Membership};
+use longboat_rsm::lineage::{Lineage, SplitChild};
 use longboat_rsm::snapshot::SnapshotError;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,20 +16,18 @@ pub(super) struct Export {
     pub(super) entry: BackupGroup,
     /// The children that it names, until they are accounted for.
     pub(super) children: Vec<SplitChild>,
-    pub(super) parent: Option<GroupId>,
-    /// The hosts of its members.
-    pub(super) hosts: Vec<HostId>,
+    pub(super) lineage: Lineage,
+    pub(super) members: Membership,
 }
 
 impl Export {
     pub(super) fn read(dir: &BackupDir, name: ExportName) -> Result<Self, SnapshotError> {
-        let ((entry, hosts), lineage) = (dir.describe(name)?, dir.lineage(name)?);
-        Ok(Self {
-            entry,
-            children: lineage.children().to_vec(),
-            parent: lineage.parent().map(|link| link.parent),
-            hosts,
-        })
+        let ((entry, members), lineage) = (dir.describe(name)?, dir.lineage(name)?);
+        Ok(Self { entry, children: lineage.children().to_vec(), lineage, members })
+    }
+
+    pub(super) fn parent(&self) -> Option<GroupId> {
+        self.lineage.parent().map(|link| link.parent)
     }
 }
 
@@ -90,6 +89,37 @@ impl Contents {
             added.extend(live.map(|split| split.child).filter(|child| self.known.insert(*child)));
         }
         added
+    }
+
+    /// Leaves out the groups whose keys the stale export of an ancestor still holds. Returns each with that ancestor.
+    pub(super) fn remove_overlapping(
+        &mut self,
+        recorded_parent: impl Fn(GroupId) -> Option<GroupId>,
+    ) -> Vec<(GroupId, GroupId)> {
+        let predates = |parent: &Export, child| match self.exports.get(&child).and_then(|own| own.lineage.parent()) {
+            Some(split) => parent.entry.index < split.index,
+            None => parent.lineage.children().iter().all(|split| split.child != child),
+        };
+        let holder = |mut child: GroupId| {
+            // Imports can make the ancestors form a cycle.
+            let mut seen = BTreeSet::new();
+            while seen.insert(child) {
+                let parent = self.exports.get(&child).and_then(Export::parent).or_else(|| recorded_parent(child))?;
+                if self.exports.get(&parent).is_some_and(|parent| parent.entry.stale && predates(parent, child)) {
+                    return Some(parent);
+                }
+                child = parent;
+            }
+            None
+        };
+        let has_stale = self.entries().any(|entry| entry.stale);
+        let groups = self.exports.keys().copied().filter(|_| has_stale);
+        let removed = Vec::from_iter(groups.filter_map(|group| Some((group, holder(group)?))));
+        for (group, _) in &removed {
+            self.exports.remove(group);
+            self.known.remove(group);
+        }
+        removed
     }
 
     /// Accepts a survey's changes. Every export must be as of a barrier that began after that survey.

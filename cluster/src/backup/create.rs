@@ -24,7 +24,7 @@ use crate::placement::Placement;
 use crate::{ClusterError, Node};
 use longboat_engine::{GroupShared, HostShared, HostedState};
 use longboat_io::SharedDisk;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, StoreId};
+use longboat_raft::{GroupId, HostId, Index, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -135,6 +135,7 @@ impl BackupSource {
         options: &BackupOptions,
         mut waiter: Waiter<'_>,
     ) -> Result<BackupReport, BackupError> {
+        longboat_io::check_local_path(path)?;
         let unnamed =
             |error: std::io::Error| std::io::Error::new(error.kind(), format!("invalid path {path:?}: {error}"));
         let dir = &BackupDir::new(&self.disk, &std::path::absolute(path).map_err(unnamed)?);
@@ -249,13 +250,15 @@ impl BackupSource {
 
     /// Whether a group that once existed no longer did at the time of the survey.
     fn is_gone(&self, cluster: Option<&ClusterScope>, survey: &Survey, group: GroupId) -> bool {
-        if cluster.is_some_and(|cluster| cluster.is_deleted(group, GroupEpoch(0))) && !survey.has(group) {
+        let recorded = cluster.and_then(|cluster| cluster.record(group)).map(|record| record.identity(group));
+        if cluster.zip(recorded).is_some_and(|(cluster, life)| cluster.is_deleted(life)) && !survey.has(group) {
             return true;
         }
+        let is_deleted = |deleted| recorded.is_none_or(|life| life.ends_with(deleted));
         let is_listed = self.unrestored.binary_search(&group).is_ok() || cluster.is_some_and(|c| c.is_live(group));
         let is_nowhere = || survey.is_exhaustive() && !is_listed;
         let is_absent = !survey.has(group) && self.host.hosted_replica(group).is_none();
-        is_absent && (self.host.factories.is_deleted(group) || is_nowhere())
+        is_absent && (self.host.deleted_life(group).is_some_and(is_deleted) || is_nowhere())
     }
 }
 
@@ -478,21 +481,31 @@ impl Attempt<'_, '_> {
             reported.or_else(|| cluster.record(group)?.factory.clone()).or_else(kept)
         };
         let describe = |export: &Export| {
-            let (group, parent) = (export.entry.group, export.parent);
+            let (group, parent) = (export.entry.group, export.parent());
+            let hosts = BTreeSet::from_iter(export.members.hosts.values().map(|member| member.host));
             ClusterGroup {
                 group,
                 factory: factory(group).or_else(|| factory(parent?)),
                 parent,
-                hosts: export.hosts.clone(),
+                hosts: Vec::from_iter(hosts),
+                regrows_to: cluster.voters_to_regain(export),
             }
         };
         cluster.manifest(self.contents.exports().map(describe).collect())
     }
 
-    fn finish(self, survey: &Survey, added: Vec<GroupId>) -> Result<BackupManifest, BackupError> {
+    fn finish(mut self, survey: &Survey, added: Vec<GroupId>) -> Result<BackupManifest, BackupError> {
         let reason = "it appeared during the backup, and the earlier exports could not be renewed; repeat the backup";
         let added = added.into_iter().map(|group| SkippedGroup::new(group, SkipCause::Added, reason));
         let mut skipped: Vec<_> = self.contents.lacking().map(|g| self.explain(survey, g)).chain(added).collect();
+        // A host's backup keeps both, and its restore takes either. That of a cluster must be restorable as a whole.
+        if let Some(cluster) = &self.cluster {
+            for (group, ancestor) in self.contents.remove_overlapping(|group| cluster.record(group)?.parent) {
+                let reason =
+                    format!("the stale export of group {ancestor} predates its split, and still holds its keys");
+                skipped.push(SkippedGroup::new(group, SkipCause::Added, reason));
+            }
+        }
         skipped.sort_unstable_by_key(|skipped| skipped.group);
         // A closing host may have listed only some of its groups.
         check_running(&self.source.host)?;

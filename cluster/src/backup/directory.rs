@@ -5,8 +5,8 @@
 
 use super::envelope::check_size;
 use super::{BackupError, BackupGroup, BackupManifest};
-use longboat_io::{DiskFile, DiskLock, NamedDisk, SharedDisk};
-use longboat_raft::{GroupId, HostId, Index};
+use longboat_io::{DiskFile, DiskLock, NamedDisk, SharedDisk, check_local_path};
+use longboat_raft::{GroupId, Index, Membership};
 use longboat_rsm::lineage::Lineage;
 use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotReader, export_lineage, export_path, open_export};
 use std::collections::BTreeSet;
@@ -93,6 +93,7 @@ impl BackupDir {
     }
 
     pub(super) fn read_manifest(&self) -> Result<BackupManifest, BackupError> {
+        check_local_path(&self.path)?;
         let file = self.disk.open_read(&self.path.join(MANIFEST))?;
         let length = file.len()?;
         check_size(length).map_err(|reason| self.invalid(reason))?;
@@ -189,12 +190,11 @@ impl BackupDir {
         Ok(())
     }
 
-    /// Verifies every byte of an export, and returns its manifest entry and the hosts of its members.
-    pub(super) fn describe(&self, name: ExportName) -> Result<(BackupGroup, Vec<HostId>), SnapshotError> {
+    /// Verifies every byte of an export, and returns its manifest entry and its members.
+    pub(super) fn describe(&self, name: ExportName) -> Result<(BackupGroup, Membership), SnapshotError> {
         let (mut reader, entry) = self.open_named(name)?;
         reader.drain()?;
-        let hosts: BTreeSet<_> = reader.header().meta.membership.hosts.values().map(|member| member.host).collect();
-        Ok((entry, Vec::from_iter(hosts)))
+        Ok((entry, reader.header().meta.membership.clone()))
     }
 
     /// The parent and the children that an export names.

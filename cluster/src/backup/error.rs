@@ -74,8 +74,8 @@ pub enum BackupError {
     Unreachable(Vec<HostId>),
     /// These parents would be as they were before a split, beside its child. Each pair is a parent and its child.
     #[error(
-        "{} after the parent's backup, so both would own the same keys; restore one backup into empty data \
-         directories on all hosts, or delete the child first",
+        "{}, but the parent would continue from before that, so both would own the same keys; restore both from one \
+         backup, or into empty data directories on all hosts, or give up the child",
         list(.0.iter().map(|(parent, child)| format!("group {child} was split off group {parent}")))
     )]
     SplitSinceBackup(Vec<(GroupId, GroupId)>),

@@ -101,6 +101,9 @@ pub struct ClusterGroup {
     pub parent: Option<GroupId>,
     /// The hosts of its members in the export.
     pub hosts: Vec<HostId>,
+    /// The number of voters that it is to regain, if the export has fewer, as after a recovery.
+    #[serde(skip)]
+    pub regrows_to: Option<usize>,
 }
 
 /// A group whose ID is used up.
@@ -222,11 +225,20 @@ impl BackupManifest {
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
         self.validate()?;
-        envelope::encode(MAGIC, self.version(), self)
+        // Release 0.1.2 refuses a new field, and makes no use of these hosts.
+        let mut stored = self.clone();
+        for group in stored.cluster.iter_mut().flat_map(|cluster| &mut cluster.groups) {
+            group.hosts.extend(std::iter::repeat_n(HostId::ZERO, group.regrows_to.unwrap_or(0)));
+        }
+        envelope::encode(MAGIC, self.version(), &stored)
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let (version, manifest): (_, Self) = envelope::decode(MAGIC, VERSION, bytes)?;
+        let (version, mut manifest): (_, Self) = envelope::decode(MAGIC, VERSION, bytes)?;
+        for group in manifest.cluster.iter_mut().flat_map(|cluster| &mut cluster.groups) {
+            let voters = group.hosts.extract_if(.., |host| host.is_zero()).count();
+            group.regrows_to = (voters > 0).then_some(voters);
+        }
         if version != manifest.version() {
             return Err(format!("it has version {version}, but the contents of version {}", manifest.version()));
         }

@@ -76,7 +76,8 @@ impl Remote {
                     Ok(Err(_)) | Err(_) => {}
                 }
             }
-            if self.node.host().factories.is_deleted(group) || self.node.sleep(TICK).await.is_err() {
+            let is_deleted = self.node.host().deleted_life(group).is_some_and(|deleted| deleted.epoch() >= epoch);
+            if is_deleted || self.node.sleep(TICK).await.is_err() {
                 return Err(nowhere(group));
             }
             if is_running(&failure) {

@@ -2,12 +2,14 @@
 //!
 //! Invariant: a backup finishes only if no operation has held the catalog's lock since its first attempt began.
 
+use super::contents::Export;
 use super::manifest::{ClusterGroup, ClusterManifest, DeletedGroup};
 use super::remote::Remote;
 use super::{BackupError, BackupManifest};
 use crate::catalog::{self, Catalog, CatalogLock, ClusterId, ClusterRecord, GroupRecord, GroupState, LockKind, Policy};
 use crate::{ClusterError, Node};
-use longboat_raft::{GroupEpoch, GroupId, HostId};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,9 +62,31 @@ impl ClusterScope {
         self.contents.groups.keys().copied().filter(|group| self.is_live(*group))
     }
 
-    /// Whether the group was deleted in `epoch` or later.
-    pub(super) fn is_deleted(&self, group: GroupId, epoch: GroupEpoch) -> bool {
-        self.record(group).is_some_and(|record| record.state == GroupState::Deleted && record.epoch >= epoch)
+    /// Whether the catalog records a deletion that has ended this life.
+    pub(super) fn is_deleted(&self, life: GroupIdentity) -> bool {
+        let record = self.record(life.group).filter(|record| record.state == GroupState::Deleted);
+        record.is_some_and(|record| life.ends_with(record.identity(life.group)))
+    }
+
+    /// The voters that an exported group is to regain, or has regained since, if they are more than the export has.
+    pub(super) fn voters_to_regain(&self, export: &Export) -> Option<usize> {
+        let (epoch, members) = (export.entry.epoch, &export.members);
+        // The catalog may not have heard of a new child yet, which begins like its parent.
+        let own = self.record(export.entry.group).filter(|record| record.former_voters().is_some());
+        let wanted = match own.or_else(|| self.record(export.parent()?).filter(|parent| parent.is_regrowing)) {
+            Some(record) => {
+                let is_settled = !record.is_regrowing && record.epoch == epoch && record.change_id <= members.change_id;
+                record.former_voters().filter(|_| !is_settled)
+            }
+            None => (epoch > FIRST_EPOCH && members.hosts.len() == 1 && !members.removed.is_empty())
+                .then_some(catalog::RECOVERED_VOTERS),
+        };
+        wanted.map(usize::from).filter(|wanted| *wanted > members.voters.len())
+    }
+
+    /// A restore in place can raise the hosts' generation above the one in the catalog's state.
+    fn generation(&self) -> u64 {
+        self.contents.summary.record.generation.max(self.catalog.record().generation)
     }
 
     /// Whether the catalog mirrors the groups of this host.
@@ -73,7 +97,7 @@ impl ClusterScope {
     /// Whether an operation may have held the lock since `earlier` was written. A rebuilt or recovered catalog cannot tell.
     pub(super) fn has_operated_since(&self, earlier: &ClusterManifest) -> bool {
         let summary = &self.contents.summary;
-        (summary.record.generation, self.epoch, summary.operations)
+        (self.generation(), self.epoch, summary.operations)
             != (earlier.generation, earlier.catalog_epoch, earlier.operations)
     }
 
@@ -88,7 +112,7 @@ impl ClusterScope {
             .filter(|(id, host)| host.state != catalog::HostState::Retired && !self.node.host().is_banned(**id));
         ClusterManifest {
             id: record.cluster.0,
-            generation: record.generation,
+            generation: self.generation(),
             catalog: record.group,
             catalog_epoch: self.epoch,
             operations: *operations,
@@ -135,7 +159,11 @@ pub fn restored_catalog(
     let policy = Policy { replicas: manifest.replicas, repair_after, balance: manifest.balance };
     let live = manifest.groups.iter().filter_map(|group| {
         let (epoch, hosts) = restored.get(&group.group)?.clone();
-        Some((group.group, GroupRecord::live(group.factory.clone(), epoch, group.parent, hosts)))
+        let mut record = GroupRecord::live(group.factory.clone(), epoch, group.parent, hosts);
+        if let Some(voters) = group.regrows_to {
+            (record.voters, record.is_regrowing) = (u8::try_from(voters).unwrap_or(u8::MAX), true);
+        }
+        Some((group.group, record))
     });
     let deleted = manifest.deleted.iter().map(|group| (group.group, GroupRecord::deleted(group.epoch, group.origin)));
     let record = record.restored();

@@ -70,7 +70,7 @@ impl Survey {
         survey.mirrored =
             (source.hosts)().into_iter().filter(|id| cluster.is_some_and(|c| c.knows_host(*id))).collect();
         // A host that was away may still have a replica of a deleted group.
-        let exists = |replica: &&HostedReplica| cluster.is_none_or(|c| !c.is_deleted(replica.group, replica.epoch));
+        let exists = |replica: &&HostedReplica| cluster.is_none_or(|c| !c.is_deleted(replica.identity()));
         local_replicas(source).iter().filter(exists).for_each(|replica| survey.add(host.config.host, replica));
         // A replica that has just started may not have recovered its snapshot yet.
         for (group, location) in &mut survey.groups {
