@@ -54,6 +54,7 @@ pub(crate) struct Limits {
 impl Limits {
     /// Returns the absolute path of `to`, since the host has another working directory, and the request's fields.
     pub(crate) fn request(&self, to: &Path) -> Outcome<(PathBuf, Value)> {
+        longboat::check_local_path(to)?;
         let dir = std::path::absolute(to).map_err(|error| format!("invalid path {to:?}: {error}"))?;
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let request = json!({
@@ -68,8 +69,8 @@ impl Limits {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Check every byte of a backup; fail if it is unfinished or corrupt.
-    Verify(Target),
+    /// Check every byte of a backup; fail if it is unfinished or corrupt, or is a cluster backup that lacks groups.
+    Verify(Verify),
     /// List the groups of a backup from its manifest.
     Inspect(Target),
     /// Let a stopped host bootstrap groups that a restore left out. They will be empty.
@@ -85,11 +86,20 @@ struct Target {
     json: bool,
 }
 
+#[derive(Debug, Args)]
+struct Verify {
+    #[command(flatten)]
+    target: Target,
+    /// Succeed even if a cluster backup lacks groups.
+    #[arg(long)]
+    allow_partial: bool,
+}
+
 /// Runs the command and returns whether it fully succeeded.
 pub(crate) fn run(backup: &Backup) -> Outcome<bool> {
     match &backup.command {
         None => create(backup),
-        Some(Command::Verify(target)) => verify(target),
+        Some(Command::Verify(args)) => verify(args),
         Some(Command::Inspect(target)) => inspect(target),
         Some(Command::Abandon(abandon)) => abandon::run(abandon).map(|()| true),
     }
@@ -155,13 +165,21 @@ pub(crate) fn report(
     Ok(ok)
 }
 
-fn verify(Target { dir, json }: &Target) -> Outcome<bool> {
+fn verify(Verify { target: Target { dir, json }, allow_partial }: &Verify) -> Outcome<bool> {
     let BackupVerification { manifest, corrupt, .. } = longboat::verify_backup(dir, Bar::callback())?;
     warn_of_gaps(&manifest);
     corrupt.iter().for_each(|(_, error)| text::note(format_args!("longboat: {error}")));
+    // A host's backup is not meant to hold the groups of other hosts.
+    let lacks_groups = manifest.cluster.is_some() && !(manifest.skipped.is_empty() && manifest.unreachable.is_empty());
+    let ok = corrupt.is_empty() && (*allow_partial || !lacks_groups);
+    if lacks_groups && !allow_partial {
+        text::note(format_args!(
+            "longboat: the backup is incomplete; resume it with `longboat cluster backup`, or accept it with --allow-partial"
+        ));
+    }
     Out::with(|out| {
         if *json {
-            let mut fields = fields(dir, &manifest, corrupt.is_empty());
+            let mut fields = fields(dir, &manifest, ok);
             let rows = corrupt.iter().map(|(group, error)| json!({ "group": group.0, "error": error.to_string() }));
             fields["corrupt"] = rows.collect();
             return out.json(&fields);
@@ -169,7 +187,7 @@ fn verify(Target { dir, json }: &Target) -> Outcome<bool> {
         out.line(summary(dir, &manifest))?;
         out.line(format_args!("verified: {} intact, {} corrupt", manifest.groups.len() - corrupt.len(), corrupt.len()))
     })?;
-    Ok(corrupt.is_empty())
+    Ok(ok)
 }
 
 fn inspect(Target { dir, json }: &Target) -> Outcome<bool> {

@@ -31,7 +31,7 @@ pub(crate) struct Restore {
     /// The zones of hosts of --onto, the same on every host [default: those in a cluster backup]
     #[arg(long, value_name = "HOST=ZONE,..", value_delimiter = ',', value_parser = parse_zone, requires = "onto")]
     zones: Vec<(HostId, String)>,
-    /// New epoch, the same on every host. Increase it to restore over an earlier restore [default: each group's epoch + 1]
+    /// New epoch, the same on every host. Increase it to restore over an earlier restore [default: one above each group's epoch, or that of its deletion]
     #[arg(long)]
     epoch: Option<u64>,
     /// Restore only these groups.
@@ -46,6 +46,9 @@ pub(crate) struct Restore {
     /// With a cluster backup, remove the groups that it does not know, with their data.
     #[arg(long, conflicts_with_all = ["allow_unknown_groups", "groups"])]
     remove_unknown_groups: bool,
+    /// Make every check and show what would be restored, but change nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Print one line of JSON.
     #[arg(long)]
     json: bool,
@@ -63,6 +66,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
     options.allow_partial = allow_partial;
     options.allow_unknown_groups = allow_unknown_groups;
     options.remove_unknown_groups = restore.remove_unknown_groups;
+    options.dry_run = restore.dry_run;
     let report = longboat::restore_backup(&host.config(), &from, options, Bar::callback()).map_err(|error| {
         if let BackupError::Partial(skipped) = &error {
             super::warn_of_skipped(skipped);
@@ -73,6 +77,16 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
     for Imported { group, .. } in report.restored.iter().filter(|imported| imported.prevents_rollback) {
         text::note(format_args!("warning: group {group} has cursors; do not roll this host back to release 0.1.0"));
     }
+    for Imported { group, epoch: chosen, .. } in report.restored.iter().filter(|_| epoch.is_none()) {
+        let exports = &report.manifest.groups;
+        if exports.binary_search_by_key(group, |export| export.group).is_ok_and(|at| chosen.0 > exports[at].epoch.0 + 1)
+        {
+            text::note(format_args!(
+                "warning: group {group} gets epoch {chosen}, above that of its deletion; a host that has joined since \
+                 needs --epoch {chosen}"
+            ));
+        }
+    }
     let (restored, earlier) = (report.restored.len(), report.restored.iter().filter(|group| group.was_done).count());
     Out::with(|out| {
         if json {
@@ -81,10 +95,12 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
             fields["elsewhere"] = report.elsewhere.iter().map(|group| group.0).collect();
             fields["unrestored"] = report.unrestored.iter().map(|group| group.0).collect();
             fields["hosts"] = report.hosts.iter().map(|host| host.0).collect();
+            fields["dry_run"] = restore.dry_run.into();
             return out.json(&fields);
         }
         out.line(super::summary(&from, &report.manifest))?;
-        out.line(format_args!("restored {restored} groups to {} as host {}", host.data_dir.display(), host.host_id))?;
+        let verb = if restore.dry_run { "would restore" } else { "restored" };
+        out.line(format_args!("{verb} {restored} groups to {} as host {}", host.data_dir.display(), host.host_id))?;
         if earlier > 0 {
             out.line(format_args!("{earlier} of them had already been restored and were left as they are"))?;
         }
@@ -101,7 +117,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         if !report.unrestored.is_empty() && (report.hosts.is_empty() || !report.manifest.skipped.is_empty()) {
             out.line(super::abandon::unrestored_line(&report.unrestored))?;
         }
-        Ok(())
+        if restore.dry_run { out.line("dry run: nothing was changed") } else { Ok(()) }
     })
 }
 

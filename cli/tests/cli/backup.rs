@@ -160,3 +160,92 @@ fn a_cluster_is_backed_up_and_restored_with_its_catalog() {
     let restored = NodeHost::open(config).unwrap();
     assert!(restored.cluster().catalog(TIMEOUT).wait().unwrap().groups.contains_key(&GroupId(3)));
 }
+
+#[test]
+fn a_cluster_backup_that_lacks_a_group_fails_verification_unless_that_is_allowed() {
+    let dir = temp_dir();
+    let source = serving(&dir);
+    expect(&run_in(&dir, "cluster init --data-dir data"), true, "");
+    source.stop_replica(GroupId(3)).unwrap();
+    wait_for("the stop", || source.stopped_groups() == [GroupId(3)]);
+    expect(&run_in(&dir, "cluster backup --data-dir data --to copy --timeout 200ms"), false, "group 3 is not in");
+    expect(&run_in(&dir, "backup verify copy"), false, "--allow-partial");
+    assert_eq!(json_of(&run_in(&dir, "backup verify copy --json"))["ok"], false);
+    expect(&run_in(&dir, "backup verify copy --allow-partial"), true, "group 3 is not in the backup");
+}
+
+/// Every file below `dir`, with its contents.
+fn contents(dir: &std::path::Path) -> std::collections::BTreeMap<std::path::PathBuf, Vec<u8>> {
+    let read = |path: std::path::PathBuf| match path.is_dir() {
+        true => contents(&path),
+        false => [(path.clone(), std::fs::read(path).unwrap_or_default())].into(),
+    };
+    std::fs::read_dir(dir).unwrap().flat_map(|entry| read(entry.unwrap().path())).collect()
+}
+
+#[test]
+fn a_dry_run_of_a_restore_makes_its_checks_and_changes_no_file() {
+    let dir = temp_dir();
+    let source = serving(&dir);
+    expect(&run_in(&dir, "cluster init --data-dir data"), true, "");
+    expect(&run_in(&dir, "cluster backup --data-dir data --to copy"), true, "1 groups");
+    let dry_run = |rest: &str| run_in(&dir, &format!("restore --from copy --dry-run --data-dir {rest}"));
+    expect(&dry_run("new --host-id 1"), true, "would restore 1 groups");
+    assert!(!dir.path().join("new").exists());
+    expect(&dry_run("data --host-id 1"), false, "");
+    source.close(TIMEOUT).unwrap();
+
+    let before = contents(&dir.path().join("data"));
+    let plan = json_of(&dry_run("data --host-id 1 --json"));
+    assert_eq!((&plan["dry_run"], &plan["restored"][0]["epoch"]), (&json!(true), &json!(2)));
+    expect(&dry_run("data --host-id 1 --epoch 1"), false, "--epoch 2");
+    expect(&dry_run("data --host-id 2 --onto 2"), false, "host 1");
+    let copy = dir.path().join("copy");
+    std::fs::write(inspect_backup(&copy).unwrap().groups[0].export_dir(&copy).join("snapshot.meta"), "").unwrap();
+    expect(&dry_run("data --host-id 1"), false, "snapshot.meta");
+    assert!(contents(&dir.path().join("data")) == before);
+}
+
+#[test]
+fn a_restore_that_meets_a_corrupt_file_of_the_host_overwrites_nothing() {
+    let dir = temp_dir();
+    let source = serving(&dir);
+    expect(&run_in(&dir, "cluster init --data-dir data"), true, "");
+    expect(&run_in(&dir, "cluster backup --data-dir data --to copy"), true, "1 groups");
+    source.group::<Sum>(GroupId(3)).unwrap().propose(1, TIMEOUT).unwrap().wait().unwrap();
+    source.close(TIMEOUT).unwrap();
+    let data = dir.path().join("data");
+    std::fs::write(data.join("recovery"), "?").unwrap();
+    expect(&run_in(&dir, "restore --from copy --data-dir data --host-id 1"), false, "recovery is corrupt");
+    std::fs::remove_file(data.join("recovery")).unwrap();
+    assert_eq!(start(&host(&data, 1), ReplicaStart::Restart, 1).read((), TIMEOUT).unwrap().wait(), Ok(43));
+}
+
+#[test]
+fn a_url_is_not_taken_for_a_directory() {
+    let (dir, stopped, advice) = (temp_dir(), made(), "is a URL");
+    let source = serving(&dir);
+    expect(&run_in(&dir, "cluster init --data-dir data"), true, "");
+    // The operating system would take the URL for a path below this.
+    std::fs::create_dir_all(dir.path().join("s3:/bucket")).unwrap();
+    for command in [
+        "backup --data-dir data --to",
+        "cluster backup --data-dir data --to",
+        "backup verify",
+        "backup inspect",
+        "restore --data-dir new --host-id 1 --from",
+        "snapshot verify",
+        "snapshot import --data-dir new --host-id 1 --replica 1 --members 1=1",
+        &format!("snapshot export --data-dir {} --host-id 1 --group 3 --to", stopped.path().display()),
+    ] {
+        expect(&run_in(&dir, &format!("{command} s3://bucket")), false, advice);
+    }
+    assert_eq!(count_files(&dir.path().join("s3:/bucket")), 0);
+
+    let backup = source.backup("s3://bucket", BackupOptions::default(), |_| std::ops::ControlFlow::Continue(()));
+    assert_has(&backup.unwrap_err().to_string(), advice);
+    let group = source.group::<Sum>(GroupId(3)).unwrap();
+    let export = group.request_snapshot(SnapshotOptions::export_to("s3://bucket"), TIMEOUT);
+    assert_has(&export.unwrap_err().to_string(), advice);
+    assert_eq!(group.propose(1, TIMEOUT).unwrap().wait(), Ok(43));
+}

@@ -3,6 +3,7 @@
 mod backup;
 mod catalog;
 mod controller;
+mod identity;
 mod recovery;
 mod replacement;
 mod view;

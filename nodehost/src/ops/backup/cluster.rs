@@ -3,7 +3,7 @@
 //! Invariant: a directory that is restored in place ends up with the replicas that an empty one would get, and with no
 //! tombstone of a later move, split or deletion. Only the groups that a partial backup has skipped are left alone.
 
-use super::{BackupError, BackupManifest, ClusterManifest, RestoreOptions};
+use super::{BackupError, BackupManifest, ClusterManifest, RestoreOptions, RestorePlacement};
 use crate::ops::import::Planned;
 use crate::{Import, ImportError, InitialMembers, NodeHostConfig};
 use longboat_cluster::backup::{SPOOL_DIR, restored_catalog};
@@ -11,7 +11,7 @@ use longboat_cluster::catalog::{self, ClusterRecord};
 use longboat_engine::{PeerFile, PlacementFile};
 use longboat_io::JobState;
 use longboat_logdb::GroupState;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, LogPos, ReplicaId, SnapshotMeta, Term};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, LogPos, ReplicaId, SnapshotMeta, Term, stable_hash};
 use longboat_rsm::MachineKind;
 use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotHeader, SnapshotStore, export_path};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,8 +45,15 @@ impl WholeCluster {
         (backup, cluster): (u64, &ClusterManifest),
         layout: Layout,
         idle: BTreeSet<HostId>,
-        epoch: Option<GroupEpoch>,
+        options: &RestoreOptions,
     ) -> Self {
+        let mut cluster = cluster.clone();
+        if matches!(options.placement, RestorePlacement::Members(_)) {
+            cluster.groups.iter_mut().for_each(|group| group.regrows_to = None);
+        }
+        // Release 0.1.2 would build another state from this backup, so its replicas must not join these.
+        let is_regrowing = cluster.groups.iter().any(|group| group.regrows_to.is_some());
+        let origin = if is_regrowing { stable_hash([backup]) } else { backup };
         let used: BTreeSet<_> = layout.values().flat_map(|(_, hosts)| hosts).copied().collect();
         // A host without replicas may have been dead when the backup was taken.
         let candidates = if used.is_empty() { &idle } else { &used };
@@ -65,10 +72,10 @@ impl WholeCluster {
         let (spool, replica) = (config.data_dir.join(SPOOL_DIR), ReplicaId(config.host_id.0));
         let catalog = members.membership.contains(replica).then(|| {
             let import = Import::new(export_path(&spool, header.group, CATALOG_POS.index), replica, members);
-            let epoch = epoch.unwrap_or_default().max(GroupEpoch(header.epoch.0.saturating_add(1)));
-            import.with_origin(backup).with_header(header.clone()).in_epoch(epoch)
+            let epoch = options.epoch.unwrap_or_default().max(GroupEpoch(header.epoch.0.saturating_add(1)));
+            import.with_origin(origin).with_header(header.clone()).in_epoch(epoch)
         });
-        let (record, state) = restored_catalog(cluster, &layout);
+        let (record, state) = restored_catalog(&cluster, &layout);
         Self { record, state, header, spool, layout, hosts: &used | &idle, catalog }
     }
 
@@ -129,9 +136,21 @@ impl WholeCluster {
         write().map_err(|source| ImportError::Snapshot { dir: self.spool.clone(), source })
     }
 
-    pub(super) fn write_record(&self, file: &PeerFile) -> io::Result<()> {
-        catalog::write_record(file, &self.record)
+    /// A restore that `has_changes` exceeds the directory's generation, so that a host which misses it can tell, also if
+    /// the same backup was restored before.
+    pub(super) fn write_record(&self, file: &PeerFile, has_changes: bool) -> io::Result<()> {
+        let mut record = self.record;
+        if let Some(earlier) = read_intact_record(file)? {
+            record.generation = record.generation.max(earlier.generation.saturating_add(has_changes.into()));
+        }
+        catalog::write_record(file, &record)
     }
+}
+
+/// The directory's cluster record. A corrupt one is a reason to restore, and counts as none.
+pub(super) fn read_intact_record(file: &PeerFile) -> io::Result<Option<ClusterRecord>> {
+    let record = catalog::read_record(file);
+    record.or_else(|error| if error.kind() == io::ErrorKind::InvalidData { Ok(None) } else { Err(error) })
 }
 
 /// Records the factories of the restored replicas, and has those of the `leftovers` delete their storage.

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - A restored directory never holds a split's child beside its parent from before the split.
-//! - A restore changes nothing until every export that it needs is verified, and no host opens a partly restored
-//!   directory.
+//! - A restore changes nothing until every check has passed and every export that it needs is verified, and no host
+//!   opens a partly restored directory.
 //! - The number of open files does not depend on the number of groups.
 
 mod cluster;

@@ -6,10 +6,10 @@
 
 use super::BackupDir;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL};
-use longboat_engine::{PeerFile, PlacementFile, stored_lineage};
+use longboat_engine::{PlacementFile, Recoveries, stored_lineage};
 use longboat_logdb::{GroupState, LogReader};
-use longboat_raft::{GroupEpoch, GroupId, Index};
-use longboat_rsm::lineage::{Lineage, Remains};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Index};
+use longboat_rsm::lineage::{Lineage, Remains, SplitParent};
 use longboat_rsm::snapshot::SnapshotStore;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,22 +24,36 @@ pub(super) struct Overlap<'a> {
     pub(super) exports: BTreeMap<GroupId, &'a BackupGroup>,
     pub(super) found: &'a BTreeMap<GroupId, GroupState>,
     pub(super) store: &'a SnapshotStore,
-    pub(super) reader: &'a dyn LogReader,
-    pub(super) file: &'a PeerFile,
+    /// `None` if the directory is new.
+    pub(super) reader: Option<&'a dyn LogReader>,
+    pub(super) placement: &'a PlacementFile,
+    pub(super) recoveries: &'a Recoveries,
     /// The directory's finalized feature level. No group splits at level 0.
     pub(super) level: u32,
 }
 
 impl Overlap<'_> {
+    /// Checks the exports against each other, for a restore that replaces everything in the directory.
+    pub(super) fn check_exports(&self) -> Result<(), BackupError> {
+        let mut splits = Vec::new();
+        for (&group, export) in &self.exports {
+            let predates = |link: &SplitParent| self.exports.get(&link.parent).is_some_and(|e| e.index < link.index);
+            splits.extend(self.exported_lineage(export)?.parent().filter(predates).map(|link| (link.parent, group)));
+        }
+        if splits.is_empty() { Ok(()) } else { Err(BackupError::SplitSinceBackup(splits)) }
+    }
+
     pub(super) fn check(&self, allow_unknown_groups: bool) -> Result<(), BackupError> {
-        let (known, catalog) = (self.manifest.known_groups(), PlacementFile::open(self.file.clone())?);
+        let (known, catalog) = (self.manifest.known_groups(), self.placement);
         let (mut splits, mut unknown) = (BTreeSet::new(), Vec::new());
         // The oldest export whose group may have descendants that this directory does not name.
         let mut oldest_uncertain = None::<Index>;
         for (&group, export) in &self.exports {
-            let exported = self.dir.lineage(export.name()).map_err(|error| self.dir.unusable(export.name(), error))?;
+            let exported = self.exported_lineage(export)?;
             let parent = exported.parent().filter(|link| self.precedes(link.parent, link.index));
             splits.extend(parent.map(|link| (link.parent, group)));
+            let owner = self.stored_owner(group, exported.parent()).or_else(|| self.recorded_owner(group));
+            splits.extend(owner.map(|owner| (owner, group)));
             let mut is_certain = false;
             if let Some((state, stored)) = self.live(group).and_then(|state| Some((state, self.lineage(state)?))) {
                 // The indexes of two epochs are not comparable.
@@ -49,7 +63,7 @@ impl Overlap<'_> {
                 });
                 let later: Vec<_> = later.map(|split| split.child).collect();
                 is_certain = later.is_empty() && state.start.index <= export.index;
-                splits.extend(survivors(&catalog, later).into_iter().map(|child| (group, child)));
+                splits.extend(survivors(catalog, later).into_iter().map(|child| (group, child)));
             }
             if !is_certain {
                 oldest_uncertain = Some(oldest_uncertain.map_or(export.index, |index| index.min(export.index)));
@@ -95,6 +109,51 @@ impl Overlap<'_> {
         if moved.is_empty() { Ok(()) } else { Err(BackupError::MovedSinceBackup(moved)) }
     }
 
+    /// The nearest ancestor of a restored group that this directory keeps, if a later life of it lacks their split.
+    fn stored_owner(&self, mut child: GroupId, mut link: Option<SplitParent>) -> Option<GroupId> {
+        // Below this level a lineage may lack any split. Imports can make the ancestors form a cycle.
+        let mut seen = BTreeSet::new();
+        while let Some(SplitParent { parent, index, .. }) = link.filter(|_| self.level >= LINEAGE_LEVEL)
+            && !self.exports.contains_key(&parent)
+            && seen.insert(parent)
+        {
+            let has_split = |lineage: &Lineage| lineage.children().iter().any(|s| (s.child, s.index) == (child, index));
+            let groups = &self.manifest.groups;
+            let export = groups.binary_search_by_key(&parent, |export| export.group).ok().map(|at| &groups[at]);
+            // The backup need not be intact in what is not restored.
+            let exported = export.and_then(|export| Some((export.epoch, self.exported_lineage(export).ok()?)));
+            if let Some((state, stored)) = self.live(parent).and_then(|state| Some((state, self.lineage(state)?))) {
+                // A replica of the life that has split may merely lag.
+                let should_have_it = match &exported {
+                    Some((epoch, lineage)) => state.bootstrap.epoch > *epoch && has_split(lineage),
+                    None => state.bootstrap.epoch > FIRST_EPOCH && state.last.index >= index,
+                };
+                return (should_have_it && !has_split(&stored)).then_some(parent);
+            }
+            (child, link) = (parent, exported.and_then(|(_, lineage)| lineage.parent()));
+        }
+        None
+    }
+
+    /// The ancestor to which a recovery has returned the group's keys, unless the directory knows better.
+    fn recorded_owner(&self, group: GroupId) -> Option<GroupId> {
+        let order = self.recoveries.order(group)?;
+        let owner = order.absorbed_by()?;
+        let has_reached = |group, epoch| self.live(group).is_some_and(|state| state.bootstrap.epoch >= epoch);
+        let is_outdated = self.exports.contains_key(&owner.group)
+            || has_reached(owner.group, GroupEpoch(owner.epoch().0 + 1))
+            || has_reached(group, order.epoch)
+            || self.placement.deleted(owner.group).is_some_and(|deleted| {
+                owner.ends_with(GroupIdentity::new(owner.group, deleted.history()))
+                    && survivors(self.placement, vec![owner.group]).is_empty()
+            });
+        (!is_outdated).then_some(owner.group)
+    }
+
+    fn exported_lineage(&self, export: &BackupGroup) -> Result<Lineage, BackupError> {
+        self.dir.lineage(export.name()).map_err(|error| self.dir.unusable(export.name(), error))
+    }
+
     fn live(&self, group: GroupId) -> Option<&GroupState> {
         self.found.get(&group).filter(|state| !state.removed)
     }
@@ -116,7 +175,7 @@ impl Overlap<'_> {
         if is_blank || state.quarantined.is_some() || members.is_witness(state.bootstrap.replica) {
             return None;
         }
-        let lineage = stored_lineage(self.store, self.reader, state);
+        let lineage = stored_lineage(self.store, self.reader?, state);
         lineage.inspect_err(|error| tracing::warn!(group = %state.group, %error, "cannot read the group's splits")).ok()
     }
 }

@@ -5,23 +5,23 @@
 
 use super::BackupDir;
 use super::Reporter;
-use super::cluster::{Layout, WholeCluster, record_factories};
+use super::cluster::{Layout, WholeCluster, read_intact_record, record_factories};
 use super::overlap::Overlap;
 use super::placement::Placer;
 use super::{
     BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, RestorePlacement, SkipCause, unrestored,
 };
 use crate::host::discovery::read_table;
-use crate::ops::import::{self, Planned};
+use crate::ops::import::{self, Planned, UsedEpochs};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
 use longboat_cluster::backup::check_cluster;
-use longboat_cluster::catalog::read_record;
-use longboat_engine::{PeerFile, PeerStores, PlacementFile, Recoveries};
+use longboat_engine::{PeerFile, PeerStores, PlacementFile};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
-use longboat_logdb::{LogDb, Opened, SharedLog, SharedLogConfig};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, stable_hash};
+use longboat_logdb::{GroupState, LogDb, LogReader, Opened, ReadOnlyLog, SharedLog, SharedLogConfig};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, StoreId, stable_hash};
 use longboat_rsm::lineage::LINEAGE_LEVEL;
 use longboat_rsm::snapshot::SnapshotStore;
+use longboat_transport::FEATURE_LEVEL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::ControlFlow;
@@ -38,8 +38,9 @@ const BATCH_BYTES: u64 = 256 << 20;
 pub struct RestoreOptions {
     /// The members of the restored groups. Default: those in the backup.
     pub placement: RestorePlacement,
-    /// The groups' new epoch, at most [`Import::EPOCH_MAX`]. Default: each group's epoch in the backup plus one. Set a
-    /// higher one to restore over groups that have already been restored.
+    /// The groups' new epoch, at most [`Import::EPOCH_MAX`]. Default: each group's epoch in the backup plus one,
+    /// or that of its deletion if the directory records a later one. Set a higher one if the group has been restored or
+    /// recovered since.
     pub epoch: Option<GroupEpoch>,
     /// The groups to restore. Default: all.
     pub groups: Option<BTreeSet<GroupId>>,
@@ -54,6 +55,8 @@ pub struct RestoreOptions {
     pub remove_unknown_groups: bool,
     /// The zones of hosts of [`RestorePlacement::Onto`]. The other hosts have the zones that a cluster backup records.
     pub zones: BTreeMap<HostId, String>,
+    /// Whether to make every check, and report what would be restored, without changing anything. Default: `false`.
+    pub dry_run: bool,
 }
 
 /// The result of [`restore_backup`].
@@ -132,16 +135,15 @@ pub fn restore_into(
     config.validate().map_err(|error| restore.failed(error))?;
     let manifest = restore.dir.read_finished_manifest()?;
     let file = PeerFile::new(Arc::clone(&restore.disk), &config.data_dir);
-    let record = read_record(&file);
-    // A corrupt record is a reason to restore.
-    let record =
-        record.or_else(|error| if error.kind() == io::ErrorKind::InvalidData { Ok(None) } else { Err(error) })?;
+    let record = read_intact_record(&file)?;
     record.iter().try_for_each(|record| check_cluster(&manifest, record.cluster))?;
     // An unreadable table is reported when the host opens.
     let table = read_table(&file).unwrap_or_default();
     let selection = select(&restore.dir, &manifest, options, config, record.is_some(), table.retired())?;
     let (restored, unrestored) = restore.run(log, &manifest, &selection)?;
-    tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
+    if !options.dry_run {
+        tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
+    }
     let elsewhere = selection.elsewhere.iter().map(|export| export.group).collect();
     let hosts = selection.whole.into_iter().flat_map(|whole| whole.hosts).collect();
     Ok(RestoreReport { manifest, restored, elsewhere, unrestored, hosts })
@@ -220,7 +222,7 @@ fn select(
     }
     if let Some(cluster) = manifest.cluster.as_ref().filter(|_| options.groups.is_none()) {
         let idle = options.placement.hosts(&cluster.hosts);
-        let whole = WholeCluster::new(config, (manifest.id, cluster), layout, idle, options.epoch);
+        let whole = WholeCluster::new(config, (manifest.id, cluster), layout, idle, options);
         // A host that has joined since the backup must lose its replicas.
         if !whole.hosts.contains(&host) && !is_in_cluster {
             return Err(BackupError::NothingToRestore(host));
@@ -248,11 +250,7 @@ fn zones(manifest: &BackupManifest, options: &RestoreOptions) -> Result<BTreeMap
 }
 
 /// Refuses members on the hosts that this directory knows to be lost.
-fn check_lost(file: &PeerFile, own: HostId, groups: &[(GroupId, BTreeSet<HostId>)]) -> Result<(), BackupError> {
-    if groups.is_empty() || Recoveries::open(file.clone())?.bans().is_empty() {
-        return Ok(());
-    }
-    let stores = PeerStores::open(file.clone())?;
+fn check_lost(stores: &PeerStores, own: HostId, groups: &[(GroupId, BTreeSet<HostId>)]) -> Result<(), BackupError> {
     groups.iter().try_for_each(|(group, hosts)| {
         let hosts = Vec::from_iter(hosts.iter().copied().filter(|host| *host != own && stores.is_banned(*host)));
         if hosts.is_empty() { Ok(()) } else { Err(BackupError::LostMembers { group: *group, hosts }) }
@@ -283,100 +281,183 @@ struct Restore<'a> {
     reporter: Reporter<'a>,
 }
 
+/// A restore that has passed its checks.
+struct Plan {
+    /// Parallel to the selection's exports.
+    groups: Vec<Planned>,
+    /// The catalog's replica, if it has yet to be imported.
+    catalog: Vec<Planned>,
+    leftovers: Vec<GroupState>,
+    unrestored: BTreeSet<GroupId>,
+    placement: PlacementFile,
+    peers: PeerStores,
+    /// The feature level whose formats the store may hold.
+    level: u32,
+    marker: PathBuf,
+    is_resumed: bool,
+}
+
+impl Plan {
+    /// The restored replicas and the unrestored groups.
+    fn outcome(&self) -> (Vec<Imported>, Vec<GroupId>) {
+        (self.groups.iter().map(Planned::done).collect(), self.unrestored.iter().copied().collect())
+    }
+}
+
+/// The log store of a directory that has one.
+struct Stored {
+    id: StoreId,
+    groups: Vec<GroupState>,
+    reader: Arc<dyn LogReader>,
+}
+
 impl Restore<'_> {
     /// Returns the restored replicas and the unrestored groups.
     fn run(
         &mut self,
         log: SharedLogConfig,
         manifest: &BackupManifest,
-        Selection { exports, imports, elsewhere, foreign, rejoining, whole }: &Selection,
+        selection: &Selection,
     ) -> Result<(Vec<Imported>, Vec<GroupId>), BackupError> {
-        let (host, data_dir) = (self.config.host_id, &self.config.data_dir);
         let is_new = !import::has_store(&self.disk, self.config).map_err(|error| self.failed(error))?;
-        if is_new {
-            // Before creating a store, which would bind the directory to a possibly mistaken host ID.
-            import::plan_all(&self.disk, host, &BTreeMap::new(), imports.clone())
-                .map_err(|error| self.failed(error))?;
-            self.verify(exports.iter().collect())?;
+        // Before creating a store, which would bind the directory to a possibly mistaken host ID.
+        if is_new || self.options.dry_run {
+            let stored = if is_new { None } else { self.read_store()? };
+            let plan = self.plan(stored, manifest, selection)?;
+            self.verify(&selection.exports, &plan)?;
+            if self.options.dry_run {
+                return Ok(plan.outcome());
+            }
         }
         let opened = SharedLog::open(Arc::clone(&self.disk), log).map_err(|error| self.failed(error))?;
         let Opened { mut log, groups, store, .. } = opened;
-        let marker = data_dir.join(format!(
-            "{MARKER_PREFIX}{:016x}",
-            stable_hash(imports.iter().map(Import::digest).chain(whole.as_ref().map(|_| manifest.id)))
-        ));
-        let found_marker = find_restore_marker(&self.disk, data_dir)?;
+        let plan = self.plan(Some(Stored { id: store, groups, reader: log.reader() }), manifest, selection)?;
+        if !is_new {
+            self.verify(&selection.exports, &plan)?;
+        }
+        let outcome = plan.outcome();
+        self.write((&mut log, store), manifest, selection, plan)?;
+        log.close().map_err(|error| self.failed(error))?;
+        Ok(outcome)
+    }
+
+    /// Opens the store without repairing it.
+    fn read_store(&self) -> Result<Option<Stored>, BackupError> {
+        let log = ReadOnlyLog::open(&self.config.data_dir, self.config.journal_dir.as_deref());
+        let log = log.map_err(|error| self.failed(error))?;
+        Ok(log.map(|ReadOnlyLog { store, groups, reader, .. }| Stored { id: store, groups, reader }))
+    }
+
+    /// Reads every file that the restore will change, and makes every check except that of the exports' contents.
+    fn plan(
+        &self,
+        stored: Option<Stored>,
+        manifest: &BackupManifest,
+        selection: &Selection,
+    ) -> Result<Plan, BackupError> {
+        let Selection { exports, imports, elsewhere, foreign, rejoining, whole } = selection;
+        let (disk, host, data_dir) = (&self.disk, self.config.host_id, &self.config.data_dir);
+        let finalized = longboat_logdb::finalized_level(disk, data_dir, host).map_err(|error| self.failed(error))?;
+        let digest = stable_hash(imports.iter().map(Import::digest).chain(whole.as_ref().map(|_| manifest.id)));
+        let marker = data_dir.join(format!("{MARKER_PREFIX}{digest:016x}"));
+        let (found_marker, level, mut found, reader) = match stored {
+            Some(Stored { id, groups, reader }) => {
+                let level = import::storable_level(disk, self.config, id).map_err(|error| self.failed(error))?;
+                (find_restore_marker(disk, data_dir)?, level, import::by_group(groups), Some(reader))
+            }
+            None => (None, FEATURE_LEVEL, BTreeMap::new(), None),
+        };
         if let Some(other) = found_marker.as_ref().filter(|found| **found != marker) {
             return Err(BackupError::OtherRestore(other.clone()));
         }
-        let mut found = import::by_group(groups);
-        let file = PeerFile::new(Arc::clone(&self.disk), data_dir);
-        let placement = manifest.cluster.as_ref().map(|_| PlacementFile::open(file.clone())).transpose()?;
-        let leftovers = match whole.as_ref().zip(placement.as_ref()) {
-            Some((whole, placement)) => {
-                whole.take_leftovers(self.config, manifest, self.options, placement, &mut found)?
-            }
+        let (file, is_resumed) = (self.file(), found_marker.is_some());
+        let (placement, peers) = (PlacementFile::open(file.clone())?, PeerStores::open(file.clone())?);
+        let leftovers = match whole {
+            Some(whole) => whole.take_leftovers(self.config, manifest, self.options, &placement, &mut found)?,
             None => Vec::new(),
         };
-        if found_marker.is_none() && whole.is_none() {
-            check_lost(&file, host, rejoining)?;
-            let (store, reader) = (&self.snapshots(), &*log.reader());
-            let exports = exports.iter().chain(elsewhere).map(|export| (export.group, export)).collect();
-            let level = longboat_logdb::finalized_level(&self.disk, data_dir, host).map_err(|e| self.failed(e))?;
-            let overlap =
-                Overlap { dir: &self.dir, manifest, exports, found: &found, store, reader, file: &file, level };
-            overlap.check(self.options.allow_unknown_groups)?;
-            overlap.check_moves(foreign)?;
+        let overlap = Overlap {
+            dir: &self.dir,
+            manifest,
+            exports: exports.iter().chain(elsewhere).map(|export| (export.group, export)).collect(),
+            found: &found,
+            store: &self.snapshots(),
+            reader: reader.as_deref(),
+            placement: &placement,
+            recoveries: &peers.recoveries,
+            level: finalized,
+        };
+        let (mut imports, mut unrestored) = (imports.clone(), BTreeSet::new());
+        if whole.is_some() {
+            overlap.check_exports()?;
+        } else {
+            unrestored = unrestored::read(&file)?;
+            if !is_resumed {
+                check_lost(&peers, host, rejoining)?;
+                overlap.check(self.options.allow_unknown_groups)?;
+                overlap.check_moves(foreign)?;
+            }
+            let used = UsedEpochs { host, placement: &placement, peers: &peers };
+            used.assign(disk, &mut imports).map_err(|error| self.failed(error))?;
         }
-        let level = import::storable_level(&self.disk, self.config, store).map_err(|error| self.failed(error))?;
         // A cluster with a catalog has finalized this level.
         let level = if whole.is_some() { level.max(LINEAGE_LEVEL) } else { level };
-        let imports = imports.iter().map(|import| import.clone().at_level(level));
-        let planned = import::plan_all(&self.disk, host, &found, imports).map_err(|error| self.failed(error))?;
+        let imports = imports.into_iter().map(|import| import.at_level(level));
+        let groups = import::plan_all(disk, host, &found, imports).map_err(|error| self.failed(error))?;
         let catalog = whole.iter().filter_map(|whole| whole.catalog.clone());
-        let mut catalog = import::plan_all(&self.disk, host, &found, catalog).map_err(|error| self.failed(error))?;
+        let mut catalog = import::plan_all(disk, host, &found, catalog).map_err(|error| self.failed(error))?;
         catalog.retain(|plan| !plan.done().was_done);
-        let mut unrestored = if whole.is_some() { BTreeSet::new() } else { unrestored::read(&file)? };
         unrestored.extend(manifest.known_groups());
         unrestored.retain(|group| found.get(group).is_none_or(|state| state.removed));
         unrestored.retain(|group| exports.binary_search_by_key(group, |export| export.group).is_err());
-        let restored: Vec<Imported> = planned.iter().map(Planned::done).collect();
-        if !is_new {
-            self.verify(
-                exports.iter().zip(&restored).filter(|(_, done)| !done.was_done).map(|(export, _)| export).collect(),
-            )?;
-        }
-        if found_marker.is_none() {
+        Ok(Plan { groups, catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed })
+    }
+
+    fn write(
+        &mut self,
+        (log, store): (&mut SharedLog, StoreId),
+        manifest: &BackupManifest,
+        Selection { exports, whole, .. }: &Selection,
+        Plan { groups, mut catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed }: Plan,
+    ) -> Result<(), BackupError> {
+        let (file, data_dir) = (self.file(), &self.config.data_dir);
+        if !is_resumed {
             self.disk.create(&marker)?.sync_data()?;
         }
         self.disk.sync_dir(data_dir)?;
         unrestored::write(&file, &unrestored)?;
-        if let Some((cluster, placement)) = manifest.cluster.as_ref().zip(placement.as_ref()) {
-            record_factories(placement, cluster, whole.is_some(), planned.iter().chain(&catalog), &leftovers)?;
+        if let Some(cluster) = &manifest.cluster {
+            record_factories(&placement, cluster, whole.is_some(), groups.iter().chain(&catalog), &leftovers)?;
         }
+        let remaining = Vec::from_iter(exports.iter().zip(groups).filter(|(_, plan)| !plan.done().was_done));
         if let Some(whole) = whole {
-            longboat_logdb::finalize(&self.disk, data_dir, host, store, level)?;
-            whole.write_record(&file)?;
-            Recoveries::open(file.clone())?.forget_orders()?;
-            import::forget(&mut log, &leftovers).map_err(|error| self.failed(error))?;
+            longboat_logdb::finalize(&self.disk, data_dir, self.config.host_id, store, level)?;
+            whole.write_record(&file, !remaining.is_empty() || !catalog.is_empty())?;
+            peers.recoveries.forget_orders()?;
+            import::forget(log, &leftovers).map_err(|error| self.failed(error))?;
             for plan in &mut catalog {
                 let staged = whole.export_catalog(&self.snapshots());
                 staged.and_then(|()| import::stage(&self.snapshots(), &self.disk, plan)).map_err(|e| self.failed(e))?;
             }
-            import::write(&mut log, &mut catalog).map_err(|error| self.failed(error))?;
+            import::write(log, &mut catalog).map_err(|error| self.failed(error))?;
         }
-        self.import(&mut log, exports.iter().zip(planned).filter(|(_, plan)| !plan.done().was_done).collect())?;
+        self.import(log, remaining)?;
         self.disk.remove_file(&marker)?;
-        self.disk.sync_dir(data_dir)?;
-        log.close().map_err(|error| self.failed(error))?;
-        Ok((restored, Vec::from_iter(unrestored)))
+        Ok(self.disk.sync_dir(data_dir)?)
+    }
+
+    fn file(&self) -> PeerFile {
+        PeerFile::new(Arc::clone(&self.disk), &self.config.data_dir)
     }
 
     fn snapshots(&self) -> SnapshotStore {
         SnapshotStore::new(Arc::clone(&self.disk), self.config.data_dir.join("snapshots"))
     }
 
-    fn verify(&mut self, exports: Vec<&BackupGroup>) -> Result<(), BackupError> {
+    /// Verifies the exports that have yet to be imported.
+    fn verify(&mut self, exports: &[BackupGroup], plan: &Plan) -> Result<(), BackupError> {
+        let remaining = exports.iter().zip(&plan.groups).filter(|(_, planned)| !planned.done().was_done);
+        let exports = Vec::from_iter(remaining.map(|(export, _)| export));
         self.reporter.begin(BackupPhase::Verify, exports.len())?;
         for export in exports {
             self.dir.verify(export)?;

@@ -53,7 +53,7 @@ pub(crate) fn read(file: &PeerFile) -> io::Result<BTreeSet<GroupId>> {
 
 /// Replaces the list durably. A directory that never had one gets no file for an empty list.
 pub(super) fn write(file: &PeerFile, groups: &BTreeSet<GroupId>) -> io::Result<()> {
-    if groups.is_empty() && read(file)?.is_empty() {
+    if groups.is_empty() && read(file).is_ok_and(|earlier| earlier.is_empty()) {
         return Ok(());
     }
     file.write(FILE, &unrestored_format::encode(groups).map_err(|why| invalid(file, &why))?)

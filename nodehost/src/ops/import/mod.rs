@@ -9,11 +9,14 @@
 //!   completes the import, unless the host was opened in between.
 //! - An on-disk state machine's storage is marked stale before any record of the new epoch is written.
 
+mod epochs;
+
 use crate::config::{ConfigError, NodeHostConfig};
 use crate::group::members::{self, InitialMembers, MemberInfo};
+pub(crate) use epochs::UsedEpochs;
 pub use longboat_cluster::backup::ImportError;
 use longboat_engine::host::FORGOTTEN;
-use longboat_engine::{PeerFile, STORE_NOT_KNOWN, stored_lineage};
+use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, stored_lineage};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{
     Bootstrap, GroupState, LogDb, LogError, Opened, Record, SharedLog, SharedLogConfig, SnapshotRecord, Update,
@@ -64,7 +67,8 @@ impl Import {
 
     /// Sets the group's new epoch, which must be the same on all hosts and higher than any the group has used.
     ///
-    /// The default is the export's epoch plus one. Set this if an earlier import has already used that epoch.
+    /// The default is one above the export's epoch, or above a later one in which the data directory records the group as
+    /// deleted. Set this if an earlier import or a recovery has already used that epoch.
     #[must_use]
     pub fn in_epoch(self, epoch: GroupEpoch) -> Self {
         Self { epoch: Some(epoch), ..self }
@@ -158,7 +162,7 @@ fn import_on(
 ) -> Result<Vec<Imported>, ImportError> {
     config.validate()?;
     let disk = NamedDisk::wrap(&disk);
-    let imports: Vec<Import> = imports.into_iter().collect();
+    let mut imports: Vec<Import> = imports.into_iter().collect();
     if !has_store(&disk, config)? {
         // Validate before creating a store, which would bind the directory to a possibly mistaken host ID.
         plan_all(&disk, config.host_id, &BTreeMap::new(), imports.iter().cloned())?;
@@ -166,6 +170,10 @@ fn import_on(
     let opened = open_store(config, &disk)?;
     let store = SnapshotStore::new(Arc::clone(&disk), config.data_dir.join("snapshots"));
     let level = storable_level(&disk, config, opened.store)?;
+    let file = PeerFile::new(Arc::clone(&disk), &config.data_dir);
+    let placement = PlacementFile::open(file.clone()).map_err(longboat_logdb::OpenError::Io)?;
+    let peers = PeerStores::open(file).map_err(longboat_logdb::OpenError::Io)?;
+    UsedEpochs { host: config.host_id, placement: &placement, peers: &peers }.assign(&disk, &mut imports)?;
     import_into(opened, &store, &disk, config.host_id, imports.into_iter().map(|import| import.at_level(level)))
 }
 
@@ -643,6 +651,7 @@ pub fn export_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Re
 /// See [`export_snapshot`].
 pub fn export_latest_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<Exported, ExportError> {
     config.validate()?;
+    longboat_io::check_local_path(to).map_err(SnapshotError::Io)?;
     let disk = NamedDisk::wrap(&(Arc::new(RealDisk) as SharedDisk));
     if !has_store(&disk, config)? {
         return Err(ExportError::NoStore { dir: config.data_dir.clone() });
