@@ -1,14 +1,14 @@
 //! The calling host's side of a recovery.
 
 use super::RecoverOptions;
-use super::plan::{Deletions, Listing, Planner, Step};
+use super::plan::{Listing, Planner, Step};
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
 use super::service::{Accept, Ban, Check, Discard, Execute, Inspect, Inspected, List, PAGE_GROUPS, Peek};
 use crate::catalog::{GroupRecord, GroupState};
 use crate::rpc::{FanOut, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::EpochOrder;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Time};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat;
 use std::sync::Arc;
@@ -199,20 +199,19 @@ impl Coordinator {
             }
             for &(group, stopped) in page {
                 let found = found.remove(&group).unwrap_or_default();
-                let deletions = self.deletions(listing.deletions_needed(group, &found)).await?;
+                let deletions = self.deletions(group, listing.deletions_needed(group, &found)).await?;
                 steps.insert(group, self.planner(listing).step(group, found, stopped, &deletions));
             }
         }
         Ok(steps)
     }
 
-    /// Asks each of these hosts which life of its group was deleted.
-    async fn deletions(&self, records: Vec<(HostId, GroupId)>) -> Result<Deletions> {
+    /// Asks each of these hosts which life of the group was deleted.
+    async fn deletions(&self, group: GroupId, hosts: Vec<HostId>) -> Result<Vec<GroupIdentity>> {
         let (placement, timeout) = (self.node.placement(), self.node.rpc().until(self.deadline));
-        let asked = records.into_iter().map(|(host, group)| placement.deleted_life(host, group, timeout));
-        let mut deletions = Deletions::new();
-        for answer in Vec::from_iter(asked) {
-            answer.await?.into_iter().for_each(|life| deletions.entry(life.group).or_default().push(life));
+        let mut deletions = Vec::new();
+        for life in FanOut::new(hosts, |host| placement.deleted_life(host, group, timeout)).all().await.into_values() {
+            deletions.extend(life?);
         }
         Ok(deletions)
     }

@@ -12,9 +12,6 @@ use longboat_raft::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-/// The lives of each group that some survivor records as deleted.
-pub(super) type Deletions = BTreeMap<GroupId, Vec<GroupIdentity>>;
-
 /// What a group needs.
 #[derive(Debug)]
 pub(super) enum Step {
@@ -103,13 +100,10 @@ impl Listing {
         logs.map(|log| identity(group, log)).chain(self.recorded_life(group)).collect()
     }
 
-    /// The hosts whose record of a deletion decides on this group, each with the group of that record.
-    pub(super) fn deletions_needed(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<(HostId, GroupId)> {
+    /// The hosts that record a deletion which may or may not have ended the group's known lives.
+    pub(super) fn deletions_needed(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<HostId> {
         let has_life = !self.lives(group, found).is_empty();
-        let own = found.iter().filter(|(_, found)| has_life && found.is_deleted).map(|(host, _)| (*host, group));
-        let logs = found.iter().filter_map(|(_, found)| found.log.as_ref());
-        let children = logs.flat_map(|log| log.splits.iter().map(|child| (log.host, *child)));
-        own.chain(children.filter(|(_, child)| !self.has_state(*child))).collect()
+        found.iter().filter(|(_, found)| has_life && found.is_deleted).map(|(host, _)| *host).collect()
     }
 
     /// The number of the group's known ancestors.
@@ -245,7 +239,7 @@ impl Planner<'_> {
         group: GroupId,
         found: Vec<(HostId, Inspected)>,
         stopped: Option<GroupEpoch>,
-        deletions: &Deletions,
+        deletions: &[GroupIdentity],
     ) -> Step {
         if self.is_deleted(group, &found, deletions) {
             return Step::Nothing;
@@ -276,7 +270,7 @@ impl Planner<'_> {
                 matches!(identity(group, choice.log).relation_to(recorded), Relation::Same | Relation::Supersedes)
             });
         let refusal = Self::refusal(choice.log, survivors, epoch);
-        let refusal = refusal.or_else(|| self.other_split(group, choice.log, deletions));
+        let refusal = refusal.or_else(|| self.other_split(group, choice.log));
         if let Some(reason) = refusal.or_else(|| self.missing_split(group, choice.log, is_current)) {
             return Step::Refuse(reason);
         }
@@ -306,11 +300,10 @@ impl Planner<'_> {
     }
 
     /// Whether one deletion has ended every known life of the group.
-    fn is_deleted(&self, group: GroupId, found: &[(HostId, Inspected)], deletions: &Deletions) -> bool {
+    fn is_deleted(&self, group: GroupId, found: &[(HostId, Inspected)], deletions: &[GroupIdentity]) -> bool {
         let lives = self.listing.lives(group, found);
         let recorded = self.listing.record(group).filter(|record| record.is_deleted());
-        let mut deleted =
-            deletions.get(&group).into_iter().flatten().copied().chain(recorded.map(|r| r.identity(group)));
+        let mut deleted = deletions.iter().copied().chain(recorded.map(|r| r.identity(group)));
         (lives.is_empty() && found.iter().any(|(_, found)| found.is_deleted))
             || deleted.any(|deleted| lives.iter().all(|life| life.ends_with(deleted)))
     }
@@ -344,30 +337,25 @@ impl Planner<'_> {
         None
     }
 
-    /// Refuses a log with a split whose child is not created from it, unless that split is the one that did create it.
+    /// Refuses a log with a split into the ID of a surviving group, unless that split is the one that created it.
     /// A deposed leader may have one at another key, and the parent would drop keys that the child does not have.
-    fn other_split(&self, group: GroupId, log: &ReplicaLog, deletions: &Deletions) -> Option<String> {
+    fn other_split(&self, group: GroupId, log: &ReplicaLog) -> Option<String> {
         let listing = self.listing;
         let is_other = |child: &&GroupId| {
-            let (mut lives, index) = match listing.has_state(**child) {
-                true => {
-                    let replicas = listing.replicas(**child).map(|(_, replica)| replica.identity());
-                    let index = listing.splits.get(&group).and_then(|splits| splits.get(child));
-                    (Vec::from_iter(replicas.chain(listing.recorded_life(**child))), index)
-                }
-                false => (deletions.get(child).cloned().unwrap_or_default(), None),
-            };
+            let replicas = listing.replicas(**child).map(|(_, replica)| replica.identity());
+            let mut lives = Vec::from_iter(replicas.chain(listing.recorded_life(**child)));
             lives.retain(|life| life.epoch() == FIRST_EPOCH && life.history.has_fingerprint());
             let is_at = |first, last| lives.iter().any(|life| has_created(group, log, *life, first..=last));
-            match index {
+            match listing.splits.get(&group).and_then(|splits| splits.get(child)) {
                 Some(index) => *index > log.commit && !is_at(index.0, index.0),
                 None => !lives.is_empty() && !is_at(0, log.last.1.0),
             }
         };
-        let child = log.splits.iter().find(is_other)?;
+        let child = log.splits.iter().filter(|child| listing.has_state(**child)).find(is_other)?;
         Some(format!(
             "the survivor's log has a split into group {child} that may not be the one which created it, so keys would be \
-             lost or have two owners; restore it with `longboat restore`, or give it up with `longboat cluster delete-group {group}`"
+             lost or have two owners; run `longboat cluster delete-group {child}` and repeat the recovery, or restore \
+             both with `longboat restore`"
         ))
     }
 

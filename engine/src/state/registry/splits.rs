@@ -3,14 +3,13 @@
 //! Nothing here is durable. Reservations only turn a conflict into an early error; the origin check in `host::split`
 //! keeps it safe.
 
-use crate::config::FIRST_EPOCH;
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
 use crate::state::HostShared;
 use crate::state::registry::deferrals::Deferrals;
 use crate::state::registry::unstarted::Unstarted;
 use longboat_logdb::GroupState;
-use longboat_raft::{Fingerprint, GroupId, History, LogPos, Time, stable_hash};
+use longboat_raft::{GroupId, GroupIdentity, History, LogPos, Time};
 use longboat_rsm::SplitRefusal;
 use longboat_rsm::split::SplitBegin;
 use parking_lot::Mutex;
@@ -134,8 +133,8 @@ impl SplitTask {
 
     /// The child's history. Its fingerprint covers the origin: the parent, its epoch and the split's position.
     pub(crate) fn child_history(&self) -> History {
-        let origin = stable_hash([self.parent.group.0, self.parent.epoch().0, self.pos.term.0, self.pos.index.0]);
-        History::new(FIRST_EPOCH, Fingerprint::of(&self.begin.members, Some(origin)))
+        let parent = GroupIdentity::new(self.parent.group, self.parent.epoch());
+        parent.child(self.begin.child, self.pos, &self.begin.members).history
     }
 }
 

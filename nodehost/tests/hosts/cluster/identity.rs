@@ -324,6 +324,9 @@ fn a_parent_whose_log_has_another_split_with_the_childs_id_is_refused() {
     for _ in 0..2 {
         assert_eq!(outcomes(&recover(&hosts, old, &others)), [(G, NotRecovered), (OTHER, MayHaveLostWrites)]);
     }
+    hosts[old].delete_group(OTHER, TIMEOUT).wait().unwrap();
+    assert_eq!(outcomes(&recover(&hosts, old, &others)), [(G, MayHaveLostWrites)]);
+    assert_eq!(hosts.read::<Counters>(old, G), Shard { counts: [(70, 1)].into(), ..Shard::default() });
 }
 
 #[test]
