@@ -30,7 +30,7 @@ demo-scale: setup ## under load, grow 3 hosts to 5, split 16 groups to 64, repla
 check: ## the short loop: format, clippy, tests of the crates changed since BASE, 20 simulator seeds
 	@scripts/check.sh $(BASE)
 
-test: ## what CI runs: every ordinary test, 200 simulator seeds and lint
+test: ## what CI runs: every ordinary test, 250 simulator seeds and lint
 	@scripts/test.sh
 
 verify: plants portable models compat chaos fuzz ## the long checks: the next six targets

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# test.sh: builds every ordinary test, and runs them beside 200 simulator seeds and the linters.
+# test.sh: builds every ordinary test, and runs them beside 250 simulator seeds and the linters.
 #
 # The tests of whole hosts mostly wait for timers and syncs, so two test binaries run at a time, and the jobs that only
 # compute get the idle CPU time.
@@ -50,6 +50,7 @@ pids+=($!)
     job "compat: Python" . python3 -B -m unittest discover --start-directory compat
     job "benches: Python" . python3 -B -m unittest discover --start-directory benches/compare
     job "simulator seeds" . nice -n 19 "$bin/longboat-sim" --seeds 0..200 --threads "$(nproc)" --json
+    job "mixed simulator seeds" . nice -n 19 "$bin/longboat-sim" --seeds 8000000..8000050 --threads "$(nproc)" --json
 } &
 for pid in "${pids[@]}" $!; do
     wait "$pid" || die "a job ended without a result"

@@ -9,6 +9,7 @@ pub(crate) mod shutdown;
 
 use crate::faults::machine::Failure;
 use crate::swarm::{FaultKind, Swarm};
+use crate::workload::gray::draw_any_faults;
 use crate::world::World;
 use longboat_io::sim::SimOp;
 use longboat_raft::Rng;
@@ -190,8 +191,11 @@ impl World {
     /// The host that leads a random group, or a random host if that group has no leader.
     fn leading_host(&mut self) -> HostId {
         let swarm = Arc::clone(&self.around.swarm);
-        let (group, _) = self.plan.rng.pick(&swarm.groups);
-        let group = *group;
+        if let Some(splits) = self.splits.as_ref().filter(|_| swarm.groups.is_empty()) {
+            let group = *self.plan.rng.pick(&splits.context.oracle.groups());
+            return self.leader_of(group).unwrap_or_else(|| self.any_host());
+        }
+        let group = self.plan.rng.pick(&swarm.groups).0;
         let hosts = self.hosts_of(group);
         let leads = |host: &&HostId| self.leads(**host, group);
         let leader = hosts.iter().find(leads).copied();
@@ -271,6 +275,15 @@ impl World {
                 self.limit(host, Some(more), now.plus_nanos(duration))
             }
             FaultKind::ReadOnly => self.limit(host, None, now.plus_nanos(duration)),
+            FaultKind::Gray => {
+                let host = if self.plan.rng.chance(500) { self.leading_host() } else { host };
+                let nanos = self.cap_to_fault_phase(now.plus_nanos(2 * duration)).nanos_since(now);
+                draw_any_faults(&mut self.plan.rng, host, &self.around.swarm)
+                    .into_iter()
+                    .for_each(|f| self.inject(f, nanos));
+                // Each has been counted.
+                false
+            }
             FaultKind::Wipe => self.causes_loss(|w| w.wipe(host)),
             FaultKind::PutBack => {
                 if let Some(at) = self.copy_directory(host, now) {

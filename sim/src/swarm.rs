@@ -87,6 +87,8 @@ pub enum FaultKind {
     NoHandles,
     /// A host's file system is temporarily read-only.
     ReadOnly,
+    /// A host is temporarily slow, stuck or partly connected.
+    Gray,
 }
 
 impl FaultKind {
@@ -94,7 +96,7 @@ impl FaultKind {
     const FIRST: usize = 12;
 
     /// Every kind.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 33] = [
         Self::Cut,
         Self::Partition,
         Self::IsolateLeader,
@@ -127,6 +129,7 @@ impl FaultKind {
         Self::LostRead,
         Self::NoHandles,
         Self::ReadOnly,
+        Self::Gray,
     ];
     /// The clock, scheduler and link faults, which are drawn separately.
     const OF_THE_WORLD_AROUND: [Self; 5] =
@@ -219,6 +222,9 @@ pub struct Swarm {
     pub consumers: Option<u64>,
     /// The maximum duration of a background job's step, in nanoseconds.
     pub job_step_nanos: u64,
+    /// The longest time for which a worker's thread is not scheduled after a round, in nanoseconds. Its inputs pile up
+    /// meanwhile, and meet in its next round.
+    pub deschedule_nanos: u64,
     /// The clock drift of each drifting host, in parts per million.
     pub drift_ppm: BTreeMap<HostId, i64>,
     /// The duration of all groups' read leases; 0 for none.
@@ -292,6 +298,7 @@ impl Swarm {
             sessions: 0,
             consumers: None,
             job_step_nanos: 0,
+            deschedule_nanos: 0,
             drift_ppm: BTreeMap::new(),
             lease_nanos: 0,
             varies: false,
@@ -385,13 +392,24 @@ impl Swarm {
         (self.heartbeat_interval_nanos, self.election_timeout_nanos) = (nanos, nanos * times);
     }
 
-    /// Gives some runs read leases. Their clocks drift, by less than leases allow, but do not jump.
+    /// Gives some runs read leases.
     pub fn draw_leases(&mut self, rng: &mut Rng) {
         if rng.chance(300) {
-            self.lease_nanos = rng.between(20, 400) * MILLI;
-            self.drift_ppm = (1..=self.hosts).map(|host| (HostId(host), *rng.pick(&[-55_000, 0, 55_000]))).collect();
-            self.faults.retain(|kind| !matches!(kind, FaultKind::ClockForward | FaultKind::ClockBack));
+            self.grant_leases(rng);
         }
+    }
+
+    /// Turns leases on. Clocks then drift, by less than leases allow, but do not jump.
+    pub(crate) fn grant_leases(&mut self, rng: &mut Rng) {
+        self.lease_nanos = rng.between(20, 400) * MILLI;
+        self.drift_ppm = (1..=self.hosts).map(|host| (HostId(host), *rng.pick(&[-55_000, 0, 55_000]))).collect();
+        self.faults.retain(|kind| !matches!(kind, FaultKind::ClockForward | FaultKind::ClockBack));
+    }
+
+    /// A recovery blocks on its snapshots, so simulated time cannot pass while the disk writes them.
+    pub(crate) fn make_disks_prompt(&mut self) {
+        (self.disk.latency_nanos, self.disk.jitter_nanos) = (0, 0);
+        self.faults.retain(|kind| !matches!(kind, FaultKind::Stall | FaultKind::StallLeader));
     }
 
     /// The host's clock drift, in parts per million.

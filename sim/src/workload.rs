@@ -7,6 +7,7 @@ pub(crate) mod import;
 pub mod leadership;
 pub(crate) mod maintenance;
 mod mistakes;
+pub mod mixed;
 pub mod operator;
 pub(crate) mod sessions;
 pub mod splits;

@@ -17,6 +17,7 @@ use crate::swarm::Swarm;
 use crate::workload::client::{Clients, Outcomes};
 use crate::workload::consumers::Consumers;
 use crate::workload::gray;
+use crate::workload::mixed::{self, Features};
 use crate::workload::operator::Operator;
 use crate::workload::sessions::Sessions;
 use crate::workload::splits::Splits;
@@ -68,6 +69,8 @@ pub struct Counts {
     pub archived: u64,
     /// Simulated time, in nanoseconds.
     pub nanos: u64,
+    /// The features that a mixed seed has drawn.
+    pub features: Features,
 }
 
 /// The trace settings of a run.
@@ -120,7 +123,8 @@ impl World {
     fn drawn_with(seed: u64, attended: bool, mut breadth: Option<Rng>) -> (Rng, Swarm) {
         let mut rng = Rng::new(seed);
         if seed >= gray::FIRST_SEED {
-            let swarm = Swarm::draw_gray(&mut rng);
+            let swarm =
+                if seed >= mixed::FIRST_SEED { Swarm::draw_mixed(&mut rng) } else { Swarm::draw_gray(&mut rng) };
             return (rng, swarm);
         }
         let mut swarm = Swarm::draw(&mut rng);
@@ -200,6 +204,7 @@ impl World {
         let started = around.clock.now();
         let plan = FaultPlan::new(rng.fork(), &around.swarm, started);
         let mut world = Self {
+            busy: !around.swarm.groups.is_empty(),
             clients: Clients::new(&around, sessions),
             consumers: Consumers::new(&around.swarm, started),
             around,
@@ -212,7 +217,6 @@ impl World {
             requests: rng.fork(),
             next_request: started,
             next_traffic_check: started,
-            busy: true,
             left_out: None,
             started,
             steps: 0,
@@ -236,6 +240,7 @@ impl World {
     pub fn counts(&self) -> Counts {
         let (frames_lost, frames_doubled) = self.around.network.losses();
         let of_disks: u64 = self.hosts.iter().map(|host| host.strikes.count()).sum();
+        let mixed = self.around.swarm.splits.as_ref().filter(|plan| plan.is_mixed);
         Counts {
             steps: self.steps,
             faults: self.plan.made() + of_disks,
@@ -244,6 +249,7 @@ impl World {
             outcomes: self.clients.outcomes,
             archived: self.around.oracle.archived_max(),
             nanos: self.now().nanos_since(self.started),
+            features: mixed.map(|plan| plan.features).unwrap_or_default(),
         }
     }
 
@@ -299,7 +305,7 @@ impl World {
         let healing = self.started.plus_nanos(self.around.swarm.fault_nanos);
         match self.around.swarm.gray.clone() {
             Some(plan) => self.run_gray(&plan, healing),
-            None => _ = self.run_until(healing, |_| false),
+            None => _ = self.run_until(healing, |world| world.splits.as_ref().is_some_and(Splits::has_ended)),
         }
         self.heal();
         self.converge();
@@ -403,7 +409,7 @@ impl World {
     }
 
     fn after_round(&mut self, at: usize) {
-        if self.clients.collect() {
+        if self.clients.collect() | self.splits.as_ref().is_some_and(Splits::take_has_acted) {
             self.rescan();
         }
         self.reap(HostId(at as u64 + 1));

@@ -4,7 +4,7 @@
 //! - A key's owner has every write that was acknowledged before the backup began, unless its export is stale.
 //! - A restore in place leaves no group that owns a key which a restored group has too.
 
-use crate::check::splits::SplitOracle;
+use crate::check::splits::{Floor, Lengths, SplitOracle};
 use crate::machines::shard::{KEYS, Shard, is_shard};
 use longboat::BackupManifest;
 use longboat_io::SharedDisk;
@@ -19,15 +19,22 @@ use std::sync::Arc;
 pub(crate) struct BackupOracle<'a> {
     oracle: &'a SplitOracle,
     /// The acknowledged writes of each key when the backup began.
-    floors: Vec<u64>,
+    floors: Vec<Floor>,
     /// The restored owner of each key that has one.
     owners: BTreeMap<u8, GroupId>,
+    pub(crate) lengths: Lengths,
 }
 
 impl<'a> BackupOracle<'a> {
     /// Call this before the first attempt.
     pub(crate) fn begin(oracle: &'a SplitOracle) -> Self {
-        Self { oracle, floors: (0..KEYS).map(|key| oracle.floor(key)).collect(), owners: BTreeMap::new() }
+        let floors = (0..KEYS).map(|key| oracle.floor(key)).collect();
+        Self { oracle, floors, owners: BTreeMap::new(), lengths: Lengths::new() }
+    }
+
+    /// Whether the backup belongs to one history, which is still the current one.
+    pub(crate) fn applies(&self) -> bool {
+        self.oracle.is_undisturbed_since(self.floors[0])
     }
 
     /// Checks a new data directory that got every group of the backup.
@@ -39,6 +46,7 @@ impl<'a> BackupOracle<'a> {
     ) -> Result<(), Box<dyn Error>> {
         let store = SnapshotStore::new(Arc::clone(disk), log.data_dir.join("snapshots"));
         self.owners.clear();
+        self.lengths.clear();
         for state in stored_shards(disk, log)? {
             let (group, snapshot) = (state.group, state.snapshot.ok_or("a restored group has no snapshot")?);
             let mut reader = store.open(group, state.bootstrap.replica, snapshot.meta.pos.index)?;
@@ -49,7 +57,8 @@ impl<'a> BackupOracle<'a> {
                 if let Some(other) = self.owners.insert(key, group) {
                     return Err(format!("key {key} is restored in both group {other} and group {group}").into());
                 }
-                let floor = self.floors[usize::from(key)];
+                self.lengths.entry(group).or_default().insert(key, len);
+                let floor = self.floors[usize::from(key)].len;
                 if len < floor && !is_stale {
                     return Err(
                         format!("group {group} has {len} of the {floor} acknowledged writes of key {key}").into()
@@ -62,8 +71,10 @@ impl<'a> BackupOracle<'a> {
             && manifest.unreachable.is_empty()
             && manifest.groups.iter().all(|export| !export.stale);
         // Before the first write, the root may not exist yet.
-        let exists = !self.owners.is_empty() || self.floors.iter().any(|floor| *floor > 0);
-        match (0..KEYS).find(|key| !self.owners.contains_key(key)).filter(|_| is_complete && exists) {
+        let exists = !self.owners.is_empty() || self.floors.iter().any(|floor| floor.len > 0);
+        let is_lacking =
+            |key: &u8| !self.owners.contains_key(key) && self.oracle.deletion(self.oracle.owner(*key)).is_none();
+        match (0..KEYS).find(is_lacking).filter(|_| is_complete && exists) {
             Some(key) => Err(format!("it is complete, but lacks key {key} of group {}", self.oracle.owner(key)).into()),
             None => Ok(()),
         }

@@ -6,7 +6,7 @@
 
 use crate::env::host::{Incarnation, SimHost};
 use crate::swarm::Swarm;
-use longboat_engine::events::Direction;
+use longboat_engine::events::{Direction, TransferInfo};
 use longboat_io::SharedDisk;
 use longboat_logdb::LogDb;
 use longboat_raft::{Core, GroupId, ReplicaId};
@@ -68,7 +68,9 @@ impl SimHost {
             entries.or_else(|| over("bytes wait in a queue", bytes, queue_bytes_max))
         };
         let transfers = shared.transfers.list();
-        let receiving = transfers.iter().filter(|t| t.direction == Direction::Receiving);
+        // A job that waits for a thread holds nothing yet, and stays listed even if its successor has ended.
+        let has_begun = |t: &&TransferInfo| t.bytes > 0 || !incarnation.has_waiting_jobs();
+        let receiving = transfers.iter().filter(|t| t.direction == Direction::Receiving).filter(has_begun);
         // Count groups: a transfer superseded by a newer one of the same group ends only in its next step.
         let receiving = receiving.map(|t| t.group).collect::<BTreeSet<_>>().len() as u64;
         let sent = transfers.iter().filter(|t| t.direction == Direction::Sending).count() as u64;

@@ -31,7 +31,9 @@ use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::replica::Replica;
 use longboat_engine::{GroupShared, Verdict};
 use longboat_logdb::{GroupState, Seq, Update};
-use longboat_raft::{EntryKind, GroupId, HardState, HostId, Index, LogPos, Membership, ReplicaId, Run, Term};
+use longboat_raft::{
+    EntryKind, GroupEpoch, GroupId, HardState, HostId, Index, LogPos, Membership, ReplicaId, Run, Term,
+};
 use longboat_rsm::{RequestError, packed};
 use longboat_transport::wire;
 use parking_lot::Mutex;
@@ -98,6 +100,8 @@ struct Group {
     exempt: bool,
     /// The group splits. Its entries and memberships are not tracked here, because a child's log has no beginning.
     splits: bool,
+    /// The epoch that a restore of its cluster has given it.
+    restored: Option<GroupEpoch>,
     /// The model's state at the group's export.
     exported: Option<imports::Exported>,
 }
@@ -542,7 +546,7 @@ impl Oracle {
         let applied = replica.shared.published.applied();
         self.with_replica(replica.config.group, host, |g| {
             // A recovery begins a history with its own terms and indexes. Its workload checks the group from then on.
-            g.exempt = g.splits && replica.shared.epoch() > FIRST_EPOCH;
+            g.exempt = g.splits && replica.shared.epoch() > g.restored.unwrap_or(FIRST_EPOCH);
             if g.exempt { Ok(()) } else { g.observe(host, &replica.core, applied) }
         });
     }

@@ -48,6 +48,19 @@ struct State {
     unapplied: BTreeSet<u64>,
     /// Set while groups may lose the ends of their histories.
     recovery: Option<recovery::Recovery>,
+    /// Raised by a restore, and at the beginning and the end of a recovery.
+    era: u64,
+}
+
+/// The length of each key's list, in each group.
+pub(crate) type Lengths = BTreeMap<GroupId, BTreeMap<u8, u64>>;
+
+/// What was known of a key when a request began. It binds the request only while the era lasts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Floor {
+    /// The longest list that a completed request had seen.
+    pub(crate) len: u64,
+    era: u64,
 }
 
 /// What the callers of `delete_group` have learned, in ascending order.
@@ -90,6 +103,17 @@ impl SplitOracle {
     fn check(&self, check: impl FnOnce(&mut State) -> Result<(), String>) {
         let outcome = check(&mut self.state.lock());
         outcome.unwrap_or_else(|what| self.violate(what));
+    }
+
+    /// Checks the outcome of a request for `key`, unless its history may have been cut short since it began.
+    fn check_request(&self, key: u8, floor: Floor, check: impl FnOnce(&mut State) -> Result<(), String>) {
+        self.check(|state| if state.era == floor.era && !state.is_forfeited(key) { check(state) } else { Ok(()) });
+    }
+
+    /// Whether there has been no restore and no recovery since a request began.
+    pub(crate) fn is_undisturbed_since(&self, floor: Floor) -> bool {
+        let state = self.state.lock();
+        state.era == floor.era && state.recovery.is_none()
     }
 
     pub(crate) fn violate(&self, what: String) {
@@ -188,14 +212,16 @@ impl SplitOracle {
     }
 
     /// The minimum list length that a request which begins now must see.
-    pub(crate) fn floor(&self, key: u8) -> u64 {
-        self.state.lock().keys[usize::from(key)].floor
+    pub(crate) fn floor(&self, key: u8) -> Floor {
+        let state = self.state.lock();
+        Floor { len: state.keys[usize::from(key)].floor, era: state.era }
     }
 
     /// Records an acknowledged write.
-    pub(crate) fn written(&self, Append { key, serial }: Append, position: u64, floor: u64) {
-        self.check(|state| {
-            let known = &mut state.keys[usize::from(key)];
+    pub(crate) fn written(&self, command @ Append { key, serial }: Append, position: u64, floor: Floor) {
+        self.state.lock().recovery.iter_mut().for_each(|recovery| recovery.written(command, position));
+        self.check_request(key, floor, |state| {
+            let (known, floor) = (&mut state.keys[usize::from(key)], floor.len);
             known.floor = known.floor.max(position);
             match known.list.get(position as usize - 1) {
                 Some(write) if write.0 == serial && position > floor => Ok(()),
@@ -205,19 +231,33 @@ impl SplitOracle {
     }
 
     /// Records that `group` reported a write as applied, but has lost its output. That was a refusal if the key has moved.
-    pub(crate) fn applied_without_output(&self, group: GroupId, Append { key, serial }: Append) {
-        self.check(|state| match state.serials.contains(&serial) || state.keys[usize::from(key)].owner != group {
-            true => Ok(()),
-            false => Err(format!("write {serial} is reported as applied, but is not")),
+    pub(crate) fn applied_without_output(&self, group: GroupId, Append { key, serial }: Append, floor: Floor) {
+        self.check_request(key, floor, |state| {
+            match state.serials.contains(&serial) || state.keys[usize::from(key)].owner != group {
+                true => Ok(()),
+                false => Err(format!("write {serial} is reported as applied, but is not")),
+            }
         });
     }
 
     /// Records that a write was reported as not applied.
-    pub(crate) fn not_applied(&self, Append { serial, .. }: Append) {
-        self.check(|state| {
+    pub(crate) fn not_applied(&self, Append { key, serial }: Append, floor: Floor) {
+        self.check_request(key, floor, |state| {
             state.unapplied.insert(serial);
             if state.serials.contains(&serial) { Err(format!("write {serial} failed, but is applied")) } else { Ok(()) }
         });
+    }
+
+    /// Records that a group has answered that it does not own a key.
+    pub(crate) fn refused(&self, group: GroupId, key: u8, floor: Floor) {
+        self.check_request(key, floor, |state| match state.keys[usize::from(key)].owner == group {
+            true => Err(format!("group {group} refuses key {key}, which it owns")),
+            false => Ok(()),
+        });
+    }
+
+    pub(crate) fn is_applied(&self, command: Append) -> bool {
+        self.state.lock().serials.contains(&command.serial)
     }
 
     /// Records the progress of a group's deletion.
@@ -253,16 +293,32 @@ impl SplitOracle {
         is_orphan && state.drops.keys().all(|(_, dropped)| *dropped != child)
     }
 
-    /// Records the list length that a linearizable read saw.
-    pub(crate) fn read(&self, key: u8, len: u64, floor: u64) {
-        self.check(|state| {
-            let known = &mut state.keys[usize::from(key)];
+    /// Records the list length that a read saw.
+    pub(crate) fn read(&self, key: u8, len: u64, floor: Floor) {
+        self.check_request(key, floor, |state| {
+            state.recovery.iter_mut().for_each(|recovery| recovery.read(key, len));
+            let (known, floor) = (&mut state.keys[usize::from(key)], floor.len);
             known.floor = known.floor.max(len);
             match (floor..=known.list.len() as u64).contains(&len) {
                 true => Ok(()),
                 false => Err(format!("a read of key {key} saw {len} writes, not {floor} to {}", known.list.len())),
             }
         });
+    }
+
+    /// Records a read that began after its group had reported `command` as committed. `floor` is that of the command.
+    pub(crate) fn read_after(&self, Append { key, serial }: Append, len: u64, floor: Floor) {
+        self.read(key, len, floor);
+        self.check_request(key, floor, |state| {
+            match state.keys[usize::from(key)].list.iter().take(len as usize).any(|write| write.0 == serial) {
+                true => Ok(()),
+                false => Err(format!("a read of key {key} misses write {serial}, which was reported as committed")),
+            }
+        });
+    }
+
+    pub(crate) fn keys_of(&self, group: GroupId) -> Vec<u8> {
+        (0..KEYS).filter(|key| self.owner(*key) == group).collect()
     }
 
     pub(crate) fn owner(&self, key: u8) -> GroupId {
@@ -300,6 +356,7 @@ mod tests {
     use super::*;
 
     const CHILD: GroupId = GroupId(ROOT.0 + 1);
+    const START: Floor = Floor { len: 0, era: 0 };
     const FIRST: Append = Append { key: 9, serial: 1 };
     const SECOND: Append = Append { key: 9, serial: 2 };
 
@@ -307,7 +364,7 @@ mod tests {
     fn violation(then: impl FnOnce(&SplitOracle)) -> String {
         let oracle = SplitOracle::new(Arc::default());
         oracle.appended(ROOT, Index(4), FIRST, 1);
-        oracle.written(FIRST, 1, 0);
+        oracle.written(FIRST, 1, START);
         oracle.decided(ROOT, &Split::new(Index(5), CHILD, vec![8]), Some(8..KEYS));
         oracle.state(HostId(1), CHILD, Index(5), 7);
         then(&oracle);
@@ -329,18 +386,20 @@ mod tests {
         assert!(violation(|o| o.appended(ROOT, Index(6), SECOND, 2)).contains("writes key 9"));
         assert!(violation(|o| o.appended(CHILD, Index(7), FIRST, 2)).contains("applied twice"));
         assert!(violation(|o| o.appended(CHILD, Index(7), SECOND, 1)).contains("is both"));
-        assert!(violation(|o| o.applied_without_output(CHILD, SECOND)).contains("but is not"));
-        assert!(violation(|o| o.not_applied(FIRST)).contains("but is applied"));
+        assert!(violation(|o| o.applied_without_output(CHILD, SECOND, START)).contains("but is not"));
+        assert!(violation(|o| o.not_applied(FIRST, START)).contains("but is applied"));
         let append_after = |first: fn(&SplitOracle)| {
             violation(|o| {
                 first(o);
                 o.appended(CHILD, Index(7), SECOND, 2);
             })
         };
-        assert!(append_after(|o| o.not_applied(SECOND)).contains("after it failed"));
+        assert!(append_after(|o| o.not_applied(SECOND, START)).contains("after it failed"));
         assert!(append_after(|o| o.deletes(CHILD, Deletion::Done { last_serial: 1 })).contains("after its deletion"));
-        assert!(violation(|o| o.written(SECOND, 1, 0)).contains("got position 1"));
+        assert!(violation(|o| o.written(SECOND, 1, START)).contains("got position 1"));
         assert!(violation(|o| o.read(9, 0, o.floor(9))).contains("saw 0 writes"));
+        assert!(violation(|o| o.read_after(SECOND, 1, START)).contains("reported as committed"));
+        assert!(violation(|o| o.refused(CHILD, 9, START)).contains("which it owns"));
         assert!(violation(|o| o.state(HostId(2), CHILD, Index(5), 8)).contains("another state"));
         assert!(violation(|o| o.decided(ROOT, &Split::new(Index(5), CHILD, vec![8]), None)).contains("moves both"));
         assert!(violation(|o| o.split_ended(CHILD, None)).contains("was reported"));

@@ -89,6 +89,8 @@ pub struct Incarnation {
     stalled_until: Time,
     /// Draws the durations of job steps.
     pace: Rng,
+    /// New jobs in 1,000 that wait for a thread for up to seconds. Later ones overtake them.
+    pub(crate) queued_permille: u32,
     /// The replicas started in this incarnation.
     pub groups: BTreeMap<GroupId, Arc<GroupShared>>,
 }
@@ -359,6 +361,7 @@ impl SimHost {
             closing: None,
             stalled_until: Time::ZERO,
             pace,
+            queued_permille: 0,
             groups,
         }));
     }

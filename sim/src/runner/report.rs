@@ -85,6 +85,14 @@ pub struct Totals {
     pub frames_doubled: u64,
     /// Seeds in which a host archived a journal segment.
     pub archiving: u64,
+    /// The mixed seeds that drew each feature.
+    pub features: BTreeMap<String, u64>,
+    /// Groups that were recovered from a lost quorum.
+    pub recoveries: u64,
+    /// Restores after which the cluster lived on.
+    pub restores: u64,
+    /// Outages of a host during which every group served.
+    pub outages: u64,
     /// Seeds with a violation.
     pub violations: u64,
     /// The seeds that failed.
@@ -112,12 +120,16 @@ impl Totals {
             self.buried += o.buried;
             self.sessions += o.sessions;
             self.attempts += o.attempts;
+            self.recoveries += o.recoveries;
+            self.restores += o.restores;
+            self.outages += o.outages;
             o.attempts + o.writes + o.reads + o.index_reads + o.stale_reads + o.snapshots + o.changes + o.transfers
         };
         self.faults += counts.faults;
         self.frames_lost += counts.frames_lost;
         self.frames_doubled += counts.frames_doubled;
         self.archiving += u64::from(counts.archived > 0);
+        counts.features.names().for_each(|name| *self.features.entry(name.to_owned()).or_default() += 1);
         if report.violation.is_some() {
             self.violations += 1;
             self.failing.push(report.seed);
@@ -142,6 +154,10 @@ impl Totals {
             frames_lost,
             frames_doubled,
             archiving,
+            features,
+            recoveries,
+            restores,
+            outages,
             violations,
             failing,
             commits,
@@ -162,6 +178,10 @@ impl Totals {
         self.frames_lost += frames_lost;
         self.frames_doubled += frames_doubled;
         self.archiving += archiving;
+        features.iter().for_each(|(name, seeds)| *self.features.entry(name.clone()).or_default() += seeds);
+        self.recoveries += recoveries;
+        self.restores += restores;
+        self.outages += outages;
         self.violations += violations;
         self.failing.extend(failing);
         self.commits.extend(commits.iter().cloned());
@@ -192,6 +212,10 @@ impl Totals {
             "frames_lost": self.frames_lost,
             "frames_doubled": self.frames_doubled,
             "archiving": self.archiving,
+            "features": self.features,
+            "recoveries": self.recoveries,
+            "restores": self.restores,
+            "outages": self.outages,
             "operations_per_simulated_minute": operations,
             "faults_per_simulated_minute": faults,
             "points": longboat_raft::sometimes::ALL.len(),
@@ -208,6 +232,7 @@ impl Totals {
 mod tests {
     use super::*;
     use crate::workload::client::Outcomes;
+    use crate::workload::mixed::Feature;
 
     #[test]
     fn parts_of_a_campaign_add_up_to_the_whole() {
@@ -220,8 +245,17 @@ mod tests {
                 attempts: 5 * n,
                 ..Outcomes::default()
             };
-            let counts =
-                Counts { steps: n, faults: n, frames_lost: n, frames_doubled: n, outcomes, archived: n, nanos: n };
+            let features = [Feature::Leases].into_iter().collect();
+            let counts = Counts {
+                steps: n,
+                faults: n,
+                frames_lost: n,
+                frames_doubled: n,
+                outcomes,
+                archived: n,
+                nanos: n,
+                features,
+            };
             Report { seed: n, violation: (n == 5).then(|| "found".to_owned()), hash: 0, counts }
         });
         let sum = |reports: &[Report]| {

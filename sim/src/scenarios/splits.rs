@@ -53,15 +53,7 @@ impl Store {
         (swarm.hosts, swarm.groups[0].1, swarm.ballast) = (BYSTANDER.0, vec![BYSTANDER], 0);
         (swarm.step_workers, swarm.apply_workers, swarm.snapshot_entries) = (1, 1, 0);
         let machines = ShardSettings { kind, ballast: 0, syncs: true, shares_store: false };
-        swarm.splits = Some(SplitPlan {
-            deletes: false,
-            backs_up: false,
-            mishap: None,
-            rng: rng.fork(),
-            machines,
-            operate_every_nanos: None,
-            wipe: None,
-        });
+        swarm.splits = Some(SplitPlan::new(rng.fork(), machines));
         let mut world = World::with(rng, swarm, Trace::default());
         world.busy = false;
         let context = world.splits.as_ref().expect("it was planned").context.clone();

@@ -125,6 +125,10 @@ pub struct Outcomes {
     pub exports: u64,
     /// Groups that continued in a new epoch after a lost quorum.
     pub recoveries: u64,
+    /// Restores after which the cluster lived on.
+    pub restores: u64,
+    /// Outages of a host during which every group served.
+    pub outages: u64,
     /// Logs compacted on request.
     pub compactions: u64,
     /// Reads of pinned entries.

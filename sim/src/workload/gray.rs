@@ -16,7 +16,7 @@ use longboat_engine::Balancing;
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, Rng, Time};
 use std::sync::Arc;
 
-/// The first seed with gray faults. These seeds have no other faults and no operator.
+/// The first seed with periods of gray faults. Up to the mixed seeds, they have no other faults and no operator.
 pub const FIRST_SEED: u64 = 6_000_000;
 
 const MILLI: u64 = 1_000_000;
@@ -250,6 +250,14 @@ impl World {
 
 fn others(swarm: &Swarm, host: HostId) -> Vec<HostId> {
     (1..=swarm.hosts).map(HostId).filter(|other| *other != host).collect()
+}
+
+/// Draws faults of any kind around `host`. Disks without latency get none: see [`Swarm::make_disks_prompt`].
+pub(crate) fn draw_any_faults(rng: &mut Rng, host: HostId, swarm: &Swarm) -> Vec<GrayFault> {
+    let kind = *if rng.chance(500) { rng.pick(&HOST_KINDS) } else { rng.pick(&OTHER_KINDS) };
+    let is_of_disk = |fault: &GrayFault| matches!(fault, GrayFault::SlowDisk { .. } | GrayFault::HungDisk(_));
+    let faults = draw_faults(rng, kind, host, swarm).into_iter();
+    faults.filter(|fault| swarm.disk.latency_nanos > 0 || !is_of_disk(fault)).collect()
 }
 
 /// Draws faults of one kind around `host`.

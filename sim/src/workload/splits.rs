@@ -11,10 +11,14 @@ mod client;
 mod context;
 mod convergence;
 mod deletion;
+mod eager;
+mod episodes;
 mod operator;
+mod reads;
 mod remote;
+mod restore;
 
-use catalog::{Mishap, VICTIM};
+use catalog::Mishap;
 pub(crate) use client::Client;
 pub(crate) use context::Context;
 
@@ -22,6 +26,7 @@ use crate::check::splits::SplitOracle;
 use crate::env::host::{SimHost, Surroundings};
 use crate::machines::shard::{ShardFactory, ShardSettings};
 use crate::swarm::{FaultKind, Swarm};
+use crate::workload::mixed::{Feature, Features};
 use crate::workload::operator::Operations;
 use crate::world::World;
 use longboat_raft::{HostId, Rng, Time};
@@ -31,6 +36,7 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{self, Waker};
 
 /// The first seed that may split groups.
@@ -62,7 +68,7 @@ const OPERATORS: usize = 4;
 const BACKUP_OPERATORS: usize = 2;
 
 /// Faults that destroy data or need the ordinary operator. [`SplitPlan::wipe`] takes their place.
-const EXCLUDED_FAULTS: [FaultKind; 6] = [
+pub(crate) const EXCLUDED_FAULTS: [FaultKind; 6] = [
     FaultKind::Wipe,
     FaultKind::PutBack,
     FaultKind::Corruption,
@@ -80,12 +86,30 @@ pub struct SplitPlan {
     pub(crate) operate_every_nanos: Option<u64>,
     /// A host that loses its directory just after so many splits have committed. Its replicas are repaired at the end.
     pub(crate) wipe: Option<(HostId, usize)>,
-    /// Whether groups are deleted, and requests also go through the engine's client.
+    /// Whether groups are deleted.
     pub(crate) deletes: bool,
-    /// Whether hosts, or a cluster with a catalog, are backed up, and the backups restored.
-    pub(crate) backs_up: bool,
-    /// Set if the cluster has a catalog and a controller.
+    /// What happens to a cluster with a catalog.
     pub(crate) mishap: Option<Mishap>,
+    pub(crate) features: Features,
+    /// Whether the features were drawn freely, and the run consists of episodes.
+    pub(crate) is_mixed: bool,
+}
+
+impl SplitPlan {
+    /// A plan with nothing but clients.
+    pub(crate) fn new(rng: Rng, machines: ShardSettings) -> Self {
+        let features = Features::default();
+        Self {
+            rng,
+            machines,
+            operate_every_nanos: None,
+            wipe: None,
+            deletes: false,
+            mishap: None,
+            features,
+            is_mixed: false,
+        }
+    }
 }
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -129,9 +153,7 @@ impl Swarm {
             self.request_every_nanos = self.request_every_nanos.max(100 * MILLI);
         }
         if mishap == Some(Mishap::LostQuorum) {
-            // A recovery blocks on its snapshots, so simulated time cannot pass while the disk writes them.
-            (self.disk.latency_nanos, self.disk.jitter_nanos) = (0, 0);
-            self.faults.retain(|kind| !matches!(kind, FaultKind::Stall | FaultKind::StallLeader));
+            self.make_disks_prompt();
         }
         self.faults.retain(|kind| !EXCLUDED_FAULTS.contains(kind));
         self.faults.push(*rng.pick(&[
@@ -150,7 +172,18 @@ impl Swarm {
         if let Some((wiped, _)) = wipe {
             self.groups[0].1 = (1..=self.hosts).map(HostId).filter(|host| *host != wiped).collect();
         }
-        self.splits = Some(SplitPlan { rng, machines, operate_every_nanos, wipe, deletes, backs_up, mishap });
+        let features = [
+            (Feature::Snapshots, true),
+            (Feature::Splits, true),
+            (Feature::Moves, true),
+            (Feature::Client, deletes),
+            (Feature::Backups, backs_up),
+            (Feature::Catalog, has_catalog),
+            (Feature::Recovery, mishap == Some(Mishap::LostQuorum)),
+        ];
+        let features = features.into_iter().filter(|(_, is_on)| *is_on).map(|(feature, _)| feature).collect();
+        self.splits =
+            Some(SplitPlan { operate_every_nanos, wipe, deletes, mishap, features, ..SplitPlan::new(rng, machines) });
     }
 }
 
@@ -168,14 +201,16 @@ impl Splits {
     /// Registers a factory on each host, before any has started.
     pub(crate) fn new(plan: &SplitPlan, around: &Surroundings, hosts: &mut [SimHost]) -> Self {
         let oracle = Arc::new(SplitOracle::new(Arc::clone(&around.oracle)));
+        let has = |feature| plan.features.has(feature);
         let register = |host: &mut SimHost| {
             let factory = ShardFactory::new(host.id, Arc::clone(&around.swarm), Arc::clone(&oracle), plan.machines);
             let factory = Arc::new(factory);
             host.factories.push(Arc::clone(&factory) as Arc<_>);
-            if plan.mishap.is_some() {
+            if has(Feature::Catalog) {
                 host.factories.insert(0, longboat_cluster::catalog::factory());
                 host.factories.push(Arc::new(catalog::Ledgers(Arc::clone(&around.swarm))));
-                (host.serves_planner, host.runs_controller, host.serves_backups) = (true, true, plan.backs_up);
+                (host.serves_planner, host.runs_controller) = (true, true);
+                host.serves_backups = has(Feature::Backups) || has(Feature::Restore);
             }
             factory
         };
@@ -183,20 +218,33 @@ impl Splits {
         let context = Context::new(plan, around, oracle);
         let mut splits =
             Self { context: context.clone(), factories, tasks: Vec::new(), next: Time::ZERO, wipe: plan.wipe };
-        for _ in 0..CLIENTS {
+        // A mixed run has more kinds of tasks, and fewer of each.
+        let share = |count: usize| if plan.is_mixed { count / 2 } else { count };
+        for _ in 0..share(CLIENTS) {
             splits.spawn(Client::new(context.clone()).run());
         }
-        if let Some((mishap, every_nanos)) = plan.mishap.zip(plan.operate_every_nanos) {
-            splits.tasks.extend(context.catalog_tasks(mishap, every_nanos));
-        } else if let Some(every_nanos) = plan.operate_every_nanos {
-            (0..OPERATORS).for_each(|_| splits.spawn(context.clone().operate(every_nanos)));
+        if let Some(every_nanos) = plan.operate_every_nanos {
+            if has(Feature::Catalog) {
+                splits.tasks.extend(context.catalog_tasks(plan.mishap, every_nanos));
+            }
+            if plan.mishap.is_none() {
+                (0..share(OPERATORS)).for_each(|_| splits.spawn(context.clone().operate(every_nanos)));
+            }
         }
-        if plan.backs_up {
-            (0..if context.has_catalog { 1 } else { BACKUP_OPERATORS })
+        if has(Feature::Backups) {
+            (0..if has(Feature::Catalog) { 1 } else { share(BACKUP_OPERATORS) })
                 .for_each(|_| splits.spawn(context.clone().back_up_and_restore()));
         }
+        if has(Feature::Client) {
+            splits.tasks.extend(remote::tasks(&context, share(CLIENTS)));
+        }
+        if plan.is_mixed {
+            context.facts.has_episodes.set(true);
+            splits.spawn(context.clone().read_in_bursts());
+            splits.spawn(context.clone().read_own_writes());
+            splits.spawn(context.clone().run_episodes());
+        }
         if plan.deletes {
-            splits.tasks.extend(remote::tasks(&context));
             let (network, healing) = (Arc::clone(&around.network), context.now().plus_nanos(around.swarm.fault_nanos));
             splits.spawn(deletion::Deleter { context, network, healing }.run());
         }
@@ -216,7 +264,24 @@ impl Splits {
         self.next = now.plus_nanos(POLL_NANOS);
         self.context.update(hosts);
         let mut waker = task::Context::from_waker(Waker::noop());
-        self.tasks.retain_mut(|task| task.as_mut().poll(&mut waker).is_pending());
+        let mut is_pending = |task: &mut Task| task.as_mut().poll(&mut waker).is_pending();
+        self.tasks.retain_mut(&mut is_pending);
+        // A spawned task begins at the moment of its spawning.
+        while let Some(mut task) = self.context.take_spawned() {
+            if is_pending(&mut task) {
+                self.tasks.push(task);
+            }
+        }
+    }
+
+    /// Whether this is a mixed run whose episodes are over.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.context.is_mixed && !self.context.facts.has_episodes.get()
+    }
+
+    /// Whether a client has acted from a waker since the last call.
+    pub(crate) fn take_has_acted(&self) -> bool {
+        self.context.has_acted.swap(false, Ordering::Relaxed)
     }
 
     pub(crate) fn lose_power(&self, host: HostId) {
@@ -237,11 +302,16 @@ impl World {
             self.plan.strike();
             self.wipe_shards(host);
         }
+        for host in &mut self.hosts {
+            let permille =
+                context.facts.busy_pool.get().filter(|(id, _)| *id == host.id).map_or(0, |(_, permille)| permille);
+            host.incarnation.iter_mut().for_each(|incarnation| incarnation.queued_permille = permille);
+        }
         if context.facts.is_calm.get() {
             self.plan.postpone(now.plus_nanos(SECOND));
         }
-        if context.has_catalog {
-            for host in (VICTIM.0..=context.host_count).map(HostId) {
+        if context.has(Feature::Catalog) || context.is_mixed {
+            for host in (1..=context.host_count).map(HostId) {
                 self.hold(host, context.facts.held.borrow().contains(&host));
             }
             context
@@ -252,7 +322,7 @@ impl World {
         true
     }
 
-    /// Keeps a victim of a mishap down, or lets it restart.
+    /// Keeps a host down, or lets it restart.
     fn hold(&mut self, id: HostId, holds: bool) {
         let (now, at) = (self.now(), id.0 as usize - 1);
         if holds && self.hosts[at].incarnation.is_some() {
@@ -291,13 +361,19 @@ impl World {
     /// Stops the sharded store's workload, if there is one, and checks that it converges. The faults must have healed.
     pub(crate) fn converge_splits(&mut self) {
         let Some(context) = self.splits.as_ref().map(|splits| splits.context.clone()) else { return };
+        let stuck = |world: &Self, what: String| {
+            let describe = |group| format!("group {group}: {}", world.describe(group));
+            let groups: Vec<String> = context.oracle.groups().into_iter().map(describe).collect();
+            context.oracle.violate(format!("no convergence after all faults healed: {what}; {}", groups.join("; ")));
+        };
+        let has_episodes = || context.facts.has_episodes.get();
+        if has_episodes() && !self.run_until(self.now().plus_nanos(TASK_NANOS_MAX), |_| !has_episodes()) {
+            return stuck(self, context.facts.awaited.take());
+        }
         context.stop();
         let waiting_for = Rc::new(Cell::new(String::new()));
         if self.run_task(context.clone().converge(Rc::clone(&waiting_for))).is_none() {
-            let describe = |group| format!("group {group}: {}", self.describe(group));
-            let groups: Vec<String> = context.oracle.groups().into_iter().map(describe).collect();
-            let what = format!("no convergence after all faults healed: {}; {}", waiting_for.take(), groups.join("; "));
-            return context.oracle.violate(what);
+            return stuck(self, waiting_for.take());
         }
         let is_idle = |world: &Self| world.splits.as_ref().is_some_and(|splits| splits.tasks.is_empty());
         if !is_idle(self) && !self.run_until(self.now().plus_nanos(TASK_NANOS_MAX), is_idle) {

@@ -1,11 +1,13 @@
 //! Regression seeds, determinism, and the isolation of a stalled disk.
 //!
-//! A failing test prints the command that replays its seed. `make test` runs seeds 0..200 through the binary.
+//! A failing test prints the command that replays its seed. `make test` runs seeds 0..200 and 50 mixed ones through the binary.
 
 use longboat_raft::Rng;
 use longboat_raft::{HostId, Time};
 use longboat_sim::runner::reduce::{Reduction, run_reduced};
 use longboat_sim::swarm::Swarm;
+use longboat_sim::workload::client::Outcomes;
+use longboat_sim::workload::mixed;
 use longboat_sim::{Report, Trace, World, run};
 
 const SECOND: u64 = 1_000_000_000;
@@ -148,6 +150,20 @@ fn a_cluster_recovers_from_a_lost_quorum_and_its_report_is_true() {
 fn a_cluster_is_backed_up_beside_the_races_of_its_catalog() {
     let exports = |seed| expect_pass(run(seed, Trace::default()), "").counts.outcomes.exports;
     assert!([5_000_007, 5_000_011, 5_000_019].map(exports).iter().any(|exports| *exports > 0));
+}
+
+/// An episode that never took place would pass every check.
+#[test]
+fn mixed_runs_restore_recover_and_serve_through_outages_deterministically() {
+    let mut missing: Vec<fn(&Outcomes) -> u64> = vec![|o| o.restores, |o| o.recoveries, |o| o.outages];
+    for seed in mixed::FIRST_SEED..mixed::FIRST_SEED + 100 {
+        let report = expect_pass(run(seed, Trace::default()), "");
+        missing.retain(|count| count(&report.counts.outcomes) == 0);
+        if missing.is_empty() {
+            return assert_eq!(report, run(seed, Trace::default()));
+        }
+    }
+    panic!("{} kinds of episode never took place", missing.len());
 }
 
 #[test]

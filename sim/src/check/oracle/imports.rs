@@ -8,7 +8,7 @@ use crate::check::shadow::{Fold, Shadow};
 use crate::workload::import;
 use crate::workload::sessions::Table;
 use longboat_logdb::GroupState;
-use longboat_raft::{GroupId, HostId, Index, LogPos, ReplicaId, sometimes};
+use longboat_raft::{GroupId, HostId, Index, LogPos, ReplicaId, Term, sometimes};
 use longboat_rsm::RequestError;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,6 +86,20 @@ impl Group {
 }
 
 impl Oracle {
+    /// Begins the history of every group anew from the stores of a restored cluster, which has no ordinary groups.
+    pub(crate) fn restored(&self, stores: &BTreeMap<HostId, Vec<GroupState>>) {
+        let mut state = self.state.lock();
+        state.groups.values_mut().for_each(|group| *group = Group { splits: true, ..Group::default() });
+        for (host, replicas) in stores {
+            for stored in replicas.iter().filter(|stored| !stored.removed) {
+                let group = state.group(stored.group);
+                group.restored = Some(stored.bootstrap.epoch);
+                group.tells(Term(0), stored.start.index);
+                group.shadows.insert(*host, Shadow::of(Fold::imported(stored, 0)));
+            }
+        }
+    }
+
     /// Records the export of an idle group.
     pub fn exported(&self, group: GroupId) {
         self.with(group, |g| {

@@ -1,130 +1,237 @@
-//! Follows the sharded store through a recovery from a lost quorum, which may cut histories short and commit their tails.
+//! Follows the sharded store through a restore, and through a recovery from a lost quorum. Both cut histories short.
 //!
-//! Meanwhile the reference history follows the replicas. Afterwards it is compared with what was acknowledged before:
-//! no key has two owners, and a key lacks a write only if the recovery has said so of its group.
+//! During a recovery the reference history follows the replicas, and the requests that began since the loss are checked
+//! against it as always: they saw only what survivors have. Afterwards it is compared with what was acknowledged before.
+//! No key has two owners, and a key lacks a write, or was read without it, only if the recovery has said so of its group.
 
-use super::{Deletion, SplitOracle, State};
-use crate::machines::shard::Append;
+use super::{Deletion, Key, Lengths, SplitOracle, State};
+use crate::machines::shard::{Append, ROOT};
+use longboat::BackupManifest;
+use longboat_logdb::GroupState;
 use longboat_raft::{GroupId, HostId, Index};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug)]
 pub(super) struct Recovery {
     lost: BTreeSet<HostId>,
-    /// Each key's owner and acknowledged writes when the recovery began.
-    acknowledged: Vec<(GroupId, Vec<u64>)>,
-    /// The number of writes that replicas have applied for the first time since.
-    writes: usize,
+    keys: Vec<Promised>,
+}
+
+/// What a key must keep if its group is reported as whole.
+#[derive(Debug)]
+struct Promised {
+    /// Its owner when the recovery began.
+    owner: GroupId,
+    /// The position and serial number of each write that was acknowledged or read.
+    writes: Vec<(u64, u64)>,
+    /// The length that reads had to see when the recovery began, and whether one has seen less since.
+    floor: u64,
+    was_shorter: bool,
+    /// The operator deletes its owner, after which an ancestor may bring back an older list.
+    is_forfeited: bool,
+}
+
+impl Recovery {
+    pub(super) fn written(&mut self, Append { key, serial }: Append, position: u64) {
+        self.keys[usize::from(key)].writes.push((position, serial));
+    }
+
+    pub(super) fn read(&mut self, key: u8, len: u64) {
+        let promised = &mut self.keys[usize::from(key)];
+        promised.was_shorter |= len < promised.floor;
+    }
 }
 
 impl State {
     fn ancestors(&self, group: GroupId) -> impl Iterator<Item = GroupId> {
         std::iter::successors(Some(group), |group| self.parents.get(group).copied())
     }
+
+    pub(super) fn is_forfeited(&self, key: u8) -> bool {
+        self.recovery.as_ref().is_some_and(|recovery| recovery.keys[usize::from(key)].is_forfeited)
+    }
+
+    /// Begins an era in which exactly the groups in `lengths` exist, with those lists. `is_undone` says whether a parent
+    /// no longer knows of its split of a child.
+    fn continue_from(&mut self, lengths: &Lengths, is_undone: impl Fn(GroupId, GroupId, Index) -> bool) {
+        for (owner, (key, len)) in lengths.iter().flat_map(|(group, keys)| keys.iter().map(move |key| (*group, key))) {
+            let key = &mut self.keys[usize::from(*key)];
+            key.list.truncate(*len as usize);
+            (key.owner, key.floor) = (owner, *len);
+        }
+        for group in self.children.keys().chain([&ROOT]).filter(|group| !lengths.contains_key(group)) {
+            self.deletions.insert(*group, Deletion::Done { last_serial: 0 });
+            if self.parents.get(group).is_some_and(|parent| is_undone(*parent, *group, self.children[group])) {
+                self.parents.insert(*group, GroupId::ZERO);
+            }
+        }
+        self.serials = self.keys.iter().flat_map(|key| &key.list).map(|write| write.0).collect();
+        (self.recovery, self.era) = (None, self.era + 1);
+    }
 }
 
 impl SplitOracle {
     /// Records that the replica on `host` appended to a list.
     pub(crate) fn applied_on(&self, host: HostId, (group, index): (GroupId, Index), command: Append, position: u64) {
-        let mut guard = self.state.lock();
-        let State { recovery: Some(recovery), keys, .. } = &mut *guard else {
-            drop(guard);
+        let Append { key, serial } = command;
+        let Some(is_lost) = self.state.lock().recovery.as_ref().map(|recovery| recovery.lost.contains(&host)) else {
             return self.appended(group, index, command, position);
         };
-        let (list, write) = (&mut keys[usize::from(command.key)].list, (command.serial, group, index));
-        if !recovery.lost.contains(&host) && list.get(position as usize - 1) != Some(&write) {
-            list.truncate(position as usize - 1);
+        self.check(|state| {
+            let (is_forfeited, write, at) = (state.is_forfeited(key), (serial, group, index), position as usize - 1);
+            let Key { list, floor, .. } = &mut state.keys[usize::from(key)];
+            if is_lost || list.get(at) == Some(&write) {
+                return Ok(());
+            } else if position <= *floor && !is_forfeited {
+                return Err(format!("{write:?} replaces write {position} of key {key}, which was seen after the loss"));
+            }
+            list.drain(at.min(list.len())..).for_each(|undone| _ = state.serials.remove(&undone.0));
             list.push(write);
-            recovery.writes += 1;
+            match state.serials.insert(serial) && !state.unapplied.contains(&serial) {
+                true => Ok(()),
+                false => Err(format!("write {serial} is applied twice, or after it failed")),
+            }
+        });
+    }
+
+    /// Call this once the lost hosts are down.
+    pub(crate) fn begin_recovery(&self, lost: BTreeSet<HostId>) {
+        let mut state = self.state.lock();
+        let promise = |key: &mut Key| {
+            let floor = std::mem::take(&mut key.floor);
+            let writes = (1..=floor).zip(key.list.iter().map(|write| write.0)).collect();
+            Promised { owner: key.owner, writes, floor, was_shorter: false, is_forfeited: false }
+        };
+        state.recovery = Some(Recovery { lost, keys: state.keys.iter_mut().map(promise).collect() });
+        // A survivor's log may still have an entry that the lost hosts had replaced.
+        state.unapplied.clear();
+        state.era += 1;
+    }
+
+    /// Records that the operator deletes a group, as the recovery has asked.
+    pub(crate) fn forfeit(&self, group: GroupId) {
+        let keys = self.keys_of(group);
+        if let Some(recovery) = &mut self.state.lock().recovery {
+            keys.into_iter().for_each(|key| recovery.keys[usize::from(key)].is_forfeited = true);
         }
     }
 
-    /// Call this while no client has a request.
-    pub(crate) fn begin_recovery(&self, lost: BTreeSet<HostId>) {
-        let mut state = self.state.lock();
-        let of_key =
-            |key: &super::Key| (key.owner, key.list[..key.floor as usize].iter().map(|write| write.0).collect());
-        state.recovery = Some(Recovery { lost, acknowledged: state.keys.iter().map(of_key).collect(), writes: 0 });
-    }
-
-    /// A number that grows with each new write and split during a recovery.
-    pub(crate) fn changes(&self) -> usize {
-        let state = self.state.lock();
-        state.children.len() + state.recovery.as_ref().map_or(0, |recovery| recovery.writes)
+    /// The serial number of each key's last write.
+    pub(crate) fn last_writes(&self) -> Vec<Option<u64>> {
+        self.state.lock().keys.iter().map(|key| key.list.last().map(|write| write.0)).collect()
     }
 
     /// Checks the recovered store, and continues the reference history from it. Changes nothing if it fails.
     ///
-    /// `found` has the lengths of the lists of each group that exists, and `recovered` the children in the lineage of
-    /// each one in a new epoch. `impaired` are the groups that were reported as not whole, or had to be deleted.
-    /// `is_complete` says whether the catalog could name all groups that are gone.
+    /// `found` has the lists of each group that exists, which were read after `lasts` was taken. `recovered` has the
+    /// children in the lineage of each group in a new epoch. `impaired` are the groups that were reported as not whole, or
+    /// had to be deleted. `is_complete` says whether the catalog could name all groups that are gone.
     pub(crate) fn end_recovery(
         &self,
-        found: &BTreeMap<GroupId, BTreeMap<u8, u64>>,
+        (found, lasts): (&Lengths, &[Option<u64>]),
         recovered: &BTreeMap<GroupId, BTreeSet<GroupId>>,
         (impaired, is_complete): (&BTreeSet<GroupId>, bool),
     ) -> Result<(), String> {
-        let (groups, state) = (self.groups(), &mut *self.state.lock());
-        let mut owners = BTreeMap::new();
-        for (group, (key, len)) in found.iter().flat_map(|(group, keys)| keys.iter().map(move |key| (*group, key))) {
-            if let Some((other, _)) = owners.insert(usize::from(*key), (group, *len as usize)) {
+        let (lasts_now, state) = (self.last_writes(), &mut *self.state.lock());
+        let (mut found, mut lens) = (found.clone(), BTreeMap::new());
+        for (group, (key, len)) in
+            found.iter_mut().flat_map(|(group, keys)| keys.iter_mut().map(move |key| (*group, key)))
+        {
+            let at = usize::from(*key);
+            // A later write has already removed the lost end of the list.
+            if lasts_now[at] != lasts[at] {
+                *len = state.keys[at].list.len() as u64;
+            }
+            if let Some((other, _)) = lens.insert(at, (group, *len)) {
                 return Err(format!("both group {other} and group {group} own key {key}"));
             }
         }
-        for (at, (owner, acknowledged)) in state.recovery.iter().flat_map(|r| r.acknowledged.iter().enumerate()) {
-            let (key, len) = (&state.keys[at], owners.get(&at).map_or(0, |(_, len)| *len));
-            if !owners.contains_key(&at) && found.contains_key(&key.owner) {
+        for (at, promised) in state.recovery.iter().flat_map(|recovery| recovery.keys.iter().enumerate()) {
+            let (key, owner, len) = (&state.keys[at], promised.owner, lens.get(&at).map_or(0, |(_, len)| *len));
+            if !lens.contains_key(&at) && found.contains_key(&key.owner) {
                 return Err(format!("no group owns key {at} of group {}", key.owner));
+            } else if len < key.floor && !promised.is_forfeited {
+                return Err(format!("key {at} has {len} of the {} writes that were seen after the loss", key.floor));
             }
-            let is_kept = key.list.iter().take(len).map(|write| &write.0).take(acknowledged.len()).eq(acknowledged);
-            let is_unknown = !is_complete || state.ancestors(*owner).any(|group| impaired.contains(&group));
-            let is_excused = impaired.contains(owner) || (!found.contains_key(owner) && is_unknown);
+            let has = |(position, serial): &(u64, u64)| {
+                *position <= len && key.list.get(*position as usize - 1).is_some_and(|write| write.0 == *serial)
+            };
+            let is_kept = promised.writes.iter().all(has) && !promised.was_shorter;
+            let is_unknown = !is_complete || state.ancestors(owner).any(|group| impaired.contains(&group));
+            let is_excused = impaired.contains(&owner) || (!found.contains_key(&owner) && is_unknown);
             if !is_kept && !is_excused {
                 return Err(format!("group {owner} was reported as whole, but key {at} lacks acknowledged writes"));
             }
         }
-        for (at, (owner, len)) in owners {
-            let key = &mut state.keys[at];
-            key.list.truncate(len);
-            (key.owner, key.floor) = (owner, len as u64);
-        }
-        for group in groups.into_iter().filter(|group| !found.contains_key(group)) {
-            state.deletions.insert(group, Deletion::Done { last_serial: 0 });
-            let lineage = state.parents.get(&group).and_then(|parent| recovered.get(parent));
-            if lineage.is_some_and(|children| !children.contains(&group)) {
-                state.parents.insert(group, GroupId::ZERO);
-            }
-        }
+        state.continue_from(&found, |parent, child, _| recovered.get(&parent).is_some_and(|all| !all.contains(&child)));
         state.decisions.retain(|(parent, _), _| !recovered.contains_key(parent));
         state.hashes.retain(|(group, _), _| !recovered.contains_key(group));
-        state.recovery = None;
         Ok(())
+    }
+
+    /// Continues the reference history from a backup that has `lengths`, and whose restore has left these `stores`.
+    pub(crate) fn roll_back(
+        &self,
+        manifest: &BackupManifest,
+        lengths: &Lengths,
+        stores: &BTreeMap<HostId, Vec<GroupState>>,
+    ) {
+        self.oracle.restored(stores);
+        let is_undone =
+            |group, index| manifest.groups.iter().any(|export| export.group == group && export.index < index);
+        let mut state = self.state.lock();
+        state.continue_from(lengths, |parent, _, index| is_undone(parent, index));
+        state.decisions.retain(|(parent, index), _| !is_undone(*parent, *index));
+        state.hashes.retain(|(group, index), _| !is_undone(*group, *index));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machines::shard::{KEYS, ROOT};
+    use crate::machines::shard::KEYS;
 
-    /// The verdict on a root that had one acknowledged write of key 0, and has `len` after a recovery.
-    fn verdict(tail: Option<u64>, len: u64, impaired: &[GroupId]) -> Result<(), String> {
-        let (oracle, first) = (SplitOracle::new(Default::default()), Append { key: 0, serial: 1 });
-        oracle.appended(ROOT, Index(4), first, 1);
-        oracle.written(first, 1, 0);
+    /// The verdict on a root that had one acknowledged write of key 0, and has `len` after `during` and a recovery.
+    fn verdict(during: impl FnOnce(&SplitOracle), len: u64, impaired: &[GroupId]) -> Result<(), String> {
+        let oracle = SplitOracle::new(Default::default());
+        acknowledge(&oracle, 1, 1);
         oracle.begin_recovery([HostId(3)].into());
-        tail.into_iter()
-            .for_each(|serial| oracle.applied_on(HostId(1), (ROOT, Index(4)), Append { key: 0, serial }, 1));
+        during(&oracle);
+        oracle.oracle.violation().map_or(Ok(()), Err)?;
         let found = [(ROOT, (0..KEYS).map(|key| (key, if key == 0 { len } else { 0 })).collect())].into();
-        oracle.end_recovery(&found, &BTreeMap::new(), (&impaired.iter().copied().collect(), true))
+        let reported = (&impaired.iter().copied().collect(), true);
+        oracle.end_recovery((&found, &oracle.last_writes()), &BTreeMap::new(), reported)
+    }
+
+    fn apply(oracle: &SplitOracle, serial: u64, position: u64) {
+        oracle.applied_on(HostId(1), (ROOT, Index(3 + position)), Append { key: 0, serial }, position);
+    }
+
+    fn acknowledge(oracle: &SplitOracle, serial: u64, position: u64) {
+        apply(oracle, serial, position);
+        oracle.written(Append { key: 0, serial }, position, oracle.floor(0));
     }
 
     #[test]
-    fn only_a_group_that_was_reported_may_lose_or_replace_an_acknowledged_write() {
-        assert_eq!(verdict(Some(1), 1, &[]), Ok(()));
-        for (tail, len) in [(None, 0), (Some(2), 1)] {
-            assert!(verdict(tail, len, &[]).is_err_and(|what| what.contains("lacks acknowledged writes")));
-            assert_eq!(verdict(tail, len, &[ROOT]), Ok(()));
-        }
+    fn only_a_group_that_was_reported_may_lose_replace_or_hide_an_acknowledged_write() {
+        assert_eq!(verdict(|oracle| apply(oracle, 1, 1), 1, &[]), Ok(()));
+        let check = |during: fn(&SplitOracle), len| {
+            assert!(verdict(during, len, &[]).is_err_and(|what| what.contains("lacks acknowledged writes")));
+            assert_eq!(verdict(during, len, &[ROOT]), Ok(()));
+        };
+        check(|_| (), 0);
+        check(|oracle| apply(oracle, 2, 1), 1);
+        check(|oracle| oracle.read(0, 0, oracle.floor(0)), 1);
+    }
+
+    #[test]
+    fn no_group_may_lose_a_write_that_began_after_the_loss() {
+        let lose = |oracle: &SplitOracle| acknowledge(oracle, 2, 2);
+        assert!(verdict(lose, 1, &[ROOT]).is_err_and(|what| what.contains("seen after the loss")));
+        let replace = |oracle: &SplitOracle| {
+            acknowledge(oracle, 2, 2);
+            apply(oracle, 3, 2);
+        };
+        assert!(verdict(replace, 2, &[ROOT]).is_err_and(|what| what.contains("seen after the loss")));
     }
 }

@@ -18,6 +18,11 @@ const BLOCKED_NANOS_MAX: u64 = 16 * BLOCKED_NANOS;
 /// The delay before the log writer polls a write that should have completed, in nanoseconds.
 const REPOLL_NANOS: u64 = 5_000;
 
+/// Rounds in 1,000 after which a thread is descheduled, in runs that do that.
+const DESCHEDULE_PERMILLE: u32 = 500;
+/// The longest that a job waits for a thread of a busy pool.
+const QUEUED_NANOS_MAX: u64 = 2_500_000_000;
+
 pub(super) const NEVER: Time = Time(u64::MAX);
 
 /// The workers of a host, in the order in which the driver counts them.
@@ -61,6 +66,8 @@ pub(crate) struct RunningJob {
     not_before: Time,
     /// The backoff if the job blocks again.
     blocked_nanos: u64,
+    /// It waits for a thread of a busy pool.
+    is_queued: bool,
 }
 
 /// Converts a deadline on the host's clock to global time.
@@ -149,11 +156,18 @@ impl Incarnation {
         !busy && self.jobs.is_empty() && self.disk.next_completion().is_none()
     }
 
-    /// Schedules newly spawned jobs. Their first step is delayed like any other.
+    /// Whether a job waits for a thread of a busy pool.
+    pub(crate) fn has_waiting_jobs(&self) -> bool {
+        self.jobs.iter().any(|job| job.is_queued)
+    }
+
+    /// Schedules newly spawned jobs. Their first step is delayed like any other, or by a busy pool.
     fn take_jobs(&mut self, now: Time, takes_nanos_max: u64) {
         for job in self.spawner.take_new() {
-            let not_before = now.plus_nanos(self.pace.below(takes_nanos_max + 1)).max(self.stalled_until);
-            self.jobs.push(RunningJob { job, not_before, blocked_nanos: BLOCKED_NANOS });
+            let is_queued = self.queued_permille > 0 && self.pace.chance(self.queued_permille);
+            let nanos_max = if is_queued { QUEUED_NANOS_MAX } else { takes_nanos_max };
+            let not_before = now.plus_nanos(self.pace.below(nanos_max + 1)).max(self.stalled_until);
+            self.jobs.push(RunningJob { job, not_before, blocked_nanos: BLOCKED_NANOS, is_queued });
         }
     }
 
@@ -235,6 +249,10 @@ impl Incarnation {
                 work
             }
         };
+        if around.swarm.deschedule_nanos > 0 && self.pace.chance(DESCHEDULE_PERMILLE) {
+            let until = now.plus_nanos(self.pace.below(around.swarm.deschedule_nanos));
+            self.wakes[at].paused_until = self.wakes[at].paused_until.max(until);
+        }
         self.wakes[at].pending |= work.again;
         (self.wakes[at].next, self.wakes[at].due) = (work.next, due(&self.clock, work.next));
     }
@@ -254,6 +272,7 @@ impl Incarnation {
 
     fn run_job(&mut self, at: usize, now: Time, takes_nanos_max: u64) {
         let job = &mut self.jobs[at];
+        job.is_queued = false;
         match job.job.step(STEP_BYTES) {
             JobState::Again => {
                 let next = now.plus_nanos(self.pace.below(takes_nanos_max + 1));

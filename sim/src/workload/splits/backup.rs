@@ -8,6 +8,7 @@ use super::context::RunningHost;
 use super::{Context, MILLI};
 use crate::check::backups::{BackupOracle, stored_shards};
 use crate::swarm::Swarm;
+use crate::workload::mixed::Feature;
 use longboat::driven::{BackupSource, restore_into};
 use longboat::{
     BackupError, BackupManifest, BackupOptions, GroupEpoch, InitialMembers, NodeHostConfig, RestoreOptions,
@@ -45,7 +46,7 @@ pub(super) struct Backup {
 impl Context {
     pub(super) async fn back_up_and_restore(self) {
         while !self.is_stopped() {
-            self.pause(if self.has_catalog { 5 * PAUSE_NANOS } else { PAUSE_NANOS }).await;
+            self.pause(if self.has(Feature::Catalog) || self.is_mixed { 5 * PAUSE_NANOS } else { PAUSE_NANOS }).await;
             let Some(host) = self.pick(&self.hosts()).map(|host| host.shared.config.host) else { continue };
             let dir = PathBuf::from(format!("/backup-{}", self.fresh_number()));
             if let Err(error) = self.run_backup(&self.swarm, host, &dir).await {
@@ -63,13 +64,19 @@ impl Context {
                 Some(host) => self.attempt(host, dir).await,
                 None => None,
             };
+            if !oracle.applies() {
+                break;
+            }
             let is_restored = match &backup {
                 Some(backup) => self.restore_anew(swarm, backup, &mut oracle)?,
                 None => false,
             };
             self.pause(PAUSE_NANOS).await;
             let Some(backup) = backup.filter(|_| is_restored) else { continue };
-            self.restore_in_place(swarm, &backup, &oracle)?;
+            // A mixed run rolls back the cluster itself.
+            if !self.is_mixed {
+                self.restore_in_place(swarm, &backup, &oracle)?;
+            }
             self.outcomes.borrow_mut().exports += backup.manifest.groups.len() as u64;
             if backup.manifest.skipped.iter().all(|skipped| skipped.cause.needs_other_host()) {
                 break;
@@ -97,7 +104,7 @@ impl Context {
         let cancels = self.rng().chance(CANCEL_PERMILLE);
         let mut reports = 0..if cancels { self.rng().below(CANCEL_REPORTS_MAX) } else { u64::MAX };
         let mut progress = |_| reports.next().map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(()));
-        let outcome = match self.has_catalog {
+        let outcome = match self.has(Feature::Catalog) {
             true => self.on(&host.shared, source.back_up_cluster(&host.node, dir, &options, &mut progress)).await?,
             false => self.on(&host.shared, source.back_up(dir, &options, &mut progress)).await?,
         };
@@ -109,7 +116,12 @@ impl Context {
     }
 
     /// Returns whether the backup was restored.
-    fn restore_anew(&self, swarm: &Swarm, backup: &Backup, oracle: &mut BackupOracle) -> Result<bool, Box<dyn Error>> {
+    pub(super) fn restore_anew(
+        &self,
+        swarm: &Swarm,
+        backup: &Backup,
+        oracle: &mut BackupOracle,
+    ) -> Result<bool, Box<dyn Error>> {
         let seed = self.rng().next();
         let (disk, log) = (SimDisk::new(seed, swarm.disk()), swarm.store(HostId(NEW_ID), seed));
         let mut options = RestoreOptions::default();
@@ -134,7 +146,7 @@ impl Context {
         let (mut everywhere, mut is_refused) = (BTreeSet::new(), false);
         let mut options = RestoreOptions::default();
         options.allow_partial = true;
-        if self.has_catalog {
+        if self.has(Feature::Catalog) {
             (options.remove_unknown_groups, options.epoch) = (true, Some(IN_PLACE_EPOCH));
         }
         for id in (1..=self.host_count).map(HostId) {
@@ -145,7 +157,7 @@ impl Context {
             let outcome = backup.restore(&disk, &log, &options);
             self.say(format!("host {id}: the restore of {} in place gave {outcome:?}", backup.dir.display()));
             if !matches!(outcome, Ok(()) | Err(BackupError::NothingToRestore(_))) {
-                if self.has_catalog {
+                if self.has(Feature::Catalog) {
                     return Err(format!("host {id} refuses the restore of its cluster: {outcome:?}").into());
                 }
                 is_refused = true;

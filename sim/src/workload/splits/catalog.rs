@@ -11,8 +11,9 @@ mod recovery;
 use super::context::RunningHost;
 use super::{Context, MILLI, SECOND};
 use crate::machines::in_memory::Ledger;
-use crate::machines::shard::{KEYS, MACHINE};
+use crate::machines::shard::MACHINE;
 use crate::swarm::Swarm;
+use crate::workload::mixed::Feature;
 use longboat::{Cluster, ClusterRecord, GroupState, InitOptions, NewGroup, PolicyChange, RebalanceOptions};
 use longboat_cluster::planner::Goal;
 use longboat_cluster::rebalance::{Executor, Surveyor};
@@ -32,14 +33,14 @@ use std::time::Duration;
 /// The factory of the groups that are created and deleted.
 const LEDGER: &str = "ledger";
 /// Their IDs. There are few, so that requests collide.
-const CONTESTED: [GroupId; 4] = [GroupId(501), GroupId(502), GroupId(503), GroupId(504)];
+pub(super) const CONTESTED: [GroupId; 4] = [GroupId(501), GroupId(502), GroupId(503), GroupId(504)];
 /// The group that a mishap creates. It has the same factory.
 const SUBJECT: GroupId = GroupId(505);
 /// The first host that a mishap strikes. It has a replica of the root, and none of the ordinary group.
 pub(super) const VICTIM: HostId = HostId(3);
 const REPAIR_AFTER: Duration = Duration::from_secs(2);
 /// The mean time between two attempts or checks.
-const RETRY_NANOS: u64 = 200 * MILLI;
+pub(super) const RETRY_NANOS: u64 = 200 * MILLI;
 /// The timeout of the calls that take many round trips.
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -101,15 +102,19 @@ pub(crate) struct Facts {
     pub(super) refused: RefCell<BTreeSet<HostId>>,
     /// Random faults must wait, so that they strike the mishap and not the initialization.
     pub(super) is_calm: Cell<bool>,
-    /// What the mishap waits for.
-    awaited: RefCell<String>,
+    /// The host whose pool of threads must be busy, and the jobs in 1,000 that wait for it.
+    pub(super) busy_pool: Cell<Option<(HostId, u32)>>,
+    /// A mixed run has episodes left.
+    pub(super) has_episodes: Cell<bool>,
+    /// What the mishap or the episode waits for.
+    pub(super) awaited: RefCell<String>,
     /// The voters that [`SUBJECT`] must end with, if it must exist. It then has a write.
     subject_voters: Cell<Option<usize>>,
     record: Cell<Option<ClusterRecord>>,
     /// A mishap that precedes the operators is over.
     may_begin: Cell<bool>,
     creates_root: Cell<bool>,
-    has_root: Cell<bool>,
+    pub(super) has_root: Cell<bool>,
     /// The mishap has taken place.
     has_suffered: Cell<bool>,
     /// The hosts with which each group was created.
@@ -140,12 +145,14 @@ impl RunningHost {
 
 impl Context {
     /// Returns the tasks of a run with a catalog, besides its clients.
-    pub(super) fn catalog_tasks(&self, mishap: Mishap, every_nanos: u64) -> Vec<super::Task> {
+    pub(super) fn catalog_tasks(&self, mishap: Option<Mishap>, every_nanos: u64) -> Vec<super::Task> {
         CONTESTED.into_iter().for_each(|group| self.oracle.other_group(group));
         self.oracle.unchecked_group(SUBJECT);
-        self.facts.is_calm.set(!Mishap::OF_ONE_HOST.contains(&mishap));
+        self.facts.is_calm.set(mishap.is_some_and(|mishap| !Mishap::OF_ONE_HOST.contains(&mishap)));
         let mut tasks: Vec<super::Task> = vec![Box::pin(self.clone().suffer(mishap))];
-        tasks.extend((0..3).map(|_| Box::pin(self.clone().operate_catalog(mishap, every_nanos)) as super::Task));
+        let operators = if self.is_mixed { 1 } else { 3 };
+        tasks
+            .extend((0..operators).map(|_| Box::pin(self.clone().operate_catalog(mishap, every_nanos)) as super::Task));
         tasks
     }
 
@@ -195,18 +202,19 @@ impl Context {
         }
     }
 
-    fn awaits(&self, what: String) {
+    pub(super) fn awaits(&self, what: String) {
         self.say(what.clone());
         self.facts.awaited.replace(what);
     }
 
     async fn set_policy(&self) {
-        let change = PolicyChange::default().repair_after(Some(REPAIR_AFTER)).balance(self.rng().chance(500));
+        let balances = self.has(Feature::Moves) && self.rng().chance(500);
+        let change = PolicyChange::default().repair_after(Some(REPAIR_AFTER)).balance(balances);
         self.insist("a change of the policy", |host| host.cluster().set_policy(change, LONG_TIMEOUT)).await;
     }
 
-    async fn suffer(self, mishap: Mishap) {
-        if mishap == Mishap::WipedInitiator {
+    async fn suffer(self, mishap: Option<Mishap>) {
+        if mishap == Some(Mishap::WipedInitiator) {
             self.wait_until(|| self.host(VICTIM).is_some_and(|host| host.shared.finalized_level() >= 2)).await;
             drop(self.host(VICTIM).map(|host| host.cluster().init(InitOptions::default())));
             let mean_nanos = self.rng().magnitude(2, 200) * MILLI;
@@ -217,6 +225,7 @@ impl Context {
         self.facts.may_begin.set(true);
         self.initialize().await;
         self.set_policy().await;
+        let Some(mishap) = mishap else { return self.facts.has_suffered.set(true) };
         self.pause(SECOND).await;
         self.facts.is_calm.set(false);
         self.say(format!("host {VICTIM}: {mishap:?}"));
@@ -235,16 +244,33 @@ impl Context {
             Mishap::Outages => self.interrupt_operations().await,
             Mishap::Rebuild => self.rebuild_without_a_copy().await,
             Mishap::Reimport => self.import_deleted_group().await,
-            Mishap::LostQuorum => self.lose_and_recover().await,
+            Mishap::LostQuorum => {
+                // Splits and moves come first.
+                self.pause(2 * SECOND).await;
+                self.lose_and_recover().await;
+            }
         }
         self.facts.has_suffered.set(true);
     }
 
-    /// Whether the root exists, and the catalog has a quorum without the victim.
+    /// Whether the root exists, and any catalog is initialized.
+    pub(super) fn is_set_up(&self) -> bool {
+        self.facts.has_root.get() && (!self.has(Feature::Catalog) || self.facts.has_suffered.get())
+    }
+
+    /// Forgets what a restore has undone, and learns of the restored catalog.
+    pub(super) async fn await_restored_catalog(&self) {
+        self.facts.created.take();
+        self.facts.deleted.take();
+        self.wait_until(|| !self.hosts().is_empty()).await;
+        self.facts.record.set(self.any_host().and_then(|host| host.cluster().record()));
+    }
+
+    /// Whether the root exists, and any catalog has a quorum without the victim.
     fn can_lose_victim(&self) -> bool {
         let catalog = self.facts.record.get().map_or(Vec::new(), |record| self.replicas(record.group));
         let has_grown = catalog.len() >= 3 && catalog.iter().all(|replica| replica.membership().voters.len() >= 3);
-        has_grown && self.facts.has_root.get()
+        (has_grown || !self.has(Feature::Catalog)) && self.facts.has_root.get()
     }
 
     /// Repeats both decommissions until one has succeeded.
@@ -270,16 +296,15 @@ impl Context {
         }
     }
 
-    async fn operate_catalog(self, mishap: Mishap, every_nanos: u64) {
+    async fn operate_catalog(self, mishap: Option<Mishap>, every_nanos: u64) {
         self.wait_until(|| self.facts.may_begin.get()).await;
         // Otherwise the initialization finds a group that exists, or is being created.
-        let initializes_first = mishap == Mishap::WipedInitiator || self.rng().chance(500);
+        let initializes_first = mishap == Some(Mishap::WipedInitiator) || self.rng().chance(500);
         if initializes_first {
             self.request(self.initialize()).await;
         }
         if !self.facts.creates_root.replace(true) {
-            let voters = if mishap == Mishap::LostQuorum { [2, 3, 4] } else { [1, 2, 3] };
-            self.create(self.root(voters.map(HostId), false)).await;
+            self.create(self.root(false)).await;
             self.facts.has_root.set(true);
         }
         self.wait_until(|| self.facts.record.get().is_some()).await;
@@ -295,15 +320,15 @@ impl Context {
         // A host that knows no catalog does not ask it.
         host.cluster().record()?;
         match choice {
-            0..5 => self.split_by_catalog(&host).await,
+            0..5 if self.is_mixed => None,
+            0..5 => self.split_by_catalog(&host, self.any_key()).await,
             5..9 => self.create_contested(&host, group).await,
             _ => self.delete_contested(&host, group).await,
         }
     }
 
     /// The state machine refuses the first key of a range, after the intent is committed.
-    async fn split_by_catalog(&self, host: &RunningHost) -> Option<()> {
-        let key = self.rng().below(u64::from(KEYS)) as u8;
+    pub(super) async fn split_by_catalog(&self, host: &RunningHost, key: u8) -> Option<()> {
         let (parent, child) = (self.oracle.owner(key), GroupId(self.fresh_number()));
         let request = split_recorded(&host.node, (parent, child), (MACHINE, &[key]), self.timeout()).ok()?;
         let outcome = self.on(&host.shared, request).await?;

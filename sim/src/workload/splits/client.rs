@@ -2,6 +2,7 @@
 //! the key. It retries a write at the same group until that group answers, and only then follows the key.
 
 use super::{Context, MILLI};
+use crate::check::splits::Floor;
 use crate::machines::shard::{Append, KEYS, Length, NOT_OWNER, ROOT, ShardMachine};
 use longboat_raft::{GroupId, ProposeOptions, SessionCall};
 use longboat_rsm::retry::ClientSession;
@@ -29,12 +30,15 @@ impl Client {
         Self { context, routes: [ROOT; KEYS as usize], sessions: BTreeMap::new() }
     }
 
+    pub(super) fn with_current_routes(context: Context) -> Self {
+        Self { routes: std::array::from_fn(|key| context.oracle.owner(key as u8)), ..Self::new(context.clone()) }
+    }
+
     pub(super) async fn run(mut self) {
         while !self.context.is_stopped() {
-            let key = self.context.rng().below(u64::from(KEYS)) as u8;
+            let key = self.context.any_key();
             let reads = self.context.rng().chance(300);
-            let context = self.context.clone();
-            context.request(async { if reads { self.read(key).await } else { self.write(key).await } }).await;
+            let _ = if reads { self.read(key).await } else { self.write(key).await };
             self.context.pause(REQUEST_NANOS).await;
         }
     }
@@ -46,7 +50,7 @@ impl Client {
         loop {
             let group = self.route(key);
             match self.write_to(group, command).await? {
-                NOT_OWNER => self.reroute(key)?,
+                NOT_OWNER => self.reroute(key, floor)?,
                 position => {
                     context.oracle.written(command, position, floor);
                     context.outcomes.borrow_mut().writes += 1;
@@ -63,7 +67,7 @@ impl Client {
         loop {
             let group = self.route(key);
             let Length(Some(len)) = self.look_up(group, key..key + 1).await?[0] else {
-                self.reroute(key)?;
+                self.reroute(key, floor)?;
                 continue;
             };
             context.oracle.read(key, len, floor);
@@ -93,13 +97,11 @@ impl Client {
         *route
     }
 
-    fn reroute(&mut self, key: u8) -> Option<()> {
+    fn reroute(&mut self, key: u8, floor: Floor) -> Option<()> {
         let owner = self.context.oracle.owner(key);
-        if std::mem::replace(&mut self.routes[usize::from(key)], owner) == owner {
-            self.context.oracle.violate(format!("group {owner} refuses key {key}, which it owns"));
-            return None;
-        }
-        Some(())
+        let refuser = std::mem::replace(&mut self.routes[usize::from(key)], owner);
+        self.context.oracle.refused(refuser, key, floor);
+        (refuser != owner).then_some(())
     }
 
     /// Returns the group's answer.
@@ -119,8 +121,6 @@ impl Client {
                     return Some(output);
                 }
                 Err(RequestError::SessionExpired | RequestError::OutputUnavailable) => break,
-                Err(_) if self.context.is_paused() => break,
-
                 Err(_) => self.context.pause(REQUEST_NANOS).await,
             }
         }

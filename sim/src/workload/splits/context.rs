@@ -1,26 +1,29 @@
 //! What the tasks of the sharded store share: the running hosts, the clock, a generator and the checker.
 
-use super::SplitPlan;
+use super::{SplitPlan, Task};
 use crate::check::splits::SplitOracle;
 use crate::env::clock::SimClock;
 use crate::env::host::{SimHost, Surroundings};
-use crate::machines::shard::ROOT;
+use crate::env::network::Network;
+use crate::machines::shard::{KEYS, ROOT};
 use crate::swarm::Swarm;
 use crate::workload::client::Outcomes;
+use crate::workload::mixed::{Feature, Features};
 use longboat_cluster::Node;
 use longboat_engine::GroupShared;
-
 use longboat_engine::state::HostShared;
 use longboat_io::Clock;
 use longboat_io::sim::SimDisk;
 use longboat_raft::{GroupId, HostId, Rng, Time};
 use longboat_rsm::{MachineKind, Pending, RequestError};
 use std::cell::{Cell, RefCell, RefMut};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -36,11 +39,16 @@ pub(crate) struct Shared {
     pub(super) host_count: u64,
     /// The host that may lose its directory.
     pub(super) wiped: Option<HostId>,
-    pub(super) has_catalog: bool,
+    pub(super) is_mixed: bool,
+    pub(super) network: Arc<Network>,
+    /// A client has acted from a waker, and may have notified any worker.
+    pub(super) has_acted: Arc<AtomicBool>,
     pub(super) facts: super::catalog::Facts,
     pub(super) outcomes: RefCell<Outcomes>,
     /// Lines for the timeline.
     pub(super) lines: RefCell<Vec<String>>,
+    features: Features,
+    spawned: RefCell<VecDeque<Task>>,
     clock: Arc<SimClock>,
     timeout_nanos: u64,
     rng: RefCell<Rng>,
@@ -66,6 +74,33 @@ pub(super) async fn until(holds: impl Fn() -> bool) {
     poll_fn(|_| if holds() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
+/// Returns when the tasks are polled again.
+pub(super) async fn next_poll() {
+    let is_next = Cell::new(false);
+    until(|| is_next.replace(true)).await;
+}
+
+/// Runs two tasks at once.
+pub(super) async fn both(one: impl Future, other: impl Future) {
+    let (mut one, mut other) = (Some(Box::pin(one)), Some(Box::pin(other)));
+    poll_fn(|cx| {
+        one.take_if(|task| task.as_mut().poll(cx).is_ready());
+        other.take_if(|task| task.as_mut().poll(cx).is_ready());
+        if one.is_none() && other.is_none() { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}
+
+/// Runs tasks of one type at once.
+pub(super) async fn all(tasks: impl IntoIterator<Item: Future>) {
+    let mut tasks = Vec::from_iter(tasks.into_iter().map(Box::pin));
+    poll_fn(|cx| {
+        tasks.retain_mut(|task| task.as_mut().poll(cx).is_pending());
+        if tasks.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}
+
 impl Deref for Context {
     type Target = Shared;
 
@@ -83,7 +118,11 @@ impl Context {
             shares_store: plan.machines.shares_store,
             host_count: around.swarm.hosts,
             wiped: plan.wipe.map(|(host, _)| host),
-            has_catalog: plan.mishap.is_some(),
+            is_mixed: plan.is_mixed,
+            network: Arc::clone(&around.network),
+            has_acted: Arc::default(),
+            features: plan.features,
+            spawned: RefCell::default(),
             facts: Default::default(),
             outcomes: RefCell::default(),
             lines: RefCell::default(),
@@ -113,6 +152,18 @@ impl Context {
         self.disks.replace(hosts.iter().map(|host| (host.disk.clone(), host.store_seed())).collect());
     }
 
+    pub(super) fn has(&self, feature: Feature) -> bool {
+        self.features.has(feature)
+    }
+
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.spawned.borrow_mut().push_back(Box::pin(task));
+    }
+
+    pub(super) fn take_spawned(&self) -> Option<Task> {
+        self.spawned.borrow_mut().pop_front()
+    }
+
     /// Makes the clients and the operator stop after their current requests.
     pub(crate) fn stop(&self) {
         self.is_stopped.set(true);
@@ -122,9 +173,9 @@ impl Context {
         self.is_stopped.get()
     }
 
-    /// Makes a request of a client or an operator, once those are not paused.
+    /// Makes a request of an operator, once those are not paused. Clients never pause.
     pub(super) async fn request<T>(&self, request: impl Future<Output = T>) -> T {
-        until(|| !self.is_paused()).await;
+        until(|| !self.is_paused.get()).await;
         self.requests.set(self.requests.get() + 1);
         let outcome = request.await;
         self.requests.set(self.requests.get() - 1);
@@ -141,10 +192,6 @@ impl Context {
         self.is_paused.set(false);
     }
 
-    pub(super) fn is_paused(&self) -> bool {
-        self.is_paused.get()
-    }
-
     pub(super) fn count_into(&self, total: &mut Outcomes) {
         let own = self.outcomes.take();
         total.writes += own.writes;
@@ -153,6 +200,8 @@ impl Context {
         total.splits += own.splits;
         total.exports += own.exports;
         total.recoveries += own.recoveries;
+        total.restores += own.restores;
+        total.outages += own.outages;
     }
 
     pub(super) fn say(&self, line: String) {
@@ -165,6 +214,10 @@ impl Context {
 
     pub(super) fn pick<T: Clone>(&self, items: &[T]) -> Option<T> {
         (!items.is_empty()).then(|| self.rng().pick(items).clone())
+    }
+
+    pub(super) fn any_key(&self) -> u8 {
+        self.rng().below(u64::from(KEYS)) as u8
     }
 
     /// An unused serial number or group ID.

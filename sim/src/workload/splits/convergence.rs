@@ -5,6 +5,7 @@
 use super::{Client, Context, MILLI};
 use crate::machines::shard::{KEYS, Length};
 use crate::workload::client::applied_here;
+use crate::workload::mixed::Feature;
 use longboat_raft::GroupId;
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,7 +18,7 @@ impl Context {
     pub(super) async fn converge(self, waiting_for: Rc<Cell<String>>) {
         self.pause(RETRY_NANOS).await;
         self.hosts().iter().for_each(|host| drop(host.node.placement().resume()));
-        if self.has_catalog {
+        if self.has(Feature::Catalog) {
             self.await_repairs(&waiting_for).await;
         }
         while let Err(what) = self.check_store().await {

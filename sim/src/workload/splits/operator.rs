@@ -2,11 +2,13 @@
 //!
 //! Invariant: it removes no voter without a replacement, so every group can make progress once the faults heal.
 
+use super::context::until;
 use super::{Context, MILLI};
-use crate::machines::shard::{FIRST_COMMAND, KEYS, MACHINE, ROOT, ShardMachine};
+use crate::machines::shard::{FIRST_COMMAND, MACHINE, ROOT, ShardMachine};
+use crate::workload::mixed::Feature;
 use longboat_cluster::placement::{NewGroup, PlacementError};
 use longboat_engine::{GroupShared, SnapshotOptions};
-use longboat_raft::{GroupId, HostId, ReplicaKind};
+use longboat_raft::{GroupId, HostId, Membership, ReplicaKind};
 use longboat_rsm::{RequestError, SplitDone};
 use std::sync::Arc;
 
@@ -17,18 +19,24 @@ const RETRY_NANOS: u64 = 50 * MILLI;
 
 impl Context {
     pub(super) async fn operate(self, every_nanos: u64) {
-        let voters = (1..=self.host_count.min(VOTERS)).map(HostId);
-        let has_command = self.rng().chance(500);
-        self.create(self.root(voters, has_command)).await;
+        if self.has(Feature::Catalog) {
+            until(|| self.is_set_up()).await;
+        } else {
+            let has_command = self.rng().chance(500);
+            self.request(self.create(self.root(has_command))).await;
+            self.facts.has_root.set(true);
+        }
         while !self.is_stopped() {
-            self.operate_once().await;
+            self.request(self.operate_once()).await;
             self.pause(every_nanos).await;
         }
     }
 
     /// Describes the root group. In a shared store, it always has the first command.
-    pub(super) fn root(&self, voters: impl IntoIterator<Item = HostId>, has_command: bool) -> NewGroup {
-        let root = NewGroup::new(ROOT, MACHINE, voters);
+    pub(super) fn root(&self, has_command: bool) -> NewGroup {
+        // A recovery loses hosts from the third on.
+        let first = 1 + u64::from(self.has(Feature::Recovery));
+        let root = NewGroup::new(ROOT, MACHINE, (first..first + self.host_count.min(VOTERS)).map(HostId));
         if has_command || self.shares_store { root.first_command::<ShardMachine>(&FIRST_COMMAND) } else { root }
     }
 
@@ -49,7 +57,7 @@ impl Context {
     }
 
     async fn operate_once(&self) -> Option<()> {
-        let key = self.rng().below(u64::from(KEYS)) as u8;
+        let key = self.any_key();
         let is_stale = self.rng().chance(200);
         let group = if is_stale { self.pick(&self.oracle.groups())? } else { self.oracle.owner(key) };
         let replica = self.any_replica(group)?;
@@ -59,12 +67,23 @@ impl Context {
             return None;
         }
         match choice {
-            0..5 => self.split(&replica, GroupId(self.fresh_number()), key).await.map(drop).ok(),
-            5..8 => self.change_members(&replica).await,
-            8 => self.snapshot(&replica).await.ok(),
+            0..5 if self.has(Feature::Splits) && self.has(Feature::Catalog) => self.split_at(key).await,
+            0..5 if self.has(Feature::Splits) => {
+                self.split(&replica, GroupId(self.fresh_number()), key).await.map(drop).ok()
+            }
+            5..8 if self.has(Feature::Moves) => self.change_members(&replica).await,
+            8 if self.has(Feature::Snapshots) => self.snapshot(&replica).await.ok(),
             // A disk fault may have kept replicas from starting.
             _ => self.pick(&self.hosts()).map(|host| drop(host.node.placement().resume())),
         }
+    }
+
+    /// Splits the owner of `key`, through the catalog if there is one.
+    pub(super) async fn split_at(&self, key: u8) -> Option<()> {
+        if self.has(Feature::Catalog) {
+            return self.split_by_catalog(&self.pick(&self.hosts())?, key).await;
+        }
+        self.split(&self.any_replica(self.oracle.owner(key))?, GroupId(self.fresh_number()), key).await.map(drop).ok()
     }
 
     /// Moves the keys from `key` on to `child`.
@@ -92,12 +111,17 @@ impl Context {
         self.outcome(replica, request).await.map(drop)
     }
 
+    pub(super) fn free_host(&self, members: &Membership) -> Option<HostId> {
+        let is_free = |id: &HostId| members.hosts.values().all(|member| member.host != *id);
+        self.pick(&(1..=self.host_count).map(HostId).filter(is_free).collect::<Vec<_>>())
+    }
+
     async fn change_members(&self, replica: &GroupShared) -> Option<()> {
         let (group, members) = (replica.group, replica.membership());
         let (host, after, timeout) = (self.pick(&self.hosts())?, Some(members.change_id), self.timeout());
-        let is_free = |id: &HostId| members.hosts.values().all(|member| member.host != *id);
-        let free = self.pick(&(1..=self.host_count).map(HostId).filter(is_free).collect::<Vec<_>>());
-        let adds = self.rng().chance(400);
+        let free = self.free_host(&members);
+        // Any three voters serve without one host. With a witness they need not.
+        let adds = !self.is_mixed && self.rng().chance(400);
         let request = match free {
             Some(to) if adds => {
                 // After the loss of a leader, a witness that has its last entry may block every election.

@@ -2,8 +2,11 @@
 //!
 //! Only the client retries. A command is sent to another group only after its group has answered that the key has moved.
 
+use super::context::until;
 use super::{Context, MILLI};
+use crate::check::splits::Floor;
 use crate::machines::shard::{Append, KEYS, Length, MACHINE, NOT_OWNER, ROOT, ShardMachine};
+use crate::workload::mixed::Feature;
 use longboat_cluster::client::{Client, ClientError, ClientErrorKind, RemoteMachine};
 use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, HostId};
@@ -15,10 +18,12 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
-const CALLERS: usize = 4;
 /// The mean time between two requests of a caller.
 const REQUEST_NANOS: u64 = 30 * MILLI;
+/// The age of the writes that a bounded read must see.
+const BOUND_NANOS: u64 = 40 * MILLI;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 /// The client of each host's latest incarnation.
@@ -28,21 +33,21 @@ trait Shards: RemoteMachine<Command = Append, Output = u64, Query = u64, Answer 
 impl<S: RemoteMachine<Command = Append, Output = u64, Query = u64, Answer = Length>> Shards for S {}
 
 /// The callers, and a task that starts the client service of each new incarnation.
-pub(super) fn tasks(context: &Context) -> Vec<Task> {
+pub(super) fn tasks(context: &Context, callers: usize) -> Vec<Task> {
     match context.kind {
-        MachineKind::Exclusive => tasks_of::<ShardMachine>(context),
-        MachineKind::Concurrent => tasks_of::<Concurrent<ShardMachine>>(context),
-        MachineKind::OnDisk => tasks_of::<OnDisk<ShardMachine>>(context),
+        MachineKind::Exclusive => tasks_of::<ShardMachine>(context, callers),
+        MachineKind::Concurrent => tasks_of::<Concurrent<ShardMachine>>(context, callers),
+        MachineKind::OnDisk => tasks_of::<OnDisk<ShardMachine>>(context, callers),
     }
 }
 
-fn tasks_of<S: Shards>(context: &Context) -> Vec<Task> {
+fn tasks_of<S: Shards>(context: &Context, callers: usize) -> Vec<Task> {
     let served = Served::<S>::default();
     let caller = |_| {
         let caller = Caller { context: context.clone(), served: Rc::clone(&served), routes: [ROOT; KEYS as usize] };
         Box::pin(caller.run()) as Task
     };
-    (0..CALLERS).map(caller).chain([Box::pin(serve(context.clone(), Rc::clone(&served))) as Task]).collect()
+    (0..callers).map(caller).chain([Box::pin(serve(context.clone(), Rc::clone(&served))) as Task]).collect()
 }
 
 async fn serve<S: Shards>(context: Context, served: Served<S>) {
@@ -68,7 +73,7 @@ struct Caller<S> {
 impl<S: Shards> Caller<S> {
     async fn run(mut self) {
         while !self.context.is_stopped() {
-            let key = self.context.rng().below(u64::from(KEYS)) as u8;
+            let key = self.context.any_key();
             let served = self.context.pick(&self.served.borrow().values().cloned().collect::<Vec<_>>());
             if let Some((host, client)) = served {
                 let (context, choice) = (self.context.clone(), self.context.rng().below(10));
@@ -98,26 +103,26 @@ impl<S: Shards> Caller<S> {
         for (command, outcome) in commands.into_iter().zip(outcomes) {
             match outcome {
                 Ok(NOT_OWNER) => {
-                    context.oracle.not_applied(command);
-                    self.reroute(key, group);
+                    context.oracle.not_applied(command, floor);
+                    self.reroute(key, group, floor);
                 }
                 Ok(position) => {
                     context.oracle.written(command, position, floor);
                     context.outcomes.borrow_mut().writes += 1;
                     // The next command of the batch must follow it.
-                    floor = position;
+                    floor.len = position;
                 }
                 // A replica that has restarted no longer has the outputs of its sessions.
                 Err(error)
                     if error.kind == ClientErrorKind::OutputUnavailable && context.kind == MachineKind::OnDisk =>
                 {
-                    context.oracle.applied_without_output(group, command);
+                    context.oracle.applied_without_output(group, command, floor);
                 }
                 Err(error) => {
                     if !error.may_have_applied {
-                        context.oracle.not_applied(command);
+                        context.oracle.not_applied(command, floor);
                     }
-                    self.failed(key, &error, was_used);
+                    self.failed(key, &error, was_used, floor);
                 }
             }
         }
@@ -126,31 +131,41 @@ impl<S: Shards> Caller<S> {
     async fn read(&mut self, client: &Client<S>, key: u8) {
         let context = self.context.clone();
         let (group, floor) = (self.routes[usize::from(key)], context.oracle.floor(key));
-        let (timeout, was_used) = (context.timeout(), context.oracle.has_written(group));
-        match client.read(group, &key.into(), timeout).await {
-            Ok(Length(None)) => self.reroute(key, group),
+        let (timeout, was_used, query) = (context.timeout(), context.oracle.has_written(group), key.into());
+        let outcome = if context.has(Feature::BoundedReads) && context.rng().chance(500) {
+            // The first read lets the replica answer the second by itself. Its clock may be slower by up to 5.5 %.
+            let bound = Duration::from_nanos(BOUND_NANOS * 93 / 100);
+            let end = context.now().plus_nanos(BOUND_NANOS);
+            context.pause(BOUND_NANOS / 2).await;
+            drop(client.bounded_read(group, &query, bound, timeout).await);
+            until(|| context.now() >= end).await;
+            client.bounded_read(group, &query, bound, timeout).await
+        } else {
+            client.read(group, &query, timeout).await
+        };
+        match outcome {
+            Ok(Length(None)) => self.reroute(key, group, floor),
             Ok(Length(Some(len))) => {
                 context.oracle.read(key, len, floor);
                 context.outcomes.borrow_mut().reads += 1;
             }
-            Err(error) => self.failed(key, &error, was_used),
+            Err(error) => self.failed(key, &error, was_used, floor),
         }
     }
 
-    fn reroute(&mut self, key: u8, refused_by: GroupId) {
-        let owner = self.context.oracle.owner(key);
-        if owner == refused_by {
-            self.context.oracle.violate(format!("group {owner} refuses key {key}, which it owns"));
-        }
-        self.routes[usize::from(key)] = owner;
+    fn reroute(&mut self, key: u8, refuser: GroupId, floor: Floor) {
+        self.context.oracle.refused(refuser, key, floor);
+        self.routes[usize::from(key)] = self.context.oracle.owner(key);
     }
 
     /// `was_used`: the group had applied a write before the request began.
-    fn failed(&mut self, key: u8, error: &ClientError, was_used: bool) {
+    fn failed(&mut self, key: u8, error: &ClientError, was_used: bool, floor: Floor) {
         use ClientErrorKind::*;
         let oracle = &self.context.oracle;
         match error.kind {
-            UnknownGroup if !was_used || oracle.deletion(error.group).is_some() => {
+            UnknownGroup
+                if !was_used || !oracle.is_undisturbed_since(floor) || oracle.deletion(error.group).is_some() =>
+            {
                 self.routes[usize::from(key)] = oracle.owner(key);
             }
             Timeout | Interrupted | NotServed | SessionExpired | Closed => {}

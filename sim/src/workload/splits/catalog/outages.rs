@@ -2,13 +2,12 @@
 
 use super::{Context, LEDGER, LONG_TIMEOUT, MILLI, RETRY_NANOS, SECOND, SUBJECT, VICTIM};
 use crate::machines::in_memory::{Add, Ledger};
+use crate::workload::splits::context::both;
 use longboat::{InitOptions, InitialMembers, NewGroup, PlacementError, RestoreOptions, RestorePlacement};
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_io::sim::SimDisk;
 use longboat_raft::{HostId, ProposeOptions, ReplicaId};
 use longboat_rsm::{Pending, PendingBatch};
 use std::collections::BTreeSet;
-use std::io;
 use std::path::Path;
 
 /// A majority of five hosts, without those of the run's ordinary group.
@@ -19,7 +18,7 @@ const IMPORTER: (ReplicaId, HostId) = (ReplicaId(99), HostId(4));
 
 impl Context {
     /// Returns once these hosts are down.
-    pub(super) async fn hold(&self, hosts: impl IntoIterator<Item = HostId>) {
+    pub(crate) async fn hold(&self, hosts: impl IntoIterator<Item = HostId>) {
         self.facts.held.borrow_mut().extend(hosts);
         // A host that is closing is not listed, and still has its disk until the driver's next turn.
         self.pause(MILLI).await;
@@ -27,7 +26,7 @@ impl Context {
     }
 
     /// Waits for the operators' requests under way. An initialization needs all hosts that it has met.
-    pub(super) async fn await_initializations(&self) {
+    pub(crate) async fn await_initializations(&self) {
         self.pause_requests().await;
         self.resume_requests();
     }
@@ -107,24 +106,8 @@ impl Context {
         let mut options = RestoreOptions::default();
         (options.groups, options.allow_unknown_groups) = (Some([SUBJECT].into()), true);
         options.placement = RestorePlacement::Members(InitialMembers::voters([IMPORTER]));
-        loop {
-            self.hold([IMPORTER.1]).await;
-            let ((disk, seed), delays) = (self.disk(IMPORTER.1), self.swarm.disk());
-            // A restore blocks on the disk while nothing else runs, so its operations must complete at once.
-            disk.clear_faults();
-            disk.set_now(self.now());
-            disk.set_delays(0, 0);
-            let log = self.swarm.store(IMPORTER.1, seed);
-            let copied = check_prompt(&disk).and_then(|()| backup.write_to(&disk));
-            let outcome = copied.map_err(Into::into).and_then(|()| backup.restore(&disk, &log, &options));
-            disk.kill();
-            disk.set_delays(delays.latency_nanos, delays.jitter_nanos);
-            self.awaits(format!("group {SUBJECT}: its import gave {outcome:?}"));
-            if outcome.is_ok() {
-                break;
-            }
-            self.pause(RETRY_NANOS).await;
-        }
+        self.hold([IMPORTER.1]).await;
+        self.restore_host(IMPORTER.1, &backup, &options).await;
         self.facts.held.borrow_mut().remove(&IMPORTER.1);
         self.pause(SECOND).await;
         self.facts.held.take();
@@ -161,23 +144,4 @@ impl Context {
         let part = replica.enqueue_reads::<Ledger>(std::iter::once(()), replica.deadline_after(self.timeout())).ok()?;
         Some(self.on(&replica.host, PendingBatch::new(vec![part])).await?.pop()?.ok()?.count)
     }
-}
-
-/// Fails if the disk is stalled.
-fn check_prompt(disk: &SimDisk) -> io::Result<()> {
-    let copy = disk.fork();
-    let mut file = copy.process().create(Path::new("/probe"))?;
-    file.submit_write_sync(0, &[b"probe"]);
-    file.poll_write_sync().unwrap_or(Err(io::ErrorKind::WouldBlock.into()))
-}
-
-/// Runs two tasks at once.
-pub(super) async fn both(one: impl Future, other: impl Future) {
-    let (mut one, mut other) = (Some(Box::pin(one)), Some(Box::pin(other)));
-    std::future::poll_fn(|cx| {
-        one.take_if(|task| task.as_mut().poll(cx).is_ready());
-        other.take_if(|task| task.as_mut().poll(cx).is_ready());
-        if one.is_none() && other.is_none() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
-    })
-    .await;
 }

@@ -1,10 +1,12 @@
 //! Loses hosts for good under load, and recovers as the runbook says: under faults, at two hosts at once, and with a lost
 //! host that returns. The hosts then come back empty, and the controller must regrow every group.
 
-use super::outages::{MAJORITY, both};
-use super::{Context, LONG_TIMEOUT, RETRY_NANOS, RunningHost, SECOND};
+use super::outages::MAJORITY;
+use super::{Context, LONG_TIMEOUT, RETRY_NANOS, RunningHost};
 use crate::machines::shard::KEYS;
+use crate::workload::mixed::Feature;
 use crate::workload::splits::Client;
+use crate::workload::splits::context::both;
 use longboat::{PlacementError, RecoverOptions, RecoveryOutcome, RecoveryReport};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, HostId};
@@ -15,11 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 type Impaired = RefCell<BTreeSet<GroupId>>;
 
 impl Context {
-    pub(super) async fn lose_and_recover(&self) {
+    /// Returns the lost hosts. Operators pause meanwhile, and clients do not.
+    pub(crate) async fn lose_and_recover(&self) -> BTreeSet<HostId> {
+        self.awaits("the catalog does not get its voters".to_owned());
         self.wait_until(|| self.can_lose_victim()).await;
         self.await_initializations().await;
-        // Splits and moves come first.
-        self.pause(2 * SECOND).await;
         let spared = self.rng().below(2 * MAJORITY.len() as u64) as usize;
         let lost: BTreeSet<_> = MAJORITY.into_iter().filter(|host| MAJORITY.get(spared) != Some(host)).collect();
         self.hold(lost.clone()).await;
@@ -40,10 +42,13 @@ impl Context {
         }
         self.facts.created.borrow_mut().retain(|group, _| is_complete && !impaired.contains(group));
         self.facts.deleted.borrow_mut().retain(|_, _| is_complete);
-        self.set_policy().await;
+        if self.has(Feature::Catalog) {
+            self.set_policy().await;
+        }
         self.resume_requests();
-        self.facts.to_wipe.replace(lost);
+        self.facts.to_wipe.replace(lost.clone());
         self.facts.held.take();
+        lost
     }
 
     /// Repeats the recovery, and follows its remedies, until every group serves.
@@ -54,7 +59,7 @@ impl Context {
             self.awaits(format!("the recovery gave {report:?}"));
             let is_impaired = |outcome| matches!(outcome, RecoveryOutcome::MayHaveLostWrites | RecoveryOutcome::Gone);
             impaired.borrow_mut().extend(report.groups.iter().filter(|g| is_impaired(g.outcome)).map(|g| g.group));
-            if report.is_complete() && report.used_catalog {
+            if report.is_complete() && report.used_catalog == self.has(Feature::Catalog) {
                 self.outcomes.borrow_mut().recoveries = report.groups.len() as u64;
                 return;
             }
@@ -74,6 +79,7 @@ impl Context {
         let named = |reason: &str| reason.split_once("delete-group ")?.1.split_once('`')?.0.parse().ok().map(GroupId);
         for group in reasons().filter_map(named) {
             impaired.borrow_mut().insert(group);
+            self.oracle.forfeit(group);
             let delete = |host: &RunningHost| {
                 let deletion = host.node.placement().delete_group(group, LONG_TIMEOUT);
                 async {
@@ -88,7 +94,7 @@ impl Context {
 
     /// Reads every group, and has the oracle compare the result with what was acknowledged.
     async fn check_recovered(&self, reported: (&BTreeSet<GroupId>, bool)) -> Result<(), String> {
-        let (changes, hosts) = (self.oracle.changes(), self.hosts());
+        let (children, lasts, hosts) = (self.oracle.children(), self.oracle.last_writes(), self.hosts());
         let is_away =
             |host: &HostId| self.facts.held.borrow().contains(host) || self.facts.refused.borrow().contains(host);
         if hosts.len() != (1..=self.host_count).map(HostId).filter(|host| !is_away(host)).count() {
@@ -108,9 +114,9 @@ impl Context {
         }
         let is_same =
             |host: &RunningHost| self.hosts().iter().any(|now| std::sync::Arc::ptr_eq(&now.shared, &host.shared));
-        if changes != self.oracle.changes() || !hosts.iter().all(is_same) {
+        if children != self.oracle.children() || !hosts.iter().all(is_same) {
             return Err("the groups or the hosts still change".to_owned());
         }
-        self.oracle.end_recovery(&found, &recovered, reported)
+        self.oracle.end_recovery((&found, &lasts), &recovered, reported)
     }
 }
