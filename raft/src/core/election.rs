@@ -535,6 +535,10 @@ impl Core {
             Body::RequestVote { pre: true, .. } => {
                 self.send_held(from, Body::VoteResponse { pre: true, granted: false });
             }
+            // This replica's own vote requests do not reach a candidate that joined after the membership that it knows.
+            Body::RequestVote { pre: false, .. } if self.leader.is_none() && !self.membership.is_voter(from) => {
+                self.send_held(from, Body::VoteResponse { pre: false, granted: false });
+            }
             _ => self.dropped += 1,
         }
     }

@@ -103,6 +103,16 @@ fn a_vote_in_an_earlier_term_is_not_answered() {
     assert!(c.net.is_empty());
 }
 
+/// Without pre-vote, the voter's own campaigns would otherwise keep it ahead of the only electable candidate forever.
+#[test]
+fn a_candidate_of_an_earlier_term_that_the_voter_does_not_know_is_told_the_term() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.give(request_vote(1, 3, 5, LogPos::ZERO));
+    c.net.clear();
+    c.give(request_vote(4, 3, 4, pos(2, 9)));
+    assert_eq!(answer(&mut c), (5, NO));
+}
+
 #[test]
 fn no_vote_is_granted_in_a_term_that_has_a_leader() {
     let mut c = Cluster::new(&[1, 2, 3]);
