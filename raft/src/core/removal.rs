@@ -24,6 +24,7 @@ use crate::ids::{Index, ReplicaId, Term};
 use crate::lazy_box::Emptied;
 use crate::log::Slice;
 use crate::log::run::{EntryKind, Origin, Run, RunBuilder};
+use crate::membership::Membership;
 use crate::membership::changer::ConfigChange;
 use crate::message::Body;
 use crate::sometimes;
@@ -98,25 +99,27 @@ impl Core {
         self.config.see_off_removed && self.removal.seen >= self.membership.change_id
     }
 
-    /// Whether `replica` is removed, or this leader has appended the change that removes it. It is not sent the entries
+    /// Whether `replica` is removed, or this leader's log has the change that removes it. It is not sent the entries
     /// after that change, so it could not learn the outcome of a proposal among them.
     pub fn is_leaving(&self, replica: ReplicaId) -> bool {
         self.membership.removed.contains(&replica)
-            || self
-                .pending_config()
-                .is_some_and(|change| self.membership.after(&change, self.pending_change).removed.contains(&replica))
+            || self.pending_membership().is_some_and(|members| members.removed.contains(&replica))
     }
 
-    /// The membership change that this leader has appended, until it takes effect.
-    fn pending_config(&self) -> Option<ConfigChange> {
-        if self.role != Role::Leader || !self.has_pending_change() {
+    /// The membership after the changes in this leader's log that are not in effect yet, if there are any in memory.
+    fn pending_membership(&self) -> Option<Membership> {
+        if self.role != Role::Leader || !self.has_pending_config() {
             return None;
         }
-        let Slice::Runs(runs) = self.log.entries(self.pending_change, self.pending_change, usize::MAX) else {
+        let Slice::Runs(runs) = self.log.entries(self.apply.handed.next(), self.pending_change, usize::MAX) else {
             return None;
         };
-        let entry = runs.first()?.entries().find(|entry| entry.kind == EntryKind::Config)?;
-        ConfigChange::decode(entry.payload).ok()
+        let entries = runs.iter().filter(|run| run.has_config()).flat_map(Run::entries);
+        let mut members = Membership::clone(&self.membership);
+        for entry in entries.filter(|entry| entry.kind == EntryKind::Config) {
+            members = members.after(&ConfigChange::decode(entry.payload).ok()?, entry.index);
+        }
+        Some(members)
     }
 
     /// Whether all replicas removed so far can delete their logs and votes. Until then, members that do not know that

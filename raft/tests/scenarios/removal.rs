@@ -147,3 +147,17 @@ fn removed_candidate_stops_campaigning() {
     assert!(got_removal_notice(&mut c, 3));
     assert_eq!(c.core(3).role(), Role::Follower);
 }
+
+#[test]
+fn a_new_leader_knows_who_is_leaving_by_an_inherited_change() {
+    let mut c = Cluster::elected_among(&[1, 2, 3, 4], |_| {});
+    c.lost = |message| matches!(message.body, Body::AppendAccepted { .. });
+    c.write_change(1, ConfigChange::remove(id(4)));
+    c.write(1, &["a"]);
+    assert!(c.core(1).is_leaving(id(4)));
+    c.start_campaign(2);
+    c.settle();
+    assert_eq!(c.leaders(), [2]);
+    assert!(c.core(2).membership().contains(id(4)));
+    assert_eq!([3, 4].map(|n| c.core(2).is_leaving(id(n))), [false, true]);
+}
