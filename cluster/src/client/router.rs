@@ -75,17 +75,25 @@ impl Router {
         host == leader || (is_prompt() && !(host == rpc.id() && rpc.is_unreachable(leader)))
     }
 
-    /// The local replica and its leader's host, if it is ready and relays.
+    /// The local replica and its leader's host, if it is ready and relays. A follower that is being replaced is passed
+    /// over, because its removal could cut it off from the outcome of a command.
     pub(super) fn local_replica(&self, group: GroupId) -> Option<(Arc<GroupShared>, HostId)> {
         let replica = self.host().group(group)?;
-        let leader = leader_host(&replica).filter(|leader| self.relays(self.host().config.host, *leader))?;
-        Some((replica, leader))
+        let own = self.host().config.host;
+        let leader = leader_host(&replica).filter(|leader| self.relays(own, *leader))?;
+        (leader == own || !is_being_replaced(&replica)).then_some((replica, leader))
     }
 
     /// Whether the local replica would be given `request`.
     pub(super) fn serves(&self, replica: &GroupShared, request: &Request) -> bool {
         self.server.check(&self.name, replica, request).is_ok()
     }
+}
+
+fn is_being_replaced(replica: &GroupShared) -> bool {
+    let (id, members) = (replica.replica, replica.membership());
+    members.promotions.values().any(|old| *old == Some(id))
+        || (members.auto_leave && members.outgoing.contains(&id) && !members.voters.contains(&id))
 }
 
 impl Path {

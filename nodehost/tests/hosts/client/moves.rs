@@ -1,7 +1,7 @@
 //! Commands without a session, while the replica that takes them is moved away.
 
 use super::GROUP;
-use super::machines::Texts;
+use super::machines::{Bag, Texts};
 use longboat::*;
 use std::sync::atomic::{AtomicBool, Ordering};
 use testkit::*;
@@ -47,4 +47,22 @@ fn moving_the_leader_fails_no_command() {
 #[test]
 fn moving_a_follower_fails_no_command() {
     no_outcome_is_unknown(|[_, follower]| follower);
+}
+
+/// The follower's state machine is held, so only a command that goes to another replica can complete.
+#[test]
+fn a_client_passes_over_its_own_follower_while_that_is_being_replaced() {
+    let hosts = Hosts::start(4, |setup| setup.factory::<Bag>("bag"));
+    let clients = Vec::from_iter(hosts.iter().map(|host| host.client::<Bag>("bag").unwrap()));
+    hosts.create(GROUP, "bag", &[1, 2, 3]).unwrap();
+    let follower = nth_after(hosts.leader(GROUP), 1);
+    let old = hosts[follower].replica(GROUP).unwrap();
+    hosts.probe(4).hold(Call::Recover);
+    let moving = hosts[4].move_replica(GROUP, old.info().replica, HostId(4), None, TIMEOUT);
+    wait_for("the replacement", || !old.membership().promotions.is_empty());
+    hosts.probe(follower).hold(Call::Apply);
+    let outcomes = clients[follower as usize - 1].propose_batch(GROUP, &[7, 8], TIMEOUT).wait();
+    [follower, 4].into_iter().for_each(|id| hosts.probe(id).release());
+    assert_eq!(outcomes, [Ok(1), Ok(2)]);
+    moving.wait().unwrap();
 }
