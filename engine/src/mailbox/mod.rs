@@ -213,15 +213,18 @@ impl ApplyTask {
 /// The items of a task. Most tasks have one.
 pub type ApplyItems = SmallVec<[ApplyItem; 1]>;
 
+/// A run, its waiter, and the index through which it is applied.
+pub type RunPart = (Run, Option<Waiter>, Index);
+
 /// One operation on a state machine.
 #[derive(Debug)]
 pub enum ApplyItem {
     /// Apply a committed run, and resolve its waiter.
     Run(Run, Option<Waiter>),
-    /// Continue a run that is applied through this index.
-    Resume(Box<(Run, Option<Waiter>, Index)>),
+    /// Continue a run.
+    Resume(Box<RunPart>),
     /// Do so after a delay, because the state machine has deferred the next command for this reason.
-    Defer(Box<((Run, Option<Waiter>, Index), String)>),
+    Defer(Box<(RunPart, String)>),
     /// Apply a split, and then the run that holds it.
     Split(Box<(SplitTask, Run)>),
     /// Answer reads, which need the state machine to have reached this index.
