@@ -1,9 +1,9 @@
 //! The commands that operate a running host through its admin socket.
 
-use crate::text::{Out, cell, items};
+use crate::text::{Out, cell, items, note};
 use crate::{Outcome, report};
 use clap::{ArgGroup, Args, Subcommand};
-use longboat::{AdminClient, AdminError};
+use longboat::{AdminClient, AdminError, FEATURE_LEVEL};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -158,11 +158,20 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
             })?
         }
         Live::Upgrade(Upgrade::Finalize(host)) => {
-            host.show(&json!({ "command": "finalize_upgrade" }), |out, done| {
+            let done = host.show(&json!({ "command": "finalize_upgrade" }), |out, done| {
                 let level =
                     done["finalized_level"].as_u64().map(|level| format!(" at level {level}")).unwrap_or_default();
                 out.line(format!("host {}: upgrade finalized{level}; the other hosts follow", cell(&done["host"])))
-            })?
+            })?;
+            // A build that reports no level is older than any that does.
+            if done["finalized_level"].as_u64().is_none_or(|level| level < u64::from(FEATURE_LEVEL)) {
+                note(format_args!(
+                    "warning: host {} runs an older build, so level {FEATURE_LEVEL} is not finalized; upgrade every \
+                     host, then run this command again",
+                    cell(&done["host"])
+                ));
+            }
+            done
         }
     };
     Ok(true)
