@@ -3,6 +3,7 @@
 //! Keys are stored as they are, so a split moves no data. Invariants: the stored ranges never overlap, and every key lies
 //! in one of them. A range without an applied index is incomplete, and is not read.
 
+mod contents;
 mod pairing;
 
 pub use pairing::Pairing;
@@ -13,6 +14,7 @@ use rocksdb::{DB, Direction, IngestExternalFileOptions, IteratorMode, Options, R
 use rocksdb::{Snapshot, SstFileWriter, WriteBatch};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{hash::Hasher, io::Read, io::Write, ops::Range, path::Path, path::PathBuf, sync::Arc};
 
@@ -136,13 +138,10 @@ impl Store {
         dir.join("db")
     }
 
-    /// Every group, with its keys.
-    fn ranges(&self) -> Result<Vec<(GroupId, Range<String>)>> {
+    /// Every group, with its row.
+    fn ranges(&self) -> Result<BTreeMap<GroupId, Meta>> {
         let parse = |(id, row): Row| {
-            Ok((
-                GroupId(u64::from_be_bytes(user(id[..].try_into())?)),
-                user(serde_json::from_slice::<Meta>(&row))?.keys,
-            ))
+            Ok((GroupId(u64::from_be_bytes(user(id[..].try_into())?)), user(serde_json::from_slice(&row))?))
         };
         self.db.iterator_cf(self.cf("meta"), IteratorMode::Start).map(|row| user(row).and_then(parse)).collect()
     }
@@ -186,7 +185,7 @@ impl Store {
     /// shrink, so the wider of two that overlap is the older.
     fn claim(&self, group: GroupId, keys: &Range<String>) -> Result {
         let _claims = self.claims.lock();
-        for (other, theirs) in self.ranges()? {
+        for (other, Meta { keys: theirs, .. }) in self.ranges()? {
             if other != group && theirs.start < keys.end && keys.start < theirs.end {
                 let is_older = theirs.start <= keys.start && keys.end <= theirs.end;
                 let error = if is_older { MachineError::RecoveryDeferred } else { MachineError::StateObsolete };

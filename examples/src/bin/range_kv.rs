@@ -180,7 +180,9 @@ async fn read_line(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<
         line.clear();
     }
     Ok(Some(match line.last() {
-        _ if is_too_long => Err(format!("the line is longer than {LINE_BYTES_MAX} bytes").into()),
+        _ if is_too_long => {
+            Err(format!("the line is longer than {LINE_BYTES_MAX} bytes, counting its line feed").into())
+        }
         None => return Ok(None),
         Some(b'\n') => String::from_utf8(line).map_err(|error| format!("the line is not UTF-8: {error}").into()),
         // It may be the beginning of another request.

@@ -1,11 +1,12 @@
 //! Keeps a store with its host's data directory. Either one alone, or beside another version of the other, would serve
 //! ranges that lack keys or that no replica owns.
 //!
-//! Both hold a random token, which changes at each start and clean stop. A store and a directory of release 0.1.2 have
-//! none, and so match each other.
+//! Both hold a random token, which changes at each start and clean stop. Their [contents](super::contents) must agree too,
+//! since a copy from the same run has the same token. A store without a token, as of release 0.1.2, is judged by its
+//! contents alone. So removing a store's token undoes any pairing.
 
-use super::Store;
-use longboat::{GroupEpoch, GroupId, NodeHostConfig, StoreReader, StoreReaderError};
+use super::{Store, contents::Replicas};
+use longboat::{GroupEpoch, GroupId, NodeHostConfig};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -29,38 +30,6 @@ struct Record {
     restored: BTreeSet<(GroupId, GroupEpoch)>,
 }
 
-/// What a data directory expects of its store.
-#[derive(Default)]
-struct Replicas {
-    /// Whether the store has the only local copy of some replica's state.
-    need_store: bool,
-    /// The replicas that get their state from the data directory.
-    restored: BTreeSet<(GroupId, GroupEpoch)>,
-    removed: BTreeSet<GroupId>,
-}
-
-impl Replicas {
-    fn read(config: &NodeHostConfig) -> Result<Self> {
-        let mut replicas = Self::default();
-        let reader = match StoreReader::open(&config.data_dir, config.journal_dir.as_deref()) {
-            Err(StoreReaderError::NoStore(_)) => return Ok(replicas),
-            // Opening the host repairs or reports this.
-            Err(StoreReaderError::Store(_)) => return Ok(Self { need_store: true, ..replicas }),
-            reader => reader?,
-        };
-        for stored in reader.groups() {
-            if stored.removed {
-                replicas.removed.insert(stored.group);
-            } else if reader.needs_own_storage(stored.group) {
-                replicas.need_store = true;
-            } else {
-                replicas.restored.insert((stored.group, stored.epoch));
-            }
-        }
-        Ok(replicas)
-    }
-}
-
 /// A store and a data directory that belong together.
 #[derive(Debug)]
 pub struct Pairing {
@@ -76,13 +45,12 @@ impl Pairing {
         let (in_store, in_data_dir) = (db.join(FILE), config.data_dir.join(FILE));
         let refuse = |cause: &str| -> Result<(Arc<Store>, Self)> {
             let remedy = match replicas.need_store {
-                true => "correct the paths, or empty both and repair the host",
-                false => {
-                    "correct the paths, or delete the store if the data directory was wiped or restored on purpose"
-                }
+                true => "or, if the right one is lost, move both aside and repair the host or restore a backup",
+                false => "or move the store aside if the data directory was wiped or restored on purpose",
             };
             let (store, data_dir) = (dir.display(), config.data_dir.display());
-            Err(format!("the store {store} does not belong to the data directory {data_dir}: {cause}; {remedy}").into())
+            let problem = format!("the store {store} does not belong to the data directory {data_dir}");
+            Err(format!("{problem}: {cause}; correct the paths, {remedy}").into())
         };
         // Before the store is created, since it would then pass for one of release 0.1.2.
         if replicas.need_store && !db.join("CURRENT").try_exists()? {
@@ -90,20 +58,40 @@ impl Pairing {
         }
         let store = Store::open(dir)?;
         let (record, token): (Record, Option<u64>) = (read(&in_store)?, read(&in_data_dir)?);
-        let groups: BTreeSet<GroupId> = store.ranges()?.into_iter().map(|(group, _)| group).collect();
-        let is_blank = record.token.is_none() && groups.is_empty();
-        let is_paired = token == record.token || token.is_some() && token == record.next;
-        if !is_paired && (replicas.need_store || !is_blank) {
-            return refuse("they were not last used together");
-        }
+        let (ranges, mismatch) = (store.ranges()?, replicas.mismatch(&store)?);
+        let is_paired = token.is_some() && [record.token, record.next].contains(&token);
         if !replicas.need_store {
             // A restore in place keeps the token.
             let resumed: BTreeSet<GroupId> = record.restored.intersection(&replicas.restored).map(|id| id.0).collect();
-            if groups.iter().any(|group| !resumed.contains(group) && !replicas.removed.contains(group)) {
-                return refuse("the store has ranges, but the data directory is empty or was restored");
+            let is_restored = |group: &GroupId| replicas.restored.iter().any(|id| id.0 == *group);
+            if ranges.keys().any(|group| !resumed.contains(group) && (!is_paired || is_restored(group))) {
+                return refuse("the store has ranges, but the data directory needs none or was restored");
             }
+        }
+        if let Some(mismatch) = mismatch {
+            return refuse(&mismatch);
+        }
+        if !is_paired && !ranges.is_empty() && ranges.keys().all(|group| replicas.removed.contains(group)) {
+            return refuse("the store has only ranges that have left this host");
+        }
+        if !is_paired && record.token.is_some() {
+            let undo = format!("to adopt the store if it is the right one, remove the file {}", in_store.display());
+            return refuse(&format!("they were not last used together ({undo})"));
+        }
+        if !is_paired && replicas.need_store {
+            let (store, data_dir) = (dir.display(), config.data_dir.display());
+            tracing::info!(%store, %data_dir, "adopting a store that is not paired");
+        }
+        if !replicas.need_store {
             // A restore removes replicas without calling `on_delete`.
-            groups.intersection(&replicas.removed).try_for_each(|group| store.delete(*group))?;
+            ranges
+                .keys()
+                .filter(|group| replicas.removed.contains(group))
+                .try_for_each(|group| store.delete(*group))?;
+        }
+        if ranges.is_empty() {
+            // The host begins to load them before the token is renewed.
+            write(&in_store, &Record { restored: replicas.restored.clone(), ..record })?;
         }
         Ok((store, Self { in_store, in_data_dir, restored: replicas.restored }))
     }

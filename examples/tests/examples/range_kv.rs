@@ -90,6 +90,20 @@ impl Site {
         ["store store-1", "host-1", remedy].into_iter().for_each(|part| assert_has(&self.log(), part));
     }
 
+    /// Fills the keys "a", "b" and "c" of host 1, and waits until each has a range of its own.
+    fn split(&self) {
+        for key in ["a", "b", "c"] {
+            self.expect(1, &format!("put {key} {}", "v".repeat(1_500)), DONE);
+        }
+        let is_alone = |count: &[u8]| self.ask(1, count).unwrap().starts_with("{\"Count\":[1,");
+        wait_for("the splits", || is_alone(b"count a\n") && is_alone(b"count b\n"));
+    }
+
+    /// Leaves a directory as release 0.1.2 does.
+    fn unpair(&self, name: &str) {
+        fs::remove_file(self.path(name).join("range-pairing")).unwrap();
+    }
+
     fn wipe(&self, name: &str) {
         fs::remove_dir_all(self.path(name)).unwrap();
     }
@@ -175,7 +189,9 @@ fn sigterm_closes_the_host_beside_an_idle_client() {
 fn a_wiped_directory_is_refused_and_nothing_is_lost() {
     let (site, process) = Site::with_a_key();
     drop(process);
-    for (name, remedy) in [("host-1", "delete the store"), ("store-1", "empty both"), ("store-1/db", "empty both")] {
+    for (name, remedy) in
+        [("host-1", "move the store aside"), ("store-1", "move both aside"), ("store-1/db", "move both aside")]
+    {
         fs::rename(site.path(name), site.path("aside")).unwrap();
         (0..2).for_each(|_| site.expect_refusal(remedy));
         fs::rename(site.path("aside"), site.path(name)).unwrap();
@@ -193,11 +209,118 @@ fn an_older_copy_of_either_directory_is_refused() {
     let process = site.start(1);
     site.expect(1, "put a new", DONE);
     drop(process);
-    for (name, copy) in copies {
+    for ((name, copy), cause) in copies.into_iter().zip(["ahead of its log", "not last used together"]) {
         site.swap(name, copy);
-        site.expect_refusal("not last used together");
+        site.expect_refusal(cause);
         site.swap(name, copy);
     }
+    let _process = site.start(1);
+    site.expect(1, "get a", "new");
+}
+
+#[test]
+fn an_unpaired_store_is_adopted_only_if_its_contents_agree() {
+    let (site, process) = Site::with_a_key();
+    stop(process);
+    ["host-1", "store-1/db"].into_iter().for_each(|name| site.unpair(name));
+    let refuse = |other: &Site, cause| {
+        fs::create_dir(site.path("other")).unwrap();
+        copy_dir(&other.path("store-1"), &site.path("other"));
+        site.unpair("other/db");
+        site.swap("store-1", "other");
+        site.expect_refusal(cause);
+        site.swap("store-1", "other");
+        site.wipe("other");
+    };
+    let other = Site::new(1);
+    let process = other.start(1);
+    other.expect(1, "init 1", DONE);
+    other.expect(1, "put a foreign", DONE);
+    stop(process);
+    refuse(&other, "the range of group 1");
+    let process = other.start(1);
+    (0..20).for_each(|_| other.expect(1, "put a foreign", DONE));
+    stop(process);
+    refuse(&other, "ahead of its log");
+
+    let process = site.start(1);
+    site.expect(1, "get a", "old");
+    assert_has(&site.log(), "adopting");
+    site.split();
+    stop(process);
+    let empty = Site::new(1);
+    let process = empty.start(1);
+    empty.expect(1, "replicas", "[]");
+    stop(process);
+    refuse(&empty, "is missing");
+}
+
+#[test]
+fn the_unpaired_store_that_a_range_has_moved_to_is_refused() {
+    let site = Site::new(2);
+    let processes = [1, 2].map(|id| site.start(id));
+    site.expect(1, "init 1", DONE);
+    ["a", "b"].into_iter().for_each(|key| site.expect(1, &format!("put {key} {}", "v".repeat(1_500)), DONE));
+    let replicas = |id| serde_json::from_str::<Vec<[u64; 2]>>(&site.ask(id, b"replicas\n").unwrap()).unwrap();
+    let [child, replica] = until("a split", || replicas(1).into_iter().find(|ids| ids[0] != 1));
+    site.expect(1, &format!("move {child} {replica} 2"), DONE);
+    wait_for("the removal", || replicas(1).len() == 1);
+    processes.into_iter().for_each(stop);
+    ["host-1", "store-2/db"].into_iter().for_each(|name| site.unpair(name));
+    site.swap("store-1", "store-2");
+    site.expect_refusal("have left this host");
+}
+
+/// Release 0.1.2 leaves the token in a data directory that it restores, and gives the new store none.
+#[test]
+fn an_unpaired_store_is_adopted_by_a_paired_data_directory() {
+    let (site, process) = Site::with_a_key();
+    site.split();
+    drop(process);
+    site.unpair("store-1/db");
+    let _process = site.start(1);
+    site.expect(1, "get c", "vvv");
+    assert_has(&site.log(), "adopting");
+}
+
+/// Copies a store as if during the host's next run, and returns the function that gives the copy that run's token.
+fn copy_in_next_run(site: &Site) -> impl Fn() {
+    site.copy("store-1", "copy");
+    || _ = fs::copy(site.path("store-1/db/range-pairing"), site.path("copy/db/range-pairing")).unwrap()
+}
+
+#[test]
+fn a_copy_from_the_same_run_is_refused_if_it_lacks_a_range() {
+    let (site, process) = Site::with_a_key();
+    stop(process);
+    let share_token = copy_in_next_run(&site);
+    let process = site.start(1);
+    site.split();
+    drop(process);
+    share_token();
+    site.swap("store-1", "copy");
+    site.expect_refusal("the range of group");
+    site.swap("store-1", "copy");
+    let _process = site.start(1);
+    site.expect(1, "get c", "vvv");
+}
+
+#[test]
+fn a_copy_that_the_log_completes_does_not_lock_out_the_original() {
+    let (site, process) = Site::with_a_key();
+    stop(process);
+    let share_token = copy_in_next_run(&site);
+    let process = site.start(1);
+    site.expect(1, "put a new", DONE);
+    drop(process);
+    share_token();
+    site.swap("store-1", "copy");
+    let process = site.start(1);
+    site.expect(1, "get a", "new");
+    stop(process);
+    site.swap("store-1", "copy");
+    site.expect_refusal("remove the file store-1/db/range-pairing");
+    site.unpair("store-1/db");
     let _process = site.start(1);
     site.expect(1, "get a", "new");
 }
@@ -209,16 +332,13 @@ fn a_restored_host_starts_once_its_store_is_deleted() {
     site.longboat("cluster init --data-dir host-1");
     site.longboat("cluster backup --data-dir host-1 --to backup");
     for (is_in_place, from) in [(true, "backup --remove-unknown-groups"), (false, "backup"), (false, "host-backup")] {
-        for key in ["a", "b", "c"] {
-            site.expect(1, &format!("put {key} {}", "v".repeat(1_500)), DONE);
-        }
-        wait_for("a split", || site.ask(1, b"count a\n").unwrap().starts_with("{\"Count\":[1,"));
+        site.split();
         drop(process);
         if !is_in_place {
             site.wipe("host-1");
         }
         site.longboat(&format!("restore --data-dir host-1 --host-id 1 --from {from}"));
-        site.expect_refusal("delete the store");
+        site.expect_refusal("move the store aside");
         site.wipe("store-1");
         process = site.start(1);
         site.expect(1, "get a", "old");

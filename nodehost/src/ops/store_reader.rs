@@ -13,7 +13,7 @@ use longboat_raft::{
     Run, SessionCall, StoreId, Term,
 };
 use longboat_rsm::lineage::SplitChild;
-use longboat_rsm::snapshot::SnapshotStore;
+use longboat_rsm::snapshot::{Content, SnapshotStore};
 use longboat_rsm::{MachineKind, packed};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -212,6 +212,27 @@ impl StoreReader {
         let is_in_memory = file.is_ok_and(|file| file.header().kind != MachineKind::OnDisk);
         let is_replaced = self.snapshots.distrusts_storage(group, replica, state.bootstrap.epoch).unwrap_or(false);
         !(snapshot.meta.membership.is_witness(replica) || is_in_memory || is_replaced)
+    }
+
+    /// The indexes that [`DiskMachine::open`](crate::DiskMachine::open) can return if the replica's storage is intact: from
+    /// the last command that its snapshot cannot restore to the end of its log.
+    ///
+    /// Returns `None` if the replica is quarantined, does not [need its storage](Self::needs_own_storage), or awaits a snapshot
+    /// that replaces it. A split in place creates a child's storage before the child has a log.
+    pub fn storage_bounds(&self, group: GroupId) -> Option<RangeInclusive<Index>> {
+        let state = self.state(group).ok().filter(|state| state.quarantined.is_none())?;
+        let replica = state.bootstrap.replica;
+        let is_replaced = self.snapshots.distrusts_storage(group, replica, state.bootstrap.epoch).unwrap_or(true);
+        let needed = match &state.snapshot {
+            None => Index::ZERO,
+            // A snapshot has no file if it is at a command, and has nothing else to record.
+            Some(snapshot) if snapshot.bytes == 0 => snapshot.meta.pos.index,
+            Some(snapshot) => match self.snapshots.open(group, replica, snapshot.meta.pos.index) {
+                Ok(file) if file.header().content == Content::Metadata => file.header().last_command,
+                _ => Index::ZERO,
+            },
+        };
+        (!is_replaced && self.needs_own_storage(group)).then_some(needed..=state.last.index)
     }
 
     /// Passes the entries in `range`, committed or not, to `visit` in order, after verifying their checksums.
