@@ -170,10 +170,11 @@ impl BackupDir {
     /// Durably gives an incoming export its name. One that has this name already stays, since a manifest may list it.
     pub(super) fn publish_incoming(&self, name: ExportName) -> io::Result<()> {
         if self.disk.exists(&self.export(name))? {
-            return self.remove_incoming(name.group);
+            self.remove_incoming(name.group)?;
+        } else {
+            self.disk.sync_dir(&self.incoming(name.group))?;
+            self.disk.rename(&self.incoming(name.group), &self.export(name))?;
         }
-        self.disk.sync_dir(&self.incoming(name.group))?;
-        self.disk.rename(&self.incoming(name.group), &self.export(name))?;
         self.disk.sync_dir(&self.exports(name.stale))
     }
 

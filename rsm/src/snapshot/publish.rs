@@ -1,6 +1,8 @@
 //! Publishes a temporary directory as a snapshot, in steps: sync the file, rename, sync the directories.
 //!
 //! The footer is written by the call that syncs the file, so a file without one was never published.
+//!
+//! Invariant: an export that has its final name is never removed, since a retry or a resumed backup may have adopted it.
 
 use super::error::SnapshotError;
 use super::export;
@@ -87,7 +89,7 @@ enum Stage {
     Failed,
 }
 
-/// A snapshot being published. Dropping it before it is done removes its files.
+/// A snapshot being published. Dropping it before it is done removes its files, except those of a renamed export.
 #[derive(Debug)]
 pub struct Publication {
     dest: Destination,
@@ -122,6 +124,11 @@ impl Publication {
         &self.header
     }
 
+    /// Whether a stop can still undo it.
+    pub(super) fn is_revocable(&self) -> bool {
+        self.dest.export.is_none() || self.stage <= Stage::Rename
+    }
+
     /// Runs the steps before the rename, leaving the file durable, closed and unpublished.
     pub(super) fn write(&mut self) -> Result<(), SnapshotError> {
         self.run_until(Stage::Rename)
@@ -149,7 +156,7 @@ impl Publication {
     /// Runs the next step. Returns `Blocked` during a sync, and `Done` once the final name is durable.
     ///
     /// # Errors
-    /// Any failure is final and leaves the snapshot unpublished.
+    /// Any failure is final. It leaves the snapshot unpublished, or an export whose name may not be durable.
     pub fn step(&mut self) -> Result<JobState, SnapshotError> {
         match self.next() {
             Ok(state) => Ok(state),
@@ -223,7 +230,9 @@ impl Publication {
         let mut given = store.names.given.lock();
         store.disk.rename(&self.temp.path, &target)?;
         self.temp.armed = false;
-        given.insert(target, self.temp.path.clone());
+        if export.is_none() {
+            given.insert(target, self.temp.path.clone());
+        }
         Ok(())
     }
 
@@ -244,7 +253,7 @@ impl Publication {
         own
     }
 
-    /// Undoes a rename that may not be durable. `temp` removes itself.
+    /// Undoes a rename in the store that may not be durable. `temp` removes itself.
     fn fail(&mut self) {
         self.stage = Stage::Failed;
         let Destination { store, group, index, .. } = &self.dest;
@@ -279,13 +288,15 @@ pub struct PublishJob {
 }
 
 impl PublishJob {
-    /// Creates the job. `on_done` is called once, after the snapshot is durable or its files are removed.
+    /// Creates the job. `on_done` is called once, after the snapshot is durable or its temporary files are removed.
     pub fn new(writer: SnapshotWriter, stop: Arc<AtomicBool>, on_done: Report<()>) -> Self {
         Self { writer: Some(writer), publication: None, stop, outcome: Outcome::new(on_done) }
     }
 
     fn next(&mut self) -> Result<JobState, SnapshotError> {
-        check_stop(&self.stop)?;
+        if self.publication.as_ref().is_none_or(Publication::is_revocable) {
+            check_stop(&self.stop)?;
+        }
         if let Some(writer) = self.writer.take() {
             self.publication = Some(writer.finish()?);
         }

@@ -305,7 +305,9 @@ impl SaveJob {
     }
 
     fn next(&mut self) -> Result<JobState, SnapshotError> {
-        check_stop(&self.stop)?;
+        if !matches!(&self.stage, Stage::Publish(publication) if !publication.is_revocable()) {
+            check_stop(&self.stop)?;
+        }
         match std::mem::replace(&mut self.stage, Stage::Begin) {
             Stage::Sync => {
                 sometimes!("snapshot-without-a-file");

@@ -23,6 +23,10 @@ enum Action {
     Create,
     Write,
     Rename,
+    /// One rename of an export takes effect, and returns late.
+    LateRename,
+    /// One sync of the volume's directory fails late.
+    FailingSync,
 }
 
 /// The real file system, except that one kind of call blocks in the volume.
@@ -34,6 +38,8 @@ struct Shared {
     frozen: Mutex<Option<Action>>,
     thawed: Condvar,
     blocked: AtomicU64,
+    /// The finished syncs and removals of directories in the volume.
+    directory_calls: AtomicU64,
     /// The snapshot directory takes no more files.
     is_data_full: AtomicBool,
 }
@@ -55,6 +61,20 @@ impl Volume {
             self.0.thawed.wait_while_for(&mut frozen, |frozen| frozen.is_some(), 2 * TIMEOUT);
         }
         Ok(OsFileSystem::default())
+    }
+
+    /// Blocks only the first call. Returns whether this was it.
+    fn enter_once(&self, action: Action) -> bool {
+        let mut frozen = self.0.frozen.lock();
+        let is_first = *frozen == Some(action) && self.0.blocked.compare_exchange(0, 1, SeqCst, SeqCst).is_ok();
+        if is_first {
+            self.0.thawed.wait_while_for(&mut frozen, |frozen| frozen.is_some(), 2 * TIMEOUT);
+        }
+        is_first
+    }
+
+    fn count_directory_call(&self, dir: &Path) {
+        self.0.directory_calls.fetch_add(dir.iter().any(|part| part == VOLUME).into(), SeqCst);
     }
 
     fn wait_until_blocked(&self) {
@@ -85,7 +105,11 @@ impl FileSystem for Volume {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.enter(Action::Rename, from)?.rename(from, to)
+        self.enter(Action::Rename, from)?.rename(from, to)?;
+        if to.iter().any(|part| part == VOLUME) && to.is_dir() {
+            self.enter_once(Action::LateRename);
+        }
+        Ok(())
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
@@ -93,11 +117,14 @@ impl FileSystem for Volume {
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        OsFileSystem::default().remove_dir_all(dir)
+        OsFileSystem::default().remove_dir_all(dir).inspect(|()| self.count_directory_call(dir))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        OsFileSystem::default().sync_dir(dir)
+        if dir.ends_with(VOLUME) && self.enter_once(Action::FailingSync) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        OsFileSystem::default().sync_dir(dir).inspect(|()| self.count_directory_call(dir))
     }
 
     fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn Send + Sync>> {
@@ -245,4 +272,32 @@ fn an_export_goes_straight_to_its_directory_if_the_data_disk_is_full() {
     single.volume.0.is_data_full.store(true, SeqCst);
     let exported = export(&single.groups[0], &single.backup);
     assert!(inspect_snapshot(&exported).unwrap().state_bytes >= 8 * LARGE);
+}
+
+#[test]
+fn export_of_a_cancelled_backup_spares_the_resumed_one() {
+    let single = Single::<Padded>::start();
+    let (host, volume, dir) = (&single.host, &single.volume, &single.backup);
+    volume.freeze(Some(Action::LateRename));
+    let cancel = |at: BackupProgress| {
+        if at.stalled_ms > 0 && volume.0.blocked.load(SeqCst) > 0 { ControlFlow::Break(()) } else { proceed(at) }
+    };
+    assert!(matches!(host.backup(dir, patient(), cancel), Err(BackupError::Cancelled)));
+    wait_for("the resumption", || host.backup(dir, patient(), proceed).is_ok_and(|done| done.manifest.is_complete()));
+    let before = volume.0.directory_calls.load(SeqCst);
+    volume.freeze(None);
+    wait_for("the cancelled export", || volume.0.directory_calls.load(SeqCst) > before);
+    assert!(verify_backup(dir, proceed).unwrap().corrupt.is_empty());
+}
+
+#[test]
+fn export_that_fails_late_spares_its_successful_retry() {
+    let single = Single::<Padded>::start();
+    single.volume.freeze(Some(Action::FailingSync));
+    let first = single.groups[1].request_snapshot(SnapshotOptions::export_to(&single.backup), TIMEOUT).unwrap();
+    single.volume.wait_until_blocked();
+    let exported = export(&single.groups[1], &single.backup);
+    single.volume.freeze(None);
+    assert!(matches!(first.wait(), Err(RequestError::Snapshot(_))));
+    inspect_snapshot(&exported).unwrap();
 }

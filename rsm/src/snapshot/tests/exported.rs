@@ -109,7 +109,7 @@ fn an_export_that_lacks_a_file_or_has_another_ones_is_refused() {
 }
 
 #[test]
-fn one_failing_call_fails_the_export_and_leaves_nothing() {
+fn one_failing_call_fails_the_export_and_leaves_nothing_partial() {
     for call in 0.. {
         let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         let disk = Arc::new(StoppingDisk::failing_once(Arc::new(RealDisk), call));
@@ -121,7 +121,10 @@ fn one_failing_call_fails_the_export_and_leaves_nothing() {
             break;
         }
         assert!(outcome.is_err(), "call {call}");
-        assert_eq!(names(to.path()), [] as [&str; 0], "call {call}");
+        for name in names(to.path()) {
+            assert_eq!(name, "snapshot-7-5", "call {call}");
+            verify_export(&self::disk(), &to.path().join(name)).unwrap();
+        }
     }
 }
 
