@@ -131,6 +131,9 @@ pub enum SnapshotRefusal {
         /// The snapshot's index.
         index: Index,
     },
+    /// The host has too many unfinished exports. The oldest one waits for this directory.
+    #[error("too many exports are unfinished, and the oldest waits for {0}; repair that volume or restart the host")]
+    ExportsStalled(PathBuf),
 }
 
 /// The reason why a request failed.

@@ -2,7 +2,10 @@
 //!
 //! Among automatic saves, the group whose snapshot frees the most log goes next. User requests count towards that
 //! limit, but wait only for each other, in arrival order. Their limit counts replicas, so that repeated requests to a
-//! slow one cannot use it up. Exports have permits of their own.
+//! slow one cannot use it up.
+//!
+//! Exports have permits of their own, and a frozen volume keeps them even after an abort. So a replica's exports are
+//! counted per directory, and an aborted one delays only those to its directory, up to an overall limit.
 //!
 //! Invariant: a permit is held until its request ends in any way or its state machine stalls.
 
@@ -12,17 +15,20 @@ use crate::mailbox::Command;
 use crate::mailbox::apply_queue::ReplicaKey;
 use ahash::AHashSet;
 use longboat_raft::plant;
-use longboat_rsm::RequestError;
+use longboat_rsm::{RequestError, SnapshotRefusal};
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 /// The replicas that may serve user requests at once, unless more automatic saves are allowed.
 const REQUESTED_MAX: usize = 32;
-/// The most exports of one replica that hold permits. Each may keep a thread and a file until its volume responds.
+/// The most exports of one replica to one directory. Each may keep a thread and a file until its volume responds.
 const REPLICA_EXPORTS_MAX: usize = 4;
+/// The most exports of a host, in multiples of what one directory can hold.
+const FULL_DIRECTORIES_MAX: usize = 2;
 
 #[derive(Debug, Default)]
 struct State {
@@ -33,12 +39,23 @@ struct State {
     waiting: Vec<(u64, Arc<GroupShared>)>,
     /// A save was postponed because the pool was stuck.
     held: bool,
-    /// The replicas whose user requests hold permits, and how many.
-    requested: Vec<(ReplicaKey, usize)>,
+    /// The user requests that hold permits, oldest first.
+    holders: Vec<Holder>,
+    /// The number of the last holder.
+    granted: u64,
     /// The user requests that wait, at most one per replica.
     queue: VecDeque<(ReplicaKey, Weak<GroupShared>, SnapshotRequest)>,
     /// The replicas in `queue`.
     queued: AHashSet<ReplicaKey>,
+}
+
+/// A user's request that holds a permit.
+#[derive(Debug)]
+struct Holder {
+    number: u64,
+    who: ReplicaKey,
+    export_to: Option<PathBuf>,
+    stop: Arc<AtomicBool>,
 }
 
 /// The save permits of one host.
@@ -46,6 +63,7 @@ struct State {
 pub struct SavePermits {
     max: usize,
     per_replica_max: usize,
+    holders_max: usize,
     state: Mutex<State>,
 }
 
@@ -57,8 +75,8 @@ pub(crate) struct SavePermit(Arc<SaveSlot>);
 #[derive(Debug)]
 pub(crate) struct SaveSlot {
     save_permits: Arc<SavePermits>,
-    /// The replica of a user's request, or `None` if the save is automatic.
-    requester: Option<ReplicaKey>,
+    /// The number of its [`Holder`], or `None` if the save is automatic.
+    holder: Option<u64>,
     ended: AtomicBool,
 }
 
@@ -66,14 +84,14 @@ impl SaveSlot {
     /// Releases the slot.
     pub(crate) fn end(&self) {
         if !self.ended.swap(true, Ordering::SeqCst) {
-            self.save_permits.ended(self.requester);
+            self.save_permits.ended(self.holder);
         }
     }
 }
 
 impl SavePermit {
-    fn new(save_permits: &Arc<SavePermits>, requester: Option<ReplicaKey>) -> Self {
-        Self(Arc::new(SaveSlot { save_permits: Arc::clone(save_permits), requester, ended: AtomicBool::new(false) }))
+    fn new(save_permits: &Arc<SavePermits>, holder: Option<u64>) -> Self {
+        Self(Arc::new(SaveSlot { save_permits: Arc::clone(save_permits), holder, ended: AtomicBool::new(false) }))
     }
 
     /// A handle for releasing the permit early.
@@ -85,12 +103,13 @@ impl SavePermit {
 impl SavePermits {
     /// Allows `max` concurrent saves.
     pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { max, per_replica_max: usize::MAX, state: Mutex::default() })
+        Arc::new(Self { max, per_replica_max: usize::MAX, holders_max: usize::MAX, state: Mutex::default() })
     }
 
     /// The permits of exports, on a host that allows `max` concurrent saves.
     pub(crate) fn for_exports(max: usize) -> Arc<Self> {
-        Arc::new(Self { max, per_replica_max: REPLICA_EXPORTS_MAX, state: Mutex::default() })
+        let holders_max = max.max(REQUESTED_MAX).saturating_mul(REPLICA_EXPORTS_MAX * FULL_DIRECTORIES_MAX);
+        Arc::new(Self { max, per_replica_max: REPLICA_EXPORTS_MAX, holders_max, state: Mutex::default() })
     }
 
     /// The number of permits held.
@@ -104,16 +123,22 @@ impl SavePermits {
     }
 
     /// Returns a user's request with a permit, or queues it until [`Command::SavePermitted`] returns it. Refuses it if
-    /// the replica already has one queued.
+    /// the replica already has one queued, or the host has too many exports.
     pub(crate) fn admit(
         self: &Arc<Self>,
         shared: &Arc<GroupShared>,
         mut request: SnapshotRequest,
     ) -> Option<SnapshotRequest> {
         let (mut state, who) = (self.state.lock(), ReplicaKey::of(shared));
-        request.permit = request.permit.take().or_else(|| self.grant(&mut state, who));
+        request.permit = request.permit.take().or_else(|| self.grant(&mut state, who, &request));
         if request.permit.is_some() {
             return Some(request);
+        }
+        if state.holders.len() >= self.holders_max {
+            let oldest = state.holders.iter().find_map(|holder| holder.export_to.clone()).unwrap_or_default();
+            drop(state);
+            request.refuse(shared, RequestError::SnapshotRefused(SnapshotRefusal::ExportsStalled(oldest)));
+            return None;
         }
         if state.queued.insert(who) {
             state.queue.push_back((who, Arc::downgrade(shared), request));
@@ -130,28 +155,58 @@ impl SavePermits {
         None
     }
 
-    fn grant(self: &Arc<Self>, state: &mut State, who: ReplicaKey) -> Option<SavePermit> {
-        match state.requested.iter().position(|(key, _)| *key == who) {
-            Some(at) if state.requested[at].1 == self.per_replica_max => return None,
-            Some(at) => state.requested[at].1 += 1,
-            None if state.requested.len() < self.max.max(REQUESTED_MAX) => state.requested.push((who, 1)),
-            None => return None,
+    fn grant(self: &Arc<Self>, state: &mut State, who: ReplicaKey, request: &SnapshotRequest) -> Option<SavePermit> {
+        let dir = request.export_to();
+        let own = state.holders.iter().filter(|holder| holder.who == who && holder.export_to.as_deref() == dir);
+        let replicas = state.competitors(dir);
+        let has_room = replicas.contains(&who) || replicas.len() < self.max.max(REQUESTED_MAX);
+        if !has_room || own.count() >= self.per_replica_max || state.holders.len() >= self.holders_max {
+            return None;
         }
         state.running += 1;
-        Some(SavePermit::new(self, Some(who)))
+        state.granted += 1;
+        let (number, export_to, stop) = (state.granted, dir.map(Path::to_owned), Arc::clone(request.stop()));
+        state.holders.push(Holder { number, who, export_to, stop });
+        Some(SavePermit::new(self, Some(number)))
     }
 
-    /// Resolves the queued requests that were aborted or whose replicas have stopped.
-    pub(crate) fn drop_aborted(&self) {
+    /// Takes the requests that get a permit from the queue, and the aborted ones among them.
+    fn dequeue(self: &Arc<Self>, state: &mut State) -> Vec<(Weak<GroupShared>, SnapshotRequest)> {
+        let (mut dequeued, mut passed) = (Vec::new(), Vec::new());
+        while let Some((who, shared, mut request)) = state.queue.pop_front() {
+            // Aborted requests get no permit: releasing each in turn would recurse through the whole queue.
+            if !request.is_aborted() {
+                request.permit = self.grant(state, who, &request);
+                if request.permit.is_none() {
+                    passed.push((who, shared, request));
+                    if state.competitors(None).len() >= self.max.max(REQUESTED_MAX) {
+                        break;
+                    }
+                    // It waits for its own directory.
+                    continue;
+                }
+            }
+            state.queued.remove(&who);
+            dequeued.push((shared, request));
+        }
+        passed.into_iter().rev().for_each(|waiting| state.queue.push_front(waiting));
+        dequeued
+    }
+
+    /// Resolves the queued requests that were aborted or whose replicas have stopped, and admits those that waited for
+    /// an export that is aborted now.
+    pub(crate) fn drop_aborted(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let aborted: VecDeque<_>;
         (aborted, state.queue) = state.queue.drain(..).partition(|(.., request)| request.is_aborted());
         for (who, ..) in &aborted {
             state.queued.remove(who);
         }
+        let dequeued = self.dequeue(&mut state);
         state.queued.shrink_to_fit();
         drop(state);
         aborted.into_iter().for_each(|(_, shared, request)| dispatch(&shared, request));
+        dequeued.into_iter().for_each(|(shared, request)| dispatch(&shared, request));
     }
 
     /// Takes a permit for an automatic save that would free `bytes`. Returns `None` at the limit or if the pool is
@@ -183,27 +238,12 @@ impl SavePermits {
         next.iter().for_each(|shared| shared.ready(reason::SNAPSHOT_DUE));
     }
 
-    fn ended(self: &Arc<Self>, requester: Option<ReplicaKey>) {
+    fn ended(self: &Arc<Self>, number: Option<u64>) {
         let mut state = self.state.lock();
         state.running -= 1;
-        state.own -= usize::from(requester.is_none());
-        state.requested.retain_mut(|(who, permits)| {
-            *permits -= usize::from(requester == Some(*who));
-            *permits > 0
-        });
-        let mut dequeued = Vec::new();
-        while let Some((who, shared, mut request)) = state.queue.pop_front() {
-            // Aborted requests get no permit: releasing each in turn would recurse through the whole queue.
-            if !request.is_aborted() {
-                request.permit = self.grant(&mut state, who);
-                if request.permit.is_none() {
-                    state.queue.push_front((who, shared, request));
-                    break;
-                }
-            }
-            state.queued.remove(&who);
-            dequeued.push((shared, request));
-        }
+        state.own -= usize::from(number.is_none());
+        state.holders.retain(|holder| Some(holder.number) != number);
+        let dequeued = self.dequeue(&mut state);
         let next = if state.running < self.max { state.next() } else { None };
         drop(state);
         dequeued.into_iter().for_each(|(shared, request)| dispatch(&shared, request));
@@ -223,6 +263,13 @@ fn dispatch(shared: &Weak<GroupShared>, request: SnapshotRequest) {
 }
 
 impl State {
+    /// The replicas whose permits count against a request: all but those of aborted exports to other directories.
+    fn competitors(&self, export_to: Option<&Path>) -> AHashSet<ReplicaKey> {
+        let counts =
+            |holder: &&Holder| holder.export_to.as_deref() == export_to || !holder.stop.load(Ordering::Relaxed);
+        self.holders.iter().filter(counts).map(|holder| holder.who).collect()
+    }
+
     /// Takes the group whose snapshot frees the most log.
     fn next(&mut self) -> Option<Arc<GroupShared>> {
         self.waiting.retain(|(_, waiting)| waiting.refusal().is_none());

@@ -210,6 +210,14 @@ impl<M: TestMachine> Single<M> {
         Self { groups, host, volume, backup, _dir: dir }
     }
 
+    /// Aborts an export once it is blocked in the frozen volume.
+    fn abandon_an_export(&self, dir: &Path) {
+        let before = self.volume.0.blocked.load(SeqCst);
+        let _export = self.groups[1].request_snapshot(SnapshotOptions::export_to(dir), TIMEOUT).unwrap();
+        wait_for("a blocked export", || self.volume.0.blocked.load(SeqCst) > before);
+        self.groups[1].abort_snapshots();
+    }
+
     fn write_and_save_every_group(&self) {
         for group in &self.groups {
             put(group, 1);
@@ -300,4 +308,32 @@ fn export_that_fails_late_spares_its_successful_retry() {
     single.volume.freeze(None);
     assert!(matches!(first.wait(), Err(RequestError::Snapshot(_))));
     inspect_snapshot(&exported).unwrap();
+}
+
+#[test]
+fn export_to_a_healthy_volume_beside_a_frozen_one() {
+    let single = Single::<Padded>::start();
+    single.volume.freeze(Some(Action::Create));
+    (0..4).for_each(|_| single.abandon_an_export(&single.backup));
+    let mut options = patient();
+    options.export_timeout = TIMEOUT;
+    let report = single.host.backup(&single.backup.with_file_name("healthy"), options, proceed).unwrap();
+    single.volume.freeze(None);
+    assert!(report.manifest.is_complete(), "{:?}", report.manifest.skipped);
+}
+
+#[test]
+fn export_beyond_the_hosts_limit_is_refused_and_names_the_frozen_directory() {
+    let single = Single::<Padded>::start();
+    single.volume.freeze(Some(Action::Create));
+    for number in 0..256 {
+        let dir = single.backup.join(number.to_string());
+        std::fs::create_dir(&dir).unwrap();
+        single.abandon_an_export(&dir);
+    }
+    let attempt = || single.groups[2].request_snapshot(SnapshotOptions::export_to(&single.backup), TIMEOUT)?.wait();
+    let refusal = SnapshotRefusal::ExportsStalled(single.backup.join("0"));
+    assert_eq!(attempt(), Err(RequestError::SnapshotRefused(refusal)));
+    single.volume.freeze(None);
+    until("an export", || attempt().ok());
 }
