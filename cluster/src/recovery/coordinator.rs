@@ -3,7 +3,7 @@
 use super::RecoverOptions;
 use super::plan::{Listing, Planner, Step};
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
-use super::service::{Accept, Ban, Check, Discard, Execute, Inspect, Inspected, List, PAGE_GROUPS, Peek};
+use super::service::{Accept, Ban, Check, Discard, Execute, Inspect, Inspected, List, ListDeferred, PAGE_GROUPS, Peek};
 use crate::catalog::{GroupRecord, GroupState};
 use crate::rpc::{FanOut, Method};
 use crate::{ClusterError, Node};
@@ -20,7 +20,7 @@ type Result<T> = std::result::Result<T, ClusterError>;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the catalog may take to list the groups. The report does without it after that.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most rounds of orders. A later round replaces a replica whose state was lost, or recovers a late child.
+/// The most rounds of orders. A later round replaces a replica whose state was lost or deferred, or recovers a late child.
 const ROUNDS_MAX: usize = 8;
 /// The fewest orders in a batch. Larger recoveries take about `BATCHES` batches, each of which rewrites a file.
 const BATCH_ORDERS_MIN: usize = 16;
@@ -166,6 +166,12 @@ impl Coordinator {
         let mut listing = Listing::default();
         for (host, all) in FanOut::new(self.survivors.clone(), list).all().await {
             all?.into_iter().for_each(|listed| listing.add(host, listed));
+        }
+        for (host, deferred) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &ListDeferred)).all().await {
+            match deferred {
+                Err(ClusterError::OlderBuild(_)) => {}
+                deferred => listing.add_deferred(host, deferred?),
+            }
         }
         Ok(listing)
     }

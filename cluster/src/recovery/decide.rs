@@ -59,10 +59,16 @@ impl<'a> Survivors<'a> {
 
     /// The intact replica with the most advanced log, if there is one.
     pub fn choose(self) -> Option<Choice<'a>> {
+        self.choose_avoiding(|_| false)
+    }
+
+    /// Like [`Self::choose`], but a replica whose state is deferred comes last among equal logs.
+    pub(super) fn choose_avoiding(self, is_deferred: impl Fn(&ReplicaLog) -> bool) -> Option<Choice<'a>> {
         let intact = self.logs.iter().filter(|log| log.is_intact && !log.memberships.is_empty());
         // A deposed leader's entry can end a log in a later term than the committed entry that replaced it.
         let is_current = |log: &ReplicaLog| intact.clone().all(|other| other.epoch != log.epoch || covers(log, other));
-        let log = intact.clone().max_by_key(|log| (log.epoch, is_current(log), log.last, Reverse(log.host)))?;
+        let rank = |log: &&ReplicaLog| (log.epoch, is_current(log), log.last, !is_deferred(log), Reverse(log.host));
+        let log = intact.clone().max_by_key(rank)?;
         let is_behind = self.logs.iter().any(|other| (other.epoch, other.last) > (log.epoch, log.last));
         Some(Choice { log, is_whole: !is_behind && self.were_in_every_quorum(log) })
     }

@@ -43,6 +43,8 @@ pub(super) struct Listing {
     untraced: BTreeMap<GroupId, GroupId>,
     /// The parent of each group, as far as the survivors or the catalog know it.
     parents: BTreeMap<GroupId, GroupId>,
+    /// The replicas that have no state until another group on their host gives up its keys.
+    deferred: BTreeSet<(GroupId, HostId)>,
     /// The catalog's records, if it has answered.
     records: Option<BTreeMap<GroupId, GroupRecord>>,
 }
@@ -53,6 +55,10 @@ impl Listing {
             self.splits.entry(parent).or_default().insert(listed.group, index);
         }
         self.groups.entry(listed.group).or_default().push((host, listed));
+    }
+
+    pub(super) fn add_deferred(&mut self, host: HostId, groups: BTreeSet<GroupId>) {
+        self.deferred.extend(groups.into_iter().map(|group| (group, host)));
     }
 
     /// Takes in the catalog's records. For each group whose parent no survivor has, finds the nearest ancestor that one has.
@@ -254,12 +260,17 @@ impl Planner<'_> {
             open.and_then(|order| logs.iter().find(|log| (log.host, log.replica) == (order.host, order.replica)));
         let recorded = self.listing.recorded_life(group);
         let is_latest = recorded.map(GroupIdentity::epoch) <= latest;
+        let is_deferred = |log: &ReplicaLog| self.listing.deferred.contains(&(group, log.host));
+        let choice = survivors.choose_avoiding(is_deferred);
+        let is_outranked = |log: &ReplicaLog| is_deferred(log) && choice.is_some_and(|best| !is_deferred(best.log));
         match open {
-            Some(order) if chosen.is_some_and(|log| log.is_intact) => return Step::Finish(order.clone()),
+            Some(order) if chosen.is_some_and(|log| log.is_intact && !is_outranked(log)) => {
+                return Step::Finish(order.clone());
+            }
             None if is_latest && stopped <= latest && survivors.has_quorum() => return Step::Nothing,
             _ => {}
         }
-        let Some(choice) = survivors.choose() else { return Step::Gone };
+        let Some(choice) = choice else { return Step::Gone };
         let used = logs.iter().map(|log| log.epoch).chain(order.iter().map(|order| order.epoch));
         let used = used.chain(self.listing.record(group).map(|record| record.epoch));
         let epoch = GroupEpoch(used.fold(choice.log.epoch, GroupEpoch::max).0 + 1);

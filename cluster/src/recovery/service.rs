@@ -47,6 +47,7 @@ methods! {
     106: Execute -> Vec<(GroupId, String)> = execute;
     107: Discard -> () = discard;
     108: Peek -> GroupPage = peek;
+    109: ListDeferred -> BTreeSet<GroupId> = list_deferred;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -87,6 +88,10 @@ pub(super) struct Listed {
     pub(super) parent: Option<(GroupId, Index)>,
     pub(super) children: Vec<GroupId>,
 }
+
+/// Lists the groups whose replicas wait for another group's keys. Builds before 0.1.3 lack it.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ListDeferred;
 
 /// Describes the logs of groups. With an epoch, first stops the replica if it is in an earlier one.
 #[derive(Serialize, Deserialize)]
@@ -205,6 +210,10 @@ async fn list(node: Arc<Node>, List { after }: List, _: Context) -> Result<Vec<L
         Ok(groups.into_iter().take(PAGE_GROUPS).map(describe).collect())
     };
     on_pool(&node, page).await
+}
+
+async fn list_deferred(node: Arc<Node>, _: ListDeferred, _: Context) -> Result<BTreeSet<GroupId>> {
+    Ok(node.host().deferred_groups())
 }
 
 async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) -> Result<Vec<Inspected>> {

@@ -55,8 +55,20 @@ fn compact_parent(hosts: &Hosts) {
 }
 
 fn recover(hosts: &Hosts, at: u64, lost: u64) -> Vec<(GroupId, RecoveryOutcome)> {
-    let report = hosts[at].cluster().recover(RecoverOptions::new([HostId(lost)]).timeout(TIMEOUT)).wait().unwrap();
+    recover_from_all(hosts, at, &[lost])
+}
+
+fn recover_from_all(hosts: &Hosts, at: u64, lost: &[u64]) -> Vec<(GroupId, RecoveryOutcome)> {
+    let options = RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT);
+    let report = hosts[at].cluster().recover(options).wait().unwrap();
     report.groups.iter().map(|group| (group.group, group.outcome)).collect()
+}
+
+fn lead(hosts: &Hosts, id: u64) {
+    wait_for("the leader", || {
+        let parent = hosts[id].replica(PARENT).unwrap();
+        parent.is_leader() || parent.transfer_leader(ReplicaId(id), TIMEOUT).is_ok_and(|asked| asked.wait().is_ok())
+    });
 }
 
 fn move_replica(hosts: &Hosts, group: GroupId, from: u64, to: u64) -> PendingPlacement<ReplicaChange> {
@@ -106,6 +118,60 @@ fn a_recovery_spares_a_majority_that_includes_a_replica_without_state() {
     let (hosts, _) = with_a_write_that_only_a_replica_without_state_has(|_| {});
     assert_eq!(recover(&hosts, 2, 1), []);
     assert_eq!(hosts.read::<Keys>(2, CHILD), [70, 80]);
+}
+
+/// Loses the hosts 3 to 5, once the group's logs on the other two are equal.
+fn lose_three_of_five(hosts: &mut Hosts, group: GroupId) {
+    let last = |id: u64| hosts[id].replica(group).unwrap().log_info(TIMEOUT).unwrap().wait().unwrap().last;
+    wait_for("equal logs", || last(1) == last(2));
+    (3..=5).for_each(|id| hosts.abort(id));
+}
+
+#[test]
+fn choose_the_survivor_that_has_state() {
+    // A stopped replica shows only in its replay that its first command is deferred or obsolete.
+    for (occupied, is_stopped) in [(0..200, false), (0..200, true), (50..60, true)] {
+        let (mut hosts, stores) = open(5);
+        stores[1].occupy(Some(0..200));
+        create(&hosts, 5).wait().unwrap();
+        write(&hosts, 2, PARENT, 10);
+        assert_eq!(hosts.read::<Keys>(2, PARENT), [10]);
+        lose_three_of_five(&mut hosts, PARENT);
+        if is_stopped {
+            hosts[1].stop_replica(PARENT).unwrap();
+            wait_for("the stop", || hosts[1].replica(PARENT).is_err());
+        }
+        stores[1].occupy(Some(occupied));
+        assert_eq!(recover_from_all(&hosts, 2, &[3, 4, 5]), [(PARENT, MayHaveLostWrites)]);
+        assert_eq!(hosts.read::<Keys>(2, PARENT), [10]);
+    }
+}
+
+#[test]
+fn choose_a_sole_survivor_although_its_state_is_deferred() {
+    let (mut hosts, stores) = open(3);
+    stores[3].occupy(Some(0..200));
+    create(&hosts, 3).wait().unwrap();
+    stores[3].wait_until_disturbed(PARENT, Call::Recover, 1);
+    (1..=2).for_each(|id| hosts.abort(id));
+    assert_eq!(recover_from_all(&hosts, 3, &[1, 2]), [(PARENT, RecoveryOutcome::NotRecovered)]);
+    stores[3].occupy(None);
+    assert_eq!(recover_from_all(&hosts, 3, &[1, 2]), [(PARENT, MayHaveLostWrites)]);
+    write(&hosts, 3, PARENT, 10);
+}
+
+#[test]
+fn choose_beside_a_lagging_parent() {
+    let (mut hosts, stores) = start(5, 5);
+    lead(&hosts, 2);
+    hosts[1].stop_replica(PARENT).unwrap();
+    wait_for("the stop", || hosts[1].replica(PARENT).is_err());
+    hosts[2].split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).unwrap().wait().unwrap();
+    stores[1].wait_until_disturbed(CHILD, Call::Recover, 2);
+    write(&hosts, 2, CHILD, 80);
+    lose_three_of_five(&mut hosts, CHILD);
+    assert_eq!(recover_from_all(&hosts, 2, &[3, 4, 5]), [(PARENT, MayHaveLostWrites), (CHILD, MayHaveLostWrites)]);
+    assert_eq!([PARENT, CHILD].map(|group| hosts.read::<Keys>(2, group)), [vec![10], vec![70, 80]]);
 }
 
 /// Loses one of two voters while a split is only in the other's log. Returns the survivor and the lost host.
@@ -167,10 +233,7 @@ fn a_recovered_parent_keeps_the_keys_of_an_uncommitted_split_whose_child_was_del
 /// Splits while host 3 has this fault between its split in place and its child's first record.
 fn with_an_unfinished_split(fault: Fault) -> (Hosts, Vec<Store>) {
     let (hosts, stores) = start(4, 3);
-    wait_for("a leader on host 1", || {
-        let parent = hosts[1].replica(PARENT).unwrap();
-        parent.is_leader() || parent.transfer_leader(ReplicaId(1), TIMEOUT).is_ok_and(|asked| asked.wait().is_ok())
-    });
+    lead(&hosts, 1);
     stores[3].disturb(PARENT, Call::Sync, fault);
     split(&hosts);
     stores[3].wait_until_disturbed(PARENT, Call::Sync, 1);
