@@ -160,7 +160,7 @@ impl Listing {
     /// The latest order of each group, if a replica is to carry it out.
     pub(super) fn orders(&self) -> impl Iterator<Item = &EpochOrder> {
         let latest = self.groups.values().map(|all| all.iter().filter_map(|(_, listed)| listed.order.as_ref()));
-        latest.filter_map(|orders| orders.max_by_key(|order| order.epoch)).filter(|order| order.has_replica())
+        latest.filter_map(|orders| orders.max_by_key(|order| precedence(order))).filter(|order| order.has_replica())
     }
 
     /// The groups that may lack a quorum, and the children of splits that no survivor lists.
@@ -210,6 +210,11 @@ impl Listing {
     }
 }
 
+/// Ranks a group's orders. The host that carries one out may find that the replica is not whole.
+fn precedence(order: &EpochOrder) -> (GroupEpoch, bool) {
+    (order.epoch, order.has_replica() && !order.is_whole)
+}
+
 fn identity(group: GroupId, log: &ReplicaLog) -> GroupIdentity {
     GroupIdentity::new(group, History::new(log.epoch, Fingerprint::from_bits(log.origin)))
 }
@@ -250,7 +255,7 @@ impl Planner<'_> {
         if self.is_deleted(group, &found, deletions) {
             return Step::Nothing;
         }
-        let order = found.iter().filter_map(|(_, found)| found.order.clone()).max_by_key(|order| order.epoch);
+        let order = found.iter().filter_map(|(_, found)| found.order.clone()).max_by_key(precedence);
         let destroyed = found.iter().flat_map(|(host, found)| found.destroyed.iter().map(|id| (*host, *id))).collect();
         let logs: Vec<ReplicaLog> = found.into_iter().filter_map(|(_, found)| found.log).collect();
         let survivors = Survivors { logs: &logs, lost: self.lost, destroyed: &destroyed };

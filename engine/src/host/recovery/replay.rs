@@ -146,11 +146,17 @@ impl Replay<'_> {
         if let Some(SplitEntry::Begin(begin)) = SplitEntry::of(run) {
             let host = &self.starter.host;
             // The split may never have happened, and no other group would have the child's keys.
-            let is_void = run.first() > commit && host.factories.is_deleted(begin.child);
+            let is_abandoned = run.first() > commit && host.factories.is_deleted(begin.child);
+            let has_happened = is_stored(&**self.machine.lock(), &begin.at(run.first()));
+            if is_abandoned && has_happened {
+                // The storage has given the keys to the child, and they were deleted with it.
+                let withdrawn = host.stores.recoveries.withdraw_whole(self.config.group);
+                withdrawn.map_err(|error| ReplayError::Failed(error.to_string()))?;
+            }
             if !self.seed_child(run, &begin)? {
                 host.delete_unstarted(begin.child, self.config.replica).map_err(ReplayError::Failed)?;
             }
-            if is_void {
+            if is_abandoned && !has_happened {
                 return Ok(self.machine.lock().apply_run(run, None)?);
             }
         }

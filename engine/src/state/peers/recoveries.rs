@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A change is durable before it takes effect.
 //! - A ban is permanent.
-//! - A group has one order per epoch: the first one that this host accepted.
+//! - A group has one order per epoch: the first one that this host accepted. Only its `is_whole` may be withdrawn.
 
 use crate::state::HostShared;
 use crate::state::peers::fencing::{PeerFile, PeerStores};
@@ -183,6 +183,13 @@ impl Recoveries {
                     }
                 }
             }
+        })
+    }
+
+    /// Records that the local replica lacks acknowledged writes, whatever the group's order says.
+    pub(crate) fn withdraw_whole(&self, group: GroupId) -> io::Result<()> {
+        self.change(|contents| {
+            contents.orders.entry(group).and_modify(|order| order.is_whole = false);
         })
     }
 

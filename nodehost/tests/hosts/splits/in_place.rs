@@ -176,6 +176,13 @@ fn choose_beside_a_lagging_parent() {
 
 /// Loses one of two voters while a split is only in the other's log. Returns the survivor and the lost host.
 fn lose_a_voter_in_mid_split(hosts: &mut Hosts) -> (u64, u64) {
+    let (survivor, lost) = append_a_split_on_one_voter(hosts);
+    hosts.abort(lost);
+    (survivor, lost)
+}
+
+/// Returns the host that has the entry, and the other one, whose replica is stopped.
+fn append_a_split_on_one_voter(hosts: &Hosts) -> (u64, u64) {
     let survivor = hosts.leader(PARENT);
     let (parent, lost) = (hosts[survivor].replica(PARENT).unwrap(), 3 - survivor);
     hosts[lost].stop_replica(PARENT).unwrap();
@@ -183,7 +190,6 @@ fn lose_a_voter_in_mid_split(hosts: &mut Hosts) -> (u64, u64) {
     let last = || parent.log_info(TIMEOUT).unwrap().wait().unwrap().last;
     let (before, _split) = (last(), parent.split(CHILD, TYPE, &[50], TIMEOUT).unwrap());
     wait_for("the entry", || last() > before);
-    hosts.abort(lost);
     (survivor, lost)
 }
 
@@ -228,6 +234,26 @@ fn a_recovered_parent_keeps_the_keys_of_an_uncommitted_split_whose_child_was_del
     hosts.probe(survivor).clear();
     assert_eq!(recover(&hosts, survivor, lost), [(PARENT, Whole)]);
     assert_eq!(hosts.put::<Filed<Counters>>(survivor, PARENT, 70), 2);
+}
+
+#[test]
+fn a_parent_is_not_whole_if_the_child_of_its_split_in_place_was_recovered_and_deleted() {
+    let (mut hosts, stores) = start(2, 2);
+    let (survivor, lost) = append_a_split_on_one_voter(&hosts);
+    let parent = hosts.group::<Keys>(survivor, PARENT);
+    let last = || parent.log_info(TIMEOUT).unwrap().wait().unwrap().last;
+    let (before, _write) = (last(), parent.propose(20, TIMEOUT).unwrap());
+    wait_for("a later entry", || last() > before);
+    hosts.abort(lost);
+    stores[survivor as usize].disturb(PARENT, Call::Apply, Fault::Fails);
+    assert_eq!(recover(&hosts, survivor, lost), [(PARENT, RecoveryOutcome::NotRecovered), (CHILD, MayHaveLostWrites)]);
+    hosts[survivor].delete_group(CHILD, TIMEOUT).wait().unwrap();
+    stores[survivor as usize].heal();
+    for _ in 0..2 {
+        assert_eq!(recover(&hosts, survivor, lost), [(PARENT, MayHaveLostWrites)]);
+        assert_eq!(hosts.read::<Keys>(survivor, PARENT), [10, 20]);
+        hosts.restart(survivor);
+    }
 }
 
 /// Splits while host 3 has this fault between its split in place and its child's first record.
