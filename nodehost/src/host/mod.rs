@@ -274,6 +274,7 @@ impl NodeHost {
         let incarnation = incarnations.incarnation();
         let unrestored = crate::ops::backup::read_unrestored(&file).map_err(longboat_logdb::OpenError::from)?;
         let placement_file = PlacementFile::open(file.clone()).map_err(longboat_logdb::OpenError::from)?;
+        crate::ops::import::end_deletions(&placement_file, &log.groups);
         let gossiped = discovery.load(&file)?;
         let local = Identity { deployment_id: config.deployment_id, host: config.host_id, store, incarnation };
         let transport =

@@ -6,6 +6,7 @@
 
 use super::BackupDir;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL};
+use crate::ops::import::outlives_deletion;
 use longboat_engine::{PlacementFile, Recoveries, stored_lineage};
 use longboat_logdb::{GroupState, LogReader};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Index};
@@ -63,7 +64,7 @@ impl Overlap<'_> {
                 });
                 let later: Vec<_> = later.map(|split| split.child).collect();
                 is_certain = later.is_empty() && state.start.index <= export.index;
-                splits.extend(survivors(catalog, later).into_iter().map(|child| (group, child)));
+                splits.extend(self.survivors(later).into_iter().map(|child| (group, child)));
             }
             if !is_certain {
                 oldest_uncertain = Some(oldest_uncertain.map_or(export.index, |index| index.min(export.index)));
@@ -145,7 +146,7 @@ impl Overlap<'_> {
             || has_reached(group, order.epoch)
             || self.placement.deleted(owner.group).is_some_and(|deleted| {
                 owner.ends_with(GroupIdentity::new(owner.group, deleted.history()))
-                    && survivors(self.placement, vec![owner.group]).is_empty()
+                    && self.survivors(vec![owner.group]).is_empty()
             });
         (!is_outdated).then_some(owner.group)
     }
@@ -178,16 +179,17 @@ impl Overlap<'_> {
         let lineage = stored_lineage(self.store, self.reader?, state);
         lineage.inspect_err(|error| tracing::warn!(group = %state.group, %error, "cannot read the group's splits")).ok()
     }
-}
 
-/// Replaces each deleted group by its descendants that are not.
-fn survivors(catalog: &PlacementFile, mut groups: Vec<GroupId>) -> BTreeSet<GroupId> {
-    let mut seen = BTreeSet::new();
-    while let Some(group) = groups.pop() {
-        let remains = catalog.remains(group).filter(|_| !seen.contains(&group));
-        groups.extend(remains.and_then(|bytes| Remains::decode(&bytes)).iter().flat_map(Remains::children));
-        seen.insert(group);
+    /// Replaces each deleted group by its descendants that are not.
+    fn survivors(&self, mut groups: Vec<GroupId>) -> BTreeSet<GroupId> {
+        let mut seen = BTreeSet::new();
+        while let Some(group) = groups.pop() {
+            let remains = self.placement.remains(group).filter(|_| !seen.contains(&group));
+            groups.extend(remains.and_then(|bytes| Remains::decode(&bytes)).iter().flat_map(Remains::children));
+            seen.insert(group);
+        }
+        let is_back = |group| self.live(group).is_some_and(|state| outlives_deletion(self.placement, state));
+        seen.retain(|group| !self.placement.is_deleted(*group) || is_back(*group));
+        seen
     }
-    seen.retain(|group| !catalog.is_deleted(*group));
-    seen
 }

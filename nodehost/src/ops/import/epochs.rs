@@ -7,6 +7,7 @@
 use super::{Import, ImportError, read_header};
 use longboat_engine::{PeerStores, PlacementFile};
 use longboat_io::SharedDisk;
+use longboat_logdb::GroupState;
 use longboat_raft::{GroupEpoch, HostId};
 
 /// What a data directory records of the earlier lives of groups.
@@ -34,5 +35,24 @@ impl UsedEpochs<'_> {
         let Some(&(found, group, asked)) = taken.iter().max() else { return Ok(()) };
         let others = taken.into_iter().map(|(_, other, _)| other).filter(|other| *other != group).collect();
         Err(ImportError::EpochTaken { group, found, asked, others })
+    }
+}
+
+/// Whether the replica belongs to a later life of a group that is recorded as deleted.
+pub(crate) fn outlives_deletion(placement: &PlacementFile, state: &GroupState) -> bool {
+    let deleted = placement.deleted(state.group).map(|deleted| deleted.history().epoch());
+    !state.removed && state.snapshot.is_some() && deleted.is_some_and(|epoch| epoch < state.bootstrap.epoch)
+}
+
+/// Forgets the deletions of the groups that an import or a restore has brought back, as an invitation does.
+///
+/// This waits until the host opens, so that an import which is repeated or resumed chooses the same epoch.
+pub(crate) fn end_deletions(placement: &PlacementFile, groups: &[GroupState]) {
+    for state in groups.iter().filter(|state| outlives_deletion(placement, state)) {
+        placement.forget_deletion(state.group);
+    }
+    // A host must open on a full disk. The next flush includes the change.
+    if let Err(error) = placement.flush() {
+        tracing::warn!(%error, "cannot record yet that deleted groups have been brought back");
     }
 }

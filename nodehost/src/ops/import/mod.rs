@@ -13,7 +13,7 @@ mod epochs;
 
 use crate::config::{ConfigError, NodeHostConfig};
 use crate::group::members::{self, InitialMembers, MemberInfo};
-pub(crate) use epochs::UsedEpochs;
+pub(crate) use epochs::{UsedEpochs, end_deletions, outlives_deletion};
 pub use longboat_cluster::backup::ImportError;
 use longboat_engine::host::FORGOTTEN;
 use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, stored_lineage};

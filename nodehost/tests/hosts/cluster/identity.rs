@@ -386,6 +386,23 @@ fn a_gone_child_is_not_restored_beside_a_parent_that_was_recovered_from_before_i
 }
 
 #[test]
+fn a_parent_is_not_rolled_back_beside_a_restored_child_that_has_moved() {
+    let mut hosts = start(2, true, &[1]);
+    hosts[1].cluster().set_policy(PolicyChange::default().replicas(Some(1)), TIMEOUT).wait().unwrap();
+    let before = back_up(&hosts);
+    split(&hosts, 1, 50);
+    assert_eq!(count_of(&hosts, 1, OTHER), 1);
+    let after = back_up(&hosts);
+    delete(&hosts, OTHER);
+    bring_back(&mut hosts, &after, OTHER, &[1]);
+    hosts.connected();
+    until("the move", || hosts[1].move_replica(OTHER, ReplicaId(101), HostId(2), None, TIMEOUT).wait().ok());
+    wait_for("the child's data to go", || !hosts[1].has_replica(OTHER));
+    hosts.close(1);
+    assert_overlaps(restore(&hosts, 1, &before, only(G, &[1])));
+}
+
+#[test]
 fn a_stale_cluster_backup_leaves_out_a_child_whose_parent_predates_the_split() {
     let (hosts, dir) = (start(3, true, &[1, 2, 3]), temp_dir());
     hosts.group::<Counters>(3, G).request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
