@@ -264,7 +264,7 @@ fn run(snapshot: Snapshot) -> Result<bool, Box<dyn Error>> {
             };
             let done =
                 longboat::import_snapshots(&host.config(), dirs.iter().map(import)).map_err(|error| match error {
-                    ImportError::EpochTaken { .. } => format!("{error} (--epoch N)"),
+                    ImportError::EpochTaken { found, .. } => format!("{error} (--epoch {})", found.0 + 1),
                     _ => error.to_string(),
                 })?;
             Out::with(|out| done.iter().try_for_each(|imported| show::imported(out, imported, json))).map(|()| true)

@@ -31,7 +31,7 @@ pub(crate) struct Restore {
     /// The zones of hosts of --onto, the same on every host [default: those in a cluster backup]
     #[arg(long, value_name = "HOST=ZONE,..", value_delimiter = ',', value_parser = parse_zone, requires = "onto")]
     zones: Vec<(HostId, String)>,
-    /// New epoch, the same on every host. Increase it to restore over an earlier restore [default: one above each group's epoch, or that of its deletion]
+    /// New epoch, the same on every host. Increase it to restore over an earlier restore [default: each group's epoch + 1, or above its deletion if it has no other host]
     #[arg(long)]
     epoch: Option<u64>,
     /// Restore only these groups.
@@ -81,10 +81,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         let exports = &report.manifest.groups;
         if exports.binary_search_by_key(group, |export| export.group).is_ok_and(|at| chosen.0 > exports[at].epoch.0 + 1)
         {
-            text::note(format_args!(
-                "warning: group {group} gets epoch {chosen}, above that of its deletion; a host that has joined since \
-                 needs --epoch {chosen}"
-            ));
+            text::note(format_args!("warning: group {group} gets epoch {chosen}, above that of its deletion"));
         }
     }
     let (restored, earlier) = (report.restored.len(), report.restored.iter().filter(|group| group.was_done).count());

@@ -38,9 +38,9 @@ const BATCH_BYTES: u64 = 256 << 20;
 pub struct RestoreOptions {
     /// The members of the restored groups. Default: those in the backup.
     pub placement: RestorePlacement,
-    /// The groups' new epoch, at most [`Import::EPOCH_MAX`]. Default: each group's epoch in the backup plus one,
-    /// or that of its deletion if the directory records a later one. Set a higher one if the group has been restored or
-    /// recovered since.
+    /// The groups' new epoch, at most [`Import::EPOCH_MAX`]. Default: each group's epoch in the backup plus one.
+    /// A group with no member on another host also skips the epoch in which it was deleted. Set a higher one if the group
+    /// has been restored or recovered since.
     pub epoch: Option<GroupEpoch>,
     /// The groups to restore. Default: all.
     pub groups: Option<BTreeSet<GroupId>>,

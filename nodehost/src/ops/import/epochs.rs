@@ -2,7 +2,8 @@
 //!
 //! A replica shows its own epoch. Without one, a directory may still know of the group's deletion or of its recovery.
 //!
-//! Invariant: the epoch rises without the operator only by a deletion, which is recorded on every host of the cluster.
+//! Invariant: the epoch rises without the operator only if no other host has a member. Hosts differ in what they
+//! record, and members in different epochs would lose the writes of the earlier one.
 
 use super::{Import, ImportError, read_header};
 use longboat_engine::{PeerStores, PlacementFile};
@@ -20,14 +21,13 @@ pub(crate) struct UsedEpochs<'a> {
 impl UsedEpochs<'_> {
     /// Gives an epoch to each import that has none, and refuses those that are used.
     pub(crate) fn assign(&self, disk: &SharedDisk, imports: &mut [Import]) -> Result<(), ImportError> {
-        let (is_known, mut taken) = (|host| host == self.host || self.peers.standing(host).is_some(), Vec::new());
+        let mut taken = Vec::new();
         for import in imports {
             let header = read_header(disk, &import.dir)?;
             let deleted = self.placement.deleted(header.group).map(|deleted| deleted.history().epoch());
             let recovered = self.peers.recoveries.order(header.group).map(|order| order.used_epoch());
-            // A host that this one has never met has no record of the deletion, and would choose another epoch.
-            let all_agree = import.members.membership.hosts.values().all(|member| is_known(member.host));
-            let last = deleted.filter(|_| all_agree).unwrap_or_default().max(header.epoch);
+            let is_alone = import.members.membership.hosts.values().all(|member| member.host == self.host);
+            let last = deleted.filter(|_| is_alone).unwrap_or_default().max(header.epoch);
             let asked = *import.epoch.get_or_insert(GroupEpoch(last.0.saturating_add(1)));
             taken.extend(deleted.max(recovered).filter(|used| *used >= asked).map(|used| (used, header.group, asked)));
         }

@@ -67,8 +67,8 @@ impl Import {
 
     /// Sets the group's new epoch, which must be the same on all hosts and higher than any the group has used.
     ///
-    /// The default is one above the export's epoch, or above a later one in which the data directory records the group as
-    /// deleted. Set this if an earlier import or a recovery has already used that epoch.
+    /// The default is one above the export's epoch. A group with no member on another host also skips the epoch in which
+    /// it was deleted. Set this if an earlier import or a recovery has already used that epoch.
     #[must_use]
     pub fn in_epoch(self, epoch: GroupEpoch) -> Self {
         Self { epoch: Some(epoch), ..self }

@@ -211,8 +211,8 @@ fn a_recovered_and_deleted_group_is_restored_in_a_new_epoch_and_backed_up() {
     let mut used = only(G, &[4]);
     used.epoch = Some(GroupEpoch(2));
     assert_has(&restore(&hosts, 4, &dir, used).unwrap_err().to_string(), "already reached epoch 2");
-    let with_a_stranger = restore(&hosts, 4, &dir, only(G, &[4, 9]));
-    assert_has(&with_a_stranger.unwrap_err().to_string(), "use a later epoch on every host");
+    let with_another_host = restore(&hosts, 4, &dir, only(G, &[3, 4]));
+    assert_has(&with_another_host.unwrap_err().to_string(), "use a later epoch on every host");
     for was_done in [false, true] {
         let restored = restore(&hosts, 4, &dir, only(G, &[4])).unwrap().restored;
         assert_eq!((restored[0].epoch, restored[0].was_done), (GroupEpoch(3), was_done));
@@ -242,6 +242,44 @@ fn a_group_that_a_new_host_restores_in_the_epoch_of_its_deletion_is_backed_up() 
     let attempt = || hosts[1].cluster().backup(temp_dir(), BackupOptions::default(), proceed).wait().ok();
     let manifest = until("a complete backup", || Some(attempt()?.manifest).filter(BackupManifest::is_complete));
     assert_eq!(manifest.groups.len(), 1);
+}
+
+/// Restores `G`, whose deletion in epoch 2 the first of these hosts has recorded. Leaves them closed.
+#[track_caller]
+fn restore_in_the_named_epoch(hosts: &mut Hosts, dir: &TempDir, on: &[u64]) {
+    on.iter().for_each(|id| hosts.close(*id));
+    let mut options = only(G, &[]);
+    let members = InitialMembers::voters(on.iter().map(|id| (ReplicaId(200 + id), HostId(*id))));
+    options.placement = RestorePlacement::Members(members);
+    assert_has(&restore(hosts, on[0], dir, options.clone()).unwrap_err().to_string(), "already reached epoch 2");
+    options.epoch = Some(GroupEpoch(3));
+    on.iter().for_each(|id| drop(restore(hosts, *id, dir, options.clone()).unwrap()));
+}
+
+#[test]
+fn hosts_that_joined_after_a_deletion_lose_no_write_of_the_restored_group() {
+    let (mut hosts, dir) = recovered_and_deleted();
+    let on = [4, hosts.add_host(), hosts.add_host()];
+    hosts.connected();
+    restore_in_the_named_epoch(&mut hosts, &dir, &on);
+    on[1..].iter().for_each(|id| hosts.open(*id));
+    hosts.put::<Counters>(on[1], G, 70);
+    hosts.open(4);
+    assert_eq!(count_of(&hosts, 4, G), 2);
+}
+
+#[test]
+fn a_host_that_was_off_during_a_deletion_restores_the_group_in_the_same_epoch() {
+    let mut hosts = start(4, true, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    bring_back(&mut hosts, &dir, G, &[1, 2, 3]);
+    hosts.connected();
+    hosts.close(4);
+    delete(&hosts, G);
+    hosts.open(4);
+    restore_in_the_named_epoch(&mut hosts, &dir, &[1, 4]);
+    [1, 4].into_iter().for_each(|id| hosts.open(id));
+    assert_eq!(count_of(&hosts, 4, G), 1);
 }
 
 #[test]
