@@ -59,7 +59,7 @@ pub struct Boundary {
 pub enum MapCommand {
     /// Spreads the slots over this many initial groups, if the map is empty.
     Initialize(u16),
-    /// Like `SplitInto` with [`SlotMap::next_child`], for a cluster without a catalog.
+    /// Like `SplitInto` with [`SlotMap::next_child`], for a cluster whose catalog is missing or counts from below that.
     Split(u16),
     /// Begins to merge the range that this slot starts into the preceding one, unless one of their groups is busy.
     Merge(u16),

@@ -52,8 +52,10 @@ impl Cluster {
         let mut map = self.slot_map();
         while map.may_split(at) {
             let child = self.allocate_id(deadline).map_err(|error| format!("TRYAGAIN {error}"))?;
+            // A new catalog may count from below the IDs of an earlier one, and the map takes only rising IDs.
+            let child = child.filter(|child| *child >= map.next_child());
             map = self.begin(child.map_or(MapCommand::Split(at), |child| MapCommand::SplitInto(at, child.0)))?;
-            // Another host has come first with a higher ID, or the catalog has yet to record the latest groups.
+            // Another host has come first with a higher ID.
             if map.may_split(at) {
                 if Instant::now() + RETRY_DELAY >= deadline || self.is_stopped() {
                     return Err("TRYAGAIN other splits have overtaken this one".to_owned());
