@@ -119,8 +119,7 @@ impl Overlap<'_> {
             && seen.insert(parent)
         {
             let has_split = |lineage: &Lineage| lineage.children().iter().any(|s| (s.child, s.index) == (child, index));
-            let groups = &self.manifest.groups;
-            let export = groups.binary_search_by_key(&parent, |export| export.group).ok().map(|at| &groups[at]);
+            let export = self.export(parent);
             // The backup need not be intact in what is not restored.
             let exported = export.and_then(|export| Some((export.epoch, self.exported_lineage(export).ok()?)));
             if let Some((state, stored)) = self.live(parent).and_then(|state| Some((state, self.lineage(state)?))) {
@@ -136,19 +135,30 @@ impl Overlap<'_> {
         None
     }
 
-    /// The ancestor to which a recovery has returned the group's keys, unless the directory knows better.
+    /// The ancestor to which a recovery has returned the group's keys, unless the directory or the backup knows better.
     fn recorded_owner(&self, group: GroupId) -> Option<GroupId> {
         let order = self.recoveries.order(group)?;
         let owner = order.absorbed_by()?;
         let has_reached = |group, epoch| self.live(group).is_some_and(|state| state.bootstrap.epoch >= epoch);
+        let was_exported = |group, epoch| self.export(group).is_some_and(|export| export.epoch >= epoch);
+        let after_owner = GroupEpoch(owner.epoch().0 + 1);
         let is_outdated = self.exports.contains_key(&owner.group)
-            || has_reached(owner.group, GroupEpoch(owner.epoch().0 + 1))
+            || has_reached(owner.group, after_owner)
+            || was_exported(owner.group, after_owner)
             || has_reached(group, order.epoch)
+            || was_exported(group, order.epoch)
+            || self.placement.deleted(group).is_some_and(|deleted| deleted.history().epoch() >= order.epoch)
             || self.placement.deleted(owner.group).is_some_and(|deleted| {
                 owner.ends_with(GroupIdentity::new(owner.group, deleted.history()))
                     && self.survivors(vec![owner.group]).is_empty()
             });
         (!is_outdated).then_some(owner.group)
+    }
+
+    /// The group's export, whether or not it is restored.
+    fn export(&self, group: GroupId) -> Option<&BackupGroup> {
+        let groups = &self.manifest.groups;
+        groups.binary_search_by_key(&group, |export| export.group).ok().map(|at| &groups[at])
     }
 
     fn exported_lineage(&self, export: &BackupGroup) -> Result<Lineage, BackupError> {

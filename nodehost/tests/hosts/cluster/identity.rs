@@ -441,6 +441,40 @@ fn a_parent_is_not_rolled_back_beside_a_restored_child_that_has_moved() {
 }
 
 #[test]
+fn a_child_that_was_restored_with_its_parent_can_later_be_restored_alone() {
+    let mut hosts = start(4, true, &[1, 2, 3]);
+    stop(&hosts, 3, G);
+    split(&hosts, 1, 50);
+    assert_eq!(count_of(&hosts, 3, OTHER), 1);
+    until("the removal", || hosts[1].remove_replica(OTHER, ReplicaId(3), None, TIMEOUT).wait().ok());
+    wait_for("the child's data to go", || !hosts[3].has_replica(OTHER));
+    let dir = back_up(&hosts);
+    recorded(&hosts, OTHER, |record| record.parent == Some(G));
+    [1, 2].into_iter().for_each(|id| hosts.abort(id));
+    hosts[4].refuse_new_replicas(true);
+    assert_eq!(outcomes(&recover(&hosts, 3, &[1, 2])), [(G, MayHaveLostWrites), (OTHER, Gone)]);
+    hosts.close(3);
+    let mut both = only(G, &[3]);
+    (both.groups, both.epoch) = (Some([G, OTHER].into()), Some(GroupEpoch(3)));
+    restore(&hosts, 3, &dir, both).unwrap();
+    hosts.open(3);
+    hosts.connected();
+    assert_eq!((hosts.read::<Counters>(3, G).to, count_of(&hosts, 3, OTHER)), (50, 1));
+    let later = until("a backup", || {
+        let dir = temp_dir();
+        let report = hosts[3].cluster().backup(&dir, BackupOptions::default(), proceed).wait().ok()?;
+        report.manifest.is_complete().then_some(dir)
+    });
+    until("the deletion", || hosts[3].delete_group(OTHER, TIMEOUT).wait().ok());
+    hosts.close_all();
+    let mut alone = only(OTHER, &[]);
+    alone.placement =
+        RestorePlacement::Members(InitialMembers::voters([3, 4].map(|id| (ReplicaId(200 + id), HostId(id)))));
+    restore(&hosts, 3, &later, alone.clone()).expect("the parent's host accepts it");
+    restore(&hosts, 4, &later, alone).expect("the other host accepts it");
+}
+
+#[test]
 fn a_stale_cluster_backup_leaves_out_a_child_whose_parent_predates_the_split() {
     let (hosts, dir) = (start(3, true, &[1, 2, 3]), temp_dir());
     hosts.group::<Counters>(3, G).request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
