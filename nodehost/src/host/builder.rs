@@ -3,7 +3,7 @@
 use super::network::NetworkParts;
 use super::storage::Storage;
 use super::{NodeHost, OpenError};
-use crate::ops::import::{import_into, storable_level};
+use crate::ops::import::import_into_host;
 use crate::{
     Factory, FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
 };
@@ -12,7 +12,6 @@ use longboat_engine::config::LeasePolicy;
 use longboat_io::NamedDisk;
 use longboat_logdb::{CustomBackend, SharedLog};
 use longboat_raft::{GroupId, LEASE_NANOS_MAX};
-use longboat_rsm::snapshot::SnapshotStore;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -120,10 +119,7 @@ impl NodeHostBuilder {
         self.config.validate()?;
         let disk = NamedDisk::wrap(&self.storage.disk(&self.config));
         let opened = SharedLog::open(Arc::clone(&disk), self.storage.log_config(&self.config))?;
-        let snapshots = SnapshotStore::new(Arc::clone(&disk), self.config.data_dir.join("snapshots"));
-        let level = storable_level(&disk, &self.config, opened.store)?;
-        let imports = imports.into_iter().map(|import| import.at_level(level));
-        import_into(opened, &snapshots, &disk, self.config.host_id, imports)
+        import_into_host(opened, &disk, &self.config, Vec::from_iter(imports))
     }
 
     /// Opens the host like [`NodeHost::open`].

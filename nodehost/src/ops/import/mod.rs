@@ -162,19 +162,28 @@ fn import_on(
 ) -> Result<Vec<Imported>, ImportError> {
     config.validate()?;
     let disk = NamedDisk::wrap(&disk);
-    let mut imports: Vec<Import> = imports.into_iter().collect();
+    let imports: Vec<Import> = imports.into_iter().collect();
     if !has_store(&disk, config)? {
         // Validate before creating a store, which would bind the directory to a possibly mistaken host ID.
         plan_all(&disk, config.host_id, &BTreeMap::new(), imports.iter().cloned())?;
     }
-    let opened = open_store(config, &disk)?;
-    let store = SnapshotStore::new(Arc::clone(&disk), config.data_dir.join("snapshots"));
-    let level = storable_level(&disk, config, opened.store)?;
-    let file = PeerFile::new(Arc::clone(&disk), &config.data_dir);
+    import_into_host(open_store(config, &disk)?, &disk, config, imports)
+}
+
+/// Imports into a stopped host's open store, within the feature level and the epochs that its directory allows.
+pub(crate) fn import_into_host(
+    opened: Opened<SharedLog>,
+    disk: &SharedDisk,
+    config: &NodeHostConfig,
+    mut imports: Vec<Import>,
+) -> Result<Vec<Imported>, ImportError> {
+    let store = SnapshotStore::new(Arc::clone(disk), config.data_dir.join("snapshots"));
+    let level = storable_level(disk, config, opened.store)?;
+    let file = PeerFile::new(Arc::clone(disk), &config.data_dir);
     let placement = PlacementFile::open(file.clone()).map_err(longboat_logdb::OpenError::Io)?;
     let peers = PeerStores::open(file).map_err(longboat_logdb::OpenError::Io)?;
-    UsedEpochs { host: config.host_id, placement: &placement, peers: &peers }.assign(&disk, &mut imports)?;
-    import_into(opened, &store, &disk, config.host_id, imports.into_iter().map(|import| import.at_level(level)))
+    UsedEpochs { host: config.host_id, placement: &placement, peers: &peers }.assign(disk, &mut imports)?;
+    import_into(opened, &store, disk, config.host_id, imports.into_iter().map(|import| import.at_level(level)))
 }
 
 /// The highest feature level whose formats a stopped host's store may hold: the one that it has finalized, or the one that

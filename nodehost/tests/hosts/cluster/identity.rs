@@ -232,6 +232,15 @@ fn a_recovered_and_deleted_group_is_imported_in_a_new_epoch() {
 }
 
 #[test]
+fn the_builder_imports_a_recovered_and_deleted_group_in_a_new_epoch() {
+    let (mut hosts, dir) = recovered_and_deleted();
+    hosts.close(4);
+    let export = inspect_backup(&dir).unwrap().groups[0].export_dir(dir.path());
+    let import = Import::new(export, ReplicaId(104), InitialMembers::voters([(ReplicaId(104), HostId(4))]));
+    assert_eq!(NodeHost::builder(hosts.config(4)).import_snapshots([import]).unwrap()[0].epoch, GroupEpoch(3));
+}
+
+#[test]
 fn a_group_that_a_new_host_restores_in_the_epoch_of_its_deletion_is_backed_up() {
     let (mut hosts, dir) = recovered_and_deleted();
     let new = hosts.add_closed();
