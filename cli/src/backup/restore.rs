@@ -124,6 +124,7 @@ fn remedy(error: &BackupError) -> Option<String> {
         BackupError::Partial(_) | BackupError::Unreachable(_) => "--allow-partial".to_owned(),
         BackupError::UnknownGroups(_) => "--allow-unknown-groups".to_owned(),
         BackupError::NotInBackup(_) => "--remove-unknown-groups".to_owned(),
+        BackupError::SplitSinceBackup(_) => "if this backup has both, --groups without the child".to_owned(),
         BackupError::TooFewHosts { .. } => "--onto HOST,.., or --members for smaller groups".to_owned(),
         BackupError::LostMembers { .. } => "--onto HOST,..".to_owned(),
         BackupError::NothingToRestore(_) | BackupError::HostMap(_) => "--hosts OLD=NEW,..".to_owned(),
