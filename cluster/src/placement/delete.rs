@@ -14,6 +14,7 @@ use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Survey};
 use super::protocol::{Ask, Inspection, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::mailbox::deletion::LastState;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
 use longboat_raft::{GroupId, GroupIdentity, History, HostId, Membership, ReplicaId};
@@ -118,7 +119,7 @@ impl Placement {
     }
 }
 
-/// Finds the group to delete, on the hosts or else in the catalog.
+/// Finds the group to delete, on the hosts, or else in the catalog or its parent's lineage.
 async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Catalog>)> {
     loop {
         let survey = op.half().survey(group, None, &[]).await;
@@ -128,6 +129,9 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Ca
         }
         // A host that has not answered may have the group, and must then have its factory.
         let failure = survey.into_values().find_map(Result::err);
+        if catalog.is_none() && failure.is_none() && is_child_of_local_group(&op.placement, group).await? {
+            return Ok((DeletedGroup::new(FIRST_EPOCH.into()), None));
+        }
         if let Some(catalog) = catalog.filter(|_| failure.is_none() || !op.awaits_connections())
             && let Some(record) = catalog.group(group, op.remaining()).await?
             && record.state != GroupState::Splitting
@@ -137,6 +141,16 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Ca
         }
         op.retry(failure.ok_or(PlacementError::UnknownGroup(group))?).await?;
     }
+}
+
+/// Whether a replica on this host has split the group off. Without a catalog, nothing else names a child whose hosts are lost.
+async fn is_child_of_local_group(placement: &Arc<Placement>, group: GroupId) -> Result<bool> {
+    placement
+        .on_pool(move |this, starter| {
+            let has_split = |parent| starter.known_lineage(parent).children().iter().any(|split| split.child == group);
+            Ok(this.host.registry.groups().into_iter().any(has_split))
+        })
+        .await
 }
 
 /// Finds the group's history and hosts, and checks that all its replicas are managed. `None` if no answer knows it.

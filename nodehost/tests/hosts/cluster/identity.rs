@@ -545,3 +545,16 @@ fn a_group_that_was_backed_up_before_it_had_regrown_regains_its_voters() {
     assert_eq!(until("the number of voters", voters), 3);
     wait_for("three replicas", || hosts.holders(G) == [1, 2, 3]);
 }
+
+#[test]
+fn without_a_catalog_a_gone_child_is_deleted_at_its_parents_host() {
+    let mut hosts = start(2, false, &[1]);
+    split(&hosts, 1, 50);
+    let child = hosts.group::<Counters>(1, OTHER).info().replica;
+    hosts[1].move_replica(OTHER, child, HostId(2), None, TIMEOUT).wait().unwrap();
+    hosts.abort(2);
+    assert_eq!(outcomes(&recover(&hosts, 1, &[2])), [(OTHER, Gone)]);
+    hosts[1].delete_group(OTHER, TIMEOUT).wait().unwrap();
+    assert_eq!(outcomes(&recover(&hosts, 1, &[2])), []);
+    assert_eq!(hosts[1].delete_group(GroupId(9), TIMEOUT).wait(), Err(PlacementError::UnknownGroup(GroupId(9))));
+}
