@@ -46,7 +46,7 @@ pub(crate) enum Deferred {
     /// A snapshot request.
     Request(SnapshotRequest),
     /// A save has ended.
-    Saved(Box<SaveOutcome>),
+    Saved(Arc<GroupShared>, Box<SaveOutcome>),
     /// The log store wants to recycle the segment that holds the group's hard state or uncommitted entries.
     Rewrite,
     /// A client's request about the log.
@@ -104,7 +104,7 @@ impl Replica {
     pub(crate) fn run_deferred(&mut self, cx: &mut StepContext, work: Deferred) -> bool {
         match work {
             Deferred::Request(request) => return self.request_snapshot(cx, request),
-            Deferred::Saved(outcome) => return self.save_ended(cx, *outcome),
+            Deferred::Saved(_, outcome) => return self.save_ended(cx, *outcome),
             Deferred::Rewrite => self.rewrite_tail(cx),
             Deferred::Compact => self.resume_compaction(cx),
             Deferred::Log(request) => {

@@ -6,6 +6,7 @@
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
+use crate::group::snapshot::SaveOutcome;
 use crate::snapshot::SnapshotIo;
 use crate::state::HostShared;
 use crate::util::Backoff;
@@ -118,15 +119,27 @@ impl SnapshotIo {
 
     /// Deletes a snapshot received for a replica that has since stopped, unless its stored state refers to it.
     pub(crate) fn stray(&self, shared: &GroupShared, index: Index) {
+        if self.take_received(shared.group, index).is_some() {
+            self.remove_unrecorded(shared, index);
+        }
+    }
+
+    /// Deletes a snapshot that was saved for a replica that has since stopped.
+    pub(crate) fn stray_save(&self, shared: &GroupShared, outcome: &SaveOutcome) {
+        if outcome.result.is_ok() && outcome.request.export_to().is_none() {
+            self.remove_unrecorded(shared, outcome.index);
+        }
+    }
+
+    fn remove_unrecorded(&self, shared: &GroupShared, index: Index) {
         let group = shared.group;
-        let was_received = self.take_received(group, index).is_some();
         self.host.registry.inspect(group, |stored, running| {
             let named = stored.and_then(|s| s.snapshot.as_ref()).is_some_and(|s| s.meta.pos.index == index);
             let starts = running.is_some_and(|now| !std::ptr::eq(now, shared));
             let recorded = index.0 <= shared.published.snapshot.load(Ordering::Relaxed);
             // A split may be about to start the group from a file of the same name.
-            if was_received && !named && !recorded && !starts && !self.host.splits.is_seeding(group) {
-                tracing::debug!(%group, replica = %shared.replica, %index, "snapshot received for a stopped replica");
+            if !named && !recorded && !starts && !self.host.splits.is_seeding(group) {
+                tracing::debug!(%group, replica = %shared.replica, %index, "snapshot completed for a stopped replica");
                 self.remove_one(group, shared.replica, index);
             }
         });

@@ -39,9 +39,12 @@ impl StepWorker {
             Command::SavePermitted(shared, request) => {
                 self.with_replica(&shared, |replica, cx| cx.defer(replica.at(), Deferred::Request(*request)))
             }
-            Command::SnapshotSaved(shared, outcome) => {
-                self.with_replica(&shared, |replica, cx| cx.defer(replica.at(), Deferred::Saved(outcome)))
-            }
+            Command::SnapshotSaved(shared, outcome) => match self.table.slot_of(&shared) {
+                Some(_) => self.with_replica(&shared, |replica, cx| {
+                    cx.defer(replica.at(), Deferred::Saved(Arc::clone(&replica.shared), outcome));
+                }),
+                None => self.cx.io.stray_save(&shared, &outcome),
+            },
             Command::SnapshotDamaged(shared, index) => {
                 self.with_replica(&shared, |replica, cx| replica.snapshot_corrupt(cx, index))
             }

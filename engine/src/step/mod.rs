@@ -30,7 +30,7 @@ use crate::mailbox::Command;
 use crate::mailbox::step::WorkerInbox;
 use crate::net::outbox::Unsent;
 use crate::replica::Replica;
-use crate::replica::context::StepContext;
+use crate::replica::context::{Deferred, StepContext};
 use crate::snapshot::SnapshotIo;
 use crate::state::HostShared;
 use crate::step::admission::Admission;
@@ -355,6 +355,9 @@ impl StepWorker {
     fn run_deferred(&mut self) {
         for (at, work) in self.cx.take_deferred() {
             if self.table.replica_at(at).is_none() {
+                if let Deferred::Saved(shared, outcome) = &work {
+                    self.cx.io.stray_save(shared, outcome);
+                }
                 continue;
             }
             if self.table.is_active(at.slot) {
