@@ -20,7 +20,7 @@ type Result<T> = std::result::Result<T, ClusterError>;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the catalog may take to list the groups. The report does without it after that.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most rounds of orders. A later round replaces a replica whose state was lost or deferred, or recovers a late child.
+/// The most rounds of orders. A later round replaces a replica whose state was lost, or recovers a late child.
 const ROUNDS_MAX: usize = 8;
 /// The fewest orders in a batch. Larger recoveries take about `BATCHES` batches, each of which rewrites a file.
 const BATCH_ORDERS_MIN: usize = 16;
@@ -357,7 +357,12 @@ impl Coordinator {
                 Step::Nothing => continue,
                 Step::Gone => {
                     let is_catalog = self.node.catalog_record().is_some_and(|record| record.group == group);
-                    let delete = format!("`longboat cluster delete-group {group}`");
+                    let place = if self.node.catalog_record().is_some() {
+                        ""
+                    } else {
+                        " (at a host of its parent, if it has one)"
+                    };
+                    let delete = format!("`longboat cluster delete-group {group}`{place}");
                     let remedy = match owners.get(&group) {
                         _ if is_catalog => "run `longboat cluster init --rebuild`".to_owned(),
                         Some(owner) => format!(

@@ -266,16 +266,13 @@ impl Planner<'_> {
         let recorded = self.listing.recorded_life(group);
         let is_latest = recorded.map(GroupIdentity::epoch) <= latest;
         let is_deferred = |log: &ReplicaLog| self.listing.deferred.contains(&(group, log.host));
-        let choice = survivors.choose_avoiding(is_deferred);
-        let is_outranked = |log: &ReplicaLog| is_deferred(log) && choice.is_some_and(|best| !is_deferred(best.log));
         match open {
-            Some(order) if chosen.is_some_and(|log| log.is_intact && !is_outranked(log)) => {
-                return Step::Finish(order.clone());
-            }
+            // Also if it is deferred: it could still begin that epoch, and acknowledge writes.
+            Some(order) if chosen.is_some_and(|log| log.is_intact) => return Step::Finish(order.clone()),
             None if is_latest && stopped <= latest && survivors.has_quorum() => return Step::Nothing,
             _ => {}
         }
-        let Some(choice) = choice else { return Step::Gone };
+        let Some(choice) = survivors.choose_avoiding(is_deferred) else { return Step::Gone };
         let used = logs.iter().map(|log| log.epoch).chain(order.iter().map(|order| order.epoch));
         let used = used.chain(self.listing.record(group).map(|record| record.epoch));
         let epoch = GroupEpoch(used.fold(choice.log.epoch, GroupEpoch::max).0 + 1);

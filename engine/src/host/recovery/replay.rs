@@ -74,12 +74,6 @@ impl Starter {
         let result = std::panic::catch_unwind(AssertUnwindSafe(|| replay.run(start, old, new)));
         std::mem::swap(&mut opened.machine, &mut *replay.machine.lock());
         let record = result.unwrap_or_else(|panic| Err(ReplayError::Failed(panic_text(&*panic))));
-        let is_deferred = matches!(
-            record,
-            Err(ReplayError::Machine(MachineError::RecoveryDeferred(_))
-                | ReplayError::Snapshot(SnapshotError::Deferred(_)))
-        );
-        self.host.stores.recoveries.set_deferred(old.group, is_deferred);
         match &record {
             Ok(_) => opened.has = opened.machine.storage().map_or(Index::ZERO, |storage| storage.applied),
             Err(ReplayError::Lost(_) | ReplayError::Machine(MachineError::StateObsolete(_))) => {

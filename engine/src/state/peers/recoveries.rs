@@ -98,8 +98,6 @@ pub struct Recoveries {
     has_bans: AtomicBool,
     /// The replicas whose state turned out to be lost when they were to begin an epoch. Not durable.
     unusable: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
-    /// The groups whose state machines deferred their last attempt to begin an epoch. Not durable.
-    deferred: Mutex<BTreeSet<GroupId>>,
     /// The later epoch for which a local replica of each group was stopped. Not durable.
     successors: Mutex<BTreeMap<GroupId, GroupEpoch>>,
 }
@@ -123,7 +121,6 @@ impl Recoveries {
             writing: Mutex::default(),
             has_bans,
             unusable: Mutex::default(),
-            deferred: Mutex::default(),
             successors: Mutex::default(),
         })
     }
@@ -235,11 +232,6 @@ impl Recoveries {
         self.successors.lock().get(&group).copied()
     }
 
-    pub(crate) fn set_deferred(&self, group: GroupId, is_deferred: bool) {
-        let mut deferred = self.deferred.lock();
-        let _ = if is_deferred { deferred.insert(group) } else { deferred.remove(&group) };
-    }
-
     pub(crate) fn set_unusable(&self, group: GroupId, replica: ReplicaId) {
         self.unusable.lock().insert((group, replica));
     }
@@ -289,9 +281,7 @@ impl HostShared {
 
     /// The groups whose replicas have no state until another group on this host gives up its keys.
     pub fn deferred_groups(&self) -> BTreeSet<GroupId> {
-        let mut groups = self.stores.recoveries.deferred.lock().clone();
-        groups.extend(self.splits.deferrals.list().into_keys());
-        groups
+        self.splits.deferrals.list().into_keys().collect()
     }
 
     /// Bans stores for good. If this host's own is among them, the host stops serving. Blocks.

@@ -129,13 +129,14 @@ fn lose_three_of_five(hosts: &mut Hosts, group: GroupId) {
 
 #[test]
 fn choose_the_survivor_that_has_state() {
-    // A stopped replica shows only in its replay that its first command is deferred or obsolete.
-    for (occupied, is_stopped) in [(0..200, false), (0..200, true), (50..60, true)] {
+    // A stopped replica shows only in its replay that its first command is obsolete.
+    for (occupied, is_stopped) in [(0..200, false), (50..60, true)] {
         let (mut hosts, stores) = open(5);
         stores[1].occupy(Some(0..200));
         create(&hosts, 5).wait().unwrap();
         write(&hosts, 2, PARENT, 10);
         assert_eq!(hosts.read::<Keys>(2, PARENT), [10]);
+        stores[1].wait_until_disturbed(PARENT, Call::Recover, 2);
         lose_three_of_five(&mut hosts, PARENT);
         if is_stopped {
             hosts[1].stop_replica(PARENT).unwrap();
