@@ -240,7 +240,7 @@ fn a_url_is_not_taken_for_a_directory() {
     ] {
         expect(&run_in(&dir, &format!("{command} s3://bucket")), false, advice);
     }
-    assert_eq!(count_files(&dir.path().join("s3:/bucket")), 0);
+    assert_eq!(count_files(dir.path().join("s3:/bucket")), 0);
 
     let backup = source.backup("s3://bucket", BackupOptions::default(), |_| std::ops::ControlFlow::Continue(()));
     assert_has(&backup.unwrap_err().to_string(), advice);
