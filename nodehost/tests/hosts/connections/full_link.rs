@@ -92,6 +92,8 @@ fn answers(request: fn(&Client<Bulky>, u64) -> PendingRequest<Bytes>) -> [usize;
     until("a small reply", || request(&client, 0).wait().ok());
     let pending: Vec<_> = (0..REQUESTS).map(|_| request(&client, REPLY_BYTES as u64)).collect();
     pending.into_iter().for_each(|reply| assert_eq!(reply.wait().map(|bytes| bytes.len()), Ok(REPLY_BYTES)));
+    // The sender counts the last reply after delivering it, under this lock.
+    let _sent = link.busy_until.lock();
     [answers.load(SeqCst), link.replies.load(SeqCst)]
 }
 
