@@ -317,7 +317,7 @@ fn export_to_a_healthy_volume_beside_a_frozen_one() {
     (0..4).for_each(|_| single.abandon_an_export(&single.backup));
     let mut options = patient();
     options.export_timeout = TIMEOUT;
-    let report = single.host.backup(&single.backup.with_file_name("healthy"), options, proceed).unwrap();
+    let report = single.host.backup(single.backup.with_file_name("healthy"), options, proceed).unwrap();
     single.volume.freeze(None);
     assert!(report.manifest.is_complete(), "{:?}", report.manifest.skipped);
 }
