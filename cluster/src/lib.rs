@@ -6,6 +6,7 @@
 //!
 //! - [`rpc`]: the known hosts, and typed calls to them.
 //! - [`catalog`]: the record of the cluster's groups, hosts and policy.
+//! - [`upkeep`]: creates the catalog, and keeps it and the hosts in agreement.
 //! - [`client`]: proposals and reads for groups on any host.
 //! - [`placement`]: creates, moves and deletes replicas.
 //! - [`split`]: requests a split. Its rules for the log are in the engine.
@@ -36,6 +37,7 @@ pub mod restart;
 pub mod rpc;
 pub mod split;
 pub mod stream;
+pub mod upkeep;
 pub mod view;
 
 pub use error::ClusterError;

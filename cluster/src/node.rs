@@ -23,6 +23,7 @@ pub struct Node {
     clients: OnceLock<Clients>,
     methods: Mutex<BTreeMap<u8, Handler>>,
     pub(crate) catalog: OnceLock<crate::catalog::Local>,
+    pub(crate) strays: Mutex<crate::upkeep::Strays>,
     pub(crate) sizes: crate::rebalance::Sizes,
     pub(crate) decommissions: crate::rebalance::Decommissions,
     pub(crate) controller: crate::controller::Published,
@@ -42,11 +43,13 @@ impl Node {
             clients: OnceLock::new(),
             methods: Mutex::default(),
             catalog: OnceLock::new(),
+            strays: Mutex::default(),
             sizes: Default::default(),
             decommissions: Default::default(),
             controller: Default::default(),
             missing: MissingReplicas::default(),
         });
+        node.placement.attach(&node);
         crate::controller::serve(&node);
         crate::rebalance::serve(&node);
         crate::restart::serve(&node);
@@ -119,6 +122,14 @@ impl Node {
         task: impl Future<Output = Result<T, ClusterError>> + Send + 'static,
     ) -> PendingCluster<T> {
         PendingCluster::spawn(self.host(), task)
+    }
+
+    /// Runs `work`, which may block, on the snapshot pool.
+    pub(crate) async fn on_pool<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ClusterError> {
+        Ok(self.placement.on_pool(|_, _| Ok(work())).await?)
     }
 
     /// Waits on the host's clock.

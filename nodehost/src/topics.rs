@@ -68,13 +68,13 @@ pub mod sessions {
 pub mod clusters {
     pub use longboat_cluster::catalog::{
         CatalogLock, ClusterId, ClusterRecord, Contents as CatalogContents, GroupRecord, GroupState, HostRecord,
-        HostState as HostStanding, InitOptions, InitReport, LockInfo, LockKind, Policy, PolicyChange, StrayReason,
-        StrayReplica, StrayReport, Summary as CatalogSummary,
+        HostState as HostStanding, LockInfo, LockKind, Policy, PolicyChange, Summary as CatalogSummary,
     };
     pub use longboat_cluster::controller::{ControllerStatus, ControllerWait, Fenced};
     pub use longboat_cluster::recovery::{
         GroupRecovery, RecoverOptions, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport,
     };
+    pub use longboat_cluster::upkeep::{InitOptions, InitReport, StrayReason, StrayReplica, StrayReport};
     pub use longboat_cluster::{Cluster, ClusterError, PendingCluster, view};
 }
 

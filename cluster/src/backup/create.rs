@@ -10,11 +10,11 @@
 use super::contents::{Contents, Export};
 use super::directory::BackupDir;
 use super::exports::{ExportSpec, Exporter, Site, Task};
+use super::inventory::Inventory;
 use super::manifest::{ClusterGroup, ClusterManifest};
 use super::progress::Reporter;
 use super::remote::nowhere;
 use super::scope::{ClusterScope, check_cluster};
-use super::survey::Survey;
 use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
     BackupError, BackupManifest, BackupPhase, BackupProgress, LINEAGE_LEVEL, SkipCause, SkippedGroup, barrier,
@@ -249,7 +249,7 @@ impl BackupSource {
     }
 
     /// Whether a group that once existed no longer did at the time of the survey.
-    fn is_gone(&self, cluster: Option<&ClusterScope>, survey: &Survey, group: GroupId) -> bool {
+    fn is_gone(&self, cluster: Option<&ClusterScope>, survey: &Inventory, group: GroupId) -> bool {
         let recorded = cluster.and_then(|cluster| cluster.record(group)).map(|record| record.identity(group));
         if cluster.zip(recorded).is_some_and(|(cluster, life)| cluster.is_deleted(life)) && !survey.has(group) {
             return true;
@@ -286,14 +286,14 @@ struct Attempt<'a, 'w> {
 
 impl Attempt<'_, '_> {
     /// Returns the last survey.
-    async fn run(&mut self) -> Result<Survey, BackupError> {
+    async fn run(&mut self) -> Result<Inventory, BackupError> {
         let (source, host) = (self.source, &self.source.host);
         self.waiter.reporter.expect(BackupPhase::Barrier, host.registry.running().len());
         let (mut tried, mut passes) = (BTreeSet::new(), 0);
         loop {
             let has_lineage = host.finalized_level() >= LINEAGE_LEVEL;
             let survey =
-                Survey::run(source, self.cluster.as_ref(), self.options.barrier_timeout, &mut self.waiter).await?;
+                Inventory::run(source, self.cluster.as_ref(), self.options.barrier_timeout, &mut self.waiter).await?;
             // Every export precedes this survey, so a child that it lacks is not yet to come.
             self.contents.add_children(|_, split| source.is_gone(self.cluster.as_ref(), &survey, split.child));
             let added = self.added(&survey);
@@ -326,7 +326,7 @@ impl Attempt<'_, '_> {
     }
 
     /// The groups that exist and are not known, sorted.
-    fn added(&self, survey: &Survey) -> Vec<GroupId> {
+    fn added(&self, survey: &Inventory) -> Vec<GroupId> {
         let listed = self.cluster.iter().flat_map(ClusterScope::live);
         let listed = listed.filter(|group| !self.source.is_gone(self.cluster.as_ref(), survey, *group));
         let existing: BTreeSet<_> =
@@ -337,7 +337,7 @@ impl Attempt<'_, '_> {
     /// Changes the known groups if every export can be renewed first. Returns whether it could.
     async fn accept(
         &mut self,
-        survey: &Survey,
+        survey: &Inventory,
         added: &[GroupId],
         gone: &[GroupId],
         tried: &mut BTreeSet<GroupId>,
@@ -366,7 +366,7 @@ impl Attempt<'_, '_> {
     }
 
     /// Tries each known group that needs an export once, and then the children that the new exports name.
-    async fn export_known(&mut self, survey: &Survey, tried: &mut BTreeSet<GroupId>) -> Result<(), BackupError> {
+    async fn export_known(&mut self, survey: &Inventory, tried: &mut BTreeSet<GroupId>) -> Result<(), BackupError> {
         let (source, host) = (self.source, &self.source.host);
         let (mut children, mut wait_until) = (BTreeSet::new(), None);
         loop {
@@ -400,7 +400,7 @@ impl Attempt<'_, '_> {
     }
 
     /// Brings the exports of `groups` up to a new barrier. Returns whether that succeeded for all.
-    async fn export(&mut self, survey: &Survey, groups: &[GroupId]) -> Result<bool, BackupError> {
+    async fn export(&mut self, survey: &Inventory, groups: &[GroupId]) -> Result<bool, BackupError> {
         let (source, options, cluster) = (self.source, self.options, self.cluster.as_ref());
         let barriers = groups.iter().filter_map(|&group| {
             let site = match cluster {
@@ -448,7 +448,7 @@ impl Attempt<'_, '_> {
     }
 
     /// Says why a known group has no export.
-    fn explain(&self, survey: &Survey, group: GroupId) -> SkippedGroup {
+    fn explain(&self, survey: &Inventory, group: GroupId) -> SkippedGroup {
         if self.cluster.is_some() {
             return self.failures.get(&group).cloned().unwrap_or_else(|| nowhere(group));
         }
@@ -473,7 +473,7 @@ impl Attempt<'_, '_> {
         SkippedGroup::new(group, cause, reason)
     }
 
-    fn cluster_manifest(&self, cluster: &ClusterScope, survey: &Survey) -> ClusterManifest {
+    fn cluster_manifest(&self, cluster: &ClusterScope, survey: &Inventory) -> ClusterManifest {
         let earlier = self.manifest.cluster.as_ref().map_or(&[][..], |earlier| &earlier.groups);
         let factory = |group: GroupId| {
             let kept = || earlier[earlier.binary_search_by_key(&group, |g| g.group).ok()?].factory.clone();
@@ -494,7 +494,7 @@ impl Attempt<'_, '_> {
         cluster.manifest(self.contents.exports().map(describe).collect())
     }
 
-    fn finish(mut self, survey: &Survey, added: Vec<GroupId>) -> Result<BackupManifest, BackupError> {
+    fn finish(mut self, survey: &Inventory, added: Vec<GroupId>) -> Result<BackupManifest, BackupError> {
         let reason = "it appeared during the backup, and the earlier exports could not be renewed; repeat the backup";
         let added = added.into_iter().map(|group| SkippedGroup::new(group, SkipCause::Added, reason));
         let mut skipped: Vec<_> = self.contents.lacking().map(|g| self.explain(survey, g)).chain(added).collect();

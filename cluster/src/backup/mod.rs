@@ -16,13 +16,13 @@ mod error;
 mod exports;
 mod handle;
 mod import_error;
+mod inventory;
 mod manifest;
 mod progress;
 mod remote;
 mod scope;
 mod service;
 mod supervise;
-mod survey;
 mod verify;
 mod wait;
 

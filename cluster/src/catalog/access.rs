@@ -6,7 +6,6 @@ use super::{
     ClusterRecord, Contents, GroupPage, GroupRecord, HostState, Policy, PolicyChange, RETRY_PAUSE, Result, Summary,
 };
 use crate::client::{ClientError, ClientErrorKind};
-use crate::placement::{GroupLocation, PlacementError};
 use crate::planner::PlanOptions;
 use crate::{ClusterError, Node};
 use longboat_raft::{GroupId, HostId, Term};
@@ -27,13 +26,13 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(3);
 /// After [`ClusterError::Timeout`] the change may have been made.
 #[derive(Clone, Debug)]
 pub struct Catalog {
-    pub(super) node: Arc<Node>,
+    pub(crate) node: Arc<Node>,
     record: ClusterRecord,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "the type documents them")]
 impl Catalog {
-    pub(super) fn new(node: &Arc<Node>, record: ClusterRecord) -> Self {
+    pub(crate) fn new(node: &Arc<Node>, record: ClusterRecord) -> Self {
         Self { node: Arc::clone(node), record }
     }
 
@@ -74,11 +73,7 @@ impl Catalog {
         let replica = self.node.host().group(self.id()).ok_or_else(|| unavailable("its replica is stopped".into()))?;
         let mut reads = Reads::<CatalogMachine>::new();
         let answer = reads.add(versioned(&Query::Groups(after)));
-        let lookup = self.node.placement().on_pool(move |_, _| {
-            replica.lookup(None, Box::new(reads));
-            Ok(())
-        });
-        lookup.await?;
+        self.node.on_pool(move || replica.lookup(None, Box::new(reads))).await?;
         decode(&answer.await.map_err(|error| unavailable(error.to_string()))?)
     }
 
@@ -105,14 +100,6 @@ impl Catalog {
             return Err(ClusterError::Invalid("the repair delay must be between one second and one year".to_owned()));
         }
         self.change(&Command::SetPolicy(change), timeout).await
-    }
-
-    /// Finds its leader.
-    pub(super) async fn locate(&self, timeout: Duration) -> Result<GroupLocation> {
-        self.node.placement().locate_group(self.id(), timeout).await.map_err(|error| match error {
-            PlacementError::Closed => ClusterError::Closed,
-            error => ClusterError::CatalogUnavailable { reason: error.to_string() },
-        })
     }
 
     /// Records whether a host stays.
@@ -144,13 +131,13 @@ impl Catalog {
     }
 
     /// Proposes only after a read. A leader without a quorum would append the entry, and might commit it much later.
-    pub(super) async fn change<T: DeserializeOwned>(&self, command: &Command, timeout: Duration) -> Result<T> {
+    pub(crate) async fn change<T: DeserializeOwned>(&self, command: &Command, timeout: Duration) -> Result<T> {
         let deadline = self.node.rpc().after(timeout);
         self.group(GroupId::ZERO, timeout).await?;
         self.propose(command, self.node.rpc().until(deadline)).await
     }
 
-    pub(super) async fn propose<T: DeserializeOwned>(&self, command: &Command, timeout: Duration) -> Result<T> {
+    pub(crate) async fn propose<T: DeserializeOwned>(&self, command: &Command, timeout: Duration) -> Result<T> {
         let (command, deadline) = (versioned(command), self.node.rpc().after(timeout));
         let mut may_have_applied = false;
         loop {
@@ -168,7 +155,7 @@ impl Catalog {
         }
     }
 
-    pub(super) async fn read<T: DeserializeOwned>(&self, query: &Query, timeout: Duration) -> Result<T> {
+    pub(crate) async fn read<T: DeserializeOwned>(&self, query: &Query, timeout: Duration) -> Result<T> {
         let answer = self.node.local().client.read(self.id(), &versioned(query), timeout).await;
         decode(&answer.map_err(|error| failure(&error))?)
     }

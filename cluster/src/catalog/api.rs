@@ -1,24 +1,14 @@
 //! The catalog's methods of [`Cluster`].
 
-use super::{
-    Catalog, CatalogLock, ClusterRecord, Contents, GroupRecord, InitOptions, InitReport, LockKind, Policy,
-    PolicyChange, Result, StrayReport,
-};
+use super::{Catalog, CatalogLock, ClusterRecord, Contents, GroupRecord, LockKind, Policy, PolicyChange, Result};
 use crate::{Cluster, PendingCluster};
 use longboat_raft::GroupId;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Except for `init`, these calls resolve to [`NoCatalog`](crate::ClusterError::NoCatalog) if the cluster was not
+/// These calls resolve to [`NoCatalog`](crate::ClusterError::NoCatalog) if the cluster was not
 /// initialized, and to [`CatalogUnavailable`](crate::ClusterError::CatalogUnavailable) if the catalog has no quorum.
 impl Cluster {
-    /// Creates the catalog, and records the existing groups in it. Any number of hosts may call this, any number of times.
-    ///
-    /// The first call needs a finalized upgrade and an answer from every known host, and otherwise changes nothing.
-    pub fn init(&self, options: InitOptions) -> PendingCluster<InitReport> {
-        self.node.run(super::init::run(Arc::clone(&self.node), options))
-    }
-
     /// The cluster's identity, or `None` if this host has not heard of a catalog. A new host does within seconds.
     pub fn record(&self) -> Option<ClusterRecord> {
         self.node.catalog_record()
@@ -32,11 +22,6 @@ impl Cluster {
     /// Reads one group's record. A group that was started by hand, or by `Replica::split`, gets one within seconds.
     pub fn group_record(&self, group: GroupId, timeout: Duration) -> PendingCluster<Option<GroupRecord>> {
         self.with_catalog(timeout, move |catalog, left| async move { catalog.group(group, left).await })
-    }
-
-    /// Returns 1 to 65,536 group IDs that no recorded group has had, and that no other call returns.
-    pub fn allocate_group_ids(&self, count: usize, timeout: Duration) -> PendingCluster<Vec<GroupId>> {
-        self.with_catalog(timeout, move |catalog, left| async move { catalog.allocate_ids(count, left).await })
     }
 
     /// Reads the policy.
@@ -61,19 +46,7 @@ impl Cluster {
         )
     }
 
-    /// Lists the replicas that keep their data although they no longer belong to the cluster.
-    pub fn stray_replicas(&self, timeout: Duration) -> PendingCluster<StrayReport> {
-        self.with_catalog(timeout, |catalog, left| async move { catalog.strays(false, left).await })
-    }
-
-    /// Deletes the data of the stray replicas. **This cannot be undone.**
-    ///
-    /// It keeps a clash, and a superseded replica while the later epoch has no leader.
-    pub fn remove_stray_replicas(&self, timeout: Duration) -> PendingCluster<StrayReport> {
-        self.with_catalog(timeout, |catalog, left| async move { catalog.strays(true, left).await })
-    }
-
-    fn with_catalog<T: Send + 'static, F: Future<Output = Result<T>> + Send>(
+    pub(crate) fn with_catalog<T: Send + 'static, F: Future<Output = Result<T>> + Send>(
         &self,
         timeout: Duration,
         call: impl FnOnce(Catalog, Duration) -> F + Send + 'static,

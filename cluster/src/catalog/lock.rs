@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long the catalog's leader keeps a holder that does not renew.
-pub(super) const LEASE: Duration = Duration::from_secs(15);
+pub(crate) const LEASE: Duration = Duration::from_secs(15);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which a waiting caller asks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

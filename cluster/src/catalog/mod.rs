@@ -1,9 +1,9 @@
 //! The catalog: one replicated group that records the cluster's groups, hosts and policy. See `docs/internals/catalog.md`.
 //!
 //! - `types`, `state`, `machine`: its contents, the rules for changing them, and the state machine.
-//! - `record`: how a host knows which group is the catalog. `access`, `ids` and `lock` send requests to it.
-//! - `init` creates it, and `voters` places its replicas.
-//! - `reconcile` compares a host's replicas with it, and `leader` finishes what dead callers have left.
+//! - `record`: how a host knows which group is the catalog. `access` and `lock` send requests to it.
+//!
+//! Whatever also needs placement is in [`upkeep`](crate::upkeep).
 //!
 //! Invariants:
 //! - No read, write, election or restart of another group waits for it. A host without a record runs no task for it.
@@ -11,23 +11,16 @@
 
 mod access;
 mod api;
-mod ids;
-mod init;
-mod leader;
-mod lock;
+pub(crate) mod lock;
 mod machine;
-mod reconcile;
-mod record;
-mod state;
+pub(crate) mod record;
+pub(crate) mod state;
 mod types;
-mod voters;
 
 pub use access::Catalog;
-pub use init::{InitOptions, InitReport};
 pub use lock::CatalogLock;
 pub use longboat_engine::config::CATALOG_FACTORY as FACTORY;
 pub use machine::{factory, restored_state};
-pub use reconcile::{StrayReason, StrayReplica, StrayReport};
 pub use record::{ClusterId, ClusterRecord, read_record, write_record};
 pub(crate) use state::{Command, Intent, RECOVERED_VOTERS};
 pub use types::{
@@ -39,45 +32,44 @@ use crate::client::Client;
 use crate::{ClusterError, Node};
 use longboat_engine::PeerFile;
 use longboat_raft::stable_hash;
-use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-type Result<T> = std::result::Result<T, ClusterError>;
+pub(crate) type Result<T> = std::result::Result<T, ClusterError>;
 
 /// The longest that a background task waits for one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval of the background tasks.
-const TICK: Duration = Duration::from_secs(1);
+pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// The pause before a request is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// What one host keeps for the catalog.
 pub(crate) struct Local {
     records: record::Records,
-    zone: Option<String>,
+    pub(crate) zone: Option<String>,
     client: Client<machine::CatalogMachine>,
-    strays: Mutex<reconcile::Strays>,
     tokens: AtomicU64,
+    /// Called once, when the host first has a record.
+    on_record: fn(&Arc<Node>),
 }
 
 impl Node {
-    /// Reads the host's cluster record, and begins to take part in the catalog. The host must have its [`factory`].
-    ///
-    /// # Errors
-    /// If the record is unreadable or corrupt.
-    pub fn start_catalog(self: &Arc<Self>, file: PeerFile, zone: Option<String>) -> io::Result<()> {
+    /// Reads the host's cluster record, and answers the calls about it.
+    pub(crate) fn open_catalog(
+        self: &Arc<Self>,
+        file: PeerFile,
+        zone: Option<String>,
+        on_record: fn(&Arc<Self>),
+    ) -> io::Result<()> {
         let records = record::Records::open(file)?;
         records.stored().note_catalogs(self.host());
         let client = self.clients().client::<_, machine::CatalogMachine>(FACTORY).map_err(io::Error::other)?;
-        let local = Local { records, zone, client, strays: Mutex::default(), tokens: AtomicU64::new(0) };
+        let local = Local { records, zone, client, tokens: AtomicU64::new(0), on_record };
         assert!(self.catalog.set(local).is_ok(), "the catalog is started once");
-        self.placement().attach(self);
-        init::serve(self);
         record::serve(self);
-        reconcile::serve(self);
         if self.catalog_record().is_some() {
             start_tasks(self);
         }
@@ -97,7 +89,7 @@ impl Node {
         Ok(Catalog::new(self, self.catalog_record().ok_or(ClusterError::NoCatalog)?))
     }
 
-    fn local(&self) -> &Local {
+    pub(crate) fn local(&self) -> &Local {
         self.catalog.get().expect("the callers have a record, or serve the catalog's calls")
     }
 
@@ -117,6 +109,5 @@ impl Node {
 /// Called once, when the host first has a record.
 fn start_tasks(node: &Arc<Node>) {
     record::spread(node);
-    node.spawn(reconcile::run(Arc::clone(node)));
-    node.spawn(leader::run(Arc::clone(node)));
+    (node.local().on_record)(node);
 }

@@ -24,7 +24,7 @@ const FILE: &str = "cluster";
 const MAGIC: &[u8; 8] = b"LBCLUST1";
 const FILE_BYTES_MAX: u64 = 4096;
 /// The feature level of the file, and of the catalog.
-pub(super) const LEVEL: u32 = 2;
+pub(crate) const LEVEL: u32 = 2;
 /// How long a host that is not suspected has to connect.
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
@@ -78,16 +78,16 @@ impl ClusterRecord {
 
 /// A catalog that is being built, and the store of its first voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Proposal {
-    pub(super) record: ClusterRecord,
-    pub(super) first: (HostId, StoreId),
+pub(crate) struct Proposal {
+    pub(crate) record: ClusterRecord,
+    pub(crate) first: (HostId, StoreId),
 }
 
 /// The file's body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Stored {
-    pub(super) established: Option<ClusterRecord>,
-    pub(super) proposed: Option<Proposal>,
+pub(crate) struct Stored {
+    pub(crate) established: Option<ClusterRecord>,
+    pub(crate) proposed: Option<Proposal>,
 }
 
 impl Stored {
@@ -99,12 +99,12 @@ impl Stored {
         self.records().any(|record| record.group == catalog)
     }
 
-    pub(super) fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.records().map(|record| record.generation).max().unwrap_or(0)
     }
 
     /// Has the host keep these groups from the application.
-    pub(super) fn note_catalogs(&self, host: &HostShared) {
+    pub(crate) fn note_catalogs(&self, host: &HostShared) {
         self.records().for_each(|record| host.factories.note_catalog(record.group));
     }
 
@@ -158,7 +158,7 @@ pub fn write_record(file: &PeerFile, record: &ClusterRecord) -> io::Result<()> {
 }
 
 /// The records of a running host.
-pub(super) struct Records {
+pub(crate) struct Records {
     /// Locked during a write.
     file: Mutex<PeerFile>,
     stored: Mutex<Stored>,
@@ -169,16 +169,16 @@ pub(super) struct Records {
 }
 
 impl Records {
-    pub(super) fn open(file: PeerFile) -> io::Result<Self> {
+    pub(crate) fn open(file: PeerFile) -> io::Result<Self> {
         let stored = Mutex::new(Stored::read(&file)?);
         Ok(Self { stored, file: Mutex::new(file), compared: Mutex::default(), former: Mutex::default() })
     }
 
-    pub(super) fn stored(&self) -> Stored {
+    pub(crate) fn stored(&self) -> Stored {
         *self.stored.lock()
     }
 
-    pub(super) fn established(&self) -> Option<ClusterRecord> {
+    pub(crate) fn established(&self) -> Option<ClusterRecord> {
         self.stored().established
     }
 
@@ -209,16 +209,16 @@ impl Records {
 
 /// Offers records to a host, which keeps those that are later than its own.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Exchange(pub(super) Stored);
+pub(crate) struct Exchange(pub(crate) Stored);
 
 /// A host's description of itself, after an [`Exchange`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Description {
-    pub(super) stored: Stored,
-    pub(super) store: StoreId,
-    pub(super) zone: Option<String>,
-    pub(super) refuses_new_replicas: bool,
-    pub(super) known: BTreeSet<HostId>,
+pub(crate) struct Description {
+    pub(crate) stored: Stored,
+    pub(crate) store: StoreId,
+    pub(crate) zone: Option<String>,
+    pub(crate) refuses_new_replicas: bool,
+    pub(crate) known: BTreeSet<HostId>,
 }
 
 impl Method for Exchange {
@@ -226,7 +226,7 @@ impl Method for Exchange {
     type Reply = Result<Description>;
 }
 
-pub(super) fn serve(node: &Arc<Node>) {
+pub(crate) fn serve(node: &Arc<Node>) {
     node.serve(|node, Exchange(offered), _| async move {
         accept(&node, offered).await?;
         Ok(Description {
@@ -247,8 +247,7 @@ async fn accept(node: &Arc<Node>, offered: Stored) -> Result<()> {
         return Err(ClusterError::NotFinalized);
     }
     let writer = Arc::clone(node);
-    let written =
-        node.placement().on_pool(move |_, _| Ok(writer.local().records.accept(writer.host(), offered))).await?;
+    let written = node.on_pool(move || writer.local().records.accept(writer.host(), offered)).await?;
     if written.map_err(|error| ClusterError::Failed { host: node.rpc().id(), reason: error.to_string() })? {
         super::start_tasks(node);
     }
@@ -256,7 +255,7 @@ async fn accept(node: &Arc<Node>, offered: Stored) -> Result<()> {
 }
 
 /// Keeps passing the record on to the hosts that connect.
-pub(super) fn spread(node: &Arc<Node>) {
+pub(crate) fn spread(node: &Arc<Node>) {
     let (listener, task) = (Arc::downgrade(node), Arc::clone(node));
     node.host().calls.on_connect(move |host| {
         let Some(node) = listener.upgrade() else { return };
@@ -270,18 +269,6 @@ pub(super) fn spread(node: &Arc<Node>) {
     });
 }
 
-impl Catalog {
-    /// Compares this host's record with that of the catalog's leader, which knows of any restore.
-    pub(super) async fn compare_records(&self) -> Result<()> {
-        let location = self.locate(REQUEST_TIMEOUT).await?;
-        let leader = location.membership.host_of(location.leader);
-        match self.node.compare_records(leader.into_iter().collect(), REQUEST_TIMEOUT).await? {
-            true => Ok(()),
-            false => Err(ClusterError::CatalogUnavailable { reason: "its leader's host does not answer".to_owned() }),
-        }
-    }
-}
-
 impl Node {
     /// The hosts that may know of a restore which this one has missed.
     pub(crate) fn uncompared_hosts(&self) -> BTreeSet<HostId> {
@@ -292,7 +279,7 @@ impl Node {
     }
 
     /// Exchanges the established record with those of `hosts` that have not done so. Returns whether all answered.
-    async fn compare_records(self: &Arc<Self>, hosts: BTreeSet<HostId>, timeout: Duration) -> Result<bool> {
+    pub(crate) async fn compare_records(self: &Arc<Self>, hosts: BTreeSet<HostId>, timeout: Duration) -> Result<bool> {
         let records = &self.local().records;
         let offer = |established| Stored { established, proposed: None };
         let (own, mut hosts) = (records.established(), &hosts - &records.compared.lock());
@@ -320,7 +307,7 @@ impl Node {
 
     /// Whether no host's record names this catalog any more. An invitation can overtake the record of a later catalog, so
     /// all hosts must answer unless this host's own record has moved past it.
-    pub(super) async fn is_replaced(&self, catalog: GroupId) -> bool {
+    pub(crate) async fn is_replaced(&self, catalog: GroupId) -> bool {
         let records = &self.local().records;
         if records.stored().names(catalog) {
             return false;

@@ -22,7 +22,7 @@ const PAGE_INTENTS: usize = 1024;
 /// The most holders of the lock and callers that wait for it.
 const LOCKS_MAX: usize = 1024;
 /// Allocation continues above every recorded ID below this one. Larger IDs, such as hashes, would exhaust the range.
-pub(super) const SEQUENTIAL_IDS_MAX: u64 = 1 << 48;
+pub(crate) const SEQUENTIAL_IDS_MAX: u64 = 1 << 48;
 /// The IDs per generation. A rebuilt catalog cannot know all that the lost one allocated, so it starts a new range.
 const GENERATION_IDS: u64 = 1 << 32;
 /// The voters that a recovered group regains if the catalog never knew how many it had.
@@ -76,7 +76,7 @@ pub(crate) enum Command {
 
 /// A read. Its answer is the type named here.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Query {
+pub(crate) enum Query {
     /// A [`Summary`].
     Summary,
     /// An `Option<GroupRecord>`.
@@ -90,16 +90,16 @@ pub(super) enum Query {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Unfinished {
-    pub(super) group: GroupId,
-    pub(super) record: GroupRecord,
-    pub(super) since: Index,
-    pub(super) intent: Intent,
+pub(crate) struct Unfinished {
+    pub(crate) group: GroupId,
+    pub(crate) record: GroupRecord,
+    pub(crate) since: Index,
+    pub(crate) intent: Intent,
 }
 
 /// How what a host has of a group relates to the catalog's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Comparison {
+pub(crate) enum Comparison {
     /// It adds nothing.
     Known,
     /// It would change the record.
@@ -113,7 +113,7 @@ pub(super) enum Comparison {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct State {
+pub(crate) struct State {
     record: ClusterRecord,
     policy: Policy,
     /// The highest ID that is allocated or skipped.
@@ -133,7 +133,7 @@ fn output(value: impl Serialize) -> Bytes {
 }
 
 impl State {
-    pub(super) fn restored(
+    pub(crate) fn restored(
         record: ClusterRecord,
         policy: Policy,
         next_id: GroupId,
@@ -151,7 +151,7 @@ impl State {
         state
     }
 
-    pub(super) fn apply(&mut self, index: Index, command: Command) -> Bytes {
+    pub(crate) fn apply(&mut self, index: Index, command: Command) -> Bytes {
         match command {
             Command::Init(record) => {
                 let first = record.generation.saturating_sub(1).saturating_mul(GENERATION_IDS);
@@ -205,7 +205,7 @@ impl State {
         Bytes::new()
     }
 
-    pub(super) fn lookup(&self, query: Query) -> Bytes {
+    pub(crate) fn lookup(&self, query: Query) -> Bytes {
         let following = |after: Option<GroupId>| (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         match query {
             Query::Summary => output(Summary {

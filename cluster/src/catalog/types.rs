@@ -135,8 +135,8 @@ impl Default for Policy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use = "pass it to `Cluster::set_policy`"]
 pub struct PolicyChange {
-    pub(super) replicas: Option<Option<usize>>,
-    pub(super) repair_after: Option<Option<Duration>>,
+    pub(crate) replicas: Option<Option<usize>>,
+    pub(crate) repair_after: Option<Option<Duration>>,
     balance: Option<bool>,
 }
 
@@ -156,7 +156,7 @@ impl PolicyChange {
         Self { balance: Some(balance), ..self }
     }
 
-    pub(super) fn applied_to(self, policy: Policy) -> Policy {
+    pub(crate) fn applied_to(self, policy: Policy) -> Policy {
         Policy {
             replicas: self.replicas.unwrap_or(policy.replicas),
             repair_after: self.repair_after.unwrap_or(policy.repair_after),
@@ -188,9 +188,9 @@ pub struct LockInfo {
     pub host: HostId,
     /// Whether it holds the lock.
     pub granted: bool,
-    pub(super) token: u64,
+    pub(crate) token: u64,
     /// The entry that last renewed it.
-    pub(super) renewed: Index,
+    pub(crate) renewed: Index,
 }
 
 /// All of the catalog except the records of its groups.
@@ -214,7 +214,7 @@ pub struct Summary {
     /// How often the lock was granted to an [operation](LockKind::Operation).
     pub operations: u64,
     /// How often a change may have made a replica obsolete.
-    pub(super) retractions: u64,
+    pub(crate) retractions: u64,
 }
 
 impl Summary {
@@ -224,7 +224,7 @@ impl Summary {
     }
 }
 
-pub(super) fn leaving(hosts: &BTreeMap<HostId, HostRecord>) -> BTreeSet<HostId> {
+pub(crate) fn leaving(hosts: &BTreeMap<HostId, HostRecord>) -> BTreeSet<HostId> {
     hosts.iter().filter(|(_, host)| host.state == HostState::Leaving).map(|(id, _)| *id).collect()
 }
 

@@ -56,7 +56,6 @@ pub struct Placement {
     starter: Weak<Starter>,
     pool: Arc<dyn Spawner>,
     rpc: Rpc,
-    /// Set if the host takes part in the catalog.
     node: OnceLock<Weak<Node>>,
     /// The managed replicas have been restarted, so a stopped one is not about to run.
     is_resumed: AtomicBool,
@@ -125,19 +124,24 @@ impl Placement {
         self.node.get_or_init(|| Arc::downgrade(node));
     }
 
+    /// The node that it belongs to, unless the host has closed.
+    pub(crate) fn node(&self) -> Option<Arc<Node>> {
+        self.node.get()?.upgrade()
+    }
+
     /// The hosts that must not be told of a recorded deletion yet, since a restore may have undone it.
     fn uncompared_hosts(&self) -> BTreeSet<HostId> {
-        self.node.get().and_then(Weak::upgrade).map(|node| node.uncompared_hosts()).unwrap_or_default()
+        self.node().map(|node| node.uncompared_hosts()).unwrap_or_default()
     }
 
     /// Whether this host knows of a catalog.
     fn has_catalog(&self) -> bool {
-        self.node.get().and_then(Weak::upgrade).is_some_and(|node| node.catalog_record().is_some())
+        self.node().is_some_and(|node| node.catalog_record().is_some())
     }
 
     /// The catalog, if this host or one of `hosts` that answers knows of one.
     pub(crate) async fn catalog_among(&self, hosts: BTreeSet<HostId>, timeout: Duration) -> Result<Option<Catalog>> {
-        let Some(node) = self.node.get().and_then(Weak::upgrade) else { return Ok(None) };
+        let Some(node) = self.node() else { return Ok(None) };
         Ok(node.catalog_among(hosts, timeout).await?)
     }
 

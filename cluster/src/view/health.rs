@@ -1,153 +1,23 @@
 //! Sums up a survey as findings. Groups with the same causes share one, so its size does not depend on their number.
 
+use super::finding::{Finding, FindingKind, Severity};
 use super::group::{Cause, Condition, Judged};
-use super::host::{HostCondition, HostView};
-use super::survey::{CatalogAccess, Coverage, Survey};
-use crate::catalog::StrayReason;
+use super::host::HostView;
+use super::host_findings;
+use super::survey::{Coverage, Survey};
 use crate::controller::ControllerStatus;
-use longboat_engine::{HealthCause, Problem, named_enum};
+use crate::upkeep::StrayReason;
+use longboat_engine::Problem;
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The most groups that a finding names.
 const NAMED_GROUPS_MAX: usize = 100;
 /// The most findings about groups that have their own causes. Further groups share one per kind.
 const FINDINGS_MAX: usize = 200;
 
-named_enum! {
-    /// Whether a finding makes the cluster unhealthy.
-    Severity {
-        /// It does.
-        Error = "error",
-        /// It does not.
-        Warning = "warning",
-    }
-}
-
-named_enum! {
-    /// A kind of finding. The more serious of two compares as less.
-    FindingKind {
-        /// Groups are [missing](Condition::Missing).
-        Missing = "missing",
-        /// Groups have [no quorum](Condition::NoQuorum).
-        NoQuorum = "no_quorum",
-        /// Groups have [no leader](Condition::NoLeader).
-        NoLeader = "no_leader",
-        /// Two different groups have one ID.
-        Clash = "clash",
-        /// The catalog did not answer.
-        CatalogUnavailable = "catalog_unavailable",
-        /// A host has stopped serving.
-        HostFailed = "host_failed",
-        /// A host did not answer.
-        HostDown = "host_down",
-        /// A host answers, but is [unfit](longboat_engine::HostHealth::Unfit).
-        HostUnfit = "host_unfit",
-        /// A host runs a release that cannot report, so its replicas are unknown.
-        HostOutdated = "host_outdated",
-        /// Groups are [under-replicated](Condition::UnderReplicated).
-        UnderReplicated = "under_replicated",
-        /// Groups are [impaired](Condition::Impaired).
-        Impaired = "impaired",
-        /// A host keeps replicas that are no longer members.
-        StaleReplica = "stale_replica",
-        /// Logs keep growing.
-        LogNotCompacted = "log_not_compacted",
-        /// A host was too busy to examine all its replicas, and reported only their roles and members.
-        HostSlow = "host_slow",
-        /// A host is [degraded](longboat_engine::HostHealth::Degraded) by its disk or a worker, and takes no leaders.
-        HostDegraded = "host_degraded",
-        /// A host is being decommissioned.
-        HostLeaving = "host_leaving",
-        /// A host is being drained.
-        HostDraining = "host_draining",
-        /// A recovery has declared a host lost, and it is not retired yet.
-        HostLost = "host_lost",
-    }
-}
-
-impl FindingKind {
-    /// Whether findings of this kind make the cluster unhealthy.
-    pub fn severity(self) -> Severity {
-        if self < Self::StaleReplica { Severity::Error } else { Severity::Warning }
-    }
-}
-
-/// Something that is wrong. The texts are for people, and may change between releases.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct Finding {
-    /// Its kind.
-    pub kind: FindingKind,
-    /// The severity of that kind.
-    pub severity: Severity,
-    /// The hosts that cause it.
-    pub hosts: Vec<HostId>,
-    /// The number of groups that it concerns.
-    pub group_count: u64,
-    /// The first 100 of them. [`Cluster::groups`](crate::Cluster::groups) lists all that are unhealthy.
-    pub groups: Vec<GroupId>,
-    /// What is wrong.
-    pub cause: String,
-    /// What to do about it.
-    pub remedy: String,
-}
-
 impl Finding {
-    fn new(kind: FindingKind, hosts: impl IntoIterator<Item = HostId>, cause: String, remedy: String) -> Self {
-        let hosts = Vec::from_iter(BTreeSet::from_iter(hosts));
-        Self { kind, severity: kind.severity(), hosts, group_count: 0, groups: Vec::new(), cause, remedy }
-    }
-
-    fn of_host(survey: &Survey, view: &HostView) -> Option<Self> {
-        let (host, error) = (view.host, view.error.as_deref().unwrap_or_default());
-        let unexamined = survey.report(host).map_or(0, |report| report.facts.unexamined);
-        let (kind, cause, remedy) = match view.condition {
-            HostCondition::Down => {
-                (FindingKind::HostDown, format!("does not answer: {error}"), Cause::Unanswered(host).remedy())
-            }
-            HostCondition::Failed => {
-                (FindingKind::HostFailed, "has stopped serving".to_owned(), Problem::HostFailed.remedy().to_owned())
-            }
-            HostCondition::Outdated => (
-                FindingKind::HostOutdated,
-                "runs an older release, so its replicas are unknown".to_owned(),
-                "upgrade it; until then, run `longboat status --check` there".to_owned(),
-            ),
-            HostCondition::Leaving => (
-                FindingKind::HostLeaving,
-                "is being decommissioned".to_owned(),
-                format!("run `longboat decommission {host}` to finish, or add --undo"),
-            ),
-            HostCondition::Draining => (
-                FindingKind::HostDraining,
-                "is draining".to_owned(),
-                "restart it, or run `longboat drain --undo` there".to_owned(),
-            ),
-            HostCondition::Lost => (
-                FindingKind::HostLost,
-                "was declared lost".to_owned(),
-                format!("run `longboat decommission {host}`, or reuse its ID with an empty data directory"),
-            ),
-            HostCondition::Up if unexamined > 0 => (
-                FindingKind::HostSlow,
-                format!("was too busy to examine {unexamined} replicas"),
-                "run `longboat cluster health` with a longer --timeout".to_owned(),
-            ),
-            HostCondition::Up | HostCondition::Retired => return None,
-        };
-        Some(Self::new(kind, [host], format!("host {host} {cause}"), remedy))
-    }
-
-    /// Draining and failure have their own findings.
-    fn of_health(view: &HostView) -> Option<Self> {
-        let (host, health) = (view.host, view.health.filter(|_| view.condition != HostCondition::Retired)?);
-        let cause = health.cause().filter(|cause| !matches!(cause, HealthCause::Draining | HealthCause::Failed))?;
-        let kind = if health.is_unfit() { FindingKind::HostUnfit } else { FindingKind::HostDegraded };
-        Some(Self::new(kind, [host], format!("host {host} is {health}"), cause.remedy().to_owned()))
-    }
-
     fn of_groups(kind: FindingKind, causes: &[Cause]) -> Self {
         let joined = |text: fn(&Cause) -> String| causes.iter().map(text).collect::<Vec<_>>().join("; ");
         let away = causes.iter().filter(|cause| {
@@ -259,13 +129,7 @@ impl Health {
         let view = |host| HostView::new(survey, host, members.get(&host).copied().unwrap_or(0));
         let hosts: Vec<_> = survey.hosts().into_iter().map(view).collect();
         let mut findings: Vec<_> = tally.0.into_values().collect();
-        findings.extend(hosts.iter().filter_map(|host| Finding::of_host(survey, host)));
-        findings.extend(hosts.iter().filter_map(Finding::of_health));
-        if survey.listing.access == CatalogAccess::Unavailable {
-            let cause = "the catalog does not answer, so no group can be created, split, deleted or repaired";
-            let remedy = "wait for its election, or bring back its quorum; `longboat cluster groups` shows its members";
-            findings.push(Finding::new(FindingKind::CatalogUnavailable, [], cause.to_owned(), remedy.to_owned()));
-        }
+        findings.extend(host_findings::list(survey, &hosts));
         findings.sort_by_key(|finding| (finding.kind, std::cmp::Reverse(finding.group_count)));
         let healthy = findings.iter().all(|finding| finding.severity != Severity::Error);
         Self { healthy, coverage: survey.coverage(), findings, groups, hosts, controller }

@@ -6,15 +6,18 @@
 //!
 //! Invariant: a host that does not answer never makes a group look healthy.
 
+mod finding;
 mod group;
 mod health;
 mod host;
+mod host_findings;
 mod report;
 mod sources;
 mod survey;
 
+pub use finding::{Finding, FindingKind, Severity};
 pub use group::{Condition, GroupView, MemberCondition, MemberView};
-pub use health::{Finding, FindingKind, Health, Severity};
+pub use health::Health;
 pub use host::{HostCondition, HostView};
 pub(crate) use report::serve;
 pub use survey::{CatalogAccess, Coverage};

@@ -5,7 +5,7 @@
 //! Invariant: a report sends no Raft message and wakes no quiesced group.
 
 use super::{SLICE_GROUPS, yield_now};
-use crate::catalog::StrayReason;
+use crate::upkeep::StrayReason;
 use crate::{Node, rpc};
 use longboat_engine::{GroupShared, GroupSummary, HostHealth, Problem, ReplicaRole, STORE_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, Term};

@@ -7,9 +7,9 @@
 //! Invariant: such a catalog hands out only IDs that closely follow one of its marks. A host's report of a forgotten
 //! group can move the counter among the IDs of an earlier life.
 
-use super::state::{Command, SEQUENTIAL_IDS_MAX};
-use super::{Catalog, GroupRecord, Result};
 use crate::ClusterError;
+use crate::catalog::state::{Command, SEQUENTIAL_IDS_MAX};
+use crate::catalog::{Catalog, GroupRecord, Result};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::GroupId;
 use std::ops::Range;

@@ -26,7 +26,7 @@ const REPLICATED_QUORUM_MIN: usize = 2;
 
 /// The groups of the cluster, as far as its hosts have reported them.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct Inventory {
     groups: BTreeMap<GroupId, Location>,
     /// The hosts that any membership names.
     members: BTreeSet<HostId>,
@@ -58,7 +58,7 @@ struct Holder {
     applied: Index,
 }
 
-impl Survey {
+impl Inventory {
     pub(super) async fn run(
         source: &BackupSource,
         cluster: Option<&ClusterScope>,

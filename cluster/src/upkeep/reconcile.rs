@@ -5,8 +5,8 @@
 //! Invariant: without an operator, data is deleted only if a factory manages it, and its epoch and origin match a
 //! recorded deletion or its group's leader confirms its removal. The exception is a catalog that has been replaced.
 
-use super::state::{Command, Comparison, Query};
-use super::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, Summary, TICK};
+use crate::catalog::state::{Command, Comparison, Query};
+use crate::catalog::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, Summary, TICK};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
@@ -83,7 +83,7 @@ pub struct StrayReport {
     pub unreachable: Vec<HostId>,
 }
 
-pub(super) type Strays = BTreeMap<GroupId, StrayReplica>;
+pub(crate) type Strays = BTreeMap<GroupId, StrayReplica>;
 
 /// Has a host register and make a full pass.
 #[derive(Serialize, Deserialize)]
@@ -175,13 +175,12 @@ impl Catalog {
 impl Node {
     /// This host's stray replicas, as of its last comparison with the catalog.
     pub fn stray_replicas(&self) -> Vec<StrayReplica> {
-        let Some(local) = self.catalog.get() else { return Vec::new() };
         let is_here = |stray: &StrayReplica| {
             self.host()
                 .hosted_replica(stray.group)
                 .is_some_and(|r| (r.replica, r.epoch) == (stray.replica, stray.epoch))
         };
-        let mut strays = local.strays.lock();
+        let mut strays = self.strays.lock();
         strays.retain(|_, stray| is_here(stray));
         strays.values().copied().collect()
     }
@@ -306,7 +305,7 @@ impl Reconciler {
                 match comparison {
                     Comparison::Known => {
                         self.compared.insert(hosted.group, version(hosted));
-                        let mut strays = node.local().strays.lock();
+                        let mut strays = node.strays.lock();
                         if strays.get(&hosted.group).is_some_and(|stray| stray.reason != StrayReason::Removed) {
                             strays.remove(&hosted.group);
                         }
@@ -324,8 +323,7 @@ impl Reconciler {
 
     /// Asks the leaders of other hosts about the replicas that have known none for a while.
     async fn find_removed(&mut self, node: &Arc<Node>, leaderless: Vec<GroupId>) -> Result<()> {
-        let (rpc, earlier, strays) =
-            (node.rpc(), std::mem::take(&mut self.searches), node.local().strays.lock().clone());
+        let (rpc, earlier, strays) = (node.rpc(), std::mem::take(&mut self.searches), node.strays.lock().clone());
         let mut running = Vec::new();
         for group in leaderless.into_iter().filter(|group| !strays.contains_key(group)) {
             let (mut due, mut delay) =
@@ -387,7 +385,7 @@ async fn set_aside(node: &Arc<Node>, hosted: &HostedReplica, reason: StrayReason
         node.host().stores.recoveries.note_successor(group, GroupEpoch(epoch.0 + 1));
     }
     let stray = StrayReplica { host: node.rpc().id(), group, replica, epoch, reason };
-    if node.local().strays.lock().insert(group, stray) != Some(stray) {
+    if node.strays.lock().insert(group, stray) != Some(stray) {
         tracing::warn!(%group, %replica, %reason, "stray replica keeps its data; see `longboat cluster cleanup`");
     }
     Ok(())

@@ -6,9 +6,9 @@
 //! 4. The record is established. Until then nothing uses the catalog, so a later proposal may replace it.
 
 use super::reconcile::Reconcile;
-use super::record::{Description, Exchange, LEVEL, Proposal, Stored};
-use super::state::Command;
-use super::{Catalog, ClusterId, ClusterRecord, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
+use crate::catalog::record::{Description, Exchange, LEVEL, Proposal, Stored};
+use crate::catalog::state::Command;
+use crate::catalog::{Catalog, ClusterId, ClusterRecord, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::placement::PlacementError;
 use crate::rpc::Method;
 use crate::{ClusterError, Node};

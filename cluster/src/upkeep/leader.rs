@@ -3,10 +3,10 @@
 //! It cannot tell a dead caller from a slow one, and need not: every operation may run twice. A new leader starts all
 //! delays again.
 
-use super::lock::LEASE;
-use super::state::{Command, Intent, Query, Unfinished};
-use super::{Catalog, HostState, REQUEST_TIMEOUT, Result, TICK};
 use crate::Node;
+use crate::catalog::lock::LEASE;
+use crate::catalog::state::{Command, Intent, Query, Unfinished};
+use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, Result, TICK};
 use crate::placement::PlacementError;
 use longboat_raft::{GroupId, HostId, Index, Term, Time};
 use std::collections::BTreeMap;

@@ -2,9 +2,9 @@
 //!
 //! Each step is conditional on the membership that it was derived from, so several callers can work at once.
 
-use super::record::{Description, Exchange};
-use super::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::ClusterError;
+use crate::catalog::record::{Description, Exchange};
+use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::placement::{Basis, GroupLocation, PlacementError};
 use longboat_engine::STORE_NOT_KNOWN;
 use longboat_raft::{HostId, Member, ReplicaId, ReplicaKind};

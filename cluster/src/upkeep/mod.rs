@@ -1,0 +1,90 @@
+//! Creates the catalog, and keeps it and the hosts in agreement. The catalog itself knows nothing of placement.
+//!
+//! - `init` creates it, `voters` places its replicas, and `ids` allocates from it.
+//! - `reconcile` compares a host's replicas with it, and `leader` finishes what dead callers have left.
+
+mod ids;
+mod init;
+mod leader;
+mod reconcile;
+mod voters;
+
+pub use init::{InitOptions, InitReport};
+pub(crate) use reconcile::Strays;
+pub use reconcile::{StrayReason, StrayReplica, StrayReport};
+
+use crate::catalog::{Catalog, REQUEST_TIMEOUT, Result};
+use crate::placement::{GroupLocation, PlacementError};
+use crate::{Cluster, ClusterError, Node, PendingCluster};
+use longboat_engine::PeerFile;
+use longboat_raft::GroupId;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+impl Node {
+    /// Reads the host's cluster record, and begins to take part in the catalog. The host must have its
+    /// [`factory`](crate::catalog::factory).
+    ///
+    /// # Errors
+    /// If the record is unreadable or corrupt.
+    pub fn start_catalog(self: &Arc<Self>, file: PeerFile, zone: Option<String>) -> io::Result<()> {
+        self.open_catalog(file, zone, start_tasks)?;
+        init::serve(self);
+        reconcile::serve(self);
+        Ok(())
+    }
+}
+
+fn start_tasks(node: &Arc<Node>) {
+    node.spawn(reconcile::run(Arc::clone(node)));
+    node.spawn(leader::run(Arc::clone(node)));
+}
+
+/// Except for `init`, these calls resolve to [`NoCatalog`](ClusterError::NoCatalog) if the cluster was not
+/// initialized, and to [`CatalogUnavailable`](ClusterError::CatalogUnavailable) if the catalog has no quorum.
+impl Cluster {
+    /// Creates the catalog, and records the existing groups in it. Any number of hosts may call this, any number of times.
+    ///
+    /// The first call needs a finalized upgrade and an answer from every known host, and otherwise changes nothing.
+    pub fn init(&self, options: InitOptions) -> PendingCluster<InitReport> {
+        self.node.run(init::run(Arc::clone(&self.node), options))
+    }
+
+    /// Returns 1 to 65,536 group IDs that no recorded group has had, and that no other call returns.
+    pub fn allocate_group_ids(&self, count: usize, timeout: Duration) -> PendingCluster<Vec<GroupId>> {
+        self.with_catalog(timeout, move |catalog, left| async move { catalog.allocate_ids(count, left).await })
+    }
+
+    /// Lists the replicas that keep their data although they no longer belong to the cluster.
+    pub fn stray_replicas(&self, timeout: Duration) -> PendingCluster<StrayReport> {
+        self.with_catalog(timeout, |catalog, left| async move { catalog.strays(false, left).await })
+    }
+
+    /// Deletes the data of the stray replicas. **This cannot be undone.**
+    ///
+    /// It keeps a clash, and a superseded replica while the later epoch has no leader.
+    pub fn remove_stray_replicas(&self, timeout: Duration) -> PendingCluster<StrayReport> {
+        self.with_catalog(timeout, |catalog, left| async move { catalog.strays(true, left).await })
+    }
+}
+
+impl Catalog {
+    /// Finds its leader.
+    async fn locate(&self, timeout: Duration) -> Result<GroupLocation> {
+        self.node.placement().locate_group(self.id(), timeout).await.map_err(|error| match error {
+            PlacementError::Closed => ClusterError::Closed,
+            error => ClusterError::CatalogUnavailable { reason: error.to_string() },
+        })
+    }
+
+    /// Compares this host's record with that of the catalog's leader, which knows of any restore.
+    async fn compare_records(&self) -> Result<()> {
+        let location = self.locate(REQUEST_TIMEOUT).await?;
+        let leader = location.membership.host_of(location.leader);
+        match self.node.compare_records(leader.into_iter().collect(), REQUEST_TIMEOUT).await? {
+            true => Ok(()),
+            false => Err(ClusterError::CatalogUnavailable { reason: "its leader's host does not answer".to_owned() }),
+        }
+    }
+}

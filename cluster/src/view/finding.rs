@@ -1,0 +1,97 @@
+//! The kinds of findings, and their severity.
+
+use longboat_engine::named_enum;
+use longboat_raft::{GroupId, HostId};
+use serde::Serialize;
+use std::collections::BTreeSet;
+
+named_enum! {
+    /// Whether a finding makes the cluster unhealthy.
+    Severity {
+        /// It does.
+        Error = "error",
+        /// It does not.
+        Warning = "warning",
+    }
+}
+
+named_enum! {
+    /// A kind of finding. The more serious of two compares as less.
+    FindingKind {
+        /// Groups are [missing](super::Condition::Missing).
+        Missing = "missing",
+        /// Groups have [no quorum](super::Condition::NoQuorum).
+        NoQuorum = "no_quorum",
+        /// Groups have [no leader](super::Condition::NoLeader).
+        NoLeader = "no_leader",
+        /// Two different groups have one ID.
+        Clash = "clash",
+        /// The catalog did not answer.
+        CatalogUnavailable = "catalog_unavailable",
+        /// A host has stopped serving.
+        HostFailed = "host_failed",
+        /// A host did not answer.
+        HostDown = "host_down",
+        /// A host answers, but is [unfit](longboat_engine::HostHealth::Unfit).
+        HostUnfit = "host_unfit",
+        /// A host runs a release that cannot report, so its replicas are unknown.
+        HostOutdated = "host_outdated",
+        /// Groups are [under-replicated](super::Condition::UnderReplicated).
+        UnderReplicated = "under_replicated",
+        /// Groups are [impaired](super::Condition::Impaired).
+        Impaired = "impaired",
+        /// A host keeps replicas that are no longer members.
+        StaleReplica = "stale_replica",
+        /// Logs keep growing.
+        LogNotCompacted = "log_not_compacted",
+        /// A host was too busy to examine all its replicas, and reported only their roles and members.
+        HostSlow = "host_slow",
+        /// A host is [degraded](longboat_engine::HostHealth::Degraded) by its disk or a worker, and takes no leaders.
+        HostDegraded = "host_degraded",
+        /// A host is being decommissioned.
+        HostLeaving = "host_leaving",
+        /// A host is being drained.
+        HostDraining = "host_draining",
+        /// A recovery has declared a host lost, and it is not retired yet.
+        HostLost = "host_lost",
+    }
+}
+
+impl FindingKind {
+    /// Whether findings of this kind make the cluster unhealthy.
+    pub fn severity(self) -> Severity {
+        if self < Self::StaleReplica { Severity::Error } else { Severity::Warning }
+    }
+}
+
+/// Something that is wrong. The texts are for people, and may change between releases.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Finding {
+    /// Its kind.
+    pub kind: FindingKind,
+    /// The severity of that kind.
+    pub severity: Severity,
+    /// The hosts that cause it.
+    pub hosts: Vec<HostId>,
+    /// The number of groups that it concerns.
+    pub group_count: u64,
+    /// The first 100 of them. [`Cluster::groups`](crate::Cluster::groups) lists all that are unhealthy.
+    pub groups: Vec<GroupId>,
+    /// What is wrong.
+    pub cause: String,
+    /// What to do about it.
+    pub remedy: String,
+}
+
+impl Finding {
+    pub(super) fn new(
+        kind: FindingKind,
+        hosts: impl IntoIterator<Item = HostId>,
+        cause: String,
+        remedy: String,
+    ) -> Self {
+        let hosts = Vec::from_iter(BTreeSet::from_iter(hosts));
+        Self { kind, severity: kind.severity(), hosts, group_count: 0, groups: Vec::new(), cause, remedy }
+    }
+}

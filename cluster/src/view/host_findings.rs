@@ -1,0 +1,68 @@
+//! The findings about hosts, and about the catalog as a whole.
+
+use super::finding::{Finding, FindingKind};
+use super::group::Cause;
+use super::host::{HostCondition, HostView};
+use super::survey::{CatalogAccess, Survey};
+use longboat_engine::{HealthCause, Problem};
+
+pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(hosts.iter().filter_map(|host| Finding::of_host(survey, host)));
+    findings.extend(hosts.iter().filter_map(Finding::of_health));
+    if survey.listing.access == CatalogAccess::Unavailable {
+        let cause = "the catalog does not answer, so no group can be created, split, deleted or repaired";
+        let remedy = "wait for its election, or bring back its quorum; `longboat cluster groups` shows its members";
+        findings.push(Finding::new(FindingKind::CatalogUnavailable, [], cause.to_owned(), remedy.to_owned()));
+    }
+    findings
+}
+
+impl Finding {
+    fn of_host(survey: &Survey, view: &HostView) -> Option<Self> {
+        let (host, error) = (view.host, view.error.as_deref().unwrap_or_default());
+        let unexamined = survey.report(host).map_or(0, |report| report.facts.unexamined);
+        let (kind, cause, remedy) = match view.condition {
+            HostCondition::Down => {
+                (FindingKind::HostDown, format!("does not answer: {error}"), Cause::Unanswered(host).remedy())
+            }
+            HostCondition::Failed => {
+                (FindingKind::HostFailed, "has stopped serving".to_owned(), Problem::HostFailed.remedy().to_owned())
+            }
+            HostCondition::Outdated => (
+                FindingKind::HostOutdated,
+                "runs an older release, so its replicas are unknown".to_owned(),
+                "upgrade it; until then, run `longboat status --check` there".to_owned(),
+            ),
+            HostCondition::Leaving => (
+                FindingKind::HostLeaving,
+                "is being decommissioned".to_owned(),
+                format!("run `longboat decommission {host}` to finish, or add --undo"),
+            ),
+            HostCondition::Draining => (
+                FindingKind::HostDraining,
+                "is draining".to_owned(),
+                "restart it, or run `longboat drain --undo` there".to_owned(),
+            ),
+            HostCondition::Lost => (
+                FindingKind::HostLost,
+                "was declared lost".to_owned(),
+                format!("run `longboat decommission {host}`, or reuse its ID with an empty data directory"),
+            ),
+            HostCondition::Up if unexamined > 0 => (
+                FindingKind::HostSlow,
+                format!("was too busy to examine {unexamined} replicas"),
+                "run `longboat cluster health` with a longer --timeout".to_owned(),
+            ),
+            HostCondition::Up | HostCondition::Retired => return None,
+        };
+        Some(Self::new(kind, [host], format!("host {host} {cause}"), remedy))
+    }
+
+    /// Draining and failure have their own findings.
+    fn of_health(view: &HostView) -> Option<Self> {
+        let (host, health) = (view.host, view.health.filter(|_| view.condition != HostCondition::Retired)?);
+        let cause = health.cause().filter(|cause| !matches!(cause, HealthCause::Draining | HealthCause::Failed))?;
+        let kind = if health.is_unfit() { FindingKind::HostUnfit } else { FindingKind::HostDegraded };
+        Some(Self::new(kind, [host], format!("host {host} is {health}"), cause.remedy().to_owned()))
+    }
+}
