@@ -473,6 +473,19 @@ impl Attempt<'_, '_> {
         SkippedGroup::new(group, cause, reason)
     }
 
+    /// The silent hosts, if they could hide a group. Without a catalog, the quorums of the reported groups prove nothing
+    /// after a recovery, which leaves groups with one voter, or once an export's parent is missing.
+    fn unreachable(&self, survey: &Inventory) -> Vec<HostId> {
+        let (host, by_quorum) = (&self.source.host, survey.unreachable());
+        let has_recovered = !host.stores.recoveries.bans().is_empty() || !host.stores.recoveries.groups().is_empty();
+        let is_missing = |parent| !survey.has(parent) && !host.factories.is_deleted(parent);
+        let is_doubtful = has_recovered || self.contents.exports().filter_map(Export::parent).any(is_missing);
+        if self.cluster.is_some() || !is_doubtful || !by_quorum.is_empty() {
+            return by_quorum;
+        }
+        survey.silent().into_iter().filter(|silent| !host.is_banned(*silent)).collect()
+    }
+
     fn cluster_manifest(&self, cluster: &ClusterScope, survey: &Inventory) -> ClusterManifest {
         let earlier = self.manifest.cluster.as_ref().map_or(&[][..], |earlier| &earlier.groups);
         let factory = |group: GroupId| {
@@ -513,7 +526,7 @@ impl Attempt<'_, '_> {
             finished_unix_s: Some((self.source.unix_s)()),
             groups: self.contents.entries().collect(),
             skipped,
-            unreachable: survey.unreachable(),
+            unreachable: self.unreachable(survey),
             cluster: self.cluster.as_ref().map(|cluster| self.cluster_manifest(cluster, survey)),
             ..self.manifest
         };
