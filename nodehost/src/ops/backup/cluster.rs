@@ -89,6 +89,9 @@ impl WholeCluster {
         found: &mut BTreeMap<GroupId, GroupState>,
     ) -> Result<Vec<GroupState>, BackupError> {
         let (known, mut unknown, mut leftovers) = (manifest.known_groups(), Vec::new(), Vec::new());
+        // A split in place creates its child's storage before the replica, and the restored parent will not finish it.
+        let unstarted = placement.groups().into_iter().filter(|group| !found.contains_key(group));
+        unstarted.for_each(|group| placement.discard(group, None));
         for (group, mut state) in std::mem::take(found) {
             let restored = self.layout.get(&group);
             let is_here = restored.is_some_and(|(_, hosts)| hosts.contains(&config.host_id))

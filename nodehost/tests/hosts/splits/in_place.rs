@@ -300,6 +300,28 @@ fn removing_a_parents_data_after_a_restart_deletes_the_storage_of_its_unstarted_
 }
 
 #[test]
+fn a_rollback_deletes_the_storage_of_an_unstarted_child() {
+    let ((mut hosts, stores), backup) = (start(3, 3), temp_dir());
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let proceed = |_| std::ops::ControlFlow::Continue(());
+    let report = hosts[1].cluster().backup(backup.path(), BackupOptions::default(), proceed).wait().unwrap();
+    assert!(report.manifest.is_complete(), "{report:?}");
+    lead(&hosts, 1);
+    // No host starts the child, so none invites another.
+    (1..=3).for_each(|id| stores[id].disturb(PARENT, Call::Sync, Fault::Fails));
+    drop(hosts[1].split_group(PARENT, CHILD, TYPE, &[50], TIMEOUT).unwrap());
+    wait_for("a split in place", || stores.iter().any(|store| store.groups().contains(&CHILD)));
+    hosts.close_all();
+    for id in 1..=3 {
+        stores[id as usize].heal();
+        restore_backup(&hosts.config(id), backup.path(), RestoreOptions::default(), proceed).unwrap();
+        hosts.open(id);
+        assert_eq!(stores[id as usize].groups(), [PARENT]);
+    }
+    (1..=3).for_each(|id| assert_eq!(hosts.read::<Keys>(id, PARENT), [10, 70]));
+}
+
+#[test]
 fn a_replica_without_state_replaces_no_voter() {
     let (hosts, stores) = start(4, 3);
     stores[4].occupy(Some(0..200));
