@@ -45,7 +45,8 @@ pub struct GroupRecord {
     pub change_id: Index,
     /// Its number of voters. While a new epoch has fewer than the one before, it is the earlier number.
     pub voters: u8,
-    /// `voters` is that of an earlier epoch. In a host's report: the replica is all that is left of one.
+    /// `voters` is that of an earlier epoch. In a host's report: the replica is all that is left of one, or has
+    /// split off a group that has regained voters since.
     pub(crate) is_regrowing: bool,
 }
 

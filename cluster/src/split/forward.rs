@@ -33,7 +33,7 @@ pub fn split_group(
     let (mut outcome, host, rpc) = (UnknownOnDrop(reply), rpc.host(), rpc.clone());
     host.calls.spawn(async move {
         let result = async {
-            let to = find_parent(&rpc, parent, (timeout / 2).min(SEARCH_TIMEOUT)).await?;
+            let to = find_parent(&rpc, parent, timeout).await?;
             let answer = rpc.call(to, &call, rpc.until(deadline)).await;
             answer.unwrap_or_else(|error| match error.may_have_run() {
                 true => Err(RequestError::OutcomeUnknown),
@@ -46,7 +46,9 @@ pub fn split_group(
     Ok(pending)
 }
 
-async fn find_parent(rpc: &Rpc, parent: GroupId, timeout: Duration) -> Result<HostId, RequestError> {
+/// Finds a host with a replica of the parent, within a part of the split's `timeout`.
+pub(super) async fn find_parent(rpc: &Rpc, parent: GroupId, timeout: Duration) -> Result<HostId, RequestError> {
+    let timeout = (timeout / 2).min(SEARCH_TIMEOUT);
     let end = rpc.after(timeout);
     loop {
         let ask = |to| rpc.ask(to, &Call::Find { parent }, timeout);

@@ -1,8 +1,9 @@
 //! Records a split in the catalog: its intent before, and its outcome after.
 
-use super::forward::split_group;
+use super::forward::{find_parent, split_group};
 use super::propose::UnknownOnDrop;
 use super::protocol::SplitRequest;
+use super::service::splittable;
 use crate::catalog::{Command, GroupRecord, GroupState, Intent};
 use crate::{ClusterError, Node};
 use longboat_engine::Reply;
@@ -23,7 +24,7 @@ pub fn split_recorded(
     (machine_type, argument): (&str, &[u8]),
     timeout: Duration,
 ) -> Result<Pending<SplitDone>, RequestError> {
-    if node.host().finalized_level() < LINEAGE_LEVEL {
+    if node.host().finalized_level() < LINEAGE_LEVEL && splittable(node.host(), parent).is_some() {
         return split_group(node.rpc(), (parent, child), (machine_type, argument), timeout);
     }
     let request = SplitRequest::at(node.host(), (parent, child), (machine_type, argument))?;
@@ -41,6 +42,9 @@ async fn run(node: &Arc<Node>, request: &SplitRequest, deadline: Time) -> Result
     let (rpc, parent, child) = (node.rpc(), request.parent, request.child);
     let arguments = (request.machine_type.as_str(), &request.argument[..]);
     let split = async { split_group(rpc, (parent, child), arguments, rpc.until(deadline))?.await };
+    if node.catalog.get().is_some() && node.catalog_record().is_none() && splittable(node.host(), parent).is_none() {
+        ask_for_catalog(node, parent, deadline).await?;
+    }
     let Some(catalog) = node.catalog_among(node.hosts(), rpc.until(deadline) / 8).await.map_err(refusal)? else {
         return split.await;
     };
@@ -59,6 +63,19 @@ async fn run(node: &Arc<Node>, request: &SplitRequest, deadline: Time) -> Result
         Err(_) => catalog.finish(Command::SplitRefused(child, token)).await,
     }
     result
+}
+
+/// Learns of any catalog from a host of the parent. A new host may not even have heard the cluster's feature level, and
+/// the silence of other hosts does not show that there is no catalog.
+async fn ask_for_catalog(node: &Arc<Node>, parent: GroupId, deadline: Time) -> Result<(), RequestError> {
+    let rpc = node.rpc();
+    let host = find_parent(rpc, parent, rpc.until(deadline)).await?;
+    if node.host().finalized_level() < LINEAGE_LEVEL
+        || node.compare_records([host].into(), rpc.until(deadline) / 2).await.map_err(refusal)?
+    {
+        return Ok(());
+    }
+    Err(RequestError::SplitRefused(SplitError::Unreachable(host)))
 }
 
 fn refusal(error: ClusterError) -> RequestError {

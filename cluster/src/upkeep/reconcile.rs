@@ -5,7 +5,7 @@
 //! Invariant: without an operator, data is deleted only if a factory manages it, and its epoch and origin match a
 //! recorded deletion or its group's leader confirms its removal. The exception is a catalog that has been replaced.
 
-use crate::catalog::state::{Command, Comparison, Query};
+use crate::catalog::state::{Command, Comparison, Query, RECOVERED_VOTERS};
 use crate::catalog::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, Summary, TICK};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
@@ -255,12 +255,21 @@ fn version(hosted: &HostedReplica) -> Version {
 
 fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
     let members = &hosted.membership;
+    let split = host.group(hosted.group).and_then(|shared| shared.lineage().parent());
+    let is_sole_survivor = hosted.epoch > FIRST_EPOCH && members.hosts.len() == 1 && !members.removed.is_empty();
+    // The catalog may have no intent of the split, and the parent may have regained its voters since.
+    let has_regrown =
+        |parent: HostedReplica| parent.epoch > FIRST_EPOCH && parent.membership.voters.len() > members.voters.len();
+    let is_left_behind = members.voters.len() < usize::from(RECOVERED_VOTERS)
+        && split.is_some_and(|split| {
+            members.change_id <= split.index && host.hosted_replica(split.parent).is_some_and(has_regrown)
+        });
     GroupRecord {
-        parent: host.group(hosted.group).and_then(|shared| shared.lineage().parent()).map(|link| link.parent),
+        parent: split.map(|split| split.parent),
         hosts: members.hosts.values().map(|member| member.host).collect(),
         change_id: members.change_id,
         voters: u8::try_from(members.voters.len()).unwrap_or(u8::MAX),
-        is_regrowing: hosted.epoch > FIRST_EPOCH && members.hosts.len() == 1 && !members.removed.is_empty(),
+        is_regrowing: is_sole_survivor || is_left_behind,
         ..GroupRecord::new(GroupState::Live, hosted.machine.clone(), hosted.history())
     }
 }
