@@ -32,7 +32,7 @@ impl Context {
         if let Some(host) = self.pick(&Vec::from_iter(lost.clone())) {
             self.awaits(format!("host {host} returns, and is to learn that it is lost"));
             self.facts.held.borrow_mut().remove(&host);
-            self.wait_until(|| self.facts.refused.borrow().contains(&host)).await;
+            self.wait_until(|| self.facts.refused.borrow().contains(&host) || self.is_like_new(host, &lost)).await;
         }
         let impaired = impaired.into_inner();
         let is_complete = catalog.is_some_and(|catalog| !impaired.contains(&catalog));
@@ -49,6 +49,16 @@ impl Context {
         self.facts.to_wipe.replace(lost.clone());
         self.facts.held.take();
         lost
+    }
+
+    /// Whether a lost host runs without replicas on a store that no survivor had seen. Nothing tells that from a new one.
+    fn is_like_new(&self, host: HostId, lost: &BTreeSet<HostId>) -> bool {
+        let had_not_seen = |survivor: RunningHost| {
+            survivor.shared.stores.recoveries.bans().iter().all(|(banned, store)| *banned != host || store.is_zero())
+        };
+        let mut survivors = (1..=self.host_count).map(HostId).filter(|id| !lost.contains(id));
+        self.host(host).is_some_and(|returned| returned.shared.registry.groups().is_empty())
+            && survivors.all(|id| self.host(id).is_some_and(had_not_seen))
     }
 
     /// Repeats the recovery, and follows its remedies, until every group serves.
