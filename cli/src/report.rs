@@ -2,7 +2,7 @@
 
 use crate::Outcome;
 use crate::text::{Out, cell, duration, items, number, size};
-use longboat::HostHealth;
+use longboat::{HostHealth, TimelineId, TimelineStatus};
 use serde_json::Value;
 
 pub(crate) const PEER_COLUMNS: [&str; 5] = ["PEER", "STATE", "GROUPS", "ADDRESS", "ZONE"];
@@ -20,6 +20,7 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     let level = status["feature_level"].as_u64().map(|level| format!(" (feature level {level})")).unwrap_or_default();
     out.field("version", format!("{}{level}, upgrade {}", cell(&status["version"]), upgrade(status)))?;
     out.field("store", cell(&status["store"]))?;
+    timeline(out, &status["timeline"])?;
     if let Ok(health) = serde_json::from_value::<HostHealth>(status["health"].clone()) {
         let remedy = health.cause().map(|cause| format!(": {}", cause.remedy())).unwrap_or_default();
         out.field("health", format!("{health}{remedy}"))?;
@@ -37,6 +38,15 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     }
     section(out, PEER_COLUMNS, &status["peers"], peer)?;
     section(out, TRANSFER_COLUMNS, &status["transfers"], transfer)
+}
+
+/// Prints nothing for a cluster that was never restored, or an older host.
+fn timeline(out: &mut Out, timeline: &Value) -> Outcome<()> {
+    let Ok(timeline) = serde_json::from_value::<TimelineStatus>(timeline.clone()) else { return Ok(()) };
+    if let Some(id) = timeline.id.filter(|id| *id != TimelineId::ZERO) {
+        out.field("timeline", id.to_string())?;
+    }
+    timeline.refused.iter().try_for_each(|problem| out.field("refused", problem.to_string()))
 }
 
 /// Describes the finalized level. An older host reports only whether it has one.
@@ -121,6 +131,8 @@ fn section<const N: usize>(
 pub(crate) fn state(status: &Value) -> String {
     if !status["failed"].is_null() {
         format!("failed: {}", cell(&status["failed"]))
+    } else if let problem @ Value::Object(_) = &status["timeline"]["problem"] {
+        format!("waiting: {}; {}", cell(&problem["cause"]), cell(&problem["remedy"]))
     } else if !status["fenced"].is_null() {
         format!("fenced: {}", cell(&status["fenced"]["message"]))
     } else if !status["excluded"].is_null() {

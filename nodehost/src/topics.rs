@@ -143,6 +143,7 @@ pub mod monitoring {
     pub use crate::ops::admin::{AdminClient, AdminError};
     pub use crate::ops::metrics::{Activity, Latencies};
     pub use longboat_engine::events::{Direction, TransferInfo};
+    pub use longboat_engine::status::timeline::{TimelineId, TimelineProblem, TimelineState, TimelineStatus};
     pub use longboat_engine::{
         Diagnosis, FollowerState, FollowerStatus, GroupSummary, HealthCause, HostEvent, HostHealth, NotCompared,
         Problem, ReplicaEvent, ReplicaRole, ReplicaStatus, Verdict,

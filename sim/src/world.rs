@@ -271,7 +271,8 @@ impl World {
     }
 
     fn say_messages(&mut self, delivery: &Delivery, group: GroupId) {
-        for incoming in wire::messages(delivery.frame.clone()).flatten().filter(|m| m.group == group) {
+        let Some(frame) = wire::timeline::unsealed(delivery.frame.clone()) else { return };
+        for incoming in wire::messages(frame).flatten().filter(|m| m.group == group) {
             let (from, to, message) = (delivery.from, delivery.to, incoming.message);
             self.say(|_| format!("{from} -> {to} in term {}: {:?}", message.term, message.body));
         }

@@ -139,6 +139,11 @@ pub trait FrameSink {
         let _ = (host, store, incarnation);
     }
 
+    /// Whether the host is known to have this host's history. If not, gossip takes only addresses from it.
+    fn shares_history(&self, _host: HostId) -> bool {
+        true
+    }
+
     /// An attempt to connect to this host failed. Called for each attempt.
     fn connect_failed(&mut self, host: HostId, reason: &str) {
         let _ = (host, reason);

@@ -16,6 +16,7 @@ mod downgrade;
 mod host;
 mod meta;
 mod read;
+pub mod timeline;
 
 pub use build::{FrameBuilder, Parts};
 pub use call::{CALL_BYTES_MAX, CallId, CallKind, CallRecord};
@@ -108,6 +109,8 @@ const BODY_CHUNK_STATUS: u8 = 3;
 const BODY_HOST: u8 = 4;
 pub(crate) const BODY_GOSSIP: u8 = 5;
 const BODY_CALLS: u8 = 6;
+const BODY_SEALED: u8 = 7;
+const BODY_STATEMENT: u8 = 8;
 
 /// Bytes before the first record: kind, version, zero (2), length of the records (4), length of the tail (4), zero (4).
 const BODY_HEADER_BYTES: usize = 16;

@@ -5,13 +5,14 @@
 //!
 //! Invariants:
 //! - Both only move to higher generations, and are durable before they take effect.
-//! - A host that has missed a restore forgets its deletions, which the restore may have undone, before it takes the new
-//!   record. It tells another host of a deletion only after the two have compared their records.
+//! - A host that has a record stays on its timeline.
+//! - Below feature level 3 a restore starts no timeline. A host that has missed one forgets its deletions, which the
+//!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two have compared their records.
 
 use super::{Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result, TICK};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
-use longboat_engine::{HostShared, PeerFile};
+use longboat_engine::{HostShared, PeerFile, TimelineId};
 use longboat_raft::{GroupId, HostId, StoreId, crc::crc32c};
 use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -103,8 +104,14 @@ impl Stored {
         self.records().map(|record| record.generation).max().unwrap_or(0)
     }
 
-    /// Has the host keep these groups from the application.
+    /// Keeps the host on its timeline. Returns false if it is leaving the one that these records are from.
+    fn bind(self, host: &HostShared) -> bool {
+        self.records().all(|record| host.stores.timeline.bind(record.cluster.0))
+    }
+
+    /// Has the host keep these groups from the application, and stay with their cluster.
     pub(crate) fn note_catalogs(&self, host: &HostShared) {
+        self.bind(host);
         self.records().for_each(|record| host.factories.note_catalog(record.group));
     }
 
@@ -189,6 +196,7 @@ impl Records {
         let merged = before.merged(offered);
         if let Some((placement, (old, new))) = host.factories.catalog().zip(before.established.zip(merged.established))
             && new.is_restored_from(old)
+            && host.timeline_status().id == Some(TimelineId::ZERO)
         {
             tracing::warn!(
                 "the cluster was restored without this host, which forgets the deletions that it had recorded"
@@ -245,6 +253,8 @@ async fn accept(node: &Arc<Node>, offered: Stored) -> Result<()> {
         return Ok(());
     } else if node.host().finalized_level() < LEVEL {
         return Err(ClusterError::NotFinalized);
+    } else if !offered.bind(node.host()) {
+        return Err(ClusterError::Unreachable(node.rpc().id()));
     }
     let writer = Arc::clone(node);
     let written = node.on_pool(move || writer.local().records.accept(writer.host(), offered)).await?;

@@ -174,7 +174,8 @@ async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Che
             return Err(ClusterError::LostHostAnswers(lost));
         }
     }
-    if let Some(reason) = host.lifecycle.failure() {
+    let waiting = || host.timeline_status().problem.map(|problem| problem.to_string());
+    if let Some(reason) = host.lifecycle.failure().or_else(waiting) {
         return Err(ClusterError::Failed { host: node.rpc().id(), reason });
     }
     if host.finalized_level() < 2 {

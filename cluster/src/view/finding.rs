@@ -54,13 +54,15 @@ named_enum! {
         HostDraining = "host_draining",
         /// A recovery has declared a host lost, and it is not retired yet.
         HostLost = "host_lost",
+        /// A host has missed a restore, has got another one, or waits for a majority of the restored hosts.
+        Timeline = "timeline",
     }
 }
 
 impl FindingKind {
     /// Whether findings of this kind make the cluster unhealthy.
     pub fn severity(self) -> Severity {
-        if self < Self::StaleReplica { Severity::Error } else { Severity::Warning }
+        if self < Self::StaleReplica || self == Self::Timeline { Severity::Error } else { Severity::Warning }
     }
 }
 

@@ -14,6 +14,7 @@ mod host_findings;
 mod report;
 mod sources;
 mod survey;
+mod timeline;
 
 pub use finding::{Finding, FindingKind, Severity};
 pub use group::{Condition, GroupView, MemberCondition, MemberView};
@@ -102,7 +103,7 @@ impl Cluster {
                 Some(status) => status.await.ok(),
                 None => None,
             };
-            Ok(Health::of(&survey, controller).await)
+            Ok(Health::of(&survey, controller).await.with_timeline(node.host().timeline_status()))
         })
     }
 

@@ -22,6 +22,7 @@ use crate::host::start::Starter;
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::LogWriter;
 use crate::mailbox::workers::Mailboxes;
+use crate::net::timeline::Gate;
 use crate::snapshot::SnapshotIo;
 use crate::state::flow::budgets::Budgets;
 use crate::state::lifecycle::Lifecycle;
@@ -137,8 +138,10 @@ impl<L: LogDb> Host<L> {
             spawner,
             housekeeping,
             cold_reads,
-            transport,
+            transport: link,
         } = parts;
+        let gate = Arc::new(Gate::new(Arc::clone(&link), Arc::clone(&stores.timeline)));
+        let transport = Arc::clone(&gate) as Arc<dyn Transport>;
         let config = EngineConfig { incarnation: incarnations.incarnation(), ..config };
         let identity = (config.host, incarnations.store(), config.incarnation);
         let shared = Arc::new(HostShared {
@@ -156,7 +159,7 @@ impl<L: LogDb> Host<L> {
             incarnations,
             config,
             clock,
-            transport: Arc::downgrade(&transport),
+            transport: Arc::downgrade(&link),
             mailboxes: Mailboxes::new(&notifiers.step, &notifiers.apply),
             interner: Interner::default(),
             counters: HostCounters::default(),
@@ -192,7 +195,7 @@ impl<L: LogDb> Host<L> {
             (0..notifiers.apply.len()).map(|i| ApplyWorker::new(i, Arc::clone(&shared), Arc::clone(&io))).collect();
         let (inbox, out) = (Arc::clone(&writer_inbox), Arc::clone(&transport));
         let writer = LogWriter::new(log.log, Arc::clone(&shared), out, inbox, housekeeping);
-        let poller = Poller::new(Arc::clone(&shared), transport, Arc::clone(&io));
+        let poller = Poller::new(Arc::clone(&shared), gate, Arc::clone(&io));
         Self { shared, starter, snapshots: io, steps, applies, writer, writer_inbox, poller }
     }
 }

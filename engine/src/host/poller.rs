@@ -2,6 +2,7 @@
 
 use crate::mailbox::InFrame;
 use crate::net::failure_detector::FailureDetector;
+use crate::net::timeline::{Gate, Gatekeeper};
 use crate::net::upgrade::finalize_new_cluster;
 use crate::snapshot::SnapshotIo;
 use crate::state::HostShared;
@@ -16,6 +17,7 @@ use std::sync::atomic::Ordering;
 /// Polls the transport of one host.
 pub struct Poller {
     transport: Arc<dyn Transport>,
+    keeper: Gatekeeper,
     sink: Sink,
     shrink_seen: u64,
     /// When to check next whether this is a new cluster.
@@ -35,12 +37,15 @@ struct Sink {
 
 impl Poller {
     /// The poller of a host.
-    pub fn new(host: Arc<HostShared>, transport: Arc<dyn Transport>, snapshots: Arc<SnapshotIo>) -> Self {
+    pub(crate) fn new(host: Arc<HostShared>, gate: Arc<Gate>, snapshots: Arc<SnapshotIo>) -> Self {
+        let transport = Arc::clone(&gate) as Arc<dyn Transport>;
+        let keeper = Gatekeeper::new(Arc::clone(&host), gate, Arc::clone(&snapshots.housekeeping));
         let touched = vec![false; host.mailboxes.all_step().len()];
         let detector = FailureDetector::new(Arc::clone(&host), Arc::clone(&transport));
         let now = host.clock.now();
         Self {
             transport,
+            keeper,
             sink: Sink { host, snapshots, touched, detector, now },
             shrink_seen: 0,
             finalize_at: Some(now),
@@ -148,7 +153,7 @@ impl FrameSink for Sink {
 impl Worker for Poller {
     fn run_round(&mut self, now: Time) -> Work {
         self.sink.now = now;
-        let frames = self.transport.poll(&mut self.sink);
+        let frames = self.keeper.poll(now, &mut self.sink);
         for (worker, touched) in self.sink.touched.iter_mut().enumerate() {
             if std::mem::take(touched) {
                 self.sink.host.mailboxes.step(worker).notifier.notify();
@@ -173,7 +178,8 @@ impl Worker for Poller {
             self.calls_at = calls.round(now, &*self.transport, suspected);
         }
         self.sink.host.vitals.expect_poll(next.max(self.sink.host.clock.now()));
-        Work { did: frames > 0, again: calls.has_work(), next: Some(next.min(self.calls_at)) }
+        let next = [Some(next), Some(self.calls_at), self.keeper.deadline()].into_iter().flatten().min();
+        Work { did: frames > 0, again: calls.has_work(), next }
     }
 }
 

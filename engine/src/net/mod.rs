@@ -8,4 +8,5 @@ pub(crate) mod origin;
 pub(crate) mod outbound;
 pub mod outbox;
 pub(crate) mod read_checks;
+pub(crate) mod timeline;
 pub(crate) mod upgrade;

@@ -7,6 +7,7 @@
 
 pub mod health;
 pub(crate) mod problem;
+pub mod timeline;
 
 use crate::status::problem::{Diagnosis, Problem};
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind, Term};

@@ -42,7 +42,9 @@ impl NodeHost {
         let (tcp, shared) = (self.inner.transport.tcp(), &self.inner.shared);
         // Without gossip, a decommission ends with a host that takes no replicas and runs none.
         let has_left = shared.factories.refuses_new_replicas() && shared.registry.running_count() == 0;
-        if has_left || tcp.is_some_and(|tcp| tcp.is_retired()) {
+        if shared.stores.timeline.is_waiting() {
+            Some("waiting")
+        } else if has_left || tcp.is_some_and(|tcp| tcp.is_retired()) {
             Some("retired")
         } else if self.cluster().fenced().is_some() {
             Some("fenced")

@@ -43,7 +43,7 @@ use longboat_engine::events::TransferInfo;
 use longboat_engine::log::inbox::WriterInbox;
 use longboat_engine::{
     CloseError, GroupShared, Host, HostParts, HostShared, Incarnations, PeerFile, PeerStores, PlacementFile,
-    QuarantinedReplica, ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads,
+    QuarantinedReplica, ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads, TimelineStatus,
 };
 use longboat_io::{Clock, MonotonicClock, RayonSpawner, RealDisk, SharedDisk};
 use longboat_logdb::{LogStats, SharedLog, SharedLogConfig, SnapshotRecord};
@@ -178,6 +178,9 @@ pub struct HostInfo {
     pub events_dropped: u64,
     /// The reason the host stopped serving, if its log store failed.
     pub failed: Option<String>,
+    /// The history that the last restore of the cluster has started, and the peers that are refused for having another.
+    #[serde(default)]
+    pub timeline: TimelineStatus,
 }
 
 struct Inner {
@@ -637,6 +640,7 @@ impl NodeHost {
             thread_wakes: shared.mailboxes.thread_wakes() + self.inner.writer.notifier.wakes(),
             events_dropped: shared.events.dropped(),
             failed: shared.lifecycle.failure(),
+            timeline: shared.timeline_status(),
         }
     }
 

@@ -6,4 +6,5 @@ mod controller;
 mod identity;
 mod recovery;
 mod replacement;
+mod timelines;
 mod view;

@@ -361,6 +361,14 @@ impl Network {
         delivered
     }
 
+    /// Shows the Raft messages of a frame to the oracle.
+    fn check_sent(&self, from: HostId, lane: Lane, frame: Bytes) {
+        let Some(frame) = wire::timeline::unsealed(frame) else { return };
+        if lane != Lane::Snapshot && !wire::HostMessage::is_one(&frame) && !wire::CallRecord::is_frame(&frame) {
+            self.oracle.sent(from, frame);
+        }
+    }
+
     fn send(&self, from: HostId, to: HostId, lane: Lane, frame: Bytes) -> Sent {
         let now = self.clock.now();
         let mut net = self.net.lock();
@@ -380,7 +388,7 @@ impl Network {
             return Sent::Queued;
         }
         let again = net.rng.chance(faults.duplicate_permille);
-        if again && lane != Lane::Snapshot && !carries_proposals(&frame) && !wire::CallRecord::is_frame(&frame) {
+        if again && lane != Lane::Snapshot && may_arrive_twice(&frame) {
             net.duplicated += 1;
             net.launch(now, from, to, lane, frame.clone());
         }
@@ -473,8 +481,10 @@ impl Net {
     }
 }
 
-fn carries_proposals(frame: &Bytes) -> bool {
-    wire::messages(frame.clone()).any(|m| m.is_ok_and(|m| matches!(m.message.body, Body::Forward(_))))
+fn may_arrive_twice(frame: &Bytes) -> bool {
+    let Some(frame) = wire::timeline::unsealed(frame.clone()) else { return true };
+    !wire::CallRecord::is_frame(&frame)
+        && !wire::messages(frame).any(|m| m.is_ok_and(|m| matches!(m.message.body, Body::Forward(_))))
 }
 
 /// The frame-level transport of one host incarnation.
@@ -495,9 +505,7 @@ impl Transport for SimTransport {
         let mut frame = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
         parts.iter().for_each(|part| frame.extend_from_slice(part));
         let frame = frame.freeze();
-        if lane != Lane::Snapshot && !wire::HostMessage::is_one(&frame) && !wire::CallRecord::is_frame(&frame) {
-            self.network.oracle.sent(self.host, frame.clone());
-        }
+        self.network.check_sent(self.host, lane, frame.clone());
         self.sent.fetch_add(1, Ordering::Relaxed);
         self.network.send(self.host, to, lane, frame)
     }

@@ -132,7 +132,8 @@ struct State {
 /// Work for the gossip thread.
 #[derive(Default)]
 struct Inbox {
-    frames: Vec<(HostId, Bytes)>,
+    /// With whether the sender [shares this host's history](FrameSink::shares_history).
+    frames: Vec<(HostId, Bytes, bool)>,
     /// The hosts to compare digests with before the next round.
     urgent: BTreeSet<HostId>,
 }
@@ -393,7 +394,7 @@ impl FrameSink for Diverter<'_> {
         }
         let mut inbox = self.gossip.inbox.lock();
         if inbox.frames.len() < INBOX_FRAMES_MAX && frame.len() <= ENCODED_BYTES_MAX {
-            inbox.frames.push((from, frame));
+            inbox.frames.push((from, frame, self.sink.shares_history(from)));
         }
         drop(inbox);
         self.gossip.sockets.wake();

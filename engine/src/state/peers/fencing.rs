@@ -18,6 +18,7 @@ use crate::events::HostEvent;
 use crate::state::HostShared;
 use crate::state::peers::incarnations::StorePosition;
 use crate::state::peers::recoveries::Recoveries;
+use crate::state::peers::timeline::Timeline;
 use longboat_io::{Job, JobState, SharedDisk};
 use longboat_raft::{
     ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId, crc, sometimes,
@@ -63,6 +64,8 @@ pub struct PeerFile {
 pub struct PeerStores {
     /// The stores that were declared lost, and the groups that continue without them.
     pub recoveries: Recoveries,
+    /// The history that this store shares with its peers.
+    pub timeline: Arc<Timeline>,
     table: RwLock<BTreeMap<HostId, PeerRecord>>,
     /// Incremented whenever a member's fencing may change.
     version: AtomicU64,
@@ -97,12 +100,12 @@ impl PeerFile {
         decode(&bytes).ok_or_else(|| damaged(&self.path(FILE)))
     }
 
-    /// Checks the table of peers' stores, without changing it.
+    /// Checks the table of peers' stores and the timeline, without changing them.
     ///
     /// # Errors
-    /// If the file is unreadable or corrupt.
+    /// If a file is unreadable or corrupt.
     pub fn check(&self) -> io::Result<()> {
-        self.read().map(drop)
+        self.read().and_then(|_| Timeline::open(self.clone())).map(drop)
     }
 
     /// The latest store of every peer that has ever connected.
@@ -143,6 +146,15 @@ impl PeerFile {
         let mut file = self.disk.open(&self.path(name))?;
         file.write_all_at(bytes, offset)?;
         file.sync_data()
+    }
+
+    /// Deletes a file durably, if it exists.
+    pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
+        if self.disk.exists(&self.path(name))? {
+            self.disk.remove_file(&self.path(name))?;
+            self.disk.sync_dir(&self.dir)?;
+        }
+        Ok(())
     }
 
     /// Replaces a file durably.
@@ -226,6 +238,7 @@ impl PeerStores {
         let table = RwLock::new(file.read()?);
         Ok(Self {
             recoveries: Recoveries::open(file.clone())?,
+            timeline: Arc::new(Timeline::open(file.clone())?),
             table,
             version: AtomicU64::new(1),
             file,

@@ -10,6 +10,7 @@ pub mod incarnations;
 pub mod leadership;
 pub(crate) mod links;
 pub mod recoveries;
+pub mod timeline;
 
 use crate::state::flow::append_queue::AppendQueue;
 use crate::state::flow::catch_up::CatchUp;

@@ -24,6 +24,7 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "version": env!("CARGO_PKG_VERSION"),
         "address": host.local_address(),
         "failed": info.failed,
+        "timeline": info.timeline,
         "draining": host.is_draining(),
         "health": host.health_of(info.host),
         "caught_up": host.is_caught_up(),

@@ -5,10 +5,10 @@
 
 use super::{BackupError, BackupManifest, ClusterManifest, RestoreOptions, RestorePlacement};
 use crate::ops::import::Planned;
-use crate::{Import, ImportError, InitialMembers, NodeHostConfig};
+use crate::{Import, ImportError, Imported, InitialMembers, NodeHostConfig};
 use longboat_cluster::backup::{SPOOL_DIR, restored_catalog};
 use longboat_cluster::catalog::{self, ClusterRecord};
-use longboat_engine::{PeerFile, PlacementFile};
+use longboat_engine::{PeerFile, PlacementFile, RestorePlan};
 use longboat_io::JobState;
 use longboat_logdb::GroupState;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, LogPos, ReplicaId, SnapshotMeta, Term, stable_hash};
@@ -32,18 +32,17 @@ pub(super) struct WholeCluster {
     header: SnapshotHeader,
     spool: PathBuf,
     layout: Layout,
-    /// The hosts of the restored cluster.
-    pub(super) hosts: BTreeSet<HostId>,
+    pub(super) plan: RestorePlan,
     /// The catalog's replica on this host.
     pub(super) catalog: Option<Import>,
 }
 
 impl WholeCluster {
-    /// `idle` are hosts that belong to the cluster even if they get no replica.
+    /// `members_digest` covers every group's members. `idle` are hosts that belong to the cluster even if they get no replica.
     pub(super) fn new(
         config: &NodeHostConfig,
         (backup, cluster): (u64, &ClusterManifest),
-        layout: Layout,
+        (layout, members_digest): (Layout, u64),
         idle: BTreeSet<HostId>,
         options: &RestoreOptions,
     ) -> Self {
@@ -70,13 +69,18 @@ impl WholeCluster {
             last_command: Index::ZERO,
         };
         let (spool, replica) = (config.data_dir.join(SPOOL_DIR), ReplicaId(config.host_id.0));
+        let epoch = options.epoch.unwrap_or_default().max(GroupEpoch(header.epoch.0.saturating_add(1)));
         let catalog = members.membership.contains(replica).then(|| {
             let import = Import::new(export_path(&spool, header.group, CATALOG_POS.index), replica, members);
-            let epoch = options.epoch.unwrap_or_default().max(GroupEpoch(header.epoch.0.saturating_add(1)));
             import.with_origin(origin).with_header(header.clone()).in_epoch(epoch)
         });
         let (record, state) = restored_catalog(&cluster, &layout);
-        Self { record, state, header, spool, layout, hosts: &used | &idle, catalog }
+        let hosts = &used | &idle;
+        let epochs = layout.iter().flat_map(|(group, (epoch, _))| [group.0, epoch.0]);
+        let words = [backup, origin, epoch.0, members_digest].into_iter().chain(epochs);
+        let digest = stable_hash(words.chain(hosts.iter().map(|host| host.0)));
+        let plan = RestorePlan { cluster: cluster.id, backup, digest, hosts, flags: super::flags::of(options) };
+        Self { record, state, header, spool, layout, plan, catalog }
     }
 
     /// Takes the replicas and tombstones that must go out of `found`, and returns them.
@@ -139,15 +143,30 @@ impl WholeCluster {
         write().map_err(|source| ImportError::Snapshot { dir: self.spool.clone(), source })
     }
 
-    /// A restore that `has_changes` exceeds the directory's generation, so that a host which misses it can tell, also if
-    /// the same backup was restored before.
-    pub(super) fn write_record(&self, file: &PeerFile, has_changes: bool) -> io::Result<()> {
+    /// A restore that `is_new` to the directory exceeds its generation, so that a host which misses it can tell without
+    /// a timeline, also if the same backup was restored before.
+    pub(super) fn write_record(&self, file: &PeerFile, is_new: bool) -> io::Result<()> {
         let mut record = self.record;
         if let Some(earlier) = read_intact_record(file)? {
-            record.generation = record.generation.max(earlier.generation.saturating_add(has_changes.into()));
+            record.generation = record.generation.max(earlier.generation.saturating_add(is_new.into()));
         }
         catalog::write_record(file, &record)
     }
+}
+
+/// Takes the replicas out of `found` that need no import, but have had a leader since theirs. Its entries must not reach
+/// another timeline.
+pub(super) fn take_led(
+    imported: impl Iterator<Item = Imported>,
+    found: &mut BTreeMap<GroupId, GroupState>,
+) -> Vec<GroupState> {
+    let mut led = Vec::new();
+    for Imported { group, index, .. } in imported.filter(|imported| imported.was_done) {
+        if found.get(&group).is_some_and(|state| state.last.index != index) {
+            led.extend(found.remove(&group));
+        }
+    }
+    led
 }
 
 /// The directory's cluster record. A corrupt one is a reason to restore, and counts as none.

@@ -7,6 +7,7 @@
 //! - The number of open files does not depend on the number of groups.
 
 mod cluster;
+mod flags;
 mod overlap;
 mod placement;
 mod restore;

@@ -5,7 +5,7 @@
 
 use super::BackupDir;
 use super::Reporter;
-use super::cluster::{Layout, WholeCluster, read_intact_record, record_factories};
+use super::cluster::{Layout, WholeCluster, read_intact_record, record_factories, take_led};
 use super::overlap::Overlap;
 use super::placement::Placer;
 use super::{
@@ -15,10 +15,10 @@ use crate::host::discovery::read_table;
 use crate::ops::import::{self, Planned, UsedEpochs};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
 use longboat_cluster::backup::check_cluster;
-use longboat_engine::{PeerFile, PeerStores, PlacementFile};
+use longboat_engine::{PeerFile, PeerStores, PlacementFile, TIMELINE_LEVEL};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{GroupState, LogDb, LogReader, Opened, ReadOnlyLog, SharedLog, SharedLogConfig};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, StoreId, stable_hash};
+use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, StoreId, stable_hash};
 use longboat_rsm::lineage::LINEAGE_LEVEL;
 use longboat_rsm::snapshot::SnapshotStore;
 use longboat_transport::FEATURE_LEVEL;
@@ -88,7 +88,9 @@ pub struct RestoreReport {
 ///
 /// A [cluster backup](crate::Cluster::backup) also brings back the factories and, unless only some
 /// [groups](RestoreOptions::groups) are restored, the catalog. Its restore removes the replicas that no longer belong on
-/// this host, and refuses [groups that it does not know](RestoreOptions::remove_unknown_groups).
+/// this host, and refuses [groups that it does not know](RestoreOptions::remove_unknown_groups). It starts a new
+/// [timeline](crate::TimelineStatus): the hosts serve once a majority of [them](RestoreReport::hosts) have started from
+/// the same backup and options, and they refuse any host that has missed the restore.
 ///
 /// `progress` is called after each group, and cancels the restore by returning `Break`.
 ///
@@ -145,7 +147,7 @@ pub fn restore_into(
         tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
     }
     let elsewhere = selection.elsewhere.iter().map(|export| export.group).collect();
-    let hosts = selection.whole.into_iter().flat_map(|whole| whole.hosts).collect();
+    let hosts = selection.whole.into_iter().flat_map(|whole| whole.plan.hosts).collect();
     Ok(RestoreReport { manifest, restored, elsewhere, unrestored, hosts })
 }
 
@@ -195,7 +197,7 @@ fn select(
     let membership = |export: &&BackupGroup| Ok(dir.open(export)?.header().meta.membership.clone());
     let memberships = exports.iter().map(membership).collect::<Result<Vec<_>, BackupError>>()?;
     let mut placer = Placer::new(&options.placement, zones(manifest, options)?, &memberships);
-    let mut layout = Layout::new();
+    let (mut layout, mut members_digest) = (Layout::new(), 0);
     for (export, exported) in exports.into_iter().zip(&memberships) {
         let (group, members) = (export.group, placer.members(export.group, exported)?);
         if manifest.cluster.is_some() {
@@ -206,6 +208,7 @@ fn select(
                 return Err(BackupError::LostMembers { group, hosts });
             }
             layout.insert(group, (options.epoch.unwrap_or(GroupEpoch(export.epoch.0.saturating_add(1))), hosts));
+            members_digest = stable_hash([members_digest, Fingerprint::of(&members.membership, None).bits()]);
         }
         if options.groups.is_some() && options.placement == RestorePlacement::SameHosts {
             selection.rejoining.push((group, members.membership.hosts.values().map(|member| member.host).collect()));
@@ -222,9 +225,9 @@ fn select(
     }
     if let Some(cluster) = manifest.cluster.as_ref().filter(|_| options.groups.is_none()) {
         let idle = options.placement.hosts(&cluster.hosts);
-        let whole = WholeCluster::new(config, (manifest.id, cluster), layout, idle, options);
+        let whole = WholeCluster::new(config, (manifest.id, cluster), (layout, members_digest), idle, options);
         // A host that has joined since the backup must lose its replicas.
-        if !whole.hosts.contains(&host) && !is_in_cluster {
+        if !whole.plan.hosts.contains(&host) && !is_in_cluster {
             return Err(BackupError::NothingToRestore(host));
         }
         return Ok(Selection { whole: Some(whole), ..selection });
@@ -295,6 +298,8 @@ struct Plan {
     level: u32,
     marker: PathBuf,
     is_resumed: bool,
+    /// It restores a whole cluster, and is no repeat that changes nothing.
+    is_new: bool,
 }
 
 impl Plan {
@@ -372,7 +377,7 @@ impl Restore<'_> {
         }
         let (file, is_resumed) = (self.file(), found_marker.is_some());
         let (placement, peers) = (PlacementFile::open(file.clone())?, PeerStores::open(file.clone())?);
-        let leftovers = match whole {
+        let mut leftovers = match whole {
             Some(whole) => whole.take_leftovers(self.config, manifest, self.options, &placement, &mut found)?,
             None => Vec::new(),
         };
@@ -402,15 +407,25 @@ impl Restore<'_> {
         }
         // A cluster with a catalog has finalized this level.
         let level = if whole.is_some() { level.max(LINEAGE_LEVEL) } else { level };
-        let imports = imports.into_iter().map(|import| import.at_level(level));
-        let groups = import::plan_all(disk, host, &found, imports).map_err(|error| self.failed(error))?;
-        let catalog = whole.iter().filter_map(|whole| whole.catalog.clone());
-        let mut catalog = import::plan_all(disk, host, &found, catalog).map_err(|error| self.failed(error))?;
+        let plan_all = |found: &BTreeMap<GroupId, GroupState>| {
+            let groups = import::plan_all(disk, host, found, imports.iter().map(|one| one.clone().at_level(level)))?;
+            Ok((groups, import::plan_all(disk, host, found, whole.iter().filter_map(|whole| whole.catalog.clone()))?))
+        };
+        let (mut groups, mut catalog) = plan_all(&found).map_err(|error: ImportError| self.failed(error))?;
+        let imported = groups.iter().chain(&catalog).map(Planned::done);
+        let has_changes = imported.clone().any(|one| !one.was_done) || leftovers.iter().any(|state| !state.removed);
+        let is_new = whole.as_ref().is_some_and(|whole| has_changes || !peers.timeline.has_plan(&whole.plan));
+        let will_wait = whole.is_some() && level >= TIMELINE_LEVEL && (is_new || peers.timeline.is_waiting());
+        let led = if will_wait { take_led(imported, &mut found) } else { Vec::new() };
+        if !led.is_empty() {
+            leftovers.extend(led);
+            (groups, catalog) = plan_all(&found).map_err(|error| self.failed(error))?;
+        }
         catalog.retain(|plan| !plan.done().was_done);
         unrestored.extend(manifest.known_groups());
         unrestored.retain(|group| found.get(group).is_none_or(|state| state.removed));
         unrestored.retain(|group| exports.binary_search_by_key(group, |export| export.group).is_err());
-        Ok(Plan { groups, catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed })
+        Ok(Plan { groups, catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed, is_new })
     }
 
     fn write(
@@ -418,7 +433,7 @@ impl Restore<'_> {
         (log, store): (&mut SharedLog, StoreId),
         manifest: &BackupManifest,
         Selection { exports, whole, .. }: &Selection,
-        Plan { groups, mut catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed }: Plan,
+        Plan { groups, mut catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed, is_new }: Plan,
     ) -> Result<(), BackupError> {
         let (file, data_dir) = (self.file(), &self.config.data_dir);
         if !is_resumed {
@@ -432,7 +447,10 @@ impl Restore<'_> {
         let remaining = Vec::from_iter(exports.iter().zip(groups).filter(|(_, plan)| !plan.done().was_done));
         if let Some(whole) = whole {
             longboat_logdb::finalize(&self.disk, data_dir, self.config.host_id, store, level)?;
-            whole.write_record(&file, !remaining.is_empty() || !catalog.is_empty())?;
+            whole.write_record(&file, is_new)?;
+            if is_new {
+                peers.timeline.restore((self.config.host_id, store), whole.plan.clone(), level >= TIMELINE_LEVEL)?;
+            }
             peers.recoveries.forget_orders()?;
             import::forget(log, &leftovers).map_err(|error| self.failed(error))?;
             for plan in &mut catalog {

@@ -130,50 +130,18 @@ fn last_index(hosts: &Hosts, id: u64) -> Index {
     hosts.group::<Counters>(id, G).log_info(TIMEOUT).unwrap().wait().unwrap().last
 }
 
-/// Rolls the hosts 1 to 3 back to before the creation and deletion of a group, while host 4 is off. Returns its ID.
-/// If `is_second`, all hosts have been rolled back to the same backup before.
-fn roll_back_a_deleted_group(is_second: bool) -> (Hosts, GroupId) {
-    let mut hosts = start(4, true, &[1, 2, 3]);
-    let (dir, mut options) = (back_up(&hosts), RestoreOptions::default());
-    if is_second {
-        hosts.close_all();
-        (1..=4).for_each(|id| drop(restore(&hosts, id, &dir, options.clone()).unwrap()));
-        (1..=4).for_each(|id| hosts.open(id));
-        hosts.connected();
-        options.epoch = Some(GroupEpoch(3));
-    }
-    let group = allocate(&hosts, 1)[0];
-    hosts.create(group, "m", &[1, 2, 3]).unwrap();
-    delete(&hosts, group);
-    hosts.close_all();
-    (1..=3).for_each(|id| drop(restore(&hosts, id, &dir, options.clone()).unwrap()));
-    (1..=3).for_each(|id| hosts.open(id));
-    (hosts, group)
-}
-
 #[test]
 fn a_restored_catalog_allocates_no_id_that_was_used_after_the_backup() {
-    let (hosts, used) = roll_back_a_deleted_group(false);
+    let mut hosts = start(4, true, &[1, 2, 3]);
+    let (dir, used) = (back_up(&hosts), allocate(&hosts, 1)[0]);
+    hosts.create(used, "m", &[1, 2, 3]).unwrap();
+    delete(&hosts, used);
+    hosts.close_all();
+    (1..=3).for_each(|id| drop(restore(&hosts, id, &dir, RestoreOptions::default()).unwrap()));
+    (1..=3).for_each(|id| hosts.open(id));
     let (first, second) = (allocate(&hosts, 1), allocate(&hosts, 2));
     assert!(first[0].0 > used.0 + 2, "{first:?}");
     assert!((1..100).contains(&(second[0].0 - first[2].0)), "it skips ahead only once: {first:?}, {second:?}");
-}
-
-#[test]
-fn a_host_that_missed_a_rollback_does_not_delete_the_next_group_with_an_id() {
-    for is_second in [false, true] {
-        let (mut hosts, group) = roll_back_a_deleted_group(is_second);
-        let new = NewGroup::new(group, "m", [1, 2, 3].map(HostId)).unreachable_hosts_max(1);
-        until("the creation", || hosts[1].create_group(new.clone(), TIMEOUT).wait().ok());
-        hosts.put::<Counters>(1, group, 70);
-        hosts.open(4);
-        hosts.connected();
-        wait_for("a report of every host", || {
-            hosts[1].cluster().stray_replicas(TIMEOUT).wait().is_ok_and(|report| report.unreachable.is_empty())
-        });
-        assert_eq!(hosts[1].cluster().group_record(group, TIMEOUT).wait().unwrap().unwrap().state, GroupState::Live);
-        assert_eq!(count_of(&hosts, 1, group), 1);
-    }
 }
 
 #[test]

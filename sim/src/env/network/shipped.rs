@@ -6,9 +6,7 @@ use bytes::{Bytes, BytesMut};
 use longboat_io::Clock;
 use longboat_raft::{HostId, StoreId, Time};
 use longboat_transport::tcp::sockets::{Connection, Errno, Event, EventFlags, Listener, Sockets};
-use longboat_transport::{
-    FrameSink, Lane, Sent, StaticRegistry, TcpConfig, TcpTransport, Transport, TransportStats, wire,
-};
+use longboat_transport::{FrameSink, Lane, Sent, StaticRegistry, TcpConfig, TcpTransport, Transport, TransportStats};
 use std::io::{self, IoSlice};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -202,10 +200,7 @@ impl Transport for ShippedTransport {
     }
 
     fn send_after(&self, to: HostId, lane: Lane, before: &[Bytes], parts: &[Bytes]) -> Sent {
-        let frame: Bytes = parts.concat().into();
-        if lane != Lane::Snapshot && !wire::HostMessage::is_one(&frame) && !wire::CallRecord::is_frame(&frame) {
-            self.network.oracle.sent(self.host, frame);
-        }
+        self.network.check_sent(self.host, lane, parts.concat().into());
         let sent = self.tcp.send_after(to, lane, before, parts);
         self.network.count(sent);
         sent

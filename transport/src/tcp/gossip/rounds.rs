@@ -123,17 +123,17 @@ impl Rounds<'_> {
     /// Handles received frames and requests for an early exchange.
     fn answer(&mut self) {
         let inbox = std::mem::take(&mut *self.gossip.inbox.lock());
-        for (from, frame) in inbox.frames {
+        for (from, frame, shares_history) in inbox.frames {
             match Message::decode(&frame) {
                 Some(Message::Digest(theirs)) if theirs == self.digest() => {}
                 Some(Message::Digest(_)) => self.send(from, &Message::Offer(self.table())),
                 Some(Message::Offer(theirs)) => {
-                    self.merge(&theirs);
+                    self.merge(&theirs, shares_history);
                     if theirs.digest() != self.digest() {
                         self.send(from, &Message::Reply(self.table()));
                     }
                 }
-                Some(Message::Reply(theirs)) => self.merge(&theirs),
+                Some(Message::Reply(theirs)) => self.merge(&theirs, shares_history),
                 None => tracing::warn!(host = from.0, "dropped a malformed gossip message"),
             }
         }
@@ -143,8 +143,9 @@ impl Rounds<'_> {
         }
     }
 
-    fn merge(&self, theirs: &Table) {
-        for &host in theirs.retired() {
+    fn merge(&self, theirs: &Table, shares_history: bool) {
+        // A restore may have brought a retired host back.
+        for &host in theirs.retired().iter().filter(|_| shares_history) {
             self.gossip.retire(&mut self.gossip.state.lock(), host);
         }
         for record in theirs.records() {

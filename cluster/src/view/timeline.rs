@@ -1,0 +1,43 @@
+//! The findings about hosts that are not on the local host's timeline, or that have none.
+//!
+//! Such hosts look as if they were down, and the usual remedies for that would fail or do harm.
+
+use super::finding::{Finding, FindingKind};
+use super::health::Health;
+use super::host::HostCondition;
+use longboat_engine::{TimelineProblem, TimelineStatus};
+
+impl Health {
+    /// Puts these findings first, and refers to them from those that they cause.
+    pub(super) fn with_timeline(mut self, TimelineStatus { problem, mut refused, .. }: TimelineStatus) -> Self {
+        refused.retain(|peer| {
+            self.hosts.iter().any(|view| view.host == peer.host && view.condition == HostCondition::Down)
+        });
+        for view in &mut self.hosts {
+            if let Some(peer) = refused.iter().find(|peer| peer.host == view.host) {
+                view.error = Some(peer.cause.clone());
+            }
+        }
+        let is_refused = |host: &_| refused.iter().any(|peer| peer.host == *host);
+        let is_local = |host: &_| problem.as_ref().is_some_and(|own| own.host == *host);
+        self.findings.retain(|finding| match finding.kind {
+            FindingKind::HostDown => !finding.hosts.iter().any(is_refused),
+            FindingKind::HostFailed => !finding.hosts.iter().any(is_local),
+            _ => true,
+        });
+        for finding in &mut self.findings {
+            // A host that does not serve sees only the consequences of that.
+            if problem.is_some() || finding.hosts.iter().any(is_refused) {
+                finding.remedy = format!("first resolve the findings of kind `{}`", FindingKind::Timeline);
+            }
+        }
+        let finding = |problem: TimelineProblem| {
+            Finding::new(FindingKind::Timeline, [problem.host], problem.cause, problem.remedy)
+        };
+        // The host's own problem has the remedy for all that it refuses.
+        let own: Vec<_> = if problem.is_some() { Vec::from_iter(problem) } else { refused };
+        self.healthy &= own.is_empty();
+        self.findings.splice(..0, own.into_iter().map(finding));
+        self
+    }
+}

@@ -1,0 +1,162 @@
+//! How a store's record follows from those of its peers. Pure functions.
+//!
+//! Restored hosts choose their timeline by single-decree Paxos. Each is an acceptor that tells the others its durable
+//! state, so one statement stands for a prepare, a promise, a proposal and an acceptance, and may be lost or repeated.
+//!
+//! Invariants:
+//! - A timeline needs a majority of its plan's hosts, and a store has one plan.
+//! - A host joins a timeline by a restore only once. Otherwise a second restore of a backup could continue the first.
+
+use crate::state::peers::timeline::record::{Ballot, Record, Stage, Statement, Vote};
+use crate::state::peers::timeline::{EARLIER_MAX, RestorePlan};
+use crate::status::timeline::TimelineId;
+use longboat_raft::HostId;
+
+/// The latest statement of each peer.
+pub(super) type Heard<'a> = [(HostId, &'a Statement)];
+
+/// The next record of `host`. If it `proposes`, it begins a ballot. `random` is its candidate for the timeline.
+pub(super) fn advance(host: HostId, own: &Record, heard: &Heard<'_>, proposes: bool, random: TimelineId) -> Record {
+    let alike = heard.iter().filter(|(_, said)| !said.is_replaced);
+    let alike = alike.filter_map(|(peer, said)| Some((*peer, said.record.as_ref()?)));
+    let alike: Vec<_> = alike.filter(|(_, record)| record.has_plan_of(own)).collect();
+    let mut next = own.clone();
+    if let Stage::Agreeing(vote) = own.stage {
+        let is_open = |id: &TimelineId| {
+            !alike.iter().any(|(_, record)| record.timeline() == Some(*id) && record.has_outlived(host, own))
+        };
+        next.stage = match alike.iter().filter_map(|(_, record)| record.timeline()).find(is_open) {
+            Some(id) => Stage::Settled(id),
+            None if own.plan.hosts.contains(&host) => take_part(host, vote, &own.plan, &alike, proposes, random),
+            None => own.stage,
+        };
+    }
+    if let Some(id) = next.timeline() {
+        note_members(host, &mut next, id, &alike);
+    }
+    next
+}
+
+/// The record of a store that belongs to no cluster, and joins the timeline of `theirs`.
+pub(super) fn adopt(host: HostId, nonce: u64, theirs: &Record) -> Record {
+    let mut own = Record { nonce, ..theirs.clone() };
+    if own.plan.hosts.contains(&host) {
+        own.joined.entry(host).or_insert(nonce);
+    }
+    own
+}
+
+fn take_part(
+    host: HostId,
+    mut own: Vote,
+    plan: &RestorePlan,
+    alike: &[(HostId, &Record)],
+    proposes: bool,
+    random: TimelineId,
+) -> Stage {
+    let others: Vec<_> = alike.iter().filter_map(|(peer, record)| Some((*peer, vote_of(record)?))).collect();
+    let has_majority = |agrees: &dyn Fn(&Vote) -> bool| {
+        plan.is_majority(others.iter().filter(|(_, vote)| agrees(vote)).map(|(peer, _)| *peer).chain([host]))
+    };
+    own.promised = others.iter().map(|(_, vote)| vote.promised).fold(own.promised, Ballot::max);
+    if proposes {
+        own.promised = Ballot { round: own.promised.round.saturating_add(1), proposer: host };
+    }
+    let latest = others.iter().map(|(_, vote)| vote.accepted).fold(own.accepted, Option::max);
+    if latest.is_some_and(|(ballot, _)| ballot == own.promised) {
+        own.accepted = latest;
+    } else if own.promised.proposer == host && has_majority(&|vote| vote.promised == own.promised) {
+        own.accepted = Some((own.promised, latest.map_or(random, |(_, id)| id)));
+    }
+    match own.accepted {
+        Some((_, id)) if has_majority(&|vote| vote.accepted == own.accepted) => Stage::Settled(id),
+        _ => Stage::Agreeing(own),
+    }
+}
+
+pub(super) fn vote_of(record: &Record) -> Option<Vote> {
+    if let Stage::Agreeing(vote) = record.stage { Some(vote) } else { None }
+}
+
+/// Adds what the hosts that are on the timeline `id`, or have voted for it, know of it.
+fn note_members(host: HostId, own: &mut Record, id: TimelineId, alike: &[(HostId, &Record)]) {
+    let has_voted = |record| vote_of(record).and_then(|vote| vote.accepted).is_some_and(|(_, chosen)| chosen == id);
+    let mut joined = vec![(host, own.nonce)];
+    for (peer, record) in alike.iter().filter(|(_, record)| record.timeline() == Some(id) || has_voted(record)) {
+        joined.extend(record.joined.iter().map(|(host, nonce)| (*host, *nonce)).chain([(*peer, record.nonce)]));
+        let room = EARLIER_MAX.saturating_sub(own.earlier.len());
+        let new = Vec::from_iter(record.earlier.difference(&own.earlier).copied().take(room));
+        own.earlier.extend(new);
+    }
+    for (host, nonce) in joined.into_iter().filter(|(host, _)| own.plan.hosts.contains(host)) {
+        own.joined.entry(host).or_insert(nonce);
+    }
+}
+
+/// The peer whose timeline has replaced that of `host`, and has a plan that names it.
+///
+/// A restore into empty directories does not know what it replaces. Then a majority of the hosts must have moved on.
+pub(super) fn successor<'a>(host: HostId, own: &Statement, heard: &Heard<'a>) -> Option<(HostId, &'a Statement)> {
+    let has_majority = |theirs: &Statement| {
+        let Some(plan) = own.record.as_ref().map(|record| &record.plan) else { return false };
+        plan.is_majority(heard.iter().filter(|(_, said)| said.timeline() == theirs.timeline()).map(|(peer, _)| *peer))
+    };
+    heard.iter().copied().find(|(_, said)| {
+        said.serving().is_some_and(|record| record.plan.hosts.contains(&host))
+            && own.cluster == said.cluster
+            && own.timeline().is_some_and(|id| said.timeline() != Some(id))
+            && (is_later(said, own) || has_majority(said))
+    })
+}
+
+/// Whether the timeline of `later` is known to have begun after that of `earlier`.
+pub(super) fn is_later(later: &Statement, earlier: &Statement) -> bool {
+    let (Some(record), Some(id)) = (later.serving(), earlier.timeline()) else { return false };
+    id == TimelineId::ZERO || record.earlier.contains(&id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longboat_raft::Rng;
+    use std::collections::{BTreeMap, BTreeSet};
+
+    const HOSTS: u64 = 4;
+
+    fn restored(host: u64, digest: u64) -> Statement {
+        let hosts = (1..=HOSTS).map(HostId).collect();
+        let plan = RestorePlan { cluster: 1, backup: 1, digest, hosts, flags: String::new() };
+        let (stage, joined, earlier) = (Stage::Agreeing(Vote::default()), BTreeMap::new(), BTreeSet::new());
+        let record = Record { plan, nonce: host, stage, joined, earlier };
+        Statement { cluster: Some(1), record: Some(record), is_replaced: false }
+    }
+
+    /// Hosts hear any statement that was ever made, forget what they heard, and propose at any time.
+    #[test]
+    fn hosts_settle_on_one_timeline_whatever_they_hear_and_forget() {
+        let mut settled_runs = 0;
+        for seed in 0..300 {
+            let mut rng = Rng::new(seed);
+            let mut said = Vec::from_iter((1..=HOSTS).map(|host| vec![restored(host, u64::from(rng.chance(200)))]));
+            let mut inboxes = vec![BTreeMap::<HostId, Statement>::new(); HOSTS as usize];
+            for step in 1..400 {
+                let (at, from) = (rng.below(HOSTS) as usize, rng.below(HOSTS) as usize);
+                let age = if rng.chance(700) { 0 } else { rng.below(said[from].len() as u64) as usize };
+                if at == from {
+                    inboxes[at].retain(|_, _| rng.chance(700));
+                } else {
+                    inboxes[at].insert(HostId(from as u64 + 1), said[from][said[from].len() - 1 - age].clone());
+                }
+                let heard = Vec::from_iter(inboxes[at].iter().map(|(host, statement)| (*host, statement)));
+                let own = said[at].last().expect("it has one").clone();
+                let record = own.record.as_ref().expect("it is restored");
+                let next = advance(HostId(at as u64 + 1), record, &heard, rng.chance(60), TimelineId(step));
+                said[at].push(Statement { record: Some(next), ..own });
+            }
+            let timelines: BTreeSet<_> = said.iter().flatten().filter_map(Statement::timeline).collect();
+            assert!(timelines.len() <= 1, "seed {seed}: {timelines:?}");
+            settled_runs += timelines.len();
+        }
+        assert!(settled_runs > 200, "{settled_runs}");
+    }
+}

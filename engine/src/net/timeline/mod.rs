@@ -1,0 +1,407 @@
+//! Keeps apart the histories of a cluster before and after a restore. See `docs/internals/timelines.md`.
+//!
+//! Every frame passes one gate, above whatever transport the host has. Only *statements*, in which hosts describe their
+//! stores, cross it between timelines.
+//!
+//! Invariants:
+//! - A frame is delivered only if it carries the receiver's timeline. A host that has none yet delivers nothing.
+//! - The engine hears of a process before its first frame. A restored host hears only of processes on its timeline.
+//! - A record is durable before it is stated or acted on.
+
+mod agreement;
+mod gate;
+mod problems;
+mod writer;
+
+pub(crate) use gate::Gate;
+
+use crate::state::HostShared;
+use crate::state::peers::timeline::record::{self, REPLACED, Record, Statement, TIMELINE};
+use crate::state::peers::timeline::{Routes, nonce};
+use crate::status::timeline::{TimelineId, TimelineState, TimelineStatus};
+use bytes::Bytes;
+use longboat_io::Spawner;
+use longboat_raft::{HostId, StoreId, Time, stable_hash};
+use longboat_transport::wire::timeline::{self as wire, Opened};
+use longboat_transport::{FrameSink, Lane, Transport};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use writer::Write;
+
+/// The feature level of seals and statements.
+pub const TIMELINE_LEVEL: u32 = 3;
+/// The time between two statements to a peer that is not on the host's timeline, and between two attempts at a write.
+const REPEAT_NANOS: u64 = 250_000_000;
+/// How long the lowest host waits for the first ballot to progress. Higher hosts and later ballots wait multiples.
+const PATIENCE_NANOS: u64 = 1_000_000_000;
+
+/// The receiving half of the gate, which also moves the store onto a timeline. Runs on the poller.
+pub(crate) struct Gatekeeper {
+    host: Arc<HostShared>,
+    gate: Arc<Gate>,
+    pool: Arc<dyn Spawner>,
+    /// The durable record.
+    record: Option<Record>,
+    successor: Option<(HostId, Statement)>,
+    unwritten: Option<(Change, Write)>,
+    peers: BTreeMap<HostId, Peer>,
+    /// Whether anything has happened since the last review.
+    has_news: bool,
+    repeat_at: Option<Time>,
+    /// When the agreement last made progress, or lacked a majority.
+    progress_at: Time,
+}
+
+/// What is being made durable.
+enum Change {
+    Record(Record),
+    Successor((HostId, Statement)),
+}
+
+/// The current process of another host.
+struct Peer {
+    process: Option<(StoreId, u64)>,
+    is_connected: bool,
+    /// The engine has been told of the process.
+    is_reported: bool,
+    /// Zero until it says otherwise.
+    timeline: Option<TimelineId>,
+    said: Option<Statement>,
+}
+
+impl Default for Peer {
+    fn default() -> Self {
+        Self { process: None, is_connected: false, is_reported: false, timeline: Some(TimelineId::ZERO), said: None }
+    }
+}
+
+impl Gatekeeper {
+    /// Opens the gate, or fails the host if its timeline has been replaced.
+    pub(crate) fn new(host: Arc<HostShared>, gate: Arc<Gate>, pool: Arc<dyn Spawner>) -> Self {
+        let (record, successor) = (host.stores.timeline.record.clone(), host.stores.timeline.successor.clone());
+        let waiting = record.iter().filter(|record| record.timeline().is_none());
+        let others = waiting.flat_map(|record| &record.plan.hosts).filter(|other| **other != host.config.host);
+        let peers = others.map(|other| (*other, Peer::default())).collect();
+        let (has_news, progress_at) = (record.is_some(), host.clock.now());
+        let keeper = Self {
+            host,
+            gate,
+            pool,
+            record,
+            successor,
+            unwritten: None,
+            peers,
+            has_news,
+            repeat_at: None,
+            progress_at,
+        };
+        keeper.open_routes();
+        keeper.publish();
+        keeper
+    }
+
+    /// Polls the transport, and passes what belongs to the host's timeline to `sink`. Returns the number of frames.
+    pub(crate) fn poll(&mut self, now: Time, sink: &mut dyn FrameSink) -> usize {
+        // First, so that nothing which was delivered on the former timeline is still being handled.
+        self.finish_write(now, sink);
+        let frames = Arc::clone(&self.gate).poll(&mut Filter { keeper: self, sink });
+        let is_due = self.repeat_at.take_if(|at| *at <= now).is_some();
+        if !self.host.stores.timeline.is_plain() && (is_due || self.repeat_at.is_none()) {
+            self.note_wanted();
+        }
+        if is_due {
+            self.repeat();
+        }
+        if std::mem::take(&mut self.has_news) || is_due {
+            self.review(now, sink);
+        }
+        frames
+    }
+
+    /// When to poll again, if nothing arrives.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.repeat_at
+    }
+
+    /// The timeline whose frames pass. There is none while the host agrees on one, or adopts one.
+    fn timeline(&self) -> Option<TimelineId> {
+        match (&self.record, &self.unwritten) {
+            (Some(record), _) => record.timeline(),
+            (None, Some((Change::Record(_), _))) => None,
+            (None, _) => Some(TimelineId::ZERO),
+        }
+    }
+
+    fn admits(&self, peer: &Peer) -> bool {
+        peer.timeline.is_some() && peer.timeline == self.timeline()
+    }
+
+    /// Whether statements have nothing more to settle with this peer.
+    fn knows(&self, peer: &Peer) -> bool {
+        let has_stated = peer.said.as_ref().is_some_and(|said| said.timeline() == peer.timeline);
+        self.admits(peer) && (has_stated || peer.timeline == Some(TimelineId::ZERO))
+    }
+
+    fn statement(&self) -> Statement {
+        let cluster = self.host.stores.timeline.cluster();
+        Statement { cluster, record: self.record.clone(), is_replaced: self.successor.is_some() }
+    }
+
+    fn state(&self, to: HostId, wants_reply: bool) {
+        let link = &self.gate.link;
+        if link.finalized_level().max(link.peer_level(to).unwrap_or(0)) >= TIMELINE_LEVEL {
+            link.send(to, Lane::Control, &[wire::statement(&record::encode(&(wants_reply, self.statement())))]);
+        }
+    }
+
+    fn heard(&self) -> Vec<(HostId, &Statement)> {
+        self.peers.iter().filter_map(|(host, peer)| Some((*host, peer.said.as_ref()?))).collect()
+    }
+
+    fn note_wanted(&mut self) {
+        for host in self.host.stores.timeline.take_wanted() {
+            if !self.peers.contains_key(&host) && host != self.host.config.host && self.gate.knows(host) {
+                self.peers.insert(host, Peer::default());
+                self.state(host, true);
+                self.has_news = true;
+            }
+        }
+    }
+
+    /// Makes up for lost statements and a failed write.
+    fn repeat(&mut self) {
+        if self.timeline().is_some() {
+            self.peers.retain(|host, peer| peer.is_reported || self.gate.knows(*host));
+        }
+        self.peers.iter().filter(|(_, peer)| !self.knows(peer)).for_each(|(host, _)| self.state(*host, true));
+        if let Some((change, _)) = self.unwritten.take_if(|(_, write)| write.outcome() == Some(false)) {
+            self.write(change);
+        }
+    }
+
+    fn write(&mut self, change: Change) {
+        let contents = match &change {
+            Change::Record(record) => (TIMELINE.name, TIMELINE.encode(record)),
+            Change::Successor(successor) => (REPLACED.name, REPLACED.encode(successor)),
+        };
+        let file = self.host.stores.timeline.file.clone();
+        self.unwritten = Some((change, Write::start(&*self.pool, file, contents, Arc::downgrade(&self.gate.link))));
+    }
+
+    fn finish_write(&mut self, now: Time, sink: &mut dyn FrameSink) {
+        let Some((change, _)) = self.unwritten.take_if(|(_, write)| write.outcome() == Some(true)) else { return };
+        (self.has_news, self.progress_at) = (true, now);
+        let Change::Record(record) = change else { return };
+        let (cluster, stage) = (record.plan.cluster, record.stage);
+        match self.record.replace(record) {
+            Some(former) if former.stage == stage => return,
+            Some(_) => {}
+            None => self.host.stores.timeline.end_adoption(cluster),
+        }
+        self.peers.iter().for_each(|(host, peer)| self.state(*host, !self.knows(peer)));
+        self.report(sink);
+    }
+
+    /// Draws the conclusions from what the peers have said.
+    fn review(&mut self, now: Time, sink: &mut dyn FrameSink) {
+        if let Some(change) = self.unwritten.is_none().then(|| self.next_change(now)).flatten() {
+            self.write(change);
+        }
+        self.report(sink);
+        let before = self.publish();
+        for problem in self.host.timeline_status().refused.iter().filter(|problem| !before.refused.contains(problem)) {
+            tracing::warn!(host = %problem.host, cause = problem.cause, remedy = problem.remedy, "peer is on another timeline");
+            sink.connect_failed(problem.host, &problem.cause);
+        }
+        let is_busy = self.unwritten.is_some() || self.peers.values().any(|peer| !self.knows(peer));
+        if is_busy || self.timeline().is_none() {
+            self.repeat_at.get_or_insert(now.plus_nanos(REPEAT_NANOS));
+        }
+    }
+
+    fn next_change(&mut self, now: Time) -> Option<Change> {
+        if self.successor.is_some() {
+            return None;
+        }
+        let (host, store) = (self.host.config.host, self.host.incarnations.store());
+        let (proposes, heard) = (self.proposes(now), self.heard());
+        let serving = heard.iter().find_map(|(_, said)| said.serving());
+        if let Some(theirs) = serving.filter(|_| self.record.is_none() && self.host.stores.timeline.begin_adoption()) {
+            return Some(Change::Record(agreement::adopt(host, nonce(store, 0), theirs)));
+        }
+        if let Some((peer, said)) = agreement::successor(host, &self.statement(), &heard) {
+            // It stops at once, also with a full disk. The peers tell it again after a restart.
+            self.successor = Some((peer, said.clone()));
+            self.peers.keys().for_each(|peer| self.state(*peer, false));
+            return self.successor.clone().map(Change::Successor);
+        }
+        let own = self.record.as_ref()?;
+        let random = TimelineId(stable_hash([own.nonce, self.host.config.incarnation]).max(1));
+        Some(agreement::advance(host, own, &heard, proposes, random)).filter(|next| next != own).map(Change::Record)
+    }
+
+    /// The connected peers that wait for a timeline with the same plan, and have a vote in it.
+    fn fellows(&self) -> BTreeSet<HostId> {
+        let is_fellow = |host, peer: &Peer| {
+            let (own, theirs) = (self.record.as_ref()?, peer.said.as_ref()?.record.as_ref()?);
+            let is_alike = own.has_plan_of(theirs) && own.plan.hosts.contains(&host);
+            (is_alike && peer.is_connected && peer.timeline.is_none()).then_some(host)
+        };
+        self.peers.iter().filter_map(|(host, peer)| is_fellow(*host, peer)).collect()
+    }
+
+    /// Whether to begin a ballot: the lowest host of a majority does at once, and any host when the agreement is stuck.
+    fn proposes(&mut self, now: Time) -> bool {
+        let Some((own, vote)) = self.record.as_ref().and_then(|own| Some((own, agreement::vote_of(own)?))) else {
+            return false;
+        };
+        let fellows = self.fellows();
+        if !own.plan.is_majority(fellows.iter().copied().chain([self.host.config.host])) {
+            self.progress_at = now;
+            return false;
+        }
+        let (rank, round) = (fellows.range(..self.host.config.host).count() as u64, u64::from(vote.promised.round));
+        now.nanos_since(self.progress_at) >= PATIENCE_NANOS.saturating_mul(rank + round)
+    }
+
+    /// Tells the senders and the engine which peers are on the host's timeline.
+    fn report(&mut self, sink: &mut dyn FrameSink) {
+        self.open_routes();
+        let own = self.timeline();
+        for (host, peer) in &mut self.peers {
+            let is_admitted = own.is_some() && peer.timeline == own;
+            match peer.process {
+                Some((store, incarnation)) if is_admitted && peer.is_connected && !peer.is_reported => {
+                    sink.connected(*host, store, incarnation);
+                }
+                Some(_) if !is_admitted && peer.is_reported => sink.disconnected(*host),
+                _ => continue,
+            }
+            peer.is_reported = is_admitted;
+        }
+    }
+
+    fn open_routes(&self) {
+        let peers = |is_admitted| self.peers.iter().filter(move |(_, peer)| self.admits(peer) == is_admitted);
+        self.host.stores.timeline.set_routes(match self.timeline() {
+            Some(TimelineId::ZERO) => Routes::Except(peers(false).map(|(host, _)| *host).collect()),
+            Some(id) => Routes::Only(id, peers(true).map(|(host, _)| *host).collect()),
+            None => Routes::None,
+        });
+    }
+
+    /// Publishes the status and acts on it. Returns the former one.
+    fn publish(&self) -> TimelineStatus {
+        let (host, own) = (self.host.config.host, self.statement());
+        let strangers = self.peers.iter().filter(|(_, peer)| !self.admits(peer));
+        let refused: Vec<_> =
+            strangers.filter_map(|(id, peer)| problems::refusal((host, &own), (*id, peer.said.as_ref()?))).collect();
+        let (state, problem) = match (&self.successor, &self.record) {
+            (Some((peer, said)), _) => (TimelineState::Replaced, Some(problems::replaced(host, (*peer, said)))),
+            (None, Some(record)) if record.timeline().is_none() => {
+                (TimelineState::Waiting, Some(problems::waiting(host, &record.plan, &self.fellows(), &refused)))
+            }
+            (None, _) => (TimelineState::Serving, None),
+        };
+        let status = TimelineStatus { id: own.timeline(), state, problem: problem.clone(), refused };
+        let before = self.host.stores.timeline.set_status(status);
+        match (problem, own.timeline()) {
+            (Some(problem), Some(_)) => self.host.fail_as_replaced(&problem),
+            (Some(problem), None) if before.state != state => tracing::info!("{}", problem.cause),
+            (None, Some(id)) if before.id != Some(id) => {
+                tracing::info!(timeline = %id, "serving on the timeline of a restore");
+                self.host.mailboxes.wake_step_workers();
+            }
+            _ => {}
+        }
+        before
+    }
+}
+
+/// Passes on what belongs to the host's timeline.
+struct Filter<'a> {
+    keeper: &'a mut Gatekeeper,
+    sink: &'a mut dyn FrameSink,
+}
+
+impl Filter<'_> {
+    fn statement(&mut self, from: HostId, body: &[u8]) {
+        let Ok((wants_reply, said)) = postcard::from_bytes::<(bool, Statement)>(body) else {
+            self.keeper.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
+            return;
+        };
+        let peer = self.keeper.peers.entry(from).or_default();
+        (peer.timeline, peer.said, peer.is_connected) = (said.timeline(), Some(said), true);
+        self.keeper.has_news = true;
+        self.keeper.report(self.sink);
+        if wants_reply {
+            self.keeper.state(from, false);
+        }
+    }
+
+    fn admits(&mut self, from: HostId, sealed: TimelineId) -> bool {
+        let keeper = &mut *self.keeper;
+        if sealed == TimelineId::ZERO && keeper.host.stores.timeline.is_plain() {
+            return true;
+        } else if keeper.timeline() != Some(sealed) {
+            return false;
+        }
+        let peer = keeper.peers.entry(from).or_default();
+        // A sealed frame may overtake the statement, and a plain one may be overtaken by it.
+        let is_admitted = sealed != TimelineId::ZERO || peer.timeline == Some(sealed);
+        if is_admitted && (peer.timeline != Some(sealed) || (!peer.is_reported && peer.process.is_some())) {
+            (peer.timeline, peer.is_connected, keeper.has_news) = (Some(sealed), true, true);
+            keeper.report(self.sink);
+        }
+        is_admitted
+    }
+}
+
+impl FrameSink for Filter<'_> {
+    fn frame(&mut self, from: HostId, lane: Lane, frame: Bytes) {
+        let counter = match wire::open(frame) {
+            Ok(Opened::Statement(body)) => return self.statement(from, &body),
+            Ok(Opened::Frame(id, frame)) if self.admits(from, TimelineId(id)) => {
+                return self.sink.frame(from, lane, frame);
+            }
+            Ok(Opened::Frame(..)) => &self.keeper.host.counters.dropped_epoch,
+            Err(_) => &self.keeper.host.counters.bad_frames,
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn disconnected(&mut self, host: HostId) {
+        self.keeper.peers.entry(host).and_modify(|peer| peer.is_connected = false);
+        self.keeper.has_news |= !self.keeper.host.stores.timeline.is_plain();
+        self.sink.disconnected(host);
+    }
+
+    fn connected(&mut self, host: HostId, store: StoreId, incarnation: u64) {
+        let keeper = &mut *self.keeper;
+        let (own, peer) = (keeper.timeline(), keeper.peers.entry(host).or_default());
+        if peer.process.is_some_and(|process| process != (store, incarnation)) {
+            *peer = Peer { is_reported: peer.is_reported, ..Peer::default() };
+        }
+        (peer.process, peer.is_connected) = (Some((store, incarnation)), true);
+        if own.is_some() && peer.timeline == own {
+            peer.is_reported = true;
+            self.sink.connected(host, store, incarnation);
+        }
+        if !keeper.host.stores.timeline.is_plain() {
+            keeper.has_news = true;
+            keeper.report(self.sink);
+        }
+        if keeper.record.is_some() {
+            keeper.state(host, true);
+        }
+    }
+
+    fn shares_history(&self, host: HostId) -> bool {
+        self.keeper.admits(self.keeper.peers.get(&host).unwrap_or(&Peer::default()))
+    }
+
+    fn connect_failed(&mut self, host: HostId, reason: &str) {
+        self.sink.connect_failed(host, reason);
+    }
+}

@@ -1,0 +1,204 @@
+//! A host's timeline, as its threads share it and as a restore changes it. `net::timeline` has the protocol.
+//!
+//! Invariants:
+//! - A store leaves its timeline only by a restore, unless it belongs to no cluster.
+//! - A store that waits for a timeline has no replica that has run.
+
+pub(crate) mod record;
+
+pub use record::RestorePlan;
+
+use crate::state::HostShared;
+use crate::state::peers::fencing::PeerFile;
+use crate::status::timeline::{TimelineId, TimelineProblem, TimelineStatus};
+use longboat_raft::{HostId, StoreId, stable_hash};
+use parking_lot::{Mutex, RwLock};
+use record::{REPLACED, Record, Stage, Statement, TIMELINE, Vote};
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+/// The most earlier timelines that a record lists. The hosts of others are recognized by a majority.
+pub(crate) const EARLIER_MAX: usize = 256;
+
+/// The timeline of a host's store.
+pub struct Timeline {
+    pub(crate) file: PeerFile,
+    /// The files, as they were when the store was opened.
+    pub(crate) record: Option<Record>,
+    pub(crate) successor: Option<(HostId, Statement)>,
+    belonging: Mutex<Belonging>,
+    routes: RwLock<Routes>,
+    /// Spares frames the lock: the host is on timeline zero, and knows of no peer that is not.
+    is_plain: AtomicBool,
+    is_waiting: AtomicBool,
+    /// The hosts that frames were dropped for, since the poller last looked.
+    wanted: Mutex<BTreeSet<HostId>>,
+    status: Mutex<TimelineStatus>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Belonging {
+    None,
+    /// The host writes the record of a timeline that it has met.
+    Adopting,
+    Cluster(u128),
+}
+
+/// The hosts that frames may go to.
+pub(crate) enum Routes {
+    /// All but these, on timeline zero.
+    Except(BTreeSet<HostId>),
+    Only(TimelineId, BTreeSet<HostId>),
+    None,
+}
+
+impl Timeline {
+    /// Reads the files, if there are any.
+    ///
+    /// # Errors
+    /// If one is unreadable or corrupt.
+    pub fn open(file: PeerFile) -> io::Result<Self> {
+        let (record, successor) = (TIMELINE.read(&file)?, REPLACED.read(&file)?);
+        let belonging = record.as_ref().map_or(Belonging::None, |record| Belonging::Cluster(record.plan.cluster));
+        Ok(Self {
+            is_waiting: AtomicBool::new(record.as_ref().is_some_and(|record| record.timeline().is_none())),
+            file,
+            record,
+            successor,
+            belonging: Mutex::new(belonging),
+            routes: RwLock::new(Routes::None),
+            is_plain: AtomicBool::new(false),
+            wanted: Mutex::default(),
+            status: Mutex::default(),
+        })
+    }
+
+    /// The timeline, and the peers that are on another.
+    pub fn status(&self) -> TimelineStatus {
+        self.status.lock().clone()
+    }
+
+    /// Whether the host is restored and has no timeline yet. Its replicas do not campaign meanwhile.
+    pub fn is_waiting(&self) -> bool {
+        self.is_waiting.load(SeqCst)
+    }
+
+    /// Notes that the host belongs to a cluster, so that it stays on its timeline. Returns false if it is just leaving
+    /// the timeline on which it has heard of that cluster.
+    pub fn bind(&self, cluster: u128) -> bool {
+        let mut belonging = self.belonging.lock();
+        if *belonging == Belonging::None {
+            *belonging = Belonging::Cluster(cluster);
+        }
+        *belonging != Belonging::Adopting
+    }
+
+    /// Whether a stopped host's last restore had this plan, and no other has replaced it.
+    pub fn has_plan(&self, plan: &RestorePlan) -> bool {
+        self.successor.is_none() && self.record.as_ref().is_some_and(|record| record.plan.digest == plan.digest)
+    }
+
+    /// Records a restore in the store of a stopped host. Unless it `starts_timeline`, the host serves on timeline zero.
+    ///
+    /// # Errors
+    /// If a file cannot be written. The restore must then be repeated.
+    pub fn restore(
+        &self,
+        (host, store): (HostId, StoreId),
+        plan: RestorePlan,
+        starts_timeline: bool,
+    ) -> io::Result<()> {
+        let former = self.record.as_ref();
+        let nonce = nonce(store, former.map_or(0, |former| former.nonce));
+        let left = former.and_then(Record::timeline).filter(|id| *id != TimelineId::ZERO);
+        let earlier = left.into_iter().chain(former.into_iter().flat_map(|former| former.earlier.iter().copied()));
+        let (stage, joined) = match starts_timeline {
+            true => (Stage::Agreeing(Vote::default()), [].into()),
+            false => (Stage::Settled(TimelineId::ZERO), [(host, nonce)].into()),
+        };
+        let record = Record { plan, nonce, stage, joined, earlier: earlier.take(EARLIER_MAX).collect() };
+        self.file.write(TIMELINE.name, &TIMELINE.encode(&record))?;
+        self.file.remove(REPLACED.name)
+    }
+
+    pub(crate) fn cluster(&self) -> Option<u128> {
+        if let Belonging::Cluster(cluster) = *self.belonging.lock() { Some(cluster) } else { None }
+    }
+
+    /// Returns whether the host belongs to no cluster. If so it joins none until [`Self::end_adoption`].
+    pub(crate) fn begin_adoption(&self) -> bool {
+        let mut belonging = self.belonging.lock();
+        let is_free = *belonging == Belonging::None;
+        if is_free {
+            *belonging = Belonging::Adopting;
+        }
+        is_free
+    }
+
+    pub(crate) fn end_adoption(&self, cluster: u128) {
+        *self.belonging.lock() = Belonging::Cluster(cluster);
+    }
+
+    /// The timeline that a frame to `host` is to carry, or `None` if it must be dropped.
+    pub(crate) fn route(&self, host: HostId) -> Option<TimelineId> {
+        if self.is_plain() {
+            return Some(TimelineId::ZERO);
+        }
+        match &*self.routes.read() {
+            Routes::Except(refused) => (!refused.contains(&host)).then_some(TimelineId::ZERO),
+            Routes::Only(id, admitted) => admitted.contains(&host).then_some(*id),
+            Routes::None => None,
+        }
+    }
+
+    pub(crate) fn is_plain(&self) -> bool {
+        self.is_plain.load(SeqCst)
+    }
+
+    /// Has the poller ask `host` for its timeline. Returns whether that is news.
+    pub(crate) fn want(&self, host: HostId) -> bool {
+        self.wanted.lock().insert(host)
+    }
+
+    pub(crate) fn take_wanted(&self) -> BTreeSet<HostId> {
+        std::mem::take(&mut self.wanted.lock())
+    }
+
+    pub(crate) fn set_routes(&self, routes: Routes) {
+        let is_plain = matches!(&routes, Routes::Except(refused) if refused.is_empty());
+        *self.routes.write() = routes;
+        self.is_plain.store(is_plain, SeqCst);
+    }
+
+    /// Returns the former status.
+    pub(crate) fn set_status(&self, status: TimelineStatus) -> TimelineStatus {
+        self.is_waiting.store(status.id.is_none(), SeqCst);
+        std::mem::replace(&mut self.status.lock(), status)
+    }
+}
+
+/// A number that differs for each store, and for each restore into it.
+pub(crate) fn nonce(store: StoreId, former: u64) -> u64 {
+    stable_hash([(store.0 >> 64) as u64, store.0 as u64, former])
+}
+
+impl std::fmt::Debug for Timeline {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Timeline").finish_non_exhaustive()
+    }
+}
+
+impl HostShared {
+    /// The host's timeline, and the peers that are on another.
+    pub fn timeline_status(&self) -> TimelineStatus {
+        self.stores.timeline.status()
+    }
+
+    pub(crate) fn fail_as_replaced(&self, problem: &TimelineProblem) {
+        let reason = problem.to_string();
+        self.stop_serving(&reason, || {
+            tracing::error!(reason, "this host has missed a restore, and has stopped serving")
+        });
+    }
+}

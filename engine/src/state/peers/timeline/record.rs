@@ -1,0 +1,158 @@
+//! What a store records about its timeline, what hosts tell each other of it, and the files `timeline` and `replaced`.
+//! See `docs/internals/timelines.md`.
+
+use crate::state::peers::fencing::PeerFile;
+use crate::status::timeline::TimelineId;
+use longboat_raft::{HostId, crc};
+use longboat_transport::wire::timeline::STATEMENT_BYTES_MAX;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::marker::PhantomData;
+
+/// The store's own record.
+pub(crate) const TIMELINE: StoredFile<Record> = StoredFile {
+    name: "timeline",
+    magic: *b"LBTIMEL1",
+    remedy: "move the data directory away, and restore the host or start it empty",
+    contents: PhantomData,
+};
+/// The host that has shown this store's timeline to be replaced, and what it said.
+pub(crate) const REPLACED: StoredFile<(HostId, Statement)> = StoredFile {
+    name: "replaced",
+    magic: *b"LBREPLA1",
+    remedy: "the host has missed a restore, so move the data directory away, and restore the host or start it empty",
+    contents: PhantomData,
+};
+
+/// What the restore of a whole cluster makes of a backup. Hosts that are to serve together need the same.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestorePlan {
+    /// The cluster's ID.
+    pub cluster: u128,
+    /// The backup's ID.
+    pub backup: u64,
+    /// A hash of the backup's ID, the hosts, and every group's members and epoch. It alone identifies the plan.
+    pub digest: u64,
+    /// The hosts of the restored cluster.
+    pub hosts: BTreeSet<HostId>,
+    /// The flags of `longboat restore` that give this plan, for messages.
+    pub flags: String,
+}
+
+impl RestorePlan {
+    /// Whether these hosts include a majority of the plan's. The lowest host breaks a tie.
+    pub(crate) fn is_majority(&self, hosts: impl IntoIterator<Item = HostId>) -> bool {
+        let present: BTreeSet<_> = hosts.into_iter().filter(|host| self.hosts.contains(host)).collect();
+        let has_lowest = self.hosts.first().is_some_and(|lowest| present.contains(lowest));
+        2 * present.len() + usize::from(has_lowest) > self.hosts.len()
+    }
+}
+
+/// The place of a store in a restored cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) plan: RestorePlan,
+    /// Tells this restore of the host from any other.
+    pub(crate) nonce: u64,
+    pub(crate) stage: Stage,
+    /// The nonce with which each of the plan's hosts first joined the timeline, as far as is known.
+    pub(crate) joined: BTreeMap<HostId, u64>,
+    /// The timelines, other than zero, that stores of this one were on before.
+    pub(crate) earlier: BTreeSet<TimelineId>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Stage {
+    /// No replica has run since the restore.
+    Agreeing(Vote),
+    Settled(TimelineId),
+}
+
+/// The state of an acceptor in single-decree Paxos.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Vote {
+    pub(crate) promised: Ballot,
+    pub(crate) accepted: Option<(Ballot, TimelineId)>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Ballot {
+    pub(crate) round: u32,
+    pub(crate) proposer: HostId,
+}
+
+impl Record {
+    pub(crate) fn timeline(&self) -> Option<TimelineId> {
+        if let Stage::Settled(id) = self.stage { Some(id) } else { None }
+    }
+
+    pub(crate) fn has_plan_of(&self, other: &Self) -> bool {
+        self.plan.digest == other.plan.digest
+    }
+
+    /// Whether `host` has been on this timeline, and was restored again to get `theirs`.
+    pub(crate) fn has_outlived(&self, host: HostId, theirs: &Self) -> bool {
+        self.joined.get(&host).is_some_and(|nonce| *nonce != theirs.nonce)
+    }
+}
+
+/// What a host says about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Statement {
+    /// The cluster that it belongs to, if any.
+    pub(crate) cluster: Option<u128>,
+    /// Its durable record. A store that no restore has touched has none.
+    pub(crate) record: Option<Record>,
+    /// It has stopped serving, because a later timeline has replaced its own.
+    pub(crate) is_replaced: bool,
+}
+
+impl Statement {
+    /// `None` until the host has agreed on one.
+    pub(crate) fn timeline(&self) -> Option<TimelineId> {
+        self.record.as_ref().map_or(Some(TimelineId::ZERO), Record::timeline)
+    }
+
+    /// The record, if the host serves on a timeline that a restore has started.
+    pub(crate) fn serving(&self) -> Option<&Record> {
+        let is_started = self.timeline().is_some_and(|id| id != TimelineId::ZERO);
+        self.record.as_ref().filter(|_| is_started && !self.is_replaced)
+    }
+}
+
+/// A small file: a magic that ends with its version, a CRC-32C, and a `T` in postcard's encoding.
+pub(crate) struct StoredFile<T> {
+    pub(crate) name: &'static str,
+    magic: [u8; 8],
+    remedy: &'static str,
+    contents: PhantomData<T>,
+}
+
+impl<T: Serialize + DeserializeOwned> StoredFile<T> {
+    pub(crate) fn encode(&self, contents: &T) -> Vec<u8> {
+        let body = encode(contents);
+        [&self.magic[..], &crc::crc32c(0, &body).to_le_bytes(), &body].concat()
+    }
+
+    pub(crate) fn read(&self, file: &PeerFile) -> io::Result<Option<T>> {
+        let decode = |bytes: Vec<u8>| {
+            let (sum, body) = bytes.strip_prefix(&self.magic)?.split_first_chunk()?;
+            (crc::crc32c(0, body) == u32::from_le_bytes(*sum)).then(|| postcard::from_bytes(body).ok())?
+        };
+        let contents = match file.read_bytes(self.name, STATEMENT_BYTES_MAX as u64) {
+            Ok(None) => return Ok(None),
+            Ok(Some(bytes)) => decode(bytes),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            Err(error) => return Err(error),
+        };
+        let path = file.path(self.name);
+        let corrupt = || format!("{} is corrupt or has an unknown version; {}", path.display(), self.remedy);
+        contents.map(Some).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, corrupt()))
+    }
+}
+
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_extend(value, Vec::new()).expect("records have only sized collections")
+}

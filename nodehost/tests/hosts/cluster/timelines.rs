@@ -1,0 +1,424 @@
+//! The restore of a whole cluster starts a timeline, which no host with another history enters.
+
+use crate::older_store::older_store;
+use longboat::TimelineState::{Replaced, Serving, Waiting};
+use longboat::view::{Finding, FindingKind};
+use longboat::*;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tempfile::TempDir;
+use testkit::*;
+
+const G: GroupId = GroupId(1);
+const OTHER: GroupId = GroupId(2);
+/// For requests that must not succeed.
+const BRIEFLY: Duration = Duration::from_millis(500);
+
+fn proceed(_: BackupProgress) -> ControlFlow<()> {
+    ControlFlow::Continue(())
+}
+
+fn setup(s: &mut Setup) {
+    s.factory::<Sum>("sum");
+}
+
+/// Gives the hosts a catalog and `G`, which holds 1, and backs them up.
+fn backed_up(hosts: Hosts, on: &[u64]) -> (Hosts, TempDir) {
+    hosts.connected();
+    until("the catalog", || hosts[1].cluster().init(InitOptions::default()).wait().ok());
+    hosts.create(G, "sum", on).unwrap();
+    hosts.put::<Sum>(on[0], G, 1);
+    let dir = back_up(&hosts);
+    (hosts, dir)
+}
+
+fn start(count: u64, on: &[u64]) -> (Hosts, TempDir) {
+    let hosts = Hosts::in_memory(count, setup);
+    hosts.connected();
+    hosts.finalized();
+    backed_up(hosts, on)
+}
+
+fn back_up(hosts: &Hosts) -> TempDir {
+    let dir = temp_dir();
+    let report = hosts[1].cluster().backup(&dir, BackupOptions::default(), proceed).wait().unwrap();
+    assert!(report.manifest.is_complete(), "{report:?}");
+    dir
+}
+
+fn in_place() -> RestoreOptions {
+    let mut options = RestoreOptions::default();
+    options.remove_unknown_groups = true;
+    options
+}
+
+fn in_epoch(epoch: u64) -> RestoreOptions {
+    let mut options = in_place();
+    options.epoch = Some(GroupEpoch(epoch));
+    options
+}
+
+#[track_caller]
+fn restore(hosts: &Hosts, ids: &[u64], dir: &TempDir, options: &RestoreOptions) {
+    for id in ids {
+        restore_backup(&hosts.config(*id), dir, options.clone(), proceed).unwrap();
+    }
+}
+
+#[track_caller]
+fn restore_empty(hosts: &mut Hosts, ids: &[u64], dir: &TempDir, options: &RestoreOptions) {
+    ids.iter().for_each(|id| hosts.wipe(*id));
+    restore(hosts, ids, dir, options);
+}
+
+fn open(hosts: &mut Hosts, ids: &[u64]) {
+    ids.iter().for_each(|id| hosts.open(*id));
+}
+
+fn status(hosts: &Hosts, id: u64) -> TimelineStatus {
+    hosts[id].info().timeline
+}
+
+/// Waits until these hosts serve on one timeline.
+#[track_caller]
+fn agreed(hosts: &Hosts, ids: &[u64]) -> TimelineId {
+    until("one timeline", || {
+        let id = status(hosts, ids[0]).id?;
+        ids.iter().map(|id| status(hosts, *id)).all(|own| (own.id, own.state) == (Some(id), Serving)).then_some(id)
+    })
+}
+
+/// Waits until a host is in this state for a cause that has this text.
+#[track_caller]
+fn problem(hosts: &Hosts, id: u64, state: TimelineState, text: &str) -> TimelineProblem {
+    until(text, || {
+        let status = status(hosts, id);
+        status.problem.filter(|problem| status.state == state && problem.cause.contains(text))
+    })
+}
+
+/// Waits until the first finding at a host is about the timeline of `subject`, and has this text.
+#[track_caller]
+fn finding(hosts: &Hosts, at: u64, subject: u64, text: &str) -> Finding {
+    until(text, || {
+        let health = hosts[at].cluster().health(BRIEFLY).wait().ok()?;
+        let first = health.findings.first().filter(|first| first.kind == FindingKind::Timeline)?;
+        assert!(!health.healthy);
+        (first.hosts == [HostId(subject)] && first.cause.contains(text)).then(|| first.clone())
+    })
+}
+
+#[track_caller]
+fn healthy(hosts: &Hosts) {
+    wait_for("health", || hosts[1].cluster().health(TIMEOUT).wait().is_ok_and(|health| health.healthy));
+}
+
+#[track_caller]
+fn assert_serves_nothing(hosts: &Hosts, id: u64, group: GroupId) {
+    let written = hosts[id].group::<Sum>(group).ok().and_then(|group| group.propose(0, BRIEFLY).ok()?.wait().ok());
+    assert_eq!(written, None);
+}
+
+fn create(hosts: &Hosts, group: GroupId, on: &[u64]) {
+    let new = NewGroup::new(group, "sum", on.iter().copied().map(HostId)).unreachable_hosts_max(1);
+    until("the creation", || hosts[1].create_group(new.clone(), TIMEOUT).wait().ok());
+}
+
+fn create_and_delete(hosts: &Hosts, group: GroupId) {
+    create(hosts, group, &[1, 2, 3]);
+    until("the deletion", || hosts[1].delete_group(group, TIMEOUT).wait().ok());
+}
+
+#[test]
+fn a_forgotten_host_is_refused_deletes_nothing_and_is_healed_by_the_printed_remedy() {
+    let hosts = Hosts::start(4, setup);
+    hosts.finalized();
+    let (mut hosts, dir) = backed_up(hosts, &[2, 3, 4]);
+    hosts.put::<Sum>(4, G, 100);
+    create_and_delete(&hosts, OTHER);
+    hosts.close_all();
+    restore(&hosts, &[1, 2, 3], &dir, &in_place());
+    open(&mut hosts, &[1, 2, 3]);
+    create(&hosts, OTHER, &[1, 2, 3]);
+    hosts.put::<Sum>(1, OTHER, 7);
+
+    hosts.open(4);
+    let own = problem(&hosts, 4, Replaced, "host 4 has missed the restore of backup");
+    assert_eq!(hosts[4].info().failed, Some(own.to_string()));
+    for at in [1, 4] {
+        let remedy = finding(&hosts, at, 4, "host 4 has missed the restore").remedy;
+        assert_has(&remedy, "move its data directory away, restore it from backup");
+    }
+    restore_empty(&mut hosts, &[4], &dir, &RestoreOptions::default());
+    hosts.open(4);
+    healthy(&hosts);
+    assert_eq!((hosts.read::<Sum>(4, G), hosts.read::<Sum>(1, OTHER)), (1, 7));
+}
+
+#[test]
+fn forgotten_hosts_that_are_a_quorum_stop_for_good_and_can_be_restored_in_place() {
+    let (mut hosts, dir) = start(5, &[3, 4, 5]);
+    hosts.partition(&[4, 5]);
+    (1..=3).for_each(|id| hosts.abort(id));
+    restore(&hosts, &[1, 2, 3], &dir, &in_place());
+    open(&mut hosts, &[1, 2, 3]);
+    agreed(&hosts, &[1, 2, 3]);
+    wait_for("a leader", || [4, 5].iter().any(|id| hosts[*id].replica(G).is_ok_and(|own| own.is_leader())));
+    assert_eq!(hosts.put::<Sum>(4, G, 100), 101);
+    hosts.partition(&[]);
+    [4, 5].into_iter().for_each(|id| drop(problem(&hosts, id, Replaced, "has missed")));
+
+    hosts.partition(&[4, 5]);
+    for id in [4, 5] {
+        hosts.abort(id);
+        hosts.open(id);
+        assert_eq!(status(&hosts, id).state, Replaced);
+    }
+    assert_serves_nothing(&hosts, 4, G);
+    [4, 5].into_iter().for_each(|id| hosts.abort(id));
+    hosts.partition(&[]);
+    restore(&hosts, &[4, 5], &dir, &in_place());
+    open(&mut hosts, &[4, 5]);
+    assert_eq!(hosts.read::<Sum>(5, G), 1);
+    healthy(&hosts);
+}
+
+#[test]
+fn of_two_plans_one_serves_and_the_other_names_the_difference() {
+    let (mut hosts, dir) = start(3, &[1, 2, 3]);
+    let mut plain = RestoreOptions::default();
+    plain.placement = RestorePlacement::Onto((1..=5).map(HostId).collect());
+    let mut zoned = plain.clone();
+    zoned.zones = [1, 2, 3].map(|id| (HostId(id), "a".to_owned())).into();
+    // Each plan has a quorum of its copy of the group.
+    restore_empty(&mut hosts, &[4, 5], &dir, &zoned);
+    restore_empty(&mut hosts, &[1, 2, 3], &dir, &plain);
+    open(&mut hosts, &[4, 5, 1, 2]);
+    for id in [1, 4] {
+        problem(&hosts, id, Waiting, "with `--onto 1,2,3,4,5 --zones 1=a,2=a,3=a`");
+        assert!(hosts[id].has_replica(G));
+        assert_serves_nothing(&hosts, id, G);
+    }
+    hosts.open(3);
+    assert_eq!(hosts.put::<Sum>(1, G, 1), 2);
+    assert_serves_nothing(&hosts, 4, G);
+    assert_has(&finding(&hosts, 1, 4, "--zones").remedy, "with `--onto 1,2,3,4,5`, and start it");
+    finding(&hosts, 5, 5, "--zones");
+
+    restore_empty(&mut hosts, &[4, 5], &dir, &plain);
+    open(&mut hosts, &[4, 5]);
+    agreed(&hosts, &[1, 2, 3, 4, 5]);
+    healthy(&hosts);
+}
+
+#[test]
+fn a_host_that_is_restored_alone_serves_nothing_and_stops_no_other() {
+    let (mut hosts, dir) = start(3, &[3]);
+    hosts.close(3);
+    restore(&hosts, &[3], &dir, &in_place());
+    hosts.open(3);
+    problem(&hosts, 3, Waiting, "and host 1 is not");
+    assert_serves_nothing(&hosts, 3, G);
+    finding(&hosts, 1, 3, "host 3 is restored");
+    assert_eq!(agreed(&hosts, &[1, 2]), TimelineId::ZERO);
+    let recovered = hosts[3].cluster().recover(RecoverOptions::new([HostId(1), HostId(2)])).wait();
+    assert_has(&recovered.unwrap_err().to_string(), "host 3 is restored");
+
+    hosts.close(1);
+    restore(&hosts, &[1], &dir, &in_place());
+    hosts.open(1);
+    assert_eq!(hosts.put::<Sum>(3, G, 1), 2);
+    problem(&hosts, 2, Replaced, "has missed");
+}
+
+#[test]
+fn a_second_restore_of_a_backup_does_not_continue_the_first() {
+    let (mut hosts, dir) = start(3, &[1, 2, 3]);
+    restore_empty(&mut hosts, &[1, 2, 3], &dir, &in_place());
+    open(&mut hosts, &[1, 2, 3]);
+    let first = agreed(&hosts, &[1, 2, 3]);
+    hosts.put::<Sum>(3, G, 100);
+    healthy(&hosts);
+
+    restore_empty(&mut hosts, &[1, 2], &dir, &in_place());
+    hosts.open(1);
+    problem(&hosts, 1, Waiting, "host 1 was restored again, and host 3 continues the earlier restore");
+    hosts.open(2);
+    assert_ne!(agreed(&hosts, &[1, 2]), first);
+    assert_eq!(hosts.read::<Sum>(1, G), 1);
+    problem(&hosts, 3, Replaced, "has missed");
+}
+
+#[test]
+fn a_second_rollback_stops_the_host_that_had_only_the_first_and_keeps_all_deletions() {
+    let (mut hosts, _) = start(5, &[1, 2, 3]);
+    create_and_delete(&hosts, OTHER);
+    let has_deletion = |hosts: &Hosts| !hosts[4].cluster().node().host().factories.deletions().is_empty();
+    wait_for("the deletion", || has_deletion(&hosts));
+    let dir = back_up(&hosts);
+    let mut timelines = Vec::new();
+    for (ids, options) in [(&[1, 2, 3, 4, 5][..], in_place()), (&[1, 2, 3, 4], in_epoch(3))] {
+        hosts.close_all();
+        restore(&hosts, ids, &dir, &options);
+        open(&mut hosts, ids);
+        timelines.push(agreed(&hosts, ids));
+        hosts.put::<Sum>(1, G, 100);
+    }
+    assert_ne!(timelines[0], timelines[1]);
+    // Host 4 has no replica.
+    assert_eq!(hosts[4].cluster().record(), hosts[1].cluster().record());
+    assert_eq!(hosts[4].cluster().record().unwrap().generation, 3);
+    assert!(has_deletion(&hosts));
+    [2, 3, 4].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(5);
+    problem(&hosts, 5, Replaced, "with `--epoch 3`");
+}
+
+#[test]
+fn a_repeat_that_changes_nothing_keeps_the_timeline() {
+    let (mut hosts, dir) = start(4, &[1, 2, 3]);
+    hosts.close_all();
+    restore(&hosts, &[1, 2, 3, 4, 1, 4], &dir, &in_place());
+    open(&mut hosts, &[1, 2, 3, 4]);
+    let timeline = agreed(&hosts, &[1, 2, 3, 4]);
+    hosts.close(4);
+    restore(&hosts, &[4], &dir, &in_place());
+    hosts.partition(&[4]);
+    hosts.open(4);
+    assert_eq!(status(&hosts, 4).id, Some(timeline));
+    hosts.partition(&[]);
+    healthy(&hosts);
+}
+
+#[test]
+fn hosts_agree_although_the_proposer_crashes_at_any_point() {
+    /// The first byte of a statement, after the envelope of a custom transport.
+    const STATEMENT: (usize, u8) = (56, 8);
+    let (mut hosts, dir) = start(3, &[1, 2, 3]);
+    for delivered in [4, 8, 12, 16, 20] {
+        restore_empty(&mut hosts, &[1, 2, 3], &dir, &in_place());
+        hosts.network().intercept(|_, _, frame| frame.get(STATEMENT.0) == Some(&STATEMENT.1));
+        open(&mut hosts, &[1, 2, 3]);
+        let (count, counted) = (Arc::new(AtomicUsize::new(0)), |count: &AtomicUsize| count.load(Ordering::SeqCst));
+        let counter = Arc::clone(&count);
+        hosts.network().intercept(move |_, _, frame| {
+            frame.get(STATEMENT.0) == Some(&STATEMENT.1) && counter.fetch_add(1, Ordering::SeqCst) >= delivered
+        });
+        wait_for("statements", || counted(&count) >= delivered || status(&hosts, 1).id.is_some());
+        hosts.abort(1);
+        hosts.abort(2);
+        hosts.network().intercept(|_, _, _| false);
+        hosts.open(2);
+        let timeline = agreed(&hosts, &[2, 3]);
+        hosts.open(1);
+        assert_eq!(agreed(&hosts, &[1, 2, 3]), timeline);
+    }
+    assert_eq!(hosts.read::<Sum>(1, G), 1);
+}
+
+#[test]
+fn an_empty_host_joins_the_timeline_unless_it_has_met_the_old_one() {
+    let (mut hosts, dir) = start(3, &[1, 2, 3]);
+    hosts.partition(&[3, 4]);
+    restore_empty(&mut hosts, &[1, 2], &dir, &in_place());
+    open(&mut hosts, &[1, 2, 4]);
+    let timeline = agreed(&hosts, &[1, 2]);
+    wait_for("the old record", || hosts[4].cluster().record().is_some());
+    hosts.partition(&[]);
+    problem(&hosts, 3, Replaced, "has missed");
+    let refused = |at, peer| status(&hosts, at).refused.into_iter().find(|problem| problem.host == HostId(peer));
+    for (at, peer) in [(1, 4), (4, 1)] {
+        let problem = until("the refusal", || refused(at, peer));
+        assert_has(&problem.cause, "host 4 is no part of the restore");
+        assert_has(&problem.remedy, "start it with an empty one");
+    }
+
+    [3, 4].into_iter().for_each(|id| hosts.wipe(id));
+    open(&mut hosts, &[3, 4]);
+    wait_for("the timeline", || [3, 4].iter().all(|id| status(&hosts, *id).id == Some(timeline)));
+    create(&hosts, OTHER, &[1, 3, 4]);
+    assert_eq!(hosts.put::<Sum>(4, OTHER, 5), 5);
+    hosts.restart(4);
+    assert_eq!((status(&hosts, 4).id, hosts.read::<Sum>(4, OTHER)), (Some(timeline), 5));
+}
+
+#[test]
+fn a_forgotten_host_does_not_retire_a_restored_one() {
+    let hosts = Hosts::start(4, |s: &mut Setup| {
+        setup(s);
+        (s.options.discovery.gossip, s.options.discovery.insecure) = (true, true);
+    });
+    hosts.finalized();
+    let (mut hosts, dir) = backed_up(hosts, &[1, 2, 3]);
+    hosts.close(4);
+    hosts[3].retire_host(HostId(4)).unwrap();
+    hosts.close_all();
+    restore_empty(&mut hosts, &[1, 2, 4], &dir, &in_place());
+    open(&mut hosts, &[1, 2, 4]);
+    agreed(&hosts, &[1, 2, 4]);
+    // Host 3 would refuse to take it as a peer.
+    hosts.close(4);
+    hosts.open(3);
+    problem(&hosts, 3, Replaced, "has missed");
+    hosts[3].set_host_metadata([("is".to_owned(), "back".to_owned())].into()).unwrap();
+    wait_for("its gossip", || hosts[1].hosts().iter().any(|known| known.metadata.contains_key("is")));
+    assert!(hosts[1].hosts().iter().all(|known| !known.retired));
+}
+
+/// Hosts that have yet to finalize level 3.
+fn in_mid_upgrade(count: u64) -> (Hosts, TempDir) {
+    let mut hosts = Hosts::in_memory(0, setup);
+    for id in 1..=count {
+        hosts.wipe(id);
+        older_store(&hosts.config(id), 2);
+        hosts.open(id);
+    }
+    backed_up(hosts, &[1, 2, 3])
+}
+
+#[test]
+fn a_rollback_in_mid_upgrade_starts_no_timeline_and_a_forgotten_host_forgets_its_deletions() {
+    let (mut hosts, dir) = in_mid_upgrade(5);
+    for (ids, options) in [(&[1, 2, 3, 4, 5][..], in_place()), (&[1, 2, 3, 4], in_epoch(3))] {
+        create_and_delete(&hosts, OTHER);
+        hosts.close_all();
+        restore(&hosts, ids, &dir, &options);
+        open(&mut hosts, ids);
+        assert_eq!(hosts[4].cluster().record(), hosts[1].cluster().record());
+        assert_eq!((agreed(&hosts, ids), hosts.read::<Sum>(1, G)), (TimelineId::ZERO, 1));
+    }
+    create(&hosts, OTHER, &[1, 2, 3]);
+    hosts.put::<Sum>(1, OTHER, 7);
+    hosts.open(5);
+    wait_for("a report of every host", || {
+        hosts[1].cluster().stray_replicas(TIMEOUT).wait().is_ok_and(|report| report.unreachable.is_empty())
+    });
+    assert_eq!(hosts[1].cluster().group_record(OTHER, TIMEOUT).wait().unwrap().unwrap().state, GroupState::Live);
+    assert_eq!(hosts.read::<Sum>(1, OTHER), 7);
+    assert!(hosts.iter().all(|host| host.finalized_level() == 2));
+}
+
+#[test]
+fn a_new_disk_joins_a_rollback_in_mid_upgrade() {
+    let (mut hosts, dir) = in_mid_upgrade(3);
+    hosts.close_all();
+    restore(&hosts, &[1, 2], &dir, &in_place());
+    restore_empty(&mut hosts, &[3], &dir, &in_place());
+    open(&mut hosts, &[3, 1]);
+    assert_eq!((agreed(&hosts, &[1, 3]), hosts.put::<Sum>(3, G, 1)), (TimelineId::ZERO, 2));
+}
+
+#[test]
+fn a_corrupt_timeline_file_keeps_the_host_closed() {
+    let (mut hosts, dir) = start(1, &[1]);
+    restore_empty(&mut hosts, &[1], &dir, &in_place());
+    let path = hosts.dir(1).join("timeline");
+    let bytes = std::fs::read(&path).unwrap();
+    std::fs::write(&path, &bytes[..bytes.len() - 1]).unwrap();
+    assert_has(&hosts.try_open_with(1, |_| {}).unwrap_err().to_string(), "timeline is corrupt");
+    std::fs::write(&path, bytes).unwrap();
+    hosts.open(1);
+    assert_eq!(hosts.read::<Sum>(1, G), 1);
+}
