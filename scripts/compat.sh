@@ -91,6 +91,11 @@ check_release() {
     step "$release: rolling upgrade"
     "$scratch/release/rolling_upgrade" "$old/out/release/sharded_kv" "$scratch/release/sharded_kv" "$1"
 
+    if [ "$1" -ge 2 ]; then
+        step "$release: rollback in mid-upgrade"
+        "$scratch/release/rolling_upgrade" --rollback "$old/out/release/sharded_kv" "$scratch/release/sharded_kv" "$1"
+    fi
+
     step "$release: runbooks"
     "$scratch/release/chaos" --runbooks "$old/out/release/sharded_kv"
 }

@@ -1,14 +1,8 @@
 //! Finalization and origin fingerprints in clusters that mix the two binaries.
 
-use super::{FINALIZE, HOSTS, Process, Result, ask, counter, expect_level, free_addresses, retry};
-use longboat_examples::client::Reply;
+use super::cluster::Cluster;
+use super::{FINALIZE, HOSTS, Result, ask, counter, expect_level, retry};
 use std::fs;
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use tempfile::TempDir;
-
-/// Enough to put some in every group.
-const KEYS: usize = 40;
 
 pub(super) fn run(old: &str, new: &str, old_level: u32) -> Result {
     finalize(old, new, old_level)?;
@@ -92,73 +86,4 @@ fn extend_peers(creator: &str, old: &str, new: &str) -> Result {
     (0..HOSTS).try_for_each(|host| cluster.read(host))?;
     println!("extending the peers of a host that ran the old binary loses no key, and stops the new hosts' replicas");
     Ok(())
-}
-
-struct Cluster {
-    processes: [Option<Process>; HOSTS],
-    addresses: Vec<SocketAddr>,
-    /// The value of every key.
-    value: u64,
-    dir: TempDir,
-}
-
-impl Cluster {
-    fn new() -> Result<Self> {
-        Ok(Self { processes: Default::default(), addresses: free_addresses()?, value: 0, dir: tempfile::tempdir()? })
-    }
-
-    fn resp(&self, host: usize) -> SocketAddr {
-        self.addresses[HOSTS + host]
-    }
-
-    fn data(&self, host: usize) -> PathBuf {
-        self.dir.path().join((host + 1).to_string())
-    }
-
-    /// Kills the host if it runs, and starts it with the first `peers` hosts as its peers.
-    fn start(&mut self, host: usize, binary: &str, peers: usize) -> Result {
-        self.processes[host] = None;
-        let process = Process::spawn(binary, self.dir.path(), host, &self.addresses[..peers], self.resp(host))?;
-        self.processes[host] = Some(process);
-        Ok(())
-    }
-
-    fn write_and_read(&mut self, writer: usize, reader: usize) -> Result {
-        self.value += 1;
-        for key in 0..KEYS {
-            retry("a write", || ask(self.resp(writer), &["SET", &key.to_string(), &self.value.to_string()]))?;
-        }
-        self.read(reader)
-    }
-
-    fn read(&self, host: usize) -> Result {
-        (0..KEYS).try_for_each(|key| match retry("a read", || ask(self.resp(host), &["GET", &key.to_string()]))? {
-            Reply::Bulk(Some(value)) if value == self.value.to_string().as_bytes() => Ok(()),
-            other => Err(format!("key {key} on host {} is {other:?}, expected {}", host + 1, self.value).into()),
-        })
-    }
-
-    fn expect_error(&self, host: usize, command: &[&str], text: &str) -> Result {
-        retry(&format!("the error \"{text}\""), || match ask(self.resp(host), command) {
-            Err(error) if error.to_string().contains(text) => Ok(()),
-            other => Err(format!("{other:?}").into()),
-        })
-    }
-
-    fn expect_finalized(&self, host: usize) -> Result {
-        expect_level(self.dir.path(), host, longboat::FEATURE_LEVEL)
-    }
-
-    /// Checks that the host's handshakes fail, and that it gets none of the entries that the first two hosts commit.
-    fn expect_refused(&mut self, host: usize) -> Result {
-        retry("refused handshakes", || match counter(self.resp(host), "frames_refused")? {
-            0..4 => Err("too few".into()),
-            _ => Ok(()),
-        })?;
-        self.write_and_read(0, 1)?;
-        match counter(self.resp(host), "log_entries")? {
-            0 => Ok(()),
-            count => Err(format!("the old binary received {count} entries after finalization").into()),
-        }
-    }
 }

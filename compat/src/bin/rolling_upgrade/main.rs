@@ -6,9 +6,13 @@
 //! each step, every acknowledged write is read through every host. From level 1 on, the old cluster is finalized
 //! and has a cursor, and the restarted host splits a group in each step. From level 2 on, it has a catalog. In the end the
 //! upgrade is finalized, and the catalog must have every group. Each binary needs its `longboat` beside it.
+//!
+//! `rolling_upgrade --rollback OLD NEW LEVEL` instead restores a backup in mid-upgrade. It needs level 2.
 #![forbid(unsafe_code)]
 
+mod cluster;
 mod finalization;
+mod rollback;
 
 use longboat::FEATURE_LEVEL;
 use longboat_examples::client::{Client, Reply};
@@ -36,9 +40,12 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().collect();
     let check = |old, new, level| run(old, new, level).and_then(|()| finalization::run(old, new, level));
     let outcome = match &args[1..] {
+        [mode, old, new, level] if mode == "--rollback" => {
+            level.parse().map_err(Into::into).and_then(|level| rollback::run(old, new, level))
+        }
         [old, new] => check(old, new, 0),
         [old, new, level] => level.parse().map_err(Into::into).and_then(|level| check(old, new, level)),
-        _ => Err("usage: rolling_upgrade OLD_SHARDED_KV NEW_SHARDED_KV [OLD_FEATURE_LEVEL]".into()),
+        _ => Err("usage: rolling_upgrade [--rollback] OLD_SHARDED_KV NEW_SHARDED_KV [OLD_FEATURE_LEVEL]".into()),
     };
     outcome.inspect_err(|error| eprintln!("rolling_upgrade: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
@@ -139,8 +146,13 @@ fn initialize(new: &str, dir: &Path, resp: SocketAddr, has_catalog: bool) -> Res
 
 /// Runs the `longboat` that is beside `server` at host 1, and returns its output.
 fn longboat(server: &str, dir: &Path, arguments: &str) -> Result<String> {
+    longboat_at(server, dir, 0, arguments)
+}
+
+fn longboat_at(server: &str, dir: &Path, host: usize, arguments: &str) -> Result<String> {
     let mut command = Command::new(std::path::absolute(server)?.with_file_name("longboat"));
-    let output = command.args(arguments.split(' ')).args(["--data-dir", "1"]).current_dir(dir).output()?;
+    let output =
+        command.args(arguments.split(' ')).args(["--data-dir", &(host + 1).to_string()]).current_dir(dir).output()?;
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if output.status.success() { Ok(said) } else { Err(format!("`longboat {arguments}` failed: {said}").into()) }
 }
