@@ -7,6 +7,7 @@
 pub mod codec;
 pub mod completion;
 pub mod cursor;
+pub mod descriptor;
 pub mod error;
 pub mod files;
 pub mod lineage;
@@ -24,6 +25,7 @@ mod sync;
 
 pub use codec::{Codec, CodecError, OutputCodec, Payload};
 pub use completion::{AnyCompletion, Completion, Pending, PendingBatch};
+pub use descriptor::RangeDescriptor;
 pub use error::{RequestError, SnapshotRefusal, Stage, TransferError};
 pub use files::{RecoveredFile, RecoveredFiles, SnapshotFiles};
 pub use machine::{

@@ -12,6 +12,7 @@ mod tests;
 
 pub use remains::Remains;
 
+use crate::descriptor::RangeDescriptor;
 use crate::machine::MachineError;
 use bytes::{Buf, BufMut};
 use longboat_raft::{GroupId, Index, LEASE_NANOS_MAX};
@@ -127,8 +128,9 @@ impl Lineage {
         tables
     }
 
-    /// The lineage of a session section, and the tables that follow it.
+    /// The lineage of a session section, and the tables that follow it. Skips a descriptor.
     pub(crate) fn split_off(section: &[u8]) -> Result<(Self, &[u8]), MachineError> {
+        let (_, section) = RangeDescriptor::split_off(section)?;
         let invalid = |reason: &str| MachineError::Sessions(format!("lineage: {reason}"));
         let (lease_nanos, mut rest) = match section.split_first_chunk() {
             Some((&VERSION, rest)) => (0, rest),

@@ -18,6 +18,7 @@ pub use witness::WitnessMachine;
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::cursor::Cursors;
+use crate::descriptor::RangeDescriptor;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::lineage::Lineage;
 use crate::reads::AnyReads;
@@ -233,6 +234,11 @@ pub trait DynMachine: Send {
     /// The group's parent and children.
     fn lineage(&self) -> Lineage {
         Lineage::default()
+    }
+
+    /// See [`StateMachine::range_descriptor`].
+    fn range_descriptor(&self) -> Option<&RangeDescriptor> {
+        None
     }
 
     /// Captures a view to save concurrently with applies. Returns `None` if this kind needs [`DynMachine::save`].

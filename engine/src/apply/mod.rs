@@ -374,6 +374,8 @@ impl ApplyWorker {
                     shared.note_check(machine, last);
                 } else if run.is_control() {
                     shared.publish_tables(machine);
+                } else {
+                    shared.publish_descriptor(machine);
                 }
                 shared.publish_applied(last, run.is_check());
             }

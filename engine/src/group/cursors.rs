@@ -1,14 +1,15 @@
-//! Shares a replica's cursor table and lineage with other threads.
+//! Shares a replica's cursor table, lineage and descriptor with other threads.
 //!
-//! Invariant: both are published before the applied index, so a reader that has seen an index sees its changes.
+//! Invariant: all are published before the applied index, so a reader that has seen an index sees its changes.
 
 use crate::group::GroupShared;
 use bytes::Bytes;
 use longboat_raft::Index;
-use longboat_rsm::DynMachine;
 use longboat_rsm::cursor::Cursors;
 use longboat_rsm::lineage::{Lineage, Remains};
 use longboat_rsm::snapshot::Prepared;
+use longboat_rsm::{DynMachine, RangeDescriptor};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// The replicated state that a state machine's adapter keeps for the engine.
@@ -16,16 +17,19 @@ use std::sync::atomic::Ordering;
 pub(super) struct Tables {
     cursors: Option<Cursors>,
     lineage: Lineage,
+    descriptor: Option<Arc<RangeDescriptor>>,
 }
 
 impl Tables {
-    /// Returns `None` if the group has neither cursors nor a lineage.
+    /// Returns `None` if the group has none of them.
     pub(super) fn of(machine: &dyn DynMachine) -> Option<Self> {
-        Some(Self { cursors: machine.cursors(), lineage: machine.lineage() }).filter(|tables| !tables.is_empty())
+        let descriptor = machine.range_descriptor().cloned().map(Arc::new);
+        Some(Self { cursors: machine.cursors(), lineage: machine.lineage(), descriptor })
+            .filter(|tables| !tables.is_empty())
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.cursors.is_none() && self.lineage.is_empty()
+        self.cursors.is_none() && self.lineage.is_empty() && self.descriptor.is_none()
     }
 }
 
@@ -38,6 +42,12 @@ impl GroupShared {
     /// The group's parent, children and lease setting, at or past the applied index. A witness knows neither.
     pub fn lineage(&self) -> Lineage {
         self.cold.lock().as_ref().map(|cold| cold.tables.lineage.clone()).unwrap_or_default()
+    }
+
+    /// The keys that the state machine owns, at or past the applied index. A replica without state knows none.
+    pub fn descriptor(&self) -> Option<Arc<RangeDescriptor>> {
+        let descriptor = self.cold.lock().as_ref()?.tables.descriptor.clone();
+        descriptor.filter(|_| !self.machine.is_lost())
     }
 
     /// The encoded [`Remains`] for the record of the group's deletion, at most 64 KiB. `is_final` says that the replica
@@ -55,6 +65,16 @@ impl GroupShared {
             drop(cold);
             // Outside the lock, because it may free a large backlog.
             drop(before);
+        }
+    }
+
+    /// Publishes the state machine's descriptor, if a command has changed it.
+    pub(crate) fn publish_descriptor(&self, machine: &dyn DynMachine) {
+        let Some(descriptor) = machine.range_descriptor() else { return };
+        let mut cold = self.cold.lock();
+        let published = &mut cold.get_or_insert_default().tables.descriptor;
+        if published.as_ref().is_none_or(|published| published.generation != descriptor.generation) {
+            *published = Some(Arc::new(descriptor.clone()));
         }
     }
 

@@ -142,6 +142,11 @@ pub(super) trait Applies {
     fn was_refused(&self, _index: Index) -> Result<bool, MachineError> {
         Ok(false)
     }
+
+    /// Called only if it has storage.
+    fn stored_output(&self, _index: Index) -> Result<Option<Self::Output>, MachineError> {
+        Ok(None)
+    }
 }
 
 /// What the session table makes of an entry.
@@ -299,7 +304,9 @@ impl<O: Send + 'static> Applier<O> {
             let is_omitted = match admission {
                 Some(Admission::Apply(session, series)) => {
                     let is_refused = machine.was_refused(entry.index)?;
-                    SessionTable::keep_applied(&mut self.table, session, series, None, is_refused);
+                    let output = self.codec.zip(machine.stored_output(entry.index)?);
+                    let encoded = output.map(|(codec, output)| codec.encode(&output));
+                    SessionTable::keep_applied(&mut self.table, session, series, encoded, is_refused);
                     is_refused
                 }
                 Some(_) => true,

@@ -7,6 +7,7 @@ use super::{DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, S
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::cursor::Cursors;
+use crate::descriptor::RangeDescriptor;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::lineage::Lineage;
@@ -140,6 +141,11 @@ pub trait ConcurrentMachine: Send + 'static {
         Err(not_implemented("apply_split"))
     }
 
+    /// See [`StateMachine::range_descriptor`](super::StateMachine::range_descriptor).
+    fn range_descriptor(&self) -> Option<&RangeDescriptor> {
+        None
+    }
+
     /// See [`StateMachine::state_hash`](super::StateMachine::state_hash).
     fn state_hash(&self) -> Option<u64> {
         None
@@ -269,6 +275,10 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
 
     fn cursors(&self) -> Option<Cursors> {
         self.applier.cursors()
+    }
+
+    fn range_descriptor(&self) -> Option<&RangeDescriptor> {
+        self.machine.0.range_descriptor()
     }
 
     fn lineage(&self) -> Lineage {

@@ -7,6 +7,7 @@ use super::{DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, S
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::cursor::Cursors;
+use crate::descriptor::RangeDescriptor;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::lineage::Lineage;
@@ -199,6 +200,11 @@ pub trait DiskMachine: Send + 'static {
         Err(not_implemented("apply_split"))
     }
 
+    /// See [`StateMachine::range_descriptor`](super::StateMachine::range_descriptor).
+    fn range_descriptor(&self) -> Option<&RangeDescriptor> {
+        None
+    }
+
     /// See [`StateMachine::state_hash`](super::StateMachine::state_hash).
     fn state_hash(&self) -> Option<u64> {
         None
@@ -208,6 +214,7 @@ pub trait DiskMachine: Send + 'static {
     ///
     /// A restart loses the outputs since the last snapshot. A retry of such a command is not applied again, and fails with
     /// [`RequestError::OutputUnavailable`], or with [`RequestError::CommandRefused`] if [`DiskMachine::was_refused`] says so.
+    /// Implement [`DiskMachine::stored_output`] to avoid that.
     fn session_results() -> Option<OutputCodec<Self::Output>> {
         None
     }
@@ -226,7 +233,16 @@ pub trait DiskMachine: Send + 'static {
         Ok(false)
     }
 
-    /// Deletes the stored refusals through this index, which have left the log. Called before each snapshot.
+    /// Returns the output of the stored command at `index`, if [`DiskMachine::apply_batch`] keeps outputs in its atomic
+    /// write. A restart then answers retries in sessions with it.
+    ///
+    /// # Errors
+    /// An error stops this replica.
+    fn stored_output(&self, _index: Index) -> Result<Option<Self::Output>, MachineError> {
+        Ok(None)
+    }
+
+    /// Deletes the stored refusals and outputs through this index, which have left the log. Called before each snapshot.
     ///
     /// # Errors
     /// An error fails only that snapshot.
@@ -283,6 +299,10 @@ impl<M: DiskMachine> Applies for OnDisk<M> {
 
     fn was_refused(&self, index: Index) -> Result<bool, MachineError> {
         self.0.was_refused(index)
+    }
+
+    fn stored_output(&self, index: Index) -> Result<Option<M::Output>, MachineError> {
+        self.0.stored_output(index)
     }
 }
 
@@ -390,6 +410,10 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
 
     fn cursors(&self) -> Option<Cursors> {
         self.applier.cursors()
+    }
+
+    fn range_descriptor(&self) -> Option<&RangeDescriptor> {
+        self.machine.0.range_descriptor()
     }
 
     fn lineage(&self) -> Lineage {

@@ -5,6 +5,7 @@ use super::{DynMachine, Machine, MachineError, MachineKind, StopSignal};
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::cursor::Cursors;
+use crate::descriptor::RangeDescriptor;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::lineage::Lineage;
@@ -146,6 +147,14 @@ pub trait StateMachine: Send + 'static {
         Err(not_implemented("apply_split"))
     }
 
+    /// Returns the keys that the group owns, if it is one range of an ordered key space. It is replicated state.
+    ///
+    /// `longboat cluster ranges` lists it, and health and backups check that each key has exactly one owner. It is called
+    /// after each batch, so keep it in a field, and raise its generation whenever it changes.
+    fn range_descriptor(&self) -> Option<&RangeDescriptor> {
+        None
+    }
+
     /// Returns a hash of the replicated state, which consistency checks compare across replicas at the same index.
     /// Equal states must hash equally on every host. The default, `None`, opts out.
     fn state_hash(&self) -> Option<u64> {
@@ -253,6 +262,10 @@ impl<S: StateMachine> DynMachine for Typed<S> {
 
     fn cursors(&self) -> Option<Cursors> {
         self.applier.cursors()
+    }
+
+    fn range_descriptor(&self) -> Option<&RangeDescriptor> {
+        self.machine.range_descriptor()
     }
 
     fn lineage(&self) -> Lineage {

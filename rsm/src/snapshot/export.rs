@@ -8,6 +8,7 @@ use super::format::{CRC_BYTES, SnapshotHeader, encode_header, u16_at, u32_at};
 use super::reader::{FileEntry, SnapshotReader, lineage_of};
 use super::store::FILE_NAME;
 use crate::cursor::{check_tables, split_tables};
+use crate::descriptor::RangeDescriptor;
 use crate::lineage::Lineage;
 use crc32c::crc32c;
 use longboat_io::disk::{NamedDisk, SharedDisk};
@@ -63,6 +64,15 @@ pub fn verify_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotHeader, Sn
 /// As [`open_export`].
 pub fn export_lineage(disk: &SharedDisk, dir: &Path) -> Result<Lineage, SnapshotError> {
     open_export(disk, dir)?.lineage()
+}
+
+/// The keys that an export holds, if its state machine reports them. Does not read its state.
+///
+/// # Errors
+/// As [`open_export`].
+pub fn export_descriptor(disk: &SharedDisk, dir: &Path) -> Result<Option<RangeDescriptor>, SnapshotError> {
+    let section = open_export(disk, dir)?.sessions()?;
+    Ok(RangeDescriptor::split_off(&section).map_err(|e| SnapshotError::corrupt(e.to_string()))?.0)
 }
 
 /// Whether an export has change stream cursors. Does not read its state.

@@ -12,6 +12,7 @@ use super::spool::SpoolLimits;
 use super::store::SnapshotStore;
 use super::writer::{SnapshotWriter, check_stop};
 use crate::cursor::imported_tables;
+use crate::descriptor::{DESCRIPTOR_LEVEL, RangeDescriptor};
 use crate::files::SnapshotFiles;
 use crate::lineage::{LINEAGE_LEVEL, Lineage};
 use crate::machine::{DynMachine, MachineError, MachineKind, SavePart, SaveView, StopSignal};
@@ -54,6 +55,8 @@ pub struct Prepared {
     source: Source,
     sessions: Vec<u8>,
     last_command: Index,
+    /// Joins `sessions` if the feature level allows.
+    descriptor: Option<RangeDescriptor>,
 }
 
 impl Prepared {
@@ -76,12 +79,13 @@ impl Prepared {
             Content::Witness => return Err(MachineError::user("a witness has no state to save")),
         };
         let last_command = storage.map_or(Index::ZERO, |s| s.last_command);
-        Ok(Self { source, sessions: machine.sessions(), last_command })
+        let descriptor = machine.range_descriptor().filter(|_| content == Content::Full).cloned();
+        Ok(Self { source, sessions: machine.sessions(), last_command, descriptor })
     }
 
     /// Prepares a metadata snapshot at [`DynMachine::durable_command`], which is `index`.
     pub fn at_durable(machine: &dyn DynMachine, index: Index) -> Self {
-        Self { source: Source::Nothing, sessions: machine.sessions(), last_command: index }
+        Self { source: Source::Nothing, sessions: machine.sessions(), last_command: index, descriptor: None }
     }
 
     /// Prepares the first snapshot of a split's child, whose state machine is of this `kind`. `machine` is that of
@@ -100,6 +104,7 @@ impl Prepared {
             source: Source::Child(Arc::clone(shared), split.clone()),
             sessions: Lineage::of_child(parent, split.index()).prepend_to(cursors),
             last_command: if kind == MachineKind::OnDisk { stored } else { Index::ZERO },
+            descriptor: None,
         }
     }
 
@@ -109,7 +114,7 @@ impl Prepared {
         Self { source: Source::Nothing, ..self }
     }
 
-    /// Omits what builds of feature level `level` cannot read.
+    /// Omits what builds of feature level `level` cannot read, and adds the descriptor if they can.
     #[must_use]
     pub fn at_level(mut self, level: u32) -> Self {
         if level < REFUSALS_LEVEL
@@ -121,6 +126,9 @@ impl Prepared {
             && let Ok((_, tables)) = Lineage::split_off(&self.sessions)
         {
             self.sessions.drain(..self.sessions.len() - tables.len());
+        }
+        if let Some(descriptor) = self.descriptor.take().filter(|_| level >= DESCRIPTOR_LEVEL) {
+            self.sessions = descriptor.prepend_to(&self.sessions);
         }
         self
     }

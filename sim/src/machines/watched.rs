@@ -135,6 +135,10 @@ impl DynMachine for Watched {
         self.inner.cursors()
     }
 
+    fn range_descriptor(&self) -> Option<&longboat_rsm::RangeDescriptor> {
+        self.inner.range_descriptor()
+    }
+
     fn lineage(&self) -> longboat_rsm::lineage::Lineage {
         self.inner.lineage()
     }

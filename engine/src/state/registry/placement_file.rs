@@ -171,7 +171,8 @@ impl PlacementFile {
         Ok(Self { file, state: Mutex::new(State { records, ..State::default() }), written: Mutex::default() })
     }
 
-    pub(crate) fn replica(&self, group: GroupId) -> Option<Managed> {
+    /// The record of the group's managed replica, which may not have started yet.
+    pub fn replica(&self, group: GroupId) -> Option<Managed> {
         self.state.lock().records.replicas.get(&group).cloned()
     }
 

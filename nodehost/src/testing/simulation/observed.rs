@@ -346,6 +346,10 @@ impl<S: Checkable> DynMachine for Observed<S> {
         self.machine.cursors()
     }
 
+    fn range_descriptor(&self) -> Option<&longboat_rsm::RangeDescriptor> {
+        self.machine.range_descriptor()
+    }
+
     fn lineage(&self) -> longboat_rsm::lineage::Lineage {
         self.machine.lineage()
     }
