@@ -125,7 +125,7 @@ impl Node {
     }
 
     /// Runs `work`, which may block, on the snapshot pool.
-    pub(crate) async fn on_pool<T: Send + 'static>(
+    pub async fn on_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ClusterError> {

@@ -114,10 +114,11 @@ pub use self::{
 
 /// The `bytes` crate, whose buffer types [`Codec`] uses.
 pub use bytes;
-/// Internals for the simulator and test drivers. Not part of the public API.
+/// Internals for extensions, the simulator and test drivers. Not part of the public API.
 #[doc(hidden)]
 pub mod driven {
     pub use crate::host::backup_on;
+    pub use crate::host::extension::ExtensionParts;
     pub use crate::ops::backup::{BackupSource, restore_into, restore_on};
     pub use crate::ops::import::import_into;
     pub use longboat_raft::Rng;

@@ -3,6 +3,7 @@
 /// Opening and closing a host, and starting its replicas.
 pub mod hosts {
     pub use crate::group::members::{InitialMembers, ReplicaStart};
+    pub use crate::host::extension::Extension;
     pub use crate::host::lifecycle::{ReplicaInfo, Resumed};
     pub use crate::host::{
         BUILD_VERSION, DrainReport, FEATURE_LEVEL, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec,
@@ -85,6 +86,7 @@ pub mod sharding {
         HostReport, HostState, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport,
     };
     pub use longboat_engine::{HostedReplica, HostedState, ReplicaPage};
+    pub use longboat_rsm::RangeDescriptor;
     pub use longboat_rsm::lineage::{SplitChild, SplitParent};
     pub use longboat_rsm::split::{Split, SplitDone, SplitError, SplitMethod, SplitRefusal};
 }

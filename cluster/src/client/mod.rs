@@ -191,11 +191,23 @@ impl Clients {
     /// # Errors
     /// Returns the constraint that the name violates.
     pub fn client<S: RemoteMachine, Started: 'static>(&self, name: &str) -> Result<Client<S>, String> {
+        self.named::<S, Started>(name, false)
+    }
+
+    /// Like [`Clients::client`], for a type that may have several names.
+    ///
+    /// # Errors
+    /// Returns the constraint that the name violates.
+    pub fn client_with_alias<S: RemoteMachine>(&self, name: &str) -> Result<Client<S>, String> {
+        self.named::<S, S>(name, true)
+    }
+
+    fn named<S: RemoteMachine, Started: 'static>(&self, name: &str, is_alias: bool) -> Result<Client<S>, String> {
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
             return Err(format!("must have 1 to {NAME_BYTES_MAX} bytes"));
         }
         let (id, mut routers) = (TypeId::of::<Started>(), self.routers.lock());
-        let router = match routers.iter().find(|(known, router)| *known == id || router.name == name) {
+        let router = match routers.iter().find(|(known, router)| (*known == id && !is_alias) || router.name == name) {
             Some((known, _)) if *known != id => return Err("already names another state machine type".to_owned()),
             Some((_, router)) if router.name != name => return Err(format!("the type is served as {:?}", router.name)),
             Some((_, router)) => Arc::clone(router),

@@ -150,7 +150,8 @@ impl Server {
     fn machine_type(&self, name: &str, replica: &GroupShared) -> Result<MachineType, Failure> {
         let types = self.types.read();
         let mismatch = |actual| Failure::new(Cause::WrongMachine, format!("the group runs {actual}, not {name:?}"));
-        match types.iter().find(|(_, machine)| (machine.runs)(&replica.machine)) {
+        let mut matching = types.iter().filter(|(_, machine)| (machine.runs)(&replica.machine));
+        match matching.clone().find(|(served, _)| served == name).or_else(|| matching.next()) {
             Some((served, machine)) if served == name => Ok(*machine),
             Some((served, _)) => Err(mismatch(format!("{served:?}"))),
             None if types.iter().any(|(served, _)| served == name) => Err(mismatch("another type".to_owned())),

@@ -1,5 +1,6 @@
 //! Collects what a host is opened with.
 
+use super::extension::{Extension, ExtensionParts};
 use super::network::NetworkParts;
 use super::storage::Storage;
 use super::{NodeHost, OpenError};
@@ -12,6 +13,7 @@ use longboat_engine::config::LeasePolicy;
 use longboat_io::NamedDisk;
 use longboat_logdb::{CustomBackend, SharedLog};
 use longboat_raft::{GroupId, LEASE_NANOS_MAX};
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +38,7 @@ pub struct NodeHostBuilder {
     listeners: Listeners,
     storage: Storage,
     factories: Vec<Factory>,
+    extensions: Vec<Arc<dyn Extension>>,
     leases: Option<LeasePolicy>,
     pub(super) network: NetworkParts,
 }
@@ -49,6 +52,7 @@ impl NodeHost {
             listeners: Listeners::default(),
             storage: Storage::default(),
             factories: Vec::new(),
+            extensions: Vec::new(),
             leases: None,
             network: NetworkParts::default(),
         }
@@ -75,6 +79,14 @@ impl NodeHostBuilder {
     /// Registers a state machine factory. [`open`](Self::open) then restarts the replicas that it manages.
     pub fn factory(mut self, factory: Factory) -> Self {
         self.factories.push(factory);
+        self
+    }
+
+    /// Adds a layer that brings its own factories and services, such as the `RangeStore` of `longboat-ranges`.
+    /// It replaces an earlier one of its type.
+    pub fn extension<E: Extension>(mut self, extension: E) -> Self {
+        self.extensions.retain(|earlier| !(&**earlier as &dyn Any).is::<E>());
+        self.extensions.push(Arc::new(extension));
         self
     }
 
@@ -126,8 +138,14 @@ impl NodeHostBuilder {
     ///
     /// # Errors
     /// See [`NodeHost::open`]. Also fails if an option or a TLS file is invalid, or the metrics address cannot be bound.
-    pub fn open(self) -> Result<NodeHost, OpenError> {
+    pub fn open(mut self) -> Result<NodeHost, OpenError> {
         self.config.validate()?;
+        let mut starts = Vec::new();
+        for extension in &self.extensions {
+            let ExtensionParts { factories, start } = extension.prepare(&self.config, &mut self.options)?;
+            self.factories.extend(factories);
+            starts.push(start);
+        }
         self.options.validate()?;
         if let Some(policy) = &self.leases {
             crate::config::within(
@@ -152,6 +170,7 @@ impl NodeHostBuilder {
         if let Some(policy) = self.leases {
             host.inner.shared.leases.get_or_init(|| policy);
         }
+        starts.into_iter().try_for_each(|start| start(&host)).map_err(OpenError::Extension)?;
         host.with_diagnostics(settings)
             .with_metrics(metrics)?
             .with_planner(file, zone)?

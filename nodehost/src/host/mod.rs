@@ -10,6 +10,7 @@ mod close_replica;
 pub(crate) mod discovery;
 mod drain;
 pub(crate) mod events;
+pub(crate) mod extension;
 pub(crate) mod factory;
 mod health;
 pub(crate) mod lifecycle;
@@ -104,6 +105,9 @@ pub enum OpenError {
         /// The cause.
         source: std::io::Error,
     },
+    /// An [extension](NodeHostBuilder::extension) could not start.
+    #[error(transparent)]
+    Extension(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// A replica for [`NodeHost::start_replicas`]: its start mode, configuration and empty state machine.

@@ -1,0 +1,31 @@
+//! `Extension`: how a layer above this crate takes part in opening a host.
+
+use crate::{ConfigError, Factory, HostOptions, NodeHost, NodeHostConfig};
+use std::any::Any;
+use std::error::Error;
+use std::fmt::Debug;
+
+/// A layer that adds factories and services to a host. Pass it to [`NodeHostBuilder::extension`](crate::NodeHostBuilder::extension).
+///
+/// Only Longboat's own crates implement it: its method is not part of the public API.
+pub trait Extension: Any + Debug + Send + Sync {
+    /// Called for each opening, before anything is read or written.
+    #[doc(hidden)]
+    fn prepare(&self, config: &NodeHostConfig, options: &mut HostOptions) -> Result<ExtensionParts, ConfigError>;
+}
+
+type Start = Box<dyn FnOnce(&NodeHost) -> Result<(), Box<dyn Error + Send + Sync>>>;
+
+/// What an extension adds to one opening of a host.
+pub struct ExtensionParts {
+    /// Registered after the application's own.
+    pub factories: Vec<Factory>,
+    /// Runs once the host holds its data directory, and before its managed replicas restart. An error closes the host.
+    pub start: Start,
+}
+
+impl Debug for ExtensionParts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ExtensionParts").field("factories", &self.factories).finish_non_exhaustive()
+    }
+}
