@@ -19,13 +19,14 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("engine", &["raft", "io", "rsm", "logdb", "transport"]),
     ("cluster", &["raft", "io", "rsm", "logdb", "transport", "engine"]),
     ("nodehost", &["raft", "io", "rsm", "logdb", "transport", "engine", "cluster"]),
+    ("ranges", &["engine", "cluster", "nodehost"]),
     ("testkit", &["nodehost"]),
     ("sim", &["nodehost", "raft", "io", "rsm", "logdb", "transport", "engine", "cluster"]),
     ("cli", &["nodehost"]),
-    ("docs", &["nodehost"]),
-    ("examples", &["nodehost"]),
+    ("docs", &["nodehost", "ranges"]),
+    ("examples", &["nodehost", "ranges"]),
     ("compat", &["nodehost", "examples"]),
-    ("benches", &["raft", "io", "rsm", "logdb", "transport", "engine", "nodehost", "testkit", "examples"]),
+    ("benches", &["raft", "io", "rsm", "logdb", "transport", "engine", "nodehost", "ranges", "testkit", "examples"]),
 ];
 
 fn root() -> PathBuf {

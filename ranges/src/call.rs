@@ -1,0 +1,55 @@
+//! `Call`: the result of a task that runs on the host's poller.
+
+use crate::error::{Error, Result};
+use longboat::{Pending, RequestError};
+use longboat_cluster::Node;
+use longboat_engine::Reply;
+use longboat_engine::util::NEVER;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+/// The future result of a call. `.await` it on any executor, or block with [`Call::wait`].
+///
+/// The call runs and is retried without being polled, and dropping this handle does not cancel it.
+#[derive(Debug)]
+#[must_use = "the call may fail; use `.await` or `.wait()` to get its result"]
+pub struct Call<T> {
+    result: Pending<Result<T>>,
+    access: Access,
+}
+
+/// Whether a call may change anything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
+impl<T: Send + 'static> Call<T> {
+    pub(crate) fn spawn(node: &Node, access: Access, task: impl Future<Output = Result<T>> + Send + 'static) -> Self {
+        let (result, mut reply) = Reply::new(NEVER);
+        node.spawn(async move { reply.resolve(Ok(task.await)) });
+        Self { result, access }
+    }
+
+    /// Blocks until the call ends. Never call this inside a state machine.
+    ///
+    /// # Errors
+    /// The reason why the call failed. Check [`Error::may_have_applied`] before you repeat a write.
+    pub fn wait(self) -> Result<T> {
+        flatten(self.result.wait(), self.access)
+    }
+}
+
+impl<T: Send + 'static> Future for Call<T> {
+    type Output = Result<T>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
+        Pin::new(&mut self.result).poll(cx).map(|result| flatten(result, self.access))
+    }
+}
+
+/// A closing host drops its tasks at any step.
+fn flatten<T>(result: Result<Result<T>, RequestError>, access: Access) -> Result<T> {
+    result.unwrap_or_else(|_| Err(Error::closed().after_effects(access == Access::Write)))
+}

@@ -1,0 +1,78 @@
+//! Postcard, the encoding of all rows, commands and messages of this crate.
+
+use crate::error::{Error, ErrorKind, Result};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::any::type_name;
+
+/// Encodes one of this crate's own types.
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    try_encode(value).expect("the type has only sized collections")
+}
+
+/// Encodes a type of the application.
+pub(crate) fn try_encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
+    postcard::to_extend(value, Vec::new()).map_err(|error| invalid::<T>("encode", error))
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((value, [])) => Ok(value),
+        Ok((_, rest)) => Err(invalid::<T>("decode", format_args!("{} bytes are left over", rest.len()))),
+        Err(error) => Err(invalid::<T>("decode", error)),
+    }
+}
+
+/// Like [`try_encode`], but a lone zero becomes nothing. So `()`, `None`, `false`, 0 and a first variant need no row.
+pub(crate) fn encode_output(value: &impl Serialize) -> Result<Vec<u8>> {
+    try_encode(value).map(|bytes| if bytes == [0] { Vec::new() } else { bytes })
+}
+
+pub(crate) fn decode_output<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    if bytes.is_empty() {
+        postcard::from_bytes(&[0]).map_err(|error| invalid::<T>("decode", error))
+    } else {
+        decode(bytes)
+    }
+}
+
+fn invalid<T>(action: &str, problem: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::Invalid, format_args!("cannot {action} {} as postcard: {problem}", type_name::<T>()))
+}
+
+/// Bytes that are copied at once. The encoding is that of `Vec<u8>`, which serde visits byte by byte.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Blob(#[serde(with = "blob")] pub(crate) Vec<u8>);
+
+/// For `#[serde(with)]` on a `Vec<u8>`.
+pub(crate) mod blob {
+    use serde::de::{Error, SeqAccess, Visitor};
+    use serde::{Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(bytes)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        deserializer.deserialize_byte_buf(BytesVisitor)
+    }
+
+    struct BytesVisitor;
+
+    impl<'de> Visitor<'de> for BytesVisitor {
+        type Value = Vec<u8>;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("bytes")
+        }
+
+        fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
+            Ok(bytes.to_vec())
+        }
+
+        /// For formats without a type for bytes, such as JSON.
+        fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Vec<u8>, A::Error> {
+            std::iter::from_fn(|| items.next_element().transpose()).collect()
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The error of every call on a key space.
+
+use longboat::{ClientError, ClientErrorKind, ClusterError, PlacementError, RequestError, SplitError, StreamError};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The reason why a call failed, after any retries.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{kind}{}: {detail}", if *may_have_applied { " (it may have been applied)" } else { "" })]
+#[non_exhaustive]
+pub struct Error {
+    /// The kind of failure.
+    pub kind: ErrorKind,
+    /// Whether the call may have had an effect, or may still have. If `false`, it is safe to repeat a write.
+    pub may_have_applied: bool,
+    /// A description for people. For [`ErrorKind::Aborted`], it is the machine's own message.
+    pub detail: String,
+}
+
+/// The kind of an [`Error`].
+// Replicas store it, so new variants go at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// The machine returned an [`Abort`](crate::Abort).
+    Aborted,
+    /// The machine used a key outside the span that it named for the request.
+    OutsideSpan,
+    /// The request's span lies in more than one range.
+    CrossesRanges,
+    /// A key, value, command or result exceeds its limit.
+    TooLarge,
+    /// An argument is invalid, or a value cannot be encoded or decoded.
+    Invalid,
+    /// The deadline passed.
+    Timeout,
+    /// A watch has missed changes.
+    Gap,
+    /// The caller's host is closed.
+    Closed,
+    /// Any other failure.
+    Failed,
+}
+
+impl Error {
+    /// The error of a call that had no effect.
+    pub(crate) fn new(kind: ErrorKind, detail: impl ToString) -> Self {
+        Self { kind, may_have_applied: false, detail: detail.to_string() }
+    }
+
+    pub(crate) fn closed() -> Self {
+        Self::new(ErrorKind::Closed, "the host accepts no more requests")
+    }
+
+    /// The same error of a call whose earlier steps may have had an effect.
+    pub(crate) fn after_effects(self, has_effects: bool) -> Self {
+        Self { may_have_applied: self.may_have_applied || has_effects, ..self }
+    }
+
+    pub(crate) fn of_client(error: ClientError) -> Self {
+        let kind = match error.kind {
+            ClientErrorKind::Timeout => ErrorKind::Timeout,
+            ClientErrorKind::TooLarge => ErrorKind::TooLarge,
+            ClientErrorKind::Codec | ClientErrorKind::WrongMachine => ErrorKind::Invalid,
+            ClientErrorKind::Closed => ErrorKind::Closed,
+            _ => ErrorKind::Failed,
+        };
+        Self::new(kind, format_args!("group {}: {}", error.group, error.detail)).after_effects(error.may_have_applied)
+    }
+
+    /// Errors that another attempt may not have become [`ErrorKind::Timeout`], here and below.
+    pub(crate) fn of_cluster(error: ClusterError) -> Self {
+        let kind = match error {
+            ClusterError::Placement(error) => return Self::of_placement(error),
+            ClusterError::Closed => ErrorKind::Closed,
+            ClusterError::Invalid(_) => ErrorKind::Invalid,
+            ClusterError::Timeout(_)
+            | ClusterError::Unreachable(_)
+            | ClusterError::HostsUnreachable { .. }
+            | ClusterError::CatalogUnavailable { .. } => ErrorKind::Timeout,
+            _ => ErrorKind::Failed,
+        };
+        Self::new(kind, error)
+    }
+
+    pub(crate) fn of_placement(error: PlacementError) -> Self {
+        let kind = match error {
+            PlacementError::Closed => ErrorKind::Closed,
+            PlacementError::Invalid(_) | PlacementError::UnknownHost(_) => ErrorKind::Invalid,
+            PlacementError::Timeout(_)
+            | PlacementError::Unreachable(_)
+            | PlacementError::Busy(_)
+            | PlacementError::CatalogUnavailable(_) => ErrorKind::Timeout,
+            _ => ErrorKind::Failed,
+        };
+        Self::new(kind, error)
+    }
+
+    /// A machine refuses a valid boundary only if a concurrent split came first.
+    pub(crate) fn of_split(error: RequestError) -> Self {
+        let kind = match &error {
+            RequestError::SplitRefused(
+                SplitError::Invalid(_) | SplitError::NoFactory { .. } | SplitError::Fenced(_),
+            )
+            | RequestError::NotFinalized { waiting_for: None } => ErrorKind::Failed,
+            _ => ErrorKind::Timeout,
+        };
+        Self::new(kind, &error).after_effects(error.may_have_applied())
+    }
+
+    pub(crate) fn of_stream(error: StreamError) -> Self {
+        let kind = match error {
+            StreamError::Gap(_) | StreamError::UnknownCursor { .. } => {
+                return Self::new(ErrorKind::Gap, format_args!("{error}; call unwatch, watch and scan to start over"));
+            }
+            StreamError::Timeout { .. } => ErrorKind::Timeout,
+            StreamError::Closed => ErrorKind::Closed,
+            StreamError::InvalidName { .. } | StreamError::Decode { .. } => ErrorKind::Invalid,
+            _ => ErrorKind::Failed,
+        };
+        Self::new(kind, error)
+    }
+}
+
+impl fmt::Display for ErrorKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Aborted => "aborted",
+            Self::OutsideSpan => "outside the request's span",
+            Self::CrossesRanges => "the span crosses ranges",
+            Self::TooLarge => "too large",
+            Self::Invalid => "invalid",
+            Self::Timeout => "timed out",
+            Self::Gap => "the watch has a gap",
+            Self::Closed => "host closed",
+            Self::Failed => "failed",
+        })
+    }
+}

@@ -1,0 +1,60 @@
+//! Creates a key space.
+//!
+//! The ID of its first group follows from its name, so the catalog lets only one of several creations win.
+
+use super::Ranges;
+use crate::call::{Access, Call};
+use crate::error::{Error, Result};
+use crate::machine::message::{Entry, Operation, Target};
+use crate::machine::{RangeMachine, Replica, engine_name};
+use crate::route::Deadline;
+use longboat::{Cluster, GroupId, HostId, InitOptions, NewGroup, OnDisk, PlacementError, PolicyChange};
+use siphasher::sip::SipHasher13;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The IDs of first groups: above those that the catalog allocates, and exact as JSON numbers.
+const FIRST_GROUPS: Range<u64> = 1_000_000_000_000_000..2_000_000_000_000_000;
+
+impl<M: RangeMachine> Ranges<M> {
+    /// Creates the key space as one range, with a replica on each of `hosts`. Its later ranges have as many replicas.
+    ///
+    /// It succeeds without a change if the key space exists, so every host may call it at each start. It also creates the
+    /// cluster's catalog, and turns on balancing if the cluster has no group yet. The first time, all known hosts must answer.
+    pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
+        let (hosts, this) = (Vec::from_iter(hosts), self.clone());
+        self.call(Access::Write, async move {
+            let deadline = &mut this.deadline();
+            while let Err(error) = this.try_create(&hosts, deadline).await {
+                deadline.retry(error.after_effects(true)).await?;
+            }
+            Ok(())
+        })
+    }
+
+    async fn try_create(&self, hosts: &[HostId], deadline: &mut Deadline<'_>) -> Result<()> {
+        let (router, cluster) = (&self.router, Cluster::new(Arc::clone(&self.router.node)));
+        // Any range proves that it exists. A new first range would overlap the others, even if its own predecessor is lost.
+        if router.ask_hosts(&Target::Before(None), |_| true, deadline.attempt_timeout()).await.is_some() {
+            return Ok(());
+        }
+        let report =
+            cluster.init(InitOptions::default().timeout(deadline.remaining())).await.map_err(Error::of_cluster)?;
+        if report.groups == 0 {
+            let change = PolicyChange::default().balance(true);
+            cluster.set_policy(change, deadline.remaining()).await.map_err(Error::of_cluster)?;
+        }
+        let first = NewGroup::new(first_group(&router.space), &engine_name(&router.space), hosts.iter().copied());
+        let first = first.first_command::<OnDisk<Replica<M>>>(&Entry::new(&Operation::Create)?);
+        match router.node.placement().create_group(first, deadline.remaining()).await {
+            Ok(_) | Err(PlacementError::GroupExists { .. }) => self.describe_until(&[], deadline).await.map(drop),
+            Err(error) => Err(Error::of_placement(error)),
+        }
+    }
+}
+
+/// All releases must agree on this.
+fn first_group(space: &str) -> GroupId {
+    let hash = SipHasher13::new().hash(space.as_bytes());
+    GroupId(FIRST_GROUPS.start + hash % (FIRST_GROUPS.end - FIRST_GROUPS.start))
+}

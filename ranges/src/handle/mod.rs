@@ -1,0 +1,221 @@
+//! `Ranges`: the handle to a key space, and its writes and reads.
+
+mod boundaries;
+mod create;
+mod scan;
+
+pub use scan::Scan;
+
+use crate::call::{Access, Call};
+use crate::codec::{Blob, decode_output, try_encode};
+use crate::error::{Error, ErrorKind, Result};
+use crate::machine::message::{Entry, Operation, Query, Target};
+use crate::machine::{RangeMachine, Replica, check_name, engine_name};
+use crate::route::{Deadline, Router};
+use crate::span::Span;
+use longboat::{Client, GroupId, NodeHost, OnDisk, Postcard};
+use longboat_cluster::Node;
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+use std::time::Duration;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A handle to a key space whose machine is `M`. It works on any host of the cluster, with or without replicas.
+///
+/// It finds the range of each request, follows splits and moves, and retries while that is safe. Clones are cheap, share
+/// their routes, and do not keep the host open. A call that starts after another has succeeded takes effect after it.
+pub struct Ranges<M: RangeMachine> {
+    pub(crate) router: Arc<Router>,
+    client: Client<OnDisk<Replica<M>>>,
+    pub(crate) timeout: Duration,
+    staleness_max: Option<Duration>,
+}
+
+impl<M: RangeMachine> Ranges<M> {
+    /// Returns a handle to the key space `name`, which need not exist yet. Keep it, or a clone, for its routes.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid, or this host uses it with another machine.
+    pub fn new(host: &NodeHost, name: &str) -> Result<Self> {
+        Self::on(host.cluster().node(), name)
+    }
+
+    /// Like [`Ranges::new`], for the simulator. It also serves the key space's replicas to other hosts.
+    #[doc(hidden)]
+    pub fn on(node: &Arc<Node>, name: &str) -> Result<Self> {
+        let client = check_name(name).and_then(|()| node.clients().client_with_alias(&engine_name(name)));
+        let invalid = |limit| Error::new(ErrorKind::Invalid, format_args!("the key space's name {name:?} {limit}"));
+        let router = Arc::new(Router::new(Arc::clone(node), name));
+        Ok(Self { router, client: client.map_err(invalid)?, timeout: DEFAULT_TIMEOUT, staleness_max: None })
+    }
+
+    /// Returns a handle whose calls time out after `timeout`. The default is 10 seconds. A call that visits several ranges
+    /// has this long for each.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// Returns a handle whose reads and scans may miss the writes that completed within `staleness_max` before them. A
+    /// local replica can then often answer alone. Otherwise reads are linearizable.
+    #[must_use]
+    pub fn with_staleness(&self, staleness_max: Duration) -> Self {
+        Self { staleness_max: Some(staleness_max), ..self.clone() }
+    }
+
+    /// Applies a command in the range that has its span: exactly once if the call succeeds, and otherwise at most once.
+    pub fn write(&self, command: M::Command) -> Call<M::Output> {
+        self.write_then(command, |output| output)
+    }
+
+    /// Answers a query in the range that has its span.
+    pub fn read(&self, query: M::Query) -> Call<M::Answer> {
+        let (span, this) = (M::query_span(&query), self.clone());
+        self.call(Access::Read, async move { this.lookup(&span, try_encode(&query)?).await })
+    }
+
+    /// Applies one command in each range of `span`, in ascending order. `command` gets the part that is in that range, and
+    /// must stay within it. It runs on the host's threads, and must not block.
+    ///
+    /// The commands are not atomic together. After an error, the first ones may have been applied.
+    pub fn write_across(
+        &self,
+        span: impl Into<Span>,
+        command: impl Fn(Span) -> M::Command + Send + 'static,
+    ) -> Call<Vec<M::Output>> {
+        self.write_across_then(span.into(), command, |outputs| outputs)
+    }
+
+    /// Answers one query in each range of `span`, like [`Ranges::write_across`]. The ranges are read at different moments.
+    pub fn read_across(
+        &self,
+        span: impl Into<Span>,
+        query: impl Fn(Span) -> M::Query + Send + 'static,
+    ) -> Call<Vec<M::Answer>> {
+        let read = move |this: Self, part: Span| {
+            let query = query(part.clone());
+            let span = check_within(M::query_span(&query), &part);
+            async move { this.lookup(&span?, try_encode(&query)?).await }
+        };
+        self.call(Access::Read, self.clone().across(span.into(), Access::Read, read))
+    }
+
+    /// Returns the rows of `span`, page by page and across ranges. It sends nothing until it is used.
+    pub fn scan(&self, span: impl Into<Span>) -> Scan<M> {
+        Scan::new(self.clone(), span.into())
+    }
+
+    pub(crate) fn write_then<T: Send + 'static>(&self, command: M::Command, finish: fn(M::Output) -> T) -> Call<T> {
+        let (span, this) = (M::command_span(&command), self.clone());
+        self.call(Access::Write, async move { this.apply(&span, command).await.map(finish) })
+    }
+
+    pub(crate) fn write_across_then<T: Send + 'static>(
+        &self,
+        span: Span,
+        command: impl Fn(Span) -> M::Command + Send + 'static,
+        finish: fn(Vec<M::Output>) -> T,
+    ) -> Call<T> {
+        let write = move |this: Self, part: Span| {
+            let command = command(part.clone());
+            let span = check_within(M::command_span(&command), &part);
+            async move { this.apply(&span?, command).await }
+        };
+        let outputs = self.clone().across(span, Access::Write, write);
+        self.call(Access::Write, async move { outputs.await.map(finish) })
+    }
+
+    pub(crate) fn call<T: Send + 'static>(
+        &self,
+        access: Access,
+        task: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Call<T> {
+        Call::spawn(&self.router.node, access, task)
+    }
+
+    pub(crate) fn deadline(&self) -> Deadline<'_> {
+        Deadline::after(&self.router.node, self.timeout)
+    }
+
+    async fn apply(&self, span: &Span, command: M::Command) -> Result<M::Output> {
+        let output = self.propose(span.start(), Operation::Write(command), &mut self.deadline()).await?;
+        decode_output(&output).map_err(|error| error.after_effects(true))
+    }
+
+    async fn propose(
+        &self,
+        key: &[u8],
+        operation: Operation<M::Command>,
+        deadline: &mut Deadline<'_>,
+    ) -> Result<Vec<u8>> {
+        let entry = Entry::new(&operation)?;
+        let attempt = move |group, timeout| self.client.propose(group, &entry, timeout);
+        Ok(self.router.send(&Target::Key(key.to_vec()), Access::Write, deadline, attempt).await?.1)
+    }
+
+    async fn lookup(&self, span: &Span, query: Vec<u8>) -> Result<M::Answer> {
+        let (target, query) = (Target::of(span, false), Query::Lookup(Blob(query)));
+        Ok(self.ask(&target, query, self.staleness_max, &mut self.deadline()).await?.1)
+    }
+
+    /// Returns the group that has answered, and its answer.
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        target: &Target,
+        query: Query,
+        staleness_max: Option<Duration>,
+        deadline: &mut Deadline<'_>,
+    ) -> Result<(GroupId, T)> {
+        let query = Postcard(query);
+        let attempt = |group, timeout| match staleness_max {
+            Some(bound) => self.client.bounded_read(group, &query, bound, timeout),
+            None => self.client.read(group, &query, timeout),
+        };
+        let (group, answer) = self.router.send(target, Access::Read, deadline, attempt).await?;
+        Ok((group, decode_output(&answer)?))
+    }
+
+    /// Makes one request for each range's part of `span`.
+    async fn across<T, F: Future<Output = Result<T>>>(
+        self,
+        span: Span,
+        access: Access,
+        request: impl Fn(Self, Span) -> F,
+    ) -> Result<Vec<T>> {
+        let (mut rest, mut results) = (Some(span).filter(|span| !span.is_empty()), Vec::new());
+        while let Some(span) = &rest {
+            let has_effects = access == Access::Write && !results.is_empty();
+            let route = self.router.locate(&Target::of(span, false), &mut self.deadline()).await;
+            let part = span.intersection(&route.map_err(|error| error.after_effects(has_effects))?.span);
+            let pending = request(self.clone(), part.clone());
+            match pending.await {
+                Ok(result) => results.push(result),
+                // The range has split, and has corrected its route.
+                Err(error) if error.kind == ErrorKind::CrossesRanges => continue,
+                Err(error) => return Err(error.after_effects(has_effects)),
+            }
+            rest = span.beyond(&part);
+        }
+        Ok(results)
+    }
+}
+
+fn check_within(span: Span, part: &Span) -> Result<Span> {
+    if part.contains(span.start()) && part.covers(&span) {
+        return Ok(span);
+    }
+    Err(Error::new(ErrorKind::OutsideSpan, format_args!("the request for the part {part} has the span {span}")))
+}
+
+impl<M: RangeMachine> Clone for Ranges<M> {
+    fn clone(&self) -> Self {
+        Self { router: Arc::clone(&self.router), client: self.client.clone(), ..*self }
+    }
+}
+
+impl<M: RangeMachine> std::fmt::Debug for Ranges<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Ranges").field("space", &self.router.space).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,241 @@
+//! `RangeStore`: the settings of a host's ranges, and what they add to its opening.
+
+use crate::handle::Ranges;
+use crate::machine::{Limits, RangeMachine, Replica, Space, check_name, engine_name};
+use crate::split::Splitter;
+use crate::store::memory::MemoryStore;
+use crate::store::pairing::{Marker, pair};
+use crate::store::rocks::{self, Rocks};
+use crate::store::{Storage, Store};
+use longboat::driven::ExtensionParts;
+use longboat::{
+    ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHost, NodeHostConfig, OnDisk,
+};
+use longboat_cluster::Node;
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::{fmt, io};
+
+/// The store's directory in the data directory.
+const DEFAULT_DIR: &str = "ranges";
+/// The lowest `split_bytes` and `log_bytes`.
+const LIMIT_BYTES_MIN: u64 = 1 << 10;
+/// The most log entries that a restart replays to rebuild a range's sessions.
+const SNAPSHOT_ENTRIES: u64 = 10_000;
+/// Logs are compacted by bytes. This bounds one whose replica restarts before it has counted enough.
+const LOG_ENTRIES_MAX: u64 = 100_000;
+
+type StartResult = Result<(), Box<dyn Error + Send + Sync>>;
+/// A key space, once the store is open.
+type Slot = Arc<OnceLock<Arc<Space>>>;
+
+/// The ranges on a host: its key spaces, and the RocksDB that they share. Pass it to
+/// [`NodeHostBuilder::extension`](longboat::NodeHostBuilder::extension), once.
+///
+/// Give every host that is to have replicas the same key spaces. The other settings may differ, and may change at a restart.
+///
+/// # Examples
+/// ```
+/// # use longboat::{NodeHost, NodeHostConfig, OpenError};
+/// # use longboat_ranges::{Kv, RangeStore};
+/// # fn open(config: NodeHostConfig) -> Result<NodeHost, OpenError> {
+/// let store = RangeStore::new().space::<Kv>("users").space::<Kv>("orders").cache_bytes(1 << 30);
+/// NodeHost::builder(config).extension(store).open()
+/// # }
+/// ```
+#[derive(Clone)]
+#[must_use = "pass it to `NodeHostBuilder::extension`"]
+pub struct RangeStore {
+    spaces: Vec<Registered>,
+    location: Location,
+    cache_bytes: usize,
+    rocksdb_options: String,
+    limits: Limits,
+    balances_leaders: bool,
+    group_config: GroupConfig,
+}
+
+#[derive(Clone, Debug)]
+enum Location {
+    DataDirectory,
+    Directory(PathBuf),
+    Memory(MemoryStore),
+}
+
+/// A key space, with the type of its machine erased.
+#[derive(Clone)]
+struct Registered {
+    name: String,
+    factory: fn(&str, Slot) -> Factory,
+    start: fn(&Arc<Node>, Arc<Space>) -> StartResult,
+}
+
+impl RangeStore {
+    /// Returns the default settings, with no key space.
+    pub fn new() -> Self {
+        Self {
+            spaces: Vec::new(),
+            location: Location::DataDirectory,
+            cache_bytes: 256 << 20,
+            rocksdb_options: String::new(),
+            limits: Limits { split_bytes: 256 << 20, log_bytes: 8 << 20 },
+            balances_leaders: true,
+            group_config: GroupConfig {
+                snapshot_entries: SNAPSHOT_ENTRIES,
+                compaction_overhead: LOG_ENTRIES_MAX,
+                ..GroupConfig::default()
+            },
+        }
+    }
+
+    /// Adds a key space whose machine is `M`. Its name has 1 to 48 ASCII letters, digits, dots, hyphens and underscores.
+    pub fn space<M: RangeMachine>(mut self, name: &str) -> Self {
+        self.spaces.push(Registered { name: name.to_owned(), factory: factory::<M>, start: start::<M> });
+        self
+    }
+
+    /// Sets the size of keys and values above which a range splits. Default: 256 MiB. At least 1 KiB.
+    pub fn split_bytes(mut self, bytes: u64) -> Self {
+        self.limits.split_bytes = bytes;
+        self
+    }
+
+    /// Sets how much of its log a range keeps: between half of this and all of it. A replica that lags further needs a copy of
+    /// the range. Default: 8 MiB. At least 1 KiB.
+    pub fn log_bytes(mut self, bytes: u64) -> Self {
+        self.limits.log_bytes = bytes;
+        self
+    }
+
+    /// Sets the size of RocksDB's block cache. Default: 256 MiB.
+    pub fn cache_bytes(self, bytes: usize) -> Self {
+        Self { cache_bytes: bytes, ..self }
+    }
+
+    /// Changes RocksDB's options by an option string, such as `write_buffer_size=128M;max_background_jobs=8`. Leave the order
+    /// of keys and the recovery of its log as they are. It needs `rocksdb` 0.25 or later.
+    pub fn rocksdb_options(self, options: &str) -> Self {
+        Self { rocksdb_options: options.to_owned(), ..self }
+    }
+
+    /// Keeps the store in `dir`, instead of `ranges` in the data directory. The host opens only if the two belong together.
+    pub fn directory(self, dir: impl Into<PathBuf>) -> Self {
+        Self { location: Location::Directory(dir.into()), ..self }
+    }
+
+    /// Uses `store` instead of RocksDB, for tests.
+    pub fn in_memory(self, store: &MemoryStore) -> Self {
+        Self { location: Location::Memory(store.clone()), ..self }
+    }
+
+    /// Sets whether the host's [`LeadershipOptions::balance`](longboat::LeadershipOptions::balance) is turned on. Default: `true`.
+    pub fn balance_leaders(self, balances_leaders: bool) -> Self {
+        Self { balances_leaders, ..self }
+    }
+
+    /// Changes the Raft settings of the ranges, such as their election timeout.
+    pub fn group_config(mut self, change: impl FnOnce(&mut GroupConfig)) -> Self {
+        change(&mut self.group_config);
+        self
+    }
+
+    fn validate(&self) -> Result<(), ConfigError> {
+        for Registered { name, .. } in &self.spaces {
+            check_name(name).map_err(|limit| ConfigError { field: "key space", value: format!("{name:?}"), limit })?;
+        }
+        let Limits { split_bytes, log_bytes } = self.limits;
+        let limits = [("split_bytes", split_bytes), ("log_bytes", log_bytes)];
+        if let Some((field, bytes)) = limits.into_iter().find(|(_, bytes)| *bytes < LIMIT_BYTES_MIN) {
+            return Err(ConfigError {
+                field,
+                value: bytes.to_string(),
+                limit: format!("must be at least {LIMIT_BYTES_MIN}"),
+            });
+        }
+        GroupConfig { group: longboat::GroupId(1), replica: longboat::ReplicaId(1), ..self.group_config.clone() }
+            .validate()
+    }
+
+    fn open_storage(&self, node: &Node, data_dir: &Path, options: rocksdb::Options) -> io::Result<Storage> {
+        let host = node.host();
+        let open = |store: Arc<dyn Store>, marker: Option<&Marker>| {
+            let opening = pair(&*store, host.incarnations.store(), marker)?;
+            // A replica is recorded as managed before a split creates its state.
+            let is_managed = |group| host.factories.catalog().is_some_and(|file| file.replica(group).is_some());
+            Storage::open(store, opening, |group| is_managed(group) || host.hosted_replica(group).is_some())
+        };
+        let dir = match &self.location {
+            Location::Memory(store) => return open(Arc::new(store.clone()), None),
+            Location::Directory(dir) => dir.clone(),
+            Location::DataDirectory => data_dir.join(DEFAULT_DIR),
+        };
+        let opened = Marker::read(data_dir).and_then(|marker| {
+            if !Rocks::exists(&dir)? {
+                marker.allow_empty_store()?;
+            }
+            open(Arc::new(Rocks::open(&dir, options)?), Some(&marker))
+        });
+        opened.map_err(|error| {
+            io::Error::other(format!("cannot open the store of the ranges in {}: {error}", dir.display()))
+        })
+    }
+}
+
+impl Extension for RangeStore {
+    fn prepare(&self, config: &NodeHostConfig, options: &mut HostOptions) -> Result<ExtensionParts, ConfigError> {
+        self.validate()?;
+        let invalid =
+            |limit| ConfigError { field: "rocksdb_options", value: format!("{:?}", self.rocksdb_options), limit };
+        let rocks_options = rocks::options(self.cache_bytes, &self.rocksdb_options).map_err(invalid)?;
+        options.leadership.balance |= self.balances_leaders;
+
+        let slots = Vec::from_iter(self.spaces.iter().map(|_| Slot::default()));
+        let factories = self.spaces.iter().zip(&slots).map(|(space, slot)| {
+            let config = self.group_config.clone();
+            (space.factory)(&engine_name(&space.name), Arc::clone(slot)).config(move |_| config.clone())
+        });
+        let (factories, this, data_dir) = (factories.collect(), self.clone(), config.data_dir.clone());
+        let start = move |host: &NodeHost| {
+            let node = Arc::clone(host.cluster().node());
+            let storage = Arc::new(this.open_storage(&node, &data_dir, rocks_options)?);
+            crate::route::serve(&node, &storage);
+            this.spaces.iter().zip(slots).try_for_each(|(Registered { name, start, .. }, slot)| {
+                let space =
+                    || Arc::new(Space::new(name, this.limits, Arc::clone(&storage), Arc::downgrade(node.host())));
+                start(&node, Arc::clone(slot.get_or_init(space)))
+            })
+        };
+        Ok(ExtensionParts { factories, start: Box::new(start) })
+    }
+}
+
+fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
+    let space =
+        move || slot.get().cloned().ok_or_else(|| MachineError::user("the store of the ranges is not open yet"));
+    let to_delete = space.clone();
+    Factory::new(name, move |group, _| Ok(OnDisk(Replica::<M>::new(space()?, group)))).on_delete(move |group, _| {
+        let storage = &to_delete()?.storage;
+        storage.replace(group, None)?;
+        Ok(storage.sync()?)
+    })
+}
+
+fn start<M: RangeMachine>(node: &Arc<Node>, space: Arc<Space>) -> StartResult {
+    Ranges::<M>::on(node, &space.name)?;
+    Splitter::start(node, space, M::partition);
+    Ok(())
+}
+
+impl Default for RangeStore {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl fmt::Debug for RangeStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let spaces = Vec::from_iter(self.spaces.iter().map(|space| &space.name));
+        f.debug_struct("RangeStore").field("spaces", &spaces).field("location", &self.location).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,125 @@
+//! `Kv`: a ready-made machine for keys and values.
+
+use crate::codec::blob;
+use crate::{Abort, Call, RangeMachine, Ranges, Rows, Span};
+use serde::{Deserialize, Serialize};
+
+/// A machine for plain keys and values. [`Ranges<Kv>`](Ranges#impl-Ranges<Kv>) has a method for each of its requests.
+#[derive(Clone, Copy, Debug)]
+pub struct Kv;
+
+/// A write of [`Kv`]. A [watch](Ranges::watch) yields only those that changed something.
+// Logs keep it, so new variants go at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum KvCommand {
+    /// Sets a key's value.
+    Put {
+        /// The key.
+        #[serde(with = "blob")]
+        key: Vec<u8>,
+        /// Its new value.
+        #[serde(with = "blob")]
+        value: Vec<u8>,
+    },
+    /// Deletes a key.
+    Delete {
+        /// The key.
+        key: Vec<u8>,
+    },
+    /// Sets or deletes a key if it has the expected value.
+    CompareAndSet {
+        /// The key.
+        key: Vec<u8>,
+        /// `None` expects that the key does not exist.
+        expected: Option<Vec<u8>>,
+        /// `None` deletes the key.
+        value: Option<Vec<u8>>,
+    },
+    /// Deletes the keys of a span within one range.
+    DeleteSpan(Span),
+}
+
+/// The result of a [`KvCommand`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum KvOutput {
+    /// The command took effect.
+    Done,
+    /// There was nothing to delete, or the key had another value than expected.
+    Skipped,
+}
+
+impl RangeMachine for Kv {
+    type Command = KvCommand;
+    type Output = KvOutput;
+    /// A key.
+    type Query = Vec<u8>;
+    /// Its value.
+    type Answer = Option<Vec<u8>>;
+
+    fn command_span(command: &KvCommand) -> Span {
+        match command {
+            KvCommand::Put { key, .. } | KvCommand::Delete { key } | KvCommand::CompareAndSet { key, .. } => {
+                Span::key(key)
+            }
+            KvCommand::DeleteSpan(span) => span.clone(),
+        }
+    }
+
+    fn query_span(key: &Vec<u8>) -> Span {
+        Span::key(key)
+    }
+
+    fn apply(rows: &mut Rows<'_>, command: KvCommand) -> Result<KvOutput, Abort> {
+        match command {
+            KvCommand::Put { key, value } => rows.put(key, value)?,
+            KvCommand::Delete { key } if rows.get(&key)?.is_some() => rows.delete(key)?,
+            KvCommand::CompareAndSet { key, expected, value } if rows.get(&key)? == expected => match value {
+                Some(value) => rows.put(key, value)?,
+                None if expected.is_some() => rows.delete(key)?,
+                None => {}
+            },
+            KvCommand::DeleteSpan(span) if rows.delete_span(&span)? => {}
+            _ => return Ok(KvOutput::Skipped),
+        }
+        Ok(KvOutput::Done)
+    }
+
+    fn lookup(rows: &Rows<'_>, key: Vec<u8>) -> Result<Option<Vec<u8>>, Abort> {
+        rows.get(key)
+    }
+}
+
+impl Ranges<Kv> {
+    /// Returns a key's value.
+    pub fn get(&self, key: impl Into<Vec<u8>>) -> Call<Option<Vec<u8>>> {
+        self.read(key.into())
+    }
+
+    /// Sets a key's value.
+    pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Call<()> {
+        self.write_then(KvCommand::Put { key: key.into(), value: value.into() }, drop)
+    }
+
+    /// Deletes a key, and returns whether it existed.
+    pub fn delete(&self, key: impl Into<Vec<u8>>) -> Call<bool> {
+        self.write_then(KvCommand::Delete { key: key.into() }, |output| output == KvOutput::Done)
+    }
+
+    /// Gives a key `value` if it has the `expected` one, and returns whether it had. `None` stands for a missing key.
+    pub fn compare_and_set(
+        &self,
+        key: impl Into<Vec<u8>>,
+        expected: Option<&[u8]>,
+        value: Option<&[u8]>,
+    ) -> Call<bool> {
+        let (key, expected, value) = (key.into(), expected.map(<[u8]>::to_vec), value.map(<[u8]>::to_vec));
+        self.write_then(KvCommand::CompareAndSet { key, expected, value }, |output| output == KvOutput::Done)
+    }
+
+    /// Deletes the keys of `span`. It is atomic in each range, but not across them.
+    pub fn delete_span(&self, span: impl Into<Span>) -> Call<()> {
+        self.write_across_then(span.into(), KvCommand::DeleteSpan, drop)
+    }
+}

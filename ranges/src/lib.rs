@@ -1,0 +1,85 @@
+//! A sharded, ordered store on [Longboat](longboat). You write what a command does to rows. This crate stores them in
+//! RocksDB, routes each request to its range, applies it exactly once, and splits ranges as they grow.
+//!
+//! A *key space* is a named, ordered set of rows. It is divided into *ranges*, each a Raft group that owns a [`Span`] of keys.
+//!
+//! | To | Use |
+//! | --- | --- |
+//! | Store keys and values, without any code | [`Kv`] |
+//! | Define commands and queries of your own | [`RangeMachine`], over [`Rows`] |
+//! | Give a host its key spaces | [`RangeStore`] |
+//! | Create a key space, and write, read, scan and watch it from any host | [`Ranges`] |
+//!
+//! # Examples
+//! ```
+//! use longboat::{HostId, NodeHost, NodeHostConfig};
+//! use longboat_ranges::{Abort, RangeMachine, RangeStore, Ranges, Rows, Span};
+//!
+//! struct Counters;
+//!
+//! impl RangeMachine for Counters {
+//!     type Command = (String, u64); // Adds to a counter.
+//!     type Output = u64;
+//!     type Query = String;
+//!     type Answer = u64;
+//!
+//!     fn command_span((name, _): &(String, u64)) -> Span {
+//!         Span::key(name)
+//!     }
+//!
+//!     fn query_span(name: &String) -> Span {
+//!         Span::key(name)
+//!     }
+//!
+//!     fn apply(rows: &mut Rows, (name, amount): (String, u64)) -> Result<u64, Abort> {
+//!         let total = Self::lookup(rows, name.clone())?.checked_add(amount).ok_or(Abort::new("overflow"))?;
+//!         rows.put(name, total.to_be_bytes())?;
+//!         Ok(total)
+//!     }
+//!
+//!     fn lookup(rows: &Rows, name: String) -> Result<u64, Abort> {
+//!         let Some(bytes) = rows.get(name)? else { return Ok(0) };
+//!         Ok(u64::from_be_bytes(bytes[..].try_into()?))
+//!     }
+//! }
+//!
+//! # let directory = tempfile::tempdir()?;
+//! # let data_dir = directory.path().to_owned();
+//! let config = NodeHostConfig { data_dir, host_id: HostId(1), ..Default::default() };
+//! let host = NodeHost::builder(config).extension(RangeStore::new().space::<Counters>("counters")).open()?;
+//! let counters = Ranges::<Counters>::new(&host, "counters")?;
+//! # let counters = counters.with_timeout(std::time::Duration::from_secs(60));
+//! counters.create([HostId(1)]).wait()?;
+//!
+//! assert_eq!(counters.write(("visits".into(), 5)).wait()?, 5);
+//! assert_eq!(counters.read("visits".into()).wait()?, 5); // `.await` works as well
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#![forbid(unsafe_code)]
+
+mod call;
+mod codec;
+mod descriptor;
+mod error;
+mod handle;
+mod host;
+mod kv;
+mod machine;
+mod route;
+mod span;
+mod split;
+mod store;
+mod watch;
+
+pub use call::Call;
+pub use descriptor::RangeInfo;
+pub use error::{Error, ErrorKind};
+pub use handle::{Ranges, Scan};
+pub use host::RangeStore;
+pub use kv::{Kv, KvCommand, KvOutput};
+pub use machine::{Abort, KEY_BYTES_MAX, RangeMachine, Rows, VALUE_BYTES_MAX};
+pub use span::Span;
+pub use store::Row;
+pub use store::memory::MemoryStore;
+pub use watch::{Change, Watch};

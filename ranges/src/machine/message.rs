@@ -1,0 +1,118 @@
+//! The commands, queries and replies of a range's group. They are stored and sent, so new variants go at the end.
+
+use super::RangeMachine;
+use crate::codec::{Blob, decode, try_encode};
+use crate::descriptor::Descriptor;
+use crate::error::{Error, ErrorKind, Result};
+use crate::span::Span;
+use longboat::bytes::{Bytes, BytesMut};
+use longboat::{Codec, CodecError, Payload};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Operation<C> {
+    /// A command of the application.
+    Write(C),
+    /// Gives the first group of a key space all keys.
+    Create,
+    /// Fixes the boundary at the range's start, which is this key.
+    FixStart(Vec<u8>),
+}
+
+/// A log entry: an operation, and its encoding.
+pub(crate) struct Entry<M: RangeMachine> {
+    pub(crate) operation: Operation<M::Command>,
+    pub(super) bytes: Bytes,
+}
+
+impl<M: RangeMachine> Entry<M> {
+    /// Fails unless the encoding decodes: in the log it would stop every replica. The entry has the decoded operation.
+    pub(crate) fn new(operation: &Operation<M::Command>) -> Result<Self> {
+        let bytes = Bytes::from(try_encode(operation)?);
+        Ok(Self { operation: decode(&bytes)?, bytes })
+    }
+}
+
+impl<M: RangeMachine> Codec for Entry<M> {
+    fn encode(&self, out: &mut BytesMut) {
+        out.extend_from_slice(&self.bytes);
+    }
+
+    fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
+        Ok(Self { operation: decode(&payload).map_err(|error| CodecError(error.detail))?, bytes: payload.to_bytes() })
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Query {
+    /// An encoded query of the application.
+    Lookup(Blob),
+    /// Asks the range of this key for a [`Description`].
+    Describe(Vec<u8>),
+    /// Asks the range at the span's start, or at its end, for a [`Page`].
+    Scan { span: Span, is_reverse: bool, rows_max: u32 },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Description {
+    pub(crate) descriptor: Descriptor,
+    pub(crate) bytes: Option<u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Page {
+    pub(crate) rows: Vec<(Blob, Blob)>,
+    /// What is left of the span, in this range and in others.
+    pub(crate) rest: Option<Span>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    /// The encoded output of a command that wrote rows.
+    Changed(Blob),
+    /// The encoded result of any other request that succeeded.
+    Unchanged(Blob),
+    /// The range does not have the request's whole span. A group that was never given keys has no descriptor.
+    NotOwner(Option<Descriptor>),
+    Refused(ErrorKind, String),
+}
+
+impl Reply {
+    /// The most common reply to a command, which is not stored.
+    pub(super) const DEFAULT: Self = Self::Changed(Blob(Vec::new()));
+    pub(super) const NOTHING: Self = Self::Unchanged(Blob(Vec::new()));
+
+    pub(super) fn refused(error: Error) -> Self {
+        Self::Refused(error.kind, error.detail)
+    }
+}
+
+/// The key that a request is routed by.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Target {
+    Key(Vec<u8>),
+    /// The keys just before this one, or the last ones of all.
+    Before(Option<Vec<u8>>),
+}
+
+impl Target {
+    /// Where a walk over `span` begins.
+    pub(crate) fn of(span: &Span, is_reverse: bool) -> Self {
+        if is_reverse { Self::Before(span.end().map(<[u8]>::to_vec)) } else { Self::Key(span.start().to_vec()) }
+    }
+
+    pub(crate) fn is_in(&self, span: &Span) -> bool {
+        match self {
+            Self::Key(key) => span.contains(key),
+            Self::Before(Some(key)) => span.start() < &key[..] && span.end().is_none_or(|end| &key[..] <= end),
+            Self::Before(None) => span.end().is_none(),
+        }
+    }
+
+    pub(crate) fn key(&self) -> Option<&[u8]> {
+        match self {
+            Self::Key(key) => Some(key),
+            Self::Before(key) => key.as_deref(),
+        }
+    }
+}

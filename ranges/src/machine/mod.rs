@@ -1,0 +1,68 @@
+//! The application's machine, and the on-disk state machine that runs it for one range.
+
+pub(crate) mod message;
+mod replica;
+mod rows;
+mod snapshot;
+mod space;
+
+pub(crate) use replica::{Replica, check_boundary};
+pub use rows::{Abort, KEY_BYTES_MAX, Rows, VALUE_BYTES_MAX};
+pub(crate) use space::{Limits, Space, check_name, engine_name};
+
+use crate::span::Span;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// The commands and queries of a key space, over ordered rows. The [crate documentation](crate) has an example.
+///
+/// A machine has no state but its rows, and **every function must be deterministic**: no clocks, randomness or hash map
+/// iteration order. A panic in [`apply`](Self::apply) stops the replica.
+///
+/// The four types are encoded with [postcard](https://docs.rs/postcard). Logs keep commands, so change them only by
+/// appending enum variants.
+pub trait RangeMachine: 'static {
+    /// A write, replicated through the log of one range.
+    type Command: Serialize + DeserializeOwned + Send + 'static;
+    /// The result of a command.
+    type Output: Serialize + DeserializeOwned + Send + 'static;
+    /// A read.
+    type Query: Serialize + DeserializeOwned + Send + 'static;
+    /// The result of a query.
+    type Answer: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The keys that a command may read and write. It goes to the range that has all of them.
+    fn command_span(command: &Self::Command) -> Span;
+
+    /// The keys that a query may read.
+    fn query_span(query: &Self::Query) -> Span;
+
+    /// Applies a command atomically. It reads its own writes.
+    ///
+    /// # Errors
+    /// An [`Abort`] discards the command's writes, and fails the call with [`ErrorKind::Aborted`](crate::ErrorKind::Aborted).
+    fn apply(rows: &mut Rows<'_>, command: Self::Command) -> Result<Self::Output, Abort>;
+
+    /// Answers a query from the rows at one moment.
+    ///
+    /// # Errors
+    /// An [`Abort`] fails the call.
+    fn lookup(rows: &Rows<'_>, query: Self::Query) -> Result<Self::Answer, Abort>;
+
+    /// The prefix of `key` that names its *partition*. No split parts the rows of a partition, so one request can always
+    /// use [all of them](Span::prefix). By default each row is a partition of its own.
+    ///
+    /// It must accept any bytes, return the same prefix for every key that begins with that prefix, and never change.
+    ///
+    /// # Examples
+    /// ```
+    /// /// The key through its first slash.
+    /// fn partition(key: &[u8]) -> &[u8] {
+    ///     key.split_inclusive(|byte| *byte == b'/').next().unwrap_or(key)
+    /// }
+    /// assert_eq!(partition(b"alice/orders/7"), b"alice/");
+    /// ```
+    fn partition(key: &[u8]) -> &[u8] {
+        key
+    }
+}

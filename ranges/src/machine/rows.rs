@@ -1,0 +1,228 @@
+//! `Rows`: what a command or query sees of its range.
+//!
+//! Invariants: a request reaches no key outside its span. The first fault decides its outcome, even if the machine
+//! ignores the error. Writes stay in memory until the command has succeeded.
+
+use crate::error::{Error, ErrorKind};
+use crate::span::{Shown, Span};
+use crate::store::{Mutation, Order, Prefix, ReadStore, Row};
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::{fmt, io};
+
+/// The longest key.
+pub const KEY_BYTES_MAX: usize = 8 << 10;
+/// The longest value.
+pub const VALUE_BYTES_MAX: usize = 4 << 20;
+/// The most bytes that one command writes.
+const WRITTEN_BYTES_MAX: usize = 32 << 20;
+/// What a write counts besides its key and value.
+const WRITE_BYTES: usize = 32;
+/// A span with at most this many rows is deleted row by row, because span deletions slow down later reads.
+const ROW_DELETIONS_MAX: usize = 64;
+/// The most characters of an abort's message.
+const MESSAGE_CHARS_MAX: usize = 1_000;
+
+/// Ends a command or query without an effect. Any error converts into it with `?`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Abort(String);
+
+impl Abort {
+    /// The caller gets `message`, cut to 1,000 characters, as [`Error::detail`].
+    pub fn new(message: impl fmt::Display) -> Self {
+        Self(message.to_string().chars().take(MESSAGE_CHARS_MAX).collect())
+    }
+}
+
+impl<E: std::error::Error> From<E> for Abort {
+    fn from(error: E) -> Self {
+        Self::new(error)
+    }
+}
+
+impl fmt::Display for Abort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The rows in the span of one command or query.
+///
+/// Each method fails for a key outside that span, or if the host's store does. The request then has no effect, whatever
+/// the machine goes on to do, so just pass the error on with `?`.
+pub struct Rows<'a> {
+    store: &'a dyn ReadStore,
+    prefix: Prefix,
+    span: Span,
+    /// They hide stored rows, but none of `writes`.
+    deleted: Vec<Span>,
+    writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    written: usize,
+    fault: OnceCell<Fault>,
+}
+
+enum Fault {
+    /// Every replica has it.
+    Request(Error),
+    /// Only this replica has it.
+    Store(io::Error),
+}
+
+/// The writes of a command.
+#[derive(Default)]
+pub(super) struct Effects {
+    pub(super) batch: Vec<Mutation>,
+    /// Their size, without that of the rows in `deleted`.
+    pub(super) bytes: u64,
+    pub(super) deleted: Vec<Span>,
+}
+
+impl<'a> Rows<'a> {
+    pub(super) fn new(store: &'a dyn ReadStore, prefix: Prefix, span: Span) -> Self {
+        Self { store, prefix, span, deleted: Vec::new(), writes: BTreeMap::new(), written: 0, fault: OnceCell::new() }
+    }
+
+    /// The span that the machine has named for the request.
+    pub fn span(&self) -> &Span {
+        &self.span
+    }
+
+    /// Returns a key's value.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Abort> {
+        let key = self.check_key(key.as_ref())?;
+        match self.writes.get(key) {
+            Some(value) => Ok(value.clone()),
+            None if self.is_deleted(key) => Ok(None),
+            None => self.prefix.get(self.store, key).map_err(|error| self.store_failed(error)),
+        }
+    }
+
+    /// Iterates over the rows of `span` in ascending order.
+    pub fn scan<S: Into<Span>>(&self, span: S) -> impl Iterator<Item = Result<Row, Abort>> + use<'_, 'a, S> {
+        self.rows(span.into(), Order::Ascending)
+    }
+
+    /// Iterates over the rows of `span` in descending order.
+    pub fn scan_back<S: Into<Span>>(&self, span: S) -> impl Iterator<Item = Result<Row, Abort>> + use<'_, 'a, S> {
+        self.rows(span.into(), Order::Descending)
+    }
+
+    /// Sets a key's value. Also fails beyond [`KEY_BYTES_MAX`], [`VALUE_BYTES_MAX`], or 32 MiB in one command.
+    pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Result<(), Abort> {
+        let (key, value) = (key.into(), value.into());
+        self.check_size("a key", key.len(), KEY_BYTES_MAX)?;
+        self.check_size("a value", value.len(), VALUE_BYTES_MAX)?;
+        self.write(key, Some(value))
+    }
+
+    /// Deletes a key, if it exists.
+    pub fn delete(&mut self, key: impl Into<Vec<u8>>) -> Result<(), Abort> {
+        self.write(key.into(), None)
+    }
+
+    /// Deletes the rows of `span`, in a time that does not depend on their number. Returns whether there were any.
+    pub fn delete_span(&mut self, span: impl Into<Span>) -> Result<bool, Abort> {
+        let span = span.into();
+        let keys = self.scan(&span).take(ROW_DELETIONS_MAX + 1).map(|row| Ok(row?.0));
+        let keys = keys.collect::<Result<Vec<_>, Abort>>()?;
+        let has_rows = !keys.is_empty();
+        if keys.len() <= ROW_DELETIONS_MAX {
+            keys.into_iter().try_for_each(|key| self.delete(key))?;
+        } else {
+            self.writes.retain(|key, _| !span.contains(key));
+            self.deleted.push(span);
+        }
+        Ok(has_rows)
+    }
+
+    fn write(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) -> Result<(), Abort> {
+        self.check_key(&key)?;
+        self.written += key.len() + value.as_ref().map_or(0, Vec::len) + WRITE_BYTES;
+        self.check_size("what the command writes", self.written, WRITTEN_BYTES_MAX)?;
+        self.writes.insert(key, value);
+        Ok(())
+    }
+
+    fn rows(&self, span: Span, order: Order) -> Box<dyn Iterator<Item = Result<Row, Abort>> + '_> {
+        if !span.is_empty() && !self.span.covers(&span) {
+            return Box::new(std::iter::once(Err(self.outside(&span))));
+        }
+        let stored = self.prefix.scan(self.store, &span, order);
+        let mut stored = stored.filter(|row| !row.as_ref().is_ok_and(|(key, _)| self.is_deleted(key))).peekable();
+        let writes = self.writes.range::<[u8], _>(span.bounds());
+        let writes: Box<dyn Iterator<Item = _>> =
+            if order == Order::Descending { Box::new(writes.rev()) } else { Box::new(writes) };
+        let mut writes = writes.peekable();
+        let precedes =
+            move |one: &[u8], other: &[u8]| if order == Order::Descending { one > other } else { one < other };
+        Box::new(std::iter::from_fn(move || {
+            loop {
+                let is_next = |(key, _): &(&Vec<u8>, _)| match stored.peek() {
+                    Some(Ok((stored, _))) => !precedes(stored, key),
+                    failed => failed.is_none(),
+                };
+                let Some((key, value)) = writes.next_if(is_next) else {
+                    return Some(stored.next()?.map_err(|error| self.store_failed(error)));
+                };
+                stored.next_if(|row| row.as_ref().is_ok_and(|(stored, _)| stored == key));
+                if let Some(value) = value {
+                    return Some(Ok((key.clone(), value.clone())));
+                }
+            }
+        }))
+    }
+
+    fn is_deleted(&self, key: &[u8]) -> bool {
+        self.deleted.iter().any(|span| span.contains(key))
+    }
+
+    fn check_key<'k>(&self, key: &'k [u8]) -> Result<&'k [u8], Abort> {
+        if self.span.contains(key) { Ok(key) } else { Err(self.outside(&Shown(key))) }
+    }
+
+    fn check_size(&self, what: &str, bytes: usize, limit: usize) -> Result<(), Abort> {
+        if bytes <= limit {
+            return Ok(());
+        }
+        Err(self.refuse(ErrorKind::TooLarge, format!("{what} has {bytes} bytes, and the limit is {limit}")))
+    }
+
+    fn outside(&self, keys: &dyn fmt::Display) -> Abort {
+        let remedy = "correct command_span or query_span";
+        self.refuse(ErrorKind::OutsideSpan, format!("the machine used {keys}, but named {}; {remedy}", self.span))
+    }
+
+    fn refuse(&self, kind: ErrorKind, detail: String) -> Abort {
+        self.fault.get_or_init(|| Fault::Request(Error::new(kind, &detail)));
+        Abort(detail)
+    }
+
+    fn store_failed(&self, error: io::Error) -> Abort {
+        let abort = Abort::new(&error);
+        self.fault.get_or_init(|| Fault::Store(error));
+        abort
+    }
+
+    /// Combines the machine's result with any fault. The outer error is this replica's alone.
+    pub(super) fn finish<T>(self, result: Result<T, Abort>) -> io::Result<Result<(T, Effects), Error>> {
+        let value = match (self.fault.into_inner(), result) {
+            (Some(Fault::Store(error)), _) => return Err(error),
+            (Some(Fault::Request(error)), _) => return Ok(Err(error)),
+            (None, Err(abort)) => return Ok(Err(Error::new(ErrorKind::Aborted, abort))),
+            (None, Ok(value)) => value,
+        };
+        let deletions = self.deleted.iter().map(|span| Mutation::DeleteSpan(self.prefix.span(span)));
+        let writes = self.writes.into_iter().map(|(key, value)| match value {
+            Some(value) => Mutation::Put(self.prefix.key(&key), value),
+            None => Mutation::Delete(self.prefix.key(&key)),
+        });
+        let batch = deletions.chain(writes).collect();
+        Ok(Ok((value, Effects { batch, bytes: self.written as u64, deleted: self.deleted })))
+    }
+}
+
+impl fmt::Debug for Rows<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Rows").field("span", &self.span).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,149 @@
+//! Splits ranges that have grown. Every host measures its replicas, and the leader's host proposes the split.
+//!
+//! Sizes only nominate a key. The replicas accept or refuse it by their descriptors alone.
+
+mod measure;
+
+use crate::error::{Error, Result};
+use crate::machine::{Space, engine_name};
+use longboat::{Cluster, GroupId};
+use longboat_cluster::Node;
+use measure::{Measured, Measurement, Partition};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The pause between two passes over the replicas that were written.
+const MEASURE_PAUSE: Duration = Duration::from_millis(100);
+/// The pause before a large range is considered again, after a failure or on a follower.
+const SPLIT_PAUSE: Duration = Duration::from_secs(1);
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most splits of one key space that a host has in progress.
+const SPLITS_MAX: usize = 8;
+
+/// Splits `parent` at `key`, with a new ID from the catalog.
+pub(crate) async fn split(node: &Arc<Node>, space: &str, parent: GroupId, key: &[u8], timeout: Duration) -> Result<()> {
+    let deadline = node.rpc().after(timeout);
+    let child = Cluster::new(Arc::clone(node)).allocate_group_ids(1, timeout).await.map_err(Error::of_cluster)?[0];
+    let arguments = (&engine_name(space)[..], key);
+    let pending = longboat_cluster::split::split_recorded(node, (parent, child), arguments, node.rpc().until(deadline));
+    pending.map_err(Error::of_split)?.await.map(drop).map_err(Error::of_split)
+}
+
+/// The upkeep of one key space on one host. It has no timer while no range is written or too large.
+pub(crate) struct Splitter {
+    node: Arc<Node>,
+    space: Arc<Space>,
+    partition: Partition,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    oversized: BTreeMap<GroupId, Oversized>,
+    splitting: BTreeSet<GroupId>,
+    /// The group after which the next pass begins, so that failing splits do not keep others waiting.
+    turn: GroupId,
+    is_polling: bool,
+}
+
+struct Oversized {
+    generation: u64,
+    /// Where to split it. A range with one partition has no such key.
+    middle: Option<Vec<u8>>,
+}
+
+impl Splitter {
+    /// Runs until the host closes.
+    pub(crate) fn start(node: &Arc<Node>, space: Arc<Space>, partition: Partition) {
+        let splitter = Arc::new(Self { node: Arc::clone(node), space, partition, state: Mutex::default() });
+        node.spawn(splitter.measure_written());
+    }
+
+    async fn measure_written(self: Arc<Self>) {
+        loop {
+            for group in self.space.take_resized().await {
+                if self.node.host().group(group).is_some() {
+                    self.examine(group).await;
+                } else if self.space.is_open(group) {
+                    // Its storage opens before it runs.
+                    self.space.note_resized(group);
+                }
+            }
+            if self.node.sleep(MEASURE_PAUSE).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Reports a replica's size to the planner, and nominates it if it is too large.
+    async fn examine(self: &Arc<Self>, group: GroupId) {
+        let oversized = self.state.lock().oversized.get(&group).map(|range| range.generation);
+        let mut measurement = Measurement::new(Arc::clone(&self.space), group, self.partition, oversized);
+        let measured = loop {
+            let step = self.node.on_pool(move || (measurement.step(), measurement));
+            match step.await {
+                Ok((Ok(Some(measured)), _)) => break measured,
+                Ok((Ok(None), unfinished)) => measurement = unfinished,
+                Ok((Err(error), _)) => return tracing::warn!(%group, %error, "cannot measure a range"),
+                Err(_) => return,
+            }
+        };
+        let (Measured::Unchanged { bytes } | Measured::Scanned { bytes, .. }) = measured else { return };
+        Cluster::new(Arc::clone(&self.node)).report_size(group, bytes);
+        let mut state = self.state.lock();
+        if bytes <= self.space.limits.split_bytes {
+            state.oversized.remove(&group);
+        } else if let Measured::Scanned { generation, middle, .. } = measured {
+            state.oversized.insert(group, Oversized { generation, middle });
+            let was_polling = std::mem::replace(&mut state.is_polling, true);
+            drop(state);
+            if was_polling { self.start_splits() } else { self.node.spawn(Arc::clone(self).poll_oversized()) }
+        }
+    }
+
+    /// Any replica may become the leader, so each tries until its range has split.
+    async fn poll_oversized(self: Arc<Self>) {
+        loop {
+            self.start_splits();
+            let is_open = self.node.sleep(SPLIT_PAUSE).await.is_ok();
+            let mut state = self.state.lock();
+            state.is_polling = is_open && state.oversized.values().any(|range| range.middle.is_some());
+            if !state.is_polling {
+                return;
+            }
+        }
+    }
+
+    fn start_splits(self: &Arc<Self>) {
+        let (host, mut state) = (self.node.host(), self.state.lock());
+        let State { oversized, splitting, turn, .. } = &mut *state;
+        let generation = |group| Some(host.group(group)?.descriptor()?.generation);
+        // The engine learns a generation after the store does, so a lower one only has to catch up.
+        oversized.retain(|group, range| {
+            let is_current = generation(*group).is_some_and(|generation| generation <= range.generation);
+            if !is_current {
+                self.space.note_resized(*group);
+            }
+            is_current
+        });
+        let leads = |group| host.group(group).is_some_and(|it| it.leader().is_some_and(|(_, id)| id == it.replica));
+        let in_turn = oversized.iter().filter(|(group, _)| **group > *turn).chain(oversized.range(..=*turn));
+        let due = in_turn.filter(|(group, _)| !splitting.contains(group) && leads(**group));
+        let due = due.filter_map(|(group, range)| Some((*group, range.middle.clone()?)));
+        let due = Vec::from_iter(due.take(SPLITS_MAX - splitting.len()));
+        splitting.extend(due.iter().map(|(group, _)| *group));
+        *turn = due.last().map_or(*turn, |(group, _)| *group);
+        drop(state);
+        due.into_iter().for_each(|(group, key)| self.node.spawn(Arc::clone(self).split(group, key)));
+    }
+
+    async fn split(self: Arc<Self>, group: GroupId, key: Vec<u8>) {
+        if let Err(error) = split(&self.node, &self.space.name, group, &key, SPLIT_TIMEOUT).await {
+            tracing::info!(%group, %error, "cannot split a large range; retrying");
+            drop(self.node.sleep(SPLIT_PAUSE).await);
+        }
+        self.state.lock().splitting.remove(&group);
+    }
+}

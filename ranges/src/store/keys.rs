@@ -1,0 +1,75 @@
+//! The keys of a host's store. Their first byte names a table. See `docs/internals/ranges.md`.
+
+use super::{Order, ReadStore, RowIter};
+use crate::span::Span;
+use longboat::{GroupId, Index};
+use serde::{Deserialize, Serialize};
+use std::io;
+
+pub(super) const OWNER: [u8; 1] = [0];
+const RANGE: u8 = 1;
+const PROGRESS: u8 = 2;
+const REPLY: u8 = 3;
+const DATA: u8 = 4;
+/// The length of a table's byte and one number.
+const HEAD_BYTES: usize = 9;
+
+fn key(table: u8, number: u64, rest: &[u8]) -> Vec<u8> {
+    [&[table][..], &number.to_be_bytes(), rest].concat()
+}
+
+pub(super) fn range(group: GroupId) -> Vec<u8> {
+    key(RANGE, group.0, &[])
+}
+
+pub(super) fn ranges() -> Span {
+    Span::prefix([RANGE])
+}
+
+pub(super) fn group_of(range: &[u8]) -> Option<GroupId> {
+    Some(GroupId(u64::from_be_bytes(range.get(1..)?.try_into().ok()?)))
+}
+
+pub(super) fn progress(group: GroupId) -> Vec<u8> {
+    key(PROGRESS, group.0, &[])
+}
+
+pub(super) fn reply(group: GroupId, index: Index) -> Vec<u8> {
+    key(REPLY, group.0, &index.0.to_be_bytes())
+}
+
+pub(super) fn replies(group: GroupId) -> Span {
+    Span::prefix(key(REPLY, group.0, &[]))
+}
+
+pub(super) fn data() -> Span {
+    Span::prefix([DATA])
+}
+
+/// What precedes the keys of a replica. It is local to the host, and never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Prefix(pub(super) u64);
+
+impl Prefix {
+    pub(crate) fn key(self, user_key: &[u8]) -> Vec<u8> {
+        key(DATA, self.0, user_key)
+    }
+
+    pub(crate) fn span(self, span: &Span) -> Span {
+        let end = span.end().map_or_else(|| key(DATA, self.0 + 1, &[]), |end| self.key(end));
+        Span::new(self.key(span.start()), Some(end))
+    }
+
+    pub(crate) fn get(self, store: &dyn ReadStore, user_key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        store.get(&self.key(user_key))
+    }
+
+    /// The rows of `span`, without the prefix.
+    pub(crate) fn scan<'a>(self, store: &'a dyn ReadStore, span: &Span, order: Order) -> RowIter<'a> {
+        Box::new(store.scan(&self.span(span), order).map(|row| {
+            let (mut key, value) = row?;
+            key.drain(..HEAD_BYTES);
+            Ok((key, value))
+        }))
+    }
+}

@@ -1,0 +1,134 @@
+//! A store in memory for tests, which can lose its unsynced writes.
+
+use super::{Mutation, Order, ReadStore, Row, RowIter, Store};
+use crate::span::Span;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+type Map = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A store in memory that stands in for one host's RocksDB in tests. See [`RangeStore::in_memory`](crate::RangeStore::in_memory).
+///
+/// Clones share their contents, so it outlives a restart of the host.
+#[derive(Clone, Default)]
+pub struct MemoryStore(Arc<Mutex<Contents>>);
+
+#[derive(Default)]
+struct Contents {
+    latest: View,
+    durable: Map,
+    unsynced: Vec<Vec<Mutation>>,
+    is_full: bool,
+}
+
+/// A write copies the map while a view shares it.
+#[derive(Clone, Default)]
+pub(super) struct View(Arc<Map>);
+
+impl MemoryStore {
+    /// Simulates a power loss, while the host is closed. `keep` gets the number of unsynced writes, and returns how many
+    /// of the first ones survive.
+    pub fn lose_power(&self, keep: impl FnOnce(usize) -> usize) {
+        let contents = &mut *self.0.lock();
+        let kept = keep(contents.unsynced.len());
+        contents.unsynced.drain(..).take(kept).for_each(|batch| apply(&mut contents.durable, batch));
+        contents.latest = View(Arc::new(contents.durable.clone()));
+    }
+
+    /// Sets whether writes fail, as on a full disk.
+    pub fn set_full(&self, is_full: bool) {
+        self.0.lock().is_full = is_full;
+    }
+
+    /// The size of all keys and values, including the crate's own rows.
+    pub fn bytes(&self) -> usize {
+        self.0.lock().latest.0.iter().map(|(key, value)| key.len() + value.len()).sum()
+    }
+}
+
+impl std::fmt::Debug for MemoryStore {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MemoryStore").finish_non_exhaustive()
+    }
+}
+
+fn apply(map: &mut Map, batch: Vec<Mutation>) {
+    for mutation in batch {
+        match mutation {
+            Mutation::Put(key, value) => drop(map.insert(key, value)),
+            Mutation::Delete(key) => drop(map.remove(&key)),
+            Mutation::DeleteSpan(span) => map.retain(|key, _| !span.contains(key)),
+        }
+    }
+}
+
+impl Contents {
+    fn change(&mut self, batch: &[Mutation]) -> io::Result<()> {
+        if self.is_full {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        apply(Arc::make_mut(&mut self.latest.0), batch.to_vec());
+        Ok(())
+    }
+}
+
+impl View {
+    fn into_rows(self, mut span: Span, order: Order) -> RowIter<'static> {
+        Box::new(std::iter::from_fn(move || {
+            let mut rows = self.0.range::<[u8], _>(span.bounds());
+            let (key, value) = if order == Order::Descending { rows.next_back() } else { rows.next() }?;
+            span = if order == Order::Descending { span.before(key) } else { span.after(key) };
+            Some(Ok((key.clone(), value.clone())))
+        }))
+    }
+}
+
+impl ReadStore for View {
+    fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        Ok(self.0.get(key).cloned())
+    }
+
+    fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
+        self.clone().into_rows(span.clone(), order)
+    }
+}
+
+impl ReadStore for MemoryStore {
+    fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        self.0.lock().latest.get(key)
+    }
+
+    fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
+        self.0.lock().latest.clone().into_rows(span.clone(), order)
+    }
+}
+
+impl Store for MemoryStore {
+    fn view(self: Arc<Self>) -> Box<dyn ReadStore> {
+        Box::new(self.0.lock().latest.clone())
+    }
+
+    fn write(&self, batch: Vec<Mutation>) -> io::Result<()> {
+        let mut contents = self.0.lock();
+        contents.change(&batch)?;
+        contents.unsynced.push(batch);
+        Ok(())
+    }
+
+    /// Durable at once, like a file that RocksDB ingests.
+    fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
+        let batch = Vec::from_iter(rows.into_iter().map(|(key, value)| Mutation::Put(key, value)));
+        let mut contents = self.0.lock();
+        contents.change(&batch)?;
+        apply(&mut contents.durable, batch);
+        Ok(())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        let contents = &mut *self.0.lock();
+        contents.unsynced.drain(..).for_each(|batch| apply(&mut contents.durable, batch));
+        Ok(())
+    }
+}

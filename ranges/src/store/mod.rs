@@ -1,0 +1,61 @@
+//! A host's storage: an ordered store, and the layout of its replicas in it.
+//!
+//! This file has what the crate needs of such a store. Nothing in this directory knows commands or other hosts.
+
+mod keys;
+pub(crate) mod memory;
+pub(crate) mod pairing;
+mod replicas;
+pub(crate) mod rocks;
+
+pub(crate) use keys::Prefix;
+pub(crate) use replicas::{Progress, Size, Storage, StoredRange};
+
+use crate::span::Span;
+use std::io;
+use std::sync::Arc;
+
+/// A key and its value.
+pub type Row = (Vec<u8>, Vec<u8>);
+
+/// The rows of a scan. An error is the last item.
+pub(crate) type RowIter<'a> = Box<dyn Iterator<Item = io::Result<Row>> + 'a>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    Ascending,
+    Descending,
+    /// Ascending, and the rows are not worth caching.
+    Bulk,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Mutation {
+    Put(Vec<u8>, Vec<u8>),
+    Delete(Vec<u8>),
+    /// The span has an end.
+    DeleteSpan(Span),
+}
+
+/// The latest state of a store, or a view of it.
+pub(crate) trait ReadStore: Send {
+    fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
+
+    fn scan(&self, span: &Span, order: Order) -> RowIter<'_>;
+}
+
+/// An ordered store. After a crash it has all synced batches, and a prefix of the others.
+pub(crate) trait Store: ReadStore + Sync {
+    /// The state at this moment.
+    fn view(self: Arc<Self>) -> Box<dyn ReadStore>;
+
+    /// Applies the mutations atomically, in order.
+    fn write(&self, batch: Vec<Mutation>) -> io::Result<()>;
+
+    /// Adds many ascending rows whose keys were never used. A crash may keep them although it loses earlier batches.
+    fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
+        self.write(rows.into_iter().map(|(key, value)| Mutation::Put(key, value)).collect())
+    }
+
+    fn sync(&self) -> io::Result<()>;
+}

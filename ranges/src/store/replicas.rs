@@ -1,0 +1,284 @@
+//! The replicas in a host's store. Each *claims* its span under its prefix.
+//!
+//! Invariants: claims never overlap, even if spans do. A claim changes only in a *switch*, which holds one lock, rereads
+//! the stored row, and deletes the rows that it gives up in the same batch. Rows outside all claims are deleted at open.
+
+use super::{Mutation, Order, Prefix, ReadStore, Row, Store, keys};
+use crate::codec::{decode, encode};
+use crate::descriptor::Descriptor;
+use crate::span::Span;
+use longboat::{GroupId, Index};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A replica's row.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StoredRange {
+    pub(crate) space: String,
+    pub(crate) descriptor: Descriptor,
+    pub(crate) prefix: Prefix,
+    /// `None` until this generation has been measured.
+    pub(crate) size: Option<Size>,
+}
+
+/// A measurement. Replicas differ in it.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Size {
+    pub(crate) bytes: u64,
+    /// [`Progress::written`] at that time.
+    pub(crate) written: u64,
+}
+
+/// The row that each command rewrites.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    /// The last command.
+    pub(crate) applied: Index,
+    /// About how many bytes the commands have written and deleted on this host. It wraps.
+    pub(crate) written: u64,
+}
+
+/// The descriptors of the stored replicas, by key space, first key and group.
+pub(crate) type Directory = BTreeMap<(String, Vec<u8>, GroupId), Descriptor>;
+
+pub(crate) struct Storage {
+    store: Arc<dyn Store>,
+    next_prefix: AtomicU64,
+    switching: Mutex<()>,
+    /// Never locked during I/O, because the poller reads it.
+    directory: RwLock<Directory>,
+}
+
+/// One batch that changes claims.
+#[derive(Default)]
+struct Switch {
+    batch: Vec<Mutation>,
+    removed: Vec<(GroupId, StoredRange)>,
+    added: Vec<(GroupId, StoredRange)>,
+}
+
+impl StoredRange {
+    pub(crate) fn read(store: &dyn ReadStore, group: GroupId) -> io::Result<Option<Self>> {
+        store.get(&keys::range(group))?.map(|row| parse(&row)).transpose()
+    }
+
+    fn claim(&self) -> Span {
+        self.prefix.span(&self.descriptor.span)
+    }
+
+    fn place(&self, group: GroupId) -> (String, Vec<u8>, GroupId) {
+        (self.space.clone(), self.descriptor.span.start().to_vec(), group)
+    }
+}
+
+impl Progress {
+    pub(crate) fn read(store: &dyn ReadStore, group: GroupId) -> io::Result<Self> {
+        store.get(&keys::progress(group))?.map_or(Ok(Self::default()), |row| parse(&row))
+    }
+
+    fn put(self, group: GroupId) -> Mutation {
+        Mutation::Put(keys::progress(group), encode(&self))
+    }
+}
+
+impl Switch {
+    /// Deletes a replica with all its rows.
+    fn remove(&mut self, group: GroupId, old: StoredRange) {
+        self.batch.extend([old.claim(), keys::replies(group)].map(Mutation::DeleteSpan));
+        self.batch.extend([keys::range(group), keys::progress(group)].map(Mutation::Delete));
+        self.removed.push((group, old));
+    }
+
+    fn put(&mut self, group: GroupId, range: StoredRange, progress: Progress) {
+        self.batch.extend([Mutation::Put(keys::range(group), encode(&range)), progress.put(group)]);
+        self.added.push((group, range));
+    }
+}
+
+impl Storage {
+    /// Opens the `opening`th time. Deletes the replicas that `is_known` denies, as a restore leaves them behind.
+    pub(crate) fn open(store: Arc<dyn Store>, opening: u32, is_known: impl Fn(GroupId) -> bool) -> io::Result<Self> {
+        let next_prefix = AtomicU64::new(u64::from(opening) << 32);
+        let storage = Self { store, next_prefix, switching: Mutex::default(), directory: RwLock::default() };
+        let (mut switch, mut claims) = (Switch::default(), Vec::new());
+        for row in storage.store.scan(&keys::ranges(), Order::Bulk) {
+            let (key, value) = row?;
+            let group = keys::group_of(&key).ok_or_else(|| io::Error::other("a replica's key is corrupt"))?;
+            let range: StoredRange = parse(&value)?;
+            claims.push(range.claim());
+            if is_known(group) || storage.is_being_split_off(&range, &is_known)? {
+                switch.added.push((group, range));
+            } else {
+                tracing::info!(%group, span = %range.descriptor.span, "deleting a range that has no replica");
+                switch.remove(group, range);
+            }
+        }
+        switch.batch.extend(storage.unclaimed(claims)?.into_iter().map(Mutation::DeleteSpan));
+        storage.commit(switch)?;
+        Ok(storage)
+    }
+
+    /// Whether the parent stands at the split, whose replay will start this replica.
+    fn is_being_split_off(&self, range: &StoredRange, is_known: impl Fn(GroupId) -> bool) -> io::Result<bool> {
+        let Some((parent, index)) = range.descriptor.parent else { return Ok(false) };
+        Ok(is_known(parent) && Progress::read(&*self.store, parent)?.applied == index)
+    }
+
+    /// The gaps between the claims that have rows, as an interrupted snapshot leaves them.
+    fn unclaimed(&self, mut claims: Vec<Span>) -> io::Result<Vec<Span>> {
+        claims.sort_by(|one, other| one.start().cmp(other.start()));
+        let (mut gaps, mut rest) = (Vec::new(), keys::data());
+        for claim in claims {
+            gaps.push(rest.before(claim.start()));
+            rest = rest.starting_at(claim.end().expect("a prefix bounds it"));
+        }
+        let mut unclaimed = Vec::new();
+        for gap in gaps.into_iter().chain([rest]).filter(|gap| !gap.is_empty()) {
+            if self.store.scan(&gap, Order::Bulk).next().transpose()?.is_some() {
+                unclaimed.push(gap);
+            }
+        }
+        Ok(unclaimed)
+    }
+
+    /// The latest state. Only a replica's own apply path sees its rows stand still there.
+    pub(crate) fn latest(&self) -> &dyn ReadStore {
+        &*self.store
+    }
+
+    pub(crate) fn view(&self) -> Box<dyn ReadStore> {
+        Arc::clone(&self.store).view()
+    }
+
+    pub(crate) fn directory(&self) -> RwLockReadGuard<'_, Directory> {
+        self.directory.read()
+    }
+
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        self.store.sync()
+    }
+
+    /// Writes the effects of the command at `progress.applied`, and its reply if that must be kept.
+    pub(crate) fn apply(
+        &self,
+        group: GroupId,
+        mut batch: Vec<Mutation>,
+        progress: Progress,
+        reply: Option<Vec<u8>>,
+    ) -> io::Result<()> {
+        batch.push(progress.put(group));
+        batch.extend(reply.map(|reply| Mutation::Put(keys::reply(group, progress.applied), reply)));
+        self.store.write(batch)
+    }
+
+    pub(crate) fn reply(&self, group: GroupId, index: Index) -> io::Result<Option<Vec<u8>>> {
+        self.store.get(&keys::reply(group, index))
+    }
+
+    /// Deletes the replies in `(after, through]`, row by row: span deletions would slow down every read.
+    pub(crate) fn forget_replies(&self, group: GroupId, after: Index, through: Index) -> io::Result<()> {
+        let span = Span::from(keys::reply(group, after.next())..=keys::reply(group, through));
+        let deletions = self.store.scan(&span, Order::Bulk).map(|row| Ok(Mutation::Delete(row?.0)));
+        self.store.write(deletions.collect::<io::Result<_>>()?)
+    }
+
+    pub(crate) fn new_prefix(&self) -> Prefix {
+        Prefix(self.next_prefix.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Adds ascending rows under a prefix that no replica claims yet.
+    pub(crate) fn load(&self, prefix: Prefix, rows: Vec<Row>) -> io::Result<()> {
+        self.store.ingest(rows.into_iter().map(|(key, value)| (prefix.key(&key), value)).collect())
+    }
+
+    /// Deletes what was loaded under a prefix that no replica will claim.
+    pub(crate) fn discard(&self, prefix: Prefix) -> io::Result<()> {
+        self.store.write(vec![Mutation::DeleteSpan(prefix.span(&Span::ALL))])
+    }
+
+    /// Replaces a replica's state, or deletes it. A new state has a new prefix.
+    pub(crate) fn replace(&self, group: GroupId, new: Option<(StoredRange, Progress)>) -> io::Result<()> {
+        let (_switching, mut switch) = (self.switching.lock(), Switch::default());
+        if let Some(old) = StoredRange::read(&*self.store, group)? {
+            switch.remove(group, old);
+        }
+        if let Some((range, progress)) = new {
+            switch.put(group, range, progress);
+        }
+        self.commit(switch)
+    }
+
+    /// Applies a command that changes the descriptor but not its span.
+    pub(crate) fn amend(
+        &self,
+        group: GroupId,
+        descriptor: Descriptor,
+        progress: Progress,
+        reply: Vec<u8>,
+    ) -> io::Result<StoredRange> {
+        let (_switching, mut switch) = (self.switching.lock(), Switch::default());
+        let range = StoredRange { descriptor, ..self.existing(group)? };
+        switch.put(group, range.clone(), progress);
+        switch.batch.push(Mutation::Put(keys::reply(group, progress.applied), reply));
+        self.commit(switch).map(|()| range)
+    }
+
+    /// Applies the split at `progress.applied`, and returns the parent's row. The keys from `key` on stay under their
+    /// prefix for `child`. They are deleted if there is no child, or if a snapshot has given it a state already.
+    pub(crate) fn split(
+        &self,
+        parent: GroupId,
+        key: &[u8],
+        child: Option<GroupId>,
+        progress: Progress,
+    ) -> io::Result<StoredRange> {
+        let (_switching, mut switch) = (self.switching.lock(), Switch::default());
+        let whole = self.existing(parent)?;
+        let halves = whole.descriptor.split(key, parent, progress.applied);
+        let [left, right] =
+            <[_; 2]>::from(halves).map(|descriptor| StoredRange { descriptor, size: None, ..whole.clone() });
+        let found = child.map(|child| StoredRange::read(&*self.store, child)).transpose()?.flatten();
+        let has_state = found.as_ref().is_some_and(|found| found.descriptor.parent == right.descriptor.parent);
+        match child.filter(|_| !has_state) {
+            Some(child) => {
+                found.into_iter().for_each(|unrelated| switch.remove(child, unrelated));
+                switch.put(child, right, progress);
+            }
+            None => switch.batch.push(Mutation::DeleteSpan(right.claim())),
+        }
+        switch.put(parent, left.clone(), progress);
+        self.commit(switch).map(|()| left)
+    }
+
+    /// Records a measurement of `measured`, unless its claim has changed since. Returns whether it did.
+    pub(crate) fn set_size(&self, group: GroupId, measured: &StoredRange, size: Size) -> io::Result<bool> {
+        let _switching = self.switching.lock();
+        let current = StoredRange::read(&*self.store, group)?.filter(|current| current.claim() == measured.claim());
+        let Some(current) = current else { return Ok(false) };
+        let row = encode(&StoredRange { size: Some(size), ..current });
+        self.store.write(vec![Mutation::Put(keys::range(group), row)]).map(|()| true)
+    }
+
+    fn existing(&self, group: GroupId) -> io::Result<StoredRange> {
+        StoredRange::read(&*self.store, group)?.ok_or_else(|| io::Error::other(format!("group {group} has no range")))
+    }
+
+    fn commit(&self, switch: Switch) -> io::Result<()> {
+        self.store.write(switch.batch)?;
+        let mut directory = self.directory.write();
+        for (group, range) in switch.removed {
+            directory.remove(&range.place(group));
+        }
+        directory.extend(switch.added.into_iter().map(|(group, range)| (range.place(group), range.descriptor)));
+        Ok(())
+    }
+}
+
+pub(super) fn parse<T: DeserializeOwned>(row: &[u8]) -> io::Result<T> {
+    decode(row).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.detail))
+}

@@ -1,0 +1,58 @@
+//! Splits by size, the spreading of ranges, and the size of their logs.
+
+use crate::support::*;
+use longboat::HostId;
+use longboat_ranges::{Kv, Ranges};
+use testkit::{until, wait_for};
+
+/// Waits until every range is known to have at most `bytes_max`, and returns their number.
+fn settled(kv: &Ranges<Kv>, bytes_max: u64) -> usize {
+    until("small ranges", || {
+        let ranges = kv.list(..).wait().unwrap();
+        let is_small = ranges.iter().all(|range| range.bytes.is_some_and(|bytes| bytes <= bytes_max));
+        (is_small && ranges.len() > 1).then_some(ranges.len())
+    })
+}
+
+#[test]
+fn ranges_split_as_they_grow_and_spread_to_a_new_host() {
+    let mut hosts = start(3, |_| store().split_bytes(16 << 10));
+    let kv = kv(&hosts[1]);
+    kv.create([1, 2, 3].map(HostId)).wait().unwrap();
+    let rows = fill(&kv, 0..100, 1_000);
+    wait_for("enough ranges", || settled(&kv, 16 << 10) >= 6);
+    assert!(kv.list(..).wait().unwrap().len() <= 14);
+    let new = hosts.add_host();
+    wait_for("replicas on the new host", || hosts[new].replicas().iter().any(|replica| !replica.applied.is_zero()));
+    assert_eq!(collect(crate::support::kv(&hosts[new]).scan(..)), rows);
+}
+
+#[test]
+fn a_lower_limit_splits_ranges_that_nobody_writes() {
+    let mut hosts = start(1, |_| store().split_bytes(1 << 20));
+    let rows = fill(&create::<Kv>(&hosts, "kv", 1), 0..60, 1_000);
+    wait_for("a measurement", || range_of(&kv(&hosts[1]), "").bytes > Some(40_000));
+    hosts.close(1);
+    hosts.open_with(1, |setup| install(setup, store().split_bytes(35_000)));
+    assert_eq!(settled(&kv(&hosts[1]), 35_000), 2);
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
+}
+
+#[test]
+fn overwrites_grow_neither_a_range_nor_its_log_nor_its_store() {
+    let (hosts, stores) = start_in_memory(1, store().split_bytes(8 << 10).log_bytes(16 << 10));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    let replica = hosts[1].replica(range_of(&kv, "").group).unwrap();
+    for _ in 0..300 {
+        kv.put("a", vec![0; 1_000]).wait().unwrap();
+        kv.put("b", "").wait().unwrap();
+        // Its reply is stored.
+        assert!(!kv.delete("missing").wait().unwrap());
+    }
+    wait_for("a short log", || {
+        kv.put("a", vec![0; 1_000]).wait().unwrap();
+        let info = replica.log_info(testkit::TIMEOUT).unwrap().wait().unwrap();
+        info.last.0 - info.first.0 < 60 && stores[1].bytes() < 2_000
+    });
+    assert_eq!(kv.list(..).wait().unwrap().len(), 1);
+}

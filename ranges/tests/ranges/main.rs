@@ -1,0 +1,11 @@
+//! The range store on real hosts, through its public API.
+#![allow(clippy::unwrap_used)]
+
+mod growth;
+mod kv;
+mod machines;
+mod operations;
+mod random;
+mod storage;
+mod support;
+mod watch;

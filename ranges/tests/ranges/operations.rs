@@ -1,0 +1,88 @@
+//! Backup, restore and recovery of a cluster of ranges.
+
+use crate::support::*;
+use longboat::{BackupOptions, HostId, RecoverOptions, RestoreOptions, RestorePlacement, restore_backup};
+use longboat_ranges::{Kv, KvCommand};
+use std::ops::ControlFlow;
+use std::path::Path;
+use testkit::{Hosts, TIMEOUT, temp_dir};
+
+fn back_up(hosts: &Hosts, dir: &Path) {
+    let backup = hosts[1].cluster().backup(dir, BackupOptions::default(), |_| ControlFlow::Continue(()));
+    assert!(backup.wait().unwrap().manifest.is_complete());
+}
+
+fn restore(hosts: &mut Hosts, ids: &[u64], dir: &Path, options: &RestoreOptions) {
+    for id in ids {
+        restore_backup(&hosts.config(*id), dir, options.clone(), |_| ControlFlow::Continue(())).unwrap();
+    }
+    ids.iter().for_each(|id| hosts.open(*id));
+}
+
+#[test]
+fn a_backup_restores_on_new_hosts_where_ranges_split_on() {
+    let (mut hosts, dir) = (start(3, |_| store().space::<Lists>("lists")), temp_dir());
+    let (first, lists) = (create::<Kv>(&hosts, "kv", 3), create::<Lists>(&hosts, "lists", 3));
+    let rows = fill(&first, 0..30, 100);
+    [10, 20].into_iter().for_each(|boundary| first.split_at(key(boundary)).wait().unwrap());
+    lists.write(("a".into(), 7)).wait().unwrap();
+    back_up(&hosts, dir.path());
+    hosts.close_all();
+
+    let ids = [(); 3].map(|()| hosts.add_closed());
+    let mut options = RestoreOptions::default();
+    options.placement = RestorePlacement::Onto(ids.map(HostId).into());
+    restore(&mut hosts, &ids, dir.path(), &options);
+    let restored = kv(&hosts[ids[0]]);
+    restored.create(ids.map(HostId)).wait().unwrap();
+    assert_eq!(collect(restored.scan(..)), rows);
+    assert_eq!(handle::<Lists>(&hosts[ids[1]], "lists").write(("a".into(), 8)).wait().unwrap(), 2);
+    restored.split_at(key(25)).wait().unwrap();
+    assert_eq!(restored.list(..).wait().unwrap().len(), 4);
+    verify(&hosts, &restored);
+}
+
+#[test]
+fn a_restore_in_place_undoes_later_writes_and_splits() {
+    let ((mut hosts, stores), dir) = (start_in_memory(3, store()), temp_dir());
+    let first = create::<Kv>(&hosts, "kv", 3);
+    let rows = fill(&first, 0..30, 100);
+    first.split_at(key(10)).wait().unwrap();
+    drop(first.watch("w", ..key(10)).wait().unwrap());
+    back_up(&hosts, dir.path());
+    [5, 20].into_iter().for_each(|boundary| first.split_at(key(boundary)).wait().unwrap());
+    fill(&first, 0..40, 1_000);
+    verify(&hosts, &first);
+    hosts.close_all();
+
+    let mut options = RestoreOptions::default();
+    options.remove_unknown_groups = true;
+    restore(&mut hosts, &[1, 2, 3], dir.path(), &options);
+    let restored = kv(&hosts[2]);
+    assert_eq!(collect(restored.scan(..)), rows);
+    assert_eq!(restored.list(..).wait().unwrap().len(), 2);
+    verify(&hosts, &restored);
+    assert!(stores.iter().all(|store| store.bytes() < 4_000));
+
+    let mut watch = restored.watch("w", ..key(10)).wait().unwrap();
+    restored.delete(key(7)).wait().unwrap();
+    let commands = [(); 2].map(|()| watch.next_timeout(TIMEOUT).unwrap().unwrap().command);
+    assert_eq!(commands, [None, Some(KvCommand::Delete { key: key(7).into() })]);
+}
+
+#[test]
+fn one_survivor_recovers_every_range() {
+    let mut hosts = start(3, |_| store());
+    let survivor = create::<Kv>(&hosts, "kv", 3);
+    [10, 20].into_iter().for_each(|boundary| survivor.split_at(key(boundary)).wait().unwrap());
+    let mut rows = fill(&survivor, 0..30, 100);
+    verify(&hosts, &survivor);
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+
+    let report = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
+    assert!(report.is_complete(), "{report:?}");
+    rows.extend(fill(&survivor, 30..40, 100));
+    survivor.split_at(key(30)).wait().unwrap();
+    hosts.restart(1);
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
+}

@@ -1,0 +1,129 @@
+//! A host's store: snapshots, crashes, a full disk, and stores that belong elsewhere.
+
+use crate::support::*;
+use longboat::OpenError;
+use longboat_ranges::{Kv, RangeStore};
+use std::fs;
+use std::path::Path;
+use testkit::{Hosts, assert_has, copy_dir, temp_dir, wait_for};
+
+#[test]
+fn a_large_range_moves_through_ingested_files_and_survives_a_restart() {
+    let mut hosts = start(2, |_| store().log_bytes(1 << 20));
+    let first = create::<Kv>(&hosts, "kv", 1);
+    let rows = fill(&first, 0..40, 500_000);
+    first.split_at(key(2)).wait().unwrap();
+    move_replica(&hosts[1], range_of(&first, &key(2)).group, 1, 2);
+    hosts.restart(2);
+    hosts.restart(1);
+    assert!(collect(kv(&hosts[1]).scan(..)) == rows);
+}
+
+#[test]
+fn a_host_that_missed_splits_catches_up_and_keeps_no_old_rows() {
+    let (mut hosts, stores) = start_in_memory(4, store().log_bytes(1 << 10));
+    let kv = create::<Kv>(&hosts, "kv", 3);
+    fill(&kv, 0..40, 1_000);
+    hosts.abort(3);
+    stores[3].lose_power(|_| 0);
+    [10, 30, 20].into_iter().for_each(|boundary| kv.split_at(key(boundary)).wait().unwrap());
+    let rows = fill(&kv, 0..40, 500);
+    hosts.open(3);
+    verify(&hosts, &kv);
+    assert!(stores[3].bytes() < 22_000, "{}", stores[3].bytes());
+
+    kv.list(..).wait().unwrap().iter().for_each(|range| move_replica(&hosts[1], range.group, 3, 4));
+    wait_for("an empty store", || stores[3].bytes() < 100);
+    assert_eq!(collect(kv.scan(..)), rows);
+}
+
+#[test]
+fn a_retry_gets_its_output_after_every_replica_has_restarted() {
+    let mut hosts = Hosts::in_memory(2, |setup| {
+        if setup.id == 1 {
+            install(setup, store().space::<Lists>("lists"));
+        }
+    });
+    hosts.connected();
+    let (local, remote) = (create::<Lists>(&hosts, "lists", 1), handle::<Lists>(&hosts[2], "lists"));
+    assert_eq!(remote.write(("a".into(), 1)).wait().unwrap(), 1);
+    hosts.network().intercept(|from, _, _| from == 1);
+    let unanswered = remote.write(("a".into(), 2));
+    wait_for("the command", || local.read("a".into()).wait().unwrap() == [1, 2]);
+    assert_eq!(local.write(("a".into(), 3)).wait().unwrap(), 3);
+    hosts.restart(1);
+    hosts.network().intercept(|_, _, _| false);
+    assert_eq!(unanswered.wait().unwrap(), 2);
+    assert_eq!(remote.read("a".into()).wait().unwrap(), [1, 2, 3]);
+}
+
+#[test]
+fn a_full_disk_stops_one_replica_and_loses_nothing() {
+    let (mut hosts, stores) = start_in_memory(3, store());
+    let kv = create::<Kv>(&hosts, "kv", 3);
+    let (mut rows, group) = (fill(&kv, 0..5, 10), range_of(&kv, "").group);
+    stores[3].set_full(true);
+    rows.extend(fill(&kv, 5..10, 10));
+    wait_for("the failure", || {
+        hosts[3].replica(group).is_err_and(|error| error.to_string().contains("no storage space"))
+    });
+    stores[3].set_full(false);
+    hosts.restart(3);
+    verify(&hosts, &kv);
+    assert_eq!(collect(kv.scan(..)), rows);
+}
+
+fn refusal(hosts: &mut Hosts, id: u64, store: RangeStore) -> String {
+    hosts.try_open_with(id, |setup| install(setup, store)).unwrap_err().to_string()
+}
+
+#[test]
+fn a_store_opens_only_with_its_own_data_directory() {
+    let dirs = temp_dir();
+    let (root, dir) = (dirs.path().to_owned(), |name: &str| dirs.path().join(name));
+    let mut hosts = start(3, move |id| store().log_bytes(1 << 10).directory(root.join(id.to_string())));
+    let rows = fill(&create::<Kv>(&hosts, "kv", 3), 0..20, 500);
+    hosts.close_all();
+    fs::create_dir(dir("old")).unwrap();
+    copy_dir(&dir("1"), &dir("old"));
+    hosts.open(1);
+    hosts.close(1);
+
+    let at = |path: &Path| store().directory(path);
+    assert_has(&refusal(&mut hosts, 1, at(&dir("2"))), "belongs to another data directory");
+    assert_has(&refusal(&mut hosts, 1, at(&dir("old"))), "one of them is an old copy");
+    assert_has(&refusal(&mut hosts, 1, at(&dir("mistyped"))), "it is empty, but the host has used one before");
+    assert_has(&refusal(&mut hosts, 1, store()), "ranges.paired");
+    assert!(!dir("mistyped").exists());
+
+    // The remedy for a lost store.
+    fs::remove_dir_all(dir("1")).unwrap();
+    fs::remove_file(hosts.dir(1).join("ranges.paired")).unwrap();
+    (1..=3).for_each(|id| hosts.open(id));
+    verify(&hosts, &kv(&hosts[2]));
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
+
+    hosts.wipe(3);
+    assert_has(&refusal(&mut hosts, 3, at(&dir("3"))), "move the store aside");
+}
+
+#[test]
+fn invalid_settings_are_refused_before_anything_is_written() {
+    let mut hosts = start(0, |_| store());
+    let id = hosts.add_closed();
+    for (store, message) in [
+        (store().space::<Kv>("kv"), "each factory needs its own name"),
+        (store().space::<Kv>(""), "1 to 48 ASCII letters"),
+        (store().split_bytes(0), "split_bytes"),
+        (store().rocksdb_options("no_such_option=1"), "no_such_option"),
+        (store().group_config(|config| config.heartbeat_interval_ms = 0), "heartbeat_interval_ms"),
+    ] {
+        let error = hosts.try_open_with(id, |setup| install(setup, store)).unwrap_err();
+        assert!(matches!(error, OpenError::Config(_)), "{error}");
+        assert_has(&error.to_string(), message);
+    }
+    assert!(!testkit::has_files(hosts.dir(id)));
+
+    hosts.open_with(id, |setup| install(setup, store().rocksdb_options("write_buffer_size=7M")));
+    assert_has(&fs::read_to_string(hosts.dir(id).join("ranges/LOG")).unwrap(), "write_buffer_size: 7340032");
+}

@@ -1,0 +1,116 @@
+//! Clusters and machines for the tests.
+
+use longboat::{GroupId, HostId, NodeHost, ReplicaId};
+use longboat_ranges::{Abort, Kv, MemoryStore, RangeInfo, RangeMachine, RangeStore, Ranges, Row, Rows, Scan, Span};
+use std::sync::Arc;
+use testkit::{Hosts, Setup, TIMEOUT, until};
+
+/// Each key has a list of numbers. A command appends one, and returns the list's new length.
+pub(crate) struct Lists;
+
+impl RangeMachine for Lists {
+    type Command = (String, u64);
+    type Output = usize;
+    type Query = String;
+    type Answer = Vec<u64>;
+
+    fn command_span((key, _): &(String, u64)) -> Span {
+        Span::key(key)
+    }
+
+    fn query_span(key: &String) -> Span {
+        Span::key(key)
+    }
+
+    fn apply(rows: &mut Rows, (key, item): (String, u64)) -> Result<usize, Abort> {
+        let list = [&rows.get(&key)?.unwrap_or_default()[..], &item.to_le_bytes()].concat();
+        rows.put(key, &list[..])?;
+        Ok(list.len() / 8)
+    }
+
+    fn lookup(rows: &Rows, key: String) -> Result<Vec<u64>, Abort> {
+        Ok(items(&rows.get(key)?.unwrap_or_default()))
+    }
+}
+
+pub(crate) fn items(list: &[u8]) -> Vec<u64> {
+    list.as_chunks().0.iter().map(|item| u64::from_le_bytes(*item)).collect()
+}
+
+/// A store with the key space `kv`, and fast elections.
+pub(crate) fn store() -> RangeStore {
+    let store = RangeStore::new().space::<Kv>("kv").cache_bytes(1 << 20).balance_leaders(false);
+    store.group_config(|config| (config.election_timeout_ms, config.heartbeat_interval_ms) = (500, 40))
+}
+
+pub(crate) fn install(setup: &mut Setup, store: RangeStore) {
+    setup.builder(|builder| builder.extension(store));
+}
+
+/// Starts hosts with the stores that `store` returns for their IDs.
+pub(crate) fn start(count: u64, store: impl Fn(u64) -> RangeStore + Send + Sync + 'static) -> Hosts {
+    Hosts::start(count, move |setup| install(setup, store(setup.id)))
+}
+
+/// Starts hosts with stores in memory. Index those by a host's ID.
+pub(crate) fn start_in_memory(count: u64, store: RangeStore) -> (Hosts, Arc<[MemoryStore]>) {
+    let stores: Arc<[_]> = (0..=count).map(|_| MemoryStore::default()).collect();
+    let shared = Arc::clone(&stores);
+    (start(count, move |id| store.clone().in_memory(&shared[id as usize])), stores)
+}
+
+pub(crate) fn handle<M: RangeMachine>(host: &NodeHost, name: &str) -> Ranges<M> {
+    Ranges::new(host, name).unwrap().with_timeout(TIMEOUT)
+}
+
+pub(crate) fn kv(host: &NodeHost) -> Ranges<Kv> {
+    handle(host, "kv")
+}
+
+/// Creates a key space on the first `replicas` hosts. No replica moves unless the test moves it.
+pub(crate) fn create<M: RangeMachine>(hosts: &Hosts, name: &str, replicas: u64) -> Ranges<M> {
+    hosts[1].cluster().init(longboat::InitOptions::default()).wait().unwrap();
+    let ranges = handle(&hosts[1], name);
+    ranges.create((1..=replicas).map(HostId)).wait().unwrap();
+    hosts[1].cluster().set_policy(longboat::PolicyChange::default().balance(false), TIMEOUT).wait().unwrap();
+    ranges
+}
+
+pub(crate) fn key(number: usize) -> String {
+    format!("k{number:05}")
+}
+
+/// Writes the keys with these numbers concurrently, and returns their rows.
+pub(crate) fn fill(kv: &Ranges<Kv>, numbers: std::ops::Range<usize>, value_bytes: usize) -> Vec<Row> {
+    let rows = Vec::from_iter(numbers.map(|number| (key(number).into_bytes(), vec![number as u8; value_bytes])));
+    for rows in rows.chunks(32) {
+        let calls = Vec::from_iter(rows.iter().map(|(key, value)| kv.put(key.clone(), value.clone())));
+        calls.into_iter().for_each(|call| call.wait().unwrap());
+    }
+    rows
+}
+
+pub(crate) fn collect<M: RangeMachine>(scan: Scan<M>) -> Vec<Row> {
+    scan.collect::<Result<_, _>>().unwrap()
+}
+
+pub(crate) fn range_of<M: RangeMachine>(ranges: &Ranges<M>, key: &str) -> RangeInfo {
+    ranges.list(Span::key(key)).wait().unwrap().remove(0)
+}
+
+pub(crate) fn move_replica(via: &NodeHost, group: GroupId, from: u64, to: u64) {
+    let members = via.locate_group(group, TIMEOUT).wait().unwrap().membership;
+    let old: ReplicaId = *members.hosts.iter().find(|(_, member)| member.host == HostId(from)).unwrap().0;
+    until("the move", || via.move_replica(group, old, HostId(to), None, TIMEOUT).wait().ok());
+}
+
+/// Checks that all replicas of each range have the same state.
+pub(crate) fn verify<M: RangeMachine>(hosts: &Hosts, ranges: &Ranges<M>) {
+    for RangeInfo { group, .. } in ranges.list(..).wait().unwrap() {
+        let verdict = until("a comparison of all replicas", || {
+            let replica = hosts.iter().find_map(|host| host.replica(group).ok().filter(|it| it.is_leader()))?;
+            replica.verify(TIMEOUT / 8).ok()?.wait().ok().filter(|verdict| verdict.not_compared.is_empty())
+        });
+        assert!(verdict.is_equal(), "group {group}: {verdict:?}");
+    }
+}
