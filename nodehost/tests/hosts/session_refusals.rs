@@ -1,8 +1,10 @@
 //! Retries of commands that an on-disk state machine has refused, after a restart has lost their outputs.
 
+use crate::older_store::older_store;
 use longboat::*;
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use testkit::*;
 
@@ -89,14 +91,18 @@ impl DiskMachine for Evens {
     }
 }
 
-#[test]
-fn a_retry_learns_of_the_refusal_after_restarts_and_compactions() {
-    let storage = Evens::default();
-    let mut hosts = Hosts::start(1, move |setup| {
-        let storage = storage.clone();
+fn open(count: u64) -> Hosts {
+    let storages = [(); 3].map(|()| Evens::default());
+    Hosts::start(count, move |setup| {
+        let storage = storages[setup.id as usize].clone();
         let factory = Factory::new("evens", move |_, _| Ok(OnDisk(storage.clone()))).on_delete(|_, _| Ok(()));
         setup.factories.push(factory.config(|group| group_config(group.0, 0)));
-    });
+    })
+}
+
+#[test]
+fn a_retry_learns_of_the_refusal_after_restarts_and_compactions() {
+    let mut hosts = open(1);
     hosts.create(GROUP, "evens", &[1]).unwrap();
     let group = |hosts: &Hosts| hosts.group::<OnDisk<Evens>>(1, GROUP);
     let mut session = group(&hosts).register_session(TIMEOUT).unwrap().wait().unwrap();
@@ -114,4 +120,33 @@ fn a_retry_learns_of_the_refusal_after_restarts_and_compactions() {
         group(&hosts).request_snapshot(compact, TIMEOUT).unwrap().wait().unwrap();
     }
     assert_eq!(hosts.read::<OnDisk<Evens>>(1, GROUP), 2);
+}
+
+fn files_under(path: &Path) -> Vec<Vec<u8>> {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flat_map(|entry| files_under(&entry.unwrap().path())).collect(),
+        Err(_) => vec![std::fs::read(path).unwrap()],
+    }
+}
+
+#[test]
+fn a_recovery_at_level_2_stores_no_refusal() {
+    let mut hosts = open(0);
+    for id in [hosts.add_closed(), hosts.add_closed()] {
+        older_store(&hosts.config(id), 2);
+        hosts.open(id);
+    }
+    hosts.create(GROUP, "evens", &[1, 2]).unwrap();
+    let group = hosts.group::<OnDisk<Evens>>(1, GROUP);
+    let mut session = until("a session", || group.register_session(TIMEOUT).ok()?.wait().ok());
+    let series = session.begin().unwrap();
+    until("the command", || group.propose_in(&session, series, 3, TIMEOUT).ok()?.wait().ok());
+    hosts.abort(2);
+    hosts[1].cluster().recover(RecoverOptions::new([HostId(2)]).timeout(TIMEOUT)).wait().unwrap();
+    assert_eq!(hosts[1].finalized_level(), 2);
+    hosts.close(1);
+    let snapshots = files_under(&hosts.dir(1).join("snapshots")).concat();
+    // A session table begins with its version and its number of sessions.
+    let has_table = |version| snapshots.windows(8).any(|bytes| bytes == [version, 0, 0, 0, 1, 0, 0, 0]);
+    assert_eq!([5, 6].map(has_table), [true, false]);
 }
