@@ -302,8 +302,14 @@ impl Changer {
             }
             self.check_after(m)?;
             let change = ConfigChange::remove(replica);
-            self.check_quorum(group, &change, None).await?;
-            if let Err(error) = self.propose(leader, group, change).await {
+            let remaining = self.check_quorum(group, &change, None).await?;
+            // The log is not enough: a replica acknowledges a snapshot that it may never be able to recover from.
+            let has_state = |voter: &HostedReplica| voter.applied >= m.change_id.max(Index(1));
+            if group.replica == replica
+                && !remaining.iter().any(|voter| !m.is_witness(voter.replica) && has_state(voter))
+            {
+                self.op.pause(&format!("no voter other than replica {replica} has the group's state")).await?;
+            } else if let Err(error) = self.propose(leader, group, change).await {
                 self.op.retry(error).await?;
             }
         }
@@ -317,21 +323,27 @@ impl Changer {
     }
 
     /// Checks that a change of the voters leaves a majority of them running. `new` is about to be started.
-    async fn check_quorum(&self, group: &HostedReplica, change: &ConfigChange, new: Option<ReplicaId>) -> Result<()> {
+    /// Returns the voters that run, or none if the change leaves the voters as they are.
+    async fn check_quorum(
+        &self,
+        group: &HostedReplica,
+        change: &ConfigChange,
+        new: Option<ReplicaId>,
+    ) -> Result<Vec<HostedReplica>> {
         let after = changer::apply(&group.membership, change).map_err(PlacementError::Refused)?;
         if after.voters == group.membership.voters {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let hosts: Vec<_> = after.voters.iter().filter_map(|id| after.host_of(*id)).collect();
         let answers = self.op.ask_all::<Inspection>(hosts, &Ask::Inspect { group: self.group, machine: None }).await;
-        let runs = |id: &&ReplicaId| {
-            let answer = after.host_of(**id).and_then(|host| answers.get(&host)?.as_ref().ok());
-            let hosted = answer.and_then(|answer| answer.replica.as_ref()).filter(|hosted| hosted.replica == **id);
-            Some(**id) == new
-                || (hosted.is_some_and(|h| h.state == HostedState::Running) && !group.fenced.contains(*id))
+        let running = |id: &ReplicaId| {
+            let hosted = answers.get(&after.host_of(*id)?)?.as_ref().ok()?.replica.clone()?;
+            (hosted.replica == *id && hosted.state == HostedState::Running && !group.fenced.contains(id))
+                .then_some(hosted)
         };
-        let has_quorum = after.voters.iter().filter(runs).count() > after.voters.len() / 2;
-        if has_quorum { Ok(()) } else { Err(PlacementError::WouldLoseQuorum) }
+        let running: Vec<_> = after.voters.iter().filter(|id| Some(**id) != new).filter_map(running).collect();
+        let count = running.len() + usize::from(new.is_some_and(|new| after.voters.contains(&new)));
+        if count > after.voters.len() / 2 { Ok(running) } else { Err(PlacementError::WouldLoseQuorum) }
     }
 
     async fn propose(&mut self, leader: HostId, group: &HostedReplica, change: ConfigChange) -> Result<()> {

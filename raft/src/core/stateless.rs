@@ -6,10 +6,10 @@
 //!
 //! Invariant: it hands out no entry. Before it campaigns, it scans the committed ones for membership changes.
 
-use super::{Core, Guard};
+use super::{Core, Guard, Role};
 use crate::ids::{Index, LogPos, ReplicaId};
 use crate::log::run::EntryKind;
-use crate::membership::changer::ConfigChange;
+use crate::membership::changer::{self, ChangeError, ConfigChange};
 
 impl Core {
     /// Whether this replica lacks only its state, and can bring a candidate whose log ends at `last` up to date.
@@ -25,6 +25,17 @@ impl Core {
     pub(super) fn has_supplied_all_it_can(&self) -> bool {
         let timeout = self.config.election_timeout_nanos;
         self.guard != Guard::None && self.peers.iter().all(|peer| self.now.nanos_since(peer.acked_at) >= timeout)
+    }
+
+    /// Refuses a change after which every voter that could lead would be waiting for this leader's snapshot.
+    pub(super) fn check_state_remains(&self, change: &ConfigChange) -> Result<(), ChangeError> {
+        let lacks_state = |id| self.progress(id).is_some_and(|peer| peer.lacks_state());
+        if self.role != Role::Leader || !self.membership.replicas().any(lacks_state) {
+            return Ok(());
+        }
+        let after = changer::apply(&self.membership, change)?;
+        let can_lead = after.voters.iter().any(|id| !after.is_witness(*id) && !lacks_state(*id));
+        if can_lead { Ok(()) } else { Err(ChangeError::NoVoters) }
     }
 
     /// The last index whose membership changes are in effect.

@@ -396,3 +396,18 @@ fn a_deferred_claim_answers_its_proposer() {
     stores[1].occupy(None);
     assert_eq!(claim.wait(), Ok(1));
 }
+
+#[test]
+fn the_only_voter_with_state_is_not_removed() {
+    let (hosts, stores) = open(3);
+    [2, 3].into_iter().for_each(|id| stores[id].occupy(Some(50..60)));
+    create(&hosts, 3).wait().unwrap();
+    write(&hosts, 1, PARENT, 10);
+    hosts[1].remove_replica(PARENT, ReplicaId(1), None, Duration::from_secs(2)).wait().unwrap_err();
+    assert_eq!(hosts.read::<Keys>(1, PARENT), [10]);
+    assert_eq!(hosts[1].replica(PARENT).unwrap().membership().voters.len(), 3);
+
+    [2, 3].into_iter().for_each(|id| stores[id].occupy(None));
+    hosts[1].remove_replica(PARENT, ReplicaId(1), None, TIMEOUT).wait().unwrap();
+    assert_eq!(hosts.read::<Keys>(3, PARENT), [10]);
+}
