@@ -87,6 +87,9 @@ impl Placement {
 
     /// Returns whether data remains, because no factory manages the replica.
     pub(crate) async fn discard(self: &Arc<Self>, group: GroupId, replica: ReplicaId, deadline: Time) -> Result<bool> {
+        while self.host.group(group).is_some_and(|own| !own.is_closed() && own.published.awaits_last_results()) {
+            self.sleep(LOCAL_POLL).await?;
+        }
         let _claim = self.claim(group, deadline).await?;
         let hosted = self.host.hosted_replica(group).filter(|hosted| hosted.replica == replica);
         if hosted.as_ref().is_some_and(|hosted| hosted.machine.is_none()) {

@@ -30,6 +30,8 @@ pub struct Published {
     pub(crate) needs_snapshot: AtomicBool,
     /// A member has another origin, and no leader has confirmed this replica's yet.
     pub(crate) origin_disputed: AtomicBool,
+    /// The replica is removed, and runs only until its proposals have their results.
+    pub(crate) awaits_last_results: AtomicBool,
     /// The read chunks dequeued by the step worker, as of the last ready handling.
     pub(crate) reads_taken: AtomicU64,
     /// The read chunks answered by the apply worker.
@@ -42,6 +44,11 @@ impl Published {
     /// The current term.
     pub fn term(&self) -> Term {
         Term(self.term.load(Ordering::Acquire))
+    }
+
+    /// Whether the replica is removed, and will stop by itself once its proposals have their results.
+    pub fn awaits_last_results(&self) -> bool {
+        self.awaits_last_results.load(Ordering::Acquire)
     }
 
     /// The leader's term and replica, if one is known.

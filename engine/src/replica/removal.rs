@@ -2,25 +2,30 @@
 //!
 //! A removed replica is sent no entry after its removal, so it could not learn the outcome of a proposal there. It takes
 //! no proposal once it knows that it is leaving, and the leader refuses those that it has forwarded too late. After its
-//! removal notice it keeps running, briefly, until the earlier ones have their results.
+//! removal notice it keeps running until the earlier ones have their results.
 
 use crate::replica::Replica;
 use crate::util::NEVER;
 use longboat_raft::{Body, Index, Message, RefusedReason, ReplicaId, Run, Term, Time};
+use std::sync::atomic::Ordering;
 
-/// The longest that a removed replica waits for the results of its proposals.
+/// How long a removed replica waits for the leader to commit or refuse its proposals.
 const RESULTS_WAIT_NANOS: u64 = 500_000_000;
+/// The longest that it waits for a state machine that is behind.
+const APPLY_WAIT_NANOS: u64 = 20_000_000_000;
 
 /// A replica's notice that it is removed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RemovalNotice {
     change: Index,
     stop_at: Time,
+    /// Until when a slow state machine may postpone `stop_at`.
+    limit: Time,
 }
 
 impl RemovalNotice {
     pub(super) fn new(now: Time, change: Index) -> Self {
-        Self { change, stop_at: now.plus_nanos(RESULTS_WAIT_NANOS) }
+        Self { change, stop_at: now.plus_nanos(RESULTS_WAIT_NANOS), limit: now.plus_nanos(APPLY_WAIT_NANOS) }
     }
 }
 
@@ -30,7 +35,7 @@ impl Replica {
         self.cold.removed.map(|notice| notice.change)
     }
 
-    /// When a removed replica stops at the latest.
+    /// When a removed replica stops, unless its state machine is still behind.
     pub(super) fn removal_deadline(&self) -> Time {
         self.cold.removed.map_or(NEVER, |notice| notice.stop_at)
     }
@@ -39,7 +44,15 @@ impl Replica {
     pub(crate) fn awaits_last_results(&mut self, now: Time) -> bool {
         self.shared.notify_when_applied(self.core.handed());
         self.take_applied();
-        now < self.removal_deadline() && self.tracker.has_proposals()
+        if let Some(notice) = self.cold.removed.filter(|notice| notice.stop_at <= now)
+            && self.core.applied_index() < self.core.commit()
+        {
+            let stop_at = now.plus_nanos(RESULTS_WAIT_NANOS).min(notice.limit);
+            self.cold.removed = Some(RemovalNotice { stop_at, ..notice });
+        }
+        let awaits = now < self.removal_deadline() && self.tracker.has_proposals();
+        self.shared.published.awaits_last_results.store(awaits, Ordering::Release);
+        awaits
     }
 
     /// Whether this replica could not learn the outcome of a new proposal.

@@ -4,6 +4,7 @@ use super::GROUP;
 use super::machines::{Bag, Texts};
 use longboat::*;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use testkit::*;
 
 const WRITERS: usize = 32;
@@ -65,4 +66,25 @@ fn a_client_passes_over_its_own_follower_while_that_is_being_replaced() {
     [follower, 4].into_iter().for_each(|id| hosts.probe(id).release());
     assert_eq!(outcomes, [Ok(1), Ok(2)]);
     moving.wait().unwrap();
+}
+
+#[test]
+fn a_removed_replica_waits_for_its_slow_state_machine() {
+    let hosts = Hosts::start(3, |setup| {
+        let steady = |group: GroupId| GroupConfig { election_timeout_ms: 3000, ..group_config(group.0, 0) };
+        setup.factory_with::<Bag>("bag", |factory| factory.config(steady));
+    });
+    hosts.create(GROUP, "bag", &[1, 2, 3]).unwrap();
+    let leader = hosts.leader(GROUP);
+    let (follower, other) = (nth_after(leader, 1), nth_after(leader, 2));
+    hosts.probe(follower).hold(Call::Apply);
+    let output = hosts.group::<Bag>(follower, GROUP).propose(7, TIMEOUT).unwrap();
+    wait_for("the commit", || hosts.group::<Bag>(other, GROUP).stale_read(7).is_ok_and(|count| count == 1));
+    let removal = hosts[leader].remove_replica(GROUP, ReplicaId(follower), None, TIMEOUT);
+    wait_for("the removal", || !hosts[other].replica(GROUP).unwrap().membership().contains(ReplicaId(follower)));
+    // Longer than a removed replica waits for its leader, and than its host waits for the notice.
+    std::thread::sleep(Duration::from_secs(2));
+    hosts.probe(follower).release();
+    assert_eq!(output.wait(), Ok(1));
+    removal.wait().unwrap();
 }
