@@ -39,6 +39,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tasks::{Task, Tasks};
 
+/// The unsent replies that may wait for a peer, however little memory the host has.
+const REPLY_BYTES_MIN: usize = 256 << 20;
+/// A reply of this size is announced on the control lane, so that its caller does not take a slow link for a loss.
+const ANNOUNCED_BYTES: usize = 256 << 10;
+/// The status of that announcement, and the feature level that understands it.
+const ANNOUNCED: u8 = 5;
+const ANNOUNCED_LEVEL: u32 = 3;
 /// A frame ends at this size, so that the transport can refuse part of a backlog and appends can interleave.
 const FRAME_BYTES: usize = 1 << 20;
 /// The minimum interval between scans for expired calls, and between attempts to send a reply.
@@ -82,6 +89,8 @@ pub struct Calls {
     /// Whether any peer was silent at the last ping.
     has_silent: AtomicBool,
     /// `None` once the host has closed.
+    /// The most bytes of unsent replies per peer. Requests that take turns reach it only if their replies grow suddenly.
+    reply_bytes_max: usize,
     state: Mutex<Option<State>>,
 }
 
@@ -110,6 +119,7 @@ impl Calls {
         (host, store, incarnation): (HostId, StoreId, u64),
         clock: Arc<dyn Clock>,
         transport: Weak<dyn Transport>,
+        memory_bytes_max: u64,
     ) -> Arc<Self> {
         let (signalled, state) = (AtomicBool::new(false), Mutex::new(Some(State::default())));
         Arc::new(Self {
@@ -120,6 +130,9 @@ impl Calls {
             transport,
             signalled,
             has_silent: AtomicBool::new(false),
+            reply_bytes_max: usize::try_from(memory_bytes_max.saturating_mul(2))
+                .unwrap_or(usize::MAX)
+                .max(REPLY_BYTES_MIN),
             state,
         })
     }
@@ -282,7 +295,12 @@ impl Calls {
         turn: Option<Access>,
         outcome: Result<Bytes, CallError>,
     ) {
-        if self.with(|state| state.peers.entry(to).or_default().reply(id, request_bytes, turn, outcome)).is_some() {
+        if self
+            .with(|state| {
+                state.peers.entry(to).or_default().reply(id, request_bytes, turn, outcome, self.reply_bytes_max)
+            })
+            .is_some()
+        {
             self.signal();
         }
     }
@@ -325,14 +343,17 @@ impl Calls {
                     tracing::error!(service, reason = panic_text(&*panic), "a call handler panicked");
                 }
             }
-            CallKind::Reply { status } if (id.store, id.incarnation) == (self.store, self.incarnation) => {
+            // A late reply to an earlier incarnation.
+            CallKind::Reply { .. } if (id.store, id.incarnation) != (self.store, self.incarnation) => {}
+            CallKind::Reply { status: ANNOUNCED } => {
+                self.with(|state| state.peers.get_mut(&from).map(|peer| peer.announced(id.number)));
+            }
+            CallKind::Reply { status } => {
                 let replied = |state: &mut State| state.peers.get_mut(&from)?.replied(now, id.number, payload.len());
                 if let Some(caller) = self.with(replied).flatten() {
                     caller.complete(0, std::iter::once(Ok(CallError::from_status(status).map_or(Ok(payload), Err))));
                 }
             }
-            // A late reply to an earlier incarnation.
-            CallKind::Reply { .. } => {}
         }
     }
 
@@ -446,6 +467,12 @@ impl Calls {
 
     /// Sends one frame. If the transport refuses it, its requests fail and its replies join the backlog.
     fn send(&self, now: Time, transport: &dyn Transport, to: HostId, records: &[CallRecord]) {
+        let is_large = |record: &&CallRecord| record.payload.len() >= ANNOUNCED_BYTES;
+        for reply in records.iter().filter(is_large).filter(|record| matches!(record.kind, CallKind::Reply { .. })) {
+            if transport.peer_level(to) >= Some(ANNOUNCED_LEVEL) {
+                send_control(transport, to, reply.id, CallKind::Reply { status: ANNOUNCED });
+            }
+        }
         let frame = CallRecord::encode(records);
         let sent = transport.send(to, Lane::Bulk, std::slice::from_ref(&frame));
         let error = match sent {

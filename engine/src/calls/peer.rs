@@ -16,8 +16,6 @@ use std::sync::Arc;
 const CALLS_MAX: usize = 16 << 10;
 /// The most bytes of requests in flight per peer and direction.
 const BYTES_MAX: usize = 64 << 20;
-/// The most bytes of unsent replies per peer. Requests that take turns reach it only if their replies grow suddenly.
-const REPLY_BYTES_MAX: usize = 256 << 20;
 /// The link from a peer is congested while this many bytes of replies keep arriving this late.
 const LATE_BYTES: usize = 64 << 10;
 const LATE_NANOS: u64 = 250_000_000;
@@ -114,6 +112,13 @@ impl Peer {
         self.client_calls -= usize::from(call.is_client);
         self.watched_calls -= usize::from(call.is_watched);
         Some(call.caller)
+    }
+
+    /// Lets a call wait as long as it may, because its reply is on the way.
+    pub(super) fn announced(&mut self, number: u64) {
+        if let Some(Call { wait, .. }) = self.calls.get_mut(&number) {
+            wait.timeout_nanos = wait.timeout_nanos.max(wait.limit.nanos_since(wait.made_at));
+        }
     }
 
     /// Ends the call that a reply answers, if any.
@@ -215,20 +220,22 @@ impl Peer {
         self.backlog.bytes() > 0 || self.turns.iter().any(Turns::has_waiting)
     }
 
-    /// Queues the reply to an admitted request, which may have had a turn. One that does not fit is replaced by an error.
+    /// Queues the reply to an admitted request, which may have had a turn. One that would take the unsent replies
+    /// beyond `unsent_bytes_max` is replaced by an error.
     pub(super) fn reply(
         &mut self,
         id: CallId,
         request_bytes: usize,
         turn: Option<Access>,
         outcome: Result<Bytes, CallError>,
+        unsent_bytes_max: usize,
     ) {
         self.served -= 1;
         self.served_bytes -= request_bytes;
         if let Some(access) = turn {
             self.turns[access as usize].replied(outcome.as_ref().map_or(0, Bytes::len));
         }
-        let room = REPLY_BYTES_MAX.saturating_sub(self.unsent_reply_bytes + self.backlog.bytes());
+        let room = unsent_bytes_max.saturating_sub(self.unsent_reply_bytes + self.backlog.bytes());
         let (status, payload) = match outcome {
             Ok(payload) if payload.len() <= room => (0, payload),
             Ok(_) => {

@@ -16,6 +16,8 @@ const FIRST_CREDITS: usize = 16;
 const IDLE_NANOS: u64 = 1_000_000_000;
 /// The credits that a reply leaves are worth at most this many bytes of replies like it.
 const WINDOW_BYTES: usize = 32 << 20;
+/// The most credits that are saved for requests yet to come, whose replies may be far larger.
+const SAVED_CREDITS_MAX: usize = 256;
 /// A reply earns as many credits as replies like it fit in this size, up to the limit.
 const GAIN_BYTES: usize = 256 << 10;
 const GAIN_MAX: usize = 16;
@@ -75,7 +77,7 @@ impl Turns {
     pub(super) fn replied(&mut self, bytes: usize) {
         let gain = (GAIN_BYTES / bytes.max(1)).clamp(1, GAIN_MAX);
         self.credits += if self.credits < self.waiting.len() { gain } else { 1 };
-        self.credits = self.credits.min(WINDOW_BYTES / bytes.max(1));
+        self.credits = self.credits.min(WINDOW_BYTES / bytes.max(1)).min(SAVED_CREDITS_MAX.max(self.waiting.len()));
         (self.stalled_at, self.stall_credits) = (None, gain);
     }
 

@@ -78,8 +78,13 @@ impl StateMachine for Bulky {
     }
 }
 
-/// Makes all requests at once from a host without replicas. Returns how many answers were made, and how many sent.
-fn answers(request: fn(&Client<Bulky>, u64) -> PendingRequest<Bytes>) -> [usize; 2] {
+/// Makes the small requests and then the large ones, each all at once, from a host without replicas. Returns how many
+/// large answers were made, and how many sent. The link takes the first of them after `delay`.
+fn answers(
+    [small, large]: [usize; 2],
+    delay: Duration,
+    request: fn(&Client<Bulky>, u64) -> PendingRequest<Bytes>,
+) -> [usize; 2] {
     let (link, answers) = (Arc::new(Link::default()), Arc::new(AtomicUsize::new(0)));
     let shared = Arc::clone(&link);
     let hosts = Hosts::start(2, move |setup| {
@@ -90,7 +95,10 @@ fn answers(request: fn(&Client<Bulky>, u64) -> PendingRequest<Bytes>) -> [usize;
     hosts.host(1).serve_clients::<Bulky>("bulky").unwrap();
     let client = hosts.host(2).client::<Bulky>("bulky").unwrap();
     until("a small reply", || request(&client, 0).wait().ok());
-    let pending: Vec<_> = (0..REQUESTS).map(|_| request(&client, REPLY_BYTES as u64)).collect();
+    let earlier: Vec<_> = (0..small).map(|_| request(&client, 0)).collect();
+    earlier.into_iter().for_each(|reply| drop(reply.wait().unwrap()));
+    *link.busy_until.lock() = Some(Instant::now() + delay);
+    let pending: Vec<_> = (0..large).map(|_| request(&client, REPLY_BYTES as u64)).collect();
     pending.into_iter().for_each(|reply| assert_eq!(reply.wait().map(|bytes| bytes.len()), Ok(REPLY_BYTES)));
     // The sender counts the last reply after delivering it, under this lock.
     let _sent = link.busy_until.lock();
@@ -99,13 +107,30 @@ fn answers(request: fn(&Client<Bulky>, u64) -> PendingRequest<Bytes>) -> [usize;
 
 #[test]
 fn reads_wait_for_the_link_instead_of_being_repeated() {
-    let counts = answers(|client, bytes| client.read(GroupId(1), &bytes, TIMEOUT));
+    let counts = answers([0, REQUESTS], Duration::ZERO, |client, bytes| client.read(GroupId(1), &bytes, TIMEOUT));
     // If a host is paused for a second, the few reads that it has begun are repeated.
     assert!(counts.iter().all(|count| *count < REQUESTS * 3 / 2), "{counts:?}");
 }
 
 #[test]
 fn the_output_of_each_command_is_sent_once() {
-    let counts = answers(|client, bytes| client.without_sessions().propose(GroupId(1), &bytes, TIMEOUT));
+    let counts = answers([0, REQUESTS], Duration::ZERO, |client, bytes| {
+        client.without_sessions().propose(GroupId(1), &bytes, TIMEOUT)
+    });
     assert_eq!(counts, [REQUESTS; 2]);
+}
+
+#[test]
+fn large_outputs_arrive_after_many_small_ones() {
+    let counts = answers([3000, 300], Duration::ZERO, |client, bytes| {
+        client.without_sessions().propose(GroupId(1), &bytes, TIMEOUT)
+    });
+    assert_eq!(counts, [300; 2]);
+}
+
+#[test]
+fn a_read_waits_for_a_reply_that_takes_longer_than_its_attempt() {
+    let counts = || answers([0, 4], Duration::from_secs(3), |client, bytes| client.read(GroupId(1), &bytes, TIMEOUT));
+    // A host that is paused for a second before its lookups makes them twice.
+    wait_for("a run without repeats", || counts() == [4; 2]);
 }
