@@ -221,7 +221,8 @@ fn certified_key(chain: Vec<CertificateDer<'static>>, pem: &[u8]) -> Result<Cert
         Err(rustls::Error::InconsistentKeys(_)) => Err(mismatch()),
         Err(_) => match ec_key::with_public_key(&key, &chain[0]) {
             Some(key) => CertifiedKey::from_der(chain, key, &PROVIDER).map_err(|_| mismatch()),
-            None => Err("the key must be RSA with 2,048 to 4,096 bits, ECDSA on P-256 or P-384, or Ed25519".to_owned()),
+            None => Err("the key must be RSA with 2,048 to 4,096 bits, ECDSA on P-256 or P-384, or Ed25519; convert an ECDSA key that \
+                has explicit curve parameters with `openssl ec -param_enc named_curve`, and issue its certificate again".to_owned()),
         },
     }
 }
