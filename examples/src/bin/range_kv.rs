@@ -231,7 +231,10 @@ fn run(options: &Options) -> Result {
     runtime.shutdown_background();
     outcome?;
     server.host.close(TIMEOUT)?;
-    pairing.renew()
+    if let Err(error) = pairing.renew() {
+        tracing::warn!(%error, "cannot renew the pairing; the store and the data directory still match");
+    }
+    Ok(())
 }
 
 fn main() -> ExitCode {
