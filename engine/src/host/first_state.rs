@@ -6,8 +6,8 @@ use crate::host::start::{Start, Starter};
 use crate::replica::Replica;
 use longboat_logdb::{Bootstrap, GroupState, ReadError, Record, SnapshotRecord, Update};
 use longboat_raft::{
-    EntryKind, Fingerprint, GroupId, HardState, HostId, Index, LogPos, Membership, Origin, ReplicaId, Run, RunBuilder,
-    Term, stable_hash,
+    EntryKind, Fingerprint, GroupId, HardState, History, HostId, Index, LogPos, Membership, Origin, ReplicaId, Run,
+    RunBuilder, Term, stable_hash,
 };
 
 /// The position of a group's first command. It is not committed yet, but every replica that can lead has it: the
@@ -76,8 +76,9 @@ pub(super) fn initial_state(
         }
         Start::Join => Membership::default(),
         Start::Snapshot(record, fingerprint) | Start::InPlace(record, fingerprint) => {
-            return Ok(state_of(*record, fingerprint, group, replica));
+            return Ok(state_of(*record, History::new(FIRST_EPOCH, fingerprint), group, replica));
         }
+        Start::Import(record, history) => return Ok(state_of(*record, history, group, replica)),
         Start::Restart => return Err(StartError::NotFound(group)),
     };
     let fingerprint = if membership.hosts.is_empty() {
@@ -95,11 +96,11 @@ pub(super) fn initial_state(
 
 /// The state of a replica that starts from a snapshot. Only the snapshot holds the members, so an interrupted start
 /// leaves a joining replica, which decides nothing.
-fn state_of(record: SnapshotRecord, fingerprint: Fingerprint, group: GroupId, replica: ReplicaId) -> GroupState {
-    let pos = record.meta.pos;
+fn state_of(record: SnapshotRecord, history: History, group: GroupId, replica: ReplicaId) -> GroupState {
+    let (pos, epoch, fingerprint) = (record.meta.pos, history.epoch(), history.fingerprint());
     GroupState {
         group,
-        bootstrap: Bootstrap { replica, epoch: FIRST_EPOCH, fingerprint, ..Bootstrap::default() },
+        bootstrap: Bootstrap { replica, epoch, fingerprint, ..Bootstrap::default() },
         hard_state: HardState { term: pos.term, commit: pos.index, ..HardState::default() },
         snapshot: Some(record),
         start: pos,

@@ -4,7 +4,7 @@ pub mod first_state;
 pub(crate) mod load_log;
 pub(crate) mod open_machine;
 pub mod poller;
-pub(crate) mod recovery;
+pub mod recovery;
 mod restart_check;
 mod split;
 pub mod start;

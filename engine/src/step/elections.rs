@@ -9,7 +9,7 @@
 //! campaigns, but after all others, and leaves a quarter of the permits free for them. Deferred replicas are examined again
 //! whenever a suspicion changes.
 //!
-//! Invariant: a replica that wants to campaign is queued. Entries may be stale, and are checked when their turn comes.
+//! Invariant: a replica that wants to campaign is queued, unless it is an unchecked restore. Entries may be stale, and are checked when their turn comes.
 
 use crate::replica::Replica;
 use crate::replica::flow::Campaign;
@@ -58,6 +58,9 @@ impl Elections {
             if replica.flow.campaigns() > 0 && replica.core.leader().is_some() {
                 replica.flow.forget_campaigns();
             }
+            return;
+        }
+        if replica.shared.host.registry.unchecked.contains(replica.config.group) {
             return;
         }
         let has_quorum = may_reach_quorum(peers, replica);

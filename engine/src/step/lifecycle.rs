@@ -70,6 +70,7 @@ impl StepWorker {
     /// Unloads a replica. Queued requests were not applied; those in flight may have been.
     pub(super) fn unload(&mut self, slot: u32, queued: &RequestError, under_way: &RequestError) {
         let Some(mut replica) = self.table.remove(slot) else { return };
+        self.host.note_last_contact(&replica.shared);
         self.backpressure.release(&mut replica);
         self.handover.count_leader(&self.host, &mut replica, false);
         self.unindex(&mut replica);

@@ -8,9 +8,11 @@
 //!   records. Orphan removal spares it until those are durable.
 //! - A replica whose epoch an accepted order has ended never runs in it again.
 
+mod import;
 mod replay;
 mod report;
 
+pub use import::StagedReplica;
 pub use report::ReplicaLog;
 
 use crate::config::ReplicaConfig;

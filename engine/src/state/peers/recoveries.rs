@@ -5,10 +5,11 @@
 //! - A ban is permanent.
 //! - A group has one order per epoch: the first one that this host accepted. Only its `is_whole` may be withdrawn.
 
+use crate::group::GroupShared;
 use crate::state::HostShared;
 use crate::state::peers::fencing::{PeerFile, PeerStores};
 use longboat_logdb::GroupState;
-use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, ReplicaId, StoreId, crc};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, ReplicaId, StoreId, crc, stable_hash};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,6 +101,8 @@ pub struct Recoveries {
     unusable: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
     /// The later epoch for which a local replica of each group was stopped. Not durable.
     successors: Mutex<BTreeMap<GroupId, GroupEpoch>>,
+    /// For each replica that has stopped after following its group, a hash of the peers' incarnations then. Not durable.
+    contacts: Mutex<BTreeMap<GroupId, u64>>,
 }
 
 impl Recoveries {
@@ -122,6 +125,7 @@ impl Recoveries {
             has_bans,
             unusable: Mutex::default(),
             successors: Mutex::default(),
+            contacts: Mutex::default(),
         })
     }
 
@@ -277,6 +281,26 @@ impl HostShared {
     pub fn banned_hosts(&self) -> BTreeSet<HostId> {
         let named: Vec<HostId> = self.stores.recoveries.contents.read().banned.iter().map(|ban| ban.0).collect();
         named.into_iter().filter(|host| self.is_banned(*host)).collect()
+    }
+
+    /// Whether the group's replica has had a leader since a peer last started. If not, that peer may have imported a later
+    /// epoch without its knowledge. A running replica that once had a leader would have been told.
+    pub fn has_followed(&self, group: GroupId) -> bool {
+        let contact = self.stores.recoveries.contacts.lock().get(&group).copied();
+        self.group(group).is_some_and(|shared| shared.published.catch_up_target().is_some())
+            || contact.is_some_and(|then| then == self.peer_incarnations())
+    }
+
+    /// Keeps what [`Self::has_followed`] needs of a replica that stops.
+    pub(crate) fn note_last_contact(&self, shared: &GroupShared) {
+        if shared.published.catch_up_target().is_some() && !self.lifecycle.is_closing() {
+            let incarnations = self.peer_incarnations();
+            self.stores.recoveries.contacts.lock().insert(shared.group, incarnations);
+        }
+    }
+
+    fn peer_incarnations(&self) -> u64 {
+        stable_hash(self.stores.hosts().into_iter().filter_map(|host| Some(self.stores.standing(host)?.incarnation)))
     }
 
     /// The groups whose replicas have no state until another group on this host gives up its keys.

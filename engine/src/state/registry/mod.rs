@@ -16,6 +16,7 @@ pub(crate) mod machine_closes;
 pub mod placement_file;
 pub mod splits;
 mod tombstones;
+mod unchecked;
 mod unstarted;
 
 use crate::error::StartError;
@@ -31,6 +32,7 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use tombstones::Tombstones;
+pub use unchecked::Unchecked;
 
 /// The replicas of a host, by lifecycle state.
 #[derive(Default)]
@@ -48,6 +50,8 @@ pub struct ReplicaRegistry {
     quarantined: Mutex<AHashMap<GroupId, Quarantined>>,
     /// The replicas that stopped without being asked to or being removed.
     failed: Mutex<BTreeMap<GroupId, Failure>>,
+    /// The restored replicas that must not campaign yet.
+    pub unchecked: Unchecked,
 }
 
 struct Quarantined {
