@@ -17,6 +17,7 @@
 //! - [`restart`]: whether a host can stop, and whether it has all its replicas again.
 //! - [`view`]: the health, hosts and groups of the whole cluster.
 //! - [`recovery`]: brings back groups that have lost their quorum.
+//! - [`restore`]: brings back groups from a backup, and checks those that were restored offline.
 #![forbid(unsafe_code)]
 
 pub mod backup;
@@ -34,6 +35,7 @@ pub mod planner;
 pub mod rebalance;
 pub mod recovery;
 pub mod restart;
+pub mod restore;
 pub mod rpc;
 pub mod split;
 pub mod stream;

@@ -24,6 +24,7 @@ pub struct Node {
     methods: Mutex<BTreeMap<u8, Handler>>,
     pub(crate) catalog: OnceLock<crate::catalog::Local>,
     pub(crate) strays: Mutex<crate::upkeep::Strays>,
+    pub(crate) refusals: crate::restore::Refusals,
     pub(crate) sizes: crate::rebalance::Sizes,
     pub(crate) decommissions: crate::rebalance::Decommissions,
     pub(crate) controller: crate::controller::Published,
@@ -44,6 +45,7 @@ impl Node {
             methods: Mutex::default(),
             catalog: OnceLock::new(),
             strays: Mutex::default(),
+            refusals: Default::default(),
             sizes: Default::default(),
             decommissions: Default::default(),
             controller: Default::default(),
@@ -63,6 +65,7 @@ impl Node {
         });
         crate::view::serve(&node);
         crate::recovery::serve(&node);
+        crate::restore::serve(&node);
         node
     }
 

@@ -75,6 +75,10 @@ pub mod clusters {
     pub use longboat_cluster::recovery::{
         GroupRecovery, RecoverOptions, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport,
     };
+    pub use longboat_cluster::restore::{
+        OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
+        PendingRestore, RestoreOutcome, RestoredGroup,
+    };
     pub use longboat_cluster::upkeep::{InitOptions, InitReport, StrayReason, StrayReplica, StrayReport};
     pub use longboat_cluster::{Cluster, ClusterError, PendingCluster, view};
 }

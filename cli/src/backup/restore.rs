@@ -62,6 +62,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         hosts.map(RestorePlacement::Hosts).or(members.map(RestorePlacement::Members)).or(onto).unwrap_or_default();
     options.zones = restore.zones.into_iter().collect();
     options.epoch = epoch.map(GroupEpoch);
+    let is_selective = groups.is_some();
     options.groups = groups.map(|groups| groups.into_iter().map(GroupId).collect());
     options.allow_partial = allow_partial;
     options.allow_unknown_groups = allow_unknown_groups;
@@ -110,6 +111,11 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
                 "restore hosts {} with the same flags, then start them in any order",
                 hosts.join(",")
             ))?;
+        }
+        if is_selective {
+            out.line(
+                "they serve once the cluster has checked them; start the hosts, and see `longboat cluster health`",
+            )?;
         }
         if !report.unrestored.is_empty() && (report.hosts.is_empty() || !report.manifest.skipped.is_empty()) {
             out.line(super::abandon::unrestored_line(&report.unrestored))?;

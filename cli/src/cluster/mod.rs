@@ -12,6 +12,7 @@ pub(crate) mod hosts;
 mod init;
 mod recover;
 mod replace;
+mod restore;
 mod session;
 mod set;
 
@@ -59,6 +60,8 @@ subcommands! {
     Init(init::Init),
     /// Give a host's ID to a new machine at a new address, and rebuild its replicas there. Start the machine first.
     Replace(replace::Replace),
+    /// Bring back gone or deleted groups from a cluster backup, while the others serve.
+    Restore(restore::Restore),
     /// Show or change how the cluster repairs and balances itself.
     Set(set::Set),
     /// Bring back the groups that have lost their quorum for good. Acknowledged writes may be lost.

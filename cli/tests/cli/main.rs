@@ -13,6 +13,7 @@ mod paths;
 mod rebalance;
 mod recover;
 mod repair;
+mod restore;
 mod socket;
 mod splits;
 mod store;

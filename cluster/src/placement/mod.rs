@@ -72,7 +72,7 @@ pub struct Placement {
 }
 
 /// The exclusive right to start or delete a group's local replica.
-struct Claim(Arc<Placement>, GroupId);
+pub(crate) struct Claim(Arc<Placement>, GroupId);
 
 impl Drop for Claim {
     fn drop(&mut self) {
@@ -187,7 +187,7 @@ impl Placement {
         is_free.then(|| Claim(Arc::clone(self), group))
     }
 
-    async fn claim(self: &Arc<Self>, group: GroupId, deadline: Time) -> Result<Claim> {
+    pub(crate) async fn claim(self: &Arc<Self>, group: GroupId, deadline: Time) -> Result<Claim> {
         loop {
             if let Some(claim) = self.try_claim(group) {
                 return Ok(claim);

@@ -3,7 +3,9 @@
 use super::RecoverOptions;
 use super::plan::{Listing, Planner, Step};
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
-use super::service::{Accept, Ban, Check, Discard, Execute, Inspect, Inspected, List, ListDeferred, PAGE_GROUPS, Peek};
+use super::service::{
+    Accept, Ban, Check, Discard, Execute, Inspect, Inspected, List, ListDeferred, ListUnled, PAGE_GROUPS, Peek,
+};
 use crate::catalog::{GroupRecord, GroupState};
 use crate::rpc::{FanOut, Method};
 use crate::{ClusterError, Node};
@@ -171,6 +173,12 @@ impl Coordinator {
             match deferred {
                 Err(ClusterError::OlderBuild(_)) => {}
                 deferred => listing.add_deferred(host, deferred?),
+            }
+        }
+        for (host, unled) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &ListUnled)).all().await {
+            match unled {
+                Err(ClusterError::OlderBuild(_)) => {}
+                unled => listing.add_unled(host, unled?),
             }
         }
         Ok(listing)
@@ -363,13 +371,14 @@ impl Coordinator {
                         " (at a host of its parent, if it has one)"
                     };
                     let delete = format!("`longboat cluster delete-group {group}`{place}");
+                    let restore = if place.is_empty() { "`longboat cluster restore`" } else { "`longboat restore`" };
                     let remedy = match owners.get(&group) {
                         _ if is_catalog => "run `longboat cluster init --rebuild`".to_owned(),
                         Some(owner) => format!(
                             "group {owner} owns its keys again, as before their split; run {delete}, or restore both \
-                             with `longboat restore`"
+                             with {restore}"
                         ),
-                        None => format!("run `longboat restore`, or {delete}"),
+                        None => format!("run {restore}, or {delete}"),
                     };
                     (RecoveryOutcome::Gone, Some(format!("no surviving replica has its state; {remedy}")))
                 }

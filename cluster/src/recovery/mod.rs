@@ -11,7 +11,8 @@
 //! - An order is carried out only after all survivors have accepted it. A coordinator adopts any order that it meets,
 //!   so a group has one per epoch.
 //! - A deletion excuses only the life that it names, and earlier ones. The new epoch is above the catalog's, and the
-//!   survivor of another life than the catalog's is never whole.
+//!   survivor of another life than the catalog's is never whole. Without the catalog, neither is one that has had
+//!   no leader since some host started.
 //! - A superseded replica is deleted only after the new epoch has had a leader.
 //! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused.
 //!   So is one that lacks the split towards a later descendant, or may lack it because nothing records the groups between them.

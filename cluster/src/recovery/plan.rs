@@ -45,6 +45,8 @@ pub(super) struct Listing {
     parents: BTreeMap<GroupId, GroupId>,
     /// The replicas that have no state until another group on their host gives up its keys.
     deferred: BTreeSet<(GroupId, HostId)>,
+    /// The replicas that have had no leader since some host started, and so may have missed a later epoch.
+    unled: BTreeSet<(GroupId, HostId)>,
     /// The catalog's records, if it has answered.
     records: Option<BTreeMap<GroupId, GroupRecord>>,
 }
@@ -59,6 +61,10 @@ impl Listing {
 
     pub(super) fn add_deferred(&mut self, host: HostId, groups: BTreeSet<GroupId>) {
         self.deferred.extend(groups.into_iter().map(|group| (group, host)));
+    }
+
+    pub(super) fn add_unled(&mut self, host: HostId, groups: BTreeSet<GroupId>) {
+        self.unled.extend(groups.into_iter().map(|group| (group, host)));
     }
 
     /// Takes in the catalog's records. For each group whose parent no survivor has, finds the nearest ancestor that one has.
@@ -288,6 +294,9 @@ impl Planner<'_> {
             return Step::Refuse(reason);
         }
         let was_whole = order.as_ref().is_none_or(|order| open.is_some() || order.is_whole || !self.is_own(order));
+        // Without the catalog, only a replica that has followed the group knows that the lost hosts had no later epoch.
+        let is_confirmed = self.listing.records().is_some()
+            || survivors.latest().any(|log| !self.listing.unled.contains(&(group, log.host)));
         let is_whole = choice.is_whole && was_whole && is_current;
         let children = choice.log.splits.iter().filter(|child| !self.listing.has_state(**child));
         let may_lack_a_split = !is_whole || children.clone().next().is_some();
@@ -306,7 +315,7 @@ impl Planner<'_> {
             epoch,
             host: choice.log.host,
             replica: choice.log.replica,
-            is_whole,
+            is_whole: is_whole && is_confirmed,
             lost: self.named.clone(),
             children: children.map(|child| (*child, self.listing.next_epoch(*child).min(EPOCH_MAX))).collect(),
         })
@@ -325,16 +334,22 @@ impl Planner<'_> {
     pub(super) fn absorption(&self, gone: GroupId, steps: &BTreeMap<GroupId, Step>) -> Option<EpochOrder> {
         let listing = self.listing;
         let mut links = listing.line(gone).zip(listing.line(gone).skip(1));
-        let (child, owner) = links.find(|(_, parent)| listing.has_state(*parent))?;
-        let listed = || listing.groups.get(&owner).into_iter().flatten().map(|(_, listed)| listed);
-        // Only a replica that runs lists the splits in its log.
-        let is_done = |order: &&EpochOrder| self.is_own(order) && listing.has_leader(owner, order.epoch);
-        let done = || listed().filter_map(|listed| listed.order.as_ref()).find(is_done);
-        let order = steps.get(&owner).and_then(Step::order).or_else(done)?;
-        let has_split =
-            order.is_whole || order.children.contains_key(&child) || listed().any(|l| l.children.contains(&child));
-        let owner = GroupIdentity::new(owner, order.epoch);
-        (!has_split).then(|| EpochOrder::absorbed(gone, listing.next_epoch(gone), owner))
+        let listed = |group| listing.groups.get(&group).into_iter().flatten().map(|(_, listed)| listed);
+        let order_of = |group| {
+            // Only a replica that runs lists the splits in its log.
+            let is_done = |order: &&EpochOrder| self.is_own(order) && listing.has_leader(group, order.epoch);
+            let done = || listed(group).filter_map(|listed| listed.order.as_ref()).find(is_done);
+            steps.get(&group).and_then(Step::order).or_else(done)
+        };
+        // A group that is created again from its parent's log has none of its own splits.
+        let recreated = |group| order_of(*listing.parents.get(&group)?)?.children.get(&group).copied();
+        let (child, owner) = links.find(|(_, parent)| listing.has_state(*parent) || recreated(*parent).is_some())?;
+        let (epoch, has_split) = match order_of(owner) {
+            Some(order) => (order.epoch, order.is_whole || order.children.contains_key(&child)),
+            None => (recreated(owner)?, false),
+        };
+        let has_split = has_split || listed(owner).any(|listed| listed.children.contains(&child));
+        (!has_split).then(|| EpochOrder::absorbed(gone, listing.next_epoch(gone), GroupIdentity::new(owner, epoch)))
     }
 
     fn refusal(log: &ReplicaLog, survivors: Survivors<'_>, epoch: GroupEpoch) -> Option<String> {

@@ -1,4 +1,6 @@
 //! A survivor's side of a recovery. Every request is idempotent.
+//!
+//! A replica whose restore the cluster has refused is no survivor, and is left out.
 
 use crate::catalog::GroupPage;
 use crate::placement::PlacementError;
@@ -48,6 +50,7 @@ methods! {
     107: Discard -> () = discard;
     108: Peek -> GroupPage = peek;
     109: ListDeferred -> BTreeSet<GroupId> = list_deferred;
+    110: ListUnled -> BTreeSet<GroupId> = list_unled;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -92,6 +95,11 @@ pub(super) struct Listed {
 /// Lists the groups whose replicas wait for another group's keys. Builds before 0.1.3 lack it.
 #[derive(Serialize, Deserialize)]
 pub(super) struct ListDeferred;
+
+/// Lists the groups whose replicas may have missed a later epoch, for lack of a leader. Builds before 0.1.3
+/// lack it.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ListUnled;
 
 /// Describes the logs of groups. With an epoch, first stops the replica if it is in an earlier one.
 #[derive(Serialize, Deserialize)]
@@ -194,15 +202,17 @@ async fn ban(node: Arc<Node>, Ban { stores }: Ban, _: Context) -> Result<()> {
 }
 
 async fn list(node: Arc<Node>, List { after }: List, _: Context) -> Result<Vec<Listed>> {
-    let host = Arc::clone(node.host());
+    let (host, this) = (Arc::clone(node.host()), Arc::clone(&node));
     let page = move |starter: &Starter| {
-        let all = host.registry.groups().into_iter().chain(host.stores.recoveries.groups());
+        let replicas = host.registry.groups().into_iter().filter(|group| !this.refusals.contains(&host, *group));
+        let all = replicas.chain(host.stores.recoveries.groups());
         let groups: BTreeSet<GroupId> = all.filter(|group| Some(*group) > after).collect();
         let describe = |group| {
-            let lineage = starter.known_lineage(group);
+            let replica = host.hosted_replica(group).filter(|_| !this.refusals.contains(&host, group));
+            let lineage = replica.as_ref().map(|_| starter.known_lineage(group)).unwrap_or_default();
             Listed {
                 group,
-                replica: host.hosted_replica(group),
+                replica,
                 order: host.stores.recoveries.order(group),
                 parent: lineage.parent().map(|split| (split.parent, split.index)),
                 children: lineage.children().iter().map(|split| split.child).collect(),
@@ -217,6 +227,19 @@ async fn list_deferred(node: Arc<Node>, _: ListDeferred, _: Context) -> Result<B
     Ok(node.host().deferred_groups())
 }
 
+async fn list_unled(node: Arc<Node>, _: ListUnled, _: Context) -> Result<BTreeSet<GroupId>> {
+    let host = Arc::clone(node.host());
+    on_pool(&node, move |_| {
+        Ok(host
+            .registry
+            .groups()
+            .into_iter()
+            .filter(|g| !host.has_followed(*g) && !host.factories.is_catalog(*g))
+            .collect())
+    })
+    .await
+}
+
 async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) -> Result<Vec<Inspected>> {
     let host = Arc::clone(node.host());
     // With an order of that epoch, a replica in an earlier one may be a new member that has yet to hear from the group.
@@ -227,6 +250,9 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
     let mut states = Vec::new();
     for (group, _) in groups {
         let state = loop {
+            if node.refusals.contains(&host, group) {
+                break None;
+            }
             let (running, stored) = host.registry.find(group);
             let Some(running) = running else { break stored };
             if let Ok(pending) = running.request(call.deadline, |reply| AdminRequest::Log(LogRequest::Stored(reply)))

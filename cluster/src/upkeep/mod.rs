@@ -10,8 +10,8 @@ mod reconcile;
 mod voters;
 
 pub use init::{InitOptions, InitReport};
-pub(crate) use reconcile::Strays;
 pub use reconcile::{StrayReason, StrayReplica, StrayReport};
+pub(crate) use reconcile::{Strays, describe};
 
 use crate::catalog::{Catalog, REQUEST_TIMEOUT, Result};
 use crate::placement::{GroupLocation, PlacementError};

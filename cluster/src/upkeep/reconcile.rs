@@ -28,6 +28,8 @@ const SEARCH_DELAY_MIN: Duration = Duration::from_secs(2);
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The most strays that a host lists in one reply.
 const LISTED_MAX: usize = 100_000;
+/// The feature level from which all hosts can read [`StrayReason::RestoreRefused`].
+const REFUSED_LEVEL: u32 = 3;
 
 /// Why a replica does not belong to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +44,8 @@ pub enum StrayReason {
     Removed,
     /// Its group has the ID of another, which the catalog recorded first. It keeps running, and is never removed.
     Clash,
+    /// It was restored offline, and does not serve because another group owns its keys, or its epoch was used before.
+    RestoreRefused,
 }
 
 impl fmt::Display for StrayReason {
@@ -51,6 +55,7 @@ impl fmt::Display for StrayReason {
             Self::Deleted => "its group was deleted",
             Self::Removed => "removed from its group",
             Self::Clash => "another group has the same ID",
+            Self::RestoreRefused => "its restore is refused; see the host's log",
         })
     }
 }
@@ -127,6 +132,7 @@ async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
         }
         StrayReason::Deleted | StrayReason::Removed => true,
         StrayReason::Clash => false,
+        StrayReason::RestoreRefused => crate::restore::is_waiting(catalog.node.host(), stray.group),
     };
     if may_remove {
         placement.remove_obsolete(stray.group, stray.replica, stray.epoch).await?;
@@ -180,9 +186,17 @@ impl Node {
                 .hosted_replica(stray.group)
                 .is_some_and(|r| (r.replica, r.epoch) == (stray.replica, stray.epoch))
         };
-        let mut strays = self.strays.lock();
-        strays.retain(|_, stray| is_here(stray));
-        strays.values().copied().collect()
+        let mut strays = {
+            let mut compared = self.strays.lock();
+            compared.retain(|_, stray| is_here(stray));
+            compared.clone()
+        };
+        let can_name = self.host().finalized_level() >= REFUSED_LEVEL;
+        let (host, reason) = (self.rpc().id(), if can_name { StrayReason::RestoreRefused } else { StrayReason::Clash });
+        for HostedReplica { group, replica, epoch, .. } in self.refusals.replicas(self.host()) {
+            strays.insert(group, StrayReplica { host, group, replica, epoch, reason });
+        }
+        strays.into_values().collect()
     }
 }
 
@@ -253,7 +267,8 @@ fn version(hosted: &HostedReplica) -> Version {
     (hosted.history().0, hosted.membership.change_id)
 }
 
-fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
+/// The record that a replica reports.
+pub(crate) fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
     let members = &hosted.membership;
     let split = host.group(hosted.group).and_then(|shared| shared.lineage().parent());
     let is_sole_survivor = hosted.epoch > FIRST_EPOCH && members.hosts.len() == 1 && !members.removed.is_empty();
@@ -365,12 +380,13 @@ async fn remove_replaced(catalog: &Catalog, replicas: &[HostedReplica]) -> Resul
     Ok(())
 }
 
-/// Compares the reports with the catalog, and commits those that are new.
+/// Compares the reports with the catalog, and commits those that are new, except for unchecked restores.
 async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Result<Vec<Comparison>> {
     let query = Query::Compare(reports.clone());
     let comparisons: Vec<Comparison> = catalog.read(&query, 2 * REQUEST_TIMEOUT).await?;
     let new = reports.into_iter().zip(&comparisons).filter(|(_, comparison)| **comparison == Comparison::New);
-    let new = Vec::from_iter(new.map(|(report, _)| report));
+    let mut new = Vec::from_iter(new.map(|(report, _)| report));
+    new.retain(|(group, _)| !crate::restore::is_waiting(catalog.node.host(), *group));
     if new.is_empty() {
         return Ok(comparisons);
     }

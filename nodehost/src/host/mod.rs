@@ -326,6 +326,8 @@ impl NodeHost {
             .iter()
             .for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
         node.start_catalog(file.clone(), options.discovery.zone.clone()).map_err(longboat_logdb::OpenError::from)?;
+        longboat_cluster::restore::start(&node, file.clone(), !options.discovery.seeds.is_empty())
+            .map_err(longboat_logdb::OpenError::from)?;
         shared.metrics.set_recording(options.metrics.record_requests);
         if let Some(balancing) = options.leadership.balancing() {
             shared.leadership.balance(balancing);

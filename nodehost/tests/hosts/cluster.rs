@@ -6,5 +6,6 @@ mod controller;
 mod identity;
 mod recovery;
 mod replacement;
+mod restore;
 mod timelines;
 mod view;

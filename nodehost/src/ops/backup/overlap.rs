@@ -3,16 +3,20 @@
 //!
 //! A stored parent names its children, wherever they are, and a child names its parent. Where a split may predate
 //! lineage, or a link of the chain is not in this directory, every group that could be such a child is refused.
+//! What only other hosts know is checked by the running cluster, before the restored replicas campaign.
 
 use super::BackupDir;
-use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL};
-use crate::ops::import::outlives_deletion;
-use longboat_engine::{PlacementFile, Recoveries, stored_lineage};
+use super::cluster::read_intact_record;
+use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions};
+use crate::ops::import::{Planned, outlives_deletion};
+use longboat_cluster::restore::unchecked;
+use longboat_engine::{PeerFile, PlacementFile, Recoveries, stored_lineage};
 use longboat_logdb::{GroupState, LogReader};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Index};
 use longboat_rsm::lineage::{Lineage, Remains, SplitParent};
 use longboat_rsm::snapshot::SnapshotStore;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 /// The epoch of a group that has never been imported, such as a split's child.
 const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
@@ -202,4 +206,23 @@ impl Overlap<'_> {
         seen.retain(|group| !self.placement.is_deleted(*group) || is_back(*group));
         seen
     }
+}
+
+/// Lists the replicas that the running cluster must check: those that join groups which are not restored with them.
+pub(super) fn record_unchecked(
+    file: &PeerFile,
+    is_whole: bool,
+    options: &RestoreOptions,
+    planned: &[Planned],
+) -> io::Result<()> {
+    if is_whole {
+        return unchecked::write(file, &BTreeSet::new());
+    }
+    let mut groups = unchecked::read(file)?;
+    if options.groups.is_some() || read_intact_record(file)?.is_some() {
+        // A witness never campaigns.
+        let imported = planned.iter().filter(|plan| !plan.is_witness()).map(Planned::done);
+        groups.extend(imported.filter(|imported| !imported.was_done).map(|imported| imported.group));
+    }
+    unchecked::write(file, &groups)
 }

@@ -6,7 +6,7 @@
 use super::BackupDir;
 use super::Reporter;
 use super::cluster::{Layout, WholeCluster, read_intact_record, record_factories, take_led};
-use super::overlap::Overlap;
+use super::overlap::{Overlap, record_unchecked};
 use super::placement::Placer;
 use super::{
     BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, RestorePlacement, SkipCause, unrestored,
@@ -441,6 +441,7 @@ impl Restore<'_> {
         }
         self.disk.sync_dir(data_dir)?;
         unrestored::write(&file, &unrestored)?;
+        record_unchecked(&file, whole.is_some(), self.options, &groups)?;
         if let Some(cluster) = &manifest.cluster {
             record_factories(&placement, cluster, whole.is_some(), groups.iter().chain(&catalog), &leftovers)?;
         }

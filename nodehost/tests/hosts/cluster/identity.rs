@@ -209,12 +209,20 @@ fn the_builder_imports_a_recovered_and_deleted_group_in_a_new_epoch() {
 }
 
 #[test]
-fn a_group_that_a_new_host_restores_in_the_epoch_of_its_deletion_is_backed_up() {
+fn a_group_that_a_new_host_restores_in_the_epoch_of_its_deletion_waits_for_a_later_one() {
     let (mut hosts, dir) = recovered_and_deleted();
     let new = hosts.add_closed();
     restore(&hosts, new, &dir, only(G, &[new])).unwrap();
     hosts.open(new);
     hosts.connected();
+    let strays =
+        || hosts[1].cluster().stray_replicas(TIMEOUT).wait().map(|report| report.remaining).unwrap_or_default();
+    wait_for("the refusal", || strays().iter().any(|stray| stray.reason == StrayReason::RestoreRefused));
+    hosts.close(new);
+    let mut later = only(G, &[new]);
+    later.epoch = Some(GroupEpoch(3));
+    restore(&hosts, new, &dir, later).unwrap();
+    hosts.open(new);
     assert_eq!(count_of(&hosts, new, G), 1);
     let attempt = || hosts[1].cluster().backup(temp_dir(), BackupOptions::default(), proceed).wait().ok();
     let manifest = until("a complete backup", || Some(attempt()?.manifest).filter(BackupManifest::is_complete));

@@ -8,6 +8,7 @@ mod failure;
 mod progress;
 mod recovery;
 mod repair;
+mod restore;
 mod view;
 
 pub(super) use failure::Failure;
@@ -32,6 +33,7 @@ pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Repl
         "hosts" => call.run(view::hosts),
         "init" => call.run(catalog::init),
         "replace" => call.run(repair::replace),
+        "restore" => call.run(restore::restore),
         "set" => call.run(repair::set),
         "recover" => call.run(recovery::recover),
         _ => Err(Failure::invalid(format_args!("this host has no cluster request {name:?}"))),

@@ -1,0 +1,66 @@
+//! `longboat cluster restore`.
+
+use super::Session;
+use crate::text::Out;
+use crate::{Outcome, time_within};
+use longboat::{OnlineRestoreReport, RestoreOutcome, RestoredGroup};
+use serde_json::json;
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Restore {
+    /// A backup of this cluster. The host's process reads it.
+    #[arg(long, value_name = "DIR")]
+    from: PathBuf,
+    /// The groups to restore. By default, all of the backup's that are gone or were deleted.
+    #[arg(long, value_name = "IDS", value_delimiter = ',')]
+    groups: Option<Vec<u64>>,
+    /// Make every check and show the plan, but change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// How long the restore may take.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = time_within(1, 604_800_000))]
+    timeout: Duration,
+}
+
+impl Restore {
+    pub(super) fn run(self, host: &Session) -> Outcome<bool> {
+        let from = &self.from;
+        longboat::check_local_path(from)?;
+        let dir = std::path::absolute(from).map_err(|error| format!("invalid path {from:?}: {error}"))?;
+        let args = json!({
+            "dir": dir.to_str().ok_or_else(|| format!("the path {dir:?} is not UTF-8; use another directory"))?,
+            "groups": self.groups,
+            "dry_run": self.dry_run,
+            "timeout_ms": self.timeout.as_millis() as u64,
+        });
+        let (groups, mut fields) = host.request_rows("restore", args)?;
+        fields["groups"] = groups.into();
+        let report: OnlineRestoreReport = serde_json::from_value(fields.clone())?;
+        host.print(&fields, |out| print(out, &report))?;
+        Ok(report.is_complete())
+    }
+}
+
+fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
+    let verb = if report.dry_run { "to restore" } else { "restored" };
+    let row = |group: &RestoredGroup| {
+        let outcome = if group.outcome == RestoreOutcome::Resumed { "restored earlier" } else { verb };
+        let hosts = Vec::from_iter(group.voters.iter().map(ToString::to_string)).join(",");
+        let index = format!("{}{}", group.index, if group.stale { " (stale)" } else { "" });
+        let voters = format!("{}/{}", group.voters.len(), group.voters_wanted);
+        [group.group.to_string(), outcome.to_owned(), group.epoch.to_string(), index, voters, hosts]
+    };
+    if !report.groups.is_empty() {
+        let rows = Vec::from_iter(report.groups.iter().map(row));
+        out.table(["GROUP", "OUTCOME", "EPOCH", "INDEX", "VOTERS", "HOSTS"], &rows)?;
+    }
+    let earlier = report.groups.iter().filter(|group| group.outcome == RestoreOutcome::Resumed).count();
+    let (new, existing) = (report.groups.len() - earlier, report.existing);
+    out.line(format_args!("groups: {new} {verb}, {earlier} restored earlier, {existing} exist and are left alone"))?;
+    if !report.is_complete() {
+        out.line("too few hosts take replicas, so some groups lack voters; add hosts, and the controller adds them")?;
+    }
+    if report.dry_run { out.line("dry run: nothing was changed") } else { Ok(()) }
+}

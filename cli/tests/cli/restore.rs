@@ -1,0 +1,46 @@
+//! `longboat cluster restore`.
+
+use crate::cluster::{json, on, refusal, text};
+use longboat::GroupId;
+use serde_json::json;
+use testkit::{Hosts, Sum, assert_has, temp_dir};
+
+#[test]
+fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
+    let mut hosts = Hosts::start(3, |s| {
+        s.options.admin.enabled = true;
+        s.factory::<Sum>("sum");
+    });
+    hosts.finalized();
+    let (dir, backup) = (hosts.dir(1).to_owned(), temp_dir());
+    let restore = format!("cluster restore --from {}", backup.path().display());
+    text(&dir, "cluster init");
+    for group in [1, 2] {
+        hosts.create(GroupId(group), "sum", &[1, 2, 3]).unwrap();
+        hosts.put::<Sum>(1, GroupId(group), 5);
+    }
+    assert_has(&refusal(&dir, &restore), "manifest");
+    assert_has(&refusal(&dir, "cluster restore --from s3://bucket/backup"), "s3://bucket/backup");
+    text(&dir, &format!("cluster backup --to {}", backup.path().display()));
+    for (flags, kind) in [("", "group_exists"), ("--groups 2", "group_exists"), ("--groups 9", "no_such_group")] {
+        let output = on(&dir, format!("{restore} --json {flags}").trim());
+        assert_eq!((output.status.code(), &crate::json_of(&output)["error"]["kind"]), (Some(1), &json!(kind)));
+    }
+
+    text(&dir, "cluster delete-group 1 --yes");
+    assert_has(&text(&dir, &format!("{restore} --dry-run")), "1 to restore, 0 restored earlier, 1 exist");
+    assert!(hosts.holders(GroupId(1)).is_empty());
+    let group = &json(&dir, &format!("{restore} --groups 1"))["groups"][0];
+    assert_eq!(
+        (&group["outcome"], &group["epoch"], &group["voters"]),
+        (&json!("restored"), &json!(2), &json!([1, 2, 3]))
+    );
+    assert_eq!(hosts.put::<Sum>(3, GroupId(1), 1), 6);
+    assert_has(&text(hosts.dir(2), &restore), "0 restored, 1 restored earlier");
+
+    text(&dir, "cluster delete-group 2 --yes");
+    hosts[3].refuse_new_replicas(true);
+    crate::expect(&on(&dir, &format!("{restore} --groups 2")), false, "too few hosts");
+    hosts.close(3);
+    assert_has(&refusal(&dir, &restore), "every host must answer");
+}

@@ -1,0 +1,163 @@
+//! What the hosts and the catalog have of each group: its lives, its splits and the epochs that it has used.
+
+use super::REQUEST_TIMEOUT;
+use super::service::{Describe, Offer, Trace};
+use crate::catalog::{Catalog, Contents, GroupRecord, HostState};
+use crate::rpc::FanOut;
+use crate::{ClusterError, Node};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::{HostedReplica, HostedState};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Relation};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Default)]
+pub(super) struct Census {
+    pub(super) catalog: Option<Contents>,
+    /// The hosts that have answered.
+    pub(super) offers: BTreeMap<HostId, Offer>,
+    /// The hosts that have not, and those whose build lacks the request.
+    pub(super) unreachable: BTreeSet<HostId>,
+    pub(super) older: BTreeSet<HostId>,
+    traces: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
+}
+
+/// A replica with the state of a life that nothing has ended.
+#[derive(Clone, Copy)]
+pub(super) struct Holder<'a> {
+    pub(super) host: HostId,
+    pub(super) replica: &'a HostedReplica,
+    pub(super) trace: &'a Trace,
+}
+
+impl Census {
+    /// Asks the catalog, and every host that is neither retired nor lost.
+    pub(super) async fn take(node: &Node, catalog: Option<&Catalog>) -> Result<Self, ClusterError> {
+        let contents = match catalog {
+            Some(catalog) => Some(catalog.contents(REQUEST_TIMEOUT).await?),
+            None => None,
+        };
+        let mut hosts = node.hosts();
+        let retired = BTreeSet::from_iter(node.rpc().directory().iter().filter(|h| h.retired).map(|entry| entry.host));
+        for (&host, record) in contents.iter().flat_map(|contents| &contents.summary.hosts) {
+            if record.state == HostState::Retired && host != node.rpc().id() {
+                hosts.remove(&host);
+            } else if !retired.contains(&host) && !node.host().is_banned(host) {
+                hosts.insert(host);
+            }
+        }
+        Ok(Self { catalog: contents, ..Self::of_hosts(node, hosts, None).await? })
+    }
+
+    /// Asks these hosts, about all groups or `only` some.
+    pub(super) async fn of_hosts(
+        node: &Node,
+        hosts: BTreeSet<HostId>,
+        only: Option<&BTreeSet<GroupId>>,
+    ) -> Result<Self, ClusterError> {
+        let mut census = Self::default();
+        for (host, answer) in FanOut::new(hosts, |host| describe(node, host, only)).all().await {
+            match answer {
+                Ok((offer, traces)) => {
+                    census.offers.insert(host, offer);
+                    for (group, trace) in traces {
+                        census.traces.entry(group).or_default().insert(host, trace);
+                    }
+                }
+                Err(error) if host == node.rpc().id() => return Err(error),
+                Err(ClusterError::OlderBuild(_)) => drop(census.older.insert(host)),
+                Err(_) => drop(census.unreachable.insert(host)),
+            }
+        }
+        Ok(census)
+    }
+
+    /// Fails unless every host has answered.
+    pub(super) fn complete(self) -> Result<Self, ClusterError> {
+        if let Some(host) = self.older.first() {
+            Err(ClusterError::OlderBuild(*host))
+        } else if self.unreachable.is_empty() {
+            Ok(self)
+        } else {
+            Err(ClusterError::HostsUnreachable { hosts: Vec::from_iter(self.unreachable) })
+        }
+    }
+
+    /// Whether a host that has answered knows of a catalog.
+    pub(super) fn has_catalog(&self) -> bool {
+        self.offers.values().any(|offer| offer.has_catalog)
+    }
+
+    /// The groups that a host or the catalog knows.
+    pub(super) fn groups(&self) -> BTreeSet<GroupId> {
+        self.traces.keys().chain(self.catalog.iter().flat_map(|catalog| catalog.groups.keys())).copied().collect()
+    }
+
+    pub(super) fn record(&self, group: GroupId) -> Option<&GroupRecord> {
+        self.catalog.as_ref()?.groups.get(&group)
+    }
+
+    pub(super) fn traces(&self, group: GroupId) -> impl Iterator<Item = (HostId, &Trace)> {
+        self.traces.get(&group).into_iter().flatten().map(|(host, trace)| (*host, trace))
+    }
+
+    /// The group's replicas with state, in its latest epoch that has any.
+    pub(super) fn holders(&self, group: GroupId) -> Vec<Holder<'_>> {
+        let all = self
+            .traces(group)
+            .filter_map(|(host, trace)| Some(Holder { host, replica: trace.replica.as_ref()?, trace }));
+        let mut holders = Vec::from_iter(all.filter(|holder| has_state(holder.replica) && self.counts(*holder)));
+        let latest = holders.iter().map(|holder| holder.replica.epoch).max();
+        holders.retain(|holder| Some(holder.replica.epoch) == latest);
+        holders
+    }
+
+    /// Whether the replica's life has begun, and was not deleted. A catalog overrules the records of hosts.
+    fn counts(&self, Holder { replica, trace, .. }: Holder<'_>) -> bool {
+        let (group, life) = (replica.group, replica.identity());
+        if self.catalog.is_none() {
+            let mut deleted = self.traces(group).filter_map(|(_, trace)| trace.deleted.as_ref());
+            return !deleted.any(|(history, _)| life.ends_with(GroupIdentity::new(group, History(*history))));
+        }
+        match self.record(group) {
+            Some(record) if record.is_deleted() && life.ends_with(record.identity(group)) => false,
+            Some(record) if life.relation_to(record.identity(group)) == Relation::Same => true,
+            _ => !trace.is_unchecked,
+        }
+    }
+
+    /// Whether the catalog places the group on a host that has not answered.
+    pub(super) fn may_be_hidden(&self, group: GroupId) -> bool {
+        let record = self.record(group).filter(|record| !record.is_deleted());
+        record.is_some_and(|record| record.hosts.iter().any(|host| self.unreachable.contains(host)))
+    }
+
+    /// The last epoch that the group may have used.
+    pub(super) fn last_epoch(&self, group: GroupId) -> GroupEpoch {
+        let used = self.traces(group).flat_map(|(_, trace)| {
+            let deleted = trace.deleted.as_ref().map(|(history, _)| History(*history).epoch());
+            trace.replica.iter().map(|replica| replica.epoch).chain(deleted).chain([trace.ordered])
+        });
+        used.chain(self.record(group).map(|record| record.epoch)).fold(FIRST_EPOCH, GroupEpoch::max)
+    }
+}
+
+fn has_state(replica: &HostedReplica) -> bool {
+    replica.state != HostedState::Quarantined && !replica.is_blank() && !replica.membership.is_witness(replica.replica)
+}
+
+async fn describe(
+    node: &Node,
+    host: HostId,
+    only: Option<&BTreeSet<GroupId>>,
+) -> Result<(Offer, Vec<(GroupId, Trace)>), ClusterError> {
+    let mut traces: Vec<(GroupId, Trace)> = Vec::new();
+    loop {
+        let request = Describe { after: traces.last().map(|(group, _)| *group), only: only.cloned() };
+        let page = node.rpc().ask(host, &request, REQUEST_TIMEOUT).await;
+        let page = page.map_err(|error| ClusterError::of_call(host, error))??;
+        traces.extend(page.traces);
+        if page.is_last {
+            return Ok((page.offer, traces));
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! The calling host's side of an online restore.
+
+use super::census::Census;
+use super::grow::grow;
+use super::plan::{Header, Planned, Planner};
+use super::service::{Clear, Revive};
+use super::{
+    OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
+    REQUEST_TIMEOUT, RETRY_PAUSE, RestoredGroup, turn,
+};
+use crate::backup::{BackupDir, BackupGroup, BackupManifest, check_cluster};
+use crate::catalog::{Catalog, CatalogLock, Command};
+use crate::rpc::{FanOut, Method};
+use crate::{ClusterError, Node};
+use longboat_engine::Starter;
+use longboat_engine::host::recovery::StagedReplica;
+use longboat_raft::{GroupEpoch, GroupId, HostId, Time};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+type Result<T> = std::result::Result<T, OnlineRestoreError>;
+
+/// A batch ends at this many groups, or once its exports have this many bytes. Its groups grow at the same time.
+const BATCH_GROUPS: usize = 64;
+const BATCH_BYTES: u64 = 256 << 20;
+/// How long a host may take to connect before it counts as unreachable.
+const CONNECT_GRACE: Duration = Duration::from_secs(3);
+
+type Reporter = Box<dyn Fn(OnlineRestoreProgress) + Send + Sync>;
+
+struct Coordinator {
+    node: Arc<Node>,
+    dir: PathBuf,
+    options: OnlineRestoreOptions,
+    progress: Reporter,
+    deadline: Time,
+    /// Something may have changed.
+    has_begun: AtomicBool,
+}
+
+/// The cluster, while this restore has its turn.
+struct Turn {
+    catalog: Catalog,
+    lock: CatalogLock,
+    hosts: BTreeSet<HostId>,
+}
+
+pub(super) async fn restore(
+    node: Arc<Node>,
+    dir: PathBuf,
+    options: OnlineRestoreOptions,
+    progress: Reporter,
+) -> Result<OnlineRestoreReport> {
+    let deadline = node.rpc().after(options.timeout);
+    let coordinator = Coordinator { node, dir, options, progress, deadline, has_begun: AtomicBool::new(false) };
+    // Any step can outlast the deadline, since the backup's volume may hang.
+    let (mut work, mut expiry) = (pin!(coordinator.run()), pin!(coordinator.node.sleep(coordinator.options.timeout)));
+    let outcome = std::future::poll_fn(|cx| match work.as_mut().poll(cx) {
+        Poll::Pending => expiry.as_mut().poll(cx).map(|slept| {
+            Err(slept.err().unwrap_or_else(|| ClusterError::Timeout("the restore needs more time".to_owned())).into())
+        }),
+        done => done,
+    });
+    outcome.await.map_err(|error| match error {
+        OnlineRestoreError::Closed => error,
+        _ if coordinator.has_begun.load(Ordering::Relaxed) => OnlineRestoreError::Interrupted(Box::new(error)),
+        _ => error,
+    })
+}
+
+impl Coordinator {
+    async fn run(&self) -> Result<OnlineRestoreReport> {
+        let (node, dry_run) = (&self.node, self.options.dry_run);
+        if self.options.groups.as_ref().is_some_and(BTreeSet::is_empty) {
+            return Err(ClusterError::Invalid("the list of groups to restore is empty".to_owned()).into());
+        }
+        let manifest = Arc::new(self.on_pool(|dir, _| Ok(dir.read_finished_manifest()?)).await?);
+        manifest.cluster.as_ref().ok_or(OnlineRestoreError::NotClusterBackup)?;
+        self.report(OnlineRestorePhase::Check, 0, manifest.groups.len());
+        let catalog = node.find_catalog(REQUEST_TIMEOUT).await?;
+        check_cluster(&manifest, catalog.record().cluster)?;
+        let lock = match dry_run {
+            true => turn::yield_to_others(node, &catalog, None).await.map(|()| None)?,
+            false => Some(turn::take(node, &catalog).await?),
+        };
+        let census = self.census(&catalog).await?;
+        let hosts = census.offers.keys().copied().collect();
+        let plans = self.plan(Arc::clone(&manifest), census).await?;
+        self.verify(&plans).await?;
+        let groups = match lock {
+            Some(lock) => self.carry_out(Turn { catalog, lock, hosts }, &plans).await?,
+            None => plans.iter().map(|plan| plan.report(plan.hosts.iter().copied())).collect(),
+        };
+        let existing = if self.options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
+        Ok(OnlineRestoreReport { dry_run, groups, existing })
+    }
+
+    async fn census(&self, catalog: &Catalog) -> Result<Census> {
+        let (rpc, grace) = (self.node.rpc(), self.node.rpc().after(CONNECT_GRACE.min(self.options.timeout / 2)));
+        loop {
+            match Census::take(&self.node, Some(catalog)).await?.complete() {
+                Err(ClusterError::HostsUnreachable { .. }) if rpc.now() < grace => {
+                    self.node.sleep(4 * RETRY_PAUSE).await?
+                }
+                census => return Ok(census?),
+            }
+        }
+    }
+
+    async fn plan(&self, manifest: Arc<BackupManifest>, census: Census) -> Result<Vec<Planned>> {
+        let (own, named) = (self.node.rpc().id(), self.options.groups.clone());
+        self.on_pool(move |dir, _| {
+            let planner = Planner { manifest: &manifest, census: &census, own };
+            let selected = planner.select(named.as_ref())?;
+            let headers = selected.iter().map(|one| read_header(dir, &one.export)).collect::<Result<Vec<_>>>()?;
+            planner.plan(&selected, &headers)
+        })
+        .await
+    }
+
+    async fn verify(&self, plans: &[Planned]) -> Result<()> {
+        let exports = Vec::from_iter(plans.iter().filter(|plan| plan.record.is_some()).map(|plan| plan.export));
+        for (done, &export) in exports.iter().enumerate() {
+            self.report(OnlineRestorePhase::Verify, done, exports.len());
+            self.on_pool(move |dir, _| Ok(dir.verify(&export)?)).await?;
+        }
+        Ok(())
+    }
+
+    async fn carry_out(&self, turn: Turn, plans: &[Planned]) -> Result<Vec<RestoredGroup>> {
+        let mut groups = Vec::new();
+        while groups.len() < plans.len() {
+            self.report(OnlineRestorePhase::Restore, groups.len(), plans.len());
+            let batch = first_batch(&plans[groups.len()..]);
+            self.import(&turn, &Vec::from_iter(batch.iter().filter(|plan| plan.record.is_some()))).await?;
+            self.has_begun.store(true, Ordering::Relaxed);
+            let revive = Revive(batch.iter().map(|plan| (plan.life.group, plan.life.epoch())).collect());
+            for (_, outcome) in FanOut::new(turn.hosts.clone(), |host| self.ask(host, &revive)).all().await {
+                outcome?;
+            }
+            let growing = batch.iter().cloned().map(|plan| {
+                let (node, deadline) = (Arc::clone(&self.node), self.deadline);
+                self.node.run(async move { grow(&node, &plan, deadline).await })
+            });
+            for (plan, voters) in batch.iter().zip(Vec::from_iter(growing)) {
+                groups.push(plan.report(voters.await?));
+                self.report(OnlineRestorePhase::Restore, groups.len(), plans.len());
+            }
+        }
+        // The groups are recorded and serve, so the lock has done its work even if it has expired since.
+        let _ = turn.lock.release(REQUEST_TIMEOUT).await;
+        Ok(groups)
+    }
+
+    /// Starts each group as the only voter.
+    async fn import(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
+        if plans.is_empty() {
+            return Ok(());
+        }
+        let mut staged = Vec::new();
+        for &&Planned { export, life, .. } in plans {
+            let stage = move |dir: &BackupDir, starter: &Starter| {
+                let copy = starter.stage_import(&export.export_dir(dir.path()), life);
+                Ok(copy.map_err(|error| dir.unusable(export.name(), error))?)
+            };
+            staged.push(self.on_pool(stage).await?);
+        }
+        self.check_unchanged(turn, plans).await?;
+        turn.lock.check(REQUEST_TIMEOUT).await?;
+        self.has_begun.store(true, Ordering::Relaxed);
+        for &host in &turn.hosts {
+            let leftovers = plans.iter().flat_map(|plan| {
+                let here = plan.leftovers.iter().filter(move |(at, ..)| *at == host);
+                here.map(|&(_, replica, epoch)| (plan.life.group, replica, epoch))
+            });
+            let clear = Clear(leftovers.collect());
+            if !clear.0.is_empty() {
+                self.ask(host, &clear).await?;
+            }
+        }
+        let records = plans.iter().filter_map(|plan| Some((plan.life.group, plan.record.clone()?))).collect();
+        turn.catalog.propose::<()>(&Command::Mirror(records), REQUEST_TIMEOUT).await?;
+        for (plan, staged) in plans.iter().zip(staged) {
+            self.start(&turn.catalog, plan, staged).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a recovery has touched these groups or their ancestors since the plan. A recovery takes no lock, since the
+    /// catalog may be down. One that begins later finds the restored groups.
+    async fn check_unchanged(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
+        let own = plans.iter().map(|plan| (plan.life.group, GroupEpoch(plan.life.epoch().0 - 1)));
+        let expected = Vec::from_iter(own.chain(plans.iter().filter_map(|plan| plan.ancestor)));
+        let groups = expected.iter().map(|(group, _)| *group).collect();
+        let census = Census::of_hosts(&self.node, turn.hosts.clone(), Some(&groups)).await?.complete()?;
+        match expected.into_iter().find(|(group, epoch)| census.last_epoch(*group) > *epoch) {
+            Some((group, _)) => Err(overtaken(group)),
+            None => Ok(()),
+        }
+    }
+
+    async fn start(&self, catalog: &Catalog, plan: &Planned, staged: StagedReplica) -> Result<()> {
+        let (group, factory, placement) = (plan.life.group, plan.factory.clone(), self.node.placement());
+        let record = catalog.group(group, REQUEST_TIMEOUT).await?;
+        if record.is_none_or(|record| record.is_deleted() || record.history() != plan.life.history) {
+            return Err(overtaken(group));
+        }
+        let claim = placement.claim(group, self.node.rpc().after(REQUEST_TIMEOUT)).await?;
+        let start = move |_: &BackupDir, starter: &Starter| {
+            let _claim = claim;
+            Ok(starter.start_import(staged, &factory))
+        };
+        let started = self.on_pool(start).await?;
+        started.map_err(|error| ClusterError::Failed { host: self.node.rpc().id(), reason: error.to_string() })?;
+        tracing::info!(%group, epoch = %plan.life.epoch(), index = %plan.export.index, "restored from a backup");
+        Ok(())
+    }
+
+    async fn ask<M: Method<Reply = std::result::Result<(), ClusterError>>>(
+        &self,
+        host: HostId,
+        request: &M,
+    ) -> Result<()> {
+        let reply = self.node.rpc().ask(host, request, REQUEST_TIMEOUT).await;
+        match reply.map_err(|error| ClusterError::of_call(host, error))? {
+            Err(ClusterError::Closed) if host != self.node.rpc().id() => Err(ClusterError::Unreachable(host).into()),
+            reply => Ok(reply?),
+        }
+    }
+
+    /// Runs blocking work on the snapshot pool.
+    async fn on_pool<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&BackupDir, &Starter) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (path, placement) = (self.dir.clone(), self.node.placement());
+        placement.on_pool(move |_, starter| Ok(work(&BackupDir::new(starter.export_disk(), &path), starter))).await?
+    }
+
+    fn report(&self, phase: OnlineRestorePhase, done: usize, total: usize) {
+        (self.progress)(OnlineRestoreProgress { phase, done, total });
+    }
+}
+
+fn read_header(dir: &BackupDir, export: &BackupGroup) -> Result<Header> {
+    let members = dir.open(export)?.header().meta.membership.clone();
+    let lineage = dir.lineage(export.name()).map_err(|error| dir.unusable(export.name(), error))?;
+    Ok(Header { links: lineage.into(), members })
+}
+
+fn first_batch(plans: &[Planned]) -> &[Planned] {
+    let (mut count, mut bytes) = (0, 0);
+    while count < plans.len().min(BATCH_GROUPS) && bytes < BATCH_BYTES {
+        bytes += plans[count].export.bytes;
+        count += 1;
+    }
+    &plans[..count]
+}
+
+fn overtaken(group: GroupId) -> OnlineRestoreError {
+    ClusterError::Invalid(format!("group {group} was recovered, restored or deleted during the restore")).into()
+}

@@ -1,0 +1,105 @@
+//! The reasons why an online restore fails.
+
+use crate::ClusterError;
+use crate::backup::BackupError;
+use crate::placement::PlacementError;
+use longboat_raft::{GroupId, HostId};
+
+/// The error of [`Cluster::restore`](crate::Cluster::restore). Only [`Interrupted`](Self::Interrupted) and
+/// [`Closed`](Self::Closed) can follow a change.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum OnlineRestoreError {
+    /// The backup is unreadable, corrupt, unfinished or another cluster's, or lacks a group.
+    #[error(transparent)]
+    Backup(Box<BackupError>),
+    /// The catalog is missing or unavailable, a host does not answer, or a backup is running.
+    #[error(transparent)]
+    Cluster(ClusterError),
+    /// The calling host has closed or failed.
+    #[error("this host is closed; repeat the restore at any host")]
+    Closed,
+    /// The backup is that of one host, which names neither its cluster nor the groups' factories.
+    #[error(
+        "this is the backup of a host; use one of `longboat cluster backup`, or `longboat restore` on stopped hosts"
+    )]
+    NotClusterBackup,
+    /// A group to restore still has a replica with its state. If no groups were named, all of the backup's do.
+    #[error(
+        "group {group} still exists, on host {host}; if it has lost its quorum, run `longboat cluster recover`, and to \
+         replace it by the backup, first run `longboat cluster delete-group {group}`"
+    )]
+    GroupExists {
+        /// The group.
+        group: GroupId,
+        /// A host that has it.
+        host: HostId,
+    },
+    /// Some keys of a group to restore belong, or may belong, to another group.
+    #[error(
+        "group {group} may own keys that group {owner} owns too, since no known split separates them; use a later \
+         backup, or delete group {owner} and restore both from one backup"
+    )]
+    KeysOwned {
+        /// The group to restore.
+        group: GroupId,
+        /// The other group.
+        owner: GroupId,
+    },
+    /// Whether a group's keys are free depends on a group that does not serve.
+    #[error("group {relative} may own keys of group {group}, and has no leader to tell; start or recover it first")]
+    RelativeUnavailable {
+        /// The group to restore.
+        group: GroupId,
+        /// Its ancestor or descendant.
+        relative: GroupId,
+    },
+    /// No factory managed the group when it was backed up.
+    #[error("no factory manages group {0}; restore it with `longboat restore` on stopped hosts")]
+    Unmanaged(GroupId),
+    /// The calling host, or one that is needed for another voter, lacks the group's factory.
+    #[error("host {host} lacks the factory {factory:?} of group {group}; register it there")]
+    MissingFactory {
+        /// The group.
+        group: GroupId,
+        /// The name of its factory.
+        factory: String,
+        /// The host.
+        host: HostId,
+    },
+    /// The calling host cannot take the group's first replica.
+    #[error("this host cannot take group {group}: {reason}; run the restore at another host")]
+    HostRefuses {
+        /// The group.
+        group: GroupId,
+        /// Why.
+        reason: String,
+    },
+    /// The group has no epoch left.
+    #[error("group {0} has used its last epoch")]
+    NoEpochLeft(GroupId),
+    /// Another restore is running.
+    #[error("another restore is running at host {0}; wait for it to finish")]
+    InProgress(HostId),
+    /// The restore began, and did not finish. Some groups may serve already.
+    #[error("the restore was interrupted: {0}; repeat it at any host to continue")]
+    Interrupted(#[source] Box<OnlineRestoreError>),
+}
+
+impl From<BackupError> for OnlineRestoreError {
+    fn from(error: BackupError) -> Self {
+        Self::Backup(Box::new(error))
+    }
+}
+
+impl From<ClusterError> for OnlineRestoreError {
+    fn from(error: ClusterError) -> Self {
+        if error == ClusterError::Closed { Self::Closed } else { Self::Cluster(error) }
+    }
+}
+
+impl From<PlacementError> for OnlineRestoreError {
+    fn from(error: PlacementError) -> Self {
+        ClusterError::from(error).into()
+    }
+}

@@ -1,0 +1,191 @@
+//! Decides by lineage whether a restored group would share keys with another. Makes no calls.
+//!
+//! An *owner* is a group that exists, or is about to be restored. Two owners have no key in common if
+//! - one descends from the other, and the ancestor's state has the split towards it; or
+//! - they descend from different children of one group, and one life of that group has made both splits.
+//!
+//! The existing groups satisfy this among themselves, so a restored one is compared only with its nearest relatives.
+
+use super::OnlineRestoreError;
+use super::census::{Census, Holder};
+use super::service::Links;
+use crate::backup::BackupManifest;
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_raft::{GroupId, Index};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The splits among all groups that the cluster, the backup or a restored group knows.
+pub(super) struct Family<'a> {
+    census: &'a Census,
+    backup: Option<&'a BackupManifest>,
+    /// The groups to restore, with the lineages that replace any others of theirs.
+    restored: &'a BTreeMap<GroupId, Links>,
+    /// Each group's parent, and the index of their split if it is known.
+    parents: BTreeMap<GroupId, (GroupId, Option<Index>)>,
+    /// For each group, the children through which an owner descends from it, each with such an owner.
+    branches: BTreeMap<GroupId, BTreeMap<GroupId, GroupId>>,
+    /// The groups that exist, and their ancestors.
+    inhabited: BTreeSet<GroupId>,
+    /// The groups of the backup, and their ancestors.
+    backed_up: BTreeSet<GroupId>,
+    /// An owner whose known ancestors end at a group that may have split off any export.
+    untraced: Option<GroupId>,
+}
+
+impl<'a> Family<'a> {
+    pub(super) fn new(
+        census: &'a Census,
+        backup: Option<&'a BackupManifest>,
+        restored: &'a BTreeMap<GroupId, Links>,
+    ) -> Self {
+        let (parents, branches, inhabited, backed_up, untraced) = Default::default();
+        let mut family = Self { census, backup, restored, parents, branches, inhabited, backed_up, untraced };
+        let groups = census.groups();
+        family.link(&groups);
+        let existing = Vec::from_iter(groups.into_iter().filter(|group| family.exists(*group)));
+        family.inhabited = family.with_ancestors(existing.iter().copied());
+        family.backed_up = family.with_ancestors(backup.iter().flat_map(|backup| &backup.groups).map(|e| e.group));
+        for owner in existing.into_iter().chain(restored.keys().copied()) {
+            let mut child = owner;
+            while let Some(&(parent, _)) = family.parents.get(&child)
+                && !family.branches.entry(parent).or_default().contains_key(&child)
+            {
+                family.branches.entry(parent).or_default().insert(child, owner);
+                child = parent;
+            }
+        }
+        family.untraced = family.find_untraced().filter(|_| backup.is_some());
+        family
+    }
+
+    /// Looks for an absent group that is younger than the backup, and of which nothing says whether it had a parent.
+    fn find_untraced(&self) -> Option<GroupId> {
+        // A record without hosts is only that of a deletion.
+        let is_root = |group| self.census.record(group).is_some_and(|record| !record.hosts.is_empty());
+        let is_untraced = |group: GroupId| {
+            !(self.parents.contains_key(&group)
+                || self.backed_up.contains(&group)
+                || is_root(group)
+                || self.exists(group))
+        };
+        self.branches
+            .iter()
+            .filter(|(group, _)| is_untraced(**group))
+            .find_map(|(_, owners)| owners.values().next())
+            .copied()
+    }
+
+    /// Finds the parents. A later source overrides an earlier one.
+    fn link(&mut self, groups: &BTreeSet<GroupId>) {
+        let (census, mut own) = (self.census, Vec::new());
+        for &group in groups {
+            let holders = census.holders(group);
+            for links in holders.iter().filter_map(|holder| holder.trace.links.as_ref()) {
+                self.parents.extend(links.children.keys().map(|child| (*child, (group, None))));
+                own.extend(links.parent.map(|link| (group, link)));
+            }
+            // A deletion also names the children from before lineages were stored, which no state can confirm.
+            let is_older = |child: &&GroupId| {
+                let holders = census.holders(**child);
+                let own = holders.iter().filter_map(|holder| holder.trace.links.as_ref());
+                own.chain(self.restored.get(child)).any(|links| links.parent.is_none())
+            };
+            if holders.is_empty() {
+                let children = self.deleted_children(group).into_iter().flatten().filter(|child| !is_older(child));
+                let children = Vec::from_iter(children);
+                self.parents.extend(children.into_iter().map(|child| (*child, (group, None))));
+            }
+        }
+        let exported = self.backup.iter().flat_map(|backup| &backup.cluster).flat_map(|cluster| &cluster.groups);
+        self.parents.extend(exported.filter_map(|export| Some((export.group, (export.parent?, None)))));
+        self.parents.extend(groups.iter().filter_map(|group| Some((*group, (census.record(*group)?.parent?, None)))));
+        own.extend(self.restored.iter().filter_map(|(group, links)| Some((*group, links.parent?))));
+        self.parents.extend(own.into_iter().map(|(group, (parent, index))| (group, (parent, Some(index)))));
+    }
+
+    /// Checks one of the restored groups. Returns the existing ancestor on whose state the answer rests, if there is one.
+    pub(super) fn check(&self, group: GroupId) -> Result<Option<GroupId>, OnlineRestoreError> {
+        let own = &self.restored[&group];
+        let mut branches = self.branches.get(&group).into_iter().flatten();
+        if let Some((_, &owner)) = branches.find(|(child, _)| !self.has_split(own, **child)) {
+            let is_certain = self.restored.contains_key(&owner) || !self.census.holders(owner).is_empty();
+            return Err(conflict(group, owner, is_certain));
+        }
+        if let Some(owner) = self.untraced {
+            return Err(OnlineRestoreError::KeysOwned { group, owner });
+        }
+        // Imports can make the ancestors form a cycle.
+        let (mut child, mut seen) = (group, BTreeSet::from([group]));
+        while let Some(&(parent, _)) = self.parents.get(&child).filter(|(parent, _)| seen.insert(*parent)) {
+            if self.restored.contains_key(&parent) {
+                return Ok(None);
+            } else if self.exists(parent) {
+                return self.check_ancestor(group, parent, child).map(|()| Some(parent));
+            } else if let Some(owner) = self.rival(parent, child) {
+                return Err(OnlineRestoreError::KeysOwned { group, owner });
+            }
+            child = parent;
+        }
+        Ok(None)
+    }
+
+    /// Checks that an existing ancestor of `group` has split off `child`. One replica proves it, since splits are committed.
+    fn check_ancestor(&self, group: GroupId, ancestor: GroupId, child: GroupId) -> Result<(), OnlineRestoreError> {
+        let holders = self.census.holders(ancestor);
+        if holders.iter().filter_map(|holder| holder.trace.links.as_ref()).any(|links| self.has_split(links, child)) {
+            return Ok(());
+        }
+        let is_current = |Holder { replica, trace, .. }: &Holder<'_>| {
+            trace.links.is_some() && (trace.is_unchecked || replica.leader == Some(replica.replica))
+        };
+        Err(conflict(group, ancestor, holders.iter().any(is_current)))
+    }
+
+    /// An owner below a sibling of `child`, if their absent `parent` may have split them off in different lives.
+    fn rival(&self, parent: GroupId, child: GroupId) -> Option<GroupId> {
+        let exports = self.backup.map_or(&[][..], |backup| &backup.groups);
+        let exported = exports.binary_search_by_key(&parent, |export| export.group).ok().map(|at| exports[at].epoch);
+        if self.inhabited.contains(&child) || self.census.last_epoch(parent) <= exported.unwrap_or(FIRST_EPOCH) {
+            return None;
+        }
+        let mut lives = self.deleted_children(parent);
+        lives.push(&self.backed_up);
+        lives.retain(|children| children.contains(&child));
+        let is_rival = |sibling: &GroupId| *sibling != child && !lives.iter().any(|life| life.contains(sibling));
+        self.branches.get(&parent)?.iter().find(|(sibling, _)| is_rival(sibling)).map(|(_, owner)| *owner)
+    }
+
+    fn exists(&self, group: GroupId) -> bool {
+        !self.census.holders(group).is_empty() || self.census.may_be_hidden(group)
+    }
+
+    /// Whether a lineage has the split that created `child`, and not merely one into its ID.
+    fn has_split(&self, links: &Links, child: GroupId) -> bool {
+        let created = self.parents.get(&child).and_then(|(_, index)| *index);
+        links.children.get(&child).is_some_and(|index| created.is_none_or(|created| created == *index))
+    }
+
+    /// The children of each deleted life of the group that a host remembers.
+    fn deleted_children(&self, group: GroupId) -> Vec<&'a BTreeSet<GroupId>> {
+        self.census.traces(group).filter_map(|(_, trace)| Some(&trace.deleted.as_ref()?.1)).collect()
+    }
+
+    fn with_ancestors(&self, groups: impl Iterator<Item = GroupId>) -> BTreeSet<GroupId> {
+        let mut all = BTreeSet::new();
+        for mut group in groups {
+            while all.insert(group)
+                && let Some((parent, _)) = self.parents.get(&group)
+            {
+                group = *parent;
+            }
+        }
+        all
+    }
+}
+
+fn conflict(group: GroupId, other: GroupId, is_certain: bool) -> OnlineRestoreError {
+    match is_certain {
+        true => OnlineRestoreError::KeysOwned { group, owner: other },
+        false => OnlineRestoreError::RelativeUnavailable { group, relative: other },
+    }
+}

@@ -1,0 +1,223 @@
+//! Decides which groups an online restore brings back, in which epochs and on which hosts. Makes no calls.
+
+use super::census::Census;
+use super::ownership::Family;
+use super::service::Links;
+use super::{OnlineRestoreError, RestoreOutcome, RestoredGroup};
+use crate::backup::{BackupError, BackupGroup, BackupManifest, ClusterGroup};
+use crate::catalog::{Contents, GroupRecord, GroupState, HostState};
+use longboat_engine::{EPOCH_MAX, HostedReplica, HostedState};
+use longboat_raft::{
+    Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Membership, ReplicaId, stable_hash,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+type Result<T> = std::result::Result<T, OnlineRestoreError>;
+
+/// One group of a restore.
+#[derive(Clone)]
+pub(super) struct Planned {
+    pub(super) export: BackupGroup,
+    pub(super) factory: String,
+    pub(super) life: GroupIdentity,
+    /// The catalog's record of the new life. `None` if an earlier call has imported it.
+    pub(super) record: Option<GroupRecord>,
+    /// The hosts that are to have its voters, in the order in which they get them.
+    pub(super) hosts: Vec<HostId>,
+    pub(super) voters_wanted: usize,
+    /// What is left of earlier lives.
+    pub(super) leftovers: Vec<(HostId, ReplicaId, GroupEpoch)>,
+    /// The ancestor that has given up the group's keys, and the last epoch that it has used.
+    pub(super) ancestor: Option<(GroupId, GroupEpoch)>,
+}
+
+impl Planned {
+    pub(super) fn report(&self, voters: impl IntoIterator<Item = HostId>) -> RestoredGroup {
+        let BackupGroup { group, index, stale, .. } = self.export;
+        let outcome = if self.record.is_some() { RestoreOutcome::Restored } else { RestoreOutcome::Resumed };
+        let (epoch, voters) = (self.life.epoch(), Vec::from_iter(BTreeSet::from_iter(voters)));
+        RestoredGroup { group, outcome, epoch, index, stale, voters, voters_wanted: self.voters_wanted }
+    }
+}
+
+/// A group to restore, or to resume.
+pub(super) struct Selected {
+    pub(super) export: BackupGroup,
+    described: ClusterGroup,
+    /// The replica with the newest membership, if an earlier call has imported the group.
+    imported: Option<HostedReplica>,
+}
+
+/// What an export says of its group.
+pub(super) struct Header {
+    pub(super) links: Links,
+    pub(super) members: Membership,
+}
+
+pub(super) struct Planner<'a> {
+    pub(super) manifest: &'a BackupManifest,
+    /// Complete, and with the catalog.
+    pub(super) census: &'a Census,
+    /// The calling host.
+    pub(super) own: HostId,
+}
+
+impl Planner<'_> {
+    /// The `named` groups, or else those of the backup that do not exist.
+    pub(super) fn select(&self, named: Option<&BTreeSet<GroupId>>) -> Result<Vec<Selected>> {
+        let lacks = |group: &&GroupId| self.manifest.groups.binary_search_by_key(*group, |e| e.group).is_err();
+        if let Some(group) = named.into_iter().flatten().find(lacks) {
+            return Err(BackupError::NoSuchGroup(*group).into());
+        }
+        let is_gone = |group| self.census.record(group).is_some_and(|record| record.state == GroupState::Live);
+        let mut skipped = self.manifest.skipped.clone();
+        skipped.retain(|skipped| is_gone(skipped.group) && self.census.holders(skipped.group).is_empty());
+        if named.is_none() && !skipped.is_empty() {
+            return Err(BackupError::Partial(skipped).into());
+        }
+        let (mut selected, mut existing) = (Vec::new(), None);
+        let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
+        for (export, described) in self.manifest.groups.iter().zip(described) {
+            if named.is_none_or(|named| named.contains(&export.group)) {
+                match self.earlier_import(export) {
+                    Ok(imported) => selected.push(Selected { export: *export, described: described.clone(), imported }),
+                    Err(error) => existing = existing.or(Some(error)),
+                }
+            }
+        }
+        existing.filter(|_| named.is_some() || selected.is_empty()).map_or(Ok(selected), Err)
+    }
+
+    /// The replica of the life that an earlier call has begun from this export. Fails if the group has another life.
+    fn earlier_import(&self, export: &BackupGroup) -> Result<Option<HostedReplica>> {
+        let (group, holders) = (export.group, self.census.holders(export.group));
+        let record = self.census.record(group);
+        let Some(newest) = holders.iter().max_by_key(|holder| holder.replica.membership.change_id) else {
+            let is_starting =
+                |record: &&GroupRecord| matches!(record.state, GroupState::Creating | GroupState::Splitting);
+            let mut hosts = record.filter(is_starting).into_iter().flat_map(|record| &record.hosts);
+            let starter = hosts.find(|host| self.census.offers.contains_key(host));
+            return starter.map_or(Ok(None), |&host| Err(OnlineRestoreError::GroupExists { group, host }));
+        };
+        let life = newest.replica.identity();
+        let mut importers = self.catalog().summary.hosts.keys().chain(self.census.offers.keys());
+        let is_import = importers.any(|host| self.life(export, life.epoch(), *host).history == life.history);
+        match is_import && record.is_none_or(|record| record.epoch <= life.epoch()) {
+            true => Ok(Some(newest.replica.clone())),
+            false => Err(OnlineRestoreError::GroupExists { group, host: newest.host }),
+        }
+    }
+
+    /// Plans the selected groups. `headers` is parallel to them.
+    pub(super) fn plan(&self, selected: &[Selected], headers: &[Header]) -> Result<Vec<Planned>> {
+        let new = selected.iter().zip(headers).filter(|(one, _)| one.imported.is_none());
+        let restored = new.map(|(one, header)| (one.export.group, header.links.clone())).collect();
+        let family = Family::new(self.census, Some(self.manifest), &restored);
+        let mut loads = BTreeMap::new();
+        for group in self.census.groups() {
+            self.census.holders(group).iter().for_each(|holder| *loads.entry(holder.host).or_default() += 1);
+        }
+        let one = |(selected, header): (&Selected, &Header)| {
+            let Selected { export, described, imported } = selected;
+            let group = export.group;
+            let factory = described.factory.clone().ok_or(OnlineRestoreError::Unmanaged(group))?;
+            let former = self.census.record(group).and_then(GroupRecord::former_voters).map(usize::from);
+            let wanted = self.catalog().summary.policy.replicas.or(former).or(described.regrows_to);
+            let voters_wanted = wanted.unwrap_or(header.members.voters.len());
+            let hosts = self.hosts(selected, &factory, voters_wanted, &mut loads)?;
+            let life = imported.as_ref().map_or_else(|| self.next_life(export), |replica| Ok(replica.identity()))?;
+            let (record, leftovers, ancestor) = Default::default();
+            let mut plan =
+                Planned { export: *export, factory, life, record, hosts, voters_wanted, leftovers, ancestor };
+            if imported.is_none() {
+                plan.ancestor = family.check(group)?.map(|ancestor| (ancestor, self.census.last_epoch(ancestor)));
+                let removable = self.replicas(group).filter(|(_, replica)| is_removable(replica));
+                plan.leftovers = removable.map(|(host, replica)| (host, replica.replica, replica.epoch)).collect();
+                plan.record = Some(self.record(&plan, header));
+            }
+            Ok(plan)
+        };
+        selected.iter().zip(headers).map(one).collect()
+    }
+
+    fn next_life(&self, export: &BackupGroup) -> Result<GroupIdentity> {
+        let last = self.census.last_epoch(export.group).max(export.epoch);
+        let next = (last < EPOCH_MAX).then(|| self.life(export, GroupEpoch(last.0 + 1), self.own));
+        next.ok_or(OnlineRestoreError::NoEpochLeft(export.group))
+    }
+
+    /// The life that `importer` begins from this export.
+    fn life(&self, export: &BackupGroup, epoch: GroupEpoch, importer: HostId) -> GroupIdentity {
+        let origin =
+            stable_hash([self.manifest.id, export.group.0, export.index.0, export.checksum.into(), importer.0]);
+        GroupIdentity::new(export.group, History::new(epoch, Fingerprint::of(&Membership::default(), Some(origin))))
+    }
+
+    /// What the only voter will report, so that the controller grows the group if the call is interrupted.
+    fn record(&self, plan: &Planned, header: &Header) -> GroupRecord {
+        let mut record = GroupRecord::new(GroupState::Live, Some(plan.factory.clone()), plan.life.history);
+        (record.hosts, record.change_id) = (vec![self.own], header.members.change_id);
+        (record.voters, record.is_regrowing) = (1, plan.voters_wanted > 1);
+        record.parent = header.links.parent.map(|(parent, _)| parent);
+        record
+    }
+
+    /// Chooses the voters' hosts: in as many zones as possible, then the group's former ones, then the least loaded.
+    fn hosts(
+        &self,
+        Selected { export, described, imported }: &Selected,
+        factory: &str,
+        wanted: usize,
+        loads: &mut BTreeMap<HostId, usize>,
+    ) -> Result<Vec<HostId>> {
+        let group = export.group;
+        let missing = |host| OnlineRestoreError::MissingFactory { group, factory: factory.to_owned(), host };
+        let has_factory = |host: &HostId| self.census.offers[host].factories.iter().any(|name| name == factory);
+        let mut chosen = match (imported, self.refusal(self.own, group)) {
+            (Some(HostedReplica { membership, .. }), _) => {
+                let voters = membership.voters.iter().chain(membership.promotions.keys());
+                voters.filter_map(|voter| membership.host_of(*voter)).collect()
+            }
+            (None, Some(reason)) => return Err(OnlineRestoreError::HostRefuses { group, reason: reason.to_owned() }),
+            (None, None) if !has_factory(&self.own) => return Err(missing(self.own)),
+            (None, None) => vec![self.own],
+        };
+        let zone = |host: &HostId| self.catalog().summary.hosts.get(host).and_then(|record| record.zone.as_ref());
+        while chosen.len() < wanted {
+            let in_zone =
+                |host| chosen.iter().filter(|other| zone(host).is_some() && zone(other) == zone(host)).count();
+            let cost = |host| (!has_factory(host), in_zone(host), !described.hosts.contains(host), loads.get(host));
+            let free = self.census.offers.keys().filter(|h| !chosen.contains(h) && self.refusal(**h, group).is_none());
+            let Some(&host) = free.min_by_key(|host| cost(*host)) else { break };
+            if !has_factory(&host) {
+                return Err(missing(host));
+            }
+            chosen.push(host);
+        }
+        chosen.iter().for_each(|host| *loads.entry(*host).or_default() += 1);
+        Ok(chosen)
+    }
+
+    /// Why a host takes no replica of the group.
+    fn refusal(&self, host: HostId, group: GroupId) -> Option<&'static str> {
+        let is_leaving = self.catalog().summary.hosts.get(&host).is_some_and(|host| host.state != HostState::Active);
+        if is_leaving || self.census.offers[&host].refuses_new_replicas {
+            return Some("it refuses new replicas");
+        }
+        let is_occupied = self.replicas(group).any(|(at, replica)| at == host && !is_removable(replica));
+        is_occupied.then_some("it has a replica of it that is quarantined, or that no factory manages")
+    }
+
+    fn replicas(&self, group: GroupId) -> impl Iterator<Item = (HostId, &HostedReplica)> {
+        self.census.traces(group).filter_map(|(host, trace)| Some((host, trace.replica.as_ref()?)))
+    }
+
+    fn catalog(&self) -> &Contents {
+        self.census.catalog.as_ref().expect("an online restore has read the catalog")
+    }
+}
+
+/// Only an operator deletes a replica that is corrupt, or whose storage no factory can delete.
+fn is_removable(replica: &HostedReplica) -> bool {
+    replica.machine.is_some() && replica.state != HostedState::Quarantined
+}

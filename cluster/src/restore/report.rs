@@ -1,0 +1,78 @@
+//! The progress and the result of an online restore.
+
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
+use serde::{Deserialize, Serialize};
+
+/// What [`Cluster::restore`](crate::Cluster::restore) did, or would do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct OnlineRestoreReport {
+    /// Whether nothing was changed.
+    pub dry_run: bool,
+    /// The groups, sorted.
+    pub groups: Vec<RestoredGroup>,
+    /// The number of the backup's groups that were left alone because they exist. Zero if the groups were named.
+    pub existing: usize,
+}
+
+impl OnlineRestoreReport {
+    /// Whether every group has its voters. If not, the controller adds them once there are more hosts.
+    pub fn is_complete(&self) -> bool {
+        self.groups.iter().all(|group| group.voters.len() >= group.voters_wanted)
+    }
+}
+
+/// A group that is back.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RestoredGroup {
+    /// The group.
+    pub group: GroupId,
+    /// Which call imported it.
+    pub outcome: RestoreOutcome,
+    /// Its new epoch.
+    pub epoch: GroupEpoch,
+    /// The last index that its export covers.
+    pub index: Index,
+    /// Whether its export had no read barrier, and so may lack writes from before the backup.
+    pub stale: bool,
+    /// The hosts of its voters, sorted.
+    pub voters: Vec<HostId>,
+    /// The number of voters that it should have: the policy's, or else its former one.
+    pub voters_wanted: usize,
+}
+
+/// Which call imported a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum RestoreOutcome {
+    /// This one.
+    Restored,
+    /// An earlier one, from the same backup. The group keeps the writes that it has taken since.
+    Resumed,
+}
+
+/// How far an online restore is in its current phase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OnlineRestoreProgress {
+    /// The phase.
+    pub phase: OnlineRestorePhase,
+    /// The groups that it has finished.
+    pub done: usize,
+    /// The groups that it has in all.
+    pub total: usize,
+}
+
+/// What an online restore is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnlineRestorePhase {
+    /// The backup's groups are compared with the cluster's.
+    Check,
+    /// Every byte of the exports is checked.
+    Verify,
+    /// The groups are imported, and get their voters.
+    Restore,
+}

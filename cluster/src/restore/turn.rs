@@ -1,0 +1,38 @@
+//! Lets one restore run at a time, and never during a cluster backup.
+//!
+//! A restore holds the catalog's lock as an operation. Operations share it, so each restore yields to those that precede
+//! it in the lock's queue.
+
+use super::{OnlineRestoreError, REQUEST_TIMEOUT, RETRY_PAUSE};
+use crate::Node;
+use crate::catalog::{Catalog, CatalogLock, LockInfo, LockKind};
+
+/// The start of a restore's name in the queue.
+const HOLDER_PREFIX: &str = "longboat restore ";
+
+/// Takes the lock, unless another restore is running.
+pub(super) async fn take(node: &Node, catalog: &Catalog) -> Result<CatalogLock, OnlineRestoreError> {
+    let holder = format!("{HOLDER_PREFIX}{:016x}", node.token());
+    let lock = catalog.lock(LockKind::Operation, &holder, REQUEST_TIMEOUT).await?;
+    yield_to_others(node, catalog, Some(&holder)).await?;
+    Ok(lock)
+}
+
+/// Fails once a restore that precedes `own` renews its lock. Waits for one that has died, until its lock expires.
+pub(super) async fn yield_to_others(
+    node: &Node,
+    catalog: &Catalog,
+    own: Option<&str>,
+) -> Result<(), OnlineRestoreError> {
+    let mut seen: Option<LockInfo> = None;
+    loop {
+        let queue = catalog.summary(REQUEST_TIMEOUT).await?.locks.into_iter();
+        let mut earlier = queue.take_while(|lock| Some(&*lock.holder) != own);
+        let Some(rival) = earlier.find(|lock| lock.holder.starts_with(HOLDER_PREFIX)) else { return Ok(()) };
+        if seen.is_some_and(|seen| seen.holder == rival.holder && seen != rival) {
+            return Err(OnlineRestoreError::InProgress(rival.host));
+        }
+        seen = Some(rival);
+        node.sleep(RETRY_PAUSE).await?;
+    }
+}

@@ -1,0 +1,83 @@
+//! The `restore` request. The restore goes on if its client disconnects.
+
+use super::super::request::ExportTimeout;
+use super::{Failure, Progress, Reply};
+use crate::{
+    BackupError, GroupId, NodeHost, OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase,
+    OnlineRestoreProgress, OnlineRestoreReport,
+};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Restore {
+    dir: PathBuf,
+    groups: Option<Vec<GroupId>>,
+    dry_run: bool,
+    timeout_ms: ExportTimeout,
+}
+
+/// Sends the groups as rows, and returns the rest of the report.
+pub(super) fn restore(host: &NodeHost, args: Restore, reply: &mut Reply) -> Result<OnlineRestoreReport, Failure> {
+    if !args.dir.is_absolute() {
+        return Err(Failure::invalid(format_args!("the backup directory {:?} must be an absolute path", args.dir)));
+    }
+    tracing::info!(dir = ?args.dir, dry_run = args.dry_run, "admin request: restore groups");
+    let options = OnlineRestoreOptions::default().dry_run(args.dry_run).timeout(args.timeout_ms.millis());
+    let options = args.groups.into_iter().fold(options, OnlineRestoreOptions::groups);
+    let latest = Arc::new(Mutex::new(None));
+    let shown = Arc::clone(&latest);
+    let restore = host.cluster().restore_with_progress(args.dir, options, move |at| *latest.lock() = Some(at));
+    let mut report = reply.wait_with(restore, || shown.lock().map(describe))?;
+    reply.rows(&std::mem::take(&mut report.groups))?;
+    Ok(report)
+}
+
+fn describe(at: OnlineRestoreProgress) -> Progress {
+    let phase = match at.phase {
+        OnlineRestorePhase::Check => "checking groups",
+        OnlineRestorePhase::Verify => "verifying",
+        _ => "restoring groups",
+    };
+    Progress::new(phase, at.done as _, at.total as _)
+}
+
+impl From<OnlineRestoreError> for Failure {
+    fn from(error: OnlineRestoreError) -> Self {
+        use OnlineRestoreError as E;
+        let message = error.to_string();
+        let (kind, details) = match error {
+            E::Backup(error) => match *error {
+                BackupError::NoSuchGroup(group) => ("no_such_group", json!({ "group": group })),
+                BackupError::Partial(skipped) => {
+                    let message = "the backup lacks some groups that are gone; name those that it has with --groups";
+                    let groups = Vec::from_iter(skipped.iter().map(|skipped| skipped.group));
+                    return Self { details: json!({ "groups": groups }), ..Self::new("partial", message) };
+                }
+                error => return error.into(),
+            },
+            E::Cluster(error) => return error.into(),
+            E::Closed => ("closed", Value::Null),
+            E::NotClusterBackup => ("not_cluster_backup", Value::Null),
+            E::GroupExists { group, host } => ("group_exists", json!({ "group": group, "host": host })),
+            E::KeysOwned { group, owner } => ("keys_owned", json!({ "group": group, "owner": owner })),
+            E::RelativeUnavailable { group, relative } => {
+                ("relative_unavailable", json!({ "group": group, "relative": relative }))
+            }
+            E::Unmanaged(group) => ("unmanaged", json!({ "group": group })),
+            E::MissingFactory { group, factory, host } => {
+                ("missing_factory", json!({ "group": group, "factory": factory, "host": host }))
+            }
+            E::HostRefuses { group, .. } => ("host_refuses", json!({ "group": group })),
+            E::NoEpochLeft(group) => ("no_epoch_left", json!({ "group": group })),
+            E::InProgress(host) => ("in_progress", json!({ "host": host })),
+            E::Interrupted(_) => ("interrupted", Value::Null),
+            _ => ("failed", Value::Null),
+        };
+        Self { kind: kind.to_owned(), message, details }
+    }
+}

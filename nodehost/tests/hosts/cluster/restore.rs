@@ -1,0 +1,474 @@
+//! Groups come back into a running cluster, online or from stopped hosts, and no key gets two owners.
+
+use longboat::OnlineRestoreError as Refusal;
+use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, Whole};
+use longboat::RestoreOutcome::{Restored, Resumed};
+use longboat::*;
+use std::ops::ControlFlow;
+use tempfile::TempDir;
+use testkit::*;
+
+const G: GroupId = GroupId(1);
+const CHILD: GroupId = GroupId(2);
+const THIRD: GroupId = GroupId(3);
+
+fn proceed(_: BackupProgress) -> ControlFlow<()> {
+    ControlFlow::Continue(())
+}
+
+/// Hosts with `G`, which has counted the key 70 once.
+fn start_with<M: TestMachine>(count: u64, has_catalog: bool, on: &[u64]) -> Hosts {
+    let config = |group: GroupId| GroupConfig { check_quorum: false, ..group_config(group.0, 0) };
+    let hosts = Hosts::in_memory(count, move |s| s.factory_with::<M>("m", |new| new.config(config).adopts(|_| true)));
+    hosts.connected();
+    hosts.finalized();
+    if has_catalog {
+        hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    }
+    hosts.create(G, "m", on).unwrap();
+    hosts.put::<M>(on[0], G, 70);
+    hosts
+}
+
+fn start(count: u64, on: &[u64]) -> Hosts {
+    start_with::<Counters>(count, true, on)
+}
+
+/// A backup of the cluster or, if that has no catalog, of host 1.
+fn back_up(hosts: &Hosts) -> TempDir {
+    until("a complete backup", || {
+        let (dir, options) = (temp_dir(), BackupOptions::default());
+        let report = match hosts[1].cluster().record() {
+            Some(_) => hosts[1].cluster().backup(&dir, options, proceed).wait(),
+            None => hosts[1].backup(&dir, options, proceed),
+        };
+        report.ok()?.manifest.is_complete().then_some(dir)
+    })
+}
+
+fn only(groups: &[GroupId]) -> OnlineRestoreOptions {
+    OnlineRestoreOptions::default().groups(groups.iter().copied()).timeout(TIMEOUT)
+}
+
+/// Restores online, and repeats that while an election on a busy machine keeps it from deciding.
+fn restore(
+    hosts: &Hosts,
+    at: u64,
+    dir: &TempDir,
+    options: OnlineRestoreOptions,
+) -> Result<OnlineRestoreReport, Refusal> {
+    until("a decision", || match hosts[at].cluster().restore(dir, options.clone()).wait() {
+        Err(Refusal::RelativeUnavailable { .. }) => None,
+        outcome => Some(outcome),
+    })
+}
+
+/// Restores one group while these hosts are stopped.
+#[track_caller]
+fn restore_offline(hosts: &mut Hosts, dir: &TempDir, group: GroupId, on: &[u64]) {
+    let mut options = RestoreOptions::default();
+    let members = InitialMembers::voters(on.iter().map(|id| (ReplicaId(100 + id), HostId(*id))));
+    (options.groups, options.placement) = (Some([group].into()), RestorePlacement::Members(members));
+    for &id in on {
+        hosts.close(id);
+        restore_backup(&hosts.config(id), dir, options.clone(), proceed).unwrap();
+    }
+    on.iter().for_each(|id| hosts.open(*id));
+    hosts.connected();
+}
+
+fn delete(hosts: &Hosts, at: u64, group: GroupId) {
+    until("the deletion", || hosts[at].delete_group(group, TIMEOUT).wait().ok());
+}
+
+fn split(hosts: &Hosts, id: u64, parent: GroupId, child: GroupId, key: u8) {
+    until("the split", || {
+        let split = || hosts.group::<Counters>(id, parent).split(child, "m", &[key], TIMEOUT).ok()?.wait().ok();
+        split().map(drop).or(hosts[id].has_replica(child).then_some(()))
+    });
+    assert_eq!(hosts.read::<Counters>(id, child).from, u64::from(key));
+}
+
+fn span(hosts: &Hosts, id: u64, group: GroupId) -> (u64, u64) {
+    let shard = hosts.read::<Counters>(id, group);
+    (shard.from, shard.to)
+}
+
+fn recover(hosts: &Hosts, at: u64, lost: &[u64]) -> Vec<GroupRecovery> {
+    let options = RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT);
+    let report = hosts[at].cluster().recover(options).wait().unwrap();
+    report.groups.into_iter().filter(|group| Some(group.group) != report.catalog).collect()
+}
+
+fn outcomes(groups: &[GroupRecovery]) -> Vec<(GroupId, RecoveryOutcome)> {
+    groups.iter().map(|group| (group.group, group.outcome)).collect()
+}
+
+fn record(hosts: &Hosts, at: u64, group: GroupId) -> Option<GroupRecord> {
+    until("the catalog", || hosts[at].cluster().group_record(group, TIMEOUT).wait().ok())
+}
+
+/// Has every host report its groups, and every replica of the catalog apply that.
+fn reconcile(hosts: &Hosts, at: u64) {
+    until("the reports", || hosts[at].cluster().stray_replicas(TIMEOUT).wait().ok());
+    let catalog = hosts[at].cluster().record().unwrap().group;
+    let applied =
+        || hosts.iter().filter_map(|host| Some(host.cluster().node().host().hosted_replica(catalog)?.applied));
+    let written = applied().max();
+    wait_for("the catalog's followers", || applied().min() >= written);
+}
+
+/// Waits until the host has refused its restored replica, which must never have had a leader.
+#[track_caller]
+fn assert_refused(hosts: &Hosts, id: u64, group: GroupId) {
+    let node = hosts[id].cluster().node().clone();
+    let has_leader = || node.host().hosted_replica(group).unwrap().leader.is_some();
+    let is_it = |stray: &StrayReplica| (stray.group, stray.reason) == (group, StrayReason::RestoreRefused);
+    wait_for("the refusal", || node.stray_replicas().iter().any(is_it) || has_leader());
+    assert!(!has_leader(), "group {group} serves");
+}
+
+#[track_caller]
+fn assert_owned(outcome: Result<OnlineRestoreReport, Refusal>, restored: GroupId, by: GroupId) {
+    assert!(
+        matches!(outcome, Err(Refusal::KeysOwned { group, owner }) if (group, owner) == (restored, by)),
+        "{outcome:?}"
+    );
+}
+
+fn stop(hosts: &Hosts, id: u64, group: GroupId) {
+    hosts[id].stop_replica(group).unwrap();
+    wait_for("the stop", || hosts[id].stopped_groups().contains(&group));
+}
+
+/// Removes the group's replica from host 3, which must not take it back.
+fn keep_off_host_3(hosts: &Hosts, group: GroupId) {
+    hosts[3].refuse_new_replicas(true);
+    until("the removal", || hosts[1].remove_replica(group, ReplicaId(3), None, TIMEOUT).wait().ok());
+    wait_for("the data to go", || !hosts[3].has_replica(group));
+    hosts[3].refuse_new_replicas(false);
+}
+
+for_each_kind! { Counters: a_deleted_group_comes_back_with_its_voters, }
+
+fn a_deleted_group_comes_back_with_its_voters<M: TestMachine<Query = (), Answer = Shard>>() {
+    let mut hosts = start_with::<M>(4, true, &[1, 2, 3]);
+    hosts.create(CHILD, "m", &[2, 3, 4]).unwrap();
+    let dir = back_up(&hosts);
+    // The second round finds a tombstone of the first, on a host that has restarted.
+    for (at, epoch) in [(4, 2), (4, 3), (2, 4)] {
+        hosts.put::<M>(hosts.leader(G), G, 71);
+        delete(&hosts, 1, G);
+        let planned = restore(&hosts, at, &dir, OnlineRestoreOptions::default().dry_run(true)).unwrap();
+        assert!(hosts.holders(G).is_empty() && record(&hosts, 1, G).unwrap().is_deleted());
+        let report = restore(&hosts, at, &dir, OnlineRestoreOptions::default()).unwrap();
+        for report in [&planned, &report] {
+            let [group] = &report.groups[..] else { panic!("{report:?}") };
+            assert_eq!((group.group, group.outcome, group.epoch.0, group.voters.len()), (G, Restored, epoch, 3));
+            assert!(report.is_complete() && report.existing == 1);
+        }
+        hosts.restart(at);
+        for voter in &report.groups[0].voters {
+            assert_eq!(hosts.read::<M>(voter.0, G).counts, [(70, 1)].into());
+        }
+        hosts.connected();
+    }
+    assert_eq!(hosts.put::<M>(2, G, 70), 2);
+    assert_eq!(restore(&hosts, 1, &dir, only(&[G])).unwrap().groups[0].outcome, Resumed);
+    assert_eq!(hosts.put::<M>(2, G, 70), 3, "a repeat keeps later writes");
+    assert_eq!(inspect_backup(back_up(&hosts)).unwrap().groups[0].epoch, GroupEpoch(4));
+}
+
+#[test]
+fn a_gone_group_replaces_its_witness_and_regains_its_voters() {
+    let mut hosts = start(5, &[1]);
+    let new = NewGroup::new(CHILD, "m", [4, 5].map(HostId)).and_witness(HostId(1));
+    hosts[1].create_group(new, TIMEOUT).wait().unwrap();
+    hosts.put::<Counters>(4, CHILD, 5);
+    let dir = back_up(&hosts);
+    [4, 5].into_iter().for_each(|id| hosts.abort(id));
+    let refused = restore(&hosts, 1, &dir, only(&[CHILD]));
+    assert!(matches!(refused, Err(Refusal::Cluster(ClusterError::HostsUnreachable { .. }))), "{refused:?}");
+    assert_eq!(outcomes(&recover(&hosts, 1, &[4, 5])), [(CHILD, Gone)]);
+    assert_eq!(restore(&hosts, 1, &dir, only(&[CHILD])).unwrap().groups[0].voters, [1, 2, 3].map(HostId));
+    assert_eq!(hosts.put::<Counters>(3, CHILD, 5), 2);
+    assert_eq!(outcomes(&recover(&hosts, 1, &[4, 5])), []);
+}
+
+#[test]
+fn bad_input_is_refused_and_changes_nothing() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    hosts.create(CHILD, "m", &[1, 2, 3]).unwrap();
+    let (dir, foreign, of_host) = (back_up(&hosts), back_up(&start(1, &[1])), temp_dir());
+    assert!(hosts[1].backup(&of_host, BackupOptions::default(), proceed).unwrap().manifest.is_complete());
+    delete(&hosts, 1, G);
+    let refusal = |hosts: &Hosts, at, dir: &TempDir, groups: &[GroupId]| {
+        let error = restore(hosts, at, dir, only(groups)).unwrap_err();
+        let left = record(hosts, 1, G).unwrap();
+        assert!(hosts.holders(G).is_empty() && left.is_deleted() && left.epoch == GroupEpoch(1), "{error}");
+        match error {
+            Refusal::Backup(error) => format!("{error:?}"),
+            error => format!("{error:?}"),
+        }
+    };
+    assert_has(&refusal(&hosts, 1, &foreign, &[G]), "OtherCluster");
+    assert_has(&refusal(&hosts, 1, &of_host, &[G]), "NotClusterBackup");
+    assert_has(&refusal(&hosts, 1, &temp_dir(), &[G]), "Io");
+    assert_has(&refusal(&hosts, 1, &dir, &[]), "Invalid");
+    assert_has(&refusal(&hosts, 1, &dir, &[G, THIRD]), "NoSuchGroup");
+    assert_has(&refusal(&hosts, 1, &dir, &[G, CHILD]), "GroupExists");
+    hosts[2].refuse_new_replicas(true);
+    assert_has(&refusal(&hosts, 2, &dir, &[G]), "HostRefuses");
+    hosts[2].refuse_new_replicas(false);
+
+    delete(&hosts, 1, CHILD);
+    let file = inspect_backup(&dir).unwrap().groups[1].export_dir(dir.path()).join("snapshot.bin");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let middle = bytes.len() * 2 / 3;
+    bytes[middle] ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+    assert_has(&refusal(&hosts, 1, &dir, &[G, CHILD]), "Export");
+
+    hosts.close(3);
+    hosts.open_with(3, |s| s.factories.clear());
+    hosts.connected();
+    [1, 3].into_iter().for_each(|at| assert_has(&refusal(&hosts, at, &dir, &[G]), "MissingFactory"));
+}
+
+#[test]
+fn a_group_without_a_factory_is_refused() {
+    let hosts = Hosts::in_memory(1, |s| s.factory::<Counters>("m"));
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts[1].start_replica(bootstrap([1]), group_config(G.0, 1), Counters::default).unwrap();
+    let dir = back_up(&hosts);
+    stop(&hosts, 1, G);
+    hosts[1].remove_data(G).unwrap().wait().unwrap();
+    assert!(matches!(restore(&hosts, 1, &dir, only(&[G])), Err(Refusal::Unmanaged(G))));
+}
+
+#[test]
+fn a_second_restore_is_refused_and_then_resumes_the_first_whose_host_has_crashed() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    delete(&hosts, 1, G);
+    [2, 3].into_iter().for_each(|id| hosts.probe(id).hold(Call::Recover));
+    let first = hosts[1].cluster().restore(&dir, only(&[G]));
+    hosts.probe(2).wait_until_held();
+    for dry_run in [false, true] {
+        let second = restore(&hosts, 3, &dir, only(&[G]).dry_run(dry_run));
+        assert!(matches!(second, Err(Refusal::InProgress(HostId(1)))), "{second:?}");
+    }
+    hosts.abort(1);
+    assert!(matches!(first.wait(), Err(Refusal::Closed)));
+    [2, 3].into_iter().for_each(|id| hosts.probe(id).release());
+    hosts.open(1);
+    let group = &restore(&hosts, 3, &dir, only(&[G])).unwrap().groups[0];
+    assert_eq!((group.outcome, group.epoch, group.voters.len()), (Resumed, GroupEpoch(2), 3));
+    assert_eq!(hosts.put::<Counters>(3, G, 70), 2);
+}
+
+#[test]
+fn an_import_whose_state_machine_fails_is_not_reported_as_restored() {
+    let mut hosts = start_with::<Filed<Counters>>(2, true, &[1]);
+    let dir = back_up(&hosts);
+    delete(&hosts, 1, G);
+    hosts.probe(1).fail(Call::Open);
+    assert!(matches!(restore(&hosts, 1, &dir, only(&[G])), Err(Refusal::Interrupted(_))));
+    hosts.probe(1).clear();
+    hosts.probe(2).fail(Call::Recover);
+    assert!(matches!(restore(&hosts, 2, &dir, only(&[G])), Err(Refusal::Interrupted(_))));
+    let repeated = restore(&hosts, 2, &dir, only(&[G]));
+    assert!(matches!(repeated, Err(Refusal::Interrupted(_))), "{repeated:?}");
+    hosts.probe(2).clear();
+    hosts.restart(2);
+    assert_eq!(restore(&hosts, 1, &dir, only(&[G])).unwrap().groups[0].epoch, GroupEpoch(3));
+    assert_eq!(hosts.put::<Filed<Counters>>(2, G, 70), 2);
+}
+
+#[test]
+fn more_groups_than_a_batch_are_restored_with_progress() {
+    let hosts = start(1, &[1]);
+    let groups = Vec::from_iter((1..=70).map(GroupId));
+    let create = |group: &GroupId| hosts[1].create_group(NewGroup::new(*group, "m", [HostId(1)]), TIMEOUT);
+    Vec::from_iter(groups[1..].iter().map(create)).into_iter().for_each(|created| drop(created.wait().unwrap()));
+    let dir = back_up(&hosts);
+    let deletions = Vec::from_iter(groups.iter().map(|group| hosts[1].delete_group(*group, TIMEOUT)));
+    deletions.into_iter().for_each(|deleted| deleted.wait().unwrap());
+    let (sender, seen) = std::sync::mpsc::channel();
+    let report = hosts[1].cluster().restore_with_progress(&dir, only(&groups), move |at| _ = sender.send(at)).wait();
+    assert!(report.unwrap().groups.iter().map(|group| group.group).eq(groups));
+    let last = seen.try_iter().last().unwrap();
+    assert_eq!((last.phase, last.done, last.total), (OnlineRestorePhase::Restore, 70, 70));
+}
+
+#[test]
+fn parents_and_children_are_restored_only_from_one_side_of_their_split() {
+    let hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, 1, G, CHILD, 50);
+    split(&hosts, 1, CHILD, THIRD, 80);
+    let after = back_up(&hosts);
+    delete(&hosts, 1, G);
+    assert_owned(restore(&hosts, 1, &before, only(&[G])), G, CHILD);
+    delete(&hosts, 1, CHILD);
+    assert_owned(restore(&hosts, 1, &before, only(&[G])), G, THIRD);
+    [CHILD, G].into_iter().for_each(|group| drop(restore(&hosts, 1, &after, only(&[group])).unwrap()));
+    assert_eq!([G, CHILD].map(|group| span(&hosts, 1, group)), [(0, 50), (50, 80)]);
+
+    [G, CHILD, THIRD].into_iter().for_each(|group| delete(&hosts, 1, group));
+    restore(&hosts, 1, &before, only(&[G])).unwrap();
+    assert_eq!(span(&hosts, 1, G), (0, 100));
+    [CHILD, THIRD].into_iter().for_each(|group| assert_owned(restore(&hosts, 1, &after, only(&[group])), group, G));
+
+    // A later life of the parent has given the same keys to another child.
+    let sibling = GroupId(4);
+    split(&hosts, 1, G, sibling, 40);
+    delete(&hosts, 1, G);
+    assert_owned(restore(&hosts, 1, &after, only(&[CHILD])), CHILD, sibling);
+    assert_owned(restore(&hosts, 1, &after, only(&[G, CHILD])), G, sibling);
+    delete(&hosts, 1, sibling);
+    assert_eq!(restore(&hosts, 1, &after, OnlineRestoreOptions::default()).unwrap().groups.len(), 3);
+}
+
+#[test]
+fn a_gone_child_does_not_serve_on_a_new_host_beside_a_parent_from_before_its_split() {
+    for has_catalog in [true, false] {
+        let mut hosts = start_with::<Counters>(3, has_catalog, &[1, 2, 3]);
+        hosts.read::<Counters>(3, G);
+        stop(&hosts, 3, G);
+        split(&hosts, 1, G, CHILD, 50);
+        hosts.read::<Counters>(3, CHILD);
+        keep_off_host_3(&hosts, CHILD);
+        let dir = back_up(&hosts);
+        if has_catalog {
+            reconcile(&hosts, 1);
+        }
+        [1, 2].into_iter().for_each(|id| hosts.abort(id));
+        assert_eq!(outcomes(&recover(&hosts, 3, &[1, 2]))[0], (G, MayHaveLostWrites));
+        let new = hosts.add_host();
+        hosts.connected();
+        restore_offline(&mut hosts, &dir, CHILD, &[new]);
+        assert_refused(&hosts, new, CHILD);
+        hosts.restart(new);
+        assert_refused(&hosts, new, CHILD);
+        if has_catalog {
+            assert_eq!(outcomes(&recover(&hosts, 3, &[1, 2])), [(G, MayHaveLostWrites), (CHILD, Gone)]);
+            assert_eq!(record(&hosts, 3, CHILD).unwrap().epoch, GroupEpoch(1));
+            assert_owned(restore(&hosts, 3, &dir, only(&[CHILD])), CHILD, G);
+        }
+        delete(&hosts, 3, G);
+        assert_eq!(span(&hosts, new, CHILD), (50, 100));
+    }
+}
+
+#[test]
+fn a_gone_grandchild_is_not_restored_beside_a_parent_that_a_recovery_has_created_again() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    hosts.read::<Counters>(3, G);
+    stop(&hosts, 3, G);
+    let leader = until("another leader", || Some(hosts.leader(G)).filter(|leader| *leader != 3));
+    hosts.put::<Counters>(leader, G, 70);
+    assert!(hosts[3].resume_managed().is_empty());
+    hosts.read::<Counters>(3, G);
+    hosts[3].refuse_new_replicas(true);
+
+    // Host 3 gets the split's entry, and never applies it.
+    let last = |id| hosts.group::<Counters>(id, G).log_info(TIMEOUT).unwrap().wait().unwrap().last;
+    stop(&hosts, 3 - leader, G);
+    hosts.network().intercept(|from, _, _| from == 3);
+    let (before, _split) =
+        (last(leader), hosts.group::<Counters>(leader, G).split(CHILD, "m", &[50], TIMEOUT).unwrap());
+    wait_for("the entry", || last(3) > before);
+    stop(&hosts, 3, G);
+    hosts.network().intercept(|_, _, _| false);
+    assert!(hosts[3 - leader].resume_managed().is_empty());
+    split(&hosts, leader, G, CHILD, 50);
+    split(&hosts, 1, CHILD, THIRD, 80);
+    let dir = back_up(&hosts);
+    reconcile(&hosts, 1);
+    [1, 2].into_iter().for_each(|id| hosts.abort(id));
+    hosts[3].refuse_new_replicas(false);
+    let report = recover(&hosts, 3, &[1, 2]);
+    assert_eq!(outcomes(&report), [(G, MayHaveLostWrites), (CHILD, MayHaveLostWrites), (THIRD, Gone)]);
+    assert_has(report[2].reason.as_ref().unwrap(), "group 2 owns its keys again");
+    assert_owned(restore(&hosts, 3, &dir, only(&[THIRD])), THIRD, CHILD);
+    let new = hosts.add_host();
+    hosts.connected();
+    restore_offline(&mut hosts, &dir, THIRD, &[new]);
+    assert_refused(&hosts, new, THIRD);
+}
+
+#[test]
+fn a_child_that_was_deleted_and_restored_elsewhere_is_known_at_its_parents_host() {
+    for has_catalog in [true, false] {
+        let mut hosts = start_with::<Counters>(3, has_catalog, &[1]);
+        let before = back_up(&hosts);
+        split(&hosts, 1, G, CHILD, 50);
+        let after = back_up(&hosts);
+        delete(&hosts, 1, CHILD);
+        restore_offline(&mut hosts, &after, CHILD, &[2]);
+        assert_eq!(span(&hosts, 2, CHILD), (50, 100));
+        wait_for("the deletion to end", || hosts[1].cluster().node().host().deleted_life(CHILD).is_none());
+        hosts.close(1);
+        let mut parent = RestoreOptions::default();
+        parent.groups = Some([G].into());
+        let refused = restore_backup(&hosts.config(1), &before, parent, proceed);
+        assert!(matches!(refused, Err(BackupError::SplitSinceBackup(_))), "{refused:?}");
+        hosts.open(1);
+        restore_offline(&mut hosts, &before, G, &[3]);
+        assert_refused(&hosts, 3, G);
+        if has_catalog {
+            assert_eq!(hosts[1].cluster().remove_stray_replicas(TIMEOUT).wait().unwrap().removed.len(), 1);
+        } else {
+            hosts.abort(2);
+            assert!(outcomes(&recover(&hosts, 1, &[2])).contains(&(CHILD, Gone)));
+        }
+    }
+}
+
+#[test]
+fn a_gone_restored_group_does_not_serve_in_its_used_epoch() {
+    let mut hosts = start(4, &[4]);
+    let dir = back_up(&hosts);
+    restore_offline(&mut hosts, &dir, G, &[4]);
+    assert_eq!(hosts.put::<Counters>(4, G, 70), 2);
+    hosts.abort(4);
+    assert_eq!(outcomes(&recover(&hosts, 1, &[4])), [(G, Gone)]);
+    restore_offline(&mut hosts, &dir, G, &[2, 3]);
+    [2, 3].into_iter().for_each(|id| assert_refused(&hosts, id, G));
+    assert_eq!(restore(&hosts, 2, &dir, only(&[G])).unwrap().groups[0].epoch, GroupEpoch(3));
+    assert_eq!((hosts.put::<Counters>(2, G, 70), hosts[3].has_replica(G)), (2, false));
+}
+
+#[test]
+fn without_a_catalog_only_a_survivor_that_has_followed_its_group_is_whole() {
+    #[derive(Clone, Copy, PartialEq)]
+    enum Survivor {
+        Current,
+        Restarted,
+        Off,
+        Stopped,
+    }
+    for survivor in [Survivor::Current, Survivor::Restarted, Survivor::Off, Survivor::Stopped] {
+        let mut hosts = start_with::<Counters>(3, false, &[1, 2]);
+        let dir = back_up(&hosts);
+        match survivor {
+            Survivor::Off => hosts.close(1),
+            Survivor::Stopped => stop(&hosts, 1, G),
+            _ => {}
+        }
+        if survivor != Survivor::Current {
+            restore_offline(&mut hosts, &dir, G, &[2, 3]);
+            hosts.put::<Counters>(2, G, 70);
+        }
+        [2, 3].into_iter().for_each(|id| hosts.abort(id));
+        match survivor {
+            Survivor::Off => hosts.open(1),
+            Survivor::Restarted => hosts.restart(1),
+            _ => {}
+        }
+        let expected = if survivor == Survivor::Current { Whole } else { MayHaveLostWrites };
+        let lost: &[u64] = if hosts[1].cluster().node().hosts().contains(&HostId(3)) { &[2, 3] } else { &[2] };
+        assert_eq!(outcomes(&recover(&hosts, 1, lost)), [(G, expected)]);
+    }
+}
