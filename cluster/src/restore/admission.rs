@@ -7,7 +7,7 @@
 
 use super::census::Census;
 use super::ownership::Family;
-use super::service::Revive;
+use super::service::{Revive, loaded};
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn, unchecked};
 use crate::catalog::{Catalog, Command, GroupRecord};
 use crate::{ClusterError, Node};
@@ -22,6 +22,8 @@ use std::time::Duration;
 /// The pause between two attempts doubles from the first to the second.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The longest pause while hosts connect and replicas start.
+const PAUSE_STARTING: Duration = Duration::from_millis(160);
 /// How long a host without a catalog waits for its peers to connect, and for the application to name any.
 const CONNECT_GRACE: Duration = Duration::from_secs(3);
 const NAMING_GRACE: Duration = Duration::from_secs(1);
@@ -105,8 +107,14 @@ impl Admission {
         while node.sleep(pause).await.is_ok() {
             let is_settled = |group: &GroupId| !is_waiting(host, *group) || host.hosted_replica(*group).is_none();
             self.release(host.registry.unchecked.groups().into_iter().filter(is_settled).collect()).await;
-            if host.registry.unchecked.groups().is_empty() {
+            let waiting = host.registry.unchecked.groups();
+            if waiting.is_empty() {
                 return;
+            }
+            // Only a state machine knows its descriptor.
+            if !waiting.iter().any(|group| loaded(host, *group).is_some()) {
+                pause = PAUSE_STARTING.min(2 * pause);
+                continue;
             }
             if let Err(error) = self.attempt().await
                 && node.rpc().now() >= self.grace
@@ -114,8 +122,8 @@ impl Admission {
             {
                 tracing::warn!(%error, "restored groups do not serve until the cluster has checked them");
             }
-            pause =
-                if node.rpc().now() < self.grace { (2 * pause).min(8 * PAUSE_MIN) } else { PAUSE_MAX.min(2 * pause) };
+            let is_starting = node.rpc().now() < self.grace;
+            pause = (2 * pause).min(if is_starting { PAUSE_STARTING } else { PAUSE_MAX });
         }
     }
 
@@ -198,7 +206,8 @@ impl Admission {
 fn judge(host: &HostShared, census: &Census) -> Findings {
     let (mut obstacles, mut restored, mut records) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
     for group in host.registry.unchecked.groups() {
-        let own = census.traces(group).find(|(at, trace)| *at == host.config.host && trace.is_unchecked);
+        let own =
+            census.traces(group).find(|(at, trace)| *at == host.config.host && trace.is_unchecked && trace.is_loaded);
         let Some((replica, links)) = own.and_then(|(_, own)| own.replica.as_ref().zip(own.links.as_ref())) else {
             continue;
         };
@@ -219,7 +228,9 @@ fn judge(host: &HostShared, census: &Census) -> Findings {
     // A refused group's earlier life stays in place, so the others are checked again without it.
     loop {
         let family = Family::new(census, None, &restored);
-        let refused = Vec::from_iter(restored.keys().filter_map(|group| Some((*group, family.check(*group).err()?))));
+        let refused = Vec::from_iter(
+            restored.keys().filter_map(|group| Some((*group, family.check(*group, census.factory(*group)).err()?))),
+        );
         if refused.is_empty() {
             records.retain(|group, _| restored.contains_key(group));
             return (Vec::from_iter(records), obstacles);

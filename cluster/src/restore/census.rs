@@ -125,10 +125,17 @@ impl Census {
         }
     }
 
-    /// Whether the catalog places the group on a host that has not answered.
-    pub(super) fn may_be_hidden(&self, group: GroupId) -> bool {
+    /// Whether the group has a holder, or the catalog places it on a host that has not answered.
+    pub(super) fn exists(&self, group: GroupId) -> bool {
         let record = self.record(group).filter(|record| !record.is_deleted());
-        record.is_some_and(|record| record.hosts.iter().any(|host| self.unreachable.contains(host)))
+        !self.holders(group).is_empty()
+            || record.is_some_and(|record| record.hosts.iter().any(|host| self.unreachable.contains(host)))
+    }
+
+    /// The factory of the group's replicas, or else of its record.
+    pub(super) fn factory(&self, group: GroupId) -> Option<&str> {
+        let own = self.traces(group).find_map(|(_, trace)| trace.replica.as_ref()?.machine.as_deref());
+        own.or_else(|| self.record(group)?.factory.as_deref())
     }
 
     /// The last epoch that the group may have used.

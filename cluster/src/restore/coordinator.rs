@@ -3,7 +3,7 @@
 use super::census::Census;
 use super::grow::grow;
 use super::plan::{Header, Planned, Planner};
-use super::service::{Clear, Revive};
+use super::service::{Clear, Links, Revive};
 use super::{
     OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
     REQUEST_TIMEOUT, RETRY_PAUSE, RestoredGroup, turn,
@@ -14,7 +14,9 @@ use crate::rpc::{FanOut, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::Starter;
 use longboat_engine::host::recovery::StagedReplica;
+use longboat_io::SharedDisk;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Time};
+use longboat_rsm::snapshot::export_descriptor;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -114,10 +116,13 @@ impl Coordinator {
 
     async fn plan(&self, manifest: Arc<BackupManifest>, census: Census) -> Result<Vec<Planned>> {
         let (own, named) = (self.node.rpc().id(), self.options.groups.clone());
-        self.on_pool(move |dir, _| {
+        self.on_pool(move |dir, starter| {
             let planner = Planner { manifest: &manifest, census: &census, own };
             let selected = planner.select(named.as_ref())?;
-            let headers = selected.iter().map(|one| read_header(dir, &one.export)).collect::<Result<Vec<_>>>()?;
+            let headers = selected
+                .iter()
+                .map(|one| read_header(starter.export_disk(), dir, &one.export))
+                .collect::<Result<Vec<_>>>()?;
             planner.plan(&selected, &headers)
         })
         .await
@@ -247,10 +252,11 @@ impl Coordinator {
     }
 }
 
-fn read_header(dir: &BackupDir, export: &BackupGroup) -> Result<Header> {
-    let members = dir.open(export)?.header().meta.membership.clone();
-    let lineage = dir.lineage(export.name()).map_err(|error| dir.unusable(export.name(), error))?;
-    Ok(Header { links: lineage.into(), members })
+fn read_header(disk: &SharedDisk, dir: &BackupDir, export: &BackupGroup) -> Result<Header> {
+    let (members, name) = (dir.open(export)?.header().meta.membership.clone(), export.name());
+    let lineage = dir.lineage(name).map_err(|error| dir.unusable(name, error))?;
+    let keys = export_descriptor(disk, &export.export_dir(dir.path())).map_err(|error| dir.unusable(name, error))?;
+    Ok(Header { links: Links::new(&lineage, keys), members })
 }
 
 fn first_batch(plans: &[Planned]) -> &[Planned] {

@@ -37,7 +37,7 @@ pub enum OnlineRestoreError {
     },
     /// Some keys of a group to restore belong, or may belong, to another group.
     #[error(
-        "group {group} may own keys that group {owner} owns too, since no known split separates them; use a later \
+        "group {group} may own keys that group {owner} owns too, by their descriptors or for lack of a split between them; use a later \
          backup, or delete group {owner} and restore both from one backup"
     )]
     KeysOwned {
@@ -47,11 +47,13 @@ pub enum OnlineRestoreError {
         owner: GroupId,
     },
     /// Whether a group's keys are free depends on a group that does not serve.
-    #[error("group {relative} may own keys of group {group}, and has no leader to tell; start or recover it first")]
+    #[error(
+        "group {relative} may own keys of group {group}, and cannot tell while it does not serve; start or recover it first"
+    )]
     RelativeUnavailable {
         /// The group to restore.
         group: GroupId,
-        /// Its ancestor or descendant.
+        /// Its ancestor or descendant, or another range.
         relative: GroupId,
     },
     /// No factory managed the group when it was backed up.

@@ -1,7 +1,8 @@
 //! Brings single groups back into a running cluster: from a cluster backup, or after an offline restore.
 //!
-//! Only the running cluster knows which epochs and keys are in use. `census` asks it, and `ownership` decides whether a
-//! key would have two owners. `plan` and `coordinator` restore online, and `admission` checks what was restored offline.
+//! Only the running cluster knows which epochs and keys are in use. `census` asks it, and `ownership` and `spans` decide
+//! whether a key would have two owners. `plan` and `coordinator` restore online, and `admission` checks what was
+//! restored offline.
 //!
 //! The calling host of an online restore stores nothing of its own, so repeating the call resumes it. For each batch it
 //!
@@ -24,6 +25,7 @@ mod ownership;
 mod plan;
 mod report;
 mod service;
+mod spans;
 mod turn;
 pub mod unchecked;
 

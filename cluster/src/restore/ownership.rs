@@ -1,4 +1,4 @@
-//! Decides by lineage whether a restored group would share keys with another. Makes no calls.
+//! Decides by lineage whether a restored group would share keys with another, unless it has a descriptor. Makes no calls.
 //!
 //! An *owner* is a group that exists, or is about to be restored. Two owners have no key in common if
 //! - one descends from the other, and the ancestor's state has the split towards it; or
@@ -9,6 +9,7 @@
 use super::OnlineRestoreError;
 use super::census::{Census, Holder};
 use super::service::Links;
+use super::spans::Spans;
 use crate::backup::BackupManifest;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Index};
@@ -30,6 +31,7 @@ pub(super) struct Family<'a> {
     backed_up: BTreeSet<GroupId>,
     /// An owner whose known ancestors end at a group that may have split off any export.
     untraced: Option<GroupId>,
+    spans: Spans,
 }
 
 impl<'a> Family<'a> {
@@ -39,10 +41,11 @@ impl<'a> Family<'a> {
         restored: &'a BTreeMap<GroupId, Links>,
     ) -> Self {
         let (parents, branches, inhabited, backed_up, untraced) = Default::default();
-        let mut family = Self { census, backup, restored, parents, branches, inhabited, backed_up, untraced };
+        let spans = Spans::new(census, restored);
+        let mut family = Self { census, backup, restored, parents, branches, inhabited, backed_up, untraced, spans };
         let groups = census.groups();
         family.link(&groups);
-        let existing = Vec::from_iter(groups.into_iter().filter(|group| family.exists(*group)));
+        let existing = Vec::from_iter(groups.into_iter().filter(|group| census.exists(*group)));
         family.inhabited = family.with_ancestors(existing.iter().copied());
         family.backed_up = family.with_ancestors(backup.iter().flat_map(|backup| &backup.groups).map(|e| e.group));
         for owner in existing.into_iter().chain(restored.keys().copied()) {
@@ -66,7 +69,7 @@ impl<'a> Family<'a> {
             !(self.parents.contains_key(&group)
                 || self.backed_up.contains(&group)
                 || is_root(group)
-                || self.exists(group))
+                || self.census.exists(group))
         };
         self.branches
             .iter()
@@ -104,8 +107,11 @@ impl<'a> Family<'a> {
     }
 
     /// Checks one of the restored groups. Returns the existing ancestor on whose state the answer rests, if there is one.
-    pub(super) fn check(&self, group: GroupId) -> Result<Option<GroupId>, OnlineRestoreError> {
+    pub(super) fn check(&self, group: GroupId, factory: Option<&str>) -> Result<Option<GroupId>, OnlineRestoreError> {
         let own = &self.restored[&group];
+        if own.keys.is_some() {
+            return self.spans.check(group, factory).map(|()| None);
+        }
         let mut branches = self.branches.get(&group).into_iter().flatten();
         if let Some((_, &owner)) = branches.find(|(child, _)| !self.has_split(own, **child)) {
             let is_certain = self.restored.contains_key(&owner) || !self.census.holders(owner).is_empty();
@@ -119,7 +125,7 @@ impl<'a> Family<'a> {
         while let Some(&(parent, _)) = self.parents.get(&child).filter(|(parent, _)| seen.insert(*parent)) {
             if self.restored.contains_key(&parent) {
                 return Ok(None);
-            } else if self.exists(parent) {
+            } else if self.census.exists(parent) {
                 return self.check_ancestor(group, parent, child).map(|()| Some(parent));
             } else if let Some(owner) = self.rival(parent, child) {
                 return Err(OnlineRestoreError::KeysOwned { group, owner });
@@ -136,7 +142,7 @@ impl<'a> Family<'a> {
             return Ok(());
         }
         let is_current = |Holder { replica, trace, .. }: &Holder<'_>| {
-            trace.links.is_some() && (trace.is_unchecked || replica.leader == Some(replica.replica))
+            trace.is_loaded && (trace.is_unchecked || replica.leader == Some(replica.replica))
         };
         Err(conflict(group, ancestor, holders.iter().any(is_current)))
     }
@@ -153,10 +159,6 @@ impl<'a> Family<'a> {
         lives.retain(|children| children.contains(&child));
         let is_rival = |sibling: &GroupId| *sibling != child && !lives.iter().any(|life| life.contains(sibling));
         self.branches.get(&parent)?.iter().find(|(sibling, _)| is_rival(sibling)).map(|(_, owner)| *owner)
-    }
-
-    fn exists(&self, group: GroupId) -> bool {
-        !self.census.holders(group).is_empty() || self.census.may_be_hidden(group)
     }
 
     /// Whether a lineage has the split that created `child`, and not merely one into its ID.

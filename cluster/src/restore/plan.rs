@@ -130,7 +130,9 @@ impl Planner<'_> {
             let mut plan =
                 Planned { export: *export, factory, life, record, hosts, voters_wanted, leftovers, ancestor };
             if imported.is_none() {
-                plan.ancestor = family.check(group)?.map(|ancestor| (ancestor, self.census.last_epoch(ancestor)));
+                plan.ancestor = family
+                    .check(group, Some(&plan.factory))?
+                    .map(|ancestor| (ancestor, self.census.last_epoch(ancestor)));
                 let removable = self.replicas(group).filter(|(_, replica)| is_removable(replica));
                 plan.leftovers = removable.map(|(host, replica)| (host, replica.replica, replica.epoch)).collect();
                 plan.record = Some(self.record(&plan, header));

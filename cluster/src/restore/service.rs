@@ -2,8 +2,9 @@
 
 use crate::rpc::{Context, Method};
 use crate::{ClusterError, Node};
-use longboat_engine::{HostShared, HostedReplica, Starter};
+use longboat_engine::{GroupShared, HostShared, HostedReplica, Starter};
 use longboat_raft::{GroupEpoch, GroupId, History, Index, ReplicaId};
+use longboat_rsm::RangeDescriptor;
 use longboat_rsm::lineage::{Lineage, Remains};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +49,8 @@ pub(super) struct Trace {
     pub(super) replica: Option<HostedReplica>,
     /// The replica was restored offline, and has never served.
     pub(super) is_unchecked: bool,
+    /// The replica runs and has caught up since its start, so that its splits and any descriptor are known.
+    pub(super) is_loaded: bool,
     /// The replica's splits, if they are readable.
     pub(super) links: Option<Links>,
     /// The history of a deleted life, and its children.
@@ -56,17 +59,18 @@ pub(super) struct Trace {
     pub(super) ordered: GroupEpoch,
 }
 
-/// A group's parent and children, with the indexes of their splits.
+/// A group's parent and children, with the indexes of their splits, and its descriptor.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Links {
     pub(super) parent: Option<(GroupId, Index)>,
     pub(super) children: BTreeMap<GroupId, Index>,
+    pub(super) keys: Option<RangeDescriptor>,
 }
 
-impl From<Lineage> for Links {
-    fn from(lineage: Lineage) -> Self {
+impl Links {
+    pub(super) fn new(lineage: &Lineage, keys: Option<RangeDescriptor>) -> Self {
         let children = lineage.children().iter().map(|split| (split.child, split.index)).collect();
-        Self { parent: lineage.parent().map(|split| (split.parent, split.index)), children }
+        Self { parent: lineage.parent().map(|split| (split.parent, split.index)), children, keys }
     }
 }
 
@@ -121,12 +125,23 @@ async fn describe(node: Arc<Node>, Describe { after, only }: Describe, _: Contex
 
 fn trace(host: &HostShared, starter: &Starter, group: GroupId) -> Trace {
     let (is_unchecked, replica) = (super::admission::is_waiting(host, group), host.hosted_replica(group));
-    let links = replica.as_ref().and_then(|_| starter.readable_lineage(group)).map(Links::from);
+    let loaded = loaded(host, group);
+    let is_loaded = loaded.as_ref().is_some_and(|own| is_unchecked || own.published.has_caught_up());
+    let keys = loaded.as_ref().and_then(|own| own.descriptor()).map(Arc::unwrap_or_clone);
+    let links =
+        replica.as_ref().and_then(|_| starter.readable_lineage(group)).map(|lineage| Links::new(&lineage, keys));
     let remains = host.factories.remains(group).and_then(|bytes| Remains::decode(&bytes));
     let children = remains.iter().flat_map(Remains::children).collect();
     let deleted = host.factories.deleted(group).map(|deleted| (deleted.history, children));
     let ordered = host.stores.recoveries.order(group).map(|order| order.used_epoch()).unwrap_or_default();
-    Trace { replica, is_unchecked, links, deleted, ordered }
+    Trace { replica, is_unchecked, is_loaded, links, deleted, ordered }
+}
+
+/// The group's replica, if it runs and has loaded its snapshot.
+pub(super) fn loaded(host: &HostShared, group: GroupId) -> Option<Arc<GroupShared>> {
+    host.group(group).filter(|own| {
+        !own.is_closed() && !own.published.needs_snapshot() && own.published.applied() >= own.published.snapshot()
+    })
 }
 
 async fn clear(node: Arc<Node>, Clear(replicas): Clear, _: Context) -> Result<()> {

@@ -4,6 +4,7 @@ use longboat::OnlineRestoreError as Refusal;
 use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, Whole};
 use longboat::RestoreOutcome::{Restored, Resumed};
 use longboat::*;
+use std::io::{Read, Write};
 use std::ops::ControlFlow;
 use tempfile::TempDir;
 use testkit::*;
@@ -438,6 +439,79 @@ fn a_gone_restored_group_does_not_serve_in_its_used_epoch() {
     [2, 3].into_iter().for_each(|id| assert_refused(&hosts, id, G));
     assert_eq!(restore(&hosts, 2, &dir, only(&[G])).unwrap().groups[0].epoch, GroupEpoch(3));
     assert_eq!((hosts.put::<Counters>(2, G, 70), hosts[3].has_replica(G)), (2, false));
+}
+
+/// A range whose one command sets its span to the keys from `command / 256` to before `command % 256`, as a merge would.
+#[derive(Default)]
+struct Span(Option<RangeDescriptor>);
+
+impl StateMachine for Span {
+    type Command = u64;
+    type Output = u64;
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, index: Index, command: u64) -> Result<u64, MachineError> {
+        let [.., start, end] = command.to_be_bytes();
+        self.0 = Some(RangeDescriptor::new("keys", vec![start], Some(vec![end]), index.0));
+        Ok(command)
+    }
+
+    fn lookup(&self, (): ()) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
+        Ok(out.write_all(&serde_json::to_vec(&self.0).unwrap())?)
+    }
+
+    fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
+        self.0 = serde_json::from_reader(input).unwrap();
+        Ok(())
+    }
+
+    fn range_descriptor(&self) -> Option<&RangeDescriptor> {
+        self.0.as_ref()
+    }
+}
+
+#[test]
+fn a_range_is_not_restored_beside_an_unrelated_one_that_has_taken_its_keys() {
+    let mut hosts = Hosts::in_memory(2, |s| s.factories.push(Factory::new("m", |_, _| Ok(Span::default()))));
+    hosts.connected();
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let own = |hosts: &Hosts, group, start: u64, end: u64| hosts.put::<Span>(1, group, start * 256 + end);
+    for (group, start) in [(G, 0), (CHILD, 10), (THIRD, 20)] {
+        hosts.create(group, "m", &[1]).unwrap();
+        own(&hosts, group, start, start + 10);
+    }
+    let dir = back_up(&hosts);
+    delete(&hosts, 1, CHILD);
+    own(&hosts, G, 0, 11);
+    assert_owned(restore(&hosts, 1, &dir, only(&[CHILD])), CHILD, G);
+    own(&hosts, THIRD, 19, 30);
+    own(&hosts, G, 0, 10);
+    assert_owned(restore(&hosts, 1, &dir, only(&[CHILD])), CHILD, THIRD);
+    restore_offline(&mut hosts, &dir, CHILD, &[2]);
+    assert_refused(&hosts, 2, CHILD);
+    hosts[1].cluster().remove_stray_replicas(TIMEOUT).wait().unwrap();
+    own(&hosts, THIRD, 20, 30);
+    stop(&hosts, 1, G);
+    let undecided = hosts[1].cluster().restore(&dir, only(&[CHILD])).wait();
+    assert!(matches!(undecided, Err(Refusal::RelativeUnavailable { relative: G, .. })), "{undecided:?}");
+    assert!(hosts[1].resume_managed().is_empty());
+    assert!(restore(&hosts, 1, &dir, only(&[CHILD])).unwrap().is_complete());
+}
+
+for_each_kind! { Counters: a_group_that_is_restored_offline_serves_after_the_checks, }
+
+fn a_group_that_is_restored_offline_serves_after_the_checks<M: TestMachine<Query = (), Answer = Shard>>() {
+    let mut hosts = start_with::<M>(2, true, &[2]);
+    let dir = back_up(&hosts);
+    hosts.put::<M>(2, G, 70);
+    restore_offline(&mut hosts, &dir, G, &[2]);
+    assert_eq!((hosts.put::<M>(2, G, 70), record(&hosts, 1, G).unwrap().epoch), (2, GroupEpoch(2)));
 }
 
 #[test]
