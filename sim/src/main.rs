@@ -4,7 +4,7 @@
 
 use clap::{Parser, Subcommand};
 use longboat_raft::{GroupId, sometimes};
-use longboat_sim::model::split;
+use longboat_sim::model::{merge, split};
 use longboat_sim::runner::campaign;
 use longboat_sim::runner::reduce::{Reduction, run_reduced, shrink};
 use longboat_sim::{Totals, Trace, model};
@@ -68,7 +68,7 @@ struct Arguments {
 /// What to do instead of running seeds.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Model-check small groups running the production Raft core, and abstract models of the split protocol.
+    /// Model-check small groups running the production Raft core, and abstract models of splits and merges.
     Model {
         /// The configuration to check [default: all]
         #[arg(long)]
@@ -261,17 +261,20 @@ fn check_models(
 ) -> ExitCode {
     if list {
         let splits = split::all().into_iter().map(|config| (config.name, config.about));
-        for (name, about) in model::all().iter().map(|config| (config.name, config.about)).chain(splits) {
-            println!("{name:<20} {about}");
+        let merges = merge::all().into_iter().map(|config| (config.name, config.about));
+        for (name, about) in model::all().iter().map(|config| (config.name, config.about)).chain(splits).chain(merges) {
+            println!("{name:<22} {about}");
         }
         return ExitCode::SUCCESS;
     }
-    let (configs, splits) = match config {
-        None if plant.is_some() => (model::all(), Vec::new()),
-        None => (model::all(), split::all()),
-        Some(name) => (Vec::from_iter(model::named(name)), Vec::from_iter(split::named(name))),
+    let (configs, splits, merges) = match config {
+        None if plant.is_some() => (model::all(), Vec::new(), Vec::new()),
+        None => (model::all(), split::all(), merge::all()),
+        Some(name) => {
+            (Vec::from_iter(model::named(name)), Vec::from_iter(split::named(name)), Vec::from_iter(merge::named(name)))
+        }
     };
-    if configs.is_empty() && splits.is_empty() {
+    if configs.is_empty() && splits.is_empty() && merges.is_empty() {
         eprintln!("unknown configuration {}: see --list", config.unwrap_or_default());
         return ExitCode::from(2);
     }
@@ -295,14 +298,25 @@ fn check_models(
             found.trace.iter().for_each(|line| eprintln!("{line}"));
         }
     }
-    violations += splits.iter().filter(|config| !check_split_model(config, elections, json)).count();
+    for config in splits {
+        let check = |without: Option<_>| config.check(if without.is_some() { 1 } else { elections }, without);
+        violations += usize::from(!check_protocol(config.name, &split::RULES, check, json));
+    }
+    for config in merges {
+        violations += usize::from(!check_protocol(config.name, &merge::RULES, |without| config.check(without), json));
+    }
     if (violations > 0) == plant.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Whether a configuration of the split protocol has no violation, and fails without each rule that it tests.
-fn check_split_model(config: &split::Config, elections: u8, json: bool) -> bool {
-    let (name, started) = (config.name, Instant::now());
-    let split::Outcome { states, depth, counterexample } = config.check(elections, None);
+/// Whether a configuration of an abstract model has no violation, and fails without each rule that it tests.
+fn check_protocol<R: Copy + std::fmt::Debug>(
+    name: &str,
+    rules: &[(R, &str)],
+    check: impl Fn(Option<R>) -> split::Outcome,
+    json: bool,
+) -> bool {
+    let started = Instant::now();
+    let split::Outcome { states, depth, counterexample } = check(None);
     let seconds = started.elapsed().as_secs_f64();
     if json {
         let violation = counterexample.as_ref().map(|found| found.what);
@@ -318,8 +332,8 @@ fn check_split_model(config: &split::Config, elections: u8, json: bool) -> bool 
         return false;
     }
     let mut is_sensitive = true;
-    for (rule, _) in split::RULES.iter().filter(|(_, config)| *config == name) {
-        match config.check(1, Some(*rule)).counterexample {
+    for (rule, _) in rules.iter().filter(|(_, config)| *config == name) {
+        match check(Some(*rule)).counterexample {
             Some(_) if json => {}
             Some(found) => println!("  without {rule:?}, {found}"),
             None => {

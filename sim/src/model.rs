@@ -17,7 +17,7 @@
 //! For speed, replicas and packets are interned and a state is a few integers. An action changes one replica, so the
 //! core runs once per pair of replica state and input, and the result is cached.
 //!
-//! [`split`] has separate, abstract models of the split protocol.
+//! [`split`] and [`merge`] have separate, abstract models of those protocols.
 //!
 //! The model must not depend on hosts, workers or the rest of the simulator.
 
@@ -28,9 +28,11 @@ mod explore;
 mod forwarded;
 mod hash;
 mod leases;
+pub mod merge;
 mod node;
 mod read_checks;
 mod recovery;
+mod search;
 pub mod split;
 mod state;
 mod trace;

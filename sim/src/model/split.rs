@@ -9,11 +9,11 @@
 
 mod in_place;
 mod replicas;
-mod search;
 mod sessions;
 
-pub use search::{Counterexample, Outcome};
+pub use super::search::{Counterexample, Outcome};
 
+use super::search;
 use replicas::{Replicas, Setting, Storage};
 use sessions::Sessions;
 
@@ -212,14 +212,4 @@ impl Config {
     }
 }
 
-/// The rules in force.
-#[derive(Clone, Copy, Debug)]
-struct Rules {
-    without: Option<Rule>,
-}
-
-impl Rules {
-    fn has(self, rule: Rule) -> bool {
-        self.without != Some(rule)
-    }
-}
+type Rules = search::Rules<Rule>;

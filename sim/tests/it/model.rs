@@ -1,6 +1,6 @@
 //! A shallow search of every model configuration. For a deeper one, run `longboat-sim model --states N`.
 
-use longboat_sim::model::{self, Limits, split};
+use longboat_sim::model::{self, Limits, merge, split};
 
 /// The number of distinct states to visit per configuration.
 const STATES: usize = 300_000;
@@ -44,6 +44,25 @@ fn the_split_protocol_is_safe_and_completes() {
 fn every_rule_of_the_split_protocol_is_needed() {
     for (rule, name) in split::RULES {
         let outcome = split::named(name).expect("it is one of them").check(1, Some(rule));
+        assert!(outcome.counterexample.is_some(), "{name} has no counterexample without {rule:?}");
+    }
+}
+
+/// `longboat-sim model` checks the larger configurations too.
+#[test]
+fn the_merge_protocol_is_safe_and_settles() {
+    for name in ["neighbours", "old-boundary", "recovery", "recover-both", "late-backup", "clients", "storage"] {
+        let config = merge::named(&format!("merge-{name}")).expect("it is one of them");
+        if let Some(found) = config.check(None).counterexample {
+            panic!("{name}: {found}");
+        }
+    }
+}
+
+#[test]
+fn every_rule_of_the_merge_protocol_is_needed() {
+    for (rule, name) in merge::RULES {
+        let outcome = merge::named(name).expect("it is one of them").check(Some(rule));
         assert!(outcome.counterexample.is_some(), "{name} has no counterexample without {rule:?}");
     }
 }

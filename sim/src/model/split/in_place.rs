@@ -5,8 +5,8 @@
 //! get a snapshot at any time, and either may be removed. The third host is dead, so the split settles only once this
 //! host's child has acknowledged it, and the parent's leader sends no later snapshot until then.
 
-use super::search::Model;
 use super::{Rule, Rules};
+use crate::model::search::Model;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Keys {

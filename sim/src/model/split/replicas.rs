@@ -15,8 +15,8 @@
 //! Liveness: from every state, the protocol alone brings all surviving replicas of both groups past i and ends every
 //! hold.
 
-use super::search::Model;
 use super::{Rule, Rules};
+use crate::model::search::Model;
 
 /// Hosts that the split entry names.
 const MEMBERS: usize = 3;

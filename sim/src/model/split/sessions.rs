@@ -6,8 +6,8 @@
 //!
 //! Invariants: an acknowledged increment is applied exactly once at the key's owner, and no read is stale.
 
-use super::search::Model;
 use super::{Rule, Rules};
+use crate::model::search::Model;
 
 const CLIENTS: usize = 2;
 

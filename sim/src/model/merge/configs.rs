@@ -1,0 +1,183 @@
+//! The configurations of the merge models, and the rules that each shows to be needed.
+
+use super::clients::Clients;
+use super::groups::Action::{self, Apply, Lag, Plan};
+use super::groups::{Groups, Setting};
+use super::range::Step::{Abort, Commit, FinishAbort, Freeze, Reserve, Thaw};
+use super::storage::Storage;
+use super::{Rule, Rules};
+use crate::model::search::{Outcome, exhaust};
+
+/// A configuration of one of the models.
+#[derive(Clone, Copy, Debug)]
+pub struct Config {
+    /// Its name on the command line.
+    pub name: &'static str,
+    /// A one-line description.
+    pub about: &'static str,
+    subject: Subject,
+}
+
+/// One of the models.
+#[derive(Clone, Copy, Debug)]
+enum Subject {
+    Groups(Setting),
+    Clients,
+    Storage,
+}
+
+impl Config {
+    /// Visits every reachable state, or stops at the first violation. `without` switches one rule off.
+    pub fn check(&self, without: Option<Rule>) -> Outcome {
+        let rules = Rules { without };
+        match self.subject {
+            Subject::Groups(setting) => exhaust(&Groups::new(setting, rules)),
+            Subject::Clients => exhaust(&Clients::new(rules)),
+            Subject::Storage => exhaust(&Storage::new(rules)),
+        }
+    }
+}
+
+/// Two ranges, and one attempt to merge them.
+const PAIR: Setting = Setting {
+    starts: &[0, 1],
+    merges: 1,
+    splits: 0,
+    recoveries: 0,
+    has_timeouts: false,
+    has_backup: false,
+    history: &[],
+};
+/// Three ranges, and two attempts.
+const ROW: Setting = Setting { starts: &[0, 1, 2], merges: 2, ..PAIR };
+/// Two ranges, two attempts and a split.
+const RESPLIT: Setting = Setting { merges: 2, splits: 1, ..PAIR };
+
+/// The middle range has aborted a merge, and its survivor has not seen that.
+const LOST_ABORT: &[Action] =
+    &[Plan(1), Apply(0, Reserve), Apply(0, Freeze), Lag(1), Apply(0, Abort), Apply(0, Thaw), Apply(0, FinishAbort)];
+/// The target's survivor has not seen the decision.
+const LOST_DECISION: &[Action] = &[Plan(0), Apply(0, Reserve), Apply(0, Freeze), Lag(0)];
+/// The source's survivor has not seen Freeze.
+const LOST_FREEZE: &[Action] = &[Plan(0), Apply(0, Reserve), Lag(1), Apply(0, Freeze)];
+const COMMITTED: &[Action] = &[Plan(0), Apply(0, Reserve), Apply(0, Freeze), Apply(0, Commit)];
+
+/// Every configuration.
+pub fn all() -> Vec<Config> {
+    let groups = |name, about, setting| Config { name, about, subject: Subject::Groups(setting) };
+    vec![
+        groups(
+            "merge-neighbours",
+            "three neighbours merge and split at once",
+            Setting { splits: 1, has_timeouts: true, ..ROW },
+        ),
+        groups("merge-old-boundary", "two merges and two splits", Setting { splits: 2, has_timeouts: true, ..RESPLIT }),
+        groups("merge-recovery", "a merge, a split and a recovery", Setting { splits: 1, recoveries: 1, ..PAIR }),
+        groups("merge-recover-both", "a merge and two recoveries", Setting { recoveries: 2, ..PAIR }),
+        groups(
+            "merge-recover-split",
+            "a merge, a split and two recoveries",
+            Setting { splits: 1, recoveries: 2, ..PAIR },
+        ),
+        groups("merge-recover-thrice", "a merge and three recoveries", Setting { recoveries: 3, ..PAIR }),
+        groups("merge-recover-retry", "two attempts and two recoveries", Setting { merges: 2, recoveries: 2, ..PAIR }),
+        groups("merge-recover-resplit", "two merges, a split and a recovery", Setting { recoveries: 1, ..RESPLIT }),
+        groups("merge-recover-row", "three neighbours and a recovery", Setting { recoveries: 1, ..ROW }),
+        groups(
+            "merge-lost-decision",
+            "two merges, a split and two recoveries, of which one loses a decision",
+            Setting { recoveries: 2, history: LOST_DECISION, ..RESPLIT },
+        ),
+        groups(
+            "merge-lost-freeze",
+            "the same, but one loses a freeze",
+            Setting { recoveries: 2, history: LOST_FREEZE, ..RESPLIT },
+        ),
+        groups(
+            "merge-lost-abort",
+            "three neighbours and two recoveries, after an abort",
+            Setting { recoveries: 2, history: LOST_ABORT, ..ROW },
+        ),
+        groups(
+            "merge-backup",
+            "a backup without its lock, two merges and a split",
+            Setting { has_backup: true, ..RESPLIT },
+        ),
+        groups(
+            "merge-backup-row",
+            "such a backup of three neighbours",
+            Setting { has_backup: true, has_timeouts: true, ..ROW },
+        ),
+        groups(
+            "merge-late-backup",
+            "such a backup begins after a commit",
+            Setting { has_backup: true, history: COMMITTED, ..RESPLIT },
+        ),
+        Config {
+            name: "merge-clients",
+            about: "retries, lease reads and a watch cross a merge",
+            subject: Subject::Clients,
+        },
+        Config {
+            name: "merge-storage",
+            about: "one host's replicas lag, move and get snapshots",
+            subject: Subject::Storage,
+        },
+    ]
+}
+
+/// The configuration with this name.
+pub fn named(name: &str) -> Option<Config> {
+    all().into_iter().find(|config| config.name == name)
+}
+
+/// Every rule, with a configuration that fails without it.
+pub const RULES: [(Rule, &str); 47] = [
+    (Rule::ReserveChecksGeneration, "merge-neighbours"),
+    (Rule::FreezeChecksGeneration, "merge-neighbours"),
+    (Rule::CommitChecksId, "merge-neighbours"),
+    (Rule::FirstDecisionWins, "merge-neighbours"),
+    (Rule::ThawChecksId, "merge-neighbours"),
+    (Rule::ThawFencesFreeze, "merge-neighbours"),
+    (Rule::OnlyIdleRangeSplits, "merge-neighbours"),
+    (Rule::NoThawOnTimeout, "merge-neighbours"),
+    (Rule::ConsistentView, "merge-old-boundary"),
+    (Rule::FrozenRangeChecks, "merge-recovery"),
+    (Rule::NewEpochChecks, "merge-recovery"),
+    (Rule::NewEpochEndsMerge, "merge-recovery"),
+    (Rule::ReplayedChildChecks, "merge-recovery"),
+    (Rule::WaitForReservation, "merge-recovery"),
+    (Rule::WaitForFrozen, "merge-recovery"),
+    (Rule::RetiredRangeRevives, "merge-recovery"),
+    (Rule::SealBeforeDeletion, "merge-recovery"),
+    (Rule::CommandsCheckEpoch, "merge-recover-both"),
+    (Rule::VerdictChecksVersion, "merge-recover-both"),
+    (Rule::WaitForLoser, "merge-recover-both"),
+    (Rule::ThawRaisesTenure, "merge-recover-both"),
+    (Rule::SealOnlyIfServed, "merge-recover-both"),
+    (Rule::DeletionChecksEpoch, "merge-recover-both"),
+    (Rule::SplitKeepsTenure, "merge-recover-split"),
+    (Rule::ResumeRaisesTenure, "merge-recover-thrice"),
+    (Rule::RevivedRangeChecks, "merge-recover-row"),
+    (Rule::FinishNamesDecision, "merge-lost-abort"),
+    (Rule::AnnexHasOwnTenure, "merge-lost-abort"),
+    (Rule::WaitForRevival, "merge-recover-resplit"),
+    (Rule::BackupChecksCover, "merge-late-backup"),
+    (Rule::BackupHasOnlyIdleRanges, "merge-late-backup"),
+    (Rule::FrozenRefusesWrites, "merge-clients"),
+    (Rule::FrozenRefusesReads, "merge-clients"),
+    (Rule::FrozenRefusesDescribe, "merge-clients"),
+    (Rule::LeaseReadWaitsForCommit, "merge-clients"),
+    (Rule::ReadRowsWhenFrozen, "merge-clients"),
+    (Rule::RetryAtSource, "merge-clients"),
+    (Rule::SessionKeepsRefusal, "merge-clients"),
+    (Rule::RetiredKeepsSessions, "merge-clients"),
+    (Rule::DeletedMeansUnknown, "merge-clients"),
+    (Rule::CheckCursorsWhenFrozen, "merge-clients"),
+    (Rule::CursorIsAcknowledged, "merge-clients"),
+    (Rule::CursorIsOnTarget, "merge-clients"),
+    (Rule::StreamsOmitSteps, "merge-clients"),
+    (Rule::WatchFiltersBySpan, "merge-clients"),
+    (Rule::CommitCarriesRows, "merge-storage"),
+    (Rule::CommitUsesNewPrefix, "merge-storage"),
+];

@@ -1,0 +1,220 @@
+//! The replicated state of one range, and the commands that change it. A refused command changes nothing.
+
+use super::{Rule, Rules};
+use std::ops;
+
+pub(super) const KEYS: usize = 3;
+
+/// For each key, the number of the last write that a copy has. Zero is no copy.
+pub(super) type Rows = [u8; KEYS];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Range {
+    pub(super) start: u8,
+    pub(super) end: u8,
+    pub(super) version: Version,
+    pub(super) state: State,
+    pub(super) rows: Rows,
+    tenure: u8,
+    annex: Option<Annex>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Version {
+    pub(super) epoch: u8,
+    pub(super) generation: u8,
+}
+
+/// The keys that a Commit has added, until it is known to be final.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Annex {
+    start: u8,
+    tenure: u8,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum State {
+    Serving,
+    Reserved { id: u8, end: u8 },
+    Committed(u8),
+    Aborted(u8),
+    Frozen(u8),
+    Checking,
+    Retired,
+    Sealed,
+}
+
+/// What the commands of one merge carry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Merge {
+    pub(super) id: u8,
+    pub(super) target: Version,
+    /// The source as its driver first read it. The rows are those that were read after Freeze.
+    pub(super) source: Range,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Reserve,
+    Freeze,
+    Commit,
+    Abort,
+    Retire,
+    Thaw,
+    FinishCommit,
+    FinishAbort,
+}
+
+/// The outcome of a check, which is a command too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Verdict {
+    Resume,
+    /// Gives up the keys from this one on.
+    Yield(u8),
+    Revive,
+    Seal,
+}
+
+impl Range {
+    pub(super) fn new(start: u8, end: u8) -> Self {
+        let (version, state) = (Version::default(), State::Serving);
+        Self { start, end, version, state, rows: [1; KEYS], tenure: 0, annex: None }.trimmed()
+    }
+
+    pub(super) fn keys(&self) -> ops::Range<u8> {
+        self.start..self.end
+    }
+
+    pub(super) fn has(&self, key: u8) -> bool {
+        self.keys().contains(&key)
+    }
+
+    pub(super) fn serves(&self, key: u8) -> bool {
+        self.has(key) && self.claims() && !matches!(self.state, State::Frozen(_) | State::Checking)
+    }
+
+    /// Whether it serves its keys or may come to without announcing it.
+    pub(super) fn claims(&self) -> bool {
+        !matches!(self.state, State::Retired | State::Sealed)
+    }
+
+    pub(super) fn tenure_of(&self, key: u8) -> u8 {
+        self.annex.filter(|annex| key >= annex.start).map_or(self.tenure, |annex| annex.tenure)
+    }
+
+    pub(super) fn apply(&mut self, step: Step, merge: &Merge, rules: Rules) {
+        let Merge { id, target, source } = *merge;
+        let is_at = |version: Version| {
+            self.version.generation == version.generation
+                && (self.version.epoch == version.epoch || !rules.has(Rule::CommandsCheckEpoch))
+        };
+        match (step, self.state) {
+            (Step::Reserve, State::Serving) if is_at(target) || !rules.has(Rule::ReserveChecksGeneration) => {
+                self.enter(State::Reserved { id, end: source.end });
+            }
+            (Step::Freeze, State::Serving) if is_at(source.version) || !rules.has(Rule::FreezeChecksGeneration) => {
+                self.enter(State::Frozen(id));
+            }
+            (Step::Commit, State::Reserved { id: own, .. }) if own == id || !rules.has(Rule::CommitChecksId) => {
+                self.commit(merge, rules);
+            }
+            (Step::Commit, State::Aborted(own)) if own == id && !rules.has(Rule::FirstDecisionWins) => {
+                self.commit(merge, rules);
+            }
+            (Step::Abort, State::Reserved { id: own, .. }) if own == id => self.enter(State::Aborted(id)),
+            (Step::Retire, State::Frozen(own)) if own == id => self.enter(State::Retired),
+            (Step::Thaw, State::Frozen(own)) if own == id || !rules.has(Rule::ThawChecksId) => {
+                self.tenure += if rules.has(Rule::ThawRaisesTenure) { 2 } else { 0 };
+                self.enter(State::Serving);
+            }
+            (Step::Thaw, State::Serving) if is_at(source.version) && rules.has(Rule::ThawFencesFreeze) => {
+                self.enter(State::Serving);
+            }
+            (Step::FinishCommit, State::Committed(own)) | (Step::FinishAbort, State::Aborted(own)) if own == id => {
+                self.settle();
+            }
+            (Step::FinishAbort, State::Committed(own)) if own == id && !rules.has(Rule::FinishNamesDecision) => {
+                self.settle();
+            }
+            _ => {}
+        }
+    }
+
+    fn commit(&mut self, Merge { id, source, .. }: &Merge, rules: Rules) {
+        for key in source.keys() {
+            self.rows[usize::from(key)] = source.rows[usize::from(key)];
+        }
+        self.annex = Some(Annex { start: source.start, tenure: source.tenure + 1 });
+        if !rules.has(Rule::AnnexHasOwnTenure) {
+            self.join_annex();
+        }
+        self.end = source.end;
+        self.version.generation = self.version.generation.max(source.version.generation + 1);
+        self.enter(State::Committed(*id));
+    }
+
+    /// Returns the child.
+    pub(super) fn split(&mut self, key: u8, rules: Rules) -> Option<Self> {
+        let may_split = self.state == State::Serving || (self.claims() && !rules.has(Rule::OnlyIdleRangeSplits));
+        if !may_split || !self.has(key) || key == self.start {
+            return None;
+        }
+        self.tenure += if rules.has(Rule::SplitKeepsTenure) { 0 } else { 2 };
+        self.enter(self.state);
+        let child = Self { start: key, state: State::Serving, ..*self }.trimmed();
+        *self = Self { end: key, ..*self }.trimmed();
+        Some(child)
+    }
+
+    /// The engine reports a recovery or a restore.
+    pub(super) fn begin_epoch(&mut self, epoch: u8, rules: Rules) {
+        self.version.epoch = epoch;
+        let keeps_merge = matches!(self.state, State::Reserved { .. }) && !rules.has(Rule::NewEpochEndsMerge);
+        if self.claims() && !keeps_merge && rules.has(Rule::NewEpochChecks) {
+            self.state = State::Checking;
+        }
+    }
+
+    /// It has been frozen for too long.
+    pub(super) fn doubt(&mut self, rules: Rules) {
+        if matches!(self.state, State::Frozen(_)) && rules.has(Rule::FrozenRangeChecks) {
+            self.enter(if rules.has(Rule::NoThawOnTimeout) { State::Checking } else { State::Serving });
+        }
+    }
+
+    pub(super) fn obey(&mut self, verdict: Verdict, rules: Rules) {
+        match verdict {
+            Verdict::Resume => {
+                self.settle();
+                self.tenure += if rules.has(Rule::ResumeRaisesTenure) { 2 } else { 0 };
+            }
+            Verdict::Yield(key) if key == self.start => self.enter(State::Retired),
+            Verdict::Yield(end) => {
+                *self = Self { end, annex: self.annex.filter(|annex| annex.start < end), ..*self }.trimmed();
+                self.enter(State::Checking);
+            }
+            Verdict::Revive if rules.has(Rule::RevivedRangeChecks) => self.enter(State::Checking),
+            Verdict::Revive => self.settle(),
+            Verdict::Seal if rules.has(Rule::SealBeforeDeletion) => self.enter(State::Sealed),
+            Verdict::Seal => {}
+        }
+    }
+
+    fn settle(&mut self) {
+        self.join_annex();
+        self.enter(State::Serving);
+    }
+
+    fn join_annex(&mut self) {
+        self.tenure = self.annex.take().map_or(self.tenure, |annex| annex.tenure.max(self.tenure));
+    }
+
+    fn enter(&mut self, state: State) {
+        self.state = state;
+        self.version.generation += 1;
+    }
+
+    fn trimmed(self) -> Self {
+        Self { rows: std::array::from_fn(|key| if self.has(key as u8) { self.rows[key] } else { 0 }), ..self }
+    }
+}
