@@ -6,12 +6,17 @@
 //! - The message and the formatted fields of an event are [`Printable`], so they cannot forge a log line or drive a
 //!   terminal. Other fields keep their types; subscribers quote strings themselves.
 //! - A panic of the subscriber loses only its event. The usual one panics if it cannot write to standard error.
+//! - A warning that repeats is summarized, so it cannot flood the log.
 
 #![forbid(unsafe_code)]
+
+mod repeats;
 
 use std::fmt::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+#[doc(hidden)]
+pub use repeats::Repeats;
 pub use tracing::*;
 
 /// Formats a value with the characters escaped that a terminal would interpret.
@@ -80,9 +85,22 @@ macro_rules! error {
     ($($event:tt)+) => { $crate::escaped_event!(ERROR [] $($event)+) };
 }
 
-/// Logs fields and a message at the warn level.
+/// Logs fields and a message at the warn level, or at the debug level if this thread keeps repeating the warning. A
+/// summary has the field `repeats`.
 #[macro_export]
 macro_rules! warn {
+    ($($event:tt)+) => {{
+        ::std::thread_local!(static REPEATS: $crate::Repeats = const { $crate::Repeats::new() });
+        match REPEATS.with(|repeats| repeats.count(::std::time::Instant::now())) {
+            Some(repeats) => $crate::escaped_event!(WARN [repeats = repeats,] $($event)+),
+            None => $crate::escaped_event!(DEBUG [] $($event)+),
+        }
+    }};
+}
+
+/// Logs fields and a message at the warn level, for callers that limit their own rate.
+#[macro_export]
+macro_rules! warn_each {
     ($($event:tt)+) => { $crate::escaped_event!(WARN [] $($event)+) };
 }
 

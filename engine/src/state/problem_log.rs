@@ -65,7 +65,7 @@ impl HostShared {
             {
                 *warning = Warning { next: now.plus_nanos(INTERVAL_NANOS), is_open: true };
                 let what = problem.description();
-                tracing::warn!(problem = problem.name(), groups, %group, %replica, cause, remedy, "{what}");
+                tracing::warn_each!(problem = problem.name(), groups, %group, %replica, cause, remedy, "{what}");
             }
         }
     }
