@@ -25,7 +25,7 @@ pub mod wire;
 pub use in_process::{InProcessHub, InProcessTransport};
 pub use plants::PLANTS;
 pub use registry::{Registry, StaticRegistry};
-pub use tcp::{BindError, Finalizer, TcpConfig, TcpTransport, UpgradeError};
+pub use tcp::{BindError, Finalizer, LinkFault, TcpConfig, TcpTransport, UpgradeError};
 pub use wire::FEATURE_LEVEL;
 
 /// A traffic class. Each has its own connection, so bulk data never delays control messages.
@@ -81,6 +81,11 @@ pub trait Transport: Send + Sync + 'static {
     /// cannot reach another build.
     fn peer_level(&self, _host: HostId) -> Option<u32> {
         Some(FEATURE_LEVEL)
+    }
+
+    /// Why there is no working connection to a host that responds, if the transport can tell.
+    fn link_fault(&self, _host: HostId) -> Option<LinkFault> {
+        None
     }
 
     /// Connects to a host in advance, so that the first frame is not dropped. Optional.

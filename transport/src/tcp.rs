@@ -15,6 +15,7 @@
 //! process is neither reported nor read until it has answered at its host's registered address; every queue, buffer
 //! and connection count has a named bound.
 
+mod faults;
 mod frame;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzzing;
@@ -36,6 +37,7 @@ pub(crate) mod upgrade;
 mod wake;
 mod warnings;
 
+pub use faults::LinkFault;
 pub use peer_stats::PeerStats;
 pub use upgrade::{Finalizer, UpgradeError};
 
@@ -380,6 +382,10 @@ impl Transport for TcpTransport {
 
     fn peer_level(&self, host: HostId) -> Option<u32> {
         self.shared.peer(host)?.level()
+    }
+
+    fn link_fault(&self, host: HostId) -> Option<LinkFault> {
+        self.fault_of(host)
     }
 
     fn connect(&self, host: HostId) {

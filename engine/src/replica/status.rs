@@ -282,9 +282,11 @@ impl Replica {
         let cause = match problem {
             Problem::NoQuorum => {
                 let missing = found.outages.iter().filter(|outage| members.is_voter(outage.member));
+                let remedy = self.remedy(problem, missing.clone());
                 let missing: Vec<String> = missing.map(|outage| self.describe(*outage, view)).collect();
                 let voters = members.all_voters().count();
-                format!("{} of {voters} voters are unavailable: {}", missing.len(), missing.join("; "))
+                let cause = format!("{} of {voters} voters are unavailable: {}", missing.len(), missing.join("; "));
+                return vec![Diagnosis { remedy, ..Diagnosis::new(problem, cause) }];
             }
             Problem::NotJoined => "it was started to join, and no leader has contacted it".to_owned(),
             Problem::NoLeader if core.role() != Role::Follower => format!("it is campaigning in term {}", core.term()),
@@ -318,6 +320,7 @@ impl Replica {
                 let diagnosis = |outage: &Outage| Diagnosis {
                     member: Some(outage.member),
                     host: Some(outage.host),
+                    remedy: self.remedy(problem, [outage]),
                     ..Diagnosis::new(problem, self.describe(*outage, view))
                 };
                 return outages.map(diagnosis).collect();
@@ -326,8 +329,15 @@ impl Replica {
         vec![Diagnosis::new(problem, cause)]
     }
 
+    /// The usual remedies of outages give a host up, which is wrong for one that responds.
+    fn remedy<'a>(&self, problem: Problem, outages: impl IntoIterator<Item = &'a Outage>) -> &'static str {
+        let fault = outages.into_iter().find_map(|outage| self.shared.host.link_fault(outage.host));
+        fault.map_or(problem.remedy(), |fault| fault.remedy())
+    }
+
     fn describe(&self, Outage { member, host, state }: Outage, view: &mut HostView<'_>) -> String {
         let (peer, leads) = (view.peer(host), self.core.role() == Role::Leader);
+        let fault = self.shared.host.link_fault(host).map(|fault| format!("is unreachable (that host {fault})"));
         let what = match (state, peer.link.failure()) {
             (FollowerState::NoAddress, _) => "cannot be contacted, because no address is known for that host".into(),
             (FollowerState::Fenced, _) => "is ignored, because that host has lost its data directory".into(),
@@ -337,7 +347,7 @@ impl Replica {
             }
             (FollowerState::NotStarted, _) => "has not answered a vote request and may not be started".into(),
             _ if self.has_other_origin(member, host) => "was created from other members or another export".into(),
-            (_, Some(error)) => format!("is unreachable (cannot connect: {error})"),
+            (_, Some(error)) => fault.unwrap_or_else(|| format!("is unreachable (cannot connect: {error})")),
             _ if peer.is_suspected && peer.link.is_connected() => {
                 "is unreachable (that host sends nothing: it is cut off, stalled or runs no replicas)".into()
             }

@@ -9,6 +9,7 @@
 //!
 //! Invariant: no write bypasses a non-empty queue, so frames stay in order.
 
+use super::faults::{Contact, Failure};
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::hello::{Greeting, HELLO_BYTES_MAX, HELLO_ENVELOPE_BYTES, Hello, HelloError, Process};
 use super::sockets::{Connection, EventFlags};
@@ -43,6 +44,7 @@ pub(super) struct Peer {
     pub(super) host: HostId,
     /// One per lane, and then the probe: a connection that ends with its handshake and is not retried.
     pub(super) links: [Mutex<Outbound>; Self::LINKS],
+    pub(super) contact: Mutex<Contact>,
 }
 
 impl Peer {
@@ -52,7 +54,7 @@ impl Peer {
     /// `index` is its place in the table of peers.
     pub(super) fn new(shared: &Shared, host: HostId, index: usize) -> Self {
         let links = std::array::from_fn(|link| Mutex::new(Outbound::new(shared, host, index * Self::LINKS + link)));
-        Self { host, links }
+        Self { host, links, contact: Mutex::default() }
     }
 
     /// The feature level of the host at the registered address, while it is connected.
@@ -175,6 +177,8 @@ pub(super) struct Outbound {
     stall: StallDetector,
     /// Attempts that failed in a row.
     failed: u32,
+    /// The outcome of the last attempt, if it failed.
+    pub(super) failure: Option<Failure>,
     bytes_sent: u64,
     rng: Rng,
 }
@@ -202,6 +206,7 @@ impl Outbound {
             received: BytesMut::new(),
             stall: StallDetector::default(),
             failed: 0,
+            failure: None,
             bytes_sent: 0,
             rng: Rng::new(
                 config.seed ^ host.0.rotate_left(17) ^ (lane as u64) << 56 ^ config.host_id.0.rotate_left(40),
@@ -406,7 +411,7 @@ impl Outbound {
         if let Some(ours) = shared.tls.policy().dialling() {
             match Session::dial(socket, self.name(), ours, self.host) {
                 Ok(session) => socket = Box::new(session),
-                Err(error) => return self.handshake_failed(shared, now, &error),
+                Err(error) => return self.handshake_failed(shared, now, &error, Failure::of_tls(&error)),
             }
         }
         let config = &shared.config;
@@ -431,16 +436,18 @@ impl Outbound {
             Err(Errno::AGAIN) => return Change::None,
             _ if socket.tls().is_some() => {
                 let error = socket.tls().and_then(Session::failure).unwrap_or(Refusal::Closed);
-                return self.handshake_failed(shared, now, &error);
+                return self.handshake_failed(shared, now, &error, Failure::of_tls(&error));
             }
             Ok(0) => return self.attempt_failed(shared, now, "closed during the handshake"),
             Err(errno) => return self.attempt_failed(shared, now, &errno.to_string()),
         }
         if let Err(error) = shared.tls.policy().check(&**socket, Direction::Outbound, self.host) {
-            return self.handshake_failed(shared, now, &error);
+            return self.handshake_failed(shared, now, &error, Failure::of_tls(&error));
         }
         let gossip = shared.gossip_over(&**socket);
-        let greeting = match Hello::take(&mut self.received) {
+        let answer = Hello::take(&mut self.received);
+        let answered_by = answer.as_ref().ok().and_then(Option::as_ref).map(Hello::host);
+        let greeting = match answer {
             Ok(None) => return Change::None,
             Ok(Some(_)) if !self.received.is_empty() => Err(HelloError::Trailing(self.received.len())),
             Ok(Some(answer)) if self.is_probe() => {
@@ -469,6 +476,7 @@ impl Outbound {
                 }
                 self.stall.reset();
                 self.link = Link::Up { socket, greeting, since: now };
+                self.failure = None;
                 for parts in self.backlog.take().into_iter().flat_map(|backlog| backlog.frames) {
                     self.send(shared, &parts, parts.iter().map(Bytes::len).sum());
                 }
@@ -476,16 +484,24 @@ impl Outbound {
                 tracing::info!(host = self.host.0, lane = ?self.lane, address = ?self.address, "connected to peer");
                 Change::Connected(greeting, deadline - Duration::from_millis(shared.config.handshake_ms_max))
             }
-            Err(error) => self.handshake_failed(shared, now, &error),
+            Err(error) => self.handshake_failed(shared, now, &error, Failure::of_hello(&error, self.host, answered_by)),
         }
     }
 
-    fn handshake_failed(&mut self, shared: &Shared, now: Instant, error: &dyn std::error::Error) -> Change {
+    fn handshake_failed(
+        &mut self,
+        shared: &Shared,
+        now: Instant,
+        error: &dyn std::error::Error,
+        failure: Failure,
+    ) -> Change {
         bump(&shared.counters.closed_bad);
         if shared.warnings.is_due(now, format!("{}: {error}", self.host)) {
-            tracing::warn!(host = self.host.0, lane = ?self.lane, address = ?self.address, %error, "handshake failed");
+            tracing::warn_each!(host = self.host.0, lane = ?self.lane, address = ?self.address, %error, "handshake failed");
         }
-        self.attempt_failed(shared, now, &format!("handshake failed: {error}"))
+        let change = self.attempt_failed(shared, now, &format!("handshake failed: {error}"));
+        self.failure = Some(failure);
+        change
     }
 
     /// Reads receipts and flushes queued writes.
@@ -655,6 +671,7 @@ impl Outbound {
             shared.registry.connect_failed(self.host, address);
         }
         self.failed = self.failed.saturating_add(1);
+        self.failure = Some(Failure::Unanswered(why.to_owned()));
         let until = now + self.delay(shared);
         let change = if self.is_renewing() { Change::Lost } else { Change::Rescheduled };
         self.drop_link(if self.is_probe() { Link::Idle } else { Link::Waiting { until } });

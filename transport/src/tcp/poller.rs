@@ -193,6 +193,7 @@ impl Poller {
         if !self.is_verified(&greeting) {
             self.verified.insert(peer.host, (greeting.process(), now));
             self.answered(peer, greeting.process(), now);
+            peer.contact.lock().reset();
             for (slot, _) in self.inbound.of_host(peer.host) {
                 self.close(shared, slot, &CloseReason::Replaced);
                 self.changed(Change::Lost, peer.host);
@@ -209,6 +210,7 @@ impl Poller {
                 self.readable.push((claim.lane as u8, slot, self.inbound.generation(slot)));
             }
         }
+        peer.contact.lock().answered(now, !self.inbound.of_host(peer.host).is_empty());
     }
 
     /// Reports a new connection, after any pending disconnect of the same host so that events stay in order.
@@ -285,7 +287,11 @@ impl Poller {
         // its deadline, and a broken connection shows when it is read.
         let answer = |answer: Hello| _ = socket.write(&[IoSlice::new(&answer.encode_enveloped())]);
         let authenticated = shared.tls.policy().check(socket, Direction::Inbound, hello.host());
-        authenticated.inspect_err(|why| answer(Hello::refusal(&why.to_string())))?;
+        if let Err(why) = authenticated {
+            answer(Hello::refusal(&why.to_string()));
+            shared.peer(hello.host()).inspect(|peer| peer.contact.lock().dialled_in(now, Some(&why)));
+            return Err(why.into());
+        }
         let offer = shared.gossip_over(socket);
         let gossip = offer.filter(|_| hello.offers_gossip());
         let known = |host| gossip.is_some() || shared.registry.knows(host);
@@ -322,6 +328,7 @@ impl Poller {
     fn hold(&mut self, shared: &Shared, now: Instant, slot: usize, greeting: Greeting) {
         // The host may have restarted at another address of its name.
         shared.registry.refresh(greeting.host);
+        shared.peer(greeting.host).inspect(|peer| peer.contact.lock().dialled_in(now, None));
         for (older, _) in self.inbound.claims(greeting.host).into_iter().filter(|(_, c)| c.lane == greeting.lane) {
             self.close(shared, older, &CloseReason::Unverified);
         }
@@ -336,6 +343,7 @@ impl Poller {
                 self.close(shared, other_slot, &CloseReason::Replaced);
             }
         }
+        shared.peer(greeting.host).inspect(|peer| peer.contact.lock().reset());
         let address = self.inbound.occupant(slot).address;
         bump(&shared.counters.connected);
         tracing::info!(host = greeting.host.0, lane = ?greeting.lane, ?address, "accepted connection from peer");
@@ -354,8 +362,8 @@ impl Poller {
         );
         if why.is_bad() {
             bump(&shared.counters.closed_bad);
-            if !matches!(why, CloseReason::Hello(_)) || shared.warnings.is_due(shared.sockets.now(), why.to_string()) {
-                tracing::warn!(host, ?address, %why, "connection closed");
+            if shared.warnings.is_due(shared.sockets.now(), format!("{host:?}: {why}")) {
+                tracing::warn_each!(host, ?address, %why, "connection closed");
             }
         } else {
             tracing::info!(host, ?address, %why, "connection closed");

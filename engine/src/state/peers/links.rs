@@ -5,6 +5,7 @@
 use crate::events::HostEvent;
 use crate::state::HostShared;
 use longboat_raft::{HostId, Time};
+use longboat_transport::LinkFault;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,6 +77,11 @@ impl Links {
 }
 
 impl HostShared {
+    /// Why there is no working connection to `host`, if it responds. Such a host is not lost.
+    pub fn link_fault(&self, host: HostId) -> Option<LinkFault> {
+        self.transport.upgrade()?.link_fault(host)
+    }
+
     pub(crate) fn link_established(&self, host: HostId, incarnation: u64) {
         if self.links.set(host, State::Connected, Some(incarnation)) {
             self.events.emit(HostEvent::ConnectionEstablished { host });

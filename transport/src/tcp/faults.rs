@@ -1,0 +1,141 @@
+//! Tells a peer that responds but cannot be connected from one that is down.
+//!
+//! Invariant: a fault rests on a recent handshake, so a peer that stops soon has none. Faults only explain; nothing acts
+//! on them, because some come from handshakes that were not authenticated.
+
+use super::TcpTransport;
+use super::hello::HelloError;
+use super::outbound::Peer;
+use super::tls::Refusal;
+use crate::Lane;
+use longboat_raft::HostId;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+/// How long a peer may take to dial back.
+const DIAL_BACK: Duration = Duration::from_secs(2);
+
+/// Why this host and a peer that responds have no working connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LinkFault {
+    /// TLS fails, for this reason.
+    Tls(String),
+    /// One of the two refuses the other's handshake, for this reason.
+    Refused(String),
+    /// The peer dials this host, but dialling its address fails for this reason.
+    WrongAddress(String),
+    /// The peer accepts this host's connections, but does not reach it in return.
+    NoDialBack,
+}
+
+impl LinkFault {
+    /// What an operator can do about it.
+    pub const fn remedy(&self) -> &'static str {
+        match self {
+            Self::Tls(_) => {
+                "give both hosts the same CA file, valid certificates and the same TLS mode, and run `longboat cert \
+                 reload` where the files changed"
+            }
+            Self::Refused(_) => "correct what the refusal names, and restart the host whose settings changed",
+            Self::WrongAddress(_) => {
+                "correct its discovery.advertised_address or its entry in peers, or check the firewall; if it is a new \
+                 machine, run `longboat cluster replace HOST --address ADDRESS`"
+            }
+            Self::NoDialBack => {
+                "correct this host's discovery.advertised_address or its entry in the others' peers, or check the firewall"
+            }
+        }
+    }
+}
+
+/// Completes a sentence whose subject is the peer.
+impl fmt::Display for LinkFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tls(why) => write!(f, "responds, but TLS fails: {why}"),
+            Self::Refused(why) => write!(f, "responds, but the handshake fails: {why}"),
+            Self::WrongAddress(why) => write!(f, "runs, but cannot be reached at its address: {why}"),
+            Self::NoDialBack => f.write_str("responds, but cannot reach this host at its address"),
+        }
+    }
+}
+
+/// What the last failed attempt to connect has shown.
+#[derive(Clone, Debug)]
+pub(super) enum Failure {
+    /// The peer has responded.
+    Fault(LinkFault),
+    /// Nothing has, or something else than the peer.
+    Unanswered(String),
+}
+
+impl Failure {
+    pub(super) fn of_tls(refusal: &Refusal) -> Self {
+        match refusal {
+            // A proxy closes the connection if its backend is down. The others come from another host or service.
+            Refusal::Closed | Refusal::Name { .. } | Refusal::Protocol(_) => Self::Unanswered(refusal.to_string()),
+            _ => Self::Fault(LinkFault::Tls(refusal.to_string())),
+        }
+    }
+
+    /// `answered_by` is the host that the answer names, if it could be decoded.
+    pub(super) fn of_hello(error: &HelloError, peer: HostId, answered_by: Option<HostId>) -> Self {
+        match answered_by {
+            Some(host) if host == peer => Self::Fault(LinkFault::Refused(error.to_string())),
+            // A host does not name itself to a sender that it could not authenticate.
+            Some(host) if host.is_zero() => Self::Fault(LinkFault::Tls(error.to_string())),
+            Some(host) => Self::Unanswered(format!("host {host} answers there")),
+            None => Self::Unanswered(error.to_string()),
+        }
+    }
+}
+
+/// What a peer's inbound connections have shown.
+#[derive(Debug, Default)]
+pub(super) struct Contact {
+    /// Its last handshake that led to no open connection, and why TLS refused it.
+    unverified: Option<(Instant, Option<String>)>,
+    /// Since when it has accepted this host's connection without making one.
+    one_way_since: Option<Instant>,
+}
+
+impl Contact {
+    pub(super) fn dialled_in(&mut self, now: Instant, refusal: Option<&Refusal>) {
+        self.unverified = Some((now, refusal.map(Refusal::to_string)));
+    }
+
+    /// Records that the peer has answered at its address, and whether it has an open inbound connection.
+    pub(super) fn answered(&mut self, now: Instant, has_inbound: bool) {
+        *self = Self { unverified: None, one_way_since: (!has_inbound).then(|| self.one_way_since.unwrap_or(now)) };
+    }
+
+    /// Records an open inbound connection, or a new process.
+    pub(super) fn reset(&mut self) {
+        *self = Self::default();
+    }
+}
+
+impl TcpTransport {
+    /// Whether `host` is connected, and has connected to this host too.
+    pub fn is_connected_both_ways(&self, host: HostId) -> bool {
+        let has_dialled_back = |peer: &Peer| peer.contact.lock().one_way_since.is_none();
+        self.is_connected(host) && self.shared.peer(host).is_some_and(|peer| has_dialled_back(&peer))
+    }
+
+    pub(super) fn fault_of(&self, host: HostId) -> Option<LinkFault> {
+        let (peer, now) = (self.shared.peer(host)?, self.shared.sockets.now());
+        let failure = peer.links[Lane::Control as usize].lock().failure.clone();
+        let contact = peer.contact.lock();
+        match failure {
+            Some(Failure::Fault(fault)) => Some(fault),
+            Some(Failure::Unanswered(why)) => {
+                // A running peer dials again when its handshake times out, after a backoff.
+                let config = &self.shared.config;
+                let lifetime = Duration::from_millis(config.handshake_ms_max + config.reconnect_ms_max);
+                let (_, refusal) = contact.unverified.clone().filter(|(at, _)| now < *at + lifetime)?;
+                Some(refusal.map_or(LinkFault::WrongAddress(why), LinkFault::Tls))
+            }
+            None => contact.one_way_since.filter(|since| now >= *since + DIAL_BACK).map(|_| LinkFault::NoDialBack),
+        }
+    }
+}
