@@ -9,7 +9,7 @@
 use crate::error::RequestError;
 use crate::measure::Measured;
 use crate::sync::{Condvar, Mutex};
-use longboat_raft::{Index, Time, plant};
+use longboat_raft::{Index, plant};
 use smallvec::SmallVec;
 use std::any::Any;
 use std::fmt;
@@ -181,8 +181,8 @@ pub trait AnyCompletion: Send + Sync + fmt::Debug {
     /// Resolves `count` slots from `first` on with an error.
     fn fail(&self, first: u32, count: u32, error: &RequestError);
 
-    /// When the first request was submitted, if the requests are measured.
-    fn submitted(&self) -> Option<Time> {
+    /// The measurement of the requests, if they have one.
+    fn measurement(&self) -> Option<&Measured> {
         None
     }
 
@@ -203,8 +203,8 @@ impl<T: Send + 'static> AnyCompletion for Completion<T> {
         self.complete(first, (0..count).map(|_| Err(error.clone())));
     }
 
-    fn submitted(&self) -> Option<Time> {
-        self.measured.as_ref().map(|measured| measured.submitted)
+    fn measurement(&self) -> Option<&Measured> {
+        self.measured.as_ref()
     }
 
     fn as_any(&self) -> &dyn Any {

@@ -1,4 +1,4 @@
-//! What a chunk of requests carries for metrics: its submission time, and the counters for its failures.
+//! What a chunk of requests carries for metrics: the times of its stages, and the counters for its failures.
 
 use crate::error::{RequestError, Stage};
 use longboat_raft::Time;
@@ -9,9 +9,47 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug)]
 pub struct Measured {
     /// When the first of them was submitted.
-    pub submitted: Time,
+    submitted: Time,
+    /// When the step worker gave them to the core, and to the apply worker. The apply queue's lock orders the accesses.
+    started: AtomicU64,
+    handed: AtomicU64,
     /// Counts those that resolve to an error.
-    pub failures: Arc<FailureCounters>,
+    pub(crate) failures: Arc<FailureCounters>,
+}
+
+/// When a chunk of requests entered each stage. The times never decrease.
+#[derive(Clone, Copy, Debug)]
+pub struct StageTimes {
+    /// Its first request was submitted.
+    pub submitted: Time,
+    /// Its replication, or the confirmation of its reads, began.
+    pub started: Time,
+    /// It was queued for the state machine.
+    pub handed: Time,
+}
+
+impl Measured {
+    /// Marks requests whose first was submitted at `submitted`.
+    pub fn new(submitted: Time, failures: Arc<FailureCounters>) -> Self {
+        Self { submitted, started: AtomicU64::new(0), handed: AtomicU64::new(0), failures }
+    }
+
+    /// Records that the requests have left the queue, in the round that began at `now`.
+    pub fn start(&self, now: Time) {
+        self.started.store(now.0, Ordering::Relaxed);
+    }
+
+    /// Records that they were queued for the state machine, in the round that began at `now`.
+    pub fn hand_over(&self, now: Time) {
+        self.handed.store(now.0, Ordering::Relaxed);
+    }
+
+    /// The times so far. A stage that was skipped, or whose round began before the previous stage, took no time.
+    pub fn times(&self) -> StageTimes {
+        let started = Time(self.started.load(Ordering::Relaxed)).max(self.submitted);
+        let handed = Time(self.handed.load(Ordering::Relaxed)).max(started);
+        StageTimes { submitted: self.submitted, started, handed }
+    }
 }
 
 /// Failed requests, by cause.

@@ -5,7 +5,7 @@ use crate::error::RequestError;
 use crate::machine::Machine;
 use crate::measure::Measured;
 use crate::slice::TimeSlice;
-use longboat_raft::{Index, Time};
+use longboat_raft::Index;
 use smallvec::SmallVec;
 use std::any::Any;
 use std::collections::VecDeque;
@@ -119,8 +119,8 @@ pub trait AnyReads: Send + fmt::Debug {
     /// The completion that receives the answers, starting at slot 0.
     fn results(&self) -> Arc<dyn AnyCompletion>;
 
-    /// When the first query was submitted, if the queries are measured.
-    fn submitted(&self) -> Option<Time> {
+    /// The measurement of the queries, if they have one.
+    fn measurement(&self) -> Option<&Measured> {
         None
     }
 
@@ -178,8 +178,8 @@ impl AnyReads for IndexReads {
         Arc::clone(&self.completion) as Arc<dyn AnyCompletion>
     }
 
-    fn submitted(&self) -> Option<Time> {
-        self.completion.submitted()
+    fn measurement(&self) -> Option<&Measured> {
+        self.completion.measurement()
     }
 
     fn answer_applied(&mut self, applied: Index) -> bool {
@@ -197,8 +197,8 @@ impl<S: Machine> AnyReads for Reads<S> {
         self.answered + self.queries.len()
     }
 
-    fn submitted(&self) -> Option<Time> {
-        self.completion.submitted()
+    fn measurement(&self) -> Option<&Measured> {
+        self.completion.measurement()
     }
 
     fn fail(&self, error: &RequestError) {

@@ -27,6 +27,7 @@ use crate::state::snapshots::send_permits::SendTicket;
 use crate::state::stalls::Stalled;
 use crate::util::{Work, Worker};
 use longboat_raft::{Index, Run, SnapshotMeta, Time};
+use longboat_rsm::measure::Measured;
 use longboat_rsm::snapshot::{Content, Prepared, SavedSnapshot, SnapshotHeader};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, TimeSlice, panic_text};
 use std::collections::VecDeque;
@@ -126,7 +127,7 @@ impl ApplyWorker {
             let applied = shared.published.applied.load(Ordering::Relaxed);
             let applies = matches!(item, ApplyItem::Run(..) | ApplyItem::Resume(_));
             let (mut rest, mut reads_answered) = (None, 0);
-            let submitted = item.submitted().filter(|_| failed.is_none());
+            let times = item.measurement().filter(|_| failed.is_none()).map(Measured::times);
             let has_clients = item.has_clients();
             if item.is_lookup() {
                 self.host.stalls.watch_lookups();
@@ -174,6 +175,7 @@ impl ApplyWorker {
                     }
                     if rest.is_none() {
                         shared.published.reads_done.fetch_add(1, Ordering::Release);
+                        shared.published.count_reads(count);
                         reads_answered = count;
                     }
                     false
@@ -221,8 +223,8 @@ impl ApplyWorker {
             } else {
                 (Operation::Read, reads_answered)
             };
-            if let Some(submitted) = submitted {
-                self.host.metrics.record_requests(self.index, operation, round.now.nanos_since(submitted), requests);
+            if let Some(times) = times {
+                shared.record_requests(operation, times, round.now, requests);
             }
             if has_clients {
                 shared.backlog.finish(requests);

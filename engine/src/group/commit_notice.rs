@@ -4,7 +4,8 @@
 //! failed through one completion.
 
 use crate::group::queue::{Chunk, Inbox};
-use longboat_raft::{Index, Time};
+use longboat_raft::Index;
+use longboat_rsm::measure::Measured;
 use longboat_rsm::{AnyCompletion, Completion, Pending, RequestError};
 use std::any::Any;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ impl AnyCompletion for WithCommits {
         self.results.fail(first, count, error);
     }
 
-    fn submitted(&self) -> Option<Time> {
-        self.results.submitted()
+    fn measurement(&self) -> Option<&Measured> {
+        self.results.measurement()
     }
 
     fn commits(&self) -> Option<&Arc<Completion<Index>>> {

@@ -5,6 +5,7 @@
 
 use crate::group::GroupShared;
 use crate::state::metrics::{Operation, RequestTimes};
+use longboat_rsm::measure::StageTimes;
 use longboat_rsm::{Machine, MachineKind, Pending, Reads, RequestError};
 
 impl GroupShared {
@@ -33,8 +34,8 @@ impl GroupShared {
         self.lookup_at(machine.as_ref().map(|machine| &***machine), index, Box::new(reads));
         drop(machine);
         if let Some(submitted) = times.submitted {
-            let nanos = self.host.clock.now().nanos_since(submitted);
-            self.host.metrics.record_requests(self.apply_worker(), Operation::Read, nanos, 1);
+            let times = StageTimes { submitted, started: submitted, handed: submitted };
+            self.record_requests(Operation::Read, times, self.host.clock.now(), 1);
         }
         Ok(pending)
     }

@@ -105,6 +105,7 @@ impl GroupShared {
     /// Answers reads that need the index `needed`: without the lock if the kind allows, else with `machine`, else under
     /// the lock. A panic fails only the reads.
     pub fn lookup_at(&self, machine: Option<&dyn DynMachine>, needed: Index, reads: Box<dyn AnyReads>) {
+        self.published.count_reads(reads.len() as u64);
         let answer = |lookups: Option<Arc<dyn Lookups>>, reads: Box<dyn AnyReads>| match lookups {
             Some(lookups) => lookups.lookup(reads),
             None => reads.fail(&self.refusal().unwrap_or(RequestError::Stopped)),

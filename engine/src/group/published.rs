@@ -36,6 +36,8 @@ pub struct Published {
     pub(crate) reads_taken: AtomicU64,
     /// The read chunks answered by the apply worker.
     pub(crate) reads_done: AtomicU64,
+    /// The reads of any kind since the replica started.
+    reads: AtomicU64,
     /// Snapshot and compaction counters.
     pub counters: SnapshotCounters,
 }
@@ -103,6 +105,15 @@ impl Published {
     /// The index of the newest snapshot.
     pub fn snapshot(&self) -> Index {
         Index(self.snapshot.load(Ordering::Acquire))
+    }
+
+    /// The reads of any kind since the replica started.
+    pub fn reads(&self) -> u64 {
+        self.reads.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_reads(&self, reads: u64) {
+        self.reads.fetch_add(reads, Ordering::Relaxed);
     }
 
     /// Records a commit index of the group. The first one since the replica started is its catch-up target.

@@ -15,7 +15,8 @@ use crate::state::snapshots::send_permits::SendTicket;
 use crate::status::{GroupSummary, ReplicaStatus};
 use bytes::Bytes;
 use longboat_raft::prefetch::prefetch;
-use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Term, Time};
+use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Term};
+use longboat_rsm::measure::Measured;
 use longboat_rsm::{AnyCompletion, AnyReads};
 use longboat_transport::Lane;
 use longboat_transport::wire::{OriginNotice, QuiescedGroup, QuiescedSum, ReadCheck, Side, StoppedReplica};
@@ -257,12 +258,12 @@ impl ApplyItem {
         }
     }
 
-    /// When the requests that it completes were submitted, if they are measured.
-    pub(crate) fn submitted(&self) -> Option<Time> {
+    /// The measurement of the requests that it completes, if they have one.
+    pub(crate) fn measurement(&self) -> Option<&Measured> {
         match self {
-            Self::Run(_, waiter) => waiter.as_ref()?.results.submitted(),
-            Self::Resume(part) => part.1.as_ref()?.results.submitted(),
-            Self::Reads(_, reads) => reads.submitted(),
+            Self::Run(_, waiter) => waiter.as_ref()?.results.measurement(),
+            Self::Resume(part) => part.1.as_ref()?.results.measurement(),
+            Self::Reads(_, reads) => reads.measurement(),
             _ => None,
         }
     }

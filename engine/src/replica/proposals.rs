@@ -142,6 +142,7 @@ impl Replica {
         let count = builder.count() as u32;
         match self.core.propose(now, builder, self.origin, options) {
             Ok(proposed) => {
+                completion.measurement().inspect(|measured| measured.start(now));
                 let ticket = Ticket { results: completion, first_sequence, count, deadlines, notifies };
                 match proposed {
                     Proposed::Appended { term, first, .. } => self.tracker.appended(ticket, term, first),

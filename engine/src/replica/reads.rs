@@ -63,6 +63,7 @@ impl Replica {
     /// Has new reads confirmed. Delegated groups bypass the core: a follower asks its leader, and a leader its members' hosts.
     pub(crate) fn start_reads(&mut self, cx: &mut StepContext, now: Time, chunk: ReadChunk) {
         cx.spares.pending.fill(&mut self.waiting);
+        chunk.reads.measurement().inspect(|measured| measured.start(now));
         if let Some(leader) = self.core.leader_for_reads() {
             let (context, is_early) = (self.next_context(), !self.term_has_begun());
             self.send_read_message(cx, leader, Body::ReadIndex { context });
@@ -261,9 +262,9 @@ impl Replica {
     }
 
     /// Hands the confirmed reads to apply outside of ready handling. Returns whether there were any.
-    pub(crate) fn serve_reads(&mut self, cx: &mut StepContext) -> bool {
+    pub(crate) fn serve_reads(&mut self, cx: &mut StepContext, now: Time) -> bool {
         let mut items = ApplyItems::new();
-        self.hand_reads(&mut items);
+        self.hand_reads(now, &mut items);
         self.publish();
         let any = !items.is_empty();
         cx.apply(&self.shared, items);
@@ -271,7 +272,7 @@ impl Replica {
     }
 
     /// Queues the reads whose index has been handed to apply.
-    pub(crate) fn hand_reads(&mut self, items: &mut ApplyItems) {
+    pub(crate) fn hand_reads(&mut self, now: Time, items: &mut ApplyItems) {
         // With the state lost, entries handed to apply earlier do not count as applied.
         let lost = self.core.guard() != Guard::None;
         if self.cold.installing.is_some() || lost {
@@ -284,6 +285,7 @@ impl Replica {
         for (index, chunk) in reached.into_iter().chain(confirmed) {
             let count = chunk.reads.len() as u32;
             self.reads.handed += 1;
+            chunk.reads.measurement().inspect(|measured| measured.hand_over(now));
             self.tracker.handed_reads(chunk.reads.results(), count, (handed, self.reads.handed), chunk.deadlines);
             items.push(ApplyItem::Reads(index, chunk.reads));
         }

@@ -120,6 +120,9 @@ impl Replica {
             } else {
                 self.tracker.get_mut().and_then(|tracker| tracker.handed(&run, self.origin))
             };
+            if let Some(measured) = waiter.as_ref().and_then(|waiter| waiter.results.measurement()) {
+                measured.hand_over(now);
+            }
             if self.admin.is_some() {
                 self.admin_committed(&run);
             }
@@ -132,7 +135,7 @@ impl Replica {
         for ready in out.reads.drain(..) {
             self.read_ready(now, ready.context, ready.index);
         }
-        self.hand_reads(items);
+        self.hand_reads(now, items);
         let (mut moved, mut ended) = (false, false);
         for event in out.events.drain(..) {
             match event {

@@ -2,14 +2,18 @@
 //!
 //! Invariants:
 //! - Recording takes no lock, and a successful request writes only to memory of its own workers.
-//! - A request's latency comes from clock readings that are made anyway: for its deadline, and after each apply item.
+//! - A request's latency comes from clock readings that are made anyway: for its deadline, at the start of
+//!   the step worker's rounds, and after each apply item.
 //! - Nothing recorded here affects the engine's behaviour.
+
+mod slow;
 
 use crate::group::GroupShared;
 use crate::util::histogram::{Histogram, HistogramTotals};
 use longboat_raft::{Role, Time};
 use longboat_rsm::RequestError;
-use longboat_rsm::measure::{FailureCause, FailureCounters, Measured};
+use longboat_rsm::measure::{FailureCause, FailureCounters, Measured, StageTimes};
+use slow::SlowRequests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -74,6 +78,10 @@ pub struct Metrics {
     apply: Box<[ApplyShard]>,
     /// By step worker and [`Operation`], because each chunk of requests holds a reference.
     failures: Box<[[Arc<FailureCounters>; 2]]>,
+    /// The latency from which a request is slow.
+    slow_nanos: AtomicU64,
+    /// By [`Operation`].
+    slow: Box<[SlowRequests; 2]>,
     fsyncs: Box<Histogram>,
     events: Box<[AtomicU64; Counted::SnapshotInstalled as usize + 1]>,
 }
@@ -84,6 +92,8 @@ impl Metrics {
             recording: AtomicBool::new(false),
             apply: (0..apply_workers).map(|_| ApplyShard::default()).collect(),
             failures: (0..step_workers).map(|_| Default::default()).collect(),
+            slow_nanos: AtomicU64::new(u64::MAX),
+            slow: Box::default(),
             fsyncs: Box::default(),
             events: Box::default(),
         }
@@ -92,6 +102,16 @@ impl Metrics {
     /// Turns the recording of latencies and request failures on or off. It is off at first.
     pub fn set_recording(&self, recording: bool) {
         self.recording.store(recording, Ordering::Relaxed);
+    }
+
+    /// Sets the latency from which a recorded request is counted and logged as slow. At first none is.
+    pub fn set_slow_threshold(&self, threshold: Duration) {
+        self.slow_nanos.store(u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// The slow requests so far.
+    pub fn slow_requests(&self, operation: Operation) -> u64 {
+        self.slow[operation as usize].total()
     }
 
     /// Whether latencies and request failures are recorded.
@@ -110,11 +130,6 @@ impl Metrics {
             Role::Candidate => self.count(Counted::Election),
             Role::Leader => self.count(Counted::ElectionWon),
         }
-    }
-
-    /// Records `requests` of an apply worker's groups that have completed `nanos` after their submission.
-    pub(crate) fn record_requests(&self, worker: usize, operation: Operation, nanos: u64, requests: u64) {
-        self.apply[worker].requests[operation as usize].record(nanos, requests);
     }
 
     /// Records a state machine call that applied `entries`.
@@ -181,9 +196,18 @@ impl GroupShared {
         })
     }
 
+    /// Records `requests` that have completed at `now`.
+    pub(crate) fn record_requests(&self, operation: Operation, times: StageTimes, now: Time, requests: u64) {
+        let (metrics, nanos) = (&self.host.metrics, now.nanos_since(times.submitted));
+        metrics.apply[self.apply_worker()].requests[operation as usize].record(nanos, requests);
+        if nanos >= metrics.slow_nanos.load(Ordering::Relaxed) && requests > 0 {
+            metrics.slow[operation as usize].record(self, operation, times, now, requests);
+        }
+    }
+
     /// The mark for a chunk whose first request has these times.
     pub(crate) fn measured(&self, operation: Operation, times: RequestTimes) -> Option<Measured> {
-        times.submitted.map(|submitted| Measured { submitted, failures: Arc::clone(self.failure_counters(operation)) })
+        times.submitted.map(|submitted| Measured::new(submitted, Arc::clone(self.failure_counters(operation))))
     }
 
     fn failure_counters(&self, operation: Operation) -> &Arc<FailureCounters> {

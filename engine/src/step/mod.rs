@@ -291,7 +291,7 @@ impl StepWorker {
         if replica.has_ready() {
             return self.table.activate(slot);
         }
-        if replica.serve_reads(&mut self.cx) {
+        if replica.serve_reads(&mut self.cx, now) {
             self.applying.push_back((replica.at(), now));
         }
         self.timers.wheel.schedule(slot, replica.deadline());
