@@ -22,6 +22,10 @@ const REQUEST_BYTES: usize = 54;
 const CONDITION_BYTES: usize = 8;
 /// Added to the action of a request that has a condition.
 const CONDITIONAL: u8 = 0x10;
+/// Added to the action of a proposal that frees space.
+const DELETION: u8 = 0x20;
+/// The feature level from which a host reads that mark.
+pub(super) const DELETION_LEVEL: u32 = 3;
 /// The feature level from which a host reads conditions.
 pub(super) const CONDITION_LEVEL: u32 = 2;
 
@@ -59,6 +63,8 @@ pub enum Condition {
     Options(ProposeOptions),
     /// A read may miss the proposals that completed within this time.
     Staleness(Duration),
+    /// A proposal without a session frees space, and may use the upper half of the disk reserve.
+    Deletion,
 }
 
 /// A request to a host.
@@ -126,9 +132,11 @@ impl Request {
         let condition = self.condition.and_then(|condition| match condition {
             Condition::Options(options) => options.expected_term.map(|term| term.0),
             Condition::Staleness(bound) => Some(nanos(bound)),
+            Condition::Deletion => None,
         });
+        let mark = if self.condition == Some(Condition::Deletion) { DELETION } else { 0 };
         let mut out = BytesMut::with_capacity(REQUEST_BYTES + CONDITION_BYTES + name.len() + self.items_len());
-        out.put_slice(&[self.action as u8 | condition.map_or(0, |_| CONDITIONAL), name.len() as u8]);
+        out.put_slice(&[self.action as u8 | condition.map_or(mark, |_| CONDITIONAL), name.len() as u8]);
         out.put_slice(name.as_bytes());
         let session = match self.session {
             Some(InSession { call: SessionCall::Propose { session, series, responded_to }, history }) => {
@@ -150,13 +158,17 @@ impl Request {
     pub fn decode(input: &Bytes) -> Option<(&str, Self)> {
         let (&[code, name_bytes], rest) = input.split_first_chunk()?;
         let actions = [Action::Locate, Action::Register, Action::Propose, Action::Read];
-        let action = actions.into_iter().find(|known| *known as u8 == code & !CONDITIONAL)?;
+        let action = actions.into_iter().find(|known| *known as u8 == code & !(CONDITIONAL | DELETION))?;
         let (name, mut rest) = rest.split_at_checked(name_bytes.into())?;
         let name = str::from_utf8(name).ok().filter(|name| name.len() <= NAME_BYTES_MAX)?;
         let mut word = || rest.try_get_u64_le().ok();
         let (group, epoch) = (GroupId(word()?), GroupEpoch(word()?));
         let (session, series, responded_to, history) = (SessionId(word()?), word()?, word()?, History(word()?));
         let condition = match action {
+            Action::Propose if code == Action::Propose as u8 | DELETION && session.is_zero() => {
+                Some(Condition::Deletion)
+            }
+            _ if code & DELETION != 0 => return None,
             _ if code & CONDITIONAL == 0 => None,
             Action::Propose => {
                 Some(Condition::Options(ProposeOptions { forward: true, expected_term: Some(Term(word()?)) }))

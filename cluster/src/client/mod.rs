@@ -79,6 +79,21 @@ impl<S: RemoteMachine> Client<S> {
         PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
     }
 
+    /// Proposes a command that frees space, such as a deletion.
+    ///
+    /// Unlike [`Client::propose`], it may use the upper half of the hosts' `disk_reserve_bytes`, so that an application can
+    /// shrink its state while other proposals are refused. A session could not be registered then, so it uses none: the
+    /// command is applied at most once, and retried only while no attempt can have been applied.
+    pub fn propose_deletion(
+        &self,
+        group: GroupId,
+        command: &S::Command,
+        timeout: Duration,
+    ) -> PendingRequest<S::Output> {
+        let request = Request { condition: Some(Condition::Deletion), ..request(Action::Propose, group, [command]) };
+        PendingRequest::new(self.submit(request, false, timeout))
+    }
+
     /// Proposes commands in order and without a session, so each is applied at most once.
     ///
     /// The batch is not atomic: each command succeeds or fails individually. Those that are applied are applied in order.

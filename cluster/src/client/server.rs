@@ -219,6 +219,11 @@ pub(super) fn enqueue_commands<S: RemoteMachine>(
     request: &Request,
     timeout: Duration,
 ) -> Result<Parts<S::Output>, Failure> {
+    if request.condition == Some(Condition::Deletion) {
+        let commands = request.items.iter().map(decode).collect::<Result<SmallVec<[S::Command; 1]>, _>>()?;
+        let enqueue = |times| replica.enqueue_deletions::<S>(commands.into_iter(), times);
+        return replica.submit(Operation::Proposal, request.items.len(), timeout, enqueue).map_err(Failure::refused);
+    }
     let call = request.session.map(|session| session.call);
     let enqueue = |times| replica.enqueue_encoded::<S>(call, &request.items, request.options(), times);
     replica.submit(Operation::Proposal, request.items.len(), timeout, enqueue).map_err(Failure::refused)
