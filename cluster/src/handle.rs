@@ -1,4 +1,10 @@
-//! The public handle for operations on a whole cluster. Each subject adds its methods in its own directory.
+//! The public handle for operations on a whole cluster. Its subjects add their methods here or in their own directories.
+
+mod placement;
+mod rebalance;
+pub(crate) mod verify;
+
+pub use rebalance::PendingRebalance;
 
 use crate::pending::pending_task;
 use crate::{ClusterError, Node};

@@ -1,8 +1,8 @@
 //! The cluster layer: everything that involves groups on other hosts. The engine runs without it.
 //!
 //! A [`Node`] is this layer on one host. Its operations are tasks on the host's poller that use only the host's clock
-//! and calls, so the simulator can drive them. The exceptions block: a rebalance and a host's backup run on the caller's
-//! thread, and a cluster backup on a thread of its own.
+//! and calls, so the simulator can drive them. The exceptions block: a host's backup runs on the caller's thread, and a
+//! rebalance or a cluster backup on a thread of its own.
 //!
 //! - [`rpc`]: the known hosts, and typed calls to them.
 //! - [`catalog`]: the record of the cluster's groups, hosts and policy.
@@ -43,5 +43,6 @@ pub mod upkeep;
 pub mod view;
 
 pub use error::ClusterError;
-pub use handle::{Cluster, PendingCluster};
+pub use handle::verify::{UnverifiedGroup, VerifyOptions, VerifyOutcome, VerifyProgress, VerifyReport};
+pub use handle::{Cluster, PendingCluster, PendingRebalance};
 pub use node::Node;

@@ -64,6 +64,7 @@ impl Node {
             }
         });
         crate::view::serve(&node);
+        crate::handle::verify::serve(&node);
         crate::recovery::serve(&node);
         crate::restore::serve(&node);
         node

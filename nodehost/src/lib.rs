@@ -80,20 +80,21 @@
 //! | Topic | See |
 //! | --- | --- |
 //! | Concurrent and on-disk state machines | [`ConcurrentMachine`], [`DiskMachine`] |
-//! | Creating, moving and deleting groups from any host | [`Factory`], [`NodeHost::create_group`], [`NodeHost::move_replica`] |
+//! | Creating, moving and deleting groups from any host | [`Factory`], [`Cluster::create_group`], [`Cluster::move_replica`] |
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Testing your state machine | the `testing` module (feature `testing`) |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`NodeHost::backup`], [`restore_backup`], [`import_snapshots`] |
-//! | Splitting a group | [`Replica::split`], [`NodeHost::split_group`], [`StateMachine::check_split`] |
+//! | Splitting a group | [`Replica::split`], [`Cluster::split_group`], [`StateMachine::check_split`] |
 //! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
-//! | Adding, removing and repairing hosts | [`NodeHost::rebalance`], [`NodeHost::decommission`], [`NodeHost::repair`], [`planner`] |
+//! | Adding, removing and repairing hosts | [`Cluster::rebalance`], [`Cluster::decommission`], [`Cluster::repair`], [`planner`] |
 //! | Restarting a host | [`NodeHost::drain`], [`NodeHost::resume_all`], [`NodeHost::wait_caught_up`], [`LeadershipOptions`] |
 //! | Authentication and encryption | [`TlsOptions`], [`NodeHost::set_tls`] |
 //! | Finding out what is wrong | [`Replica::status`], [`NodeHost::group_summaries`], [`Problem`] |
 //! | Monitoring | [`NodeHost::metrics`], [`Listeners`], [`NodeHost::info`], [`Replica::verify`] |
 
 #![forbid(unsafe_code)]
+#![allow(unexpected_cfgs, reason = "scripts/rustdoc-json.sh sets `api_check`, and no narrower scope covers `cfg_attr`")]
 
 mod config;
 mod group;

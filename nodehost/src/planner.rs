@@ -1,6 +1,6 @@
 //! Decides where replicas belong. The planner is a pure function of a [`Layout`]: it has no I/O, clock or randomness.
 //!
-//! [`NodeHost::rebalance`](crate::NodeHost::rebalance) runs it on a live cluster. Use it directly to try out a change,
+//! [`Cluster::rebalance`](crate::Cluster::rebalance) runs it on a live cluster. Use it directly to try out a change,
 //! or to choose the hosts of a new group.
 //!
 //! ```

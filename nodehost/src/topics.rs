@@ -80,11 +80,15 @@ pub mod clusters {
         PendingRestore, RestoreOutcome, RestoredGroup,
     };
     pub use longboat_cluster::upkeep::{InitOptions, InitReport, StrayReason, StrayReplica, StrayReport};
-    pub use longboat_cluster::{Cluster, ClusterError, PendingCluster, view};
+    pub use longboat_cluster::{
+        Cluster, ClusterError, PendingCluster, UnverifiedGroup, VerifyOptions, VerifyOutcome, VerifyProgress,
+        VerifyReport, view,
+    };
 }
 
 /// Creating, splitting, moving and deleting groups, and rebalancing hosts.
 pub mod sharding {
+    pub use longboat_cluster::PendingRebalance;
     pub use longboat_cluster::placement::{GroupLocation, NewGroup, PendingPlacement, PlacementError, ReplicaChange};
     pub use longboat_cluster::rebalance::{
         HostReport, HostState, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport,

@@ -270,7 +270,7 @@ impl Hosts {
     /// Creates a managed group through the last running host.
     pub fn create(&self, group: GroupId, machine: &str, on: &[u64]) -> Result<GroupLocation, PlacementError> {
         let new = NewGroup::new(group, machine, on.iter().copied().map(HostId));
-        self.iter().next_back().unwrap().create_group(new, TIMEOUT).wait()
+        self.iter().next_back().unwrap().cluster().create_group(new, TIMEOUT).wait()
     }
 
     /// The running hosts that have data of a group.

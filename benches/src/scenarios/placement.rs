@@ -92,7 +92,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<PlacementReport, BoxError> {
 fn create(host: &NodeHost, options: &Options) -> Result<(), BoxError> {
     let mut open = VecDeque::new();
     for group in (1..=u64::from(options.groups)).map(GroupId) {
-        open.push_back(host.create_group(NewGroup::new(group, FACTORY, (1..=3).map(HostId)), TIMEOUT));
+        open.push_back(host.cluster().create_group(NewGroup::new(group, FACTORY, (1..=3).map(HostId)), TIMEOUT));
         if open.len() >= options.creations as usize {
             open.pop_front().expect("one was just added").wait()?;
         }
@@ -105,6 +105,6 @@ fn decommission(host: &NodeHost, options: &Options, moves: usize) -> Result<f64,
     let (mut limits, began) = (RebalanceOptions::default(), Instant::now());
     (limits.concurrent_moves, limits.concurrent_moves_per_host) = (moves, moves);
     limits.moves_per_second = options.moves_per_second;
-    host.decommission(HostId(3), &limits, |_| ControlFlow::Continue(()))?;
+    host.cluster().decommission(HostId(3), &limits, |_| ControlFlow::Continue(())).wait()?;
     Ok(began.elapsed().as_secs_f64())
 }

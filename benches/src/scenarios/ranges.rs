@@ -139,7 +139,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangesReport, BoxError> {
     for (group, keys) in [(LARGE, "a".."x"), (OTHER, "x".."y")] {
         let own = Postcard(Command::Own(keys.start.to_owned()..keys.end.to_owned()));
         let new = NewGroup::new(group, MACHINE, [1, 2, 3].map(HostId)).first_command::<OnDisk<RangeKv>>(&own);
-        host.create_group(new, TIMEOUT).wait()?;
+        host.cluster().create_group(new, TIMEOUT).wait()?;
     }
     let key = |mib: u32, n: usize| format!("a{mib:05}{n:04}");
     for mib in 0..options.mib {
@@ -172,16 +172,16 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangesReport, BoxError> {
             is_equal.then_some(()).ok_or("the replicas differ".into())
         })?,
         measure(client, "split", || {
-            Ok(host.split_group(LARGE, CHILD, MACHINE, middle.as_bytes(), TIMEOUT)?.wait().map(drop)?)
+            Ok(host.cluster().split_group(LARGE, CHILD, MACHINE, middle.as_bytes(), TIMEOUT).wait().map(drop)?)
         })?,
         measure(client, "move of a half", || {
-            Ok(host.move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().map(drop)?)
+            Ok(host.cluster().move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().map(drop)?)
         })?,
     ];
     count(&clients[3], CHILD, middle, options.mib - lower)?;
     std::thread::sleep(Duration::from_millis(500));
     let (quarter, written) = (format!("a{:05}", lower / 2), process::written_bytes());
-    host.split_group(LARGE, SECOND_CHILD, MACHINE, quarter.as_bytes(), TIMEOUT)?.wait()?;
+    host.cluster().split_group(LARGE, SECOND_CHILD, MACHINE, quarter.as_bytes(), TIMEOUT).wait()?;
     let split_written_mib = (process::written_bytes() - written) as f64 / f64::from(1 << 20);
     let snapshots: u64 = (1..=4).map(|id| process::disk_bytes(&dir.path().join(format!("host-{id}/snapshots")))).sum();
     Ok(RangesReport {

@@ -14,6 +14,11 @@ pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
         let remedy = "wait for its election, or bring back its quorum; `longboat cluster groups` shows its members";
         findings.push(Finding::new(FindingKind::CatalogUnavailable, [], cause.to_owned(), remedy.to_owned()));
     }
+    if survey.listing.access == CatalogAccess::Absent {
+        let cause = "there is no catalog, so nothing is repaired, and a group whose hosts are all down is not seen";
+        let remedy = "run `longboat cluster init` while all hosts are up";
+        findings.push(Finding::new(FindingKind::NoCatalog, [], cause.to_owned(), remedy.to_owned()));
+    }
     findings
 }
 

@@ -11,6 +11,9 @@ mod group;
 mod health;
 mod host;
 mod host_findings;
+#[doc(hidden)]
+pub mod host_warnings;
+mod link_faults;
 mod report;
 mod sources;
 mod survey;
@@ -97,13 +100,18 @@ impl Cluster {
     pub fn health(&self, timeout: Duration) -> PendingCluster<Health> {
         let node = Arc::clone(&self.node);
         let controller = node.catalog_record().map(|_| self.controller_status(timeout.min(survey::TIMEOUT_MAX)));
+        let warnings = host_warnings::findings(&node, timeout.min(survey::TIMEOUT_MAX));
         self.node.run(async move {
             let survey = Survey::take(&node, timeout).await?;
             let controller = match controller {
                 Some(status) => status.await.ok(),
                 None => None,
             };
-            Ok(Health::of(&survey, controller).await.with_timeline(node.host().timeline_status()))
+            let mut health = Health::of(&survey, controller).await.with_timeline(node.host().timeline_status());
+            link_faults::explain(node.host(), &mut health);
+            health.findings.extend(warnings.await?);
+            health.findings.sort_by_key(|finding| (finding.severity, finding.kind));
+            Ok(health)
         })
     }
 

@@ -95,7 +95,7 @@ impl Server {
                 let hosts = hosts.iter().map(|id| Ok(HostId(id.parse()?))).collect::<Result<Vec<_>>>()?;
                 let own = Postcard(Command::Own(String::new()..END.into()));
                 let root = NewGroup::new(ROOT, MACHINE, hosts).first_command::<OnDisk<RangeKv>>(&own);
-                host.create_group(root, TIMEOUT).await.map(|_| Reply::Done)?
+                host.cluster().create_group(root, TIMEOUT).await.map(|_| Reply::Done)?
             }
             ["replicas"] => {
                 let ids: Vec<_> = host.replicas().iter().map(|it| (it.group, it.replica)).collect();
@@ -103,7 +103,7 @@ impl Server {
             }
             ["move", group, replica, to] => {
                 let (group, replica, to) = (GroupId(group.parse()?), replica.parse()?, HostId(to.parse()?));
-                let moved = host.move_replica(group, longboat::ReplicaId(replica), to, None, 6 * TIMEOUT);
+                let moved = host.cluster().move_replica(group, longboat::ReplicaId(replica), to, None, 6 * TIMEOUT);
                 moved.await.map(|_| Reply::Done)?
             }
             _ => return Err("expected put, get, count, init, replicas or move, with its arguments".into()),
@@ -147,7 +147,7 @@ impl Server {
     async fn split_if_large(&self, store: Arc<Store>, group: GroupId, bytes: usize) -> Result {
         if let Some(key) = tokio::task::spawn_blocking(move || store.split_key(group, bytes)).await?? {
             let child = GroupId(RandomState::new().hash_one(group) >> 16);
-            self.host.split_group(group, child, MACHINE, &key, TIMEOUT)?.await?;
+            self.host.cluster().split_group(group, child, MACHINE, &key, TIMEOUT).await?;
         }
         Ok(())
     }

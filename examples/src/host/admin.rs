@@ -59,7 +59,8 @@ impl KvHost {
                 self.in_thread(move |cluster| cluster.merge(at, deadline).map(|group| Said::Number(group.0)))
             }
             Admin::Move { group, replica, host } => {
-                let pending = self.host.move_replica(GroupId(group), ReplicaId(replica), HostId(host), None, timeout);
+                let pending =
+                    self.host.cluster().move_replica(GroupId(group), ReplicaId(replica), HostId(host), None, timeout);
                 Ok(Box::pin(async move { Ok(Said::Number(pending.await.map_err(placement_failed)?.replica.0)) }))
             }
             Admin::Cursors { group } => Ok(Box::pin(changes::list(self.host.clone(), GroupId(group), timeout))),
@@ -71,7 +72,7 @@ impl KvHost {
             }
             Admin::Members { group } => {
                 let Ok(replica) = self.replica(group) else {
-                    let pending = self.host.locate_group(GroupId(group), timeout);
+                    let pending = self.host.cluster().locate_group(GroupId(group), timeout);
                     return Ok(Box::pin(async move {
                         let location = pending.await.map_err(placement_failed)?;
                         Ok(members(&location.membership, Some(location.leader)))

@@ -134,7 +134,7 @@ impl Cluster {
 
     /// Lists the replicas of all hosts that are not retired, including this one.
     pub(super) fn survey(&self, timeout: Duration) -> Survey {
-        let ask = |host| self.host.list_replicas(host, None, timeout);
+        let ask = |host| self.host.cluster().list_replicas(host, None, timeout);
         let hosts = self.host.hosts().into_iter().filter(|known| !known.retired);
         let asked: Vec<_> = hosts.map(|known| (known.host, known.connected.then(|| ask(known.host)))).collect();
         let mut survey = Survey::new();
@@ -276,10 +276,10 @@ impl Cluster {
         let mut replicas = survey.values().flatten().flat_map(|page| &page.replicas);
         let members = match replicas.find(|replica| replica.group == MAP_GROUP) {
             Some(replica) => replica.membership.clone(),
-            None => self.host.locate_group(GroupId(1), left(deadline)).wait()?.membership,
+            None => self.host.cluster().locate_group(GroupId(1), left(deadline)).wait()?.membership,
         };
         let hosts = members.voters.iter().filter_map(|voter| members.host_of(*voter));
-        match self.host.create_group(NewGroup::new(MAP_GROUP, MAP, hosts), left(deadline)).wait() {
+        match self.host.cluster().create_group(NewGroup::new(MAP_GROUP, MAP, hosts), left(deadline)).wait() {
             Ok(_) | Err(PlacementError::GroupExists { .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -296,7 +296,7 @@ pub(super) fn list_all(
     timeout: Duration,
 ) -> Result<ReplicaPage, PlacementError> {
     while all.next.is_some() {
-        let page = host.list_replicas(all.host, all.next, timeout).wait()?;
+        let page = host.cluster().list_replicas(all.host, all.next, timeout).wait()?;
         all.replicas.extend(page.replicas);
         all.next = page.next;
     }

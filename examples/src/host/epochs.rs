@@ -27,7 +27,7 @@ impl Epochs {
     }
 
     pub(super) fn local(host: &NodeHost, id: HostId) -> Result<Self, PlacementError> {
-        let first = host.list_replicas(id, None, LIST_TIMEOUT).wait()?;
+        let first = host.cluster().list_replicas(id, None, LIST_TIMEOUT).wait()?;
         Ok(Self::of(&list_all(host, first, LIST_TIMEOUT)?.replicas))
     }
 

@@ -8,7 +8,7 @@ use super::cluster::{Cluster, READ_TIMEOUT, Result, TIMEOUT, only};
 use crate::kv::{Answer, Command, Pair, Query, Reshard, SplitPlan};
 use crate::slot_map::{Boundary, MapCommand, Operation, SlotMap};
 use crate::slots::slot;
-use longboat::{ClientError, ClientErrorKind, GroupId, Pending, PlacementError, RequestError, SplitError};
+use longboat::{ClientError, ClientErrorKind, GroupId, PlacementError, RequestError, SplitError};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -173,7 +173,7 @@ impl Cluster {
     pub(super) fn split_group(&self, id: u64, split: &Boundary) -> Result<(), RequestError> {
         let argument = SplitPlan { operation: id, slots: split.slots.clone(), at: split.at }.encode();
         let (parent, child) = (GroupId(split.left), GroupId(split.right));
-        self.host().split_group(parent, child, self.machine_type(), &argument, TIMEOUT).and_then(Pending::wait)?;
+        self.host().cluster().split_group(parent, child, self.machine_type(), &argument, TIMEOUT).wait()?;
         Ok(())
     }
 
@@ -263,7 +263,7 @@ impl Cluster {
     fn delete(&self, id: u64, group: GroupId, timeout: Duration) -> Result<()> {
         match self.describe_all([group], timeout).remove(&group).expect("it has an entry for each group") {
             Ok(source) if source.is_frozen() && self.are_owned(&self.slot_map(), &source.stored)? => {
-                match self.host().delete_group(group, timeout).wait() {
+                match self.host().cluster().delete_group(group, timeout).wait() {
                     Ok(()) | Err(PlacementError::GroupDeleted(_)) => {}
                     Err(error) => return Err(error.into()),
                 }

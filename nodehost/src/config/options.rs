@@ -172,6 +172,9 @@ pub struct MetricsOptions {
     /// Whether to record latencies, applied entries and request failures. The other metrics cost nothing per request,
     /// and are always available. Default: `true`.
     pub record_requests: bool,
+    /// The latency from which a recorded request is logged as slow, with the time of each stage. Default: 250 ms. Range:
+    /// to 3,600,000 ms, or 0 for none.
+    pub slow_request_ms: u64,
     /// The listener's open connections. One more replaces the oldest. Default: 32. Range: 4 to 1,024.
     pub connections_max: usize,
     /// The time in which a client must send its request and read the response. Default: 10,000 ms. Range: 10 to
@@ -181,12 +184,19 @@ pub struct MetricsOptions {
 
 impl Default for MetricsOptions {
     fn default() -> Self {
-        Self { listen_address: None, record_requests: true, connections_max: 32, request_timeout_ms: 10_000 }
+        Self {
+            listen_address: None,
+            record_requests: true,
+            slow_request_ms: 250,
+            connections_max: 32,
+            request_timeout_ms: 10_000,
+        }
     }
 }
 
 impl MetricsOptions {
     fn validate(&self) -> Result<(), ConfigError> {
+        within("metrics.slow_request_ms", self.slow_request_ms, 0, 3_600_000)?;
         within("metrics.connections_max", self.connections_max as u64, 4, 1024)?;
         within("metrics.request_timeout_ms", self.request_timeout_ms, 10, 600_000)
     }

@@ -288,7 +288,7 @@ impl Replica {
     ///
     /// It may be called at `old` itself, which then stops.
     ///
-    /// If `host` has lost its data directory, prefer [`repair_replica`](crate::NodeHost::repair_replica), or first check that [`peer_store`](crate::NodeHost::peer_store) returns its
+    /// If `host` has lost its data directory, prefer [`repair_replica`](crate::Cluster::repair_replica), or first check that [`peer_store`](crate::NodeHost::peer_store) returns its
     /// new [store ID](crate::HostInfo::store). Otherwise `new` is recorded with the lost store ID and is fenced; you
     /// must then remove it and repeat the replacement with another replica ID.
     ///

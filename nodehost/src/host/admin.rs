@@ -18,9 +18,10 @@ impl NodeHost {
         Ok(self)
     }
 
-    /// Answers other hosts' requests for a debug bundle, whether or not this one has an admin socket.
+    /// Answers other hosts' requests for its warnings and a debug bundle, whether or not this one has an admin socket.
     pub(super) fn with_diagnostics(self, settings: serde_json::Value) -> Self {
         crate::ops::diagnostics::serve(&self.inner.node, self.weak_handle(), settings);
+        self.serve_warnings();
         self
     }
 

@@ -10,7 +10,7 @@ use longboat_transport::discovery::{
     Address, AddressSource, Directory, ENCODED_BYTES_MAX, Labels, SystemResolver, Table,
 };
 use longboat_transport::tcp::gossip::{DiscoveryError, GossipConfig, GossipStore};
-use longboat_transport::{Registry, TcpTransport, Transport};
+use longboat_transport::{LinkFault, Registry, TcpTransport, Transport};
 use serde::{Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -203,14 +203,41 @@ impl NodeHost {
         hosts.into_iter().map(describe).collect()
     }
 
-    /// Whether seeds have told this host of others, and none accepts its connection, as before its store is approved.
+    /// Whether seeds have told this host of others, and none has connected in return, as before its store is approved.
     pub(super) fn awaits_admission(&self) -> bool {
-        let (table, _) = self.inner.transport.tcp().map(|tcp| tcp.gossiped()).unwrap_or_default();
-        let local = self.inner.shared.config.host;
+        let Some(tcp) = self.inner.transport.tcp() else { return false };
+        let ((table, _), local) = (tcp.gossiped(), self.inner.shared.config.host);
         let mut peers = table.records().map(|record| record.host).filter(|host| *host != local).peekable();
         !self.inner.discovery.options.seeds.is_empty()
             && peers.peek().is_some()
-            && !peers.any(|host| self.inner.transport.is_connected(host))
+            && !peers.any(|host| tcp.is_connected_both_ways(host))
+    }
+
+    /// Why this host works with none of its peers although some respond, with the remedy.
+    pub(crate) fn disconnection(&self) -> Option<String> {
+        let (tcp, (own, peers)) = (
+            self.inner.transport.tcp()?,
+            self.hosts().into_iter().partition::<Vec<_>, _>(|known| known.host == self.id()),
+        );
+        if peers.iter().any(|peer| tcp.is_connected_both_ways(peer.host)) {
+            return None;
+        }
+        let faults = peers.iter().filter_map(|peer| Some((peer.host, tcp.link_fault(peer.host)?)));
+        let (peer, fault) = faults.min_by_key(|(_, fault)| *fault != LinkFault::NoDialBack)?;
+        let mut cause = format!("host {peer} {fault}");
+        if let Some(address) =
+            own.first().and_then(|own| own.address.as_ref()).filter(|_| fault == LinkFault::NoDialBack)
+        {
+            let owner = peers.iter().find(|peer| peer.address.as_ref() == Some(address));
+            let owner = owner.map(|owner| format!(", the address of host {}", owner.host)).unwrap_or_default();
+            cause += &format!(": this host advertises {address}{owner}, and listens at {}", self.local_address());
+        }
+        Some(format!("{cause}; {}", fault.remedy()))
+    }
+
+    /// Why a peer that responds has no working connection.
+    pub(crate) fn link_fault(&self, peer: HostId) -> Option<LinkFault> {
+        self.inner.transport.link_fault(peer)
     }
 
     /// Like [`NodeHost::set_peer_address`], but also takes a DNS name. Does not block: the name is resolved in the

@@ -36,10 +36,13 @@ pub struct DrainReport {
     /// fenced or not started yet, or if its host is [unfit](crate::HostHealth::Unfit) or draining.
     #[serde(serialize_with = "group_ids")]
     pub quorum_at_risk: Vec<GroupId>,
+    /// What would keep the host from starting again, now or soon, with the remedies: TLS files that do not load, or a
+    /// certificate that expires within 14 days. The texts are for people.
+    pub warnings: Vec<String>,
 }
 
 impl DrainReport {
-    /// Whether the host can stop without interrupting any group.
+    /// Whether the host can stop without interrupting any group. Before a restart, also check `warnings`.
     pub fn is_safe(&self) -> bool {
         self.remaining.is_empty() && self.quorum_at_risk.is_empty()
     }
@@ -84,7 +87,13 @@ impl NodeHost {
         report.remaining.sort_unstable();
         report.quorum_at_risk.sort_unstable();
         report.moved = leadership.moved() - moved_before;
+        report.warnings = self.warning_texts();
         Ok(report)
+    }
+
+    /// The host's warnings, each with its remedy.
+    pub(crate) fn warning_texts(&self) -> Vec<String> {
+        self.warnings().iter().map(|warning| format!("{warning}; {}", warning.remedy())).collect()
     }
 
     /// Ends a drain, so that the host takes leaders again. They return only through balancing, preferred leaders,

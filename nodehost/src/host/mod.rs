@@ -18,7 +18,7 @@ mod metrics;
 mod network;
 mod placement;
 mod rebalance;
-mod split;
+mod shims;
 mod status;
 mod stopping;
 mod storage;
@@ -329,6 +329,9 @@ impl NodeHost {
         longboat_cluster::restore::start(&node, file.clone(), !options.discovery.seeds.is_empty())
             .map_err(longboat_logdb::OpenError::from)?;
         shared.metrics.set_recording(options.metrics.record_requests);
+        if options.metrics.slow_request_ms > 0 {
+            shared.metrics.set_slow_threshold(Duration::from_millis(options.metrics.slow_request_ms));
+        }
         if let Some(balancing) = options.leadership.balancing() {
             shared.leadership.balance(balancing);
         }
@@ -595,7 +598,7 @@ impl NodeHost {
 
     /// Returns the last known store ID of a peer, or `None` if it has never connected.
     ///
-    /// After a peer loses its data directory, prefer [`repair_replica`](Self::repair_replica), which needs no such
+    /// After a peer loses its data directory, prefer [`repair_replica`](Cluster::repair_replica), which needs no such
     /// check. Call [`Replica::replace_replica`] or [`Replica::add_voter`] only on a
     /// host where this value equals the peer's new [`HostInfo::store`]. Otherwise the new member is recorded with the
     /// lost store ID and is permanently fenced.

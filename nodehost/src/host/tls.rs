@@ -1,5 +1,6 @@
 //! Reads a host's TLS files, and changes its TLS settings while it runs.
 
+mod warnings;
 mod watcher;
 
 use super::NodeHost;
@@ -59,6 +60,8 @@ pub(super) struct Tls {
     address: SocketAddr,
     /// Held during a change, so that it and the transport agree.
     state: Mutex<State>,
+    /// Each check of the files that is under way holds a reference.
+    checks: Arc<()>,
 }
 
 #[derive(Default)]
@@ -103,7 +106,7 @@ impl Tls {
         options: Option<TlsOptions>,
     ) -> Result<(Arc<Self>, Option<Credentials>), TlsError> {
         let (host, deployment_id, address) = (config.host_id, config.deployment_id, config.listen_address);
-        let tls = Self { host, deployment_id, address, state: Mutex::default() };
+        let tls = Self { host, deployment_id, address, state: Mutex::default(), checks: Arc::default() };
         let (state, credentials) = tls.load(options)?;
         *tls.state.lock() = state;
         Ok((Arc::new(tls), credentials))
@@ -173,6 +176,11 @@ impl TlsOptions {
     /// expired, made for another host or deployment, or not signed by one of the CAs.
     pub fn check(&self, host: HostId, deployment_id: u64) -> Result<SystemTime, TlsError> {
         Ok(Files::read(self)?.credentials(self, host, deployment_id)?.expires())
+    }
+
+    /// A pipe or a device can be read only once.
+    fn can_be_reread(&self) -> bool {
+        !self.paths().into_iter().any(|path| path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()))
     }
 
     fn paths(&self) -> [&PathBuf; 3] {

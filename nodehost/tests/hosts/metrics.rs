@@ -2,6 +2,7 @@
 
 mod listener;
 mod prometheus;
+mod slow;
 mod values;
 
 use longboat::*;

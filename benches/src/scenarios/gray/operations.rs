@@ -66,7 +66,8 @@ impl Run {
         let mut options = RebalanceOptions::default();
         (options.stall_timeout, options.plan.balance) = (TIMEOUT, false);
         Ok(measure_during(writes(&client, self.groups), |began| {
-            let report = self.hosts[3].decommission(HostId(5), &options, |_| ControlFlow::Continue(()));
+            let report =
+                self.hosts[3].cluster().decommission(HostId(5), &options, |_| ControlFlow::Continue(())).wait();
             self.outcome(began, report.map(drop).map_err(Into::into))
         }))
     }
@@ -79,7 +80,7 @@ impl Run {
         let parents = || (1..=self.groups).map(GroupId);
         for (parent, child) in parents().cycle().zip(self.groups + 1..=all) {
             let leader = &self.hosts[self.hosts.leader(parent)];
-            leader.split_group(parent, GroupId(child), "counter", &[], TIMEOUT)?.wait()?;
+            leader.cluster().split_group(parent, GroupId(child), "counter", &[], TIMEOUT).wait()?;
         }
         for (id, parent) in parents().flat_map(|parent| [(1, parent), (2, parent)]) {
             let replica = self.hosts.group::<Counter>(id, parent);

@@ -31,8 +31,7 @@ impl Watcher {
         options: &TlsOptions,
         name: String,
     ) -> io::Result<Option<Self>> {
-        let is_special = |path: &std::path::PathBuf| path.metadata().is_ok_and(|found| !found.is_file());
-        if options.reload_interval_ms == 0 || options.paths().into_iter().any(is_special) {
+        if options.reload_interval_ms == 0 || !options.can_be_reread() {
             return Ok(None);
         }
         let ((stop, stopped), options, weak) = (channel(), options.clone(), Arc::downgrade(transport));

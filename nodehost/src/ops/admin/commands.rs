@@ -16,6 +16,7 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
     match request {
         Request::Cluster { name, .. } => Ok(cluster::execute(host, &name, line, reply)?),
         Request::Status {} => Ok(status::of(host, &host.info(), &host.group_summaries())),
+        Request::Ping {} => Ok(json!({})),
         Request::Groups { unhealthy } => groups(host, unhealthy, reply),
         Request::Group { group, timeout_ms } => describe_group(host, GroupId(group), timeout_ms.millis()),
         Request::Top { interval_ms, rows } => top::measure(host, interval_ms.millis(), rows.count(), reply),
@@ -34,6 +35,11 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
             replica.request_snapshot(crate::SnapshotOptions::default(), timeout)?.wait()?;
             replica.request_compaction(None, timeout)?.wait()?;
             Ok(json!({ "group": group, "first_index": describe_group(host, GroupId(group), timeout)?["first_index"] }))
+        }
+        Request::StopReplica { group } => {
+            tracing::info!(group, "admin request: stop a replica");
+            host.stop_replica(GroupId(group))?;
+            Ok(json!({ "group": group }))
         }
         Request::RemoveData { group, timeout_ms } => {
             tracing::info!(group, "admin request: remove a replica's data");
@@ -66,7 +72,7 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
         }
         Request::UndoDecommission { host: id } => {
             tracing::info!(host = id, "admin request: undo the decommission");
-            host.cancel_decommission(HostId(id))?;
+            host.cluster().cancel_decommission(HostId(id)).wait()?;
             Ok(json!({ "host": id, "leaving": false }))
         }
         Request::Repair { host: id, options } => rebalance::run(host, Goal::Repair(HostId(id)), &options, reply),

@@ -4,6 +4,7 @@ use super::commands::Outcome;
 use super::request::Moves;
 use super::server::Reply;
 use crate::{NodeHost, RebalanceOptions, RebalanceProgress};
+use longboat_cluster::blocking::block_on;
 use longboat_cluster::planner::Goal;
 use serde_json::json;
 use std::ops::ControlFlow;
@@ -15,11 +16,7 @@ pub(super) fn run(host: &NodeHost, goal: Goal, moves: &Moves, reply: &mut Reply)
         Ok(()) => ControlFlow::Continue(()),
         Err(_) => ControlFlow::Break(()),
     };
-    let mut report = match goal {
-        Goal::Rebalance | Goal::Maintain => host.rebalance(&options, progress),
-        Goal::Decommission(target) => host.decommission(target, &options, progress),
-        Goal::Repair(target) => host.repair(target, &options, progress),
-    }?;
+    let mut report = block_on(host.cluster().pursue(goal, options, progress))?;
     let steps = std::mem::take(&mut report.steps);
     reply.rows(&steps)?;
     let mut result = serde_json::to_value(&report)?;

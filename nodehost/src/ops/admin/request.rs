@@ -19,6 +19,7 @@ pub(crate) type ExportTimeout = Within<1, 604_800_000>;
 pub(crate) enum Request {
     // Serde ignores the unknown fields of a variant without braces.
     Status {},
+    Ping {},
     Groups {
         #[serde(default)]
         unhealthy: bool,
@@ -43,6 +44,9 @@ pub(crate) enum Request {
     Compact {
         group: u64,
         timeout_ms: Timeout,
+    },
+    StopReplica {
+        group: u64,
     },
     RemoveData {
         group: u64,

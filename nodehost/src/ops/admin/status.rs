@@ -1,6 +1,7 @@
 //! The result of the `status` request. Its fields are a stable interface: add, but never rename or remove.
 
 use crate::{Direction, GroupSummary, HostInfo, NodeHost, ReplicaRole, StalledMachine, TransferInfo};
+use longboat_transport::LinkFault;
 use serde_json::{Value, json};
 
 pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> Value {
@@ -40,6 +41,9 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "no_quorum": groups.iter().filter(|row| row.problem == Some(crate::Problem::NoQuorum)).count(),
         "leaderless": groups.iter().filter(|row| row.leaderless).count(),
         "excluded": host.exclusion(),
+        "disconnected": host.disconnection(),
+        "warnings": host.warning_texts(),
+        "has_catalog": host.cluster().record().is_some(),
         "fenced": host.cluster().fenced().map(|fenced| json!({ "count": fenced.count, "groups": fenced.groups, "message": fenced.to_string() })),
         "quarantined": info.quarantined.len(),
         "log": log,
@@ -85,8 +89,21 @@ fn peers(host: &NodeHost) -> Value {
         let peer = peers.entry(id).or_insert_with(unknown);
         (peer["shared_groups"], peer["suspected"]) = (shared_groups.into(), suspected.into());
     }
-    peers.iter_mut().for_each(|(id, peer)| peer["health"] = json!(host.health_of(*id)));
+    for (id, peer) in &mut peers {
+        peer["health"] = json!(host.health_of(*id));
+        let describe = |fault: LinkFault| json!({ "kind": kind_of(&fault), "message": format!("host {id} {fault}") });
+        peer["fault"] = host.link_fault(*id).map(describe).into();
+    }
     peers.into_values().collect()
+}
+
+fn kind_of(fault: &LinkFault) -> &'static str {
+    match fault {
+        LinkFault::Tls(_) => "tls_failure",
+        LinkFault::Refused(_) => "refused",
+        LinkFault::WrongAddress(_) => "wrong_address",
+        LinkFault::NoDialBack => "one_way",
+    }
 }
 
 fn transfer(transfer: &TransferInfo) -> Value {

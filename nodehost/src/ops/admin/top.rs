@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 struct Sample {
     at: Instant,
     activity: Activity,
-    /// Sorted by group.
-    commits: Vec<(GroupId, u64)>,
+    /// The commits and reads of each group, sorted by group.
+    counts: Vec<(GroupId, [u64; 2])>,
     info: HostInfo,
 }
 
@@ -25,22 +25,24 @@ struct Hot<'a> {
     #[serde(flatten)]
     summary: &'a GroupSummary,
     commits_per_s: f64,
+    reads_per_s: f64,
 }
 
 impl Sample {
     fn of(host: &NodeHost) -> Self {
         let (at, activity, groups) = (Instant::now(), host.activity(), host.shared_groups());
-        let mut commits: Vec<_> = groups.iter().map(|g| (g.group, g.published.commit().0)).collect();
-        commits.sort_unstable();
-        Self { at, activity, commits, info: host.info() }
+        let mut counts: Vec<_> =
+            groups.iter().map(|g| (g.group, [g.published.commit().0, g.published.reads()])).collect();
+        counts.sort_unstable();
+        Self { at, activity, counts, info: host.info() }
     }
 
-    /// The groups that have committed entries since `earlier`, each with their number.
-    fn commits_since(&self, earlier: &Self) -> impl Iterator<Item = (GroupId, u64)> {
-        self.commits.iter().filter_map(|&(group, now)| {
-            let at = earlier.commits.binary_search_by_key(&group, |(group, _)| *group).ok()?;
-            let then = earlier.commits[at].1;
-            (now > then).then(|| (group, now - then))
+    /// The groups that have committed entries or answered reads since `earlier`, each with those numbers.
+    fn counts_since(&self, earlier: &Self) -> impl Iterator<Item = (GroupId, [u64; 2])> {
+        self.counts.iter().filter_map(|&(group, now)| {
+            let at = earlier.counts.binary_search_by_key(&group, |(group, _)| *group).ok()?;
+            let growth = [0, 1].map(|kind| now[kind].saturating_sub(earlier.counts[at].1[kind]));
+            (growth != [0, 0]).then_some((group, growth))
         })
     }
 }
@@ -57,10 +59,11 @@ pub(super) fn measure(host: &NodeHost, interval: Duration, rows: usize, reply: &
         json!({ "per_s": recent.count as f64 / seconds, "p50_us": micros(0.5), "p99_us": micros(0.99) })
     };
     let summaries = host.group_summaries();
-    let hottest = first(after.commits_since(&before), rows, |&(group, commits)| (Reverse(commits), group));
-    let hottest = hottest.into_iter().filter_map(|(group, commits)| {
+    let hottest =
+        first(after.counts_since(&before), rows, |&(group, [commits, reads])| (Reverse(commits + reads), group));
+    let hottest = hottest.into_iter().filter_map(|(group, [commits, reads])| {
         let summary = &summaries[summaries.binary_search_by_key(&group, |row| row.group).ok()?];
-        Some(Hot { summary, commits_per_s: commits as f64 / seconds })
+        Some(Hot { summary, commits_per_s: commits as f64 / seconds, reads_per_s: reads as f64 / seconds })
     });
     let behind = |row: &GroupSummary| row.lag.max(row.commit.0.saturating_sub(row.applied.0));
     let lagging = summaries.iter().filter(|row| status::is_unhealthy(row) || behind(row) > 0);

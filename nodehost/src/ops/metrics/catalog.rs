@@ -1,7 +1,7 @@
 //! The name, help text and value of every metric. A test compares the names with `docs/reference/metrics.md`.
 
 use super::Activity;
-use super::hottest::NAMED_GROUPS;
+use super::hottest::{NAMED_GROUPS, Rates};
 use super::text::Exposition;
 use crate::ops::admin;
 use crate::{Direction, GroupSummary, HostInfo, Problem, ReplicaRole, TlsStatus};
@@ -17,8 +17,8 @@ pub(crate) struct Sample<'a> {
     pub(crate) shared: &'a HostShared,
     pub(crate) info: HostInfo,
     pub(crate) groups: Vec<GroupSummary>,
-    /// The hottest groups, with their commits per second.
-    pub(crate) hottest: Vec<(crate::GroupId, f64)>,
+    /// The hottest groups, by commits and by reads.
+    pub(crate) hottest: [Rates; 2],
     pub(crate) peers: Vec<PeerStats>,
     pub(crate) tls: Option<TlsStatus>,
     pub(crate) is_draining: bool,
@@ -62,6 +62,9 @@ impl Sample<'_> {
         out.histogram("fsync_duration_seconds", "Time to write and sync a batch of the log.", &fsyncs);
         out.histogram("apply_duration_seconds", "Time for a state machine to apply a batch of entries.", &applies);
         out.counter("applied_entries_total", "Entries applied by all replicas.").value(applied_entries);
+        let slow = |operation| self.shared.metrics.slow_requests(operation);
+        out.counter("slow_requests_total", "Requests that took metrics.slow_request_ms or longer.")
+            .by("operation", [("proposal", slow(Operation::Proposal)), ("read", slow(Operation::Read))]);
         let mut failures = out.counter("request_failures_total", "Requests that were refused or failed.");
         for (operation, name) in [(Operation::Proposal, "proposal"), (Operation::Read, "read")] {
             for &cause in FailureCause::ALL {
@@ -106,10 +109,16 @@ impl Sample<'_> {
 
     /// An empty list has one series without labels, so that its metric always exists.
     fn named_groups(&self, out: &mut Exposition) {
-        let mut hottest = out.gauge("hottest_group_commits_per_second", "The ten groups that commit the most entries.");
-        self.hottest.iter().for_each(|(group, rate)| hottest.series(&[("group", &group.to_string())], *rate));
-        if self.hottest.is_empty() {
-            hottest.value(0);
+        let metrics = [
+            ("hottest_group_commits_per_second", "Ten of the groups that commit the most entries."),
+            ("hottest_group_reads_per_second", "Ten of the groups that answer the most reads."),
+        ];
+        for ((name, help), rates) in metrics.into_iter().zip(&self.hottest) {
+            let mut hottest = out.gauge(name, help);
+            rates.iter().for_each(|(group, rate)| hottest.series(&[("group", &group.to_string())], *rate));
+            if rates.is_empty() {
+                hottest.value(0);
+            }
         }
         let rows = self.groups.iter().filter(|row| admin::is_unhealthy(row));
         let rows = admin::first(rows, NAMED_GROUPS, |row| (row.problem.is_none(), row.problem, row.group));

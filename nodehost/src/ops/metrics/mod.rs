@@ -1,7 +1,7 @@
 //! A host's metrics: their collection, their Prometheus text and the HTTP listener.
 //! `docs/reference/metrics.md` lists them.
 //!
-//! Invariants: the number of series depends on the number of peers, not on that of groups: at most twenty are named.
+//! Invariants: the number of series depends on the number of peers, not on that of groups: at most thirty are named.
 //! A scrape wakes no group.
 
 mod activity;

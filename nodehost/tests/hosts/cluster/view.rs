@@ -18,12 +18,13 @@ fn start_groups(host: &NodeHost, id: u64, groups: u64, config: fn(u64, u64) -> G
     host.start_replicas((1..=groups).map(spec)).unwrap();
 }
 
-/// Waits until the findings have exactly these kinds.
+/// Waits until the findings have exactly these kinds, apart from a missing catalog.
 #[track_caller]
 fn health(host: &NodeHost, kinds: &[FindingKind]) -> Health {
     until(&format!("findings {kinds:?}"), || {
         let health = host.cluster().health(DEFAULT_TIMEOUT).wait().unwrap();
-        health.findings.iter().map(|finding| &finding.kind).eq(kinds).then_some(health)
+        let found = health.findings.iter().map(|finding| &finding.kind);
+        found.filter(|kind| **kind != FindingKind::NoCatalog).eq(kinds).then_some(health)
     })
 }
 

@@ -57,7 +57,7 @@ pub(super) struct DeleteGroup {
 
 pub(super) fn delete_group(host: &NodeHost, args: DeleteGroup, reply: &mut Reply) -> Result<Value, Failure> {
     tracing::info!(group = %args.group, "admin request: delete a group");
-    let deletion = host.delete_group(args.group, args.timeout_ms.millis());
+    let deletion = host.cluster().delete_group(args.group, args.timeout_ms.millis());
     reply.wait(async { deletion.await.map_err(|error| Failure::of(&error)) })?;
     Ok(json!({ "group": args.group }))
 }

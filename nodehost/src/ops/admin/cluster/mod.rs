@@ -9,6 +9,7 @@ mod progress;
 mod recovery;
 mod repair;
 mod restore;
+mod verify;
 mod view;
 
 pub(super) use failure::Failure;
@@ -36,6 +37,7 @@ pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Repl
         "restore" => call.run(restore::restore),
         "set" => call.run(repair::set),
         "recover" => call.run(recovery::recover),
+        "verify" => call.run(verify::verify),
         _ => Err(Failure::invalid(format_args!("this host has no cluster request {name:?}"))),
     }
 }

@@ -3,6 +3,8 @@
 use super::super::request::{Timeout, Within};
 use super::{Failure, Progress, Reply};
 use crate::{Address, HostId, NodeHost, PolicyChange, RebalanceOptions, RebalanceProgress};
+use longboat_cluster::blocking::block_on;
+use longboat_cluster::planner::Goal;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::ops::ControlFlow;
@@ -68,7 +70,8 @@ pub(super) fn replace(host: &NodeHost, args: Replace, reply: &mut Reply) -> Resu
             Err(_) => ControlFlow::Break(()),
         }
     };
-    let report = host.repair(HostId(args.host), &RebalanceOptions::default(), progress);
+    let report =
+        block_on(host.cluster().pursue(Goal::Repair(HostId(args.host)), RebalanceOptions::default(), progress));
     let report = report.map_err(|error| Failure::new("repair_failed", error.to_string()))?;
     Ok(
         json!({ "host": args.host, "complete": report.complete, "steps": report.steps.len(), "skipped": report.skipped }),

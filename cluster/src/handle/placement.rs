@@ -1,0 +1,127 @@
+//! Creates, splits, moves and deletes the replicas of any group, from any host.
+
+use crate::Cluster;
+use crate::placement::{GroupLocation, NewGroup, PendingPlacement, ReplicaChange};
+use crate::split::split_recorded;
+use longboat_engine::util::NEVER;
+use longboat_engine::{ReplicaPage, Reply};
+use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind};
+use longboat_rsm::{Pending, SplitDone};
+use std::time::Duration;
+
+impl Cluster {
+    /// Creates a group on chosen hosts through their factories. Resolves once it has a leader.
+    ///
+    /// All hosts are checked before any replica starts. The call is idempotent: it starts the members that an earlier
+    /// call left out, and succeeds if the group exists with this state machine on exactly these hosts.
+    ///
+    /// Resolves to [`GroupExists`](crate::placement::PlacementError::GroupExists) if a reachable host has the group with other
+    /// members, as it does after a move, and to [`GroupDeleted`](crate::placement::PlacementError::GroupDeleted) for a used ID.
+    /// Resolves to [`Unreachable`](crate::placement::PlacementError::Unreachable) if the hosts that do not answer are enough to
+    /// hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
+    ///
+    /// If the cluster has a [catalog](Self::init), that decides the ID and finishes an interrupted creation.
+    pub fn create_group(&self, group: NewGroup, timeout: Duration) -> PendingPlacement<GroupLocation> {
+        self.node.placement().create_group(group, timeout)
+    }
+
+    /// Finds a group's leader on any host, and reads the membership there. The read is linearizable.
+    pub fn locate_group(&self, group: GroupId, timeout: Duration) -> PendingPlacement<GroupLocation> {
+        self.node.placement().locate_group(group, timeout)
+    }
+
+    /// Replaces the member `old` by a new one of the same kind on the host `to`, and deletes the old one's data.
+    ///
+    /// The new member is added before the old one is removed. The old one may lead, and its host may be down. With
+    /// `after`, the move begins only if the membership's [change ID](longboat_raft::Membership::change_id) still equals it.
+    ///
+    /// Repeating the call on any host resumes the move, or reports that it is complete. The move of a voter or witness
+    /// also completes without a caller. If `to` cannot run a new non-voting or catching-up member, that is removed again.
+    pub fn move_replica(
+        &self,
+        group: GroupId,
+        old: ReplicaId,
+        to: HostId,
+        after: Option<Index>,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaChange> {
+        self.node.placement().move_replica(group, old, to, after, timeout)
+    }
+
+    /// Replaces the member that `host` has lost by a new one on the same host.
+    ///
+    /// Use it once a host runs again on an empty data directory, or after `NodeHost::remove_data`. The new
+    /// member is recorded with the store ID that the host itself reports. If the member is intact, nothing changes.
+    pub fn repair_replica(&self, group: GroupId, host: HostId, timeout: Duration) -> PendingPlacement<ReplicaChange> {
+        self.node.placement().repair_replica(group, host, timeout)
+    }
+
+    /// Adds a member on the host `to`, and resolves once it has caught up. A voter does not vote until then.
+    ///
+    /// Succeeds without a change if `to` has a member of this kind. See [`move_replica`](Self::move_replica) for `after`.
+    pub fn add_replica(
+        &self,
+        group: GroupId,
+        to: HostId,
+        kind: ReplicaKind,
+        after: Option<Index>,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaChange> {
+        self.node.placement().add_replica(group, to, kind, after, timeout)
+    }
+
+    /// Removes a member and deletes its data, unless the running voters would then not be a quorum.
+    ///
+    /// Removing the new member of a move cancels that move. For a replica that was removed earlier, this only deletes
+    /// its data. See [`move_replica`](Self::move_replica) for `after`.
+    pub fn remove_replica(
+        &self,
+        group: GroupId,
+        replica: ReplicaId,
+        after: Option<Index>,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaChange> {
+        self.node.placement().remove_replica(group, replica, after, timeout)
+    }
+
+    /// Deletes all replicas of a group, with their state machines' storage. **The data and the group ID are lost for good.**
+    ///
+    /// It needs no quorum but the catalog's, and is refused if a reachable host has an unmanaged replica. Resolves to
+    /// [`Incomplete`](crate::placement::PlacementError::Incomplete) if an unreachable host may have a member. Such hosts can serve
+    /// requests until they are reachable again, and then delete their replicas. Repeating the call is harmless.
+    pub fn delete_group(&self, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
+        self.node.placement().delete_group(group, timeout)
+    }
+
+    /// Lists up to 256 replicas of any host with their memberships, starting after the group `after`.
+    ///
+    /// Pass [`ReplicaPage::next`] to get the next page. This wakes no group, and does not retry an unreachable host.
+    pub fn list_replicas(
+        &self,
+        host: HostId,
+        after: Option<GroupId>,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaPage> {
+        self.node.placement().list_replicas(host, after, timeout)
+    }
+
+    /// Like `Replica::split`, on any host. Without a local replica of `parent`, it asks a host that has one. If the
+    /// cluster has a catalog, that decides the child's ID.
+    ///
+    /// Resolves to the errors of `Replica::split`, and to [`NotHere`](longboat_rsm::RequestError::NotHere) if all hosts
+    /// answer and none runs a replica of `parent`.
+    pub fn split_group(
+        &self,
+        parent: GroupId,
+        child: GroupId,
+        machine_type: &str,
+        argument: &[u8],
+        timeout: Duration,
+    ) -> Pending<SplitDone> {
+        split_recorded(&self.node, (parent, child), (machine_type, argument), timeout).unwrap_or_else(|error| {
+            let (refused, mut reply) = Reply::new(NEVER);
+            reply.resolve(Err(error));
+            refused
+        })
+    }
+}

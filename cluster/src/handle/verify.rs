@@ -1,0 +1,284 @@
+//! Compares the replicas of every group, by a consistency check at one replica of each.
+//!
+//! Invariant: a group counts as equal only if every member that has state was compared.
+
+use crate::rpc::Method;
+use crate::view::{CatalogAccess, Condition, Coverage, GroupFilter, GroupView, MemberCondition};
+use crate::{Cluster, ClusterError, Node, PendingCluster};
+use longboat_engine::{NotCompared, Verdict, named_enum};
+use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The checks in flight. Each hashes a whole state on every replica.
+const CHECKS_MAX: usize = 16;
+/// The time limit of a check that a member cannot answer, and which therefore lasts until its limit.
+const DEGRADED_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for each host's list of groups, and for a check's reply after its time limit.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+
+/// The options of [`Cluster::verify`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "pass it to `Cluster::verify`"]
+pub struct VerifyOptions {
+    groups: Option<Vec<GroupId>>,
+    timeout: Duration,
+}
+
+impl Default for VerifyOptions {
+    fn default() -> Self {
+        Self { groups: None, timeout: Duration::from_secs(60) }
+    }
+}
+
+impl VerifyOptions {
+    /// Selects groups. The default is all, including the catalog's.
+    pub fn groups(self, groups: impl IntoIterator<Item = GroupId>) -> Self {
+        Self { groups: Some(groups.into_iter().collect()), ..self }
+    }
+
+    /// Sets the time limit of each group, from 1 ms to an hour. The default is one minute.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+}
+
+/// How far a [`Cluster::verify_with_progress`] is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VerifyProgress {
+    /// The groups that have been checked.
+    pub done: u64,
+    /// The groups to check.
+    pub total: u64,
+}
+
+/// The result of [`Cluster::verify`].
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct VerifyReport {
+    /// Whether no group is listed below, and no group can have been missed.
+    pub verified: bool,
+    /// What the list of groups is based on.
+    pub coverage: Coverage,
+    /// The number of groups whose replicas all have the same state.
+    pub equal: u64,
+    /// The number of groups that have one replica with state, and so nothing to compare.
+    pub single: u64,
+    /// All other groups, sorted by ID.
+    pub groups: Vec<UnverifiedGroup>,
+}
+
+/// A group whose replicas differ, or were not all compared.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct UnverifiedGroup {
+    /// The group's ID.
+    pub group: GroupId,
+    /// What was found.
+    pub outcome: VerifyOutcome,
+    /// The index at which replicas were compared, if any were.
+    pub index: Option<Index>,
+    /// The hosts whose replicas differ from a majority of the group's. Empty if there is no such majority.
+    pub differing: Vec<HostId>,
+    /// The details, for people.
+    pub cause: String,
+}
+
+named_enum! {
+    /// Why a group is not verified.
+    VerifyOutcome {
+        /// Its replicas have different states.
+        Differs = "differs",
+        /// Its state machine provides no `state_hash`.
+        NoHash = "no_hash",
+        /// Some or all of its replicas were not compared. The others are equal.
+        Incomplete = "incomplete",
+    }
+}
+
+/// Asks a host for a consistency check at its replica.
+#[derive(Serialize, Deserialize)]
+struct Check {
+    group: GroupId,
+    timeout: Duration,
+}
+
+impl Method for Check {
+    const ID: u8 = 46;
+    /// The report, and the hosts of the members.
+    type Reply = Result<(Verdict, BTreeMap<ReplicaId, HostId>), String>;
+}
+
+pub(crate) fn serve(node: &Node) {
+    node.serve(|node, Check { group, timeout }, _| async move {
+        let replica = node.host().group(group).ok_or_else(|| node.host().not_running(group).to_string())?;
+        let check = replica.enqueue_check(replica.deadline_after(timeout.min(TIMEOUT_MAX)));
+        let verdict = check.map_err(|error| error.to_string())?.await.map_err(|error| error.to_string())?;
+        Ok((verdict, replica.membership().hosts.iter().map(|(id, member)| (*id, member.host)).collect()))
+    });
+}
+
+impl Cluster {
+    /// Compares the replicas of each group at one index, as `Replica::verify` does, while they serve. This wakes the
+    /// groups, and each replica hashes its whole state. Check [`VerifyReport::verified`].
+    ///
+    /// # Errors
+    /// Fails if the options are invalid or name a group that is not found, or this host closes.
+    pub fn verify(&self, options: VerifyOptions) -> PendingCluster<VerifyReport> {
+        self.verify_with_progress(options, |_| ControlFlow::Continue(()))
+    }
+
+    /// Like [`verify`](Self::verify). `progress` is called after each group, and must not block. Returning `Break` ends
+    /// the work, and the remaining groups are reported as incomplete.
+    pub fn verify_with_progress(
+        &self,
+        options: VerifyOptions,
+        progress: impl FnMut(VerifyProgress) -> ControlFlow<()> + Send + 'static,
+    ) -> PendingCluster<VerifyReport> {
+        self.node.run(run(self.clone(), options, progress))
+    }
+}
+
+async fn run(
+    cluster: Cluster,
+    VerifyOptions { groups: selected, timeout }: VerifyOptions,
+    mut progress: impl FnMut(VerifyProgress) -> ControlFlow<()>,
+) -> Result<VerifyReport, ClusterError> {
+    if !(Duration::from_millis(1)..=TIMEOUT_MAX).contains(&timeout) {
+        return Err(ClusterError::Invalid("the timeout must be from 1 ms to 1 h".to_owned()));
+    }
+    let (groups, coverage, is_complete) = list(&cluster, selected).await?;
+    let mut report = VerifyReport { verified: false, coverage, equal: 0, single: 0, groups: Vec::new() };
+    let mut at = VerifyProgress { done: 0, total: groups.len() as u64 };
+    let (mut waiting, mut running) = (groups.into_iter(), VecDeque::new());
+    let start = |view| cluster.node.run(check(Arc::clone(&cluster.node), view, timeout));
+    running.extend(waiting.by_ref().take(CHECKS_MAX).map(start));
+    while let Some(checked) = running.pop_front() {
+        match checked.await? {
+            Checked::Equal => report.equal += 1,
+            Checked::Single => report.single += 1,
+            Checked::Unverified(group) => report.groups.push(group),
+        }
+        at.done += 1;
+        if progress(at).is_continue() {
+            running.extend(waiting.next().map(start));
+        } else {
+            report.groups.extend(waiting.by_ref().map(|view| unchecked(view.group, "cancelled".to_owned())));
+        }
+    }
+    report.groups.sort_by_key(|group| group.group);
+    report.verified = is_complete && report.groups.is_empty();
+    Ok(report)
+}
+
+/// Returns the groups to check, and whether there can be no others.
+async fn list(
+    cluster: &Cluster,
+    selected: Option<Vec<GroupId>>,
+) -> Result<(Vec<GroupView>, Coverage, bool), ClusterError> {
+    let filter = GroupFilter { limit: GroupFilter::LIMIT_MAX, ..GroupFilter::default() };
+    let mut listed = cluster.groups(filter.clone(), CALL_TIMEOUT).await?;
+    while listed.next.is_some() {
+        let page = cluster.groups(GroupFilter { after: listed.next, ..filter.clone() }, CALL_TIMEOUT).await?;
+        listed.groups.extend(page.groups);
+        listed.next = page.next;
+    }
+    let (mut groups, coverage) = (listed.groups, listed.coverage);
+    let Some(mut selected) = selected else {
+        // They are being created or deleted.
+        groups.retain(|view| view.condition != Condition::Changing);
+        let is_complete = coverage.catalog == CatalogAccess::Available || coverage.unanswered.is_empty();
+        return Ok((groups, coverage, is_complete));
+    };
+    if let Some(group) = selected.iter().find(|id| groups.binary_search_by_key(*id, |view| view.group).is_err()) {
+        return Err(ClusterError::Invalid(format!("no host that answers has group {group}")));
+    }
+    selected.sort_unstable();
+    groups.retain(|view| selected.binary_search(&view.group).is_ok());
+    Ok((groups, coverage, true))
+}
+
+enum Checked {
+    Equal,
+    Single,
+    Unverified(UnverifiedGroup),
+}
+
+/// Asks the leader's host, and then the others: it may run an older release, or have lost its replica.
+async fn check(node: Arc<Node>, view: GroupView, timeout: Duration) -> Result<Checked, ClusterError> {
+    let (group, mut failure) = (view.group, view.causes.join("; "));
+    let with_state = view.members.iter().filter(|member| member.kind != ReplicaKind::Witness);
+    let running = with_state.clone().filter(|member| member.condition == MemberCondition::Running);
+    let mut hosts: Vec<_> = running.map(|member| member.host).collect();
+    hosts.sort_by_key(|host| Some(*host) != view.leader);
+    let timeout = if hosts.len() < with_state.count() { timeout.min(DEGRADED_TIMEOUT) } else { timeout };
+    if matches!(view.condition, Condition::Missing | Condition::NoQuorum) {
+        return Ok(Checked::Unverified(unchecked(group, format!("the group does not serve: {failure}"))));
+    }
+    let deadline = node.rpc().after(timeout);
+    for host in hosts {
+        let timeout = node.rpc().until(deadline);
+        match node.rpc().ask(host, &Check { group, timeout }, timeout + CALL_TIMEOUT).await {
+            Ok(Ok((verdict, hosts))) => return Ok(judge(group, &verdict, &hosts)),
+            Ok(Err(reason)) => failure = format!("host {host}: {reason}"),
+            Err(error) => match ClusterError::of_call(host, error) {
+                ClusterError::Closed => return Err(ClusterError::Closed),
+                error => failure = error.to_string(),
+            },
+        }
+        if node.rpc().now() >= deadline {
+            break;
+        }
+    }
+    Ok(Checked::Unverified(unchecked(group, failure)))
+}
+
+fn unchecked(group: GroupId, cause: String) -> UnverifiedGroup {
+    UnverifiedGroup { group, outcome: VerifyOutcome::Incomplete, index: None, differing: Vec::new(), cause }
+}
+
+fn judge(group: GroupId, verdict: &Verdict, hosts: &BTreeMap<ReplicaId, HostId>) -> Checked {
+    let name = |id: &ReplicaId| hosts.get(id).map_or_else(|| format!("replica {id}"), |host| format!("host {host}"));
+    let missing: Vec<_> = verdict.not_compared.iter().filter(|(_, why)| **why != NotCompared::Witness).collect();
+    let members = verdict.hashes.len() + missing.len();
+    let mut details: Vec<_> = missing.iter().map(|(id, why)| format!("{} {}", name(id), describe(**why))).collect();
+    let mut differing = Vec::new();
+    let outcome = if !verdict.is_equal() {
+        let is_majority = |hash: &&u64| 2 * verdict.hashes.values().filter(|other| other == hash).count() > members;
+        if let Some(common) = verdict.hashes.values().find(is_majority) {
+            differing
+                .extend(verdict.hashes.iter().filter(|(_, hash)| *hash != common).filter_map(|(id, _)| hosts.get(id)));
+        }
+        details.splice(..0, verdict.hashes.iter().map(|(id, hash)| format!("{} has hash {hash:016x}", name(id))));
+        VerifyOutcome::Differs
+    } else if members == 1 {
+        return Checked::Single;
+    } else if missing.is_empty() {
+        return Checked::Equal;
+    } else if missing.iter().all(|(_, why)| **why == NotCompared::NoHash) {
+        VerifyOutcome::NoHash
+    } else {
+        VerifyOutcome::Incomplete
+    };
+    Checked::Unverified(UnverifiedGroup {
+        group,
+        outcome,
+        index: Some(verdict.index),
+        differing,
+        cause: details.join("; "),
+    })
+}
+
+fn describe(why: NotCompared) -> String {
+    match why {
+        NotCompared::Behind(applied) => format!("has applied only through index {applied}"),
+        NotCompared::NoHash => "provides no hash".to_owned(),
+        NotCompared::Skipped => "passed the check by a snapshot or a restart".to_owned(),
+        _ => "does not answer".to_owned(),
+    }
+}

@@ -1,0 +1,81 @@
+//! What a host that serves well knows about trouble ahead: it could not start again, or will soon be refused.
+
+use super::finding::{Finding, FindingKind};
+use crate::{Node, PendingCluster, rpc};
+use longboat_raft::HostId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+/// A warning of a host about itself. The more urgent of two of a kind compares as less.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum HostWarning {
+    /// The TLS files on its disk do not load, for this reason.
+    TlsFiles(String),
+    /// Its certificate has expired at this time.
+    CertificateExpired(String),
+    /// Its certificate expires soon, at this time.
+    CertificateExpiring(String),
+}
+
+/// Asks a host for its warnings. An older release has no such method.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListWarnings;
+
+impl rpc::Method for ListWarnings {
+    const ID: u8 = 45;
+    type Reply = Vec<HostWarning>;
+}
+
+impl HostWarning {
+    /// The kind of its finding.
+    pub fn kind(&self) -> FindingKind {
+        match self {
+            Self::TlsFiles(_) => FindingKind::TlsFiles,
+            Self::CertificateExpired(_) | Self::CertificateExpiring(_) => FindingKind::CertificateExpiry,
+        }
+    }
+
+    /// What to do on the host.
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::TlsFiles(_) => "repair the files, and run `longboat cert reload` on the host before it restarts",
+            Self::CertificateExpired(_) | Self::CertificateExpiring(_) => {
+                "install a new certificate, and run `longboat cert reload` on the host"
+            }
+        }
+    }
+}
+
+impl fmt::Display for HostWarning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TlsFiles(why) => write!(f, "its TLS files do not load, so it could not start again: {why}"),
+            Self::CertificateExpired(at) => write!(f, "its TLS certificate or CA has expired at {at}"),
+            Self::CertificateExpiring(at) => write!(f, "its TLS certificate or CA expires at {at}"),
+        }
+    }
+}
+
+/// Asks all hosts. Those with the same kind of warning share a finding, which quotes the most urgent.
+pub(super) fn findings(node: &Node, timeout: Duration) -> PendingCluster<Vec<Finding>> {
+    let replies = node.rpc().call_all(node.hosts(), &ListWarnings, timeout);
+    node.run(async move {
+        let mut kinds = BTreeMap::<FindingKind, Vec<(HostWarning, HostId)>>::new();
+        for (host, warnings) in replies.all().await {
+            for warning in warnings.into_iter().flatten() {
+                kinds.entry(warning.kind()).or_default().push((warning, host));
+            }
+        }
+        Ok(kinds.values().filter_map(|warnings| summarize(warnings)).collect())
+    })
+}
+
+fn summarize(warnings: &[(HostWarning, HostId)]) -> Option<Finding> {
+    let (warning, first) = warnings.iter().min()?;
+    let hosts = warnings.iter().map(|(_, host)| *host);
+    let others: Vec<_> = hosts.clone().filter(|host| host != first).map(|host| host.to_string()).collect();
+    let also = if others.is_empty() { String::new() } else { format!("; also on hosts {}", others.join(", ")) };
+    Some(Finding::new(warning.kind(), hosts, format!("host {first}: {warning}{also}"), warning.remedy().to_owned()))
+}

@@ -1,0 +1,44 @@
+//! Comparing the replicas of all groups.
+
+use longboat::*;
+use std::ops::ControlFlow;
+use std::time::Duration;
+use testkit::*;
+
+fn verify(host: &NodeHost, options: VerifyOptions) -> VerifyReport {
+    host.cluster().verify(options).wait().unwrap()
+}
+
+#[test]
+fn only_groups_whose_replicas_were_all_compared_count_as_equal() {
+    let mut hosts = Hosts::in_memory(4, |_| {});
+    for id in 1..=3 {
+        let machine = |group| if (group, id) == (7, 2) { Sum::with_wrong_hash() } else { Sum::default() };
+        let spec = |group| (ReplicaStart::bootstrap(members(3)), group_config(group, id), machine(group));
+        hosts[id].start_replicas((1..=20).map(spec)).unwrap();
+    }
+    start_alone(&hosts[1], 21, Sum::default());
+    let report = until("a full comparison", || {
+        Some(verify(&hosts[4], VerifyOptions::default())).filter(|report| (report.equal, report.single) == (19, 1))
+    });
+    let [differing] = &report.groups[..] else { panic!("{report:?}") };
+    assert!(!report.verified && differing.group == GroupId(7));
+    assert_eq!((differing.outcome, &differing.differing[..]), (VerifyOutcome::Differs, &[HostId(2)][..]));
+    let first = || VerifyOptions::default().groups([GroupId(1)]);
+    wait_for("a verified group", || verify(&hosts[4], first()).verified);
+
+    let cancelled = hosts[4].cluster().verify_with_progress(VerifyOptions::default(), |_| ControlFlow::Break(()));
+    assert_eq!(cancelled.wait().unwrap().groups.last().unwrap().cause, "cancelled");
+    for invalid in [first().groups([GroupId(99)]), first().timeout(Duration::ZERO)] {
+        assert!(matches!(hosts[4].cluster().verify(invalid).wait(), Err(ClusterError::Invalid(_))));
+    }
+
+    hosts.abort(3);
+    wait_for("the missing replica", || {
+        let report = verify(&hosts[4], first());
+        assert!(!report.verified && report.groups[0].outcome == VerifyOutcome::Incomplete, "{report:?}");
+        report.groups[0].cause == "host 3 does not answer"
+    });
+    hosts.abort(2);
+    assert_has(&verify(&hosts[4], first()).groups[0].cause, "the group does not serve");
+}
