@@ -8,7 +8,7 @@ use crate::text::{self, Out};
 use crate::{Outcome, time_within};
 use bar::Bar;
 use clap::{Args, Subcommand};
-use longboat::{AdminClient, BackupGroup, BackupManifest, BackupVerification, HostId, SkippedGroup};
+use longboat::{BackupGroup, BackupManifest, BackupVerification, HostId, SkippedGroup};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
@@ -110,7 +110,7 @@ fn create(backup: &Backup) -> Outcome<bool> {
     let (dir, mut request) = backup.limits.request(to)?;
     request["command"] = "backup".into();
     let mut bar = Bar::default();
-    let result = AdminClient::new(data_dir).request(&request, SILENCE_MAX, |progress| {
+    let result = crate::admin::request(data_dir, &request, SILENCE_MAX, |progress| {
         // A newer host may report a phase that this build does not know.
         if let Ok(progress) = serde_json::from_value(progress) {
             bar.show(progress);

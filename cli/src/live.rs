@@ -3,7 +3,7 @@
 use crate::text::{Out, cell, items, note};
 use crate::{Outcome, report};
 use clap::{ArgGroup, Args, Subcommand};
-use longboat::{AdminClient, AdminError, FEATURE_LEVEL};
+use longboat::{AdminError, FEATURE_LEVEL};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -67,6 +67,13 @@ pub(crate) enum Live {
         #[command(flatten)]
         host: Running,
     },
+    /// Stop this host's replica of a group until the host restarts, as before `remove-data`.
+    StopReplica {
+        /// The group's ID.
+        group: u64,
+        #[command(flatten)]
+        host: Running,
+    },
     /// Delete the data of a replica that is stopped, quarantined, superseded or removed. This cannot be undone.
     RemoveData {
         /// The group's ID.
@@ -111,7 +118,7 @@ impl Running {
 
     fn request(&self, request: &Value, progress: impl FnMut(Value)) -> Result<Value, AdminError> {
         let grace = if request.get("timeout_ms").is_some() { GRACE } else { Duration::ZERO };
-        AdminClient::new(&self.data_dir).request(request, self.timeout + grace, progress)
+        crate::admin::request(&self.data_dir, request, self.timeout + grace, progress)
     }
 
     /// Sends a request, prints its result as JSON or with `text`, and returns it.
@@ -134,6 +141,10 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
             host.show(&request, |out, done| {
                 out.line(format!("group {group}: the log begins at index {}", done["first_index"]))
             })?
+        }
+        Live::StopReplica { group, host } => {
+            let request = json!({ "command": "stop_replica", "group": group });
+            host.show(&request, |out, _| out.line(format!("group {group}: the replica on this host is stopped")))?
         }
         Live::RemoveData { group, yes: _, host } => {
             let request = json!({ "command": "remove_data", "group": group, "timeout_ms": host.timeout_ms() });

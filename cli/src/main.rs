@@ -7,11 +7,13 @@
 // `text::Out` escapes what it prints, and does not panic on a closed pipe.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+mod admin;
 mod backup;
 mod cert;
 mod checkdisk;
 mod cluster;
 mod config;
+mod confirm;
 mod live;
 mod members;
 mod progress;

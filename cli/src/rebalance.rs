@@ -2,9 +2,8 @@
 
 use crate::progress::Progress;
 use crate::text::{Out, cell, items, note};
-use crate::{Outcome, time_within};
+use crate::{Outcome, confirm, time_within};
 use clap::{Args, Subcommand, value_parser};
-use longboat::AdminClient;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -65,6 +64,9 @@ pub(crate) struct Aims {
     /// Move no replica only to even out the hosts.
     #[arg(long)]
     no_balance: bool,
+    /// Do not ask before --replicas 1 or 2.
+    #[arg(long, requires = "replicas")]
+    yes: bool,
 }
 
 #[derive(Debug, Args)]
@@ -106,7 +108,7 @@ pub(crate) fn run(command: Command) -> Outcome<bool> {
         }
         Command::Decommission { host, undo: true, run, .. } => {
             let request = json!({ "command": "undo_decommission", "host": host });
-            let result = AdminClient::new(&run.data_dir).request(&request, SILENCE_MAX, drop)?;
+            let result = crate::admin::request(&run.data_dir, &request, SILENCE_MAX, drop)?;
             let text = format!("host {host} is not being decommissioned; `longboat rebalance` gives it replicas");
             Out::with(|out| if run.json { out.json(&result) } else { out.line(text) }).map(|()| true)
         }
@@ -116,6 +118,9 @@ pub(crate) fn run(command: Command) -> Outcome<bool> {
 
 impl Run {
     fn moves(&self, mut request: Value, aims: &Aims) -> Outcome<bool> {
+        if let Some(risk) = aims.replicas.and_then(|count| confirm::risk_of_replicas(count.into())) {
+            confirm::or_warn(&risk, !(aims.yes || self.json || self.dry_run))?;
+        }
         let options = json!({
             "dry_run": self.dry_run,
             "replicas": aims.replicas,
@@ -128,7 +133,7 @@ impl Run {
         });
         options.as_object().into_iter().flatten().for_each(|(name, value)| request["options"][name] = value.clone());
         let (mut steps, mut progress) = (Vec::new(), Progress::default());
-        let mut report = AdminClient::new(&self.data_dir).request(&request, SILENCE_MAX, |line| match line {
+        let mut report = crate::admin::request(&self.data_dir, &request, SILENCE_MAX, |line| match line {
             Value::Array(page) => steps.extend(page),
             line => show(&mut progress, &line),
         })?;

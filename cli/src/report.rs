@@ -1,7 +1,7 @@
 //! Formats a running host's answers as text. A field that the host's version lacks is shown as a dash.
 
 use crate::Outcome;
-use crate::text::{Out, cell, duration, items, number, size};
+use crate::text::{Out, cell, duration, items, number, printable, size};
 use longboat::{HostHealth, TimelineId, TimelineStatus};
 use serde_json::Value;
 
@@ -32,6 +32,11 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     let (stored, cached) = (size(number(&log["bytes"])), size(number(&log["memory_bytes"])));
     out.field("log", format!("{stored} on disk, {cached} in memory, journal {}% full", log["journal_percent"]))?;
     tls(out, &status["tls"])?;
+    if status["has_catalog"] == false && !items(&status["peers"]).is_empty() {
+        out.field("warning", "there is no catalog, so nothing is repaired; run `longboat cluster init`")?;
+    }
+    let faults = items(&status["peers"]).iter().map(|peer| &peer["fault"]["message"]).filter(|text| !text.is_null());
+    items(&status["warnings"]).iter().chain(faults).try_for_each(|warning| out.field("warning", cell(warning)))?;
     for stall in items(&status["stalled"]) {
         let elapsed = duration(number(&stall["elapsed_ms"]) / 1e3);
         out.field("stalled", format!("state machine of group {}, for {elapsed}", stall["group"]))?;
@@ -110,7 +115,10 @@ pub(crate) fn drained(out: &mut Out, report: &Value) -> Outcome<()> {
             out.line(format!("groups {meaning}: {} ({}{more})", groups.len(), listed.join(", ")))?;
         }
     }
+    let warnings = items(&report["warnings"]);
+    warnings.iter().try_for_each(|warning| out.line(format!("warning: {}", cell(warning))))?;
     out.line(match (report["safe"] == true, report["draining"] == true) {
+        (true, _) if !warnings.is_empty() => "the host is drained, but may not be able to start again",
         (true, _) => "the host is drained, and safe to stop",
         (false, true) => "the host is NOT safe to stop; it keeps draining until `longboat drain --undo`",
         (false, false) => "the host is NOT safe to stop; another request ended the drain",
@@ -136,7 +144,10 @@ pub(crate) fn state(status: &Value) -> String {
     } else if !status["fenced"].is_null() {
         format!("fenced: {}", cell(&status["fenced"]["message"]))
     } else if !status["excluded"].is_null() {
-        cell(&status["excluded"])
+        let why = status["disconnected"].as_str().filter(|_| status["excluded"] != "retired");
+        cell(&status["excluded"]) + &why.map(|why| format!(": {}", printable(why))).unwrap_or_default()
+    } else if !status["disconnected"].is_null() {
+        format!("disconnected: {}", cell(&status["disconnected"]))
     } else if let Some(health) = ailment(&status["health"]).filter(|_| !is_recovering(&status["health"])) {
         health
     } else if number(&status["no_quorum"]) > 0.0 {
@@ -183,6 +194,7 @@ pub(crate) fn group_row(row: &Value) -> [String; 9] {
 pub(crate) fn peer(peer: &Value) -> [String; 5] {
     let state = match (peer["suspected"] == true, peer["connected"] == true) {
         _ if peer["address"].is_null() => "no address",
+        _ if !peer["fault"].is_null() => &cell(&peer["fault"]["kind"]).replace('_', " "),
         (true, _) => "suspected",
         (false, true) => "connected",
         (false, false) => "not connected",

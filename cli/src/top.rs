@@ -5,6 +5,7 @@
 
 mod cluster_page;
 mod screen;
+mod widgets;
 
 use crate::Outcome;
 use crate::text::Out;

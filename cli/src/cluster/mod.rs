@@ -15,6 +15,7 @@ mod replace;
 mod restore;
 mod session;
 mod set;
+mod verify;
 
 use crate::Outcome;
 use clap::error::ErrorKind;
@@ -66,6 +67,8 @@ subcommands! {
     Set(set::Set),
     /// Bring back the groups that have lost their quorum for good. Acknowledged writes may be lost.
     Recover(recover::Recover),
+    /// Compare the state of each group's replicas; fail unless all were compared, and are equal.
+    Verify(verify::Verify),
 }
 
 #[derive(Debug, Args)]

@@ -1,13 +1,13 @@
 //! What every `cluster` subcommand needs: requests with progress, output as text or JSON, and confirmation.
 
 use crate::Outcome;
+use crate::confirm::{self, NotConfirmed};
 use crate::progress::Progress;
 use crate::text::{Out, cell};
-use longboat::{AdminClient, AdminError};
+use longboat::AdminError;
 use serde_json::{Value, json};
 use std::error::Error;
-use std::fmt::{self, Display};
-use std::io::{self, IsTerminal, Write};
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// The host through which a command acts, and the format of its output.
 pub(super) struct Session {
-    client: AdminClient,
+    data_dir: PathBuf,
     json: bool,
 }
 
 impl Session {
     pub(super) fn new(data_dir: PathBuf, json: bool) -> Self {
-        Self { client: AdminClient::new(data_dir), json }
+        Self { data_dir, json }
     }
 
     pub(super) fn is_json(&self) -> bool {
@@ -39,7 +39,7 @@ impl Session {
         let (mut rows, mut progress) = (Vec::new(), Progress::default());
         let mut request = json!({ "command": "cluster", "name": name });
         request["args"] = args;
-        let result = self.client.request(&request, SILENCE_MAX, |line| match line {
+        let result = crate::admin::request(&self.data_dir, &request, SILENCE_MAX, |line| match line {
             Value::Array(page) => rows.extend(page),
             Value::Null => {}
             line => {
@@ -64,25 +64,9 @@ impl Session {
 
     /// Asks a question on the terminal. Fails unless there is one, and the answer is yes.
     pub(super) fn confirm(&self, question: &str) -> Outcome<()> {
-        let mut answer = String::new();
-        if !self.json && io::stdin().is_terminal() {
-            write!(io::stderr(), "{} [y/N] ", crate::text::printable(question))?;
-            io::stdin().read_line(&mut answer)?;
-        }
-        if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") { Ok(()) } else { Err(NotConfirmed.into()) }
+        if self.json { Err(NotConfirmed.into()) } else { confirm::ask(question) }
     }
 }
-
-#[derive(Debug)]
-struct NotConfirmed;
-
-impl Display for NotConfirmed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not confirmed, so nothing was changed; to go ahead without a question, add --yes")
-    }
-}
-
-impl Error for NotConfirmed {}
 
 /// Prints an error as a line of JSON on stdout.
 pub(super) fn print_error(error: &(dyn Error + 'static)) {

@@ -1,8 +1,8 @@
 //! `longboat cluster set`: shows or changes the policy that the controller follows.
 
 use super::Session;
-use crate::text::cell;
-use crate::{Outcome, time_within};
+use crate::text::{cell, note};
+use crate::{Outcome, confirm, time_within};
 use serde_json::{Map, Value};
 use std::time::Duration;
 
@@ -22,6 +22,9 @@ pub(super) struct Set {
     #[arg(long, value_name = "on|off", num_args = 0..=1, default_missing_value = "on", hide_possible_values = true)]
     #[arg(value_parser = clap::builder::BoolishValueParser::new())]
     balance: Option<bool>,
+    /// Do not ask before a change that reduces redundancy.
+    #[arg(long)]
+    yes: bool,
 }
 
 fn repair_after(text: &str) -> Result<Value, String> {
@@ -44,6 +47,12 @@ fn replicas(text: &str) -> Result<Value, String> {
 
 impl Set {
     pub(super) fn run(self, host: &Session) -> Outcome<bool> {
+        if let Some(risk) = self.risk(host)? {
+            confirm::or_warn(&risk, !self.yes && !host.is_json())?;
+        }
+        if self.repair_after.as_ref().is_some_and(|delay| delay == "off") {
+            note("warning: with --repair-after off, the replicas of a host that dies are not rebuilt");
+        }
         let changes = [
             ("repair_after_ms", self.repair_after),
             ("replicas", self.replicas),
@@ -60,5 +69,14 @@ impl Set {
             out.line(format!("balance:      {}", if policy["balance"] == true { "on" } else { "off" }))
         })?;
         Ok(true)
+    }
+
+    /// The redundancy that a change of `--replicas` would cost.
+    fn risk(&self, host: &Session) -> Outcome<Option<String>> {
+        let Some(count) = self.replicas.as_ref().and_then(Value::as_u64) else { return Ok(None) };
+        let current = host.request("set", Map::new().into())?["replicas"].as_u64();
+        let lowering =
+            |before| format!("each group shrinks from {before} voters to {count}, and survives fewer failures");
+        Ok(confirm::risk_of_replicas(count).or(current.filter(|before| count < *before).map(lowering)))
     }
 }

@@ -1,21 +1,22 @@
 //! Lays out the screen of `longboat top`. Text from the host gets here only through the escaping of `text`.
 
+use super::widgets::{Table, lines, panel, wrap};
 use crate::report::{self, PEER_COLUMNS, TRANSFER_COLUMNS};
 use crate::text::{cell, duration, items, number, printable, size};
 use longboat::AdminError;
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Layout, Rect};
-use ratatui::style::{Color, Style, Stylize};
+use ratatui::style::{Color, Stylize};
 use ratatui::text::Line;
-use ratatui::widgets::{Block, Paragraph, RenderDirection, Row, Sparkline, Table};
+use ratatui::widgets::{RenderDirection, Sparkline};
 use serde_json::Value;
 use std::collections::VecDeque;
 
 /// Samples kept for the chart: one per column of a very wide terminal.
 const HISTORY_MAX: usize = 512;
 /// The most rows of peers and transfers, which leaves the rest of the screen to groups.
-const PEER_ROWS_MAX: usize = 8;
+const PEER_ROWS_MAX: u16 = 8;
 
 /// What is shown.
 pub(super) struct Screen {
@@ -58,7 +59,7 @@ impl Screen {
     pub(super) fn draw_cluster(&self, frame: &mut Frame<'_>) {
         let [page, footer] = Layout::vertical([Fill(1), Length(1)]).areas(frame.area());
         super::cluster_page::draw(frame, page, self.health.as_ref().map_err(String::as_str));
-        frame.render_widget(self.footer(), footer);
+        lines(frame, footer, vec![self.footer()]);
     }
 
     pub(super) fn toggle_pause(&mut self) {
@@ -66,46 +67,69 @@ impl Screen {
     }
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
-        let (sample, status) = (&self.sample, &self.sample["status"]);
+        let (status, width) = (&self.sample["status"], frame.area().width);
         let (peers, transfers) = (items(&status["peers"]), items(&status["transfers"]));
-        let peer_rows = peers.len().max(transfers.len()).clamp(1, PEER_ROWS_MAX) as u16;
-        let rows = [Length(3), Length(7), Fill(1), Length(peer_rows + 3), Length(1)];
-        let [header, requests, groups, hosts, footer] = Layout::vertical(rows).areas(frame.area());
-        let halves = |area, left, right| Layout::horizontal([left, right]).areas::<2>(area);
-        frame.render_widget(self.header(), header);
+        let is_alarming = |peer: &Value| peer["suspected"] == true || !peer["fault"].is_null();
+        let mut rows: Vec<_> = peers.iter().map(|peer| (report::peer(peer), is_alarming(peer))).collect();
+        rows.sort_by_key(|(_, is_alarming)| !is_alarming);
+        let peers = Table::new(&format!("Peers ({})", peers.len()), PEER_COLUMNS, rows);
+        let (title, has_transfers) = (format!("Snapshot transfers ({})", transfers.len()), !transfers.is_empty());
+        let transfers =
+            Table::new(&title, TRANSFER_COLUMNS, transfers.iter().map(|row| (report::transfer(row), false)));
 
-        let [latencies, chart] = halves(requests, Fill(2), Fill(3));
+        // The transfers go beside the peers if both fit, and otherwise below them while there are any.
+        let is_wide = peers.width().saturating_add(transfers.width()) <= width;
+        let heights = [peers.height(PEER_ROWS_MAX), transfers.height(PEER_ROWS_MAX)];
+        let [upper, lower] = match (is_wide, has_transfers) {
+            (true, _) => [heights[0].max(heights[1]), 0],
+            (false, true) => [peers.height(PEER_ROWS_MAX / 2), transfers.height(2)],
+            (false, false) => [heights[0], 0],
+        };
+        let header = self.header(width);
+        let rows = [Length(header.len() as u16), Length(7), Fill(1), Length(upper), Length(lower), Length(1)];
+        let [top, requests, groups, upper, lower, footer] = Layout::vertical(rows).areas(frame.area());
+        let [left, right] = if is_wide { beside(upper, peers.width(), transfers.width()) } else { [upper, lower] };
+        lines(frame, top, header);
+        self.draw_requests(frame, requests);
+        self.draw_groups(frame, groups);
+        peers.draw(frame, left);
+        transfers.draw(frame, right);
+        lines(frame, footer, vec![self.footer()]);
+    }
+
+    fn draw_requests(&self, frame: &mut Frame<'_>, area: Rect) {
+        let sample = &self.sample;
         let title = if sample["recording"] == false { "Requests (not recorded)" } else { "Requests" };
         let rows = ["proposals", "reads", "fsyncs", "applies"].map(|name| (timed(name, &sample[name]), false));
-        table(frame, latencies, title, ["", "PER S", "P50", "P99"], rows);
+        let table = Table::new(title, ["", "PER S", "P50", "P99"], rows);
+        let [latencies, chart] = beside(area, table.width(), 0);
+        table.draw(frame, latencies);
         let peak = self.history.iter().take(chart.width.saturating_sub(2).into()).max().copied().unwrap_or(0);
         let now = count(&sample["per_s"]["applied_entries"]);
         let sparkline = Sparkline::default().data(&self.history).direction(RenderDirection::RightToLeft);
-        let title = format!("Applied entries per second: {now}, peak {}", count(&peak.into()));
-        frame.render_widget(sparkline.style(Color::Green).block(panel(&title)), chart);
+        let title = format!("Applied entries/s: {now}, peak {}", count(&peak.into()));
+        frame.render_widget(sparkline.style(Color::Green).block(panel(&title, chart)), chart);
+    }
 
-        let [left, right] = halves(groups, Fill(2), Fill(3));
-        let hottest = items(&sample["hottest"]).iter().map(|row| {
-            ([cell(&row["group"]), cell(&row["role"]), count(&row["commits_per_s"])], !row["problem"].is_null())
+    fn draw_groups(&self, frame: &mut Frame<'_>, area: Rect) {
+        let hottest = items(&self.sample["hottest"]).iter().map(|row| {
+            let [commits, reads] = ["commits_per_s", "reads_per_s"].map(|name| count(&row[name]));
+            ([cell(&row["group"]), cell(&row["role"]), commits, reads], !row["problem"].is_null())
         });
-        table(frame, left, "Hottest groups", ["GROUP", "ROLE", "COMMITS/S"], hottest);
-        let lagging = items(&sample["lagging"]).iter().map(|row| {
+        let hottest = Table::new("Hottest groups", ["GROUP", "ROLE", "COMMITS/S", "READS/S"], hottest);
+        let lagging = items(&self.sample["lagging"]).iter().map(|row| {
             let [group, _, role, _, _, _, _, lag, problem] = report::group_row(row);
             let unapplied = (number(&row["commit"]) - number(&row["applied"])).max(0.0);
             ([group, role, lag, unapplied.to_string(), problem], !row["problem"].is_null())
         });
-        table(frame, right, "Lagging and unhealthy groups", ["GROUP", "ROLE", "LAG", "TO APPLY", "PROBLEM"], lagging);
-
-        let [left, right] = halves(hosts, Fill(1), Fill(1));
-        let mut rows: Vec<_> = peers.iter().map(|peer| (report::peer(peer), peer["suspected"] == true)).collect();
-        rows.sort_by_key(|(_, suspected)| !suspected);
-        table(frame, left, &format!("Peers ({})", peers.len()), PEER_COLUMNS, rows);
-        let rows = transfers.iter().map(|transfer| (report::transfer(transfer), false));
-        table(frame, right, &format!("Snapshot transfers ({})", transfers.len()), TRANSFER_COLUMNS, rows);
-        frame.render_widget(self.footer(), footer);
+        let lagging =
+            Table::new("Lagging and unhealthy groups", ["GROUP", "ROLE", "LAG", "TO APPLY", "PROBLEM"], lagging);
+        let [left, right] = beside(area, hottest.width(), lagging.width());
+        hottest.draw(frame, left);
+        lagging.draw(frame, right);
     }
 
-    fn header(&self) -> Paragraph<'_> {
+    fn header(&self, width: u16) -> Vec<Line<'_>> {
         let (status, per_s) = (&self.sample["status"], &self.sample["per_s"]);
         let state = if self.error.is_some() { "not answering".to_owned() } else { report::state(status) };
         let color = if state == report::SERVING { Color::Green } else { Color::Red };
@@ -113,12 +137,20 @@ impl Screen {
         let [written, sent, received] =
             ["bytes_written", "bytes_sent", "bytes_received"].map(|name| size(number(&per_s[name])));
         let [failed, elections] = ["failed_requests", "elections"].map(|name| count(&per_s[name]));
-        Paragraph::new(vec![
-            Line::from(vec![host.bold(), state.fg(color).bold()]),
-            format!("groups: {}", report::groups(status)).into(),
+        let mut lines = match host.len() + state.len() <= width.into() {
+            true => vec![Line::from(vec![host.bold(), state.fg(color).bold()])],
+            false => [host.into()]
+                .into_iter()
+                .chain(wrap(&state, width))
+                .map(|line: Line<'_>| line.fg(color).bold())
+                .collect(),
+        };
+        lines.push(format!("groups: {}", report::groups(status)).into());
+        lines.push(
             format!("per second: {written} to disk, {sent} out, {received} in, {failed} failed, {elections} elections")
                 .into(),
-        ])
+        );
+        lines
     }
 
     fn footer(&self) -> Line<'_> {
@@ -130,27 +162,10 @@ impl Screen {
     }
 }
 
-pub(super) fn panel(title: &str) -> Block<'static> {
-    Block::bordered().border_style(Color::DarkGray).title(format!(" {title} ").cyan().bold())
-}
-
-/// Draws rows, in red if their flag is set. Each column gets the width of its contents; the last one is cut first.
-pub(super) fn table<const N: usize>(
-    frame: &mut Frame<'_>,
-    area: Rect,
-    title: &str,
-    header: [&str; N],
-    rows: impl IntoIterator<Item = ([String; N], bool)>,
-) {
-    let rows: Vec<_> = rows.into_iter().take(area.height.saturating_sub(3).into()).collect();
-    let width = |column: usize| {
-        let widest = rows.iter().map(|(row, _)| row[column].chars().count()).fold(header[column].len(), usize::max);
-        if column + 1 == N { Fill(1) } else { Length(widest.min(64) as u16) }
-    };
-    let widths: [_; N] = std::array::from_fn(width);
-    let rows = rows.into_iter().map(|(row, alarm)| Row::new(row).style(if alarm { Color::Red } else { Color::Reset }));
-    let table = Table::new(rows, widths).header(Row::new(header).style(Style::new().bold()));
-    frame.render_widget(table.column_spacing(if area.width < 40 { 1 } else { 2 }).block(panel(title)), area);
+/// Divides `area` between two panels that need these widths. The left one gets two fifths if both then fit.
+fn beside(area: Rect, left: u16, right: u16) -> [Rect; 2] {
+    let left = (area.width / 5 * 2).min(area.width.saturating_sub(right)).max(left);
+    Layout::horizontal([Length(left), Fill(1)]).areas(area)
 }
 
 fn timed(name: &str, timed: &Value) -> [String; 4] {

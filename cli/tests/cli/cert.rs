@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use testkit::*;
 
 /// Runs `longboat cert` in `dir`, and returns what it printed to stderr if it failed.
-fn cert(dir: &Path, args: &str) -> Result<(), String> {
+pub(crate) fn cert(dir: &Path, args: &str) -> Result<(), String> {
     let args: Vec<_> = ["cert"].into_iter().chain(args.split(' ')).chain(["--dir", dir.to_str().unwrap()]).collect();
     let output = run(&args);
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }

@@ -12,6 +12,7 @@ mod live;
 mod paths;
 mod rebalance;
 mod recover;
+mod remedies;
 mod repair;
 mod restore;
 mod socket;

@@ -1,6 +1,7 @@
 //! `longboat cluster set` and `cluster replace`.
 
 use crate::cluster::{json, on, refusal, text};
+use crate::terminal::Terminal;
 use longboat::*;
 use serde_json::json;
 use testkit::{Hosts, Setup, Sum, assert_has, wait_for};
@@ -43,4 +44,26 @@ fn a_wiped_host_says_that_it_is_fenced_until_it_is_replaced() {
     assert_has(&refusal(hosts.dir(1), "cluster replace 9"), "unknown");
     assert_has(&text(hosts.dir(1), "cluster replace 3"), "host 3 has all its replicas; steps done: 1");
     wait_for("the fence has ended", || !status().contains("fenced"));
+}
+
+#[test]
+fn fewer_replicas_need_a_yes_at_a_terminal_and_are_warned_of_elsewhere() {
+    let hosts = start();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let dir = hosts.dir(1);
+    let answer = |command: &str, answer: &str, outcome: &str| {
+        let args: Vec<_> = command.split(' ').chain(["--data-dir", dir.to_str().unwrap()]).collect();
+        let mut terminal = Terminal::run(&args, 24, 200);
+        terminal.wait_for(&["warning: ", "[y/N]"]);
+        terminal.press(answer);
+        terminal.wait_for(&[outcome]);
+    };
+    answer("cluster set --replicas 1", "\n", "nothing was changed");
+    answer("rebalance --replicas 2", "n\n", "nothing was changed");
+    assert!(json(dir, "cluster set")["replicas"].is_null());
+    assert!(!text(dir, "cluster set --replicas 5").contains("warning"));
+    answer("cluster set --replicas 3", "y\n", "replicas:     3");
+    assert_has(&text(dir, "cluster set --replicas 1"), "warning: with --replicas 1");
+    assert_eq!(json(dir, "cluster set")["replicas"], 1);
+    assert_has(&text(dir, "cluster set --repair-after off"), "are not rebuilt");
 }

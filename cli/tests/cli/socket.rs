@@ -123,5 +123,14 @@ fn the_command_gives_up_on_a_host_that_does_not_answer() {
     let dir = temp_dir();
     let _mute = UnixListener::bind(dir.path().join("admin.sock")).unwrap();
     assert_has(&refusal(dir.path(), "status --timeout 50ms"), "timed out");
+    // These may be silent for up to an hour at a host that works.
+    let start = std::time::Instant::now();
+    std::thread::scope(|scope| {
+        for command in ["cluster health", "cluster recover --yes", "drain", "group 1", "rebalance", "backup --to x"] {
+            let dir = dir.path();
+            scope.spawn(move || assert_has(&refusal(dir, &format!("{command} --timeout 2s")), "timed out"));
+        }
+    });
+    assert!(start.elapsed() < TIMEOUT);
     assert_has(&refusal(dir.path(), "status --timeout 2h"), "from 1ms to 1h");
 }

@@ -1,6 +1,6 @@
 //! `longboat top`, on a pseudo-terminal and as JSON.
 
-use crate::cluster::{json, json_lines, open, refusal, spec, three_hosts};
+use crate::cluster::{config, json, json_lines, open, refusal, spec, three_hosts};
 use crate::terminal::{Terminal, svg};
 use longboat::*;
 use std::path::Path;
@@ -116,4 +116,28 @@ fn the_host_ranks_many_groups_and_lists_them_all() {
     let listed = json_lines(dir.path(), "groups");
     println!("groups: {:?}", start.elapsed());
     assert!(listed.iter().map(|row| row["group"].as_u64().unwrap()).eq(1..=groups));
+}
+
+struct NoNames;
+
+impl Resolver for NoNames {
+    fn resolve(&self, _name: &str, _port: u16) -> std::io::Result<Vec<std::net::SocketAddr>> {
+        Err(std::io::ErrorKind::NotFound.into())
+    }
+}
+
+#[test]
+fn top_cuts_nothing_silently() {
+    let dir = temp_dir();
+    let mut options = HostOptions::default();
+    options.admin.enabled = true;
+    let host = NodeHost::builder(config(dir.path(), 1)).options(options).resolver(Arc::new(NoNames)).open().unwrap();
+    let address = |id: u64| format!("longboat-{id}.longboat.default.svc.test:2670{id}");
+    (2..=5).for_each(|id| host.set_peer(HostId(id), address(id).parse().unwrap()));
+    let terminal = Terminal::run(&["top", "--data-dir", dir.path().to_str().unwrap()], 24, 80);
+    (2..=5).for_each(|id| terminal.wait_for(&["not connected", &address(id), "READS/S", "PROBLEM"]));
+    terminal.resize(24, 50);
+    terminal.wait_for(&["not connected", "longboat-5.longb…"]);
+    (6..=13).for_each(|id| host.set_peer(HostId(id), address(id % 10).parse().unwrap()));
+    terminal.wait_for(&["Peers (12)", "… 5 more"]);
 }

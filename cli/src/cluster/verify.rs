@@ -1,0 +1,73 @@
+//! `longboat cluster verify`.
+
+use super::Session;
+use super::health::note_gaps;
+use crate::text::{Out, cell, items};
+use crate::{Outcome, time_within};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// The groups of each outcome that the text lists. The JSON has all.
+const LISTED_MAX: usize = 20;
+/// Each outcome, with its remedy.
+const OUTCOMES: [(&str, &str); 3] = [
+    (
+        "differs",
+        "fix the cause, which is a nondeterministic state machine or bad hardware; then, on the host that differs, run \
+         `longboat stop-replica GROUP`, `longboat remove-data GROUP --yes` and `longboat repair HOST`",
+    ),
+    ("no_hash", "have the state machine implement state_hash"),
+    ("incomplete", "see `longboat cluster health`, and try again, perhaps with a longer --timeout"),
+];
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Verify {
+    /// The groups to compare [default: all]
+    #[arg(value_name = "GROUP", value_parser = clap::value_parser!(u64).range(1..))]
+    groups: Vec<u64>,
+    /// How long each group may take, up to 1h.
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = time_within(1, 3_600_000))]
+    timeout: Duration,
+}
+
+impl Verify {
+    pub(super) fn run(self, host: &Session) -> Outcome<bool> {
+        let groups = Some(self.groups).filter(|groups| !groups.is_empty());
+        let args = json!({ "groups": groups, "timeout_ms": self.timeout.as_millis() as u64 });
+        let (groups, mut report) = host.request_rows("verify", args)?;
+        report["groups"] = groups.into();
+        host.print(&report, |out| print(out, &report))?;
+        Ok(report["verified"] == true)
+    }
+}
+
+fn print(out: &mut Out, report: &Value) -> Outcome<()> {
+    note_gaps(&report["coverage"]);
+    let mut counts = format!("{} equal, {} with a single replica", report["equal"], report["single"]);
+    for (outcome, remedy) in OUTCOMES {
+        let groups: Vec<_> = items(&report["groups"]).iter().filter(|group| group["outcome"] == outcome).collect();
+        if groups.is_empty() {
+            continue;
+        }
+        counts += &format!(", {} {outcome}", groups.len());
+        let rows: Vec<_> = groups.iter().take(LISTED_MAX).map(|group| row(group)).collect();
+        out.table(["GROUP", "OUTCOME", "INDEX", "DIFFERING HOSTS", "CAUSE"], &rows)?;
+        if groups.len() > LISTED_MAX {
+            out.line(format!("{} more; --json lists all", groups.len() - LISTED_MAX))?;
+        }
+        out.line(format!("remedy: {remedy}"))?;
+        out.line("")?;
+    }
+    out.line(format!("{}: {counts}", if report["verified"] == true { "verified" } else { "NOT verified" }))
+}
+
+fn row(group: &Value) -> [String; 5] {
+    let differing: Vec<_> = items(&group["differing"]).iter().map(cell).collect();
+    let differing = match differing.is_empty() {
+        true if group["outcome"] == "differs" => "no majority".to_owned(),
+        true => "-".to_owned(),
+        false => differing.join(","),
+    };
+    let [id, outcome, index, cause] = ["group", "outcome", "index", "cause"].map(|name| cell(&group[name]));
+    [id, outcome, index, differing, cause]
+}

@@ -1,0 +1,258 @@
+//! Each test causes a finding, runs the commands that its remedy prints, and sees it go.
+
+use crate::cert::cert;
+use crate::cluster::{json, on, refusal, text};
+use crate::said;
+use longboat::*;
+use serde_json::Value;
+use std::fs;
+use std::path::Path;
+use testkit::*;
+
+const GROUP: GroupId = GroupId(1);
+
+/// Hosts with a catalog, and a group on the first three.
+fn start_with(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Hosts {
+    let hosts = Hosts::start(count, move |setup| {
+        setup.options.admin.enabled = true;
+        setup.factory::<Sum>("sum");
+        configure(setup);
+    });
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(GROUP, "sum", &[1, 2, 3]).unwrap();
+    hosts
+}
+
+fn start(count: u64) -> Hosts {
+    start_with(count, |_| {})
+}
+
+/// The TLS files in `dir`, which the host reads only when it is told to.
+fn tls(dir: &Path, id: u64) -> Option<TlsOptions> {
+    let mut options = TlsOptions::in_dir(dir, HostId(id));
+    options.reload_interval_ms = 0;
+    Some(options)
+}
+
+fn start_tls() -> (Hosts, tempfile::TempDir) {
+    let files = temp_dir();
+    cert(files.path(), "init --hosts 1,2,3").unwrap();
+    let dir = files.path().to_owned();
+    (start_with(3, move |setup| setup.options.tls = tls(&dir, setup.id)), files)
+}
+
+fn findings(dir: &Path) -> Vec<Value> {
+    let health: Value = serde_json::from_slice(&on(dir, "cluster health --timeout 5s --json").stdout).unwrap();
+    health["findings"].as_array().cloned().unwrap_or_else(|| vec![health])
+}
+
+/// Waits for a finding of this kind whose cause has `part`.
+#[track_caller]
+fn finding(dir: &Path, kind: &str, part: &str) -> Value {
+    let is_it = |finding: &Value| finding["kind"] == kind && finding["cause"].as_str().unwrap().contains(part);
+    until(&format!("the finding {kind}"), || findings(dir).into_iter().find(is_it))
+}
+
+#[track_caller]
+fn await_clean(dir: &Path) {
+    let start = std::time::Instant::now();
+    wait_for("clean health", || {
+        let left = findings(dir);
+        assert!(left.is_empty() || start.elapsed() < TIMEOUT * 9 / 10, "{left:#?}");
+        left.is_empty()
+    });
+}
+
+/// The commands that a remedy names, without `longboat`.
+fn commands(remedy: &str) -> impl Iterator<Item = &str> {
+    remedy.split('`').skip(1).step_by(2).filter_map(|command| command.strip_prefix("longboat "))
+}
+
+/// Runs the first command of a finding's remedy, with `more` words, until it succeeds.
+#[track_caller]
+fn follow(dir: &Path, finding: &Value, more: &str) {
+    let command = commands(finding["remedy"].as_str().unwrap()).next().unwrap();
+    run_until_done(dir, &format!("{}{more}", command.replace("GROUP", &finding["groups"][0].to_string())));
+}
+
+#[track_caller]
+fn run_until_done(dir: &Path, command: &str) {
+    let start = std::time::Instant::now();
+    wait_for(command, || {
+        let output = on(dir, command);
+        assert!(output.status.success() || start.elapsed() < TIMEOUT * 9 / 10, "{command}: {}", said(&output));
+        output.status.success()
+    });
+}
+
+#[test]
+fn tls_files_that_do_not_load_are_a_warning_of_health_status_and_drain() {
+    let (hosts, files) = start_tls();
+    let key = files.path().join("host-2.key");
+    let intact = fs::read(&key).unwrap();
+    fs::write(&key, "truncated").unwrap();
+    let found = finding(hosts.dir(1), "tls_files", "host 2: its TLS files do not load");
+    assert_eq!(found["severity"], "warning");
+    assert_has(&text(hosts.dir(2), "status"), "could not start again");
+    let drained = until("the drain", || Some(on(hosts.dir(2), "drain")).filter(|output| output.status.success()));
+    assert!(said(&drained).contains("host-2.key") && !said(&drained).contains("safe to stop"), "{}", said(&drained));
+
+    fs::write(&key, intact).unwrap();
+    follow(hosts.dir(2), &found, "");
+    follow(hosts.dir(2), &finding(hosts.dir(1), "host_draining", "host 2"), "");
+    await_clean(hosts.dir(1));
+}
+
+#[test]
+fn certificates_that_expire_soon_share_one_warning() {
+    let (hosts, files) = start_tls();
+    cert(files.path(), "issue --hosts 1,3 --deployment-id 0 --days 3 --renew").unwrap();
+    [1, 3].into_iter().for_each(|id| drop(text(hosts.dir(id), "cert reload")));
+    let found = finding(hosts.dir(2), "certificate_expiry", "also on hosts");
+    assert_eq!(found["hosts"], serde_json::json!([1, 3]));
+    assert_has(&said(&on(hosts.dir(3), "drain")), "warning: its TLS certificate or CA expires at");
+    text(hosts.dir(3), "drain --undo");
+
+    cert(files.path(), "issue --hosts 1,3 --deployment-id 0 --renew").unwrap();
+    [1, 3].into_iter().for_each(|id| follow(hosts.dir(id), &found, ""));
+    await_clean(hosts.dir(2));
+}
+
+/// Restarts hosts 2 and 3 with a mistake, and returns the finding of the lost quorum. No advice gives a host up.
+fn misconfigure(hosts: &mut Hosts, cause: &str, mistake: impl Fn(&mut Setup)) -> Value {
+    for id in [2, 3] {
+        hosts.abort(id);
+        hosts.open_with(id, &mistake);
+    }
+    let dir = hosts.dir(1);
+    let gives_up = |text: &str| ["recover", "decommission", "restore"].iter().any(|word| text.contains(word));
+    wait_for("advice that keeps the hosts", || {
+        let (health, group) = (said(&on(dir, "cluster health --timeout 5s")), text(dir, "group 1"));
+        [health, group].iter().all(|text| text.contains("no_quorum") && text.contains(cause) && !gives_up(text))
+    });
+    wait_for("the status", || said(&on(hosts.dir(3), "status")).contains(": disconnected: host "));
+    assert_has(&refusal(hosts.dir(3), "status --check"), "disconnected");
+    finding(dir, "no_quorum", cause)
+}
+
+#[test]
+fn another_ca_is_named_and_no_recovery_is_advised() {
+    let ((mut hosts, files), other) = (start_tls(), temp_dir());
+    cert(other.path(), "init --hosts 2,3").unwrap();
+    let others = [other.path(), &other.path().join("third")].map(Path::to_owned);
+    cert(&others[1], "init --hosts 3").unwrap();
+    let found = misconfigure(&mut hosts, "TLS fails", |setup| {
+        setup.options.tls = tls(&others[setup.id as usize - 2], setup.id)
+    });
+    for (id, dir) in (2..).zip(&others) {
+        copy_dir(files.path(), dir);
+        follow(hosts.dir(id), &found, "");
+    }
+    await_clean(hosts.dir(1));
+}
+
+#[test]
+fn tls_that_is_off_is_named_and_no_recovery_is_advised() {
+    let (mut hosts, _files) = start_tls();
+    misconfigure(&mut hosts, "TLS fails", |setup| (setup.options.tls, setup.config.deployment_id) = (None, setup.id));
+    (2..=3).for_each(|id| hosts.restart(id));
+    await_clean(hosts.dir(1));
+}
+
+#[test]
+fn another_deployment_id_is_named_and_no_recovery_is_advised() {
+    let mut hosts = start(3);
+    misconfigure(&mut hosts, "deployment ID", |setup| setup.config.deployment_id = setup.id);
+    (2..=3).for_each(|id| hosts.restart(id));
+    await_clean(hosts.dir(1));
+}
+
+#[test]
+fn a_host_that_advertises_the_address_of_another_fails_its_check() {
+    let mut hosts =
+        start_with(3, |setup| (setup.options.discovery.gossip, setup.options.discovery.insecure) = (true, true));
+    let (seed, id) = (hosts[1].local_address(), hosts.add_closed());
+    let join = move |advertised: Option<std::net::SocketAddr>| {
+        move |setup: &mut Setup| {
+            (setup.is_introduced, setup.options.discovery.seeds) = (false, vec![seed.into()]);
+            setup.options.discovery.advertised_address = advertised.map(Into::into);
+        }
+    };
+    for (owner, named) in [(1, ", the address of host 1"), (2, "")] {
+        let address = hosts[owner].local_address();
+        hosts.open_with(id, join(Some(address)));
+        let part = format!("this host advertises {address}{named}");
+        wait_for("the cause", || refusal(hosts.dir(id), "status --check").contains(&part));
+        let cause = format!("host 4 runs, but cannot be reached at its address: host {owner} answers there");
+        assert_has(finding(hosts.dir(1), "host_down", &cause)["remedy"].as_str().unwrap(), "advertised_address");
+        assert_has(&text(hosts.dir(1), "status"), "wrong address");
+        hosts.close(id);
+    }
+    hosts.open_with(id, join(None));
+    run_until_done(hosts.dir(id), "status --check");
+    await_clean(hosts.dir(1));
+}
+
+#[test]
+fn a_cluster_without_a_catalog_is_warned_of() {
+    let hosts = Hosts::start(3, |setup| setup.options.admin.enabled = true);
+    let found = finding(hosts.dir(1), "no_catalog", "nothing is repaired");
+    assert_eq!(found["severity"], "warning");
+    assert_has(&text(hosts.dir(2), "status"), "there is no catalog");
+    follow(hosts.dir(1), &found, "");
+    await_clean(hosts.dir(1));
+    wait_for("the status", || json(hosts.dir(2), "status")["has_catalog"] == true);
+}
+
+#[test]
+fn a_dead_host_is_decommissioned() {
+    let mut hosts = start(4);
+    hosts.abort(3);
+    follow(hosts.dir(1), &finding(hosts.dir(1), "host_down", "host 3"), "");
+    await_clean(hosts.dir(1));
+}
+
+#[test]
+fn a_lost_quorum_is_recovered_and_a_missing_group_is_deleted() {
+    let mut hosts = start(5);
+    hosts.create(GroupId(2), "sum", &[3]).unwrap();
+    hosts.put::<Sum>(1, GROUP, 7);
+    (2..=3).for_each(|id| hosts.abort(id));
+    let dir = hosts.dir(1);
+    let found = finding(dir, "no_quorum", "host 2 does not answer; host 3 does not answer");
+    // It reports the group that is gone as a failure.
+    let recover = format!("{} --yes", commands(found["remedy"].as_str().unwrap()).next().unwrap());
+    wait_for("the recovery", || said(&on(dir, &recover)).contains("1 gone, 0 not"));
+    let missing = finding(dir, "missing", "declared lost");
+    let delete = commands(missing["remedy"].as_str().unwrap()).last().unwrap();
+    run_until_done(dir, &format!("{} --yes", delete.replace("GROUP", "2")));
+    for id in 2..=3 {
+        follow(dir, &finding(dir, "host_lost", &format!("host {id}")), "");
+    }
+    await_clean(dir);
+    assert_eq!(hosts.read::<Sum>(1, GROUP), 7);
+}
+
+#[test]
+fn a_replica_that_differs_is_found_and_rebuilt() {
+    let hosts = start_with(3, |setup| {
+        let is_wrong = std::sync::atomic::AtomicBool::new(setup.id == 2);
+        let build = move |_, _| {
+            let is_wrong = is_wrong.swap(false, std::sync::atomic::Ordering::Relaxed);
+            Ok(if is_wrong { Sum::with_wrong_hash() } else { Sum::default() })
+        };
+        setup.factories = vec![Factory::new("sum", build).config(|group| group_config(group.0, 0))];
+    });
+    let report = until("the difference", || {
+        Some(refusal(hosts.dir(1), "cluster verify"))
+            .filter(|report| report.contains("1 equal, 0 with a single replica, 1 differs"))
+    });
+    assert_eq!(report.lines().nth(1).unwrap().split_whitespace().nth(3), Some("2"), "{report}");
+    for command in commands(&report) {
+        run_until_done(hosts.dir(2), &command.replace("GROUP", "1").replace("HOST", "2"));
+    }
+    wait_for("equal replicas", || said(&on(hosts.dir(1), "cluster verify")).starts_with("verified: 2 equal"));
+    assert_has(&refusal(hosts.dir(1), "cluster verify 9"), "no host that answers has group 9");
+    await_clean(hosts.dir(1));
+}
