@@ -56,12 +56,12 @@ named_enum! {
         HostLost = "host_lost",
         /// A host has missed a restore, has got another one, or waits for a majority of the restored hosts.
         Timeline = "timeline",
+        /// The cluster has no catalog, and so no controller.
+        NoCatalog = "no_catalog",
         /// The TLS files of hosts do not load, so those could not start again.
         TlsFiles = "tls_files",
         /// The TLS certificates of hosts expire within 14 days.
         CertificateExpiry = "certificate_expiry",
-        /// The cluster has no catalog, and so no controller.
-        NoCatalog = "no_catalog",
     }
 }
 

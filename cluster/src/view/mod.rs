@@ -110,7 +110,6 @@ impl Cluster {
             let mut health = Health::of(&survey, controller).await.with_timeline(node.host().timeline_status());
             link_faults::explain(node.host(), &mut health);
             health.findings.extend(warnings.await?);
-            health.findings.sort_by_key(|finding| (finding.severity, finding.kind));
             Ok(health)
         })
     }

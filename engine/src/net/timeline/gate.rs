@@ -5,7 +5,7 @@ use crate::status::timeline::TimelineId;
 use bytes::Bytes;
 use longboat_raft::HostId;
 use longboat_transport::wire::timeline::seal;
-use longboat_transport::{Finalizer, FrameSink, Lane, Sent, Transport, TransportStats, UpgradeError};
+use longboat_transport::{Finalizer, FrameSink, Lane, LinkFault, Sent, Transport, TransportStats, UpgradeError};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +55,10 @@ impl Transport for Gate {
 
     fn peer_level(&self, host: HostId) -> Option<u32> {
         self.link.peer_level(host)
+    }
+
+    fn link_fault(&self, host: HostId) -> Option<LinkFault> {
+        self.link.link_fault(host)
     }
 
     fn connect(&self, host: HostId) {
