@@ -14,7 +14,7 @@ pub struct Measured {
     started: AtomicU64,
     handed: AtomicU64,
     /// Counts those that resolve to an error.
-    pub(crate) failures: Arc<FailureCounters>,
+    pub failures: Arc<FailureCounters>,
 }
 
 /// When a chunk of requests entered each stage. The times never decrease.
