@@ -93,19 +93,22 @@ fn note_members(host: HostId, own: &mut Record, id: TimelineId, alike: &[(HostId
     }
 }
 
-/// The peer whose timeline has replaced that of `host`, and has a plan that names it.
+/// The peer whose timeline has replaced that of `host`.
 ///
-/// A restore into empty directories does not know what it replaces. Then a majority of the hosts must have moved on.
+/// A restore into empty directories does not know what it replaces, and may be a copy of a cluster that lives on. So its
+/// plan must name the host. If that is on a restored timeline too, a majority of its hosts must have moved on.
 pub(super) fn successor<'a>(host: HostId, own: &Statement, heard: &Heard<'a>) -> Option<(HostId, &'a Statement)> {
     let has_majority = |theirs: &Statement| {
         let Some(plan) = own.record.as_ref().map(|record| &record.plan) else { return false };
         plan.is_majority(heard.iter().filter(|(_, said)| said.timeline() == theirs.timeline()).map(|(peer, _)| *peer))
     };
+    let id = own.timeline()?;
     heard.iter().copied().find(|(_, said)| {
-        said.serving().is_some_and(|record| record.plan.hosts.contains(&host))
-            && own.cluster == said.cluster
-            && own.timeline().is_some_and(|id| said.timeline() != Some(id))
-            && (is_later(said, own) || has_majority(said))
+        let Some(record) = said.serving().filter(|_| own.cluster == said.cluster && said.timeline() != Some(id)) else {
+            return false;
+        };
+        let is_named = record.plan.hosts.contains(&host);
+        record.earlier.contains(&id) || (is_named && (id == TimelineId::ZERO || has_majority(said)))
     })
 }
 

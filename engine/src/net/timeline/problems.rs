@@ -129,7 +129,9 @@ fn join(host: HostId, record: &Record) -> String {
 }
 
 fn start_empty(host: HostId) -> String {
-    format!("stop host {host}, move its data directory away, and start it with an empty one")
+    format!(
+        "stop host {host}, move its data directory away, start it with an empty one, and run `longboat repair {host}`"
+    )
 }
 
 fn source(RestorePlan { backup, flags, .. }: &RestorePlan) -> String {

@@ -448,10 +448,13 @@ impl Restore<'_> {
         let remaining = Vec::from_iter(exports.iter().zip(groups).filter(|(_, plan)| !plan.done().was_done));
         if let Some(whole) = whole {
             longboat_logdb::finalize(&self.disk, data_dir, self.config.host_id, store, level)?;
-            whole.write_record(&file, is_new)?;
             if is_new {
+                if let Some(record) = read_intact_record(&file)? {
+                    peers.timeline.bind(record.cluster.0);
+                }
                 peers.timeline.restore((self.config.host_id, store), whole.plan.clone(), level >= TIMELINE_LEVEL)?;
             }
+            whole.write_record(&file, is_new)?;
             peers.recoveries.forget_orders()?;
             import::forget(log, &leftovers).map_err(|error| self.failed(error))?;
             for plan in &mut catalog {

@@ -186,6 +186,20 @@ fn forgotten_hosts_that_are_a_quorum_stop_for_good_and_can_be_restored_in_place(
 }
 
 #[test]
+fn a_rollback_stops_a_forgotten_host_that_has_joined_since_the_backup() {
+    let (mut hosts, dir) = start(3, &[1, 2, 3]);
+    let new = hosts.add_host();
+    hosts.connected();
+    create(&hosts, OTHER, &[new]);
+    wait_for("its record", || hosts[new].cluster().record().is_some());
+    (1..=3).for_each(|id| hosts.abort(id));
+    restore(&hosts, &[1, 2, 3], &dir, &in_place());
+    open(&mut hosts, &[1, 2, 3]);
+    assert_has(&problem(&hosts, new, Replaced, "is no part of the restore").remedy, "start it with an empty one");
+    assert_serves_nothing(&hosts, new, OTHER);
+}
+
+#[test]
 fn of_two_plans_one_serves_and_the_other_names_the_difference() {
     let (mut hosts, dir) = start(3, &[1, 2, 3]);
     let mut plain = RestoreOptions::default();

@@ -100,6 +100,7 @@ impl Timeline {
     }
 
     /// Records a restore in the store of a stopped host. Unless it `starts_timeline`, the host serves on timeline zero.
+    /// If the store has belonged to the cluster, [bind](Self::bind) it first.
     ///
     /// # Errors
     /// If a file cannot be written. The restore must then be repeated.
@@ -111,7 +112,7 @@ impl Timeline {
     ) -> io::Result<()> {
         let former = self.record.as_ref();
         let nonce = nonce(store, former.map_or(0, |former| former.nonce));
-        let left = former.and_then(Record::timeline).filter(|id| *id != TimelineId::ZERO);
+        let left = former.map_or(self.cluster().map(|_| TimelineId::ZERO), Record::timeline);
         let earlier = left.into_iter().chain(former.into_iter().flat_map(|former| former.earlier.iter().copied()));
         let (stage, joined) = match starts_timeline {
             true => (Stage::Agreeing(Vote::default()), [].into()),

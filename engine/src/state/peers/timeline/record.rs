@@ -59,7 +59,7 @@ pub(crate) struct Record {
     pub(crate) stage: Stage,
     /// The nonce with which each of the plan's hosts first joined the timeline, as far as is known.
     pub(crate) joined: BTreeMap<HostId, u64>,
-    /// The timelines, other than zero, that stores of this one were on before.
+    /// The timelines that stores of this one were on, until they were restored in place.
     pub(crate) earlier: BTreeSet<TimelineId>,
 }
 
