@@ -222,6 +222,12 @@ impl StateMachine for SlotMap {
         *self = FORMAT.recover(input)?;
         Ok(())
     }
+
+    fn state_hash(&self) -> Option<u64> {
+        let mut saved = Vec::new();
+        FORMAT.save(self, &mut saved).ok()?;
+        Some(siphasher::sip::SipHasher13::new().hash(&saved))
+    }
 }
 
 #[cfg(test)]

@@ -59,6 +59,8 @@ impl Peers<'_> {
                 Some(_) if page.machines.contains(&self.layout.statement()) => _ = stating.insert(host.0),
                 Some(stated) if stated != own => reason = format!("host {host} has {stated}, and this host {own}"),
                 Some(_) => {}
+                // It has joined, and waits for a member to tell it the layout.
+                None if highest.is_none() && !is_resharded => {}
                 None => match page.replicas.iter().find_map(|replica| contradiction(own, replica)) {
                     Some(what) => others.push(format!("host {host} has {what}")),
                     None if is_resharded || highest >= self.last_group_of(*host) => _ = older.insert(host.0),

@@ -298,6 +298,14 @@ impl DiskMachine for DiskShard {
         self.sync()
     }
 
+    fn state_hash(&self) -> Option<u64> {
+        snapshot::hash(&Keys {
+            space: &self.space,
+            snapshot: &self.space.db.snapshot(),
+            generation: self.head.generation,
+        })
+    }
+
     fn check_split(&self, split: &Split) -> Result<(), SplitRefusal> {
         self.head.shard.check_split(split)
     }

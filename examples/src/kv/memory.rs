@@ -84,6 +84,10 @@ impl StateMachine for Kv {
         Ok(())
     }
 
+    fn state_hash(&self) -> Option<u64> {
+        snapshot::hash(&self.map)
+    }
+
     fn check_split(&self, split: &Split) -> Result<(), SplitRefusal> {
         self.shard.check_split(split)
     }

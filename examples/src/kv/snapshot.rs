@@ -10,6 +10,8 @@
 use super::shard::{Scan, Shard, SplitPlan};
 use bytes::{Bytes, BytesMut};
 use longboat::{Codec, Index, MachineError, Payload, Postcard, Split};
+use siphasher::sip::SipHasher13;
+use std::hash::Hasher;
 use std::io::{self, Read, Write};
 use std::ops::ControlFlow;
 
@@ -53,6 +55,19 @@ pub(super) fn write_child(store: &impl Scan, split: &Split, out: &mut dyn Write)
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(out.write_all(&END)?)
+}
+
+/// Hashes the pairs. Hosts of different builds compare this, so neither the function nor its input may ever change.
+pub(super) fn hash(store: &impl Scan) -> Option<u64> {
+    let mut hasher = SipHasher13::new();
+    let scanned = store.scan(None, |key, value| {
+        for bytes in [key, value] {
+            hasher.write(&(bytes.len() as u64).to_le_bytes());
+            hasher.write(bytes);
+        }
+        Ok(ControlFlow::Continue(()))
+    });
+    scanned.ok().map(|()| hasher.finish())
 }
 
 /// Reads either format, and passes each pair to `put`. Format 1 has no applied index.

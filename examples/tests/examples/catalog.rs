@@ -36,6 +36,30 @@ fn assert_postponed(reply: &Reply, cause: &str) {
 }
 
 #[test]
+fn a_host_that_joins_before_the_members_have_agreed_does_not_prevent_the_catalog() {
+    let mut cluster = Cluster::stopped(2, "");
+    // The first member waits for the second, so the host that joins has connected before they agree.
+    cluster.start(1);
+    let mut joining = Process::spawn(&mut cluster.command(3, ""));
+    let status = || cluster.longboat("status --data-dir 1 --json").output().unwrap().stdout;
+    until("the host to join", status, |said| String::from_utf8_lossy(said).contains(r#""connected":true"#));
+    cluster.start(2);
+    await_health(&cluster);
+    assert!(joining.0.try_wait().unwrap().is_none());
+}
+
+#[test]
+fn all_groups_are_verified_after_a_split() {
+    for flags in ["", "--on-disk"] {
+        let cluster = initialized(2, flags);
+        cluster.fill(1, 1);
+        cluster.done(1, "LONGBOAT SPLIT 4096");
+        let verify = || cluster.longboat("cluster verify --data-dir 1").output().unwrap();
+        until("five equal groups", verify, |output| output.stdout.starts_with(b"verified: 5 equal"));
+    }
+}
+
+#[test]
 fn keys_are_served_while_the_catalog_has_no_quorum_but_splits_and_merges_wait() {
     let mut cluster = initialized(1, "");
     cluster.start(2);
