@@ -131,8 +131,10 @@ fn misconfigure(hosts: &mut Hosts, cause: &str, mistake: impl Fn(&mut Setup)) ->
         let (health, group) = (said(&on(dir, "cluster health --timeout 5s")), text(dir, "group 1"));
         [health, group].iter().all(|text| text.contains("no_quorum") && text.contains(cause) && !gives_up(text))
     });
+    wait_for("the refusal", || said(&on(dir, "cluster recover --lost 2,3 --dry-run")).contains("still answers"));
     wait_for("the status", || said(&on(hosts.dir(3), "status")).contains(": disconnected: host "));
     assert_has(&refusal(hosts.dir(3), "status --check"), "disconnected");
+    assert_has(&text(dir, "cluster groups --timeout 5s"), cause);
     finding(dir, "no_quorum", cause)
 }
 

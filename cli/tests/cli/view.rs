@@ -129,3 +129,19 @@ fn the_commands_that_remedies_name_compact_a_log_and_remove_a_stopped_replica() 
     text(&dir, "remove-data 1 --yes");
     wait_for("the finding", || refusal(&dir, "cluster health").contains("host 1 does not have its replica"));
 }
+
+#[test]
+fn a_view_fails_at_a_host_whose_poller_has_stalled() {
+    let hosts = start();
+    let ((_resume, resumed), (pausing, paused)) = (std::sync::mpsc::channel::<()>(), std::sync::mpsc::channel());
+    let (cluster, caller) = (hosts[1].cluster(), std::thread::current().id());
+    hosts[1].cluster().node().spawn(async move {
+        while std::thread::current().id() == caller {
+            cluster.node().sleep(std::time::Duration::from_millis(1)).await.unwrap();
+        }
+        pausing.send(()).unwrap();
+        let _ = resumed.recv();
+    });
+    paused.recv().unwrap();
+    assert_has(&refusal(hosts.dir(1), "cluster health --timeout 100ms"), "timed out");
+}

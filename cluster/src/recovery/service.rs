@@ -9,6 +9,7 @@ use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
 use longboat_engine::{AdminRequest, EpochOrder, HostedReplica, LogRequest, ReplicaLog, StartError, Starter};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId, StoreId, Time};
+use longboat_transport::LinkFault;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -178,7 +179,9 @@ async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Che
     let host = node.host();
     let unbanned: Vec<_> = lost.iter().copied().filter(|lost| !host.is_banned(*lost)).collect();
     for (lost, reply) in FanOut::new(unbanned, |lost| node.rpc().call(lost, &Ping, PING_TIMEOUT)).all().await {
-        if matches!(reply, Ok(_) | Err(CallError::OlderBuild | CallError::NoService)) {
+        // A host that fails the handshake may be serving with others. One at a wrong address may be a new machine.
+        let responds = matches!(host.link_fault(lost), Some(LinkFault::Tls(_) | LinkFault::Refused(_)));
+        if responds || matches!(reply, Ok(_) | Err(CallError::OlderBuild | CallError::NoService)) {
             return Err(ClusterError::LostHostAnswers(lost));
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: no remedy gives such a host up. Its replicas are intact, and may be serving.
 
+use super::Groups;
 use super::group::Cause;
 use super::health::Health;
 use super::host::HostCondition;
@@ -29,5 +30,14 @@ pub(super) fn explain(local: &HostShared, health: &mut Health) {
         if !remedies.is_empty() {
             finding.remedy = remedies.join("; ");
         }
+    }
+}
+
+pub(super) fn explain_groups(local: &HostShared, listed: &mut Groups) {
+    for &host in &listed.coverage.unanswered {
+        let Some(fault) = local.link_fault(host) else { continue };
+        let unanswered = Cause::Unanswered(host).to_string();
+        let causes = listed.groups.iter_mut().flat_map(|group| &mut group.causes);
+        causes.filter(|cause| **cause == unanswered).for_each(|cause| *cause = format!("host {host} {fault}"));
     }
 }

@@ -148,7 +148,9 @@ impl Cluster {
             });
             listing.await;
             let next = groups.last().map(|last| last.group).filter(|_| remaining > 0);
-            Ok(Groups { coverage: survey.coverage(), groups, remaining, next })
+            let mut listed = Groups { coverage: survey.coverage(), groups, remaining, next };
+            link_faults::explain_groups(node.host(), &mut listed);
+            Ok(listed)
         })
     }
 }

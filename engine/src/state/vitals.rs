@@ -95,7 +95,7 @@ impl Vitals {
 
 impl HostShared {
     /// Whether the poller is so late that it counts as stalled. It cannot report that itself.
-    pub(crate) fn has_stalled_poller(&self, now: Time) -> bool {
+    pub fn has_stalled_poller(&self, now: Time) -> bool {
         let (due, timeout) = (self.vitals.poll_at.load(Relaxed), self.peers.shortest_timeout().unwrap_or(u64::MAX));
         due > 0 && now.nanos_since(Time(due)) > POLLER_STALL_NANOS_MIN.max(timeout / 2) && !self.lifecycle.is_closing()
     }

@@ -3,11 +3,16 @@
 use super::super::request::Timeout;
 use super::{Failure, Progress, Reply};
 use crate::view::{DEFAULT_TIMEOUT, GroupFilter, Hosts};
-use crate::{GroupId, HostId, NodeHost};
+use crate::{Cluster, ClusterError, GroupId, HostId, NodeHost, PendingCluster};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+/// How long after its timeout a view still waits for a stalled poller.
+const STALL_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -30,9 +35,27 @@ fn timeout(timeout_ms: Option<Timeout>) -> Duration {
     timeout_ms.map_or(DEFAULT_TIMEOUT, Timeout::millis)
 }
 
+/// Waits for a view. Its timeout is kept by the poller, so this also gives up if that has stalled.
+fn wait<T: Send + 'static>(
+    host: &NodeHost,
+    timeout_ms: Option<Timeout>,
+    reply: &mut Reply,
+    view: impl FnOnce(&Cluster, Duration) -> PendingCluster<T>,
+) -> Result<T, Failure> {
+    let (cluster, timeout) = (host.cluster(), timeout(timeout_ms));
+    let (mut view, shared) = (view(&cluster, timeout), cluster.node().host());
+    let deadline = crate::after(timeout + STALL_GRACE);
+    reply.wait(std::future::poll_fn(|cx| match Pin::new(&mut view).poll(cx) {
+        Poll::Pending if Instant::now() >= deadline && shared.has_stalled_poller(shared.clock.now()) => Poll::Ready(
+            Err(ClusterError::Timeout("this host's network thread has stalled; ask another host".to_owned())),
+        ),
+        polled => polled,
+    }))
+}
+
 /// Adds what the controller does and waits for, as lines of text.
 pub(super) fn health(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Value, Failure> {
-    let health = reply.wait(host.cluster().health(timeout(args.timeout_ms)))?;
+    let health = wait(host, args.timeout_ms, reply, |cluster, timeout| cluster.health(timeout))?;
     let mut result = serde_json::to_value(&health)?;
     let lines = health
         .controller
@@ -44,7 +67,7 @@ pub(super) fn health(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<V
 
 /// Adds the addresses, which the cluster layer does not know.
 pub(super) fn hosts(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Value, Failure> {
-    let Hosts { coverage, hosts, .. } = reply.wait(host.cluster().hosts(timeout(args.timeout_ms)))?;
+    let Hosts { coverage, hosts, .. } = wait(host, args.timeout_ms, reply, |cluster, timeout| cluster.hosts(timeout))?;
     let (known, mut rows) = (host.hosts(), Vec::new());
     for view in hosts {
         let mut row = serde_json::to_value(&view)?;
@@ -58,7 +81,7 @@ pub(super) fn groups(host: &NodeHost, args: Selection, reply: &mut Reply) -> Res
     let mut filter = GroupFilter::default();
     (filter.after, filter.unhealthy, filter.host) = (args.after, args.unhealthy, args.host);
     filter.limit = args.limit.unwrap_or(filter.limit);
-    let listed = reply.wait(host.cluster().groups(filter, timeout(args.timeout_ms)))?;
+    let listed = wait(host, args.timeout_ms, reply, |cluster, timeout| cluster.groups(filter, timeout))?;
     reply.rows(&listed.groups)?;
     Ok(json!({ "coverage": listed.coverage, "remaining": listed.remaining, "next": listed.next }))
 }
