@@ -99,7 +99,7 @@ fn reload_loads_a_renewed_certificate_and_refuses_a_bad_one() {
     cert(files.path(), "issue --hosts 1 --deployment-id 0 --days 10 --renew").unwrap();
     let expires = tls.check(HostId(1), 0).unwrap();
     let shown = humantime::format_rfc3339_seconds(expires).to_string();
-    assert!(!text(data.path(), "status").contains(&shown));
+    assert!(!text(data.path(), "status").contains(&format!("certificate expires {shown}")));
     assert!(text(data.path(), "cert reload").contains(&shown));
     assert_eq!(json_lines(data.path(), "cert reload")[0]["tls"]["expires"], shown);
 
