@@ -51,7 +51,7 @@ compat: ## compare with releases 0.1.0, 0.1.1 and 0.1.2: public API, command lin
 
 chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability; ARGS=--tls uses TLS
 	@scripts/setup.sh strace
-	@scripts/cargo.sh build --bin chaos --bin range_kv --bin sharded_kv --bin longboat
+	@scripts/cargo.sh build --bin chaos --bin range_kv --bin range_redis --bin sharded_kv --bin longboat
 	@$(BIN)/chaos --minutes $(MINUTES) $(ARGS)
 
 fuzz: setup ## run each fuzz target for SECONDS (default 60)

@@ -10,6 +10,8 @@ mod pages {
     struct Readme;
     #[doc = include_str!("guide/tutorial.md")]
     struct Tutorial;
+    #[doc = include_str!("guide/ranges.md")]
+    struct Ranges;
     #[doc = include_str!("reference/metrics.md")]
     struct Metrics;
     #[doc = include_str!("guide/client.md")]

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # package.sh: builds the library and CLI packages into target/package, and uses the working tree as a user would: the
-# README's example from the unpacked packages and from a git URL, and `cargo install`.
+# README's example from the unpacked packages and from a git URL, the tutorial's program, and `cargo install`.
 # CARGO names another cargo, and PROFILE another profile than release.
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh git
@@ -9,7 +9,7 @@ root=$PWD
 cargo=${CARGO:-cargo}
 profile=${PROFILE:-release}
 version=$(sed -n '/^version = /{s/.*"\(.*\)"/\1/p;q;}' Cargo.toml)
-libraries=(longboat-{raft,tracing,io,rsm,logdb,transport,engine,cluster} longboat)
+libraries=(longboat-{raft,tracing,io,rsm,logdb,transport,engine,cluster} longboat longboat-ranges)
 packages=("${libraries[@]}" longboat-cli)
 CARGO_TARGET_DIR=$(readlink -m "$target_dir")
 export CARGO_TARGET_DIR
@@ -73,6 +73,12 @@ for package in "${libraries[@]}"; do
 done
 run --bin readme-packaged
 run --bin longboat -- snapshot --help
+
+step "the tutorial's program, from the packages"
+mkdir src/bin
+awk '/^```$/ && inside { exit } inside; /^```rust,no_run$/ { inside = 1 }' "$root/docs/guide/tutorial.md" >src/bin/tutorial.rs
+sed -i "/^longboat = \"/a longboat-ranges = \"$version\"\nserde = { version = \"1\", features = [\"derive\"] }" Cargo.toml
+with_progress "$cargo" build --profile "$profile" --bin tutorial
 
 step "the README's example, from a git URL"
 mkdir "$scratch/repository"

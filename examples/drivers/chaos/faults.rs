@@ -36,6 +36,8 @@ pub(crate) enum Only {
     Gray,
     /// Kills, pauses and partitions of range_kv, while its ranges split and move.
     Ranges,
+    /// The same for range_redis, which is built on longboat-ranges.
+    RangeStore,
     /// Short partitions after which a follower installs a snapshot, under a stream of reads.
     Installs,
 }

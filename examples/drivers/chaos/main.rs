@@ -20,6 +20,7 @@ use longboat_examples::drivers::programs::longboat;
 use longboat_examples::drivers::registers::{self, Counters, Load, check_histories, note};
 use longboat_examples::drivers::{DEADLINE, retry, run_directory};
 use network::Endpoint;
+use ranges::Server;
 use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -30,7 +31,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// Inject faults into a cluster of sharded_kv processes and check linearizability.
 #[derive(Debug, Parser)]
 struct Options {
-    /// How long to inject faults, in minutes. From one minute on, gray faults, snapshot installs and range_kv follow, each for
+    /// How long to inject faults, in minutes. From one minute on, gray faults, snapshot installs, range_kv and range_redis follow, each for
     /// 40% of that time.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
@@ -100,12 +101,21 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
             runbooks::run(&old, dir.path(), options.clients, seed)
         }
         None if options.only == Some(Only::Gray) => run_gray(options, options.minutes, seed, dir.path()),
-        None if options.only == Some(Only::Ranges) => run_ranges(options, options.minutes, seed, dir.path()),
+        None if options.only == Some(Only::Ranges) => {
+            run_ranges(Server::RangeKv, options, options.minutes, seed, dir.path())
+        }
+        None if options.only == Some(Only::RangeStore) => {
+            run_ranges(Server::RangeRedis, options, options.minutes, seed, dir.path())
+        }
         None if options.only == Some(Only::Installs) => run_installs(options, options.minutes, seed, dir.path()),
         None if options.only.is_none() && options.minutes >= JUDGED_FROM => run(options, seed, dir.path())
             .and_then(|()| run_gray(options, LATER_SHARE * options.minutes, seed, &dir.path().join("gray")))
             .and_then(|()| run_installs(options, LATER_SHARE * options.minutes, seed, &dir.path().join("installs")))
-            .and_then(|()| run_ranges(options, LATER_SHARE * options.minutes, seed, &dir.path().join("ranges"))),
+            .and_then(|()| {
+                [Server::RangeKv, Server::RangeRedis].into_iter().try_for_each(|server| {
+                    run_ranges(server, options, LATER_SHARE * options.minutes, seed, &dir.path().join(server.program()))
+                })
+            }),
         None => run(options, seed, dir.path()),
     };
     if run.is_err() {
@@ -191,11 +201,17 @@ fn run_installs(options: &Options, minutes: f64, seed: u64, dir: &std::path::Pat
     Ok(())
 }
 
-fn run_ranges(options: &Options, minutes: f64, seed: u64, dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
+fn run_ranges(
+    server: Server,
+    options: &Options,
+    minutes: f64,
+    seed: u64,
+    dir: &std::path::Path,
+) -> Result<(), Box<dyn Error>> {
     if options.inside {
         network::raise_loopback()?;
     }
-    ranges::run(dir, Duration::from_secs_f64(60.0 * minutes), options.clients, seed)
+    ranges::run(server, dir, Duration::from_secs_f64(60.0 * minutes), options.clients, seed)
 }
 
 /// Rejects a vacuous run: a cluster that serves no requests is trivially linearizable.

@@ -1,4 +1,8 @@
-//! Kills, pauses and isolates `range_kv` hosts while their ranges split and move, and checks every key afterwards.
+//! Kills, pauses and isolates hosts while their ranges split and move, and checks every key afterwards.
+
+mod server;
+
+pub(crate) use server::Server;
 
 use crate::proxy::{LinkFaults, Proxy};
 use longboat::driven::Rng;
@@ -6,12 +10,10 @@ use longboat_examples::drivers::history::{self, ABSENT, OPEN, Operation};
 use longboat_examples::drivers::process::{Process, check_log, free_addresses};
 use longboat_examples::drivers::programs::sibling;
 use longboat_examples::drivers::{Result, retry};
-use longboat_examples::range::{END, Reply};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,43 +24,14 @@ const REGISTERS: u64 = 32;
 /// A range splits after this many keys with a value of [`FILLER_BYTES`].
 const KEYS_PER_RANGE: usize = 100;
 const FILLER_BYTES: usize = 1 << 10;
-/// A client gives a host up after this long.
-const PATIENCE: Duration = Duration::from_secs(3);
-
-/// Sends one request on a new connection.
-fn ask<T: serde::de::DeserializeOwned>(address: SocketAddr, request: &str) -> Result<T> {
-    let (mut stream, mut line) = (TcpStream::connect(address)?, String::new());
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.write_all(format!("{request}\n").as_bytes())?;
-    BufReader::new(stream).read_line(&mut line)?;
-    serde_json::from_str(&line).map_err(|_| format!("{request:.40}: {line}").into())
-}
 
 fn register(number: u64) -> String {
     format!("k{number:02}")
 }
 
-fn read(address: SocketAddr, number: u64) -> Result<u64> {
-    match ask(address, &format!("get {}", register(number)))? {
-        Reply::Value(value) => Ok(value.map_or(Ok(ABSENT), |value| value.parse())?),
-        other => Err(format!("a read returned {other:?}").into()),
-    }
-}
-
-/// The numbers of keys and of ranges.
-fn count(address: SocketAddr) -> Result<(u64, u64)> {
-    let (mut from, mut keys, mut ranges) = (register(0), 0, 0);
-    while from != END {
-        let Reply::Count(count, end) = ask(address, &format!("count {from}"))? else {
-            return Err("not a count".into());
-        };
-        (from, keys, ranges) = (end, keys + count, ranges + 1);
-    }
-    Ok((keys, ranges))
-}
-
 /// The clients' shared state.
 struct Load {
+    server: Server,
     addresses: Vec<SocketAddr>,
     epoch: Instant,
     stop: AtomicBool,
@@ -76,7 +49,8 @@ impl Load {
     }
 
     fn read(&self, address: SocketAddr, number: u64) -> Result {
-        let (start, value) = (self.now(), read(address, number)?);
+        let (start, value) = (self.now(), self.server.get(address, &register(number))?);
+        let value = value.map_or(Ok(ABSENT), |value| value.parse())?;
         self.histories.lock().entry(number).or_default().push(Operation {
             start,
             end: self.now(),
@@ -93,11 +67,11 @@ impl Load {
             match rng.below(8) {
                 0 => {
                     self.fillers[0].fetch_add(1, Ordering::Relaxed);
-                    let put = ask::<Reply>(address, &format!("put {key}-{value} {}", "v".repeat(FILLER_BYTES)));
+                    let put = self.server.put(address, &format!("{key}-{value}"), &"v".repeat(FILLER_BYTES));
                     self.fillers[1].fetch_add(u64::from(put.is_ok()), Ordering::Relaxed);
                 }
                 1..=3 => {
-                    let end = ask::<Reply>(address, &format!("put {key} {value}")).map_or(OPEN, |_| self.now());
+                    let end = self.server.put(address, &key, &value.to_string()).map_or(OPEN, |()| self.now());
                     self.histories.lock().entry(number).or_default().push(Operation { start, end, value, write: true });
                 }
                 _ => drop(self.read(address, number)),
@@ -110,13 +84,12 @@ impl Load {
     fn mover(&self, mut rng: Rng) {
         while !self.stop.load(Ordering::Relaxed) {
             let (from, to) = (*rng.pick(&self.addresses), rng.below(HOSTS as u64) + 1);
-            let list = |address| ask::<Vec<(u64, u64)>>(address, "replicas").unwrap_or_default();
+            let list = |address| self.server.replicas(address).unwrap_or_default();
             let present: BTreeSet<u64> =
                 list(self.addresses[to as usize - 1]).iter().map(|replica| replica.0).collect();
             let movable: Vec<_> = list(from).into_iter().filter(|(group, _)| !present.contains(group)).collect();
             if !movable.is_empty() {
-                let (group, replica) = rng.pick(&movable);
-                let moved = ask::<Reply>(from, &format!("move {group} {replica} {to}"));
+                let moved = self.server.move_replica(from, *rng.pick(&movable), to);
                 self.moves.fetch_add(u64::from(moved.is_ok()), Ordering::Relaxed);
             }
             std::thread::sleep(Duration::from_millis(100));
@@ -126,6 +99,7 @@ impl Load {
 
 /// The processes, and a proxy for each direction between two of them.
 struct Hosts<'a> {
+    server: Server,
     dir: &'a Path,
     addresses: &'a [SocketAddr],
     proxies: BTreeMap<(usize, usize), Proxy>,
@@ -133,9 +107,9 @@ struct Hosts<'a> {
 }
 
 impl<'a> Hosts<'a> {
-    fn start(dir: &'a Path, addresses: &'a [SocketAddr]) -> Result<Self> {
+    fn start(server: Server, dir: &'a Path, addresses: &'a [SocketAddr]) -> Result<Self> {
         let (listen, processes) = (free_addresses(HOSTS)?, (0..HOSTS).map(|_| None).collect());
-        let mut hosts = Self { dir, addresses, proxies: BTreeMap::new(), processes };
+        let mut hosts = Self { server, dir, addresses, proxies: BTreeMap::new(), processes };
         for host in 0..HOSTS {
             let (id, address) = (host + 1, listen[host]);
             let mut config = format!("[host]\nhost_id = {id}\ndata_dir = 'host-{id}'\nlisten_address = '{address}'\n");
@@ -155,8 +129,10 @@ impl<'a> Hosts<'a> {
     fn restart(&mut self, host: usize) -> Result {
         self.processes[host] = None;
         let (id, address, bytes) = (host + 1, self.addresses[host], KEYS_PER_RANGE * FILLER_BYTES);
-        let arguments = format!("--config host-{id}.toml --store store-{id} --listen {address} --split-bytes {bytes}");
-        let (mut command, log) = (Command::new(sibling("range_kv")?), self.dir.join(format!("host-{id}.log")));
+        let flags = self.server.flags(id);
+        let arguments = format!("--config host-{id}.toml {flags} --listen {address} --split-bytes {bytes}");
+        let (mut command, log) =
+            (Command::new(sibling(self.server.program())?), self.dir.join(format!("host-{id}.log")));
         self.processes[host] =
             Some(Process::spawn(command.args(arguments.split(' ')).current_dir(self.dir), Some(&log))?);
         Ok(())
@@ -202,14 +178,14 @@ impl<'a> Hosts<'a> {
 }
 
 /// Runs for `lasts`, and in any case until a range has split and a replica has moved.
-pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Result {
-    println!("seed {seed}, range_kv for {lasts:?}, {HOSTS} hosts in {}", dir.display());
+pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Result {
+    println!("seed {seed}, {} for {lasts:?}, {HOSTS} hosts in {}", server.program(), dir.display());
     std::fs::create_dir_all(dir)?;
     let (addresses, epoch, mut rng) = (free_addresses(HOSTS)?, Instant::now(), Rng::new(seed));
     let (stop, serial, histories, fillers, moves) = Default::default();
-    let load = &Load { addresses, epoch, stop, serial, histories, fillers, moves };
-    let mut hosts = Hosts::start(dir, &load.addresses)?;
-    retry("the first range", || ask::<Reply>(load.addresses[0], "init 1 2 3"))?;
+    let load = &Load { server, addresses, epoch, stop, serial, histories, fillers, moves };
+    let mut hosts = Hosts::start(server, dir, &load.addresses)?;
+    retry("the first range", || server.init(load.addresses[0]))?;
     let faults = std::thread::scope(|scope| {
         for (client, rng) in (0..=clients).map(|client| (client, rng.fork())) {
             scope.spawn(move || if client == 0 { load.mover(rng) } else { load.client(rng) });
@@ -220,7 +196,7 @@ pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Resul
                 std::thread::sleep(Duration::from_millis(rng.between(500, 3_000)));
                 faults += hosts.fault(&mut rng).map(|()| 1)?;
             }
-            let has_both = || Ok(count(load.addresses[0])?.1 > 1 && load.moves.load(Ordering::Relaxed) > 0);
+            let has_both = || Ok(server.count(load.addresses[0])?.1 > 1 && load.moves.load(Ordering::Relaxed) > 0);
             retry("a split and a move", || has_both().and_then(|has| has.then_some(faults).ok_or("none yet".into())))
         };
         let faults = inject();
@@ -233,7 +209,7 @@ pub(crate) fn run(dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Resul
     for (id, &address) in (1..).zip(&load.addresses) {
         (0..REGISTERS).try_for_each(|number| retry("a read", || load.read(address, number)))?;
         let keys;
-        (keys, ranges) = retry("the count", || count(address))?;
+        (keys, ranges) = retry("the count", || server.count(address))?;
         let is_set = |history: &&Vec<Operation>| history.last().is_some_and(|read| read.value != ABSENT);
         let registers = load.histories.lock().values().filter(is_set).count() as u64;
         if !(acknowledged + registers..=sent + REGISTERS).contains(&keys) {

@@ -19,6 +19,12 @@ fn range_kv_loses_no_key_while_it_splits_and_moves() {
 }
 
 #[test]
+fn the_range_store_loses_no_key_while_it_splits_and_moves() {
+    let output = run(&["--minutes", "0.15", "--seed", "11", "--only", "range-store"]);
+    assert!(output.contains("every key is linearizable"), "{output}");
+}
+
+#[test]
 fn reads_at_a_follower_that_installs_snapshots_are_linearizable() {
     let output = chaos(&["--minutes", "0.05", "--seed", "11", "--only", "installs"]);
     assert!(output.contains("installs with a read in progress"), "{output}");

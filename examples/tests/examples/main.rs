@@ -13,6 +13,7 @@ mod output;
 mod power;
 mod processes;
 mod range_kv;
+mod range_redis;
 mod ranges;
 mod resharding;
 mod restore;
