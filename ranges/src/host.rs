@@ -56,11 +56,12 @@ pub struct RangeStore {
     group_config: GroupConfig,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 enum Location {
     DataDirectory,
     Directory(PathBuf),
-    Memory(MemoryStore),
+    /// Another store than RocksDB.
+    Custom(Arc<dyn Fn() -> io::Result<Arc<dyn Store>> + Send + Sync>),
 }
 
 /// A key space, with the type of its machine erased.
@@ -126,7 +127,12 @@ impl RangeStore {
 
     /// Uses `store` instead of RocksDB, for tests.
     pub fn in_memory(self, store: &MemoryStore) -> Self {
-        Self { location: Location::Memory(store.clone()), ..self }
+        let store = store.clone();
+        self.on(move || Ok(store.clone()))
+    }
+
+    pub(crate) fn on<S: Store + 'static>(self, open: impl Fn() -> io::Result<S> + Send + Sync + 'static) -> Self {
+        Self { location: Location::Custom(Arc::new(move || Ok(Arc::new(open()?)))), ..self }
     }
 
     /// Sets whether the host's [`LeadershipOptions::balance`](longboat::LeadershipOptions::balance) is turned on. Default: `true`.
@@ -166,7 +172,7 @@ impl RangeStore {
             Storage::open(store, opening, |group| is_managed(group) || host.hosted_replica(group).is_some())
         };
         let dir = match &self.location {
-            Location::Memory(store) => return open(Arc::new(store.clone()), None),
+            Location::Custom(store) => return open(store()?, None),
             Location::Directory(dir) => dir.clone(),
             Location::DataDirectory => data_dir.join(DEFAULT_DIR),
         };
@@ -210,7 +216,7 @@ impl Extension for RangeStore {
     }
 }
 
-fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
+pub(crate) fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
     let space =
         move || slot.get().cloned().ok_or_else(|| MachineError::user("the store of the ranges is not open yet"));
     let to_delete = space.clone();
@@ -236,6 +242,6 @@ impl Default for RangeStore {
 impl fmt::Debug for RangeStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let spaces = Vec::from_iter(self.spaces.iter().map(|space| &space.name));
-        f.debug_struct("RangeStore").field("spaces", &spaces).field("location", &self.location).finish_non_exhaustive()
+        f.debug_struct("RangeStore").field("spaces", &spaces).field("limits", &self.limits).finish_non_exhaustive()
     }
 }

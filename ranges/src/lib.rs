@@ -9,6 +9,7 @@
 //! | Define commands and queries of your own | [`RangeMachine`], over [`Rows`] |
 //! | Give a host its key spaces | [`RangeStore`] |
 //! | Create a key space, and write, read, scan and watch it from any host | [`Ranges`] |
+//! | Test your machine | the `testing` module (feature `testing`) |
 //!
 //! # Examples
 //! ```
@@ -70,6 +71,8 @@ mod route;
 mod span;
 mod split;
 mod store;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod watch;
 
 pub use call::Call;

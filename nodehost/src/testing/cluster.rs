@@ -2,7 +2,7 @@
 
 use super::Storage;
 use super::network::Network;
-use crate::{Group, GroupConfig, NodeHost, NodeHostConfig, OpenError, ReplicaStart, after};
+use crate::{Group, GroupConfig, NodeHost, NodeHostBuilder, NodeHostConfig, OpenError, ReplicaStart, after};
 use bytes::BytesMut;
 use longboat_engine::{CloseError, StartError};
 use longboat_io::sim::{SimDisk, SimDiskConfig};
@@ -42,8 +42,18 @@ pub struct Cluster<S> {
     nodes: BTreeMap<HostId, Node>,
     network: Network,
     settings: ClusterBuilder<S>,
-    machine: Box<dyn Fn(&Storage) -> S + Send + Sync>,
+    replicas: Replicas<S>,
 }
+
+/// How a host gets its replicas.
+enum Replicas<S> {
+    /// The cluster starts one of each group.
+    Started(Box<dyn Fn(&Storage) -> S + Send + Sync>),
+    /// The application gives it factories.
+    Managed(Box<Configure>),
+}
+
+type Configure = dyn Fn(&Storage, NodeHostBuilder) -> NodeHostBuilder + Send + Sync;
 
 struct Node {
     /// First, so that it closes before its directories are deleted.
@@ -133,6 +143,24 @@ impl<S: Machine> ClusterBuilder<S> {
     /// # Errors
     /// Fails if a setting is out of range, or a host or replica cannot start.
     pub fn start(self, machine: impl Fn(&Storage) -> S + Send + Sync + 'static) -> Result<Cluster<S>, ClusterError> {
+        self.start_with(Replicas::Started(Box::new(machine)))
+    }
+
+    /// Starts the hosts without any group. At each start of a host, `configure` adds factories or extensions to it. The host's
+    /// groups share the [`Storage`].
+    ///
+    /// Create, split and move groups through [`Cluster::host`]. The other calls work for those whose state machine is `S`.
+    ///
+    /// # Errors
+    /// Fails if a setting is out of range, or a host cannot start.
+    pub fn start_hosts(
+        self,
+        configure: impl Fn(&Storage, NodeHostBuilder) -> NodeHostBuilder + Send + Sync + 'static,
+    ) -> Result<Cluster<S>, ClusterError> {
+        self.groups(1).start_with(Replicas::Managed(Box::new(configure)))
+    }
+
+    fn start_with(self, replicas: Replicas<S>) -> Result<Cluster<S>, ClusterError> {
         if !HOSTS.contains(&self.hosts) || !GROUPS.contains(&self.groups) {
             return Err(ClusterError::Size);
         }
@@ -142,8 +170,7 @@ impl<S: Machine> ClusterBuilder<S> {
             let storages = (1..=self.groups).map(|group| Storage::new(host, GroupId(group), disk(group))).collect();
             nodes.insert(host, Node { host: None, storages, dir: TempDir::new()? });
         }
-        let mut cluster =
-            Cluster { nodes, network: Network::new(self.hosts), settings: self, machine: Box::new(machine) };
+        let mut cluster = Cluster { nodes, network: Network::new(self.hosts), settings: self, replicas };
         cluster.host_ids().into_iter().try_for_each(|host| cluster.restart(host))?;
         Ok(cluster)
     }
@@ -311,13 +338,26 @@ impl<S: Machine> Cluster<S> {
             ..NodeHostConfig::default()
         };
         (self.settings.host_config)(&mut config);
-        let opened = self.network.plug(host, NodeHost::builder(config)).open()?;
-        let is_gone = |group| opened.starter().is_some_and(|starter| starter.is_gone(group, ReplicaId(host.0)));
-        let members = ReplicaStart::bootstrap(self.nodes.keys().map(|&host| (ReplicaId(host.0), host)));
-        let storages = node.storages.iter().filter(|storage| !is_gone(storage.group()));
-        opened.start_replicas(
-            storages.map(|storage| (members.clone(), self.group_config(storage), (self.machine)(storage))),
-        )?;
+        let builder = self.network.plug(host, NodeHost::builder(config));
+        let opened = match &self.replicas {
+            Replicas::Managed(configure) => {
+                let opened = configure(&node.storages[0], builder).open()?;
+                // The network ignores addresses, but operations on the cluster ask only the hosts that have one.
+                let peers = self.nodes.keys().filter(|peer| **peer != host);
+                peers.for_each(|peer| opened.set_peer_address(*peer, opened.local_address()));
+                opened
+            }
+            Replicas::Started(machine) => {
+                let opened = builder.open()?;
+                let is_gone = |group| opened.starter().is_some_and(|starter| starter.is_gone(group, ReplicaId(host.0)));
+                let members = ReplicaStart::bootstrap(self.nodes.keys().map(|&host| (ReplicaId(host.0), host)));
+                let storages = node.storages.iter().filter(|storage| !is_gone(storage.group()));
+                opened.start_replicas(
+                    storages.map(|storage| (members.clone(), self.group_config(storage), machine(storage))),
+                )?;
+                opened
+            }
+        };
         self.nodes.entry(host).and_modify(|node| node.host = Some(opened));
         Ok(())
     }

@@ -5,10 +5,14 @@
 mod host;
 mod observed;
 mod oracle;
+mod references;
 mod world;
 
 use super::{Random, Storage};
-use longboat_rsm::Machine;
+use crate::Factory;
+use bytes::{Bytes, BytesMut};
+use longboat_engine::MachineFactory;
+use longboat_rsm::{Codec, DynMachine, Machine, MachineError};
 use std::fmt::{self, Debug};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -16,6 +20,8 @@ use std::time::Duration;
 
 /// The environment variable that selects one seed.
 const SEED_VARIABLE: &str = "LONGBOAT_SEED";
+const SEEDS: Range<u64> = 0..20;
+const DEFAULT_COMMANDS: u64 = 200;
 /// Commands per seed. The expected output and answers of each stay in memory.
 const COMMANDS: RangeInclusive<u64> = 1..=100_000;
 
@@ -36,14 +42,25 @@ type QueryGenerator<S> = Arc<dyn Fn(&mut Random) -> <S as Machine>::Query + Send
 /// ```
 #[must_use = "call `run` to run the simulation"]
 pub struct Simulation<S: Machine> {
-    machine: Box<dyn Fn(&Storage) -> S>,
+    /// Called at each start of a host.
+    machines: Box<BuildMachines>,
+    has_factory: bool,
+    first_command: Option<Bytes>,
+    split: Option<Generator<Vec<u8>>>,
     command: Generator<S::Command>,
     query: QueryGenerator<S>,
     seeds: Range<u64>,
     commands: u64,
 }
 
+type BuildMachines = dyn Fn(&Storage) -> Result<Machines, MachineError>;
 type Generator<T> = Box<dyn Fn(&mut Random) -> T>;
+
+/// The state machines of one process.
+enum Machines {
+    One(Box<dyn DynMachine>),
+    Factory(Arc<dyn MachineFactory>),
+}
 
 /// A state machine whose results can be compared and shown.
 trait Checkable: Machine<Command: Debug, Output: Debug + PartialEq, Query: Debug, Answer: Debug + PartialEq> {}
@@ -67,12 +84,56 @@ where
         query: impl Fn(&mut Random) -> S::Query + Send + Sync + 'static,
     ) -> Self {
         Self {
-            machine: Box::new(machine),
+            machines: Box::new(move |storage| Ok(Machines::One(machine(storage).into_dyn()))),
+            has_factory: false,
+            first_command: None,
+            split: None,
             command: Box::new(command),
             query: Arc::new(query),
-            seeds: 0..20,
-            commands: 200,
+            seeds: SEEDS,
+            commands: DEFAULT_COMMANDS,
         }
+    }
+
+    /// Like [`Simulation::new`], with a [`Factory`] of `S`, so that groups can [split](Self::splits) and share a store.
+    ///
+    /// `factory` is called at each start of a host, whose groups share the [`Storage`]. The factory's `config` is not used.
+    pub fn with_factory(
+        factory: impl Fn(&Storage) -> Result<Factory, MachineError> + 'static,
+        command: impl Fn(&mut Random) -> S::Command + 'static,
+        query: impl Fn(&mut Random) -> S::Query + Send + Sync + 'static,
+    ) -> Self {
+        let machines = move |storage: &Storage| {
+            let mut checked = crate::host::factory::checked(&[factory(storage)?]).map_err(MachineError::user)?;
+            Ok(Machines::Factory(checked.remove(0)))
+        };
+        let (command, query) = (Box::new(command), Arc::new(query));
+        let (machines, first_command, split) = (Box::new(machines), None, None);
+        Self {
+            machines,
+            has_factory: true,
+            first_command,
+            split,
+            command,
+            query,
+            seeds: SEEDS,
+            commands: DEFAULT_COMMANDS,
+        }
+    }
+
+    /// Sets a command that every replica applies before any other, as [`NewGroup::first_command`](crate::NewGroup::first_command) does.
+    pub fn first_command(self, command: &S::Command) -> Self {
+        let mut encoded = BytesMut::new();
+        command.encode(&mut encoded);
+        Self { first_command: Some(encoded.freeze()), ..self }
+    }
+
+    /// Also proposes splits with generated arguments, until a seed has five groups. Commands then go to random groups, and
+    /// each child is compared with a reference of its own. Panics without a [factory](Self::with_factory).
+    #[track_caller]
+    pub fn splits(self, argument: impl Fn(&mut Random) -> Vec<u8> + 'static) -> Self {
+        assert!(self.has_factory, "splits need a factory: use Simulation::with_factory");
+        Self { split: Some(Box::new(argument)), ..self }
     }
 
     /// Sets the seeds to run. Default: `0..20`. Panics if the range is empty.
@@ -117,7 +178,18 @@ where
     }
 
     fn run_seeds(&self, seeds: impl IntoIterator<Item = u64>) -> Result<Report, Failure> {
-        seeds.into_iter().try_fold(Report::default(), |report, seed| world::run(self, seed, report))
+        let (mut report, mut has_effect, mut last) = (Report::default(), false, 0);
+        for seed in seeds {
+            let outcome = world::run(self, seed, report)?;
+            (report, has_effect, last) = (outcome.report, has_effect || outcome.has_effect, seed);
+        }
+        if has_effect {
+            return Ok(report);
+        }
+        let advice = "generate commands that it accepts, give it a first_command, or implement state_hash";
+        let message =
+            format!("none of {} commands changed the state machine, so nothing was tested; {advice}", report.commands);
+        Err(Failure { seed: last, kind: FailureKind::NothingApplied, message, events: Vec::new() })
     }
 }
 
@@ -150,6 +222,8 @@ pub struct Report {
     pub reopens: u64,
     /// Answers that matched the reference. Queries that fail on both sides do not count.
     pub answers: u64,
+    /// Splits that were accepted.
+    pub splits: u64,
     /// The simulated time.
     pub elapsed: Duration,
 }
@@ -182,6 +256,8 @@ pub enum FailureKind {
     Error,
     /// The group made no progress for a minute of simulated time.
     Stalled,
+    /// No command of any seed changed `state_hash` or, without one, any output or answer.
+    NothingApplied,
 }
 
 impl fmt::Display for Failure {

@@ -41,7 +41,7 @@ impl Storage {
         self.host
     }
 
-    /// Returns the replica's group.
+    /// Returns the replica's group. A storage that the groups of a host share names the first.
     pub fn group(&self) -> GroupId {
         self.group
     }

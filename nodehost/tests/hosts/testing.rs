@@ -4,3 +4,4 @@ mod batch;
 mod cluster;
 mod machines;
 mod simulation;
+mod splits;

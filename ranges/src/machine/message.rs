@@ -33,6 +33,12 @@ impl<M: RangeMachine> Entry<M> {
     }
 }
 
+impl<M: RangeMachine<Command: std::fmt::Debug>> std::fmt::Debug for Entry<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.operation.fmt(f)
+    }
+}
+
 impl<M: RangeMachine> Codec for Entry<M> {
     fn encode(&self, out: &mut BytesMut) {
         out.extend_from_slice(&self.bytes);

@@ -3,6 +3,8 @@
 //! This file has what the crate needs of such a store. Nothing in this directory knows commands or other hosts.
 
 mod keys;
+#[cfg(feature = "testing")]
+pub(crate) mod logged;
 pub(crate) mod memory;
 pub(crate) mod pairing;
 mod replicas;
@@ -29,7 +31,7 @@ pub(crate) enum Order {
     Bulk,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Mutation {
     Put(Vec<u8>, Vec<u8>),
     Delete(Vec<u8>),

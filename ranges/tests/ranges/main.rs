@@ -6,6 +6,7 @@ mod kv;
 mod machines;
 mod operations;
 mod random;
+mod simulated;
 mod storage;
 mod support;
 mod watch;

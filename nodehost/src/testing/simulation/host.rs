@@ -1,18 +1,19 @@
 //! One process of a simulated host: the production engine on a simulated disk, run in rounds by the caller.
 
+use super::references::FIRST_GROUP;
+use crate::NodeHostConfig;
 use crate::testing::Storage;
-use crate::{GroupConfig, NodeHostConfig};
+use longboat_cluster::Node;
+use longboat_engine::{BuiltReplica, MachineFactory, PlacementFile};
 use longboat_engine::{
     GroupShared, Host, HostParts, Incarnations, Notifiers, PeerFile, PeerStores, Start, StartSpec, Worker,
 };
 use longboat_io::{Clock, Job, JobState, RealDisk, Spawner};
 use longboat_logdb::{KeyValue, SharedLog, SharedLogConfig};
-use longboat_raft::{Membership, Rng, Time};
-use longboat_rsm::DynMachine;
+use longboat_raft::{GroupId, HostId, ReplicaId, Rng, Time};
 use longboat_rsm::snapshot::SnapshotStore;
 use longboat_transport::{InProcessHub, InProcessTransport, Transport};
 use parking_lot::Mutex;
-use std::any::TypeId;
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -62,6 +63,9 @@ pub(super) struct SimHost {
     host: Host<SharedLog>,
     jobs: Arc<Jobs>,
     transport: Arc<InProcessTransport>,
+    file: PeerFile,
+    /// The cluster layer, which only splits need.
+    node: Option<Arc<Node>>,
 }
 
 impl SimHost {
@@ -88,7 +92,7 @@ impl SimHost {
         let log = SharedLog::open(Arc::clone(&disk), log_config)?;
         let file = PeerFile::new(Arc::clone(&disk), &config.data_dir);
         let incarnations = Incarnations::begin(file.clone(), log.store, clock.now().0, log.place)?;
-        let stores = PeerStores::open(file)?;
+        let stores = PeerStores::open(file.clone())?;
         // A snapshot's external files must be on the file system that the state machine uses.
         let snapshots = match storage.real_root() {
             Some(root) => SnapshotStore::new(Arc::new(RealDisk), root.join("snapshots")),
@@ -110,18 +114,36 @@ impl SimHost {
             cold_reads: jobs.clone(),
             transport: transport.clone(),
         };
-        Ok(Self { host: Host::new(parts, &notifiers), jobs, transport })
+        Ok(Self { host: Host::new(parts, &notifiers), jobs, transport, file, node: None })
     }
 
-    pub(super) fn start_replica(
-        &self,
-        members: Membership,
-        config: &GroupConfig,
-        (machine, machine_type): (Box<dyn DynMachine>, TypeId),
-    ) -> Result<Arc<GroupShared>, Box<dyn Error>> {
-        let spec =
-            StartSpec { start: Start::Bootstrap(Arc::new(members)), config: config.checked()?, machine, machine_type };
-        Ok(self.host.starter.start(vec![spec])?.pop().expect("one was started"))
+    pub(super) fn start_replica(&self, start: Start, built: BuiltReplica) -> Result<(), Box<dyn Error>> {
+        Ok(self.host.starter.start(vec![StartSpec::of(start, built)]).map(drop)?)
+    }
+
+    /// Starts the first group and restarts its descendants. Others start when their groups invite this host.
+    pub(super) fn start_managed(
+        &mut self,
+        start: Start,
+        factory: Arc<dyn MachineFactory>,
+        hosts: &'static [HostId],
+    ) -> Result<(), Box<dyn Error>> {
+        let (shared, name) = (&self.host.shared, factory.name().to_owned());
+        let node = Node::new(&self.host, || hosts.iter().map(|host| (*host).into()).collect());
+        self.node = Some(Arc::clone(&node));
+        shared.factories.install(vec![factory], PlacementFile::open(self.file.clone())?);
+        node.placement().subscribe();
+        self.start_replica(start, shared.prepare_replica(&name, FIRST_GROUP, ReplicaId(shared.config.host.0), false)?)?;
+        node.placement().resume().pop().map_or(Ok(()), |(_, error)| Err(error.into()))
+    }
+
+    pub(super) fn replica(&self, group: GroupId) -> Option<Arc<GroupShared>> {
+        self.host.shared.group(group)
+    }
+
+    /// The name of the factory, if there is one.
+    pub(super) fn factory(&self) -> Option<String> {
+        self.host.shared.factories.names().pop()
     }
 
     /// Gives each worker and job a chance to run, until the host crashes.
@@ -140,9 +162,13 @@ impl SimHost {
         }
     }
 
-    /// Why the host has stopped serving, if it has.
+    /// Why the host or one of its replicas has stopped serving, if so.
     pub(super) fn failure(&self) -> Option<String> {
-        self.host.shared.lifecycle.failure()
+        let shared = &self.host.shared;
+        let of_first =
+            || self.replica(FIRST_GROUP).map_or(Some(shared.not_running(FIRST_GROUP)), |first| first.refusal());
+        let of_any = || Some(shared.not_running(shared.registry.failed().pop()?));
+        shared.lifecycle.failure().or_else(|| Some(of_first().or_else(of_any)?.to_string()))
     }
 }
 
@@ -153,6 +179,7 @@ impl Drop for SimHost {
         while !self.jobs.take().is_empty() {}
         self.host.shared.mailboxes.close();
         self.host.shared.release_replicas();
+        self.host.shared.factories.release();
         while !self.jobs.take().is_empty() {}
     }
 }

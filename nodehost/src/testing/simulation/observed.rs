@@ -3,16 +3,20 @@
 //! Invariant: nothing that a state machine does after its host has crashed counts as a failure.
 
 use super::oracle::{Oracle, QUERIES};
+use super::references::{References, build};
 use super::{Checkable, FailureKind, Report};
+use crate::GroupConfig;
+use longboat_engine::{BuiltReplica, MachineFactory};
 use longboat_io::SharedDisk;
 use longboat_io::sim::SimDisk;
-use longboat_raft::{EntryKind, HostId, Index, Rng, Run};
+use longboat_raft::{EntryKind, GroupId, HostId, Index, ReplicaId, Rng, Run};
 use longboat_rsm::{
     AnyCompletion, AnyReads, Completion, DynMachine, Lookups, MachineError, MachineKind, Pending, RecoveredFiles,
     RequestError, SavePart, SaveView, SnapshotFiles, Split, SplitRefusal, StopSignal, StorageState, TimeSlice,
     panic_text,
 };
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use std::any::TypeId;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -37,8 +41,8 @@ pub(super) struct Record {
     pub(super) now_ms: u64,
     /// Decides when to crash during a call. `None` once the faults have ended.
     pub(super) crashes: Option<Rng>,
-    /// The last command that each host's storage has claimed to be durable.
-    durable: BTreeMap<HostId, Index>,
+    /// The last command that each replica's storage has claimed to be durable.
+    durable: BTreeMap<(HostId, GroupId), Index>,
 }
 
 impl Record {
@@ -92,9 +96,13 @@ impl Process {
         }
     }
 
-    /// Calls the state machine, and reports an error or panic.
+    /// Calls the state machine, and reports an error or panic. Groups that share keys may ask to wait for each other.
     fn call<T>(&self, name: &str, call: impl FnOnce() -> Result<T, MachineError>) -> Result<T, MachineError> {
-        catching(call).inspect_err(|error| self.fail(FailureKind::Error, format_args!("{name} failed: {error}")))
+        catching(call).inspect_err(|error| {
+            if !matches!(error, MachineError::RecoveryDeferred(_) | MachineError::StateObsolete(_)) {
+                self.fail(FailureKind::Error, format_args!("{name} failed: {error}"));
+            }
+        })
     }
 
     /// Like [`Process::call`], but an error is expected if the stream fails or the call is stopped.
@@ -137,10 +145,49 @@ impl<S: io::Write> io::Write for Stream<S> {
     }
 }
 
-pub(super) struct Observed<S: Checkable> {
+/// Wraps the state machines of a host, and gives them the run's settings.
+pub(super) struct Observer<S: Checkable> {
+    pub(super) process: Process,
+    pub(super) references: Arc<Mutex<References<S>>>,
+    pub(super) config: GroupConfig,
+}
+
+impl<S: Checkable> Observer<S> {
+    pub(super) fn wrap(&self, machine: Box<dyn DynMachine>, group: GroupId) -> Result<BuiltReplica, MachineError> {
+        let config = GroupConfig { group, replica: ReplicaId(self.process.host.0), ..self.config.clone() };
+        let (process, references) = (self.process.clone(), Arc::clone(&self.references));
+        let machine =
+            Box::new(Observed { machine, group, process, references, results: Vec::new(), origin: String::new() });
+        Ok(BuiltReplica {
+            config: config.checked().map_err(MachineError::user)?,
+            machine,
+            machine_type: TypeId::of::<S>(),
+        })
+    }
+}
+
+pub(super) struct ObservedFactory<S: Checkable>(pub(super) Arc<dyn MachineFactory>, pub(super) Observer<S>);
+
+impl<S: Checkable> MachineFactory for ObservedFactory<S> {
+    fn name(&self) -> &str {
+        self.0.name()
+    }
+
+    fn build(&self, group: GroupId, replica: ReplicaId, _witness: bool) -> Result<BuiltReplica, String> {
+        let built = self.1.process.call("the factory", || self.1.wrap(build::<S>(&*self.0, group, replica)?, group));
+        built.map_err(|error| error.to_string())
+    }
+
+    fn delete(&self, group: GroupId, replica: ReplicaId) -> Result<(), String> {
+        self.0.delete(group, replica)
+    }
+}
+
+struct Observed<S: Checkable> {
     machine: Box<dyn DynMachine>,
+    group: GroupId,
     process: Process,
-    oracle: Arc<Mutex<Oracle<S>>>,
+    references: Arc<Mutex<References<S>>>,
     /// The results of the last batch, until they are delivered.
     results: Vec<Result<S::Output, RequestError>>,
     /// Another suspect than `apply`, if the state did not come from `apply` alone.
@@ -148,13 +195,22 @@ pub(super) struct Observed<S: Checkable> {
 }
 
 impl<S: Checkable> Observed<S> {
-    pub(super) fn new(machine: S, process: Process, oracle: Arc<Mutex<Oracle<S>>>) -> Self {
-        Self { machine: machine.into_dyn(), process, oracle, results: Vec::new(), origin: String::new() }
+    fn oracle(&self) -> MappedMutexGuard<'_, Oracle<S>> {
+        MutexGuard::map(self.references.lock(), |references| references.of(self.group))
+    }
+
+    fn replica(&self) -> (HostId, GroupId) {
+        (self.process.host, self.group)
+    }
+
+    /// Names the group in a message, unless it is the first.
+    fn of_group(&self) -> String {
+        if self.group == super::references::FIRST_GROUP { String::new() } else { format!(" (group {})", self.group) }
     }
 
     fn check_state(&self, index: Index, kind: FailureKind) {
         let queries = if kind == FailureKind::Apply { BATCH_QUERIES } else { QUERIES };
-        match self.oracle.lock().check_state(&*self.machine, index, queries) {
+        match self.oracle().check_state(&*self.machine, index, queries) {
             Ok(answers) => self.process.record.lock().report.answers += answers,
             Err(difference) => self.differs(kind, &difference),
         }
@@ -167,7 +223,7 @@ impl<S: Checkable> Observed<S> {
             _ => "after a batch; apply must not depend on clocks, randomness, hash order or batch boundaries",
         };
         let origin = if kind == FailureKind::Apply { &self.origin[..] } else { "" };
-        self.process.fail(kind, format_args!("{difference}\nthe replica diverged {advice}{origin}"));
+        self.process.fail(kind, format_args!("{difference}{}\nthe replica diverged {advice}{origin}", self.of_group()));
     }
 
     /// Takes and checks the results of the entries after `after`. Those through `skipped` were already in the storage.
@@ -179,7 +235,7 @@ impl<S: Checkable> Observed<S> {
         for (slot, entry) in (0..).zip(run.entries().filter(|entry| has_result(entry.index, entry.kind))) {
             let result = Pending::new(Arc::clone(&completion), slot).wait();
             if let Ok(output) = &result
-                && let Err(difference) = self.oracle.lock().check_output(entry.index, output)
+                && let Err(difference) = self.oracle().check_output(entry.index, output)
             {
                 self.differs(FailureKind::Apply, &difference);
             }
@@ -189,9 +245,9 @@ impl<S: Checkable> Observed<S> {
 
     fn note_durable(&self) {
         if let Some(storage) = self.machine.storage().filter(|_| self.process.is_alive()) {
-            let command = self.oracle.lock().last_command(storage.durable);
+            let command = self.oracle().last_command(storage.durable);
             let mut record = self.process.record.lock();
-            let durable = record.durable.entry(self.process.host).or_default();
+            let durable = record.durable.entry(self.replica()).or_default();
             *durable = command.max(*durable);
         }
     }
@@ -203,7 +259,7 @@ impl<S: Checkable> DynMachine for Observed<S> {
     }
 
     fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
-        if let Err(error) = catching(|| self.oracle.lock().advance(run).map_err(MachineError::user)) {
+        if let Err(error) = catching(|| self.oracle().advance(run).map_err(MachineError::user)) {
             self.process.record.lock().fail(FailureKind::Error, format!("apply failed on the reference: {error}"));
             return Err(error);
         }
@@ -260,7 +316,7 @@ impl<S: Checkable> DynMachine for Observed<S> {
 
     fn recover_until(&mut self, input: &mut dyn io::Read, stop: &StopSignal) -> Result<(), MachineError> {
         // An interrupted recovery may leave the storage empty.
-        self.process.record.lock().durable.remove(&self.process.host);
+        self.process.record.lock().durable.remove(&self.replica());
         self.process.maybe_crash(OTHER_CRASH_PERMILLE);
         self.process.stream("recover", (input, stop), |input| self.machine.recover_until(input, stop))
     }
@@ -273,7 +329,7 @@ impl<S: Checkable> DynMachine for Observed<S> {
         self.machine.recovered_at(index, last_command);
         let mut record = self.process.record.lock();
         record.report.recoveries += 1;
-        record.note(self.process.host, format_args!("recovers from a snapshot at index {index}"));
+        record.note(self.process.host, format_args!("recovers from a snapshot at index {index}{}", self.of_group()));
         drop(record);
         self.origin =
             format!("\nit recovered from a snapshot at index {index}, so save or recover may also have lost state");
@@ -282,11 +338,32 @@ impl<S: Checkable> DynMachine for Observed<S> {
     }
 
     fn check_split(&self, split: &Split) -> Result<(), SplitRefusal> {
-        self.machine.check_split(split)
+        let (checked, index) = (self.machine.check_split(split), split.index());
+        match catching(|| self.references.lock().split(self.group, split)) {
+            Ok(is_accepted) if is_accepted == checked.is_ok() => {}
+            Ok(_) => {
+                let difference = format!("at index {index}, check_split returned {checked:?}, unlike the reference");
+                self.differs(FailureKind::Apply, &difference);
+                // The child has no reference.
+                return Err(SplitRefusal::rejected("the replica has diverged"));
+            }
+            Err(error) => {
+                self.process
+                    .record
+                    .lock()
+                    .fail(FailureKind::Error, format!("a split failed on the reference: {error}"));
+                return Err(SplitRefusal::rejected("the reference has failed"));
+            }
+        }
+        let verdict = if checked.is_ok() { "accepts" } else { "refuses" };
+        let event = format!("{verdict} the split of group {} at index {index}{}", split.child(), self.of_group());
+        self.process.record.lock().note(self.process.host, event);
+        checked
     }
 
     fn split_in_place(&mut self, split: &Split) -> Result<longboat_rsm::SplitMethod, MachineError> {
-        self.machine.split_in_place(split)
+        self.process.maybe_crash(OTHER_CRASH_PERMILLE);
+        self.process.call("split_in_place", || self.machine.split_in_place(split))
     }
 
     fn forget_refusals(&mut self, through: Index) -> Result<(), MachineError> {
@@ -294,11 +371,12 @@ impl<S: Checkable> DynMachine for Observed<S> {
     }
 
     fn save_split(&self, split: &Split, out: &mut dyn io::Write) -> Result<(), MachineError> {
-        self.machine.save_split(split, out)
+        self.process.stream("save_split", (out, &StopSignal::default()), |out| self.machine.save_split(split, out))
     }
 
     fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
-        self.machine.apply_split(split)
+        self.process.maybe_crash(OTHER_CRASH_PERMILLE);
+        self.process.call("apply_split", || self.machine.apply_split(split))
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -309,9 +387,9 @@ impl<S: Checkable> DynMachine for Observed<S> {
         self.process.maybe_crash(OTHER_CRASH_PERMILLE);
         let index = self.process.call("open", || self.machine.open(stop))?;
         let mut record = self.process.record.lock();
-        let durable = record.durable.get(&self.process.host).copied().unwrap_or_default();
+        let durable = record.durable.get(&self.replica()).copied().unwrap_or_default();
         record.report.reopens += u64::from(!index.is_zero());
-        record.note(self.process.host, format_args!("opens its storage at index {index}"));
+        record.note(self.process.host, format_args!("opens its storage at index {index}{}", self.of_group()));
         drop(record);
         if !index.is_zero() {
             self.origin = format!("\nit opened its storage at index {index}, so the storage may also have lost state");
@@ -320,7 +398,7 @@ impl<S: Checkable> DynMachine for Observed<S> {
             let claim = "was reported durable by sync, recover or durable_applied";
             self.process
                 .fail(FailureKind::Open, format_args!("open returned index {index}, but index {durable} {claim}"));
-        } else if index > self.oracle.lock().applied() {
+        } else if index > self.oracle().applied() {
             self.process.fail(FailureKind::Open, format_args!("open returned index {index}, which was never applied"));
         }
         self.check_state(index, FailureKind::Open);
@@ -340,6 +418,14 @@ impl<S: Checkable> DynMachine for Observed<S> {
 
     fn durable_command(&self) -> Option<Index> {
         self.machine.durable_command()
+    }
+
+    fn sessions(&self) -> Vec<u8> {
+        self.machine.sessions()
+    }
+
+    fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
+        self.machine.restore_sessions(bytes)
     }
 
     fn cursors(&self) -> Option<longboat_rsm::cursor::Cursors> {

@@ -6,7 +6,8 @@ use super::{Checkable, QueryGenerator};
 use crate::testing::Random;
 use crate::testing::batch::seal;
 use longboat_raft::{EntryKind, Index, Run, RunBuilder};
-use longboat_rsm::{Codec, DynMachine, MachineError, Payload, Pending, Reads, RequestError, StopSignal};
+use longboat_rsm::{Codec, DynMachine, MachineError, MachineKind, Payload, Pending, Reads, RequestError};
+use longboat_rsm::{RecoveredFiles, Split, SplitMethod, StopSignal, WitnessMachine};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
@@ -22,8 +23,13 @@ pub(super) struct Oracle<S: Checkable> {
     seed: u64,
     /// The payload and output of each command.
     commands: BTreeMap<Index, (Vec<u8>, S::Output)>,
-    /// The state at index zero and after each command.
+    /// The state at index zero, and after each command and split.
     states: BTreeMap<Index, State<S>>,
+    /// The first commands, which only set the group up.
+    setup: u64,
+    /// The index of the last such command or split.
+    baseline: Index,
+    has_effect: bool,
 }
 
 /// All that can be seen of a state from outside.
@@ -33,14 +39,18 @@ struct State<S: Checkable> {
 }
 
 impl<S: Checkable> Oracle<S> {
-    pub(super) fn new(reference: S, query: QueryGenerator<S>, seed: u64) -> Result<Self, MachineError> {
-        let mut reference = reference.into_dyn();
+    pub(super) fn new(
+        mut reference: Box<dyn DynMachine>,
+        query: QueryGenerator<S>,
+        seed: u64,
+        setup: u64,
+    ) -> Result<Self, MachineError> {
         let stored = reference.open(&StopSignal::default())?;
         if !stored.is_zero() {
             return Err(MachineError::user(format!("new storage is at index {stored}; keep it in the given Storage")));
         }
-        let (commands, states) = (BTreeMap::new(), BTreeMap::new());
-        let mut oracle = Self { reference, applied: Index::ZERO, query, seed, commands, states };
+        let (applied, commands, states, baseline, has_effect) = Default::default();
+        let mut oracle = Self { reference, applied, query, seed, commands, states, setup, baseline, has_effect };
         oracle.states.insert(Index::ZERO, oracle.observe(&*oracle.reference, Index::ZERO, QUERIES));
         Ok(oracle)
     }
@@ -54,9 +64,14 @@ impl<S: Checkable> Oracle<S> {
         self.commands.len() as u64
     }
 
-    /// The index of the last command at or before `index`, or zero.
+    /// Whether a command has made a difference that can be seen.
+    pub(super) fn has_effect(&self) -> bool {
+        self.has_effect
+    }
+
+    /// The index of the last command or split at or before `index`, or zero.
     pub(super) fn last_command(&self, index: Index) -> Index {
-        self.commands.range(..=index).next_back().map_or(Index::ZERO, |(index, _)| *index)
+        self.states.range(..=index).next_back().map_or(Index::ZERO, |(index, _)| *index)
     }
 
     /// Applies the entries of a committed run that the reference has not seen.
@@ -80,9 +95,65 @@ impl<S: Checkable> Oracle<S> {
                 let output = output.wait().map_err(|error| format!("index {}: {error}", entry.index))?;
                 self.commands.insert(entry.index, (entry.payload.to_vec(), output));
                 self.states.insert(entry.index, self.observe(&*self.reference, entry.index, QUERIES));
+                if self.command_count() <= self.setup {
+                    self.baseline = entry.index;
+                } else if !self.has_effect {
+                    self.has_effect = self.differs_from_baseline();
+                }
             }
         }
         Ok(())
+    }
+
+    /// The hash decides if there is one: refusals may have different outputs too.
+    fn differs_from_baseline(&self) -> bool {
+        let (before, now) = (&self.states[&self.baseline], self.observe(&*self.reference, self.baseline, QUERIES));
+        if before.hash.is_some() {
+            return now.hash != before.hash;
+        }
+        let mut outputs = self.commands.range(self.baseline.next()..).map(|(_, (_, output))| output);
+        let (first, last) = (outputs.next(), outputs.next_back());
+        now.answers.iter().flatten().ne(before.answers.iter().flatten()) || last.is_some_and(|last| Some(last) != first)
+    }
+
+    pub(super) fn accepts(&self, split: &Split) -> bool {
+        self.reference.check_split(split).is_ok()
+    }
+
+    /// Applies an accepted split as the engine does, and returns `child` with its part. `rebuild` creates it anew.
+    pub(super) fn split(
+        &mut self,
+        split: &Split,
+        mut child: Self,
+        rebuild: impl FnOnce() -> Result<Box<dyn DynMachine>, MachineError>,
+    ) -> Result<Self, MachineError> {
+        let (index, is_on_disk) = (split.index(), self.reference.kind() == MachineKind::OnDisk);
+        if is_on_disk && self.reference.split_in_place(split)? == SplitMethod::InPlace {
+            // Its storage was opened before it had a state.
+            child.reference = Box::new(WitnessMachine);
+            child.reference = rebuild()?;
+            let stored = child.reference.open(&StopSignal::default())?;
+            if stored != index {
+                return Err(MachineError::user(format!(
+                    "the child opens at index {stored}; store the split's, {index}"
+                )));
+            }
+        } else {
+            let mut state = Vec::new();
+            self.reference.save_split(split, &mut state)?;
+            child.reference.recover(&mut &state[..])?;
+            child.reference.recover_files(&RecoveredFiles::default())?;
+            child.reference.recovered_at(index, index);
+            self.reference.apply_split(split)?;
+        }
+        let mut entry = RunBuilder::new();
+        entry.push(EntryKind::Empty, 0, &[]);
+        self.reference.apply_run(&seal(entry, index), None)?;
+        for oracle in [self, &mut child] {
+            (oracle.applied, oracle.baseline) = (index, index);
+            oracle.states.insert(index, oracle.observe(&*oracle.reference, index, QUERIES));
+        }
+        Ok(child)
     }
 
     /// Describes how a replica's output for the command at `index` differs, if it does.

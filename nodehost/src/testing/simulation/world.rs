@@ -1,26 +1,24 @@
 //! Runs one seed: the workload, the faults and the passage of time.
 
 use super::host::{SimClock, SimHost};
-use super::observed::{Observed, Process, Record, catching};
-use super::oracle::Oracle;
-use super::{Checkable, Failure, FailureKind, Report, Simulation};
+use super::observed::{ObservedFactory, Observer, Process, Record, catching};
+use super::references::{FIRST_GROUP, References};
+use super::{Checkable, Failure, FailureKind, Machines, Report, Simulation};
 use crate::GroupConfig;
 use crate::group::members::member;
 use crate::testing::{Random, Storage};
-use longboat_engine::{GroupShared, SnapshotOptions};
+use longboat_engine::{GroupShared, SnapshotOptions, Start};
 use longboat_io::Clock;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
 use longboat_raft::{GroupId, HostId, Membership, ProposeOptions, ReplicaId, Rng};
 use longboat_rsm::{MachineError, RequestError};
 use longboat_transport::InProcessHub;
 use parking_lot::Mutex;
-use std::any::TypeId;
 use std::error::Error;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-const GROUP: GroupId = GroupId(1);
 const HOSTS: [HostId; 3] = [HostId(1), HostId(2), HostId(3)];
 /// The simulated time between two rounds of a host.
 const TICK_MS: u64 = 2;
@@ -30,11 +28,23 @@ const STALL_MS: u64 = 60_000;
 const PROPOSAL_PERMILLE: u32 = 150;
 /// The chance of a crash or partition in a tick, in thousandths.
 const FAULT_PERMILLE: u32 = 8;
+/// The chance of a proposed split in a tick, in thousandths.
+const SPLIT_PERMILLE: u32 = 10;
+/// With more groups, few commands would reach the one that has their keys.
+const GROUPS_MAX: usize = 5;
+const SPLIT_TIMEOUT: Duration = Duration::from_millis(400);
 /// The commands applied after the last restart, to expose lost state that queries do not show.
 const FINAL_COMMANDS: u64 = 20;
 
+/// The result of a seed that has passed.
+pub(super) struct Outcome {
+    pub(super) report: Report,
+    /// Whether a command has changed a state machine.
+    pub(super) has_effect: bool,
+}
+
 /// Runs `seed`, and adds what it did to `report`.
-pub(super) fn run<S: Checkable>(simulation: &Simulation<S>, seed: u64, report: Report) -> Result<Report, Failure> {
+pub(super) fn run<S: Checkable>(simulation: &Simulation<S>, seed: u64, report: Report) -> Result<Outcome, Failure> {
     let record = Arc::new(Mutex::new(Record::default()));
     record.lock().report = report;
     let outcome = catching(|| {
@@ -44,12 +54,12 @@ pub(super) fn run<S: Checkable>(simulation: &Simulation<S>, seed: u64, report: R
         outcome
     });
     let mut record = record.lock();
-    if let Err(error) = outcome {
+    if let Err(error) = &outcome {
         record.fail(FailureKind::Error, error.to_string());
     }
     match record.failure.take() {
         Some((kind, message)) => Err(Failure { seed, kind, message, events: record.events.drain(..).collect() }),
-        None => Ok(record.report),
+        None => Ok(Outcome { report: record.report, has_effect: matches!(outcome, Ok(Some(true))) }),
     }
 }
 
@@ -64,7 +74,7 @@ enum Crash {
 }
 
 struct Node {
-    running: Option<(SimHost, Arc<GroupShared>)>,
+    running: Option<SimHost>,
     restart_at_ms: u64,
     storage: Storage,
 }
@@ -83,7 +93,9 @@ struct World<'a, S: Checkable> {
     /// The chance that a background job runs in a tick, in thousandths. Slow saves overlap with many batches.
     job_permille: u32,
     record: Arc<Mutex<Record>>,
-    oracle: Arc<Mutex<Oracle<S>>>,
+    references: Arc<Mutex<References<S>>>,
+    /// The ID of the last child that was proposed.
+    last_child: GroupId,
     /// Dropped after the reference, which uses it.
     _reference_storage: Storage,
 }
@@ -91,13 +103,14 @@ struct World<'a, S: Checkable> {
 impl<'a, S: Checkable> World<'a, S> {
     fn new(simulation: &'a Simulation<S>, seed: u64, record: Arc<Mutex<Record>>) -> Result<Self, MachineError> {
         let mut rng = Rng::new(seed);
-        let mut storage = |host| Storage::new(host, GROUP, SimDisk::new(rng.next(), SimDiskConfig::default()));
+        let mut storage = |host| Storage::new(host, FIRST_GROUP, SimDisk::new(rng.next(), SimDiskConfig::default()));
         let nodes = HOSTS.map(|host| Node { running: None, restart_at_ms: 0, storage: storage(host) }).into();
         let reference_storage = storage(HostId::ZERO);
-        let oracle = Oracle::new((simulation.machine)(&reference_storage), Arc::clone(&simulation.query), rng.next())
+        let (query, setup) = (Arc::clone(&simulation.query), simulation.first_command.is_some().into());
+        let references = (simulation.machines)(&reference_storage)
+            .and_then(|machines| References::new(machines, query, rng.next(), setup))
             .map_err(|error| MachineError::user(format!("open failed on the reference: {error}")))?;
         let config = GroupConfig {
-            group: GROUP,
             election_timeout_ms: 50,
             heartbeat_interval_ms: 10,
             snapshot_entries: rng.between(5, 40),
@@ -117,13 +130,14 @@ impl<'a, S: Checkable> World<'a, S> {
             nodes,
             config,
             record,
-            oracle: Arc::new(Mutex::new(oracle)),
+            references: Arc::new(Mutex::new(references)),
+            last_child: FIRST_GROUP,
             _reference_storage: reference_storage,
         })
     }
 
-    /// Returns `None` at the first failure, which is in the record.
-    fn run(&mut self) -> Option<()> {
+    /// Returns whether a command had an effect, or `None` at the first failure, which is in the record.
+    fn run(&mut self) -> Option<bool> {
         self.commit(self.simulation.commands, FAULT_PERMILLE)?;
         self.record.lock().crashes = None;
         self.nodes.iter().for_each(|node| node.storage.disk().clear_faults());
@@ -133,12 +147,13 @@ impl<'a, S: Checkable> World<'a, S> {
         (0..HOSTS.len()).for_each(|node| self.crash(node, Crash::PowerLoss));
         self.commit(FINAL_COMMANDS, 0)?;
         self.converge()?;
-        let commands = self.oracle.lock().command_count();
+        let references = self.references.lock();
         let report = &mut self.record.lock().report;
         report.seeds += 1;
-        report.commands += commands;
+        report.commands += references.command_count();
+        report.splits += references.applied().len() as u64 - 1;
         report.elapsed += Duration::from_millis(self.now_ms);
-        Some(())
+        Some(references.has_effect())
     }
 
     /// Releases the hosts. Errors of state machines that find their disk gone are not failures.
@@ -151,7 +166,7 @@ impl<'a, S: Checkable> World<'a, S> {
 
     /// Proposes until `count` more commands are committed.
     fn commit(&mut self, count: u64, fault_permille: u32) -> Option<()> {
-        let committed = |world: &Self| world.oracle.lock().command_count();
+        let committed = |world: &Self| world.references.lock().command_count();
         let target = committed(self) + count;
         while committed(self) < target {
             let before = committed(self);
@@ -162,6 +177,9 @@ impl<'a, S: Checkable> World<'a, S> {
                 if world.rng.chance(PROPOSAL_PERMILLE) {
                     world.propose();
                 }
+                if world.simulation.split.is_some() && fault_permille > 0 && world.rng.chance(SPLIT_PERMILLE) {
+                    world.propose_split();
+                }
                 committed(world) > before
             })?;
         }
@@ -170,27 +188,31 @@ impl<'a, S: Checkable> World<'a, S> {
 
     fn converge(&mut self) -> Option<()> {
         self.until("the replicas did not catch up", |world| {
-            let applied = world.oracle.lock().applied().0;
-            let is_current = |replica: &&Arc<GroupShared>| replica.published.applied().0 >= applied;
-            world.partition.is_none() && world.replicas().filter(is_current).count() == HOSTS.len()
+            let is_current = |(group, applied)| {
+                world.replicas(group).filter(|replica| replica.published.applied() >= applied).count() == HOSTS.len()
+            };
+            world.partition.is_none() && world.references.lock().applied().into_iter().all(is_current)
         })
     }
 
     fn snapshot_all(&mut self) -> Option<()> {
-        let applied = self.oracle.lock().applied().0;
+        let applied = self.references.lock().applied();
         self.until("the replicas did not save snapshots", |world| {
-            let is_due = |replica: &&Arc<GroupShared>| replica.published.snapshot().0 < applied;
-            for replica in world.replicas().filter(is_due) {
-                // Refused or ignored while another save is in progress.
-                let deadline = replica.deadline_after(Duration::from_millis(STALL_MS));
-                drop(replica.enqueue_snapshot(SnapshotOptions::default(), deadline));
+            let mut is_done = true;
+            for (group, applied) in &applied {
+                for replica in world.replicas(*group).filter(|replica| replica.published.snapshot() < *applied) {
+                    // Refused or ignored while another save is in progress.
+                    let deadline = replica.deadline_after(Duration::from_millis(STALL_MS));
+                    drop(replica.enqueue_snapshot(SnapshotOptions::default(), deadline));
+                    is_done = false;
+                }
             }
-            !world.replicas().any(|replica| is_due(&replica))
+            is_done
         })
     }
 
-    fn replicas(&self) -> impl Iterator<Item = &Arc<GroupShared>> {
-        self.nodes.iter().filter_map(|node| Some(&node.running.as_ref()?.1))
+    fn replicas(&self, group: GroupId) -> impl Iterator<Item = Arc<GroupShared>> {
+        self.nodes.iter().filter_map(move |node| node.running.as_ref()?.replica(group))
     }
 
     /// Lets time pass until `step` returns `true`.
@@ -219,9 +241,9 @@ impl<'a, S: Checkable> World<'a, S> {
             let disk = self.nodes[node].storage.disk().clone();
             disk.set_now(self.clock.now());
             let problem = match &mut self.nodes[node] {
-                Node { running: Some((host, replica)), .. } => {
+                Node { running: Some(host), .. } => {
                     host.run_round(self.clock.now(), &mut self.rng, self.job_permille, || disk.is_stopped());
-                    host.failure().or_else(|| replica.refusal().map(|error| error.to_string()))
+                    host.failure()
                 }
                 Node { restart_at_ms, .. } if *restart_at_ms > self.now_ms => None,
                 _ => self.start(node).err().map(|error| format!("cannot start: {error}")),
@@ -240,21 +262,47 @@ impl<'a, S: Checkable> World<'a, S> {
         let (id, storage) = (HOSTS[node], &self.nodes[node].storage);
         self.record.lock().note(id, "starts");
         let process = Process::new(id, storage.disk(), &self.record);
-        let machine = Observed::new((self.simulation.machine)(storage), process, Arc::clone(&self.oracle));
-        let host = SimHost::open(storage, &self.hub, &self.clock, self.rng.next())?;
-        let members = Membership::from_voters(HOSTS.map(|host| (ReplicaId(host.0), member(host))));
-        let config = GroupConfig { replica: ReplicaId(id.0), ..self.config.clone() };
-        let replica = host.start_replica(members, &config, (Box::new(machine), TypeId::of::<S>()))?;
-        self.nodes[node].running = Some((host, replica));
+        let observer = Observer { process, references: Arc::clone(&self.references), config: self.config.clone() };
+        let machines = (self.simulation.machines)(storage)?;
+        let mut host = SimHost::open(storage, &self.hub, &self.clock, self.rng.next())?;
+        let members = Arc::new(Membership::from_voters(HOSTS.map(|host| (ReplicaId(host.0), member(host)))));
+        let start = match self.simulation.first_command.clone() {
+            Some(command) => Start::Create(members, command),
+            None => Start::Bootstrap(members),
+        };
+        match machines {
+            Machines::One(machine) => host.start_replica(start, observer.wrap(machine, FIRST_GROUP)?)?,
+            Machines::Factory(factory) => {
+                host.start_managed(start, Arc::new(ObservedFactory(factory, observer)), &HOSTS)?
+            }
+        }
+        self.nodes[node].running = Some(host);
         Ok(())
+    }
+
+    /// A random group's replica on a random host, if it knows a leader.
+    fn any_replica(&mut self) -> Option<(&SimHost, Arc<GroupShared>)> {
+        let groups = Vec::from_iter(self.references.lock().applied().into_keys());
+        let host = self.nodes[self.rng.below(HOSTS.len() as u64) as usize].running.as_ref()?;
+        let group = if let [only] = groups[..] { only } else { *self.rng.pick(&groups) };
+        Some((host, host.replica(group).filter(|replica| replica.leader().is_some())?))
+    }
+
+    /// Its outcome is checked where it is applied.
+    fn propose_split(&mut self) {
+        let is_due = self.references.lock().applied().len() < GROUPS_MAX;
+        let Some(argument) = self.simulation.split.as_ref().filter(|_| is_due) else { return };
+        let Some((factory, parent)) = self.any_replica().and_then(|(host, it)| Some((host.factory()?, it))) else {
+            return;
+        };
+        self.last_child = GroupId(self.last_child.0 + 1);
+        let argument = argument(&mut self.commands);
+        drop(longboat_cluster::split::split(&parent, self.last_child, &factory, &argument, SPLIT_TIMEOUT));
     }
 
     /// Proposes a batch at any replica. Its results are checked where they are computed.
     fn propose(&mut self) {
-        let node = self.rng.below(HOSTS.len() as u64) as usize;
-        let Some((_, replica)) = self.nodes[node].running.as_ref().filter(|(_, r)| r.leader().is_some()) else {
-            return;
-        };
+        let Some((_, replica)) = self.any_replica() else { return };
         let count = *self.rng.pick(&[1, 1, 1, 2, 4, 8]);
         let commands: Vec<_> = (0..count).map(|_| (self.simulation.command)(&mut self.commands)).collect();
         let deadline = replica.deadline_after(Duration::from_millis(200));

@@ -1,0 +1,77 @@
+//! Runs a [`RangeMachine`] in the tools of [`longboat::testing`]. Requires the `testing` feature.
+//!
+//! Both keep the rows on a simulated disk, which loses or tears unsynced writes when its host crashes.
+
+use crate::codec::{Blob, try_encode};
+use crate::host::{RangeStore, factory};
+use crate::machine::message::{Entry, Operation, Query};
+use crate::machine::{Limits, RangeMachine, Replica, Space, engine_name};
+use crate::store::logged::LoggedStore;
+use crate::store::pairing::pair;
+use crate::store::{Storage, Store};
+use longboat::testing::{self, Cluster, ClusterError, Random, Simulation};
+use longboat::{Machine, OnDisk, Postcard, StoreId};
+use std::fmt::Debug;
+use std::io;
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock, Weak};
+
+const SPACE: &str = "simulated";
+
+/// Returns a simulation of `M`, through crashes, power losses, partitions, snapshots and splits. It finds a machine that
+/// is not deterministic, that panics, or whose commands never change a row.
+///
+/// Ranges split at the keys of generated commands, so draw those from a small set.
+///
+/// # Panics
+/// A run fails if a generated value cannot be encoded.
+///
+/// # Examples
+/// ```
+/// use longboat_ranges::{Kv, KvCommand, testing};
+///
+/// let put = |key: u64, value: u64| KvCommand::Put { key: vec![key as u8], value: vec![value as u8] };
+/// testing::simulation::<Kv>(move |random| put(random.below(20), random.below(9)), |random| vec![random.below(20) as u8])
+///     .seeds(0..2)
+///     .run();
+/// ```
+pub fn simulation<M: RangeMachine<Command: Debug>>(
+    command: impl Fn(&mut Random) -> M::Command + 'static,
+    query: impl Fn(&mut Random) -> M::Query + Send + Sync + 'static,
+) -> Simulation<impl Machine<Command: Debug, Output: Debug + PartialEq, Query: Debug, Answer: Debug + PartialEq>> {
+    let build = |disk: &testing::Storage| {
+        let store: Arc<dyn Store> = Arc::new(open(disk)()?);
+        let opening = pair(&*store, StoreId::default(), None)?;
+        let storage = Arc::new(Storage::open(store, opening, |_| true)?);
+        // The simulation decides when to split and to compact.
+        let limits = Limits { split_bytes: u32::MAX.into(), log_bytes: u64::MAX };
+        let space = Arc::new(Space::new(SPACE, limits, storage, Weak::new()));
+        Ok(factory::<M>(&engine_name(SPACE), Arc::new(OnceLock::from(space))))
+    };
+    let (command, entry) = (Rc::new(command), |operation| Entry::new(&operation).expect("a generated command"));
+    let boundary = {
+        let command = Rc::clone(&command);
+        move |random: &mut Random| M::partition(M::command_span(&command(random)).start()).to_vec()
+    };
+    Simulation::<OnDisk<Replica<M>>>::with_factory(
+        build,
+        move |random| entry(Operation::Write(command(random))),
+        move |random| Postcard(Query::Lookup(Blob(try_encode(&query(random)).expect("a generated query")))),
+    )
+    .first_command(&entry(Operation::Create))
+    .splits(boundary)
+}
+
+/// Starts 1 to 16 real hosts in this process, each with `store`. Create a key space through [`Cluster::host`].
+///
+/// # Errors
+/// Fails if a host cannot open.
+pub fn cluster(hosts: u64, store: RangeStore) -> Result<Cluster<impl Machine>, ClusterError> {
+    Cluster::<OnDisk<Replica<crate::Kv>>>::builder(hosts)
+        .start_hosts(move |disk, builder| builder.extension(store.clone().on(open(disk))))
+}
+
+fn open(disk: &testing::Storage) -> impl Fn() -> io::Result<LoggedStore> + Send + Sync + use<> {
+    let (files, dir) = (disk.file_system(), disk.simulated_dir());
+    move || LoggedStore::open(&*files, dir)
+}
