@@ -135,7 +135,7 @@ pub(crate) fn report(
     let may_lack_writes = manifest.groups.iter().any(|group| group.stale) || !manifest.unreachable.is_empty();
     let is_fixable =
         manifest.skipped.iter().any(|group| !group.cause.needs_other_host()) || (may_lack_writes && !allow_stale);
-    let ok = !is_fixable && (allow_partial || manifest.skipped.is_empty());
+    let ok = !is_fixable && (allow_partial || (manifest.skipped.is_empty() && manifest.ownership_faults.is_empty()));
     warn_of_gaps(&manifest);
     for host in silent.iter().filter(|host| !manifest.unreachable.contains(host)) {
         text::note(match manifest.cluster {
@@ -170,7 +170,8 @@ fn verify(Verify { target: Target { dir, json }, allow_partial }: &Verify) -> Ou
     warn_of_gaps(&manifest);
     corrupt.iter().for_each(|(_, error)| text::note(format_args!("longboat: {error}")));
     // A host's backup is not meant to hold the groups of other hosts.
-    let lacks_groups = manifest.cluster.is_some() && !(manifest.skipped.is_empty() && manifest.unreachable.is_empty());
+    let lacks_groups = manifest.cluster.is_some()
+        && !(manifest.skipped.is_empty() && manifest.unreachable.is_empty() && manifest.ownership_faults.is_empty());
     let ok = corrupt.is_empty() && (*allow_partial || !lacks_groups);
     if lacks_groups && !allow_partial {
         text::note(format_args!(
@@ -218,6 +219,7 @@ fn warn_of_skipped(groups: &[SkippedGroup]) {
 /// Names each group that the backup lacks or holds without a read barrier, and each host that may have more.
 fn warn_of_gaps(manifest: &BackupManifest) {
     warn_of_skipped(&manifest.skipped);
+    manifest.ownership_faults.iter().for_each(|fault| text::note(format_args!("warning: in the backup, {fault}")));
     for host in &manifest.unreachable {
         text::note(format_args!(
             "warning: host {host} did not list its groups, and may have some that the backup lacks"
@@ -265,6 +267,7 @@ fn fields(dir: &Path, manifest: &BackupManifest, ok: bool) -> Value {
         "bytes": manifest.bytes(),
         "skipped": manifest.skipped,
         "unreachable": manifest.unreachable,
+        "ownership_faults": manifest.ownership_faults,
         "stale": stale.collect::<Vec<_>>(),
     })
 }

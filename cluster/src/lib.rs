@@ -16,6 +16,7 @@
 //! - [`planner`], [`rebalance`]: decide where replicas belong, and move them there.
 //! - [`restart`]: whether a host can stop, and whether it has all its replicas again.
 //! - [`view`]: the health, hosts and groups of the whole cluster.
+//! - [`ownership`]: which group owns which keys.
 //! - [`recovery`]: brings back groups that have lost their quorum.
 //! - [`restore`]: brings back groups from a backup, and checks those that were restored offline.
 #![forbid(unsafe_code)]
@@ -29,6 +30,7 @@ mod error;
 mod handle;
 mod locate;
 mod node;
+pub mod ownership;
 mod pending;
 pub mod placement;
 pub mod planner;

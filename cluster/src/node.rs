@@ -65,6 +65,7 @@ impl Node {
         });
         crate::view::serve(&node);
         crate::handle::verify::serve(&node);
+        crate::ownership::serve(&node);
         crate::recovery::serve(&node);
         crate::restore::serve(&node);
         node

@@ -10,6 +10,7 @@ mod groups;
 pub(crate) mod health;
 pub(crate) mod hosts;
 mod init;
+mod ranges;
 mod recover;
 mod replace;
 mod restore;
@@ -59,6 +60,8 @@ subcommands! {
     Hosts(hosts::Hosts),
     /// Create the catalog, and record the existing groups in it. Repeating this is harmless.
     Init(init::Init),
+    /// List the ranges of keys, with their sizes and leaders; fail if a key has no owner, or two.
+    Ranges(ranges::Ranges),
     /// Give a host's ID to a new machine at a new address, and rebuild its replicas there. Start the machine first.
     Replace(replace::Replace),
     /// Bring back gone or deleted groups from a cluster backup, while the others serve.

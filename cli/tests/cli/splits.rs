@@ -1,6 +1,6 @@
 //! `longboat snapshot` on groups that have split.
 
-use crate::{longboat, said};
+use crate::{longboat, run, said};
 use longboat::*;
 use serde_json::{Value, json};
 use testkit::*;
@@ -28,4 +28,56 @@ fn an_export_shows_its_lineage_and_warns_of_later_splits() {
     assert_eq!((links(&parent), links(&child)), (json!([null, [2], [3]]), json!([1, [], []])));
     let text = said(&longboat(&["inspect", parent["dir"].as_str().unwrap()]));
     assert!(text.contains("group 2, split at index"), "{text}");
+}
+
+/// Reports that it has the keys before a zero byte.
+struct FirstRange(RangeDescriptor);
+
+impl StateMachine for FirstRange {
+    type Command = ();
+    type Output = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: Index, (): ()) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn lookup(&self, (): ()) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn save(&self, _: &mut dyn std::io::Write) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn recover(&mut self, _: &mut dyn std::io::Read) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn range_descriptor(&self) -> Option<&RangeDescriptor> {
+        Some(&self.0)
+    }
+}
+
+#[test]
+fn cluster_ranges_lists_spans_and_fails_at_a_gap() {
+    let hosts = Hosts::start(1, |setup| {
+        let build = |_, _| Ok(FirstRange(RangeDescriptor::new("keys", Vec::new(), Some(vec![0]), 1)));
+        setup.factories.push(Factory::new("first", build));
+        setup.options.admin.enabled = true;
+    });
+    hosts.create(GroupId(5), "first", &[1]).unwrap();
+    hosts.group::<FirstRange>(1, GroupId(5)).propose((), TIMEOUT).unwrap().wait().unwrap();
+    hosts[1].cluster().report_size(GroupId(5), 1234);
+    let ranges =
+        |flag| run(&["cluster", "ranges", "--timeout=30s", flag, "--data-dir", hosts.dir(1).to_str().unwrap()]);
+
+    let text = ranges("--space=keys");
+    assert_eq!(text.status.code(), Some(1));
+    assert_has(&said(&text).split_whitespace().collect::<Vec<_>>().join(" "), r#"keys "" "\x00" 5 1234 1 1"#);
+    assert_has(&said(&text), r#"no group owns the keys "\x00".. of "keys""#);
+    let listed: Value = serde_json::from_slice(&ranges("--json").stdout).unwrap();
+    assert_eq!((&listed["ranges"][0]["end"], &listed["ranges"][0]["leader"]), (&json!("\\x00"), &json!(1)));
+    assert!(ranges("--space=other").status.success());
 }

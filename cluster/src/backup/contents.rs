@@ -6,7 +6,9 @@
 
 use super::directory::{BackupDir, ExportName};
 use super::{BackupGroup, BackupManifest};
+use crate::ownership::{OwnershipFault, ownership_faults};
 use longboat_raft::{GroupId, Membership};
+use longboat_rsm::RangeDescriptor;
 use longboat_rsm::lineage::{Lineage, SplitChild};
 use longboat_rsm::snapshot::SnapshotError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,12 +20,13 @@ pub(super) struct Export {
     pub(super) children: Vec<SplitChild>,
     pub(super) lineage: Lineage,
     pub(super) members: Membership,
+    descriptor: Option<RangeDescriptor>,
 }
 
 impl Export {
     pub(super) fn read(dir: &BackupDir, name: ExportName) -> Result<Self, SnapshotError> {
         let ((entry, members), lineage) = (dir.describe(name)?, dir.lineage(name)?);
-        Ok(Self { entry, children: lineage.children().to_vec(), lineage, members })
+        Ok(Self { entry, children: lineage.children().to_vec(), lineage, members, descriptor: dir.descriptor(name)? })
     }
 
     pub(super) fn parent(&self) -> Option<GroupId> {
@@ -68,6 +71,11 @@ impl Contents {
 
     pub(super) fn exports(&self) -> impl Iterator<Item = &Export> {
         self.exports.values()
+    }
+
+    /// The keys that no export holds, or two do.
+    pub(super) fn ownership_faults(&self) -> Vec<OwnershipFault> {
+        ownership_faults(self.exports.iter().filter_map(|(group, export)| Some((*group, export.descriptor.as_ref()?))))
     }
 
     /// The known groups that have no export.

@@ -167,6 +167,7 @@ impl BackupSource {
             groups: Vec::new(),
             skipped: Vec::new(),
             unreachable: Vec::new(),
+            ownership_faults: Vec::new(),
             lineage: self.host.finalized_level() >= LINEAGE_LEVEL,
             cluster: cluster.map(|cluster| cluster.manifest(Vec::new())),
         };
@@ -520,6 +521,10 @@ impl Attempt<'_, '_> {
             }
         }
         skipped.sort_unstable_by_key(|skipped| skipped.group);
+        // A skipped group explains a gap, and a host's backup has only some groups.
+        let mut faults = if self.cluster.is_some() { self.contents.ownership_faults() } else { Vec::new() };
+        faults.retain(|fault| skipped.is_empty() || !fault.owners.is_empty());
+        faults.truncate(crate::ownership::FAULTS_MAX);
         // A closing host may have listed only some of its groups.
         check_running(&self.source.host)?;
         let manifest = BackupManifest {
@@ -527,6 +532,7 @@ impl Attempt<'_, '_> {
             groups: self.contents.entries().collect(),
             skipped,
             unreachable: self.unreachable(survey),
+            ownership_faults: faults.iter().map(|fault| super::envelope::printable(&fault.to_string())).collect(),
             cluster: self.cluster.as_ref().map(|cluster| self.cluster_manifest(cluster, survey)),
             ..self.manifest
         };

@@ -203,6 +203,11 @@ impl BackupDir {
         export_lineage(&self.disk, &self.export(name))
     }
 
+    /// The keys that an export holds, if its state machine reports them.
+    pub fn descriptor(&self, name: ExportName) -> Result<Option<longboat_rsm::RangeDescriptor>, SnapshotError> {
+        longboat_rsm::snapshot::export_descriptor(&self.disk, &self.export(name))
+    }
+
     /// Opens an export, and checks by its header and footer that it is the one in the manifest.
     pub fn open(&self, listed: &BackupGroup) -> Result<SnapshotReader, BackupError> {
         match self.open_named(listed.name()) {

@@ -72,6 +72,11 @@ pub enum BackupError {
         list(.0.iter())
     )]
     Unreachable(Vec<HostId>),
+    /// By the exports' descriptors, these keys would have two owners. Or they would have none, and `allow_partial` is not set.
+    #[error(
+        "in the backup, {0}; restore other groups or another backup, or allow a partial restore if no group owns them"
+    )]
+    KeyOwnership(String),
     /// These parents would be as they were before a split, beside its child. Each pair is a parent and its child.
     #[error(
         "{}, but the parent would continue from before that, so both would own the same keys; restore both from one \

@@ -38,6 +38,9 @@ pub struct BackupManifest {
     /// The hosts that did not list their groups, if they could have some that no other host knows. Sorted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<HostId>,
+    /// Descriptions of the keys that no export of a cluster's backup holds, or that two hold.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ownership_faults: Vec<String>,
     /// Whether the backup began at feature level 2, so that snapshots name the child of every later split.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[doc(hidden)]
@@ -193,7 +196,7 @@ impl SkippedGroup {
 impl BackupManifest {
     /// Returns whether the backup is finished and holds every group of the cluster, each with a read barrier.
     pub fn is_complete(&self) -> bool {
-        self.is_final() && self.skipped.is_empty()
+        self.is_final() && self.skipped.is_empty() && self.ownership_faults.is_empty()
     }
 
     /// Returns the total size of the snapshot files.
@@ -252,6 +255,9 @@ impl BackupManifest {
         }
         if !self.groups.is_sorted_by_key(|g| g.group) || !self.skipped.is_sorted_by_key(|g| g.group) {
             return Err("the groups are not sorted".to_owned());
+        }
+        if self.ownership_faults.iter().any(|fault| *fault != printable(fault)) {
+            return Err("an ownership fault is too long, or has control characters".to_owned());
         }
         if !self.unreachable.is_sorted_by(|a, b| a < b) {
             return Err("the hosts are not sorted".to_owned());

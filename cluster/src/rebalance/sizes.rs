@@ -16,6 +16,12 @@ const PAGE_SIZES: usize = 4096;
 #[derive(Default)]
 pub(crate) struct Sizes(Mutex<BTreeMap<GroupId, u64>>);
 
+impl Sizes {
+    pub(crate) fn of(&self, group: GroupId) -> Option<u64> {
+        self.0.lock().get(&group).copied()
+    }
+}
+
 impl Cluster {
     /// Tells the [planner](crate::planner) how large a group is, so that it evens out sizes instead of replica counts.
     ///

@@ -62,13 +62,19 @@ named_enum! {
         TlsFiles = "tls_files",
         /// The TLS certificates of hosts expire within 14 days.
         CertificateExpiry = "certificate_expiry",
+        /// Keys of a key space have no owner, or two. See [`Cluster::ranges`](crate::Cluster::ranges).
+        KeyOwnership = "key_ownership",
     }
 }
 
 impl FindingKind {
     /// Whether findings of this kind make the cluster unhealthy.
     pub fn severity(self) -> Severity {
-        if self < Self::StaleReplica || self == Self::Timeline { Severity::Error } else { Severity::Warning }
+        if self < Self::StaleReplica || matches!(self, Self::Timeline | Self::KeyOwnership) {
+            Severity::Error
+        } else {
+            Severity::Warning
+        }
     }
 }
 

@@ -14,6 +14,7 @@ mod host_findings;
 #[doc(hidden)]
 pub mod host_warnings;
 mod link_faults;
+mod ownership;
 mod report;
 mod sources;
 mod survey;
@@ -101,13 +102,15 @@ impl Cluster {
         let node = Arc::clone(&self.node);
         let controller = node.catalog_record().map(|_| self.controller_status(timeout.min(survey::TIMEOUT_MAX)));
         let warnings = host_warnings::findings(&node, timeout.min(survey::TIMEOUT_MAX));
+        let ranges = self.ranges(timeout);
         self.node.run(async move {
             let survey = Survey::take(&node, timeout).await?;
             let controller = match controller {
                 Some(status) => status.await.ok(),
                 None => None,
             };
-            let mut health = Health::of(&survey, controller).await.with_timeline(node.host().timeline_status());
+            let health = Health::of(&survey, controller).await.with_ownership(ranges.await?.faults);
+            let mut health = health.with_timeline(node.host().timeline_status());
             link_faults::explain(node.host(), &mut health);
             health.findings.extend(warnings.await?);
             Ok(health)

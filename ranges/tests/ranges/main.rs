@@ -5,6 +5,7 @@ mod growth;
 mod kv;
 mod machines;
 mod operations;
+mod ownership;
 mod random;
 mod simulated;
 mod storage;

@@ -9,6 +9,7 @@ use super::BackupDir;
 use super::cluster::read_intact_record;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions};
 use crate::ops::import::{Planned, outlives_deletion};
+use longboat_cluster::ownership::ownership_faults;
 use longboat_cluster::restore::unchecked;
 use longboat_engine::{PeerFile, PlacementFile, Recoveries, stored_lineage};
 use longboat_logdb::{GroupState, LogReader};
@@ -45,7 +46,20 @@ impl Overlap<'_> {
             let predates = |link: &SplitParent| self.exports.get(&link.parent).is_some_and(|e| e.index < link.index);
             splits.extend(self.exported_lineage(export)?.parent().filter(predates).map(|link| (link.parent, group)));
         }
-        if splits.is_empty() { Ok(()) } else { Err(BackupError::SplitSinceBackup(splits)) }
+        if splits.is_empty() { self.check_descriptors() } else { Err(BackupError::SplitSinceBackup(splits)) }
+    }
+
+    /// Refuses exports that hold the same keys.
+    fn check_descriptors(&self) -> Result<(), BackupError> {
+        let mut ranges = Vec::new();
+        for (&group, export) in &self.exports {
+            let descriptor =
+                self.dir.descriptor(export.name()).map_err(|error| self.dir.unusable(export.name(), error))?;
+            ranges.extend(descriptor.map(|descriptor| (group, descriptor)));
+        }
+        let faults = ownership_faults(ranges.iter().map(|(group, descriptor)| (*group, descriptor)));
+        let overlap = faults.into_iter().find(|fault| !fault.owners.is_empty());
+        overlap.map_or(Ok(()), |fault| Err(BackupError::KeyOwnership(fault.to_string())))
     }
 
     pub(super) fn check(&self, allow_unknown_groups: bool) -> Result<(), BackupError> {
@@ -102,6 +116,7 @@ impl Overlap<'_> {
         if !splits.is_empty() {
             return Err(BackupError::SplitSinceBackup(Vec::from_iter(splits)));
         }
+        self.check_descriptors()?;
         if unknown.is_empty() || allow_unknown_groups { Ok(()) } else { Err(BackupError::UnknownGroups(unknown)) }
     }
 

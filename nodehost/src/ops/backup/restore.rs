@@ -187,6 +187,9 @@ fn select(
     if !allows_partial && !manifest.skipped.is_empty() {
         return Err(BackupError::Partial(manifest.skipped.clone()));
     }
+    if let Some(fault) = manifest.ownership_faults.first().filter(|_| !allows_partial) {
+        return Err(BackupError::KeyOwnership(fault.clone()));
+    }
     // Whoever asked for stale exports has accepted that hosts are lost.
     if !allows_partial && !manifest.unreachable.is_empty() && manifest.groups.iter().all(|export| !export.stale) {
         return Err(BackupError::Unreachable(manifest.unreachable.clone()));

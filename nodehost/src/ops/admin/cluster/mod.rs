@@ -6,6 +6,7 @@ mod backup;
 mod catalog;
 mod failure;
 mod progress;
+mod ranges;
 mod recovery;
 mod repair;
 mod restore;
@@ -33,6 +34,7 @@ pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Repl
         "health" => call.run(view::health),
         "hosts" => call.run(view::hosts),
         "init" => call.run(catalog::init),
+        "ranges" => call.run(ranges::ranges),
         "replace" => call.run(repair::replace),
         "restore" => call.run(restore::restore),
         "set" => call.run(repair::set),

@@ -1,0 +1,32 @@
+//! The `ranges` request.
+
+use super::super::request::Timeout;
+use super::{Failure, Reply};
+use crate::view::DEFAULT_TIMEOUT;
+use crate::{NodeHost, RangeMap, RangeView};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Selection {
+    space: Option<String>,
+    timeout_ms: Option<Timeout>,
+}
+
+/// Keys are ASCII with escapes, such as `\x00`.
+pub(super) fn ranges(host: &NodeHost, args: Selection, reply: &mut Reply) -> Result<Value, Failure> {
+    let timeout = args.timeout_ms.map_or(DEFAULT_TIMEOUT, Timeout::millis);
+    let RangeMap { ranges, faults, unreachable, .. } = reply.wait(host.cluster().ranges(timeout))?;
+    let is_selected = |space: &String| args.space.as_ref().is_none_or(|selected| selected == space);
+    let text = |key: &Vec<u8>| key.escape_ascii().to_string();
+    let row = |RangeView { group, descriptor, leader, hosts, size, .. }: &RangeView| {
+        json!({
+            "space": descriptor.space, "start": text(&descriptor.start), "end": descriptor.end.as_ref().map(text),
+            "generation": descriptor.generation, "group": group, "size": size, "leader": leader, "hosts": hosts,
+        })
+    };
+    reply.rows(&Vec::from_iter(ranges.iter().filter(|range| is_selected(&range.descriptor.space)).map(row)))?;
+    let faults = Vec::from_iter(faults.iter().filter(|fault| is_selected(&fault.space)).map(ToString::to_string));
+    Ok(json!({ "faults": faults, "unreachable": unreachable }))
+}
