@@ -172,7 +172,10 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
             let done = host.show(&json!({ "command": "finalize_upgrade" }), |out, done| {
                 let level =
                     done["finalized_level"].as_u64().map(|level| format!(" at level {level}")).unwrap_or_default();
-                out.line(format!("host {}: upgrade finalized{level}; the other hosts follow", cell(&done["host"])))
+                out.line(format!("host {}: upgrade finalized{level}; the other hosts follow", cell(&done["host"])))?;
+                let mut factories = done["factories"].as_object().into_iter().flatten();
+                factories
+                    .try_for_each(|(name, version)| out.line(format!("factory {name}: version {version} finalized")))
             })?;
             // A build that reports no level is older than any that does.
             if done["finalized_level"].as_u64().is_none_or(|level| level < u64::from(FEATURE_LEVEL)) {

@@ -15,6 +15,7 @@
 //! - [`controller`]: repairs and balances without an operator.
 //! - [`planner`], [`rebalance`]: decide where replicas belong, and move them there.
 //! - [`restart`]: whether a host can stop, and whether it has all its replicas again.
+//! - [`versions`]: finalizes the versions of the application's factories.
 //! - [`view`]: the health, hosts and groups of the whole cluster.
 //! - [`ownership`]: which group owns which keys.
 //! - [`recovery`]: brings back groups that have lost their quorum.
@@ -42,6 +43,7 @@ pub mod rpc;
 pub mod split;
 pub mod stream;
 pub mod upkeep;
+pub mod versions;
 pub mod view;
 
 pub use error::ClusterError;

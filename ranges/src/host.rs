@@ -1,6 +1,7 @@
 //! `RangeStore`: the settings of a host's ranges, and what they add to its opening.
 
 use crate::handle::Ranges;
+use crate::machine::message::{Entry, Operation};
 use crate::machine::{Limits, RangeMachine, Replica, Space, check_name, engine_name};
 use crate::split::Splitter;
 use crate::store::memory::MemoryStore;
@@ -220,7 +221,11 @@ pub(crate) fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
     let space =
         move || slot.get().cloned().ok_or_else(|| MachineError::user("the store of the ranges is not open yet"));
     let to_delete = space.clone();
-    Factory::new(name, move |group, _| Ok(OnDisk(Replica::<M>::new(space()?, group)))).on_delete(move |group, _| {
+    let version = |entry: &Entry<M>| {
+        if let Operation::Write(command) = &entry.operation { M::command_version(command) } else { 1 }
+    };
+    let factory = Factory::new(name, move |group, _| Ok(OnDisk(Replica::<M>::new(space()?, group))));
+    factory.version(M::VERSION, version).on_delete(move |group, _| {
         let storage = &to_delete()?.storage;
         storage.replace(group, None)?;
         Ok(storage.sync()?)

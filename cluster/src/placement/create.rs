@@ -282,7 +282,9 @@ impl Placement {
             let is_catalog = op.placement.host.factories.is_catalog(group.group);
             let new = group.checked(is_catalog)?;
             new.members.iter().try_for_each(|(host, _)| op.check_known(*host))?;
-            if new.first_command.is_some() {
+            if let Some(command) = &new.first_command {
+                let checked = op.placement.host.factories.check_version(&new.machine, command);
+                checked.map_err(|error| PlacementError::Invalid(format!("the first command: {error}")))?;
                 op.require_level(FIRST_COMMAND_LEVEL).await?;
             }
             let mut decision = Decision::default();

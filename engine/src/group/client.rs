@@ -144,13 +144,13 @@ impl GroupShared {
         on_added: impl FnOnce(&mut Inbox),
     ) -> Result<Parts<S::Output>, RequestError> {
         let mut parts = Parts::new();
-        let mut commands = commands;
         let count = commands.len();
         self.admit(count)?;
         // Outside the lock: compression is the slowest part, and both the worker and the caller's iterator may need the
         // queue.
-        let packed = self.packed::<S>(&mut commands)?;
         let commands: SmallVec<[S::Command; 1]> = commands.collect();
+        self.check_versions(&commands)?;
+        let packed = self.packed::<S>(&commands)?;
         {
             let mut slot = self.inbox.lock();
             let inbox = slot.get_or_insert_with(Box::default);
@@ -263,16 +263,13 @@ impl GroupShared {
     }
 
     /// Compresses the commands, if the group is so configured.
-    pub(crate) fn packed<S: Machine>(
-        &self,
-        commands: &mut dyn Iterator<Item = S::Command>,
-    ) -> Result<Option<PackedBatch>, RequestError> {
+    pub(crate) fn packed<S: Machine>(&self, commands: &[S::Command]) -> Result<Option<PackedBatch>, RequestError> {
         if self.entry_compression == Compression::None {
             return Ok(None);
         }
         let (mut batch, mut raw) = (PackedBatch::default(), BytesMut::new());
         for command in commands {
-            self.pack_one(&mut batch, &mut raw, &command)?;
+            self.pack_one(&mut batch, &mut raw, command)?;
         }
         Ok(Some(batch))
     }

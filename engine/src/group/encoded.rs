@@ -24,6 +24,7 @@ impl GroupShared {
             return Err(RequestError::SessionsUnsupported);
         }
         self.check_takes_commands()?;
+        self.check_versions(payloads)?;
         self.admit(payloads.len())?;
         let limit = self.host.config.payload_bytes_max;
         if let Some(bytes) = payloads.iter().map(Bytes::len).find(|bytes| *bytes > limit) {

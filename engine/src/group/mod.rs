@@ -22,6 +22,7 @@ pub mod snapshot;
 pub(crate) mod status;
 mod triggers;
 pub mod verify;
+mod versions;
 
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::group::backlog::Backlog;

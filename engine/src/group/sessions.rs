@@ -68,6 +68,7 @@ impl GroupShared {
         on_added: impl FnOnce(&mut Inbox),
     ) -> Result<Part<S::Output>, RequestError> {
         self.check_sessions::<S>()?;
+        self.check_versions(std::slice::from_ref(command))?;
         self.admit(1)?;
         let mut parts = Parts::new();
         let mut packed = PackedBatch::default();

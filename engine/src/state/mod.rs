@@ -163,6 +163,11 @@ impl HostShared {
         self.stop_serving(reason, || tracing::error!(reason, "log store failed; the host has stopped serving"));
     }
 
+    /// Fails the host because a factory is older than its cluster allows.
+    pub fn fail_as_outdated(&self, reason: &str) {
+        self.stop_serving(reason, || tracing::error!(reason, "this build is outdated; the host has stopped serving"));
+    }
+
     /// Runs `work`, without which the host cannot serve. If it panics, fails the host and returns `None`.
     pub fn fail_on_panic<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         let fail = |panic: Box<dyn Any + Send>| {

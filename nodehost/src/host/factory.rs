@@ -1,9 +1,10 @@
 //! `Factory`: how a host builds and deletes the replicas of one type of state machine.
 
 use crate::config::{ConfigError, GroupConfig, within};
+use longboat_engine::state::registry::factories::FIRST_VERSION;
 use longboat_engine::{BuiltReplica, MachineFactory, ReplicaConfig};
 use longboat_raft::{GroupId, ReplicaId};
-use longboat_rsm::{DynMachine, Machine, MachineError, MachineKind, WitnessMachine};
+use longboat_rsm::{Codec, DynMachine, Machine, MachineError, MachineKind, Payload, WitnessMachine};
 use std::any::TypeId;
 use std::sync::Arc;
 
@@ -40,7 +41,19 @@ pub struct Factory {
     config: Arc<dyn Fn(GroupId) -> GroupConfig + Send + Sync>,
     adopts: Arc<dyn Fn(GroupId) -> bool + Send + Sync>,
     delete: Option<PerReplica<()>>,
+    command_type: TypeId,
+    version: Option<Version>,
 }
+
+#[derive(Clone)]
+struct Version {
+    latest: u32,
+    of_command: Arc<CommandVersion>,
+    /// The type that `of_command` decodes.
+    command_type: TypeId,
+}
+
+type CommandVersion = dyn Fn(&[u8]) -> u32 + Send + Sync;
 
 impl Factory {
     /// Creates a factory. `name` has 1 to 64 bytes, is stored with each replica, and must be the same on all hosts.
@@ -59,6 +72,8 @@ impl Factory {
             config: Arc::new(|_| GroupConfig::default()),
             adopts: Arc::new(|_| false),
             delete: None,
+            command_type: TypeId::of::<S::Command>(),
+            version: None,
         }
     }
 
@@ -73,6 +88,18 @@ impl Factory {
     /// factories adopt a group, the first one counts.
     pub fn adopts(self, covers: impl Fn(GroupId) -> bool + Send + Sync + 'static) -> Self {
         Self { adopts: Arc::new(covers), ..self }
+    }
+
+    /// Sets the version of the state machine, which is 1 by default. Raise it in each build that adds commands.
+    ///
+    /// `needs` returns the version that has introduced a command, and must not block. Such a command fails with
+    /// [`NotFinalized`](crate::RequestError::NotFinalized) until [`Cluster::finalize_factories`](crate::Cluster::finalize_factories)
+    /// has found that version on every host. From then on, a host with a lower one does not open.
+    pub fn version<C: Codec>(self, version: u32, needs: impl Fn(&C) -> u32 + Send + Sync + 'static) -> Self {
+        let of_command =
+            move |payload: &[u8]| C::decode(Payload::borrowed(payload)).map_or(FIRST_VERSION, |it| needs(&it));
+        let version = Version { latest: version, of_command: Arc::new(of_command), command_type: TypeId::of::<C>() };
+        Self { version: Some(version), ..self }
     }
 
     /// Sets how a state machine's own storage is deleted. An on-disk state machine requires this.
@@ -101,6 +128,14 @@ impl MachineFactory for Registered {
         &self.0.name
     }
 
+    fn version(&self) -> u32 {
+        self.0.version.as_ref().map_or(FIRST_VERSION, |version| version.latest)
+    }
+
+    fn command_version(&self, payload: &[u8]) -> u32 {
+        self.0.version.as_ref().map_or(FIRST_VERSION, |version| (version.of_command)(payload))
+    }
+
     fn adopts(&self, group: GroupId) -> bool {
         (self.0.adopts)(group)
     }
@@ -124,12 +159,14 @@ impl MachineFactory for Registered {
 /// Validates a host's factories, and converts them for the engine.
 pub(crate) fn checked(factories: &[Factory]) -> Result<Vec<Arc<dyn MachineFactory>>, ConfigError> {
     within("the number of factories", factories.len() as u64, 0, FACTORIES_MAX)?;
-    for (at, Factory { name, kind, delete, .. }) in factories.iter().enumerate() {
+    for (at, Factory { name, kind, delete, command_type, version, .. }) in factories.iter().enumerate() {
         within("the length of a factory's name", name.len() as u64, 1, NAME_BYTES_MAX)?;
         let limit = if factories[..at].iter().any(|earlier| earlier.name == *name) {
             "each factory needs its own name"
         } else if *kind == MachineKind::OnDisk && delete.is_none() {
             "an on-disk state machine needs Factory::on_delete"
+        } else if version.as_ref().is_some_and(|it| it.latest < FIRST_VERSION || it.command_type != *command_type) {
+            "Factory::version needs a version of at least 1, and a function of the state machine's command type"
         } else {
             continue;
         };

@@ -105,6 +105,9 @@ pub enum OpenError {
         /// The cause.
         source: std::io::Error,
     },
+    /// A factory has a lower [version](crate::Factory::version) than the cluster has finalized. The text names it.
+    #[error("{0}")]
+    OlderFactory(String),
     /// An [extension](NodeHostBuilder::extension) could not start.
     #[error(transparent)]
     Extension(Box<dyn std::error::Error + Send + Sync>),
@@ -325,6 +328,8 @@ impl NodeHost {
             .all_step()
             .iter()
             .for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
+        let versions = longboat_cluster::versions::start(&node, file.clone());
+        versions.map_err(longboat_logdb::OpenError::from)?.map_err(OpenError::OlderFactory)?;
         node.start_catalog(file.clone(), options.discovery.zone.clone()).map_err(longboat_logdb::OpenError::from)?;
         longboat_cluster::restore::start(&node, file.clone(), !options.discovery.seeds.is_empty())
             .map_err(longboat_logdb::OpenError::from)?;

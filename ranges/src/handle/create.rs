@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::machine::message::{Entry, Operation, Target};
 use crate::machine::{RangeMachine, Replica, engine_name};
 use crate::route::Deadline;
-use longboat::{Cluster, GroupId, HostId, InitOptions, NewGroup, OnDisk, PlacementError, PolicyChange};
+use longboat::{Cluster, ClusterError, GroupId, HostId, InitOptions, NewGroup, OnDisk, PlacementError, PolicyChange};
 use siphasher::sip::SipHasher13;
 use std::ops::Range;
 use std::sync::Arc;
@@ -43,6 +43,11 @@ impl<M: RangeMachine> Ranges<M> {
         if report.groups == 0 {
             let change = PolicyChange::default().balance(true);
             cluster.set_policy(change, deadline.remaining()).await.map_err(Error::of_cluster)?;
+        }
+        // It has no replica yet, so no host can need an older build for it. Hosts that differ must finalize later.
+        match cluster.finalize_factory(&engine_name(&router.space), deadline.remaining()).await {
+            Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::NotFinalized) => {}
+            Err(error) => return Err(Error::of_cluster(error)),
         }
         let first = NewGroup::new(first_group(&router.space), &engine_name(&router.space), hosts.iter().copied());
         let first = first.first_command::<OnDisk<Replica<M>>>(&Entry::new(&Operation::Create)?);

@@ -31,6 +31,15 @@ pub trait RangeMachine: 'static {
     /// The result of a query.
     type Answer: Serialize + DeserializeOwned + Send + 'static;
 
+    /// Raise it in each build that adds commands, and name it for them in [`command_version`](Self::command_version).
+    const VERSION: u32 = 1;
+
+    /// The version that has introduced a command. The command is refused until every host has that version, and
+    /// `longboat upgrade finalize` has run. See [`Factory::version`](longboat::Factory::version).
+    fn command_version(_command: &Self::Command) -> u32 {
+        1
+    }
+
     /// The keys that a command may read and write. It goes to the range that has all of them.
     fn command_span(command: &Self::Command) -> Span;
 

@@ -10,4 +10,5 @@ mod random;
 mod simulated;
 mod storage;
 mod support;
+mod versions;
 mod watch;

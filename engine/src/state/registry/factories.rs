@@ -9,13 +9,16 @@ use crate::error::StartError;
 use crate::state::HostShared;
 use crate::state::registry::placement_file::{APPEND_LEVEL, DeletedGroup, Managed, PlacementFile};
 use longboat_raft::{GroupId, History, ReplicaId};
-use longboat_rsm::{DynMachine, panic_text};
+use longboat_rsm::{DynMachine, RequestError, panic_text};
 use parking_lot::{Mutex, RwLock};
 use std::any::TypeId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+
+/// The version of a factory that names none. Its commands need no finalization.
+pub const FIRST_VERSION: u32 = 1;
 
 /// Builds and deletes the replicas of one type of state machine.
 pub trait MachineFactory: Send + Sync {
@@ -25,6 +28,16 @@ pub trait MachineFactory: Send + Sync {
     /// Whether it also manages a replica of `group` that it did not start. Must not block.
     fn adopts(&self, _group: GroupId) -> bool {
         false
+    }
+
+    /// The latest version whose commands it knows.
+    fn version(&self) -> u32 {
+        FIRST_VERSION
+    }
+
+    /// The version that an encoded command needs. Must not block.
+    fn command_version(&self, _payload: &[u8]) -> u32 {
+        FIRST_VERSION
     }
 
     /// Builds a replica's settings and empty state machine. May block.
@@ -78,6 +91,10 @@ pub struct Factories {
     all: RwLock<Arc<[Arc<dyn MachineFactory>]>>,
     file: OnceLock<PlacementFile>,
     refuses: AtomicBool,
+    /// The finalized versions above the first, by the name of their factory.
+    finalized: RwLock<BTreeMap<String, u32>>,
+    /// Some factory has a later version than that.
+    has_unfinalized: AtomicBool,
     /// The groups that the host's cluster record has named since it opened.
     cluster_catalogs: Mutex<BTreeSet<GroupId>>,
 }
@@ -86,7 +103,45 @@ impl Factories {
     /// Registers the factories, before the host's workers run. Only the first call has an effect.
     pub fn install(&self, factories: Vec<Arc<dyn MachineFactory>>, catalog: PlacementFile) {
         if self.file.set(catalog).is_ok() {
+            self.has_unfinalized.store(factories.iter().any(|it| it.version() > FIRST_VERSION), Ordering::SeqCst);
             *self.all.write() = factories.into();
+        }
+    }
+
+    /// Each factory's own version and its finalized one.
+    pub fn versions(&self) -> BTreeMap<String, (u32, u32)> {
+        let versions = |factory: &dyn MachineFactory| (factory.version(), self.finalized_version(factory.name()));
+        self.all().iter().map(|factory| (factory.name().to_owned(), versions(&**factory))).collect()
+    }
+
+    fn finalized_version(&self, machine: &str) -> u32 {
+        self.finalized.read().get(machine).copied().unwrap_or(FIRST_VERSION)
+    }
+
+    /// Accepts the commands of `machine` through `version` from now on.
+    pub fn finalize_version(&self, machine: &str, version: u32) {
+        let mut finalized = self.finalized.write();
+        let known = finalized.entry(machine.to_owned()).or_insert(FIRST_VERSION);
+        *known = version.max(*known);
+        let is_ahead =
+            |it: &Arc<dyn MachineFactory>| it.version() > *finalized.get(it.name()).unwrap_or(&FIRST_VERSION);
+        self.has_unfinalized.store(self.all().iter().any(is_ahead), Ordering::SeqCst);
+    }
+
+    pub(crate) fn has_unfinalized(&self) -> bool {
+        self.has_unfinalized.load(Ordering::Relaxed)
+    }
+
+    /// Checks an encoded command of the factory `machine`.
+    ///
+    /// # Errors
+    /// [`RequestError::NotFinalized`] if it needs a version that is not finalized.
+    pub fn check_version(&self, machine: &str, payload: &[u8]) -> Result<(), RequestError> {
+        match self.find(machine).map(|factory| factory.command_version(payload)) {
+            Some(needed) if needed > self.finalized_version(machine) => {
+                Err(RequestError::NotFinalized { waiting_for: None })
+            }
+            _ => Ok(()),
         }
     }
 

@@ -8,6 +8,9 @@ use longboat_cluster::planner::Goal;
 use serde_json::{Value, json};
 use std::time::Duration;
 
+/// How long the hosts may take to finalize the versions of their factories.
+const FINALIZE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A request's result. The client receives an error as its message.
 pub(super) type Outcome = Result<Value, Box<dyn std::error::Error>>;
 
@@ -79,7 +82,11 @@ pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mu
         Request::FinalizeUpgrade {} => {
             tracing::info!(host = %host.id(), "admin request: finalize the upgrade");
             host.finalize_upgrade()?;
-            Ok(json!({ "host": host.id().0, "upgrade_finalized": true, "finalized_level": host.finalized_level() }))
+            let (level, factories) =
+                (host.finalized_level(), host.cluster().finalize_factories(FINALIZE_TIMEOUT).wait()?);
+            Ok(
+                json!({ "host": host.id().0, "upgrade_finalized": true, "finalized_level": level, "factories": factories }),
+            )
         }
     }
 }

@@ -1,0 +1,225 @@
+//! The versions of the application's factories, and their finalization. See `docs/operate/upgrades.md`.
+//!
+//! A version is first *required*: a host that has recorded it opens with no lower one. Once all known hosts have done that it is
+//! *finalized*, and its commands are accepted. Hosts pass that on to each other, and so to hosts that join later.
+//!
+//! Invariant: both numbers only rise, and are durable on a host before it acts on them.
+
+use crate::backup::envelope;
+use crate::rpc::Method;
+use crate::{Cluster, ClusterError, Node, PendingCluster};
+use longboat_engine::PeerFile;
+use longboat_engine::calls::CallError;
+use longboat_engine::state::registry::factories::FIRST_VERSION;
+use longboat_raft::HostId;
+use longboat_rsm::RequestError;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+const FILE: &str = "versions";
+const MAGIC: &str = "longboat-versions";
+const FORMAT: u32 = 1;
+const FILE_BYTES_MAX: u64 = 1 << 20;
+/// The feature level that the file needs, since older builds would ignore it.
+const LEVEL: u32 = 3;
+/// How often, and for how long each time, a host tries to pass its table to another. A new connection starts over.
+const SPREAD_ATTEMPTS: u32 = 5;
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Recorded {
+    required: u32,
+    finalized: u32,
+}
+
+/// By the name of the factory.
+type Table = BTreeMap<String, Recorded>;
+
+/// Asks for the version of each of a host's factories, and the finalized one.
+#[derive(Serialize, Deserialize)]
+struct ListVersions;
+
+impl Method for ListVersions {
+    const ID: u8 = 162;
+    type Reply = BTreeMap<String, (u32, u32)>;
+}
+
+/// Raises a host's table to this one.
+#[derive(Serialize, Deserialize)]
+struct RaiseVersions(Table);
+
+impl Method for RaiseVersions {
+    const ID: u8 = 163;
+    type Reply = Result<(), ClusterError>;
+}
+
+struct Versions {
+    file: PeerFile,
+    /// Held while the file is written.
+    writing: Mutex<()>,
+    table: Mutex<Table>,
+}
+
+/// Loads the host's table, before its threads run and after its factories are installed.
+///
+/// # Errors
+/// If the file is unreadable. The inner error says that a factory is older than the table allows.
+pub fn start(node: &Arc<Node>, file: PeerFile) -> io::Result<Result<(), String>> {
+    let corrupt = |why| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", file.path(FILE).display()));
+    let decode = |bytes: Vec<u8>| envelope::decode::<Table>(MAGIC, FORMAT, &bytes).map_err(corrupt);
+    let (_, table) = file.read_bytes(FILE, FILE_BYTES_MAX)?.map(decode).transpose()?.unwrap_or_default();
+    if let Some(problem) = outdated(node, &table, |recorded| recorded.required) {
+        return Ok(Err(problem));
+    }
+    table.iter().for_each(|(name, recorded)| node.host().factories.finalize_version(name, recorded.finalized));
+    let versions = Arc::new(Versions { file, writing: Mutex::default(), table: Mutex::new(table) });
+
+    node.serve(|node, ListVersions, _| async move { node.host().factories.versions() });
+    let raised = Arc::clone(&versions);
+    node.serve(move |node, RaiseVersions(table), _| Arc::clone(&raised).raise(node, table));
+    let weak = Arc::downgrade(node);
+    node.host().calls.on_connect(move |host| weak.upgrade().into_iter().for_each(|node| versions.spread(&node, host)));
+    Ok(Ok(()))
+}
+
+/// Describes the first factory of this host whose version is below `least`.
+fn outdated(node: &Node, table: &Table, least: fn(&Recorded) -> u32) -> Option<String> {
+    node.host().factories.versions().into_iter().find_map(|(name, (own, _))| {
+        let least = table.get(&name).map(least).filter(|least| *least > own)?;
+        Some(format!(
+            "the factory {name:?} has version {own}, but the cluster has finalized {least}; run a later build"
+        ))
+    })
+}
+
+impl Versions {
+    async fn raise(self: Arc<Self>, node: Arc<Node>, news: Table) -> Result<(), ClusterError> {
+        let (host, too_late) = (node.rpc().id(), outdated(&node, &news, |recorded| recorded.finalized));
+        // A finalization that is still in progress fails here, and this host keeps running.
+        if too_late.is_none() && outdated(&node, &news, |recorded| recorded.required).is_some() {
+            return Err(ClusterError::OlderBuild(host));
+        }
+        let this = Arc::clone(&self);
+        let recorded = node.on_pool(move || this.record(news)).await?;
+        let finalized = recorded.map_err(|reason| ClusterError::Failed { host, reason })?;
+        if let Some(reason) = too_late {
+            // Its replicas could stop at any command, and would count for their quorums until then.
+            node.host().fail_as_outdated(&reason);
+            return Err(ClusterError::OlderBuild(host));
+        }
+        finalized.iter().for_each(|(name, version)| node.host().factories.finalize_version(name, *version));
+        if !finalized.is_empty() {
+            node.hosts().into_iter().filter(|other| *other != host).for_each(|other| self.spread(&node, other));
+        }
+        Ok(())
+    }
+
+    /// Returns the versions that are newly finalized. Blocks.
+    fn record(&self, news: Table) -> Result<Vec<(String, u32)>, String> {
+        let _writing = self.writing.lock();
+        let (mut table, mut finalized) = (self.table.lock().clone(), Vec::new());
+        for (name, new) in news {
+            let known = table.entry(name.clone()).or_default();
+            finalized.extend((new.finalized > known.finalized).then_some((name, new.finalized)));
+            known.finalized = known.finalized.max(new.finalized);
+            known.required = known.required.max(new.required).max(known.finalized);
+        }
+        if table != *self.table.lock() {
+            let bytes = envelope::encode(MAGIC, FORMAT, &table)?;
+            if bytes.len() as u64 > FILE_BYTES_MAX {
+                return Err("too many factories have versions".to_owned());
+            }
+            self.file.write(FILE, &bytes).map_err(|error| error.to_string())?;
+            *self.table.lock() = table;
+        }
+        Ok(finalized)
+    }
+
+    /// Tells `host` the finalized versions, if there are any.
+    fn spread(&self, node: &Arc<Node>, host: HostId) {
+        let mut table = self.table.lock().clone();
+        table.retain(|_, recorded| recorded.finalized > FIRST_VERSION);
+        table.values_mut().for_each(|recorded| recorded.required = recorded.finalized);
+        if table.is_empty() {
+            return;
+        }
+        let (request, caller) = (RaiseVersions(table), Arc::clone(node));
+        node.spawn(async move {
+            for _ in 0..SPREAD_ATTEMPTS {
+                match caller.rpc().call(host, &request, SPREAD_TIMEOUT).await {
+                    Ok(Ok(()) | Err(ClusterError::OlderBuild(_))) => return,
+                    _ if caller.sleep(SPREAD_TIMEOUT / 5).await.is_err() => return,
+                    _ => {}
+                }
+            }
+        });
+    }
+}
+
+impl Cluster {
+    /// Finalizes the version of each factory, so that the commands of that version are accepted. **Afterwards no host opens with
+    /// a lower one.** Resolves to the versions above 1, by the names of their factories. Repeating the call is harmless.
+    ///
+    /// If there is anything to finalize, every known host must answer, all that have a factory must have the same version, and
+    /// the [upgrade](crate::ClusterError::NotFinalized) of Longboat itself must be finalized.
+    pub fn finalize_factories(&self, timeout: Duration) -> PendingCluster<BTreeMap<String, u32>> {
+        self.node.run(finalize(Arc::clone(&self.node), None, timeout))
+    }
+
+    /// Like [`finalize_factories`](Self::finalize_factories), for the factory `name` alone.
+    pub fn finalize_factory(&self, name: &str, timeout: Duration) -> PendingCluster<BTreeMap<String, u32>> {
+        self.node.run(finalize(Arc::clone(&self.node), Some(name.to_owned()), timeout))
+    }
+}
+
+async fn finalize(
+    node: Arc<Node>,
+    only: Option<String>,
+    timeout: Duration,
+) -> Result<BTreeMap<String, u32>, ClusterError> {
+    let (rpc, deadline, hosts) = (node.rpc(), node.rpc().after(timeout), node.hosts());
+    let answers = rpc.call_all(hosts.clone(), &ListVersions, timeout).all().await;
+    let (targets, is_finalized) = targets(&answers, only.as_deref())?;
+    if is_finalized {
+        return Ok(targets);
+    }
+    if let Some((host, Err(error))) = answers.iter().find(|(_, answer)| answer.is_err()) {
+        return Err(ClusterError::of_call(*host, *error));
+    }
+    let host = Arc::clone(node.host());
+    node.on_pool(move || host.require_level(LEVEL)).await?.map_err(|error| match error {
+        RequestError::NotFinalized { waiting_for: Some(host) } => ClusterError::Unreachable(host),
+        _ => ClusterError::NotFinalized,
+    })?;
+    for is_final in [false, true] {
+        let recorded = |required| Recorded { required, finalized: if is_final { required } else { 0 } };
+        let request = RaiseVersions(targets.iter().map(|(name, version)| (name.clone(), recorded(*version))).collect());
+        for (host, answer) in rpc.call_all(hosts.clone(), &request, rpc.until(deadline)).all().await {
+            answer.map_err(|error| ClusterError::of_call(host, error))??;
+        }
+    }
+    Ok(targets)
+}
+
+/// The versions above the first that the answering hosts share, and whether all of them have finalized those.
+fn targets(
+    answers: &BTreeMap<HostId, Result<<ListVersions as Method>::Reply, CallError>>,
+    only: Option<&str>,
+) -> Result<(BTreeMap<String, u32>, bool), ClusterError> {
+    let all = answers.iter().flat_map(|(host, answer)| answer.iter().flatten().map(move |factory| (*host, factory)));
+    let all = Vec::from_iter(all.filter(|(_, (name, _))| only.is_none_or(|only| only == *name)));
+    let mut targets = BTreeMap::<String, u32>::new();
+    for &(_, (name, &(version, _))) in all.iter().filter(|(_, (_, (version, _)))| *version > FIRST_VERSION) {
+        targets.entry(name.clone()).and_modify(|target| *target = version.max(*target)).or_insert(version);
+    }
+    let lacks = |name: &str, version: u32| targets.get(name).is_some_and(|target| version < *target);
+    if let Some((host, _)) = all.iter().find(|(_, (name, (version, _)))| lacks(name, *version)) {
+        return Err(ClusterError::OlderBuild(*host));
+    }
+    let is_finalized = !all.iter().any(|(_, (name, (_, finalized)))| lacks(name, *finalized));
+    Ok((targets, is_finalized))
+}

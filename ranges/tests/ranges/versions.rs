@@ -1,0 +1,91 @@
+//! Commands that only a later version of a machine has, during a rolling upgrade.
+
+use crate::support::*;
+use longboat::{ClusterError, HostId, OpenError};
+use longboat_ranges::{Abort, RangeMachine, RangeStore, Ranges, Rows, Span};
+use testkit::{Hosts, TIMEOUT, assert_has, until, wait_for};
+
+/// A command is the number of the version that has introduced it. An older build panics at it.
+struct Versioned<const VERSION: u32>;
+
+impl<const VERSION: u32> RangeMachine for Versioned<VERSION> {
+    type Command = u32;
+    type Output = ();
+    type Query = ();
+    type Answer = ();
+    const VERSION: u32 = VERSION;
+
+    fn command_version(command: &u32) -> u32 {
+        *command
+    }
+
+    fn command_span(_: &u32) -> Span {
+        Span::key("last")
+    }
+
+    fn query_span((): &()) -> Span {
+        Span::key("last")
+    }
+
+    fn apply(rows: &mut Rows, command: u32) -> Result<(), Abort> {
+        assert!(command <= VERSION);
+        rows.put("last", command.to_string())
+    }
+
+    fn lookup(_: &Rows, (): ()) -> Result<(), Abort> {
+        Ok(())
+    }
+}
+
+fn build<const VERSION: u32>() -> RangeStore {
+    store().space::<Versioned<VERSION>>("app")
+}
+
+fn upgrade(hosts: &mut Hosts, id: u64) -> Ranges<Versioned<2>> {
+    hosts.close(id);
+    hosts.open_with(id, |setup| install(setup, build::<2>()));
+    hosts.connected();
+    handle(&hosts[id], "app")
+}
+
+#[test]
+fn a_new_command_waits_until_every_host_has_it_and_then_excludes_old_builds() {
+    let mut hosts = start(3, |_| build::<1>());
+    create::<Versioned<1>>(&hosts, "app", 3);
+    upgrade(&mut hosts, 2);
+    let new = upgrade(&mut hosts, 1);
+    new.write(1).wait().unwrap();
+    // Wherever it lands, and so even at a build that can decode it.
+    let is_refused =
+        || new.write(2).wait().is_err_and(|error| !error.may_have_applied && error.detail.contains("finalize"));
+    assert!(is_refused());
+    assert_eq!(hosts[1].cluster().finalize_factories(TIMEOUT).wait(), Err(ClusterError::OlderBuild(HostId(3))));
+
+    // Nothing is final yet, so a host can go back.
+    hosts.restart(2);
+    upgrade(&mut hosts, 2);
+    upgrade(&mut hosts, 3);
+    assert!(is_refused());
+    let finalized = until("the finalization", || hosts[2].cluster().finalize_factories(TIMEOUT).wait().ok());
+    assert_eq!(finalized, [("ranges.app".to_owned(), 2)].into());
+    new.write(2).wait().unwrap();
+
+    hosts.close(3);
+    let error = hosts.try_open_with(3, |_| {}).unwrap_err();
+    assert!(matches!(error, OpenError::OlderFactory(_)), "{error}");
+    assert_has(&error.to_string(), r#""ranges.app" has version 1, but the cluster has finalized 2"#);
+    hosts.open_with(3, |setup| install(setup, build::<2>()));
+    handle::<Versioned<2>>(&hosts[3], "app").write(2).wait().unwrap();
+
+    // An old build on an empty directory learns it from its peers.
+    let old = hosts.add_host();
+    wait_for("the old build to fail", || hosts[old].info().failed.is_some());
+    hosts.abort(old);
+    assert!(matches!(hosts.try_open_with(old, |_| {}), Err(OpenError::OlderFactory(_))));
+}
+
+#[test]
+fn a_new_key_space_starts_at_the_version_of_its_machine() {
+    let hosts = start(2, |_| build::<2>());
+    create::<Versioned<2>>(&hosts, "app", 2).write(2).wait().unwrap();
+}
