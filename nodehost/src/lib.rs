@@ -120,6 +120,7 @@ pub use bytes;
 pub mod driven {
     pub use crate::host::backup_on;
     pub use crate::host::extension::ExtensionParts;
+    pub use crate::host::factory::checked as checked_factories;
     pub use crate::ops::backup::{BackupSource, restore_into, restore_on};
     pub use crate::ops::import::import_into;
     pub use longboat_raft::Rng;

@@ -10,7 +10,7 @@ use crate::store::rocks::{self, Rocks};
 use crate::store::{Storage, Store};
 use longboat::driven::ExtensionParts;
 use longboat::{
-    ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHost, NodeHostConfig, OnDisk,
+    Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHostConfig, OnDisk,
 };
 use longboat_cluster::Node;
 use std::error::Error;
@@ -203,8 +203,8 @@ impl Extension for RangeStore {
             (space.factory)(&engine_name(&space.name), Arc::clone(slot)).config(move |_| config.clone())
         });
         let (factories, this, data_dir) = (factories.collect(), self.clone(), config.data_dir.clone());
-        let start = move |host: &NodeHost| {
-            let node = Arc::clone(host.cluster().node());
+        let start = move |cluster: &Cluster| {
+            let node = Arc::clone(cluster.node());
             let storage = Arc::new(this.open_storage(&node, &data_dir, rocks_options)?);
             crate::route::serve(&node, &storage);
             this.spaces.iter().zip(slots).try_for_each(|(Registered { name, start, .. }, slot)| {

@@ -93,7 +93,7 @@ impl Server {
             }
             (b"MOVEREPLICA", &[group, replica, to]) => {
                 let (group, replica, to) = (GroupId(number(group)?), ReplicaId(number(replica)?), HostId(number(to)?));
-                self.host.move_replica(group, replica, to, None, TIMEOUT).wait()?;
+                self.host.cluster().move_replica(group, replica, to, None, TIMEOUT).wait()?;
                 resp::write_simple(out, "OK");
             }
             _ => return Err("unknown command, or wrong number of arguments".into()),

@@ -170,7 +170,7 @@ impl NodeHostBuilder {
         if let Some(policy) = self.leases {
             host.inner.shared.leases.get_or_init(|| policy);
         }
-        starts.into_iter().try_for_each(|start| start(&host)).map_err(OpenError::Extension)?;
+        starts.into_iter().try_for_each(|start| start(&host.cluster())).map_err(OpenError::Extension)?;
         host.with_diagnostics(settings)
             .with_metrics(metrics)?
             .with_planner(file, zone)?

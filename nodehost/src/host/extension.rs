@@ -1,6 +1,6 @@
 //! `Extension`: how a layer above this crate takes part in opening a host.
 
-use crate::{ConfigError, Factory, HostOptions, NodeHost, NodeHostConfig};
+use crate::{Cluster, ConfigError, Factory, HostOptions, NodeHostConfig};
 use std::any::Any;
 use std::error::Error;
 use std::fmt::Debug;
@@ -14,7 +14,7 @@ pub trait Extension: Any + Debug + Send + Sync {
     fn prepare(&self, config: &NodeHostConfig, options: &mut HostOptions) -> Result<ExtensionParts, ConfigError>;
 }
 
-type Start = Box<dyn FnOnce(&NodeHost) -> Result<(), Box<dyn Error + Send + Sync>>>;
+type Start = Box<dyn FnOnce(&Cluster) -> Result<(), Box<dyn Error + Send + Sync>>>;
 
 /// What an extension adds to one opening of a host.
 pub struct ExtensionParts {

@@ -157,7 +157,10 @@ impl MachineFactory for Registered {
 }
 
 /// Validates a host's factories, and converts them for the engine.
-pub(crate) fn checked(factories: &[Factory]) -> Result<Vec<Arc<dyn MachineFactory>>, ConfigError> {
+///
+/// # Errors
+/// Fails if there are too many, or one is invalid.
+pub fn checked(factories: &[Factory]) -> Result<Vec<Arc<dyn MachineFactory>>, ConfigError> {
     within("the number of factories", factories.len() as u64, 0, FACTORIES_MAX)?;
     for (at, Factory { name, kind, delete, command_type, version, .. }) in factories.iter().enumerate() {
         within("the length of a factory's name", name.len() as u64, 1, NAME_BYTES_MAX)?;

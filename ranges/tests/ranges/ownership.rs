@@ -67,7 +67,7 @@ fn a_deleted_range_is_a_gap_in_health_and_in_backups() {
     let mut hosts = start(1, |_| store());
     let kv = create::<Kv>(&hosts, "kv", 1);
     ["f", "m"].into_iter().for_each(|boundary| kv.split_at(boundary).wait().unwrap());
-    hosts[1].delete_group(range_of(&kv, "g").group, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().delete_group(range_of(&kv, "g").group, TIMEOUT).wait().unwrap();
     let fault = r#"no group owns the keys "f".."m" of "kv""#;
     assert_eq!(findings(&hosts), [fault]);
     let [plain, partial] = restores(&mut hosts, fault);
@@ -113,7 +113,7 @@ fn two_owners_are_a_finding_and_are_never_restored() {
         install(setup, store());
     });
     let first = range_of(&create::<Kv>(&hosts, "kv", 1), "").group;
-    hosts[1].create_group(NewGroup::new(GroupId(7), "squatter", [HostId(1)]), TIMEOUT).wait().unwrap();
+    hosts[1].cluster().create_group(NewGroup::new(GroupId(7), "squatter", [HostId(1)]), TIMEOUT).wait().unwrap();
     let fault = format!(r#"groups {first} and 7 both own the keys "c".."d" of "kv""#);
     assert_eq!(findings(&hosts), [&fault[..]]);
     for restore in restores(&mut hosts, &fault) {

@@ -115,10 +115,10 @@ fn reshape(host: &NodeHost, rng: &mut fastrand::Rng) -> impl FnOnce() + use<> {
         split = Some(lists.split_at(key));
     } else {
         let group = range_of(&lists, &key).group;
-        let members = host.locate_group(group, TIMEOUT).wait().unwrap().membership.hosts;
+        let members = host.cluster().locate_group(group, TIMEOUT).wait().unwrap().membership.hosts;
         let free = (1..HOSTS).map(HostId).find(|host| members.values().all(|member| member.host != *host));
         let old = *members.keys().nth(rng.usize(..members.len())).unwrap();
-        moved = free.map(|to| host.move_replica(group, old, to, None, TIMEOUT / 4));
+        moved = free.map(|to| host.cluster().move_replica(group, old, to, None, TIMEOUT / 4));
     }
     move || drop((split.map(|call| call.wait()), moved.map(|call| call.wait())))
 }

@@ -99,9 +99,9 @@ pub(crate) fn range_of<M: RangeMachine>(ranges: &Ranges<M>, key: &str) -> RangeI
 }
 
 pub(crate) fn move_replica(via: &NodeHost, group: GroupId, from: u64, to: u64) {
-    let members = via.locate_group(group, TIMEOUT).wait().unwrap().membership;
+    let members = via.cluster().locate_group(group, TIMEOUT).wait().unwrap().membership;
     let old: ReplicaId = *members.hosts.iter().find(|(_, member)| member.host == HostId(from)).unwrap().0;
-    until("the move", || via.move_replica(group, old, HostId(to), None, TIMEOUT).wait().ok());
+    until("the move", || via.cluster().move_replica(group, old, HostId(to), None, TIMEOUT).wait().ok());
 }
 
 /// Checks that all replicas of each range have the same state.
