@@ -37,13 +37,18 @@ fn assert_postponed(reply: &Reply, cause: &str) {
 
 #[test]
 fn a_host_that_joins_before_the_members_have_agreed_does_not_prevent_the_catalog() {
-    let mut cluster = Cluster::stopped(2, "");
-    // The first member waits for the second, so the host that joins has connected before they agree.
+    let mut cluster = Cluster::stopped(3, "");
+    let await_status = |cluster: &Cluster, part: &str| {
+        let status = || cluster.longboat("status --data-dir 1 --json").output().unwrap().stdout;
+        until(part, status, |said| String::from_utf8_lossy(said).contains(part));
+    };
+    // A majority of the members meets the host that joins while they wait for the last member.
     cluster.start(1);
-    let mut joining = Process::spawn(&mut cluster.command(3, ""));
-    let status = || cluster.longboat("status --data-dir 1 --json").output().unwrap().stdout;
-    until("the host to join", status, |said| String::from_utf8_lossy(said).contains(r#""connected":true"#));
+    let mut joining = Process::spawn(&mut cluster.command(4, ""));
+    await_status(&cluster, r#""connected":true"#);
     cluster.start(2);
+    await_status(&cluster, r#""groups":2,"#);
+    cluster.start(3);
     await_health(&cluster);
     assert!(joining.0.try_wait().unwrap().is_none());
 }
