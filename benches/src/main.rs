@@ -18,6 +18,7 @@ use longboat_bench::scenarios::interference::InterferenceReport;
 use longboat_bench::scenarios::kill::KillReport;
 use longboat_bench::scenarios::links::LinkReport;
 use longboat_bench::scenarios::placement::{self, PlacementReport};
+use longboat_bench::scenarios::range_store::{self, RangeStoreReport};
 use longboat_bench::scenarios::ranges::{self, RangesReport};
 use longboat_bench::scenarios::replace::ReplaceReport;
 use longboat_bench::scenarios::restart::RestartReport;
@@ -107,6 +108,8 @@ enum Command {
     BusyNeighbour(Run<busy_neighbour::Options>),
     /// Scan, verify, split and move a large range in RocksDB, and measure the writes beside it.
     Ranges(Run<ranges::Options>),
+    /// Measure longboat-ranges: puts to many ranges, cold lookups, or the move and split of a large range.
+    RangeStore(Run<range_store::Options>),
     /// Split groups under load and measure the pause of their writes.
     Split(Run<split::Options>),
     /// Put half of the load on one group and measure the latency of the others.
@@ -360,6 +363,7 @@ fn run(command: Command) -> Result<(), BoxError> {
         }),
         Command::BusyNeighbour(run) => run.report("busy-neighbour", busy_neighbour::run, BusyNeighbourReport::table),
         Command::Ranges(run) => run.report("ranges", ranges::run, RangesReport::table),
+        Command::RangeStore(run) => run.report("range-store", range_store::run, RangeStoreReport::table),
         Command::Split(run) => run.report("split", split::run, SplitReport::table),
         Command::Skewed(run) => contrast(Scenario::Skewed, &run),
         Command::SlowFollower(run) => contrast(Scenario::SlowFollower, &run),

@@ -13,6 +13,7 @@ pub mod journal;
 pub mod kill;
 pub mod links;
 pub mod placement;
+pub mod range_store;
 pub mod ranges;
 pub mod replace;
 pub mod restart;

@@ -6,6 +6,7 @@ mod house;
 mod links;
 mod load;
 mod processes;
+mod range_store;
 mod snapshot;
 
 use serde_json::Value;

@@ -1,0 +1,278 @@
+//! The loads of `longboat-ranges`: writes to many ranges, cold lookups among them, and the move and split of a large one.
+
+use crate::harness::cluster::BoxError;
+use crate::harness::process;
+use crate::report::{Latencies, rows};
+use crate::scenarios::throughput::seconds;
+use clap::value_parser;
+use longboat::{HostId, NodeHostConfig, PolicyChange, ReplicaId};
+use longboat_ranges::{Call, Kv, RangeStore, Ranges};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use testkit::Hosts;
+
+const SPACE: &str = "bench";
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// The calls in flight while ranges are split or filled.
+const SETUP_CALLS: usize = 64;
+const LOOKUPS: usize = 200;
+/// The values of the large range.
+const LARGE_VALUE_BYTES: usize = 16 << 10;
+
+/// The load and its size.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Options {
+    /// What to measure.
+    #[arg(long, value_enum, default_value_t = Load::Writes)]
+    pub load: Load,
+    /// Ranges, each with three replicas.
+    #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(2..=1_000_000))]
+    pub ranges: u32,
+    /// Clients, each with one put at a time.
+    #[arg(long, default_value_t = 256, value_parser = value_parser!(u32).range(1..=100_000))]
+    pub clients: u32,
+    /// Size of a value, in bytes.
+    #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(0..=1 << 20))]
+    pub payload: u32,
+    /// Send each put from the host that leads its range, instead of a random one.
+    #[arg(long)]
+    pub at_leader: bool,
+    /// Seconds of load before the measurement starts.
+    #[arg(long, value_name = "S", default_value_t = 3.0, value_parser = seconds)]
+    pub warmup: f64,
+    /// Duration of the measurement, in seconds. For a move, that of the measurement before it.
+    #[arg(long, value_name = "S", default_value_t = 60.0, value_parser = seconds)]
+    pub duration: f64,
+    /// MiB in the range that moves and splits.
+    #[arg(long, default_value_t = 1_024, value_parser = value_parser!(u32).range(1..=65_536))]
+    pub mib: u32,
+    /// RocksDB's options, as an option string.
+    #[arg(long, default_value = "")]
+    pub rocksdb_options: String,
+}
+
+/// What to measure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Load {
+    /// Puts to random keys.
+    Writes,
+    /// Reads through new handles, on a host without replicas.
+    Lookup,
+    /// The move of a large range under puts to the others, and then its split.
+    Move,
+}
+
+/// The results of the benchmark, by name. A name ends with its unit.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct RangeStoreReport(BTreeMap<&'static str, f64>);
+
+impl RangeStoreReport {
+    /// The report as a table.
+    pub fn table(&self) -> String {
+        let table = Vec::from_iter(self.0.iter().map(|(name, value)| (*name, format!("{value:.2}"))));
+        "range store: hosts in this process, fsync on\n".to_owned() + &rows(&table)
+    }
+}
+
+struct Bench<'a> {
+    options: &'a Options,
+    hosts: Hosts,
+    /// One for each host with replicas.
+    handles: Vec<Ranges<Kv>>,
+    report: RangeStoreReport,
+}
+
+/// Runs the hosts in directories under `dir`.
+///
+/// # Errors
+/// When a call fails.
+pub fn run(options: &Options, dir: &Path) -> Result<RangeStoreReport, BoxError> {
+    let dir = tempfile::tempdir_in(dir)?;
+    let mut bench = Bench::start(options, dir.path())?;
+    bench.split_all()?;
+    match options.load {
+        Load::Writes => bench.writes(),
+        Load::Lookup => bench.lookups(),
+        Load::Move => bench.move_and_split(),
+    }?;
+    Ok(bench.report)
+}
+
+/// A key in the range with this number.
+fn key(range: u32, row: u64) -> Vec<u8> {
+    [&range.to_be_bytes()[..], &row.to_be_bytes()].concat()
+}
+
+fn wait_all(mut calls: impl Iterator<Item = Call<()>>) -> Result<(), BoxError> {
+    loop {
+        let batch = Vec::from_iter(calls.by_ref().take(SETUP_CALLS));
+        if batch.is_empty() {
+            return Ok(());
+        }
+        batch.into_iter().try_for_each(Call::wait)?;
+    }
+}
+
+fn millis(since: Instant) -> f64 {
+    since.elapsed().as_secs_f64() * 1e3
+}
+
+impl<'a> Bench<'a> {
+    fn start(options: &'a Options, dir: &Path) -> Result<Self, BoxError> {
+        let store =
+            RangeStore::new().space::<Kv>(SPACE).split_bytes(u64::MAX / 2).rocksdb_options(&options.rocksdb_options);
+        let root = dir.to_owned();
+        let mut hosts = Hosts::start(0, move |setup| {
+            let (data_dir, store) = (root.join(format!("host-{}", setup.id)), store.clone());
+            setup.config = NodeHostConfig { data_dir, host_id: HostId(setup.id), ..Default::default() };
+            setup.builder(|builder| builder.extension(store));
+        });
+        (1..=4).try_for_each(|id| hosts.try_open_with(id, |_| {}))?;
+        let handles = (1..=3).map(|id| Ok(Ranges::new(&hosts[id], SPACE)?.with_timeout(TIMEOUT)));
+        let handles = handles.collect::<Result<Vec<_>, BoxError>>()?;
+        handles[0].create([1, 2, 3].map(HostId)).wait()?;
+        hosts[1].cluster().set_policy(PolicyChange::default().balance(false), TIMEOUT).wait()?;
+        Ok(Self { options, hosts, handles, report: RangeStoreReport::default() })
+    }
+
+    /// Halves all ranges in each pass. Compare two sizes to see that time and memory are linear.
+    fn split_all(&mut self) -> Result<(), BoxError> {
+        let (ranges, begun, before) = (self.options.ranges, Instant::now(), process::memory().resident_kb);
+        for width in (0..=ranges.ilog2()).rev().map(|bit| 1 << bit) {
+            let boundaries = (width..ranges).step_by(2 * width as usize);
+            wait_all(boundaries.map(|range| self.handles[0].split_at(range.to_be_bytes())))?;
+        }
+        let grown_kb = process::memory().resident_kb.saturating_sub(before) as f64;
+        self.report.0.insert("setup_per_range_ms", millis(begun) / f64::from(ranges));
+        self.report.0.insert("rss_per_replica_kb", grown_kb / f64::from(3 * ranges));
+        Ok(())
+    }
+
+    fn writes(&mut self) -> Result<(), BoxError> {
+        self.under_load(0, || pause(self.options.warmup))?;
+        let (begun, cpu) = (Instant::now(), process::cpu_time());
+        let (puts, latencies) = self.under_load(0, || pause(self.options.duration))?;
+        self.report.0.extend([
+            ("puts_per_s", puts as f64 / begun.elapsed().as_secs_f64()),
+            ("cpu_per_put_us", (process::cpu_time() - cpu).as_secs_f64() * 1e6 / puts as f64),
+            ("p50_us", latencies.micros(0.5)),
+            ("p99_us", latencies.micros(0.99)),
+        ]);
+        Ok(())
+    }
+
+    fn lookups(&mut self) -> Result<(), BoxError> {
+        let (mut cold, mut warm) = (Latencies::default(), Latencies::default());
+        for _ in 0..LOOKUPS {
+            let kv = Ranges::<Kv>::new(&self.hosts[4], SPACE)?.with_timeout(TIMEOUT);
+            let key = key(fastrand::u32(..self.options.ranges), 0);
+            for latencies in [&mut cold, &mut warm] {
+                let begun = Instant::now();
+                kv.get(key.clone()).wait()?;
+                latencies.record(begun.elapsed().as_nanos() as u64, 1);
+            }
+        }
+        self.report.0.extend([("cold_p50_us", cold.micros(0.5)), ("cold_p99_us", cold.micros(0.99))]);
+        self.report.0.insert("warm_p50_us", warm.micros(0.5));
+        Ok(())
+    }
+
+    /// The first range is the large one.
+    fn move_and_split(&mut self) -> Result<(), BoxError> {
+        let (kv, rows) = (&self.handles[0], u64::from(self.options.mib) * (1 << 20) / LARGE_VALUE_BYTES as u64);
+        let value = Vec::from_iter(std::iter::repeat_with(|| fastrand::u8(..)).take(LARGE_VALUE_BYTES));
+        wait_all((0..rows).map(|row| kv.put(key(0, row), value.clone())))?;
+        let group = kv.list(..key(0, 0)).wait()?[0].group;
+        self.under_load(1, || pause(self.options.warmup))?;
+        let (_, before) = self.under_load(1, || pause(self.options.duration))?;
+
+        process::forget_peak();
+        let (begun, resident_kb) = (Instant::now(), process::memory().resident_kb);
+        let moved = || {
+            Ok(self.hosts[1].cluster().move_replica(group, ReplicaId(3), HostId(4), None, TIMEOUT).wait().map(drop)?)
+        };
+        let (_, during) = self.under_load(1, moved)?;
+        let (move_ms, grown_kb) = (millis(begun), process::memory().peak_kb.saturating_sub(resident_kb));
+
+        let begun = Instant::now();
+        kv.split_at(key(0, rows / 2)).wait()?;
+        self.report.0.extend([
+            ("split_ms", millis(begun)),
+            ("move_ms", move_ms),
+            ("move_peak_growth_mb", grown_kb as f64 / 1024.0),
+            ("others_p99_before_us", before.micros(0.99)),
+            ("others_p99_during_us", during.micros(0.99)),
+        ]);
+        Ok(())
+    }
+
+    /// Runs `operation` while clients write to the ranges from `first` on. Returns their puts and latencies.
+    fn under_load(
+        &self,
+        first: u32,
+        operation: impl FnOnce() -> Result<(), BoxError>,
+    ) -> Result<(u64, Latencies), BoxError> {
+        let leaders = self.hosts[1].cluster().ranges(TIMEOUT).wait()?.ranges.into_iter().map(|range| range.leader);
+        let leaders = leaders.map(|leader| leader.filter(|_| self.options.at_leader).map(|host| host.0 as usize - 1));
+        let (handles, value) = (self.handles.clone(), vec![7; self.options.payload as usize]);
+        let clients = Arc::new(Clients { handles, leaders: leaders.collect(), first, value, stop: false.into() });
+        let (runtime, count) = (tokio::runtime::Builder::new_current_thread().build()?, self.options.clients);
+        std::thread::scope(|scope| {
+            let load = scope.spawn(|| runtime.block_on(Arc::clone(&clients).run_all(count)));
+            let outcome = operation();
+            clients.stop.store(true, Ordering::Relaxed);
+            outcome.and(load.join().expect("the clients do not panic"))
+        })
+    }
+}
+
+fn pause(seconds: f64) -> Result<(), BoxError> {
+    std::thread::sleep(Duration::from_secs_f64(seconds));
+    Ok(())
+}
+
+struct Clients {
+    handles: Vec<Ranges<Kv>>,
+    /// For each range, the handle to use instead of a random one.
+    leaders: Vec<Option<usize>>,
+    first: u32,
+    value: Vec<u8>,
+    stop: AtomicBool,
+}
+
+impl Clients {
+    async fn run_all(self: Arc<Self>, count: u32) -> Result<(u64, Latencies), BoxError> {
+        let totals = Arc::new(parking_lot::Mutex::new((0, Latencies::default())));
+        let spawn = |_| {
+            let (this, totals) = (Arc::clone(&self), Arc::clone(&totals));
+            tokio::spawn(async move {
+                loop {
+                    let nanos = this.put().await?;
+                    let (puts, latencies) = &mut *totals.lock();
+                    *puts += 1;
+                    latencies.record(nanos, 1);
+                    if this.stop.load(Ordering::Relaxed) {
+                        return Ok::<_, longboat_ranges::Error>(());
+                    }
+                }
+            })
+        };
+        for client in Vec::from_iter((0..count).map(spawn)) {
+            client.await??;
+        }
+        Ok(std::mem::take(&mut totals.lock()))
+    }
+
+    /// Returns its latency in nanoseconds.
+    async fn put(&self) -> Result<u64, longboat_ranges::Error> {
+        let (range, begun) = (fastrand::usize(self.first as usize..self.leaders.len()), Instant::now());
+        let handle = self.leaders[range].and_then(|leader| self.handles.get(leader));
+        let handle = handle.unwrap_or_else(|| &self.handles[fastrand::usize(..self.handles.len())]);
+        handle.put(key(range as u32, fastrand::u64(..)), self.value.clone()).await?;
+        Ok(begun.elapsed().as_nanos() as u64)
+    }
+}

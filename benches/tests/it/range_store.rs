@@ -1,0 +1,12 @@
+//! The loads of the range store, in their smallest form.
+
+use crate::report;
+
+#[test]
+fn each_load_reports_its_figures() {
+    for (load, figure) in [("writes --at-leader", "puts_per_s"), ("lookup", "cold_p50_us"), ("move", "move_ms")] {
+        let report =
+            report(&format!("range-store --ranges 5 --clients 2 --warmup 0.1 --duration 0.2 --mib 2 --load {load}"));
+        assert!(report[figure].as_f64().is_some_and(|value| value > 0.0), "{report}");
+    }
+}
