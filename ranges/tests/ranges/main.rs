@@ -2,11 +2,13 @@
 #![allow(clippy::unwrap_used)]
 
 mod growth;
+mod history;
 mod kv;
 mod machines;
 mod operations;
 mod ownership;
 mod random;
+mod seeds;
 mod simulated;
 mod storage;
 mod support;

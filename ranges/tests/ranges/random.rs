@@ -1,10 +1,11 @@
 //! Appends unique numbers to lists through splits, moves and power losses, and checks every result.
 
+use crate::history::{History, lists_of};
 use crate::support::*;
 use longboat::{HostId, NodeHost};
-use longboat_ranges::{Error, MemoryStore, Ranges};
+use longboat_ranges::{MemoryStore, Ranges};
 use parking_lot::{Mutex, RwLock};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use testkit::{Hosts, TIMEOUT, wait_for};
 
@@ -14,47 +15,6 @@ const KEYS: usize = 40;
 const CLIENTS: u64 = 3;
 /// The acknowledged writes between two faults.
 const STEP_WRITES: usize = 30;
-
-#[derive(Clone, Debug, Default)]
-struct History {
-    /// By key: the number at each position, as a writer or reader was told.
-    positions: BTreeMap<String, BTreeMap<usize, u64>>,
-    /// The numbers whose writes may have been applied.
-    unknown: BTreeSet<u64>,
-    acknowledged: BTreeSet<u64>,
-}
-
-impl History {
-    /// The length that any request which starts now must see.
-    fn length(&self, key: &str) -> usize {
-        self.positions.get(key).and_then(|list| list.keys().next_back()).map_or(0, |last| last + 1)
-    }
-
-    fn saw(&mut self, key: &str, position: usize, item: u64) {
-        let earlier = self.positions.entry(key.to_owned()).or_default().insert(position, item);
-        assert!(earlier.is_none_or(|earlier| earlier == item), "{key}[{position}] was {earlier:?}, and is {item}");
-    }
-
-    fn check(&self, lists: &BTreeMap<String, Vec<u64>>) -> Result<(), String> {
-        let mut stored = BTreeSet::new();
-        for item in lists.values().flatten() {
-            if !stored.insert(item) {
-                return Err(format!("{item} was applied twice"));
-            }
-            if !self.acknowledged.contains(item) && !self.unknown.contains(item) {
-                return Err(format!("{item} was applied, but its error denied that"));
-            }
-        }
-        for (key, positions) in &self.positions {
-            let is_lost =
-                |(position, item): &(&usize, &u64)| lists.get(key).and_then(|list| list.get(**position)) != Some(item);
-            if let Some((position, item)) = positions.iter().find(is_lost) {
-                return Err(format!("{key}[{position}] is no longer {item}"));
-            }
-        }
-        Ok(())
-    }
-}
 
 struct Load {
     handles: RwLock<Vec<Ranges<Lists>>>,
@@ -70,21 +30,12 @@ impl Load {
             let length = self.history.lock().length(&key);
             if rng.u8(..4) == 0 {
                 let Ok(list) = lists.read(key.clone()).wait() else { continue };
-                assert!(list.len() >= length, "a stale read of {key}: {list:?} lacks some of {length} items");
-                list.iter().enumerate().for_each(|(position, item)| self.history.lock().saw(&key, position, *item));
+                self.history.lock().read(&key, length, &list);
                 continue;
             }
             let item = self.next_item.fetch_add(1, Ordering::Relaxed);
-            match lists.write((key.clone(), item)).wait() {
-                Ok(new_length) => {
-                    assert!(new_length > length, "{item} went before an item of {key} that preceded it");
-                    let mut history = self.history.lock();
-                    history.saw(&key, new_length - 1, item);
-                    history.acknowledged.insert(item);
-                }
-                Err(Error { may_have_applied: true, .. }) => drop(self.history.lock().unknown.insert(item)),
-                Err(_) => {}
-            }
+            let result = lists.write((key.clone(), item)).wait();
+            self.history.lock().wrote(&key, length, item, Some(result));
         }
     }
 
@@ -145,10 +96,6 @@ fn inject(hosts: &mut Hosts, stores: &[MemoryStore], load: &Load, rng: &mut fast
     load.await_writes();
 }
 
-fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap())
-}
-
 #[test]
 fn every_write_is_applied_and_watched_once_through_splits_moves_and_power_losses() {
     let seed = variable("LONGBOAT_SEED").unwrap_or_else(|| fastrand::u64(..));
@@ -172,8 +119,7 @@ fn every_write_is_applied_and_watched_once_through_splits_moves_and_power_losses
     });
 
     verify(&hosts, &observer);
-    let rows = collect(observer.scan(..)).into_iter();
-    let stored = BTreeMap::from_iter(rows.map(|(key, list)| (String::from_utf8(key).unwrap(), items(&list))));
+    let stored = lists_of(collect(observer.scan(..)));
     let history = load.history.into_inner();
     history.check(&stored).unwrap();
 
@@ -189,15 +135,4 @@ fn every_write_is_applied_and_watched_once_through_splits_moves_and_power_losses
     assert_eq!(watched, stored);
     let (writes, ranges) = (history.acknowledged.len(), observer.list(..).wait().unwrap().len());
     println!("{writes} writes, {} unknown, {ranges} ranges", history.unknown.len());
-}
-
-#[test]
-fn the_checker_finds_lost_repeated_and_denied_writes() {
-    let mut history = History { acknowledged: [1].into(), unknown: [2].into(), ..History::default() };
-    history.saw("a", 0, 1);
-    let check = |list: &[u64]| history.check(&[("a".to_owned(), list.to_vec())].into()).is_ok();
-    assert_eq!(
-        [&[1][..], &[1, 2], &[], &[2, 1], &[1, 1], &[1, 3]].map(check),
-        [true, true, false, false, false, false]
-    );
 }

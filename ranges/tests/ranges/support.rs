@@ -114,3 +114,7 @@ pub(crate) fn verify<M: RangeMachine>(hosts: &Hosts, ranges: &Ranges<M>) {
         assert!(verdict.is_equal(), "group {group}: {verdict:?}");
     }
 }
+
+pub(crate) fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
+}

@@ -109,6 +109,8 @@ struct Group {
 #[derive(Debug, Default)]
 struct State {
     groups: BTreeMap<GroupId, Group>,
+    /// Groups may appear unannounced. They are checked like those that split.
+    is_open: bool,
     violation: Option<String>,
     hash: Hash64,
 }
@@ -302,7 +304,7 @@ impl State {
     /// A catalog's ID is random, so it cannot be announced. Like a group that splits, its entries are not tracked.
     fn group(&mut self, group: GroupId) -> &mut Group {
         self.groups.entry(group).or_insert_with(|| Group {
-            splits: longboat_engine::config::CATALOG_GROUPS.contains(&group.0),
+            splits: self.is_open || longboat_engine::config::CATALOG_GROUPS.contains(&group.0),
             ..Group::default()
         })
     }
@@ -340,6 +342,11 @@ impl Oracle {
             g.tells(Term(0), start);
             Ok(())
         });
+    }
+
+    /// Allows groups that nobody announces, whose logs begin anywhere.
+    pub(crate) fn expect_any_groups(&self) {
+        self.state.lock().is_open = true;
     }
 
     fn found(&self, state: &mut State, what: String) {
@@ -543,8 +550,11 @@ impl Oracle {
 
     /// Checks a replica after its worker's round.
     pub fn observe(&self, host: HostId, replica: &Replica) {
-        let applied = replica.shared.published.applied();
+        let (applied, is_open) = (replica.shared.published.applied(), self.state.lock().is_open);
         self.with_replica(replica.config.group, host, |g| {
+            if is_open && g.splits {
+                g.tells(Term(0), replica.core.start().index);
+            }
             // A recovery begins a history with its own terms and indexes. Its workload checks the group from then on.
             g.exempt = g.splits && replica.shared.epoch() > g.restored.unwrap_or(FIRST_EPOCH);
             if g.exempt { Ok(()) } else { g.observe(host, &replica.core, applied) }

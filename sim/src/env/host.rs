@@ -110,6 +110,8 @@ pub struct SimHost {
     pub replicas: BTreeMap<GroupId, Placed>,
     /// Its state machine factories, from its next start on.
     pub factories: Vec<Arc<dyn MachineFactory>>,
+    /// A layer that adds factories and services, from its next start on.
+    pub(crate) extension: Option<Arc<dyn longboat::Extension>>,
     /// Whether it answers rebalancing executors, from its next start on.
     pub(crate) serves_planner: bool,
     /// Whether it runs the catalog and the controller, from its next start on.
@@ -175,6 +177,7 @@ impl SimHost {
             around,
             replicas,
             factories: Vec::new(),
+            extension: None,
             serves_planner: false,
             runs_controller: false,
             serves_backups: false,
@@ -316,12 +319,14 @@ impl SimHost {
             covers: Arc::new(|_| true),
         });
         if let Some(placement_file) = placement_file {
-            host.shared.factories.install(self.factories.clone(), placement_file);
+            let (added, start_extension) = self.prepare_extension();
+            host.shared.factories.install([self.factories.clone(), added].concat(), placement_file);
             if self.runs_controller
                 && let Err(error) = node.start_catalog(file, None)
             {
                 return self.not_opened(error.into());
             }
+            start_extension(&node);
             node.placement().subscribe();
             match node.placement().resume().pop() {
                 None => {}
