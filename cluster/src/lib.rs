@@ -16,6 +16,7 @@
 //! - [`planner`], [`rebalance`]: decide where replicas belong, and move them there.
 //! - [`restart`]: whether a host can stop, and whether it has all its replicas again.
 //! - [`versions`]: finalizes the versions of the application's factories.
+//! - `survey`: asks all hosts and the catalog, and lists how the groups differ from the policy.
 //! - [`view`]: the health, hosts and groups of the whole cluster.
 //! - [`ownership`]: which group owns which keys.
 //! - [`recovery`]: brings back groups that have lost their quorum.
@@ -42,6 +43,7 @@ pub mod restore;
 pub mod rpc;
 pub mod split;
 pub mod stream;
+mod survey;
 pub mod upkeep;
 pub mod versions;
 pub mod view;

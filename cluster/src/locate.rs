@@ -1,10 +1,12 @@
 //! Finds a host that has a group, for the client, placement, splits and streams.
 //!
 //! Invariant: a group is absent only if every known host has denied having it, in several passes in a row. A host that
-//! gives no answer may have it.
+//! gives no answer may have it, unless another one records its deletion.
 
-use crate::rpc::{FanOut, Rpc};
-use longboat_raft::HostId;
+use crate::Node;
+use crate::rpc::{FanOut, Method, Rpc};
+use longboat_raft::{GroupEpoch, GroupId, HostId};
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Hosts answer at different moments, so one pass can miss a replica that is moving.
@@ -47,4 +49,19 @@ pub(crate) async fn locate<F: Future, T>(
 /// The pause before the next search of an operation that has run for `age`.
 pub(crate) fn backoff(age: Duration) -> Duration {
     (age / 8).clamp(BACKOFF_MIN, BACKOFF_MAX)
+}
+
+/// Asks a host whether a group is known to be deleted, in this epoch or a later one. A client asks its own.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct IsDeleted(pub(crate) GroupId, pub(crate) GroupEpoch);
+
+impl Method for IsDeleted {
+    const ID: u8 = 87;
+    type Reply = bool;
+}
+
+pub(crate) fn serve(node: &Node) {
+    node.serve(|node, IsDeleted(group, epoch), call| async move {
+        node.placement().is_deleted(group, epoch, node.rpc().until(call.deadline)).await
+    });
 }

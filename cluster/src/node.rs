@@ -8,7 +8,7 @@ use crate::{ClusterError, PendingCluster};
 use longboat_engine::calls::{CallError, Request, Service};
 use longboat_engine::{Host, HostShared};
 use longboat_logdb::LogDb;
-use longboat_raft::HostId;
+use longboat_raft::{GroupId, HostId, ReplicaId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -25,6 +25,8 @@ pub struct Node {
     pub(crate) catalog: OnceLock<crate::catalog::Local>,
     pub(crate) strays: Mutex<crate::upkeep::Strays>,
     pub(crate) refusals: crate::restore::Refusals,
+    /// The managed replicas that could not be restarted.
+    pub(crate) unstarted: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
     pub(crate) sizes: crate::rebalance::Sizes,
     pub(crate) decommissions: crate::rebalance::Decommissions,
     pub(crate) controller: crate::controller::Published,
@@ -46,6 +48,7 @@ impl Node {
             catalog: OnceLock::new(),
             strays: Mutex::default(),
             refusals: Default::default(),
+            unstarted: Mutex::default(),
             sizes: Default::default(),
             decommissions: Default::default(),
             controller: Default::default(),
@@ -63,9 +66,10 @@ impl Node {
                 None => request.refuse(CallError::NoService),
             }
         });
-        crate::view::serve(&node);
         crate::handle::verify::serve(&node);
         crate::ownership::serve(&node);
+        crate::survey::serve(&node);
+        crate::locate::serve(&node);
         crate::recovery::serve(&node);
         crate::restore::serve(&node);
         node

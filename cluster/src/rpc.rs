@@ -72,11 +72,13 @@ pub struct HostEntry {
     pub zone: Option<String>,
     /// Whether it has left the cluster for good.
     pub retired: bool,
+    /// The address of another machine that claims its ID.
+    pub claimed_at: Option<String>,
 }
 
 impl From<HostId> for HostEntry {
     fn from(host: HostId) -> Self {
-        Self { host, zone: None, retired: false }
+        Self { host, zone: None, retired: false, claimed_at: None }
     }
 }
 

@@ -75,10 +75,8 @@ pub struct BackupSource {
     pub host: Arc<HostShared>,
     /// The ID of its store.
     pub store: StoreId,
-    /// Lists the replicas of other hosts.
+    /// Its way to the other hosts.
     pub placement: Arc<Placement>,
-    /// Lists the cluster's hosts.
-    pub hosts: Box<dyn Fn() -> Vec<HostId>>,
     /// The groups that a restore has left out, sorted.
     pub unrestored: Vec<GroupId>,
     /// The disk of the backup directory.
@@ -92,9 +90,9 @@ pub struct BackupSource {
 impl BackupSource {
     /// The source of a cluster backup.
     pub fn of_node(node: &Arc<Node>, disk: SharedDisk, new_id: u64, unix_s: fn() -> u64) -> Self {
-        let (host, placement, node) = (Arc::clone(node.host()), Arc::clone(node.placement()), Arc::clone(node));
-        let (store, hosts) = (host.incarnations.store(), Box::new(move || Vec::from_iter(node.hosts())));
-        Self { host, store, placement, hosts, unrestored: Vec::new(), disk, new_id, unix_s }
+        let (host, placement) = (Arc::clone(node.host()), Arc::clone(node.placement()));
+        let store = host.incarnations.store();
+        Self { host, store, placement, unrestored: Vec::new(), disk, new_id, unix_s }
     }
 
     /// Runs one attempt at a backup of the cluster.
@@ -477,14 +475,11 @@ impl Attempt<'_, '_> {
     /// The silent hosts, if they could hide a group. Without a catalog, the quorums of the reported groups prove nothing
     /// after a recovery, which leaves groups with one voter, or once an export's parent is missing.
     fn unreachable(&self, survey: &Inventory) -> Vec<HostId> {
-        let (host, by_quorum) = (&self.source.host, survey.unreachable());
+        let host = &self.source.host;
         let has_recovered = !host.stores.recoveries.bans().is_empty() || !host.stores.recoveries.groups().is_empty();
         let is_missing = |parent| !survey.has(parent) && !host.factories.is_deleted(parent);
         let is_doubtful = has_recovered || self.contents.exports().filter_map(Export::parent).any(is_missing);
-        if self.cluster.is_some() || !is_doubtful || !by_quorum.is_empty() {
-            return by_quorum;
-        }
-        survey.silent().into_iter().filter(|silent| !host.is_banned(*silent)).collect()
+        survey.unreachable(is_doubtful && self.cluster.is_none())
     }
 
     fn cluster_manifest(&self, cluster: &ClusterScope, survey: &Inventory) -> ClusterManifest {

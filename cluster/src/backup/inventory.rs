@@ -1,50 +1,39 @@
-//! Asks every known host for its groups.
-//!
-//! A host that does not answer proves nothing. But a group has replicas on a quorum of its voters, so silent hosts hide
-//! one only if they are a quorum. The survey takes the smallest quorum that it has seen as the bound, and at most
-//! two for hosts whose groups no catalog lists. It assumes nothing about a silent host that is a member of no group that
-//! it has seen.
+//! The groups that a backup must account for, and where each can be exported.
 
 use super::error::list;
 use super::scope::ClusterScope;
 use super::wait::{TICK, Waiter, deadline};
 use super::{BackupError, BackupSource, SkipCause, SkippedGroup};
-use crate::placement::PlacementError;
-use longboat_engine::{HostedReplica, HostedState};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, stable_hash};
+use crate::survey::{Consult, Copies, Scope, Sighting, Survey};
+use longboat_engine::ReplicaRole;
+use longboat_engine::calls::CallError;
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, stable_hash};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The time for one page of a listing.
+/// The time for one reply of a host, and for the catalog's list of groups.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long hosts are asked again if they could hide a group, and if they could not.
 const RETRY_TIME: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_secs(1);
-/// The smallest quorum of a group with more than one voter.
-const REPLICATED_QUORUM_MIN: usize = 2;
 
-/// The groups of the cluster, as far as its hosts have reported them.
-#[derive(Default)]
+/// The groups of the cluster, as far as a survey has found them.
 pub(super) struct Inventory {
     groups: BTreeMap<GroupId, Location>,
-    /// The hosts that any membership names.
-    members: BTreeSet<HostId>,
-    smallest_quorum: Option<usize>,
-    /// The hosts that did not answer.
+    /// The hosts that did not answer, and those of them that could hide a group.
     silent: BTreeSet<HostId>,
-    /// The members' hosts that have no address: removed and retired ones, or peers that are yet to be added.
-    unknown: BTreeSet<HostId>,
-    /// The hosts whose groups the catalog lists.
-    mirrored: BTreeSet<HostId>,
+    hiding: BTreeSet<HostId>,
+    /// Those whose groups no catalog lists.
+    unlisted: BTreeSet<HostId>,
+    is_conclusive: bool,
 }
 
 /// What the replicas of one group have reported.
 #[derive(Default)]
 struct Location {
     applied: Index,
-    /// The age and the hosts of the newest membership.
-    age: Option<(GroupEpoch, Index)>,
+    /// The hosts of the newest membership.
     hosts: BTreeSet<HostId>,
     epoch: GroupEpoch,
     factory: Option<String>,
@@ -58,6 +47,36 @@ struct Holder {
     applied: Index,
 }
 
+impl Location {
+    fn of(replicas: &[&Sighting<'_>]) -> Option<Self> {
+        let epoch = replicas.iter().map(|replica| replica.row.epoch()).max()?;
+        let current = || replicas.iter().filter(|replica| replica.row.epoch() == epoch);
+        let can_export = |Sighting { row, shape, .. }: &Sighting<'_>| {
+            row.role != ReplicaRole::Stopped
+                && shape.members.contains(row.replica)
+                && !shape.members.is_witness(row.replica)
+        };
+        let holder = |replica: &Sighting<'_>| Holder {
+            host: replica.host,
+            leads: replica.leads(),
+            applied: replica.row.applied,
+        };
+        let members = replicas.iter().filter(|replica| !replica.shape.members.voters.is_empty());
+        let hosts = match members.max_by_key(|replica| (replica.row.epoch(), replica.row.change_id)) {
+            Some(newest) => newest.shape.members.hosts.values().map(|member| member.host).collect(),
+            // They are joining, and know no members yet.
+            None => replicas.iter().map(|replica| replica.host).collect(),
+        };
+        Some(Self {
+            applied: replicas.iter().map(|replica| replica.row.applied).max()?,
+            hosts,
+            epoch,
+            factory: current().find_map(|replica| replica.shape.machine.clone()),
+            holders: current().filter(|replica| can_export(replica)).map(|replica| holder(replica)).collect(),
+        })
+    }
+}
+
 impl Inventory {
     pub(super) async fn run(
         source: &BackupSource,
@@ -65,89 +84,36 @@ impl Inventory {
         timeout: Duration,
         waiter: &mut Waiter<'_>,
     ) -> Result<Self, BackupError> {
-        let (host, mut survey) = (&source.host, Self::default());
-        let [retry_until, grace_until] = [RETRY_TIME, GRACE].map(|time| deadline(host, time.min(timeout)));
-        survey.mirrored =
-            (source.hosts)().into_iter().filter(|id| cluster.is_some_and(|c| c.knows_host(*id))).collect();
-        // A host that was away may still have a replica of a deleted group.
-        let exists = |replica: &&HostedReplica| cluster.is_none_or(|c| !c.is_deleted(replica.identity()));
-        local_replicas(source).iter().filter(exists).for_each(|replica| survey.add(host.config.host, replica));
+        let (host, node) = (&source.host, source.placement.node().ok_or(BackupError::HostStopped)?);
+        let retry_until = deadline(host, RETRY_TIME.min(timeout));
+        let scope = Scope { grace: GRACE.min(timeout), ..Scope::new(CALL_TIMEOUT, Consult::IfSilent(CALL_TIMEOUT)) };
         // A replica that has just started may not have recovered its snapshot yet.
-        for (group, location) in &mut survey.groups {
-            let snapshot = host.group(*group).map_or(0, |replica| replica.published.snapshot().0);
-            location.applied = location.applied.max(Index(snapshot));
-        }
-        let mut answered = BTreeSet::from([host.config.host]);
-        loop {
-            let hosts: BTreeSet<_> = (source.hosts)().into_iter().chain(survey.members.iter().copied()).collect();
-            let ask = |&to| Box::pin(async move { (to, remote_replicas(source, to).await) });
-            let mut calls: Vec<_> = hosts.difference(&answered).map(ask).collect();
-            (survey.silent, survey.unknown) = Default::default();
-            let mut may_answer = false;
-            while !calls.is_empty() {
-                for (to, answer) in waiter.any(&mut calls).await? {
-                    match answer {
-                        Ok(replicas) => {
-                            replicas.iter().filter(exists).for_each(|replica| survey.add(to, replica));
-                            answered.insert(to);
-                        }
-                        Err(PlacementError::UnknownHost(_)) => survey.unknown.extend([to]),
-                        Err(error) => {
-                            may_answer |= !matches!(error, PlacementError::OlderBuild(_));
-                            survey.silent.insert(to);
-                        }
-                    }
-                }
+        let snapshots: BTreeMap<_, _> =
+            host.registry.running().iter().map(|own| (own.group, own.published.snapshot())).collect();
+        let (survey, hiding) = loop {
+            let survey = waiter.one(Survey::take(&node, &scope)).await?.map_err(|_| BackupError::HostStopped)?;
+            let hiding = survey.hiding(Copies::Quorum);
+            let may_answer = |host| !matches!(survey.reports[host], Err(CallError::OlderBuild));
+            if !hiding.iter().any(may_answer) || host.clock.now() >= retry_until {
+                break (survey, hiding);
             }
-            let until = if survey.may_hide_groups(&survey.silent) { retry_until } else { grace_until };
-            if may_answer && host.clock.now() < until {
-                drop(waiter.one(host.calls.sleep(TICK)).await?);
-            } else if survey.members.is_subset(&hosts) {
-                return Ok(survey);
-            }
-        }
-    }
-
-    fn add(&mut self, host: HostId, replica: &HostedReplica) {
-        let members = &replica.membership;
-        let hosts: BTreeSet<_> = members.hosts.values().map(|member| member.host).collect();
-        self.members.extend(&hosts);
-        let location = self.groups.entry(replica.group).or_default();
-        location.applied = location.applied.max(replica.applied);
-        if replica.epoch > location.epoch {
-            (location.epoch, location.factory) = (replica.epoch, None);
-            location.holders.clear();
-        }
-        if replica.epoch == location.epoch {
-            location.factory = location.factory.take().or_else(|| replica.machine.clone());
-            if replica.state == HostedState::Running
-                && members.contains(replica.replica)
-                && !members.is_witness(replica.replica)
-            {
-                location.holders.push(Holder {
-                    host,
-                    leads: replica.leader == Some(replica.replica),
-                    applied: replica.applied,
-                });
-            }
-        }
-        if members.voters.is_empty() {
-            // It is joining, and knows no members yet.
-            location.hosts.extend(location.age.is_none().then_some(host));
-            return;
-        }
-        let (age, quorum) = (Some((replica.epoch, members.change_id)), members.voters.len() / 2 + 1);
-        if age > location.age {
-            (location.age, location.hosts) = (age, hosts);
-        }
-        self.smallest_quorum = Some(self.smallest_quorum.map_or(quorum, |smallest| smallest.min(quorum)));
-    }
-
-    fn may_hide_groups(&self, hosts: &BTreeSet<HostId>) -> bool {
-        let unlisted = hosts - &self.mirrored;
-        !unlisted.is_subset(&self.members)
-            || unlisted.len() >= REPLICATED_QUORUM_MIN
-            || self.smallest_quorum.is_some_and(|quorum| hosts.len() >= quorum)
+            drop(waiter.one(host.calls.sleep(TICK)).await?);
+        };
+        let mut groups = BTreeMap::new();
+        // A host that was away may still have a replica of a deleted group.
+        let exists = |Sighting { row, .. }: &Sighting<'_>| {
+            cluster.is_none_or(|cluster| !cluster.is_deleted(GroupIdentity::new(row.group, row.history())))
+        };
+        let locating = survey.each_group(|judged| {
+            let replicas: Vec<_> =
+                judged.sightings.iter().filter(|replica| !judged.is_catalog() && exists(replica)).collect();
+            let Some(mut location) = Location::of(&replicas) else { return };
+            location.applied = location.applied.max(snapshots.get(&judged.group).copied().unwrap_or_default());
+            groups.insert(judged.group, location);
+        });
+        waiter.one(locating).await?;
+        let (silent, is_conclusive) = (survey.silent(), survey.is_conclusive(Copies::Quorum));
+        Ok(Self { groups, unlisted: survey.unlisted(&silent), silent, hiding, is_conclusive })
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
@@ -190,9 +156,9 @@ impl Inventory {
         self.silent.iter().copied().collect()
     }
 
-    /// The silent hosts, if they could hide a group.
-    pub(super) fn unreachable(&self) -> Vec<HostId> {
-        if self.may_hide_groups(&self.silent) { self.silent() } else { Vec::new() }
+    /// The silent hosts that could hide a group. If `is_doubtful`, any can whose groups no catalog lists.
+    pub(super) fn unreachable(&self, is_doubtful: bool) -> Vec<HostId> {
+        Vec::from_iter(if is_doubtful { &self.hiding | &self.unlisted } else { self.hiding.clone() })
     }
 
     /// Whether a group that the survey lacks is on no host.
@@ -202,7 +168,7 @@ impl Inventory {
 
     /// Whether another survey could not find an older group, even once more peers have addresses.
     pub(super) fn is_conclusive(&self) -> bool {
-        !self.may_hide_groups(&(&self.silent | &(&self.unknown & &self.members)))
+        self.is_conclusive
     }
 
     /// Explains a group that has no replica on `host`.
@@ -220,22 +186,5 @@ impl Inventory {
             None => (SkipCause::Missing, format!("it may be on the unreachable hosts {}", list(self.silent.iter()))),
         };
         SkippedGroup::new(group, cause, reason)
-    }
-}
-
-fn local_replicas(source: &BackupSource) -> Vec<HostedReplica> {
-    let next = |page: &longboat_engine::ReplicaPage| Some(source.host.replica_page(Some(page.next?)));
-    std::iter::successors(Some(source.host.replica_page(None)), next).flat_map(|page| page.replicas).collect()
-}
-
-async fn remote_replicas(source: &BackupSource, host: HostId) -> Result<Vec<HostedReplica>, PlacementError> {
-    let (mut replicas, mut after) = (Vec::new(), None);
-    loop {
-        let page = source.placement.list_replicas(host, after, CALL_TIMEOUT).await?;
-        replicas.extend(page.replicas);
-        if page.next <= after {
-            return Ok(replicas);
-        }
-        after = page.next;
     }
 }

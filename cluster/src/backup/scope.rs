@@ -89,11 +89,6 @@ impl ClusterScope {
         self.contents.summary.record.generation.max(self.catalog.record().generation)
     }
 
-    /// Whether the catalog mirrors the groups of this host.
-    pub(super) fn knows_host(&self, host: HostId) -> bool {
-        self.contents.summary.hosts.contains_key(&host)
-    }
-
     /// Whether an operation may have held the lock since `earlier` was written. A rebuilt or recovered catalog cannot tell.
     pub(super) fn has_operated_since(&self, earlier: &ClusterManifest) -> bool {
         let summary = &self.contents.summary;

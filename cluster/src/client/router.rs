@@ -3,7 +3,7 @@
 use super::message::{Action, Cause, Failure, Reply, Request};
 use super::route::{HeldLease, SharedRoute};
 use super::server::{Server, decode, leader_host};
-use crate::locate::{Located, locate};
+use crate::locate::{IsDeleted, Located, locate};
 use crate::rpc::{Call, Rpc};
 use ahash::AHashMap;
 use bytes::Bytes;
@@ -265,7 +265,12 @@ impl Path {
         if let Some((_, _, host, history)) = fallback {
             return Ok((host, History(history)));
         }
-        let hosts = self.router.rpc.hosts().len();
+        let (rpc, question) = (&self.router.rpc, IsDeleted(self.group, self.route.lock().epoch()));
+        let may_be_deleted = !failures.is_empty() && !self.host().factories.is_catalog(self.group);
+        if may_be_deleted && rpc.call(rpc.id(), &question, timeout).await == Ok(true) {
+            return Err(Failure::new(Cause::UnknownGroup, "it was deleted"));
+        }
+        let hosts = rpc.hosts().len();
         Err(match failures.iter().find(|failure| failure.cause == Cause::NotServed).or(failures.first()) {
             Some(failure) => Failure::new(failure.cause, format!("no replica is available; {}", failure.detail)),
             None => Failure::new(Cause::UnknownGroup, format!("none of the {hosts} known hosts has a replica")),

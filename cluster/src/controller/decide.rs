@@ -1,8 +1,11 @@
-//! The controller's decisions, as a pure function of the layout, the policy and how long each host has been down.
+//! The controller's decisions, as a pure function of a survey's differences, the policy and how long each has lasted.
 
 use super::ControllerWait;
+use super::failed::{self, Discard, Failures};
+use super::history::Downtimes;
 use crate::catalog::Policy;
-use crate::planner::{Action, Goal, Layout, MemberState, Plan, PlanError, PlanOptions, Reason, SkipReason};
+use crate::planner::{Action, Goal, Layout, MemberState, Plan, PlanError, PlanOptions, Reason, SkipReason, Wanted};
+use crate::survey::Difference;
 use longboat_raft::{GroupId, HostId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,66 +13,106 @@ use std::time::Duration;
 /// The most groups that a wait names.
 const NAMED_MAX: usize = 10;
 
-/// How long each host that does not answer has been down. `Duration::MAX` if an operator has declared it lost.
-pub(super) type Downtimes = BTreeMap<HostId, Duration>;
-
-/// The groups that only the catalog lists, because their hosts are down, with those hosts.
-pub(super) type Unseen = BTreeMap<GroupId, Vec<HostId>>;
+/// What a decision is based on, besides the layout.
+pub(super) struct Inputs<'a> {
+    pub(super) policy: &'a Policy,
+    /// The catalog's own group, which the layout includes.
+    pub(super) catalog: GroupId,
+    pub(super) differences: &'a BTreeMap<GroupId, Vec<Difference>>,
+    pub(super) downtimes: Downtimes,
+    pub(super) failures: Failures,
+    /// The groups that only the catalog lists, because their hosts are down, with those hosts.
+    pub(super) unseen: BTreeMap<GroupId, &'a [HostId]>,
+}
 
 #[derive(Default)]
 pub(super) struct Decision {
     pub(super) plan: Plan,
     /// The hosts whose members are being replaced.
     pub(super) replacing: Vec<HostId>,
+    /// The failed replicas that are being replaced, and those of them that must be deleted first.
+    pub(super) failed: Vec<(GroupId, HostId)>,
+    pub(super) discards: Vec<(HostId, Discard)>,
     pub(super) waiting: Vec<ControllerWait>,
     /// Most hosts are down, so nothing may be done.
     pub(super) is_outage: bool,
 }
 
-/// Whether the policy gives up a host after this downtime.
-pub(super) fn is_overdue(policy: &Policy, downtime: Duration) -> bool {
-    policy.repair_after.is_some_and(|delay| downtime >= delay)
+/// Whether the policy gives up a host or a replica after this time.
+pub(super) fn is_overdue(policy: &Policy, elapsed: Duration) -> bool {
+    policy.repair_after.is_some_and(|delay| elapsed >= delay)
 }
 
-/// Marks the members of the hosts that are given up as lost, and plans.
-pub(super) fn decide(
-    layout: &mut Layout,
-    policy: &Policy,
-    downtimes: &Downtimes,
-    unseen: &Unseen,
-) -> Result<Decision, PlanError> {
-    let holders = hosts_with(layout, |_| true);
-    let is_gone = |host: &HostId| layout.hosts[host].leaving || downtimes.get(host) == Some(&Duration::MAX);
-    let hidden = unseen.values().flatten().filter(|host| layout.hosts.contains_key(host));
-    let expected: BTreeSet<_> = holders.iter().chain(hidden).copied().collect();
-    let expected = expected.into_iter().filter(|host| layout.hosts[host].up || !is_gone(host));
-    let (up, down): (Vec<_>, Vec<_>) = expected.partition(|host| layout.hosts[host].up);
-    if !down.is_empty() && down.len() >= up.len() {
+/// Tells the planner which differences to end now, and plans.
+pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decision, PlanError> {
+    let (Inputs { policy, catalog, differences, downtimes, .. }, mut waiting) = (inputs, Vec::new());
+    if let Some(down) = outage(layout, inputs) {
         let waiting = vec![ControllerWait::MostHostsDown { down }];
         return Ok(Decision { waiting, is_outage: true, ..Decision::default() });
     }
-    let (mut waiting, mut overdue) = (Vec::new(), Vec::new());
-    for (&host, &downtime) in downtimes.iter().filter(|(host, _)| holders.contains(host)) {
-        match policy.repair_after {
-            None => waiting.push(ControllerWait::RepairOff { host }),
-            Some(_) if is_overdue(policy, downtime) => overdue.push(host),
-            Some(delay) => {
-                waiting.push(ControllerWait::RepairDelay { host, remaining_s: (delay - downtime).as_secs() })
-            }
-        }
+    let holders = hosts_with(layout, None, |_| true);
+    for (&host, &downtime) in
+        downtimes.iter().filter(|(host, time)| holders.contains(host) && !is_overdue(policy, **time))
+    {
+        waiting.push(policy.repair_after.map_or(ControllerWait::RepairOff { host }, |delay| {
+            ControllerWait::RepairDelay { host, remaining_s: (delay - downtime).as_secs() }
+        }));
     }
+    for (id, differences) in differences.iter() {
+        let Some(group) = layout.groups.get_mut(id) else { continue };
+        group.wanted = Wanted::ending(differences);
+    }
+    let failed = failed::give_up(layout, differences, (policy, &inputs.failures), &mut waiting);
+    // The catalog is no load, and does not wait for its turn.
+    let own = layout.groups.remove(catalog);
+    let mut plan = plan_groups(layout, inputs, &mut waiting)?;
+    let replacing = being_replaced(layout, &plan).into_iter().collect();
+    note_skipped(&plan, inputs.unseen.keys().copied(), &mut waiting);
+    note_unspread(layout, &plan, &mut waiting);
+    if let Some(mut group) = own {
+        let is_gone = |host: &HostId| downtimes.get(host).is_some_and(|downtime| is_overdue(policy, *downtime));
+        group
+            .members
+            .iter_mut()
+            .filter(|member| is_gone(&member.host))
+            .for_each(|member| member.state = MemberState::Lost);
+        layout.groups.insert(*catalog, group);
+        let own = layout.plan_catalog(*catalog);
+        note_skipped(&own, std::iter::empty(), &mut waiting);
+        plan.steps.splice(..0, own.steps);
+        plan.pending.extend(own.pending);
+        plan.skipped.extend(own.skipped);
+    }
+    let discards = failed::to_discard(layout, differences, &plan, &failed);
+    Ok(Decision { plan, replacing, failed, discards, waiting, is_outage: false })
+}
+
+/// The hosts that are down, if they are at least half of those that have replicas.
+fn outage(layout: &Layout, Inputs { catalog, downtimes, unseen, .. }: &Inputs<'_>) -> Option<Vec<HostId>> {
+    let is_gone = |host: &HostId| layout.hosts[host].leaving || downtimes.get(host) == Some(&Duration::MAX);
+    let mut expected = hosts_with(layout, Some(*catalog), |_| true);
+    expected.extend(unseen.values().copied().flatten().filter(|host| layout.hosts.contains_key(host)));
+    let expected = expected.into_iter().filter(|host| layout.hosts[host].up || !is_gone(host));
+    let (up, down): (Vec<_>, Vec<_>) = expected.partition(|host| layout.hosts[host].up);
+    (!down.is_empty() && down.len() >= up.len()).then_some(down)
+}
+
+/// Marks the members of the hosts that are given up as lost, one host or zone at a time, and plans.
+fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<ControllerWait>) -> Result<Plan, PlanError> {
+    let (Inputs { policy, downtimes, .. }, holders) = (inputs, hosts_with(layout, None, |_| true));
     if policy.repair_after.is_none() {
-        let wiped = hosts_with(layout, |state| state == MemberState::Lost);
+        let wiped = hosts_with(layout, None, |state| state == MemberState::Lost);
         set_state(layout, &wiped, |state| if state == MemberState::Lost { MemberState::Unavailable } else { state });
         let answering = wiped.into_iter().filter(|host| !downtimes.contains_key(host));
         waiting.extend(answering.map(|host| ControllerWait::RepairOff { host }));
     }
+    let overdue = downtimes.iter().filter(|(host, downtime)| holders.contains(host) && is_overdue(policy, **downtime));
+    let mut overdue: Vec<_> = overdue.map(|(host, _)| *host).collect();
     // A repair must not wait for a zone to return. Balancing while a host is down would fill the others twice.
-    let balance = policy.balance && overdue.is_empty();
-    let options = PlanOptions { replicas: policy.replicas, min_zones: Some(1), balance };
+    let options = PlanOptions { replicas: None, min_zones: Some(1), balance: policy.balance && overdue.is_empty() };
     overdue.sort_by_key(|host| std::cmp::Reverse(downtimes[host]));
     // The next host's turn comes once nothing more can be done for the earlier ones.
-    let plan = loop {
+    loop {
         let zone = overdue.first().map(|first| (*first, layout.hosts[first].zone.clone()));
         let is_next = |host: &mut HostId| {
             zone.as_ref()
@@ -79,19 +122,33 @@ pub(super) fn decide(
         set_state(layout, &next, |_| MemberState::Lost);
         let plan = layout.plan_for(Goal::Maintain, &options)?;
         if overdue.is_empty() || !being_replaced(layout, &plan).is_disjoint(&next) {
-            break plan;
+            waiting.extend(overdue.into_iter().map(|host| ControllerWait::Queued { host }));
+            return Ok(plan);
         }
-    };
-    waiting.extend(overdue.into_iter().map(|host| ControllerWait::Queued { host }));
-    for reason in [SkipReason::NoQuorum, SkipReason::TooFewHosts, SkipReason::Unmanaged, SkipReason::StrayReplica] {
-        let groups = || {
-            let skipped = plan.skipped.iter().filter(|skipped| skipped.reason == reason).map(|skipped| skipped.group);
-            skipped.chain(unseen.keys().copied().filter(move |_| reason == SkipReason::NoQuorum))
-        };
-        let (count, groups) = (groups().count(), groups().take(NAMED_MAX).collect());
-        waiting.extend((count > 0).then_some(ControllerWait::Skipped { reason, count, groups }));
     }
-    Ok(Decision { replacing: being_replaced(layout, &plan).into_iter().collect(), plan, waiting, is_outage: false })
+}
+
+fn note_skipped(plan: &Plan, unseen: impl Iterator<Item = GroupId> + Clone, waiting: &mut Vec<ControllerWait>) {
+    for reason in [SkipReason::NoQuorum, SkipReason::TooFewHosts, SkipReason::Unmanaged, SkipReason::StrayReplica] {
+        let skipped = plan.skipped.iter().filter(|skipped| skipped.reason == reason).map(|skipped| skipped.group);
+        let groups = named(skipped.chain(unseen.clone().filter(|_| reason == SkipReason::NoQuorum)).collect());
+        waiting.extend(groups.map(|(count, groups)| ControllerWait::Skipped { reason, count, groups }));
+    }
+}
+
+fn note_unspread(layout: &Layout, plan: &Plan, waiting: &mut Vec<ControllerWait>) {
+    let busy: BTreeSet<_> = plan.steps.iter().map(|step| step.group).chain(plan.pending.iter().copied()).collect();
+    let unspread = layout.groups.iter().filter(|(id, group)| group.wanted.spread && !busy.contains(id));
+    let groups = named(unspread.map(|(id, _)| *id).collect());
+    waiting.extend(groups.map(|(count, groups)| ControllerWait::Spread { count, groups }));
+}
+
+/// The number of groups and the first of them, if there are any.
+pub(super) fn named(mut groups: Vec<GroupId>) -> Option<(usize, Vec<GroupId>)> {
+    groups.dedup();
+    let count = groups.len();
+    groups.truncate(NAMED_MAX);
+    (count > 0).then_some((count, groups))
 }
 
 /// The hosts of the lost members for which a step is planned or under way.
@@ -104,8 +161,8 @@ fn being_replaced(layout: &Layout, plan: &Plan) -> BTreeSet<HostId> {
     planned.chain(pending.filter(|member| member.state == MemberState::Lost).map(|member| member.host)).collect()
 }
 
-fn hosts_with(layout: &Layout, is_wanted: impl Fn(MemberState) -> bool) -> BTreeSet<HostId> {
-    let members = layout.groups.values().flat_map(|group| &group.members);
+fn hosts_with(layout: &Layout, except: Option<GroupId>, is_wanted: impl Fn(MemberState) -> bool) -> BTreeSet<HostId> {
+    let members = layout.groups.iter().filter(|(id, _)| Some(**id) != except).flat_map(|(_, group)| &group.members);
     members.filter(|member| is_wanted(member.state)).map(|member| member.host).collect()
 }
 

@@ -81,7 +81,7 @@ impl Interrupted {
 }
 
 /// Stops once the controller has dropped its clone of `task`.
-async fn finish(node: &Node, host: HostId, task: &Arc<()>) -> Result<(), RebalanceError> {
+async fn finish(node: &Arc<Node>, host: HostId, task: &Arc<()>) -> Result<(), RebalanceError> {
     tracing::warn!(%host, "resuming an interrupted decommission");
     let mut options = RebalanceOptions::default();
     options.plan.balance = false;
@@ -101,7 +101,7 @@ async fn finish(node: &Node, host: HostId, task: &Arc<()>) -> Result<(), Rebalan
     undo(node, host, &error.to_string()).await
 }
 
-async fn undo(node: &Node, host: HostId, reason: &str) -> Result<(), RebalanceError> {
+async fn undo(node: &Arc<Node>, host: HostId, reason: &str) -> Result<(), RebalanceError> {
     tracing::warn!(%host, reason, "undoing an interrupted decommission");
     Surveyor::new(node).undo(host).await
 }

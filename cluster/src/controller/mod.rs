@@ -1,15 +1,18 @@
 //! The controller, which keeps every group at its number of replicas without an operator.
 //!
-//! It runs on the catalog's leader, and repeats what an executor does: survey, plan, start steps. It stores nothing.
+//! It runs on the catalog's leader, and works off the differences that a survey lists. It stores nothing.
 //!
 //! Invariants:
 //! - Each step is conditional on an epoch and a change ID, so a controller that has lost the leadership does no harm.
 //! - It acts only while most of the hosts that have replicas answer, and gives up one host or zone at a time.
-//! - A host is given up only after one controller has missed it for the whole repair delay.
+//! - A host or a failed replica is given up only after one controller has missed it for the whole repair delay.
+//! - It removes no voter without a replacement, unless an operator has asked for that.
 //! - It retires a host only to finish an operator's decommission.
 
 mod decide;
+mod failed;
 mod fenced;
+mod history;
 mod interrupted;
 mod pooled;
 mod replace;
@@ -18,6 +21,7 @@ mod term;
 
 pub use fenced::Fenced;
 pub use replace::serve_replacements;
+pub(crate) use status::Trouble;
 pub use status::{ControllerStatus, ControllerWait};
 
 use crate::Node;
@@ -37,6 +41,7 @@ pub(crate) struct Published {
 }
 
 pub(crate) fn serve(node: &Arc<Node>) {
+    failed::serve(node);
     fenced::serve(node);
     status::serve(node);
 }

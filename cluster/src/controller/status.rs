@@ -1,8 +1,9 @@
 //! What the controller does and why it waits, and how any host asks for that.
 
 use crate::planner::SkipReason;
-use crate::rpc::Method;
+use crate::rpc::{FanOut, Method};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
+use longboat_engine::calls::CallError;
 use longboat_raft::{GroupId, HostId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -34,6 +35,17 @@ pub struct ControllerStatus {
     pub waiting: Vec<ControllerWait>,
     /// The last failure since a step finished. Failed steps are planned again.
     pub problem: Option<String>,
+    /// Health shows these as findings.
+    #[serde(skip)]
+    pub(crate) troubles: Vec<Trouble>,
+}
+
+/// What only the controller knows about a host, from watching it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Trouble {
+    Crashing(HostId),
+    /// The last move to it of a replica of this factory has failed with this error.
+    Failing(HostId, String, String),
 }
 
 /// A reason why the controller leaves something undone. Its text names the remedy.
@@ -85,6 +97,25 @@ pub enum ControllerWait {
         /// The seconds until the controller finishes or undoes it, unless the policy forbids repairs.
         remaining_s: Option<u64>,
     },
+    /// Replicas have failed on hosts that are up.
+    #[non_exhaustive]
+    FailedReplicas {
+        /// The number of their groups.
+        count: usize,
+        /// The first ten of them.
+        groups: Vec<GroupId>,
+        /// The seconds until the first is rebuilt. `None` if they are kept: the policy forbids repairs, two replicas of
+        /// a group have failed alike, or one has found an invariant violation.
+        remaining_s: Option<u64>,
+    },
+    /// Groups have lost their spread over the zones, and no host that could restore it has been up for the repair delay.
+    #[non_exhaustive]
+    Spread {
+        /// The number of groups.
+        count: usize,
+        /// The first ten of them.
+        groups: Vec<GroupId>,
+    },
 }
 
 impl ControllerStatus {
@@ -96,6 +127,14 @@ impl ControllerStatus {
 
 fn list(items: &[impl ToString]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Lists the first of `count` groups.
+fn list_first(groups: &[GroupId], count: usize) -> String {
+    match count.saturating_sub(groups.len()) {
+        0 => list(groups),
+        more => format!("{} and {more} more", list(groups)),
+    }
 }
 
 impl fmt::Display for ControllerStatus {
@@ -136,10 +175,23 @@ impl fmt::Display for ControllerWait {
                 write!(f, "; `longboat decommission {host}` finishes it, and --undo keeps the host")
             }
             Self::Skipped { reason, count, groups } => {
-                let more =
-                    if *count > groups.len() { format!(" and {} more", count - groups.len()) } else { String::new() };
-                write!(f, "cannot repair group {}{more}: {reason}", list(groups))
+                write!(f, "cannot repair group {}: {reason}", list_first(groups, *count))
             }
+            Self::FailedReplicas { count, groups, remaining_s: Some(seconds) } => {
+                write!(f, "a replica of group {} has failed, and is rebuilt in {seconds} s", list_first(groups, *count))
+            }
+            Self::FailedReplicas { count, groups, remaining_s: None } => write!(
+                f,
+                "replicas of group {} have failed, and are kept, because two have failed alike, one has found an \
+                 invariant violation, or repair is off; `longboat cluster health` has the remedy",
+                list_first(groups, *count)
+            ),
+            Self::Spread { count, groups } => write!(
+                f,
+                "spreads group {} over the zones again once a host there has been up for the repair delay; `longboat \
+                 rebalance` does it now",
+                list_first(groups, *count)
+            ),
         }
     }
 }
@@ -155,7 +207,8 @@ impl Cluster {
             let (rpc, deadline) = (node.rpc(), node.rpc().after(timeout));
             node.find_catalog(timeout).await?;
             loop {
-                let mut answers = rpc.call_all(node.hosts(), &GetStatus, rpc.until(deadline).min(CALL_TIMEOUT));
+                let mut answers =
+                    FanOut::new(node.hosts(), |host| status_of(&node, host, rpc.until(deadline).min(CALL_TIMEOUT)));
                 while let Some((_, answer)) = answers.next().await {
                     if let Ok(Some(status)) = answer {
                         return Ok(status);
@@ -176,14 +229,44 @@ impl Cluster {
 struct GetStatus;
 
 impl Method for GetStatus {
-    const ID: u8 = 80;
+    const ID: u8 = 85;
     /// `None` unless the host leads the catalog.
+    type Reply = Option<(ControllerStatus, Vec<Trouble>)>;
+}
+
+/// Release 0.1.2's form of [`GetStatus`]. It knows no waits after [`ControllerWait::Decommission`].
+#[derive(Serialize, Deserialize)]
+struct GetOlderStatus;
+
+impl Method for GetOlderStatus {
+    const ID: u8 = 80;
     type Reply = Option<ControllerStatus>;
+}
+
+async fn status_of(node: &Node, host: HostId, timeout: Duration) -> Result<Option<ControllerStatus>, CallError> {
+    match node.rpc().ask(host, &GetStatus, timeout).await {
+        Err(CallError::NoService) => node.rpc().ask(host, &GetOlderStatus, timeout).await,
+        reply => Ok(reply?.map(|(status, troubles)| ControllerStatus { troubles, ..status })),
+    }
+}
+
+fn own_status(node: &Arc<Node>) -> Option<ControllerStatus> {
+    node.catalog().ok()?.leader_term()?;
+    Some(ControllerStatus { host: node.rpc().id(), ..node.controller.status.lock().clone() })
 }
 
 pub(super) fn serve(node: &Arc<Node>) {
     node.serve(|node, GetStatus, _| async move {
-        node.catalog().ok()?.leader_term()?;
-        Some(ControllerStatus { host: node.rpc().id(), ..node.controller.status.lock().clone() })
+        let mut status = own_status(&node)?;
+        let troubles = std::mem::take(&mut status.troubles);
+        Some((status, troubles))
+    });
+    node.serve(|node, GetOlderStatus, _| async move {
+        let mut status = own_status(&node)?;
+        let is_new =
+            |wait: &mut _| matches!(wait, ControllerWait::FailedReplicas { .. } | ControllerWait::Spread { .. });
+        let new = status.waiting.extract_if(.., is_new).last();
+        status.problem = status.problem.or(new.map(|wait| wait.to_string()));
+        Some(status)
     });
 }

@@ -1,19 +1,19 @@
 //! The controller's loop during one term of the catalog: when to probe, when to survey, and what to publish.
 
-use super::decide::{self, Decision, Downtimes, Unseen};
+use super::decide::{self, Decision, Inputs};
+use super::history::{History, Incarnation};
 use super::interrupted::Interrupted;
-use super::{ControllerStatus, ControllerWait};
-use crate::catalog::{Catalog, GroupState, Policy};
-use crate::planner::{HostLayout, Layout, SkipReason};
-use crate::rebalance::{RebalanceOptions, Steps, Survey, Surveyor, TICK, now};
-use crate::{ClusterError, Node, PendingCluster};
+use super::{ControllerStatus, ControllerWait, Trouble};
+use crate::Node;
+use crate::catalog::{Catalog, Policy};
+use crate::planner::{HostLayout, SkipReason};
+use crate::rebalance::{RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
+use crate::survey::{CatalogAccess, Consult, Departures};
 use longboat_io::Spawner;
-use longboat_raft::{HostId, StoreId, Term};
+use longboat_raft::{HostId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 /// The time between two probes of the hosts and the policy, which cost a few small calls.
@@ -25,10 +25,12 @@ const IDLE_SHARE: u32 = 100;
 /// The bounds of the time between two surveys without work.
 const IDLE_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(300);
-/// The timeout of a read of the policy.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of a read of all groups, and of the changes to the catalog's own members. They are then repeated.
+/// The timeout of a read of the policy, and of the deletion of a failed replica.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a read of all groups.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a host's step workers may take to examine its replicas.
+const EXAMINATION: Duration = Duration::from_millis(500);
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -37,7 +39,7 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 struct Probe {
     policy: Policy,
     hosts: BTreeMap<HostId, HostLayout>,
-    stores: Vec<Option<(StoreId, u64)>>,
+    incarnations: BTreeMap<HostId, Incarnation>,
     overdue: BTreeSet<HostId>,
 }
 
@@ -49,14 +51,9 @@ pub(super) struct Controller {
     /// The probe before the last survey.
     surveyed: Option<Probe>,
     survey_due: Duration,
-    /// When each host that does not answer was first missed.
-    down_since: BTreeMap<HostId, Duration>,
-    /// The last known zone of each host. One that is down cannot tell.
-    zones: BTreeMap<HostId, String>,
-    /// The change of the catalog's own members that is under way.
-    placing: Option<PendingCluster<usize>>,
-    /// Why the last one failed.
-    catalog_problem: Option<String>,
+    history: History,
+    /// As of the last probe.
+    departures: Departures,
     interrupted: Interrupted,
     /// The waits for interrupted decommissions, as of the last probe.
     decommissions: Vec<ControllerWait>,
@@ -74,10 +71,8 @@ impl Controller {
             steps: Steps::default(),
             surveyed: None,
             survey_due: Duration::ZERO,
-            down_since: BTreeMap::new(),
-            zones: BTreeMap::new(),
-            placing: None,
-            catalog_problem: None,
+            history: History::default(),
+            departures: Departures::default(),
             status: ControllerStatus::default(),
         }
     }
@@ -86,7 +81,7 @@ impl Controller {
     pub(super) async fn run(mut self, term: Term) {
         let (options, mut probe_due, mut failure) = (RebalanceOptions::default(), Duration::ZERO, None);
         loop {
-            let has_progressed = self.steps.collect();
+            let has_progressed = self.steps.collect(now(self.node.host()));
             self.status.done += self.steps.take_done().len();
             if has_progressed && self.steps.is_idle() {
                 (probe_due, self.survey_due) = (Duration::ZERO, Duration::ZERO);
@@ -114,136 +109,122 @@ impl Controller {
 
     /// Probes, and then surveys and plans if that is due.
     async fn review(&mut self) -> Outcome<()> {
-        self.collect_placing();
         let mut probe = self.probe().await?;
         if self.surveyed.as_ref() == Some(&probe) && self.now() < self.survey_due {
             self.count_down(&probe.policy);
             return Ok(());
         }
         let started = self.now();
-        let mut survey = self.surveyor.survey(false).await?;
-        self.note_hosts(&mut survey.layout);
+        let catalog = Consult::Always(CATALOG_TIMEOUT);
+        let surveyed = self.surveyor.survey_among(probe.hosts.clone(), catalog, Some(EXAMINATION)).await?;
+        if surveyed.survey.listing.access != CatalogAccess::Available {
+            return Err("the catalog did not list its groups".into());
+        }
         // A host that answered only the probe must count as a change in the next one.
-        probe.hosts.iter_mut().for_each(|(id, host)| host.up &= !self.down_since.contains_key(id));
-        let unseen = self.consult_catalog(&mut survey.layout).await?;
-        self.prepare(&mut survey);
-        let Decision { plan, replacing, waiting, is_outage } =
-            decide::decide(&mut survey.layout, &probe.policy, &self.downtimes(), &unseen)?;
-        self.steps.follow(&plan, &survey.layout);
+        probe.hosts.iter_mut().for_each(|(id, host)| host.up &= surveyed.found.layout.hosts[id].up);
+        let Decision { plan, replacing, discards, waiting, is_outage, .. } = self.plan(surveyed, &probe.policy)?;
         if is_outage {
             // After an outage the hosts return one by one, and each gets the whole delay.
-            self.down_since.clear();
-        } else {
-            self.place_catalog(probe.overdue.clone());
+            self.history.restart_delays(now(self.node.host()));
         }
         if replacing != self.status.replacing && !replacing.is_empty() {
-            tracing::warn!(hosts = ?replacing, "rebuilding the replicas of hosts that are down or have lost them");
+            tracing::warn!(hosts = ?replacing, "rebuilding the replicas that these hosts have lost or cannot run");
         }
+        let may_change = |reason| matches!(reason, SkipReason::StrayReplica | SkipReason::NoQuorum);
+        let awaits_group = plan.skipped.iter().any(|skipped| may_change(skipped.reason))
+            || waiting.iter().any(|wait| matches!(wait, ControllerWait::FailedReplicas { .. }));
         (self.status.surveyed, self.status.replacing, self.status.waiting) = (true, replacing, waiting);
         let (elapsed, progress) = (self.now() - started, self.steps.progress());
-        let may_change = |reason| matches!(reason, SkipReason::StrayReplica | SkipReason::NoQuorum);
-        let awaits_group = plan.skipped.iter().any(|skipped| may_change(skipped.reason));
-        self.survey_due = match progress.running + progress.remaining {
+        self.survey_due = match progress.running + progress.remaining + discards.len() {
             _ if is_outage => started,
             // No probe shows that a group has elected a leader, or that an operator has removed a stray.
             0 if awaits_group => self.now() + IDLE_INTERVAL_MIN.max(elapsed * BUSY_SHARE),
             0 => self.now() + (elapsed * IDLE_SHARE).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX),
             _ => self.now() + elapsed * BUSY_SHARE,
         };
+        // A replica is deleted only when its replacement can begin.
+        let room = RebalanceOptions::default().concurrent_moves_per_host.saturating_sub(progress.remaining);
+        for (host, discard) in discards.iter().take(room) {
+            drop(self.node.rpc().ask(*host, discard, CALL_TIMEOUT));
+        }
         self.surveyed = Some(probe);
         Ok(())
     }
 
     async fn probe(&mut self) -> Outcome<Probe> {
-        let summary = self.catalog.summary(READ_TIMEOUT).await?;
-        let hosts = self.surveyor.exchange(false).await?;
+        let summary = self.catalog.summary(CALL_TIMEOUT).await?;
+        let mut hosts = self.surveyor.exchange(false).await?;
         self.decommissions = self.interrupted.review(&summary, &hosts).await;
-        self.zones.extend(summary.hosts.into_iter().filter_map(|(id, host)| Some((id, host.zone?))));
-        for (id, host) in &hosts {
-            self.note_host(*id, host.up);
-        }
-        let standing = |host: &HostId| self.node.host().stores.standing(*host);
-        let stores = hosts.keys().map(|host| standing(host).map(|known| (known.store, known.incarnation))).collect();
-        let (policy, downtimes) = (summary.policy, self.downtimes().into_iter());
-        let overdue = downtimes.filter(|(_, time)| decide::is_overdue(&policy, *time)).map(|(id, _)| id).collect();
-        Ok(Probe { policy, hosts, stores, overdue })
-    }
-
-    fn note_host(&mut self, host: HostId, is_up: bool) {
-        if is_up {
-            self.down_since.remove(&host);
-        } else {
-            self.down_since.entry(host).or_insert(now(self.node.host()));
-        }
-    }
-
-    /// A survey also finds the hosts that only a membership names.
-    fn note_hosts(&mut self, layout: &mut Layout) {
-        self.down_since.retain(|host, _| layout.hosts.contains_key(host));
-        for (id, host) in &mut layout.hosts {
-            self.note_host(*id, host.up);
-            if !host.up && host.zone.is_none() {
-                host.zone = self.zones.get(id).cloned();
+        self.departures = Departures::known_to(self.node.rpc());
+        self.departures.add_recorded(&summary.hosts);
+        let (policy, time, mut incarnations) = (summary.policy, self.now(), BTreeMap::new());
+        let delay = policy.repair_after.unwrap_or_default();
+        for (&id, host) in &mut hosts {
+            // Only a survey can tell that a host which answers this also serves.
+            let has_served = self.surveyed.as_ref().is_none_or(|last| last.hosts.get(&id).is_none_or(|host| host.up));
+            if !host.up || has_served {
+                self.history.note_host(id, host.up, time);
             }
-        }
-    }
-
-    fn downtimes(&self) -> Downtimes {
-        let downtime = |host: HostId, since: Duration| match is_declared_lost(&self.node, host) {
-            true => Duration::MAX,
-            false => self.now().saturating_sub(since),
-        };
-        self.down_since.iter().map(|(host, since)| (*host, downtime(*host, *since))).collect()
-    }
-
-    /// Sets the voters that recovered groups and their children must regain. Returns the groups that no answering host has.
-    async fn consult_catalog(&self, layout: &mut Layout) -> Outcome<Unseen> {
-        let mut unseen = Unseen::new();
-        let is_awaited = |host: &HostId| self.down_since.contains_key(host) && !is_declared_lost(&self.node, *host);
-        let awaited: BTreeSet<_> = layout.hosts.keys().copied().filter(is_awaited).collect();
-        let records = self.catalog.contents(CATALOG_TIMEOUT).await?.groups;
-        for (id, record) in records.into_iter().filter(|(_, record)| record.state == GroupState::Live) {
-            match layout.groups.get_mut(&id) {
-                Some(group) if record.is_regrowing || record.epoch < group.epoch => {
-                    group.voters_min = record.former_voters().map_or(0, usize::from);
+            if let Some(known) = self.node.host().stores.standing(id) {
+                incarnations.insert(id, (known.store, known.incarnation));
+                if self.history.note_incarnation(id, incarnations[&id], delay, time) {
+                    self.steps.targets.retain(|other| other != id);
                 }
-                None if record.hosts.iter().any(|host| awaited.contains(host)) => drop(unseen.insert(id, record.hosts)),
-                _ => {}
             }
+            host.record.is_unsettled = policy.repair_after.is_none() || !self.history.is_stable(id, delay, time);
+            host.record.is_crashing = policy.repair_after.is_some() && self.history.is_crashing(id, delay, time);
         }
-        Ok(unseen)
+        self.steps.targets.retain(|id| self.departures.stays(id));
+        self.steps.targets.mark(&mut hosts, true, time);
+        let crashing = hosts.iter().filter(|(id, host)| host.record.is_crashing && self.departures.stays(**id));
+        self.status.troubles = crashing.map(|(id, _)| Trouble::Crashing(*id)).collect();
+        let downtimes = self.history.downtimes(&self.departures, time).into_iter();
+        let overdue = downtimes.filter(|(_, time)| decide::is_overdue(&policy, *time)).map(|(id, _)| id).collect();
+        Ok(Probe { policy, hosts, incarnations, overdue })
     }
 
-    /// Adds the running steps, and has removed replicas deleted, which would keep their hosts from their groups.
-    fn prepare(&self, survey: &mut Survey) {
-        self.steps.overlay(&mut survey.layout);
-        let managed = survey.leftovers.iter().filter(|(group, _)| survey.layout.groups[group].machine_type.is_some());
+    /// Decides, and queues the steps.
+    fn plan(&mut self, mut surveyed: Surveyed, policy: &Policy) -> Outcome<Decision> {
+        self.delete_leftovers(&surveyed);
+        let (Surveyed { survey, found }, time) = (&mut surveyed, self.now());
+        let layout = &mut found.layout;
+        layout.groups.extend(found.catalog.take());
+        // A survey also finds the hosts that only a membership names.
+        self.history.retain(|host| layout.hosts.contains_key(&host));
+        for (id, host) in &mut layout.hosts {
+            self.history.note_host(*id, host.up, time);
+            host.zone = host.zone.take().or_else(|| survey.zone(*id).filter(|_| !host.up).map(str::to_owned));
+        }
+        self.steps.overlay(layout);
+        let (downtimes, mut unseen) = (self.history.downtimes(&self.departures, time), survey.unseen());
+        let is_awaited = |host| downtimes.get(host).is_some_and(|downtime| *downtime < Duration::MAX);
+        unseen.retain(|group, hosts| !layout.groups.contains_key(group) && hosts.iter().any(is_awaited));
+        let (differences, failures) = (&found.differences, self.history.note_failures(&found.differences, time));
+        let inputs = Inputs { policy, catalog: self.catalog.id(), differences, downtimes, failures, unseen };
+        let decision = decide::decide(layout, &inputs)?;
+        for (group, host) in &decision.failed {
+            self.steps.targets.note_failed_replica(
+                *host,
+                layout.groups[group].machine_type.clone().unwrap_or_default(),
+                time,
+            );
+        }
+        self.steps.follow(&decision.plan, layout);
+        Ok(decision)
+    }
+
+    /// Removed replicas would keep their hosts from their groups.
+    fn delete_leftovers(&self, surveyed: &Surveyed) {
+        let found = &surveyed.found;
+        let managed = found.leftovers.iter().filter(|(group, _)| found.layout.groups[group].machine_type.is_some());
         for leftover in managed.take(RebalanceOptions::default().concurrent_moves) {
-            survey.delete_leftover(self.node.placement(), *leftover);
+            surveyed.delete_leftover(self.node.placement(), *leftover);
         }
-    }
-
-    fn place_catalog(&mut self, overdue: BTreeSet<HostId>) {
-        if self.placing.is_none() {
-            let catalog = self.catalog.clone();
-            self.placing = Some(self.node.run(async move { catalog.place_voters(&overdue, CATALOG_TIMEOUT).await }));
-        }
-    }
-
-    fn collect_placing(&mut self) {
-        let Some(placing) = &mut self.placing else { return };
-        let Poll::Ready(outcome) = Pin::new(placing).poll(&mut Context::from_waker(Waker::noop())) else { return };
-        // The cluster may have changed meanwhile.
-        if outcome != Ok(0) {
-            self.survey_due = self.survey_due.min(self.now() + IDLE_INTERVAL_MIN);
-        }
-        let describe = |error: ClusterError| format!("failed to place the catalog's voters: {error}");
-        (self.placing, self.catalog_problem) = (None, outcome.err().map(describe));
     }
 
     /// Updates the delays in the status.
     fn count_down(&mut self, policy: &Policy) {
-        let downtimes = self.downtimes();
+        let downtimes = self.history.downtimes(&self.departures, self.now());
         for wait in &mut self.status.waiting {
             if let ControllerWait::RepairDelay { host, remaining_s } = wait
                 && let Some((delay, downtime)) = policy.repair_after.zip(downtimes.get(host))
@@ -255,20 +236,19 @@ impl Controller {
 
     fn publish(&mut self, failure: Option<String>) {
         let progress = self.steps.progress();
-        let of_steps = progress.problem.filter(|_| progress.running + progress.remaining > 0);
-        let problem = failure.or(of_steps).or_else(|| self.catalog_problem.clone());
+        let problem = failure.or(progress.problem.filter(|_| progress.running + progress.remaining > 0));
         (self.status.running, self.status.remaining, self.status.problem) =
             (progress.running, progress.remaining, problem);
-        let waiting = [&self.status.waiting[..], &self.decommissions].concat();
-        *self.node.controller.status.lock() = ControllerStatus { waiting, ..self.status.clone() };
+        let mut status = self.status.clone();
+        status.waiting.extend_from_slice(&self.decommissions);
+        let failing = self.steps.targets.failing();
+        status
+            .troubles
+            .extend(failing.map(|(host, machine, error)| Trouble::Failing(host, machine.into(), error.into())));
+        *self.node.controller.status.lock() = status;
     }
 
     fn now(&self) -> Duration {
         now(self.node.host())
     }
-}
-
-/// Whether an operator has said that the host will not return.
-fn is_declared_lost(node: &Node, host: HostId) -> bool {
-    node.host().is_banned(host) || node.rpc().directory().iter().any(|entry| entry.host == host && entry.retired)
 }

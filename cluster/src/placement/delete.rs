@@ -10,14 +10,14 @@
 //! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have done their part.
 //! A host that none of them knows is retired.
 
-use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Survey};
+use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Search, Survey};
 use super::protocol::{Ask, Inspection, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::mailbox::deletion::LastState;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
-use longboat_raft::{GroupId, GroupIdentity, History, HostId, Membership, ReplicaId};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -73,6 +73,21 @@ impl Placement {
             let inspection: Inspection = op.ask(host, &Ask::Inspect { group, machine: None }).await?;
             Ok(inspection.deleted.map(|deleted| GroupIdentity::new(group, deleted.history())))
         })
+    }
+
+    /// Whether a host records the deletion of `epoch` or a later one, and nothing shows that the group has come back.
+    pub(crate) async fn is_deleted(self: &Arc<Self>, group: GroupId, epoch: GroupEpoch, timeout: Duration) -> bool {
+        let op = self.operation(timeout);
+        let Search::NotFound { deleted: Some(deleted), .. } = op.half().search(group).await else { return false };
+        // A host that does not answer may have imported it since, which only the catalog can tell.
+        let is_confirmed = match self.node().and_then(|node| node.catalog().ok()) {
+            Some(catalog) => catalog
+                .group(group, op.remaining() / 2)
+                .await
+                .is_ok_and(|record| record.is_none_or(|record| record.is_deleted())),
+            None => true,
+        };
+        is_confirmed && deleted.epoch() >= epoch
     }
 
     /// Repeats a deletion that the catalog has recorded.

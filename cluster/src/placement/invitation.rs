@@ -241,6 +241,10 @@ impl Placement {
                 }
             }
         }
+        if let Some(node) = self.node() {
+            let stored = failures.iter().filter_map(|(group, _)| self.host.hosted_replica(*group));
+            *node.unstarted.lock() = stored.map(|hosted| (hosted.group, hosted.replica)).collect();
+        }
         self.is_resumed.store(true, Ordering::SeqCst);
         failures
     }

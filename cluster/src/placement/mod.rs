@@ -7,7 +7,8 @@
 //! Invariants:
 //! - A replica starts only on the store that its membership names, and never over a replica, tombstone or quarantine.
 //! - Every membership change is conditional on the epoch and membership that it was derived from.
-//! - Data is deleted only after the replica's removal is confirmed, or its group is deleted.
+//! - Data is deleted only after the replica's removal is confirmed, or its group is deleted. The controller also
+//!   deletes a failed replica whose group runs without it.
 //! - Tasks run on the poller. Factories and disks are used only on the snapshot pool.
 
 mod change;

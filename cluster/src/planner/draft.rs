@@ -28,6 +28,8 @@ pub(super) struct Draft<'a> {
     strays: &'a [HostId],
     /// It needs more hosts than it can get.
     is_short: bool,
+    /// Its further moves go only to hosts that have been stable.
+    is_cautious: bool,
     seats: Vec<Seat>,
     removals: Vec<(ReplicaId, HostIndex, Reason)>,
 }
@@ -65,7 +67,16 @@ pub(super) fn place(
 
 impl<'a> Draft<'a> {
     fn new(id: GroupId, machine_type: &'a str, size: Option<u64>) -> Self {
-        Self { id, machine_type, size, strays: &[], is_short: false, seats: Vec::new(), removals: Vec::new() }
+        Self {
+            id,
+            machine_type,
+            size,
+            strays: &[],
+            is_short: false,
+            is_cautious: false,
+            seats: Vec::new(),
+            removals: Vec::new(),
+        }
     }
 
     /// Makes every change but those for balance, and updates the load of `hosts` unless it fails.
@@ -81,7 +92,7 @@ impl<'a> Draft<'a> {
         let is_pending = draft.read(group, goal, options, hosts);
         let has_witness = draft.seats.iter().any(|seat| seat.kind == ReplicaKind::Witness);
         let voters = draft.voters().count();
-        let wanted = if has_witness { voters } else { options.replicas.unwrap_or(voters.max(group.voters_min)) };
+        let wanted = if has_witness { voters } else { options.replicas.or(group.wanted.voters).unwrap_or(voters) };
         match machine_type {
             None if draft.priority().is_some() => return Err(SkipReason::Unmanaged),
             _ if !has_quorum(group, hosts) => return Err(SkipReason::NoQuorum),
@@ -92,18 +103,22 @@ impl<'a> Draft<'a> {
         // The zone of a host that is down may be unknown.
         let is_known = |seat: &&Seat| hosts.layout(seat.host).up || hosts.layout(seat.host).zone.is_some();
         let zones = options.min_zones.unwrap_or_else(|| count_zones(draft.voters().filter(is_known), hosts));
-        if goal == Goal::Maintain {
+        if goal == Goal::Catalog {
+            draft.dismiss(wanted);
+        }
+        if matches!(goal, Goal::Maintain | Goal::Catalog) {
             draft.restore(wanted, hosts);
         } else {
             draft.resize(wanted, hosts)?;
             draft.evacuate(hosts)?;
         }
         let spreads = match goal {
-            Goal::Rebalance | Goal::Decommission(_) => true,
+            Goal::Rebalance | Goal::Decommission(_) | Goal::Catalog => true,
             Goal::Repair(_) => false,
-            Goal::Maintain => options.balance,
+            Goal::Maintain => options.balance || group.wanted.spread,
         };
         if draft.is_healthy() && spreads {
+            draft.is_cautious = goal == Goal::Maintain && !options.balance;
             draft.spread(hosts);
         }
         if draft.zones(hosts) < zones.min(wanted) {
@@ -172,6 +187,16 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
+    /// Removes the surplus voters that are on leaving hosts, those that do not run first. They go before any other.
+    fn dismiss(&mut self, wanted: usize) {
+        self.seats.sort_by_key(|seat| seat.is_running);
+        let surplus = self.voters().count().saturating_sub(wanted);
+        let leavers = self.seats.extract_if(.., |seat| seat.forced == Some(Reason::Decommission)).take(surplus);
+        self.removals.extend(
+            leavers.filter_map(|seat| seat.holder).map(|(replica, host)| (replica, host, Reason::Decommission)),
+        );
+    }
+
     /// Finds a host for each forced seat that cannot stay where it is.
     fn evacuate(&mut self, hosts: &Hosts) -> Result<(), SkipReason> {
         for at in 0..self.seats.len() {
@@ -212,12 +237,15 @@ impl<'a> Draft<'a> {
 
     /// Why no host is free.
     pub(super) fn shortage(&self, hosts: &Hosts) -> SkipReason {
-        let is_blocked = |at| self.strays.contains(&hosts.id(at)) && hosts.accepts(at, self.machine_type);
+        let is_free = |at| self.hosts().all(|own| own != at) && !hosts.layout(at).record.is_crashing;
+        let is_blocked =
+            |at| self.strays.contains(&hosts.id(at)) && hosts.accepts(at, self.machine_type) && is_free(at);
         if hosts.targets().any(is_blocked) { SkipReason::StrayReplica } else { SkipReason::TooFewHosts }
     }
 
     fn must_leave(&self, seat: &Seat, hosts: &Hosts) -> bool {
-        seat.forced.is_some() && !hosts.accepts(seat.host, self.machine_type)
+        seat.forced.is_some()
+            && (!hosts.accepts(seat.host, self.machine_type) || self.strays.contains(&hosts.id(seat.host)))
     }
 
     /// Moves voters out of crowded zones. Each move lowers the sum of the squares of the zones' voters, so it ends.
@@ -241,6 +269,7 @@ impl<'a> Draft<'a> {
         let blocks = |other: &Seat, host| other.host == host || (other.kind != kind && other.origin() == Some(host));
         let is_free = |host| {
             !self.strays.contains(&hosts.id(host))
+                && (!self.is_cautious || !hosts.layout(host).record.is_unsettled)
                 && !self.seats.iter().any(|other| blocks(other, host))
                 && !self.removals.iter().any(|(_, at, _)| *at == host)
         };
@@ -250,13 +279,16 @@ impl<'a> Draft<'a> {
 
     /// Like `best`, for a move that can wait until an impaired host has recovered.
     fn best_fit(&self, seat: usize, hosts: &Hosts) -> Option<HostIndex> {
-        self.best(Some(seat), hosts).filter(|to| !hosts.is_impaired(*to))
+        self.best(Some(seat), hosts).filter(|to| !hosts.is_impaired(*to) && !hosts.layout(*to).record.is_crashing)
     }
 
     /// Returns the least loaded host that a seat can move to without crowding a zone.
     pub(super) fn alternative(&self, at: usize, hosts: &Hosts) -> Option<HostIndex> {
         let (seat, crowd) = (&self.seats[at], |host| self.voters_in(hosts.zone(host), Some(at), hosts));
-        self.best_fit(at, hosts).filter(|to| !seat.votes() || crowd(*to) <= crowd(seat.host))
+        let is_avoided = |to: &HostIndex| hosts.layout(*to).record.avoided.contains(self.machine_type);
+        self.best_fit(at, hosts)
+            .filter(|to| !is_avoided(to))
+            .filter(|to| !seat.votes() || crowd(*to) <= crowd(seat.host))
     }
 
     pub(super) fn relocate(&mut self, at: usize, to: HostIndex, reason: Reason) {
@@ -344,7 +376,7 @@ fn can_spare(group: &GroupLayout, new: &MemberLayout, options: &PlanOptions, hos
     let old = group.members.iter().find(|old| new.change == Some(MemberChange::Promotion(Some(old.replica))));
     match old {
         // Nothing else records that the group is to grow.
-        None if options.replicas.is_none() => return false,
+        None if options.replicas.or(group.wanted.voters).is_none() => return false,
         // A repair stays on its host.
         Some(old) if old.host == new.host => return false,
         Some(old) if is_running(old, hosts) && !hosts.layout(hosts.index(old.host)).leaving => return true,

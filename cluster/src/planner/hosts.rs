@@ -84,7 +84,10 @@ impl Hosts {
 
     pub(super) fn accepts(&self, at: HostIndex, machine_type: &str) -> bool {
         let host = self.layout(at);
-        host.up && !host.leaving && host.machine_types.contains(machine_type)
+        host.up
+            && !host.leaving
+            && host.machine_types.contains(machine_type)
+            && !host.record.barred.contains(machine_type)
     }
 
     /// Checks that enough hosts and zones can take replicas, of `machine_type` if given.
@@ -98,17 +101,21 @@ impl Hosts {
         if available < zones { Err(PlanError::TooFewZones { needed: zones, available }) } else { Ok(()) }
     }
 
-    /// Returns the free target whose zone has the fewest `voters`, and among those the least loaded that is not impaired.
+    /// Returns the free target whose zone has the fewest `voters`, and among those the least loaded that is no last resort.
     pub(super) fn best(
         &self,
         machine_type: &str,
         voters: impl Fn(usize) -> usize,
         is_free: impl Fn(HostIndex) -> bool,
     ) -> Option<HostIndex> {
+        let is_last_resort = |at| {
+            let record = &self.layout(at).record;
+            self.is_impaired(at) || record.is_crashing || record.avoided.contains(machine_type)
+        };
         let lightest = |(zone, targets): (usize, &BTreeSet<(usize, HostIndex)>)| {
             let mut free = targets.iter().filter(|(_, at)| is_free(*at) && self.accepts(*at, machine_type));
-            let (load, at) = free.clone().find(|(_, at)| !self.is_impaired(*at)).or_else(|| free.next())?;
-            Some((voters(zone), self.is_impaired(*at), *load, *at))
+            let (load, at) = free.clone().find(|(_, at)| !is_last_resort(*at)).or_else(|| free.next())?;
+            Some((voters(zone), is_last_resort(*at), *load, *at))
         };
         self.zones.iter().enumerate().filter_map(lightest).min().map(|(_, _, _, at)| at)
     }

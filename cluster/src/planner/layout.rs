@@ -30,6 +30,29 @@ pub struct HostLayout {
     /// Its health, as it reports it. Unless it is fit or merely draining, it gets only the replicas that must move and that
     /// no other host can take without crowding a zone. It keeps those that it has.
     pub health: HostHealth,
+    pub(crate) record: TrackRecord,
+}
+
+/// What earlier surveys and steps have shown of a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TrackRecord {
+    /// The machine types for which it is a last resort.
+    pub(crate) avoided: BTreeSet<String>,
+    /// The machine types of which it gets no replica.
+    pub(crate) barred: BTreeSet<String>,
+    /// It has been up too briefly for a group to regain its zone there.
+    pub(crate) is_unsettled: bool,
+    /// It keeps restarting, and so is a last resort.
+    pub(crate) is_crashing: bool,
+}
+
+/// What the controller wants of a group, besides the replacement of its lost members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Wanted {
+    /// Its number of voters, if that is to change.
+    pub(crate) voters: Option<usize>,
+    /// Whether it is to regain its spread over the zones.
+    pub(crate) spread: bool,
 }
 
 /// A group in a [`Layout`].
@@ -44,11 +67,10 @@ pub struct GroupLayout {
     pub members: Vec<MemberLayout>,
     /// The size that the application has reported, in any unit. A group without one counts as average.
     pub size: Option<u64>,
-    /// The number of voters that it grows to if [`PlanOptions::replicas`](super::PlanOptions::replicas) is not set.
-    pub(crate) voters_min: usize,
+    pub(crate) wanted: Wanted,
     /// The epoch of its membership.
     pub(crate) epoch: GroupEpoch,
-    /// The hosts that cannot take a member until an operator removes another replica of the group there.
+    /// The hosts that cannot take a new member, as while another replica of the group is there.
     pub(crate) strays: Vec<HostId>,
 }
 

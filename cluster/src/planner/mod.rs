@@ -7,6 +7,7 @@ mod layout;
 mod plan;
 mod weights;
 
+pub(crate) use layout::Wanted;
 pub use layout::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState};
 pub use plan::Goal;
 pub use plan::{Action, Plan, PlanError, PlanOptions, Reason, SkipReason, Skipped, Step};
@@ -83,6 +84,16 @@ impl Layout {
         groups.into_iter().map(place).collect()
     }
 
+    /// Plans the catalog's group alone. Every host can run it.
+    pub(crate) fn plan_catalog(&self, id: GroupId) -> Plan {
+        let mut own = Self { hosts: self.hosts.clone(), groups: [(id, self.groups[&id].clone())].into() };
+        for host in own.hosts.values_mut() {
+            host.machine_types = self.groups[&id].machine_type.iter().cloned().collect();
+        }
+        let options = PlanOptions { replicas: None, min_zones: Some(1), balance: false };
+        own.plan_for(Goal::Catalog, &options).expect("this goal requires nothing")
+    }
+
     pub(crate) fn plan_for(&self, goal: Goal, options: &PlanOptions) -> Result<Plan, PlanError> {
         options.validate()?;
         let mut hosts = self.hosts_for(goal, options)?;
@@ -90,7 +101,7 @@ impl Layout {
         for (&id, group) in &self.groups {
             let is_on = |host| group.members.iter().any(|member| member.host == host);
             let (in_scope, is_required) = match goal {
-                Goal::Rebalance | Goal::Maintain => (true, false),
+                Goal::Rebalance | Goal::Maintain | Goal::Catalog => (true, false),
                 Goal::Decommission(host) => (options.balance || is_on(host), is_on(host)),
                 Goal::Repair(host) => (is_on(host), false),
             };
@@ -135,7 +146,7 @@ impl Layout {
             }
         }
         let hosts = Hosts::new(self, if let Goal::Decommission(host) = goal { Some(host) } else { None });
-        if goal != Goal::Maintain {
+        if !matches!(goal, Goal::Maintain | Goal::Catalog) {
             hosts.check_room(options.replicas.unwrap_or(0), options.min_zones.unwrap_or(0), None)?;
         }
         Ok(hosts)

@@ -1,12 +1,14 @@
 //! The executor's loop: when to survey, when to give up, and when a host may be retired.
 
 use super::report::{self, HostState};
-use super::service::{CALL_TIMEOUT, Call, call};
 use super::steps::{Steps, TICK};
-use super::survey::{Survey, Surveyor};
+use super::surveyor::{Surveyed, Surveyor};
 use super::{RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport, now};
+use crate::ClusterError;
 use crate::catalog::{self, Catalog};
 use crate::planner::{Goal, Layout, Plan, PlanError, PlanOptions, SkipReason};
+use crate::survey::CatalogAccess;
+use crate::survey::service::{CALL_TIMEOUT, Call, call};
 use longboat_engine::HostShared;
 use longboat_raft::{GroupId, HostId, ReplicaId, Rng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,10 +93,10 @@ impl Executor {
             self.leaving().filter(|_| !self.options.dry_run).map(|host| self.surveyor.decommissions().enter(host));
         let mut survey = self.surveyor.survey(false).await?;
         self.check_policy().await?;
-        let before = survey.layout.replica_counts();
-        let mut plan = self.admit(&mut survey.layout).await?;
+        let before = survey.found.layout.replica_counts();
+        let mut plan = self.admit(&mut survey.found.layout).await?;
         if self.options.dry_run {
-            plan.steps.iter().for_each(|step| survey.layout.apply(step));
+            plan.steps.iter().for_each(|step| survey.found.layout.apply(step));
         } else {
             if let Some(host) = self.leaving() {
                 self.surveyor.mark(host, true).await?;
@@ -153,13 +155,13 @@ impl Executor {
     async fn execute(
         &mut self,
         mut report: impl FnMut(&RebalanceProgress) -> ControlFlow<()>,
-    ) -> Result<(Survey, Plan), RebalanceError> {
+    ) -> Result<(Surveyed, Plan), RebalanceError> {
         // Jitter keeps two executors from planning in step.
         let mut rng = Rng::new(self.host.config.host.0 ^ self.host.clock.now().0);
         let (mut idle_survey, mut busy_survey) = (Duration::ZERO, Duration::ZERO);
         let (mut reported, mut report_due) = (RebalanceProgress::default(), Duration::ZERO);
         loop {
-            if self.steps.collect() {
+            if self.steps.collect(now(&self.host)) {
                 self.note_progress();
             }
             let started = now(&self.host);
@@ -190,25 +192,28 @@ impl Executor {
     }
 
     /// Surveys and plans. Returns both once nothing is left to do.
-    async fn replan(&mut self) -> Result<Option<(Survey, Plan)>, RebalanceError> {
+    async fn replan(&mut self) -> Result<Option<(Surveyed, Plan)>, RebalanceError> {
         let mut survey = self.surveyor.survey(true).await?;
-        if let Some(host) = self.leaving().filter(|id| !survey.layout.hosts.get(id).is_some_and(|host| host.leaving)) {
+        if let Some(host) =
+            self.leaving().filter(|id| !survey.found.layout.hosts.get(id).is_some_and(|host| host.leaving))
+        {
             return Err(RebalanceError::Undone(host));
         }
         let was_done = std::mem::take(&mut self.was_done);
         self.delete_leftovers(&survey);
-        self.steps.overlay(&mut survey.layout);
+        self.steps.overlay(&mut survey.found.layout);
         if self.leaving().is_some() {
-            self.steps.avoid_given_up(&mut survey.layout);
+            self.steps.avoid_given_up(&mut survey.found.layout);
+            self.steps.targets.mark(&mut survey.found.layout.hosts, false, now(&self.host));
         }
-        let plan = match survey.layout.plan_for(self.goal, &self.options.plan) {
+        let plan = match survey.found.layout.plan_for(self.goal, &self.options.plan) {
             Ok(plan) => plan,
             Err(error) => {
                 self.steps.clear();
                 return self.blocked(error.into());
             }
         };
-        self.steps.follow(&plan, &survey.layout);
+        self.steps.follow(&plan, &survey.found.layout);
         let progress = self.steps.progress();
         let work = progress.running + progress.remaining;
         if work < self.least_work {
@@ -229,11 +234,11 @@ impl Executor {
 
     async fn finish(
         &mut self,
-        survey: Survey,
+        survey: Surveyed,
         plan: Plan,
         was_done: bool,
-    ) -> Result<Option<(Survey, Plan)>, RebalanceError> {
-        let is_clean = plan.skipped.is_empty() && plan.unhealthy.is_empty() && survey.leftovers.is_empty();
+    ) -> Result<Option<(Surveyed, Plan)>, RebalanceError> {
+        let is_clean = plan.skipped.is_empty() && plan.unhealthy.is_empty() && survey.found.leftovers.is_empty();
         if !self.has_settled() && !is_clean {
             return Ok(None);
         }
@@ -242,11 +247,11 @@ impl Executor {
                 return self.blocked(error);
             }
             // A survey is not atomic, and can miss a group that is created meanwhile. So a retirement takes two.
-            if !was_done || survey.named.contains(&host) {
+            if !was_done || survey.found.named.contains(&host) {
                 self.awaited = format!("a replica that lags still has a member on host {host}");
                 return Ok(None);
             }
-            if let Err(error) = self.retire(host, &survey.layout).await {
+            if let Err(error) = self.retire(host, &survey.found.layout).await {
                 return self.blocked(error);
             }
         }
@@ -254,11 +259,15 @@ impl Executor {
     }
 
     /// Checks that the survey cannot have missed a group that needs `host`.
-    fn check_retirement(&self, host: HostId, survey: &Survey) -> Result<(), RebalanceError> {
-        let down = survey.layout.hosts.iter().filter(|(id, other)| !other.up && !other.leaving && **id != host);
+    fn check_retirement(&self, host: HostId, survey: &Surveyed) -> Result<(), RebalanceError> {
+        let down = survey.found.layout.hosts.iter().filter(|(id, other)| !other.up && !other.leaving && **id != host);
         let down: Vec<_> = down.map(|(id, _)| *id).collect();
         if !down.is_empty() {
             return Err(RebalanceError::HostsDown { host, down });
+        }
+        if survey.survey.listing.access == CatalogAccess::Unavailable && !self.options.accept_data_loss {
+            let reason = "it did not list the groups of the hosts that are down".to_owned();
+            return Err(ClusterError::CatalogUnavailable { reason }.into());
         }
         let down = survey.unsurveyed(self.goal);
         match down.contains(&host) && !self.options.accept_data_loss {
@@ -301,9 +310,9 @@ impl Executor {
     }
 
     /// A replica that missed its removal would keep its host from taking the group again.
-    fn delete_leftovers(&mut self, survey: &Survey) {
-        let is_managed = |(group, _): &&(GroupId, ReplicaId)| survey.layout.groups[group].machine_type.is_some();
-        let new = survey.leftovers.iter().filter(is_managed).filter(|leftover| self.cleaned.insert(**leftover));
+    fn delete_leftovers(&mut self, survey: &Surveyed) {
+        let is_managed = |(group, _): &&(GroupId, ReplicaId)| survey.found.layout.groups[group].machine_type.is_some();
+        let new = survey.found.leftovers.iter().filter(is_managed).filter(|leftover| self.cleaned.insert(**leftover));
         for leftover in new.take(self.options.concurrent_moves) {
             survey.delete_leftover(self.surveyor.placement(), *leftover);
         }
@@ -332,7 +341,7 @@ impl Executor {
         if let Goal::Decommission(host) = self.goal { Some(host) } else { None }
     }
 
-    fn report(&self, before: &BTreeMap<HostId, usize>, survey: &Survey, plan: Plan) -> RebalanceReport {
+    fn report(&self, before: &BTreeMap<HostId, usize>, survey: &Surveyed, plan: Plan) -> RebalanceReport {
         let (dry_run, Plan { steps, skipped, unhealthy, .. }) = (self.options.dry_run, plan);
         let subject = self.leaving().map(|host| (host, if dry_run { HostState::Leaving } else { HostState::Retired }));
         let unsurveyed = survey.unsurveyed(self.goal);
@@ -341,7 +350,7 @@ impl Executor {
             Some(_) => obstacle.is_none() && skipped.iter().all(|group| group.reason != SkipReason::NoQuorum),
             None => skipped.is_empty() && unhealthy.is_empty() && unsurveyed.is_empty(),
         };
-        let (retired, hosts) = (subject.is_some() && !dry_run, report::hosts(before, &survey.layout, subject));
+        let (retired, hosts) = (subject.is_some() && !dry_run, report::hosts(before, &survey.found.layout, subject));
         let obstacle = obstacle.map(|error| error.to_string());
         RebalanceReport { dry_run, complete, retired, steps, hosts, skipped, unhealthy, unsurveyed, obstacle }
     }

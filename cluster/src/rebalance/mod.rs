@@ -10,26 +10,24 @@
 
 mod error;
 mod executor;
-mod marks;
 mod options;
 mod report;
 mod running;
-mod service;
 mod sizes;
 mod steps;
-mod survey;
+mod surveyor;
+mod targets;
 
+pub use crate::survey::service::{PlannerService, verify_marks};
 pub use error::RebalanceError;
 pub use executor::Executor;
 pub use options::RebalanceOptions;
 pub use report::{HostReport, HostState, RebalanceProgress, RebalanceReport};
 pub(crate) use running::{Decommissions, running_decommissions};
-pub use service::PlannerService;
-pub use service::verify_marks;
 pub(crate) use sizes::Sizes;
-pub(crate) use steps::{Steps, TICK};
-pub(crate) use survey::Survey;
-pub use survey::Surveyor;
+pub(crate) use steps::{Steps, TICK, basis_of, begin_step, is_conflict, unstarted_step};
+pub(crate) use surveyor::Surveyed;
+pub use surveyor::Surveyor;
 
 use crate::Node;
 use longboat_engine::HostShared;

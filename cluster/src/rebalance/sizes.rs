@@ -1,7 +1,7 @@
 //! The sizes of groups, which the application reports to its host and a survey collects.
 
-use super::service::CALL_TIMEOUT;
 use crate::rpc::{FanOut, Method, Rpc};
+use crate::survey::service::CALL_TIMEOUT;
 use crate::{Cluster, Node};
 use longboat_raft::{GroupId, HostId};
 use parking_lot::Mutex;

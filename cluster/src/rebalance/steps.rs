@@ -3,6 +3,7 @@
 //! Invariant: only the first step of a group is queued, under the epoch and change ID that it was planned from. The
 //! next plan holds the rest.
 
+use super::targets::Targets;
 use super::{RebalanceOptions, RebalanceProgress};
 use crate::placement::{Basis, PendingPlacement, Placement, PlacementError, ReplicaChange};
 use crate::planner::{Action, GroupLayout, Layout, MemberChange, MemberState, Plan, Reason, Step};
@@ -22,8 +23,8 @@ const ABANDONED_PLANS: u32 = 8;
 
 #[derive(Default)]
 pub(crate) struct Steps {
-    /// By target host, each step with its rank in the plan and what it was planned from.
-    queued: BTreeMap<Option<HostId>, VecDeque<(usize, Step, Basis)>>,
+    /// By target host, each step with its rank in the plan.
+    queued: BTreeMap<Option<HostId>, VecDeque<(usize, Planned)>>,
     running: Vec<Running>,
     /// The targets of the changes under way that this executor does not wait for.
     others: Vec<Option<HostId>>,
@@ -35,6 +36,7 @@ pub(crate) struct Steps {
     abandoned: BTreeMap<GroupId, u32>,
     /// The targets of aborted moves.
     given_up: BTreeSet<HostId>,
+    pub(crate) targets: Targets,
     next_start: Duration,
     done: Vec<Step>,
     problem: Option<String>,
@@ -42,14 +44,49 @@ pub(crate) struct Steps {
     avoided: Option<String>,
 }
 
+struct Planned {
+    step: Step,
+    /// What it was planned from.
+    basis: Basis,
+    machine: String,
+}
+
 struct Running {
     step: Step,
     basis: Basis,
+    machine: String,
     result: PendingPlacement<ReplicaChange>,
 }
 
-fn basis_of(group: &GroupLayout) -> Basis {
+pub(crate) fn basis_of(group: &GroupLayout) -> Basis {
     Basis { epoch: Some(group.epoch), change_id: Some(group.change_id) }
+}
+
+pub(crate) fn begin_step(
+    placement: &Arc<Placement>,
+    step: &Step,
+    after: Basis,
+    timeout: Duration,
+) -> PendingPlacement<ReplicaChange> {
+    match step.action {
+        Action::Move { replica, to, .. } => placement.move_replica(step.group, replica, to, after, timeout),
+        Action::Add { to } => placement.add_replica(step.group, to, ReplicaKind::Voter, after, timeout),
+        Action::Remove { replica, .. } => placement.remove_replica(step.group, replica, after, timeout),
+    }
+}
+
+/// Whether a step has failed because somebody else changes the cluster too.
+pub(crate) fn is_conflict(error: &PlacementError) -> bool {
+    use PlacementError::{Cancelled, MembershipChanged, MoveInProgress, NotAMember, OtherEpoch};
+    matches!(error, MembershipChanged { .. } | OtherEpoch { .. } | MoveInProgress { .. } | NotAMember(_) | Cancelled)
+}
+
+/// Whether a step's failure says that its target cannot run the factory's replicas.
+fn blames(error: &PlacementError, target: HostId) -> bool {
+    match error {
+        PlacementError::Failed { host, .. } | PlacementError::NoFactory { host, .. } => *host == target,
+        error => matches!(error, PlacementError::Timeout(_)),
+    }
 }
 
 impl Steps {
@@ -95,14 +132,16 @@ impl Steps {
         firsts.extend(resumed.values().copied());
         (self.queued, self.remaining) = (BTreeMap::new(), plan.steps.len() + resumed.len());
         for (rank, step) in firsts.into_iter().enumerate() {
-            let basis = basis_of(&layout.groups[&step.group]);
+            let group = &layout.groups[&step.group];
+            let planned =
+                Planned { step, basis: basis_of(group), machine: group.machine_type.clone().unwrap_or_default() };
             // An abort overtakes the move that it ends.
             let is_superseded = |running: &Running| {
                 running.step.group == step.group && step.reason == Reason::Abort && running.step.reason != Reason::Abort
             };
             if !busy.contains(&step.group) || self.running.extract_if(.., |running| is_superseded(running)).count() > 0
             {
-                self.queued.entry(step.action.target()).or_default().push_back((rank, step, basis));
+                self.queued.entry(step.action.target()).or_default().push_back((rank, planned));
             }
         }
         let target = |group: &GroupId| {
@@ -136,19 +175,14 @@ impl Steps {
     pub(crate) fn start(&mut self, placement: &Arc<Placement>, options: &RebalanceOptions, now: Duration) {
         self.next_start = self.next_start.max(now.saturating_sub(TICK));
         while self.next_start <= now
-            && let Some((_, step, after)) = self.next(options)
+            && let Some((_, Planned { step, basis, machine })) = self.next(options)
         {
             tracing::info!(reason = ?step.reason, "starting to {step}");
-            let (group, timeout) = (step.group, options.stall_timeout);
-            let result = match step.action {
-                Action::Move { replica, to, .. } => placement.move_replica(group, replica, to, after, timeout),
-                Action::Add { to } => placement.add_replica(group, to, ReplicaKind::Voter, after, timeout),
-                Action::Remove { replica, .. } => placement.remove_replica(group, replica, after, timeout),
-            };
+            let result = begin_step(placement, &step, basis, options.stall_timeout);
             if let (Action::Remove { from, .. }, Reason::Abort) = (step.action, step.reason) {
                 self.given_up.insert(from);
             }
-            self.running.push(Running { step, basis: after, result });
+            self.running.push(Running { step, basis, machine, result });
             self.remaining -= 1;
             self.next_start += Duration::from_secs(1) / options.moves_per_second;
         }
@@ -156,7 +190,7 @@ impl Steps {
 
     /// Takes the most urgent step that the limits allow. Removals have a limit of their own, because they free the
     /// places of stuck moves.
-    fn next(&mut self, options: &RebalanceOptions) -> Option<(usize, Step, Basis)> {
+    fn next(&mut self, options: &RebalanceOptions) -> Option<(usize, Planned)> {
         let under_way = || self.running.iter().map(|running| running.step.action.target());
         let moves = || under_way().chain(self.others.iter().copied()).flatten();
         let may_move = moves().count() < options.concurrent_moves;
@@ -170,26 +204,25 @@ impl Steps {
     }
 
     /// Collects the results, and returns whether a step succeeded.
-    pub(crate) fn collect(&mut self) -> bool {
+    pub(crate) fn collect(&mut self, now: Duration) -> bool {
         let before = self.done.len();
-        self.running.retain_mut(|Running { step, result, .. }| {
+        self.running.retain_mut(|Running { step, machine, result, .. }| {
             match Pin::new(result).poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Pending => return true,
                 Poll::Ready(Ok(_)) => {
                     self.done.push(*step);
                     self.problem = None;
+                    step.action.target().into_iter().for_each(|to| self.targets.note_success(to, machine.clone()));
                 }
-                // Somebody else changes the cluster too. Going on with a stale plan would overshoot.
-                Poll::Ready(Err(
-                    PlacementError::MembershipChanged { .. }
-                    | PlacementError::OtherEpoch { .. }
-                    | PlacementError::MoveInProgress { .. }
-                    | PlacementError::NotAMember(_)
-                    | PlacementError::Cancelled,
-                )) => self.queued.clear(),
+                // Going on with a stale plan would overshoot.
+                Poll::Ready(Err(error)) if is_conflict(&error) => self.queued.clear(),
                 Poll::Ready(Err(error)) => {
                     tracing::warn!(%error, "failed to {step}");
                     self.failed.insert(step.group);
+                    if let Some(to) = step.action.target().filter(|to| blames(&error, *to)) {
+                        self.targets.note_failed_move(to, machine.clone(), error.to_string(), now);
+                        self.queued.remove(&Some(to));
+                    }
                     self.problem = Some(format!("failed to {step}: {error}"));
                 }
             }
@@ -234,7 +267,7 @@ fn describe_impaired(layout: &Layout) -> Option<String> {
 }
 
 /// The step under way in a group, if its new member does not run.
-fn unstarted_step(group: GroupId, layout: &Layout) -> Option<Step> {
+pub(crate) fn unstarted_step(group: GroupId, layout: &Layout) -> Option<Step> {
     let members = &layout.groups[&group].members;
     let (to, replaced) = members.iter().find_map(|member| match member.change {
         Some(MemberChange::Promotion(old)) if member.state == MemberState::Unavailable => Some((member.host, old)),

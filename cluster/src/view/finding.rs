@@ -16,7 +16,7 @@ named_enum! {
 }
 
 named_enum! {
-    /// A kind of finding. The more serious of two compares as less.
+    /// A kind of finding.
     FindingKind {
         /// Groups are [missing](super::Condition::Missing).
         Missing = "missing",
@@ -64,13 +64,25 @@ named_enum! {
         CertificateExpiry = "certificate_expiry",
         /// Keys of a key space have no owner, or two. See [`Cluster::ranges`](crate::Cluster::ranges).
         KeyOwnership = "key_ownership",
+        /// Groups have lost their spread over the zones, so that the failure of one zone would stop them.
+        SpreadLost = "spread_lost",
+        /// Groups could be spread over the zones more evenly.
+        ZoneCrowded = "zone_crowded",
+        /// Groups have more voters than the policy asks for, or the catalog can grow.
+        VoterCount = "voter_count",
+        /// The controller's last move to a host has failed.
+        TargetFails = "target_fails",
+        /// A host keeps restarting.
+        HostCrashing = "host_crashing",
+        /// A new machine claims a host's ID, and awaits approval.
+        ReplacementPending = "replacement_pending",
     }
 }
 
 impl FindingKind {
     /// Whether findings of this kind make the cluster unhealthy.
     pub fn severity(self) -> Severity {
-        if self < Self::StaleReplica || matches!(self, Self::Timeline | Self::KeyOwnership) {
+        if self < Self::StaleReplica || matches!(self, Self::Timeline | Self::KeyOwnership | Self::SpreadLost) {
             Severity::Error
         } else {
             Severity::Warning

@@ -1,11 +1,10 @@
 //! Sums up a survey as findings. Groups with the same causes share one, so its size does not depend on their number.
 
 use super::finding::{Finding, FindingKind, Severity};
-use super::group::{Cause, Condition, Judged};
 use super::host::HostView;
-use super::host_findings;
-use super::survey::{Coverage, Survey};
+use super::{host_findings, repair_findings};
 use crate::controller::ControllerStatus;
+use crate::survey::{Condition, Coverage, Difference, Judged, Survey};
 use crate::upkeep::StrayReason;
 use longboat_engine::Problem;
 use longboat_raft::{GroupId, HostId};
@@ -18,25 +17,28 @@ const NAMED_GROUPS_MAX: usize = 100;
 const FINDINGS_MAX: usize = 200;
 
 impl Finding {
-    fn of_groups(kind: FindingKind, causes: &[Cause]) -> Self {
-        let joined = |text: fn(&Cause) -> String| causes.iter().map(text).collect::<Vec<_>>().join("; ");
+    fn of_groups(kind: FindingKind, causes: &[Difference]) -> Self {
+        let joined = |text: fn(&Difference) -> String| causes.iter().map(text).collect::<Vec<_>>().join("; ");
         let away = causes.iter().filter(|cause| {
-            matches!(cause, Cause::Unanswered(_) | Cause::DeclaredLost(_) | Cause::Retired(_) | Cause::Lost(_))
+            matches!(
+                cause,
+                Difference::Unanswered(_) | Difference::DeclaredLost(_) | Difference::Retired(_) | Difference::Lost(_)
+            )
         });
-        let may_return = causes.iter().any(|cause| matches!(cause, Cause::Unanswered(_)));
-        let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Cause::DeclaredLost(_)));
+        let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
+        let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Difference::DeclaredLost(_)));
         let away = away.filter_map(|cause| Some(cause.host()?.to_string())).collect::<Vec<_>>().join(",");
-        let cause = if causes.is_empty() { "various causes".to_owned() } else { joined(Cause::to_string) };
+        let cause = if causes.is_empty() { "various causes".to_owned() } else { joined(Difference::to_string) };
         let remedy = match kind {
             _ if causes.is_empty() => "run `longboat cluster groups --unhealthy`".to_owned(),
             FindingKind::Missing if !may_return => {
-                "run `longboat restore` with a backup, or `longboat cluster delete-group GROUP`".to_owned()
+                "run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`".to_owned()
             }
             FindingKind::NoQuorum if is_declared => {
                 "run `longboat cluster recover`, which says what is left of them".to_owned()
             }
             FindingKind::Missing => {
-                "start the missing hosts; if the data is lost, run `longboat restore` with a backup".to_owned()
+                "start the missing hosts; if the data is lost, run `longboat cluster restore` with a backup".to_owned()
             }
             FindingKind::NoQuorum if !may_return && !away.is_empty() => {
                 format!("run `longboat cluster recover --lost {away}`")
@@ -70,10 +72,10 @@ pub struct Health {
 
 /// The findings about groups, by kind and causes.
 #[derive(Default)]
-struct Tally(BTreeMap<(FindingKind, Vec<Cause>), Finding>);
+struct Tally(BTreeMap<(FindingKind, Vec<Difference>), Finding>);
 
 impl Tally {
-    fn add(&mut self, kind: FindingKind, causes: Vec<Cause>, group: GroupId) {
+    fn add(&mut self, kind: FindingKind, causes: Vec<Difference>, group: GroupId) {
         let mut key = (kind, causes);
         if self.0.len() >= FINDINGS_MAX && !self.0.contains_key(&key) {
             key.1.clear();
@@ -85,26 +87,42 @@ impl Tally {
 
     fn add_group(&mut self, judged: Judged<'_>) {
         let group = judged.group;
-        for outsider in judged.outsiders.iter().filter(|_| judged.condition != Condition::Changing) {
+        for outsider in judged.outsiders().filter(|_| judged.condition != Condition::Changing) {
             let is_shared = |host| judged.members.iter().any(|member| member.host == host);
-            let is_twin = outsider.leads() && !outsider.seats().iter().any(|seat| is_shared(seat.host));
+            let is_twin =
+                outsider.leads() && !outsider.shape.members.hosts.values().any(|member| is_shared(member.host));
             match is_twin {
-                true => self.add(FindingKind::Clash, vec![Cause::Twin(outsider.host)], group),
-                false => self.add(FindingKind::StaleReplica, vec![Cause::Outsider(outsider.host)], group),
+                true => self.add(FindingKind::Clash, vec![Difference::Twin(outsider.host)], group),
+                false => self.add(FindingKind::StaleReplica, vec![Difference::Outsider(outsider.host)], group),
             }
         }
         for member in judged.members.iter().filter(|member| member.problem == Some(Problem::LogNotCompacted)) {
-            self.add(FindingKind::LogNotCompacted, vec![Cause::Reported(member.host, Problem::LogNotCompacted)], group);
+            self.add(
+                FindingKind::LogNotCompacted,
+                vec![Difference::Reported(member.host, Problem::LogNotCompacted)],
+                group,
+            );
+        }
+        let mut causes = Vec::new();
+        for difference in judged.differences {
+            match difference {
+                Difference::Resize { .. } => self.add(FindingKind::VoterCount, vec![difference], group),
+                Difference::Crowded { .. } if difference.is_warning() => {
+                    self.add(FindingKind::ZoneCrowded, vec![difference], group)
+                }
+                Difference::Crowded { .. } => self.add(FindingKind::SpreadLost, vec![difference], group),
+                _ => causes.push(difference),
+            }
         }
         let kind = match judged.condition {
             Condition::Missing => FindingKind::Missing,
             Condition::NoQuorum => FindingKind::NoQuorum,
             Condition::NoLeader => FindingKind::NoLeader,
             Condition::UnderReplicated => FindingKind::UnderReplicated,
-            Condition::Impaired => FindingKind::Impaired,
-            Condition::Changing | Condition::Healthy => return,
+            Condition::Impaired if !causes.is_empty() => FindingKind::Impaired,
+            Condition::Impaired | Condition::Changing | Condition::Healthy => return,
         };
-        self.add(kind, judged.causes, group);
+        self.add(kind, causes, group);
     }
 }
 
@@ -121,8 +139,8 @@ impl Health {
         for (host, report) in survey.answers() {
             for &(group, reason) in &report.strays {
                 match reason {
-                    StrayReason::Clash => tally.add(FindingKind::Clash, vec![Cause::Twin(host)], group),
-                    _ => tally.add(FindingKind::StaleReplica, vec![Cause::Stray(host)], group),
+                    StrayReason::Clash => tally.add(FindingKind::Clash, vec![Difference::Twin(host)], group),
+                    _ => tally.add(FindingKind::StaleReplica, vec![Difference::Stray(host)], group),
                 }
             }
         }
@@ -130,7 +148,8 @@ impl Health {
         let hosts: Vec<_> = survey.hosts().into_iter().map(view).collect();
         let mut findings: Vec<_> = tally.0.into_values().collect();
         findings.extend(host_findings::list(survey, &hosts));
-        findings.sort_by_key(|finding| (finding.kind, std::cmp::Reverse(finding.group_count)));
+        findings.extend(repair_findings::list(survey, controller.as_ref()));
+        findings.sort_by_key(|finding| (finding.severity, finding.kind, std::cmp::Reverse(finding.group_count)));
         let healthy = findings.iter().all(|finding| finding.severity != Severity::Error);
         Self { healthy, coverage: survey.coverage(), findings, groups, hosts, controller }
     }

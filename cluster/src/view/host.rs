@@ -1,7 +1,6 @@
 //! One host in a view.
 
-use super::report::Report;
-use super::survey::Survey;
+use crate::survey::{Report, Survey};
 use longboat_engine::calls::CallError;
 use longboat_engine::{HostHealth, ReplicaRole, named_enum};
 use longboat_raft::HostId;
@@ -41,7 +40,7 @@ pub struct HostView {
     pub health: Option<HostHealth>,
     /// Why it did not answer.
     pub error: Option<String>,
-    /// Its zone, if gossip has reported one.
+    /// Its zone, if that is known.
     pub zone: Option<String>,
     /// Its Longboat version, if it answered.
     pub version: Option<String>,
@@ -59,8 +58,8 @@ impl HostView {
     pub(super) fn new(survey: &Survey, host: HostId, members: u64) -> Self {
         let (answer, report) = (survey.reports.get(&host), survey.report(host));
         let condition = match answer {
-            _ if survey.is_retired(host) => HostCondition::Retired,
-            None if survey.lost.contains(&host) => HostCondition::Lost,
+            _ if survey.departures.is_retired(host) => HostCondition::Retired,
+            None if survey.departures.is_lost(host) => HostCondition::Lost,
             Some(Err(CallError::OlderBuild | CallError::NoService)) => HostCondition::Outdated,
             Some(Err(_)) | None => HostCondition::Down,
             Some(Ok(report)) if report.facts.has_failed => HostCondition::Failed,
@@ -81,7 +80,7 @@ impl HostView {
             condition,
             health: report.map(|report| report.facts.health),
             error,
-            zone: survey.directory.iter().find(|entry| entry.host == host).and_then(|entry| entry.zone.clone()),
+            zone: survey.zone(host).map(str::to_owned),
             version: report.map(|report| report.facts.version.clone()),
             members,
             running: report.map(|report| count(report, |role| role != ReplicaRole::Stopped)),

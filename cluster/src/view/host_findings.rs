@@ -1,9 +1,8 @@
 //! The findings about hosts, and about the catalog as a whole.
 
 use super::finding::{Finding, FindingKind};
-use super::group::Cause;
 use super::host::{HostCondition, HostView};
-use super::survey::{CatalogAccess, Survey};
+use crate::survey::{CatalogAccess, Difference, Survey};
 use longboat_engine::{HealthCause, Problem};
 
 pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
@@ -28,7 +27,7 @@ impl Finding {
         let unexamined = survey.report(host).map_or(0, |report| report.facts.unexamined);
         let (kind, cause, remedy) = match view.condition {
             HostCondition::Down => {
-                (FindingKind::HostDown, format!("does not answer: {error}"), Cause::Unanswered(host).remedy())
+                (FindingKind::HostDown, format!("does not answer: {error}"), Difference::Unanswered(host).remedy())
             }
             HostCondition::Failed => {
                 (FindingKind::HostFailed, "has stopped serving".to_owned(), Problem::HostFailed.remedy().to_owned())

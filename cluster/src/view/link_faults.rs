@@ -3,9 +3,9 @@
 //! Invariant: no remedy gives such a host up. Its replicas are intact, and may be serving.
 
 use super::Groups;
-use super::group::Cause;
 use super::health::Health;
 use super::host::HostCondition;
+use crate::survey::Difference;
 use longboat_engine::HostShared;
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ pub(super) fn explain(local: &HostShared, health: &mut Health) {
     let mut faults = BTreeMap::new();
     for view in health.hosts.iter_mut().filter(|view| view.condition == HostCondition::Down) {
         if let Some(fault) = local.link_fault(view.host) {
-            let generic = (Cause::Unanswered(view.host).to_string(), view.error.replace(format!("it {fault}")));
+            let generic = (Difference::Unanswered(view.host).to_string(), view.error.replace(format!("it {fault}")));
             faults.insert(view.host, (fault, generic));
         }
     }
@@ -36,7 +36,7 @@ pub(super) fn explain(local: &HostShared, health: &mut Health) {
 pub(super) fn explain_groups(local: &HostShared, listed: &mut Groups) {
     for &host in &listed.coverage.unanswered {
         let Some(fault) = local.link_fault(host) else { continue };
-        let unanswered = Cause::Unanswered(host).to_string();
+        let unanswered = Difference::Unanswered(host).to_string();
         let causes = listed.groups.iter_mut().flat_map(|group| &mut group.causes);
         causes.filter(|cause| **cause == unanswered).for_each(|cause| *cause = format!("host {host} {fault}"));
     }

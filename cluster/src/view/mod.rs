@@ -7,7 +7,6 @@
 //! Invariant: a host that does not answer never makes a group look healthy.
 
 mod finding;
-mod group;
 mod health;
 mod host;
 mod host_findings;
@@ -15,30 +14,24 @@ mod host_findings;
 pub mod host_warnings;
 mod link_faults;
 mod ownership;
-mod report;
-mod sources;
-mod survey;
+mod repair_findings;
 mod timeline;
 
+pub use crate::survey::{CatalogAccess, Condition, Coverage, GroupView, MemberCondition, MemberView};
 pub use finding::{Finding, FindingKind, Severity};
-pub use group::{Condition, GroupView, MemberCondition, MemberView};
 pub use health::Health;
 pub use host::{HostCondition, HostView};
-pub(crate) use report::serve;
-pub use survey::{CatalogAccess, Coverage};
 
-use crate::{Cluster, ClusterError, PendingCluster};
+use crate::survey::{Consult, Scope, Survey};
+use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
-use survey::Survey;
 
 /// A timeout with which a view takes less than 2 seconds, even if a host is paused.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(1200);
-/// The groups that are handled before the poller gets its thread back.
-const SLICE_GROUPS: usize = 2048;
+const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 /// The result of [`Cluster::hosts`].
 #[derive(Clone, Debug, Serialize)]
@@ -100,11 +93,11 @@ impl Cluster {
     /// Fails if `timeout` is out of range, or this host closes.
     pub fn health(&self, timeout: Duration) -> PendingCluster<Health> {
         let node = Arc::clone(&self.node);
-        let controller = node.catalog_record().map(|_| self.controller_status(timeout.min(survey::TIMEOUT_MAX)));
-        let warnings = host_warnings::findings(&node, timeout.min(survey::TIMEOUT_MAX));
+        let controller = node.catalog_record().map(|_| self.controller_status(timeout.min(TIMEOUT_MAX)));
+        let warnings = host_warnings::findings(&node, timeout.min(TIMEOUT_MAX));
         let ranges = self.ranges(timeout);
         self.node.run(async move {
-            let survey = Survey::take(&node, timeout).await?;
+            let survey = examine(&node, timeout).await?;
             let controller = match controller {
                 Some(status) => status.await.ok(),
                 None => None,
@@ -137,7 +130,7 @@ impl Cluster {
             if !(1..=GroupFilter::LIMIT_MAX).contains(&filter.limit) {
                 return Err(ClusterError::Invalid(format!("the limit must be from 1 to {}", GroupFilter::LIMIT_MAX)));
             }
-            let (survey, mut groups, mut remaining) = (Survey::take(&node, timeout).await?, Vec::new(), 0);
+            let (survey, mut groups, mut remaining) = (examine(&node, timeout).await?, Vec::new(), 0);
             let listing = survey.each_group(|group| {
                 let is_selected = Some(group.group) > filter.after
                     && (!filter.unhealthy || group.condition.is_unhealthy())
@@ -158,15 +151,10 @@ impl Cluster {
     }
 }
 
-/// Lets the poller run a round.
-async fn yield_now() {
-    let mut has_yielded = false;
-    std::future::poll_fn(|cx| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
+/// Takes a survey in which each host has `timeout` for a reply, half of it for its step workers.
+async fn examine(node: &Arc<Node>, timeout: Duration) -> Result<Survey, ClusterError> {
+    if !(Duration::from_millis(1)..=TIMEOUT_MAX).contains(&timeout) {
+        return Err(ClusterError::Invalid("the timeout must be from 1 ms to 1 h".to_owned()));
+    }
+    Survey::take(node, &Scope { examination: Some(timeout / 2), ..Scope::new(timeout, Consult::Always(timeout)) }).await
 }

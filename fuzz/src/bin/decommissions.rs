@@ -4,7 +4,7 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../cluster/src/rebalance/marks.rs"]
+#[path = "../../../cluster/src/survey/marks.rs"]
 mod marks;
 
 use marks::Marks;

@@ -62,11 +62,7 @@ pub fn backup_on(
     progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
 ) -> Result<BackupReport, BackupError> {
     // The backup's thread may outlast this call, and must not keep the host open.
-    let (handle, shared, store) = (host.weak_handle(), Arc::clone(&host.inner.shared), host.inner.store);
-    let hosts = move || {
-        let known = handle().into_iter().flat_map(|host| host.hosts());
-        known.filter(|known| !known.retired).map(|known| known.host).collect()
-    };
+    let (shared, store) = (Arc::clone(&host.inner.shared), host.inner.store);
     let (placement, unrestored) = (Arc::clone(host.inner.node.placement()), host.unrestored_groups());
     let (disk, dir, options) = (shared.watch_disk(disk), path.to_owned(), options.clone());
     supervise(&host.inner.shared, path, progress, move |progress| {
@@ -74,7 +70,6 @@ pub fn backup_on(
             host: shared,
             store,
             placement,
-            hosts: Box::new(hosts),
             unrestored,
             disk,
             new_id: u64::from_le_bytes(longboat_io::random()?),

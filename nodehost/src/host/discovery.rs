@@ -83,7 +83,7 @@ impl Discovery {
             Network::Custom(adapter, _) => (Weak::new(), Arc::downgrade(adapter)),
         };
         move || {
-            let (table, _) = tcp.upgrade().map(|tcp| tcp.gossiped()).unwrap_or_default();
+            let (table, conflicts) = tcp.upgrade().map(|tcp| tcp.gossiped()).unwrap_or_default();
             let mut hosts: BTreeSet<_> = directory.hosts().into_iter().chain([local]).collect();
             hosts.extend(table.retired());
             // A custom transport may know a host only from its frames.
@@ -93,7 +93,9 @@ impl Discovery {
             let entry = |host| {
                 let labels = table.get(host).map(|record| &record.labels).or((host == local).then_some(&labels));
                 let zone = labels.and_then(Labels::zone).map(str::to_owned);
-                HostEntry { host, zone, retired: table.retired().contains(&host) }
+                let claimed_at =
+                    conflicts.iter().find(|claim| claim.host == host).map(|claim| claim.address.to_string());
+                HostEntry { host, zone, retired: table.retired().contains(&host), claimed_at }
             };
             hosts.into_iter().map(entry).collect()
         }

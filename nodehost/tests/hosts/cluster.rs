@@ -6,6 +6,7 @@ mod controller;
 mod identity;
 mod operations;
 mod recovery;
+mod repair;
 mod replacement;
 mod restore;
 mod timelines;

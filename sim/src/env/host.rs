@@ -22,6 +22,7 @@ use crate::machines::watched::Watched;
 use crate::swarm::Swarm;
 use longboat_cluster::Node;
 use longboat_cluster::rebalance::PlannerService;
+use longboat_cluster::rpc::HostEntry;
 use longboat_engine::state::HostShared;
 use longboat_engine::{
     GroupShared, Host, HostParts, Incarnations, MachineFactory, Notifiers, PeerFile, PeerStores, PlacementFile,
@@ -116,6 +117,8 @@ pub struct SimHost {
     pub(crate) serves_planner: bool,
     /// Whether it runs the catalog and the controller, from its next start on.
     pub(crate) runs_controller: bool,
+    /// The zone of each host, if they have any.
+    pub(crate) zone_of: Option<fn(HostId) -> String>,
     /// Whether it sends exports to a cluster backup, from its next start on.
     pub(crate) serves_backups: bool,
     starts: u64,
@@ -180,6 +183,7 @@ impl SimHost {
             extension: None,
             serves_planner: false,
             runs_controller: false,
+            zone_of: None,
             serves_backups: false,
             starts: 0,
             seed,
@@ -276,7 +280,10 @@ impl SimHost {
         };
         let host = Host::new(parts, &notifiers);
         let hosts = self.around.swarm.hosts;
-        let node = Node::new(&host, move || (1..=hosts).map(|id| HostId(id).into()).collect());
+        let zone_of = self.zone_of;
+        let entry = move |host| HostEntry { zone: zone_of.map(|zone_of| zone_of(host)), ..host.into() };
+        let (node, zone) =
+            (Node::new(&host, move || (1..=hosts).map(HostId).map(entry).collect()), entry(self.id).zone);
         self.lived.push((Arc::clone(&host.shared), Arc::clone(&spawner)));
         if host.shared.is_banned(self.id) {
             return self.refuse("host-refused-as-lost");
@@ -310,7 +317,7 @@ impl SimHost {
         };
         if self.serves_planner
             && let Err(error) =
-                PlannerService::start(&host.shared, file.clone(), spawner.clone(), None, Box::new(|_| Ok(())))
+                PlannerService::start(&host.shared, file.clone(), spawner.clone(), zone.clone(), Box::new(|_| Ok(())))
         {
             return self.not_opened(error);
         }
@@ -322,7 +329,7 @@ impl SimHost {
             let (added, start_extension) = self.prepare_extension();
             host.shared.factories.install([self.factories.clone(), added].concat(), placement_file);
             if self.runs_controller
-                && let Err(error) = node.start_catalog(file, None)
+                && let Err(error) = node.start_catalog(file, zone)
             {
                 return self.not_opened(error.into());
             }

@@ -13,6 +13,7 @@ mod convergence;
 mod deletion;
 mod eager;
 mod episodes;
+mod health;
 mod operator;
 mod reads;
 mod remote;
@@ -210,6 +211,11 @@ impl Splits {
                 host.factories.insert(0, longboat_cluster::catalog::factory());
                 host.factories.push(Arc::new(catalog::Ledgers(Arc::clone(&around.swarm))));
                 (host.serves_planner, host.runs_controller) = (true, true);
+                // Half of the mixed runs, without a draw that would change the others.
+                let has_zones = plan.is_mixed
+                    && longboat_raft::stable_hash([around.swarm.election_timeout_nanos, around.swarm.fault_nanos])
+                        .is_multiple_of(2);
+                host.zone_of = has_zones.then_some(health::zone_of);
                 host.serves_backups = has(Feature::Backups) || has(Feature::Restore);
             }
             factory

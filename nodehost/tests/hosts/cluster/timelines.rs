@@ -356,6 +356,7 @@ fn an_empty_host_joins_the_timeline_unless_it_has_met_the_old_one() {
     assert_eq!(hosts.put::<Sum>(4, OTHER, 5), 5);
     hosts.restart(4);
     assert_eq!((status(&hosts, 4).id, hosts.read::<Sum>(4, OTHER)), (Some(timeline), 5));
+    healthy(&hosts);
 }
 
 #[test]

@@ -86,13 +86,12 @@ impl Context {
     }
 
     pub(super) async fn attempt(&self, host: RunningHost, dir: &Path) -> Option<Backup> {
-        let (id, host_count) = (host.shared.config.host, self.host_count);
+        let id = host.shared.config.host;
         let (disk, new_id) = (self.disk(id).0, self.rng().next());
         let source = BackupSource {
             host: Arc::clone(&host.shared),
             store: host.shared.replica_page(None).store,
             placement: Arc::clone(host.node.placement()),
-            hosts: Box::new(move || (1..=host_count).map(HostId).collect()),
             unrestored: Vec::new(),
             disk: disk.process(),
             new_id,

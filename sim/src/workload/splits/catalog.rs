@@ -448,7 +448,9 @@ impl Context {
 
     fn check_all_voters(&self, groups: impl Iterator<Item = (GroupId, usize)>, catalog: GroupId) -> Result<(), String> {
         let usable = self.hosts().len() - usize::from(self.facts.retired.get().is_some());
-        let mut wanted = groups.chain([(catalog, if usable >= 5 { 5 } else { 3 })]);
+        // It keeps a voter that no host can replace.
+        let is_short = !self.facts.held.borrow().is_empty() && [3, 5].contains(&self.host_count);
+        let mut wanted = groups.chain((!is_short).then_some((catalog, if usable >= 5 { 5 } else { 3 })));
         wanted.try_for_each(|(group, voters)| {
             self.check_voters(group, voters).map_err(|what| format!("group {group}: {what}"))
         })

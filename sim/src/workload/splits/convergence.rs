@@ -1,6 +1,6 @@
 //! The liveness check of the sharded store. Once the faults have healed, deleted groups are gone, every other key has
 //! exactly one owner and can be written and read, every member of every group runs with the same state, and no split
-//! still holds back snapshots.
+//! still holds back snapshots. In a mixed run, health must agree.
 
 use super::{Client, Context, MILLI};
 use crate::machines::shard::{KEYS, Length};
@@ -18,6 +18,13 @@ impl Context {
     pub(super) async fn converge(self, waiting_for: Rc<Cell<String>>) {
         self.pause(RETRY_NANOS).await;
         self.hosts().iter().for_each(|host| drop(host.node.placement().resume()));
+        let (watcher, is_watching) = (self.clone(), Rc::new(()));
+        let watch = Rc::downgrade(&is_watching);
+        self.spawn(async move {
+            while watcher.is_mixed && watch.strong_count() > 0 {
+                watcher.check_flaws_are_reported().await;
+            }
+        });
         if self.has(Feature::Catalog) {
             self.await_repairs(&waiting_for).await;
         }
@@ -52,6 +59,9 @@ impl Context {
                     return Err(format!("group {group} has {len:?} writes of key {key} of {}", self.oracle.owner(key)));
                 }
             }
+        }
+        if self.is_mixed {
+            self.check_health_is_clean().await?;
         }
         if groups == self.oracle.live_groups() { Ok(()) } else { Err("groups still split".to_owned()) }
     }

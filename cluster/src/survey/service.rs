@@ -1,4 +1,4 @@
-//! The planner's host calls, and the service that answers them on every host.
+//! The calls about decommissions and tombstones, and the service that answers them on every host.
 //!
 //! Invariant: a change to the table of decommissioned hosts is durable before it is acknowledged or takes effect.
 
@@ -19,14 +19,14 @@ const FILE: &str = "decommissions";
 /// The size limit of a call: room for the largest table.
 const CALL_BYTES_MAX: usize = 4 << 20;
 /// How long a host has to answer. A healthy but busy host must not count as down.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a host whose disk has stalled, which may be stuck in a write of the table.
 const STALLED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A call, sent as JSON. The reply is a `Result<Answer, String>`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Call {
+pub(crate) enum Call {
     /// Merges this table into the host's.
     Exchange(Marks),
     /// Asks which of these replicas have a tombstone.
@@ -37,23 +37,31 @@ pub(super) enum Call {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Answer {
-    pub(super) zone: Option<String>,
+pub(crate) struct Answer {
+    pub(crate) zone: Option<String>,
     /// A [`HostHealth`]. Untyped, so that a cause from a later release does not make the answer invalid.
-    pub(super) health: serde_json::Value,
-    pub(super) marks: Marks,
-    pub(super) deleted: Vec<(GroupId, ReplicaId)>,
+    pub(crate) health: serde_json::Value,
+    pub(crate) marks: Marks,
+    pub(crate) deleted: Vec<(GroupId, ReplicaId)>,
 }
 
 /// Sends a call at once, and returns the future of its answer.
-pub(super) fn call(
+pub(crate) fn call(
     host: &HostShared,
     to: HostId,
     call: &Call,
 ) -> impl Future<Output = Result<Result<Answer, String>, CallError>> + use<> {
-    let payload = serde_json::to_vec(call).expect("a call has only integer keys");
     let is_stalled = host.health_of(to) == HostHealth::Unfit(HealthCause::DiskStalled);
-    let timeout = if is_stalled { STALLED_TIMEOUT } else { CALL_TIMEOUT };
+    call_within(host, to, call, if is_stalled { STALLED_TIMEOUT } else { CALL_TIMEOUT })
+}
+
+pub(super) fn call_within(
+    host: &HostShared,
+    to: HostId,
+    call: &Call,
+    timeout: Duration,
+) -> impl Future<Output = Result<Result<Answer, String>, CallError>> + use<> {
+    let payload = serde_json::to_vec(call).expect("a call has only integer keys");
     let pending = host.calls.call_watched(to, Service::Planner, payload.into(), timeout);
     async move { Ok(serde_json::from_slice(&pending.await?).unwrap_or_else(|error| Err(format!("invalid reply: {error}")))) }
 }

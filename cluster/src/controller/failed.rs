@@ -1,0 +1,121 @@
+//! Gives up the replicas that have failed on a live host, and those of a host that keeps crashing.
+//!
+//! Invariant: a group keeps them all if two of its replicas fail alike, or if one has found an invariant violation. The
+//! cause is then likely to be in its commands or its state, and would strike a new replica too.
+
+use super::ControllerWait;
+use super::decide::{is_overdue, named};
+use crate::Node;
+use crate::catalog::Policy;
+use crate::planner::{GroupLayout, Layout, MemberState, Plan, SkipReason};
+use crate::rpc::Method;
+use crate::survey::{Difference, Fault, fault_here};
+use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long each failed replica has been so.
+pub(super) type Failures = BTreeMap<(GroupId, HostId), Duration>;
+
+/// Marks the replicas whose delay is over as lost, so that they move to another host. Returns the failed ones among them.
+pub(super) fn give_up(
+    layout: &mut Layout,
+    differences: &BTreeMap<GroupId, Vec<Difference>>,
+    (policy, failures): (&Policy, &Failures),
+    waiting: &mut Vec<ControllerWait>,
+) -> Vec<(GroupId, HostId)> {
+    let crashing: Vec<_> = layout.hosts.iter().filter(|(_, host)| host.record.is_crashing).map(|(id, _)| *id).collect();
+    let (mut given_up, mut kept, mut delayed, mut shortest) = (Vec::new(), Vec::new(), Vec::new(), Duration::MAX);
+    for (id, group) in layout.groups.iter_mut().filter(|(_, group)| group.machine_type.is_some()) {
+        let faults =
+            Vec::from_iter(differences.get(id).into_iter().flatten().filter_map(|difference| difference.fault()));
+        let is_suspect = faults.iter().any(|(_, fault)| *fault == Fault::Violation)
+            || BTreeSet::from_iter(faults.iter().map(|(_, fault)| fault)).len() < faults.len();
+        if is_suspect || (policy.repair_after.is_none() && !faults.is_empty()) {
+            kept.push(*id);
+            continue;
+        }
+        for (host, _) in faults {
+            let elapsed = failures.get(&(*id, host)).copied().unwrap_or_default();
+            if is_overdue(policy, elapsed) {
+                evict(group, host, &crashing);
+                given_up.push((*id, host));
+            } else {
+                shortest = shortest.min(policy.repair_after.unwrap_or_default().saturating_sub(elapsed));
+                delayed.push(*id);
+            }
+        }
+        let mut on_crashing = group.members.iter().filter(|member| crashing.contains(&member.host));
+        if let (Some(only), None) = (on_crashing.next().copied(), on_crashing.next()) {
+            evict(group, only.host, &crashing);
+        }
+    }
+    for (groups, remaining_s) in [(delayed, Some(shortest.as_secs())), (kept, None)] {
+        waiting.extend(named(groups).map(|(count, groups)| ControllerWait::FailedReplicas {
+            count,
+            groups,
+            remaining_s,
+        }));
+    }
+    given_up
+}
+
+/// Has the member on `host` replaced on another host that is not `crashing`.
+fn evict(group: &mut GroupLayout, host: HostId, crashing: &[HostId]) {
+    group.members.iter_mut().filter(|member| member.host == host).for_each(|member| member.state = MemberState::Lost);
+    group.strays.extend(crashing.iter().chain([&host]));
+}
+
+/// The failed replicas that no other host can replace, in groups whose other members all have the state. Once such a replica is
+/// deleted, it is repaired in place like any that its host has lost.
+pub(super) fn to_discard(
+    layout: &Layout,
+    differences: &BTreeMap<GroupId, Vec<Difference>>,
+    plan: &Plan,
+    given_up: &[(GroupId, HostId)],
+) -> Vec<(HostId, Discard)> {
+    let is_short = |reason| matches!(reason, SkipReason::TooFewHosts | SkipReason::StrayReplica);
+    let short: BTreeSet<_> = plan.skipped.iter().filter(|skipped| is_short(skipped.reason)).map(|s| s.group).collect();
+    let moving: BTreeSet<_> = plan.steps.iter().map(|step| step.group).collect();
+    let discard = |&(id, host): &(GroupId, HostId)| {
+        let group = layout.groups.get(&id).filter(|_| short.contains(&id) && !moving.contains(&id))?;
+        let replica = group.members.iter().find(|member| member.host == host)?.replica;
+        let is_harmless = |difference: &Difference| match difference {
+            Difference::Failed(on, _) => *on == host,
+            other => other.is_warning() || matches!(other, Difference::FewVoters { .. }),
+        };
+        let others_run =
+            group.members.iter().all(|other| other.replica == replica || other.state == MemberState::Running);
+        let is_safe = others_run && differences.get(&id)?.iter().all(is_harmless);
+        let (own, machine) = (layout.hosts.get(&host)?, group.machine_type.as_ref()?);
+        let can_rebuild = own.up && !own.leaving && !own.record.is_crashing && !own.record.barred.contains(machine);
+        (is_safe && can_rebuild).then_some((host, Discard { group: id, epoch: group.epoch, replica }))
+    };
+    given_up.iter().filter_map(discard).collect()
+}
+
+/// Has a host delete a managed replica, if that has still failed.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Discard {
+    group: GroupId,
+    epoch: GroupEpoch,
+    replica: ReplicaId,
+}
+
+impl Method for Discard {
+    const ID: u8 = 86;
+    /// Whether it has.
+    type Reply = bool;
+}
+
+pub(super) fn serve(node: &Node) {
+    node.serve(|node, Discard { group, epoch, replica }, call| async move {
+        let Some(fault) = fault_here(&node, group, epoch, replica).await.filter(|fault| *fault != Fault::Violation)
+        else {
+            return false;
+        };
+        tracing::warn!(%group, %replica, ?fault, "deleting a failed replica, to rebuild it from the others");
+        node.placement().discard(group, replica, call.deadline).await == Ok(false)
+    });
+}

@@ -1,0 +1,122 @@
+//! Whether a survey is complete, and which hosts may hide what it lacks.
+//!
+//! The catalog lists the groups of the hosts that have reported to it. Those hosts hide exactly the listed groups that no
+//! other host has shown. For any other host it is a matter of numbers: enough silent ones can hold a whole group.
+
+use super::Survey;
+use crate::catalog::GroupState;
+use longboat_engine::named_enum;
+use longboat_raft::{GroupId, HostId};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The smallest quorum of a group with more than one voter.
+const REPLICATED_QUORUM_MIN: usize = 2;
+
+named_enum! {
+    /// Whether a view could use the catalog.
+    CatalogAccess {
+        /// It answered, so the view also has the groups whose hosts are all down.
+        Available = "available",
+        /// It did not answer in time.
+        Unavailable = "unavailable",
+        /// This host knows of none.
+        Absent = "absent",
+    }
+}
+
+/// What a view is based on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Coverage {
+    /// The host that asked the others.
+    pub host: HostId,
+    /// Whether the catalog answered.
+    pub catalog: CatalogAccess,
+    /// The hosts that did not answer, and are neither retired nor lost.
+    pub unanswered: Vec<HostId>,
+}
+
+/// On how many hosts a group that no catalog lists is assumed to have a replica.
+#[derive(Clone, Copy)]
+pub(crate) enum Copies {
+    /// On as many as the smallest group that was found has members, less those that are known to be lost.
+    Members { lost: usize },
+    /// Only on a quorum, of at most two. A host that is a member of no group that was found may have any.
+    Quorum,
+}
+
+impl Survey {
+    pub(crate) fn coverage(&self) -> Coverage {
+        let is_unanswered = |host: &HostId| self.report(*host).is_none() && !self.departures.has_left(*host);
+        let unanswered = self.hosts().into_iter().filter(is_unanswered).collect();
+        Coverage { host: self.local, catalog: self.listing.access, unanswered }
+    }
+
+    /// The hosts that have an address and have not left, but have not listed their replicas.
+    pub(crate) fn silent(&self) -> BTreeSet<HostId> {
+        let asked = self.reports.keys().copied().filter(|host| !self.unaddressed.contains(host));
+        asked.filter(|host| self.ready(*host).is_none() && !self.departures.has_left(*host)).collect()
+    }
+
+    /// The silent hosts that may have a group which the survey lacks. It is complete if there are none.
+    pub(crate) fn hiding(&self, copies: Copies) -> BTreeSet<HostId> {
+        self.hiding_among(&self.silent(), copies)
+    }
+
+    /// Whether it would be complete even if the members' hosts that have left, or have no address, were merely silent.
+    pub(crate) fn is_conclusive(&self, copies: Copies) -> bool {
+        let unheard = self.member_hosts().into_iter().filter(|host| self.ready(*host).is_none());
+        self.hiding_among(&unheard.chain(self.silent()).collect(), copies).is_empty()
+    }
+
+    /// The live groups that only the catalog lists, with their hosts.
+    pub(crate) fn unseen(&self) -> BTreeMap<GroupId, &[HostId]> {
+        let records = self.unseen.iter().filter_map(|group| Some((*group, self.listing.expected(*group)?)));
+        records
+            .filter(|(_, record)| record.state == GroupState::Live)
+            .map(|(id, record)| (id, &record.hosts[..]))
+            .collect()
+    }
+
+    /// Those of `hosts` whose groups the catalog does not list.
+    pub(crate) fn unlisted(&self, hosts: &BTreeSet<HostId>) -> BTreeSet<HostId> {
+        hosts.iter().copied().filter(|host| !self.listing.mirrors(*host)).collect()
+    }
+
+    fn hiding_among(&self, silent: &BTreeSet<HostId>, copies: Copies) -> BTreeSet<HostId> {
+        let mut hiding = self.unlisted(silent);
+        if !self.can_hold_group(&hiding, copies) {
+            hiding.clear();
+        }
+        for record in self.unseen.iter().filter_map(|group| self.listing.expected(*group)) {
+            let is_denied = record.hosts.iter().any(|host| self.ready(*host).is_some());
+            match record.state {
+                // The record follows a move only after a few seconds.
+                GroupState::Live if is_denied => hiding.extend(silent),
+                // A creation succeeds even if its outcome is not recorded.
+                GroupState::Live | GroupState::Creating if !is_denied => {
+                    hiding.extend(record.hosts.iter().filter(|host| silent.contains(host)));
+                }
+                _ => {}
+            }
+        }
+        hiding
+    }
+
+    fn can_hold_group(&self, hosts: &BTreeSet<HostId>, copies: Copies) -> bool {
+        let shapes = self.answers().flat_map(|(_, report)| &report.shapes).filter(|shape| !shape.is_catalog());
+        let groups = shapes.map(|shape| &shape.members).filter(|members| !members.voters.is_empty());
+        match copies {
+            Copies::Members { lost } => hosts.len() + lost >= self.smallest_group.unwrap_or(1),
+            Copies::Quorum => {
+                let (mut strangers, mut quorum) = (hosts.clone(), REPLICATED_QUORUM_MIN);
+                for members in groups {
+                    quorum = quorum.min(members.voters.len() / 2 + 1);
+                    strangers.retain(|host| members.hosts.values().all(|member| member.host != *host));
+                }
+                !strangers.is_empty() || hosts.len() >= quorum
+            }
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The hosts that have left the cluster or are leaving it, by all the records that say so.
+
+use crate::catalog::{HostRecord, HostState};
+use crate::rpc::Rpc;
+use longboat_raft::HostId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Joins gossip's retirements, the bans of recoveries, the catalog's host states and the hosts' own decommissions.
+#[derive(Default)]
+pub(crate) struct Departures {
+    retired: BTreeSet<HostId>,
+    lost: BTreeSet<HostId>,
+    leaving: BTreeSet<HostId>,
+}
+
+impl Departures {
+    /// What this host knows without asking.
+    pub(crate) fn known_to(rpc: &Rpc) -> Self {
+        let retired = rpc.directory().into_iter().filter(|entry| entry.retired).map(|entry| entry.host).collect();
+        Self { retired, lost: rpc.host().banned_hosts(), leaving: BTreeSet::new() }
+    }
+
+    /// Adds what the catalog records.
+    pub(crate) fn add_recorded(&mut self, hosts: &BTreeMap<HostId, HostRecord>) {
+        let in_state = |state| hosts.iter().filter(move |(_, host)| host.state == state).map(|(id, _)| *id);
+        self.retired.extend(in_state(HostState::Retired));
+        self.leaving.extend(in_state(HostState::Leaving));
+    }
+
+    pub(super) fn add_leaving(&mut self, hosts: impl IntoIterator<Item = HostId>) {
+        self.leaving.extend(hosts);
+    }
+
+    pub(crate) fn is_retired(&self, host: HostId) -> bool {
+        self.retired.contains(&host)
+    }
+
+    /// Whether a recovery has declared it lost.
+    pub(crate) fn is_lost(&self, host: HostId) -> bool {
+        self.lost.contains(&host)
+    }
+
+    /// Whether an operator has said that it will not return.
+    pub(crate) fn has_left(&self, host: HostId) -> bool {
+        self.is_retired(host) || self.is_lost(host)
+    }
+
+    /// Whether it has neither left nor begun to.
+    pub(crate) fn stays(&self, host: HostId) -> bool {
+        !self.has_left(host) && !self.leaving.contains(&host)
+    }
+}

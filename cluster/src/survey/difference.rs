@@ -1,0 +1,138 @@
+//! The ways in which a group differs from the policy. Health prints them, and the controller works them off.
+
+use super::Fault;
+use longboat_engine::Problem;
+use longboat_raft::HostId;
+use std::fmt;
+
+/// It names no group, so that groups with the same differences are reported together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Difference {
+    Unanswered(HostId),
+    DeclaredLost(HostId),
+    Retired(HostId),
+    Lost(HostId),
+    Absent(HostId),
+    Stopped(HostId),
+    Failed(HostId, Fault),
+    Reported(HostId, Problem),
+    CatchingUp,
+    FewVoters {
+        has: usize,
+        needs: usize,
+    },
+    /// It has voters to spare, or is a catalog that can have five.
+    Resize {
+        has: usize,
+        needs: usize,
+    },
+    /// A voter could move to a zone with fewer.
+    Crowded {
+        /// It may have had that spread, so that regaining it is a repair.
+        is_lost: bool,
+        /// The failure of one zone would stop it.
+        is_fatal: bool,
+    },
+    Electing,
+    /// The host has another group with the same ID.
+    Twin(HostId),
+    /// The host has a replica that is not a member.
+    Outsider(HostId),
+    /// The same, and the catalog has confirmed it.
+    Stray(HostId),
+}
+
+impl Difference {
+    /// Whether it costs no redundancy that the group has had.
+    pub(crate) fn is_warning(self) -> bool {
+        match self {
+            Self::Crowded { is_lost, is_fatal } => !(is_lost && is_fatal),
+            other => matches!(other, Self::Resize { .. }),
+        }
+    }
+
+    pub(crate) fn fault(self) -> Option<(HostId, Fault)> {
+        if let Self::Failed(host, fault) = self { Some((host, fault)) } else { None }
+    }
+
+    pub(crate) fn host(self) -> Option<HostId> {
+        match self {
+            Self::Unanswered(host) | Self::Lost(host) | Self::Absent(host) | Self::Stopped(host) => Some(host),
+            Self::DeclaredLost(host) | Self::Retired(host) | Self::Failed(host, _) => Some(host),
+            Self::Reported(host, _) | Self::Twin(host) | Self::Outsider(host) | Self::Stray(host) => Some(host),
+            Self::CatchingUp | Self::FewVoters { .. } | Self::Resize { .. } | Self::Crowded { .. } | Self::Electing => {
+                None
+            }
+        }
+    }
+
+    /// What to do while the group has a quorum.
+    pub(crate) fn remedy(self) -> String {
+        match self {
+            Self::Unanswered(host) => {
+                format!(
+                    "start or reconnect host {host}; if it is lost for good, run `longboat decommission {host}`, or \
+                     `longboat cluster replace {host}` if a new machine has its ID"
+                )
+            }
+            Self::DeclaredLost(host) | Self::Retired(host) => {
+                format!("wait for the controller, which needs a spare host, or run `longboat decommission {host}`")
+            }
+            Self::Lost(host) | Self::Absent(host) => format!("run `longboat repair {host}`"),
+            Self::Stopped(host) => format!("restart the application on host {host}"),
+            Self::Failed(host, Fault::Start) => format!("fix what the log of host {host} names, and restart it"),
+            Self::Failed(host, Fault::Machine) => Self::Reported(host, Problem::MachineFailed).remedy(),
+            Self::Failed(host, Fault::Corrupt | Fault::Violation) => Self::Reported(host, Problem::Quarantined).remedy(),
+            Self::Resize { .. } => "wait for the controller, and remove what it says it waits for".to_owned(),
+            Self::Crowded { is_lost: true, .. } => {
+                "wait for the controller, which needs a host in another zone that has been up for the repair delay, or run \
+                 `longboat rebalance`; if that zone is gone for good, run `longboat decommission` for its hosts"
+                    .to_owned()
+            }
+            Self::Crowded { .. } => "run `longboat rebalance`, unless the groups are meant to stay where they are".to_owned(),
+            Self::Reported(host, problem) => {
+                format!("{}; `longboat group GROUP` on host {host} has the details", problem.remedy())
+            }
+            Self::CatchingUp => "wait; `longboat status` on the leader's host shows the transfer".to_owned(),
+            Self::FewVoters { needs, .. } => {
+                format!(
+                    "wait for the controller, which needs {needs} hosts, or ask for fewer with `longboat cluster set --replicas N`"
+                )
+            }
+            Self::Twin(_) => {
+                "have the application stop one of the two, then run `longboat remove-data GROUP` on its hosts"
+                    .to_owned()
+            }
+            Self::Outsider(host) => format!("run `longboat remove-data GROUP` on host {host}"),
+            Self::Stray(_) => "run `longboat cluster cleanup`".to_owned(),
+            Self::Electing => Problem::NoLeader.remedy().to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unanswered(host) => write!(f, "host {host} does not answer"),
+            Self::DeclaredLost(host) => write!(f, "host {host} was declared lost"),
+            Self::Retired(host) => write!(f, "host {host} is retired"),
+            Self::Lost(host) => write!(f, "host {host} has lost its data directory"),
+            Self::Absent(host) => write!(f, "host {host} does not have its replica"),
+            Self::Stopped(host) => write!(f, "the replica on host {host} is stopped"),
+            Self::Reported(host, problem) => write!(f, "host {host} reports: {}", problem.description()),
+            Self::Failed(host, Fault::Start) => write!(f, "host {host} could not restart its replica"),
+            Self::Failed(host, Fault::Machine) => Self::Reported(*host, Problem::MachineFailed).fmt(f),
+            Self::Failed(host, Fault::Corrupt | Fault::Violation) => Self::Reported(*host, Problem::Quarantined).fmt(f),
+            Self::Resize { has, needs } => write!(f, "{has} voters exist, and {needs} are wanted"),
+            Self::Crowded { is_fatal: true, .. } => {
+                f.write_str("one zone has so many voters that its failure would stop the group")
+            }
+            Self::Crowded { .. } => f.write_str("the voters could be spread over more zones"),
+            Self::CatchingUp => f.write_str("a voter is catching up from a snapshot"),
+            Self::FewVoters { has, needs } => write!(f, "only {has} of {needs} voters exist"),
+            Self::Twin(host) => write!(f, "host {host} has a different group with the same ID"),
+            Self::Outsider(host) | Self::Stray(host) => write!(f, "host {host} keeps a replica that is not a member"),
+            Self::Electing => f.write_str("no election has succeeded yet"),
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! Lists the differences between one group, as its replicas report it, and the policy. This is a pure function.
+//!
+//! The reports are not from one instant. The newest membership that any replica knows says who the members are.
+
+use super::listing::Expected;
+use super::report::{Report, Row, Shape};
+use super::{Difference, Survey};
+use longboat_engine::{Problem, ReplicaRole, STORE_NOT_KNOWN, named_enum};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, Term};
+use serde::Serialize;
+use std::collections::BTreeSet;
+
+named_enum! {
+    /// The condition of a group. The more serious of two compares as less.
+    Condition {
+        /// The catalog lists it, but no host that answered has a replica.
+        Missing = "missing",
+        /// Too few of its voters run, or they cannot reach each other.
+        NoQuorum = "no_quorum",
+        /// A quorum runs, but no host that answered has the leader.
+        NoLeader = "no_leader",
+        /// It serves, but lacks a member.
+        UnderReplicated = "under_replicated",
+        /// All its members run, but one has a problem that delays or refuses requests, or it has lost a zone.
+        Impaired = "impaired",
+        /// The catalog is creating or deleting it, so it may lack members.
+        Changing = "changing",
+        /// It has a leader and all its members.
+        Healthy = "healthy",
+    }
+}
+
+impl Condition {
+    /// Whether the group needs attention.
+    pub fn is_unhealthy(self) -> bool {
+        self < Self::Changing
+    }
+}
+
+named_enum! {
+    /// Whether a member runs, as its own host reports.
+    MemberCondition {
+        /// It runs.
+        Running = "running",
+        /// Its host has its data, but does not run it.
+        Stopped = "stopped",
+        /// Its host does not have it.
+        Absent = "absent",
+        /// Its host has lost the data directory that held it.
+        Lost = "lost",
+        /// Its host did not answer.
+        Unanswered = "unanswered",
+    }
+}
+
+/// A group, as all hosts together see it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct GroupView {
+    /// The group's ID.
+    pub group: GroupId,
+    /// Whether it is the catalog's own group.
+    pub is_catalog: bool,
+    /// Its newest epoch, unless it is missing.
+    pub epoch: Option<GroupEpoch>,
+    /// Its condition.
+    pub condition: Condition,
+    /// Why it is not healthy. The texts are for people, and may change between releases.
+    pub causes: Vec<String>,
+    /// The leader's host.
+    pub leader: Option<HostId>,
+    /// The leader's term.
+    pub term: Option<Term>,
+    /// The entries that the slowest follower lacks, if there is a leader.
+    pub lag: Option<u64>,
+    /// Its members, sorted by replica ID.
+    pub members: Vec<MemberView>,
+}
+
+/// A member of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct MemberView {
+    /// Its replica ID.
+    pub replica: ReplicaId,
+    /// Its host.
+    pub host: HostId,
+    /// Whether it is a voter, a non-voting member or a witness.
+    pub kind: ReplicaKind,
+    /// Whether it runs.
+    pub condition: MemberCondition,
+    /// Its applied index, if its host reported it.
+    pub applied: Option<Index>,
+    /// The most serious problem that it reports.
+    pub problem: Option<Problem>,
+}
+
+/// A replica in its host's report.
+#[derive(Clone, Copy)]
+pub(crate) struct Sighting<'a> {
+    pub(crate) host: HostId,
+    pub(crate) row: &'a Row,
+    pub(crate) shape: &'a Shape,
+}
+
+impl Sighting<'_> {
+    pub(crate) fn leads(&self) -> bool {
+        self.row.role == ReplicaRole::Leader
+    }
+
+    /// Whether it knows no members, because it is still joining or is corrupt.
+    fn is_blank(&self) -> bool {
+        self.shape.members.hosts.is_empty()
+    }
+}
+
+/// The result of judging a group. It has no text, so it is cheap enough for every group.
+pub(crate) struct Judged<'a> {
+    pub(crate) group: GroupId,
+    pub(crate) condition: Condition,
+    /// Sorted.
+    pub(crate) differences: Vec<Difference>,
+    pub(crate) members: Vec<MemberView>,
+    /// All its replicas.
+    pub(crate) sightings: &'a [Sighting<'a>],
+    /// The replica with the newest membership, unless all are blank.
+    pub(crate) newest: Option<Sighting<'a>>,
+    leader: Option<Sighting<'a>>,
+}
+
+impl<'a> Judged<'a> {
+    /// `sightings` are the group's replicas, and `expected` is what the catalog says of it.
+    pub(super) fn new(
+        survey: &Survey,
+        group: GroupId,
+        sightings: &'a [Sighting<'a>],
+        expected: Option<&Expected>,
+    ) -> Self {
+        let age = |s: &Sighting<'_>| (s.row.epoch(), s.row.change_id, s.leads(), s.row.term);
+        let newest = sightings.iter().copied().filter(|sighting| !sighting.is_blank()).max_by_key(age);
+        let (differences, members) = Default::default();
+        let mut judged =
+            Self { group, condition: Condition::Healthy, differences, members, sightings, newest, leader: None };
+        judged.condition = match judged.membership() {
+            Some(membership) => {
+                judged.members = membership.hosts.keys().map(|id| judged.member(survey, membership, *id)).collect();
+                judged.leader = judged.held().filter(|s| s.leads()).max_by_key(|s| s.row.term).copied();
+                judged.judge(survey, membership, expected)
+            }
+            None => judged.judge_unseen(survey, expected),
+        };
+        if expected.is_some_and(|expected| expected.is_changing) {
+            (judged.condition, judged.differences) = (Condition::Changing, Vec::new());
+        }
+        judged.differences.sort_unstable();
+        judged
+    }
+
+    pub(crate) fn membership(&self) -> Option<&'a Membership> {
+        self.newest.map(|newest| &newest.shape.members)
+    }
+
+    pub(super) fn epoch(&self) -> Option<GroupEpoch> {
+        self.newest.or(self.sightings.last().copied()).map(|newest| newest.row.epoch())
+    }
+
+    /// The factory that manages any of its replicas.
+    pub(super) fn machine(&self) -> Option<&'a str> {
+        self.sightings.iter().find_map(|sighting| sighting.shape.machine.as_deref())
+    }
+
+    /// Whether it is the catalog, or a former one.
+    pub(crate) fn is_catalog(&self) -> bool {
+        self.sightings.iter().any(|sighting| sighting.shape.is_catalog())
+    }
+
+    /// The replicas that know members, but are none.
+    pub(crate) fn outsiders(&self) -> impl Iterator<Item = &'a Sighting<'a>> + '_ {
+        self.sightings.iter().filter(|sighting| !self.is_member(sighting) && !sighting.is_blank())
+    }
+
+    /// The members that their hosts do not have.
+    pub(super) fn absent_members(&self) -> impl Iterator<Item = (HostId, ReplicaId)> + '_ {
+        self.members.iter().filter(|m| m.condition == MemberCondition::Absent).map(|m| (m.host, m.replica))
+    }
+
+    /// Whether a replica of the newest epoch ignores the member.
+    pub(super) fn is_fenced(&self, replica: ReplicaId) -> bool {
+        self.sightings.iter().any(|s| s.shape.fenced.contains(&replica) && Some(s.row.epoch()) == self.epoch())
+    }
+
+    /// A replica that is still joining has not learned its epoch.
+    fn is_member(&self, sighting: &Sighting<'_>) -> bool {
+        self.membership().is_some_and(|members| members.host_of(sighting.row.replica) == Some(sighting.host))
+            && (Some(sighting.row.epoch()) == self.epoch() || sighting.is_blank())
+    }
+
+    /// The replicas that are members.
+    fn held(&self) -> impl Iterator<Item = &'a Sighting<'a>> + '_ {
+        self.sightings.iter().filter(|sighting| self.is_member(sighting))
+    }
+
+    fn member(&self, survey: &Survey, membership: &Membership, replica: ReplicaId) -> MemberView {
+        let (host, store) = (membership.hosts[&replica].host, recorded_store(membership, replica));
+        let row = self.sightings.iter().find(|s| s.row.replica == replica && self.is_member(s)).map(|s| s.row);
+        // A peer that has yet to meet a host's new store takes the members of that store for fenced.
+        let is_lost =
+            |report: &Report| store.map_or_else(|| self.is_fenced(replica), |store| store != report.facts.store);
+        let condition = match (survey.report(host), row) {
+            (None, _) => MemberCondition::Unanswered,
+            (Some(report), _) if is_lost(report) => MemberCondition::Lost,
+            (Some(_), None) => MemberCondition::Absent,
+            (Some(_), Some(row)) if row.role == ReplicaRole::Stopped => MemberCondition::Stopped,
+            (Some(_), Some(_)) => MemberCondition::Running,
+        };
+        let (applied, problem) = (row.map(|row| row.applied), row.and_then(|row| row.problem));
+        let kind = membership.kind(replica).unwrap_or(ReplicaKind::NonVoting);
+        MemberView { replica, host, kind, condition, applied, problem }
+    }
+
+    /// Why a member does not run.
+    fn outage(&self, survey: &Survey, member: &MemberView) -> Option<Difference> {
+        // A corrupt replica may have lost its ID.
+        let is_it = |s: &&Sighting<'_>| s.host == member.host && (s.row.replica == member.replica || s.is_blank());
+        let fault = || self.sightings.iter().find(is_it)?.row.fault.map(|fault| Difference::Failed(member.host, fault));
+        Some(match (member.condition, member.problem) {
+            (MemberCondition::Running, _) => return None,
+            (MemberCondition::Stopped, Some(problem)) => fault().unwrap_or(Difference::Reported(member.host, problem)),
+            (MemberCondition::Stopped, None) => fault().unwrap_or(Difference::Stopped(member.host)),
+            (MemberCondition::Absent, _) => fault().unwrap_or(Difference::Absent(member.host)),
+            (MemberCondition::Lost, _) => Difference::Lost(member.host),
+            (MemberCondition::Unanswered, _) => absence(survey, member.host),
+        })
+    }
+
+    /// Judges a group whose members no replica knows.
+    fn judge_unseen(&mut self, survey: &Survey, expected: Option<&Expected>) -> Condition {
+        let blank =
+            |s: &Sighting<'_>| s.row.problem.map_or(Difference::Stopped(s.host), |p| Difference::Reported(s.host, p));
+        let away = |&host: &HostId| survey.report(host).map_or(absence(survey, host), |_| Difference::Absent(host));
+        let hosts = expected.into_iter().flat_map(|expected| &expected.hosts);
+        self.differences.extend(hosts.filter(|host| self.sightings.iter().all(|s| s.host != **host)).map(away));
+        self.differences.extend(self.sightings.iter().map(blank));
+        if self.sightings.is_empty() { Condition::Missing } else { Condition::NoQuorum }
+    }
+
+    fn judge(&mut self, survey: &Survey, membership: &Membership, expected: Option<&Expected>) -> Condition {
+        let settled = self.members.iter().filter(|member| !membership.promotions.contains_key(&member.replica));
+        let mut found: Vec<_> = settled.filter_map(|member| self.outage(survey, member)).collect();
+        let condition = self.compare(survey, membership, expected, &mut found);
+        self.differences = found;
+        condition
+    }
+
+    /// Adds the other differences to the members that do not run.
+    fn compare(
+        &self,
+        survey: &Survey,
+        membership: &Membership,
+        expected: Option<&Expected>,
+        found: &mut Vec<Difference>,
+    ) -> Condition {
+        let running = || self.members.iter().filter(|member| member.condition == MemberCondition::Running);
+        let lacks_majority = |voters: &BTreeSet<ReplicaId>| {
+            !voters.is_empty()
+                && running().filter(|member| voters.contains(&member.replica)).count() <= voters.len() / 2
+        };
+        if lacks_majority(&membership.voters) || lacks_majority(&membership.outgoing) {
+            return Condition::NoQuorum;
+        }
+        let reporting = |problems: &'static [Problem]| {
+            running()
+                .filter_map(|m| m.problem.filter(|p| problems.contains(p)).map(|p| Difference::Reported(m.host, p)))
+        };
+        let Some(leader) = self.leader.filter(|leader| leader.row.problem != Some(Problem::NoQuorum)) else {
+            let is_isolated = reporting(&[Problem::NoQuorum]).count() * 2 > running().count();
+            found.extend(reporting(&[Problem::NoQuorum]));
+            found.extend(found.is_empty().then_some(Difference::Electing));
+            return if is_isolated { Condition::NoQuorum } else { Condition::NoLeader };
+        };
+        let crowding = if found.is_empty() { self.zone_difference(survey) } else { None };
+        if found.is_empty() && leader.row.under_replicated {
+            let outage = leader.row.problem.filter(|problem| *problem != Problem::LogNotCompacted);
+            found.push(outage.map_or(Difference::CatchingUp, |problem| Difference::Reported(leader.host, problem)));
+        }
+        let lacks_state = || self.held().any(|s| !s.leads() && s.row.under_replicated);
+        found.extend((!found.contains(&Difference::CatchingUp) && lacks_state()).then_some(Difference::CatchingUp));
+        found.extend(self.voter_difference(survey, expected));
+        let lacks_member = found.iter().any(|difference| !difference.is_warning());
+        let impairments = &[
+            Problem::WorkerStalled,
+            Problem::MachineStalled,
+            Problem::StateLost,
+            Problem::DiskFull,
+            Problem::SingleCopy,
+        ];
+        for difference in reporting(impairments).chain(crowding) {
+            found.extend((!found.contains(&difference)).then_some(difference));
+        }
+        match (lacks_member, found.iter().all(|difference| difference.is_warning())) {
+            (true, _) => Condition::UnderReplicated,
+            (false, false) => Condition::Impaired,
+            (false, true) => Condition::Healthy,
+        }
+    }
+
+    pub(crate) fn into_view(self, is_catalog: bool) -> GroupView {
+        let causes = self.differences.iter().filter(|difference| !difference.is_warning());
+        GroupView {
+            group: self.group,
+            is_catalog,
+            epoch: self.epoch(),
+            condition: self.condition,
+            causes: causes.map(Difference::to_string).collect(),
+            leader: self.leader.map(|leader| leader.host),
+            term: self.leader.map(|leader| leader.row.term),
+            lag: self.leader.map(|leader| leader.row.lag),
+            members: self.members,
+        }
+    }
+}
+
+/// The store that held a member when it joined, if that is known.
+pub(super) fn recorded_store(membership: &Membership, replica: ReplicaId) -> Option<StoreId> {
+    Some(membership.hosts.get(&replica)?.store).filter(|store| !store.is_zero() && *store != STORE_NOT_KNOWN)
+}
+
+/// Why the members on a host that has not answered are away.
+fn absence(survey: &Survey, host: HostId) -> Difference {
+    match survey.departures.is_lost(host) {
+        true => Difference::DeclaredLost(host),
+        false if survey.departures.is_retired(host) => Difference::Retired(host),
+        false => Difference::Unanswered(host),
+    }
+}

@@ -1,0 +1,154 @@
+//! Derives the planner's input from a survey.
+
+use super::group::recorded_store;
+use super::{Difference, Judged, MemberCondition, MemberView, Sighting, Survey};
+use crate::planner::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, Wanted};
+use longboat_engine::ReplicaRole;
+use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Where the replicas are, and what is wrong with that.
+#[derive(Default)]
+pub(crate) struct Arrangement {
+    /// The hosts, and the application's groups.
+    pub(crate) layout: Layout,
+    /// The catalog's own group, if a replica was found.
+    pub(crate) catalog: Option<(GroupId, GroupLayout)>,
+    /// The differences of the groups that have any.
+    pub(crate) differences: BTreeMap<GroupId, Vec<Difference>>,
+    /// Removed replicas that still have data.
+    pub(crate) leftovers: Vec<(GroupId, ReplicaId)>,
+    /// The hosts that any running member's membership names, even if that is stale.
+    pub(crate) named: BTreeSet<HostId>,
+}
+
+impl Survey {
+    /// A host as the survey has found it.
+    pub(crate) fn host_layout(&self, host: HostId) -> HostLayout {
+        let report = self.ready(host);
+        let machines = report.filter(|report| !report.facts.is_leaving).into_iter().flat_map(|r| &r.setup.machines);
+        HostLayout {
+            zone: self.zone(host).map(str::to_owned),
+            up: report.is_some(),
+            leaving: !self.departures.stays(host),
+            machine_types: machines.cloned().collect(),
+            health: report.map(|report| report.facts.health).unwrap_or_default(),
+            ..HostLayout::default()
+        }
+    }
+
+    /// The layout has `hosts`, and those of all members.
+    pub(crate) async fn arrange(&self, hosts: BTreeMap<HostId, HostLayout>) -> Arrangement {
+        let (mut all, mut strays) = (Arrangement::default(), BTreeMap::<GroupId, Vec<HostId>>::new());
+        all.layout.hosts = hosts;
+        for (host, report) in self.answers() {
+            report.strays.iter().for_each(|(group, _)| strays.entry(*group).or_default().push(host));
+        }
+        let arranging = self.each_group(|mut judged| {
+            let (id, Some(newest)) = (judged.group, judged.newest) else { return };
+            if judged.is_catalog() && Some(id) != self.catalog {
+                return;
+            }
+            let group = self.group_layout(&judged, newest, strays.remove(&id).unwrap_or_default());
+            for member in &group.members {
+                let unknown = || HostLayout { leaving: self.departures.has_left(member.host), ..HostLayout::default() };
+                all.layout.hosts.entry(member.host).or_insert_with(unknown);
+            }
+            if Some(id) == self.catalog {
+                all.catalog = Some((id, group));
+            } else {
+                all.layout.groups.insert(id, group);
+                for Sighting { row, shape, .. } in
+                    judged.sightings.iter().filter(|s| s.row.epoch() == newest.row.epoch())
+                {
+                    if newest.shape.members.removed.contains(&row.replica) {
+                        all.leftovers.push((id, row.replica));
+                    } else if row.role != ReplicaRole::Stopped {
+                        all.named.extend(shape.members.hosts.values().map(|member| member.host));
+                    }
+                }
+            }
+            // Health reports a spread that may be lost, but nothing moves on a guess.
+            if self.untraced.contains(&id) {
+                judged.differences.retain(|difference| !matches!(difference, Difference::Crowded { .. }));
+            }
+            all.differences.extend((!judged.differences.is_empty()).then_some((id, judged.differences)));
+        });
+        arranging.await;
+        all
+    }
+
+    /// `strays` are the hosts whose replica the catalog has disowned.
+    fn group_layout(&self, judged: &Judged<'_>, newest: Sighting<'_>, mut strays: Vec<HostId>) -> GroupLayout {
+        let (membership, epoch) = (&newest.shape.members, newest.row.epoch());
+        let member = |member: &MemberView| {
+            let MemberView { replica, host, kind, .. } = *member;
+            let state = match member.condition {
+                _ if self.is_lost(judged, membership, member) => MemberState::Lost,
+                MemberCondition::Running if self.ready(host).is_some() => MemberState::Running,
+                _ => MemberState::Unavailable,
+            };
+            MemberLayout { replica, host, kind, state, change: change_of(membership, replica) }
+        };
+        let members: Vec<_> = judged.members.iter().map(member).collect();
+        // A move deletes a removed replica itself. An older release does not report the catalog's former members.
+        let is_leftover = |Sighting { row, shape, .. }: &Sighting<'_>| {
+            let is_removed = shape.is_catalog() || membership.removed.contains(&row.replica);
+            row.epoch() == epoch && shape.machine.is_some() && is_removed
+        };
+        strays.extend(judged.outsiders().filter(|outsider| !is_leftover(outsider)).map(|outsider| outsider.host));
+        strays.retain(|host| members.iter().all(|member| member.host != *host));
+        GroupLayout {
+            machine_type: judged.machine().map(str::to_owned),
+            epoch,
+            change_id: newest.row.change_id,
+            members,
+            strays,
+            ..GroupLayout::default()
+        }
+    }
+
+    /// Whether a member can never run again.
+    fn is_lost(&self, judged: &Judged<'_>, membership: &Membership, member: &MemberView) -> bool {
+        let is_in_the_way = |Sighting { host, row, .. }: &Sighting<'_>| {
+            let is_other = row.replica != member.replica && membership.contains(row.replica);
+            *host == member.host && Some(row.epoch()) == judged.epoch() && is_other
+        };
+        match member.condition {
+            _ if self.ready(member.host).is_none() => judged.is_fenced(member.replica),
+            MemberCondition::Lost => true,
+            // A new member cannot start while its host runs the one that it replaces.
+            _ if membership.promotions.get(&member.replica).is_some_and(Option::is_some)
+                && judged.sightings.iter().any(is_in_the_way) =>
+            {
+                true
+            }
+            // Without a recorded store, it cannot be invited either.
+            MemberCondition::Absent => {
+                recorded_store(membership, member.replica).is_none()
+                    || self.tombstones.contains(&(judged.group, member.replica))
+            }
+            _ => false,
+        }
+    }
+}
+
+impl Wanted {
+    /// What the planner must change to end these differences.
+    pub(crate) fn ending(differences: &[Difference]) -> Self {
+        let voters = differences.iter().find_map(|difference| match difference {
+            Difference::FewVoters { needs, .. } | Difference::Resize { needs, .. } => Some(*needs),
+            _ => None,
+        });
+        let is_lost = |difference: &Difference| matches!(difference, Difference::Crowded { is_lost: true, .. });
+        Self { voters, spread: differences.iter().any(is_lost) }
+    }
+}
+
+fn change_of(membership: &Membership, replica: ReplicaId) -> Option<MemberChange> {
+    let stays = [&membership.voters, &membership.learners, &membership.learners_next];
+    match membership.promotions.get(&replica) {
+        Some(replaced) => Some(MemberChange::Promotion(*replaced)),
+        None => stays.iter().all(|members| !members.contains(&replica)).then_some(MemberChange::Removal),
+    }
+}

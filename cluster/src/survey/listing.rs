@@ -1,0 +1,110 @@
+//! What the catalog adds to a survey.
+
+use super::{CatalogAccess, Sighting};
+use crate::catalog::{Catalog, GroupRecord, GroupState, HostRecord, Policy};
+use crate::{ClusterError, Node};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The catalog's policy, hosts and groups. They are empty unless it is available.
+pub(crate) struct Listing {
+    pub(crate) access: CatalogAccess,
+    pub(super) policy: Option<Policy>,
+    pub(super) hosts: BTreeMap<HostId, HostRecord>,
+    /// Sorted by group.
+    pub(super) groups: Vec<(GroupId, Expected)>,
+}
+
+/// What the catalog says of a group that is not deleted.
+pub(super) struct Expected {
+    pub(super) state: GroupState,
+    pub(super) hosts: Vec<HostId>,
+    pub(super) is_managed: bool,
+    /// It is being created or deleted.
+    pub(super) is_changing: bool,
+    age: (GroupEpoch, Index),
+    former_voters: Option<u8>,
+    is_regrowing: bool,
+}
+
+impl Expected {
+    fn of(record: GroupRecord) -> Self {
+        Self {
+            state: record.state,
+            is_managed: record.factory.is_some(),
+            is_changing: record.state != GroupState::Live,
+            age: (record.epoch, record.change_id),
+            former_voters: record.former_voters(),
+            is_regrowing: record.is_regrowing,
+            hosts: record.hosts,
+        }
+    }
+
+    /// The voters that a recovered group must regain. The catalog hears of a new epoch only a moment after it has begun.
+    pub(super) fn voters_to_regain(&self, epoch: GroupEpoch) -> Option<usize> {
+        self.former_voters.filter(|_| self.is_regrowing || epoch > self.age.0).map(usize::from)
+    }
+
+    /// Whether one of these replicas is the recorded group, and not just what a move or an earlier epoch has left behind.
+    pub(super) fn is_among(&self, sightings: &[Sighting<'_>]) -> bool {
+        let is_current = |Sighting { host, row, .. }: &Sighting<'_>| {
+            (row.epoch(), row.change_id) >= self.age || (row.epoch() == self.age.0 && self.hosts.contains(host))
+        };
+        sightings.iter().any(is_current)
+    }
+}
+
+impl Listing {
+    pub(super) fn empty(access: CatalogAccess) -> Self {
+        Self { access, policy: None, hosts: BTreeMap::new(), groups: Vec::new() }
+    }
+
+    /// Reads the catalog, if there is one and it answers within `timeout`.
+    pub(super) async fn read(node: Arc<Node>, timeout: Duration) -> Result<Self, ClusterError> {
+        let deadline = node.rpc().after(timeout);
+        // A new host may not have been told of the catalog yet.
+        let Ok(Some(catalog)) = node.catalog_among(node.hosts(), timeout / 2).await else {
+            return Ok(Self::empty(CatalogAccess::Absent));
+        };
+        match Self::list(&node, &catalog, node.rpc().until(deadline)).await {
+            Err(ClusterError::Closed) => Err(ClusterError::Closed),
+            listing => Ok(listing.unwrap_or_else(|_| Self::empty(CatalogAccess::Unavailable))),
+        }
+    }
+
+    async fn list(node: &Node, catalog: &Catalog, timeout: Duration) -> Result<Self, ClusterError> {
+        let deadline = node.rpc().after(timeout);
+        let (summary, mut groups, mut after) = (catalog.summary(timeout).await?, Vec::new(), None);
+        loop {
+            let page = catalog.groups(after, node.rpc().until(deadline)).await?;
+            let existing = page.groups.into_iter().filter(|(_, record)| record.state != GroupState::Deleted);
+            groups.extend(existing.map(|(group, record)| (group, Expected::of(record))));
+            after = page.next;
+            if after.is_none() {
+                let (policy, hosts) = (Some(summary.policy), summary.hosts);
+                return Ok(Self { access: CatalogAccess::Available, policy, hosts, groups });
+            }
+        }
+    }
+
+    pub(super) fn expected(&self, group: GroupId) -> Option<&Expected> {
+        Some(&self.groups[self.position(group)?].1)
+    }
+
+    pub(super) fn note_changing(&mut self, group: GroupId) {
+        if let Some(at) = self.position(group) {
+            self.groups[at].1.is_changing = true;
+        }
+    }
+
+    /// Whether the host has reported its groups to the catalog.
+    pub(super) fn mirrors(&self, host: HostId) -> bool {
+        self.hosts.get(&host).is_some_and(|record| !record.store.is_zero())
+    }
+
+    fn position(&self, group: GroupId) -> Option<usize> {
+        self.groups.binary_search_by_key(&group, |(id, _)| *id).ok()
+    }
+}

@@ -1,0 +1,292 @@
+//! The survey of a cluster: the reports of its hosts, joined with the catalog and with the hosts that have left.
+//!
+//! Health, the controller, rebalancing and backups all read it. It needs neither a catalog nor any quorum. It is not from
+//! one instant, so an election or a change of members can appear in it.
+//!
+//! - `report` is what a host says, `fetch` asks for it, and `released` translates to and from older releases.
+//! - `listing` is what the catalog says. `departures` knows which hosts have left, and `marks` and `service` store that.
+//! - `group` and `wanted` list a group's [differences](Difference) from the policy. They make no calls.
+//! - `coverage` says what the silent hosts may hide, and `layout` derives the planner's input.
+//!
+//! Invariants:
+//! - A host that does not answer never makes a group look healthy, or look absent.
+//! - A survey sends no Raft message and wakes no quiesced group, except the catalog's.
+
+mod coverage;
+mod departures;
+mod difference;
+mod fetch;
+mod group;
+mod layout;
+mod listing;
+mod marks;
+mod released;
+mod report;
+pub(crate) mod service;
+mod wanted;
+
+pub(crate) use coverage::Copies;
+pub use coverage::{CatalogAccess, Coverage};
+pub(crate) use departures::Departures;
+pub(crate) use difference::Difference;
+pub use group::{Condition, GroupView, MemberCondition, MemberView};
+pub(crate) use group::{Judged, Sighting};
+pub(crate) use layout::Arrangement;
+pub(crate) use marks::Marks;
+pub(crate) use report::{Fault, Report, fault_here};
+
+use crate::rpc::{FanOut, HostEntry};
+use crate::{ClusterError, Node};
+use listing::Listing;
+use longboat_engine::calls::CallError;
+use longboat_raft::{GroupId, HostId, ReplicaId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+/// The groups that are handled before the poller gets its thread back.
+const SLICE_GROUPS: usize = 2048;
+/// The most groups that are looked for again.
+const RECHECKED_MAX: usize = 10_000;
+/// The most replicas that one host is asked about tombstones: about 2 MiB.
+const TOMBSTONES_MAX: usize = 50_000;
+
+/// What a survey asks, and how long it waits.
+#[derive(Clone)]
+pub(crate) struct Scope {
+    /// How long a host may take for one reply.
+    pub(crate) timeout: Duration,
+    /// How long a host that is connecting or starting is asked again.
+    pub(crate) grace: Duration,
+    /// How long a host's step workers may take to examine its replicas. Without this, no problems and faults are reported.
+    pub(crate) examination: Option<Duration>,
+    pub(crate) catalog: Consult,
+    /// The catalog's group, if nothing else is of interest.
+    pub(crate) only_catalog: Option<GroupId>,
+    /// The hosts that the caller has just failed to reach. They are not asked.
+    pub(crate) down: BTreeSet<HostId>,
+    /// Further hosts that count as leaving.
+    pub(crate) leaving: BTreeSet<HostId>,
+}
+
+/// When a survey reads the catalog, and for how long.
+#[derive(Clone, Copy)]
+pub(crate) enum Consult {
+    Always(Duration),
+    /// Only to learn what the silent hosts hide.
+    IfSilent(Duration),
+    Never,
+}
+
+impl Scope {
+    pub(crate) fn new(timeout: Duration, catalog: Consult) -> Self {
+        let (down, leaving) = Default::default();
+        Self { timeout, grace: Duration::ZERO, examination: None, catalog, only_catalog: None, down, leaving }
+    }
+}
+
+/// The answers of the hosts and the catalog.
+pub(crate) struct Survey {
+    local: HostId,
+    /// The catalog's own group.
+    catalog: Option<GroupId>,
+    pub(crate) directory: Vec<HostEntry>,
+    pub(crate) departures: Departures,
+    pub(crate) reports: BTreeMap<HostId, Result<Report, CallError>>,
+    pub(crate) listing: Listing,
+    /// The hosts that were asked in vain, because they have no address.
+    unaddressed: BTreeSet<HostId>,
+    /// The zone of each host that stays, if it is known. Empty unless there are two zones.
+    zones: BTreeMap<HostId, Option<String>>,
+    /// The members of the smallest group that was found.
+    smallest_group: Option<usize>,
+    /// The groups that exist according to the catalog, and of which no host that answered has a current replica.
+    unseen: BTreeSet<GroupId>,
+    /// Those of the absent members and of the former members of crowded groups that have a tombstone.
+    tombstones: BTreeSet<(GroupId, ReplicaId)>,
+    /// The groups whose tombstones are not all known.
+    untraced: BTreeSet<GroupId>,
+}
+
+pub(crate) fn serve(node: &Arc<Node>) {
+    report::serve(node);
+    released::serve(node);
+}
+
+impl Survey {
+    /// Fails only if this host closes.
+    pub(crate) async fn take(node: &Arc<Node>, scope: &Scope) -> Result<Self, ClusterError> {
+        let read = |timeout| node.run(Listing::read(Arc::clone(node), timeout));
+        let mut listing = if let Consult::Always(timeout) = scope.catalog { Some(read(timeout)) } else { None };
+        let mut survey = Self {
+            local: node.rpc().id(),
+            catalog: scope.only_catalog,
+            directory: node.rpc().directory(),
+            departures: Departures::known_to(node.rpc()),
+            reports: BTreeMap::new(),
+            listing: Listing::empty(CatalogAccess::Absent),
+            unaddressed: BTreeSet::new(),
+            zones: BTreeMap::new(),
+            smallest_group: None,
+            unseen: BTreeSet::new(),
+            tombstones: BTreeSet::new(),
+            untraced: BTreeSet::new(),
+        };
+        survey.ask_hosts(node, scope).await?;
+        if let Consult::IfSilent(timeout) = scope.catalog {
+            listing = (!survey.silent().is_empty()).then(|| read(timeout));
+        }
+        if let Some(listing) = listing {
+            survey.listing = listing.await?;
+        }
+        survey.catalog = survey.catalog.or(node.catalog_record().map(|record| record.group));
+        survey.departures.add_recorded(&survey.listing.hosts);
+        let refusing = Vec::from_iter(survey.answers().filter(|(_, report)| report.facts.is_leaving).map(|(id, _)| id));
+        survey.departures.add_leaving(refusing.into_iter().chain(scope.leaving.iter().copied()));
+        survey.zones = survey.staying_zones();
+        survey.inquire(node, scope.timeout / 4).await;
+        Ok(survey)
+    }
+
+    /// Asks the known hosts, and then those that only their reports name.
+    async fn ask_hosts(&mut self, node: &Node, scope: &Scope) -> Result<(), ClusterError> {
+        let mut hosts = node.hosts();
+        while !hosts.is_empty() {
+            self.reports.extend(FanOut::new(hosts, |host| fetch::report_of(node, host, scope)).all().await);
+            let named = self.member_hosts().into_iter();
+            hosts = named.filter(|host| !self.reports.contains_key(host) && node.host().knows(*host)).collect();
+            hosts.retain(|host| !self.departures.has_left(*host));
+        }
+        let is_unaddressed = |host: &HostId| self.report(*host).is_none() && !node.host().knows(*host);
+        self.unaddressed =
+            self.reports.keys().copied().filter(|host| *host != self.local).filter(is_unaddressed).collect();
+        match self.reports.values().any(|report| matches!(report, Err(CallError::Closed))) {
+            true => Err(ClusterError::Closed),
+            false => Ok(()),
+        }
+    }
+
+    /// Asks about what the reports lack: the groups that were created after them, and the replicas that were deleted.
+    async fn inquire(&mut self, node: &Node, timeout: Duration) {
+        let (mut unseen, mut absent, mut questions) = (BTreeSet::new(), Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut smallest = None;
+        let listing = self.each_group(|judged| {
+            let members = Some(judged.members.len()).filter(|count| *count > 0 && !judged.is_catalog());
+            smallest = smallest.into_iter().chain(members).min();
+            if self.listing.expected(judged.group).is_some_and(|expected| !expected.is_among(judged.sightings)) {
+                unseen.insert(judged.group);
+                absent.extend(judged.sightings.is_empty().then_some(judged.group));
+            }
+            for (host, replica) in judged.absent_members().chain(judged.former_members(self)) {
+                questions.entry(host).or_default().push((judged.group, replica));
+            }
+        });
+        listing.await;
+        (self.unseen, self.smallest_group) = (unseen, smallest);
+        let mut calls = Vec::new();
+        for (host, mut replicas) in questions {
+            self.untraced.extend(replicas.drain(replicas.len().min(TOMBSTONES_MAX)..).map(|(group, _)| group));
+            calls.push((
+                service::call_within(node.host(), host, &service::Call::Deleted(replicas.clone()), timeout),
+                replicas,
+            ));
+        }
+        self.recheck(node, absent, timeout).await;
+        for (answer, replicas) in calls {
+            match answer.await {
+                Ok(Ok(answer)) => self.tombstones.extend(answer.deleted),
+                _ => self.untraced.extend(replicas.into_iter().map(|(group, _)| group)),
+            }
+        }
+    }
+
+    /// Finds the groups that were created after their hosts had reported, and before the catalog did.
+    async fn recheck(&mut self, node: &Node, mut absent: Vec<GroupId>, timeout: Duration) {
+        absent.drain(..absent.len().saturating_sub(RECHECKED_MAX));
+        let hosts: Vec<_> = self.answers().map(|(host, _)| host).filter(|_| !absent.is_empty()).collect();
+        for (host, held) in node.rpc().call_all(hosts, &report::Holds(absent), timeout).all().await {
+            let strays = self.report(host).into_iter().flat_map(|report| &report.strays);
+            let strays: BTreeSet<_> = strays.map(|(group, _)| *group).collect();
+            for group in held.into_iter().flatten().filter(|group| !strays.contains(group)) {
+                self.unseen.remove(&group);
+                self.listing.note_changing(group);
+            }
+        }
+    }
+
+    pub(crate) fn report(&self, host: HostId) -> Option<&Report> {
+        self.reports.get(&host)?.as_ref().ok()
+    }
+
+    /// The report of a host that serves, and has restarted its replicas.
+    pub(crate) fn ready(&self, host: HostId) -> Option<&Report> {
+        self.report(host).filter(|report| report.setup.is_ready)
+    }
+
+    pub(crate) fn answers(&self) -> impl Iterator<Item = (HostId, &Report)> {
+        self.reports.iter().filter_map(|(host, report)| Some((*host, report.as_ref().ok()?)))
+    }
+
+    /// Every host that discovery, the catalog or a replica names.
+    pub(crate) fn hosts(&self) -> BTreeSet<HostId> {
+        let known = self.reports.keys().chain(self.listing.hosts.keys()).copied();
+        known.chain(self.directory.iter().map(|entry| entry.host)).chain(self.member_hosts()).collect()
+    }
+
+    /// The hosts that any replica's membership names, even if that is stale.
+    fn member_hosts(&self) -> BTreeSet<HostId> {
+        let shapes = self.answers().flat_map(|(_, report)| &report.shapes);
+        shapes.flat_map(|shape| shape.members.hosts.values().map(|member| member.host)).collect()
+    }
+
+    /// A host's zone, as it or else the catalog or gossip reports it.
+    pub(crate) fn zone(&self, host: HostId) -> Option<&str> {
+        let reported = self.report(host).and_then(|report| report.setup.zone.as_deref());
+        let gossiped = || self.directory.iter().find(|entry| entry.host == host)?.zone.as_deref();
+        reported.or_else(|| self.listing.hosts.get(&host)?.zone.as_deref()).or_else(gossiped)
+    }
+
+    fn staying_zones(&self) -> BTreeMap<HostId, Option<String>> {
+        let staying = self.hosts().into_iter().filter(|host| self.departures.stays(*host));
+        let zones = staying.map(|host| (host, self.zone(host).map(str::to_owned)));
+        let zones: BTreeMap<_, _> =
+            zones.filter(|(host, zone)| zone.is_some() || self.report(*host).is_some()).collect();
+        if BTreeSet::from_iter(zones.values()).len() > 1 { zones } else { BTreeMap::new() }
+    }
+
+    /// Judges every group that a host or the catalog has, in the order of their IDs.
+    pub(crate) async fn each_group(&self, mut visit: impl FnMut(Judged<'_>)) {
+        let mut unread: Vec<_> = self.answers().map(|(host, report)| (host, report, &report.rows[..])).collect();
+        let (mut listed, mut sightings) = (self.listing.groups.iter().peekable(), Vec::new());
+        for count in 1usize.. {
+            let reported = unread.iter().filter_map(|(_, _, rows)| rows.first()).map(|row| row.group);
+            let Some(group) = reported.chain(listed.peek().map(|(group, _)| *group)).min() else { return };
+            sightings.clear();
+            for (host, report, rows) in &mut unread {
+                if let Some((row, rest)) = rows.split_first().filter(|(row, _)| row.group == group) {
+                    sightings.extend(report.shapes.get(row.shape).map(|shape| Sighting { host: *host, row, shape }));
+                    *rows = rest;
+                }
+            }
+            let expected = listed.next_if(|(id, _)| *id == group).map(|(_, expected)| expected);
+            visit(Judged::new(self, group, &sightings, expected));
+            if count.is_multiple_of(SLICE_GROUPS) {
+                yield_now().await;
+            }
+        }
+    }
+}
+
+/// Lets the poller run a round.
+async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}

@@ -1,0 +1,109 @@
+//! Compares a group that has a leader with the policy: its number of voters, and their spread over the zones.
+
+use super::listing::Expected;
+use super::{Difference, Judged, Survey};
+use longboat_raft::{HostId, ReplicaId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The voters of a group in each zone.
+type Counts<'a> = BTreeMap<&'a Option<String>, usize>;
+
+impl Judged<'_> {
+    pub(super) fn voter_difference(&self, survey: &Survey, expected: Option<&Expected>) -> Option<Difference> {
+        let (members, epoch) = (self.membership()?, self.epoch()?);
+        let has = members.voters.len();
+        if Some(self.group) == survey.catalog {
+            let needs = self.catalog_voters(survey);
+            // Three voters are redundant, so a catalog that merely grows on is no error.
+            let difference = if has < needs.min(3) {
+                Difference::FewVoters { has, needs }
+            } else {
+                Difference::Resize { has, needs }
+            };
+            return (has != needs).then_some(difference);
+        }
+        // Only a factory can add a replica.
+        if self.is_catalog() || (self.machine().is_none() && !expected?.is_managed) {
+            return None;
+        }
+        let policy = survey.listing.policy?.replicas;
+        let needs = policy.or_else(|| expected?.voters_to_regain(epoch))?;
+        if has < needs {
+            return Some(Difference::FewVoters { has, needs });
+        }
+        (has > needs && policy.is_some() && members.witnesses.is_empty()).then_some(Difference::Resize { has, needs })
+    }
+
+    /// The catalog grows to 1, 3 or 5 voters as hosts answer, and shrinks only as they leave.
+    fn catalog_voters(&self, survey: &Survey) -> usize {
+        let odd = |hosts: usize| match hosts {
+            0..3 => 1,
+            3..5 => 3,
+            _ => 5,
+        };
+        let up = survey.reports.keys().copied().filter(|host| survey.ready(*host).is_some());
+        let up: BTreeSet<_> = up.filter(|host| survey.departures.stays(*host)).collect();
+        let (voters, mut staying) = (self.voter_hosts().count(), up.clone());
+        staying.extend(self.voter_hosts().filter(|host| survey.departures.stays(*host)));
+        // Four voters tolerate no more failures than three. Two are kept, since they are a second copy.
+        let most = staying.len().min(voters);
+        let kept = odd(most).max(most.min(2));
+        odd(up.len()).max(kept)
+    }
+
+    /// Whether a voter could move to a zone with fewer.
+    pub(super) fn zone_difference(&self, survey: &Survey) -> Option<Difference> {
+        let counts = self.zone_counts(survey)?;
+        let (machine, most) = (self.machine()?, counts.values().copied().max()?);
+        let is_lost = Some(self.group) == survey.catalog || self.has_lost_zone(survey, &counts);
+        let is_free = |host: HostId| self.voter_hosts().all(|own| own != host);
+        let could_take = |host: HostId| match survey.ready(host) {
+            Some(report) => self.is_catalog() || report.setup.machines.iter().any(|name| name == machine),
+            None => is_lost,
+        };
+        let emptier = survey.zones.iter().filter(|(_, zone)| counts.get(zone).copied().unwrap_or(0) + 1 < most);
+        let is_fatal = 2 * most >= self.voter_hosts().count();
+        emptier
+            .map(|(host, _)| *host)
+            .any(|host| is_free(host) && could_take(host))
+            .then_some(Difference::Crowded { is_lost, is_fatal })
+    }
+
+    /// The former members of a crowded group, each with every host that would have its tombstone if it had been in one
+    /// of the group's present zones.
+    pub(super) fn former_members(&self, survey: &Survey) -> Vec<(HostId, ReplicaId)> {
+        let may_be_lost = |difference: &Difference| matches!(difference, Difference::Crowded { is_lost: true, .. });
+        let counts = self.differences.iter().any(may_be_lost).then(|| self.zone_counts(survey)).flatten();
+        let Some((counts, members)) = counts.zip(self.membership()).filter(|_| !self.is_catalog()) else {
+            return Vec::new();
+        };
+        let near =
+            survey.zones.iter().filter(|(host, zone)| counts.contains_key(zone) && survey.ready(**host).is_some());
+        near.flat_map(|(host, _)| members.removed.iter().map(|replica| (*host, *replica))).collect()
+    }
+
+    /// Whether the group has had a member that may have been in another zone. Nothing records its former zones, but a
+    /// former member leaves a tombstone. Without a catalog there is no policy to regain them.
+    fn has_lost_zone(&self, survey: &Survey, counts: &Counts<'_>) -> bool {
+        let is_near = |host| survey.zones.get(host).is_some_and(|zone| counts.contains_key(zone));
+        let was_near = |replica: &ReplicaId| {
+            survey.tombstones.contains(&(self.group, *replica))
+                || self.sightings.iter().any(|left| left.row.replica == *replica && is_near(&left.host))
+        };
+        survey.listing.policy.is_some()
+            && self.membership().is_some_and(|members| !members.removed.iter().all(was_near))
+    }
+
+    /// `None` if no two voters share a zone, or if a voter's host is leaving or its zone is unknown.
+    fn zone_counts<'a>(&self, survey: &'a Survey) -> Option<Counts<'a>> {
+        let mut counts = Counts::new();
+        for host in self.voter_hosts() {
+            *counts.entry(survey.zones.get(&host)?).or_default() += 1;
+        }
+        counts.values().any(|count| *count > 1).then_some(counts)
+    }
+
+    fn voter_hosts(&self) -> impl Iterator<Item = HostId> + '_ {
+        self.membership().into_iter().flat_map(|members| members.voters.iter().filter_map(|id| members.host_of(*id)))
+    }
+}

@@ -1,0 +1,388 @@
+//! Repairs that must stay right after a second fault, and the findings that report what is left to do.
+
+use longboat::view::{CatalogAccess, Finding, Health, Severity};
+use longboat::*;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+use testkit::*;
+
+const GROUPS: [GroupId; 4] = [GroupId(1), GroupId(2), GroupId(3), GroupId(4)];
+/// The pause before a question to the cluster, so that waiting does not keep it busy.
+const POLL: Duration = Duration::from_millis(20);
+
+/// Hosts with a catalog. Each group starts on the first three, and holds its own ID.
+fn start(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Hosts {
+    let hosts = Hosts::start(count, configure);
+    hosts.finalized();
+    for group in GROUPS {
+        hosts.create(group, "list", &[1, 2, 3]).unwrap();
+        hosts.put::<List>(1, group, group.0);
+    }
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts
+}
+
+fn plain(s: &mut Setup) {
+    s.factory::<List>("list");
+}
+
+/// `zones` has one letter per host.
+fn in_zones(zones: &'static str) -> impl Fn(&mut Setup) + Send + Sync {
+    move |s| {
+        plain(s);
+        s.options.discovery.zone = Some(zones[s.id as usize - 1..][..1].to_owned());
+    }
+}
+
+/// The factory of one host, which fails until it is fixed.
+#[derive(Default)]
+struct Broken {
+    is_fixed: AtomicBool,
+    attempts: AtomicUsize,
+}
+
+fn broken_on(id: u64, broken: &Arc<Broken>) -> impl Fn(&mut Setup) + Send + Sync + use<> {
+    let broken = Arc::clone(broken);
+    move |s| {
+        if s.id != id || broken.is_fixed.load(Ordering::SeqCst) {
+            return plain(s);
+        }
+        let broken = Arc::clone(&broken);
+        s.factories.push(Factory::new("list", move |_, _| {
+            broken.attempts.fetch_add(1, Ordering::SeqCst);
+            Err::<List, _>(MachineError::user("no storage"))
+        }));
+    }
+}
+
+fn repair_after(hosts: &Hosts, seconds: Option<u64>) {
+    let change = PolicyChange::default().repair_after(seconds.map(Duration::from_secs));
+    hosts[1].cluster().set_policy(change, TIMEOUT).wait().unwrap();
+}
+
+fn catalog(hosts: &Hosts) -> GroupId {
+    hosts[1].cluster().record().unwrap().group
+}
+
+/// The hosts of a group's voters, if it has no other members.
+fn voters(hosts: &Hosts, group: GroupId) -> Option<Vec<u64>> {
+    std::thread::sleep(POLL);
+    let members = hosts[1].locate_group(group, TIMEOUT).wait().ok()?.membership;
+    let mut voters: Vec<_> = members.hosts.values().map(|member| member.host.0).collect();
+    voters.sort_unstable();
+    (voters.len() == members.voters.len()).then_some(voters)
+}
+
+#[track_caller]
+fn await_on(hosts: &Hosts, groups: &[GroupId], expected: &[u64]) {
+    let is_in_place = |group: &GroupId| voters(hosts, *group).is_some_and(|voters| voters == expected);
+    wait_for(&format!("voters on {expected:?}"), || groups.iter().all(is_in_place));
+}
+
+fn health(host: &NodeHost) -> Health {
+    std::thread::sleep(5 * POLL);
+    host.cluster().health(Duration::from_secs(5)).wait().unwrap()
+}
+
+#[track_caller]
+fn finding(host: &NodeHost, kind: &str) -> Finding {
+    until(kind, || health(host).findings.into_iter().find(|finding| finding.kind.name() == kind))
+}
+
+#[track_caller]
+fn await_no(host: &NodeHost, kind: &str) {
+    wait_for(&format!("no {kind}"), || {
+        let health = health(host);
+        let is_whole = health.controller.is_some() || health.coverage.catalog == CatalogAccess::Absent;
+        is_whole && health.findings.iter().all(|finding| finding.kind.name() != kind)
+    });
+}
+
+#[track_caller]
+fn await_clean(hosts: &Hosts) {
+    wait_for("clean health and an idle controller", || {
+        let health = health(&hosts[1]);
+        health.findings.is_empty() && health.controller.is_some_and(|status| status.is_idle())
+    });
+}
+
+#[track_caller]
+fn waits(hosts: &Hosts, text: &str) {
+    let waiting = || health(&hosts[1]).controller.map(|status| status.waiting).unwrap_or_default();
+    wait_for(text, || waiting().iter().any(|wait| wait.to_string().contains(text)));
+}
+
+fn decommission(hosts: &Hosts, id: u64, options: &RebalanceOptions) -> Result<RebalanceReport, RebalanceError> {
+    hosts[1].decommission(HostId(id), options, |_| ControlFlow::Continue(()))
+}
+
+#[test]
+fn a_spare_whose_factory_fails_is_passed_over_and_reported_until_it_is_restarted() {
+    let broken = Arc::default();
+    let mut hosts = start(5, broken_on(4, &broken));
+    repair_after(&hosts, Some(1));
+    hosts.abort(3);
+    await_on(&hosts, &GROUPS, &[1, 2, 5]);
+    assert!(broken.attempts.load(Ordering::SeqCst) <= 4 * GROUPS.len());
+    let found = finding(&hosts[1], "target_fails");
+    assert_eq!((found.hosts, found.severity), (vec![HostId(4)], Severity::Warning));
+    assert_has(&found.cause, "no storage");
+    assert_has(&found.remedy, "restart host 4");
+
+    broken.is_fixed.store(true, Ordering::SeqCst);
+    hosts.restart(4);
+    await_no(&hosts[1], "target_fails");
+}
+
+#[test]
+fn a_decommission_passes_over_a_spare_whose_factory_fails() {
+    let hosts = start(5, broken_on(4, &Arc::default()));
+    let mut options = RebalanceOptions::default();
+    (options.plan.balance, options.stall_timeout) = (false, TIMEOUT / 2);
+    assert!(decommission(&hosts, 3, &options).unwrap().retired);
+    await_on(&hosts, &GROUPS, &[1, 2, 5]);
+}
+
+#[test]
+fn growth_zone_by_zone_spreads_the_catalog_and_only_reports_the_other_groups() {
+    let mut hosts = start(3, in_zones("aaabbc"));
+    (4..=5).for_each(|id| hosts.open(id));
+    await_on(&hosts, &[catalog(&hosts)], &[1, 2, 3, 4, 5]);
+    hosts.open(6);
+    wait_for("the catalog's spread", || voters(&hosts, catalog(&hosts)).is_some_and(|on| on[2..] == [4, 5, 6]));
+
+    await_no(&hosts[1], "spread_lost");
+    let found = finding(&hosts[1], "zone_crowded");
+    assert_eq!((&found.groups[..], found.severity), (&GROUPS[..], Severity::Warning));
+    assert_has(&found.remedy, "`longboat rebalance`");
+    assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 3]));
+    hosts[1].rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())).unwrap();
+    await_clean(&hosts);
+}
+
+#[test]
+fn a_group_that_is_moved_within_its_one_zone_has_lost_no_spread() {
+    let hosts = start(5, in_zones("aaaab"));
+    repair_after(&hosts, Some(1));
+    hosts[1].move_replica(GROUPS[0], ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
+    assert_eq!(finding(&hosts[1], "zone_crowded").groups, GROUPS);
+    wait_for("an idle controller", || health(&hosts[1]).controller.is_some_and(|status| status.is_idle()));
+    assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 4]));
+}
+
+#[test]
+fn groups_regain_a_zone_once_it_has_been_back_for_the_repair_delay() {
+    let mut hosts = start(4, in_zones("abca"));
+    repair_after(&hosts, Some(1));
+    hosts.abort(3);
+    await_on(&hosts, &[&GROUPS[..], &[catalog(&hosts)]].concat(), &[1, 2, 4]);
+    assert_eq!(finding(&hosts[1], "spread_lost").severity, Severity::Error);
+
+    repair_after(&hosts, Some(3600));
+    hosts.open(3);
+    wait_for("the catalog's spread", || voters(&hosts, catalog(&hosts)).is_some_and(|on| on.contains(&3)));
+    waits(&hosts, "group 1, 2, 3, 4 over the zones");
+    assert!(!health(&hosts[1]).healthy);
+    assert_has(&finding(&hosts[1], "spread_lost").remedy, "wait for the controller");
+    assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, 4]));
+
+    repair_after(&hosts, Some(1));
+    await_clean(&hosts);
+    for group in GROUPS {
+        assert!(voters(&hosts, group).is_some_and(|on| on.contains(&2) && on.contains(&3)));
+    }
+}
+
+#[test]
+fn the_catalog_keeps_a_voter_that_it_cannot_replace() {
+    let mut hosts = start(3, plain);
+    repair_after(&hosts, Some(1));
+    hosts.abort(3);
+    waits(&hosts, &format!("cannot repair group {}: too few hosts", catalog(&hosts)));
+    assert_eq!(voters(&hosts, catalog(&hosts)), Some(vec![1, 2, 3]));
+    hosts.abort(2);
+    hosts.open(3);
+    hosts[1].cluster().policy(TIMEOUT).wait().unwrap();
+}
+
+#[test]
+fn hosts_that_were_replaced_but_not_retired_hide_nothing_from_a_backup() {
+    let (mut hosts, proceed) = (start(5, plain), |_| ControlFlow::Continue(()));
+    repair_after(&hosts, Some(1));
+    hosts.abort(2);
+    wait_for("a repair", || GROUPS.iter().all(|group| voters(&hosts, *group).is_some_and(|on| !on.contains(&2))));
+    hosts.abort(3);
+    await_on(&hosts, &GROUPS, &[1, 4, 5]);
+    let dirs = [temp_dir(), temp_dir()];
+    let of_cluster = hosts[1].cluster().backup(&dirs[0], BackupOptions::default(), proceed).wait().unwrap();
+    let of_host = hosts[1].backup(&dirs[1], BackupOptions::default(), proceed).unwrap();
+    for (report, dir) in [of_cluster, of_host].iter().zip(&dirs) {
+        assert!(report.manifest.is_complete(), "{report:?}");
+        assert_eq!(report.unreachable, [2, 3].map(HostId));
+        restore_backup(&host_config(temp_dir().path(), 1), dir, RestoreOptions::default(), proceed).unwrap();
+    }
+}
+
+#[test]
+fn a_group_that_only_the_catalog_lists_stops_a_decommission_and_a_complete_backup() {
+    let mut hosts = start(4, plain);
+    hosts.create(GroupId(8), "list", &[1, 2, 4]).unwrap();
+    hosts.create(GroupId(9), "list", &[4]).unwrap();
+    hosts.abort(4);
+    let (dir, mut options) = (temp_dir(), BackupOptions::default());
+    options.barrier_timeout = Duration::from_secs(2);
+    let report = hosts[1].backup(&dir, options, |_| ControlFlow::Continue(())).unwrap();
+    let refused = decommission(&hosts, 4, &RebalanceOptions::default());
+    assert!(matches!(&refused, Err(RebalanceError::MayLoseGroups { down, .. }) if *down == [HostId(4)]), "{refused:?}");
+    assert_eq!(report.manifest.unreachable, [HostId(4)]);
+
+    let mut options = RebalanceOptions::default();
+    options.accept_data_loss = true;
+    assert!(decommission(&hosts, 4, &options).unwrap().retired);
+}
+
+#[test]
+fn a_dead_host_is_decommissioned_if_the_catalog_shows_that_it_hides_no_group() {
+    let mut hosts = start(4, plain);
+    hosts.create(GroupId(9), "list", &[1]).unwrap();
+    hosts.abort(4);
+    assert!(decommission(&hosts, 4, &RebalanceOptions::default()).unwrap().retired);
+}
+
+#[test]
+fn a_deleted_group_is_unknown_although_another_host_is_down() {
+    for has_catalog in [false, true] {
+        let mut hosts = Hosts::start(4, |s| s.factory::<Sum>("sum"));
+        hosts.iter().for_each(|host| host.serve_clients::<Sum>("sum").unwrap());
+        hosts.finalized();
+        if has_catalog {
+            hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+        }
+        hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
+        hosts.create(GroupId(2), "sum", &[4]).unwrap();
+        hosts[1].delete_group(GroupId(1), TIMEOUT).wait().unwrap();
+        hosts.abort(4);
+        let client = hosts[1].client::<Sum>("sum").unwrap();
+        assert_eq!(client.propose(GroupId(1), &1, TIMEOUT / 2).wait().unwrap_err().kind, ClientErrorKind::UnknownGroup);
+        let hidden = client.propose(GroupId(2), &1, Duration::from_millis(500)).wait();
+        assert_eq!(hidden.unwrap_err().kind, ClientErrorKind::Timeout);
+    }
+}
+
+/// Makes the state machines of a group fail on these hosts, once.
+fn fail(hosts: &Hosts, group: GroupId, on: &[u64]) {
+    hosts.ids().iter().filter(|id| hosts[**id].has_replica(group)).for_each(|id| drop(hosts.read::<List>(*id, group)));
+    on.iter().for_each(|id| hosts.probe(*id).fail(Call::Apply));
+    let has_failed = |id: &u64| {
+        hosts[*id].group_summaries().iter().any(|row| row.group == group && row.role == ReplicaRole::Stopped)
+    };
+    wait_for("the failures", || {
+        drop(hosts.group::<List>(1, group).propose(7, Duration::from_secs(1)).map(|pending| pending.wait()));
+        on.iter().all(has_failed)
+    });
+    on.iter().for_each(|id| hosts.probe(*id).clear());
+}
+
+#[test]
+fn a_failed_replica_is_rebuilt_after_the_delay_on_a_spare_or_else_in_place() {
+    for (count, rebuilt_on) in [(4, 4), (3, 3)] {
+        let hosts = start(count, plain);
+        fail(&hosts, GROUPS[0], &[3]);
+        waits(&hosts, "a replica of group 1 has failed, and is rebuilt in");
+        wait_for("the cause", || health(&hosts[1]).findings.iter().any(|found| found.cause.contains("machine failed")));
+        repair_after(&hosts, Some(1));
+        await_clean(&hosts);
+        assert_eq!(voters(&hosts, GROUPS[0]), Some(vec![1, 2, rebuilt_on]));
+        assert!(hosts.read::<List>(rebuilt_on, GROUPS[0]).contains(&7));
+    }
+}
+
+#[test]
+fn a_corrupt_replica_is_rebuilt_in_place() {
+    let mut hosts = start(3, plain);
+    (0..20).for_each(|value| _ = hosts.put::<List>(3, GROUPS[1], value));
+    hosts.close(3);
+    crate::journal::damage(&hosts.dir(3).join("journal"), GROUPS[1].0);
+    hosts.open(3);
+    waits(&hosts, "a replica of group 2 has failed");
+    repair_after(&hosts, Some(1));
+    await_clean(&hosts);
+    assert_eq!(hosts.read::<List>(3, GROUPS[1]).len(), 21);
+}
+
+#[test]
+fn a_replica_that_its_host_cannot_restart_is_rebuilt_and_one_that_was_stopped_is_not() {
+    let mut hosts = start(4, plain);
+    hosts.abort(3);
+    hosts.open_with(3, |s| {
+        let build =
+            |group, _| if group == GROUPS[0] { Err(MachineError::user("no storage")) } else { Ok(List::default()) };
+        s.factories = vec![Factory::new("list", build).config(|group| group_config(group.0, 0))];
+    });
+    hosts[3].stop_replica(GROUPS[1]).unwrap();
+    waits(&hosts, "a replica of group 1 has failed");
+    repair_after(&hosts, Some(1));
+    await_on(&hosts, &GROUPS[..1], &[1, 2, 4]);
+    assert_eq!(voters(&hosts, GROUPS[1]), Some(vec![1, 2, 3]));
+}
+
+#[test]
+fn replicas_that_fail_alike_keep_their_data() {
+    let (hosts, group) = (start(6, plain), GroupId(9));
+    hosts.create(group, "list", &[1, 2, 3, 4, 5]).unwrap();
+    fail(&hosts, group, &[4, 5]);
+    repair_after(&hosts, Some(1));
+    waits(&hosts, "replicas of group 9 have failed, and are kept");
+    assert_eq!((voters(&hosts, group), hosts.holders(group)), (Some(vec![1, 2, 3, 4, 5]), vec![1, 2, 3, 4, 5]));
+}
+
+#[test]
+fn the_replicas_of_a_host_that_keeps_crashing_are_moved_away() {
+    let mut hosts = start(4, plain);
+    repair_after(&hosts, Some(5));
+    let is_empty = |hosts: &Hosts| GROUPS.iter().all(|group| voters(hosts, *group).is_some_and(|on| on == [1, 2, 4]));
+    let found = until("the moves and the finding", || {
+        hosts.restart(3);
+        std::thread::sleep(Duration::from_secs(1));
+        health(&hosts[1]).findings.into_iter().find(|found| found.kind.name() == "host_crashing" && is_empty(&hosts))
+    });
+    assert_eq!(found.hosts, [HostId(3)]);
+    await_no(&hosts[1], "host_crashing");
+}
+
+#[test]
+fn surplus_voters_that_the_controller_cannot_remove_yet_are_a_warning() {
+    let mut hosts = start(3, plain);
+    (4..=5).for_each(|id| hosts.open(id));
+    await_on(&hosts, &[catalog(&hosts)], &[1, 2, 3, 4, 5]);
+    // Half of the hosts with replicas are then down, which pauses the controller.
+    hosts.open(6);
+    (4..=6).for_each(|id| drop(hosts.create(GroupId(10 + id), "list", &[id]).unwrap()));
+    (4..=6).for_each(|id| hosts.abort(id));
+    waits(&hosts, "half of the hosts or more are down");
+    hosts[1].cluster().set_policy(PolicyChange::default().replicas(Some(1)), TIMEOUT).wait().unwrap();
+    let found = finding(&hosts[1], "voter_count");
+    assert_eq!(found.severity, Severity::Warning);
+    assert_has(&found.remedy, "wait for the controller");
+    (4..=6).for_each(|id| hosts.open(id));
+    await_clean(&hosts);
+}
+
+#[test]
+fn a_replacement_that_awaits_approval_is_shown_on_every_host() {
+    let (dirs, mut hosts) = ([(); 4].map(|()| temp_dir()), Vec::<NodeHost>::new());
+    for (dir, id) in dirs.iter().zip([1, 2, 3, 3]) {
+        let mut options = HostOptions::default();
+        (options.discovery.gossip, options.discovery.insecure, options.discovery.gossip_interval_ms) = (true, true, 50);
+        options.discovery.seeds.extend(hosts.first().map(|seed| seed.local_address().into()));
+        let known = |host: &NodeHost| host.hosts().iter().filter(|known| known.connected).count();
+        wait_for("the connections", || hosts.iter().all(|host| known(host) == hosts.len()));
+        hosts.push(NodeHost::builder(host_config(dir.path(), id)).options(options).open().unwrap());
+    }
+    hosts[2].abort().unwrap();
+    assert_has(&finding(&hosts[1], "replacement_pending").remedy, "`longboat cluster replace 3`");
+    wait_for("the approval", || hosts[1].cluster().replace_host(HostId(3), None, TIMEOUT).wait().is_ok());
+    await_no(&hosts[1], "replacement_pending");
+}

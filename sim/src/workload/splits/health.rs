@@ -1,0 +1,107 @@
+//! Checks that health tells the truth once the faults have healed: it reports a group exactly if that lacks its voters,
+//! its spread or its state. The truth is read from the hosts' memory, and not from their reports.
+
+use super::Context;
+use super::catalog::RETRY_NANOS;
+use super::context::RunningHost;
+use crate::workload::mixed::Feature;
+use longboat::Cluster;
+use longboat::view::{Condition, Finding, FindingKind, Health, HostCondition, HostView, Severity};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+const ZONES: u64 = 3;
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A voter that does not run or has no state, and the membership that names it.
+type Flaw = (GroupId, GroupEpoch, Index, ReplicaId);
+
+/// The zone of a host in a run that has zones. Any three consecutive hosts are spread.
+pub(super) fn zone_of(host: HostId) -> String {
+    format!("zone-{}", host.0 % ZONES)
+}
+
+impl Context {
+    /// Takes one look while the cluster repairs itself. A flaw that outlasts the call must be in its findings.
+    pub(super) async fn check_flaws_are_reported(&self) -> Option<()> {
+        self.pause(RETRY_NANOS).await;
+        let before = Some(self.flaws()).filter(|flaws| !flaws.is_empty())?;
+        let health = self.health(&self.pick(&self.hosts())?).await?;
+        let is_reported = |group| errors(&health).any(|finding| finding.groups.contains(group));
+        let lasting = &before & &self.flaws();
+        let missed =
+            lasting.iter().find(|(group, ..)| !is_reported(group) && health.groups[&Condition::Changing] == 0)?;
+        self.oracle.violate(format!("health does not report {missed:?}: {:?}", health.findings));
+        Some(())
+    }
+
+    /// Checks a cluster whose groups all have their voters and their state.
+    pub(super) async fn check_health_is_clean(&self) -> Result<(), String> {
+        let host = self.pick(&self.hosts()).ok_or("no host runs")?;
+        let (health, groups) = (self.health(&host).await.ok_or("health gives no answer")?, self.checked_groups());
+        let concerns_store = |finding: &&Finding| match finding.groups.is_empty() {
+            true => finding.hosts.iter().all(|host| self.host(*host).is_some()),
+            false => finding.groups.iter().any(|group| groups.contains(group)),
+        };
+        if let Some(finding) = errors(&health).find(concerns_store) {
+            return Err(format!("health is not clean: {finding:?}"));
+        }
+        let warnings = health.findings.iter().filter(|finding| finding.kind == FindingKind::ZoneCrowded);
+        let reported: BTreeSet<_> =
+            warnings.flat_map(|finding| &finding.groups).filter(|id| groups.contains(id)).collect();
+        let crowded: BTreeSet<_> = groups.iter().filter(|group| self.is_crowded(&host, &health, **group)).collect();
+        if reported != crowded {
+            return Err(format!("health reports {reported:?} as crowded, but {crowded:?} are"));
+        }
+        // They began spread, so the controller must have restored that. A restored group begins anew where it is put.
+        match crowded.is_empty() || self.has(Feature::Restore) {
+            true => Ok(()),
+            false => Err(format!("groups {crowded:?} have not regained their spread")),
+        }
+    }
+
+    async fn health(&self, host: &RunningHost) -> Option<Health> {
+        self.on(&host.shared, Cluster::new(Arc::clone(&host.node)).health(TIMEOUT)).await?.ok()
+    }
+
+    /// The groups of the store, and the catalog.
+    fn checked_groups(&self) -> BTreeSet<GroupId> {
+        let catalog = self.hosts().first().and_then(|host| host.node.catalog_record()).map(|record| record.group);
+        self.oracle.live_groups().into_iter().chain(catalog.filter(|_| self.has(Feature::Catalog))).collect()
+    }
+
+    fn flaws(&self) -> BTreeSet<Flaw> {
+        let mut flaws = BTreeSet::new();
+        for group in self.checked_groups() {
+            let replicas = self.replicas(group);
+            let Some(newest) = replicas.iter().max_by_key(|own| (own.epoch(), own.membership().change_id)) else {
+                continue;
+            };
+            let members = newest.membership();
+            let serves = |id| replicas.iter().any(|own| own.replica == id && !own.published.needs_snapshot());
+            let failing = members.voters.iter().filter(|id| !serves(**id));
+            flaws.extend(failing.map(|id| (group, newest.epoch(), members.change_id, *id)));
+        }
+        flaws
+    }
+
+    /// Whether a running host that is not retired is in a zone with two voters fewer than another.
+    fn is_crowded(&self, asked: &RunningHost, health: &Health, group: GroupId) -> bool {
+        if asked.node.rpc().directory().iter().all(|entry| entry.zone.is_none()) {
+            return false;
+        }
+        let own = BTreeSet::from_iter(self.replicas(group).iter().map(|replica| replica.host.config.host));
+        let mut counts = BTreeMap::<String, usize>::new();
+        own.iter().for_each(|host| *counts.entry(zone_of(*host)).or_default() += 1);
+        let most = counts.values().copied().max().unwrap_or(0);
+        let is_up = |host: &&HostView| host.condition == HostCondition::Up;
+        let mut free = health.hosts.iter().filter(is_up).filter(|host| !own.contains(&host.host));
+        free.any(|host| counts.get(&zone_of(host.host)).copied().unwrap_or(0) + 1 < most)
+    }
+}
+
+fn errors(health: &Health) -> impl Iterator<Item = &Finding> {
+    health.findings.iter().filter(|finding| finding.severity == Severity::Error)
+}
