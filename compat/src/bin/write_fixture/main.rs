@@ -1,19 +1,25 @@
-//! `write_fixture DIR` writes the stores and exports that `layout.rs`, `cluster.rs`, `catalog.rs`, `fileless.rs` and
-//! `ranges.rs` describe.
+//! `write_fixture DIR` writes the stores and exports that `layout.rs`, `cluster.rs`, `catalog.rs`, `fileless.rs`,
+//! `ranges.rs`, `refusal.rs`, `key_space.rs` and `timeline.rs` describe.
 //!
 //! `scripts/compat.sh fixture COMMIT` compiles this directory inside a checkout of that commit, so it may use only
-//! `std` and the public APIs of `longboat` and `longboat_examples::range`.
+//! `std` and the public APIs of `longboat`, `longboat_ranges` and `longboat_examples::range`.
 #![forbid(unsafe_code)]
 
 mod catalog;
 mod cluster;
 mod fileless;
+mod key_space;
 mod layout;
 mod machines;
 mod ranges;
+mod refusal;
+mod timeline;
 mod write_catalog;
 mod write_cluster;
+mod write_key_space;
 mod write_ranges;
+mod write_refusal;
+mod write_timeline;
 
 use layout::*;
 use longboat::{
@@ -40,7 +46,10 @@ fn main() -> Result {
     write_fileless(&root.join(fileless::DIR))?;
     write_cluster::write_cluster(&root)?;
     write_catalog::write_catalog(&root.join(catalog::DIR))?;
-    write_ranges::write_ranges(&root.join(ranges::DIR))
+    write_ranges::write_ranges(&root.join(ranges::DIR))?;
+    write_refusal::write_refusal(&root.join(refusal::DIR))?;
+    write_key_space::write_key_space(&root.join(key_space::DIR))?;
+    write_timeline::write_timeline(&root.join(timeline::DIR))
 }
 
 fn write_fileless(root: &Path) -> Result {
