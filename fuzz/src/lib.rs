@@ -45,9 +45,14 @@ pub fn bounded<T>(bytes_max: usize, work: impl FnOnce() -> T) -> T {
 pub fn with_file(name: &str, magic: &[u8; 8], data: &[u8]) -> PeerFile {
     let crc = longboat_raft::crc::crc32c(0, data).to_le_bytes();
     let bytes = if data.starts_with(b"L") { data.to_vec() } else { [magic.as_slice(), &crc, data].concat() };
+    with_bytes(name, &bytes)
+}
+
+/// A simulated data directory with one file, which holds exactly `bytes`.
+pub fn with_bytes(name: &str, bytes: &[u8]) -> PeerFile {
     let disk = SimDisk::new(1, SimDiskConfig::default()).process();
     disk.create_dir_all("/data".as_ref()).expect("the disk works");
     let file = PeerFile::new(disk, "/data");
-    file.write(name, &bytes).expect("the disk works");
+    file.write(name, bytes).expect("the disk works");
     file
 }
