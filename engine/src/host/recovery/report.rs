@@ -80,14 +80,16 @@ impl Starter {
         }
     }
 
-    /// The lineage of a running replica, or that in the snapshot of a stopped one, if it is readable. Blocks.
+    /// The lineage of a running replica that has its state. Otherwise that in its snapshot, if it is readable. Blocks.
     pub fn known_lineage(&self, group: GroupId) -> Lineage {
-        let stored = || {
-            let state = self.host.registry.stored(group)?;
-            let index = state.snapshot?.meta.pos.index;
-            self.snapshots.store().open(group, state.bootstrap.replica, index).ok()?.lineage().ok()
+        let read = |replica, index| self.snapshots.store().open(group, replica, index).ok()?.lineage().ok();
+        let Some(running) = self.host.group(group) else {
+            let stored = self.host.registry.stored(group);
+            let lineage = stored.and_then(|state| read(state.bootstrap.replica, state.snapshot?.meta.pos.index));
+            return lineage.unwrap_or_default();
         };
-        let running = self.host.group(group).map(|shared| shared.lineage());
-        running.or_else(stored).unwrap_or_default()
+        // It may be loading that snapshot, or waiting for another group's keys.
+        let unapplied = Some(running.published.snapshot()).filter(|index| *index > running.published.applied());
+        unapplied.and_then(|index| read(running.replica, index)).unwrap_or_else(|| running.lineage())
     }
 }
