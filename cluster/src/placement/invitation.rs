@@ -3,8 +3,9 @@
 //! The host that creates a group or adds a member sends the invitation. In case it dies first, a host that receives a
 //! message for a group that it lacks also fetches an invitation from the sender.
 //!
-//! Invariant: an invitation counts only on the store that its membership names. That store has either never had the
-//! replica, or has it or its tombstone. So a stale or repeated invitation cannot make a replica forget a vote.
+//! Invariant: an invitation counts only on the store that its membership names, or else on the one that has the same
+//! replica of its parent. That store has either never had the replica, or has it or its tombstone. So a stale or
+//! repeated invitation cannot make a replica forget a vote.
 
 use super::protocol::{Ask, Inspection, Invitation};
 use super::{Placement, PlacementError, Result};
@@ -14,6 +15,7 @@ use longboat_engine::host::start::{Start, StartSpec, Starter};
 use longboat_engine::state::registry::factories::RecordedReplica;
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::Managed;
+use longboat_engine::{GroupShared, STORE_NOT_KNOWN};
 use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, Time};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -94,6 +96,18 @@ impl Placement {
         }
     }
 
+    /// Whether a member belongs on this store. A split names no store for a host that its proposer has never met. The
+    /// member then belongs with the parent's replica of the same ID, which may have skipped the split by a snapshot.
+    fn is_own(&self, (group, history): (GroupId, History), replica: ReplicaId, member: Member) -> bool {
+        let is_parent = |local: &Arc<GroupShared>| {
+            local.replica == replica && local.lineage().children().iter().any(|split| split.child == group)
+        };
+        let is_unnamed = member.store == STORE_NOT_KNOWN && history.epoch() == FIRST_EPOCH;
+        member.host == self.id()
+            && (member.store == self.host.incarnations.store()
+                || (is_unnamed && self.host.registry.running().iter().any(is_parent)))
+    }
+
     /// Builds and records the invited replica. Returns `None` if the host has it.
     fn record_invited(
         &self,
@@ -102,7 +116,7 @@ impl Placement {
     ) -> Result<Option<(Start, RecordedReplica)>> {
         let Invitation { group, history, replica, membership, machine } = invitation;
         let (host, history, here) = (self.id(), History(history), self.inspect(group, None));
-        if membership.hosts.get(&replica) != Some(&Member { host, store: here.store }) {
+        if !membership.hosts.get(&replica).is_some_and(|member| self.is_own((group, history), replica, *member)) {
             return Err(PlacementError::StoreChanged(host));
         }
         // An import may bring a deleted group back in a later epoch.
@@ -176,13 +190,13 @@ impl Placement {
         if self.of_unknown_kind.lock().contains(&group) {
             self.resume_as_known_to(&sender).await?;
         }
-        let here = Member { host: self.id(), store: self.host.incarnations.store() };
         let tombstones = self.host.registry.stored(group).map(|state| state.bootstrap.gone).unwrap_or_default();
-        let newest = sender.membership.hosts.iter().rev().find(|(_, member)| member.host == here.host);
+        let newest = sender.membership.hosts.iter().rev().find(|(_, member)| member.host == self.id());
         if newest.is_some_and(|(id, _)| tombstones.contains(id)) {
             return op.ask(from, &Ask::Watch { group }).await;
         }
-        let member = newest.filter(|(_, member)| **member == here).map(|(id, _)| *id);
+        let member =
+            newest.filter(|(id, member)| self.is_own((group, sender.history()), **id, **member)).map(|(id, _)| *id);
         let Some(replica) = member else { return Ok(()) };
         // An initial member must not join before the first commit: it would wait for a snapshot, which may need its log.
         let members = &sender.membership;

@@ -3,6 +3,8 @@
 use super::shared_store::{Fault, Keys, Store, own};
 use longboat::RecoveryOutcome::{MayHaveLostWrites, Whole};
 use longboat::*;
+use std::ops::ControlFlow;
+use std::path::Path;
 use std::time::Duration;
 use testkit::*;
 
@@ -175,6 +177,18 @@ fn choose_beside_a_lagging_parent() {
     assert_eq!([PARENT, CHILD].map(|group| hosts.read::<Keys>(2, group)), [vec![10], vec![70, 80]]);
 }
 
+#[test]
+fn a_recovery_refuses_a_parent_that_lacks_the_split_of_a_child_without_state() {
+    let (mut hosts, stores) = start(3, 3);
+    lead(&hosts, 1);
+    hosts[3].stop_replica(PARENT).unwrap();
+    wait_for("the stop", || hosts[3].replica(PARENT).is_err());
+    split(&hosts);
+    stores[3].wait_until_disturbed(CHILD, Call::Recover, 2);
+    (1..=2).for_each(|id| hosts.abort(id));
+    assert_eq!(recover_from_all(&hosts, 3, &[1, 2])[0], (PARENT, RecoveryOutcome::NotRecovered));
+}
+
 /// Loses one of two voters while a split is only in the other's log. Returns the survivor and the lost host.
 fn lose_a_voter_in_mid_split(hosts: &mut Hosts) -> (u64, u64) {
     let (survivor, lost) = append_a_split_on_one_voter(hosts);
@@ -299,13 +313,40 @@ fn removing_a_parents_data_after_a_restart_deletes_the_storage_of_its_unstarted_
     assert_eq!(stores[3].groups(), []);
 }
 
+fn proceed(_: BackupProgress) -> ControlFlow<()> {
+    ControlFlow::Continue(())
+}
+
+/// Backs up a new cluster that repairs nothing by itself.
+fn back_up(hosts: &Hosts, dir: &Path) {
+    let cluster = hosts[1].cluster();
+    cluster.init(InitOptions::default()).wait().unwrap();
+    cluster.set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
+    let report = cluster.backup(dir, BackupOptions::default(), proceed).wait().unwrap();
+    assert!(report.manifest.is_complete(), "{report:?}");
+}
+
+#[test]
+fn a_restored_host_gets_the_child_of_a_split_that_preceded_its_first_start() {
+    let ((mut hosts, _stores), backup) = (start(3, 3), temp_dir());
+    back_up(&hosts, backup.path());
+    hosts.close_all();
+    for id in 1..=3 {
+        hosts.wipe(id);
+        restore_backup(&hosts.config(id), backup.path(), RestoreOptions::default(), proceed).unwrap();
+    }
+    (1..=2).for_each(|id| hosts.open(id));
+    split(&hosts);
+    compact_parent(&hosts);
+    hosts.open(3);
+    wait_for("the invitation", || hosts[3].has_replica(CHILD));
+    assert_eq!(hosts.read::<Keys>(3, CHILD), [70]);
+}
+
 #[test]
 fn a_rollback_deletes_the_storage_of_an_unstarted_child() {
     let ((mut hosts, stores), backup) = (start(3, 3), temp_dir());
-    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
-    let proceed = |_| std::ops::ControlFlow::Continue(());
-    let report = hosts[1].cluster().backup(backup.path(), BackupOptions::default(), proceed).wait().unwrap();
-    assert!(report.manifest.is_complete(), "{report:?}");
+    back_up(&hosts, backup.path());
     lead(&hosts, 1);
     // No host starts the child, so none invites another.
     (1..=3).for_each(|id| stores[id].disturb(PARENT, Call::Sync, Fault::Fails));
