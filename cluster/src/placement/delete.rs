@@ -134,7 +134,7 @@ impl Placement {
     }
 }
 
-/// Finds the group to delete, on the hosts, or else in the catalog or its parent's lineage.
+/// Finds the group to delete, on the hosts, or else in the catalog, an earlier recovery or its parent's lineage.
 async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Catalog>)> {
     loop {
         let survey = op.half().survey(group, None, &[]).await;
@@ -144,8 +144,12 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Ca
         }
         // A host that has not answered may have the group, and must then have its factory.
         let failure = survey.into_values().find_map(Result::err);
-        if catalog.is_none() && failure.is_none() && is_child_of_local_group(&op.placement, group).await? {
-            return Ok((DeletedGroup::new(FIRST_EPOCH.into()), None));
+        if catalog.is_none() && failure.is_none() {
+            // A recovery reports a group as gone if an earlier one has continued it.
+            let recovered = op.placement.host.stores.recoveries.order(group).map(|order| order.used_epoch());
+            if recovered.is_some() || is_child_of_local_group(&op.placement, group).await? {
+                return Ok((DeletedGroup::new(recovered.unwrap_or(FIRST_EPOCH).into()), None));
+            }
         }
         if let Some(catalog) = catalog.filter(|_| failure.is_none() || !op.awaits_connections())
             && let Some(record) = catalog.group(group, op.remaining()).await?

@@ -365,10 +365,10 @@ impl Coordinator {
                 Step::Nothing => continue,
                 Step::Gone => {
                     let is_catalog = self.node.catalog_record().is_some_and(|record| record.group == group);
-                    let place = if self.node.catalog_record().is_some() {
-                        ""
-                    } else {
-                        " (at a host of its parent, if it has one)"
+                    let place = match listing.host_with_order(group) {
+                        _ if self.node.catalog_record().is_some() => String::new(),
+                        Some(host) => format!(" (at host {host})"),
+                        None => " (at a host of its parent, if it has one)".to_owned(),
                     };
                     let delete = format!("`longboat cluster delete-group {group}`{place}");
                     let restore = if place.is_empty() { "`longboat cluster restore`" } else { "`longboat restore`" };

@@ -169,6 +169,11 @@ impl Listing {
         latest.filter_map(|orders| orders.max_by_key(|order| precedence(order))).filter(|order| order.has_replica())
     }
 
+    /// A survivor that knows the group from an earlier recovery.
+    pub(super) fn host_with_order(&self, group: GroupId) -> Option<HostId> {
+        self.groups.get(&group)?.iter().find(|(_, listed)| listed.order.is_some()).map(|(host, _)| *host)
+    }
+
     /// The groups that may lack a quorum, and the children of splits that no survivor lists.
     pub(super) fn suspects(&self, lost: &BTreeSet<HostId>) -> BTreeSet<GroupId> {
         let serves = |group| {

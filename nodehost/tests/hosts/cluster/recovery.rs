@@ -633,3 +633,17 @@ fn a_new_host_records_its_first_split_in_the_catalog() {
     let groups = hosts[1].cluster().catalog(TIMEOUT).wait().unwrap().groups;
     assert!(groups.contains_key(&OTHER), "{groups:?}");
 }
+
+#[test]
+fn a_recovered_group_that_is_then_gone_can_be_deleted_without_a_catalog() {
+    let mut hosts = start::<Sum>(3);
+    hosts.create(G, "m", &[2, 3]).unwrap();
+    hosts.abort(3);
+    recover(&hosts, 1, &[3]);
+    hosts.abort(2);
+    let report = recover(&hosts, 1, &[2]);
+    assert_eq!(outcomes(&report), [(G, Gone)]);
+    assert!(report.groups[0].reason.as_ref().unwrap().contains("(at host 1)"), "{report:?}");
+    hosts[1].delete_group(G, TIMEOUT).wait().unwrap();
+    assert_eq!(outcomes(&recover(&hosts, 1, &[2])), []);
+}
