@@ -3,7 +3,9 @@
 //! With a catalog, a group waits until its epoch is known to be unused and its keys to be free. Without one nothing can
 //! prove that, so it waits only while the hosts that answer show a conflict.
 //!
-//! Invariant: the catalog learns of an unchecked life only here, so a refused one supersedes nothing in it.
+//! Invariants:
+//! - The catalog learns of an unchecked life only here, so a refused one supersedes nothing in it.
+//! - A life that was refused once never supersedes one that may serve, since that has gone on taking writes.
 
 use super::census::Census;
 use super::ownership::Family;
@@ -12,7 +14,7 @@ use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn, unchecked};
 use crate::catalog::{Catalog, Command, GroupRecord};
 use crate::{ClusterError, Node};
 use longboat_engine::{AdminRequest, HostShared, HostedReplica, PeerFile};
-use longboat_raft::{GroupEpoch, GroupId, Relation, Time};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Relation, Time};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,7 +32,7 @@ const NAMING_GRACE: Duration = Duration::from_secs(1);
 /// The most groups that one entry of the catalog records.
 const BATCH_GROUPS: usize = 1024;
 
-/// The local replicas that the last check has refused.
+/// The local replicas that a check has refused since their restore.
 #[derive(Default)]
 pub(crate) struct Refusals(Mutex<BTreeSet<GroupId>>);
 
@@ -56,6 +58,16 @@ enum Obstacle {
          restore it on every host with a later `--epoch`"
     )]
     EpochUsed(GroupEpoch),
+    #[error(
+        "host {0} has the group from another restore, with other members or data; stop the hosts that got the wrong \
+         backup, `--onto` or `--zones`, move their data directories away, and repeat the right restore there"
+    )]
+    OtherRestore(HostId),
+    #[error(
+        "the restore was refused, and the group has continued on host {0}; run `longboat cluster cleanup --yes` to keep \
+         that, or delete the group or repeat the restore to give it up"
+    )]
+    Continued(HostId),
     #[error(transparent)]
     Keys(OnlineRestoreError),
 }
@@ -85,6 +97,7 @@ pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()
     }
     // One whose log has grown was led since, perhaps by a build that ignores the list.
     groups.retain(|group| registry.stored(*group).is_some_and(|s| s.snapshot.is_some_and(|at| at.meta.pos == s.last)));
+    *node.refusals.0.lock() = &unchecked::read_refused(&file)? & &groups;
     registry.unchecked.extend(groups);
     let grace = node.rpc().after(CONNECT_GRACE);
     let expects_peers = has_seeds || !node.host().stores.hosts().is_empty();
@@ -132,7 +145,7 @@ impl Admission {
         let catalog = node.catalog_among(node.hosts(), REQUEST_TIMEOUT).await?;
         // The first check needs no turn, so that a refused group does not keep disturbing backups.
         let (mut admitted, obstacles) = self.check(catalog.as_ref()).await?;
-        self.tell(&obstacles);
+        self.tell(&obstacles).await;
         if let Some(catalog) = catalog.filter(|_| !admitted.is_empty()) {
             let lock = turn::take(&node, &catalog).await?;
             admitted = self.check(Some(&catalog)).await?.0;
@@ -160,12 +173,13 @@ impl Admission {
         if catalog.is_none() && (may_meet_more || census.has_catalog()) {
             return Ok(Findings::default());
         }
-        Ok(self.node.placement().on_pool(move |placement, _| Ok(judge(placement.host(), &census))).await?)
+        let refused = self.node.refusals.0.lock().clone();
+        Ok(self.node.placement().on_pool(move |placement, _| Ok(judge(placement.host(), &census, &refused))).await?)
     }
 
-    /// Logs the obstacles that are new, and lists the refused replicas as strays.
-    fn tell(&mut self, obstacles: &BTreeMap<GroupId, Obstacle>) {
-        let mut refused = BTreeSet::new();
+    /// Logs the obstacles that are new, records the refused replicas, and lists them as strays.
+    async fn tell(&mut self, obstacles: &BTreeMap<GroupId, Obstacle>) {
+        let mut refused = self.node.refusals.0.lock().clone();
         for (&group, obstacle) in obstacles {
             if !matches!(obstacle, Obstacle::Keys(OnlineRestoreError::RelativeUnavailable { .. })) {
                 refused.insert(group);
@@ -174,6 +188,11 @@ impl Admission {
             if self.node.rpc().now() >= self.grace && self.is_news(Some(group), obstacle) {
                 tracing::error!(%group, reason = %obstacle, "a restored group does not serve");
             }
+        }
+        let (file, groups) = (self.file.clone(), refused.clone());
+        let written = self.node.placement().on_pool(move |_, _| Ok(unchecked::write_refused(&file, &groups)));
+        if let Ok(Err(error)) = written.await {
+            tracing::warn!(%error, "cannot record that restored groups have been refused");
         }
         *self.node.refusals.0.lock() = refused;
     }
@@ -202,8 +221,18 @@ impl Admission {
     }
 }
 
-/// Judges this host's unchecked replicas.
-fn judge(host: &HostShared, census: &Census) -> Findings {
+/// What another life of its group, which may serve, holds against an unchecked replica.
+fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Option<Obstacle> {
+    let (life, rivals) = (replica.identity(), census.rivals(replica.identity()));
+    if let Some(rival) = rivals.iter().find(|rival| rival.replica.epoch == replica.epoch) {
+        return Some(Obstacle::OtherRestore(rival.host));
+    }
+    let continued = rivals.iter().find(|rival| !rival.trace.is_unchecked).map(|rival| rival.host);
+    continued.or_else(|| census.silent_rival(life)).filter(|_| was_refused).map(Obstacle::Continued)
+}
+
+/// Judges this host's unchecked replicas, of which those in `were_refused` have failed an earlier check.
+fn judge(host: &HostShared, census: &Census, were_refused: &BTreeSet<GroupId>) -> Findings {
     let (mut obstacles, mut restored, mut records) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
     for group in host.registry.unchecked.groups() {
         let own =
@@ -218,6 +247,10 @@ fn judge(host: &HostShared, census: &Census) -> Findings {
         };
         if let Some(record) = census.record(group).filter(is_used) {
             obstacles.insert(group, Obstacle::EpochUsed(record.epoch));
+            continue;
+        }
+        if let Some(obstacle) = rivalry(census, replica, were_refused.contains(&group)) {
+            obstacles.insert(group, obstacle);
             continue;
         }
         let mut record = crate::upkeep::describe(host, replica);

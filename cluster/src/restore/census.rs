@@ -111,6 +111,39 @@ impl Census {
         holders
     }
 
+    /// The holders that can speak for the group: none if the catalog records a life that has replaced theirs.
+    pub(super) fn current_holders(&self, group: GroupId) -> Vec<Holder<'_>> {
+        let (mut holders, recorded) = (self.holders(group), self.record(group).map(|record| record.identity(group)));
+        let relation = |holder: &Holder<'_>| recorded.map(|recorded| holder.replica.identity().relation_to(recorded));
+        holders.retain(|holder| matches!(relation(holder), None | Some(Relation::Same | Relation::Supersedes)));
+        holders
+    }
+
+    /// The replicas of the group's other lives, if the hosts that have answered leave such a life a quorum.
+    pub(super) fn rivals(&self, life: GroupIdentity) -> Vec<Holder<'_>> {
+        let all = self
+            .traces(life.group)
+            .filter_map(|(host, trace)| Some(Holder { host, replica: trace.replica.as_ref()?, trace }));
+        let is_of = |holder: &Holder<'_>, life| holder.replica.identity().relation_to(life) == Relation::Same;
+        let others = Vec::from_iter(all.filter(|holder| !is_of(holder, life) && self.counts(*holder)));
+        let may_serve = |rival: &Holder<'_>| {
+            let (members, life) = (&rival.replica.membership, rival.replica.identity());
+            let may_have_it = |host: &HostId| {
+                !self.offers.contains_key(host) || others.iter().any(|other| other.host == *host && is_of(other, life))
+            };
+            let voters = members.voters.iter().filter_map(|voter| members.host_of(*voter));
+            2 * voters.filter(may_have_it).count() > members.voters.len()
+        };
+        others.iter().copied().filter(may_serve).collect()
+    }
+
+    /// A host that has not answered, and on which the catalog places another life of the group.
+    pub(super) fn silent_rival(&self, life: GroupIdentity) -> Option<HostId> {
+        let record = self.record(life.group).filter(|record| !record.is_deleted())?;
+        let is_other = life.relation_to(record.identity(life.group)) != Relation::Same;
+        record.hosts.iter().copied().find(|host| is_other && self.unreachable.contains(host))
+    }
+
     /// Whether the replica's life has begun, and was not deleted. A catalog overrules the records of hosts.
     fn counts(&self, Holder { replica, trace, .. }: Holder<'_>) -> bool {
         let (group, life) = (replica.group, replica.identity());

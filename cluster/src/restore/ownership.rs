@@ -137,7 +137,7 @@ impl<'a> Family<'a> {
 
     /// Checks that an existing ancestor of `group` has split off `child`. One replica proves it, since splits are committed.
     fn check_ancestor(&self, group: GroupId, ancestor: GroupId, child: GroupId) -> Result<(), OnlineRestoreError> {
-        let holders = self.census.holders(ancestor);
+        let holders = self.census.current_holders(ancestor);
         if holders.iter().filter_map(|holder| holder.trace.links.as_ref()).any(|links| self.has_split(links, child)) {
             return Ok(());
         }
@@ -151,7 +151,9 @@ impl<'a> Family<'a> {
     fn rival(&self, parent: GroupId, child: GroupId) -> Option<GroupId> {
         let exports = self.backup.map_or(&[][..], |backup| &backup.groups);
         let exported = exports.binary_search_by_key(&parent, |export| export.group).ok().map(|at| exports[at].epoch);
-        if self.inhabited.contains(&child) || self.census.last_epoch(parent) <= exported.unwrap_or(FIRST_EPOCH) {
+        // A sibling may come from a life before that of the export, as well as from a later one.
+        let has_one_life = self.census.last_epoch(parent).max(exported.unwrap_or(FIRST_EPOCH)) == FIRST_EPOCH;
+        if self.inhabited.contains(&child) || has_one_life {
             return None;
         }
         let mut lives = self.deleted_children(parent);

@@ -29,7 +29,7 @@ impl Spans {
             let holders = census.holders(group);
             let keys = holders.iter().filter_map(|holder| holder.trace.links.as_ref()?.keys.as_ref());
             all.extend(keys.max_by_key(|keys| keys.generation).map(|keys| (keys, group)));
-            if census.exists(group) && !holders.iter().any(|holder| holder.trace.is_loaded) {
+            if census.exists(group) && !census.current_holders(group).iter().any(|holder| holder.trace.is_loaded) {
                 spans.unknown.extend(census.factory(group).map(|factory| (factory.to_owned(), group)));
             }
         }

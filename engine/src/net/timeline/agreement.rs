@@ -4,7 +4,8 @@
 //! state, so one statement stands for a prepare, a promise, a proposal and an acceptance, and may be lost or repeated.
 //!
 //! Invariants:
-//! - A timeline needs a majority of its plan's hosts, and a store has one plan.
+//! - A timeline needs a majority of its plan's hosts, and a store has one plan. Plans with different lists of hosts count
+//!   different majorities, so they hold each other back while they can, and one gives way if both have settled.
 //! - A host joins a timeline by a restore only once. Otherwise a second restore of a backup could continue the first.
 
 use crate::state::peers::timeline::record::{Ballot, Record, Stage, Statement, Vote};
@@ -27,7 +28,9 @@ pub(super) fn advance(host: HostId, own: &Record, heard: &Heard<'_>, proposes: b
         };
         next.stage = match alike.iter().filter_map(|(_, record)| record.timeline()).find(is_open) {
             Some(id) => Stage::Settled(id),
-            None if own.plan.hosts.contains(&host) => take_part(host, vote, &own.plan, &alike, proposes, random),
+            None if own.plan.hosts.contains(&host) && !is_contested(host, own, &alike, heard) => {
+                take_part(host, vote, &own.plan, &alike, proposes, random)
+            }
             None => own.stage,
         };
     }
@@ -44,6 +47,29 @@ pub(super) fn adopt(host: HostId, nonce: u64, theirs: &Record) -> Record {
         own.joined.entry(host).or_insert(nonce);
     }
     own
+}
+
+/// The timeline that a store which was restored below the feature level of timelines shares with `said`. Other stores
+/// with its plan have started it. Their replicas and its own form the same groups, unless a host was restored twice.
+pub(super) fn shared_timeline(host: HostId, own: &Statement, said: &Statement) -> Option<TimelineId> {
+    let (record, theirs) = (own.record.as_ref()?, said.serving()?);
+    let is_one_restore = record.has_plan_of(theirs)
+        && record.joined.iter().all(|(host, nonce)| theirs.joined.get(host).is_none_or(|other| other == nonce));
+    let may_join = record.timeline() == Some(TimelineId::ZERO) && record.plan.hosts.contains(&host) && !own.is_replaced;
+    theirs.timeline().filter(|_| may_join && is_one_restore)
+}
+
+/// Whether one of the plan's hosts has a plan for other hosts, which may get a majority or keep it.
+fn is_contested(host: HostId, own: &Record, alike: &[(HostId, &Record)], heard: &Heard<'_>) -> bool {
+    let ours = || alike.iter().copied().chain([(host, own)]);
+    let named = heard.iter().filter(|(peer, said)| own.plan.hosts.contains(peer) && !said.is_replaced);
+    named.filter_map(|(_, said)| said.record.as_ref()).any(|rival| {
+        rival.plan.cluster == own.plan.cluster
+            && rival.plan.hosts != own.plan.hosts
+            && rival.timeline() != Some(TimelineId::ZERO)
+            && !ours().any(|(host, record)| record.has_left(host, rival))
+            && !rival.plan.is_majority(ours().map(|(host, _)| host))
+    })
 }
 
 fn take_part(
@@ -96,20 +122,34 @@ fn note_members(host: HostId, own: &mut Record, id: TimelineId, alike: &[(HostId
 /// The peer whose timeline has replaced that of `host`.
 ///
 /// A restore into empty directories does not know what it replaces, and may be a copy of a cluster that lives on. So its
-/// plan must name the host. If that is on a restored timeline too, a majority of its hosts must have moved on.
+/// plan must name the host. If that is on a restored timeline too, it must [give way](gives_way).
 pub(super) fn successor<'a>(host: HostId, own: &Statement, heard: &Heard<'a>) -> Option<(HostId, &'a Statement)> {
-    let has_majority = |theirs: &Statement| {
-        let Some(plan) = own.record.as_ref().map(|record| &record.plan) else { return false };
-        plan.is_majority(heard.iter().filter(|(_, said)| said.timeline() == theirs.timeline()).map(|(peer, _)| *peer))
-    };
     let id = own.timeline()?;
     heard.iter().copied().find(|(_, said)| {
         let Some(record) = said.serving().filter(|_| own.cluster == said.cluster && said.timeline() != Some(id)) else {
             return false;
         };
         let is_named = record.plan.hosts.contains(&host);
-        record.earlier.contains(&id) || (is_named && (id == TimelineId::ZERO || has_majority(said)))
+        let is_beaten = || own.record.as_ref().is_some_and(|own| gives_way(host, own, record, heard));
+        shared_timeline(host, own, said).is_none()
+            && (record.earlier.contains(&id) || (is_named && (id == TimelineId::ZERO || is_beaten())))
     })
+}
+
+/// Whether a settled host gives way to another timeline, whose plan names it.
+///
+/// It does if a majority of its own plan's hosts are there. Otherwise a majority of the other plan's must be. Then the
+/// timeline that hosts have moved to prevails, or else one whose plan names all hosts of the other, or else neither.
+fn gives_way(host: HostId, own: &Record, theirs: &Record, heard: &Heard<'_>) -> bool {
+    let on = |timeline: Option<TimelineId>| {
+        let alike = heard.iter().filter(move |(_, said)| said.timeline() == timeline);
+        alike.filter_map(|(peer, said)| Some((*peer, said.record.as_ref()?)))
+    };
+    let has_majority = |plan: &RestorePlan| plan.is_majority(on(theirs.timeline()).map(|(peer, _)| peer));
+    let is_later = on(own.timeline()).chain([(host, own)]).any(|(host, record)| record.has_left(host, theirs));
+    let is_earlier = on(theirs.timeline()).any(|(peer, record)| record.has_left(peer, own));
+    let is_wider = theirs.plan.hosts.is_subset(&own.plan.hosts);
+    has_majority(&own.plan) || (has_majority(&theirs.plan) && !is_later && (is_earlier || !is_wider))
 }
 
 /// Whether the timeline of `later` is known to have begun after that of `earlier`.

@@ -16,7 +16,7 @@ mod writer;
 pub(crate) use gate::Gate;
 
 use crate::state::HostShared;
-use crate::state::peers::timeline::record::{self, REPLACED, Record, Statement, TIMELINE};
+use crate::state::peers::timeline::record::{self, REPLACED, Record, Stage, Statement, TIMELINE};
 use crate::state::peers::timeline::{Routes, nonce};
 use crate::status::timeline::{TimelineId, TimelineState, TimelineStatus};
 use bytes::Bytes;
@@ -230,13 +230,19 @@ impl Gatekeeper {
         if let Some(theirs) = serving.filter(|_| self.record.is_none() && self.host.stores.timeline.begin_adoption()) {
             return Some(Change::Record(agreement::adopt(host, nonce(store, 0), theirs)));
         }
-        if let Some((peer, said)) = agreement::successor(host, &self.statement(), &heard) {
+        let statement = self.statement();
+        if let Some((peer, said)) = agreement::successor(host, &statement, &heard) {
             // It stops at once, also with a full disk. The peers tell it again after a restart.
             self.successor = Some((peer, said.clone()));
             self.peers.keys().for_each(|peer| self.state(*peer, false));
             return self.successor.clone().map(Change::Successor);
         }
         let own = self.record.as_ref()?;
+        let shared = heard.iter().find_map(|(_, said)| agreement::shared_timeline(host, &statement, said));
+        // The host takes the finalized level from its peer, and an older build can then no longer open the store.
+        if let Some(id) = shared.filter(|_| self.host.finalized_level() >= TIMELINE_LEVEL) {
+            return Some(Change::Record(Record { stage: Stage::Settled(id), ..own.clone() }));
+        }
         let random = TimelineId(stable_hash([own.nonce, self.host.config.incarnation]).max(1));
         Some(agreement::advance(host, own, &heard, proposes, random)).filter(|next| next != own).map(Change::Record)
     }

@@ -1,6 +1,6 @@
 //! Puts into words why two hosts exchange nothing, or why one does not serve. Pure functions.
 
-use super::agreement::is_later;
+use super::agreement::{is_later, shared_timeline};
 use crate::state::peers::timeline::RestorePlan;
 use crate::state::peers::timeline::record::{Record, Statement};
 use crate::status::timeline::TimelineProblem;
@@ -20,6 +20,7 @@ pub(super) fn refusal(own: Side<'_>, peer: Side<'_>) -> Option<TimelineProblem> 
         (None, _) => of_waiting(own, peer)?,
         (_, None) => of_waiting(peer, own)?,
         _ if own.1.cluster.is_none() || peer.1.cluster.is_none() => return None,
+        _ if shared_timeline(own.0, own.1, peer.1).or(shared_timeline(peer.0, peer.1, own.1)).is_some() => return None,
         _ => of_settled(own, peer),
     };
     Some(TimelineProblem { host: peer.0, cause, remedy })

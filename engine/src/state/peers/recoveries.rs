@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A change is durable before it takes effect.
-//! - A ban is permanent.
+//! - A ban lasts until a restore of the whole cluster brings its host back.
 //! - A group has one order per epoch: the first one that this host accepted. Only its `is_whole` may be withdrawn.
 
 use crate::group::GroupShared;
@@ -200,6 +200,14 @@ impl Recoveries {
     /// If the file cannot be written. Nothing has changed then.
     pub fn forget_orders(&self) -> io::Result<()> {
         self.change(|contents| (contents.orders, contents.confirmed) = Default::default())
+    }
+
+    /// Lifts the bans of the hosts that the restore of a whole cluster brings back.
+    ///
+    /// # Errors
+    /// If the file cannot be written. Nothing has changed then.
+    pub fn lift_bans(&self, hosts: &BTreeSet<HostId>) -> io::Result<()> {
+        self.change(|contents| contents.banned.retain(|(host, _)| !hosts.contains(host)))
     }
 
     /// The group's latest order.

@@ -7,7 +7,7 @@
 
 use super::BackupDir;
 use super::cluster::read_intact_record;
-use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions};
+use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions, RestorePlacement};
 use crate::ops::import::{Planned, outlives_deletion};
 use longboat_cluster::ownership::ownership_faults;
 use longboat_cluster::restore::unchecked;
@@ -223,7 +223,8 @@ impl Overlap<'_> {
     }
 }
 
-/// Lists the replicas that the running cluster must check: those that join groups which are not restored with them.
+/// Lists the replicas that the running cluster must check: those that join groups which are not restored with them,
+/// and those whose members each host has computed for itself.
 pub(super) fn record_unchecked(
     file: &PeerFile,
     is_whole: bool,
@@ -231,10 +232,18 @@ pub(super) fn record_unchecked(
     planned: &[Planned],
 ) -> io::Result<()> {
     if is_whole {
+        unchecked::write_refused(file, &BTreeSet::new())?;
         return unchecked::write(file, &BTreeSet::new());
     }
+    // A repeat asks anew for the group to be replaced.
+    let mut refused = unchecked::read_refused(file)?;
+    for plan in planned {
+        refused.remove(&plan.done().group);
+    }
+    unchecked::write_refused(file, &refused)?;
     let mut groups = unchecked::read(file)?;
-    if options.groups.is_some() || read_intact_record(file)?.is_some() {
+    let is_computed = matches!(options.placement, RestorePlacement::Onto(_));
+    if options.groups.is_some() || is_computed || read_intact_record(file)?.is_some() {
         // A witness never campaigns.
         let imported = planned.iter().filter(|plan| !plan.is_witness()).map(Planned::done);
         groups.extend(imported.filter(|imported| !imported.was_done).map(|imported| imported.group));

@@ -452,6 +452,7 @@ impl Restore<'_> {
         if let Some(whole) = whole {
             longboat_logdb::finalize(&self.disk, data_dir, self.config.host_id, store, level)?;
             if is_new {
+                peers.recoveries.lift_bans(&whole.plan.hosts)?;
                 if let Some(record) = read_intact_record(&file)? {
                     peers.timeline.bind(record.cluster.0);
                 }

@@ -332,6 +332,101 @@ fn parents_and_children_are_restored_only_from_one_side_of_their_split() {
 }
 
 #[test]
+fn children_of_two_lives_of_a_parent_are_not_restored_together() {
+    let hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, 1, G, CHILD, 50);
+    let early = back_up(&hosts);
+    [G, CHILD].into_iter().for_each(|group| delete(&hosts, 1, group));
+    restore(&hosts, 1, &before, only(&[G])).unwrap();
+    split(&hosts, 1, G, THIRD, 40);
+    let late = back_up(&hosts);
+    [G, THIRD].into_iter().for_each(|group| delete(&hosts, 1, group));
+    for [(first, its_dir), (second, dir)] in [[(CHILD, &early), (THIRD, &late)], [(THIRD, &late), (CHILD, &early)]] {
+        restore(&hosts, 1, its_dir, only(&[first])).unwrap();
+        assert_owned(restore(&hosts, 1, dir, only(&[second])), second, first);
+        delete(&hosts, 1, first);
+    }
+}
+
+#[test]
+fn a_superseded_stray_does_not_vouch_for_a_child() {
+    let mut hosts = start(3, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, 1, G, CHILD, 50);
+    let early = back_up(&hosts);
+    delete(&hosts, 1, CHILD);
+    restore_offline(&mut hosts, &before, G, &[2]);
+    split(&hosts, 2, G, THIRD, 40);
+    until("the move", || hosts[2].move_replica(THIRD, ReplicaId(102), HostId(3), None, TIMEOUT).wait().ok());
+    reconcile(&hosts, 1);
+    hosts.abort(2);
+    recover(&hosts, 1, &[2]);
+    let refused = hosts[1].cluster().restore(&early, only(&[CHILD])).wait();
+    assert!(matches!(refused, Err(Refusal::RelativeUnavailable { relative: G, .. })), "{refused:?}");
+}
+
+/// `G` serves on hosts 1 and 2. Host 3 has a refused restore of it, from the backup before its split.
+fn with_refused_parent() -> (Hosts, TempDir) {
+    let mut hosts = start(3, &[1, 2]);
+    let before = back_up(&hosts);
+    split(&hosts, 1, G, CHILD, 80);
+    restore_offline(&mut hosts, &before, G, &[3]);
+    assert_refused(&hosts, 3, G);
+    assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+    (hosts, before)
+}
+
+#[test]
+fn a_refused_restore_does_not_spoil_a_backup() {
+    let (hosts, _dir) = with_refused_parent();
+    for at in [1, 3] {
+        let backup = hosts[at].cluster().backup(temp_dir(), BackupOptions::default(), proceed);
+        let manifest = backup.wait().unwrap().manifest;
+        assert!(manifest.is_complete() && manifest.groups[0].epoch == GroupEpoch(1), "at {at}: {manifest:?}");
+    }
+}
+
+#[test]
+fn a_refused_restore_replaces_the_live_group_only_if_it_is_repeated() {
+    let (mut hosts, before) = with_refused_parent();
+    let fourth = GroupId(4);
+    hosts.create(fourth, "m", &[3]).unwrap();
+    let later = back_up(&hosts);
+    hosts.close(3);
+    delete(&hosts, 1, CHILD);
+    // One check decides on both groups, so it is over once this one serves.
+    let mut options = RestoreOptions::default();
+    (options.groups, options.allow_unknown_groups) = (Some([fourth].into()), true);
+    restore_backup(&hosts.config(3), &later, options, proceed).unwrap();
+    hosts.open(3);
+    hosts.put::<Counters>(3, fourth, 1);
+    assert_refused(&hosts, 3, G);
+    assert_eq!((record(&hosts, 1, G).unwrap().epoch, hosts.put::<Counters>(1, G, 70)), (GroupEpoch(1), 3));
+    restore_offline(&mut hosts, &before, G, &[3]);
+    assert_eq!(hosts.put::<Counters>(3, G, 70), 2);
+}
+
+#[test]
+fn without_a_catalog_a_second_plan_for_a_hosts_backup_does_not_serve() {
+    let mut hosts = start_with::<Counters>(3, false, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    let mut plain = RestoreOptions::default();
+    plain.placement = RestorePlacement::Onto((1..=5).map(HostId).collect());
+    let mut zoned = plain.clone();
+    zoned.zones = [1, 2, 3].map(|id| (HostId(id), "a".to_owned())).into();
+    (1..=5).for_each(|id| hosts.wipe(id));
+    for (id, options) in [(1, &plain), (2, &plain), (4, &zoned), (5, &zoned)] {
+        restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap();
+    }
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+    [4, 5].into_iter().for_each(|id| hosts.open(id));
+    [4, 5].into_iter().for_each(|id| assert_refused(&hosts, id, G));
+    assert_eq!(hosts.put::<Counters>(1, G, 70), 3);
+}
+
+#[test]
 fn a_gone_child_does_not_serve_on_a_new_host_beside_a_parent_from_before_its_split() {
     for has_catalog in [true, false] {
         let mut hosts = start_with::<Counters>(3, has_catalog, &[1, 2, 3]);

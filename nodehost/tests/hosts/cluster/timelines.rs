@@ -60,6 +60,12 @@ fn in_epoch(epoch: u64) -> RestoreOptions {
     options
 }
 
+fn onto(ids: &[u64]) -> RestoreOptions {
+    let mut options = RestoreOptions::default();
+    options.placement = RestorePlacement::Onto(ids.iter().copied().map(HostId).collect());
+    options
+}
+
 #[track_caller]
 fn restore(hosts: &Hosts, ids: &[u64], dir: &TempDir, options: &RestoreOptions) {
     for id in ids {
@@ -202,8 +208,7 @@ fn a_rollback_stops_a_forgotten_host_that_has_joined_since_the_backup() {
 #[test]
 fn of_two_plans_one_serves_and_the_other_names_the_difference() {
     let (mut hosts, dir) = start(3, &[1, 2, 3]);
-    let mut plain = RestoreOptions::default();
-    plain.placement = RestorePlacement::Onto((1..=5).map(HostId).collect());
+    let plain = onto(&[1, 2, 3, 4, 5]);
     let mut zoned = plain.clone();
     zoned.zones = [1, 2, 3].map(|id| (HostId(id), "a".to_owned())).into();
     // Each plan has a quorum of its copy of the group.
@@ -225,6 +230,65 @@ fn of_two_plans_one_serves_and_the_other_names_the_difference() {
     open(&mut hosts, &[4, 5]);
     agreed(&hosts, &[1, 2, 3, 4, 5]);
     healthy(&hosts);
+}
+
+/// Hosts 1 and 2 are a majority of the backup's hosts, and the others one of those that `--onto` lists.
+fn with_onto_forgotten_on_two_hosts() -> (Hosts, TempDir) {
+    let (mut hosts, dir) = start(3, &[1, 2, 3]);
+    restore_empty(&mut hosts, &[1, 2], &dir, &RestoreOptions::default());
+    restore_empty(&mut hosts, &[3, 4, 5], &dir, &onto(&[1, 2, 3, 4, 5]));
+    (hosts, dir)
+}
+
+#[test]
+fn plans_for_different_hosts_hold_each_other_back() {
+    let (mut hosts, dir) = with_onto_forgotten_on_two_hosts();
+    for ids in [&[1, 3][..], &[2, 4, 5]] {
+        open(&mut hosts, ids);
+        ids.iter().for_each(|id| drop(problem(&hosts, *id, Waiting, "with `--onto 1,2,3,4,5`")));
+    }
+    [1, 3].into_iter().for_each(|id| assert_serves_nothing(&hosts, id, G));
+    assert!((1..=5).all(|id| status(&hosts, id).state == Waiting));
+    restore_empty(&mut hosts, &[1, 2], &dir, &onto(&[1, 2, 3, 4, 5]));
+    open(&mut hosts, &[1, 2]);
+    agreed(&hosts, &[1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn of_two_plans_for_different_hosts_that_have_settled_apart_one_stops() {
+    let (mut hosts, _dir) = with_onto_forgotten_on_two_hosts();
+    hosts.partition(&[1, 2]);
+    open(&mut hosts, &[1, 2, 3, 4, 5]);
+    let wider = agreed(&hosts, &[3, 4, 5]);
+    assert_ne!(agreed(&hosts, &[1, 2]), wider);
+    hosts.partition(&[]);
+    [1, 2].into_iter().for_each(|id| drop(problem(&hosts, id, Replaced, "with `--onto 1,2,3,4,5`")));
+    assert_eq!(agreed(&hosts, &[3, 4, 5]), wider);
+}
+
+#[test]
+fn a_host_that_misses_a_second_restore_onto_fewer_hosts_stops() {
+    let (mut hosts, dir) = start(5, &[3, 4, 5]);
+    restore_empty(&mut hosts, &[1, 2, 3, 4, 5], &dir, &in_place());
+    open(&mut hosts, &[1, 2, 3, 4, 5]);
+    agreed(&hosts, &[1, 2, 3, 4, 5]);
+    hosts.put::<Sum>(3, G, 100);
+    healthy(&hosts);
+    restore_empty(&mut hosts, &[1, 2], &dir, &onto(&[1, 2, 3]));
+    open(&mut hosts, &[1, 2]);
+    problem(&hosts, 3, Replaced, "with `--onto 1,2,3`");
+    assert_eq!(hosts.put::<Sum>(1, G, 1), 2);
+}
+
+#[test]
+fn a_rollback_in_place_brings_back_the_hosts_that_a_recovery_has_declared_lost() {
+    let (mut hosts, dir) = start(3, &[1, 2, 3]);
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId)).timeout(TIMEOUT)).wait().unwrap();
+    hosts.close(1);
+    restore(&hosts, &[1, 2, 3], &dir, &in_epoch(5));
+    open(&mut hosts, &[1, 2, 3]);
+    assert_eq!([1, 2, 3].map(|id| hosts.put::<Sum>(id, G, 1)), [2, 3, 4]);
 }
 
 #[test]
@@ -423,6 +487,35 @@ fn a_new_disk_joins_a_rollback_in_mid_upgrade() {
     restore_empty(&mut hosts, &[3], &dir, &in_place());
     open(&mut hosts, &[3, 1]);
     assert_eq!((agreed(&hosts, &[1, 3]), hosts.put::<Sum>(3, G, 1)), (TimelineId::ZERO, 2));
+}
+
+#[test]
+fn an_old_disk_joins_two_new_ones_in_a_rollback_in_mid_upgrade() {
+    let (mut hosts, dir) = in_mid_upgrade(3);
+    hosts.close_all();
+    restore(&hosts, &[3], &dir, &in_place());
+    restore_empty(&mut hosts, &[1, 2], &dir, &in_place());
+    open(&mut hosts, &[1, 2]);
+    hosts.put::<Sum>(1, G, 1);
+    hosts.open(3);
+    assert_ne!(agreed(&hosts, &[1, 2, 3]), TimelineId::ZERO);
+    assert_eq!((hosts.put::<Sum>(3, G, 1), hosts[3].finalized_level()), (3, 3));
+}
+
+#[test]
+fn an_old_disk_does_not_join_a_second_restore_of_its_backup() {
+    let (mut hosts, dir) = in_mid_upgrade(3);
+    hosts.close_all();
+    restore(&hosts, &[1, 2, 3], &dir, &in_place());
+    open(&mut hosts, &[1, 2, 3]);
+    hosts.put::<Sum>(3, G, 100);
+    healthy(&hosts);
+    hosts.close_all();
+    restore_empty(&mut hosts, &[1, 2], &dir, &in_place());
+    open(&mut hosts, &[1, 2]);
+    agreed(&hosts, &[1, 2]);
+    hosts.open(3);
+    problem(&hosts, 3, Replaced, "has missed");
 }
 
 #[test]

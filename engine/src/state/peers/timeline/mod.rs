@@ -1,7 +1,7 @@
 //! A host's timeline, as its threads share it and as a restore changes it. `net::timeline` has the protocol.
 //!
 //! Invariants:
-//! - A store leaves its timeline only by a restore, unless it belongs to no cluster.
+//! - A store leaves its timeline only by a restore, unless it belongs to no cluster, or its plan has started one.
 //! - A store that waits for a timeline has no replica that has run.
 
 pub(crate) mod record;

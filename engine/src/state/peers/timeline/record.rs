@@ -96,6 +96,11 @@ impl Record {
     pub(crate) fn has_outlived(&self, host: HostId, theirs: &Self) -> bool {
         self.joined.get(&host).is_some_and(|nonce| *nonce != theirs.nonce)
     }
+
+    /// Whether `host`, which has this record, is known to have been on the timeline of `former` before.
+    pub(crate) fn has_left(&self, host: HostId, former: &Self) -> bool {
+        former.has_outlived(host, self) || former.timeline().is_some_and(|id| self.earlier.contains(&id))
+    }
 }
 
 /// What a host says about itself.
