@@ -375,8 +375,8 @@ impl Coordinator {
                     let remedy = match owners.get(&group) {
                         _ if is_catalog => "run `longboat cluster init --rebuild`".to_owned(),
                         Some(owner) => format!(
-                            "group {owner} owns its keys again, as before their split; run {delete}, or restore both \
-                             with {restore}"
+                            "group {owner} owns its keys again, as before their split; run {delete}, or delete group \
+                             {owner} and restore both with {restore}"
                         ),
                         None => format!("run {restore}, or {delete}"),
                     };

@@ -37,8 +37,8 @@ pub enum OnlineRestoreError {
     },
     /// Some keys of a group to restore belong, or may belong, to another group.
     #[error(
-        "group {group} may own keys that group {owner} owns too, by their descriptors or for lack of a split between them; use a later \
-         backup, or delete group {owner} and restore both from one backup"
+        "group {group} may own keys that group {owner} owns too, by their descriptors or for lack of a split between them; use a \
+         backup that has both as they are now, or delete group {owner} and restore both from one backup"
     )]
     KeysOwned {
         /// The group to restore.
