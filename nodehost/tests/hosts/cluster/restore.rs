@@ -537,6 +537,7 @@ fn a_gone_restored_group_does_not_serve_in_its_used_epoch() {
 }
 
 /// A range whose one command sets its span to the keys from `command / 256` to before `command % 256`, as a merge would.
+/// Zero stands for no bound.
 #[derive(Default)]
 struct Span(Option<RangeDescriptor>);
 
@@ -548,7 +549,8 @@ impl StateMachine for Span {
 
     fn apply(&mut self, index: Index, command: u64) -> Result<u64, MachineError> {
         let [.., start, end] = command.to_be_bytes();
-        self.0 = Some(RangeDescriptor::new("keys", vec![start], Some(vec![end]), index.0));
+        let bound = |key: u8| (key > 0).then(|| vec![key]);
+        self.0 = Some(RangeDescriptor::new("keys", bound(start).unwrap_or_default(), bound(end), index.0));
         Ok(command)
     }
 
@@ -577,21 +579,21 @@ fn a_range_is_not_restored_beside_an_unrelated_one_that_has_taken_its_keys() {
     hosts.finalized();
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
     let own = |hosts: &Hosts, group, start: u64, end: u64| hosts.put::<Span>(1, group, start * 256 + end);
-    for (group, start) in [(G, 0), (CHILD, 10), (THIRD, 20)] {
+    for (group, start, end) in [(G, 0, 10), (CHILD, 10, 20), (THIRD, 20, 0)] {
         hosts.create(group, "m", &[1]).unwrap();
-        own(&hosts, group, start, start + 10);
+        own(&hosts, group, start, end);
     }
     let dir = back_up(&hosts);
     delete(&hosts, 1, CHILD);
     own(&hosts, G, 0, 11);
     assert_owned(restore(&hosts, 1, &dir, only(&[CHILD])), CHILD, G);
-    own(&hosts, THIRD, 19, 30);
+    own(&hosts, THIRD, 19, 0);
     own(&hosts, G, 0, 10);
     assert_owned(restore(&hosts, 1, &dir, only(&[CHILD])), CHILD, THIRD);
     restore_offline(&mut hosts, &dir, CHILD, &[2]);
     assert_refused(&hosts, 2, CHILD);
     hosts[1].cluster().remove_stray_replicas(TIMEOUT).wait().unwrap();
-    own(&hosts, THIRD, 20, 30);
+    own(&hosts, THIRD, 20, 0);
     stop(&hosts, 1, G);
     let undecided = hosts[1].cluster().restore(&dir, only(&[CHILD])).wait();
     assert!(matches!(undecided, Err(Refusal::RelativeUnavailable { relative: G, .. })), "{undecided:?}");
