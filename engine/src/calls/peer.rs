@@ -114,10 +114,10 @@ impl Peer {
         Some(call.caller)
     }
 
-    /// Lets a call wait as long as it may, because its reply is on the way.
+    /// Lets a call wait longer, because its reply is on the way. Half of its time is left for a repeat, if the reply is lost.
     pub(super) fn announced(&mut self, number: u64) {
         if let Some(Call { wait, .. }) = self.calls.get_mut(&number) {
-            wait.timeout_nanos = wait.timeout_nanos.max(wait.limit.nanos_since(wait.made_at));
+            wait.timeout_nanos = wait.timeout_nanos.max(wait.limit.nanos_since(wait.made_at) / 2);
         }
     }
 

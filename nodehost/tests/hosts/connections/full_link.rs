@@ -134,3 +134,16 @@ fn a_read_waits_for_a_reply_that_takes_longer_than_its_attempt() {
     // A host that is paused for a second before its lookups makes them twice.
     wait_for("a run without repeats", || counts() == [4; 2]);
 }
+
+#[test]
+fn a_read_is_repeated_if_its_announced_reply_is_lost() {
+    let hosts = Hosts::in_memory(2, |_| {});
+    start_alone(hosts.host(1), 1, Bulky(Arc::default()));
+    hosts[1].serve_clients::<Bulky>("bulky").unwrap();
+    let client = hosts[2].client::<Bulky>("bulky").unwrap();
+    until("a small reply", || client.read(GroupId(1), &0, TIMEOUT).wait().ok());
+    let lost = AtomicUsize::new(0);
+    hosts.network().intercept(move |_, _, frame| frame.len() >= REPLY_BYTES && lost.fetch_add(1, SeqCst) == 0);
+    let reply = client.read(GroupId(1), &(REPLY_BYTES as u64), Duration::from_secs(30)).wait();
+    assert_eq!(reply.map(|bytes| bytes.len()), Ok(REPLY_BYTES));
+}
