@@ -283,6 +283,7 @@ impl Changer {
     }
 
     async fn remove(&mut self, replica: ReplicaId, may_vote: bool) -> Result<ReplicaChange> {
+        let mut state_at = None;
         loop {
             let (leader, view) = self.find_leader().await?;
             let (group, m) = (&view.leader, &view.leader.membership);
@@ -304,7 +305,8 @@ impl Changer {
             let change = ConfigChange::remove(replica);
             let remaining = self.check_quorum(group, &change, None).await?;
             // The log is not enough: a replica acknowledges a snapshot that it may never be able to recover from.
-            let has_state = |voter: &HostedReplica| voter.applied >= m.change_id.max(Index(1));
+            let needed = *state_at.get_or_insert(group.applied.max(Index(1)));
+            let has_state = |voter: &HostedReplica| voter.applied >= needed;
             if group.replica == replica
                 && !remaining.iter().any(|voter| !m.is_witness(voter.replica) && has_state(voter))
             {

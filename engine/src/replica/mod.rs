@@ -137,6 +137,7 @@ impl Replica {
         // Its followers expect a commit index within two heartbeat intervals.
         cx.outbound.limit_commit_delay(self.heartbeat_nanos() / 2);
         if let Some(meta) = self.cold.get_mut().and_then(|s| s.recover_first.take()) {
+            self.core.recover_first();
             cx.apply(&self.shared, smallvec![ApplyItem::Recover(meta)]);
         }
         self.publish();

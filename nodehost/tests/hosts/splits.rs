@@ -2,6 +2,7 @@
 
 mod fileless;
 mod in_place;
+mod last_copy;
 mod lineage;
 mod refusals;
 mod restarts;

@@ -253,6 +253,8 @@ pub struct Core {
     machine_stalled: bool,
     /// See [`Core::set_spilling`].
     spilling: bool,
+    /// See [`Core::recover_first`].
+    recovers_first: bool,
     willingness: Willingness,
     /// While not willing to lead, this replica has met a candidate with an older log, so the group may need it to.
     is_needed: bool,
@@ -348,6 +350,7 @@ impl Core {
             overloaded: false,
             machine_stalled: false,
             spilling: false,
+            recovers_first: false,
             willingness: Willingness::Willing,
             is_needed: false,
             membership,
@@ -518,7 +521,13 @@ impl Core {
     /// The state machine has applied everything through `index`.
     pub fn applied(&mut self, index: Index) {
         assert!(index <= self.apply.handed, "applied {index}, handed out {}", self.apply.handed);
+        self.recovers_first &= index < self.apply.applied;
         self.apply.applied = self.apply.applied.max(index);
+    }
+
+    /// The state machine has yet to recover to the applied index that this replica started with.
+    pub fn recover_first(&mut self) {
+        self.recovers_first = true;
     }
 
     /// Whether entries that the state machine stored before the start have yet to be handed out again.

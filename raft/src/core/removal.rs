@@ -16,10 +16,11 @@
 //! notifies the replicas whose removal it saw. A replica that misses the notice sends a pre-vote, as it would if
 //! unaware of its removal, and any member that knows responds.
 //!
-//! Invariant: no replica is notified before such an entry is committed. Deleting the data is the caller's job.
+//! Invariants: no replica is notified before such an entry is committed. Only a member that has the state confirms a change,
+//! since a removed replica may have the only copy. Deleting the data is the caller's job.
 
 use super::output::Event;
-use super::{Core, Role};
+use super::{Core, Guard, Role};
 use crate::ids::{Index, ReplicaId, Term};
 use crate::lazy_box::Emptied;
 use crate::log::Slice;
@@ -166,6 +167,7 @@ impl Core {
         let change = self.membership.change_id;
         let due = self.config.see_off_removed
             && self.removal.proposed < change
+            && self.has_state()
             && !self.membership.removed.is_empty()
             && !self.membership.is_joint()
             && self.pending_change <= self.apply.handed
@@ -182,9 +184,15 @@ impl Core {
         self.config.see_off_removed && (is_unconfirmed || !self.removal.leaving.is_empty())
     }
 
-    /// Appends an empty entry, which confirms the membership in effect.
+    /// Whether the state machine has neither lost its state nor a snapshot to recover from.
+    fn has_state(&self) -> bool {
+        self.guard == Guard::None && !self.recovers_first && self.apply.applied >= self.log.start().index
+    }
+
+    /// Appends an empty entry, which confirms the membership in effect if this replica is a member that has the state.
     pub(super) fn append_empty(&mut self) {
-        let change = self.membership.change_id;
+        let confirms = self.has_state() && self.membership.contains(self.id);
+        let change = if confirms { self.membership.change_id } else { Index::ZERO };
         if self.removal.proposed != change {
             self.removal.proposed = change;
         }
