@@ -59,11 +59,20 @@ struct Server {
 impl Server {
     /// Sends a request to the group that owns `key`.
     async fn ask<F: Future<Output = Outcome>>(&self, key: &str, request: impl Fn(GroupId) -> F) -> Result<Reply> {
+        let mut has_forgotten = false;
         loop {
             let group = self.routes.lock().range(..=key.to_owned()).next_back().map_or(ROOT, |route| *route.1);
             let reply = match request(group).await {
                 // It had no effect, and a new command learns where the key is.
                 Err(error) if error.kind == ClientErrorKind::CommandRefused => continue,
+                // After a recovery or a restore, the parent may own the keys again.
+                Err(error)
+                    if error.kind == ClientErrorKind::UnknownGroup && !error.may_have_applied && !has_forgotten =>
+                {
+                    self.routes.lock().clear();
+                    has_forgotten = true;
+                    continue;
+                }
                 outcome => outcome?.0,
             };
             match reply {
