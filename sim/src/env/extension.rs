@@ -10,6 +10,8 @@ use longboat_engine::MachineFactory;
 use longboat_raft::{GroupId, HostId};
 use std::sync::Arc;
 
+type Factories = Vec<Arc<dyn MachineFactory>>;
+
 /// The one ordinary group, at which faults and the checks of convergence aim.
 const ORDINARY: GroupId = GroupId(900);
 /// It only has to stay available.
@@ -47,7 +49,7 @@ impl SimHost {
     }
 
     /// Returns the extension's factories for one start, and what must run once they are installed.
-    pub(super) fn prepare_extension(&self) -> (Vec<Arc<dyn MachineFactory>>, impl FnOnce(&Arc<Node>) + use<>) {
+    pub(super) fn prepare_extension(&self) -> (Factories, impl FnOnce(&Arc<Node>) + use<>) {
         let parts =
             self.extension.as_ref().map(|it| it.prepare(&NodeHostConfig::default(), &mut HostOptions::default()));
         let parts = parts.transpose().expect("the extension's settings are valid");

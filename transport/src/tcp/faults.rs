@@ -1,7 +1,7 @@
 //! Tells a peer that responds but cannot be connected from one that is down.
 //!
-//! Invariant: a fault rests on a recent handshake, so a peer that stops soon has none. Faults only explain; nothing acts
-//! on them, because some come from handshakes that were not authenticated.
+//! Invariant: a fault rests on a recent handshake, so a peer that stops soon has none. Faults only explain, or refuse a
+//! recovery, because some come from handshakes that were not authenticated.
 
 use super::TcpTransport;
 use super::hello::HelloError;
