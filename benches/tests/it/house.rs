@@ -25,7 +25,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("cli", &["nodehost"]),
     ("docs", &["nodehost", "ranges"]),
     ("examples", &["nodehost", "ranges"]),
-    ("compat", &["nodehost", "examples"]),
+    ("compat", &["nodehost", "ranges", "examples"]),
     ("benches", &["raft", "io", "rsm", "logdb", "transport", "engine", "nodehost", "ranges", "testkit", "examples"]),
 ];
 
