@@ -121,6 +121,7 @@ fn remove(cx: &mut StepContext, group: GroupId, reply: Reply<()>) {
 }
 
 pub(super) fn write_tombstone(cx: &mut StepContext, group: GroupId, replica: ReplicaId, reply: Reply<()>) {
+    cx.io.host.forget_last_contact(group);
     cx.pipeline.push(Update { group, record: Some(Box::new(Record::Removed { replica })), ..Update::default() });
     cx.pipeline.after_durable(AfterDurable::Tombstoned { group, replica, reply });
 }

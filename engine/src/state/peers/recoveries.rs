@@ -307,6 +307,11 @@ impl HostShared {
         }
     }
 
+    /// Forgets that of a replica whose data is deleted.
+    pub(crate) fn forget_last_contact(&self, group: GroupId) {
+        self.stores.recoveries.contacts.lock().remove(&group);
+    }
+
     fn peer_incarnations(&self) -> u64 {
         stable_hash(self.stores.hosts().into_iter().filter_map(|host| Some(self.stores.standing(host)?.incarnation)))
     }
