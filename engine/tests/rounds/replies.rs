@@ -2,6 +2,7 @@
 
 use crate::single_host::SingleHost;
 use bytes::Bytes;
+use longboat_engine::EngineConfig;
 use longboat_engine::calls::{Access, CallError, Request, Service};
 use longboat_raft::{HostId, StoreId};
 use longboat_transport::Lane;
@@ -27,7 +28,9 @@ struct Server {
 
 impl Server {
     fn with_requests(count: u64, timeout_nanos: u64) -> Self {
-        let (mut single, begun) = (SingleHost::temporary(), Arc::<Mutex<Vec<Request>>>::default());
+        // Twice this may wait for the link.
+        let config = EngineConfig { log_memory_bytes_max: 128 << 20, ..SingleHost::engine() };
+        let (mut single, begun) = (SingleHost::temporary_with(config), Arc::<Mutex<Vec<Request>>>::default());
         single.connect(PEER, StoreId(2));
         let (calls, shared) = (Arc::clone(&single.host.shared.calls), Arc::clone(&begun));
         single.host.shared.calls.serve(Service::Client, move |request| {
