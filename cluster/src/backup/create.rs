@@ -370,7 +370,11 @@ impl Attempt<'_, '_> {
         let (mut children, mut wait_until) = (BTreeSet::new(), None);
         loop {
             children.extend(self.contents.add_children(|parent, split| {
-                split.index <= survey.applied(parent) && source.is_gone(self.cluster.as_ref(), survey, split.child)
+                // Hosts report at different times, so a child that is on none of them may have begun in between.
+                let is_recorded = self.cluster.as_ref().is_some_and(|cluster| cluster.record(split.child).is_some());
+                let has_record = is_recorded || host.deleted_life(split.child).is_some();
+                let surveyed = if has_record { survey.applied(parent) } else { survey.applied_by_all(parent) };
+                split.index <= surveyed && source.is_gone(self.cluster.as_ref(), survey, split.child)
             }));
             let needs_export = |group: &GroupId| self.contents.entry(*group).is_none_or(|entry| entry.stale);
             let wanted = self.contents.known().filter(|group| !tried.contains(group)).filter(needs_export);

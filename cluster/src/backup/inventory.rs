@@ -33,6 +33,8 @@ pub(super) struct Inventory {
 #[derive(Default)]
 struct Location {
     applied: Index,
+    /// What each holder had applied when it reported, or this host before the survey.
+    applied_by_all: Index,
     /// The hosts of the newest membership.
     hosts: BTreeSet<HostId>,
     epoch: GroupEpoch,
@@ -69,6 +71,7 @@ impl Location {
         };
         Some(Self {
             applied: replicas.iter().map(|replica| replica.row.applied).max()?,
+            applied_by_all: Index::ZERO,
             hosts,
             epoch,
             factory: current().find_map(|replica| replica.shape.machine.clone()),
@@ -108,7 +111,10 @@ impl Inventory {
             let replicas: Vec<_> =
                 judged.sightings.iter().filter(|replica| !judged.is_catalog() && exists(replica)).collect();
             let Some(mut location) = Location::of(&replicas) else { return };
-            location.applied = location.applied.max(snapshots.get(&judged.group).copied().unwrap_or_default());
+            let own = snapshots.get(&judged.group).copied().unwrap_or_default();
+            location.applied = location.applied.max(own);
+            location.applied_by_all =
+                location.holders.iter().map(|holder| holder.applied).min().unwrap_or(own).max(own);
             groups.insert(judged.group, location);
         });
         waiter.one(locating).await?;
@@ -147,7 +153,12 @@ impl Inventory {
         self.groups.get(&group).is_some_and(|location| location.hosts.contains(&host))
     }
 
-    /// The splits of `group` up to this index happened before the survey.
+    /// The splits of `group` up to this index happened before the reports of all hosts that got their children.
+    pub(super) fn applied_by_all(&self, group: GroupId) -> Index {
+        self.groups.get(&group).map_or(Index::ZERO, |location| location.applied_by_all)
+    }
+
+    /// The splits of `group` up to this index happened before the survey ended.
     pub(super) fn applied(&self, group: GroupId) -> Index {
         self.groups.get(&group).map_or(Index::ZERO, |location| location.applied)
     }
