@@ -222,7 +222,7 @@ impl Core {
 
     /// Sends a pre-vote, which changes nothing at the voters but prompts a notice if the removal is confirmed. If a
     /// quorum grants it to a removed replica, the group has no leader and may be unable to elect one: a witness may
-    /// hold entries that only this replica also has. It then leads again until the others know what is committed.
+    /// hold entries that only this replica also has. Or no voter may have the state. It then leads again, to supply them.
     pub(super) fn query_removal(&mut self) {
         if self.membership.removed.contains(&self.id) && self.could_campaign() {
             self.become_pre_candidate();

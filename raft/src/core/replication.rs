@@ -40,8 +40,8 @@ impl Core {
                 self.send_due(at);
             }
         }
-        // A replica that helps out leads only until a quorum of the remaining voters knows the commit index.
-        if self.helps_out && self.log.term_at(self.commit) == Some(self.term) {
+        // A replica that helps out leads only until a quorum of the voters knows the commit index, and one has the state.
+        if self.helps_out && self.log.term_at(self.commit) == Some(self.term) && !self.has_only_state() {
             self.become_follower(self.term, None);
         }
     }

@@ -6,6 +6,7 @@
 //!
 //! Invariant: it hands out no entry. Before it campaigns, it scans the committed ones for membership changes.
 
+use super::progress::Progress;
 use super::{Core, Guard, Role};
 use crate::ids::{Index, LogPos, ReplicaId};
 use crate::log::run::EntryKind;
@@ -25,6 +26,12 @@ impl Core {
     pub(super) fn has_supplied_all_it_can(&self) -> bool {
         let timeout = self.config.election_timeout_nanos;
         self.guard != Guard::None && self.peers.iter().all(|peer| self.now.nanos_since(peer.acked_at) >= timeout)
+    }
+
+    /// Whether this leader has the state, and every voter that responds is a witness or waits for its snapshot.
+    pub(super) fn has_only_state(&self) -> bool {
+        let can_lead = |peer: &Progress| peer.incoming && peer.active && !peer.witness && !peer.lacks_state();
+        self.guard == Guard::None && !self.peers.iter().any(can_lead)
     }
 
     /// Refuses a change after which every voter that could lead would be waiting for this leader's snapshot.

@@ -62,13 +62,17 @@ fn remove_replica_waits_for_another_voter_to_have_the_state() {
 }
 
 #[test]
-fn a_removed_leader_keeps_the_only_copy_of_the_state() {
-    let (hosts, _stores, leader) = with_two_followers_behind();
-    let _removed = hosts[leader].replica(GROUP).unwrap().remove(ReplicaId(leader), SHORT).unwrap().wait();
+fn a_removed_leader_supplies_the_only_copy_of_the_state() {
+    let (hosts, stores, leader) = with_two_followers_behind();
+    // It is refused if the leader knows that the others lack the state.
+    let removed = hosts[leader].replica(GROUP).unwrap().remove(ReplicaId(leader), SHORT).unwrap().wait();
     // Time for the removed leader to help out, and to be told to go.
-    std::thread::sleep(3 * SHORT);
-    if !hosts[leader].has_replica(GROUP) {
-        let read = |n| hosts.group::<Keys>(nth_after(leader, n), GROUP).read((), SHORT).ok()?.wait().ok();
-        assert_eq!(until("a read", || read(1).or_else(|| read(2))), [10, 20, 30]);
+    std::thread::sleep(2 * SHORT);
+    stores.iter().for_each(|store| store.occupy(None));
+    for follower in [1, 2].map(|n| nth_after(leader, n)) {
+        assert_eq!(hosts.read::<Keys>(follower, GROUP), [10, 20, 30]);
+    }
+    if removed.is_ok() {
+        wait_for("the removed leader to go", || !hosts[leader].has_replica(GROUP));
     }
 }
