@@ -30,6 +30,8 @@ pub struct HostLayout {
     /// Its health, as it reports it. Unless it is fit or merely draining, it gets only the replicas that must move and that
     /// no other host can take without crowding a zone. It keeps those that it has.
     pub health: HostHealth,
+    /// It gets no replica of the catalog either, but keeps the one that it has.
+    pub(crate) refuses_new_replicas: bool,
     pub(crate) record: TrackRecord,
 }
 

@@ -87,7 +87,7 @@ impl Layout {
     /// Plans the catalog's group alone. Every host can run it.
     pub(crate) fn plan_catalog(&self, id: GroupId) -> Plan {
         let mut own = Self { hosts: self.hosts.clone(), groups: [(id, self.groups[&id].clone())].into() };
-        for host in own.hosts.values_mut() {
+        for host in own.hosts.values_mut().filter(|host| !host.refuses_new_replicas) {
             host.machine_types = self.groups[&id].machine_type.iter().cloned().collect();
         }
         let options = PlanOptions { replicas: None, min_zones: Some(1), balance: false };

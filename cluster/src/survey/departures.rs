@@ -5,7 +5,7 @@ use crate::rpc::Rpc;
 use longboat_raft::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Joins gossip's retirements, the bans of recoveries, the catalog's host states and the hosts' own decommissions.
+/// Joins gossip's retirements, the bans of recoveries, the catalog's host states and the caller's decommissions.
 #[derive(Default)]
 pub(crate) struct Departures {
     retired: BTreeSet<HostId>,

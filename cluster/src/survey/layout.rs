@@ -1,7 +1,7 @@
 //! Derives the planner's input from a survey.
 
 use super::group::recorded_store;
-use super::{Difference, Judged, MemberCondition, MemberView, Sighting, Survey};
+use super::{Difference, Judged, MemberCondition, MemberView, Report, Sighting, Survey};
 use crate::planner::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, Wanted};
 use longboat_engine::ReplicaRole;
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
@@ -26,15 +26,21 @@ impl Survey {
     /// A host as the survey has found it.
     pub(crate) fn host_layout(&self, host: HostId) -> HostLayout {
         let report = self.ready(host);
-        let machines = report.filter(|report| !report.facts.is_leaving).into_iter().flat_map(|r| &r.setup.machines);
+        let machines = self.accepting(host).into_iter().flat_map(|report| &report.setup.machines);
         HostLayout {
             zone: self.zone(host).map(str::to_owned),
             up: report.is_some(),
             leaving: !self.departures.stays(host),
             machine_types: machines.cloned().collect(),
             health: report.map(|report| report.facts.health).unwrap_or_default(),
+            refuses_new_replicas: report.is_some_and(|report| report.facts.is_leaving),
             ..HostLayout::default()
         }
+    }
+
+    /// The report of a host that is ready, and does not refuse new replicas.
+    pub(super) fn accepting(&self, host: HostId) -> Option<&Report> {
+        self.ready(host).filter(|report| !report.facts.is_leaving)
     }
 
     /// The layout has `hosts`, and those of all members.

@@ -21,6 +21,7 @@ pub(crate) struct Listing {
 pub(super) struct Expected {
     pub(super) state: GroupState,
     pub(super) hosts: Vec<HostId>,
+    pub(super) parent: Option<GroupId>,
     pub(super) is_managed: bool,
     /// It is being created or deleted.
     pub(super) is_changing: bool,
@@ -33,6 +34,7 @@ impl Expected {
     fn of(record: GroupRecord) -> Self {
         Self {
             state: record.state,
+            parent: record.parent,
             is_managed: record.factory.is_some(),
             is_changing: record.state != GroupState::Live,
             age: (record.epoch, record.change_id),

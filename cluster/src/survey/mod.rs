@@ -142,8 +142,7 @@ impl Survey {
         }
         survey.catalog = survey.catalog.or(node.catalog_record().map(|record| record.group));
         survey.departures.add_recorded(&survey.listing.hosts);
-        let refusing = Vec::from_iter(survey.answers().filter(|(_, report)| report.facts.is_leaving).map(|(id, _)| id));
-        survey.departures.add_leaving(refusing.into_iter().chain(scope.leaving.iter().copied()));
+        survey.departures.add_leaving(scope.leaving.iter().copied());
         survey.zones = survey.staying_zones();
         survey.inquire(node, scope.timeout / 4).await;
         Ok(survey)

@@ -41,7 +41,10 @@ impl Judged<'_> {
             3..5 => 3,
             _ => 5,
         };
-        let up = survey.reports.keys().copied().filter(|host| survey.ready(*host).is_some());
+        let is_voter = |host| self.voter_hosts().any(|own| own == host);
+        let counts =
+            |host: &HostId| if is_voter(*host) { survey.ready(*host) } else { survey.accepting(*host) }.is_some();
+        let up = survey.reports.keys().copied().filter(counts);
         let up: BTreeSet<_> = up.filter(|host| survey.departures.stays(*host)).collect();
         let (voters, mut staying) = (self.voter_hosts().count(), up.clone());
         staying.extend(self.voter_hosts().filter(|host| survey.departures.stays(*host)));
@@ -58,6 +61,7 @@ impl Judged<'_> {
         let is_lost = Some(self.group) == survey.catalog || self.has_lost_zone(survey, &counts);
         let is_free = |host: HostId| self.voter_hosts().all(|own| own != host);
         let could_take = |host: HostId| match survey.ready(host) {
+            Some(report) if report.facts.is_leaving => false,
             Some(report) => self.is_catalog() || report.setup.machines.iter().any(|name| name == machine),
             None => is_lost,
         };
@@ -82,16 +86,18 @@ impl Judged<'_> {
         near.flat_map(|(host, _)| members.removed.iter().map(|replica| (*host, *replica))).collect()
     }
 
-    /// Whether the group has had a member that may have been in another zone. Nothing records its former zones, but a
-    /// former member leaves a tombstone. Without a catalog there is no policy to regain them.
+    /// Whether the group's data may have been in another zone. Nothing records its former zones, but a former member
+    /// leaves a tombstone, and a child is as spread as its parent. Without a catalog there is no policy to regain them.
     fn has_lost_zone(&self, survey: &Survey, counts: &Counts<'_>) -> bool {
-        let is_near = |host| survey.zones.get(host).is_some_and(|zone| counts.contains_key(zone));
+        let is_near = |host: &HostId| survey.zones.get(host).is_some_and(|zone| counts.contains_key(zone));
         let was_near = |replica: &ReplicaId| {
             survey.tombstones.contains(&(self.group, *replica))
                 || self.sightings.iter().any(|left| left.row.replica == *replica && is_near(&left.host))
         };
-        survey.listing.policy.is_some()
-            && self.membership().is_some_and(|members| !members.removed.iter().all(was_near))
+        let is_parent_near = |parent| survey.listing.expected(parent).is_some_and(|p| p.hosts.iter().all(is_near));
+        let parent = survey.listing.expected(self.group).and_then(|own| own.parent);
+        let has_left_zone = self.membership().is_some_and(|members| !members.removed.iter().all(was_near));
+        survey.listing.policy.is_some() && (has_left_zone || !parent.is_none_or(is_parent_near))
     }
 
     /// `None` if no two voters share a zone, or if a voter's host is leaving or its zone is unknown.

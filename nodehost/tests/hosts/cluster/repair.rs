@@ -208,6 +208,40 @@ fn the_catalog_keeps_a_voter_that_it_cannot_replace() {
 }
 
 #[test]
+fn a_host_that_refuses_new_replicas_keeps_its_voter_of_the_catalog_and_gets_none() {
+    let mut hosts = start(3, plain);
+    let refusing = hosts.add_host();
+    [3, refusing].into_iter().for_each(|id| hosts[id].refuse_new_replicas(true));
+    hosts.add_host();
+    hosts.connected();
+    // Time for the controller to act.
+    std::thread::sleep(Duration::from_secs(4));
+    assert_eq!(voters(&hosts, catalog(&hosts)), Some(vec![1, 2, 3]));
+    hosts[refusing].refuse_new_replicas(false);
+    await_on(&hosts, &[catalog(&hosts)], &[1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn a_child_that_split_off_while_a_zone_was_away_regains_it_with_its_parent() {
+    let (parent, child) = (GroupId(8), GroupId(9));
+    let mut hosts = start(4, |s| {
+        in_zones("abca")(s);
+        s.factory::<Counters>("counters");
+    });
+    hosts.create(parent, "counters", &[1, 2, 3]).unwrap();
+    repair_after(&hosts, Some(1));
+    hosts.abort(3);
+    await_on(&hosts, &[parent], &[1, 2, 4]);
+    until("the split", || {
+        let split = || hosts.group::<Counters>(1, parent).split(child, "counters", &[50], TIMEOUT).ok()?.wait().ok();
+        split().map(drop).or(hosts[1].has_replica(child).then_some(()))
+    });
+    await_on(&hosts, &[child], &[1, 2, 4]);
+    hosts.open(3);
+    wait_for("the child's spread", || voters(&hosts, child).is_some_and(|on| on.contains(&2) && on.contains(&3)));
+}
+
+#[test]
 fn hosts_that_were_replaced_but_not_retired_hide_nothing_from_a_backup() {
     let (mut hosts, proceed) = (start(5, plain), |_| ControlFlow::Continue(()));
     repair_after(&hosts, Some(1));
