@@ -57,7 +57,6 @@ impl Node {
         node.placement.attach(&node);
         crate::controller::serve(&node);
         crate::rebalance::serve(&node);
-        crate::restart::serve(&node);
         let serving = Arc::clone(&node);
         host.shared.calls.serve(Service::Cluster, move |request| {
             let handler = request.payload().first().and_then(|id| serving.methods.lock().get(id).cloned());
@@ -67,7 +66,6 @@ impl Node {
             }
         });
         crate::handle::verify::serve(&node);
-        crate::ownership::serve(&node);
         crate::survey::serve(&node);
         crate::locate::serve(&node);
         crate::recovery::serve(&node);

@@ -2,20 +2,17 @@
 //!
 //! Hosts answer at different moments, and replicas lag, so a split can look like a gap or an overlap.
 //!
-//! Invariant: a fault is reported only if every host has answered twice, both answers have it, and no replica that lags or
-//! is stopped can explain it.
+//! Invariant: a fault is reported only if two surveys have it, and neither a silent host nor a replica that lags or is
+//! stopped can explain it.
 
 mod faults;
-mod report;
 
 pub use faults::{OwnershipFault, ownership_faults};
-pub(crate) use report::serve;
 
-use crate::rpc::FanOut;
+use crate::survey::{Consult, Copies, Detail, Range, Scope, Sighting, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::RangeDescriptor;
-use report::{Row, State};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +27,7 @@ pub(crate) const FAULTS_MAX: usize = 100;
 pub struct RangeMap {
     /// The groups that report a descriptor, by key space and key.
     pub ranges: Vec<RangeView>,
-    /// The first 100 spans without exactly one owner. None is reported while a host does not answer.
+    /// The first 100 spans without exactly one owner. None is reported while hosts that do not answer may hide a group.
     pub faults: Vec<OwnershipFault>,
     /// The hosts that did not answer. Ranges that only they have are not listed.
     pub unreachable: Vec<HostId>,
@@ -52,94 +49,97 @@ pub struct RangeView {
     pub size: Option<u64>,
 }
 
-/// One round of answers.
-#[derive(Default)]
-struct Census {
-    /// The replicas in each group's latest epoch.
-    groups: BTreeMap<GroupId, Vec<(HostId, State)>>,
-    unreachable: Vec<HostId>,
-    /// A factory of ranges has a group whose descriptor no replica knows.
-    has_unknown: bool,
-}
+/// The replicas that have a descriptor, in each group's latest epoch.
+struct Ranges<'a>(BTreeMap<GroupId, Vec<Owner<'a>>>);
+
+type Owner<'a> = (Sighting<'a>, &'a Range);
 
 impl Cluster {
     /// Lists the groups whose state machines report a [`RangeDescriptor`], and checks that each key has exactly one owner.
-    /// It needs no quorum and wakes no group. `timeout` is how long each host may take for a reply.
+    /// It needs no quorum, and wakes no group except the catalog's. `timeout` is how long each host may take for a reply.
     pub fn ranges(&self, timeout: Duration) -> PendingCluster<RangeMap> {
         let node = Arc::clone(&self.node);
-        self.node.run(async move { Ok::<_, ClusterError>(map(&node, timeout).await) })
+        self.node.run(async move {
+            let survey = survey(&node, timeout).await?;
+            let mut ranges = Vec::from_iter(Ranges::of(&survey).0.iter().map(|(group, owners)| view(*group, owners)));
+            ranges.sort_by(|one, other| {
+                (&one.descriptor.space, &one.descriptor.start).cmp(&(&other.descriptor.space, &other.descriptor.start))
+            });
+            let faults = faults(&node, &survey, timeout).await?;
+            Ok(RangeMap { ranges, faults, unreachable: survey.coverage().unanswered })
+        })
     }
 }
 
-async fn map(node: &Node, timeout: Duration) -> RangeMap {
-    let mut census = Census::take(node, timeout).await;
-    let mut faults = census.faults();
+/// The faults in a survey of ranges that another one confirms.
+pub(crate) async fn faults(
+    node: &Arc<Node>,
+    first: &Survey,
+    timeout: Duration,
+) -> Result<Vec<OwnershipFault>, ClusterError> {
+    let mut faults = faults_in(first);
     if !faults.is_empty() {
-        census = Census::take(node, timeout).await;
-        let again = census.faults();
+        let again = faults_in(&survey(node, timeout).await?);
         faults.retain(|fault| again.contains(fault));
     }
-    let mut ranges = Vec::from_iter(census.groups.iter().map(|(group, replicas)| view(*group, replicas)));
-    ranges.sort_by(|one, other| {
-        (&one.descriptor.space, &one.descriptor.start).cmp(&(&other.descriptor.space, &other.descriptor.start))
-    });
-    RangeMap { ranges, faults, unreachable: census.unreachable }
+    Ok(faults)
 }
 
-impl Census {
-    async fn take(node: &Node, timeout: Duration) -> Self {
-        let (mut census, mut factories, mut unloaded) = (Self::default(), BTreeSet::new(), Vec::new());
-        for (host, rows) in FanOut::new(node.hosts(), |host| report::fetch(node.rpc(), host, timeout)).all().await {
-            census.unreachable.extend(rows.is_none().then_some(host));
-            for Row { group, factory, state } in rows.into_iter().flatten() {
-                let Some(state) = state else {
-                    unloaded.push((group, factory));
-                    continue;
-                };
-                factories.insert(factory);
-                census.groups.entry(group).or_default().push((host, state));
-            }
-        }
-        for replicas in census.groups.values_mut() {
-            let latest = replicas.iter().map(|(_, state)| state.epoch).max();
-            replicas.retain(|(_, state)| Some(state.epoch) == latest);
-        }
-        let is_unknown = |(group, factory): &_| factories.contains(factory) && !census.groups.contains_key(group);
-        census.has_unknown = unloaded.iter().any(is_unknown);
-        census
-    }
+async fn survey(node: &Arc<Node>, timeout: Duration) -> Result<Survey, ClusterError> {
+    Survey::take(node, &Scope { detail: Detail::Ranges, ..Scope::new(timeout, Consult::IfSilent(timeout)) }).await
+}
 
-    fn faults(&self) -> Vec<OwnershipFault> {
-        if !self.unreachable.is_empty() {
-            return Vec::new();
+fn faults_in(survey: &Survey) -> Vec<OwnershipFault> {
+    let ranges = Ranges::of(survey);
+    let mut faults = ownership_faults(ranges.0.iter().map(|(group, owners)| (*group, &newest(owners).descriptor)));
+    if faults.is_empty() || !survey.has_all_groups(Copies::Quorum) {
+        return Vec::new();
+    }
+    let factories = BTreeSet::from_iter(ranges.0.values().flatten().filter_map(|(own, _)| own.shape.machine.as_ref()));
+    let has_unknown = survey.sightings().any(|Sighting { row, shape, .. }| {
+        let may_be_range = shape.machine.as_ref().is_some_and(|machine| factories.contains(machine));
+        may_be_range && !row.is_loaded && !ranges.0.contains_key(&row.group)
+    });
+    faults.retain(|fault| match fault.owners[..] {
+        [one, other] => ranges.is_current(one, other) && ranges.is_current(other, one),
+        _ => !has_unknown,
+    });
+    faults.truncate(FAULTS_MAX);
+    faults
+}
+
+impl<'a> Ranges<'a> {
+    fn of(survey: &'a Survey) -> Self {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (sighting, range) in survey.sightings().filter_map(|own| Some((own, own.row.range.as_deref()?))) {
+            groups.entry(sighting.row.group).or_default().push((sighting, range));
         }
-        let ranges = self.groups.iter().map(|(group, replicas)| (*group, &newest(replicas).descriptor));
-        let is_certain = |fault: &OwnershipFault| match fault.owners[..] {
-            [one, other] => self.is_current(one, other) && self.is_current(other, one),
-            _ => !self.has_unknown,
-        };
-        ownership_faults(ranges).into_iter().filter(is_certain).take(FAULTS_MAX).collect()
+        for owners in groups.values_mut() {
+            let latest = owners.iter().map(|(own, _)| own.row.epoch()).max();
+            owners.retain(|(own, _)| Some(own.row.epoch()) == latest);
+        }
+        Self(groups)
     }
 
     /// Whether the leader of `group` has applied every split that may have led to `other`.
     fn is_current(&self, group: GroupId, other: GroupId) -> bool {
-        let split = newest(&self.groups[&other]).split;
-        leader(&self.groups[&group]).is_some_and(|(_, state)| state.applied >= state.last.min(split))
+        let split = newest(&self.0[&other]).split;
+        leader(&self.0[&group]).is_some_and(|(own, range)| own.row.applied >= range.last.min(split))
     }
 }
 
-fn newest(replicas: &[(HostId, State)]) -> &State {
-    &replicas.iter().max_by_key(|(_, state)| state.descriptor.generation).expect("a listed group has a replica").1
+fn newest<'a>(owners: &[Owner<'a>]) -> &'a Range {
+    owners.iter().max_by_key(|(_, range)| range.descriptor.generation).expect("a listed group has a replica").1
 }
 
-fn leader(replicas: &[(HostId, State)]) -> Option<&(HostId, State)> {
-    replicas.iter().filter(|(_, state)| state.leads_in.is_some()).max_by_key(|(_, state)| state.leads_in)
+fn leader<'a>(owners: &[Owner<'a>]) -> Option<Owner<'a>> {
+    owners.iter().copied().filter(|(_, range)| range.leads_in.is_some()).max_by_key(|(_, range)| range.leads_in)
 }
 
-fn view(group: GroupId, replicas: &[(HostId, State)]) -> RangeView {
-    let descriptor = newest(replicas).descriptor.clone();
-    let current = replicas.iter().filter(|(_, state)| state.descriptor.generation == descriptor.generation);
-    let size = current.filter_map(|(_, state)| state.size).max();
-    let (leader, hosts) = (leader(replicas).map(|(host, _)| *host), replicas.iter().map(|(host, _)| *host).collect());
+fn view(group: GroupId, owners: &[Owner<'_>]) -> RangeView {
+    let descriptor = newest(owners).descriptor.clone();
+    let current = owners.iter().filter(|(_, range)| range.descriptor.generation == descriptor.generation);
+    let size = current.filter_map(|(_, range)| range.size).max();
+    let (leader, hosts) = (leader(owners).map(|(own, _)| own.host), owners.iter().map(|(own, _)| own.host).collect());
     RangeView { group, descriptor, leader, hosts, size }
 }

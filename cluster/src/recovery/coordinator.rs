@@ -3,13 +3,13 @@
 use super::RecoverOptions;
 use super::plan::{Listing, Planner, Step};
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
-use super::service::{
-    Accept, Ban, Check, Discard, Execute, Inspect, Inspected, List, ListDeferred, ListUnled, PAGE_GROUPS, Peek,
-};
+use super::service::{Accept, Ban, Check, Discard, Execute, Inspect, Inspected, PAGE_GROUPS, Peek};
 use crate::catalog::{GroupRecord, GroupState};
 use crate::rpc::{FanOut, Method};
+use crate::survey::{Consult, Detail, Scope, Survey};
 use crate::{ClusterError, Node};
 use longboat_engine::EpochOrder;
+use longboat_engine::calls::CallError;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat;
@@ -20,6 +20,8 @@ type Result<T> = std::result::Result<T, ClusterError>;
 
 /// How long a survivor may take for the first request, which includes its wait for the lost hosts.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a survivor that is busy or starting is asked again for its groups.
+const LIST_GRACE: Duration = Duration::from_secs(3);
 /// How long the catalog may take to list the groups. The report does without it after that.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most rounds of orders. A later round replaces a replica whose state was lost, or recovers a late child.
@@ -129,10 +131,14 @@ impl Coordinator {
         match rpc.call(host, request, rpc.until(self.deadline).min(limit)).await {
             Ok(Err(ClusterError::Closed)) if host != rpc.id() => Err(ClusterError::Unreachable(host)),
             Ok(reply) => reply,
-            Err(_) if rpc.now() >= self.deadline => {
-                Err(ClusterError::Timeout(format!("waiting for host {host}; repeat the recovery to continue it")))
-            }
-            Err(error) => Err(ClusterError::of_call(host, error)),
+            Err(error) => Err(self.failure(host, error)),
+        }
+    }
+
+    fn failure(&self, host: HostId, error: CallError) -> ClusterError {
+        match self.node.rpc().now() >= self.deadline {
+            true => ClusterError::Timeout(format!("waiting for host {host}; repeat the recovery to continue it")),
+            false => ClusterError::of_call(host, error),
         }
     }
 
@@ -153,33 +159,13 @@ impl Coordinator {
     }
 
     async fn list(&self) -> Result<Listing> {
-        let list = |host| async move {
-            let mut all = Vec::new();
-            loop {
-                let after = all.last().map(|last: &super::service::Listed| last.group);
-                let page = self.ask(host, &List { after }).await?;
-                let is_last = page.len() < PAGE_GROUPS;
-                all.extend(page);
-                if is_last {
-                    return Ok::<_, ClusterError>(all);
-                }
-            }
-        };
+        let (timeout, hosts) = (self.node.rpc().until(self.deadline), Some(self.survivors.clone()));
+        let grace = LIST_GRACE.min(timeout);
+        let scope = Scope { grace, detail: Detail::Survivors, hosts, ..Scope::new(timeout, Consult::Never) };
         let mut listing = Listing::default();
-        for (host, all) in FanOut::new(self.survivors.clone(), list).all().await {
-            all?.into_iter().for_each(|listed| listing.add(host, listed));
-        }
-        for (host, deferred) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &ListDeferred)).all().await {
-            match deferred {
-                Err(ClusterError::OlderBuild(_)) => {}
-                deferred => listing.add_deferred(host, deferred?),
-            }
-        }
-        for (host, unled) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &ListUnled)).all().await {
-            match unled {
-                Err(ClusterError::OlderBuild(_)) => {}
-                unled => listing.add_unled(host, unled?),
-            }
+        for (host, report) in Survey::take(&self.node, &scope).await?.reports {
+            let traces = report.map_err(|error| self.failure(host, error))?.traces;
+            traces.into_iter().for_each(|(group, trace)| listing.add(host, group, trace));
         }
         Ok(listing)
     }

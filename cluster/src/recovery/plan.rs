@@ -1,8 +1,9 @@
 //! Turns the survivors' replies into the next step for each group. Makes no calls.
 
 use super::decide::Survivors;
-use super::service::{Inspected, Listed};
+use super::service::Inspected;
 use crate::catalog::{FACTORY, GroupRecord};
+use crate::survey::Trace;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EPOCH_MAX, EpochOrder, HostedReplica, HostedState, ReplicaLog};
 use longboat_raft::quorum::is_blocked;
@@ -34,7 +35,7 @@ impl Step {
 /// The groups of all survivors.
 #[derive(Default)]
 pub(super) struct Listing {
-    groups: BTreeMap<GroupId, Vec<(HostId, Listed)>>,
+    groups: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
     /// The children of each parent that have a replica, with the indexes of their splits.
     splits: BTreeMap<GroupId, BTreeMap<GroupId, Index>>,
     /// The children of each parent that no survivor has, each with a descendant that one has.
@@ -43,28 +44,20 @@ pub(super) struct Listing {
     untraced: BTreeMap<GroupId, GroupId>,
     /// The parent of each group, as far as the survivors or the catalog know it.
     parents: BTreeMap<GroupId, GroupId>,
-    /// The replicas that have no state until another group on their host gives up its keys.
-    deferred: BTreeSet<(GroupId, HostId)>,
-    /// The replicas that have had no leader since some host started, and so may have missed a later epoch.
-    unled: BTreeSet<(GroupId, HostId)>,
     /// The catalog's records, if it has answered.
     records: Option<BTreeMap<GroupId, GroupRecord>>,
 }
 
 impl Listing {
-    pub(super) fn add(&mut self, host: HostId, listed: Listed) {
-        if let Some((parent, index)) = listed.parent {
-            self.splits.entry(parent).or_default().insert(listed.group, index);
+    pub(super) fn add(&mut self, host: HostId, group: GroupId, trace: Trace) {
+        if let Some((parent, index)) = trace.parent() {
+            self.splits.entry(parent).or_default().insert(group, index);
         }
-        self.groups.entry(listed.group).or_default().push((host, listed));
+        self.groups.entry(group).or_default().insert(host, trace);
     }
 
-    pub(super) fn add_deferred(&mut self, host: HostId, groups: BTreeSet<GroupId>) {
-        self.deferred.extend(groups.into_iter().map(|group| (group, host)));
-    }
-
-    pub(super) fn add_unled(&mut self, host: HostId, groups: BTreeSet<GroupId>) {
-        self.unled.extend(groups.into_iter().map(|group| (group, host)));
+    fn trace(&self, group: GroupId, host: HostId) -> Option<&Trace> {
+        self.groups.get(&group)?.get(&host)
     }
 
     /// Takes in the catalog's records. For each group whose parent no survivor has, finds the nearest ancestor that one has.
@@ -72,9 +65,10 @@ impl Listing {
         self.records = records;
         let records = || self.records.iter().flatten();
         let recorded = records().filter_map(|(group, record)| Some((*group, record.parent?)));
-        let listed = self.groups.values().flatten().flat_map(|(_, listed)| {
-            let children = listed.children.iter().map(|child| (*child, listed.group));
-            children.chain(listed.parent.map(|(parent, _)| (listed.group, parent)))
+        let traces = self.groups.iter().flat_map(|(group, all)| all.values().map(move |trace| (*group, trace)));
+        let listed = traces.flat_map(|(group, trace)| {
+            let children = trace.children().map(move |child| (child, group));
+            children.chain(trace.parent().map(|(parent, _)| (group, parent)))
         });
         self.parents = recorded.chain(listed).collect();
         // A record without hosts is only that of a deletion, which names no parent.
@@ -137,11 +131,7 @@ impl Listing {
 
     /// Whether the lineage of the group's replica on `host` names the child.
     fn names_child(&self, group: GroupId, host: HostId, child: GroupId) -> bool {
-        self.groups
-            .get(&group)
-            .into_iter()
-            .flatten()
-            .any(|(at, listed)| *at == host && listed.children.contains(&child))
+        self.trace(group, host).is_some_and(|trace| trace.has_child(child))
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
@@ -165,7 +155,7 @@ impl Listing {
 
     /// The latest order of each group, if a replica is to carry it out.
     pub(super) fn orders(&self) -> impl Iterator<Item = &EpochOrder> {
-        let latest = self.groups.values().map(|all| all.iter().filter_map(|(_, listed)| listed.order.as_ref()));
+        let latest = self.groups.values().map(|all| all.values().filter_map(|listed| listed.order.as_ref()));
         latest.filter_map(|orders| orders.max_by_key(|order| precedence(order))).filter(|order| order.has_replica())
     }
 
@@ -183,7 +173,7 @@ impl Listing {
                 && self.recorded_life(group).is_none_or(|recorded| recorded.epoch() <= newest.epoch)
                 && !is_blocked(&newest.membership, |id| is_lost(id) || newest.fenced.contains(&id))
         };
-        let children = self.groups.values().flatten().flat_map(|(_, listed)| listed.children.iter().copied());
+        let children = self.groups.values().flatten().flat_map(|(_, listed)| listed.children());
         self.groups().chain(children).filter(|group| !serves(*group)).collect()
     }
 
@@ -276,7 +266,7 @@ impl Planner<'_> {
             open.and_then(|order| logs.iter().find(|log| (log.host, log.replica) == (order.host, order.replica)));
         let recorded = self.listing.recorded_life(group);
         let is_latest = recorded.map(GroupIdentity::epoch) <= latest;
-        let is_deferred = |log: &ReplicaLog| self.listing.deferred.contains(&(group, log.host));
+        let is_deferred = |log: &ReplicaLog| self.listing.trace(group, log.host).is_some_and(|own| own.is_deferred);
         match open {
             // Also if it is deferred: it could still begin that epoch, and acknowledge writes.
             Some(order) if chosen.is_some_and(|log| log.is_intact) => return Step::Finish(order.clone()),
@@ -301,7 +291,7 @@ impl Planner<'_> {
         let was_whole = order.as_ref().is_none_or(|order| open.is_some() || order.is_whole || !self.is_own(order));
         // Without the catalog, only a replica that has followed the group knows that the lost hosts had no later epoch.
         let is_confirmed = self.listing.records().is_some()
-            || survivors.latest().any(|log| !self.listing.unled.contains(&(group, log.host)));
+            || survivors.latest().any(|log| self.listing.trace(group, log.host).is_none_or(|own| !own.is_unled));
         let is_whole = choice.is_whole && was_whole && is_current;
         let children = choice.log.splits.iter().filter(|child| !self.listing.has_state(**child));
         let may_lack_a_split = !is_whole || children.clone().next().is_some();
@@ -353,7 +343,7 @@ impl Planner<'_> {
             Some(order) => (order.epoch, order.is_whole || order.children.contains_key(&child)),
             None => (recreated(owner)?, false),
         };
-        let has_split = has_split || listed(owner).any(|listed| listed.children.contains(&child));
+        let has_split = has_split || listed(owner).any(|listed| listed.has_child(child));
         (!has_split).then(|| EpochOrder::absorbed(gone, listing.next_epoch(gone), GroupIdentity::new(owner, epoch)))
     }
 

@@ -7,8 +7,8 @@ use crate::placement::PlacementError;
 use crate::rpc::{Context, FanOut, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
-use longboat_engine::{AdminRequest, EpochOrder, HostedReplica, LogRequest, ReplicaLog, StartError, Starter};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId, StoreId, Time};
+use longboat_engine::{AdminRequest, EpochOrder, LogRequest, ReplicaLog, StartError, Starter};
+use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, StoreId, Time};
 use longboat_transport::LinkFault;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -44,14 +44,11 @@ methods! {
     100: Ping -> () = ping;
     101: Check -> Checked = check;
     102: Ban -> () = ban;
-    103: List -> Vec<Listed> = list;
     104: Inspect -> Vec<Inspected> = inspect;
     105: Accept -> Vec<EpochOrder> = accept;
     106: Execute -> Vec<(GroupId, String)> = execute;
     107: Discard -> () = discard;
     108: Peek -> GroupPage = peek;
-    109: ListDeferred -> BTreeSet<GroupId> = list_deferred;
-    110: ListUnled -> BTreeSet<GroupId> = list_unled;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -76,31 +73,6 @@ pub(super) struct Checked {
 pub(super) struct Ban {
     pub(super) stores: Vec<(HostId, StoreId)>,
 }
-
-/// Lists the next groups that have a replica or an order. An empty reply ends the list.
-#[derive(Serialize, Deserialize)]
-pub(super) struct List {
-    pub(super) after: Option<GroupId>,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) struct Listed {
-    pub(super) group: GroupId,
-    pub(super) replica: Option<HostedReplica>,
-    pub(super) order: Option<EpochOrder>,
-    /// The group that it split off, with the index of the split.
-    pub(super) parent: Option<(GroupId, Index)>,
-    pub(super) children: Vec<GroupId>,
-}
-
-/// Lists the groups whose replicas wait for another group's keys. Builds before 0.1.3 lack it.
-#[derive(Serialize, Deserialize)]
-pub(super) struct ListDeferred;
-
-/// Lists the groups whose replicas may have missed a later epoch, for lack of a leader. Builds before 0.1.3
-/// lack it.
-#[derive(Serialize, Deserialize)]
-pub(super) struct ListUnled;
 
 /// Describes the logs of groups. With an epoch, first stops the replica if it is in an earlier one.
 #[derive(Serialize, Deserialize)]
@@ -202,45 +174,6 @@ async fn ban(node: Arc<Node>, Ban { stores }: Ban, _: Context) -> Result<()> {
     // One may have connected since the check.
     node.host().banned_hosts().into_iter().for_each(|host| notify(Arc::clone(&node), host));
     Ok(())
-}
-
-async fn list(node: Arc<Node>, List { after }: List, _: Context) -> Result<Vec<Listed>> {
-    let (host, this) = (Arc::clone(node.host()), Arc::clone(&node));
-    let page = move |starter: &Starter| {
-        let replicas = host.registry.groups().into_iter().filter(|group| !this.refusals.contains(&host, *group));
-        let all = replicas.chain(host.stores.recoveries.groups());
-        let groups: BTreeSet<GroupId> = all.filter(|group| Some(*group) > after).collect();
-        let describe = |group| {
-            let replica = host.hosted_replica(group).filter(|_| !this.refusals.contains(&host, group));
-            let lineage = replica.as_ref().map(|_| starter.known_lineage(group)).unwrap_or_default();
-            Listed {
-                group,
-                replica,
-                order: host.stores.recoveries.order(group),
-                parent: lineage.parent().map(|split| (split.parent, split.index)),
-                children: lineage.children().iter().map(|split| split.child).collect(),
-            }
-        };
-        Ok(groups.into_iter().take(PAGE_GROUPS).map(describe).collect())
-    };
-    on_pool(&node, page).await
-}
-
-async fn list_deferred(node: Arc<Node>, _: ListDeferred, _: Context) -> Result<BTreeSet<GroupId>> {
-    Ok(node.host().deferred_groups())
-}
-
-async fn list_unled(node: Arc<Node>, _: ListUnled, _: Context) -> Result<BTreeSet<GroupId>> {
-    let host = Arc::clone(node.host());
-    on_pool(&node, move |_| {
-        Ok(host
-            .registry
-            .groups()
-            .into_iter()
-            .filter(|g| !host.has_followed(*g) && !host.factories.is_catalog(*g))
-            .collect())
-    })
-    .await
 }
 
 async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) -> Result<Vec<Inspected>> {

@@ -4,9 +4,10 @@
 
 use super::{PAUSE_MIN, counterparts};
 use crate::Node;
-use crate::placement::PlacementError;
 use crate::rpc::FanOut;
-use longboat_raft::{GroupId, HostId, Time};
+use crate::survey::Sighting;
+use longboat_engine::calls::CallError;
+use longboat_raft::{GroupId, HostId, Member, Time};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,19 +58,23 @@ impl MissingReplicas {
 async fn search_at(node: &Arc<Node>, peer: HostId, began: Time) {
     let (rpc, placement) = (node.rpc(), node.placement());
     let age = || Duration::from_nanos(rpc.now().nanos_since(began));
+    let place = Member { host: rpc.id(), store: node.host().incarnations.store() };
+    let is_missing = |other: &Sighting<'_>| {
+        other.runs()
+            && other.invites(place).is_some_and(|own| placement.lacks(other.row.group, own, &other.shape.machine))
+    };
     loop {
         let may_be_absent = (rpc.is_unreachable(peer) || age() >= CONNECT_GRACE) && has_rejoined(node);
         match counterparts(node, peer).await {
-            Ok(mut named) => {
-                named
-                    .retain(|other| other.invites.is_some_and(|own| placement.lacks(other.group, own, &other.machine)));
-                if named.is_empty() {
+            Ok(report) => {
+                let missing = Vec::from_iter(report.sightings(peer).filter(is_missing).map(|other| other.row.group));
+                if missing.is_empty() {
                     break;
                 }
-                named.iter().for_each(|other| Arc::clone(placement).follow_up(peer, other.group));
-                node.missing.peers.lock().insert(peer, named.iter().map(|other| other.group).collect());
+                missing.iter().for_each(|group| Arc::clone(placement).follow_up(peer, *group));
+                node.missing.peers.lock().insert(peer, missing);
             }
-            Err(PlacementError::OlderBuild(_)) => break,
+            Err(CallError::OlderBuild) => break,
             Err(_) if may_be_absent => break,
             Err(_) => {}
         }

@@ -3,10 +3,11 @@
 //! A follower does not know the progress of the other followers, so their hosts are asked. A voter counts once it has
 //! applied what the local replica knew to be committed when the check began.
 
-use super::{Counterpart, PAUSE_MIN, counterparts};
-use crate::placement::PlacementError;
+use super::{PAUSE_MIN, counterparts};
 use crate::rpc::FanOut;
+use crate::survey::Sighting;
 use crate::{Node, PendingCluster};
+use longboat_engine::calls::CallError;
 use longboat_engine::{GroupShared, HealthCause, HostHealth, HostShared};
 use longboat_raft::{GroupId, History, HostId, Index, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,13 +64,13 @@ async fn poll_voters(node: &Node, ballots: &mut BTreeMap<GroupId, Ballot>) -> bo
         && let Some((host, reply)) = replies.next().await
     {
         match reply {
-            Ok(others) => {
-                for other in others {
-                    has_advanced |= ballots.get_mut(&other.group).is_some_and(|ballot| ballot.record(host, &other));
+            Ok(report) => {
+                for other in report.sightings(host).filter(Sighting::runs) {
+                    has_advanced |= ballots.get_mut(&other.row.group).is_some_and(|ballot| ballot.record(other));
                 }
             }
             // Release 0.1.0 cannot tell.
-            Err(PlacementError::OlderBuild(_)) => ballots.values_mut().for_each(|ballot| ballot.count(host)),
+            Err(CallError::OlderBuild) => ballots.values_mut().for_each(|ballot| ballot.count(host)),
             Err(_) => {}
         }
         ballots.retain(|_, ballot| !ballot.has_quorum());
@@ -91,9 +92,9 @@ impl Ballot {
         membership.is_voter(own.replica).then_some(Self { membership, history, commit, behind, current: Vec::new() })
     }
 
-    /// Records the progress of a replica on `host`. Returns whether it is a voter that has advanced.
-    fn record(&mut self, host: HostId, other: &Counterpart) -> bool {
-        let history = History(other.history);
+    /// Records the progress of a replica. Returns whether it is a voter that has advanced.
+    fn record(&mut self, Sighting { host, row: other, .. }: Sighting<'_>) -> bool {
+        let history = other.history();
         let is_same_group = history.epoch() == self.history.epoch() && !history.conflicts_with(self.history);
         let voter = self.behind.iter_mut().find(|(id, on, _)| (*id, *on) == (other.replica, host));
         let Some((_, _, applied)) = voter.filter(|_| is_same_group) else { return false };

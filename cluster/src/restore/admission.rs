@@ -9,9 +9,10 @@
 
 use super::census::Census;
 use super::ownership::Family;
-use super::service::{Revive, loaded};
+use super::service::Revive;
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn, unchecked};
 use crate::catalog::{Catalog, Command, GroupRecord};
+use crate::survey::loaded;
 use crate::{ClusterError, Node};
 use longboat_engine::{AdminRequest, HostShared, HostedReplica, PeerFile};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Relation, Time};

@@ -1,20 +1,21 @@
 //! What the hosts and the catalog have of each group: its lives, its splits and the epochs that it has used.
 
 use super::REQUEST_TIMEOUT;
-use super::service::{Describe, Offer, Trace};
-use crate::catalog::{Catalog, Contents, GroupRecord, HostState};
-use crate::rpc::FanOut;
+use crate::catalog::{Catalog, Contents, GroupRecord};
+use crate::survey::{Consult, Departures, Detail, Report, Scope, Selection, Survey, Trace};
 use crate::{ClusterError, Node};
+use longboat_engine::calls::CallError;
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_engine::{HostedReplica, HostedState};
+use longboat_engine::{EpochOrder, HostedReplica, HostedState};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Relation};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 #[derive(Default)]
 pub(super) struct Census {
     pub(super) catalog: Option<Contents>,
     /// The hosts that have answered.
-    pub(super) offers: BTreeMap<HostId, Offer>,
+    pub(super) offers: BTreeMap<HostId, Report>,
     /// The hosts that have not, and those whose build lacks the request.
     pub(super) unreachable: BTreeSet<HostId>,
     pub(super) older: BTreeSet<HostId>,
@@ -31,40 +32,40 @@ pub(super) struct Holder<'a> {
 
 impl Census {
     /// Asks the catalog, and every host that is neither retired nor lost.
-    pub(super) async fn take(node: &Node, catalog: Option<&Catalog>) -> Result<Self, ClusterError> {
+    pub(super) async fn take(node: &Arc<Node>, catalog: Option<&Catalog>) -> Result<Self, ClusterError> {
         let contents = match catalog {
             Some(catalog) => Some(catalog.contents(REQUEST_TIMEOUT).await?),
             None => None,
         };
-        let mut hosts = node.hosts();
-        let retired = BTreeSet::from_iter(node.rpc().directory().iter().filter(|h| h.retired).map(|entry| entry.host));
-        for (&host, record) in contents.iter().flat_map(|contents| &contents.summary.hosts) {
-            if record.state == HostState::Retired && host != node.rpc().id() {
-                hosts.remove(&host);
-            } else if !retired.contains(&host) && !node.host().is_banned(host) {
-                hosts.insert(host);
-            }
+        let (mut hosts, mut departures) = (node.hosts(), Departures::known_to(node.rpc()));
+        if let Some(contents) = &contents {
+            hosts.extend(contents.summary.hosts.keys());
+            departures.add_recorded(&contents.summary.hosts);
         }
+        hosts.retain(|host| *host == node.rpc().id() || !departures.has_left(*host));
         Ok(Self { catalog: contents, ..Self::of_hosts(node, hosts, None).await? })
     }
 
     /// Asks these hosts, about all groups or `only` some.
     pub(super) async fn of_hosts(
-        node: &Node,
+        node: &Arc<Node>,
         hosts: BTreeSet<HostId>,
         only: Option<&BTreeSet<GroupId>>,
     ) -> Result<Self, ClusterError> {
+        let only = only.cloned().map_or(Selection::All, Selection::Groups);
+        let scope =
+            Scope { only, detail: Detail::Lives, hosts: Some(hosts), ..Scope::new(REQUEST_TIMEOUT, Consult::Never) };
         let mut census = Self::default();
-        for (host, answer) in FanOut::new(hosts, |host| describe(node, host, only)).all().await {
-            match answer {
-                Ok((offer, traces)) => {
-                    census.offers.insert(host, offer);
-                    for (group, trace) in traces {
+        for (host, report) in Survey::take(node, &scope).await?.reports {
+            match report {
+                Ok(mut report) => {
+                    for (group, trace) in report.traces.drain(..) {
                         census.traces.entry(group).or_default().insert(host, trace);
                     }
+                    census.offers.insert(host, report);
                 }
-                Err(error) if host == node.rpc().id() => return Err(error),
-                Err(ClusterError::OlderBuild(_)) => drop(census.older.insert(host)),
+                Err(error) if host == node.rpc().id() => return Err(ClusterError::of_call(host, error)),
+                Err(CallError::OlderBuild | CallError::NoService) => drop(census.older.insert(host)),
                 Err(_) => drop(census.unreachable.insert(host)),
             }
         }
@@ -84,7 +85,7 @@ impl Census {
 
     /// Whether a host that has answered knows of a catalog.
     pub(super) fn has_catalog(&self) -> bool {
-        self.offers.values().any(|offer| offer.has_catalog)
+        self.offers.values().any(|offer| offer.setup.has_catalog)
     }
 
     /// The groups that a host or the catalog knows.
@@ -100,11 +101,13 @@ impl Census {
         self.traces.get(&group).into_iter().flatten().map(|(host, trace)| (*host, trace))
     }
 
+    fn replicas(&self, group: GroupId) -> impl Iterator<Item = Holder<'_>> {
+        self.traces(group).filter_map(|(host, trace)| Some(Holder { host, replica: trace.replica.as_ref()?, trace }))
+    }
+
     /// The group's replicas with state, in its latest epoch that has any.
     pub(super) fn holders(&self, group: GroupId) -> Vec<Holder<'_>> {
-        let all = self
-            .traces(group)
-            .filter_map(|(host, trace)| Some(Holder { host, replica: trace.replica.as_ref()?, trace }));
+        let all = self.replicas(group);
         let mut holders = Vec::from_iter(all.filter(|holder| has_state(holder.replica) && self.counts(*holder)));
         let latest = holders.iter().map(|holder| holder.replica.epoch).max();
         holders.retain(|holder| Some(holder.replica.epoch) == latest);
@@ -121,9 +124,7 @@ impl Census {
 
     /// The replicas of the group's other lives, if the hosts that have answered leave such a life a quorum.
     pub(super) fn rivals(&self, life: GroupIdentity) -> Vec<Holder<'_>> {
-        let all = self
-            .traces(life.group)
-            .filter_map(|(host, trace)| Some(Holder { host, replica: trace.replica.as_ref()?, trace }));
+        let all = self.replicas(life.group);
         let is_of = |holder: &Holder<'_>, life| holder.replica.identity().relation_to(life) == Relation::Same;
         let others = Vec::from_iter(all.filter(|holder| !is_of(holder, life) && self.counts(*holder)));
         let may_serve = |rival: &Holder<'_>| {
@@ -175,7 +176,8 @@ impl Census {
     pub(super) fn last_epoch(&self, group: GroupId) -> GroupEpoch {
         let used = self.traces(group).flat_map(|(_, trace)| {
             let deleted = trace.deleted.as_ref().map(|(history, _)| History(*history).epoch());
-            trace.replica.iter().map(|replica| replica.epoch).chain(deleted).chain([trace.ordered])
+            let ordered = trace.order.as_ref().map(EpochOrder::used_epoch);
+            trace.replica.iter().map(|replica| replica.epoch).chain(deleted).chain(ordered)
         });
         used.chain(self.record(group).map(|record| record.epoch)).fold(FIRST_EPOCH, GroupEpoch::max)
     }
@@ -183,21 +185,4 @@ impl Census {
 
 fn has_state(replica: &HostedReplica) -> bool {
     replica.state != HostedState::Quarantined && !replica.is_blank() && !replica.membership.is_witness(replica.replica)
-}
-
-async fn describe(
-    node: &Node,
-    host: HostId,
-    only: Option<&BTreeSet<GroupId>>,
-) -> Result<(Offer, Vec<(GroupId, Trace)>), ClusterError> {
-    let mut traces: Vec<(GroupId, Trace)> = Vec::new();
-    loop {
-        let request = Describe { after: traces.last().map(|(group, _)| *group), only: only.cloned() };
-        let page = node.rpc().ask(host, &request, REQUEST_TIMEOUT).await;
-        let page = page.map_err(|error| ClusterError::of_call(host, error))??;
-        traces.extend(page.traces);
-        if page.is_last {
-            return Ok((page.offer, traces));
-        }
-    }
 }

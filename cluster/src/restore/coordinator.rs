@@ -3,7 +3,7 @@
 use super::census::Census;
 use super::grow::grow;
 use super::plan::{Header, Planned, Planner};
-use super::service::{Clear, Links, Revive};
+use super::service::{Clear, Revive};
 use super::{
     OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
     REQUEST_TIMEOUT, RETRY_PAUSE, RestoredGroup, turn,
@@ -11,6 +11,7 @@ use super::{
 use crate::backup::{BackupDir, BackupGroup, BackupManifest, check_cluster};
 use crate::catalog::{Catalog, CatalogLock, Command};
 use crate::rpc::{FanOut, Method};
+use crate::survey::Links;
 use crate::{ClusterError, Node};
 use longboat_engine::Starter;
 use longboat_engine::host::recovery::StagedReplica;

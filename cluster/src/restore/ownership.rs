@@ -8,9 +8,9 @@
 
 use super::OnlineRestoreError;
 use super::census::{Census, Holder};
-use super::service::Links;
 use super::spans::Spans;
 use crate::backup::BackupManifest;
+use crate::survey::Links;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Index};
 use std::collections::{BTreeMap, BTreeSet};

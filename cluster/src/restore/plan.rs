@@ -2,10 +2,10 @@
 
 use super::census::Census;
 use super::ownership::Family;
-use super::service::Links;
 use super::{OnlineRestoreError, RestoreOutcome, RestoredGroup};
 use crate::backup::{BackupError, BackupGroup, BackupManifest, ClusterGroup};
 use crate::catalog::{Contents, GroupRecord, GroupState, HostState};
+use crate::survey::Links;
 use longboat_engine::{EPOCH_MAX, HostedReplica, HostedState};
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Membership, ReplicaId, stable_hash,
@@ -174,7 +174,7 @@ impl Planner<'_> {
     ) -> Result<Vec<HostId>> {
         let group = export.group;
         let missing = |host| OnlineRestoreError::MissingFactory { group, factory: factory.to_owned(), host };
-        let has_factory = |host: &HostId| self.census.offers[host].factories.iter().any(|name| name == factory);
+        let has_factory = |host: &HostId| self.census.offers[host].setup.machines.iter().any(|name| name == factory);
         let mut chosen = match (imported, self.refusal(self.own, group)) {
             (Some(HostedReplica { membership, .. }), _) => {
                 let voters = membership.voters.iter().chain(membership.promotions.keys());
@@ -203,7 +203,7 @@ impl Planner<'_> {
     /// Why a host takes no replica of the group.
     fn refusal(&self, host: HostId, group: GroupId) -> Option<&'static str> {
         let is_leaving = self.catalog().summary.hosts.get(&host).is_some_and(|host| host.state != HostState::Active);
-        if is_leaving || self.census.offers[&host].refuses_new_replicas {
+        if is_leaving || self.census.offers[&host].facts.is_leaving {
             return Some("it refuses new replicas");
         }
         let is_occupied = self.replicas(group).any(|(at, replica)| at == host && !is_removable(replica));

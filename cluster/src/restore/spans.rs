@@ -4,9 +4,9 @@
 
 use super::OnlineRestoreError;
 use super::census::Census;
-use super::service::Links;
+use crate::ownership::ownership_faults;
+use crate::survey::Links;
 use longboat_raft::GroupId;
-use longboat_rsm::RangeDescriptor;
 use std::collections::BTreeMap;
 
 /// How the spans of the existing and the restored groups meet.
@@ -21,27 +21,21 @@ pub(super) struct Spans {
 impl Spans {
     pub(super) fn new(census: &Census, restored: &BTreeMap<GroupId, Links>) -> Self {
         let mut spans = Self::default();
-        let mut all = Vec::from_iter(restored.iter().filter_map(|(group, links)| Some((links.keys.as_ref()?, *group))));
+        let mut all = Vec::from_iter(restored.iter().filter_map(|(group, links)| Some((*group, links.keys.as_ref()?))));
         if all.is_empty() {
             return spans;
         }
         for group in census.groups().into_iter().filter(|group| !restored.contains_key(group)) {
             let holders = census.holders(group);
             let keys = holders.iter().filter_map(|holder| holder.trace.links.as_ref()?.keys.as_ref());
-            all.extend(keys.max_by_key(|keys| keys.generation).map(|keys| (keys, group)));
+            all.extend(keys.max_by_key(|keys| keys.generation).map(|keys| (group, keys)));
             if census.exists(group) && !census.current_holders(group).iter().any(|holder| holder.trace.is_loaded) {
                 spans.unknown.extend(census.factory(group).map(|factory| (factory.to_owned(), group)));
             }
         }
-        all.retain(|(keys, _)| ends_after(keys, &keys.start));
-        all.sort_by_key(|(keys, _)| (&keys.space, &keys.start));
-        // The span that reaches furthest meets every later one that any earlier one meets.
-        let mut furthest: Option<(&RangeDescriptor, GroupId)> = None;
-        for (keys, group) in all {
-            let met = furthest.filter(|(earlier, _)| earlier.space == keys.space && ends_after(earlier, &keys.start));
-            spans.overlaps.extend(met.into_iter().flat_map(|(_, other)| [(group, other), (other, group)]));
-            if met.is_none_or(|(earlier, _)| earlier.end.as_ref().is_some_and(|end| ends_after(keys, end))) {
-                furthest = Some((keys, group));
+        for fault in ownership_faults(all) {
+            if let [one, other] = fault.owners[..] {
+                spans.overlaps.extend([(one, other), (other, one)]);
             }
         }
         spans
@@ -55,8 +49,4 @@ impl Spans {
         let unknown = factory.and_then(|factory| self.unknown.get(factory));
         unknown.map_or(Ok(()), |&relative| Err(OnlineRestoreError::RelativeUnavailable { group, relative }))
     }
-}
-
-fn ends_after(keys: &RangeDescriptor, key: &[u8]) -> bool {
-    keys.end.as_deref().is_none_or(|end| end > key)
 }

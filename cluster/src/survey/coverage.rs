@@ -64,6 +64,11 @@ impl Survey {
         self.hiding_among(&self.silent(), copies)
     }
 
+    /// Whether it would be complete even if the hosts that have no address were merely silent.
+    pub(crate) fn has_all_groups(&self, copies: Copies) -> bool {
+        self.hiding_among(&self.silent().into_iter().chain(self.coverage().unanswered).collect(), copies).is_empty()
+    }
+
     /// Whether it would be complete even if the members' hosts that have left, or have no address, were merely silent.
     pub(crate) fn is_conclusive(&self, copies: Copies) -> bool {
         let unheard = self.member_hosts().into_iter().filter(|host| self.ready(*host).is_none());

@@ -1,9 +1,9 @@
 //! The ways in which a group differs from the policy. Health prints them, and the controller works them off.
 
-use super::Fault;
+use super::{Fault, Survey};
 use longboat_engine::Problem;
 use longboat_raft::HostId;
-use std::fmt;
+use longboat_transport::LinkFault;
 
 /// It names no group, so that groups with the same differences are reported together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,7 +66,12 @@ impl Difference {
         }
     }
 
-    /// What to do while the group has a quorum.
+    /// Why its host does not answer, if that responds.
+    pub(crate) fn link_fault(self, survey: &Survey) -> Option<&LinkFault> {
+        if let Self::Unanswered(host) = self { survey.link_faults.get(&host) } else { None }
+    }
+
+    /// What to do while the group has a quorum, and there is no link fault.
     pub(crate) fn remedy(self) -> String {
         match self {
             Self::Unanswered(host) => {
@@ -108,31 +113,34 @@ impl Difference {
             Self::Electing => Problem::NoLeader.remedy().to_owned(),
         }
     }
-}
 
-impl fmt::Display for Difference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    pub(crate) fn cause(self, survey: &Survey) -> String {
         match self {
-            Self::Unanswered(host) => write!(f, "host {host} does not answer"),
-            Self::DeclaredLost(host) => write!(f, "host {host} was declared lost"),
-            Self::Retired(host) => write!(f, "host {host} is retired"),
-            Self::Lost(host) => write!(f, "host {host} has lost its data directory"),
-            Self::Absent(host) => write!(f, "host {host} does not have its replica"),
-            Self::Stopped(host) => write!(f, "the replica on host {host} is stopped"),
-            Self::Reported(host, problem) => write!(f, "host {host} reports: {}", problem.description()),
-            Self::Failed(host, Fault::Start) => write!(f, "host {host} could not restart its replica"),
-            Self::Failed(host, Fault::Machine) => Self::Reported(*host, Problem::MachineFailed).fmt(f),
-            Self::Failed(host, Fault::Corrupt | Fault::Violation) => Self::Reported(*host, Problem::Quarantined).fmt(f),
-            Self::Resize { has, needs } => write!(f, "{has} voters exist, and {needs} are wanted"),
-            Self::Crowded { is_fatal: true, .. } => {
-                f.write_str("one zone has so many voters that its failure would stop the group")
+            Self::Unanswered(host) => match self.link_fault(survey) {
+                Some(fault) => format!("host {host} {fault}"),
+                None => format!("host {host} does not answer"),
+            },
+            Self::DeclaredLost(host) => format!("host {host} was declared lost"),
+            Self::Retired(host) => format!("host {host} is retired"),
+            Self::Lost(host) => format!("host {host} has lost its data directory"),
+            Self::Absent(host) => format!("host {host} does not have its replica"),
+            Self::Stopped(host) => format!("the replica on host {host} is stopped"),
+            Self::Reported(host, problem) => format!("host {host} reports: {}", problem.description()),
+            Self::Failed(host, Fault::Start) => format!("host {host} could not restart its replica"),
+            Self::Failed(host, Fault::Machine) => Self::Reported(host, Problem::MachineFailed).cause(survey),
+            Self::Failed(host, Fault::Corrupt | Fault::Violation) => {
+                Self::Reported(host, Problem::Quarantined).cause(survey)
             }
-            Self::Crowded { .. } => f.write_str("the voters could be spread over more zones"),
-            Self::CatchingUp => f.write_str("a voter is catching up from a snapshot"),
-            Self::FewVoters { has, needs } => write!(f, "only {has} of {needs} voters exist"),
-            Self::Twin(host) => write!(f, "host {host} has a different group with the same ID"),
-            Self::Outsider(host) | Self::Stray(host) => write!(f, "host {host} keeps a replica that is not a member"),
-            Self::Electing => f.write_str("no election has succeeded yet"),
+            Self::Resize { has, needs } => format!("{has} voters exist, and {needs} are wanted"),
+            Self::Crowded { is_fatal: true, .. } => {
+                "one zone has so many voters that its failure would stop the group".to_owned()
+            }
+            Self::Crowded { .. } => "the voters could be spread over more zones".to_owned(),
+            Self::CatchingUp => "a voter is catching up from a snapshot".to_owned(),
+            Self::FewVoters { has, needs } => format!("only {has} of {needs} voters exist"),
+            Self::Twin(host) => format!("host {host} has a different group with the same ID"),
+            Self::Outsider(host) | Self::Stray(host) => format!("host {host} keeps a replica that is not a member"),
+            Self::Electing => "no election has succeeded yet".to_owned(),
         }
     }
 }

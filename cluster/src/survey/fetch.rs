@@ -11,7 +11,7 @@ use std::time::Duration;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Asks until the host is ready, or the scope's grace is over.
-pub(super) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Result<Report, CallError> {
+pub(crate) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Result<Report, CallError> {
     if scope.down.contains(&host) {
         return Err(CallError::Unreachable);
     }
@@ -32,8 +32,12 @@ pub(super) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Resul
 
 /// Each page has the whole timeout.
 async fn pages(node: &Node, host: HostId, scope: &Scope) -> Result<Report, CallError> {
-    let (examination, only) = (scope.examination, scope.only_catalog);
-    let page = |after| node.rpc().ask(host, &Describe { after, examination, only }, scope.timeout);
+    let page = async |after| {
+        let request =
+            Describe { after, examination: scope.examination, only: scope.only.clone(), detail: scope.detail };
+        let stopped = if host == node.rpc().id() { CallError::Closed } else { CallError::Unreachable };
+        node.rpc().ask(host, &request, scope.timeout).await?.ok_or(stopped)
+    };
     let mut report = page(None).await?;
     while let Some(after) = report.next {
         report.extend(page(Some(after)).await?);

@@ -6,7 +6,7 @@ use super::listing::Expected;
 use super::report::{Report, Row, Shape};
 use super::{Difference, Survey};
 use longboat_engine::{Problem, ReplicaRole, STORE_NOT_KNOWN, named_enum};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, Term};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Member, Membership, ReplicaId, ReplicaKind, StoreId, Term};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -106,6 +106,16 @@ pub(crate) struct Sighting<'a> {
 impl Sighting<'_> {
     pub(crate) fn leads(&self) -> bool {
         self.row.role == ReplicaRole::Leader
+    }
+
+    pub(crate) fn runs(&self) -> bool {
+        self.row.role != ReplicaRole::Stopped
+    }
+
+    /// The newest member on the host of `place`, if it was placed on that store.
+    pub(crate) fn invites(&self, place: Member) -> Option<ReplicaId> {
+        let (id, member) = self.shape.members.hosts.iter().rfind(|(_, member)| member.host == place.host)?;
+        (*member == place).then_some(*id)
     }
 
     /// Whether it knows no members, because it is still joining or is corrupt.
@@ -304,14 +314,14 @@ impl<'a> Judged<'a> {
         }
     }
 
-    pub(crate) fn into_view(self, is_catalog: bool) -> GroupView {
+    pub(crate) fn into_view(self, survey: &Survey, is_catalog: bool) -> GroupView {
         let causes = self.differences.iter().filter(|difference| !difference.is_warning());
         GroupView {
             group: self.group,
             is_catalog,
             epoch: self.epoch(),
             condition: self.condition,
-            causes: causes.map(Difference::to_string).collect(),
+            causes: causes.map(|difference| difference.cause(survey)).collect(),
             leader: self.leader.map(|leader| leader.host),
             term: self.leader.map(|leader| leader.row.term),
             lag: self.leader.map(|leader| leader.row.lag),

@@ -1,9 +1,9 @@
 //! The survey of a cluster: the reports of its hosts, joined with the catalog and with the hosts that have left.
 //!
-//! Health, the controller, rebalancing and backups all read it. It needs neither a catalog nor any quorum. It is not from
-//! one instant, so an election or a change of members can appear in it.
+//! Health, the controller, rebalancing, backups, restores, recoveries and restarts all read it. It needs neither a catalog
+//! nor any quorum. It is not from one instant, so an election or a change of members can appear in it.
 //!
-//! - `report` is what a host says, `fetch` asks for it, and `released` translates to and from older releases.
+//! - `report` and `trace` are what a host says, `fetch` asks for it, and `released` translates to and from older releases.
 //! - `listing` is what the catalog says. `departures` knows which hosts have left, and `marks` and `service` store that.
 //! - `group` and `wanted` list a group's [differences](Difference) from the policy. They make no calls.
 //! - `coverage` says what the silent hosts may hide, and `layout` derives the planner's input.
@@ -23,23 +23,27 @@ mod marks;
 mod released;
 mod report;
 pub(crate) mod service;
+mod trace;
 mod wanted;
 
 pub(crate) use coverage::Copies;
 pub use coverage::{CatalogAccess, Coverage};
 pub(crate) use departures::Departures;
 pub(crate) use difference::Difference;
+pub(crate) use fetch::report_of;
 pub use group::{Condition, GroupView, MemberCondition, MemberView};
 pub(crate) use group::{Judged, Sighting};
 pub(crate) use layout::Arrangement;
 pub(crate) use marks::Marks;
-pub(crate) use report::{Fault, Report, fault_here};
+pub(crate) use report::{Detail, Fault, Range, Report, Selection, fault_here};
+pub(crate) use trace::{Links, Trace, loaded};
 
 use crate::rpc::{FanOut, HostEntry};
 use crate::{ClusterError, Node};
 use listing::Listing;
 use longboat_engine::calls::CallError;
 use longboat_raft::{GroupId, HostId, ReplicaId};
+use longboat_transport::LinkFault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::Poll;
@@ -62,8 +66,10 @@ pub(crate) struct Scope {
     /// How long a host's step workers may take to examine its replicas. Without this, no problems and faults are reported.
     pub(crate) examination: Option<Duration>,
     pub(crate) catalog: Consult,
-    /// The catalog's group, if nothing else is of interest.
-    pub(crate) only_catalog: Option<GroupId>,
+    pub(crate) only: Selection,
+    pub(crate) detail: Detail,
+    /// The hosts to ask, in place of all that are known.
+    pub(crate) hosts: Option<BTreeSet<HostId>>,
     /// The hosts that the caller has just failed to reach. They are not asked.
     pub(crate) down: BTreeSet<HostId>,
     /// Further hosts that count as leaving.
@@ -81,8 +87,8 @@ pub(crate) enum Consult {
 
 impl Scope {
     pub(crate) fn new(timeout: Duration, catalog: Consult) -> Self {
-        let (down, leaving) = Default::default();
-        Self { timeout, grace: Duration::ZERO, examination: None, catalog, only_catalog: None, down, leaving }
+        let (grace, examination, only, detail, hosts, down, leaving) = Default::default();
+        Self { timeout, grace, examination, catalog, only, detail, hosts, down, leaving }
     }
 }
 
@@ -95,6 +101,8 @@ pub(crate) struct Survey {
     pub(crate) departures: Departures,
     pub(crate) reports: BTreeMap<HostId, Result<Report, CallError>>,
     pub(crate) listing: Listing,
+    /// The hosts that respond, but have no working connection to this one. Their replicas are intact, and may be serving.
+    pub(crate) link_faults: BTreeMap<HostId, LinkFault>,
     /// The hosts that were asked in vain, because they have no address.
     unaddressed: BTreeSet<HostId>,
     /// The zone of each host that stays, if it is known. Empty unless there are two zones.
@@ -121,11 +129,12 @@ impl Survey {
         let mut listing = if let Consult::Always(timeout) = scope.catalog { Some(read(timeout)) } else { None };
         let mut survey = Self {
             local: node.rpc().id(),
-            catalog: scope.only_catalog,
+            catalog: if let Selection::Catalog(group) = scope.only { Some(group) } else { None },
             directory: node.rpc().directory(),
             departures: Departures::known_to(node.rpc()),
             reports: BTreeMap::new(),
             listing: Listing::empty(CatalogAccess::Absent),
+            link_faults: BTreeMap::new(),
             unaddressed: BTreeSet::new(),
             zones: BTreeMap::new(),
             smallest_group: None,
@@ -143,6 +152,8 @@ impl Survey {
         survey.catalog = survey.catalog.or(node.catalog_record().map(|record| record.group));
         survey.departures.add_recorded(&survey.listing.hosts);
         survey.departures.add_leaving(scope.leaving.iter().copied());
+        let unanswered = survey.coverage().unanswered.into_iter();
+        survey.link_faults = unanswered.filter_map(|host| Some((host, node.host().link_fault(host)?))).collect();
         survey.zones = survey.staying_zones();
         survey.inquire(node, scope.timeout / 4).await;
         Ok(survey)
@@ -150,12 +161,12 @@ impl Survey {
 
     /// Asks the known hosts, and then those that only their reports name.
     async fn ask_hosts(&mut self, node: &Node, scope: &Scope) -> Result<(), ClusterError> {
-        let mut hosts = node.hosts();
+        let mut hosts = scope.hosts.clone().unwrap_or_else(|| node.hosts());
         while !hosts.is_empty() {
-            self.reports.extend(FanOut::new(hosts, |host| fetch::report_of(node, host, scope)).all().await);
+            self.reports.extend(FanOut::new(hosts, |host| report_of(node, host, scope)).all().await);
             let named = self.member_hosts().into_iter();
             hosts = named.filter(|host| !self.reports.contains_key(host) && node.host().knows(*host)).collect();
-            hosts.retain(|host| !self.departures.has_left(*host));
+            hosts.retain(|host| scope.hosts.is_none() && !self.departures.has_left(*host));
         }
         let is_unaddressed = |host: &HostId| self.report(*host).is_none() && !node.host().knows(*host);
         self.unaddressed =
@@ -225,6 +236,11 @@ impl Survey {
 
     pub(crate) fn answers(&self) -> impl Iterator<Item = (HostId, &Report)> {
         self.reports.iter().filter_map(|(host, report)| Some((*host, report.as_ref().ok()?)))
+    }
+
+    /// The replicas of all hosts.
+    pub(crate) fn sightings(&self) -> impl Iterator<Item = Sighting<'_>> {
+        self.answers().flat_map(|(host, report)| report.sightings(host))
     }
 
     /// Every host that discovery, the catalog or a replica names.

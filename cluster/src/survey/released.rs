@@ -1,23 +1,23 @@
 //! Reports to and from older releases.
 //!
 //! Release 0.1.1 lists its replicas through the placement service, without the catalog's. Release 0.1.2 also examines
-//! them, in a reply that lacks their factories, fences and former members.
+//! them, in a reply that lacks their factories, fences and former members. Its recoveries and restarts have their own calls.
 
-use super::Scope;
-use super::report::{self, Facts, Fault, Report, Row, Shape};
+use super::report::{self, Describe, Facts, Fault, Report, Row, Shape};
+use super::{Detail, Links, Scope, Selection, Sighting, Trace, trace};
 use crate::catalog::FACTORY;
 use crate::placement::PlacementError;
 use crate::upkeep::StrayReason;
-use crate::{Node, rpc};
+use crate::{ClusterError, Node, rpc};
 use longboat_engine::calls::CallError;
-use longboat_engine::{Problem, ReplicaRole, STORE_NOT_KNOWN};
+use longboat_engine::{EpochOrder, HostedReplica, Problem, ReplicaRole, STORE_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, Member, Membership, ReplicaId, StoreId, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Release 0.1.2's form of [`report::Describe`].
+/// Release 0.1.2's form of [`Describe`].
 #[derive(Serialize, Deserialize)]
 struct Examine {
     after: Option<GroupId>,
@@ -65,9 +65,77 @@ struct Examined {
     problem: Option<Problem>,
 }
 
+/// Its form of [`Detail::Survivors`]. A page that is not full is the last.
+#[derive(Serialize, Deserialize)]
+struct ListSurvivors {
+    after: Option<GroupId>,
+}
+
+impl rpc::Method for ListSurvivors {
+    const ID: u8 = 103;
+    type Reply = Result<Vec<Survivor>, ClusterError>;
+}
+
+#[derive(Serialize, Deserialize)]
+struct Survivor {
+    group: GroupId,
+    replica: Option<HostedReplica>,
+    order: Option<EpochOrder>,
+    parent: Option<(GroupId, Index)>,
+    children: Vec<GroupId>,
+}
+
+/// Its form of [`Selection::Naming`], for the caller's host and `store`.
+#[derive(Serialize, Deserialize)]
+struct ListCounterparts {
+    store: StoreId,
+    after: Option<GroupId>,
+}
+
+impl rpc::Method for ListCounterparts {
+    const ID: u8 = 120;
+    /// The page, and the group after which the next starts. `None` while the host is starting its replicas.
+    type Reply = Option<(Vec<Counterpart>, Option<GroupId>)>;
+}
+
+#[derive(Serialize, Deserialize)]
+struct Counterpart {
+    group: GroupId,
+    history: u64,
+    replica: ReplicaId,
+    applied: Index,
+    machine: Option<String>,
+    invites: Option<ReplicaId>,
+}
+
+/// The most counterparts in a reply.
+const PAGE_COUNTERPARTS: usize = 16_384;
+
 pub(super) fn serve(node: &Arc<Node>) {
+    node.serve(|node, ListSurvivors { after }, _| async move {
+        let request = Describe { after, detail: Detail::Survivors, ..Describe::default() };
+        let survivor = |(group, trace): (GroupId, Trace)| {
+            let (parent, children) = (trace.parent(), trace.children().collect());
+            Survivor { group, replica: trace.replica, order: trace.order, parent, children }
+        };
+        let report = trace::describe(node, request).await.ok_or(ClusterError::Closed)?;
+        Ok(report.traces.into_iter().map(survivor).collect())
+    });
+    node.serve(|node, ListCounterparts { store, after }, call| async move {
+        let request = Describe { after, only: Selection::Naming(call.from), ..Describe::default() };
+        let report = report::describe(&node, request).await;
+        let counterpart = |sighting @ Sighting { row, shape, .. }: Sighting<'_>| {
+            let Row { group, history, replica, applied, .. } = *row;
+            let invites = sighting.invites(Member { host: call.from, store });
+            Counterpart { group, history, replica, applied, machine: shape.machine.clone(), invites }
+        };
+        let running = report.sightings(node.rpc().id()).filter(Sighting::runs);
+        let page = Vec::from_iter(running.take(PAGE_COUNTERPARTS).map(counterpart));
+        let next = page.get(PAGE_COUNTERPARTS - 1).map(|last| last.group).or(report.next);
+        report.setup.is_ready.then_some((page, next))
+    });
     node.serve(|node: Arc<Node>, Examine { after, budget }, _| async move {
-        let request = report::Describe { after, examination: Some(budget), only: None };
+        let request = Describe { after, examination: Some(budget), ..Describe::default() };
         let Report { facts, shapes, rows, strays, next, .. } = report::describe(&node, request).await;
         let examined = |row: Row| {
             let Row { group, replica, shape: layout, change_id, role, term, applied, lag, under_replicated, .. } = row;
@@ -81,13 +149,18 @@ pub(super) fn serve(node: &Arc<Node>) {
     });
 }
 
-/// The report of a host that does not know [`report::Describe`].
+/// The report of a host that does not know [`Describe`].
 pub(super) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Result<Report, CallError> {
     let (mut report, mut listed) = (Report::default(), BTreeMap::new());
-    if scope.only_catalog.is_some() {
-        examine(node, host, scope, &mut report, listed).await?;
-        report.setup.is_ready = !report.facts.has_failed;
-        return Ok(report);
+    match (scope.detail, &scope.only) {
+        (Detail::Lives, _) => return Err(CallError::NoService),
+        (Detail::Survivors, _) => return survivors(node, host, scope).await,
+        (_, Selection::Catalog(_)) => {
+            examine(node, host, scope, &mut report, &mut listed).await?;
+            report.setup.is_ready = !report.facts.has_failed;
+            return Ok(report);
+        }
+        _ => {}
     }
     match list(node, host, scope, &mut report, &mut listed).await {
         Ok(()) => report.setup.is_ready = true,
@@ -95,11 +168,34 @@ pub(super) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Resul
         Err(CallError::Busy) if scope.examination.is_some() => {}
         Err(error) => return Err(error),
     }
-    match scope.examination {
-        Some(_) => examine(node, host, scope, &mut report, listed).await?,
-        None => listed.into_values().for_each(|(row, shape)| _ = report.push(row, shape)),
+    // Only an examination has the catalog's replica, which a restart needs too.
+    if scope.examination.is_some() || matches!(scope.only, Selection::Naming(_)) {
+        match examine(node, host, scope, &mut report, &mut listed).await {
+            Err(CallError::NoService) if scope.examination.is_none() => {}
+            examined => return examined.map(|()| report),
+        }
     }
+    listed.into_values().for_each(|(row, shape)| _ = report.push(row, shape));
     Ok(report)
+}
+
+async fn survivors(node: &Node, host: HostId, scope: &Scope) -> Result<Report, CallError> {
+    let mut report = Report::default();
+    report.setup.is_ready = true;
+    loop {
+        let request = ListSurvivors { after: report.traces.last().map(|(group, _)| *group) };
+        let page = node.rpc().ask(host, &request, scope.timeout).await?.map_err(|_| CallError::Unreachable)?;
+        let is_last = page.len() < trace::PAGE_GROUPS;
+        for Survivor { group, replica, order, parent, children } in page {
+            // A recovery takes the index of a split from its child.
+            let children = children.into_iter().map(|child| (child, Index::ZERO)).collect();
+            let links = Some(Links { parent, children, keys: None });
+            report.traces.push((group, Trace { replica, order, links, ..Trace::default() }));
+        }
+        if is_last {
+            return Ok(report);
+        }
+    }
 }
 
 type Listed = BTreeMap<GroupId, (Row, Shape)>;
@@ -134,12 +230,12 @@ async fn examine(
     host: HostId,
     scope: &Scope,
     report: &mut Report,
-    mut listed: Listed,
+    listed: &mut Listed,
 ) -> Result<(), CallError> {
     let (mut after, budget) = (None, scope.examination.unwrap_or_default());
     loop {
         let page = node.rpc().ask(host, &Examine { after, budget }, scope.timeout).await?;
-        for examined in page.rows.iter().filter(|row| scope.only_catalog.is_none_or(|only| only == row.group)) {
+        for examined in page.rows.iter().filter(|row| scope.only.includes(row.group)) {
             let Examined { group, replica, epoch, layout, role, term, applied, lag, under_replicated, problem, .. } =
                 *examined;
             let (history, change_id, shape) = match listed.remove(&group) {
@@ -158,21 +254,8 @@ async fn examine(
                 Some(Problem::Quarantined) => Some(Fault::Violation),
                 _ => None,
             };
-            let row = Row {
-                group,
-                replica,
-                history,
-                shape: 0,
-                change_id,
-                role,
-                applied,
-                term,
-                lag,
-                under_replicated,
-                problem,
-                fault,
-            };
-            report.push(row, shape);
+            let row = Row::new(group, replica, role);
+            report.push(Row { history, change_id, applied, term, lag, under_replicated, problem, fault, ..row }, shape);
         }
         report.facts = page.facts;
         report.strays.extend(page.strays);

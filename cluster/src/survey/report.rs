@@ -2,37 +2,69 @@
 //!
 //! A replica takes about 30 bytes, because each distinct set of members is sent once per page.
 
-use super::{SLICE_GROUPS, yield_now};
+use super::{SLICE_GROUPS, Sighting, Trace, trace, yield_now};
 use crate::catalog::FACTORY;
 use crate::upkeep::StrayReason;
 use crate::{Node, rpc};
 use ahash::AHashMap;
-use longboat_engine::{GroupShared, GroupSummary, HostHealth, HostedReplica, HostedState, Problem, ReplicaRole};
+use longboat_engine::{
+    GroupShared, GroupSummary, HostHealth, HostShared, HostedReplica, HostedState, Problem, ReplicaRole,
+};
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, Membership, ReplicaId, StoreId, Term};
+use longboat_rsm::RangeDescriptor;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The most replicas on a page. It stays below the size limit of a call.
 const PAGE_REPLICAS: usize = 120_000;
-/// The most present and former members in the shapes of a page.
-const PAGE_MEMBERS: usize = 100_000;
+/// The size of the shapes and ranges at which a page ends.
+const PAGE_BYTES: usize = 2 << 20;
+/// What a present or former member counts, and a range besides its name and keys.
+const MEMBER_BYTES: usize = 20;
+const RANGE_BYTES: usize = 64;
 /// How long the step workers may take to examine the replicas for a local question.
 const LOCAL_EXAMINATION: Duration = Duration::from_secs(1);
 
 /// Asks a host for the page of its replicas that follows `after`.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Describe {
     pub(super) after: Option<GroupId>,
     /// How long the host may wait for its step workers, if it is to ask them.
     pub(super) examination: Option<Duration>,
-    pub(super) only: Option<GroupId>,
+    pub(super) only: Selection,
+    pub(super) detail: Detail,
 }
 
 impl rpc::Method for Describe {
     const ID: u8 = 43;
-    type Reply = Report;
+    /// `None` if it has stopped serving, and so cannot read the traces.
+    type Reply = Option<Report>;
+}
+
+/// The groups that a survey is about.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) enum Selection {
+    #[default]
+    All,
+    Catalog(GroupId),
+    Groups(BTreeSet<GroupId>),
+    /// At least those whose membership names this host.
+    Naming(HostId),
+}
+
+/// What a host tells of each group.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Detail {
+    #[default]
+    Rows,
+    /// Rows, each with its [`Range`].
+    Ranges,
+    /// The traces of replicas and recoveries, with the splits that are applied.
+    Survivors,
+    /// The traces of deletions too, with all splits in the log of a stopped replica. It omits the catalog.
+    Lives,
 }
 
 /// Asks a host which of these groups it has a replica of.
@@ -54,6 +86,8 @@ pub(crate) struct Report {
     pub(crate) rows: Vec<Row>,
     /// The replicas that the catalog has disowned. They have no rows.
     pub(crate) strays: Vec<(GroupId, StrayReason)>,
+    /// Sorted by group. A report has either these or rows.
+    pub(crate) traces: Vec<(GroupId, Trace)>,
     pub(super) next: Option<GroupId>,
     /// The position of each shape, while rows are added.
     #[serde(skip)]
@@ -79,6 +113,7 @@ pub(crate) struct Facts {
 pub(crate) struct Setup {
     /// It serves, and has restarted its replicas.
     pub(crate) is_ready: bool,
+    pub(crate) has_catalog: bool,
     pub(crate) zone: Option<String>,
     /// The names of its factories.
     pub(crate) machines: Vec<String>,
@@ -107,6 +142,9 @@ pub(crate) struct Row {
     pub(crate) change_id: Index,
     pub(crate) role: ReplicaRole,
     pub(crate) applied: Index,
+    /// It has state, so it is no range unless it has a `range`. Both need [`Detail::Ranges`].
+    pub(crate) is_loaded: bool,
+    pub(crate) range: Option<Box<Range>>,
     /// The remaining fields need an examination.
     pub(super) term: Term,
     pub(super) lag: u64,
@@ -114,6 +152,18 @@ pub(crate) struct Row {
     pub(super) under_replicated: bool,
     pub(super) problem: Option<Problem>,
     pub(super) fault: Option<Fault>,
+}
+
+/// The keys of a replica. They are at least as new as its applied index.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Range {
+    pub(crate) descriptor: RangeDescriptor,
+    /// Its term, if it leads.
+    pub(crate) leads_in: Option<Term>,
+    pub(crate) last: Index,
+    /// The index of the split that created the group, or zero.
+    pub(crate) split: Index,
+    pub(crate) size: Option<u64>,
 }
 
 /// Why a replica has stopped without being asked to, on a host that serves.
@@ -127,6 +177,32 @@ pub(crate) enum Fault {
     Corrupt,
     /// It found an invariant violation.
     Violation,
+}
+
+impl Describe {
+    /// Whether the group belongs on this page or a later one.
+    pub(super) fn selects(&self, group: GroupId) -> bool {
+        Some(group) > self.after && self.only.includes(group)
+    }
+
+    /// The groups that may have a replica to describe, in any order.
+    pub(super) fn groups(&self, host: &HostShared) -> Vec<GroupId> {
+        match &self.only {
+            Selection::Catalog(group) => vec![*group],
+            Selection::Groups(groups) => groups.iter().copied().collect(),
+            Selection::All | Selection::Naming(_) => host.registry.groups(),
+        }
+    }
+}
+
+impl Selection {
+    pub(super) fn includes(&self, group: GroupId) -> bool {
+        match self {
+            Self::Catalog(catalog) => *catalog == group,
+            Self::Groups(groups) => groups.contains(&group),
+            Self::All | Self::Naming(_) => true,
+        }
+    }
 }
 
 impl Shape {
@@ -154,22 +230,47 @@ impl Row {
             _ => ReplicaRole::Stopped,
         };
         let change_id = std::mem::take(&mut membership.change_id);
-        let (shape, term, lag, under_replicated, problem, fault) = Default::default();
-        let row = Self {
+        let row = Self { history, change_id, applied, ..Self::new(group, replica, role) };
+        (row, Shape { members: membership, machine, fenced })
+    }
+
+    /// A replica of which nothing else is known.
+    pub(super) fn new(group: GroupId, replica: ReplicaId, role: ReplicaRole) -> Self {
+        Self {
             group,
             replica,
-            history,
-            shape,
-            change_id,
+            history: 0,
+            shape: 0,
+            change_id: Index::ZERO,
             role,
-            applied,
-            term,
-            lag,
-            under_replicated,
-            problem,
-            fault,
+            applied: Index::ZERO,
+            is_loaded: false,
+            range: None,
+            term: Term::default(),
+            lag: 0,
+            under_replicated: false,
+            problem: None,
+            fault: None,
+        }
+    }
+
+    fn add_range(&mut self, node: &Node) {
+        // Until it has loaded its state, its storage may be that of an earlier epoch.
+        let has_state = |own: &Arc<GroupShared>| {
+            let is_recovered = !self.applied.is_zero() && self.applied >= own.published.snapshot();
+            is_recovered && own.epoch() == self.epoch() && !own.witness && !own.machine.is_lost()
         };
-        (row, Shape { members: membership, machine, fenced })
+        let Some(own) = node.host().group(self.group).filter(has_state) else { return };
+        self.is_loaded = true;
+        self.range = own.descriptor().map(|descriptor| {
+            Box::new(Range {
+                descriptor: Arc::unwrap_or_clone(descriptor),
+                leads_in: own.leader().filter(|(_, leader)| *leader == own.replica).map(|(term, _)| term),
+                last: own.published.last(),
+                split: own.lineage().parent().map_or(Index::ZERO, |link| link.index),
+                size: node.sizes.of(own.group),
+            })
+        });
     }
 
     fn examine(&mut self, node: &Node, summary: &GroupSummary, shape: &Shape) {
@@ -194,17 +295,45 @@ impl Row {
 }
 
 impl Report {
-    /// Adds the next replica. Returns the number of members that this has added to the shapes.
+    /// A report without groups.
+    pub(super) fn of_host(node: &Node) -> Self {
+        let (host, directory) = (node.host(), node.rpc().directory());
+        let facts = Facts {
+            store: host.incarnations.store(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            has_failed: host.lifecycle.has_failed(),
+            is_draining: host.leadership.is_draining(),
+            is_leaving: host.factories.refuses_new_replicas(),
+            health: host.own_health(),
+            disk_free_bytes: host.budgets.disk_free_bytes(),
+            unexamined: 0,
+        };
+        let setup = Setup {
+            is_ready: node.placement().is_resumed() && !facts.has_failed && !host.lifecycle.is_closing(),
+            has_catalog: node.catalog_record().is_some(),
+            zone: directory.iter().find(|entry| entry.host == node.rpc().id()).and_then(|own| own.zone.clone()),
+            machines: host.factories.names(),
+            claims: directory.into_iter().filter_map(|entry| Some((entry.host, entry.claimed_at?))).collect(),
+        };
+        Self { facts, setup, ..Self::default() }
+    }
+
+    /// Its replicas, as those of `host`.
+    pub(crate) fn sightings(&self, host: HostId) -> impl Iterator<Item = Sighting<'_>> {
+        self.rows.iter().filter_map(move |row| Some(Sighting { host, row, shape: self.shapes.get(row.shape)? }))
+    }
+
+    /// Adds the next replica. Returns the bytes that its range and a new shape count.
     pub(super) fn push(&mut self, row: Row, shape: Shape) -> usize {
-        let known = self.positions.get(&shape).copied();
-        self.rows.push(Row { shape: known.unwrap_or(self.shapes.len()), ..row });
-        if known.is_some() {
-            return 0;
-        }
-        let members = shape.members.hosts.len() + shape.members.removed.len();
-        self.positions.insert(shape.clone(), self.shapes.len());
-        self.shapes.push(shape);
-        members
+        let size = |keys: &RangeDescriptor| keys.space.len() + keys.start.len() + keys.end.as_ref().map_or(0, Vec::len);
+        let mut bytes = row.range.as_ref().map_or(0, |range| RANGE_BYTES + size(&range.descriptor));
+        let position = *self.positions.entry(shape).or_insert_with_key(|shape| {
+            bytes += MEMBER_BYTES * (shape.members.hosts.len() + shape.members.removed.len());
+            self.shapes.push(shape.clone());
+            self.shapes.len() - 1
+        });
+        self.rows.push(Row { shape: position, ..row });
+        bytes
     }
 
     /// Appends the next page.
@@ -213,12 +342,18 @@ impl Report {
         self.shapes.extend(page.shapes);
         self.rows.extend(page.rows.into_iter().map(|row| Row { shape: row.shape.saturating_add(first), ..row }));
         self.strays.extend(page.strays);
+        self.traces.extend(page.traces);
         self.next = page.next;
     }
 }
 
 pub(super) fn serve(node: &Arc<Node>) {
-    node.serve(|node: Arc<Node>, request: Describe, _| async move { describe(&node, request).await });
+    node.serve(|node: Arc<Node>, request: Describe, _| async move {
+        match request.detail {
+            Detail::Rows | Detail::Ranges => Some(describe(&node, request).await),
+            Detail::Survivors | Detail::Lives => trace::describe(node, request).await,
+        }
+    });
     node.serve(|node: Arc<Node>, Holds(mut groups): Holds, _| async move {
         groups.retain(|group| node.host().registry.membership(*group).is_some());
         groups
@@ -227,63 +362,47 @@ pub(super) fn serve(node: &Arc<Node>) {
 
 /// The fault of this host's replica of a group, if it is that replica.
 pub(crate) async fn fault_here(node: &Node, group: GroupId, epoch: GroupEpoch, replica: ReplicaId) -> Option<Fault> {
-    let report =
-        describe(node, Describe { after: None, examination: Some(LOCAL_EXAMINATION), only: Some(group) }).await;
+    let (examination, only) = (Some(LOCAL_EXAMINATION), Selection::Groups([group].into()));
+    let report = describe(node, Describe { examination, only, ..Describe::default() }).await;
     report.rows.first().filter(|row| (row.epoch(), row.replica) == (epoch, replica))?.fault
 }
 
-pub(super) async fn describe(node: &Node, Describe { after, examination, only }: Describe) -> Report {
-    let (host, mut report) = (node.host(), describe_host(node));
-    let mut groups: Vec<(GroupId, Option<GroupSummary>)> = match examination {
+pub(super) async fn describe(node: &Node, request: Describe) -> Report {
+    let (host, mut report) = (node.host(), Report::of_host(node));
+    let mut groups: Vec<(GroupId, Option<GroupSummary>)> = match request.examination {
         Some(budget) => {
             let (summaries, unexamined) = host.summarize(budget).await;
             report.facts.unexamined = unexamined as u64;
             summaries.into_iter().map(|summary| (summary.group, Some(summary))).collect()
         }
-        None => {
-            only.map_or_else(|| host.registry.groups(), |group| vec![group]).into_iter().map(|id| (id, None)).collect()
-        }
+        None => request.groups(host).into_iter().map(|group| (group, None)).collect(),
     };
-    groups.retain(|(group, _)| Some(*group) > after && only.is_none_or(|only| only == *group));
+    groups.retain(|(group, _)| request.selects(*group));
     groups.sort_by_key(|(group, _)| *group);
     groups.dedup_by_key(|(group, _)| *group);
     let strays: BTreeMap<_, _> = node.stray_replicas().into_iter().map(|stray| (stray.group, stray.reason)).collect();
-    let mut members = 0;
+    let is_wanted = |hosted: &HostedReplica| match request.only {
+        Selection::Naming(named) => hosted.membership.hosts.values().any(|member| member.host == named),
+        _ => true,
+    };
+    let mut bytes = 0;
     for (done, (group, summary)) in groups.iter().enumerate() {
-        if done >= PAGE_REPLICAS || members >= PAGE_MEMBERS {
+        if done >= PAGE_REPLICAS || bytes >= PAGE_BYTES {
             report.next = Some(groups[done - 1].0);
             break;
         }
         if let Some(reason) = strays.get(group) {
             report.strays.push((*group, *reason));
-        } else if let Some((mut row, shape)) = host.hosted_replica(*group).map(Row::of) {
+        } else if let Some((mut row, shape)) = host.hosted_replica(*group).filter(is_wanted).map(Row::of) {
+            if request.detail == Detail::Ranges {
+                row.add_range(node);
+            }
             summary.iter().for_each(|summary| row.examine(node, summary, &shape));
-            members += report.push(row, shape);
+            bytes += report.push(row, shape);
         }
         if (done + 1).is_multiple_of(SLICE_GROUPS) {
             yield_now().await;
         }
     }
     report
-}
-
-fn describe_host(node: &Node) -> Report {
-    let (host, directory) = (node.host(), node.rpc().directory());
-    let facts = Facts {
-        store: host.incarnations.store(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        has_failed: host.lifecycle.has_failed(),
-        is_draining: host.leadership.is_draining(),
-        is_leaving: host.factories.refuses_new_replicas(),
-        health: host.own_health(),
-        disk_free_bytes: host.budgets.disk_free_bytes(),
-        unexamined: 0,
-    };
-    let setup = Setup {
-        is_ready: node.placement().is_resumed() && !facts.has_failed && !host.lifecycle.is_closing(),
-        zone: directory.iter().find(|entry| entry.host == node.rpc().id()).and_then(|own| own.zone.clone()),
-        machines: host.factories.names(),
-        claims: directory.into_iter().filter_map(|entry| Some((entry.host, entry.claimed_at?))).collect(),
-    };
-    Report { facts, setup, ..Report::default() }
 }

@@ -6,7 +6,7 @@ use crate::ClusterError;
 use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::planner::{Layout, SkipReason, Wanted};
 use crate::rebalance::{basis_of, begin_step, is_conflict, unstarted_step};
-use crate::survey::{Condition, Consult, Scope, Survey};
+use crate::survey::{Condition, Consult, Scope, Selection, Survey};
 use longboat_raft::HostId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -39,7 +39,7 @@ impl Catalog {
     /// The hosts and the catalog's group, unless the survey has missed its leader.
     async fn survey_voters(&self, absent: &BTreeSet<HostId>, timeout: Duration) -> Result<Option<Layout>> {
         let hosts = self.summary(timeout).await?.hosts;
-        let mut scope = Scope { only_catalog: Some(self.id()), ..Scope::new(REQUEST_TIMEOUT, Consult::Never) };
+        let mut scope = Scope { only: Selection::Catalog(self.id()), ..Scope::new(REQUEST_TIMEOUT, Consult::Never) };
         scope.leaving.extend(hosts.iter().filter(|(_, host)| host.state != HostState::Active).map(|(id, _)| *id));
         scope.leaving.extend(absent);
         let (survey, mut is_led) = (Survey::take(&self.node, &scope).await?, false);

@@ -9,7 +9,7 @@ use crate::upkeep::StrayReason;
 use longboat_engine::Problem;
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most groups that a finding names.
 const NAMED_GROUPS_MAX: usize = 100;
@@ -17,8 +17,9 @@ const NAMED_GROUPS_MAX: usize = 100;
 const FINDINGS_MAX: usize = 200;
 
 impl Finding {
-    fn of_groups(kind: FindingKind, causes: &[Difference]) -> Self {
-        let joined = |text: fn(&Difference) -> String| causes.iter().map(text).collect::<Vec<_>>().join("; ");
+    fn of_groups(survey: &Survey, kind: FindingKind, causes: &[Difference]) -> Self {
+        let joined = |text: &dyn Fn(&Difference) -> String| causes.iter().map(text).collect::<Vec<_>>().join("; ");
+        let link_remedies = BTreeSet::from_iter(causes.iter().filter_map(|c| Some(c.link_fault(survey)?.remedy())));
         let away = causes.iter().filter(|cause| {
             matches!(
                 cause,
@@ -28,9 +29,11 @@ impl Finding {
         let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
         let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Difference::DeclaredLost(_)));
         let away = away.filter_map(|cause| Some(cause.host()?.to_string())).collect::<Vec<_>>().join(",");
-        let cause = if causes.is_empty() { "various causes".to_owned() } else { joined(Difference::to_string) };
+        let cause = if causes.is_empty() { "various causes".to_owned() } else { joined(&|c| c.cause(survey)) };
         let remedy = match kind {
             _ if causes.is_empty() => "run `longboat cluster groups --unhealthy`".to_owned(),
+            // No remedy gives up a host that responds.
+            _ if !link_remedies.is_empty() => Vec::from_iter(link_remedies).join("; "),
             FindingKind::Missing if !may_return => {
                 "run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`".to_owned()
             }
@@ -46,7 +49,7 @@ impl Finding {
             FindingKind::NoQuorum if !away.is_empty() => format!(
                 "start or reconnect the missing hosts; if they are lost for good, run `longboat cluster recover --lost {away}`"
             ),
-            _ => joined(|cause| cause.remedy()),
+            _ => joined(&|cause| cause.remedy()),
         };
         Self::new(kind, causes.iter().filter_map(|cause| cause.host()), cause, remedy)
     }
@@ -71,16 +74,21 @@ pub struct Health {
 }
 
 /// The findings about groups, by kind and causes.
-#[derive(Default)]
-struct Tally(BTreeMap<(FindingKind, Vec<Difference>), Finding>);
+struct Tally<'a> {
+    survey: &'a Survey,
+    findings: BTreeMap<(FindingKind, Vec<Difference>), Finding>,
+}
 
-impl Tally {
+impl Tally<'_> {
     fn add(&mut self, kind: FindingKind, causes: Vec<Difference>, group: GroupId) {
         let mut key = (kind, causes);
-        if self.0.len() >= FINDINGS_MAX && !self.0.contains_key(&key) {
+        if self.findings.len() >= FINDINGS_MAX && !self.findings.contains_key(&key) {
             key.1.clear();
         }
-        let finding = self.0.entry(key).or_insert_with_key(|(kind, causes)| Finding::of_groups(*kind, causes));
+        let finding = self
+            .findings
+            .entry(key)
+            .or_insert_with_key(|(kind, causes)| Finding::of_groups(self.survey, *kind, causes));
         finding.group_count += 1;
         finding.groups.extend((finding.groups.len() < NAMED_GROUPS_MAX).then_some(group));
     }
@@ -129,7 +137,7 @@ impl Tally {
 impl Health {
     pub(super) async fn of(survey: &Survey, controller: Option<ControllerStatus>) -> Self {
         let mut groups: BTreeMap<_, _> = Condition::ALL.iter().map(|condition| (*condition, 0)).collect();
-        let (mut tally, mut members) = (Tally::default(), BTreeMap::<HostId, u64>::new());
+        let (mut tally, mut members) = (Tally { survey, findings: BTreeMap::new() }, BTreeMap::<HostId, u64>::new());
         let counting = survey.each_group(|judged| {
             *groups.entry(judged.condition).or_default() += 1;
             judged.members.iter().for_each(|member| *members.entry(member.host).or_default() += 1);
@@ -146,7 +154,7 @@ impl Health {
         }
         let view = |host| HostView::new(survey, host, members.get(&host).copied().unwrap_or(0));
         let hosts: Vec<_> = survey.hosts().into_iter().map(view).collect();
-        let mut findings: Vec<_> = tally.0.into_values().collect();
+        let mut findings: Vec<_> = tally.findings.into_values().collect();
         findings.extend(host_findings::list(survey, &hosts));
         findings.extend(repair_findings::list(survey, controller.as_ref()));
         findings.sort_by_key(|finding| (finding.severity, finding.kind, std::cmp::Reverse(finding.group_count)));

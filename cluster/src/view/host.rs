@@ -67,10 +67,11 @@ impl HostView {
             Some(Ok(report)) if report.facts.is_draining => HostCondition::Draining,
             Some(Ok(_)) => HostCondition::Up,
         };
-        let error = match answer {
+        let error = match (answer, survey.link_faults.get(&host)) {
             _ if matches!(condition, HostCondition::Retired | HostCondition::Lost) => None,
-            Some(answer) => answer.as_ref().err().map(CallError::to_string),
-            None => Some("this host knows no address for it".to_owned()),
+            (_, Some(fault)) => Some(format!("it {fault}")),
+            (Some(answer), None) => answer.as_ref().err().map(CallError::to_string),
+            (None, None) => Some("this host knows no address for it".to_owned()),
         };
         let count = |report: &Report, is_counted: fn(ReplicaRole) -> bool| {
             report.rows.iter().filter(|row| is_counted(row.role)).count() as u64

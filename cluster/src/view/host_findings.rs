@@ -26,9 +26,12 @@ impl Finding {
         let (host, error) = (view.host, view.error.as_deref().unwrap_or_default());
         let unexamined = survey.report(host).map_or(0, |report| report.facts.unexamined);
         let (kind, cause, remedy) = match view.condition {
-            HostCondition::Down => {
-                (FindingKind::HostDown, format!("does not answer: {error}"), Difference::Unanswered(host).remedy())
-            }
+            HostCondition::Down => match survey.link_faults.get(&host) {
+                Some(fault) => (FindingKind::HostDown, fault.to_string(), fault.remedy().to_owned()),
+                None => {
+                    (FindingKind::HostDown, format!("does not answer: {error}"), Difference::Unanswered(host).remedy())
+                }
+            },
             HostCondition::Failed => {
                 (FindingKind::HostFailed, "has stopped serving".to_owned(), Problem::HostFailed.remedy().to_owned())
             }

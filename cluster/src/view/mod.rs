@@ -12,7 +12,6 @@ mod host;
 mod host_findings;
 #[doc(hidden)]
 pub mod host_warnings;
-mod link_faults;
 mod ownership;
 mod repair_findings;
 mod timeline;
@@ -22,7 +21,7 @@ pub use finding::{Finding, FindingKind, Severity};
 pub use health::Health;
 pub use host::{HostCondition, HostView};
 
-use crate::survey::{Consult, Scope, Survey};
+use crate::survey::{Consult, Detail, Scope, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
@@ -95,16 +94,15 @@ impl Cluster {
         let node = Arc::clone(&self.node);
         let controller = node.catalog_record().map(|_| self.controller_status(timeout.min(TIMEOUT_MAX)));
         let warnings = host_warnings::findings(&node, timeout.min(TIMEOUT_MAX));
-        let ranges = self.ranges(timeout);
         self.node.run(async move {
-            let survey = examine(&node, timeout).await?;
+            let survey = examine(&node, Detail::Ranges, timeout).await?;
+            let faults = crate::ownership::faults(&node, &survey, timeout).await?;
             let controller = match controller {
                 Some(status) => status.await.ok(),
                 None => None,
             };
-            let health = Health::of(&survey, controller).await.with_ownership(ranges.await?.faults);
+            let health = Health::of(&survey, controller).await.with_ownership(faults);
             let mut health = health.with_timeline(node.host().timeline_status());
-            link_faults::explain(node.host(), &mut health);
             health.findings.extend(warnings.await?);
             Ok(health)
         })
@@ -130,31 +128,30 @@ impl Cluster {
             if !(1..=GroupFilter::LIMIT_MAX).contains(&filter.limit) {
                 return Err(ClusterError::Invalid(format!("the limit must be from 1 to {}", GroupFilter::LIMIT_MAX)));
             }
-            let (survey, mut groups, mut remaining) = (examine(&node, timeout).await?, Vec::new(), 0);
+            let (survey, mut groups, mut remaining) = (examine(&node, Detail::Rows, timeout).await?, Vec::new(), 0);
             let listing = survey.each_group(|group| {
                 let is_selected = Some(group.group) > filter.after
                     && (!filter.unhealthy || group.condition.is_unhealthy())
                     && filter.host.is_none_or(|host| group.members.iter().any(|member| member.host == host));
                 if is_selected && groups.len() < filter.limit {
                     let is_catalog = node.host().factories.is_catalog(group.group);
-                    groups.push(group.into_view(is_catalog));
+                    groups.push(group.into_view(&survey, is_catalog));
                 } else if is_selected {
                     remaining += 1;
                 }
             });
             listing.await;
             let next = groups.last().map(|last| last.group).filter(|_| remaining > 0);
-            let mut listed = Groups { coverage: survey.coverage(), groups, remaining, next };
-            link_faults::explain_groups(node.host(), &mut listed);
-            Ok(listed)
+            Ok(Groups { coverage: survey.coverage(), groups, remaining, next })
         })
     }
 }
 
 /// Takes a survey in which each host has `timeout` for a reply, half of it for its step workers.
-async fn examine(node: &Arc<Node>, timeout: Duration) -> Result<Survey, ClusterError> {
+async fn examine(node: &Arc<Node>, detail: Detail, timeout: Duration) -> Result<Survey, ClusterError> {
     if !(Duration::from_millis(1)..=TIMEOUT_MAX).contains(&timeout) {
         return Err(ClusterError::Invalid("the timeout must be from 1 ms to 1 h".to_owned()));
     }
-    Survey::take(node, &Scope { examination: Some(timeout / 2), ..Scope::new(timeout, Consult::Always(timeout)) }).await
+    let scope = Scope { examination: Some(timeout / 2), detail, ..Scope::new(timeout, Consult::Always(timeout)) };
+    Survey::take(node, &scope).await
 }
