@@ -24,6 +24,7 @@ impl Replica {
         self.core.take_output(now, out);
         self.publish_commit();
         self.keep_routes(out);
+        self.withhold_commit_from_fenced(&cx.io.host.stores, out);
         // First, so that a panic further down cannot separate acknowledgements and votes from the writes that they
         // depend on.
         self.persist(cx, now, out);

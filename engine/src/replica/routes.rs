@@ -4,7 +4,7 @@ use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::state::peers::fencing::PeerStores;
 use longboat_logdb::{Record, Update};
-use longboat_raft::{Event, History, HostId, Output, ReplicaId};
+use longboat_raft::{Body, Event, History, HostId, Index, Output, ReplicaId};
 use std::sync::Arc;
 
 /// The most routes kept to future and former members.
@@ -40,6 +40,18 @@ impl Replica {
             }
         }
         self.cold.fenced.contains(&from)
+    }
+
+    /// A heartbeat commits what its addressee has acknowledged. A fenced member's host may run another replica under that
+    /// ID, which lacks those entries and would take that for an invariant violation.
+    pub(crate) fn withhold_commit_from_fenced(&mut self, stores: &PeerStores, out: &mut Output) {
+        for message in out.early.iter_mut().chain(&mut out.held) {
+            if let Body::Heartbeat { commit, .. } = &mut message.body
+                && self.is_fenced(stores, message.to)
+            {
+                *commit = Index::ZERO;
+            }
+        }
     }
 
     /// Keeps routes to removed members. Must run before `out` is sent, since that notifies them of their removal.
