@@ -157,8 +157,9 @@ fn being_replaced(layout: &Layout, plan: &Plan) -> BTreeSet<HostId> {
         Action::Move { from, .. } if step.reason == Reason::Repair => Some(from),
         _ => None,
     });
-    let pending = plan.pending.iter().flat_map(|group| &layout.groups[group].members);
-    planned.chain(pending.filter(|member| member.state == MemberState::Lost).map(|member| member.host)).collect()
+    let pending = plan.pending.iter().map(|group| &layout.groups[group]);
+    let given_up = pending.flat_map(|group| group.members.iter().filter(|member| group.gives_up(member)));
+    planned.chain(given_up.map(|member| member.host)).collect()
 }
 
 fn hosts_with(layout: &Layout, except: Option<GroupId>, is_wanted: impl Fn(MemberState) -> bool) -> BTreeSet<HostId> {

@@ -1,24 +1,27 @@
 //! Gives up the replicas that have failed on a live host, and those of a host that keeps crashing.
 //!
-//! Invariant: a group keeps them all if two of its replicas fail alike, or if one has found an invariant violation. The
-//! cause is then likely to be in its commands or its state, and would strike a new replica too.
+//! Invariants:
+//! - A group keeps them all if two of its replicas fail alike, or if one has found an invariant violation. The cause is
+//!   then likely to be in its commands or its state, and would strike a new replica too.
+//! - A survey only nominates a replica for deletion. Its host decides, after asking the group (`placement/abandon.rs`).
 
 use super::ControllerWait;
 use super::decide::{is_overdue, named};
 use crate::Node;
 use crate::catalog::Policy;
+use crate::placement::Abandoned;
 use crate::planner::{GroupLayout, Layout, MemberState, Plan, SkipReason};
 use crate::rpc::Method;
 use crate::survey::{Difference, Fault, fault_here};
-use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId};
+use longboat_raft::{GroupId, HostId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long each failed replica has been so.
+/// How long each failed replica, and each new member that has stalled, has been so.
 pub(super) type Failures = BTreeMap<(GroupId, HostId), Duration>;
 
-/// Marks the replicas whose delay is over as lost, so that they move to another host. Returns the failed ones among them.
+/// Evicts the replicas whose delay is over, so that they move to another host. Returns the failed ones among them.
 pub(super) fn give_up(
     layout: &mut Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,
@@ -28,6 +31,8 @@ pub(super) fn give_up(
     let crashing: Vec<_> = layout.hosts.iter().filter(|(_, host)| host.record.is_crashing).map(|(id, _)| *id).collect();
     let (mut given_up, mut kept, mut delayed, mut shortest) = (Vec::new(), Vec::new(), Vec::new(), Duration::MAX);
     for (id, group) in layout.groups.iter_mut().filter(|(_, group)| group.machine_type.is_some()) {
+        let is_due = |host: &HostId| failures.get(&(*id, *host)).is_some_and(|elapsed| is_overdue(policy, *elapsed));
+        group.stalled = group.stalled.filter(is_due);
         let faults =
             Vec::from_iter(differences.get(id).into_iter().flatten().filter_map(|difference| difference.fault()));
         let is_suspect = faults.iter().any(|(_, fault)| *fault == Fault::Violation)
@@ -63,12 +68,12 @@ pub(super) fn give_up(
 
 /// Has the member on `host` replaced on another host that is not `crashing`.
 fn evict(group: &mut GroupLayout, host: HostId, crashing: &[HostId]) {
-    group.members.iter_mut().filter(|member| member.host == host).for_each(|member| member.state = MemberState::Lost);
+    group.evicted.push(host);
     group.strays.extend(crashing.iter().chain([&host]));
 }
 
-/// The failed replicas that no other host can replace, in groups whose other members all have the state. Once such a replica is
-/// deleted, it is repaired in place like any that its host has lost.
+/// The failed replicas that no other host can replace, in groups whose other members all seem to have the state. Once such a
+/// replica is deleted, it is repaired in place like any that its host has lost.
 pub(super) fn to_discard(
     layout: &Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,
@@ -87,21 +92,17 @@ pub(super) fn to_discard(
         };
         let others_run =
             group.members.iter().all(|other| other.replica == replica || other.state == MemberState::Running);
-        let is_safe = others_run && differences.get(&id)?.iter().all(is_harmless);
+        let is_safe = others_run && !group.is_leaderless && differences.get(&id)?.iter().all(is_harmless);
         let (own, machine) = (layout.hosts.get(&host)?, group.machine_type.as_ref()?);
         let can_rebuild = own.up && !own.leaving && !own.record.is_crashing && !own.record.barred.contains(machine);
-        (is_safe && can_rebuild).then_some((host, Discard { group: id, epoch: group.epoch, replica }))
+        (is_safe && can_rebuild).then_some((host, Discard(Abandoned { group: id, epoch: group.epoch, replica })))
     };
     given_up.iter().filter_map(discard).collect()
 }
 
-/// Has a host delete a managed replica, if that has still failed.
+/// Has a host delete a managed replica, if that has still failed and the other voters hold everything.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Discard {
-    group: GroupId,
-    epoch: GroupEpoch,
-    replica: ReplicaId,
-}
+pub(super) struct Discard(Abandoned);
 
 impl Method for Discard {
     const ID: u8 = 86;
@@ -110,12 +111,19 @@ impl Method for Discard {
 }
 
 pub(super) fn serve(node: &Node) {
-    node.serve(|node, Discard { group, epoch, replica }, call| async move {
+    node.serve(|node, Discard(member), call| async move {
+        let Abandoned { group, epoch, replica } = member;
         let Some(fault) = fault_here(&node, group, epoch, replica).await.filter(|fault| *fault != Fault::Violation)
         else {
             return false;
         };
-        tracing::warn!(%group, %replica, ?fault, "deleting a failed replica, to rebuild it from the others");
-        node.placement().discard(group, replica, call.deadline).await == Ok(false)
+        let outcome = node.placement().abandon_failed(member, call.deadline).await;
+        match &outcome {
+            Ok(()) => {
+                tracing::warn!(%group, %replica, ?fault, "deleted a failed replica, to rebuild it from the others")
+            }
+            Err(error) => tracing::debug!(%group, %replica, %error, "keeping a failed replica"),
+        }
+        outcome.is_ok()
     });
 }

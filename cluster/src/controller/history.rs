@@ -1,6 +1,6 @@
 //! What one controller has seen over time: how long each host has been down or stable, and each replica has been failed.
 
-use crate::survey::{Departures, Difference};
+use crate::survey::Departures;
 use longboat_raft::{GroupId, HostId, StoreId};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,7 +12,8 @@ const CRASH_WINDOW_MIN: Duration = Duration::from_secs(30);
 /// A host's store, and the number of its start.
 pub(super) type Incarnation = (StoreId, u64);
 
-/// How long each host that does not answer has been down. `Duration::MAX` if an operator has declared it lost.
+/// How long each host that does not answer has been down, with what remains of its earlier absences. `Duration::MAX` if
+/// an operator has declared it lost.
 pub(super) type Downtimes = BTreeMap<HostId, Duration>;
 
 #[derive(Default)]
@@ -26,6 +27,10 @@ pub(super) struct History {
 struct Host {
     /// When it was first missed, unless it answers.
     down_since: Option<Duration>,
+    /// Its earlier absences, up to the delay, less the times in between. So brief returns do not put off its repair.
+    missed: Duration,
+    /// When it last returned.
+    returned_at: Duration,
     /// When it was last missed or restarted, or else first seen.
     stable_since: Duration,
     incarnation: Option<Incarnation>,
@@ -36,10 +41,15 @@ struct Host {
 }
 
 impl History {
-    pub(super) fn note_host(&mut self, id: HostId, is_up: bool, now: Duration) {
+    pub(super) fn note_host(&mut self, id: HostId, is_up: bool, delay: Duration, now: Duration) {
         let host = self.hosts.entry(id).or_insert_with(|| Host { stable_since: now, ..Host::default() });
         if !is_up || host.down_since.is_some() {
             host.stable_since = now;
+        }
+        match host.down_since {
+            Some(since) if is_up => (host.missed, host.returned_at) = (host.missed + now.saturating_sub(since), now),
+            None if !is_up => host.missed = host.missed.min(delay).saturating_sub(now.saturating_sub(host.returned_at)),
+            _ => {}
         }
         host.down_since = (!is_up).then(|| host.down_since.unwrap_or(now));
     }
@@ -75,12 +85,16 @@ impl History {
         self.failed_since.clear();
         for host in self.hosts.values_mut() {
             (host.down_since, host.restarts) = (host.down_since.map(|_| now), VecDeque::new());
+            host.missed = Duration::ZERO;
         }
     }
 
     pub(super) fn downtimes(&self, departures: &Departures, now: Duration) -> Downtimes {
-        let downtime = |id, since| if departures.has_left(id) { Duration::MAX } else { now.saturating_sub(since) };
-        self.hosts.iter().filter_map(|(id, host)| Some((*id, downtime(*id, host.down_since?)))).collect()
+        let downtime = |(id, host): (&HostId, &Host)| {
+            let missed = host.missed + now.saturating_sub(host.down_since?);
+            Some((*id, if departures.has_left(*id) { Duration::MAX } else { missed }))
+        };
+        self.hosts.iter().filter_map(downtime).collect()
     }
 
     /// Whether the host has been up, without a restart, for `delay`.
@@ -94,15 +108,38 @@ impl History {
         now <= host.restarts[0] + delay.max(CRASH_WINDOW_MIN) && now >= host.crashing_since + delay
     }
 
-    /// Returns how long each of the failed replicas has been so.
+    /// Returns how long each of the failed or stalled replicas has been so.
     pub(super) fn note_failures(
         &mut self,
-        differences: &BTreeMap<GroupId, Vec<Difference>>,
+        failed: impl Iterator<Item = (GroupId, HostId)>,
         now: Duration,
     ) -> BTreeMap<(GroupId, HostId), Duration> {
-        let all = differences.iter().flat_map(|(group, all)| all.iter().map(move |difference| (*group, difference)));
-        let failed = all.filter_map(|(group, difference)| Some((group, difference.fault()?.0)));
         self.failed_since = failed.map(|key| (key, self.failed_since.get(&key).copied().unwrap_or(now))).collect();
         self.failed_since.iter().map(|(key, since)| (*key, now.saturating_sub(*since))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The downtime at the end of each of three absences, with a delay of 600 s.
+    fn downtimes_s(down_s: u64, up_s: u64) -> [u64; 3] {
+        let (mut history, host, delay) = (History::default(), HostId(1), Duration::from_secs(600));
+        [0, 1, 2].map(|round| {
+            let left = Duration::from_secs(round * (down_s + up_s));
+            let returned = left + Duration::from_secs(down_s);
+            history.note_host(host, false, delay, left);
+            let downtime = history.downtimes(&Departures::default(), returned)[&host];
+            history.note_host(host, true, delay, returned);
+            downtime.as_secs()
+        })
+    }
+
+    #[test]
+    fn absences_add_up_less_the_time_in_between() {
+        assert_eq!(downtimes_s(500, 10), [500, 990, 1090]);
+        assert_eq!(downtimes_s(300, 300), [300; 3]);
+        assert_eq!(downtimes_s(9000, 600), [9000; 3]);
     }
 }

@@ -6,7 +6,7 @@ use super::interrupted::Interrupted;
 use super::{ControllerStatus, ControllerWait, Trouble};
 use crate::Node;
 use crate::catalog::{Catalog, Policy};
-use crate::planner::{HostLayout, SkipReason};
+use crate::planner::{GroupLayout, HostLayout, Reason, SkipReason};
 use crate::rebalance::{RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
 use crate::survey::{CatalogAccess, Consult, Departures};
 use longboat_io::Spawner;
@@ -48,6 +48,8 @@ pub(super) struct Controller {
     catalog: Catalog,
     surveyor: Surveyor,
     steps: Steps,
+    /// The last plan had work, so a step that has failed will be tried again.
+    has_work: bool,
     /// The probe before the last survey.
     surveyed: Option<Probe>,
     survey_due: Duration,
@@ -69,6 +71,7 @@ impl Controller {
             node,
             catalog,
             steps: Steps::default(),
+            has_work: false,
             surveyed: None,
             survey_due: Duration::ZERO,
             history: History::default(),
@@ -163,7 +166,7 @@ impl Controller {
             // Only a survey can tell that a host which answers this also serves.
             let has_served = self.surveyed.as_ref().is_none_or(|last| last.hosts.get(&id).is_none_or(|host| host.up));
             if !host.up || has_served {
-                self.history.note_host(id, host.up, time);
+                self.history.note_host(id, host.up, delay, time);
             }
             if let Some(known) = self.node.host().stores.standing(id) {
                 incarnations.insert(id, (known.store, known.incarnation));
@@ -192,14 +195,17 @@ impl Controller {
         // A survey also finds the hosts that only a membership names.
         self.history.retain(|host| layout.hosts.contains_key(&host));
         for (id, host) in &mut layout.hosts {
-            self.history.note_host(*id, host.up, time);
+            self.history.note_host(*id, host.up, policy.repair_after.unwrap_or_default(), time);
             host.zone = host.zone.take().or_else(|| survey.zone(*id).filter(|_| !host.up).map(str::to_owned));
         }
         self.steps.overlay(layout);
         let (downtimes, mut unseen) = (self.history.downtimes(&self.departures, time), survey.unseen());
         let is_awaited = |host| downtimes.get(host).is_some_and(|downtime| *downtime < Duration::MAX);
         unseen.retain(|group, hosts| !layout.groups.contains_key(group) && hosts.iter().any(is_awaited));
-        let (differences, failures) = (&found.differences, self.history.note_failures(&found.differences, time));
+        let differences = &found.differences;
+        let failed = differences.iter().flat_map(|(id, all)| all.iter().filter_map(|one| Some((*id, one.fault()?.0))));
+        let stalled = layout.groups.iter().filter_map(|(id, group)| Some((*id, group.stalled?)));
+        let failures = self.history.note_failures(failed.chain(stalled), time);
         let inputs = Inputs { policy, catalog: self.catalog.id(), differences, downtimes, failures, unseen };
         let decision = decide::decide(layout, &inputs)?;
         for (group, host) in &decision.failed {
@@ -209,7 +215,14 @@ impl Controller {
                 time,
             );
         }
+        for step in decision.plan.steps.iter().filter(|step| step.reason == Reason::Abort) {
+            if let GroupLayout { stalled: Some(host), machine_type: Some(machine), .. } = &layout.groups[&step.group] {
+                let error = format!("the state machine of its new replica of group {} has stalled", step.group);
+                self.steps.targets.note_failed_move(*host, machine.clone(), error, time);
+            }
+        }
         self.steps.follow(&decision.plan, layout);
+        self.has_work = !decision.plan.steps.is_empty() || !decision.plan.pending.is_empty();
         Ok(decision)
     }
 
@@ -236,7 +249,7 @@ impl Controller {
 
     fn publish(&mut self, failure: Option<String>) {
         let progress = self.steps.progress();
-        let problem = failure.or(progress.problem.filter(|_| progress.running + progress.remaining > 0));
+        let problem = failure.or(progress.problem.filter(|_| self.has_work || progress.running > 0));
         (self.status.running, self.status.remaining, self.status.problem) =
             (progress.running, progress.remaining, problem);
         let mut status = self.status.clone();

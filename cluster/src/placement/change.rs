@@ -1,5 +1,6 @@
 //! Adds, moves, repairs and removes a member, by carrying out the steps that `steps` chooses.
 
+use super::abandon::{Abandoned, Holders};
 use super::operation::{Operation, PendingPlacement, Search};
 use super::protocol::{Ask, Inspection, Invitation, View};
 use super::steps::{self, Step, Wanted};
@@ -212,7 +213,9 @@ impl Changer {
         let step = steps::next(group, wanted, to, &target);
         // Only a first change is conditional. Otherwise the request has begun, here or in an earlier call.
         match step {
-            Ok(Step::Add(..) | Step::Discard(_) | Step::AwaitOther) | Err(_) => self.check_after(m)?,
+            Ok(Step::Add(..) | Step::Discard(_) | Step::Abandon(_) | Step::AwaitOther) | Err(_) => {
+                self.check_after(m)?
+            }
             Ok(_) => self.after = None,
         }
         match step? {
@@ -247,6 +250,7 @@ impl Changer {
                     return Err(PlacementError::HostOccupied { host: to, replica });
                 }
             }
+            Step::Abandon(replica) => self.abandon(group, replica, to).await?,
             Step::Done(replica) if old.is_none() || view.removals_confirmed => {
                 let data_left = match old {
                     Some(old) => self.discard(group, old).await,
@@ -259,6 +263,22 @@ impl Changer {
             }
         }
         Ok(None)
+    }
+
+    /// Asks `host` to delete a fenced voter. The next inspection shows whether it has.
+    async fn abandon(&mut self, group: &HostedReplica, replica: ReplicaId, host: HostId) -> Result<()> {
+        self.check_quorum(group, &ConfigChange::remove(replica), None).await?;
+        let member = Abandoned { group: self.group, epoch: group.epoch, replica };
+        match self.op.ask::<()>(host, &Ask::Abandon(member)).await {
+            // An older release does not know the request, and deletes what it is told to.
+            Err(PlacementError::Invalid(_)) => {
+                self.op.confirm_unneeded(member, Holders::Quorum).await?;
+                let discard = Ask::Discard { group: self.group, history: group.history().0, replica };
+                self.op.ask::<bool>(host, &discard).await.map(drop)
+            }
+            Err(PlacementError::Timeout(reason)) => self.op.pause(&reason).await,
+            outcome => outcome,
+        }
     }
 
     /// Removes the new member if its host cannot run it, so that a failed request leaves the members as they were.

@@ -201,7 +201,7 @@ impl Placement {
     }
 
     /// Flushes the catalog, and deletes a managed replica with its storage. The caller has claimed the group.
-    async fn purge(self: &Arc<Self>, group: GroupId, hosted: Option<HostedReplica>) -> Result<()> {
+    pub(super) async fn purge(self: &Arc<Self>, group: GroupId, hosted: Option<HostedReplica>) -> Result<()> {
         let Some(catalog) = self.host.factories.catalog() else { return Ok(()) };
         let has_replica = hosted.is_some();
         if let Some(HostedReplica { replica, epoch, machine: Some(machine), membership, .. }) = hosted {

@@ -7,10 +7,11 @@
 //! Invariants:
 //! - A replica starts only on the store that its membership names, and never over a replica, tombstone or quarantine.
 //! - Every membership change is conditional on the epoch and membership that it was derived from.
-//! - Data is deleted only after the replica's removal is confirmed, or its group is deleted. The controller also
-//!   deletes a failed replica whose group runs without it.
+//! - Data is deleted only after the replica's removal is confirmed, or its group is deleted. A failed or fenced member
+//!   is deleted earlier, once it has stopped and the others hold everything (`abandon`).
 //! - Tasks run on the poller. Factories and disks are used only on the snapshot pool.
 
+mod abandon;
 mod change;
 mod cleanup;
 mod create;
@@ -22,6 +23,7 @@ mod protocol;
 mod service;
 mod steps;
 
+pub(crate) use abandon::Abandoned;
 pub use change::{Basis, ReplicaChange};
 pub use create::NewGroup;
 pub use error::PlacementError;

@@ -7,7 +7,8 @@
 //! | voter | Add a non-voting member that replaces the old one. The leader swaps them once it has caught up. |
 //! | non-voting | Add the new member, wait until it has caught up, and remove the old one. |
 //! | witness | Swap them through a joint configuration: a witness can join only as a voter, and needs no state. |
-//! | fenced, and still stored on the target | Swap it for the new one, and delete it once its removal is confirmed. |
+//! | fenced voter, still stored on the target | Delete it once the others hold everything, and go on as for a voter. |
+//! | any other that is fenced and stored there | Swap it for the new one, and delete it once its removal is confirmed. |
 
 use super::protocol::Inspection;
 use super::{PlacementError, Result};
@@ -37,6 +38,8 @@ pub(super) enum Step {
     Remove(ReplicaId),
     /// Delete the data of a former member on the target host.
     Discard(ReplicaId),
+    /// Delete the data of a fenced voter on the target host, which is still a member.
+    Abandon(ReplicaId),
     /// This member is in place.
     Done(ReplicaId),
 }
@@ -135,18 +138,17 @@ fn begin(m: &Membership, wanted: Wanted, host: HostId, target: &Inspection) -> R
         changes: [add.changes, ConfigChange::remove(old).changes].concat(),
         ..ConfigChange::default()
     };
-    let add_voter = || {
-        let mut change = ConfigChange::add_learner(new, member);
-        change.changes[0].promotion = Promotion::WhenCaughtUp;
-        change
-    };
     let change = match wanted {
         Wanted::Additional(ReplicaKind::Witness) => ConfigChange::add_witness(new, member),
         Wanted::Additional(ReplicaKind::NonVoting) => ConfigChange::add_learner(new, member),
-        Wanted::Additional(ReplicaKind::Voter) => add_voter(),
+        Wanted::Additional(ReplicaKind::Voter) => {
+            let mut change = ConfigChange::add_learner(new, member);
+            change.changes[0].promotion = Promotion::WhenCaughtUp;
+            change
+        }
         Wanted::InPlaceOf(old) if m.is_witness(old) => swap(ConfigChange::add_witness(new, member), old),
-        // The fenced replica must be deleted before the new one can start, and so must be removed first.
-        Wanted::InPlaceOf(old) if m.is_voter(old) && target.replica.is_some() => swap(add_voter(), old),
+        // The fenced replica is in the way of the new one. It stays a voter, so that a failed repair cannot shrink the group.
+        Wanted::InPlaceOf(old) if m.is_voter(old) && target.replica.is_some() => return Ok(Step::Abandon(old)),
         Wanted::InPlaceOf(old) if m.is_voter(old) => ConfigChange::replace(old, new, member),
         // The host has lost the old member's data, so there is nothing to keep meanwhile.
         Wanted::InPlaceOf(old) if m.host_of(old) == Some(host) => swap(ConfigChange::add_learner(new, member), old),

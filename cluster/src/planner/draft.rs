@@ -140,15 +140,15 @@ impl<'a> Draft<'a> {
         for member in &group.members {
             let at = hosts.index(member.host);
             let host = hosts.layout(at);
-            let forced = match (goal, member.state) {
-                (Goal::Repair(repaired), _) if repaired != member.host => None,
+            let forced = match goal {
+                Goal::Repair(repaired) if repaired != member.host => None,
                 _ if host.leaving && goal != Goal::Maintain => Some(Reason::Decommission),
-                (_, MemberState::Lost) => Some(Reason::Repair),
-                _ => None,
+                _ => group.gives_up(member).then_some(Reason::Repair),
             };
-            let is_stuck = !host.up || host.leaving || member.state == MemberState::Lost;
+            let is_stuck = !host.up || host.leaving || group.gives_up(member);
+            let is_slow = host.is_impaired() || group.stalled == Some(member.host);
             let is_misplaced =
-                || host.is_impaired() && !matches!(goal, Goal::Repair(_)) && can_spare(group, member, options, hosts);
+                || is_slow && !matches!(goal, Goal::Repair(_)) && can_spare(group, member, options, hosts);
             if matches!(member.change, Some(MemberChange::Promotion(_))) && (is_stuck || is_misplaced()) {
                 self.removals.push((member.replica, at, Reason::Abort));
                 continue;
@@ -197,9 +197,10 @@ impl<'a> Draft<'a> {
         );
     }
 
-    /// Finds a host for each forced seat that cannot stay where it is.
+    /// Finds a host for each forced seat that cannot stay where it is. Those that do not run have the first choice.
     fn evacuate(&mut self, hosts: &Hosts) -> Result<(), SkipReason> {
-        for at in 0..self.seats.len() {
+        let (running, idle): (Vec<_>, Vec<_>) = (0..self.seats.len()).partition(|at| self.seats[*at].is_running);
+        for at in idle.into_iter().chain(running) {
             if self.must_leave(&self.seats[at], hosts) {
                 self.seats[at].host = self.best(Some(at), hosts).ok_or_else(|| self.shortage(hosts))?;
             }
@@ -370,15 +371,17 @@ impl Seat {
     }
 }
 
-/// Whether the next plan would do without the impaired host of `new`, a member that awaits its promotion.
+/// Whether the next plan would do without the host of `new`, a member that awaits its promotion. The host is impaired, or
+/// the member has stalled, which bars the host once the move is aborted.
 fn can_spare(group: &GroupLayout, new: &MemberLayout, options: &PlanOptions, hosts: &Hosts) -> bool {
     let Some(machine_type) = &group.machine_type else { return false };
     let old = group.members.iter().find(|old| new.change == Some(MemberChange::Promotion(Some(old.replica))));
+    let has_stalled = group.stalled == Some(new.host);
     match old {
         // Nothing else records that the group is to grow.
         None if options.replicas.or(group.wanted.voters).is_none() => return false,
         // A repair stays on its host.
-        Some(old) if old.host == new.host => return false,
+        Some(old) if old.host == new.host && !has_stalled => return false,
         Some(old) if is_running(old, hosts) && !hosts.layout(hosts.index(old.host)).leaving => return true,
         _ => {}
     }
@@ -387,9 +390,12 @@ fn can_spare(group: &GroupLayout, new: &MemberLayout, options: &PlanOptions, hos
         other.kind != ReplicaKind::NonVoting && hosts.zone(hosts.index(other.host)) == zone
     };
     let voters = |zone| others().filter(|other| is_in(other, zone)).count();
-    let is_free = |at| group.members.iter().all(|other| other.replica == new.replica || other.host != hosts.id(at));
+    let makes_way = |other: &MemberLayout| other.replica == new.replica && !has_stalled;
+    let is_free = |at| group.members.iter().all(|other| makes_way(other) || other.host != hosts.id(at));
     let is_free = |at| is_free(at) && !group.strays.contains(&hosts.id(at));
-    hosts.best(machine_type, voters, is_free).is_some_and(|at| !hosts.is_impaired(at))
+    // A recovery that is merely slow must not go round the hosts.
+    let is_worse = |at| hosts.is_impaired(at) || (has_stalled && hosts.is_last_resort(at, machine_type));
+    hosts.best(machine_type, voters, is_free).is_some_and(|at| !is_worse(at))
 }
 
 fn count_zones<'a>(seats: impl Iterator<Item = &'a Seat>, hosts: &Hosts) -> usize {

@@ -82,6 +82,11 @@ impl Hosts {
         self.layout(at).is_impaired()
     }
 
+    pub(super) fn is_last_resort(&self, at: HostIndex, machine_type: &str) -> bool {
+        let record = &self.layout(at).record;
+        self.is_impaired(at) || record.is_crashing || record.avoided.contains(machine_type)
+    }
+
     pub(super) fn accepts(&self, at: HostIndex, machine_type: &str) -> bool {
         let host = self.layout(at);
         host.up
@@ -108,10 +113,7 @@ impl Hosts {
         voters: impl Fn(usize) -> usize,
         is_free: impl Fn(HostIndex) -> bool,
     ) -> Option<HostIndex> {
-        let is_last_resort = |at| {
-            let record = &self.layout(at).record;
-            self.is_impaired(at) || record.is_crashing || record.avoided.contains(machine_type)
-        };
+        let is_last_resort = |at| self.is_last_resort(at, machine_type);
         let lightest = |(zone, targets): (usize, &BTreeSet<(usize, HostIndex)>)| {
             let mut free = targets.iter().filter(|(_, at)| is_free(*at) && self.accepts(*at, machine_type));
             let (load, at) = free.clone().find(|(_, at)| !is_last_resort(*at)).or_else(|| free.next())?;

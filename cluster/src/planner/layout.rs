@@ -74,6 +74,12 @@ pub struct GroupLayout {
     pub(crate) epoch: GroupEpoch,
     /// The hosts that cannot take a new member, as while another replica of the group is there.
     pub(crate) strays: Vec<HostId>,
+    /// The hosts whose member is to be replaced although it is not lost. It counts for the quorum while it runs.
+    pub(crate) evicted: Vec<HostId>,
+    /// The host of a member that awaits its promotion, and whose state machine has stalled.
+    pub(crate) stalled: Option<HostId>,
+    /// The survey has found no leader with a quorum.
+    pub(crate) is_leaderless: bool,
 }
 
 /// A member in a [`GroupLayout`].
@@ -170,6 +176,11 @@ impl GroupLayout {
     pub fn new(machine_type: impl Into<String>, hosts: impl IntoIterator<Item = HostId>) -> Self {
         let members = (1..).zip(hosts).map(|(id, host)| MemberLayout::new(ReplicaId(id), host, ReplicaKind::Voter));
         Self { machine_type: Some(machine_type.into()), members: members.collect(), ..Self::default() }
+    }
+
+    /// Whether a repair is to replace the member.
+    pub(crate) fn gives_up(&self, member: &MemberLayout) -> bool {
+        member.state == MemberState::Lost || self.evicted.contains(&member.host)
     }
 
     /// Whether a change under way removes the member.

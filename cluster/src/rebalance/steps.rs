@@ -81,11 +81,14 @@ pub(crate) fn is_conflict(error: &PlacementError) -> bool {
     matches!(error, MembershipChanged { .. } | OtherEpoch { .. } | MoveInProgress { .. } | NotAMember(_) | Cancelled)
 }
 
-/// Whether a step's failure says that its target cannot run the factory's replicas.
-fn blames(error: &PlacementError, target: HostId) -> bool {
+/// Whether a step's failure is due to its target, so that another host may do.
+fn blames(error: &PlacementError, group: GroupId, target: HostId) -> bool {
+    use PlacementError::{Failed, GroupExists, HostOccupied, NoFactory, NoLeader, Quarantined, Timeout};
     match error {
-        PlacementError::Failed { host, .. } | PlacementError::NoFactory { host, .. } => *host == target,
-        error => matches!(error, PlacementError::Timeout(_)),
+        Failed { host, .. } | NoFactory { host, .. } => *host == target,
+        Quarantined(host) | HostOccupied { host, .. } | GroupExists { host, .. } => *host == target,
+        Timeout(reason) => *reason != NoLeader(group).to_string(),
+        _ => false,
     }
 }
 
@@ -219,7 +222,7 @@ impl Steps {
                 Poll::Ready(Err(error)) => {
                     tracing::warn!(%error, "failed to {step}");
                     self.failed.insert(step.group);
-                    if let Some(to) = step.action.target().filter(|to| blames(&error, *to)) {
+                    if let Some(to) = step.action.target().filter(|to| blames(&error, step.group, *to)) {
                         self.targets.note_failed_move(to, machine.clone(), error.to_string(), now);
                         self.queued.remove(&Some(to));
                     }
@@ -277,7 +280,7 @@ pub(crate) fn unstarted_step(group: GroupId, layout: &Layout) -> Option<Step> {
         return Some(Step { group, action: Action::Add { to }, reason: Reason::Replicas });
     };
     let old = members.iter().find(|member| member.replica == replica)?;
-    let reason = if old.state == MemberState::Lost {
+    let reason = if layout.groups[&group].gives_up(old) {
         Reason::Repair
     } else if layout.hosts.get(&old.host).is_some_and(|host| host.leaving) {
         Reason::Decommission

@@ -25,7 +25,7 @@ struct Record {
 
 impl Targets {
     /// Moves that fail together count once.
-    pub(super) fn note_failed_move(&mut self, host: HostId, machine: String, error: String, now: Duration) {
+    pub(crate) fn note_failed_move(&mut self, host: HostId, machine: String, error: String, now: Duration) {
         let record = self.0.entry((host, machine)).or_default();
         if now >= record.failed_at + record.backoff {
             let backoff = (2 * record.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);

@@ -1,9 +1,9 @@
 //! Derives the planner's input from a survey.
 
 use super::group::recorded_store;
-use super::{Difference, Judged, MemberCondition, MemberView, Report, Sighting, Survey};
+use super::{Condition, Difference, Judged, MemberCondition, MemberView, Report, Sighting, Survey};
 use crate::planner::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, Wanted};
-use longboat_engine::ReplicaRole;
+use longboat_engine::{Problem, ReplicaRole};
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -104,7 +104,12 @@ impl Survey {
         };
         strays.extend(judged.outsiders().filter(|outsider| !is_leftover(outsider)).map(|outsider| outsider.host));
         strays.retain(|host| members.iter().all(|member| member.host != *host));
+        let has_stalled = |member: &&MemberView| {
+            membership.promotions.contains_key(&member.replica) && member.problem == Some(Problem::MachineStalled)
+        };
         GroupLayout {
+            stalled: judged.members.iter().find(has_stalled).map(|member| member.host),
+            is_leaderless: judged.condition <= Condition::NoLeader,
             machine_type: judged.machine().map(str::to_owned),
             epoch,
             change_id: newest.row.change_id,

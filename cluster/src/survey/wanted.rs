@@ -22,8 +22,8 @@ impl Judged<'_> {
             };
             return (has != needs).then_some(difference);
         }
-        // Only a factory can add a replica.
-        if self.is_catalog() || (self.machine().is_none() && !expected?.is_managed) {
+        // Only a factory can add a replica, and a group with a witness keeps its size.
+        if self.is_catalog() || !members.witnesses.is_empty() || (self.machine().is_none() && !expected?.is_managed) {
             return None;
         }
         let policy = survey.listing.policy?.replicas;
@@ -31,7 +31,7 @@ impl Judged<'_> {
         if has < needs {
             return Some(Difference::FewVoters { has, needs });
         }
-        (has > needs && policy.is_some() && members.witnesses.is_empty()).then_some(Difference::Resize { has, needs })
+        (has > needs && policy.is_some()).then_some(Difference::Resize { has, needs })
     }
 
     /// The catalog grows to 1, 3 or 5 voters as hosts answer, and shrinks only as they leave.

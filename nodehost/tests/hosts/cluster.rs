@@ -9,6 +9,7 @@ mod recovery;
 mod repair;
 mod replacement;
 mod restore;
+mod second_faults;
 mod timelines;
 mod verify;
 mod view;

@@ -1,0 +1,119 @@
+//! Deletes a replica that is still a member, so that its host can take the replacement and the group keeps its size.
+//!
+//! Invariant: the replica has stopped first. Then a leader has served a linearizable read, and so has applied all that
+//! was committed with the replica's help. Then the other voters have applied as much.
+
+use super::operation::Operation;
+use super::protocol::{Ask, Inspection};
+use super::{LOCAL_POLL, Placement, PlacementError, Result};
+use longboat_engine::host::start::{Start, StartSpec};
+use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
+use longboat_engine::state::registry::placement_file::Managed;
+use longboat_raft::{GroupEpoch, GroupId, ReplicaId, Time};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The member to delete.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Abandoned {
+    pub(crate) group: GroupId,
+    pub(crate) epoch: GroupEpoch,
+    pub(crate) replica: ReplicaId,
+}
+
+/// The other voters that must hold everything.
+#[derive(Clone, Copy)]
+pub(super) enum Holders {
+    /// Enough for a replica that can never take part again.
+    Quorum,
+    All,
+}
+
+impl Placement {
+    /// Deletes a replica that has failed.
+    pub(crate) async fn abandon_failed(self: &Arc<Self>, member: Abandoned, deadline: Time) -> Result<()> {
+        let _claim = self.claim(member.group, deadline).await?;
+        let own = self.confirm_stopped(member, Holders::All, deadline).await?;
+        self.purge(member.group, Some(own)).await
+    }
+
+    /// Stops and deletes a fenced replica. It runs again if it is needed: a peer that has not fenced it may depend on it.
+    pub(super) async fn abandon_fenced(self: &Arc<Self>, member: Abandoned, deadline: Time) -> Result<()> {
+        let (Abandoned { group, replica, .. }, _claim) = (member, self.claim(member.group, deadline).await?);
+        let Some(HostedReplica { state, machine: Some(machine), .. }) = self.managed(member) else {
+            return Err(PlacementError::Busy(self.id()));
+        };
+        self.on_pool(move |_, starter| Ok(starter.stop(group))).await?;
+        while self.host.group(group).is_some_and(|own| !own.is_closed()) && self.rpc.now() < deadline {
+            self.sleep(LOCAL_POLL).await?;
+        }
+        let error = match self.confirm_stopped(member, Holders::Quorum, deadline).await {
+            Ok(own) => return self.purge(group, Some(own)).await,
+            Err(error) => error,
+        };
+        if state == HostedState::Running {
+            let managed = Managed { replica, machine, witness: false, deleting: None };
+            let restart = self.on_pool(move |this, starter| {
+                let built = this.host.factories.build(group, &managed).map_err(|error| this.failed(error))?;
+                starter.start(vec![StartSpec::of(Start::Restart, built)]).map_err(|error| this.failed(error))
+            });
+            restart.await?;
+        }
+        Err(error)
+    }
+
+    /// Returns the local replica if it is stopped, both before and after the others have confirmed that they can spare it.
+    async fn confirm_stopped(
+        self: &Arc<Self>,
+        member: Abandoned,
+        holders: Holders,
+        deadline: Time,
+    ) -> Result<HostedReplica> {
+        let busy = || PlacementError::Busy(self.id());
+        let stopped = || self.managed(member).filter(|own| own.state != HostedState::Running);
+        stopped().ok_or_else(busy)?;
+        // The rest of the time is for the reply.
+        let leader = self.operation(self.rpc.until(deadline) * 4 / 5).confirm_unneeded(member, holders).await?;
+        let is_placed_here = leader.membership.host_of(member.replica) == Some(self.id());
+        stopped().filter(|own| is_placed_here && own.may_share(leader.history())).ok_or_else(busy)
+    }
+
+    fn managed(&self, Abandoned { group, epoch, replica }: Abandoned) -> Option<HostedReplica> {
+        let own = self.host.hosted_replica(group)?;
+        (own.replica == replica && own.machine.is_some() && (own.epoch == epoch || own.is_blank())).then_some(own)
+    }
+}
+
+impl Operation {
+    /// Waits until another replica leads, and the other voters have all that is committed by now. Returns that leader.
+    pub(super) async fn confirm_unneeded(&mut self, member: Abandoned, holders: Holders) -> Result<HostedReplica> {
+        let Abandoned { group, epoch, replica } = member;
+        let leader = self.find_leader(group).await?.1.leader;
+        let m = &leader.membership;
+        if leader.epoch != epoch {
+            return Err(PlacementError::OtherEpoch { expected: epoch, found: leader.epoch });
+        } else if leader.replica == replica || m.is_joint() {
+            return Err(PlacementError::NoLeader(group));
+        }
+        let others = || m.voters.iter().filter(|id| **id != replica);
+        let needed = match holders {
+            Holders::Quorum => m.voters.len() / 2 + 1,
+            Holders::All => others().count(),
+        };
+        loop {
+            let hosts = others().filter_map(|id| m.host_of(*id)).collect();
+            let answers = self.ask_all::<Inspection>(hosts, &Ask::Inspect { group, machine: None }).await;
+            let holds_all = |other: &HostedReplica| {
+                others().any(|id| *id == other.replica)
+                    && other.state == HostedState::Running
+                    && other.may_share(leader.history())
+                    && !leader.fenced.contains(&other.replica)
+                    && (m.is_witness(other.replica) || other.applied >= leader.applied)
+            };
+            if answers.into_values().filter_map(|answer| answer.ok()?.replica).filter(holds_all).count() >= needed {
+                return Ok(leader);
+            }
+            self.pause(&format!("too few voters other than replica {replica} have the group's state")).await?;
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! A repair that meets another fault loses neither data nor a voter, and does not get stuck.
+
+use longboat::*;
+use std::thread::sleep;
+use std::time::Duration;
+use testkit::*;
+
+const GROUP: GroupId = GroupId(9);
+const OTHER: GroupId = GroupId(1);
+/// The pause before a question to the cluster, so that waiting does not keep it busy.
+const POLL: Duration = Duration::from_millis(50);
+
+/// Hosts with a catalog, whose repairs are off.
+fn start(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Hosts {
+    let hosts = Hosts::start(count, configure);
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    set(&hosts, PolicyChange::default().repair_after(None));
+    hosts
+}
+
+fn plain(s: &mut Setup) {
+    s.factory::<List>("list");
+}
+
+fn adopting(s: &mut Setup) {
+    s.factory_with::<List>("list", |factory| factory.adopts(|group| group == GROUP));
+}
+
+fn broken(s: &mut Setup) {
+    let factory = Factory::new("list", |_, _| Err::<List, _>(MachineError::user("no storage")));
+    s.factories = vec![factory.adopts(|group| group == GROUP)];
+}
+
+fn set(hosts: &Hosts, change: PolicyChange) {
+    wait_for("the policy", || hosts[1].cluster().set_policy(change, TIMEOUT).wait().is_ok());
+}
+
+fn repair(hosts: &Hosts) {
+    set(hosts, PolicyChange::default().repair_after(Some(Duration::from_secs(1))));
+}
+
+/// The hosts of a group's voters, if it has no other members and none is fenced.
+fn voters(hosts: &Hosts, group: GroupId) -> Option<Vec<u64>> {
+    sleep(POLL);
+    let GroupLocation { membership, fenced, .. } = hosts[1].locate_group(group, TIMEOUT).wait().ok()?;
+    let mut on = Vec::from_iter(membership.hosts.values().map(|member| member.host.0));
+    on.sort_unstable();
+    (on.len() == membership.voters.len() && fenced.is_empty()).then_some(on)
+}
+
+#[track_caller]
+fn await_on(hosts: &Hosts, group: GroupId, expected: &[u64]) {
+    wait_for(&format!("voters on {expected:?}"), || voters(hosts, group).is_some_and(|on| on == expected));
+}
+
+fn create_with_witness(hosts: &Hosts) {
+    let new = NewGroup::new(GROUP, "list", [1, 2].map(HostId)).and_witness(HostId(3));
+    hosts[1].cluster().create_group(new, TIMEOUT).wait().unwrap();
+}
+
+fn bootstrap_on(hosts: &Hosts, id: u64) {
+    hosts[id].start_replica(bootstrap(1..=3), group_config(GROUP.0, id), List::default).unwrap();
+}
+
+/// Four hosts. The group was started by hand on the first three, so its membership names no stores.
+fn start_adopted() -> Hosts {
+    let hosts = start(4, adopting);
+    (1..=3).for_each(|id| bootstrap_on(&hosts, id));
+    (0..20).for_each(|value| _ = hosts.put::<List>(3, GROUP, value));
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts
+}
+
+fn await_fence(hosts: &Hosts) {
+    let store = Some(hosts[3].info().store);
+    wait_for("the fence", || [1, 2, 4].iter().all(|id| hosts[*id].peer_store(HostId(3)) == store));
+}
+
+/// Runs host 3 once on a wrong directory, and leaves it closed.
+fn fence(hosts: &mut Hosts) {
+    let wrong = temp_dir();
+    hosts.close(3);
+    hosts.open_with(3, |s| s.config.data_dir = wrong.path().to_owned());
+    await_fence(hosts);
+    hosts.close(3);
+}
+
+#[test]
+fn a_failed_replica_with_the_only_copy_of_a_write_is_kept() {
+    let mut hosts = start(3, plain);
+    create_with_witness(&hosts);
+    hosts.create(OTHER, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(2, GROUP, 1);
+    hosts.read::<List>(1, OTHER);
+    hosts.close(2);
+    hosts.put::<List>(1, GROUP, 42);
+    hosts.close(1);
+    hosts.open_with(1, broken);
+    hosts.open(2);
+    repair(&hosts);
+    // Both replicas are due at once, and the other group can spare its own.
+    wait_for("the deletion", || !hosts[1].has_replica(OTHER));
+    set(&hosts, PolicyChange::default().repair_after(None));
+    assert!(hosts[1].has_replica(GROUP));
+    hosts.restart(1);
+    assert!(hosts.read::<List>(2, GROUP).contains(&42));
+}
+
+#[test]
+fn a_fenced_voter_whose_host_cannot_start_another_is_replaced_elsewhere() {
+    let mut hosts = start_adopted();
+    fence(&mut hosts);
+    hosts.open_with(3, broken);
+    repair(&hosts);
+    await_on(&hosts, GROUP, &[1, 2, 4]);
+}
+
+#[test]
+fn a_fenced_voter_that_is_also_corrupt_is_replaced_elsewhere() {
+    let mut hosts = start_adopted();
+    fence(&mut hosts);
+    crate::journal::damage(&hosts.dir(3).join("journal"), GROUP.0);
+    hosts.open(3);
+    repair(&hosts);
+    await_on(&hosts, GROUP, &[1, 2, 4]);
+}
+
+#[test]
+fn a_replica_that_was_bootstrapped_after_a_wipe_hears_its_leader_and_is_rebuilt() {
+    let mut hosts = start_adopted();
+    hosts.wipe(3);
+    hosts.open(3);
+    await_fence(&hosts);
+    hosts.put::<List>(1, GROUP, 42);
+    bootstrap_on(&hosts, 3);
+    wait_for("a heartbeat", || {
+        hosts.put::<List>(1, GROUP, 43);
+        sleep(POLL);
+        hosts[3].group_summaries().iter().any(|row| row.group == GROUP && row.leader.is_some())
+    });
+    repair(&hosts);
+    let on = until("the repair", || voters(&hosts, GROUP).filter(|on| on.len() == 3));
+    assert!(hosts.read::<List>(on[2], GROUP).contains(&42));
+}
+
+#[test]
+fn a_dead_voter_is_replaced_while_the_host_of_another_keeps_crashing() {
+    let mut hosts = start(5, plain);
+    hosts.create(GROUP, "list", &[1, 4, 5]).unwrap();
+    hosts.create(OTHER, "list", &[1, 2, 3]).unwrap();
+    hosts.read::<List>(5, GROUP);
+    hosts.abort(4);
+    let mut restarts = 0;
+    wait_for("the repair", || {
+        hosts.restart(5);
+        restarts += 1;
+        if restarts == 4 {
+            repair(&hosts);
+        }
+        // The pauses grow, so that a move fits into one on any machine.
+        sleep(Duration::from_millis(1000 + 200 * restarts));
+        let members = hosts[1].locate_group(GROUP, TIMEOUT).wait().map(|at| at.membership.hosts);
+        members.is_ok_and(|members| members.values().all(|member| member.host != HostId(4)))
+    });
+}
+
+#[test]
+fn a_spare_whose_recovery_hangs_is_passed_over() {
+    let mut hosts = start(5, |s| {
+        plain(s);
+        if s.id == 4 {
+            s.config.snapshot_stall_ms = 500;
+        }
+    });
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    hosts.probe(4).hang(Call::Recover);
+    hosts.abort(3);
+    repair(&hosts);
+    await_on(&hosts, GROUP, &[1, 2, 5]);
+    hosts.probe(4).release();
+}
+
+#[test]
+fn a_group_with_a_witness_is_healthy_at_its_own_size() {
+    let hosts = start(4, plain);
+    create_with_witness(&hosts);
+    hosts.create(OTHER, "list", &[1, 2, 3]).unwrap();
+    set(&hosts, PolicyChange::default().replicas(Some(4)));
+    await_on(&hosts, OTHER, &[1, 2, 3, 4]);
+    wait_for("clean health", || {
+        sleep(POLL);
+        hosts[1].cluster().health(TIMEOUT).wait().is_ok_and(|health| health.healthy)
+    });
+    await_on(&hosts, GROUP, &[1, 2, 3]);
+}
