@@ -125,6 +125,9 @@ impl Controller {
         }
         // A host that answered only the probe must count as a change in the next one.
         probe.hosts.iter_mut().for_each(|(id, host)| host.up &= surveyed.found.layout.hosts[id].up);
+        let on_live_host = |host| probe.hosts.get(&host).is_some_and(|host| host.up);
+        let awaits_replica =
+            surveyed.found.differences.values().flatten().filter_map(|one| one.host()).any(on_live_host);
         let Decision { plan, replacing, discards, waiting, is_outage, .. } = self.plan(surveyed, &probe.policy)?;
         if is_outage {
             // After an outage the hosts return one by one, and each gets the whole delay.
@@ -134,13 +137,12 @@ impl Controller {
             tracing::warn!(hosts = ?replacing, "rebuilding the replicas that these hosts have lost or cannot run");
         }
         let may_change = |reason| matches!(reason, SkipReason::StrayReplica | SkipReason::NoQuorum);
-        let awaits_group = plan.skipped.iter().any(|skipped| may_change(skipped.reason))
-            || waiting.iter().any(|wait| matches!(wait, ControllerWait::FailedReplicas { .. }));
+        let awaits_group = awaits_replica || plan.skipped.iter().any(|skipped| may_change(skipped.reason));
         (self.status.surveyed, self.status.replacing, self.status.waiting) = (true, replacing, waiting);
         let (elapsed, progress) = (self.now() - started, self.steps.progress());
         self.survey_due = match progress.running + progress.remaining + discards.len() {
             _ if is_outage => started,
-            // No probe shows that a group has elected a leader, or that an operator has removed a stray.
+            // No probe shows that a group has elected a leader, that a replica has changed, or that an operator has removed a stray.
             0 if awaits_group => self.now() + IDLE_INTERVAL_MIN.max(elapsed * BUSY_SHARE),
             0 => self.now() + (elapsed * IDLE_SHARE).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX),
             _ => self.now() + elapsed * BUSY_SHARE,
