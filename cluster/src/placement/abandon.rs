@@ -6,6 +6,7 @@
 use super::operation::Operation;
 use super::protocol::{Ask, Inspection};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
+use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::Managed;
@@ -44,7 +45,7 @@ impl Placement {
             return Err(PlacementError::Busy(self.id()));
         };
         self.on_pool(move |_, starter| Ok(starter.stop(group))).await?;
-        while self.host.group(group).is_some_and(|own| !own.is_closed()) && self.rpc.now() < deadline {
+        while self.host.group(group).is_some_and(|own| !own.is_closed()) {
             self.sleep(LOCAL_POLL).await?;
         }
         let error = match self.confirm_stopped(member, Holders::Quorum, deadline).await {
@@ -52,14 +53,29 @@ impl Placement {
             Err(error) => error,
         };
         if state == HostedState::Running {
-            let managed = Managed { replica, machine, witness: false, deleting: None };
-            let restart = self.on_pool(move |this, starter| {
-                let built = this.host.factories.build(group, &managed).map_err(|error| this.failed(error))?;
-                starter.start(vec![StartSpec::of(Start::Restart, built)]).map_err(|error| this.failed(error))
-            });
-            restart.await?;
+            self.run_again(group, Managed { replica, machine, witness: false, deleting: None }).await?;
         }
         Err(error)
+    }
+
+    /// Restarts a replica as soon as it has finished stopping.
+    async fn run_again(self: &Arc<Self>, group: GroupId, managed: Managed) -> Result<()> {
+        while self.host.hosted_replica(group).is_some_and(|own| own.state == HostedState::Stopped) {
+            let managed = managed.clone();
+            let restart = self.on_pool(move |this, starter| {
+                let built = this.host.factories.build(group, &managed);
+                match built.and_then(|built| starter.start(vec![StartSpec::of(Start::Restart, built)])) {
+                    Ok(_) => Ok(true),
+                    Err(StartError::AlreadyStarted(_)) => Ok(false),
+                    Err(error) => Err(this.failed(error)),
+                }
+            });
+            if restart.await? {
+                break;
+            }
+            self.sleep(LOCAL_POLL).await?;
+        }
+        Ok(())
     }
 
     /// Returns the local replica if it is stopped, both before and after the others have confirmed that they can spare it.
