@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// How long a command retries a failing operation. The map's leader then takes over.
 const COMMAND_RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a merge's reply waits for the deletion of its source.
-const DELETE_SOON: Duration = Duration::from_secs(1);
+pub(super) const DELETE_SOON: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 const MISMATCH: &str = "ERR the groups do not own the slots that the slot map gives them, so nothing was changed";
@@ -259,8 +259,14 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Deletes the source of a merge, once other groups own all its slots.
+    /// Carries out the map's deletion of a group.
     fn delete(&self, id: u64, group: GroupId, timeout: Duration) -> Result<()> {
+        self.delete_source(group, timeout)?;
+        Ok(self.change_slot_map(MapCommand::Commit(id)).map(drop)?)
+    }
+
+    /// Deletes the source of a merge, once other groups own all its slots.
+    pub(super) fn delete_source(&self, group: GroupId, timeout: Duration) -> Result<()> {
         match self.describe_all([group], timeout).remove(&group).expect("it has an entry for each group") {
             Ok(source) if source.is_frozen() && self.are_owned(&self.slot_map(), &source.stored)? => {
                 match self.host().cluster().delete_group(group, timeout).wait() {
@@ -274,6 +280,6 @@ impl Cluster {
             Err(_) if self.is_deleted(group) => {}
             Err(error) => return Err(error),
         }
-        Ok(self.change_slot_map(MapCommand::Commit(id)).map(drop)?)
+        Ok(())
     }
 }

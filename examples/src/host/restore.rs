@@ -9,9 +9,10 @@ use super::catalog::{self, Inventory};
 use super::cluster::{Cluster, Described, READ_TIMEOUT, Result, TIMEOUT};
 use super::epochs::Epochs;
 use super::layout::was_resharded;
+use super::reshard::DELETE_SOON;
 use crate::kv::{Command, Pair, Reshard};
 use crate::slot_map::{Boundary, MAP_GROUP, MapCommand, Operation, SlotMap};
-use longboat::{GroupId, RequestError};
+use longboat::{ClientError, ClientErrorKind, GroupId, RequestError, SplitError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -85,7 +86,29 @@ impl Cluster {
                 Err(error) => obstacle = Some(error.to_string()),
             }
         }
+        if let Err(error) = self.delete_merged(map, &groups) {
+            obstacle = Some(error.to_string());
+        }
         Some(Repair { unchecked, epochs: obstacle.map_or_else(|| Ok(Epochs::of(inventory.replicas())), Err) })
+    }
+
+    /// Deletes again the groups that a restore has brought back from before their merge. They are frozen by now.
+    fn delete_merged(&self, map: &SlotMap, groups: &Groups) -> Result<()> {
+        let is_busy = |group: GroupId| {
+            map.operations().values().any(|next| next.involves(group) || *next == Operation::Delete(group.0))
+        };
+        for (&group, described) in groups.range(..map.next_child()).filter(|_| self.has_catalog()) {
+            if described.as_ref().is_ok_and(Described::is_frozen) && map.slots_of(group).is_empty() && !is_busy(group) {
+                // The restore holds the lock until the group has its voters, and would fail without it.
+                if !self.host().cluster().catalog(READ_TIMEOUT).wait()?.summary.locks.is_empty() {
+                    return Err(format!("group {group} was merged, and is deleted once the catalog is unlocked").into());
+                }
+                let _lock = self.exclude_backups(&format!("the deletion of group {group}"))?;
+                self.delete_source(group, DELETE_SOON)?;
+                tracing::info!(%group, "deleted a restored group whose slots were merged into another");
+            }
+        }
+        Ok(())
     }
 
     /// Whether a restore lacks the slot map.
@@ -157,7 +180,7 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Splits a group again or, if its child exists, drops the child's keys from it.
+    /// Splits a group again or, if its child exists, drops the child's keys from it. It keeps those of a deleted child.
     fn repeat_split(
         &self,
         map: &SlotMap,
@@ -166,10 +189,17 @@ impl Cluster {
         id: u64,
         split: &Boundary,
     ) -> Result<()> {
-        let (parent, moved) = (GroupId(split.left), split.at..split.slots.end);
-        if !groups.contains_key(&GroupId(split.right)) {
+        let (parent, child, moved) = (GroupId(split.left), GroupId(split.right), split.at..split.slots.end);
+        if !groups.contains_key(&child) {
             inventory.require_complete()?;
             match self.split_group(id, split) {
+                // Unless another host is repeating the split too, the ID is used up.
+                Err(RequestError::SplitRefused(error @ SplitError::ChildExists { .. })) => {
+                    let is_unknown = |error: &ClientError| error.kind == ClientErrorKind::UnknownGroup;
+                    let is_nowhere = || self.describe(child).is_err_and(|e| e.downcast_ref().is_some_and(is_unknown));
+                    let is_given_up = if self.has_catalog() { self.is_deleted(child) } else { is_nowhere() };
+                    return if is_given_up { self.take_back(map, split) } else { Err(error.into()) };
+                }
                 Err(RequestError::SplitRefused(error)) if !error.is_transient() => {
                     tracing::warn!(%error, %parent, "cannot repeat a split");
                 }
@@ -183,6 +213,20 @@ impl Cluster {
             })?;
         }
         self.step(parent, id, Reshard::Assign(split.slots.start..split.at))
+    }
+
+    /// Has the map return a deleted child's slots to the parent, which has their keys: a merge with nothing to copy.
+    fn take_back(&self, map: &SlotMap, split: &Boundary) -> Result<()> {
+        let is_it = |operation: &Operation| matches!(operation, Operation::Merge(merge) if merge.right == split.right);
+        let next = match map.operations().iter().find(|(_, operation)| operation.involves(GroupId(split.right))) {
+            Some((id, operation)) if is_it(operation) => MapCommand::Commit(*id),
+            Some((id, _)) => MapCommand::Cancel(*id),
+            None if map.operations().values().any(|operation| operation.involves(GroupId(split.left))) => {
+                return Err("it is in another split or merge".into());
+            }
+            None => MapCommand::Merge(split.at),
+        };
+        Ok(self.change_slot_map(next).map(drop)?)
     }
 
     /// Has the map repeat the next split or merge that it lacks.

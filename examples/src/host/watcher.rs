@@ -51,7 +51,8 @@ fn watch(cluster: &Arc<Cluster>, gate: &Gate, woken: &Receiver<()>, mut finalize
                 }
                 has_map() || host.info().upgrade_finalized
             }
-            Err(RecvTimeoutError::Timeout) => has_map(),
+            // With the initial map, the host would find a merged group again that a restore has brought back.
+            Err(RecvTimeoutError::Timeout) => has_map() || cluster.is_recorded(MAP_GROUP) == Some(true),
             Err(RecvTimeoutError::Disconnected) => return,
         };
         if is_due && let Ok(map) = cluster.fetch_slot_map(READ_TIMEOUT) {

@@ -219,3 +219,40 @@ fn a_recovered_slot_map_repeats_the_split_that_it_has_lost() {
     assert_eq!(cluster.done(2, "LONGBOAT MERGE 12288"), Reply::Integer(2));
     (2..=3).for_each(|id| cluster.assert_has(id, &keys));
 }
+
+/// Repeats a `longboat` command until it succeeds.
+fn insist(cluster: &Cluster, arguments: &str) {
+    until(arguments, || cluster.longboat(arguments).output().unwrap(), |output| output.status.success());
+}
+
+#[test]
+fn a_parent_from_before_its_split_serves_the_keys_of_a_child_that_was_given_up() {
+    let cluster = Cluster::new(1, "");
+    let keys = cluster.fill(1, 1);
+    insist(&cluster, "cluster init --data-dir 1");
+    cluster.done(1, "LONGBOAT SPLIT 8192");
+    insist(&cluster, "cluster backup --data-dir 1 --to backup");
+    let (slots, child) = (cluster.slots(1), word(cluster.done(1, "LONGBOAT SPLIT 12288")));
+    for group in [&child[..], "2"] {
+        insist(&cluster, &format!("cluster delete-group {group} --yes --data-dir 1"));
+    }
+    insist(&cluster, "cluster restore --data-dir 1 --from backup --groups 2");
+    until("the parent's slots", || cluster.slots(1), |now| *now == slots);
+    cluster.assert_has(1, &keys);
+    assert!(matches!(cluster.done(1, "LONGBOAT SPLIT 12288"), Reply::Integer(_)));
+    cluster.assert_has(1, &keys);
+}
+
+#[test]
+fn a_merged_group_that_a_restore_brings_back_is_deleted_again() {
+    let cluster = Cluster::new(1, "");
+    cluster.fill(1, 1);
+    insist(&cluster, "cluster init --data-dir 1");
+    insist(&cluster, "cluster backup --data-dir 1 --to backup");
+    cluster.done(1, "LONGBOAT MERGE 8192");
+    let keys = cluster.fill(1, 2);
+    insist(&cluster, "cluster restore --data-dir 1 --from backup --groups 2");
+    until("the deletion", || cluster.ask(1, "LONGBOAT INFO 2"), |reply| is_error(reply, "ERR"));
+    cluster.assert_has(1, &keys);
+    await_health(&cluster);
+}

@@ -347,6 +347,22 @@ fn a_restored_host_starts_once_its_store_is_deleted() {
 }
 
 #[test]
+fn a_restored_parent_serves_the_keys_of_its_deleted_children_without_a_restart() {
+    let (site, _process) = Site::with_a_key();
+    site.expect(1, "put c old", DONE);
+    site.longboat("cluster init --data-dir host-1");
+    site.longboat("cluster backup --data-dir host-1 --to backup");
+    site.split();
+    site.expect(1, "get c", "vvv");
+    let replicas = || serde_json::from_str::<Vec<[u64; 2]>>(&site.ask(1, b"replicas\n").unwrap()).unwrap();
+    while let Some([group, _]) = replicas().pop() {
+        site.longboat(&format!("cluster delete-group {group} --yes --data-dir host-1"));
+    }
+    site.longboat("cluster restore --data-dir host-1 --from backup");
+    site.expect(1, "get c", "old");
+}
+
+#[test]
 fn a_host_that_lost_both_directories_is_repaired() {
     let site = Site::new(3);
     let [_first, second, third] = [1, 2, 3].map(|id| site.start(id));
