@@ -377,8 +377,8 @@ impl Planner<'_> {
         let child = log.splits.iter().filter(|child| listing.has_state(**child)).find(is_other)?;
         Some(format!(
             "the survivor's log has a split into group {child} that may not be the one which created it, so keys would be \
-             lost or have two owners; run `longboat cluster delete-group {child}` and repeat the recovery, or restore \
-             both with `longboat restore`"
+             lost or have two owners; {}",
+            self.split_remedy(group, *child)
         ))
     }
 
@@ -398,8 +398,17 @@ impl Planner<'_> {
         let near = unknown.chain(recreated.flat_map(|child| splits(*child))).map(|(child, _)| child);
         let child = near.chain(distant.map(|(_, orphan)| orphan)).next()?;
         Some(format!(
-            "group {child} was split off after the end of the survivor's log, so both would own its keys; \
-             run `longboat cluster delete-group {child}` and repeat the recovery, or restore both with `longboat restore`"
+            "group {child} was split off after the end of the survivor's log, so both would own its keys; {}",
+            self.split_remedy(group, *child)
         ))
+    }
+
+    /// What to do about a child that keeps its ancestor from being recovered.
+    fn split_remedy(&self, ancestor: GroupId, child: GroupId) -> String {
+        let restore = match self.listing.records() {
+            Some(_) => format!("delete group {ancestor} too and restore both with `longboat cluster restore`"),
+            None => "restore both with `longboat restore`".to_owned(),
+        };
+        format!("run `longboat cluster delete-group {child}` and repeat the recovery, or {restore}")
     }
 }
