@@ -69,9 +69,7 @@ struct Versions {
 /// # Errors
 /// If the file is unreadable. The inner error says that a factory is older than the table allows.
 pub fn start(node: &Arc<Node>, file: PeerFile) -> io::Result<Result<(), String>> {
-    let corrupt = |why| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", file.path(FILE).display()));
-    let decode = |bytes: Vec<u8>| envelope::decode::<Table>(MAGIC, FORMAT, &bytes).map_err(corrupt);
-    let (_, table) = file.read_bytes(FILE, FILE_BYTES_MAX)?.map(decode).transpose()?.unwrap_or_default();
+    let table = read(&file)?;
     if let Some(problem) = outdated(node, &table, |recorded| recorded.required) {
         return Ok(Err(problem));
     }
@@ -84,6 +82,21 @@ pub fn start(node: &Arc<Node>, file: PeerFile) -> io::Result<Result<(), String>>
     let weak = Arc::downgrade(node);
     node.host().calls.on_connect(move |host| weak.upgrade().into_iter().for_each(|node| versions.spread(&node, host)));
     Ok(Ok(()))
+}
+
+/// Reads the stored table.
+///
+/// # Errors
+/// If the file is unreadable or corrupt.
+pub fn verify(file: &PeerFile) -> io::Result<()> {
+    read(file).map(drop)
+}
+
+fn read(file: &PeerFile) -> io::Result<Table> {
+    let corrupt = |why| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", file.path(FILE).display()));
+    let decode = |bytes: Vec<u8>| envelope::decode::<Table>(MAGIC, FORMAT, &bytes).map_err(corrupt);
+    let (_, table) = file.read_bytes(FILE, FILE_BYTES_MAX)?.map(decode).transpose()?.unwrap_or_default();
+    Ok(table)
 }
 
 /// Describes the first factory of this host whose version is below `least`.

@@ -85,6 +85,12 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
             text::note(format_args!("warning: group {group} gets epoch {chosen}, above that of its deletion"));
         }
     }
+    if !report.hosts.is_empty() && !report.starts_timeline {
+        text::note(format_args!(
+            "warning: the upgrade is not finalized, so a host that misses this restore is not refused and can bring back \
+             later groups, deletions and writes; restore or empty every host before you start any"
+        ));
+    }
     let (restored, earlier) = (report.restored.len(), report.restored.iter().filter(|group| group.was_done).count());
     Out::with(|out| {
         if json {
@@ -93,6 +99,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
             fields["elsewhere"] = report.elsewhere.iter().map(|group| group.0).collect();
             fields["unrestored"] = report.unrestored.iter().map(|group| group.0).collect();
             fields["hosts"] = report.hosts.iter().map(|host| host.0).collect();
+            fields["starts_timeline"] = report.starts_timeline.into();
             fields["dry_run"] = restore.dry_run.into();
             return out.json(&fields);
         }
@@ -108,13 +115,19 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         if !report.hosts.is_empty() {
             let hosts: Vec<_> = report.hosts.iter().map(HostId::to_string).collect();
             out.line(format_args!(
-                "restore hosts {} with the same flags, then start them in any order",
+                "restore hosts {} with the same flags, check that each prints this list, then start them in any order",
                 hosts.join(",")
             ))?;
         }
         if is_selective {
             out.line(
                 "they serve once the cluster has checked them; start the hosts, and see `longboat cluster health`",
+            )?;
+        }
+        if report.manifest.cluster.is_none() {
+            out.line(
+                "without a catalog, only hosts that reach each other are compared: use the same flags on each, and start \
+                 this one while the others can answer",
             )?;
         }
         if !report.unrestored.is_empty() && (report.hosts.is_empty() || !report.manifest.skipped.is_empty()) {

@@ -108,8 +108,12 @@ impl Inventory {
             cluster.is_none_or(|cluster| !cluster.is_deleted(GroupIdentity::new(row.group, row.history())))
         };
         let locating = survey.each_group(|judged| {
-            let replicas: Vec<_> =
+            let mut replicas: Vec<_> =
                 judged.sightings.iter().filter(|replica| !judged.is_catalog() && exists(replica)).collect();
+            // An offline restore replaces nothing until it has been checked.
+            if replicas.iter().any(|replica| !replica.row.is_unchecked) {
+                replicas.retain(|replica| !replica.row.is_unchecked);
+            }
             let Some(mut location) = Location::of(&replicas) else { return };
             let own = snapshots.get(&judged.group).copied().unwrap_or_default();
             location.applied = location.applied.max(own);

@@ -1,21 +1,25 @@
 //! Checks the groups that were restored offline against the running cluster, before their replicas campaign.
 //!
 //! With a catalog, a group waits until its epoch is known to be unused and its keys to be free. Without one nothing can
-//! prove that, so it waits only while the hosts that answer show a conflict.
+//! prove that, so it waits only while the hosts that answer show a conflict. A catalog that cannot have a quorum is
+//! replaced by the answers of all hosts.
 //!
 //! Invariants:
 //! - The catalog learns of an unchecked life only here, so a refused one supersedes nothing in it.
-//! - A life that was refused once never supersedes one that may serve, since that has gone on taking writes.
+//! - A life that any of its hosts has refused never supersedes one that may serve, since that has gone on taking writes.
+//!   So it does that only once all of them have it, and have not.
 
 use super::census::Census;
 use super::ownership::Family;
 use super::service::Revive;
-use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn, unchecked};
+use super::unchecked::{REFUSED, TOGETHER, UNCHECKED};
+use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn};
 use crate::catalog::{Catalog, Command, GroupRecord};
-use crate::survey::loaded;
+use crate::survey::{Condition, Consult, Scope, Selection, Survey, loaded};
+use crate::upkeep::StrayReason;
 use crate::{ClusterError, Node};
 use longboat_engine::{AdminRequest, HostShared, HostedReplica, PeerFile};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Relation, Time};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Relation, Time};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,21 +37,35 @@ const NAMING_GRACE: Duration = Duration::from_secs(1);
 /// The most groups that one entry of the catalog records.
 const BATCH_GROUPS: usize = 1024;
 
-/// The local replicas that a check has refused since their restore.
+/// The local replicas that must not be taken for their groups.
 #[derive(Default)]
-pub(crate) struct Refusals(Mutex<BTreeSet<GroupId>>);
+pub(crate) struct Refusals {
+    /// A check has refused them since their restore.
+    refused: Mutex<BTreeSet<GroupId>>,
+    /// The last check has found that they must leave their group to another life for now.
+    held: Mutex<BTreeSet<GroupId>>,
+}
 
 impl Refusals {
     /// Whether the group's replica is among them, and still waits.
     pub(crate) fn contains(&self, host: &HostShared, group: GroupId) -> bool {
-        let is_listed = self.0.lock().contains(&group);
+        let is_held = self.held.lock().contains(&group);
+        self.is_refused(host, group) || (is_held && is_waiting(host, group))
+    }
+
+    /// Whether the group's replica was refused, and still waits.
+    pub(crate) fn is_refused(&self, host: &HostShared, group: GroupId) -> bool {
+        let is_listed = self.refused.lock().contains(&group);
         is_listed && is_waiting(host, group)
     }
 
     /// Those that still wait.
-    pub(crate) fn replicas(&self, host: &HostShared) -> Vec<HostedReplica> {
-        let groups = self.0.lock().clone().into_iter().filter(|group| is_waiting(host, *group));
-        groups.filter_map(|group| host.hosted_replica(group)).collect()
+    pub(crate) fn replicas(&self, host: &HostShared) -> Vec<(HostedReplica, StrayReason)> {
+        let mut groups =
+            BTreeMap::from_iter(self.held.lock().iter().map(|group| (*group, StrayReason::RestoreWaiting)));
+        groups.extend(self.refused.lock().iter().map(|group| (*group, StrayReason::RestoreRefused)));
+        groups.retain(|group, _| is_waiting(host, *group));
+        groups.into_iter().filter_map(|(group, reason)| Some((host.hosted_replica(group)?, reason))).collect()
     }
 }
 
@@ -69,8 +87,21 @@ enum Obstacle {
          that, or delete the group or repeat the restore to give it up"
     )]
     Continued(HostId),
+    #[error(
+        "the group may still serve on host {live}, and host {member} lacks this restore, has refused it or does not \
+         answer; to replace the group, restore it there too and start that host, and to keep it, run `longboat cluster \
+         cleanup --yes`"
+    )]
+    Awaited { live: HostId, member: HostId },
     #[error(transparent)]
     Keys(OnlineRestoreError),
+}
+
+impl Obstacle {
+    /// Whether it is more than a wait for other hosts or groups.
+    fn is_refusal(&self) -> bool {
+        !matches!(self, Self::Awaited { .. } | Self::Keys(OnlineRestoreError::RelativeUnavailable { .. }))
+    }
 }
 
 /// The outcome of a check: the groups that may serve, with their records, and what stands in the way of the others.
@@ -79,6 +110,8 @@ type Findings = (Vec<(GroupId, GroupRecord)>, BTreeMap<GroupId, Obstacle>);
 struct Admission {
     node: Arc<Node>,
     file: PeerFile,
+    /// The groups whose keys need no check.
+    together: BTreeSet<GroupId>,
     /// Until when it waits for hosts that do not answer, and for a first peer.
     grace: Time,
     grace_alone: Time,
@@ -92,18 +125,22 @@ struct Admission {
 /// # Errors
 /// If the list is unreadable or corrupt.
 pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()> {
-    let (registry, mut groups) = (&node.host().registry, unchecked::read(&file)?);
+    let (registry, mut groups) = (&node.host().registry, UNCHECKED.read(&file)?);
     if groups.is_empty() {
         return Ok(());
     }
     // One whose log has grown was led since, perhaps by a build that ignores the list.
     groups.retain(|group| registry.stored(*group).is_some_and(|s| s.snapshot.is_some_and(|at| at.meta.pos == s.last)));
-    *node.refusals.0.lock() = &unchecked::read_refused(&file)? & &groups;
+    *node.refusals.refused.lock() = &REFUSED.read(&file)? & &groups;
+    let together = TOGETHER.read(&file)?;
+    let is_single = |group: &GroupId| registry.membership(*group).is_some_and(|(_, members)| members.hosts.len() == 1);
+    let needs_no_peer = groups.iter().all(|group| together.contains(group) && is_single(group));
     registry.unchecked.extend(groups);
     let grace = node.rpc().after(CONNECT_GRACE);
     let expects_peers = has_seeds || !node.host().stores.hosts().is_empty();
-    let grace_alone = if expects_peers { grace } else { node.rpc().after(NAMING_GRACE) };
-    node.spawn(Admission { node: Arc::clone(node), file, grace, grace_alone, told: BTreeMap::new() }.run());
+    let naming = if needs_no_peer { Duration::ZERO } else { NAMING_GRACE };
+    let grace_alone = if expects_peers { grace } else { node.rpc().after(naming) };
+    node.spawn(Admission { node: Arc::clone(node), file, together, grace, grace_alone, told: BTreeMap::new() }.run());
     Ok(())
 }
 
@@ -134,7 +171,8 @@ impl Admission {
                 && node.rpc().now() >= self.grace
                 && self.is_news(None, &error)
             {
-                tracing::warn!(%error, "restored groups do not serve until the cluster has checked them");
+                let remedy = "start the other hosts, or run `longboat cluster recover` if they are lost";
+                tracing::warn!(%error, remedy, "restored groups do not serve until the cluster has checked them");
             }
             let is_starting = node.rpc().now() < self.grace;
             pause = (2 * pause).min(if is_starting { PAUSE_STARTING } else { PAUSE_MAX });
@@ -144,12 +182,27 @@ impl Admission {
     async fn attempt(&mut self) -> Result<(), OnlineRestoreError> {
         let node = Arc::clone(&self.node);
         let catalog = node.catalog_among(node.hosts(), REQUEST_TIMEOUT).await?;
+        let is_lost = match &catalog {
+            Some(catalog) => self.is_lost(catalog).await?,
+            None => Some(false),
+        };
+        let Some(is_lost) = is_lost else { return Ok(()) };
+        let catalog = catalog.filter(|_| !is_lost);
         // The first check needs no turn, so that a refused group does not keep disturbing backups.
-        let (mut admitted, obstacles) = self.check(catalog.as_ref()).await?;
+        let census = Census::take(&node, catalog.as_ref()).await?;
+        if catalog.is_none() && !is_lost && self.may_learn_more(&census) {
+            return Ok(());
+        }
+        let census = if is_lost { census.complete()? } else { census };
+        let silent = census.unreachable.clone();
+        let (mut admitted, obstacles) = self.judge(census).await?;
         self.tell(&obstacles).await;
+        if catalog.is_none() && !silent.is_empty() && !admitted.is_empty() {
+            tracing::warn!(?silent, "restored groups serve without a check against the hosts that do not answer");
+        }
         if let Some(catalog) = catalog.filter(|_| !admitted.is_empty()) {
             let lock = turn::take(&node, &catalog).await?;
-            admitted = self.check(Some(&catalog)).await?.0;
+            admitted = self.judge(Census::take(&node, Some(&catalog)).await?).await?.0;
             lock.check(REQUEST_TIMEOUT).await?;
             for batch in admitted.chunks(BATCH_GROUPS) {
                 catalog.propose::<()>(&Command::Mirror(batch.to_vec()), REQUEST_TIMEOUT).await?;
@@ -165,37 +218,54 @@ impl Admission {
         Ok(())
     }
 
-    async fn check(&self, catalog: Option<&Catalog>) -> Result<Findings, ClusterError> {
-        let census = Census::take(&self.node, catalog).await?;
-        let (now, is_alone) = (self.node.rpc().now(), census.offers.len() + census.older.len() == 1);
-        let may_meet_more =
-            (!census.unreachable.is_empty() && now < self.grace) || (is_alone && now < self.grace_alone);
-        // A host may have connected since this one asked for the catalog.
-        if catalog.is_none() && (may_meet_more || census.has_catalog()) {
-            return Ok(Findings::default());
+    /// Whether every host answers, and too few of them have a replica of the catalog for a quorum. `None` if its voters
+    /// may still be starting.
+    async fn is_lost(&self, catalog: &Catalog) -> Result<Option<bool>, ClusterError> {
+        let scope = Scope { only: Selection::Catalog(catalog.id()), ..Scope::new(CONNECT_GRACE, Consult::Never) };
+        let (host, survey, mut condition) = (self.node.host(), Survey::take(&self.node, &scope).await?, None);
+        survey.each_group(|judged| condition = Some(judged.condition)).await;
+        if condition > Some(Condition::NoQuorum) {
+            return Ok(Some(false));
         }
-        let refused = self.node.refusals.0.lock().clone();
-        Ok(self.node.placement().on_pool(move |placement, _| Ok(judge(placement.host(), &census, &refused))).await?)
+        // A catalog of which no replica is seen may be on hosts that are not known yet.
+        let is_explained = condition.is_some() || !host.banned_hosts().is_empty();
+        let mut all = survey.hosts().into_iter().chain(host.stores.hosts());
+        let is_lost = is_explained && all.all(|id| survey.ready(id).is_some() || survey.departures.has_left(id));
+        Ok((self.node.rpc().now() >= self.grace).then_some(is_lost))
+    }
+
+    /// Whether a census without a catalog is worth repeating.
+    fn may_learn_more(&self, census: &Census) -> bool {
+        let (now, is_alone) = (self.node.rpc().now(), census.offers.len() + census.older.len() == 1);
+        // A host may have connected since this one asked for the catalog.
+        census.has_catalog()
+            || (!census.unreachable.is_empty() && now < self.grace)
+            || (is_alone && now < self.grace_alone)
+    }
+
+    async fn judge(&self, census: Census) -> Result<Findings, ClusterError> {
+        let (host, together) = (Arc::clone(self.node.host()), self.together.clone());
+        self.node.on_pool(move || judge(&host, &census, &together)).await
     }
 
     /// Logs the obstacles that are new, records the refused replicas, and lists them as strays.
     async fn tell(&mut self, obstacles: &BTreeMap<GroupId, Obstacle>) {
-        let mut refused = self.node.refusals.0.lock().clone();
+        let (mut refused, mut held) = (self.node.refusals.refused.lock().clone(), BTreeSet::new());
         for (&group, obstacle) in obstacles {
-            if !matches!(obstacle, Obstacle::Keys(OnlineRestoreError::RelativeUnavailable { .. })) {
-                refused.insert(group);
-            }
+            refused.extend(obstacle.is_refusal().then_some(group));
+            held.extend(matches!(obstacle, Obstacle::Awaited { .. }).then_some(group));
             // While hosts start, a relative may simply not have been checked or elected a leader yet.
             if self.node.rpc().now() >= self.grace && self.is_news(Some(group), obstacle) {
                 tracing::error!(%group, reason = %obstacle, "a restored group does not serve");
             }
         }
         let (file, groups) = (self.file.clone(), refused.clone());
-        let written = self.node.placement().on_pool(move |_, _| Ok(unchecked::write_refused(&file, &groups)));
+        let written = self.node.placement().on_pool(move |_, _| Ok(REFUSED.write(&file, &groups)));
         if let Ok(Err(error)) = written.await {
             tracing::warn!(%error, "cannot record that restored groups have been refused");
         }
-        *self.node.refusals.0.lock() = refused;
+        *self.node.refusals.refused.lock() = refused;
+        *self.node.refusals.held.lock() = held;
     }
 
     fn is_news(&mut self, group: Option<GroupId>, what: &impl ToString) -> bool {
@@ -216,7 +286,7 @@ impl Admission {
         if groups.is_empty() && !waiting.is_empty() {
             return;
         }
-        if let Ok(Err(error)) = self.node.placement().on_pool(move |_, _| Ok(unchecked::write(&file, &waiting))).await {
+        if let Ok(Err(error)) = self.node.placement().on_pool(move |_, _| Ok(UNCHECKED.write(&file, &waiting))).await {
             tracing::warn!(%error, "cannot record that restored groups have been checked");
         }
     }
@@ -229,49 +299,94 @@ fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Optio
         return Some(Obstacle::OtherRestore(rival.host));
     }
     let continued = rivals.iter().find(|rival| !rival.trace.is_unchecked).map(|rival| rival.host);
-    continued.or_else(|| census.silent_rival(life)).filter(|_| was_refused).map(Obstacle::Continued)
+    if was_refused {
+        return continued.or_else(|| census.silent_rival(life)).map(Obstacle::Continued);
+    }
+    let is_mostly_silent = census.record(life.group).is_some_and(|record| {
+        let silent = record.hosts.iter().filter(|host| census.unreachable.contains(host)).count();
+        2 * silent > record.former_voters().map_or(record.hosts.len(), usize::from).min(record.hosts.len())
+    });
+    let live = continued.or_else(|| census.silent_rival(life).filter(|_| is_mostly_silent))?;
+    awaited_member(census, replica).map(|member| Obstacle::Awaited { live, member })
 }
 
-/// Judges this host's unchecked replicas, of which those in `were_refused` have failed an earlier check.
-fn judge(host: &HostShared, census: &Census, were_refused: &BTreeSet<GroupId>) -> Findings {
+/// A host of the replica's members that may have refused its life, unless that has been admitted.
+fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
+    let (group, life) = (replica.group, replica.identity());
+    let is_it = |other: GroupIdentity| other.relation_to(life) == Relation::Same;
+    let fellows = census.traces(group).filter(|(_, trace)| trace.replica.as_ref().is_some_and(|r| is_it(r.identity())));
+    let fellows = BTreeMap::from_iter(fellows);
+    let is_recorded = census.record(group).is_some_and(|record| is_it(record.identity(group)));
+    if is_recorded || fellows.values().any(|trace| !trace.is_unchecked) {
+        return None;
+    }
+    // An older build makes no checks.
+    let agrees =
+        |host: &HostId| census.older.contains(host) || fellows.get(host).is_some_and(|trace| !trace.is_refused);
+    replica.membership.hosts.values().map(|member| member.host).find(|host| !agrees(host))
+}
+
+/// An epoch that rules out this life: by the catalog or, if that is lost, by the records of the hosts.
+fn used_epoch(census: &Census, life: GroupIdentity) -> Option<GroupEpoch> {
+    if census.catalog.is_none() && census.has_catalog() {
+        let deleted =
+            census.traces(life.group).filter_map(|(_, trace)| Some(History(trace.deleted.as_ref()?.0).epoch()));
+        return deleted.max().filter(|deleted| *deleted >= life.epoch());
+    }
+    let is_used = |record: &&GroupRecord| match life.relation_to(record.identity(life.group)) {
+        Relation::Supersedes => false,
+        Relation::Same => record.is_deleted(),
+        Relation::Superseded | Relation::Unrelated => true,
+    };
+    census.record(life.group).filter(is_used).map(|record| record.epoch)
+}
+
+/// Judges this host's unchecked replicas. Those in `together` need no check of their keys.
+fn judge(host: &HostShared, census: &Census, together: &BTreeSet<GroupId>) -> Findings {
     let (mut obstacles, mut restored, mut records) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+    let mut awaiting = Vec::new();
     for group in host.registry.unchecked.groups() {
-        let own =
-            census.traces(group).find(|(at, trace)| *at == host.config.host && trace.is_unchecked && trace.is_loaded);
-        let Some((replica, links)) = own.and_then(|(_, own)| own.replica.as_ref().zip(own.links.as_ref())) else {
-            continue;
-        };
-        let is_used = |record: &&GroupRecord| match replica.identity().relation_to(record.identity(group)) {
-            Relation::Supersedes => false,
-            Relation::Same => record.is_deleted(),
-            Relation::Superseded | Relation::Unrelated => true,
-        };
-        if let Some(record) = census.record(group).filter(is_used) {
-            obstacles.insert(group, Obstacle::EpochUsed(record.epoch));
-            continue;
-        }
-        if let Some(obstacle) = rivalry(census, replica, were_refused.contains(&group)) {
-            obstacles.insert(group, obstacle);
-            continue;
+        let own = census.traces(group).find(|(at, trace)| *at == host.config.host && trace.is_unchecked);
+        let Some((replica, trace)) = own.and_then(|(_, own)| Some((own.replica.as_ref()?, own))) else { continue };
+        let used = used_epoch(census, replica.identity()).map(Obstacle::EpochUsed);
+        match used.or_else(|| rivalry(census, replica, trace.is_refused)) {
+            // It is better refused now, if its keys are not free.
+            Some(obstacle @ Obstacle::Awaited { .. }) => awaiting.push((group, obstacle)),
+            Some(obstacle) => {
+                obstacles.insert(group, obstacle);
+                continue;
+            }
+            None => {}
         }
         let mut record = crate::upkeep::describe(host, replica);
-        record.parent = links.parent.map(|(parent, _)| parent);
+        if !together.contains(&group) {
+            // A witness knows no keys, so it waits for a leader.
+            let knows_keys = trace.is_loaded && !replica.membership.is_witness(replica.replica);
+            let Some(links) = trace.links.as_ref().filter(|_| knows_keys) else { continue };
+            record.parent = links.parent.map(|(parent, _)| parent);
+            restored.insert(group, links.clone());
+        }
         records.insert(group, record);
-        restored.insert(group, links.clone());
     }
     // A refused group's earlier life stays in place, so the others are checked again without it.
     loop {
         let family = Family::new(census, None, &restored);
-        let refused = Vec::from_iter(
-            restored.keys().filter_map(|group| Some((*group, family.check(*group, census.factory(*group)).err()?))),
-        );
-        if refused.is_empty() {
-            records.retain(|group, _| restored.contains_key(group));
+        let check =
+            |group: &GroupId| Some((*group, Obstacle::Keys(family.check(*group, census.factory(*group)).err()?)));
+        let mut blocked = Vec::from_iter(restored.keys().filter_map(check));
+        if blocked.is_empty() {
+            blocked = std::mem::take(&mut awaiting);
+        }
+        if blocked.is_empty() {
             return (Vec::from_iter(records), obstacles);
         }
-        for (group, error) in refused {
+        for (group, obstacle) in blocked {
             restored.remove(&group);
-            obstacles.insert(group, Obstacle::Keys(error));
+            records.remove(&group);
+            // A relative that cannot answer must not hide that the group is another life's.
+            if obstacles.get(&group).is_none_or(|found| !found.is_refusal()) {
+                obstacles.insert(group, obstacle);
+            }
         }
     }
 }

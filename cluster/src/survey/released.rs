@@ -142,7 +142,10 @@ pub(super) fn serve(node: &Arc<Node>) {
             let (epoch, problem) = (row.epoch(), row.problem);
             Examined { group, replica, epoch, layout, change_id, role, term, applied, lag, under_replicated, problem }
         };
-        let known = |reason| if reason == StrayReason::RestoreRefused { StrayReason::Superseded } else { reason };
+        let known = |reason| match reason {
+            StrayReason::RestoreRefused | StrayReason::RestoreWaiting => StrayReason::Superseded,
+            reason => reason,
+        };
         let strays = strays.into_iter().map(|(group, reason)| (group, known(reason))).collect();
         let layouts = shapes.iter().map(|shape| seats(&shape.members)).collect();
         Examination { facts, layouts, rows: rows.into_iter().map(examined).collect(), strays, next }

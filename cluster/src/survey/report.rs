@@ -9,6 +9,7 @@ use crate::{Node, rpc};
 use ahash::AHashMap;
 use longboat_engine::{
     GroupShared, GroupSummary, HostHealth, HostShared, HostedReplica, HostedState, Problem, ReplicaRole,
+    TimelineProblem,
 };
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, Membership, ReplicaId, StoreId, Term};
 use longboat_rsm::RangeDescriptor;
@@ -119,6 +120,8 @@ pub(crate) struct Setup {
     pub(crate) machines: Vec<String>,
     /// The host IDs that another machine claims, each with that machine's address.
     pub(crate) claims: Vec<(HostId, String)>,
+    /// The peers that are on another timeline.
+    pub(crate) refused: Vec<TimelineProblem>,
 }
 
 /// What many replicas have in common.
@@ -142,6 +145,8 @@ pub(crate) struct Row {
     pub(crate) change_id: Index,
     pub(crate) role: ReplicaRole,
     pub(crate) applied: Index,
+    /// It was restored offline, and has never served.
+    pub(crate) is_unchecked: bool,
     /// It has state, so it is no range unless it has a `range`. Both need [`Detail::Ranges`].
     pub(crate) is_loaded: bool,
     pub(crate) range: Option<Box<Range>>,
@@ -244,6 +249,7 @@ impl Row {
             change_id: Index::ZERO,
             role,
             applied: Index::ZERO,
+            is_unchecked: false,
             is_loaded: false,
             range: None,
             term: Term::default(),
@@ -314,6 +320,7 @@ impl Report {
             zone: directory.iter().find(|entry| entry.host == node.rpc().id()).and_then(|own| own.zone.clone()),
             machines: host.factories.names(),
             claims: directory.into_iter().filter_map(|entry| Some((entry.host, entry.claimed_at?))).collect(),
+            refused: host.timeline_status().refused,
         };
         Self { facts, setup, ..Self::default() }
     }
@@ -397,6 +404,7 @@ pub(super) async fn describe(node: &Node, request: Describe) -> Report {
             if request.detail == Detail::Ranges {
                 row.add_range(node);
             }
+            row.is_unchecked = crate::restore::is_waiting(host, *group);
             summary.iter().for_each(|summary| row.examine(node, summary, &shape));
             bytes += report.push(row, shape);
         }

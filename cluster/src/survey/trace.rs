@@ -22,6 +22,8 @@ pub(crate) struct Trace {
     pub(crate) replica: Option<HostedReplica>,
     /// The replica was restored offline, and has never served.
     pub(crate) is_unchecked: bool,
+    /// A check has refused it since.
+    pub(crate) is_refused: bool,
     /// The replica runs and has caught up since its start, so that its splits and any descriptor are known.
     pub(crate) is_loaded: bool,
     /// The replica has no state until another group on its host gives up its keys.
@@ -65,7 +67,8 @@ impl Trace {
         self.links.as_ref().is_some_and(|links| links.children.contains_key(&child))
     }
 
-    fn of_lives(host: &HostShared, starter: &Starter, group: GroupId) -> Self {
+    fn of_lives(node: &Node, starter: &Starter, group: GroupId) -> Self {
+        let (host, is_refused) = (node.host(), node.refusals.is_refused(node.host(), group));
         let (is_unchecked, replica) = (crate::restore::is_waiting(host, group), host.hosted_replica(group));
         let loaded = loaded(host, group);
         let is_loaded = loaded.as_ref().is_some_and(|own| is_unchecked || own.published.has_caught_up());
@@ -76,7 +79,7 @@ impl Trace {
         let children = remains.iter().flat_map(Remains::children).collect();
         let deleted = host.factories.deleted(group).map(|deleted| (deleted.history, children));
         let order = host.stores.recoveries.order(group);
-        Self { replica, is_unchecked, is_loaded, links, deleted, order, ..Self::default() }
+        Self { replica, is_unchecked, is_refused, is_loaded, links, deleted, order, ..Self::default() }
     }
 
     /// A replica whose restore the cluster has refused is no survivor.
@@ -120,7 +123,7 @@ fn page(node: &Node, starter: &Starter, request: &Describe) -> Report {
         }
         let trace = match is_recovery {
             true => Trace::of_survivor(node, starter, group, deferred.contains(&group)),
-            false => Trace::of_lives(host, starter, group),
+            false => Trace::of_lives(node, starter, group),
         };
         children += trace.children().count() + trace.deleted.as_ref().map_or(0, |(_, children)| children.len());
         report.traces.push((group, trace));

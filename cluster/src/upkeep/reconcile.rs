@@ -46,6 +46,8 @@ pub enum StrayReason {
     Clash,
     /// It was restored offline, and does not serve because another group owns its keys, or its epoch was used before.
     RestoreRefused,
+    /// It was restored offline, and replaces its live group once the hosts of all its members run with that restore.
+    RestoreWaiting,
 }
 
 impl fmt::Display for StrayReason {
@@ -56,6 +58,7 @@ impl fmt::Display for StrayReason {
             Self::Removed => "removed from its group",
             Self::Clash => "another group has the same ID",
             Self::RestoreRefused => "its restore is refused; see the host's log",
+            Self::RestoreWaiting => "its restore replaces the live group once all its hosts run; see the host's log",
         })
     }
 }
@@ -132,7 +135,9 @@ async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
         }
         StrayReason::Deleted | StrayReason::Removed => true,
         StrayReason::Clash => false,
-        StrayReason::RestoreRefused => crate::restore::is_waiting(catalog.node.host(), stray.group),
+        StrayReason::RestoreRefused | StrayReason::RestoreWaiting => {
+            crate::restore::is_waiting(catalog.node.host(), stray.group)
+        }
     };
     if may_remove {
         placement.remove_obsolete(stray.group, stray.replica, stray.epoch).await?;
@@ -192,8 +197,8 @@ impl Node {
             compared.clone()
         };
         let can_name = self.host().finalized_level() >= REFUSED_LEVEL;
-        let (host, reason) = (self.rpc().id(), if can_name { StrayReason::RestoreRefused } else { StrayReason::Clash });
-        for HostedReplica { group, replica, epoch, .. } in self.refusals.replicas(self.host()) {
+        for (HostedReplica { group, replica, epoch, .. }, reason) in self.refusals.replicas(self.host()) {
+            let (host, reason) = (self.rpc().id(), if can_name { reason } else { StrayReason::Clash });
             strays.insert(group, StrayReplica { host, group, replica, epoch, reason });
         }
         strays.into_values().collect()

@@ -102,7 +102,7 @@ impl Cluster {
                 None => None,
             };
             let health = Health::of(&survey, controller).await.with_ownership(faults);
-            let mut health = health.with_timeline(node.host().timeline_status());
+            let mut health = health.with_timeline(node.host().timeline_status(), &survey);
             health.findings.extend(warnings.await?);
             Ok(health)
         })

@@ -5,11 +5,17 @@
 use super::finding::{Finding, FindingKind};
 use super::health::Health;
 use super::host::HostCondition;
+use crate::survey::Survey;
 use longboat_engine::{TimelineProblem, TimelineStatus};
 
 impl Health {
     /// Puts these findings first, and refers to them from those that they cause.
-    pub(super) fn with_timeline(mut self, TimelineStatus { problem, mut refused, .. }: TimelineStatus) -> Self {
+    pub(super) fn with_timeline(mut self, own: TimelineStatus, survey: &Survey) -> Self {
+        let TimelineStatus { problem, mut refused, .. } = own;
+        // Only some hosts may have met one that is on another timeline.
+        refused.extend(survey.answers().flat_map(|(_, report)| report.setup.refused.clone()));
+        refused.sort_by_key(|peer| peer.host);
+        refused.dedup_by_key(|peer| peer.host);
         refused.retain(|peer| {
             self.hosts.iter().any(|view| view.host == peer.host && view.condition == HostCondition::Down)
         });

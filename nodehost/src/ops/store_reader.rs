@@ -5,6 +5,7 @@
 
 use crate::group::members::{self, MemberInfo};
 use bytes::Bytes;
+use longboat_cluster::restore::unchecked::List;
 use longboat_engine::{Incarnations, PeerFile, stored_lineage};
 use longboat_io::ReadOnlyDisk;
 use longboat_logdb::{GroupState, OpenError, REPLICA_NOT_KNOWN, ReadError, ReadOnlyLog};
@@ -287,7 +288,7 @@ impl StoreReader {
     }
 
     /// Verifies the files that record the peers' stores, this host's incarnations, the hosts known from gossip, the
-    /// decommissions and the managed replicas.
+    /// decommissions, the managed replicas, the cluster, its timeline, recoveries, restores and the factories' versions.
     ///
     /// # Errors
     /// Returns the error that opening the host would return.
@@ -296,7 +297,18 @@ impl StoreReader {
         let hosts = crate::host::discovery::read_table(&self.peer_files).map(drop);
         let hosts = hosts.and(longboat_cluster::rebalance::verify_marks(&self.peer_files));
         let placement = longboat_engine::PlacementFile::open(self.peer_files.clone()).map(drop).map_err(OpenError::Io);
-        peers.and(Incarnations::check(&self.peer_files)).and(hosts).and(placement).map_err(StoreReaderError::Store)
+        let cluster = self.verify_cluster_files().map_err(OpenError::Io);
+        let all = peers.and(Incarnations::check(&self.peer_files)).and(hosts).and(placement).and(cluster);
+        all.map_err(StoreReaderError::Store)
+    }
+
+    fn verify_cluster_files(&self) -> std::io::Result<()> {
+        let file = &self.peer_files;
+        longboat_cluster::catalog::read_record(file)?;
+        longboat_cluster::versions::verify(file)?;
+        longboat_engine::Recoveries::open(file.clone())?;
+        super::backup::read_unrestored(file)?;
+        List::ALL.into_iter().try_for_each(|list| list.read(file).map(drop))
     }
 
     fn state(&self, group: GroupId) -> Result<&GroupState, StoreReaderError> {

@@ -10,7 +10,7 @@
 //! | `allocated` | the only group ID that was allocated since the restore |
 //!
 //! [`KEY`] had count 1 in both groups at the backup, and was incremented once on the timeline. Then [`UNCHECKED`] alone was
-//! restored again, in [`UNCHECKED_EPOCH`], and its host has not started since.
+//! restored again, in [`UNCHECKED_EPOCH`], and its host has not started since. The files `refused` and `together` list it too.
 
 use crate::cluster::{Counters, FACTORY};
 use crate::layout::{Result, TIMEOUT, host_config, wait_for};

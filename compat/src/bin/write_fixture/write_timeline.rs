@@ -20,6 +20,10 @@ pub(crate) fn write_timeline(root: &Path) -> Result {
     let mut options = RestoreOptions::default();
     (options.groups, options.epoch) = (Some([UNCHECKED].into()), Some(UNCHECKED_EPOCH));
     restore(2, options)?;
+    // The three lists have one format.
+    for list in ["host-2/refused", "host-2/together"] {
+        fs::copy(root.join("host-2/unchecked"), root.join(list))?;
+    }
     Ok(fs::remove_dir_all(&backup)?)
 }
 

@@ -59,12 +59,14 @@ pub(super) fn shared_timeline(host: HostId, own: &Statement, said: &Statement) -
     theirs.timeline().filter(|_| may_join && is_one_restore)
 }
 
-/// Whether one of the plan's hosts has a plan for other hosts, which may get a majority or keep it.
+/// Whether a peer has a plan for other hosts, which may get a majority or keep it. One that has no host in common with this
+/// plan is that of a separate copy.
 fn is_contested(host: HostId, own: &Record, alike: &[(HostId, &Record)], heard: &Heard<'_>) -> bool {
     let ours = || alike.iter().copied().chain([(host, own)]);
-    let named = heard.iter().filter(|(peer, said)| own.plan.hosts.contains(peer) && !said.is_replaced);
-    named.filter_map(|(_, said)| said.record.as_ref()).any(|rival| {
+    let present = heard.iter().filter(|(_, said)| !said.is_replaced);
+    present.filter_map(|(peer, said)| Some((peer, said.record.as_ref()?))).any(|(peer, rival)| {
         rival.plan.cluster == own.plan.cluster
+            && (own.plan.hosts.contains(peer) || !rival.plan.hosts.is_disjoint(&own.plan.hosts))
             && rival.plan.hosts != own.plan.hosts
             && rival.timeline() != Some(TimelineId::ZERO)
             && !ours().any(|(host, record)| record.has_left(host, rival))

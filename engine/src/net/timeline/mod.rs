@@ -244,6 +244,9 @@ impl Gatekeeper {
             return Some(Change::Record(Record { stage: Stage::Settled(id), ..own.clone() }));
         }
         let random = TimelineId(stable_hash([own.nonce, self.host.config.incarnation]).max(1));
+        // A host that the plan does not name may be gone for good.
+        let matters = |(peer, _): &(HostId, _)| own.plan.hosts.contains(peer) || self.peers[peer].is_connected;
+        let heard = Vec::from_iter(heard.into_iter().filter(matters));
         Some(agreement::advance(host, own, &heard, proposes, random)).filter(|next| next != own).map(Change::Record)
     }
 
@@ -258,6 +261,7 @@ impl Gatekeeper {
     }
 
     /// Whether to begin a ballot: the lowest host of a majority does at once, and any host when the agreement is stuck.
+    /// A host of the plan that has said nothing gets time to connect, since it may have another plan.
     fn proposes(&mut self, now: Time) -> bool {
         let Some((own, vote)) = self.record.as_ref().and_then(|own| Some((own, agreement::vote_of(own)?))) else {
             return false;
@@ -268,7 +272,10 @@ impl Gatekeeper {
             return false;
         }
         let (rank, round) = (fellows.range(..self.host.config.host).count() as u64, u64::from(vote.promised.round));
-        now.nanos_since(self.progress_at) >= PATIENCE_NANOS.saturating_mul(rank + round)
+        let has_stated =
+            |host: &HostId| *host == self.host.config.host || self.peers.get(host).is_some_and(|p| p.said.is_some());
+        let for_others = u64::from(round == 0 && !own.plan.hosts.iter().all(has_stated));
+        now.nanos_since(self.progress_at) >= PATIENCE_NANOS.saturating_mul(rank + round + for_others)
     }
 
     /// Tells the senders and the engine which peers are on the host's timeline.

@@ -33,6 +33,8 @@ pub(super) struct WholeCluster {
     spool: PathBuf,
     layout: Layout,
     pub(super) plan: RestorePlan,
+    /// The hosts to restore. The plan may leave out those without replicas.
+    pub(super) hosts: BTreeSet<HostId>,
     /// The catalog's replica on this host.
     pub(super) catalog: Option<Import>,
 }
@@ -79,8 +81,11 @@ impl WholeCluster {
         let epochs = layout.iter().flat_map(|(group, (epoch, _))| [group.0, epoch.0]);
         let words = [backup, origin, epoch.0, members_digest].into_iter().chain(epochs);
         let digest = stable_hash(words.chain(hosts.iter().map(|host| host.0)));
-        let plan = RestorePlan { cluster: cluster.id, backup, digest, hosts, flags: super::flags::of(options) };
-        Self { record, state, header, spool, layout, plan, catalog }
+        // Hosts that only the backup names may be gone, so those with replicas must be a majority without them.
+        let are_outvoted = options.placement == RestorePlacement::SameHosts && 2 * used.len() <= hosts.len();
+        let voters = if are_outvoted && !used.is_empty() { used } else { hosts.clone() };
+        let plan = RestorePlan { cluster: cluster.id, backup, digest, hosts: voters, flags: super::flags::of(options) };
+        Self { record, state, header, spool, layout, plan, hosts, catalog }
     }
 
     /// Takes the replicas and tombstones that must go out of `found`, and returns them.

@@ -10,7 +10,7 @@ use super::cluster::read_intact_record;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions, RestorePlacement};
 use crate::ops::import::{Planned, outlives_deletion};
 use longboat_cluster::ownership::ownership_faults;
-use longboat_cluster::restore::unchecked;
+use longboat_cluster::restore::unchecked::{List, REFUSED, TOGETHER, UNCHECKED};
 use longboat_engine::{PeerFile, PlacementFile, Recoveries, stored_lineage};
 use longboat_logdb::{GroupState, LogReader};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Index};
@@ -223,8 +223,7 @@ impl Overlap<'_> {
     }
 }
 
-/// Lists the replicas that the running cluster must check: those that join groups which are not restored with them,
-/// and those whose members each host has computed for itself.
+/// Lists the replicas that the running cluster must check. A timeline does that for the restore of a whole cluster.
 pub(super) fn record_unchecked(
     file: &PeerFile,
     is_whole: bool,
@@ -232,21 +231,17 @@ pub(super) fn record_unchecked(
     planned: &[Planned],
 ) -> io::Result<()> {
     if is_whole {
-        unchecked::write_refused(file, &BTreeSet::new())?;
-        return unchecked::write(file, &BTreeSet::new());
+        return List::ALL.into_iter().try_for_each(|list| list.write(file, &BTreeSet::new()));
     }
+    let all = BTreeSet::from_iter(planned.iter().map(|plan| plan.done().group));
+    let new = planned.iter().map(Planned::done).filter(|imported| !imported.was_done);
+    let new = BTreeSet::from_iter(new.map(|imported| imported.group));
     // A repeat asks anew for the group to be replaced.
-    let mut refused = unchecked::read_refused(file)?;
-    for plan in planned {
-        refused.remove(&plan.done().group);
-    }
-    unchecked::write_refused(file, &refused)?;
-    let mut groups = unchecked::read(file)?;
-    let is_computed = matches!(options.placement, RestorePlacement::Onto(_));
-    if options.groups.is_some() || is_computed || read_intact_record(file)?.is_some() {
-        // A witness never campaigns.
-        let imported = planned.iter().filter(|plan| !plan.is_witness()).map(Planned::done);
-        groups.extend(imported.filter(|imported| !imported.was_done).map(|imported| imported.group));
-    }
-    unchecked::write(file, &groups)
+    REFUSED.write(file, &(&REFUSED.read(file)? - &all))?;
+    let joins_others = options.groups.is_some()
+        || matches!(options.placement, RestorePlacement::Onto(_))
+        || read_intact_record(file)?.is_some();
+    let together = TOGETHER.read(file)?;
+    TOGETHER.write(file, &if joins_others { &together - &new } else { &together | &new })?;
+    UNCHECKED.write(file, &(&UNCHECKED.read(file)? | &new))
 }

@@ -74,6 +74,9 @@ pub struct RestoreReport {
     pub unrestored: Vec<GroupId>,
     /// The hosts on which to run the restore of a whole cluster. Empty for any other restore.
     pub hosts: Vec<HostId>,
+    /// Whether the host will refuse one that has missed this restore. It takes the restore of a whole cluster, into a new
+    /// directory or one that has finalized feature level 3.
+    pub starts_timeline: bool,
 }
 
 /// Restores the backup in `dir` into the data directory of a new or stopped host. Blocks until that is done.
@@ -142,13 +145,14 @@ pub fn restore_into(
     // An unreadable table is reported when the host opens.
     let table = read_table(&file).unwrap_or_default();
     let selection = select(&restore.dir, &manifest, options, config, record.is_some(), table.retired())?;
-    let (restored, unrestored) = restore.run(log, &manifest, &selection)?;
+    let Outcome { restored, unrestored, level } = restore.run(log, &manifest, &selection)?;
     if !options.dry_run {
         tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
     }
     let elsewhere = selection.elsewhere.iter().map(|export| export.group).collect();
-    let hosts = selection.whole.into_iter().flat_map(|whole| whole.plan.hosts).collect();
-    Ok(RestoreReport { manifest, restored, elsewhere, unrestored, hosts })
+    let starts_timeline = selection.whole.is_some() && level >= TIMELINE_LEVEL;
+    let hosts = selection.whole.into_iter().flat_map(|whole| whole.hosts).collect();
+    Ok(RestoreReport { manifest, restored, elsewhere, unrestored, hosts, starts_timeline })
 }
 
 /// Returns the marker of an interrupted restore in `data_dir`, if there is one.
@@ -230,7 +234,7 @@ fn select(
         let idle = options.placement.hosts(&cluster.hosts);
         let whole = WholeCluster::new(config, (manifest.id, cluster), (layout, members_digest), idle, options);
         // A host that has joined since the backup must lose its replicas.
-        if !whole.plan.hosts.contains(&host) && !is_in_cluster {
+        if !whole.hosts.contains(&host) && !is_in_cluster {
             return Err(BackupError::NothingToRestore(host));
         }
         return Ok(Selection { whole: Some(whole), ..selection });
@@ -306,10 +310,17 @@ struct Plan {
 }
 
 impl Plan {
-    /// The restored replicas and the unrestored groups.
-    fn outcome(&self) -> (Vec<Imported>, Vec<GroupId>) {
-        (self.groups.iter().map(Planned::done).collect(), self.unrestored.iter().copied().collect())
+    fn outcome(&self) -> Outcome {
+        let restored = self.groups.iter().map(Planned::done).collect();
+        Outcome { restored, unrestored: self.unrestored.iter().copied().collect(), level: self.level }
     }
+}
+
+/// What a plan makes of the directory.
+struct Outcome {
+    restored: Vec<Imported>,
+    unrestored: Vec<GroupId>,
+    level: u32,
 }
 
 /// The log store of a directory that has one.
@@ -320,13 +331,12 @@ struct Stored {
 }
 
 impl Restore<'_> {
-    /// Returns the restored replicas and the unrestored groups.
     fn run(
         &mut self,
         log: SharedLogConfig,
         manifest: &BackupManifest,
         selection: &Selection,
-    ) -> Result<(Vec<Imported>, Vec<GroupId>), BackupError> {
+    ) -> Result<Outcome, BackupError> {
         let is_new = !import::has_store(&self.disk, self.config).map_err(|error| self.failed(error))?;
         // Before creating a store, which would bind the directory to a possibly mistaken host ID.
         if is_new || self.options.dry_run {
@@ -452,7 +462,7 @@ impl Restore<'_> {
         if let Some(whole) = whole {
             longboat_logdb::finalize(&self.disk, data_dir, self.config.host_id, store, level)?;
             if is_new {
-                peers.recoveries.lift_bans(&whole.plan.hosts)?;
+                peers.recoveries.lift_bans(&whole.hosts)?;
                 if let Some(record) = read_intact_record(&file)? {
                     peers.timeline.bind(record.cluster.0);
                 }

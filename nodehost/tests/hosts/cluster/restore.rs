@@ -67,15 +67,22 @@ fn restore(
 /// Restores one group while these hosts are stopped.
 #[track_caller]
 fn restore_offline(hosts: &mut Hosts, dir: &TempDir, group: GroupId, on: &[u64]) {
+    on.iter().for_each(|id| close_and_restore(hosts, *id, dir, with_members(group, on)));
+    on.iter().for_each(|id| hosts.open(*id));
+    hosts.connected();
+}
+
+fn with_members(group: GroupId, on: &[u64]) -> RestoreOptions {
     let mut options = RestoreOptions::default();
     let members = InitialMembers::voters(on.iter().map(|id| (ReplicaId(100 + id), HostId(*id))));
     (options.groups, options.placement) = (Some([group].into()), RestorePlacement::Members(members));
-    for &id in on {
-        hosts.close(id);
-        restore_backup(&hosts.config(id), dir, options.clone(), proceed).unwrap();
-    }
-    on.iter().for_each(|id| hosts.open(*id));
-    hosts.connected();
+    options
+}
+
+#[track_caller]
+fn close_and_restore(hosts: &mut Hosts, id: u64, dir: &TempDir, options: RestoreOptions) {
+    hosts.close(id);
+    restore_backup(&hosts.config(id), dir, options, proceed).unwrap();
 }
 
 fn delete(hosts: &Hosts, at: u64, group: GroupId) {
@@ -122,9 +129,14 @@ fn reconcile(hosts: &Hosts, at: u64) {
 /// Waits until the host has refused its restored replica, which must never have had a leader.
 #[track_caller]
 fn assert_refused(hosts: &Hosts, id: u64, group: GroupId) {
+    assert_stray(hosts, id, group, StrayReason::RestoreRefused);
+}
+
+#[track_caller]
+fn assert_stray(hosts: &Hosts, id: u64, group: GroupId, reason: StrayReason) {
     let node = hosts[id].cluster().node().clone();
     let has_leader = || node.host().hosted_replica(group).unwrap().leader.is_some();
-    let is_it = |stray: &StrayReplica| (stray.group, stray.reason) == (group, StrayReason::RestoreRefused);
+    let is_it = |stray: &StrayReplica| (stray.group, stray.reason) == (group, reason);
     wait_for("the refusal", || node.stray_replicas().iter().any(is_it) || has_leader());
     assert!(!has_leader(), "group {group} serves");
 }
@@ -405,6 +417,124 @@ fn a_refused_restore_replaces_the_live_group_only_if_it_is_repeated() {
     assert_eq!((record(&hosts, 1, G).unwrap().epoch, hosts.put::<Counters>(1, G, 70)), (GroupEpoch(1), 3));
     restore_offline(&mut hosts, &before, G, &[3]);
     assert_eq!(hosts.put::<Counters>(3, G, 70), 2);
+}
+
+#[test]
+fn a_restore_that_one_host_has_refused_does_not_replace_the_live_group_from_another() {
+    let mut hosts = start(4, &[1, 2]);
+    let before = back_up(&hosts);
+    split(&hosts, 1, G, CHILD, 80);
+    [3, 4].into_iter().for_each(|id| close_and_restore(&mut hosts, id, &before, with_members(G, &[3, 4])));
+    hosts.open(3);
+    assert_refused(&hosts, 3, G);
+    hosts.open(4);
+    hosts.connected();
+    assert_refused(&hosts, 4, G);
+    // As if host 4 had been off.
+    close_and_restore(&mut hosts, 4, &before, with_members(G, &[3, 4]));
+    delete(&hosts, 1, CHILD);
+    hosts.open(4);
+    assert_stray(&hosts, 4, G, StrayReason::RestoreWaiting);
+    assert_eq!((record(&hosts, 1, G).unwrap().epoch, hosts.put::<Counters>(1, G, 70)), (GroupEpoch(1), 2));
+
+    close_and_restore(&mut hosts, 3, &before, with_members(G, &[3, 4]));
+    hosts.open(3);
+    assert_eq!((hosts.put::<Counters>(3, G, 70), record(&hosts, 1, G).unwrap().epoch), (2, GroupEpoch(2)));
+}
+
+#[test]
+fn a_group_that_is_restored_on_a_minority_of_its_hosts_keeps_serving() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    let mut options = RestoreOptions::default();
+    options.groups = Some([G].into());
+    close_and_restore(&mut hosts, 3, &dir, options.clone());
+    hosts.open(3);
+    assert_stray(&hosts, 3, G, StrayReason::RestoreWaiting);
+    for count in 2..5 {
+        let leader = until("a leader", || [1, 2].into_iter().find(|id| hosts[*id].replica(G).unwrap().is_leader()));
+        assert_eq!(hosts.put::<Counters>(leader, G, 70), count);
+    }
+    close_and_restore(&mut hosts, 2, &dir, options);
+    hosts.open(2);
+    assert_eq!(hosts.put::<Counters>(2, G, 70), 2);
+}
+
+#[test]
+fn a_restore_that_has_yet_to_be_checked_does_not_spoil_a_backup() {
+    let mut hosts = start(3, &[1, 2]);
+    let before = back_up(&hosts);
+    hosts.probe(3).hold(Call::Recover);
+    restore_offline(&mut hosts, &before, G, &[3]);
+    hosts.probe(3).wait_until_held();
+    let manifest = inspect_backup(back_up(&hosts));
+    hosts.probe(3).release();
+    assert_eq!(manifest.unwrap().groups[0].epoch, GroupEpoch(1));
+}
+
+#[test]
+fn all_hosts_together_check_a_restore_if_the_catalog_is_lost() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    hosts.close_all();
+    [2, 3].into_iter().for_each(|id| hosts.wipe(id));
+    restore_backup(&hosts.config(1), &dir, with_members(G, &[1]), proceed).unwrap();
+    (1..=3).for_each(|id| hosts.open(id));
+    assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+}
+
+#[test]
+fn an_online_restore_gives_way_to_a_recovery_of_the_parent_that_has_begun_since_its_checks() {
+    let hosts = start(2, &[2]);
+    split(&hosts, 2, G, CHILD, 50);
+    let dir = back_up(&hosts);
+    delete(&hosts, 1, CHILD);
+    let survivor = hosts[2].cluster().node().clone();
+    let order = longboat_engine::EpochOrder {
+        group: G,
+        epoch: GroupEpoch(2),
+        host: HostId(2),
+        replica: ReplicaId(2),
+        is_whole: false,
+        lost: [].into(),
+        children: [].into(),
+    };
+    // What a recovery does on each survivor before the group continues.
+    let accept = move |at: OnlineRestoreProgress| {
+        if at.phase == OnlineRestorePhase::Verify {
+            survivor.host().stores.recoveries.accept(vec![order.clone()]).unwrap();
+        }
+    };
+    let error = hosts[1].cluster().restore_with_progress(&dir, only(&[CHILD]), accept).wait().unwrap_err();
+    assert_has(&error.to_string(), "group 1 was recovered");
+    assert!(hosts.holders(CHILD).is_empty() && record(&hosts, 1, CHILD).unwrap().is_deleted());
+}
+
+#[test]
+fn without_a_catalog_hosts_that_got_another_map_of_hosts_or_none_do_not_serve() {
+    let mut hosts = start_with::<Counters>(3, false, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    let mut mapped = RestoreOptions::default();
+    mapped.placement =
+        RestorePlacement::Hosts([(1, 4), (2, 5), (3, 3)].map(|(a, b)| (HostId(a), Some(HostId(b)))).into());
+    let plain = RestoreOptions::default();
+    let mut sides = [([1, 2], &plain), ([4, 5], &mapped)];
+    for _ in 0..2 {
+        (1..=5).for_each(|id| hosts.wipe(id));
+        for (ids, options) in sides {
+            ids.iter().for_each(|id| drop(restore_backup(&hosts.config(*id), &dir, options.clone(), proceed).unwrap()));
+        }
+        let [(first, _), (second, _)] = sides;
+        [3].into_iter().chain(first).for_each(|id| hosts.open(id));
+        assert_eq!(hosts.put::<Counters>(first[0], G, 70), 2);
+        // Their replicas start only once they reach the others.
+        second.into_iter().for_each(|id| hosts.probe(id).hold(Call::Recover));
+        second.into_iter().for_each(|id| hosts.open(id));
+        hosts.connected();
+        second.into_iter().for_each(|id| hosts.probe(id).release());
+        second.into_iter().for_each(|id| assert_refused(&hosts, id, G));
+        sides.reverse();
+    }
 }
 
 #[test]

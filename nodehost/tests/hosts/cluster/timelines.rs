@@ -293,7 +293,9 @@ fn a_rollback_in_place_brings_back_the_hosts_that_a_recovery_has_declared_lost()
 
 #[test]
 fn a_host_that_is_restored_alone_serves_nothing_and_stops_no_other() {
-    let (mut hosts, dir) = start(3, &[3]);
+    let (mut hosts, _) = start(3, &[3]);
+    create(&hosts, OTHER, &[1, 2]);
+    let dir = back_up(&hosts);
     hosts.close(3);
     restore(&hosts, &[3], &dir, &in_place());
     hosts.open(3);
@@ -309,6 +311,28 @@ fn a_host_that_is_restored_alone_serves_nothing_and_stops_no_other() {
     hosts.open(1);
     assert_eq!(hosts.put::<Sum>(3, G, 1), 2);
     problem(&hosts, 2, Replaced, "has missed");
+}
+
+#[test]
+fn the_hosts_with_replicas_serve_although_most_hosts_of_the_backup_stay_off() {
+    let (mut hosts, dir) = start(5, &[4, 5]);
+    hosts.close_all();
+    restore_empty(&mut hosts, &[4, 5], &dir, &RestoreOptions::default());
+    open(&mut hosts, &[4, 5]);
+    assert_eq!(hosts.put::<Sum>(4, G, 1), 2);
+    restore_empty(&mut hosts, &[1], &dir, &RestoreOptions::default());
+    hosts.open(1);
+    agreed(&hosts, &[1, 4, 5]);
+}
+
+#[test]
+fn a_host_that_cannot_reach_a_forgotten_one_reports_it_too() {
+    let (mut hosts, dir) = start(4, &[1, 2, 3]);
+    hosts.close_all();
+    restore(&hosts, &[1, 2, 3], &dir, &in_place());
+    hosts.network().intercept(|from, to, _| [(3, 4), (4, 3)].contains(&(from, to)));
+    open(&mut hosts, &[1, 2, 3, 4]);
+    finding(&hosts, 3, 4, "host 4 has missed the restore");
 }
 
 #[test]
@@ -420,7 +444,12 @@ fn an_empty_host_joins_the_timeline_unless_it_has_met_the_old_one() {
     assert_eq!(hosts.put::<Sum>(4, OTHER, 5), 5);
     hosts.restart(4);
     assert_eq!((status(&hosts, 4).id, hosts.read::<Sum>(4, OTHER)), (Some(timeline), 5));
-    healthy(&hosts);
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    wait_for("three voters of the catalog, and no finding", || {
+        let voters = hosts[1].cluster().locate_group(catalog, TIMEOUT).wait().map(|at| at.membership.voters.len());
+        let is_clean = |id| hosts[id].cluster().health(TIMEOUT).wait().is_ok_and(|health| health.findings.is_empty());
+        voters == Ok(3) && hosts.holders(catalog).len() == 3 && (1..=4).all(is_clean)
+    });
 }
 
 #[test]
@@ -464,6 +493,7 @@ fn a_rollback_in_mid_upgrade_starts_no_timeline_and_a_forgotten_host_forgets_its
         create_and_delete(&hosts, OTHER);
         hosts.close_all();
         restore(&hosts, ids, &dir, &options);
+        assert!(!restore_backup(&hosts.config(1), &dir, options, proceed).unwrap().starts_timeline);
         open(&mut hosts, ids);
         assert_eq!(hosts[4].cluster().record(), hosts[1].cluster().record());
         assert_eq!((agreed(&hosts, ids), hosts.read::<Sum>(1, G)), (TimelineId::ZERO, 1));
@@ -516,6 +546,23 @@ fn an_old_disk_does_not_join_a_second_restore_of_its_backup() {
     agreed(&hosts, &[1, 2]);
     hosts.open(3);
     problem(&hosts, 3, Replaced, "has missed");
+}
+
+#[test]
+fn a_store_with_a_corrupt_file_of_the_cluster_fails_its_verification() {
+    let (mut hosts, dir) = start(1, &[1]);
+    restore_empty(&mut hosts, &[1], &dir, &in_place());
+    let verify = || StoreReader::open(hosts.dir(1), None).unwrap().verify_host_files();
+    for name in
+        ["timeline", "replaced", "unchecked", "refused", "together", "unrestored", "versions", "cluster", "recovery"]
+    {
+        let path = hosts.dir(1).join(name);
+        let intact = std::fs::read(&path);
+        std::fs::write(&path, "corrupt").unwrap();
+        assert_has(&verify().unwrap_err().to_string(), name);
+        intact.map_or_else(|_| std::fs::remove_file(&path), |bytes| std::fs::write(&path, bytes)).unwrap();
+        verify().unwrap();
+    }
 }
 
 #[test]
