@@ -151,7 +151,7 @@ impl Core {
             return Err(ChangeError::InFlight);
         }
         match (checks, self.membership.is_joint(), change.leaves_joint()) {
-            (ChangeChecks::Full, ..) => self.membership.check(change).and_then(|()| self.check_state_remains(change)),
+            (ChangeChecks::Full, ..) => self.membership.check(change),
             (_, true, false) => Err(ChangeError::AlreadyJoint),
             (_, false, true) => Err(ChangeError::NotJoint),
             _ => Ok(()),

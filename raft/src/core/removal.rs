@@ -185,7 +185,7 @@ impl Core {
     }
 
     /// Whether the state machine has neither lost its state nor a snapshot to recover from.
-    fn has_state(&self) -> bool {
+    pub fn has_state(&self) -> bool {
         self.guard == Guard::None && !self.recovers_first && self.apply.applied >= self.log.start().index
     }
 

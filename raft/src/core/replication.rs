@@ -40,8 +40,8 @@ impl Core {
                 self.send_due(at);
             }
         }
-        // A replica that helps out leads only until a quorum of the voters knows the commit index, and one has the state.
-        if self.helps_out && self.log.term_at(self.commit) == Some(self.term) && !self.has_only_state() {
+        // A replica that helps out leads only until a quorum of the voters knows the commit index, and one can lead.
+        if self.helps_out && self.log.term_at(self.commit) == Some(self.term) && !self.has_more_to_supply() {
             self.become_follower(self.term, None);
         }
     }

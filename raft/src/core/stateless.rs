@@ -6,11 +6,10 @@
 //!
 //! Invariant: it hands out no entry. Before it campaigns, it scans the committed ones for membership changes.
 
-use super::progress::Progress;
-use super::{Core, Guard, Role};
+use super::{Core, Guard};
 use crate::ids::{Index, LogPos, ReplicaId};
 use crate::log::run::EntryKind;
-use crate::membership::changer::{self, ChangeError, ConfigChange};
+use crate::membership::changer::ConfigChange;
 
 impl Core {
     /// Whether this replica lacks only its state, and can bring a candidate whose log ends at `last` up to date.
@@ -28,21 +27,14 @@ impl Core {
         self.guard != Guard::None && self.peers.iter().all(|peer| self.now.nanos_since(peer.acked_at) >= timeout)
     }
 
-    /// Whether this leader has the state, and every voter that responds is a witness or waits for its snapshot.
-    pub(super) fn has_only_state(&self) -> bool {
-        let can_lead = |peer: &Progress| peer.incoming && peer.active && !peer.witness && !peer.lacks_state();
-        self.guard == Guard::None && !self.peers.iter().any(can_lead)
-    }
-
-    /// Refuses a change after which every voter that could lead would be waiting for this leader's snapshot.
-    pub(super) fn check_state_remains(&self, change: &ConfigChange) -> Result<(), ChangeError> {
-        let lacks_state = |id| self.progress(id).is_some_and(|peer| peer.lacks_state());
-        if self.role != Role::Leader || !self.membership.replicas().any(lacks_state) {
-            return Ok(());
+    /// Whether a replica that helps out must lead on. With the state, it does until a voter that responds has that too.
+    /// Without, it does until the voters have its log: any of them may be the one with the state.
+    pub(super) fn has_more_to_supply(&self) -> bool {
+        let mut voters = self.peers.iter().filter(|peer| peer.incoming && !peer.witness && peer.id != self.id);
+        match self.guard {
+            Guard::None => voters.all(|peer| !peer.active || peer.lacks_state()),
+            _ => voters.any(|peer| peer.matched < self.log.last().index && !self.is_suspected(peer.id)),
         }
-        let after = changer::apply(&self.membership, change)?;
-        let can_lead = after.voters.iter().any(|id| !after.is_witness(*id) && !lacks_state(*id));
-        if can_lead { Ok(()) } else { Err(ChangeError::NoVoters) }
     }
 
     /// The last index whose membership changes are in effect.

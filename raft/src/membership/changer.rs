@@ -100,7 +100,7 @@ pub enum ChangeError {
     /// More than one voter would change directly.
     #[error("changing more than one voter requires a joint configuration")]
     ManyVoters,
-    /// No voter would remain other than witnesses and replicas that wait for a snapshot.
+    /// No voter would remain other than witnesses and replicas that lack the state.
     #[error("the change would leave no voter that can lead: add a voter first, or wait until one has the state")]
     NoVoters,
     /// Zero is not a valid replica ID.

@@ -13,6 +13,7 @@ pub(crate) mod membership;
 mod placement;
 pub mod replace;
 mod settle;
+mod successor;
 
 use crate::group::admin::AdminRequest;
 use crate::replica::Replica;
@@ -134,7 +135,7 @@ impl Replica {
             self.drive_transfer(now, &mut state, at);
         }
         for change in &mut state.changes {
-            self.drive_change(now, change, &mut state.sequences);
+            self.drive_change(now, change, &mut state.sequences, &mut state.messages);
         }
         for replace in &mut state.replaces {
             replace.drive(self, now, &mut state.sequences);

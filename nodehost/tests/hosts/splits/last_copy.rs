@@ -1,78 +1,139 @@
-//! Removing the only voter that has the state, while the others have acknowledged snapshots that they cannot use.
+//! One voter has the state, while the others have acknowledged snapshots that they cannot use.
 
 use super::shared_store::{Keys, Store, own};
 use longboat::*;
-use std::time::Duration;
+use std::ops::Range;
+use std::sync::mpsc;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 use testkit::*;
 
 const GROUP: GroupId = GroupId(1);
-const SHORT: Duration = Duration::from_secs(4);
+/// Occupied keys that defer the group's snapshots, and that make them obsolete.
+const DEFERS: Range<u8> = 0..200;
+const OBSOLETES: Range<u8> = 50..60;
+const ELECTION: Duration = Duration::from_millis(800);
 
-fn write(hosts: &Hosts, id: u64, key: u64) {
-    let attempt = || hosts.group::<Keys>(id, GROUP).propose(key, Duration::from_secs(2)).ok()?.wait().ok();
-    assert_eq!(until("a write", attempt), 1);
+struct Scene {
+    hosts: Hosts,
+    stores: Vec<Store>,
+    /// The first leader, which has the only copy of the state.
+    holder: u64,
+    others: [u64; 2],
 }
 
-/// Both followers have applied a write, fall behind in turn, and get a snapshot that is obsolete.
-fn with_two_followers_behind() -> (Hosts, Vec<Store>, u64) {
-    let stores = Vec::from_iter((0..=3).map(|_| Store::default()));
-    let of_hosts = stores.clone();
-    let hosts = Hosts::in_memory(3, move |setup| {
-        let config = |group: GroupId| GroupConfig {
-            compaction_overhead: 0,
-            election_timeout_ms: 1500,
-            ..group_config(group.0, 0)
-        };
-        setup.factories.push(of_hosts[setup.id as usize].factory("keys").config(config));
-    });
-    hosts.finalized();
-    let new = NewGroup::new(GROUP, "keys", (1..=3).map(HostId)).first_command::<Keys>(&own(0..100));
-    hosts[1].create_group(new, TIMEOUT).wait().unwrap();
-    write(&hosts, 1, 10);
-    (1..=3).for_each(|id| assert_eq!(hosts.read::<Keys>(id, GROUP), [10]));
-    let leader = hosts.leader(GROUP);
-    for (n, key) in [(1, 20), (2, 30)] {
-        let follower = nth_after(leader, n);
-        hosts.partition(&[follower]);
-        stores[follower as usize].occupy(Some(50..60));
-        (0..3).for_each(|_| write(&hosts, leader, key));
-        // Until the leader keeps no log for the follower.
-        std::thread::sleep(Duration::from_millis(3500));
-        write(&hosts, leader, key);
-        let replica = hosts[leader].replica(GROUP).unwrap();
-        let compact = SnapshotOptions::default().with_compaction_overhead(0);
-        replica.request_snapshot(compact, TIMEOUT).unwrap().wait().unwrap();
-        std::thread::sleep(Duration::from_millis(300));
-        hosts.partition(&[]);
-        std::thread::sleep(Duration::from_millis(1500));
-        // Leaves the follower time to acknowledge the snapshot.
-        write(&hosts, leader, key);
+impl Scene {
+    /// Both followers fall behind in turn, and get a snapshot while `occupied` keys are in its way.
+    fn new(occupied: Range<u8>) -> Self {
+        let stores = Vec::from_iter((0..=3).map(|_| Store::default()));
+        let of_hosts = stores.clone();
+        let hosts = Hosts::in_memory(3, move |setup| {
+            let config = |group: GroupId| GroupConfig {
+                compaction_overhead: 0,
+                election_timeout_ms: ELECTION.as_millis() as u64,
+                ..group_config(group.0, 0)
+            };
+            setup.factories.push(of_hosts[setup.id as usize].factory("keys").config(config));
+        });
+        hosts.finalized();
+        let new = NewGroup::new(GROUP, "keys", (1..=3).map(HostId)).first_command::<Keys>(&own(0..100));
+        hosts[1].create_group(new, TIMEOUT).wait().unwrap();
+        (1..=3).for_each(|id| drop(hosts.read::<Keys>(id, GROUP)));
+        let holder = hosts.leader(GROUP);
+        let scene = Self { hosts, stores, holder, others: [1, 2].map(|n| nth_after(holder, n)) };
+        scene.write(10);
+        for (follower, key) in scene.others.into_iter().zip([20, 30]) {
+            scene.hosts.partition(&[follower]);
+            scene.stores[follower as usize].occupy(Some(occupied.clone()));
+            (0..3).for_each(|_| scene.write(key));
+            // Until the leader keeps no log for the follower.
+            sleep(Duration::from_millis(3500));
+            scene.write(key);
+            let compact = SnapshotOptions::default().with_compaction_overhead(0);
+            scene.replica().request_snapshot(compact, TIMEOUT).unwrap().wait().unwrap();
+            sleep(Duration::from_millis(300));
+            scene.hosts.partition(&[]);
+            sleep(Duration::from_millis(1500));
+            // Leaves the follower time to acknowledge the snapshot.
+            scene.write(key);
+        }
+        scene
     }
-    assert_eq!(hosts.read::<Keys>(leader, GROUP), [10, 20, 30]);
-    (hosts, stores, leader)
+
+    fn replica(&self) -> Replica {
+        self.hosts[self.holder].replica(GROUP).unwrap()
+    }
+
+    fn write(&self, key: u64) {
+        let attempt = || self.hosts.group::<Keys>(self.holder, GROUP).propose(key, 3 * ELECTION).ok()?.wait().ok();
+        assert_eq!(until("a write", attempt), 1);
+    }
+
+    fn occupy(&self, keys: Option<Range<u8>>) {
+        self.others.iter().for_each(|id| self.stores[*id as usize].occupy(keys.clone()));
+    }
+
+    /// Cuts the holder off until the others have led, and then makes their snapshots obsolete.
+    fn let_others_lead(&self) {
+        self.hosts.partition(&[self.holder]);
+        sleep(8 * ELECTION);
+        self.occupy(Some(OBSOLETES));
+        sleep(2 * ELECTION);
+    }
+
+    /// Ends all faults. The holder's frames take longer than those between the others.
+    fn must_come_back(&self) {
+        let (holder, (sender, frames)) = (self.holder, mpsc::channel());
+        self.hosts.network().intercept(move |from, to, frame| {
+            let due = Instant::now() + Duration::from_millis(10);
+            (from == holder || to == holder) && sender.send((due, from, to, frame.clone())).is_ok()
+        });
+        self.occupy(None);
+        self.hosts.partition(&[]);
+        let answers = std::thread::scope(|scope| {
+            scope.spawn(move || {
+                for (due, from, to, frame) in frames {
+                    sleep(due.saturating_duration_since(Instant::now()));
+                    self.hosts.network().deliver(from, to, frame);
+                }
+            });
+            let answers = scope.spawn(|| self.others.map(|id| self.hosts.read::<Keys>(id, GROUP))).join();
+            self.hosts.network().intercept(|_, _, _| false);
+            answers
+        });
+        assert_eq!(answers.unwrap(), [[10, 20, 30]; 2]);
+    }
+}
+
+#[test]
+fn a_voter_without_state_leads_until_the_one_with_state_has_its_log() {
+    let scene = Scene::new(DEFERS);
+    scene.let_others_lead();
+    scene.must_come_back();
+}
+
+/// The change succeeds only if a follower has caught up from the log after all.
+fn survives(occupied: Range<u8>, change: impl Fn(&Scene, ReplicaId)) {
+    let scene = Scene::new(occupied);
+    change(&scene, ReplicaId(scene.holder));
+    scene.let_others_lead();
+    scene.must_come_back();
 }
 
 #[test]
 fn remove_replica_waits_for_another_voter_to_have_the_state() {
-    let (hosts, stores, leader) = with_two_followers_behind();
-    // It succeeds if a follower has caught up from the log after all.
-    let _removed = hosts[leader].remove_replica(GROUP, ReplicaId(leader), None, SHORT).wait();
-    stores.iter().for_each(|store| store.occupy(None));
-    assert_eq!(hosts.read::<Keys>(nth_after(leader, 1), GROUP), [10, 20, 30]);
+    survives(OBSOLETES, |scene, id| drop(scene.hosts[id.0].remove_replica(GROUP, id, None, 5 * ELECTION).wait()));
 }
 
 #[test]
-fn a_removed_leader_supplies_the_only_copy_of_the_state() {
-    let (hosts, stores, leader) = with_two_followers_behind();
-    // It is refused if the leader knows that the others lack the state.
-    let removed = hosts[leader].replica(GROUP).unwrap().remove(ReplicaId(leader), SHORT).unwrap().wait();
-    // Time for the removed leader to help out, and to be told to go.
-    std::thread::sleep(2 * SHORT);
-    stores.iter().for_each(|store| store.occupy(None));
-    for follower in [1, 2].map(|n| nth_after(leader, n)) {
-        assert_eq!(hosts.read::<Keys>(follower, GROUP), [10, 20, 30]);
-    }
-    if removed.is_ok() {
-        wait_for("the removed leader to go", || !hosts[leader].has_replica(GROUP));
-    }
+fn a_removal_waits_for_another_voter_to_have_the_state() {
+    survives(DEFERS, |scene, id| drop(scene.replica().remove(id, 5 * ELECTION).unwrap().wait()));
+}
+
+#[test]
+fn a_demotion_waits_for_another_voter_to_have_the_state() {
+    survives(OBSOLETES, |scene, id| {
+        let demote = ConfigChange::new().add_non_voting(id, HostId(id.0));
+        drop(scene.replica().change_membership(demote, 5 * ELECTION).unwrap().wait());
+    });
 }
