@@ -19,11 +19,12 @@ use longboat::GroupId;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use rounds::{ConnId, Op, Ready, Rounds};
+use rustix::process::{Resource, getrlimit};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -64,6 +65,11 @@ pub trait Shards: Send + Sync + 'static {
 
     /// Appends sections about the groups to the report that `INFO` shows.
     fn info(&self, section: Option<&str>, out: &mut String);
+}
+
+/// Whether a descriptor is in the last eighth of the process's limit, which is left to the host. The lowest free one is used first.
+fn is_reserved(descriptor: RawFd) -> bool {
+    getrlimit(Resource::Nofile).current.is_some_and(|limit| descriptor as u64 >= limit - limit / 8)
 }
 
 /// Most connections of one thread; further ones are closed at once.
@@ -253,18 +259,15 @@ impl<S: Shards> EventLoop<S> {
             if stream.set_nonblocking(true).is_err() || stream.set_nodelay(true).is_err() {
                 continue;
             }
-            let slot = match self.free.pop() {
-                Some(slot) => slot,
-                None if self.slots.len() == CONNECTIONS_MAX => {
-                    // Best effort: the connection closes either way.
-                    let _ = (&stream).write(b"-ERR max number of clients reached\r\n");
-                    continue;
-                }
-                None => {
-                    self.slots.push(Slot::default());
-                    (self.slots.len() - 1) as u32
-                }
-            };
+            if self.slots.len() - self.free.len() == CONNECTIONS_MAX || is_reserved(stream.as_raw_fd()) {
+                // Best effort: the connection closes either way.
+                let _ = (&stream).write(b"-ERR max number of clients reached\r\n");
+                continue;
+            }
+            let slot = self.free.pop().unwrap_or_else(|| {
+                self.slots.push(Slot::default());
+                (self.slots.len() - 1) as u32
+            });
             self.counters.connections.fetch_add(1, Ordering::Relaxed);
             self.counters.connections_total.fetch_add(1, Ordering::Relaxed);
             let (token, interest) = (Token(slot as usize), Interest::READABLE | Interest::WRITABLE);

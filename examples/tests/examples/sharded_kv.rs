@@ -167,4 +167,10 @@ fn a_connection_that_cannot_be_accepted_does_not_delay_the_others() {
     assert!(failures() <= 1 + began.elapsed().as_millis() / 100, "{} attempts", failures());
     limit(maximum);
     ping(&mut second);
+
+    limit(Some(160));
+    let mut clients = Vec::from_iter((0..160).map(|_| connect()));
+    let failed = failures();
+    assert!(!matches!(clients[159].ask(&[b"PING"]), Ok(Reply::Simple(_))), "clients leave descriptors for the host");
+    assert_eq!(failures(), failed);
 }
