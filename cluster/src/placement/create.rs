@@ -4,7 +4,7 @@
 //! that has lost its disk meanwhile is never bootstrapped again under a replica ID that may have voted.
 
 use super::invitation::first_history;
-use super::operation::{GroupLocation, Operation, PendingPlacement, Survey};
+use super::operation::{GroupLocation, Inspections, Operation, PendingPlacement};
 use super::protocol::{Ask, Inspection, Invitation};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{self, Catalog, Command, GroupRecord, GroupState, Intent};
@@ -37,7 +37,7 @@ pub struct NewGroup {
 struct Decision {
     /// The catalog that has committed the intent, and the group's history.
     intent: Option<(Catalog, History)>,
-    /// The group was recorded as live before the latest survey.
+    /// The group was recorded as live before the latest inspection.
     was_live: bool,
 }
 
@@ -112,9 +112,9 @@ impl NewGroup {
     }
 
     /// Returns the initial membership and the members to invite, in order. Checks all of them before any is invited.
-    fn plan(&self, survey: &Survey) -> Result<(Membership, Vec<(ReplicaId, HostId)>)> {
+    fn plan(&self, found: &Inspections) -> Result<(Membership, Vec<(ReplicaId, HostId)>)> {
         let group = self.group;
-        let answers = || survey.iter().filter_map(|(host, answer)| Some((*host, answer.as_ref().ok()?)));
+        let answers = || found.iter().filter_map(|(host, answer)| Some((*host, answer.as_ref().ok()?)));
         if answers().any(|(_, answer)| answer.deleted.is_some()) {
             return Err(PlacementError::GroupDeleted(group));
         }
@@ -124,7 +124,7 @@ impl NewGroup {
         if let Some((host, _)) = replicas.clone().find(|(_, r)| !r.may_share(history)) {
             return Err(PlacementError::GroupExists { group, host });
         }
-        let failures = || survey.values().filter_map(|answer| answer.as_ref().err()).cloned();
+        let failures = || found.values().filter_map(|answer| answer.as_ref().err()).cloned();
         let membership = match replicas.max_by_key(|(_, r)| (r.epoch, r.membership.change_id, !r.is_blank())) {
             Some((host, r))
                 if r.machine.as_ref() != Some(&self.machine)
@@ -143,14 +143,14 @@ impl NewGroup {
                 if let Some((host, _)) = answers().find(|(_, answer)| answer.is_reserved) {
                     return Err(PlacementError::Busy(host));
                 }
-                let members = self.first_members(|host| Ok(survey[&host].as_ref().map_err(Clone::clone)?.store))?;
+                let members = self.first_members(|host| Ok(found[&host].as_ref().map_err(Clone::clone)?.store))?;
                 let tolerated = self.unreachable_hosts_max.unwrap_or(self.members.len() - 1);
                 failures().nth(tolerated).map_or(Ok(members), Err)?
             }
         };
         let mut missing = Vec::new();
         for (&replica, &Member { host, store }) in &membership.hosts {
-            let answer = survey[&host].as_ref().map_err(Clone::clone)?;
+            let answer = found[&host].as_ref().map_err(Clone::clone)?;
             match &answer.refusal {
                 _ if answer.replica.is_some() => {}
                 // It was bootstrapped by hand.
@@ -181,7 +181,7 @@ impl NewGroup {
         Ok(membership)
     }
 
-    /// Has the catalog give the ID to this group. `has_replica` says whether the survey has found one.
+    /// Has the catalog give the ID to this group. `has_replica` says whether the inspection has found one.
     async fn decide(
         &self,
         op: &Operation,
@@ -201,7 +201,7 @@ impl NewGroup {
             None => decision.intent = Some((catalog.clone(), history)),
             Some(other) if other.is_deleted() => return Err(PlacementError::GroupDeleted(group)),
             Some(same) if same.history() == history && has_replica => {}
-            // A concurrent call may have finished since the survey. Otherwise its data is lost, and it must not start empty.
+            // A concurrent call may have finished since the inspection. Otherwise its data is lost, and it must not start empty.
             Some(same) if same.history() == history && !std::mem::replace(&mut decision.was_live, true) => {
                 return Err(PlacementError::Busy(first));
             }
@@ -215,18 +215,18 @@ impl NewGroup {
     /// Returns the host of the first candidate, if any member had to be started.
     async fn start_members(&self, op: &mut Operation, decision: &mut Decision) -> Result<Option<HostId>> {
         let hosts: Vec<_> = self.members.iter().map(|(host, _)| *host).collect();
-        let survey = op.half().survey(self.group, Some(self.machine.clone()), &hosts).await;
+        let found = op.half().inspect_all(self.group, Some(self.machine.clone()), &hosts).await;
         // A host that is resuming its replicas may have the group.
         let is_busy = |answer: &Result<_>| matches!(answer, Err(PlacementError::Busy(_)));
-        if let Some((host, _)) = survey.iter().find(|(_, answer)| is_busy(answer) && op.awaits_connections()) {
+        if let Some((host, _)) = found.iter().find(|(_, answer)| is_busy(answer) && op.awaits_connections()) {
             return Err(PlacementError::Busy(*host));
         }
-        let (membership, missing) = self.plan(&survey)?;
+        let (membership, missing) = self.plan(&found)?;
         let (group, history) = (self.group, self.history()?.0);
         if !missing.is_empty()
-            && let Some(catalog) = op.placement.catalog_after(&survey, op.remaining() / 4).await?
+            && let Some(catalog) = op.placement.catalog_after(&found, op.remaining() / 4).await?
         {
-            let has_replica = survey.values().flatten().any(|answer| answer.replica.is_some());
+            let has_replica = found.values().flatten().any(|answer| answer.replica.is_some());
             self.decide(op, &catalog, has_replica, decision).await?;
         }
         op.has_begun = true;
@@ -248,7 +248,7 @@ impl NewGroup {
             }
         }
         // Of two creations on different hosts, at least one sees the other's members after starting its own.
-        let others = survey.iter().filter(|(host, answer)| answer.is_ok() && !hosts.contains(host));
+        let others = found.iter().filter(|(host, answer)| answer.is_ok() && !hosts.contains(host));
         let others: Vec<_> = others.map(|(host, _)| *host).collect();
         for (host, answer) in op.ask_all::<Inspection>(others, &Ask::Inspect { group, machine: None }).await {
             if answer?.replica.is_some_and(|replica| !replica.may_share(History(history))) {

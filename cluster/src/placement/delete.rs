@@ -1,8 +1,8 @@
 //! Deletes a group on all hosts, and repeats that in the background for the hosts that missed it.
 //!
 //! Every host with a factory records the deletion, so a concurrent move cannot carry the group to another one. The
-//! record names the hosts that may still have a replica. At first that is any host, because the memberships that a
-//! survey finds may be stale.
+//! record names the hosts that may still have a replica. At first that is any host, because the memberships that an
+//! inspection finds may be stale.
 //!
 //! A membership is *final* once every quorum of it has a voter that was deleted with no later change in its log. No
 //! later change can then have been committed, and nothing more will be. This needs neither a leader nor a log entry.
@@ -10,7 +10,7 @@
 //! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have done their part.
 //! A host that none of them knows is retired.
 
-use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Search, Survey};
+use super::operation::{CALL_TIMEOUT, Inspections, Operation, PendingPlacement, Search};
 use super::protocol::{Ask, Inspection, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
@@ -48,7 +48,7 @@ impl Placement {
             let (mut deleted, catalog) = find(&op, group).await?;
             if let Some(catalog) = &catalog {
                 let record = |deleted: &DeletedGroup| GroupRecord::new(GroupState::Deleting, None, deleted.history());
-                // The survey may have reached only the replicas of an earlier epoch.
+                // The inspection may have reached only the replicas of an earlier epoch.
                 while let Some(later) = catalog.begin(group, record(&deleted), Intent::Delete, op.remaining()).await? {
                     deleted = DeletedGroup::new(later.history());
                 }
@@ -137,13 +137,13 @@ impl Placement {
 /// Finds the group to delete, on the hosts, or else in the catalog, an earlier recovery or its parent's lineage.
 async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Catalog>)> {
     loop {
-        let survey = op.half().survey(group, None, &[]).await;
-        let (planned, catalog) = (plan(&survey)?, op.placement.catalog_after(&survey, op.remaining() / 4).await?);
+        let found = op.half().inspect_all(group, None, &[]).await;
+        let (planned, catalog) = (plan(&found)?, op.placement.catalog_after(&found, op.remaining() / 4).await?);
         if let Some(deleted) = planned {
             return Ok((deleted, catalog));
         }
         // A host that has not answered may have the group, and must then have its factory.
-        let failure = survey.into_values().find_map(Result::err);
+        let failure = found.into_values().find_map(Result::err);
         if catalog.is_none() && failure.is_none() {
             // A recovery reports a group as gone if an earlier one has continued it.
             let recovered = op.placement.host.stores.recoveries.order(group).map(|order| order.used_epoch());
@@ -173,8 +173,8 @@ async fn is_child_of_local_group(placement: &Arc<Placement>, group: GroupId) -> 
 }
 
 /// Finds the group's history and hosts, and checks that all its replicas are managed. `None` if no answer knows it.
-fn plan(survey: &Survey) -> Result<Option<DeletedGroup>> {
-    let answers = || survey.iter().filter_map(|(host, answer)| Some((*host, answer.as_ref().ok()?)));
+fn plan(found: &Inspections) -> Result<Option<DeletedGroup>> {
+    let answers = || found.iter().filter_map(|(host, answer)| Some((*host, answer.as_ref().ok()?)));
     let replicas = || answers().filter_map(|(host, answer)| Some((host, answer.replica.as_ref()?)));
     if let Some((host, _)) = replicas().find(|(_, replica)| replica.machine.is_none()) {
         return Err(PlacementError::NoFactory { host, machine: None });
@@ -195,7 +195,7 @@ fn plan(survey: &Survey) -> Result<Option<DeletedGroup>> {
         deleted.hosts.extend(r.membership.hosts.values().map(|member| member.host));
     }
     deleted.hosts.extend(replicas().map(|(host, _)| host));
-    match deleted.hosts.iter().find(|host| matches!(survey.get(host), Some(Err(PlacementError::OlderBuild(_))))) {
+    match deleted.hosts.iter().find(|host| matches!(found.get(host), Some(Err(PlacementError::OlderBuild(_))))) {
         Some(host) => Err(PlacementError::OlderBuild(*host)),
         None => Ok(Some(deleted)),
     }

@@ -148,10 +148,10 @@ impl Placement {
         Ok(node.catalog_among(hosts, timeout).await?)
     }
 
-    /// The catalog, if this host or one that has answered the survey knows of one.
-    async fn catalog_after(&self, survey: &operation::Survey, timeout: Duration) -> Result<Option<Catalog>> {
-        self.catalog_among(survey.iter().filter(|(_, answer)| answer.is_ok()).map(|(host, _)| *host).collect(), timeout)
-            .await
+    /// The catalog, if this host or one that was inspected knows of one.
+    async fn catalog_after(&self, found: &operation::Inspections, timeout: Duration) -> Result<Option<Catalog>> {
+        let answered = found.iter().filter(|(_, answer)| answer.is_ok());
+        self.catalog_among(answered.map(|(host, _)| *host).collect(), timeout).await
     }
 
     pub(crate) fn host(&self) -> &Arc<HostShared> {

@@ -51,7 +51,7 @@ impl GroupLocation {
 }
 
 /// The answers of all known hosts about one group.
-pub(super) type Survey = BTreeMap<HostId, Result<Inspection>>;
+pub(super) type Inspections = BTreeMap<HostId, Result<Inspection>>;
 
 /// The result of one search for a leader.
 pub(super) enum Search {
@@ -166,7 +166,7 @@ impl Operation {
     }
 
     /// Inspects the group on all known hosts, and on `also`.
-    pub(super) async fn survey(&self, group: GroupId, machine: Option<String>, also: &[HostId]) -> Survey {
+    pub(super) async fn inspect_all(&self, group: GroupId, machine: Option<String>, also: &[HostId]) -> Inspections {
         let mut hosts = self.placement.hosts();
         hosts.extend(also);
         let hosts = Vec::from_iter(hosts);
