@@ -24,6 +24,7 @@ pub struct Node {
     methods: Mutex<BTreeMap<u8, Handler>>,
     pub(crate) catalog: OnceLock<crate::catalog::Local>,
     pub(crate) strays: Mutex<crate::upkeep::Strays>,
+    pub(crate) registration: crate::upkeep::Registration,
     pub(crate) refusals: crate::restore::Refusals,
     /// The managed replicas that could not be restarted.
     pub(crate) unstarted: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
@@ -47,6 +48,7 @@ impl Node {
             methods: Mutex::default(),
             catalog: OnceLock::new(),
             strays: Mutex::default(),
+            registration: Default::default(),
             refusals: Default::default(),
             unstarted: Mutex::default(),
             sizes: Default::default(),

@@ -106,7 +106,8 @@ pub enum HostState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HostRecord {
-    /// The store ID that it last reported, or zero if it never has.
+    /// The store ID that it last reported, or zero if it never has. It is a placeholder while the host has yet to
+    /// report a group that was started by hand.
     pub store: StoreId,
     /// Its zone.
     pub zone: Option<String>,

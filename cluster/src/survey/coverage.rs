@@ -1,17 +1,20 @@
 //! Whether a survey is complete, and which hosts may hide what it lacks.
 //!
-//! The catalog lists the groups of the hosts that have reported to it. Those hosts hide exactly the listed groups that no
-//! other host has shown. For any other host it is a matter of numbers: enough silent ones can hold a whole group.
+//! The catalog lists the groups of the hosts that have registered with it, unless they start groups by hand. Those hosts
+//! hide exactly the listed groups that no other host has shown. For any other host it is a matter of numbers: enough
+//! silent ones can hold a whole group.
 
 use super::Survey;
 use crate::catalog::GroupState;
-use longboat_engine::named_enum;
+use longboat_engine::{STORE_NOT_KNOWN, named_enum};
 use longboat_raft::{GroupId, HostId};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The smallest quorum of a group with more than one voter.
 const REPLICATED_QUORUM_MIN: usize = 2;
+/// The feature level from which every host withdraws its registration before it starts a group by hand.
+const WITHDRAWAL_LEVEL: u32 = 3;
 
 named_enum! {
     /// Whether a view could use the catalog.
@@ -84,9 +87,17 @@ impl Survey {
             .collect()
     }
 
-    /// Those of `hosts` whose groups the catalog does not list.
+    /// Those of `hosts` whose groups the catalog may not all list.
     pub(crate) fn unlisted(&self, hosts: &BTreeSet<HostId>) -> BTreeSet<HostId> {
-        hosts.iter().copied().filter(|host| !self.listing.mirrors(*host)).collect()
+        // Such a host may have started another group while it could not reach the catalog.
+        let unmanaged = self.listing.groups.iter().filter(|(_, record)| !record.is_managed);
+        let starting_by_hand = BTreeSet::from_iter(unmanaged.flat_map(|(_, record)| &record.hosts));
+        let is_registered = |host: &HostId| {
+            self.listing.hosts.get(host).is_some_and(|known| !known.store.is_zero() && known.store != STORE_NOT_KNOWN)
+        };
+        let is_listed =
+            |host| self.level >= WITHDRAWAL_LEVEL && is_registered(host) && !starting_by_hand.contains(host);
+        hosts.iter().filter(|host| !is_listed(host)).copied().collect()
     }
 
     fn hiding_among(&self, silent: &BTreeSet<HostId>, copies: Copies) -> BTreeSet<HostId> {

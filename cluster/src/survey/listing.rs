@@ -101,11 +101,6 @@ impl Listing {
         }
     }
 
-    /// Whether the host has reported its groups to the catalog.
-    pub(super) fn mirrors(&self, host: HostId) -> bool {
-        self.hosts.get(&host).is_some_and(|record| !record.store.is_zero())
-    }
-
     fn position(&self, group: GroupId) -> Option<usize> {
         self.groups.binary_search_by_key(&group, |(id, _)| *id).ok()
     }

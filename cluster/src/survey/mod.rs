@@ -95,6 +95,8 @@ impl Scope {
 /// The answers of the hosts and the catalog.
 pub(crate) struct Survey {
     local: HostId,
+    /// The finalized feature level.
+    level: u32,
     /// The catalog's own group.
     catalog: Option<GroupId>,
     pub(crate) directory: Vec<HostEntry>,
@@ -129,6 +131,7 @@ impl Survey {
         let mut listing = if let Consult::Always(timeout) = scope.catalog { Some(read(timeout)) } else { None };
         let mut survey = Self {
             local: node.rpc().id(),
+            level: node.host().finalized_level(),
             catalog: if let Selection::Catalog(group) = scope.only { Some(group) } else { None },
             directory: node.rpc().directory(),
             departures: Departures::known_to(node.rpc()),

@@ -1,17 +1,21 @@
 //! Creates the catalog, and keeps it and the hosts in agreement. The catalog itself knows nothing of placement.
 //!
 //! - `init` creates it, `voters` places its replicas, and `ids` allocates from it.
-//! - `reconcile` compares a host's replicas with it, and `leader` finishes what dead callers have left.
+//! - `reconcile` compares a host's replicas with it, and `registration` tells it whether it has them all.
+//! - `leader` finishes what dead callers have left.
 
 mod ids;
 mod init;
 mod leader;
 mod reconcile;
+mod registration;
 mod voters;
 
 pub use init::{InitOptions, InitReport};
 pub use reconcile::{StrayReason, StrayReplica, StrayReport};
 pub(crate) use reconcile::{Strays, describe};
+pub use registration::AnnouncedStart;
+pub(crate) use registration::Registration;
 
 use crate::catalog::{Catalog, REQUEST_TIMEOUT, Result};
 use crate::placement::{GroupLocation, PlacementError};

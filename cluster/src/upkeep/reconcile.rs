@@ -6,7 +6,7 @@
 //! recorded deletion or its group's leader confirms its removal. The exception is a catalog that has been replaced.
 
 use crate::catalog::state::{Command, Comparison, Query, RECOVERED_VOTERS};
-use crate::catalog::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, Summary, TICK};
+use crate::catalog::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, TICK};
 use crate::rpc::Method;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
@@ -114,8 +114,7 @@ impl Method for Reconcile {
 pub(super) fn serve(node: &Arc<Node>) {
     node.serve(|node, Reconcile { record, remove }, _| async move {
         let catalog = Catalog::new(&node, record);
-        catalog.register(&catalog.summary(REQUEST_TIMEOUT).await?).await?;
-        Reconciler::default().pass(&catalog).await?;
+        Reconciler::default().report_all(&catalog).await?;
         let mut report = StrayReport::default();
         for stray in node.stray_replicas().into_iter().take(LISTED_MAX) {
             let is_removed = remove && remove_data(&catalog, stray).await?;
@@ -146,15 +145,6 @@ async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
 }
 
 impl Catalog {
-    /// Records this host's store and zone, unless `summary` has them.
-    async fn register(&self, summary: &Summary) -> Result<()> {
-        let (id, store, zone) = (self.node.rpc().id(), self.node.host().incarnations.store(), &self.node.local().zone);
-        if summary.hosts.get(&id).is_some_and(|known| (known.store, &known.zone) == (store, zone)) {
-            return Ok(());
-        }
-        self.propose(&Command::Register(id, store, zone.clone()), REQUEST_TIMEOUT).await
-    }
-
     /// Has the hosts that have joined since their last round report now. One that does not answer stays unknown.
     pub(crate) async fn take_in_new_hosts(&self, timeout: Duration) -> Result<()> {
         let known = self.summary(timeout).await?.hosts;
@@ -296,12 +286,7 @@ pub(crate) fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord
 
 impl Reconciler {
     async fn round(&mut self, catalog: &Catalog) -> Result<()> {
-        let (node, summary) = (&catalog.node, catalog.summary(REQUEST_TIMEOUT).await?);
-        catalog.register(&summary).await?;
-        if std::mem::replace(&mut self.retractions, summary.retractions) != summary.retractions {
-            self.compared.clear();
-        }
-        let scan = self.pass(catalog).await?;
+        let (node, scan) = (&catalog.node, self.report_all(catalog).await?);
         remove_replaced(catalog, &scan.catalogs).await?;
         if let Some(own) = scan.catalogs.iter().find(|own| own.group == catalog.id() && own.leader.is_none()) {
             let current = node.placement().locate_group(own.group, REQUEST_TIMEOUT).await?;
@@ -310,6 +295,16 @@ impl Reconciler {
             }
         }
         self.find_removed(node, scan.leaderless).await
+    }
+
+    /// Reports what the catalog lacks, and only then registers this host.
+    async fn report_all(&mut self, catalog: &Catalog) -> Result<Scan> {
+        let (mark, summary) = (catalog.node.registration.mark(), catalog.summary(REQUEST_TIMEOUT).await?);
+        if std::mem::replace(&mut self.retractions, summary.retractions) != summary.retractions {
+            self.compared.clear();
+        }
+        let scan = self.pass(catalog).await?;
+        catalog.register(&summary, mark).await.map(|()| scan)
     }
 
     async fn pass(&mut self, catalog: &Catalog) -> Result<Scan> {

@@ -501,6 +501,10 @@ impl NodeHost {
     }
 
     fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
+        let may_be_new = |spec: &StartSpec| {
+            !matches!(spec.start, Start::Join | Start::Restart) && !self.has_replica(spec.config.group)
+        };
+        let _announced = specs.iter().any(may_be_new).then(|| self.inner.node.announce_start());
         let starter = self.inner.starter().ok_or_else(closed)?;
         let _starting = self.starting();
         starter.start(specs)

@@ -426,3 +426,56 @@ fn a_restore_in_place_undoes_the_recovery_of_a_later_group() {
     hosts.create(GroupId(1), "sum", &[1]).unwrap();
     assert_eq!(hosts.put::<Sum>(1, GroupId(1), 1), 1);
 }
+
+/// Four hosts that have registered with a catalog, and a managed group on the first three.
+fn registered() -> Hosts {
+    let hosts = Hosts::in_memory(4, |setup| setup.factory::<Sum>("sum"));
+    hosts.finalized();
+    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts
+}
+
+fn start_by_hand(hosts: &Hosts, group: u64, id: u64) {
+    put(&hosts[id].start_replica(bootstrap([id]), group_config(group, id), Sum::default).unwrap(), 7);
+}
+
+/// The hosts that may hide a group from a backup of host 1.
+fn hiding(hosts: &Hosts) -> Vec<HostId> {
+    // The catalog must answer, or every silent host would count.
+    hosts[1].cluster().policy(TIMEOUT).wait().unwrap();
+    let mut options = BackupOptions::default();
+    options.barrier_timeout = Duration::from_secs(2);
+    hosts[1].backup(temp_dir().path(), options, |_| ControlFlow::Continue(())).unwrap().manifest.unreachable
+}
+
+#[test]
+fn a_host_that_dies_before_it_reports_a_group_makes_a_backup_incomplete() {
+    let mut hosts = registered();
+    start_by_hand(&hosts, 9, 4);
+    hosts.abort(4);
+    assert_eq!(hiding(&hosts), [HostId(4)]);
+
+    hosts.open(4);
+    let store = hosts[4].info().store;
+    wait_for("the report", || {
+        let contents = hosts[1].cluster().catalog(TIMEOUT).wait().unwrap();
+        let is_registered = contents.summary.hosts[&HostId(4)].store == store;
+        is_registered && contents.groups.contains_key(&GroupId(9))
+    });
+}
+
+#[test]
+fn hosts_that_start_groups_by_hand_may_have_started_one_while_they_were_cut_off() {
+    let mut hosts = registered();
+    // With a group of one voter, any host can hold a whole group.
+    start_by_hand(&hosts, 7, 1);
+    for id in [1, 2, 4] {
+        hosts[id].start_replica(bootstrap([1, 2, 4]), group_config(8, id), Sum::default).unwrap();
+    }
+    hosts[1].cluster().stray_replicas(TIMEOUT).wait().unwrap();
+    hosts.partition(&[4]);
+    start_by_hand(&hosts, 9, 4);
+    hosts.abort(4);
+    assert_eq!(hiding(&hosts), [HostId(4)]);
+}
