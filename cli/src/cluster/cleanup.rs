@@ -34,7 +34,7 @@ impl Cleanup {
             }
             let clashes = remaining.iter().filter(|stray| stray["reason"] == "clash").count();
             if clashes > 0 {
-                out.line("a clash is always kept: have the application stop one of the two groups, then run `longboat remove-data GROUP` on its hosts")?;
+                out.line("a clash is always kept: to give up one of the two groups, run `longboat stop-replica GROUP` and `longboat remove-data GROUP --yes` on its hosts")?;
             }
             match (remaining.len() > clashes, self.yes) {
                 (false, _) => Ok(()),

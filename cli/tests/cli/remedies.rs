@@ -6,26 +6,52 @@ use crate::said;
 use longboat::*;
 use serde_json::Value;
 use std::fs;
+use std::ops::ControlFlow;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 use testkit::*;
 
 const GROUP: GroupId = GroupId(1);
 
 /// Hosts with a catalog, and a group on the first three.
 fn start_with(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Hosts {
+    let hosts = start_unattended(count, configure);
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts
+}
+
+fn start(count: u64) -> Hosts {
+    start_with(count, |_| {})
+}
+
+/// The same without a catalog, so that no controller follows a remedy first.
+fn start_unattended(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Hosts {
     let hosts = Hosts::start(count, move |setup| {
         setup.options.admin.enabled = true;
         setup.factory::<Sum>("sum");
         configure(setup);
     });
     hosts.finalized();
-    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
     hosts.create(GROUP, "sum", &[1, 2, 3]).unwrap();
     hosts
 }
 
-fn start(count: u64) -> Hosts {
-    start_with(count, |_| {})
+/// Starts group 2 by hand.
+fn start_by_hand(hosts: &Hosts, on: &[u64]) {
+    for &id in on {
+        hosts[id].start_replica(bootstrap(on.iter().copied()), group_config(2, id), Sum::default).unwrap();
+    }
+}
+
+fn on_disk(id: u64, disk: &SlowDisk) -> impl Fn(&mut Setup) + Send + Sync + use<> {
+    let disk = disk.clone();
+    move |setup| {
+        let disk = Arc::new(disk.clone());
+        if setup.id == id {
+            setup.builder(|builder| builder.file_system(disk));
+        }
+    }
 }
 
 /// The TLS files in `dir`, which the host reads only when it is told to.
@@ -56,9 +82,14 @@ fn finding(dir: &Path, kind: &str, part: &str) -> Value {
 
 #[track_caller]
 fn await_clean(dir: &Path) {
+    await_clean_except(dir, "");
+}
+
+#[track_caller]
+fn await_clean_except(dir: &Path, kind: &str) {
     let start = std::time::Instant::now();
     wait_for("clean health", || {
-        let left = findings(dir);
+        let left = Vec::from_iter(findings(dir).into_iter().filter(|finding| finding["kind"] != kind));
         assert!(left.is_empty() || start.elapsed() < TIMEOUT * 9 / 10, "{left:#?}");
         left.is_empty()
     });
@@ -74,6 +105,20 @@ fn commands(remedy: &str) -> impl Iterator<Item = &str> {
 fn follow(dir: &Path, finding: &Value, more: &str) {
     let command = commands(finding["remedy"].as_str().unwrap()).next().unwrap();
     run_until_done(dir, &format!("{}{more}", command.replace("GROUP", &finding["groups"][0].to_string())));
+}
+
+/// Runs all commands of a finding's remedy.
+#[track_caller]
+fn follow_all(dir: &Path, finding: &Value) {
+    for command in commands(finding["remedy"].as_str().unwrap()) {
+        let command = command.replace("GROUP", &finding["groups"][0].to_string());
+        run_until_done(dir, &command);
+    }
+}
+
+#[track_caller]
+fn assert_advises(finding: &Value, advice: &str) {
+    assert_has(finding["remedy"].as_str().unwrap(), advice);
 }
 
 #[track_caller]
@@ -257,4 +302,154 @@ fn a_replica_that_differs_is_found_and_rebuilt() {
     wait_for("equal replicas", || said(&on(hosts.dir(1), "cluster verify")).starts_with("verified: 2 equal"));
     assert_has(&refusal(hosts.dir(1), "cluster verify 9"), "no host that answers has group 9");
     await_clean(hosts.dir(1));
+}
+
+#[test]
+fn an_under_replicated_group_is_restarted_or_repaired() {
+    let mut hosts = start_unattended(3, |_| {});
+    hosts.put::<Sum>(3, GROUP, 7);
+    text(hosts.dir(3), "stop-replica 1");
+    let stopped = finding(hosts.dir(1), "under_replicated", "the replica on host 3 is stopped");
+    assert_advises(&stopped, "restart the application on host 3");
+    hosts.restart(3);
+    await_clean_except(hosts.dir(1), "no_catalog");
+
+    text(hosts.dir(3), "stop-replica 1");
+    run_until_done(hosts.dir(3), "remove-data 1 --yes");
+    follow(hosts.dir(1), &finding(hosts.dir(1), "under_replicated", "host 3 does not have its replica"), "");
+    await_clean_except(hosts.dir(1), "no_catalog");
+
+    hosts.wipe(3);
+    hosts.open(3);
+    follow(hosts.dir(1), &finding(hosts.dir(1), "under_replicated", "host 3 has lost its data directory"), "");
+    await_clean_except(hosts.dir(1), "no_catalog");
+    assert_eq!(hosts.read::<Sum>(3, GROUP), 7);
+}
+
+#[test]
+fn a_hung_disk_that_prevents_an_election_is_found_and_repaired() {
+    let disk = SlowDisk::default();
+    let hosts = start_unattended(3, on_disk(2, &disk));
+    start_by_hand(&hosts, &[2, 3]);
+    let group = hosts.group::<Sum>(3, GroupId(2));
+    wait_for("host 3 to lead", || group.transfer_leader(ReplicaId(3), TIMEOUT).is_ok_and(|to| to.wait().is_ok()));
+    disk.hang();
+    hosts[3].stop_replica(GroupId(2)).unwrap();
+    hosts[3].start_replica(ReplicaStart::Restart, group_config(2, 3), Sum::default).unwrap();
+    let _write = hosts.group::<Sum>(1, GROUP).propose(1, TIMEOUT);
+    let (dir, voter) = (hosts.dir(1), hosts.dir(3));
+    follow(voter, &finding(dir, "no_leader", "no election has succeeded"), "");
+    assert_advises(&finding(dir, "host_unfit", "host 2 is unfit (disk_stalled)"), "check its disk");
+    disk.recover();
+    await_clean_except(dir, "no_catalog");
+}
+
+#[test]
+fn a_host_with_a_slow_disk_is_decommissioned() {
+    let disk = SlowDisk::default();
+    let hosts = start_with(4, on_disk(3, &disk));
+    disk.delay(Duration::from_millis(300));
+    let found = until("the finding", || {
+        hosts.put::<Sum>(3, GROUP, 1);
+        findings(hosts.dir(1)).into_iter().find(|found| found["kind"] == "host_degraded" && found["hosts"][0] == 3)
+    });
+    let decommission = commands(found["remedy"].as_str().unwrap()).next().unwrap();
+    run_until_done(hosts.dir(1), &decommission.replace("HOST", "3"));
+    await_clean(hosts.dir(1));
+    disk.recover();
+}
+
+#[test]
+fn a_stalled_state_machine_is_found_and_unblocked() {
+    let hosts = start_unattended(3, |setup| setup.config.apply_stall_ms = 200);
+    hosts.put::<Sum>(3, GROUP, 1);
+    hosts.probe(3).hang(Call::Apply);
+    wait_for("a stall", || {
+        drop(hosts.group::<Sum>(1, GROUP).propose(1, Duration::from_secs(1)).map(|pending| pending.wait()));
+        findings(hosts.dir(1)).iter().any(|found| found["kind"] == "impaired" && found["hosts"][0] == 3)
+    });
+    let found = finding(hosts.dir(1), "impaired", "host 3 reports");
+    assert_advises(&found, "find out what blocks the state machine");
+    follow(hosts.dir(3), &found, "");
+    hosts.probe(3).release();
+    await_clean_except(hosts.dir(1), "no_catalog");
+}
+
+#[test]
+fn a_failed_host_is_verified_and_started_again() {
+    let mut hosts = start_unattended(3, |_| {});
+    hosts[3].cluster().node().host().fail("planned");
+    let found = finding(hosts.dir(1), "host_failed", "host 3 has stopped serving");
+    drop(hosts.take(3).close(TIMEOUT));
+    follow(hosts.dir(3), &found, "");
+    hosts.open(3);
+    await_clean_except(hosts.dir(1), "no_catalog");
+}
+
+#[test]
+fn the_catalog_regains_its_quorum() {
+    let mut hosts = start(3);
+    (2..=3).for_each(|id| hosts.abort(id));
+    let found = finding(hosts.dir(1), "catalog_unavailable", "does not answer");
+    let members = said(&on(hosts.dir(1), commands(found["remedy"].as_str().unwrap()).next().unwrap()));
+    assert_has(&members, &hosts[1].cluster().record().unwrap().group.to_string());
+    (2..=3).for_each(|id| hosts.open(id));
+    await_clean(hosts.dir(1));
+}
+
+#[test]
+fn an_interrupted_decommission_is_undone_or_finished() {
+    let hosts = start(4);
+    for more in [" --undo", ""] {
+        let outcome = hosts[1].decommission(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Break(()));
+        assert_eq!(outcome, Err(RebalanceError::Cancelled));
+        follow(hosts.dir(1), &finding(hosts.dir(1), "host_leaving", "host 3"), more);
+        await_clean(hosts.dir(1));
+    }
+}
+
+#[test]
+fn one_of_two_groups_with_one_id_is_given_up() {
+    for (hosts, accepted) in [(start_unattended(3, |_| {}), "no_catalog"), (start(3), "")] {
+        for id in [2, 3] {
+            start_by_hand(&hosts, &[id]);
+            // A catalog keeps the one that it has recorded first.
+            drop(hosts[1].cluster().stray_replicas(TIMEOUT).wait());
+        }
+        let found = finding(hosts.dir(1), "clash", "a different group with the same ID");
+        follow_all(hosts.dir(found["hosts"][0].as_u64().unwrap()), &found);
+        await_clean_except(hosts.dir(1), accepted);
+        assert_eq!(hosts.holders(GroupId(2)).len(), 1);
+    }
+}
+
+#[test]
+fn a_replica_that_has_missed_its_removal_is_deleted() {
+    for (mut hosts, accepted) in [(start_unattended(3, |_| {}), "no_catalog"), (start(3), "")] {
+        start_by_hand(&hosts, &[1, 2, 3]);
+        hosts.put::<Sum>(3, GroupId(2), 1);
+        hosts.abort(3);
+        let group = hosts.group::<Sum>(1, GroupId(2));
+        wait_for("the removal", || {
+            drop(group.remove(ReplicaId(3), TIMEOUT).map(|removal| removal.wait()));
+            group.membership().removed.contains(&ReplicaId(3))
+        });
+        hosts.open(3);
+        let is_final = |found: &Value| accepted == "no_catalog" || found["remedy"].to_string().contains("cleanup");
+        let found = until("the remedy", || Some(finding(hosts.dir(1), "stale_replica", "host 3")).filter(is_final));
+        let delete = commands(found["remedy"].as_str().unwrap()).last().unwrap();
+        run_until_done(hosts.dir(3), &delete.replace("GROUP", "2"));
+        await_clean_except(hosts.dir(1), accepted);
+    }
+}
+
+#[test]
+fn a_long_log_is_compacted() {
+    let hosts = Hosts::start(1, |setup| setup.options.admin.enabled = true);
+    let config = GroupConfig { snapshot_entries: 0, compaction_overhead: 0, ..group_config(1, 1) };
+    let group = hosts[1].start_replica(bootstrap([1]), config, Sum::default).unwrap();
+    put(&group, 1);
+    (0..100).for_each(|_| put_batch(&group, [0; 1000]));
+    follow(hosts.dir(1), &finding(hosts.dir(1), "log_not_compacted", "host 1"), "");
+    await_clean_except(hosts.dir(1), "no_catalog");
 }

@@ -104,12 +104,14 @@ impl Difference {
                     "wait for the controller, which needs {needs} hosts, or ask for fewer with `longboat cluster set --replicas N`"
                 )
             }
-            Self::Twin(_) => {
-                "have the application stop one of the two, then run `longboat remove-data GROUP` on its hosts"
-                    .to_owned()
-            }
-            Self::Outsider(host) => format!("run `longboat remove-data GROUP` on host {host}"),
-            Self::Stray(_) => "run `longboat cluster cleanup`".to_owned(),
+            Self::Twin(host) => format!(
+                "keep one of the two; to give up the one on host {host}, run `longboat stop-replica GROUP` and \
+                 `longboat remove-data GROUP --yes` on each of its hosts"
+            ),
+            Self::Outsider(host) => format!(
+                "on host {host}, run `longboat stop-replica GROUP` if it runs, and `longboat remove-data GROUP --yes`"
+            ),
+            Self::Stray(_) => "run `longboat cluster cleanup --yes`, or leave out --yes to list them".to_owned(),
             Self::Electing => Problem::NoLeader.remedy().to_owned(),
         }
     }

@@ -99,7 +99,7 @@ impl ReplicaStatus {
             problem: None,
         };
         let corrupt = state.quarantined.map(|record| Diagnosis {
-            remedy: "run `longboat remove-data GROUP`, then `longboat repair HOST`; if its replica ID is lost, use another host",
+            remedy: "run `longboat remove-data GROUP --yes`, then `longboat repair HOST`; if its replica ID is lost, use another host",
             ..Diagnosis::new(Problem::Quarantined, format!("its part of journal record {record} is corrupt"))
         });
         Self::new(summary, state.start.index, state.last.index, snapshot).with(corrupt)

@@ -100,7 +100,7 @@ impl HealthCause {
             Self::Draining => "restart it, or run `longboat drain --undo` there",
             Self::LowDiskSpace => "add disk space, or run `longboat status` there to find what uses it",
             Self::SlowDisk | Self::DiskStalled | Self::SnapshotsStalled => {
-                "check its disk; if that does not recover, run `longboat decommission`"
+                "check its disk; if that does not recover, run `longboat decommission HOST`"
             }
             Self::WorkerStalled => "run `longboat status` there to look for stalled state machines, or restart it",
             Self::Unreachable => "check its process and the network",

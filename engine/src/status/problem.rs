@@ -79,16 +79,16 @@ impl Problem {
         match self {
             Self::HostFailed => "stop the host, run `longboat store verify`, repair the cause and start it again",
             Self::Quarantined => {
-                "keep a copy of the data for a bug report; then run `longboat remove-data GROUP` on its host, and \
+                "keep a copy of the data for a bug report; then run `longboat remove-data GROUP --yes` on its host, and \
                  `longboat repair HOST`"
             }
             Self::MachineFailed => "fix the state machine, then restart the application on its host",
             Self::OriginMismatch => {
                 "if the group has added the replica and it is empty, have the application start it as a joining \
-                 replica; otherwise run `longboat remove-data GROUP` on its host, and `longboat repair HOST`"
+                 replica; otherwise run `longboat remove-data GROUP --yes` on its host, and `longboat repair HOST`"
             }
             Self::Superseded => {
-                "use the group's new members, and run `longboat remove-data GROUP` on this replica's host"
+                "use the group's new members, and run `longboat remove-data GROUP --yes` on this replica's host"
             }
             Self::WorkerStalled => {
                 "look for stalled state machines with `longboat status`, and restart the host if they do not resume"

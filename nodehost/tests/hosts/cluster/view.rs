@@ -2,7 +2,10 @@
 
 use longboat::view::*;
 use longboat::*;
+use longboat_engine::calls::{CallError, Service};
 use std::io::{Read, Write};
+use std::sync::{Arc, Mutex, mpsc};
+use std::task::{Context, Wake, Waker};
 use std::time::{Duration, Instant};
 use testkit::{Hosts, Sum, TIMEOUT, assert_has, group_config, host_config, members, temp_dir, until, wait_for};
 
@@ -262,6 +265,51 @@ fn a_paused_host_is_reported_and_not_waited_for() {
     assert_has(&found.findings[0].cause, "host 3 does not answer");
     drop(paused);
     health(&hosts[1], &[]);
+}
+
+#[test]
+fn a_host_of_an_older_release_is_drained_around_and_reported_until_it_is_upgraded() {
+    let mut hosts = Hosts::in_memory(3, |setup| setup.factory::<Sum>("sum"));
+    hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
+    // Like release 0.1.1, it can only list its replicas.
+    hosts[3].cluster().node().host().calls.serve(Service::Cluster, |request| request.refuse(CallError::NoService));
+    let found = health(&hosts[1], &[FindingKind::HostOutdated, FindingKind::UnderReplicated]);
+    assert_has(&found.findings[0].remedy, "upgrade it");
+    let at_risk = || longboat_cluster::restart::groups_at_risk(hosts[1].cluster().node(), &[], TIMEOUT).wait().unwrap();
+    wait_for("a quorum without host 1", || at_risk().is_empty());
+    hosts.restart(3);
+    health(&hosts[1], &[]);
+}
+
+/// A waker that blocks the thread which calls it, until the channel closes.
+struct Blocker(Mutex<mpsc::Receiver<()>>);
+
+impl Wake for Blocker {
+    fn wake(self: Arc<Self>) {
+        let _ = self.0.lock().unwrap().recv();
+    }
+}
+
+#[test]
+fn a_busy_host_is_examined_with_a_longer_timeout() {
+    let hosts = Hosts::in_memory(2, |setup| setup.config.threads = Threads::Separate);
+    let start = |group, count| {
+        hosts[1].start_replica(ReplicaStart::bootstrap(members(count)), group_config(group, 1), Sum::default).unwrap()
+    };
+    // The step worker fails the reads of a group without a quorum.
+    let (_, leaderless) = (start(1, 1), start(2, 2));
+    let (release, released) = mpsc::channel();
+    let waker = Waker::from(Arc::new(Blocker(Mutex::new(released))));
+    let _read = until("a read that waits", || {
+        let mut read = Box::pin(leaderless.read_index(Duration::from_millis(200)).ok()?);
+        read.as_mut().poll(&mut Context::from_waker(&waker)).is_pending().then_some(read)
+    });
+    let slow = |health: Health| health.findings.into_iter().find(|finding| finding.kind == FindingKind::HostSlow);
+    let found = until("the finding", || slow(hosts[1].cluster().health(DEFAULT_TIMEOUT).wait().unwrap()));
+    assert_has(&found.remedy, "a longer --timeout");
+    let longer = hosts[1].cluster().health(TIMEOUT);
+    drop(release);
+    assert_eq!(slow(longer.wait().unwrap()), None);
 }
 
 /// Prints the time of each view while one of three hosts is paused, with a catalog. `LONGBOAT_VIEW_GROUPS` sets the size.
