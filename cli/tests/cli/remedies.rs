@@ -453,3 +453,36 @@ fn a_long_log_is_compacted() {
     follow(hosts.dir(1), &finding(hosts.dir(1), "log_not_compacted", "host 1"), "");
     await_clean_except(hosts.dir(1), "no_catalog");
 }
+
+fn without_storage(setup: &mut Setup) {
+    setup.factories = vec![Factory::new("sum", |_, _| Err::<Sum, _>(MachineError::user("no storage")))];
+}
+
+#[test]
+fn a_group_that_serves_is_judged_although_its_creation_is_stuck() {
+    let mut hosts = start(3);
+    hosts.open_with(4, without_storage);
+    hosts.create(GroupId(2), "sum", &[1, 2, 4]).unwrap_err();
+    hosts.put::<Sum>(1, GroupId(2), 7);
+    let is_named = |found: &Value| found["kind"] == "under_replicated" && found["groups"][0] == 2;
+    wait_for("the finding", || findings(hosts.dir(1)).iter().any(is_named));
+    refusal(hosts.dir(1), "cluster verify --timeout 2s");
+    hosts.restart(4);
+    await_clean(hosts.dir(1));
+}
+
+#[test]
+fn a_moved_replica_that_cannot_start_is_named_and_no_recovery_is_advised() {
+    let mut hosts = start_unattended(4, |_| {});
+    hosts.create(GroupId(2), "sum", &[4]).unwrap();
+    hosts[1].move_replica(GroupId(2), ReplicaId(1), HostId(3), None, TIMEOUT).wait().unwrap();
+    hosts.put::<Sum>(3, GroupId(2), 7);
+    (3..=4).for_each(|id| hosts.abort(id));
+    hosts.open_with(3, without_storage);
+    let found = finding(hosts.dir(1), "no_quorum", "host 3 could not restart its replica");
+    assert_advises(&found, "fix what the log of host 3 names, and restart it");
+    assert!(!found["remedy"].to_string().contains("recover"), "{found}");
+    hosts.restart(3);
+    hosts.open(4);
+    await_clean_except(hosts.dir(1), "no_catalog");
+}

@@ -255,7 +255,7 @@ impl BackupSource {
         }
         let is_deleted = |deleted| recorded.is_none_or(|life| life.ends_with(deleted));
         let is_listed = self.unrestored.binary_search(&group).is_ok() || cluster.is_some_and(|c| c.is_live(group));
-        let is_nowhere = || survey.is_exhaustive() && !is_listed;
+        let is_nowhere = || survey.is_exhaustive() && !is_listed && !survey.unseen().contains(&group);
         let is_absent = !survey.has(group) && self.host.hosted_replica(group).is_none();
         is_absent && (self.host.deleted_life(group).is_some_and(is_deleted) || is_nowhere())
     }
@@ -326,7 +326,7 @@ impl Attempt<'_, '_> {
 
     /// The groups that exist and are not known, sorted.
     fn added(&self, survey: &Inventory) -> Vec<GroupId> {
-        let listed = self.cluster.iter().flat_map(ClusterScope::live);
+        let listed = self.cluster.iter().flat_map(ClusterScope::live).chain(survey.unseen().iter().copied());
         let listed = listed.filter(|group| !self.source.is_gone(self.cluster.as_ref(), survey, *group));
         let existing: BTreeSet<_> =
             survey.groups().chain(self.source.unrestored.iter().copied()).chain(listed).collect();

@@ -21,6 +21,8 @@ const GRACE: Duration = Duration::from_secs(1);
 /// The groups of the cluster, as far as a survey has found them.
 pub(super) struct Inventory {
     groups: BTreeMap<GroupId, Location>,
+    /// The groups that the catalog lists, and no host that answered has.
+    unseen: BTreeSet<GroupId>,
     /// The hosts that did not answer, and those of them that could hide a group.
     silent: BTreeSet<HostId>,
     hiding: BTreeSet<HostId>,
@@ -89,7 +91,9 @@ impl Inventory {
     ) -> Result<Self, BackupError> {
         let (host, node) = (&source.host, source.placement.node().ok_or(BackupError::HostStopped)?);
         let retry_until = deadline(host, RETRY_TIME.min(timeout));
-        let scope = Scope { grace: GRACE.min(timeout), ..Scope::new(CALL_TIMEOUT, Consult::IfSilent(CALL_TIMEOUT)) };
+        // A backup of the cluster has read the catalog's groups already.
+        let catalog = if cluster.is_some() { Consult::IfSilent(CALL_TIMEOUT) } else { Consult::Always(CALL_TIMEOUT) };
+        let scope = Scope { grace: GRACE.min(timeout), ..Scope::new(CALL_TIMEOUT, catalog) };
         // A replica that has just started may not have recovered its snapshot yet.
         let snapshots: BTreeMap<_, _> =
             host.registry.running().iter().map(|own| (own.group, own.published.snapshot())).collect();
@@ -123,11 +127,16 @@ impl Inventory {
         });
         waiter.one(locating).await?;
         let (silent, is_conclusive) = (survey.silent(), survey.is_conclusive(Copies::Quorum));
-        Ok(Self { groups, unlisted: survey.unlisted(&silent), silent, hiding, is_conclusive })
+        let unseen = survey.unseen().into_keys().filter(|_| cluster.is_none()).collect();
+        Ok(Self { groups, unseen, unlisted: survey.unlisted(&silent), silent, hiding, is_conclusive })
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
         self.groups.keys().copied()
+    }
+
+    pub(super) fn unseen(&self) -> &BTreeSet<GroupId> {
+        &self.unseen
     }
 
     pub(super) fn has(&self, group: GroupId) -> bool {
@@ -194,6 +203,9 @@ impl Inventory {
             }
             Some(location) => {
                 (SkipCause::Elsewhere, format!("it is on hosts {}; back up one of them", list(location.hosts.iter())))
+            }
+            None if self.silent.is_empty() && self.unseen.contains(&group) => {
+                (SkipCause::Missing, "the catalog lists it, and no host has it; restore or delete it".to_owned())
             }
             None if self.silent.is_empty() => {
                 (SkipCause::Missing, "no host has it; if it was deleted, repeat the backup".to_owned())

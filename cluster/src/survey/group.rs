@@ -5,6 +5,7 @@
 use super::listing::Expected;
 use super::report::{Report, Row, Shape};
 use super::{Difference, Survey};
+use crate::catalog::GroupState;
 use longboat_engine::{Problem, ReplicaRole, STORE_NOT_KNOWN, named_enum};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Member, Membership, ReplicaId, ReplicaKind, StoreId, Term};
 use serde::Serialize;
@@ -23,7 +24,7 @@ named_enum! {
         UnderReplicated = "under_replicated",
         /// All its members run, but one has a problem that delays or refuses requests, or it has lost a zone.
         Impaired = "impaired",
-        /// The catalog is creating or deleting it, so it may lack members.
+        /// It is being deleted, or is being created and has not served yet, so it may lack members.
         Changing = "changing",
         /// It has a leader and all its members.
         Healthy = "healthy",
@@ -159,7 +160,9 @@ impl<'a> Judged<'a> {
             }
             None => judged.judge_unseen(survey, expected),
         };
-        if expected.is_some_and(|expected| expected.is_changing) {
+        // A creation that is stuck can leave a group that serves.
+        let has_begun = || sightings.iter().any(|sighting| !sighting.row.applied.is_zero() || !sighting.runs());
+        if expected.is_some_and(|record| record.is_changing && !(record.state == GroupState::Creating && has_begun())) {
             (judged.condition, judged.differences) = (Condition::Changing, Vec::new());
         }
         judged.differences.sort_unstable();
@@ -258,6 +261,12 @@ impl<'a> Judged<'a> {
         let settled = self.members.iter().filter(|member| !membership.promotions.contains_key(&member.replica));
         let mut found: Vec<_> = settled.filter_map(|member| self.outage(survey, member)).collect();
         let condition = self.compare(survey, membership, expected, &mut found);
+        if condition == Condition::NoQuorum {
+            // A stopped replica knows only the members in its snapshot, and may have been promoted since.
+            let joining = self.members.iter().filter(|member| membership.promotions.contains_key(&member.replica));
+            let stopped = joining.filter(|member| member.condition == MemberCondition::Stopped);
+            found.extend(stopped.filter_map(|member| self.outage(survey, member)));
+        }
         self.differences = found;
         condition
     }

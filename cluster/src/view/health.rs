@@ -4,7 +4,7 @@ use super::finding::{Finding, FindingKind, Severity};
 use super::host::HostView;
 use super::{host_findings, repair_findings};
 use crate::controller::ControllerStatus;
-use crate::survey::{Condition, Coverage, Difference, Judged, Survey};
+use crate::survey::{Condition, Coverage, Difference, Fault, Judged, Survey};
 use crate::upkeep::StrayReason;
 use longboat_engine::Problem;
 use longboat_raft::{GroupId, HostId};
@@ -26,6 +26,10 @@ impl Finding {
                 Difference::Unanswered(_) | Difference::DeclaredLost(_) | Difference::Retired(_) | Difference::Lost(_)
             )
         });
+        let stopped = causes.iter().filter(|cause| {
+            matches!(cause, Difference::Stopped(_) | Difference::Failed(_, Fault::Start | Fault::Machine))
+        });
+        let restarts = stopped.map(|cause| cause.remedy()).collect::<Vec<_>>().join("; ");
         let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
         let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Difference::DeclaredLost(_)));
         let away = away.filter_map(|cause| Some(cause.host()?.to_string())).collect::<Vec<_>>().join(",");
@@ -43,6 +47,11 @@ impl Finding {
             FindingKind::Missing => {
                 "start the missing hosts; if the data is lost, run `longboat cluster restore` with a backup".to_owned()
             }
+            // Those replicas may complete a quorum, or know other members.
+            FindingKind::NoQuorum if !restarts.is_empty() && !away.is_empty() => match may_return {
+                true => format!("{restarts}; start or reconnect the missing hosts"),
+                false => restarts,
+            },
             FindingKind::NoQuorum if !may_return && !away.is_empty() => {
                 format!("run `longboat cluster recover --lost {away}`")
             }

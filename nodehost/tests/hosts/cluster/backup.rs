@@ -479,3 +479,16 @@ fn hosts_that_start_groups_by_hand_may_have_started_one_while_they_were_cut_off(
     hosts.abort(4);
     assert_eq!(hiding(&hosts), [HostId(4)]);
 }
+
+#[test]
+fn a_hosts_backup_lacks_a_group_that_only_the_catalog_remembers() {
+    let mut hosts = registered();
+    hosts.create(GroupId(9), "sum", &[4]).unwrap();
+    hosts.wipe(4);
+    hosts.open(4);
+    // A backup does without a catalog that is slow to answer.
+    wait_for("the missing group", || {
+        let report = hosts[1].backup(temp_dir().path(), BackupOptions::default(), |_| ControlFlow::Continue(()));
+        report.unwrap().manifest.skipped.iter().any(|skipped| skipped.group == GroupId(9))
+    });
+}

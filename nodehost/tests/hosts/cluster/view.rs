@@ -242,8 +242,8 @@ fn the_refusals_of_a_retired_host_are_logged_once_per_interval() {
 }
 
 /// Blocks the host's poller until the result is dropped, so that it stays connected and answers nothing.
-fn pause(host: &NodeHost) -> std::sync::mpsc::Sender<()> {
-    let ((resume, resumed), (pausing, paused)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
+fn pause(host: &NodeHost) -> mpsc::Sender<()> {
+    let ((resume, resumed), (pausing, paused)) = (mpsc::channel(), mpsc::channel());
     let (cluster, caller) = (host.cluster(), std::thread::current().id());
     host.cluster().node().spawn(async move {
         while std::thread::current().id() == caller {
@@ -279,6 +279,28 @@ fn a_host_of_an_older_release_is_drained_around_and_reported_until_it_is_upgrade
     wait_for("a quorum without host 1", || at_risk().is_empty());
     hosts.restart(3);
     health(&hosts[1], &[]);
+}
+
+/// How release 0.1.2 asks for the replicas that name its host: with its store, and the group to start after.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct ListCounterparts(StoreId, Option<GroupId>);
+
+impl longboat_cluster::rpc::Method for ListCounterparts {
+    const ID: u8 = 120;
+    type Reply = Option<(Vec<(GroupId, u64, ReplicaId, Index, Option<String>, Option<ReplicaId>)>, Option<GroupId>)>;
+}
+
+#[test]
+fn a_restarting_host_of_an_older_release_learns_of_its_replicas() {
+    let hosts = Hosts::in_memory(3, |setup| setup.factory::<Sum>("sum"));
+    hosts.create(GroupId(1), "sum", &[1, 3]).unwrap();
+    hosts.create(GroupId(2), "sum", &[1, 2]).unwrap();
+    let (cluster, request) = (hosts[2].cluster(), ListCounterparts(hosts[2].info().store, None));
+    let reply = cluster.node().rpc().call(HostId(1), &request, TIMEOUT);
+    let (page, next) = cluster.node().run(async { Ok(reply.await) }).wait().unwrap().unwrap().unwrap();
+    let [(group, _, replica, _, machine, invites)] = page.try_into().unwrap();
+    assert_eq!((group, replica, machine.as_deref()), (GroupId(2), ReplicaId(1), Some("sum")));
+    assert_eq!((invites, next), (Some(ReplicaId(2)), None));
 }
 
 /// A waker that blocks the thread which calls it, until the channel closes.
