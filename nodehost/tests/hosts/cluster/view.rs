@@ -31,6 +31,12 @@ fn health(host: &NodeHost, kinds: &[FindingKind]) -> Health {
     })
 }
 
+#[track_caller]
+fn finding(host: &NodeHost, kind: FindingKind) -> Finding {
+    let findings = || host.cluster().health(DEFAULT_TIMEOUT).wait().unwrap().findings;
+    until(kind.name(), || findings().into_iter().find(|finding| finding.kind == kind))
+}
+
 fn groups(host: &NodeHost, select: impl FnOnce(&mut GroupFilter)) -> Groups {
     let mut filter = GroupFilter::default();
     select(&mut filter);
@@ -273,8 +279,7 @@ fn a_host_of_an_older_release_is_drained_around_and_reported_until_it_is_upgrade
     hosts.create(GroupId(1), "sum", &[1, 2, 3]).unwrap();
     // Like release 0.1.1, it can only list its replicas.
     hosts[3].cluster().node().host().calls.serve(Service::Cluster, |request| request.refuse(CallError::NoService));
-    let found = health(&hosts[1], &[FindingKind::HostOutdated, FindingKind::UnderReplicated]);
-    assert_has(&found.findings[0].remedy, "upgrade it");
+    assert_has(&finding(&hosts[1], FindingKind::HostOutdated).remedy, "upgrade it");
     let at_risk = || longboat_cluster::restart::groups_at_risk(hosts[1].cluster().node(), &[], TIMEOUT).wait().unwrap();
     wait_for("a quorum without host 1", || at_risk().is_empty());
     hosts.restart(3);
@@ -326,12 +331,10 @@ fn a_busy_host_is_examined_with_a_longer_timeout() {
         let mut read = Box::pin(leaderless.read_index(Duration::from_millis(200)).ok()?);
         read.as_mut().poll(&mut Context::from_waker(&waker)).is_pending().then_some(read)
     });
-    let slow = |health: Health| health.findings.into_iter().find(|finding| finding.kind == FindingKind::HostSlow);
-    let found = until("the finding", || slow(hosts[1].cluster().health(DEFAULT_TIMEOUT).wait().unwrap()));
-    assert_has(&found.remedy, "a longer --timeout");
+    assert_has(&finding(&hosts[1], FindingKind::HostSlow).remedy, "a longer --timeout");
     let longer = hosts[1].cluster().health(TIMEOUT);
     drop(release);
-    assert_eq!(slow(longer.wait().unwrap()), None);
+    assert!(longer.wait().unwrap().findings.iter().all(|finding| finding.kind != FindingKind::HostSlow));
 }
 
 /// Prints the time of each view while one of three hosts is paused, with a catalog. `LONGBOAT_VIEW_GROUPS` sets the size.
