@@ -60,7 +60,8 @@ fn create_with_witness(hosts: &Hosts) {
 }
 
 fn bootstrap_on(hosts: &Hosts, id: u64) {
-    hosts[id].start_replica(bootstrap(1..=3), group_config(GROUP.0, id), List::default).unwrap();
+    let machine = hosts.machine::<List>(id, GROUP);
+    hosts[id].start_replica(bootstrap(1..=3), group_config(GROUP.0, id), || machine).unwrap();
 }
 
 /// Four hosts. The group was started by hand on the first three, so its membership names no stores.
@@ -105,6 +106,30 @@ fn a_failed_replica_with_the_only_copy_of_a_write_is_kept() {
     assert!(hosts[1].has_replica(GROUP));
     hosts.restart(1);
     assert!(hosts.read::<List>(2, GROUP).contains(&42));
+}
+
+#[test]
+fn a_fenced_voter_is_kept_until_the_others_have_applied_everything() {
+    let mut hosts = start_adopted();
+    fence(&mut hosts);
+    hosts.open(3);
+    await_fence(&hosts);
+    hosts.put::<List>(1, GROUP, 41);
+    let leader = hosts[1].locate_group(GROUP, TIMEOUT).wait().unwrap().leader.0;
+    let follower = 3 - leader;
+    hosts.read::<List>(follower, GROUP);
+    hosts.probe(follower).hang(Call::Apply);
+    hosts.put::<List>(leader, GROUP, 42);
+    let repair = |timeout| hosts[1].cluster().repair_replica(GROUP, HostId(3), timeout).wait();
+    repair(Duration::from_secs(2)).unwrap_err();
+    wait_for("the old replica to run again", || {
+        let runs =
+            |row: &GroupSummary| (row.group, row.replica) == (GROUP, ReplicaId(3)) && row.role != ReplicaRole::Stopped;
+        hosts[3].group_summaries().iter().any(runs)
+    });
+    hosts.probe(follower).release();
+    assert_eq!(repair(TIMEOUT).unwrap().membership.voters.len(), 3);
+    assert!(hosts.read::<List>(3, GROUP).contains(&42));
 }
 
 #[test]
