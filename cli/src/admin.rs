@@ -38,6 +38,8 @@ pub(crate) fn request(
     if std::thread::Builder::new().spawn(send).is_err() {
         return client.request(request, silence_max, progress);
     }
+    // A request that carries no timeout has it as its `silence_max`.
+    let ping_timeout = timeout_of(request).clamp(PING_TIMEOUT_MIN, PING_TIMEOUT_MAX).min(silence_max);
     let (mut pause, mut unanswered) = (FIRST_PING, None);
     loop {
         match lines.recv_timeout(pause) {
@@ -48,7 +50,7 @@ pub(crate) fn request(
             Ok(Line::Last(result)) => return result,
             Err(RecvTimeoutError::Timeout) => {
                 unanswered.map_or(Ok(()), Err)?;
-                unanswered = ping(&client, timeout_of(request).clamp(PING_TIMEOUT_MIN, PING_TIMEOUT_MAX));
+                unanswered = ping(&client, ping_timeout);
                 // A line may have arrived meanwhile.
                 pause = if unanswered.is_some() { Duration::ZERO } else { PING_INTERVAL };
             }

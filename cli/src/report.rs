@@ -32,7 +32,9 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     let (stored, cached) = (size(number(&log["bytes"])), size(number(&log["memory_bytes"])));
     out.field("log", format!("{stored} on disk, {cached} in memory, journal {}% full", log["journal_percent"]))?;
     tls(out, &status["tls"])?;
-    if status["has_catalog"] == false && !items(&status["peers"]).is_empty() {
+    // A host that is cut off cannot know whether the others have one.
+    let is_connected = status["excluded"].is_null() && status["disconnected"].is_null();
+    if status["has_catalog"] == false && is_connected && !items(&status["peers"]).is_empty() {
         out.field("warning", "there is no catalog, so nothing is repaired; run `longboat cluster init`")?;
     }
     let faults = items(&status["peers"]).iter().map(|peer| &peer["fault"]["message"]).filter(|text| !text.is_null());

@@ -63,6 +63,9 @@ pub(crate) fn summary(health: &Value) -> Vec<(&'static str, String)> {
     let groups = health["groups"].as_object().into_iter().flatten();
     let groups = groups.map(|(condition, count)| (condition.clone(), count.as_u64().unwrap_or(0)));
     let catalog = match health["coverage"]["catalog"].as_str() {
+        Some("absent") if !items(&health["coverage"]["unanswered"]).is_empty() => {
+            "none that this host knows".to_owned()
+        }
         Some("absent") => "none; `longboat cluster init` creates one".to_owned(),
         Some("unavailable") => "unavailable; groups whose hosts are all down are not seen".to_owned(),
         _ => cell(&health["coverage"]["catalog"]),
@@ -92,7 +95,7 @@ pub(super) fn note_gaps(coverage: &Value) {
     let catalog = match coverage["catalog"].as_str() {
         Some("available") => return,
         Some("absent") if unanswered.is_empty() => return,
-        Some("absent") => "there is no catalog",
+        Some("absent") => "this host knows of no catalog",
         _ => "the catalog does not answer",
     };
     crate::text::note(match unanswered.is_empty() {

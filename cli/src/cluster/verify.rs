@@ -16,7 +16,11 @@ const OUTCOMES: [(&str, &str); 3] = [
         "fix the cause, which is a nondeterministic state machine or bad hardware; then, on the host that differs, run \
          `longboat stop-replica GROUP`, `longboat remove-data GROUP --yes` and `longboat repair HOST`",
     ),
-    ("no_hash", "have the state machine implement state_hash"),
+    (
+        "no_hash",
+        "upgrade the hosts that run an older release or application; if none does, have the state machine implement \
+         state_hash",
+    ),
     ("incomplete", "see `longboat cluster health`, and try again, perhaps with a longer --timeout"),
 ];
 
