@@ -435,7 +435,8 @@ fn a_replica_that_has_missed_its_removal_is_deleted() {
             group.membership().removed.contains(&ReplicaId(3))
         });
         hosts.open(3);
-        let is_final = |found: &Value| accepted == "no_catalog" || found["remedy"].to_string().contains("cleanup");
+        let command = if accepted == "no_catalog" { "remove-data" } else { "cleanup" };
+        let is_final = |found: &Value| found["remedy"].to_string().contains(command);
         let found = until("the remedy", || Some(finding(hosts.dir(1), "stale_replica", "host 3")).filter(is_final));
         let delete = commands(found["remedy"].as_str().unwrap()).last().unwrap();
         run_until_done(hosts.dir(3), &delete.replace("GROUP", "2"));

@@ -42,7 +42,8 @@ impl fmt::Display for Fenced {
         write!(
             f,
             "host {host} is fenced in {count} of its groups, because it has been started on an empty or wrong data \
-             directory; check the path, then wait for the controller or run `longboat repair {host}`"
+             directory; check the path, then wait for the controller or run `longboat repair {host}`; if this stays, \
+             `longboat cluster health` has the remedy"
         )
     }
 }

@@ -131,6 +131,7 @@ impl Placement {
         }
         let machine = self.check_admits(group, machine)?;
         self.host.factories.catalog().into_iter().for_each(|catalog| catalog.forget_deletion(group));
+        self.host.stores.prepare_join(host, group, history.epoch(), &membership);
         let witness = membership.is_witness(replica);
         let is_initial =
             membership.change_id.is_zero() && history == first_history(&membership, first_command.as_deref());

@@ -49,13 +49,17 @@ pub(super) fn member_on(m: &Membership, host: HostId, old: Option<ReplicaId>) ->
     m.hosts.iter().rev().find(|(id, member)| member.host == host && Some(**id) != old).map(|(id, _)| *id)
 }
 
-/// Whether a member neither is on its host, nor can be invited there.
+/// Whether a member neither can take part on its host, nor can be invited there.
 pub(super) fn is_lost(group: &HostedReplica, member: ReplicaId, target: &Inspection) -> bool {
-    let store = group.membership.hosts[&member].store;
-    if store.is_zero() || store == STORE_NOT_KNOWN {
-        group.fenced.contains(&member) || target.replica.as_ref().is_none_or(|hosted| hosted.replica != member)
-    } else {
-        store != target.store || target.tombstones.contains(&member)
+    let recorded = |id| Some(group.membership.hosts.get(&id)?.store).filter(|s| !s.is_zero() && *s != STORE_NOT_KNOWN);
+    let hosted = target.replica.as_ref().filter(|hosted| hosted.replica == member);
+    // A member that has fenced the leader cannot follow it.
+    if recorded(group.replica).is_none() && hosted.is_some_and(|hosted| hosted.fenced.contains(&group.replica)) {
+        return true;
+    }
+    match recorded(member) {
+        None => group.fenced.contains(&member) || hosted.is_none(),
+        Some(store) => store != target.store || target.tombstones.contains(&member),
     }
 }
 

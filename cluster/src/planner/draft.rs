@@ -30,6 +30,8 @@ pub(super) struct Draft<'a> {
     is_short: bool,
     /// Its further moves go only to hosts that have been stable.
     is_cautious: bool,
+    /// It takes hosts that cannot reach each other, as a new group does if there are no others.
+    ignores_links: bool,
     seats: Vec<Seat>,
     removals: Vec<(ReplicaId, HostIndex, Reason)>,
 }
@@ -59,6 +61,9 @@ pub(super) fn place(
     let mut draft = Draft::new(id, machine_type, None);
     let zones = options.min_zones.unwrap_or(1).min(replicas);
     if draft.resize(replicas, hosts).is_err() || draft.zones(hosts) < zones {
+        draft = Draft { ignores_links: true, ..Draft::new(id, machine_type, None) };
+    }
+    if draft.resize(replicas, hosts).is_err() || draft.zones(hosts) < zones {
         hosts.check_room(replicas, zones, Some(machine_type))?;
     }
     draft.add_load(hosts);
@@ -74,6 +79,7 @@ impl<'a> Draft<'a> {
             strays: &[],
             is_short: false,
             is_cautious: false,
+            ignores_links: false,
             seats: Vec::new(),
             removals: Vec::new(),
         }
@@ -142,6 +148,7 @@ impl<'a> Draft<'a> {
             let host = hosts.layout(at);
             let forced = match goal {
                 Goal::Repair(repaired) if repaired != member.host => None,
+                Goal::Repair(_) if group.dissenters.contains(&member.host) => Some(Reason::Repair),
                 _ if host.leaving && goal != Goal::Maintain => Some(Reason::Decommission),
                 _ => group.gives_up(member).then_some(Reason::Repair),
             };
@@ -268,9 +275,15 @@ impl<'a> Draft<'a> {
         let kind = seat.map_or(ReplicaKind::Voter, |at| self.seats[at].kind);
         // A host that a member of the same kind leaves is free, because `relocate` swaps the two seats.
         let blocks = |other: &Seat, host| other.host == host || (other.kind != kind && other.origin() == Some(host));
+        let is_cut_off = |host| {
+            let cut_off = &hosts.layout(host).cut_off;
+            let mut peers = self.seats.iter().flat_map(|other| other.origin().into_iter().chain([other.host]));
+            !self.ignores_links && !cut_off.is_empty() && peers.any(|peer| cut_off.contains(&hosts.id(peer)))
+        };
         let is_free = |host| {
             !self.strays.contains(&hosts.id(host))
                 && (!self.is_cautious || !hosts.layout(host).record.is_unsettled)
+                && !is_cut_off(host)
                 && !self.seats.iter().any(|other| blocks(other, host))
                 && !self.removals.iter().any(|(_, at, _)| *at == host)
         };

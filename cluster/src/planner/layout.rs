@@ -32,6 +32,8 @@ pub struct HostLayout {
     pub health: HostHealth,
     /// It gets no replica of the catalog either, but keeps the one that it has.
     pub(crate) refuses_new_replicas: bool,
+    /// The hosts to which its link is broken.
+    pub(crate) cut_off: BTreeSet<HostId>,
     pub(crate) record: TrackRecord,
 }
 
@@ -74,6 +76,9 @@ pub struct GroupLayout {
     pub(crate) epoch: GroupEpoch,
     /// The hosts that cannot take a new member, as while another replica of the group is there.
     pub(crate) strays: Vec<HostId>,
+    /// The hosts whose member has fenced the quorum that serves. Only the repair of such a host replaces it: that quorum
+    /// may have begun anew on empty directories, which only an operator can know.
+    pub(crate) dissenters: Vec<HostId>,
     /// The hosts whose member is to be replaced although it is not lost. It counts for the quorum while it runs.
     pub(crate) evicted: Vec<HostId>,
     /// The host of a member that awaits its promotion, and whose state machine has stalled.

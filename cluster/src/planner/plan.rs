@@ -132,7 +132,10 @@ pub enum SkipReason {
     #[error("no quorum of its voters is running; start their hosts, or restore the group from a snapshot")]
     NoQuorum,
     /// Every host that could take a replica already has one.
-    #[error("too few hosts are up and have its machine type; add a host, or ask for fewer replicas")]
+    #[error(
+        "too few hosts are up, have its machine type and reach its members; bring back or add a host, run `longboat \
+         decommission` for one that is lost for good, or ask for fewer replicas"
+    )]
     TooFewHosts,
     /// The group would span fewer zones than [`PlanOptions::min_zones`].
     #[error("it would span too few zones; add a host in another zone, or lower the minimum number of zones")]

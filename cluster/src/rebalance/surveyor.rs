@@ -131,7 +131,8 @@ impl Surveyor {
     ) -> Result<Surveyed, RebalanceError> {
         let down = hosts.iter().filter(|(_, host)| !host.up).map(|(id, _)| *id).collect();
         let leaving = self.marks.leaving().collect();
-        let scope = Scope { grace: GRACE, examination, down, leaving, ..Scope::new(CALL_TIMEOUT, catalog) };
+        let scope =
+            Scope { grace: GRACE, examination, down, leaving, checks_links: true, ..Scope::new(CALL_TIMEOUT, catalog) };
         let survey = Survey::take(&self.node.upgrade().ok_or(RebalanceError::Closed)?, &scope).await?;
         for (id, host) in &mut hosts {
             let HostLayout { up, leaving, machine_types, .. } = survey.host_layout(*id);

@@ -40,7 +40,9 @@ impl<'a> Survivors<'a> {
         let Some(current) = committed.max_by_key(|members| members.change_id) else { return false };
         // The next leader commits the changes in its log.
         let next = self.latest().max_by_key(|log| log.last).and_then(|log| log.memberships.last()).unwrap_or(current);
-        if [current, next].iter().any(|members| is_blocked(members, |id| self.is_missing(members, id))) {
+        if [current, next].iter().all(|members| self.is_served(members)) {
+            return true;
+        } else if [current, next].iter().any(|members| is_blocked(members, |id| self.is_missing(members, id))) {
             return false;
         }
         // A witness that is ahead of all others votes for nobody. A replica without state first supplies its log.
@@ -55,6 +57,15 @@ impl<'a> Survivors<'a> {
         };
         let is_complete = !current.all_voters().any(|id| self.is_missing(current, id));
         is_complete || self.latest().any(|log| log.has_leader || can_win(log))
+    }
+
+    /// Whether a quorum of survivors has a leader, whatever the fences of the others say.
+    fn is_served(self, members: &Membership) -> bool {
+        let led = || self.latest().filter(|log| log.has_leader && members.host_of(log.replica) == Some(log.host));
+        led().any(|one| {
+            let agrees = |log: &&ReplicaLog| !log.fenced.contains(&one.replica) && !one.fenced.contains(&log.replica);
+            !is_blocked(members, |id| led().filter(agrees).all(|log| log.replica != id))
+        })
     }
 
     /// The intact replica with the most advanced log, if there is one.

@@ -9,7 +9,6 @@ use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
 use longboat_engine::{AdminRequest, EpochOrder, LogRequest, ReplicaLog, StartError, Starter};
 use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, StoreId, Time};
-use longboat_transport::LinkFault;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -150,10 +149,8 @@ async fn ping(_: Arc<Node>, _: Ping, _: Context) -> Result<()> {
 async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Checked> {
     let host = node.host();
     let unbanned: Vec<_> = lost.iter().copied().filter(|lost| !host.is_banned(*lost)).collect();
-    for (lost, reply) in FanOut::new(unbanned, |lost| node.rpc().call(lost, &Ping, PING_TIMEOUT)).all().await {
-        // A host that fails the handshake may be serving with others. One at a wrong address may be a new machine.
-        let responds = matches!(host.link_fault(lost), Some(LinkFault::Tls(_) | LinkFault::Refused(_)));
-        if responds || matches!(reply, Ok(_) | Err(CallError::OlderBuild | CallError::NoService)) {
+    for (lost, responds) in FanOut::new(unbanned, |lost| responds(&node, lost)).all().await {
+        if responds? {
             return Err(ClusterError::LostHostAnswers(lost));
         }
     }
@@ -166,6 +163,22 @@ async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Che
     }
     let hosts = node.hosts();
     Ok(Checked { hosts, stores: lost.into_iter().map(|lost| (lost, host.last_store_of(lost))).collect() })
+}
+
+/// Whether a host shows any sign of life.
+async fn responds(node: &Node, peer: HostId) -> Result<bool> {
+    let (rpc, until) = (node.rpc(), node.rpc().after(PING_TIMEOUT));
+    if matches!(rpc.call(peer, &Ping, PING_TIMEOUT).await, Ok(_) | Err(CallError::OlderBuild | CallError::NoService)) {
+        return Ok(true);
+    }
+    // A connection that works only one way takes as long as the ping's timeout to count as a fault.
+    while !node.host().responds_despite_fault(peer) {
+        if node.host().peer_level(peer).is_none() || rpc.now() >= until {
+            return Ok(false);
+        }
+        node.sleep(POLL).await?;
+    }
+    Ok(true)
 }
 
 async fn ban(node: Arc<Node>, Ban { stores }: Ban, _: Context) -> Result<()> {

@@ -1,14 +1,16 @@
-//! Finds the groups whose other voters could not commit without this host, because some lag or have no replica yet.
+//! Finds the groups whose other voters could not commit without this host, because some lag, have no replica yet, or
+//! cannot reach each other.
 //!
 //! A follower does not know the progress of the other followers, so their hosts are asked. A voter counts once it has
 //! applied what the local replica knew to be committed when the check began.
 
 use super::{PAUSE_MIN, counterparts};
 use crate::rpc::FanOut;
-use crate::survey::Sighting;
+use crate::survey::{Mesh, Sighting};
 use crate::{Node, PendingCluster};
 use longboat_engine::calls::CallError;
 use longboat_engine::{GroupShared, HealthCause, HostHealth, HostShared};
+use longboat_raft::quorum::is_blocked;
 use longboat_raft::{GroupId, History, HostId, Index, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +20,8 @@ use std::time::Duration;
 const WAIT_MIN: Duration = Duration::from_secs(1);
 /// How long to wait while none of them advances.
 const STALL: Duration = Duration::from_secs(3);
+/// How long the voters' hosts may try to call each other.
+const LINK_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A group in which this host votes.
 struct Ballot {
@@ -26,7 +30,7 @@ struct Ballot {
     commit: Index,
     /// The other voters that are not known to have applied `commit`: their hosts, and what they have applied.
     behind: Vec<(ReplicaId, HostId, Index)>,
-    current: Vec<ReplicaId>,
+    current: Vec<(ReplicaId, HostId)>,
 }
 
 /// Resolves to the groups, other than those in `except`, that have no quorum of current voters on other hosts. Waits up
@@ -59,6 +63,9 @@ pub fn groups_at_risk(node: &Arc<Node>, except: &[GroupId], timeout: Duration) -
 async fn poll_voters(node: &Node, ballots: &mut BTreeMap<GroupId, Ballot>) -> bool {
     let mut hosts: BTreeSet<_> = ballots.values().flat_map(|ballot| &ballot.behind).map(|(_, host, _)| *host).collect();
     hosts.retain(|host| will_vote(node.host().health_of(*host)));
+    let current = ballots.values().flat_map(|ballot| &ballot.current).map(|(_, host)| *host);
+    let mesh = Mesh::ask(node, current.chain(hosts.iter().copied()).collect(), LINK_PATIENCE, true).await;
+    ballots.retain(|_, ballot| !ballot.has_quorum(&mesh));
     let (mut replies, mut has_advanced) = (FanOut::new(hosts, |host| counterparts(node, host)), false);
     while !ballots.is_empty()
         && let Some((host, reply)) = replies.next().await
@@ -73,7 +80,7 @@ async fn poll_voters(node: &Node, ballots: &mut BTreeMap<GroupId, Ballot>) -> bo
             Err(CallError::OlderBuild) => ballots.values_mut().for_each(|ballot| ballot.count(host)),
             Err(_) => {}
         }
-        ballots.retain(|_, ballot| !ballot.has_quorum());
+        ballots.retain(|_, ballot| !ballot.has_quorum(&mesh));
     }
     has_advanced
 }
@@ -107,13 +114,14 @@ impl Ballot {
 
     /// Counts the voter on `host` as current.
     fn count(&mut self, host: HostId) {
-        self.current.extend(self.behind.extract_if(.., |(_, on, _)| *on == host).map(|(id, _, _)| id));
+        self.current.extend(self.behind.extract_if(.., |(_, on, _)| *on == host).map(|(id, on, _)| (id, on)));
     }
 
-    fn has_quorum(&self) -> bool {
-        let has_majority = |voters: &BTreeSet<ReplicaId>| {
-            voters.is_empty() || 2 * self.current.iter().filter(|id| voters.contains(id)).count() > voters.len()
-        };
-        has_majority(&self.membership.voters) && has_majority(&self.membership.outgoing)
+    /// Whether a current voter that can lead reaches a quorum of current voters.
+    fn has_quorum(&self, mesh: &Mesh) -> bool {
+        self.current.iter().filter(|(id, _)| !self.membership.is_witness(*id)).any(|(_, leader)| {
+            let follows = |id| self.current.iter().any(|(voter, host)| *voter == id && mesh.works(*leader, *host));
+            !is_blocked(&self.membership, |id| !follows(id))
+        })
     }
 }

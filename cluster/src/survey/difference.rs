@@ -1,6 +1,6 @@
 //! The ways in which a group differs from the policy. Health prints them, and the controller works them off.
 
-use super::{Fault, Survey};
+use super::{BrokenLink, Fault, Survey};
 use longboat_engine::Problem;
 use longboat_raft::HostId;
 use longboat_transport::LinkFault;
@@ -12,6 +12,10 @@ pub(crate) enum Difference {
     DeclaredLost(HostId),
     Retired(HostId),
     Lost(HostId),
+    /// Its replica has fenced the quorum that serves.
+    Dissenting(HostId),
+    /// The first host reports that its link to the second is broken.
+    Cut(HostId, HostId),
     Absent(HostId),
     Stopped(HostId),
     Failed(HostId, Fault),
@@ -40,6 +44,8 @@ pub(crate) enum Difference {
     Outsider(HostId),
     /// The same, and the catalog has confirmed it.
     Stray(HostId),
+    /// Either of the two, while the members may lack the state that it has.
+    Reserve(HostId),
 }
 
 impl Difference {
@@ -60,6 +66,7 @@ impl Difference {
             Self::Unanswered(host) | Self::Lost(host) | Self::Absent(host) | Self::Stopped(host) => Some(host),
             Self::DeclaredLost(host) | Self::Retired(host) | Self::Failed(host, _) => Some(host),
             Self::Reported(host, _) | Self::Twin(host) | Self::Outsider(host) | Self::Stray(host) => Some(host),
+            Self::Dissenting(host) | Self::Cut(_, host) | Self::Reserve(host) => Some(host),
             Self::CatchingUp | Self::FewVoters { .. } | Self::Resize { .. } | Self::Crowded { .. } | Self::Electing => {
                 None
             }
@@ -67,8 +74,18 @@ impl Difference {
     }
 
     /// Why its host does not answer, if that responds.
-    pub(crate) fn link_fault(self, survey: &Survey) -> Option<&LinkFault> {
+    fn link_fault(self, survey: &Survey) -> Option<&LinkFault> {
         if let Self::Unanswered(host) = self { survey.link_faults.get(&host) } else { None }
+    }
+
+    fn broken_link(self, survey: &Survey) -> Option<&BrokenLink> {
+        if let Self::Cut(from, to) = self { survey.mesh.broken_between(from, to) } else { None }
+    }
+
+    /// How to connect its host, if that responds.
+    pub(crate) fn link_remedy(self, survey: &Survey) -> Option<String> {
+        let fault = self.link_fault(survey).map(|fault| fault.remedy().to_owned());
+        fault.or_else(|| self.broken_link(survey).map(BrokenLink::remedy))
     }
 
     /// What to do while the group has a quorum, and there is no link fault.
@@ -83,7 +100,18 @@ impl Difference {
             Self::DeclaredLost(host) | Self::Retired(host) => {
                 format!("wait for the controller, which needs a spare host, or run `longboat decommission {host}`")
             }
-            Self::Lost(host) | Self::Absent(host) => format!("run `longboat repair {host}`"),
+            Self::Lost(host) => format!("check `data_dir` on host {host}, and then run `longboat repair {host}`"),
+            Self::Absent(host) => format!("run `longboat repair {host}`"),
+            Self::Dissenting(host) => format!(
+                "check `data_dir` on the other members' hosts; if they are back on their own directories, run `longboat \
+                 repair {host}`, which rebuilds the replica on host {host}; if they have begun the group anew on empty \
+                 ones, stop them, because only host {host} has the earlier writes"
+            ),
+            Self::Cut(from, to) => format!("reconnect hosts {from} and {to}"),
+            Self::Reserve(host) => format!(
+                "keep the data on host {host} until the group has a leader and every member has its state; it may be the \
+                 only copy"
+            ),
             Self::Stopped(host) => format!("restart the application on host {host}"),
             Self::Failed(host, Fault::Start) => format!("fix what the log of host {host} names, and restart it"),
             Self::Failed(host, Fault::Machine) => Self::Reported(host, Problem::MachineFailed).remedy(),
@@ -125,6 +153,10 @@ impl Difference {
             Self::DeclaredLost(host) => format!("host {host} was declared lost"),
             Self::Retired(host) => format!("host {host} is retired"),
             Self::Lost(host) => format!("host {host} has lost its data directory"),
+            Self::Dissenting(host) => format!(
+                "host {host} ignores a majority of the voters, because their hosts have run on other data directories"
+            ),
+            Self::Cut(..) => self.broken_link(survey).map(BrokenLink::cause).unwrap_or_default(),
             Self::Absent(host) => format!("host {host} does not have its replica"),
             Self::Stopped(host) => format!("the replica on host {host} is stopped"),
             Self::Reported(host, problem) => format!("host {host} reports: {}", problem.description()),
@@ -141,7 +173,9 @@ impl Difference {
             Self::CatchingUp => "a voter is catching up from a snapshot".to_owned(),
             Self::FewVoters { has, needs } => format!("only {has} of {needs} voters exist"),
             Self::Twin(host) => format!("host {host} has a different group with the same ID"),
-            Self::Outsider(host) | Self::Stray(host) => format!("host {host} keeps a replica that is not a member"),
+            Self::Outsider(host) | Self::Stray(host) | Self::Reserve(host) => {
+                format!("host {host} keeps a replica that is not a member")
+            }
             Self::Electing => "no election has succeeded yet".to_owned(),
         }
     }

@@ -1,14 +1,49 @@
-//! Gets the whole report of one host.
+//! Gets the whole report of one host, directly or through another.
 
 use super::report::{Describe, Report};
 use super::{Scope, released};
 use crate::Node;
+use crate::rpc::{FanOut, Method};
 use longboat_engine::calls::CallError;
 use longboat_raft::HostId;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The pause before a host is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Asks a host for a page of the report of another, which the caller cannot reach.
+#[derive(Serialize, Deserialize)]
+struct Relay {
+    to: HostId,
+    request: Describe,
+    timeout: Duration,
+}
+
+impl Method for Relay {
+    const ID: u8 = 48;
+    type Reply = Option<Report>;
+}
+
+pub(super) fn serve(node: &Arc<Node>) {
+    node.serve(|node: Arc<Node>, Relay { to, request, timeout }, _| async move {
+        if node.rpc().is_unreachable(to) {
+            return None;
+        }
+        node.rpc().ask(to, &request, timeout).await.ok().flatten()
+    });
+}
+
+/// The report of `host`, if one of the `relays` gets it.
+pub(super) async fn relayed(node: &Node, host: HostId, relays: &[HostId], scope: &Scope) -> Option<Report> {
+    let mut replies = FanOut::new(relays.iter().copied(), |relay| pages(node, host, Some(relay), scope));
+    loop {
+        if let (_, Ok(report)) = replies.next().await? {
+            return Some(report);
+        }
+    }
+}
 
 /// Asks until the host is ready, or the scope's grace is over.
 pub(crate) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Result<Report, CallError> {
@@ -17,7 +52,7 @@ pub(crate) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Resul
     }
     let (rpc, until) = (node.rpc(), node.rpc().after(scope.grace));
     loop {
-        let report = match pages(node, host, scope).await {
+        let report = match pages(node, host, None, scope).await {
             Err(CallError::NoService) => released::report_of(node, host, scope).await,
             report => report,
         };
@@ -31,12 +66,17 @@ pub(crate) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Resul
 }
 
 /// Each page has the whole timeout.
-async fn pages(node: &Node, host: HostId, scope: &Scope) -> Result<Report, CallError> {
+async fn pages(node: &Node, host: HostId, relay: Option<HostId>, scope: &Scope) -> Result<Report, CallError> {
     let page = async |after| {
         let request =
             Describe { after, examination: scope.examination, only: scope.only.clone(), detail: scope.detail };
         let stopped = if host == node.rpc().id() { CallError::Closed } else { CallError::Unreachable };
-        node.rpc().ask(host, &request, scope.timeout).await?.ok_or(stopped)
+        let timeout = scope.timeout;
+        let page = match relay {
+            None => node.rpc().ask(host, &request, timeout).await,
+            Some(relay) => node.rpc().ask(relay, &Relay { to: host, request, timeout }, timeout).await,
+        };
+        page?.ok_or(stopped)
     };
     let mut report = page(None).await?;
     while let Some(after) = report.next {

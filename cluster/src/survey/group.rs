@@ -7,6 +7,7 @@ use super::report::{Report, Row, Shape};
 use super::{Difference, Survey};
 use crate::catalog::GroupState;
 use longboat_engine::{Problem, ReplicaRole, STORE_NOT_KNOWN, named_enum};
+use longboat_raft::quorum::is_blocked;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Member, Membership, ReplicaId, ReplicaKind, StoreId, Term};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -137,6 +138,8 @@ pub(crate) struct Judged<'a> {
     /// The replica with the newest membership, unless all are blank.
     pub(crate) newest: Option<Sighting<'a>>,
     leader: Option<Sighting<'a>>,
+    /// A voter that has a quorum although the fences of others leave none. Only its own fences count then.
+    arbiter: Option<Sighting<'a>>,
 }
 
 impl<'a> Judged<'a> {
@@ -149,12 +152,16 @@ impl<'a> Judged<'a> {
     ) -> Self {
         let age = |s: &Sighting<'_>| (s.row.epoch(), s.row.change_id, s.leads(), s.row.term);
         let newest = sightings.iter().copied().filter(|sighting| !sighting.is_blank()).max_by_key(age);
-        let (differences, members) = Default::default();
+        let (differences, members, leader, arbiter) = Default::default();
         let mut judged =
-            Self { group, condition: Condition::Healthy, differences, members, sightings, newest, leader: None };
+            Self { group, condition: Condition::Healthy, differences, members, sightings, newest, leader, arbiter };
         judged.condition = match judged.membership() {
             Some(membership) => {
-                judged.members = membership.hosts.keys().map(|id| judged.member(survey, membership, *id)).collect();
+                judged.list_members(survey, membership);
+                judged.arbiter = judged.find_arbiter(membership);
+                if judged.arbiter.is_some() {
+                    judged.list_members(survey, membership);
+                }
                 judged.leader = judged.held().filter(|s| s.leads()).max_by_key(|s| s.row.term).copied();
                 judged.judge(survey, membership, expected)
             }
@@ -199,7 +206,49 @@ impl<'a> Judged<'a> {
 
     /// Whether a replica of the newest epoch ignores the member.
     pub(super) fn is_fenced(&self, replica: ReplicaId) -> bool {
-        self.sightings.iter().any(|s| s.shape.fenced.contains(&replica) && Some(s.row.epoch()) == self.epoch())
+        let judges = self.arbiter.as_ref().map_or(self.sightings, std::slice::from_ref);
+        judges.iter().any(|s| s.shape.fenced.contains(&replica) && Some(s.row.epoch()) == self.epoch())
+    }
+
+    /// Whether the member ignores the quorum that serves the group.
+    pub(super) fn dissents(&self, replica: ReplicaId) -> bool {
+        self.arbiter.is_some_and(|arbiter| self.held().any(|s| s.row.replica == replica && self.ignores(s, &arbiter)))
+    }
+
+    /// Whether `one` has fenced `other` for good. The fence of a member with a recorded store ends when that store returns.
+    fn ignores(&self, one: &Sighting<'_>, other: &Sighting<'_>) -> bool {
+        one.shape.fenced.contains(&other.row.replica)
+            && self.membership().is_some_and(|members| recorded_store(members, other.row.replica).is_none())
+    }
+
+    /// Hosts that have run on wrong directories at the same time have not fenced each other, and may be a quorum.
+    fn find_arbiter(&self, membership: &Membership) -> Option<Sighting<'a>> {
+        let is = |id, condition| self.members.iter().any(|m| m.replica == id && m.condition == condition);
+        let running = || self.held().filter(|s| s.runs() && membership.is_voter(s.row.replica));
+        if !running().any(|s| is(s.row.replica, MemberCondition::Lost))
+            || !is_blocked(membership, |id| !is(id, MemberCondition::Running))
+        {
+            return None;
+        }
+        let has_quorum = |one: &&Sighting<'_>| {
+            let agrees = |other: &&Sighting<'_>| !self.ignores(one, other) && !self.ignores(other, one);
+            !is_blocked(membership, |id| running().filter(agrees).all(|other| other.row.replica != id))
+        };
+        running().filter(has_quorum).max_by_key(|s| (s.leads(), s.row.term)).copied()
+    }
+
+    /// Whether it has a leader, and no member that runs lacks its state. Otherwise a former member may have the only copy.
+    pub(crate) fn has_state_everywhere(&self) -> bool {
+        let lacks_state =
+            |member: &MemberView| matches!(member.problem, Some(Problem::StateLost | Problem::SingleCopy));
+        self.leader.is_some()
+            && self.condition > Condition::NoLeader
+            && !self.differences.contains(&Difference::CatchingUp)
+            && !self.members.iter().any(lacks_state)
+    }
+
+    fn list_members(&mut self, survey: &Survey, membership: &Membership) {
+        self.members = membership.hosts.keys().map(|id| self.member(survey, membership, *id)).collect();
     }
 
     /// A replica that is still joining has not learned its epoch.
@@ -237,6 +286,7 @@ impl<'a> Judged<'a> {
         let is_it = |s: &&Sighting<'_>| s.host == member.host && (s.row.replica == member.replica || s.is_blank());
         let fault = || self.sightings.iter().find(is_it)?.row.fault.map(|fault| Difference::Failed(member.host, fault));
         Some(match (member.condition, member.problem) {
+            (MemberCondition::Running, _) if self.dissents(member.replica) => Difference::Dissenting(member.host),
             (MemberCondition::Running, _) => return None,
             (MemberCondition::Stopped, Some(problem)) => fault().unwrap_or(Difference::Reported(member.host, problem)),
             (MemberCondition::Stopped, None) => fault().unwrap_or(Difference::Stopped(member.host)),
@@ -291,12 +341,18 @@ impl<'a> Judged<'a> {
             running()
                 .filter_map(|m| m.problem.filter(|p| problems.contains(p)).map(|p| Difference::Reported(m.host, p)))
         };
+        let cuts = |from: HostId| {
+            let broken = running().filter_map(move |member| survey.mesh.broken_between(from, member.host));
+            broken.map(|link| Difference::Cut(link.from, link.to))
+        };
         let Some(leader) = self.leader.filter(|leader| leader.row.problem != Some(Problem::NoQuorum)) else {
             let is_isolated = reporting(&[Problem::NoQuorum]).count() * 2 > running().count();
+            found.extend(BTreeSet::from_iter(running().flat_map(|member| cuts(member.host))));
             found.extend(reporting(&[Problem::NoQuorum]));
             found.extend(found.is_empty().then_some(Difference::Electing));
             return if is_isolated { Condition::NoQuorum } else { Condition::NoLeader };
         };
+        found.extend(cuts(leader.host));
         let crowding = if found.is_empty() { self.zone_difference(survey) } else { None };
         if found.is_empty() && leader.row.under_replicated {
             let outage = leader.row.problem.filter(|problem| *problem != Problem::LogNotCompacted);

@@ -47,6 +47,9 @@ impl Survey {
     pub(crate) async fn arrange(&self, hosts: BTreeMap<HostId, HostLayout>) -> Arrangement {
         let (mut all, mut strays) = (Arrangement::default(), BTreeMap::<GroupId, Vec<HostId>>::new());
         all.layout.hosts = hosts;
+        for (one, other) in self.mesh.broken().flat_map(|link| [(link.from, link.to), (link.to, link.from)]) {
+            all.layout.hosts.entry(one).and_modify(|host| _ = host.cut_off.insert(other));
+        }
         for (host, report) in self.answers() {
             report.strays.iter().for_each(|(group, _)| strays.entry(*group).or_default().push(host));
         }
@@ -91,6 +94,7 @@ impl Survey {
             let MemberView { replica, host, kind, .. } = *member;
             let state = match member.condition {
                 _ if self.is_lost(judged, membership, member) => MemberState::Lost,
+                _ if judged.dissents(replica) => MemberState::Unavailable,
                 MemberCondition::Running if self.ready(host).is_some() => MemberState::Running,
                 _ => MemberState::Unavailable,
             };
@@ -110,6 +114,7 @@ impl Survey {
         GroupLayout {
             stalled: judged.members.iter().find(has_stalled).map(|member| member.host),
             is_leaderless: judged.condition <= Condition::NoLeader,
+            dissenters: judged.members.iter().filter(|m| judged.dissents(m.replica)).map(|m| m.host).collect(),
             machine_type: judged.machine().map(str::to_owned),
             epoch,
             change_id: newest.row.change_id,

@@ -4,6 +4,7 @@
 //! nor any quorum. It is not from one instant, so an election or a change of members can appear in it.
 //!
 //! - `report` and `trace` are what a host says, `fetch` asks for it, and `released` translates to and from older releases.
+//! - `links` finds the broken links between the hosts that answer.
 //! - `listing` is what the catalog says. `departures` knows which hosts have left, and `marks` and `service` store that.
 //! - `group` and `wanted` list a group's [differences](Difference) from the policy. They make no calls.
 //! - `coverage` says what the silent hosts may hide, and `layout` derives the planner's input.
@@ -18,6 +19,7 @@ mod difference;
 mod fetch;
 mod group;
 mod layout;
+mod links;
 mod listing;
 mod marks;
 mod released;
@@ -34,6 +36,7 @@ pub(crate) use fetch::report_of;
 pub use group::{Condition, GroupView, MemberCondition, MemberView};
 pub(crate) use group::{Judged, Sighting};
 pub(crate) use layout::Arrangement;
+pub(crate) use links::{BrokenLink, Mesh};
 pub(crate) use marks::Marks;
 pub(crate) use report::{Detail, Fault, Range, Report, Selection, fault_here};
 pub(crate) use trace::{Links, Trace, loaded};
@@ -55,6 +58,10 @@ const SLICE_GROUPS: usize = 2048;
 const RECHECKED_MAX: usize = 10_000;
 /// The most replicas that one host is asked about tombstones: about 2 MiB.
 const TOMBSTONES_MAX: usize = 50_000;
+/// The most hosts through which one that does not answer is asked.
+const RELAYS_MAX: usize = 3;
+/// The longest that a host tries a link that seems broken.
+const LINK_PATIENCE_MAX: Duration = Duration::from_millis(500);
 
 /// What a survey asks, and how long it waits.
 #[derive(Clone)]
@@ -74,6 +81,10 @@ pub(crate) struct Scope {
     pub(crate) down: BTreeSet<HostId>,
     /// Further hosts that count as leaving.
     pub(crate) leaving: BTreeSet<HostId>,
+    /// Whether to check the links between the hosts.
+    pub(crate) checks_links: bool,
+    /// Whether to ask a host that does not answer through others. So a report does not show that it can be called.
+    pub(crate) relays: bool,
 }
 
 /// When a survey reads the catalog, and for how long.
@@ -87,8 +98,8 @@ pub(crate) enum Consult {
 
 impl Scope {
     pub(crate) fn new(timeout: Duration, catalog: Consult) -> Self {
-        let (grace, examination, only, detail, hosts, down, leaving) = Default::default();
-        Self { timeout, grace, examination, catalog, only, detail, hosts, down, leaving }
+        let (grace, examination, only, detail, hosts, down, leaving, checks_links, relays) = Default::default();
+        Self { timeout, grace, examination, catalog, only, detail, hosts, down, leaving, checks_links, relays }
     }
 }
 
@@ -105,6 +116,8 @@ pub(crate) struct Survey {
     pub(crate) listing: Listing,
     /// The hosts that respond, but have no working connection to this one. Their replicas are intact, and may be serving.
     pub(crate) link_faults: BTreeMap<HostId, LinkFault>,
+    /// The links between the hosts that are ready.
+    pub(crate) mesh: Mesh,
     /// The hosts that were asked in vain, because they have no address.
     unaddressed: BTreeSet<HostId>,
     /// The zone of each host that stays, if it is known. Empty unless there are two zones.
@@ -122,6 +135,8 @@ pub(crate) struct Survey {
 pub(crate) fn serve(node: &Arc<Node>) {
     report::serve(node);
     released::serve(node);
+    fetch::serve(node);
+    links::serve(node);
 }
 
 impl Survey {
@@ -138,6 +153,7 @@ impl Survey {
             reports: BTreeMap::new(),
             listing: Listing::empty(CatalogAccess::Absent),
             link_faults: BTreeMap::new(),
+            mesh: Mesh::default(),
             unaddressed: BTreeSet::new(),
             zones: BTreeMap::new(),
             smallest_group: None,
@@ -155,10 +171,16 @@ impl Survey {
         survey.catalog = survey.catalog.or(node.catalog_record().map(|record| record.group));
         survey.departures.add_recorded(&survey.listing.hosts);
         survey.departures.add_leaving(scope.leaving.iter().copied());
+        if scope.relays {
+            survey.ask_through_others(node, scope).await;
+        }
         let unanswered = survey.coverage().unanswered.into_iter();
         survey.link_faults = unanswered.filter_map(|host| Some((host, node.host().link_fault(host)?))).collect();
         survey.zones = survey.staying_zones();
+        let linked = survey.ready_hosts().filter(|_| scope.checks_links).collect();
+        let mesh = Mesh::ask(node, linked, (scope.timeout / 8).min(LINK_PATIENCE_MAX), false);
         survey.inquire(node, scope.timeout / 4).await;
+        survey.mesh = mesh.await;
         Ok(survey)
     }
 
@@ -177,6 +199,17 @@ impl Survey {
         match self.reports.values().any(|report| matches!(report, Err(CallError::Closed))) {
             true => Err(ClusterError::Closed),
             false => Ok(()),
+        }
+    }
+
+    /// Gets the reports of the hosts that are cut off only from this one.
+    async fn ask_through_others(&mut self, node: &Node, scope: &Scope) {
+        let relays = Vec::from_iter(self.ready_hosts().filter(|host| *host != self.local).take(RELAYS_MAX));
+        let examination = scope.examination.map(|budget| budget / 4);
+        let scope = Scope { timeout: scope.timeout / 4, examination, ..scope.clone() };
+        let replies = FanOut::new(self.coverage().unanswered, |host| fetch::relayed(node, host, &relays, &scope));
+        for (host, report) in replies.all().await {
+            self.reports.extend(report.map(|report| (host, Ok(report))));
         }
     }
 
@@ -235,6 +268,11 @@ impl Survey {
     /// The report of a host that serves, and has restarted its replicas.
     pub(crate) fn ready(&self, host: HostId) -> Option<&Report> {
         self.report(host).filter(|report| report.setup.is_ready)
+    }
+
+    /// The hosts that are ready, and have not left.
+    fn ready_hosts(&self) -> impl Iterator<Item = HostId> + '_ {
+        self.reports.keys().copied().filter(|host| self.ready(*host).is_some() && !self.departures.has_left(*host))
     }
 
     pub(crate) fn answers(&self) -> impl Iterator<Item = (HostId, &Report)> {

@@ -167,7 +167,7 @@ impl Init {
         let (mut hosts, mut silent) = (BTreeMap::new(), BTreeSet::new());
         for (host, answer) in rpc.call_all(self.node.hosts(), &Exchange::default(), timeout).all().await {
             match answer.map_err(|error| ClusterError::of_call(host, error)) {
-                Ok(_) if lost.contains(&host) => {
+                answer if lost.contains(&host) && (answer.is_ok() || self.node.host().responds_despite_fault(host)) => {
                     return Err(ClusterError::Invalid(format!("host {host} is named as lost, but it answers")));
                 }
                 Ok(description) => drop(hosts.insert(host, description?)),

@@ -76,13 +76,17 @@ named_enum! {
         HostCrashing = "host_crashing",
         /// A new machine claims a host's ID, and awaits approval.
         ReplacementPending = "replacement_pending",
+        /// Two hosts answer, but cannot reach each other.
+        LinkBroken = "link_broken",
     }
 }
 
 impl FindingKind {
     /// Whether findings of this kind make the cluster unhealthy.
     pub fn severity(self) -> Severity {
-        if self < Self::StaleReplica || matches!(self, Self::Timeline | Self::KeyOwnership | Self::SpreadLost) {
+        if self < Self::StaleReplica
+            || matches!(self, Self::Timeline | Self::KeyOwnership | Self::SpreadLost | Self::LinkBroken)
+        {
             Severity::Error
         } else {
             Severity::Warning

@@ -19,20 +19,21 @@ const FINDINGS_MAX: usize = 200;
 impl Finding {
     fn of_groups(survey: &Survey, kind: FindingKind, causes: &[Difference]) -> Self {
         let joined = |text: &dyn Fn(&Difference) -> String| causes.iter().map(text).collect::<Vec<_>>().join("; ");
-        let link_remedies = BTreeSet::from_iter(causes.iter().filter_map(|c| Some(c.link_fault(survey)?.remedy())));
+        let link_remedies = BTreeSet::from_iter(causes.iter().filter_map(|cause| cause.link_remedy(survey)));
         let away = causes.iter().filter(|cause| {
-            matches!(
-                cause,
-                Difference::Unanswered(_) | Difference::DeclaredLost(_) | Difference::Retired(_) | Difference::Lost(_)
-            )
+            matches!(cause, Difference::Unanswered(_) | Difference::DeclaredLost(_) | Difference::Retired(_))
         });
         let stopped = causes.iter().filter(|cause| {
             matches!(cause, Difference::Stopped(_) | Difference::Failed(_, Fault::Start | Fault::Machine))
         });
         let restarts = stopped.map(|cause| cause.remedy()).collect::<Vec<_>>().join("; ");
+        // These answer, so a recovery refuses their names. It counts their former replicas as lost anyway.
+        let emptied = causes.iter().filter(|cause| matches!(cause, Difference::Lost(_)));
+        let emptied = Vec::from_iter(emptied.filter_map(|cause| Some(format!("host {}", cause.host()?)))).join(" and ");
         let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
         let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Difference::DeclaredLost(_)));
         let away = away.filter_map(|cause| Some(cause.host()?.to_string())).collect::<Vec<_>>().join(",");
+        let has_gaps = !away.is_empty() || !emptied.is_empty();
         let cause = if causes.is_empty() { "various causes".to_owned() } else { joined(&|c| c.cause(survey)) };
         let remedy = match kind {
             _ if causes.is_empty() => "run `longboat cluster groups --unhealthy`".to_owned(),
@@ -48,10 +49,18 @@ impl Finding {
                 "start the missing hosts; if the data is lost, run `longboat cluster restore` with a backup".to_owned()
             }
             // Those replicas may complete a quorum, or know other members.
-            FindingKind::NoQuorum if !restarts.is_empty() && !away.is_empty() => match may_return {
+            FindingKind::NoQuorum if !restarts.is_empty() && has_gaps => match may_return {
                 true => format!("{restarts}; start or reconnect the missing hosts"),
                 false => restarts,
             },
+            FindingKind::NoQuorum if !emptied.is_empty() => {
+                let also = if may_return { ", and start or reconnect the missing hosts" } else { "" };
+                let lost = if away.is_empty() { away } else { format!(" --lost {away}") };
+                format!(
+                    "check `data_dir` on {emptied}, and restart on the right path{also}; if the data is lost for good, run \
+                     `longboat cluster recover{lost}`"
+                )
+            }
             FindingKind::NoQuorum if !may_return && !away.is_empty() => {
                 format!("run `longboat cluster recover --lost {away}`")
             }
@@ -86,6 +95,8 @@ pub struct Health {
 struct Tally<'a> {
     survey: &'a Survey,
     findings: BTreeMap<(FindingKind, Vec<Difference>), Finding>,
+    /// The groups that may need the state of a replica that is not a member.
+    fragile: BTreeSet<GroupId>,
 }
 
 impl Tally<'_> {
@@ -104,12 +115,17 @@ impl Tally<'_> {
 
     fn add_group(&mut self, judged: Judged<'_>) {
         let group = judged.group;
+        let is_fragile = judged.condition != Condition::Changing && !judged.has_state_everywhere();
+        self.fragile.extend(is_fragile.then_some(group));
         for outsider in judged.outsiders().filter(|_| judged.condition != Condition::Changing) {
             let is_shared = |host| judged.members.iter().any(|member| member.host == host);
             let is_twin =
                 outsider.leads() && !outsider.shape.members.hosts.values().any(|member| is_shared(member.host));
             match is_twin {
                 true => self.add(FindingKind::Clash, vec![Difference::Twin(outsider.host)], group),
+                false if is_fragile => {
+                    self.add(FindingKind::StaleReplica, vec![Difference::Reserve(outsider.host)], group)
+                }
                 false => self.add(FindingKind::StaleReplica, vec![Difference::Outsider(outsider.host)], group),
             }
         }
@@ -146,7 +162,8 @@ impl Tally<'_> {
 impl Health {
     pub(super) async fn of(survey: &Survey, controller: Option<ControllerStatus>) -> Self {
         let mut groups: BTreeMap<_, _> = Condition::ALL.iter().map(|condition| (*condition, 0)).collect();
-        let (mut tally, mut members) = (Tally { survey, findings: BTreeMap::new() }, BTreeMap::<HostId, u64>::new());
+        let (mut tally, mut members) =
+            (Tally { survey, findings: BTreeMap::new(), fragile: BTreeSet::new() }, BTreeMap::<HostId, u64>::new());
         let counting = survey.each_group(|judged| {
             *groups.entry(judged.condition).or_default() += 1;
             judged.members.iter().for_each(|member| *members.entry(member.host).or_default() += 1);
@@ -157,6 +174,9 @@ impl Health {
             for &(group, reason) in &report.strays {
                 match reason {
                     StrayReason::Clash => tally.add(FindingKind::Clash, vec![Difference::Twin(host)], group),
+                    _ if tally.fragile.contains(&group) => {
+                        tally.add(FindingKind::StaleReplica, vec![Difference::Reserve(host)], group)
+                    }
                     _ => tally.add(FindingKind::StaleReplica, vec![Difference::Stray(host)], group),
                 }
             }

@@ -2,20 +2,34 @@
 
 use super::finding::{Finding, FindingKind};
 use super::host::{HostCondition, HostView};
-use crate::survey::{CatalogAccess, Difference, Survey};
+use crate::survey::{BrokenLink, CatalogAccess, Difference, Survey};
 use longboat_engine::{HealthCause, Problem};
+
+/// The most broken links that are reported.
+const LINKS_MAX: usize = 100;
 
 pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
     let mut findings = Vec::from_iter(hosts.iter().filter_map(|host| Finding::of_host(survey, host)));
     findings.extend(hosts.iter().filter_map(Finding::of_health));
+    let of_link =
+        |link: &BrokenLink| Finding::new(FindingKind::LinkBroken, [link.from, link.to], link.cause(), link.remedy());
+    findings.extend(survey.mesh.broken().take(LINKS_MAX).map(of_link));
     if survey.listing.access == CatalogAccess::Unavailable {
         let cause = "the catalog does not answer, so no group can be created, split, deleted or repaired";
         let remedy = "wait for its election, or bring back its quorum; `longboat cluster groups` shows its members";
         findings.push(Finding::new(FindingKind::CatalogUnavailable, [], cause.to_owned(), remedy.to_owned()));
     }
     if survey.listing.access == CatalogAccess::Absent {
-        let cause = "there is no catalog, so nothing is repaired, and a group whose hosts are all down is not seen";
-        let remedy = "run `longboat cluster init` while all hosts are up";
+        let (cause, remedy) = match survey.coverage().unanswered.is_empty() {
+            true => (
+                "there is no catalog, so nothing is repaired, and a group whose hosts are all down is not seen",
+                "run `longboat cluster init` while all hosts are up",
+            ),
+            false => (
+                "this host knows of no catalog, so a group whose hosts do not answer is not seen",
+                "connect the hosts first; if none has a catalog, run `longboat cluster init`",
+            ),
+        };
         findings.push(Finding::new(FindingKind::NoCatalog, [], cause.to_owned(), remedy.to_owned()));
     }
     findings

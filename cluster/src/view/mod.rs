@@ -152,6 +152,7 @@ async fn examine(node: &Arc<Node>, detail: Detail, timeout: Duration) -> Result<
     if !(Duration::from_millis(1)..=TIMEOUT_MAX).contains(&timeout) {
         return Err(ClusterError::Invalid("the timeout must be from 1 ms to 1 h".to_owned()));
     }
-    let scope = Scope { examination: Some(timeout / 2), detail, ..Scope::new(timeout, Consult::Always(timeout)) };
+    let scope = Scope::new(timeout, Consult::Always(timeout));
+    let scope = Scope { examination: Some(timeout / 2), detail, checks_links: true, relays: true, ..scope };
     Survey::take(node, &scope).await
 }

@@ -33,7 +33,8 @@ pub struct DrainReport {
     #[serde(serialize_with = "group_ids")]
     pub remaining: Vec<GroupId>,
     /// The groups that have no quorum without this host, sorted. A voter does not count if it lags, is stopped,
-    /// fenced or not started yet, or if its host is [unfit](crate::HostHealth::Unfit) or draining.
+    /// fenced or not started yet, or if its host is [unfit](crate::HostHealth::Unfit), draining or cut off from
+    /// the other voters.
     #[serde(serialize_with = "group_ids")]
     pub quorum_at_risk: Vec<GroupId>,
     /// What would keep the host from starting again, now or soon, with the remedies: TLS files that do not load, or a

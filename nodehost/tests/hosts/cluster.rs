@@ -4,6 +4,7 @@ mod backup;
 mod catalog;
 mod controller;
 mod identity;
+mod links;
 mod operations;
 mod recovery;
 mod repair;

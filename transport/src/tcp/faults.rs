@@ -8,7 +8,8 @@ use super::hello::HelloError;
 use super::outbound::Peer;
 use super::tls::Refusal;
 use crate::Lane;
-use longboat_raft::HostId;
+use longboat_raft::{HostId, StoreId};
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::{Duration, Instant};
 
@@ -16,14 +17,14 @@ use std::time::{Duration, Instant};
 const DIAL_BACK: Duration = Duration::from_secs(2);
 
 /// Why this host and a peer that responds have no working connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum LinkFault {
     /// TLS fails, for this reason.
     Tls(String),
     /// One of the two refuses the other's handshake, for this reason.
     Refused(String),
-    /// The peer dials this host, but dialling its address fails for this reason.
-    WrongAddress(String),
+    /// The peer dials this host, but dialling its address fails for this reason. It has presented this store.
+    WrongAddress(String, StoreId),
     /// The peer accepts this host's connections, but does not reach it in return.
     NoDialBack,
 }
@@ -37,7 +38,7 @@ impl LinkFault {
                  reload` where the files changed"
             }
             Self::Refused(_) => "correct what the refusal names, and restart the host whose settings changed",
-            Self::WrongAddress(_) => {
+            Self::WrongAddress(..) => {
                 "correct its discovery.advertised_address or its entry in peers, or check the firewall; if it is a new \
                  machine, run `longboat cluster replace HOST --address ADDRESS`"
             }
@@ -54,7 +55,7 @@ impl fmt::Display for LinkFault {
         match self {
             Self::Tls(why) => write!(f, "responds, but TLS fails: {why}"),
             Self::Refused(why) => write!(f, "responds, but the handshake fails: {why}"),
-            Self::WrongAddress(why) => write!(f, "runs, but cannot be reached at its address: {why}"),
+            Self::WrongAddress(why, _) => write!(f, "runs, but cannot be reached at its address: {why}"),
             Self::NoDialBack => f.write_str("responds, but cannot reach this host at its address"),
         }
     }
@@ -93,15 +94,15 @@ impl Failure {
 /// What a peer's inbound connections have shown.
 #[derive(Debug, Default)]
 pub(super) struct Contact {
-    /// Its last handshake that led to no open connection, and why TLS refused it.
-    unverified: Option<(Instant, Option<String>)>,
+    /// Its last handshake that led to no open connection, with its store or why TLS refused it.
+    unverified: Option<(Instant, Result<StoreId, String>)>,
     /// Since when it has accepted this host's connection without making one.
     one_way_since: Option<Instant>,
 }
 
 impl Contact {
-    pub(super) fn dialled_in(&mut self, now: Instant, refusal: Option<&Refusal>) {
-        self.unverified = Some((now, refusal.map(Refusal::to_string)));
+    pub(super) fn dialled_in(&mut self, now: Instant, outcome: Result<StoreId, &Refusal>) {
+        self.unverified = Some((now, outcome.map_err(Refusal::to_string)));
     }
 
     /// Records that the peer has answered at its address, and whether it has an open inbound connection.
@@ -132,8 +133,8 @@ impl TcpTransport {
                 // A running peer dials again when its handshake times out, after a backoff.
                 let config = &self.shared.config;
                 let lifetime = Duration::from_millis(config.handshake_ms_max + config.reconnect_ms_max);
-                let (_, refusal) = contact.unverified.clone().filter(|(at, _)| now < *at + lifetime)?;
-                Some(refusal.map_or(LinkFault::WrongAddress(why), LinkFault::Tls))
+                let (_, outcome) = contact.unverified.clone().filter(|(at, _)| now < *at + lifetime)?;
+                Some(outcome.map_or_else(LinkFault::Tls, |store| LinkFault::WrongAddress(why, store)))
             }
             None => contact.one_way_since.filter(|since| now >= *since + DIAL_BACK).map(|_| LinkFault::NoDialBack),
         }

@@ -289,7 +289,7 @@ impl Poller {
         let authenticated = shared.tls.policy().check(socket, Direction::Inbound, hello.host());
         if let Err(why) = authenticated {
             answer(Hello::refusal(&why.to_string()));
-            shared.peer(hello.host()).inspect(|peer| peer.contact.lock().dialled_in(now, Some(&why)));
+            shared.peer(hello.host()).inspect(|peer| peer.contact.lock().dialled_in(now, Err(&why)));
             return Err(why.into());
         }
         let offer = shared.gossip_over(socket);
@@ -328,7 +328,7 @@ impl Poller {
     fn hold(&mut self, shared: &Shared, now: Instant, slot: usize, greeting: Greeting) {
         // The host may have restarted at another address of its name.
         shared.registry.refresh(greeting.host);
-        shared.peer(greeting.host).inspect(|peer| peer.contact.lock().dialled_in(now, None));
+        shared.peer(greeting.host).inspect(|peer| peer.contact.lock().dialled_in(now, Ok(greeting.store)));
         for (older, _) in self.inbound.claims(greeting.host).into_iter().filter(|(_, c)| c.lane == greeting.lane) {
             self.close(shared, older, &CloseReason::Unverified);
         }

@@ -10,8 +10,8 @@
 //!
 //! Invariants:
 //! - A store is checked before its first frame is delivered.
-//! - Fencing is permanent, since replica IDs are never reused. It survives a restart, because the old store ID is kept
-//!   until the fence is durable.
+//! - Fencing lasts as long as the replica that it protects, since replica IDs are never reused. It survives a restart,
+//!   because the old store ID is kept until the fence is durable.
 //! - A host's first store is trusted, since any predecessor is unknown.
 
 use crate::events::HostEvent;
@@ -20,6 +20,7 @@ use crate::state::peers::incarnations::StorePosition;
 use crate::state::peers::recoveries::Recoveries;
 use crate::state::peers::timeline::Timeline;
 use longboat_io::{Job, JobState, SharedDisk};
+use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
     ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId, crc, sometimes,
 };
@@ -265,6 +266,20 @@ impl PeerStores {
             known.fenced.contains(&(group, epoch, **replica)) || (recorded && member.store != known.standing.store)
         };
         members.hosts.iter().filter(is_fenced).map(|(replica, _)| *replica).collect()
+    }
+
+    /// Prepares for a new replica on the host `own`, which has none of the group. If the quorum that has added it must
+    /// include fenced members, it could never follow the group. It then knows as little of them as any other new host.
+    pub fn prepare_join(&self, own: HostId, group: GroupId, epoch: GroupEpoch, members: &Membership) {
+        let fenced = self.fenced(group, epoch, members);
+        if fenced.is_empty() || !is_blocked(members, |id| fenced.contains(&id) || members.host_of(id) == Some(own)) {
+            return;
+        }
+        for known in self.table.write().values_mut() {
+            known.fenced.retain(|name| (name.0, name.1) != (group, epoch));
+        }
+        self.dirty.store(true, Ordering::Release);
+        self.version.fetch_add(1, Ordering::Release);
     }
 
     fn has_unknown(members: &Membership) -> bool {

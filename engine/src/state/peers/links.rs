@@ -82,6 +82,21 @@ impl HostShared {
         self.transport.upgrade()?.link_fault(host)
     }
 
+    /// Whether `host` responds despite a link fault, and so may be serving with others. A machine with another store at
+    /// another address is a replacement, and says nothing about the host.
+    pub fn responds_despite_fault(&self, host: HostId) -> bool {
+        let known = self.last_store_of(host);
+        self.link_fault(host).is_some_and(|fault| match fault {
+            LinkFault::WrongAddress(_, store) => store == known || store.is_zero() || known.is_zero(),
+            LinkFault::Tls(_) | LinkFault::Refused(_) | LinkFault::NoDialBack => true,
+        })
+    }
+
+    /// Why the last attempt to connect to `host` failed, unless it has connected since.
+    pub fn link_failure(&self, host: HostId) -> Option<String> {
+        self.links.get(host).failure().map(str::to_owned)
+    }
+
     pub(crate) fn link_established(&self, host: HostId, incarnation: u64) {
         if self.links.set(host, State::Connected, Some(incarnation)) {
             self.events.emit(HostEvent::ConnectionEstablished { host });

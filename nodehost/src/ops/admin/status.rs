@@ -101,7 +101,7 @@ fn kind_of(fault: &LinkFault) -> &'static str {
     match fault {
         LinkFault::Tls(_) => "tls_failure",
         LinkFault::Refused(_) => "refused",
-        LinkFault::WrongAddress(_) => "wrong_address",
+        LinkFault::WrongAddress(..) => "wrong_address",
         LinkFault::NoDialBack => "one_way",
     }
 }
