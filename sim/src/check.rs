@@ -10,4 +10,5 @@ pub(crate) mod order;
 pub mod recorder;
 pub mod shadow;
 pub(crate) mod splits;
+pub(crate) mod timelines;
 pub(crate) mod traffic;

@@ -418,7 +418,8 @@ impl World {
         if let Some(complaint) = host.complaint() {
             self.around.oracle.violate(complaint);
         }
-        if host.has_failed() && !host.is_failing {
+        // One that has missed a restore runs on until its operator comes, and meanwhile records why it has stopped.
+        if host.has_failed() && !host.is_failing && !host.is_replaced() {
             let id = host.id;
             self.say(|_| format!("host {id}: its log store failed"));
             if self.around.swarm.operations.is_on() {

@@ -20,6 +20,7 @@ mod tests;
 
 use crate::check::membership::{self, History};
 use crate::check::shadow::{Change, Fold, Mark, Shadow};
+use crate::check::timelines::Timelines;
 use crate::check::traffic::Traffic;
 use crate::faults::machine::Planned;
 use crate::hash::{Hash64, chain, entry_hash};
@@ -126,6 +127,7 @@ pub struct Oracle {
     /// The planned state machine failures.
     pub planned: Planned,
     pub(crate) traffic: Mutex<Traffic>,
+    pub(crate) timelines: Timelines,
 }
 
 impl Group {
@@ -315,9 +317,11 @@ fn forgets_vote(before: HardState, after: HardState) -> bool {
 }
 
 impl Oracle {
-    /// Runs `check` unless the replica on `host` was left out of an import.
+    /// Runs `check` unless the replica on `host` was left out of an import or a restore.
     fn with_replica(&self, group: GroupId, host: HostId, check: impl FnOnce(&mut Group) -> Result<(), String>) {
-        self.with(group, |g| if g.straggler == Some(host) { Ok(()) } else { check(g) });
+        if !self.timelines.is_outsider(host) {
+            self.with(group, |g| if g.straggler == Some(host) { Ok(()) } else { check(g) });
+        }
     }
 
     fn with(&self, group: GroupId, check: impl FnOnce(&mut Group) -> Result<(), String>) {

@@ -10,8 +10,12 @@
 //! The [`Oracle`] checks the Raft invariants of these groups, and keeps the first violation.
 
 mod recovery;
+mod restores;
+
+pub(crate) use restores::Checkpoint;
 
 use crate::check::oracle::Oracle;
+use crate::check::timelines::Timelines;
 use crate::machines::shard::{Append, KEYS, ROOT};
 use longboat_raft::{GroupId, HostId, Index};
 use longboat_rsm::Split;
@@ -28,7 +32,7 @@ pub(crate) struct SplitOracle {
     state: Mutex<State>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct State {
     keys: Vec<Key>,
     serials: BTreeSet<u64>,
@@ -48,7 +52,9 @@ struct State {
     unapplied: BTreeSet<u64>,
     /// Set while groups may lose the ends of their histories.
     recovery: Option<recovery::Recovery>,
-    /// Raised by a restore, and at the beginning and the end of a recovery.
+    /// Set while a group is restored into the running cluster, and may not exist yet.
+    is_restoring: bool,
+    /// Raised by a cluster's restore, and at the beginning and the end of a group's restore and of a recovery.
     era: u64,
 }
 
@@ -113,7 +119,11 @@ impl SplitOracle {
     /// Whether there has been no restore and no recovery since a request began.
     pub(crate) fn is_undisturbed_since(&self, floor: Floor) -> bool {
         let state = self.state.lock();
-        state.era == floor.era && state.recovery.is_none()
+        state.era == floor.era && state.recovery.is_none() && !state.is_restoring
+    }
+
+    pub(crate) fn timelines(&self) -> &Timelines {
+        &self.oracle.timelines
     }
 
     pub(crate) fn violate(&self, what: String) {

@@ -26,7 +26,7 @@ use longboat_cluster::rpc::HostEntry;
 use longboat_engine::state::HostShared;
 use longboat_engine::{
     GroupShared, Host, HostParts, Incarnations, MachineFactory, Notifiers, PeerFile, PeerStores, PlacementFile,
-    QuarantinedReplica, Start, StartError, StartSpec, StorePosition,
+    QuarantinedReplica, Start, StartError, StartSpec, StorePosition, TimelineState,
 };
 use longboat_io::Clock;
 use longboat_io::sim::SimDisk;
@@ -236,12 +236,14 @@ impl SimHost {
         }
         let found = self.note_corruption(&opened.groups);
         let around = &self.around;
-        around.oracle.recovered_store(self.id, &found);
+        let is_outsider = around.oracle.timelines.is_outsider(self.id);
+        let oracle = if is_outsider { Arc::default() } else { Arc::clone(&around.oracle) };
+        oracle.recovered_store(self.id, &found);
         // The operator may forget a removal notice too. The replica must then be notified again.
         if self.starts.is_multiple_of(2) {
             self.replicas.values_mut().filter(|p| p.told).for_each(|p| p.told = false);
         }
-        let log = Recorder::new(opened.log, Arc::clone(&around.oracle), self.id);
+        let log = Recorder::new(opened.log, oracle, self.id);
         let log = Opened { log, store: opened.store, place: opened.place, groups: opened.groups };
         let file = PeerFile::new(Arc::clone(&disk), "/data");
         let incarnations = match Incarnations::begin(file.clone(), log.store, self.clock.date(), log.place) {
@@ -287,6 +289,9 @@ impl SimHost {
         self.lived.push((Arc::clone(&host.shared), Arc::clone(&spawner)));
         if host.shared.is_banned(self.id) {
             return self.refuse("host-refused-as-lost");
+        }
+        if is_outsider && host.shared.timeline_status().state == TimelineState::Replaced {
+            return self.refuse("host-refused-as-replaced");
         }
         if self.serves_backups {
             longboat_cluster::backup::serve(&node, self.process(), "/spool".into());
@@ -506,6 +511,12 @@ impl SimHost {
             Arc::downgrade(&shared)
         };
         self.lived.drain(..).map(end).collect()
+    }
+
+    /// Whether its process has learned that it has missed a restore, as the workload has arranged.
+    pub(crate) fn is_replaced(&self) -> bool {
+        let knows = |running: &Incarnation| running.host.shared.timeline_status().state == TimelineState::Replaced;
+        self.around.oracle.timelines.is_outsider(self.id) && self.incarnation.as_deref().is_some_and(knows)
     }
 
     /// Whether the host has lost data without the operator noticing.

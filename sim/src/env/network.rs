@@ -361,9 +361,13 @@ impl Network {
         delivered
     }
 
-    /// Shows the Raft messages of a frame to the oracle.
-    fn check_sent(&self, from: HostId, lane: Lane, frame: Bytes) {
+    /// Shows a frame and its Raft messages to the checkers.
+    fn check_sent(&self, from: HostId, to: HostId, lane: Lane, frame: Bytes) {
         let Some(frame) = wire::timeline::unsealed(frame) else { return };
+        self.oracle.timelines.check_frame(from, to).unwrap_or_else(|what| self.oracle.violate(what));
+        if self.oracle.timelines.is_outsider(from) {
+            return;
+        }
         if lane != Lane::Snapshot && !wire::HostMessage::is_one(&frame) && !wire::CallRecord::is_frame(&frame) {
             self.oracle.sent(from, frame);
         }
@@ -505,7 +509,7 @@ impl Transport for SimTransport {
         let mut frame = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
         parts.iter().for_each(|part| frame.extend_from_slice(part));
         let frame = frame.freeze();
-        self.network.check_sent(self.host, lane, frame.clone());
+        self.network.check_sent(self.host, to, lane, frame.clone());
         self.sent.fetch_add(1, Ordering::Relaxed);
         self.network.send(self.host, to, lane, frame)
     }

@@ -5,7 +5,7 @@
 use crate::check::splits::SplitOracle;
 use crate::hash::Hash64;
 use crate::swarm::Swarm;
-use crate::workload::mixed::Feature;
+use crate::workload::mixed::{Feature, Features};
 use bytes::{BufMut, BytesMut};
 use longboat_engine::{BuiltReplica, MachineFactory, ReplicaConfig};
 use longboat_raft::sometimes;
@@ -421,6 +421,10 @@ impl ShardFactory {
         Self { host, swarm, oracle, settings, storage: Store::default() }
     }
 
+    fn features(&self) -> Features {
+        self.swarm.splits.as_ref().map(|plan| plan.features).unwrap_or_default()
+    }
+
     pub(crate) fn wipe(&self) {
         self.storage.lock().clear();
     }
@@ -445,26 +449,30 @@ impl MachineFactory for ShardFactory {
 
     /// A host's backup records no factories.
     fn adopts(&self, group: GroupId) -> bool {
-        let features = self.swarm.splits.as_ref().map(|plan| plan.features).unwrap_or_default();
+        let features = self.features();
         is_shard(group) && features.has(Feature::Restore) && !features.has(Feature::Catalog)
     }
 
     fn build(&self, group: GroupId, replica: ReplicaId, witness: bool) -> Result<BuiltReplica, String> {
-        self.oracle.built(self.host, group);
+        let oracle = match self.oracle.timelines().is_outsider(self.host) {
+            // Its history is not the reference.
+            true => Arc::new(SplitOracle::new(Arc::default())),
+            false => Arc::clone(&self.oracle),
+        };
+        oracle.built(self.host, group);
         let (host, settings) = (self.host, self.settings);
         let mut storage = Storage::new(group == ROOT && !settings.shares_store);
+        if settings.shares_store && self.features().has(Feature::Restore) {
+            // A shared store has one row per group, and a restore in place may give its replica another ID.
+            let mut store = self.storage.lock();
+            let former = store.keys().copied().find(|(of, _)| *of == group);
+            storage = former.and_then(|former| store.remove(&former)).unwrap_or(storage);
+        }
         if settings.kind == MachineKind::OnDisk {
             storage = Arc::clone(self.storage.lock().entry((group, replica)).or_insert(storage));
         }
-        let machine = ShardMachine {
-            storage,
-            store: Arc::clone(&self.storage),
-            replica,
-            oracle: Arc::clone(&self.oracle),
-            host,
-            group,
-            settings,
-        };
+        let machine =
+            ShardMachine { storage, store: Arc::clone(&self.storage), replica, oracle, host, group, settings };
         let (machine, machine_type) = match settings.kind {
             _ if witness => (Box::new(WitnessMachine) as Box<dyn DynMachine>, TypeId::of::<WitnessMachine>()),
             MachineKind::Exclusive => erase(machine),

@@ -93,6 +93,10 @@ pub struct Totals {
     pub restores: u64,
     /// Outages of a host during which every group served.
     pub outages: u64,
+    /// Hosts that missed a restore or got another, and were kept out.
+    pub outsiders: u64,
+    /// Groups that were restored into the running cluster.
+    pub online_restores: u64,
     /// Seeds with a violation.
     pub violations: u64,
     /// The seeds that failed.
@@ -123,6 +127,8 @@ impl Totals {
             self.recoveries += o.recoveries;
             self.restores += o.restores;
             self.outages += o.outages;
+            self.outsiders += o.outsiders;
+            self.online_restores += o.online_restores;
             o.attempts + o.writes + o.reads + o.index_reads + o.stale_reads + o.snapshots + o.changes + o.transfers
         };
         self.faults += counts.faults;
@@ -158,6 +164,8 @@ impl Totals {
             recoveries,
             restores,
             outages,
+            outsiders,
+            online_restores,
             violations,
             failing,
             commits,
@@ -182,6 +190,8 @@ impl Totals {
         self.recoveries += recoveries;
         self.restores += restores;
         self.outages += outages;
+        self.outsiders += outsiders;
+        self.online_restores += online_restores;
         self.violations += violations;
         self.failing.extend(failing);
         self.commits.extend(commits.iter().cloned());
@@ -216,6 +226,8 @@ impl Totals {
             "recoveries": self.recoveries,
             "restores": self.restores,
             "outages": self.outages,
+            "outsiders": self.outsiders,
+            "online_restores": self.online_restores,
             "operations_per_simulated_minute": operations,
             "faults_per_simulated_minute": faults,
             "points": longboat_raft::sometimes::ALL.len(),

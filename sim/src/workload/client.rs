@@ -129,6 +129,10 @@ pub struct Outcomes {
     pub restores: u64,
     /// Outages of a host during which every group served.
     pub outages: u64,
+    /// Hosts that missed a restore or got another, and were kept out.
+    pub outsiders: u64,
+    /// Groups that were restored into the running cluster.
+    pub online_restores: u64,
     /// Logs compacted on request.
     pub compactions: u64,
     /// Reads of pinned entries.

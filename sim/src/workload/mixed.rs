@@ -1,7 +1,7 @@
 //! The mixed workload: each seed runs the sharded store with any subset of the [`Feature`]s.
 //!
 //! Invariant: each feature is drawn independently of the others. A feature may constrain the cluster's size and its
-//! faults, but never excludes or implies another feature.
+//! faults, and may need others to have an effect, but never excludes or implies another feature.
 
 use crate::machines::shard::ShardSettings;
 use crate::swarm::{FaultKind, Swarm};
@@ -50,11 +50,19 @@ pub enum Feature {
     GrayFaults,
     /// A host stays down until every group has served without it.
     Outages,
+    /// Hosts miss the restore of a cluster with a catalog, and return.
+    AbsentHosts,
+    /// Hosts get other options in the restore of a cluster with a catalog.
+    OtherPlans,
+    /// Deleted and gone groups are restored into the running cluster, if it has a catalog.
+    OnlineRestores,
+    /// Each restore and recovery happens twice.
+    Repeats,
 }
 
 impl Feature {
     /// Every feature, with its name and the number of seeds in 1,000 that draw it.
-    const ALL: [(Self, &str, u32); 15] = [
+    const ALL: [(Self, &str, u32); 19] = [
         (Self::Reads, "reads", 600),
         (Self::InlineReads, "inline-reads", 600),
         (Self::BoundedReads, "bounded-reads", 500),
@@ -70,6 +78,10 @@ impl Feature {
         (Self::Recovery, "recovery", 250),
         (Self::GrayFaults, "gray-faults", 400),
         (Self::Outages, "outages", 700),
+        (Self::AbsentHosts, "absent-hosts", 500),
+        (Self::OtherPlans, "other-plans", 500),
+        (Self::OnlineRestores, "online-restores", 400),
+        (Self::Repeats, "repeats", 350),
     ];
 }
 
@@ -81,6 +93,11 @@ impl Features {
     /// Whether the set has this feature.
     pub fn has(self, feature: Feature) -> bool {
         self.0 >> feature as u32 & 1 == 1
+    }
+
+    /// Whether groups are restored into the running cluster.
+    pub(crate) fn restores_online(self) -> bool {
+        self.has(Feature::OnlineRestores) && self.has(Feature::Catalog)
     }
 
     /// The names of its features.
@@ -156,7 +173,7 @@ impl Swarm {
             // The bound is measured on the host's clock.
             self.faults.retain(|kind| *kind != FaultKind::ClockBack);
         }
-        if features.has(Feature::Recovery) {
+        if features.has(Feature::Recovery) || features.restores_online() {
             self.make_disks_prompt();
         }
         self.faults.push(FaultKind::PowerLoss);

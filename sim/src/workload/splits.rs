@@ -14,7 +14,9 @@ mod deletion;
 mod eager;
 mod episodes;
 mod health;
+mod online;
 mod operator;
+mod outsiders;
 mod reads;
 mod remote;
 mod restore;
@@ -216,7 +218,8 @@ impl Splits {
                     && longboat_raft::stable_hash([around.swarm.election_timeout_nanos, around.swarm.fault_nanos])
                         .is_multiple_of(2);
                 host.zone_of = has_zones.then_some(health::zone_of);
-                host.serves_backups = has(Feature::Backups) || has(Feature::Restore);
+                host.serves_backups =
+                    [Feature::Backups, Feature::Restore, Feature::OnlineRestores].into_iter().any(has);
             }
             factory
         };
@@ -346,7 +349,9 @@ impl World {
         self.say(|_| format!("host {id}: its directory is lost"));
         self.stop(id, false, 100 * MILLI);
         let at = id.0 as usize - 1;
-        let seed = !self.hosts[at].store_seed();
+        // A mixed run wipes a host several times, and no store's ID may return.
+        let is_mixed = self.splits.as_ref().is_some_and(|splits| splits.context.is_mixed);
+        let seed = !self.hosts[at].store_seed().rotate_left(is_mixed.into());
         self.hosts[at].wipe(seed, false);
         if let Some(splits) = &self.splits {
             splits.factories[at].wipe();

@@ -155,7 +155,8 @@ fn a_cluster_is_backed_up_beside_the_races_of_its_catalog() {
 /// An episode that never took place would pass every check.
 #[test]
 fn mixed_runs_restore_recover_and_serve_through_outages_deterministically() {
-    let mut missing: Vec<fn(&Outcomes) -> u64> = vec![|o| o.restores, |o| o.recoveries, |o| o.outages];
+    let mut missing: Vec<fn(&Outcomes) -> u64> =
+        vec![|o| o.restores, |o| o.recoveries, |o| o.outages, |o| o.outsiders, |o| o.online_restores];
     for seed in mixed::FIRST_SEED..mixed::FIRST_SEED + 100 {
         let report = expect_pass(run(seed, Trace::default()), "");
         missing.retain(|count| count(&report.counts.outcomes) == 0);

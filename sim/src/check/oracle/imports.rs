@@ -88,15 +88,19 @@ impl Group {
 impl Oracle {
     /// Begins the history of every group anew from the stores of a restored cluster, which has no ordinary groups.
     pub(crate) fn restored(&self, stores: &BTreeMap<HostId, Vec<GroupState>>) {
+        let anew = |group: &mut Group| *group = Group { splits: true, ..Group::default() };
+        self.state.lock().groups.values_mut().for_each(anew);
+        stores.iter().for_each(|(host, replicas)| self.restored_host(*host, replicas));
+    }
+
+    /// Records the replicas that a host has got from the last restore of its cluster.
+    pub(crate) fn restored_host(&self, host: HostId, replicas: &[GroupState]) {
         let mut state = self.state.lock();
-        state.groups.values_mut().for_each(|group| *group = Group { splits: true, ..Group::default() });
-        for (host, replicas) in stores {
-            for stored in replicas.iter().filter(|stored| !stored.removed) {
-                let group = state.group(stored.group);
-                group.restored = Some(stored.bootstrap.epoch);
-                group.tells(Term(0), stored.start.index);
-                group.shadows.insert(*host, Shadow::of(Fold::imported(stored, 0)));
-            }
+        for stored in replicas.iter().filter(|stored| !stored.removed) {
+            let group = state.group(stored.group);
+            group.restored = Some(stored.bootstrap.epoch);
+            group.tells(Term(0), stored.start.index);
+            group.shadows.insert(host, Shadow::of(Fold::imported(stored, 0)));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Follows the sharded store through a restore, and through a recovery from a lost quorum. Both cut histories short.
+//! Follows the sharded store through a recovery from a lost quorum, which cuts histories short.
 //!
 //! During a recovery the reference history follows the replicas, and the requests that began since the loss are checked
 //! against it as always: they saw only what survivors have. Afterwards it is compared with what was acknowledged before.
@@ -6,19 +6,17 @@
 
 use super::{Deletion, Key, Lengths, SplitOracle, State};
 use crate::machines::shard::{Append, ROOT};
-use longboat::BackupManifest;
-use longboat_logdb::GroupState;
 use longboat_raft::{GroupId, HostId, Index};
 use std::collections::{BTreeMap, BTreeSet};
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Recovery {
     lost: BTreeSet<HostId>,
     keys: Vec<Promised>,
 }
 
 /// What a key must keep if its group is reported as whole.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Promised {
     /// Its owner when the recovery began.
     owner: GroupId,
@@ -43,7 +41,7 @@ impl Recovery {
 }
 
 impl State {
-    fn ancestors(&self, group: GroupId) -> impl Iterator<Item = GroupId> {
+    pub(super) fn ancestors(&self, group: GroupId) -> impl Iterator<Item = GroupId> {
         std::iter::successors(Some(group), |group| self.parents.get(group).copied())
     }
 
@@ -53,7 +51,7 @@ impl State {
 
     /// Begins an era in which exactly the groups in `lengths` exist, with those lists. `is_undone` says whether a parent
     /// no longer knows of its split of a child.
-    fn continue_from(&mut self, lengths: &Lengths, is_undone: impl Fn(GroupId, GroupId, Index) -> bool) {
+    pub(super) fn continue_from(&mut self, lengths: &Lengths, is_undone: impl Fn(GroupId, GroupId, Index) -> bool) {
         for (owner, (key, len)) in lengths.iter().flat_map(|(group, keys)| keys.iter().map(move |key| (*group, key))) {
             let key = &mut self.keys[usize::from(*key)];
             key.list.truncate(*len as usize);
@@ -164,25 +162,13 @@ impl SplitOracle {
             }
         }
         state.continue_from(&found, |parent, child, _| recovered.get(&parent).is_some_and(|all| !all.contains(&child)));
-        state.decisions.retain(|(parent, _), _| !recovered.contains_key(parent));
+        // A group that an earlier recovery has continued may still replay the splits that it has made since.
+        let is_kept = |children: &BTreeSet<GroupId>, index| {
+            children.iter().any(|child| state.children.get(child) == Some(&index))
+        };
+        state.decisions.retain(|(parent, index), _| recovered.get(parent).is_none_or(|all| is_kept(all, *index)));
         state.hashes.retain(|(group, _), _| !recovered.contains_key(group));
         Ok(())
-    }
-
-    /// Continues the reference history from a backup that has `lengths`, and whose restore has left these `stores`.
-    pub(crate) fn roll_back(
-        &self,
-        manifest: &BackupManifest,
-        lengths: &Lengths,
-        stores: &BTreeMap<HostId, Vec<GroupState>>,
-    ) {
-        self.oracle.restored(stores);
-        let is_undone =
-            |group, index| manifest.groups.iter().any(|export| export.group == group && export.index < index);
-        let mut state = self.state.lock();
-        state.continue_from(lengths, |parent, _, index| is_undone(parent, index));
-        state.decisions.retain(|(parent, index), _| !is_undone(*parent, *index));
-        state.hashes.retain(|(group, index), _| !is_undone(*group, *index));
     }
 }
 

@@ -200,7 +200,7 @@ impl Transport for ShippedTransport {
     }
 
     fn send_after(&self, to: HostId, lane: Lane, before: &[Bytes], parts: &[Bytes]) -> Sent {
-        self.network.check_sent(self.host, lane, parts.concat().into());
+        self.network.check_sent(self.host, to, lane, parts.concat().into());
         let sent = self.tcp.send_after(to, lane, before, parts);
         self.network.count(sent);
         sent

@@ -38,7 +38,7 @@ const NEW_ID: u64 = 1 << 20;
 
 /// A finished backup, copied off its host.
 pub(super) struct Backup {
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     pub(super) manifest: BackupManifest,
     files: Vec<(PathBuf, Vec<u8>)>,
 }
@@ -176,7 +176,7 @@ impl Context {
 
 impl Backup {
     /// Also ends the disk's faults and delays, since nothing else runs on it.
-    fn copy_to(&self, disk: &SimDisk) -> std::io::Result<()> {
+    pub(super) fn copy_to(&self, disk: &SimDisk) -> std::io::Result<()> {
         disk.clear_faults();
         disk.lift_limits();
         disk.set_delays(0, 0);

@@ -1,20 +1,24 @@
 //! Runs the catalog and the controller beside the sharded store. Two hosts initialize the cluster at once, operators
 //! create, split and delete groups through the catalog, and one [`Mishap`] adds to the run's random faults.
 //!
-//! Checked: all initializations agree; an ID is created once, and never after its deletion; at most one of two hosts
-//! leaves. After the faults, every intent is finished, the catalog lists exactly the groups that exist, and the
+//! Checked: all initializations agree; an ID is created once, and never after its deletion; none is allocated twice, in
+//! any timeline; at most one of two hosts leaves.
+//! After the faults, every intent is finished, the catalog lists exactly the groups that exist, and the
 //! controller alone has brought every group back to its voters.
 
 mod outages;
 mod recovery;
 
 use super::context::RunningHost;
+use super::restore::SavedBackup;
 use super::{Context, MILLI, SECOND};
 use crate::machines::in_memory::Ledger;
 use crate::machines::shard::MACHINE;
 use crate::swarm::Swarm;
 use crate::workload::mixed::Feature;
-use longboat::{Cluster, ClusterRecord, GroupState, InitOptions, NewGroup, PolicyChange, RebalanceOptions};
+use longboat::{
+    Cluster, ClusterRecord, GroupState, InitOptions, NewGroup, PlacementError, PolicyChange, RebalanceOptions,
+};
 use longboat_cluster::planner::Goal;
 use longboat_cluster::rebalance::{Executor, Surveyor};
 use longboat_cluster::split::split_recorded;
@@ -31,18 +35,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The factory of the groups that are created and deleted.
-const LEDGER: &str = "ledger";
+pub(super) const LEDGER: &str = "ledger";
 /// Their IDs. There are few, so that requests collide.
 pub(super) const CONTESTED: [GroupId; 4] = [GroupId(501), GroupId(502), GroupId(503), GroupId(504)];
-/// The group that a mishap creates. It has the same factory.
-const SUBJECT: GroupId = GroupId(505);
+/// The group that a mishap or an episode creates. It has the same factory.
+pub(super) const SUBJECT: GroupId = GroupId(505);
 /// The first host that a mishap strikes. It has a replica of the root, and none of the ordinary group.
 pub(super) const VICTIM: HostId = HostId(3);
 const REPAIR_AFTER: Duration = Duration::from_secs(2);
 /// The mean time between two attempts or checks.
 pub(super) const RETRY_NANOS: u64 = 200 * MILLI;
 /// The timeout of the calls that take many round trips.
-const LONG_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What happens to [`VICTIM`], or to it and the two hosts after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,6 +112,10 @@ pub(crate) struct Facts {
     pub(super) has_episodes: Cell<bool>,
     /// What the mishap or the episode waits for.
     pub(super) awaited: RefCell<String>,
+    /// The complete backups that episodes have taken, oldest first.
+    pub(super) backups: RefCell<Vec<Rc<SavedBackup>>>,
+    /// The IDs that any life of the catalog has allocated.
+    allocated: RefCell<BTreeSet<GroupId>>,
     /// The voters that [`SUBJECT`] must end with, if it must exist. It then has a write.
     subject_voters: Cell<Option<usize>>,
     record: Cell<Option<ClusterRecord>>,
@@ -138,7 +146,7 @@ impl MachineFactory for Ledgers {
 }
 
 impl RunningHost {
-    fn cluster(&self) -> Cluster {
+    pub(super) fn cluster(&self) -> Cluster {
         Cluster::new(Arc::clone(&self.node))
     }
 }
@@ -156,7 +164,7 @@ impl Context {
         tasks
     }
 
-    fn any_host(&self) -> Option<RunningHost> {
+    pub(super) fn any_host(&self) -> Option<RunningHost> {
         self.pick(&self.hosts())
     }
 
@@ -176,7 +184,7 @@ impl Context {
         }
     }
 
-    async fn wait_until(&self, holds: impl Fn() -> bool) {
+    pub(super) async fn wait_until(&self, holds: impl Fn() -> bool) {
         while !holds() {
             self.pause(RETRY_NANOS / 4).await;
         }
@@ -320,11 +328,30 @@ impl Context {
         // A host that knows no catalog does not ask it.
         host.cluster().record()?;
         match choice {
-            0..5 if self.is_mixed => None,
+            0..5 if self.is_mixed => self.allocate(&host).await,
             0..5 => self.split_by_catalog(&host, self.any_key()).await,
             5..9 => self.create_contested(&host, group).await,
             _ => self.delete_contested(&host, group).await,
         }
+    }
+
+    async fn allocate(&self, host: &RunningHost) -> Option<()> {
+        let ids = self.on(&host.shared, host.cluster().allocate_group_ids(2, self.timeout())).await?.ok()?;
+        if let Some(id) = ids.into_iter().find(|id| !self.facts.allocated.borrow_mut().insert(*id)) {
+            self.oracle.violate(format!("the ID {id} is allocated twice"));
+        }
+        Some(())
+    }
+
+    /// Returns once the group is deleted, or is known not to exist.
+    pub(super) async fn delete_for_good(&self, group: GroupId) {
+        let delete = |host: &RunningHost| {
+            let deletion = host.node.placement().delete_group(group, LONG_TIMEOUT);
+            async {
+                deletion.await.or_else(|e| if matches!(e, PlacementError::UnknownGroup(_)) { Ok(()) } else { Err(e) })
+            }
+        };
+        self.insist(&format!("the deletion of group {group}"), delete).await;
     }
 
     /// The state machine refuses the first key of a range, after the intent is committed.

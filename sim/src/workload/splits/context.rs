@@ -17,7 +17,7 @@ use longboat_io::sim::SimDisk;
 use longboat_raft::{GroupId, HostId, Rng, Time};
 use longboat_rsm::{MachineKind, Pending, RequestError};
 use std::cell::{Cell, RefCell, RefMut};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::pin;
@@ -47,12 +47,14 @@ pub(crate) struct Shared {
     pub(super) outcomes: RefCell<Outcomes>,
     /// Lines for the timeline.
     pub(super) lines: RefCell<Vec<String>>,
-    features: Features,
+    pub(super) features: Features,
     spawned: RefCell<VecDeque<Task>>,
     clock: Arc<SimClock>,
     timeout_nanos: u64,
     rng: RefCell<Rng>,
+    /// The running hosts of the living timeline, and the others.
     hosts: RefCell<Vec<RunningHost>>,
+    outsiders: RefCell<Vec<RunningHost>>,
     /// Each host's disk and the seed of its store, whether it runs or not.
     disks: RefCell<Vec<(SimDisk, u64)>>,
     last_number: Cell<u64>,
@@ -130,6 +132,7 @@ impl Context {
             timeout_nanos: around.swarm.timeout_nanos,
             rng: RefCell::new(plan.rng.clone()),
             hosts: RefCell::default(),
+            outsiders: RefCell::default(),
             disks: RefCell::default(),
             last_number: Cell::new(ROOT.0),
             is_stopped: Cell::new(false),
@@ -148,7 +151,10 @@ impl Context {
             shared: Arc::clone(&incarnation.host.shared),
             node: Arc::clone(&incarnation.node),
         });
-        self.hosts.replace(handles.collect());
+        let (outsiders, living) =
+            handles.partition(|host| self.oracle.timelines().is_outsider(host.shared.config.host));
+        self.hosts.replace(living);
+        self.outsiders.replace(outsiders);
         self.disks.replace(hosts.iter().map(|host| (host.disk.clone(), host.store_seed())).collect());
     }
 
@@ -202,6 +208,8 @@ impl Context {
         total.recoveries += own.recoveries;
         total.restores += own.restores;
         total.outages += own.outages;
+        total.outsiders += own.outsiders;
+        total.online_restores += own.online_restores;
     }
 
     pub(super) fn say(&self, line: String) {
@@ -240,6 +248,21 @@ impl Context {
 
     pub(crate) fn host(&self, id: HostId) -> Option<RunningHost> {
         self.hosts().into_iter().find(|host| host.shared.config.host == id)
+    }
+
+    /// A running host that is not on the living timeline. No client or operator uses it.
+    pub(super) fn outsider(&self, id: HostId) -> Option<RunningHost> {
+        self.outsiders.borrow().iter().find(|host| host.shared.config.host == id).cloned()
+    }
+
+    pub(super) fn all_hosts(&self) -> impl Iterator<Item = HostId> + use<> {
+        (1..=self.host_count).map(HostId)
+    }
+
+    /// Draws `count` different hosts.
+    pub(super) fn draw_hosts(&self, count: u64) -> BTreeSet<HostId> {
+        let mut hosts = Vec::from_iter(self.all_hosts());
+        (0..count).map(|drawn| hosts.remove(self.rng().below(self.host_count - drawn) as usize)).collect()
     }
 
     pub(super) fn disk(&self, host: HostId) -> (SimDisk, u64) {

@@ -29,6 +29,7 @@ enum Episode {
     Lag,
     Restore,
     Recovery,
+    OnlineRestore,
 }
 
 /// What a restore or a recovery leaves to be repaired.
@@ -44,8 +45,11 @@ impl Context {
     pub(super) async fn run_episodes(self) {
         self.await_set_up().await;
         let mut episodes = vec![Episode::Lag; 2];
-        episodes.extend(self.has(Feature::Restore).then_some(Episode::Restore));
-        episodes.extend(self.has(Feature::Recovery).then_some(Episode::Recovery));
+        for _ in 0..=usize::from(self.has(Feature::Repeats)) {
+            episodes.extend(self.has(Feature::Restore).then_some(Episode::Restore));
+            episodes.extend(self.has(Feature::Recovery).then_some(Episode::Recovery));
+            episodes.extend(self.features.restores_online().then_some(Episode::OnlineRestore));
+        }
         while !episodes.is_empty() {
             self.pause(PAUSE_NANOS).await;
             let at = self.rng().below(episodes.len() as u64);
@@ -57,7 +61,11 @@ impl Context {
                     self.facts.is_calm.set(false);
                 }
                 Episode::Restore => {
-                    self.restore_cluster().await;
+                    let emptied = self.restore_cluster().await;
+                    self.regain_voters(&emptied).await;
+                }
+                Episode::OnlineRestore => {
+                    self.delete_and_restore().await;
                     self.regain_voters(&BTreeSet::new()).await;
                 }
                 Episode::Recovery => {
@@ -143,7 +151,7 @@ impl Context {
     }
 
     /// Splits a group in the middle, and returns the owner of its upper half.
-    async fn halve(&self, group: GroupId) -> GroupId {
+    pub(super) async fn halve(&self, group: GroupId) -> GroupId {
         let keys = self.oracle.keys_of(group);
         let Some(&key) = keys.get(keys.len() / 2).filter(|_| self.has(Feature::Splits)) else { return group };
         self.split_at(key).await;
@@ -265,7 +273,7 @@ impl Context {
             .map(|(_, members)| members)
     }
 
-    fn voter_hosts(&self, group: GroupId) -> Vec<HostId> {
+    pub(super) fn voter_hosts(&self, group: GroupId) -> Vec<HostId> {
         let members = self.newest_members(group);
         members.iter().flat_map(|members| members.voters.iter().filter_map(|id| members.host_of(*id))).collect()
     }

@@ -6,50 +6,99 @@ use super::catalog::RETRY_NANOS;
 use super::context::until;
 use super::{Context, MILLI};
 use crate::check::backups::BackupOracle;
-use crate::check::splits::Lengths;
+use crate::check::splits::Checkpoint;
+use crate::check::timelines::Outsider;
 use crate::workload::mixed::Feature;
-use longboat::{BackupError, RestoreOptions};
+use longboat::{BackupError, GroupEpoch, RestoreOptions, RestorePlacement};
 use longboat_io::sim::SimDisk;
 use longboat_logdb::{GroupState, SharedLog};
 use longboat_raft::HostId;
-use longboat_rsm::lineage::LINEAGE_LEVEL;
-use std::collections::BTreeMap;
+use longboat_transport::FEATURE_LEVEL;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 /// Without a catalog, a backup is complete only if one host has every group. That may never be so.
 const BACKUP_ATTEMPTS_MAX: usize = 6;
 /// The mean length of the history that a restore undoes.
-const UNDONE_NANOS: u64 = 400 * MILLI;
+pub(super) const UNDONE_NANOS: u64 = 400 * MILLI;
+/// Each restore in place of an earlier backup names an epoch that is this much higher. Recoveries use fewer.
+const EPOCH_STEP: u64 = 50;
+
+/// A complete backup, and the reference history that it has.
+pub(crate) struct SavedBackup {
+    pub(super) backup: Backup,
+    pub(super) history: Checkpoint,
+}
 
 impl Context {
-    pub(super) async fn restore_cluster(&self) {
+    /// Returns the hosts that have started empty, although they have members.
+    pub(super) async fn restore_cluster(&self) -> BTreeSet<HostId> {
         self.await_initializations().await;
-        let Some((backup, lengths)) = self.take_complete_backup().await else { return };
+        let earlier = self.earlier_backup();
+        let is_earlier = earlier.is_some();
+        let Some(saved) = (if is_earlier { earlier } else { self.take_complete_backup().await }) else {
+            return BTreeSet::new();
+        };
+        let (backup, outsiders) = (&saved.backup, self.draw_outsiders(&saved.backup));
+        let absent = BTreeSet::from_iter(outsiders.keys().copied().filter(|host| outsiders[host] == Outsider::Absent));
+        if !absent.is_empty() {
+            self.create_and_delete_subject().await;
+        }
         self.pause(UNDONE_NANOS).await;
-        let hosts = (1..=self.host_count).map(HostId);
-        self.hold(hosts.clone()).await;
+        self.hold(self.all_hosts()).await;
         self.pause_requests().await;
-        let mut options = RestoreOptions::default();
-        options.remove_unknown_groups = self.has(Feature::Catalog) && self.rng().chance(500);
+        let (options, present) = (self.draw_options(is_earlier), &self.all_hosts().collect() - &absent);
         if !options.remove_unknown_groups {
-            self.facts.to_wipe.replace(hosts.clone().collect());
-            until(|| self.facts.to_wipe.borrow().is_empty()).await;
+            self.wipe(present.clone()).await;
         }
         let mut stores = BTreeMap::new();
-        for host in hosts.clone() {
-            stores.insert(host, self.restore_host(host, &backup, &options).await);
+        for host in present {
+            if outsiders.contains_key(&host) {
+                self.restore_host(host, backup, &self.other_options(host, backup, &options)).await;
+            } else {
+                stores.insert(host, self.restore_host(host, backup, &options).await);
+            }
         }
-        self.oracle.roll_back(&backup.manifest, &lengths, &stores);
+        self.oracle.roll_back(&saved.history, &stores);
+        self.oracle.timelines().begin(outsiders.clone());
+        let at = self.facts.backups.borrow().iter().position(|other| Rc::ptr_eq(other, &saved));
+        self.facts.backups.borrow_mut().truncate(at.map_or(0, |at| at + 1));
         // A restore takes no simulated time, but no frame outlasts a real one.
-        hosts.clone().for_each(|one| (1..one.0).for_each(|other| self.network.reset(one, HostId(other))));
-        self.facts.held.take();
+        self.all_hosts().for_each(|one| (1..one.0).for_each(|other| self.network.reset(one, HostId(other))));
+        self.facts.held.replace(absent);
         self.await_restored_catalog().await;
         self.outcomes.borrow_mut().restores += 1;
         self.resume_requests();
+        self.keep_out_and_replace(&outsiders, backup, &options).await
     }
 
-    async fn take_complete_backup(&self) -> Option<(Backup, Lengths)> {
+    fn draw_options(&self, is_earlier: bool) -> RestoreOptions {
+        let mut options = RestoreOptions::default();
+        options.remove_unknown_groups = self.has(Feature::Catalog) && self.rng().chance(500);
+        if options.remove_unknown_groups && is_earlier {
+            options.epoch = Some(GroupEpoch(EPOCH_STEP * (self.outcomes.borrow().restores + 1)));
+        }
+        if self.has(Feature::Catalog) && self.has(Feature::OtherPlans) {
+            options.placement = RestorePlacement::Onto(self.all_hosts().collect());
+            options.zones = self.all_hosts().map(|host| (host, self.rng().below(3).to_string())).collect();
+        }
+        options
+    }
+
+    /// Gives stopped hosts empty directories.
+    pub(super) async fn wipe(&self, hosts: BTreeSet<HostId>) {
+        self.facts.to_wipe.replace(hosts);
+        until(|| self.facts.to_wipe.borrow().is_empty()).await;
+    }
+
+    /// Draws the backup of an earlier episode, or none.
+    pub(super) fn earlier_backup(&self) -> Option<Rc<SavedBackup>> {
+        self.pick(&self.facts.backups.borrow()).filter(|_| self.rng().chance(600))
+    }
+
+    pub(super) async fn take_complete_backup(&self) -> Option<Rc<SavedBackup>> {
         for _ in 0..BACKUP_ATTEMPTS_MAX {
             self.pause(RETRY_NANOS / 2).await;
             let (groups, mut hosts) = (self.oracle.live_groups(), self.hosts());
@@ -61,9 +110,14 @@ impl Context {
                 continue;
             };
             match self.restore_anew(&self.swarm, &backup, &mut oracle) {
-                Ok(true) => return Some((backup, oracle.lengths)),
+                Ok(true) => {
+                    let history = self.oracle.checkpoint(&backup.manifest, oracle.lengths);
+                    let saved = Rc::new(SavedBackup { backup, history });
+                    self.facts.backups.borrow_mut().push(Rc::clone(&saved));
+                    return Some(saved);
+                }
                 Ok(false) => {}
-                Err(error) => self.oracle.violate(format!("the backup for the cluster's restore: {error}")),
+                Err(error) => self.oracle.violate(format!("the backup for a later restore: {error}")),
             }
         }
         None
@@ -76,6 +130,7 @@ impl Context {
         backup: &Backup,
         options: &RestoreOptions,
     ) -> Vec<GroupState> {
+        let is_listed = backup.manifest.cluster.as_ref().is_some_and(|cluster| cluster.hosts.contains(&host));
         loop {
             let ((disk, seed), delays) = (self.disk(host), self.swarm.disk());
             // A restore blocks on the disk while nothing else runs, so its operations must complete at once.
@@ -86,14 +141,12 @@ impl Context {
             let restore = || -> Result<_, Box<dyn std::error::Error>> {
                 check_prompt(&disk)?;
                 backup.write_to(&disk)?;
-                if !self.has(Feature::Catalog) {
-                    // A real new store is marked with its feature level, and so keeps lineage. A seeded one is not.
-                    let store = SharedLog::open(disk.process(), log.clone())?.store;
-                    longboat_logdb::finalize(&disk.process(), &log.data_dir, host, store, LINEAGE_LEVEL)?;
-                }
+                // A real store is marked with its feature level, and so keeps lineage and timelines. A seeded one is not.
+                let store = SharedLog::open(disk.process(), log.clone())?.store;
+                longboat_logdb::finalize(&disk.process(), &log.data_dir, host, store, FEATURE_LEVEL)?;
                 match backup.restore(&disk, &log, options) {
                     Ok(()) => Ok(SharedLog::open(disk.process(), log.clone())?.groups),
-                    Err(BackupError::NothingToRestore(_)) if !self.has(Feature::Catalog) => Ok(Vec::new()),
+                    Err(BackupError::NothingToRestore(_)) if !is_listed => Ok(Vec::new()),
                     Err(error) => Err(error.into()),
                 }
             };

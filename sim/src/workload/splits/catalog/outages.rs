@@ -130,7 +130,7 @@ impl Context {
         self.facts.subject_voters.set(Some(hosts.len()));
     }
 
-    async fn write_subject(&self) -> Option<u64> {
+    pub(crate) async fn write_subject(&self) -> Option<u64> {
         let (replica, command) = (self.any_replica(SUBJECT)?, Add { serial: self.fresh_number(), padding: 0 });
         let deadline = replica.deadline_after(self.timeout());
         let (completion, slots) =
@@ -139,7 +139,7 @@ impl Context {
     }
 
     /// Returns the number of its writes.
-    pub(super) async fn read_subject(&self) -> Option<u64> {
+    pub(crate) async fn read_subject(&self) -> Option<u64> {
         let replica = self.any_replica(SUBJECT)?;
         let part = replica.enqueue_reads::<Ledger>(std::iter::once(()), replica.deadline_after(self.timeout())).ok()?;
         Some(self.on(&replica.host, PendingBatch::new(vec![part])).await?.pop()?.ok()?.count)

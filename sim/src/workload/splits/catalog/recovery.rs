@@ -7,7 +7,8 @@ use crate::machines::shard::KEYS;
 use crate::workload::mixed::Feature;
 use crate::workload::splits::Client;
 use crate::workload::splits::context::both;
-use longboat::{PlacementError, RecoverOptions, RecoveryOutcome, RecoveryReport};
+use crate::workload::splits::restore::SavedBackup;
+use longboat::{RecoverOptions, RecoveryOutcome, RecoveryReport};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, HostId};
 use std::cell::RefCell;
@@ -22,13 +23,14 @@ impl Context {
         self.awaits("the catalog does not get its voters".to_owned());
         self.wait_until(|| self.can_lose_victim()).await;
         self.await_initializations().await;
-        let spared = self.rng().below(2 * MAJORITY.len() as u64) as usize;
-        let lost: BTreeSet<_> = MAJORITY.into_iter().filter(|host| MAJORITY.get(spared) != Some(host)).collect();
+        let backup = if self.features.restores_online() { self.back_up_before_a_split().await } else { None };
+        let lost = self.draw_lost_hosts();
         self.hold(lost.clone()).await;
         self.pause_requests().await;
         self.oracle.begin_recovery(lost.clone());
         let (catalog, impaired) = (self.facts.record.get().map(|record| record.group), Impaired::default());
-        both(self.recover(&lost, &impaired), self.recover(&lost, &impaired)).await;
+        let recover = || self.recover(&lost, backup.as_deref(), &impaired);
+        both(recover(), recover()).await;
         if let Some(host) = self.pick(&Vec::from_iter(lost.clone())) {
             self.awaits(format!("host {host} returns, and is to learn that it is lost"));
             self.facts.held.borrow_mut().remove(&host);
@@ -46,23 +48,39 @@ impl Context {
             self.set_policy().await;
         }
         self.resume_requests();
+        if self.has(Feature::Catalog) && self.has(Feature::Restore) {
+            // Its groups have yet to regain their voters.
+            self.take_complete_backup().await;
+        }
         self.facts.to_wipe.replace(lost.clone());
         self.facts.held.take();
         lost
     }
 
+    /// A cluster with ordinary groups loses none of their hosts. One that can restore a group often loses all of its.
+    fn draw_lost_hosts(&self) -> BTreeSet<HostId> {
+        if self.features.restores_online() && self.rng().chance(500) {
+            let voters = self.voter_hosts(self.oracle.owner(self.any_key()));
+            if (2..=MAJORITY.len()).contains(&voters.len()) {
+                return voters.into_iter().collect();
+            }
+        }
+        let spared = self.rng().below(2 * MAJORITY.len() as u64) as usize;
+        let lost: BTreeSet<_> = MAJORITY.into_iter().filter(|host| MAJORITY.get(spared) != Some(host)).collect();
+        if self.has(Feature::Repeats) { self.draw_hosts(lost.len() as u64) } else { lost }
+    }
+
     /// Whether a lost host runs without replicas on a store that no survivor had seen. Nothing tells that from a new one.
     fn is_like_new(&self, host: HostId, lost: &BTreeSet<HostId>) -> bool {
-        let had_not_seen = |survivor: RunningHost| {
-            survivor.shared.stores.recoveries.bans().iter().all(|(banned, store)| *banned != host || store.is_zero())
-        };
-        let mut survivors = (1..=self.host_count).map(HostId).filter(|id| !lost.contains(id));
-        self.host(host).is_some_and(|returned| returned.shared.registry.groups().is_empty())
-            && survivors.all(|id| self.host(id).is_some_and(had_not_seen))
+        let Some(RunningHost { shared, .. }) = self.host(host) else { return false };
+        let ban = (host, shared.incarnations.store());
+        let had_not_seen = |survivor: RunningHost| !survivor.shared.stores.recoveries.bans().contains(&ban);
+        let mut survivors = self.all_hosts().filter(|id| !lost.contains(id));
+        shared.registry.groups().is_empty() && survivors.all(|id| self.host(id).is_some_and(had_not_seen))
     }
 
     /// Repeats the recovery, and follows its remedies, until every group serves.
-    async fn recover(&self, lost: &BTreeSet<HostId>, impaired: &Impaired) {
+    async fn recover(&self, lost: &BTreeSet<HostId>, backup: Option<&SavedBackup>, impaired: &Impaired) {
         let options = RecoverOptions::new(lost.clone()).timeout(LONG_TIMEOUT);
         loop {
             let report = self.insist("the recovery", |host| host.cluster().recover(options.clone())).await;
@@ -70,14 +88,15 @@ impl Context {
             let is_impaired = |outcome| matches!(outcome, RecoveryOutcome::MayHaveLostWrites | RecoveryOutcome::Gone);
             impaired.borrow_mut().extend(report.groups.iter().filter(|g| is_impaired(g.outcome)).map(|g| g.group));
             if report.is_complete() && report.used_catalog == self.has(Feature::Catalog) {
-                self.outcomes.borrow_mut().recoveries = report.groups.len() as u64;
+                let recoveries = &mut self.outcomes.borrow_mut().recoveries;
+                *recoveries = (*recoveries).max(report.groups.len() as u64);
                 return;
             }
-            self.follow_remedies(&report, impaired).await;
+            self.follow_remedies(&report, backup, impaired).await;
         }
     }
 
-    async fn follow_remedies(&self, report: &RecoveryReport, impaired: &Impaired) {
+    async fn follow_remedies(&self, report: &RecoveryReport, backup: Option<&SavedBackup>, impaired: &Impaired) {
         let reasons = || report.groups.iter().filter_map(|group| group.reason.as_deref());
         if reasons().any(|reason| reason.contains("init --rebuild")) {
             return self.rebuild(report.lost.iter().copied().collect()).await;
@@ -87,18 +106,20 @@ impl Context {
             return;
         }
         let named = |reason: &str| reason.split_once("delete-group ")?.1.split_once('`')?.0.parse().ok().map(GroupId);
-        for group in reasons().filter_map(named) {
+        let backup_of = |group| {
+            let is_gone = report.groups.iter().any(|it| it.group == group && it.outcome == RecoveryOutcome::Gone);
+            backup.filter(|backup| is_gone && backup.history.has(group))
+        };
+        // The groups that the backup lacks go first: their parents will own their keys again.
+        let mut groups = Vec::from_iter(reasons().filter_map(named));
+        groups.sort_by_key(|group| backup_of(*group).is_some());
+        for group in groups {
             impaired.borrow_mut().insert(group);
             self.oracle.forfeit(group);
-            let delete = |host: &RunningHost| {
-                let deletion = host.node.placement().delete_group(group, LONG_TIMEOUT);
-                async {
-                    deletion
-                        .await
-                        .or_else(|e| if matches!(e, PlacementError::UnknownGroup(_)) { Ok(()) } else { Err(e) })
-                }
-            };
-            self.insist("a deletion after the recovery", delete).await;
+            match backup_of(group) {
+                Some(backup) => self.restore_or_delete(backup, group).await,
+                None => self.delete_for_good(group).await,
+            }
         }
     }
 
