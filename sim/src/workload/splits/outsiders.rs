@@ -82,7 +82,8 @@ impl Context {
     }
 
     /// Starts the absent hosts, and waits until every outsider knows. Then each gets an empty directory, and the restore
-    /// that it has missed unless the others can do without it. Returns the hosts that stay empty.
+    /// that it has missed unless the others can do without it. Returns them: even a restored one lacks its members of the children that
+    /// have been split off meanwhile.
     pub(super) async fn keep_out_and_replace(
         &self,
         outsiders: &BTreeMap<HostId, Outsider>,
@@ -122,7 +123,7 @@ impl Context {
         if reuses_id {
             self.delete_for_good(SUBJECT).await;
         }
-        if stays_empty { hosts } else { BTreeSet::new() }
+        hosts
     }
 
     fn is_told(&self, host: HostId, kind: Outsider, is_in_place: bool) -> bool {

@@ -33,7 +33,7 @@ pub(crate) struct SavedBackup {
 }
 
 impl Context {
-    /// Returns the hosts that have started empty, although they have members.
+    /// Returns the hosts that may lack members, because their directories were emptied after the others had started.
     pub(super) async fn restore_cluster(&self) -> BTreeSet<HostId> {
         self.await_initializations().await;
         let earlier = self.earlier_backup();
