@@ -14,7 +14,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The steps in a row that may fail for another reason than a concurrent change or a new voter's progress.
 const FAILURES_MAX: usize = 3;
 
-/// Returns the hosts of the voters, once there are as many as the plan has hosts, and the group serves.
+/// Returns the hosts of the voters, once there are as many as the plan wants and has hosts for, and the group serves.
 pub(super) async fn grow(node: &Node, plan: &Planned, deadline: Time) -> Result<Vec<HostId>, ClusterError> {
     let mut failures = 0;
     while node.rpc().now() < deadline {
@@ -53,7 +53,8 @@ async fn step(node: &Node, plan: &Planned) -> Result<Option<Vec<HostId>>, Placem
     let voters = Vec::from_iter(membership.voters.iter().filter_map(|voter| membership.host_of(*voter)));
     let joining = membership.promotions.keys().find_map(|new| membership.host_of(*new));
     let next = joining.or_else(|| plan.hosts.iter().copied().find(|host| !voters.contains(host)));
-    let Some(to) = next.filter(|_| voters.len() < plan.hosts.len()) else { return Ok(Some(voters)) };
+    let wanted = plan.voters_wanted.min(plan.hosts.len());
+    let Some(to) = next.filter(|_| voters.len() < wanted) else { return Ok(Some(voters)) };
     let after = Basis { epoch: Some(epoch), change_id: Some(membership.change_id) };
     match placement.add_replica(group, to, ReplicaKind::Voter, after, STEP_TIMEOUT).await {
         Err(PlacementError::Timeout(_)) if node.rpc().is_unreachable(to) => Err(PlacementError::Unreachable(to)),

@@ -177,7 +177,9 @@ impl Planner<'_> {
         let has_factory = |host: &HostId| self.census.offers[host].setup.machines.iter().any(|name| name == factory);
         let mut chosen = match (imported, self.refusal(self.own, group)) {
             (Some(HostedReplica { membership, .. }), _) => {
-                let voters = membership.voters.iter().chain(membership.promotions.keys());
+                // The target of a move adds no voter.
+                let added = membership.promotions.iter().filter(|(_, replaced)| replaced.is_none());
+                let voters = membership.voters.iter().chain(added.map(|(new, _)| new));
                 voters.filter_map(|voter| membership.host_of(*voter)).collect()
             }
             (None, Some(reason)) => return Err(OnlineRestoreError::HostRefuses { group, reason: reason.to_owned() }),

@@ -281,6 +281,24 @@ fn a_second_restore_is_refused_and_then_resumes_the_first_whose_host_has_crashed
 }
 
 #[test]
+fn a_repeat_during_a_move_adds_no_voter() {
+    let hosts = start(4, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    delete(&hosts, 1, G);
+    let voters = restore(&hosts, 1, &dir, only(&[G])).unwrap().groups[0].voters.clone();
+    let free = (1..=4).find(|id| !voters.contains(&HostId(*id))).unwrap();
+    hosts.probe(free).hold(Call::Recover);
+    let moving = hosts[1].move_replica(G, hosts[1].replica(G).unwrap().info().replica, HostId(free), None, TIMEOUT);
+    hosts.probe(free).wait_until_held();
+    for dry_run in [true, false] {
+        let group = &restore(&hosts, 1, &dir, only(&[G]).dry_run(dry_run)).unwrap().groups[0];
+        assert_eq!((group.outcome, &group.voters), (Resumed, &voters));
+    }
+    hosts.probe(free).release();
+    assert_eq!(moving.wait().unwrap().membership.voters.len(), 3);
+}
+
+#[test]
 fn an_import_whose_state_machine_fails_is_not_reported_as_restored() {
     let mut hosts = start_with::<Filed<Counters>>(2, true, &[1]);
     let dir = back_up(&hosts);
