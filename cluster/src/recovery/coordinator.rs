@@ -303,8 +303,8 @@ impl Coordinator {
     fn recorded_groups(&self, listing: &Listing) -> Option<Vec<GroupId>> {
         let records = listing.records()?;
         let exists = |record: &GroupRecord| match record.state {
-            // A creation succeeds even if its outcome is not recorded.
-            GroupState::Creating => record.hosts.iter().all(|host| self.lost.contains(host)),
+            // The first members serve before the others have started, and before the outcome is recorded.
+            GroupState::Creating => record.hosts.iter().any(|host| self.lost.contains(host)),
             state => state == GroupState::Live,
         };
         Some(records.iter().filter(|(_, record)| exists(record)).map(|(group, _)| *group).collect())

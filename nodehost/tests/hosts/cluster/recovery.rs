@@ -512,16 +512,19 @@ fn child_of_a_recovered_group_regains_its_voters_after_the_parent_is_deleted() {
 
 #[test]
 fn group_that_was_being_created_on_lost_hosts_is_gone() {
-    let mut hosts = start::<List>(3);
-    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
-    // The creation cannot finish, since the member on host 3 does not start.
-    hosts.abort(3);
-    hosts.open_with(3, |s| s.factories = vec![Factory::new("m", |_, _| Err::<List, _>(MachineError::user("no")))]);
-    hosts.connected();
-    assert!(hosts.create(G, "m", &[3]).is_err());
-    assert_eq!(hosts[1].cluster().group_record(G, TIMEOUT).wait().unwrap().unwrap().state, GroupState::Creating);
-    hosts.abort(3);
-    assert_eq!(outcomes(&recover(&hosts, 1, &[3])), [(G, Gone)]);
+    for (members, broken) in [(&[3][..], 3), (&[3, 4], 4)] {
+        let mut hosts = start::<List>(broken);
+        hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+        // The creation cannot finish, since its last member does not start.
+        hosts.abort(broken);
+        let failing = Factory::new("m", |_, _| Err::<List, _>(MachineError::user("no")));
+        hosts.open_with(broken, |s| s.factories = vec![failing]);
+        hosts.connected();
+        assert!(hosts.create(G, "m", members).is_err());
+        assert_eq!(hosts[1].cluster().group_record(G, TIMEOUT).wait().unwrap().unwrap().state, GroupState::Creating);
+        hosts.abort(3);
+        assert_eq!(outcomes(&recover(&hosts, 1, &[3])), [(G, Gone)]);
+    }
 }
 
 fn copy(from: &Path, to: &Path) {
