@@ -56,6 +56,7 @@ pub use host::worker_thread::is_worker_thread;
 pub use host::{Host, HostParts, Notifiers};
 pub use net::timeline::TIMELINE_LEVEL;
 pub use plants::PLANTS;
+pub use snapshot::gc::mark_replaced;
 pub use state::HostShared;
 pub use state::metrics::{Counted, Operation};
 pub use state::peers::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN};

@@ -17,6 +17,7 @@ use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::Managed;
 use longboat_engine::{GroupShared, STORE_NOT_KNOWN};
 use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, Time};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -234,7 +235,8 @@ impl Placement {
     pub fn resume(self: &Arc<Self>) -> Vec<(GroupId, StartError)> {
         let mut failures = Vec::new();
         if let Some((starter, catalog)) = self.starter.upgrade().zip(self.host.factories.catalog()) {
-            for group in catalog.groups() {
+            let replaced = BTreeMap::from_iter(starter.delete_replaced());
+            for group in catalog.groups().into_iter().filter(|group| !replaced.contains_key(group)) {
                 let Some(_claim) = self.try_claim(group) else { continue };
                 let deleted = self.host.delete_leftover_storage(group);
                 failures.extend(deleted.err().map(|reason| (group, StartError::Machine { group, reason })));
@@ -242,7 +244,7 @@ impl Placement {
             if !catalog.unfinished_deletions().is_empty() {
                 self.spread_deletions();
             }
-            for stored in starter.stored() {
+            for stored in starter.stored().into_iter().filter(|stored| !replaced.contains_key(&stored.group)) {
                 let Some(_claim) = self.try_claim(stored.group) else { continue };
                 let (group, replica, factories) = (stored.group, stored.replica, &self.host.factories);
                 // A replica that was started by hand and is still blank may or may not be a witness.
@@ -255,6 +257,7 @@ impl Placement {
                     failures.extend(self.restart(&starter, group, &managed).err().map(|error| (group, error)));
                 }
             }
+            failures.extend(replaced.into_iter().map(|(group, reason)| (group, StartError::Machine { group, reason })));
         }
         if let Some(node) = self.node() {
             let stored = failures.iter().filter_map(|(group, _)| self.host.hosted_replica(*group));

@@ -5,6 +5,7 @@ pub(crate) mod load_log;
 pub(crate) mod open_machine;
 pub mod poller;
 pub mod recovery;
+mod replaced;
 mod restart_check;
 mod split;
 pub mod start;

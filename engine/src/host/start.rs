@@ -106,6 +106,8 @@ pub struct Starter {
     opening: Mutex<AHashSet<GroupId>>,
     /// The groups that exist, but that a restore has left out of this data directory.
     unrestored: OnceLock<BTreeSet<GroupId>>,
+    /// The replicas that an import has replaced, and whose storage has yet to be deleted.
+    pub(super) replaced: Mutex<Vec<(GroupId, ReplicaId)>>,
     /// The number of replica starts since the host started.
     incarnations: AtomicU64,
     /// The arrival channel of each step worker.
@@ -140,7 +142,7 @@ impl Starter {
         groups: Vec<GroupState>,
     ) -> Arc<Self> {
         let states: AHashMap<_, _> = groups.into_iter().map(|s| (s.group, s)).collect();
-        remove_orphans(&snapshots, &states);
+        let replaced = remove_orphans(&snapshots, &states);
         let (host, reader) = (Arc::clone(&snapshots.host), Arc::clone(&snapshots.reader));
         host.registry.restore(states.into_values());
         Arc::new(Self {
@@ -150,6 +152,7 @@ impl Starter {
             starting: Mutex::default(),
             opening: Mutex::default(),
             unrestored: OnceLock::new(),
+            replaced: Mutex::new(replaced),
             incarnations: AtomicU64::default(),
             loaders,
             snapshots,

@@ -13,24 +13,31 @@ use crate::util::Backoff;
 use ahash::{AHashMap, AHashSet};
 use longboat_io::{Job, JobState};
 use longboat_logdb::GroupState;
-use longboat_raft::{GroupId, Index, ReplicaId, plant};
+use longboat_raft::{GroupEpoch, GroupId, Index, ReplicaId, plant};
 use longboat_rsm::snapshot::{SnapshotError, SnapshotStore};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Deletes snapshot files that no record refers to, left by a crash or superseded.
-pub(crate) fn remove_orphans(snapshots: &SnapshotIo, states: &AHashMap<GroupId, GroupState>) {
-    let store = snapshots.store();
+/// The epoch of a replaced replica's marker. No group reaches it, so a replica that outlives a failed import ignores it.
+const REPLACED: GroupEpoch = GroupEpoch(u64::MAX);
+
+/// Deletes snapshot files that no record refers to, left by a crash or superseded. Returns the replicas whose
+/// directories stay until their state machines' storage is deleted.
+pub(crate) fn remove_orphans(
+    snapshots: &SnapshotIo,
+    states: &AHashMap<GroupId, GroupState>,
+) -> Vec<(GroupId, ReplicaId)> {
+    let (store, mut replaced) = (snapshots.store(), Vec::new());
     let found = match store.replicas() {
         Ok(found) => found,
         Err(error) => {
             tracing::warn!(%error, "cannot list the snapshot directories");
-            return;
+            return replaced;
         }
     };
     if plant::is("orphans-kept") {
-        return;
+        return replaced;
     }
     for (group, replica) in found {
         if states.get(&group).is_some_and(|s| s.quarantined.is_some()) {
@@ -44,6 +51,10 @@ pub(crate) fn remove_orphans(snapshots: &SnapshotIo, states: &AHashMap<GroupId, 
         let state = states.get(&group).filter(|s| s.bootstrap.replica == replica && !s.removed);
         // A removed replica's directory is deleted too: a power loss may have restored it.
         let removed = match state {
+            None if may_be_replaced(store, group, replica) => {
+                replaced.push((group, replica));
+                continue;
+            }
             None => store.remove_replica(group, replica),
             Some(state) => {
                 let keep = usable(store, group, replica, state);
@@ -54,6 +65,20 @@ pub(crate) fn remove_orphans(snapshots: &SnapshotIo, states: &AHashMap<GroupId, 
             tracing::warn!(%group, %replica, %error, "cannot delete orphaned snapshots");
         }
     }
+    replaced
+}
+
+/// Has the host delete the replica's storage once it opens with another replica of the group.
+///
+/// # Errors
+/// If the marker cannot be made durable.
+pub fn mark_replaced(store: &SnapshotStore, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
+    store.distrust_storage(group, replica, REPLACED)
+}
+
+/// Whether a replica that is not stored may have left storage behind.
+fn may_be_replaced(store: &SnapshotStore, group: GroupId, replica: ReplicaId) -> bool {
+    store.distrusts_storage(group, replica, REPLACED).unwrap_or(true)
 }
 
 /// The recorded snapshot, and the older ones that the log continues from.

@@ -281,6 +281,10 @@ impl SimHost {
             transport: Arc::clone(&transport),
         };
         let host = Host::new(parts, &notifiers);
+        if placement_file.is_none() {
+            // A real host always resumes its managed replicas, which includes this.
+            host.starter.delete_replaced();
+        }
         let hosts = self.around.swarm.hosts;
         let zone_of = self.zone_of;
         let entry = move |host| HostEntry { zone: zone_of.map(|zone_of| zone_of(host)), ..host.into() };

@@ -5,7 +5,7 @@
 use crate::check::splits::SplitOracle;
 use crate::hash::Hash64;
 use crate::swarm::Swarm;
-use crate::workload::mixed::{Feature, Features};
+use crate::workload::mixed::Feature;
 use bytes::{BufMut, BytesMut};
 use longboat_engine::{BuiltReplica, MachineFactory, ReplicaConfig};
 use longboat_raft::sometimes;
@@ -421,10 +421,6 @@ impl ShardFactory {
         Self { host, swarm, oracle, settings, storage: Store::default() }
     }
 
-    fn features(&self) -> Features {
-        self.swarm.splits.as_ref().map(|plan| plan.features).unwrap_or_default()
-    }
-
     pub(crate) fn wipe(&self) {
         self.storage.lock().clear();
     }
@@ -449,7 +445,7 @@ impl MachineFactory for ShardFactory {
 
     /// A host's backup records no factories.
     fn adopts(&self, group: GroupId) -> bool {
-        let features = self.features();
+        let features = self.swarm.splits.as_ref().map(|plan| plan.features).unwrap_or_default();
         is_shard(group) && features.has(Feature::Restore) && !features.has(Feature::Catalog)
     }
 
@@ -462,12 +458,6 @@ impl MachineFactory for ShardFactory {
         oracle.built(self.host, group);
         let (host, settings) = (self.host, self.settings);
         let mut storage = Storage::new(group == ROOT && !settings.shares_store);
-        if settings.shares_store && self.features().has(Feature::Restore) {
-            // A shared store has one row per group, and a restore in place may give its replica another ID.
-            let mut store = self.storage.lock();
-            let former = store.keys().copied().find(|(of, _)| *of == group);
-            storage = former.and_then(|former| store.remove(&former)).unwrap_or(storage);
-        }
         if settings.kind == MachineKind::OnDisk {
             storage = Arc::clone(self.storage.lock().entry((group, replica)).or_insert(storage));
         }

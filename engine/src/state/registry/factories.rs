@@ -253,7 +253,7 @@ impl Factories {
             .map_err(|reason| StartError::Machine { group, reason })
     }
 
-    /// Deletes the storage that a split in place has created for a replica that does not start.
+    /// Deletes the storage of a replica that is not stored: an import has replaced it, or it is a child that does not start.
     pub(crate) fn delete_unused(&self, machine: &str, group: GroupId, replica: ReplicaId) -> Result<(), String> {
         self.find(machine).map_or(Ok(()), |factory| guarded(|| factory.delete(group, replica)))
     }

@@ -8,7 +8,7 @@ use crate::ops::import::Planned;
 use crate::{Import, ImportError, Imported, InitialMembers, NodeHostConfig};
 use longboat_cluster::backup::{SPOOL_DIR, restored_catalog};
 use longboat_cluster::catalog::{self, ClusterRecord};
-use longboat_engine::{PeerFile, PlacementFile, RestorePlan};
+use longboat_engine::{PeerFile, PlacementFile, RestorePlan, mark_replaced};
 use longboat_io::JobState;
 use longboat_logdb::GroupState;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, LogPos, ReplicaId, SnapshotMeta, Term, stable_hash};
@@ -182,7 +182,7 @@ pub(super) fn read_intact_record(file: &PeerFile) -> io::Result<Option<ClusterRe
 
 /// Records the factories of the restored replicas, and has those of the `leftovers` delete their storage.
 pub(super) fn record_factories<'a>(
-    placement: &PlacementFile,
+    (placement, snapshots): (&PlacementFile, &SnapshotStore),
     cluster: &ClusterManifest,
     is_whole: bool,
     planned: impl IntoIterator<Item = &'a Planned>,
@@ -204,6 +204,9 @@ pub(super) fn record_factories<'a>(
     }
     for plan in planned {
         let done = plan.done();
+        if let Some(former) = placement.replica(done.group).filter(|former| former.replica != done.replica) {
+            mark_replaced(snapshots, done.group, former.replica).map_err(io::Error::other)?;
+        }
         placement.restore(done.group, done.replica, factory(done.group), plan.is_witness());
     }
     placement.flush()

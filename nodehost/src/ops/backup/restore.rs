@@ -456,7 +456,8 @@ impl Restore<'_> {
         unrestored::write(&file, &unrestored)?;
         record_unchecked(&file, whole.is_some(), self.options, &groups)?;
         if let Some(cluster) = &manifest.cluster {
-            record_factories(&placement, cluster, whole.is_some(), groups.iter().chain(&catalog), &leftovers)?;
+            let files = (&placement, &self.snapshots());
+            record_factories(files, cluster, whole.is_some(), groups.iter().chain(&catalog), &leftovers)?;
         }
         let remaining = Vec::from_iter(exports.iter().zip(groups).filter(|(_, plan)| !plan.done().was_done));
         if let Some(whole) = whole {

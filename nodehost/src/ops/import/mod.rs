@@ -16,7 +16,7 @@ use crate::group::members::{self, InitialMembers, MemberInfo};
 pub(crate) use epochs::{UsedEpochs, end_deletions, outlives_deletion};
 pub use longboat_cluster::backup::ImportError;
 use longboat_engine::host::FORGOTTEN;
-use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, stored_lineage};
+use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, mark_replaced, stored_lineage};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{
     Bootstrap, GroupState, LogDb, LogError, Opened, Record, SharedLog, SharedLogConfig, SnapshotRecord, Update,
@@ -135,6 +135,8 @@ pub(crate) struct Planned {
     prevents_rollback: bool,
     /// The local replica being replaced, if its ID differs.
     former: Option<ReplicaId>,
+    /// That replica or a removed one, whose state machine may still have storage.
+    replaced: Option<ReplicaId>,
 }
 
 /// Restores groups that have lost their quorum by importing snapshots into a stopped host's data directory.
@@ -373,6 +375,7 @@ fn plan(
         lineage_dropped: false,
         prevents_rollback: false,
         former,
+        replaced: found.map(|state| state.bootstrap.replica).filter(|other| *other != replica),
     })
 }
 
@@ -421,6 +424,7 @@ pub(crate) fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned
         let digest = export_digest(disk, &plan.dir).map_err(failed)?;
         plan.bootstrap.fingerprint = Fingerprint::of(&plan.record.meta.membership, Some(digest));
     }
+    plan.replaced.into_iter().try_for_each(|former| mark_replaced(store, plan.group, former)).map_err(failed)?;
     if plan.witness {
         return Ok(());
     }

@@ -128,6 +128,49 @@ fn a_restore_in_place_undoes_moves_splits_and_deletions() {
     assert_eq!(hosts.put::<Filed<Counters>>(1, GroupId(11), 70), 3);
 }
 
+/// A factory whose storage is a file named after the replica. It cannot delete one while the file `broken` exists.
+fn by_replica(s: &mut Setup) {
+    let (probe, built, deleted) = (s.probe.clone(), s.storage.clone(), s.storage.clone());
+    let build = move |_, replica: ReplicaId| Ok(Filed::<List>::new(&probe, Some(built.join(replica.to_string()))));
+    let delete = move |_, replica: ReplicaId| match deleted.join("broken").exists() {
+        true => Err(MachineError::user("the storage is broken")),
+        false => std::fs::remove_file(deleted.join(replica.to_string())).or(Ok(())),
+    };
+    s.factories.push(Factory::new("list", build).on_delete(delete).config(|group| group_config(group.0, 0)));
+}
+
+#[test]
+fn a_restore_in_place_that_changes_a_replica_id_deletes_the_former_storage_first() {
+    let (mut hosts, dir, group) = (Hosts::start(2, by_replica), temp_dir(), GroupId(1));
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(group, "list", &[1]).unwrap();
+    hosts.put::<Filed<List>>(1, group, 7);
+    _ = back_up(&hosts, 1, dir.path());
+    for (old, to) in [(1, 2), (2, 1)] {
+        hosts[1].move_replica(group, ReplicaId(old), HostId(to), None, TIMEOUT).wait().unwrap();
+    }
+    hosts.put::<Filed<List>>(1, group, 8);
+    hosts.close_all();
+    let (former, broken) = (hosts.storage(1).join("3"), hosts.storage(1).join("broken"));
+    assert!(former.exists());
+
+    for id in [1, 2, 1] {
+        restore_backup(&hosts.config(id), &dir, RestoreOptions::default(), proceed).unwrap();
+    }
+    std::fs::write(&broken, "").unwrap();
+    (1..=2).for_each(|id| hosts.open(id));
+    hosts.restart(1);
+    let failures = hosts[1].resume_managed();
+    assert!(matches!(&failures[..], [(_, StartError::Machine { reason, .. })] if reason.contains("replica 3")));
+    assert!(hosts[1].group::<Filed<List>>(group).is_err());
+
+    std::fs::remove_file(broken).unwrap();
+    assert!(hosts[1].resume_managed().is_empty());
+    assert!(!former.exists());
+    assert_eq!(hosts.read::<Filed<List>>(1, group), [7]);
+}
+
 #[test]
 fn every_key_is_in_one_export_although_groups_split_and_move_under_load() {
     let (hosts, dir) = (cluster(4, 1), temp_dir());
