@@ -52,6 +52,8 @@ impl State {
     /// Begins an era in which exactly the groups in `lengths` exist, with those lists. `is_undone` says whether a parent
     /// no longer knows of its split of a child.
     pub(super) fn continue_from(&mut self, lengths: &Lengths, is_undone: impl Fn(GroupId, GroupId, Index) -> bool) {
+        // The writes of a key that no group has any more are no longer promised.
+        self.keys.iter_mut().for_each(|key| key.floor = 0);
         for (owner, (key, len)) in lengths.iter().flat_map(|(group, keys)| keys.iter().map(move |key| (*group, key))) {
             let key = &mut self.keys[usize::from(*key)];
             key.list.truncate(*len as usize);
