@@ -29,12 +29,21 @@ impl Context {
         self.pause(RETRY_NANOS).await;
         let before = Some(self.flaws()).filter(|flaws| !flaws.is_empty())?;
         let health = self.health(&self.pick(&self.hosts())?).await?;
-        let is_reported = |group| errors(&health).any(|finding| finding.groups.contains(group));
+        let is_reported =
+            |group| errors(&health).any(|finding| finding.groups.contains(group)) || self.is_hidden(&health, *group);
         let lasting = &before & &self.flaws();
         let missed =
             lasting.iter().find(|(group, ..)| !is_reported(group) && health.groups[&Condition::Changing] == 0)?;
         self.oracle.violate(format!("health does not report {missed:?}: {:?}", health.findings));
         Some(())
+    }
+
+    /// Whether health says that it lacks the catalog, and that none of the group's hosts is up.
+    fn is_hidden(&self, health: &Health, group: GroupId) -> bool {
+        let kinds = [FindingKind::NoCatalog, FindingKind::CatalogUnavailable];
+        let is_up = |id| health.hosts.iter().any(|host| host.host == id && host.condition == HostCondition::Up);
+        health.findings.iter().any(|finding| kinds.contains(&finding.kind))
+            && !self.replicas(group).iter().any(|replica| is_up(replica.host.config.host))
     }
 
     /// Checks a cluster whose groups all have their voters and their state.
