@@ -207,7 +207,6 @@ impl StepWorker {
             }
             Body::CheckAnswer { index, answer } => {
                 replica.check_answered(message.from, index, answer);
-                replica.admin_check_answered(message.from, index, answer);
                 replica.take_applied();
                 replica.core.target_answered(now, message.from, index, answer, self.host.willingness_of(from));
                 return self.table.activate(slot);

@@ -117,7 +117,7 @@ impl Core {
             && !(self.machine_is_unavailable() || self.durability.in_flight())
             && self.reads.is_idle()
             && !self.has_pending_admin_work()
-            && !self.has_removals_to_confirm()
+            && !(self.has_removals_to_confirm() || self.helps_out)
     }
 
     /// Stops or restarts a leader's timers. Follows every input that can change [`Core::may_rest`].

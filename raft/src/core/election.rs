@@ -210,6 +210,8 @@ impl Core {
             self.maybe_transfer_automatically();
             self.promote_caught_up_learner();
             self.confirm_removals();
+            // The end of the round decides whether it is still needed.
+            self.dirty |= self.helps_out;
             if !self.quiesces_instead() {
                 self.review_witness_hold();
                 self.broadcast_heartbeats();
@@ -391,6 +393,7 @@ impl Core {
         self.delay_preferred_transfer();
         let last = self.log.last().index;
         self.rebuild_peers(last.next(), false);
+        self.admit_removed_candidate();
         // A new leader may not know which of its entries are membership changes, so it treats the whole tail as pending
         // and proposes no change until all of it is in effect.
         self.pending_change = last;
@@ -539,6 +542,7 @@ impl Core {
             Body::RequestVote { pre: false, .. } if self.leader.is_none() && !self.membership.is_voter(from) => {
                 self.send_held(from, Body::VoteResponse { pre: false, granted: false });
             }
+            Body::SnapshotNeeded { .. } => self.on_asked_for_state(),
             _ => self.dropped += 1,
         }
     }
@@ -578,6 +582,10 @@ impl Core {
         if granted && pre {
             // The answer names the term that was asked about.
             self.outbox.held.last_mut().expect("just pushed").term = term;
+            // A non-voting member would not campaign otherwise, although it may have the only state.
+            if self.guard != Guard::None && !self.is_witness && !self.term.is_zero() {
+                self.ask_for_snapshot(from);
+            }
         }
         if last < self.log.last() && self.role == Role::Follower {
             self.help_out(from, last);
@@ -600,8 +608,17 @@ impl Core {
     /// the remaining voters know what is committed. Only their votes count. A replica without state does likewise.
     fn help_out(&mut self, candidate: ReplicaId, last: LogPos) {
         let is_former_voter = !self.is_voter && !self.cannot_lead() && self.membership.is_voter(candidate);
-        if (is_former_voter || self.can_supply(candidate, last)) && !self.hears_leader() && !self.asked_to_help {
-            sometimes!(is_former_voter, "non-voter-helps-out");
+        if self.can_supply(last) {
+            self.removal.candidate = Some(candidate);
+        } else if !is_former_voter {
+            return;
+        }
+        sometimes!(is_former_voter && !self.hears_leader(), "non-voter-helps-out");
+        self.agree_to_help();
+    }
+
+    pub(super) fn agree_to_help(&mut self) {
+        if self.role == Role::Follower && !self.hears_leader() && !self.asked_to_help {
             self.asked_to_help = true;
             self.election_base = self.now;
         }

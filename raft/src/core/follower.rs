@@ -187,7 +187,7 @@ impl Core {
     }
 
     /// Requests a snapshot that covers all acknowledged entries, or from which the local log continues.
-    fn ask_for_snapshot(&mut self, leader: ReplicaId) {
+    pub(super) fn ask_for_snapshot(&mut self, leader: ReplicaId) {
         if self.outbox.held.iter().any(|m| m.to == leader && matches!(m.body, Body::SnapshotNeeded { .. })) {
             return;
         }

@@ -51,6 +51,8 @@ pub(super) struct Removal {
     pub(super) proposed: Index,
     /// This replica has received its own removal notice.
     pub(super) notified: bool,
+    /// The last candidate whose log this replica, which has no state, could bring up to date. It may be a removed one.
+    pub(super) candidate: Option<ReplicaId>,
 }
 
 impl Emptied for Removal {
@@ -61,6 +63,7 @@ impl Emptied for Removal {
         heartbeats: 0,
         proposed: Index::ZERO,
         notified: false,
+        candidate: None,
     };
 
     fn is_emptied(&self) -> bool {
@@ -185,7 +188,7 @@ impl Core {
     }
 
     /// Whether the state machine has neither lost its state nor a snapshot to recover from.
-    pub fn has_state(&self) -> bool {
+    fn has_state(&self) -> bool {
         self.guard == Guard::None && !self.recovers_first && self.apply.applied >= self.log.start().index
     }
 

@@ -368,10 +368,7 @@ impl Core {
     /// Handles a member's request for a snapshot, unless one is in progress or none could be recent enough. The member
     /// retries.
     pub(super) fn on_snapshot_needed(&mut self, from: ReplicaId, at_least: Index) {
-        let Some(at) = self.peer(from) else {
-            self.dropped += 1;
-            return;
-        };
+        let Some(at) = self.peer(from) else { return self.on_asked_for_state() };
         self.recheck_state(from);
         let handed = self.apply.handed;
         let peer = &mut self.peers[at];

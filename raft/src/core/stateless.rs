@@ -4,20 +4,22 @@
 //! every other, and no leader could be elected to send it a snapshot. So it *helps out*, as a removed replica does: it
 //! campaigns after it has refused a vote for an older log, takes no proposals, and steps down once the others have its log.
 //!
-//! Invariant: it hands out no entry. Before it campaigns, it scans the committed ones for membership changes.
+//! The only replica with the state may be a non-voting member, or a removed one whose removal is not confirmed. It gets
+//! the log in the same way, and then helps out in turn until a voter has recovered from its snapshot.
+//!
+//! Invariant: a replica without state hands out no entry. Before it campaigns, it scans the committed ones for membership changes.
 
+use super::progress::Progress;
 use super::{Core, Guard};
-use crate::ids::{Index, LogPos, ReplicaId};
+use crate::ids::{Index, LogPos};
 use crate::log::run::EntryKind;
 use crate::membership::changer::ConfigChange;
 
 impl Core {
     /// Whether this replica lacks only its state, and can bring a candidate whose log ends at `last` up to date.
-    pub(super) fn can_supply(&self, candidate: ReplicaId, last: LogPos) -> bool {
+    pub(super) fn can_supply(&self, last: LogPos) -> bool {
         let Guard::NeedsSnapshot { through } = self.guard else { return false };
-        // The candidate may have been added by an entry that is not scanned yet.
-        let is_member = !self.membership.removed.contains(&candidate);
-        is_member && !self.is_witness && last >= self.log.start() && last.index >= through
+        !self.is_witness && last >= self.log.start() && last.index >= through
     }
 
     /// Whether it leads without state, and no member's log has advanced for an election timeout. Those that lag then
@@ -28,12 +30,29 @@ impl Core {
     }
 
     /// Whether a replica that helps out must lead on. With the state, it does until a voter that responds has that too.
-    /// Without, it does until the voters have its log: any of them may be the one with the state.
+    /// Without, it does until the others have its log: any of them may be the one with the state.
     pub(super) fn has_more_to_supply(&self) -> bool {
-        let mut voters = self.peers.iter().filter(|peer| peer.incoming && !peer.witness && peer.id != self.id);
+        let mut others = self.peers.iter().filter(|peer| !peer.witness && peer.id != self.id);
         match self.guard {
-            Guard::None => voters.all(|peer| !peer.active || peer.lacks_state()),
-            _ => voters.any(|peer| peer.matched < self.log.last().index && !self.is_suspected(peer.id)),
+            Guard::None => others.all(|peer| !peer.incoming || !peer.active || peer.lacks_state()),
+            _ => others.any(|peer| peer.matched < self.log.last().index && !self.is_suspected(peer.id)),
+        }
+    }
+
+    /// New leader without state: also sends its log to the removed replica that has asked for a vote.
+    pub(super) fn admit_removed_candidate(&mut self) {
+        let Some(id) = self.removal.get_mut().and_then(|removal| removal.candidate.take()) else { return };
+        if self.guard != Guard::None && self.membership.removed.contains(&id) {
+            self.peers.push(Progress::new(id, self.log.last().index.next(), false, self.config.paced));
+        }
+    }
+
+    /// Handles the request for a snapshot with which a replica without state has answered this one's pre-vote.
+    pub(super) fn on_asked_for_state(&mut self) {
+        if self.membership.contains(self.id) && !self.is_voter && !self.cannot_lead() {
+            self.agree_to_help();
+        } else {
+            self.dropped += 1;
         }
     }
 

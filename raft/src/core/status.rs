@@ -21,11 +21,6 @@ impl Core {
         self.role
     }
 
-    /// This replica's ID.
-    pub fn id(&self) -> ReplicaId {
-        self.id
-    }
-
     /// The latest term that it has seen.
     pub fn term(&self) -> Term {
         self.term

@@ -100,8 +100,8 @@ pub enum ChangeError {
     /// More than one voter would change directly.
     #[error("changing more than one voter requires a joint configuration")]
     ManyVoters,
-    /// No voter would remain other than witnesses and replicas that lack the state.
-    #[error("the change would leave no voter that can lead: add a voter first, or wait until one has the state")]
+    /// No voter other than witnesses would remain.
+    #[error("the change would leave no voter that can lead: add a voter first")]
     NoVoters,
     /// Zero is not a valid replica ID.
     #[error("replica ID 0 is reserved: use a non-zero ID")]

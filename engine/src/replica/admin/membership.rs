@@ -5,12 +5,10 @@
 use crate::group::admin::{Changed, Reply};
 use crate::replica::Replica;
 use crate::replica::admin::replace::Replace;
-use crate::replica::admin::successor::SuccessorCheck;
 use crate::replica::proposals::{Refusal, forward_refusal_of, refusal_of};
 use crate::util::NEVER;
 use longboat_raft::{
-    ChangeError, CheckAnswer, ConfigChange, EntryKind, Index, LogPos, Message, ProposeOptions, Proposed,
-    RefusedForward, ReplicaId, Run, Term, Time,
+    ConfigChange, EntryKind, Index, LogPos, ProposeOptions, Proposed, RefusedForward, Run, Term, Time,
 };
 use longboat_rsm::{RequestError, Stage};
 use std::sync::Arc;
@@ -23,13 +21,12 @@ const CHANGE_SEQUENCES: u64 = 1 << 63;
 pub(super) struct Change {
     change: ConfigChange,
     progress: ChangeState,
-    successor: SuccessorCheck,
     reply: Reply<Changed>,
 }
 
 impl Change {
     pub(super) fn new(change: ConfigChange, now: Time, reply: Reply<Changed>) -> Self {
-        Self { change, progress: ChangeState::Waiting { again: now }, successor: SuccessorCheck::default(), reply }
+        Self { change, progress: ChangeState::Waiting { again: now }, reply }
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -108,20 +105,12 @@ impl ChangeState {
 }
 
 impl Replica {
-    pub(super) fn drive_change(
-        &mut self,
-        now: Time,
-        change: &mut Change,
-        sequences: &mut u64,
-        messages: &mut Vec<Message>,
-    ) {
+    pub(super) fn drive_change(&mut self, now: Time, change: &mut Change, sequences: &mut u64) {
         // Only when due: retrying a blocked change every time would keep the replica ready.
         if let ChangeState::Waiting { again } = change.progress
             && again <= now
         {
-            let pause = change.successor.ask(&self.core, &change.change, self.heartbeat_nanos(), messages);
-            let waits = pause.map(|nanos| Ok(ChangeState::Waiting { again: now.plus_nanos(nanos) }));
-            match waits.unwrap_or_else(|| self.propose_change(now, &change.change, sequences)) {
+            match self.propose_change(now, &change.change, sequences) {
                 Ok(progress) => change.progress = progress,
                 Err(Refusal::Later) => change.progress = ChangeState::Waiting { again: self.retry_after(now) },
                 Err(Refusal::Final(error)) => change.reply.resolve(Err(error)),
@@ -133,9 +122,6 @@ impl Replica {
             change.reply.resolve(Ok(self.changed()));
         }
         let waits = matches!(change.progress, ChangeState::Waiting { .. });
-        if waits && change.reply.deadline <= now && change.successor.has_failed() {
-            change.reply.resolve(Err(RequestError::ConfigRefused(ChangeError::NoVoters)));
-        }
         change.reply.expire(now, if waits { Stage::NoLeader } else { Stage::Quorum }, !waits);
     }
 
@@ -256,15 +242,6 @@ impl Replica {
             r.refused(&RequestError::Dropped);
         }
         state.forget_resolved();
-    }
-
-    /// Passes a member's applied index to the changes that have asked for it.
-    pub(crate) fn admin_check_answered(&mut self, from: ReplicaId, index: Index, answer: CheckAnswer) {
-        for change in self.admin.iter_mut().flat_map(|state| &mut state.changes) {
-            if change.successor.answered(from, index, answer) {
-                change.retry();
-            }
-        }
     }
 
     /// Passes a read index response to the admin request that asked for it, if any.

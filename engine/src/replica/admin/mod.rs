@@ -13,7 +13,6 @@ pub(crate) mod membership;
 mod placement;
 pub mod replace;
 mod settle;
-mod successor;
 
 use crate::group::admin::AdminRequest;
 use crate::replica::Replica;
@@ -135,7 +134,7 @@ impl Replica {
             self.drive_transfer(now, &mut state, at);
         }
         for change in &mut state.changes {
-            self.drive_change(now, change, &mut state.sequences, &mut state.messages);
+            self.drive_change(now, change, &mut state.sequences);
         }
         for replace in &mut state.replaces {
             replace.drive(self, now, &mut state.sequences);

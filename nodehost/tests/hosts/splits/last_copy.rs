@@ -112,7 +112,6 @@ fn a_voter_without_state_leads_until_the_one_with_state_has_its_log() {
     scene.must_come_back();
 }
 
-/// The change succeeds only if a follower has caught up from the log after all.
 fn survives(occupied: Range<u8>, change: impl Fn(&Scene, ReplicaId)) {
     let scene = Scene::new(occupied);
     change(&scene, ReplicaId(scene.holder));
@@ -126,14 +125,40 @@ fn remove_replica_waits_for_another_voter_to_have_the_state() {
 }
 
 #[test]
-fn a_removal_waits_for_another_voter_to_have_the_state() {
+fn a_removed_replica_gets_the_log_and_supplies_the_state() {
     survives(DEFERS, |scene, id| drop(scene.replica().remove(id, 5 * ELECTION).unwrap().wait()));
 }
 
 #[test]
-fn a_demotion_waits_for_another_voter_to_have_the_state() {
-    survives(OBSOLETES, |scene, id| {
+fn a_demoted_replica_gets_the_log_and_supplies_the_state() {
+    survives(DEFERS, |scene, id| {
         let demote = ConfigChange::new().add_non_voting(id, HostId(id.0));
         drop(scene.replica().change_membership(demote, 5 * ELECTION).unwrap().wait());
     });
+}
+
+/// One change swaps the only voter for a new one, whose snapshot is obsolete for a while.
+fn swap(leave: impl FnOnce(ConfigChange) -> ConfigChange) {
+    let (hosts, stores) = (Hosts::in_memory(2, |_| {}), [0; 3].map(|_| Store::default()));
+    hosts.finalized();
+    let start = |id: u64, start| {
+        let config = GroupConfig { compaction_overhead: 0, ..group_config(GROUP.0, id) };
+        hosts[id].start_replica(start, config, || stores[id as usize].machine(GROUP)).unwrap()
+    };
+    let old = start(1, bootstrap([1]));
+    [own(0..100), 10].into_iter().for_each(|command| _ = put(&old, command));
+    stores[2].occupy(Some(OBSOLETES));
+    start(2, ReplicaStart::Join);
+    let change = leave(ConfigChange::new().add_voter(ReplicaId(2), HostId(2)));
+    drop(old.change_membership(change, 8 * ELECTION).unwrap().wait());
+    sleep(4 * ELECTION);
+    stores[2].occupy(None);
+    assert_eq!(hosts.read::<Keys>(2, GROUP), [10]);
+    wait_for("the voter to lead", || old.leader().is_none_or(|leader| leader.replica != ReplicaId(1)));
+}
+
+#[test]
+fn the_only_voter_supplies_the_one_that_replaces_it() {
+    swap(|change| change.remove(ReplicaId(1)));
+    swap(|change| change.add_non_voting(ReplicaId(1), HostId(1)));
 }

@@ -46,12 +46,16 @@ pub(super) struct Store(Arc<Mutex<Contents>>);
 impl Store {
     pub(super) fn factory(&self, name: &str) -> Factory {
         let (store, to_delete) = (self.clone(), self.clone());
-        Factory::new(name, move |group, _| Ok(OnDisk(Member { store: store.clone(), group })))
+        Factory::new(name, move |group, _| Ok(store.machine(group)))
             .config(|group| GroupConfig { compaction_overhead: 0, check_quorum: false, ..group_config(group.0, 0) })
             .on_delete(move |group, _| {
                 to_delete.lock().rows.remove(&group);
                 Ok(())
             })
+    }
+
+    pub(super) fn machine(&self, group: GroupId) -> Keys {
+        OnDisk(Member { store: self.clone(), group })
     }
 
     /// The groups that have a row.
