@@ -114,6 +114,8 @@ pub(crate) struct Facts {
     pub(super) awaited: RefCell<String>,
     /// The complete backups that episodes have taken, oldest first.
     pub(super) backups: RefCell<Vec<Rc<SavedBackup>>>,
+    /// The restores of a cluster that may have begun an epoch which a group had used.
+    pub(super) epoch_reuses: Cell<u64>,
     /// The IDs that any life of the catalog has allocated.
     allocated: RefCell<BTreeSet<GroupId>>,
     /// The voters that [`SUBJECT`] must end with, if it must exist. It then has a write.

@@ -61,6 +61,7 @@ impl Context {
                 stores.insert(host, self.restore_host(host, backup, &options).await);
             }
         }
+        self.facts.epoch_reuses.update(|count| count + u64::from(is_earlier && options.epoch.is_none()));
         self.oracle.roll_back(&saved.history, &stores);
         self.oracle.timelines().begin(outsiders.clone());
         let at = self.facts.backups.borrow().iter().position(|other| Rc::ptr_eq(other, &saved));
