@@ -272,8 +272,11 @@ impl Context {
     pub(super) async fn await_restored_catalog(&self) {
         self.facts.created.take();
         self.facts.deleted.take();
-        self.wait_until(|| !self.hosts().is_empty()).await;
-        self.facts.record.set(self.any_host().and_then(|host| host.cluster().record()));
+        // A host that the backup does not name starts without a record.
+        let record = || self.hosts().iter().find_map(|host| host.cluster().record());
+        self.wait_until(|| if self.has(Feature::Catalog) { record().is_some() } else { !self.hosts().is_empty() })
+            .await;
+        self.facts.record.set(record());
     }
 
     /// Whether the root exists, and any catalog has a quorum without the victim.
