@@ -64,6 +64,8 @@ fn print(out: &mut Out, report: &RecoveryReport) -> Outcome<()> {
     out.line(format_args!("groups: {} kept their quorum, {counts}", report.healthy))?;
     if !report.used_catalog {
         out.line("no catalog answered, so groups that were only on lost hosts may be missing from this list")?;
+    } else if report.groups.iter().any(|g| Some(g.group) == report.catalog && g.outcome == MayHaveLostWrites) {
+        out.line("the catalog may have lost writes, so new groups that were only on lost hosts may be missing from this list")?;
     }
     if report.dry_run { out.line("dry run: nothing was changed") } else { Ok(()) }
 }

@@ -7,6 +7,7 @@
 use super::directory::{BackupDir, ExportName};
 use super::{BackupGroup, BackupManifest};
 use crate::ownership::{OwnershipFault, ownership_faults};
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Membership};
 use longboat_rsm::RangeDescriptor;
 use longboat_rsm::lineage::{Lineage, SplitChild};
@@ -99,21 +100,30 @@ impl Contents {
         added
     }
 
-    /// Leaves out the groups whose keys the stale export of an ancestor still holds. Returns each with that ancestor.
+    /// Leaves out the groups whose keys the export of an ancestor holds: it is stale, or a recovery has undone the split
+    /// since an earlier attempt exported a group that no longer `exists`. Returns each with that ancestor.
     pub(super) fn remove_overlapping(
         &mut self,
         recorded_parent: impl Fn(GroupId) -> Option<GroupId>,
+        exists: impl Fn(GroupId) -> bool,
     ) -> Vec<(GroupId, GroupId)> {
         let predates = |parent: &Export, child| match self.exports.get(&child).and_then(|own| own.lineage.parent()) {
             Some(split) => parent.entry.index < split.index,
             None => parent.lineage.children().iter().all(|split| split.child != child),
         };
+        let has_undone = |parent: &Export, child| {
+            let lacks_split = parent.lineage.children().iter().all(|split| split.child != child);
+            parent.entry.epoch > FIRST_EPOCH && parent.descriptor.is_none() && lacks_split
+        };
         let holder = |mut child: GroupId| {
+            let is_gone = !exists(child);
             // Imports can make the ancestors form a cycle.
             let mut seen = BTreeSet::new();
             while seen.insert(child) {
                 let parent = self.exports.get(&child).and_then(Export::parent).or_else(|| recorded_parent(child))?;
-                if self.exports.get(&parent).is_some_and(|parent| parent.entry.stale && predates(parent, child)) {
+                let holds =
+                    |own: &Export| (own.entry.stale && predates(own, child)) || (is_gone && has_undone(own, child));
+                if self.exports.get(&parent).is_some_and(holds) {
                     return Some(parent);
                 }
                 child = parent;
@@ -121,7 +131,7 @@ impl Contents {
             None
         };
         let has_stale = self.entries().any(|entry| entry.stale);
-        let groups = self.exports.keys().copied().filter(|_| has_stale);
+        let groups = self.exports.keys().copied().filter(|group| has_stale || !exists(*group));
         let removed = Vec::from_iter(groups.filter_map(|group| Some((group, holder(group)?))));
         for (group, _) in &removed {
             self.exports.remove(group);

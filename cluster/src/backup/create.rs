@@ -513,9 +513,9 @@ impl Attempt<'_, '_> {
         let mut skipped: Vec<_> = self.contents.lacking().map(|g| self.explain(survey, g)).chain(added).collect();
         // A host's backup keeps both, and its restore takes either. That of a cluster must be restorable as a whole.
         if let Some(cluster) = &self.cluster {
-            for (group, ancestor) in self.contents.remove_overlapping(|group| cluster.record(group)?.parent) {
-                let reason =
-                    format!("the stale export of group {ancestor} predates its split, and still holds its keys");
+            let recorded_parent = |group| cluster.record(group)?.parent;
+            for (group, ancestor) in self.contents.remove_overlapping(recorded_parent, |group| survey.has(group)) {
+                let reason = format!("the export of group {ancestor} predates its split, and still holds its keys");
                 skipped.push(SkippedGroup::new(group, SkipCause::Added, reason));
             }
         }

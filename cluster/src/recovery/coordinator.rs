@@ -86,6 +86,11 @@ impl Coordinator {
             let catalog = self.node.catalog_record().map(|record| (record.group, None));
             let mut catalog = self.plan(&listing, Vec::from_iter(catalog)).await?;
             listing.complete(self.records(&catalog).await);
+            listing.is_catalog_behind = catalog.iter().any(|(group, step)| {
+                let done =
+                    || listing.orders().find(|order| order.group == *group && self.planner(&listing).is_own(order));
+                step.order().or_else(done).is_some_and(|order| !order.is_whole)
+            });
             // An interrupted recovery has stopped the catalog's replicas. The other groups are decided by its records.
             if listing.records().is_none() && !is_over {
                 let orders = self.next_orders(&listing, &mut catalog).await?;

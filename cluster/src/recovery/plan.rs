@@ -46,6 +46,8 @@ pub(super) struct Listing {
     parents: BTreeMap<GroupId, GroupId>,
     /// The catalog's records, if it has answered.
     records: Option<BTreeMap<GroupId, GroupRecord>>,
+    /// The catalog may have lost writes in this recovery, such as the record of a later epoch.
+    pub(super) is_catalog_behind: bool,
 }
 
 impl Listing {
@@ -289,8 +291,8 @@ impl Planner<'_> {
             return Step::Refuse(reason);
         }
         let was_whole = order.as_ref().is_none_or(|order| open.is_some() || order.is_whole || !self.is_own(order));
-        // Without the catalog, only a replica that has followed the group knows that the lost hosts had no later epoch.
-        let is_confirmed = self.listing.records().is_some()
+        // Without a whole catalog, only a replica that has followed the group knows that the lost hosts had no later epoch.
+        let is_confirmed = (self.listing.records().is_some() && !self.listing.is_catalog_behind)
             || survivors.latest().any(|log| self.listing.trace(group, log.host).is_none_or(|own| !own.is_unled));
         let is_whole = choice.is_whole && was_whole && is_current;
         let children = choice.log.splits.iter().filter(|child| !self.listing.has_state(**child));

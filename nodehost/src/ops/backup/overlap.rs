@@ -39,12 +39,25 @@ pub(super) struct Overlap<'a> {
 }
 
 impl Overlap<'_> {
-    /// Checks the exports against each other, for a restore that replaces everything in the directory.
+    /// Checks the exports against each other and the skipped groups, for a restore that replaces all else in the directory.
     pub(super) fn check_exports(&self) -> Result<(), BackupError> {
         let mut splits = Vec::new();
+        let predates = |link: &SplitParent| self.exports.get(&link.parent).is_some_and(|e| e.index < link.index);
+        // The groups that a partial backup has skipped stay in the directory.
+        let skipped = self.manifest.skipped.iter().map(|skipped| skipped.group);
+        let kept = BTreeMap::from_iter(skipped.filter_map(|group| Some((group, self.live(group)?))));
         for (&group, export) in &self.exports {
-            let predates = |link: &SplitParent| self.exports.get(&link.parent).is_some_and(|e| e.index < link.index);
-            splits.extend(self.exported_lineage(export)?.parent().filter(predates).map(|link| (link.parent, group)));
+            let is_undone = |link: &SplitParent| {
+                let parent = kept.get(&link.parent).filter(|parent| parent.bootstrap.epoch > FIRST_EPOCH);
+                let lineage = parent.and_then(|parent| self.lineage(parent));
+                lineage.is_some_and(|lineage| lineage.children().iter().all(|split| split.child != group))
+            };
+            let link = self.exported_lineage(export)?.parent().filter(|link| predates(link) || is_undone(link));
+            splits.extend(link.map(|link| (link.parent, group)));
+        }
+        for state in kept.values() {
+            let link = self.lineage(state).and_then(|lineage| lineage.parent());
+            splits.extend(link.filter(predates).map(|link| (link.parent, state.group)));
         }
         if splits.is_empty() { self.check_descriptors() } else { Err(BackupError::SplitSinceBackup(splits)) }
     }

@@ -6,6 +6,7 @@ use longboat::RestoreOutcome::{Restored, Resumed};
 use longboat::*;
 use std::io::{Read, Write};
 use std::ops::ControlFlow;
+use std::time::Duration;
 use tempfile::TempDir;
 use testkit::*;
 
@@ -790,4 +791,72 @@ fn without_a_catalog_only_a_survivor_that_has_followed_its_group_is_whole() {
         let lost: &[u64] = if hosts[1].cluster().node().hosts().contains(&HostId(3)) { &[2, 3] } else { &[2] };
         assert_eq!(outcomes(&recover(&hosts, 1, lost)), [(G, expected)]);
     }
+}
+
+/// One attempt at a backup of the cluster, which does not wait long for a group.
+fn attempt(hosts: &Hosts, dir: &TempDir) -> Result<BackupManifest, BackupError> {
+    let mut options = BackupOptions::default();
+    options.barrier_timeout = Duration::from_secs(2);
+    Ok(hosts[1].cluster().backup(dir, options, proceed).wait()?.manifest)
+}
+
+/// A backup that has the child, and has skipped its parent.
+fn back_up_only_child(hosts: &Hosts) -> TempDir {
+    until("a partial backup", || {
+        let dir = temp_dir();
+        attempt(hosts, &dir).ok()?.groups.iter().map(|export| export.group).eq([CHILD]).then_some(dir)
+    })
+}
+
+#[test]
+fn a_survivor_that_missed_a_restore_with_its_catalog_is_not_whole() {
+    let mut hosts = start(3, &[1, 2]);
+    let dir = back_up(&hosts);
+    reconcile(&hosts, 1);
+    hosts.close_all();
+    let mut options = RestoreOptions::default();
+    (options.groups, options.placement) = (Some([G].into()), RestorePlacement::Onto([2, 3].map(HostId).into()));
+    [2, 3].into_iter().for_each(|id| drop(restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap()));
+    [2, 3].into_iter().for_each(|id| hosts.open(id));
+    hosts.put::<Counters>(2, G, 70);
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(1);
+    [2, 3].into_iter().for_each(|id| add_absent_peer(&hosts[1], id));
+    assert_eq!(outcomes(&recover(&hosts, 1, &[2, 3])), [(G, MayHaveLostWrites)]);
+}
+
+#[test]
+fn a_backup_that_is_resumed_after_a_recovery_lacks_a_child_whose_keys_its_parent_owns_again() {
+    let mut hosts = start(5, &[1, 4, 5]);
+    hosts.read::<Counters>(1, G);
+    stop(&hosts, 1, G);
+    hosts[1].refuse_new_replicas(true);
+    split(&hosts, 4, G, CHILD, 50);
+    span(&hosts, 5, CHILD);
+    reconcile(&hosts, 1);
+    stop(&hosts, 5, G);
+    let dir = back_up_only_child(&hosts);
+    [4, 5].into_iter().for_each(|id| hosts.abort(id));
+    assert_eq!(outcomes(&recover(&hosts, 1, &[4, 5])), [(G, MayHaveLostWrites), (CHILD, Gone)]);
+    let manifest = until("the parent's export", || {
+        attempt(&hosts, &dir).ok().filter(|manifest| manifest.groups.iter().any(|export| export.group == G))
+    });
+    assert!(manifest.groups.len() == 1 && !manifest.is_complete(), "{manifest:?}");
+}
+
+#[test]
+fn a_partial_rollback_does_not_put_a_child_beside_a_kept_parent_from_before_its_split() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, 1, G, CHILD, 50);
+    stop(&hosts, 1, G);
+    let partial = back_up_only_child(&hosts);
+    assert!(hosts[1].resume_managed().is_empty());
+    [CHILD, G].into_iter().for_each(|group| delete(&hosts, 1, group));
+    restore(&hosts, 1, &before, only(&[G])).unwrap();
+    hosts.close(1);
+    let mut options = RestoreOptions::default();
+    (options.remove_unknown_groups, options.allow_partial) = (true, true);
+    let refused = restore_backup(&hosts.config(1), &partial, options, proceed);
+    assert!(matches!(refused, Err(BackupError::SplitSinceBackup(_))), "{refused:?}");
 }
