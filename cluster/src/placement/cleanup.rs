@@ -92,7 +92,7 @@ impl Placement {
         }
         let _claim = self.claim(group, deadline).await?;
         let hosted = self.host.hosted_replica(group).filter(|hosted| hosted.replica == replica);
-        if hosted.as_ref().is_some_and(|hosted| hosted.machine.is_none()) {
+        if hosted.as_ref().is_some_and(|hosted| hosted.machine.is_none() || may_be_only_copy(hosted)) {
             return Ok(true);
         }
         self.purge(group, hosted).await.map(|()| false)
@@ -284,6 +284,14 @@ impl Placement {
             self.delete_removed(group, own.replica);
         }
     }
+}
+
+/// Whether it has fenced every quorum of the voters that it knows. They may have begun the group anew.
+fn may_be_only_copy(own: &HostedReplica) -> bool {
+    let m = &own.membership;
+    let is_unnamed = |id| m.hosts.get(&id).is_some_and(|member| member.store.is_zero());
+    let anew = m.voters.iter().filter(|id| own.fenced.contains(id) && is_unnamed(**id)).count();
+    m.is_voter(own.replica) && !m.is_witness(own.replica) && anew > m.voters.len() / 2
 }
 
 fn is_removed(own: &HostedReplica, View { leader, removals_confirmed }: &View) -> bool {

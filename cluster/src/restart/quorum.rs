@@ -31,6 +31,8 @@ struct Ballot {
     /// The other voters that are not known to have applied `commit`: their hosts, and what they have applied.
     behind: Vec<(ReplicaId, HostId, Index)>,
     current: Vec<(ReplicaId, HostId)>,
+    /// The first voter ignores the second.
+    fences: BTreeSet<(ReplicaId, ReplicaId)>,
 }
 
 /// Resolves to the groups, other than those in `except`, that have no quorum of current voters on other hosts. Waits up
@@ -96,17 +98,19 @@ impl Ballot {
         let others = membership.all_voters().filter(|id| *id != own.replica && !fenced.contains(id));
         let behind = others.filter_map(|id| Some((id, membership.host_of(id)?, Index::ZERO))).collect();
         let (history, commit) = (own.history(), own.published.commit());
-        membership.is_voter(own.replica).then_some(Self { membership, history, commit, behind, current: Vec::new() })
+        let (current, fences) = Default::default();
+        membership.is_voter(own.replica).then_some(Self { membership, history, commit, behind, current, fences })
     }
 
     /// Records the progress of a replica. Returns whether it is a voter that has advanced.
-    fn record(&mut self, Sighting { host, row: other, .. }: Sighting<'_>) -> bool {
+    fn record(&mut self, Sighting { host, row: other, shape }: Sighting<'_>) -> bool {
         let history = other.history();
         let is_same_group = history.epoch() == self.history.epoch() && !history.conflicts_with(self.history);
         let voter = self.behind.iter_mut().find(|(id, on, _)| (*id, *on) == (other.replica, host));
         let Some((_, _, applied)) = voter.filter(|_| is_same_group) else { return false };
         let has_advanced = std::mem::replace(applied, other.applied) < other.applied;
         if other.applied >= self.commit {
+            self.fences.extend(shape.fenced.iter().map(|id| (other.replica, *id)));
             self.count(host);
         }
         has_advanced
@@ -119,9 +123,10 @@ impl Ballot {
 
     /// Whether a current voter that can lead reaches a quorum of current voters.
     fn has_quorum(&self, mesh: &Mesh) -> bool {
-        self.current.iter().filter(|(id, _)| !self.membership.is_witness(*id)).any(|(_, leader)| {
+        self.current.iter().filter(|(id, _)| !self.membership.is_witness(*id)).any(|(own, leader)| {
             let follows = |id| self.current.iter().any(|(voter, host)| *voter == id && mesh.works(*leader, *host));
-            !is_blocked(&self.membership, |id| !follows(id))
+            let is_fenced = |id| self.fences.contains(&(*own, id)) || self.fences.contains(&(id, *own));
+            !is_blocked(&self.membership, |id| !follows(id) || is_fenced(id))
         })
     }
 }

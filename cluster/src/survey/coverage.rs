@@ -103,7 +103,10 @@ impl Survey {
     fn hiding_among(&self, silent: &BTreeSet<HostId>, copies: Copies) -> BTreeSet<HostId> {
         let mut hiding = self.unlisted(silent);
         if !self.can_hold_group(&hiding, copies) {
-            hiding.clear();
+            // A host that has withdrawn is starting a group of any size.
+            let has_withdrawn =
+                |host: &HostId| self.listing.hosts.get(host).is_some_and(|h| h.store == STORE_NOT_KNOWN);
+            hiding.retain(|host| matches!(copies, Copies::Quorum) && has_withdrawn(host));
         }
         for record in self.unseen.iter().filter_map(|group| self.listing.expected(*group)) {
             let is_denied = record.hosts.iter().any(|host| self.ready(*host).is_some());

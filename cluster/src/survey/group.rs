@@ -206,8 +206,15 @@ impl<'a> Judged<'a> {
 
     /// Whether a replica of the newest epoch ignores the member.
     pub(super) fn is_fenced(&self, replica: ReplicaId) -> bool {
-        let judges = self.arbiter.as_ref().map_or(self.sightings, std::slice::from_ref);
-        judges.iter().any(|s| s.shape.fenced.contains(&replica) && Some(s.row.epoch()) == self.epoch())
+        // The arbiter's followers count too. Of two that have fenced each other, the lower ID stays.
+        let counts = |s: &Sighting<'_>| {
+            let Some(arbiter) = &self.arbiter else { return true };
+            let follows = !self.ignores(s, arbiter) && !self.ignores(arbiter, s);
+            let stays = replica < s.row.replica && self.held().any(|o| o.row.replica == replica && self.ignores(o, s));
+            s.host == arbiter.host || (follows && !stays && replica != arbiter.row.replica)
+        };
+        let mut judges = self.sightings.iter().filter(|s| Some(s.row.epoch()) == self.epoch());
+        judges.any(|s| s.shape.fenced.contains(&replica) && counts(s))
     }
 
     /// Whether the member ignores the quorum that serves the group.

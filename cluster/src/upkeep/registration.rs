@@ -88,7 +88,9 @@ impl Catalog {
         let _running = {
             let mut state = self.node.registration.0.lock();
             // The catalog would take a retired host with another store ID for a new machine.
-            let was_retired = state.is_withdrawn && known.is_some_and(|known| known.state == HostState::Retired);
+            let was_retired = known.is_some_and(|known| {
+                known.state == HostState::Retired && (state.is_withdrawn || known.store == STORE_NOT_KNOWN)
+            });
             if mark.is_none() || mark != state.mark() || was_retired {
                 return Ok(());
             }

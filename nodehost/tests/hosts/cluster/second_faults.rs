@@ -220,3 +220,64 @@ fn a_group_with_a_witness_is_healthy_at_its_own_size() {
     });
     await_on(&hosts, GROUP, &[1, 2, 3]);
 }
+
+/// Runs one of hosts 1 and 2 once on a wrong directory, so that the other fences it.
+fn visit_wrong_directory(hosts: &mut Hosts, id: u64) {
+    let wrong = temp_dir();
+    for is_wrong in [true, false] {
+        hosts.close(id);
+        hosts.open_with(id, |s| _ = is_wrong.then(|| s.config.data_dir = wrong.path().to_owned()));
+        wait_for("the store", || hosts[3 - id].peer_store(HostId(id)) == Some(hosts[id].info().store));
+    }
+}
+
+#[test]
+fn followers_that_have_fenced_each_other_are_reported_and_make_a_drain_unsafe() {
+    let mut hosts = start_adopted();
+    [3, 4].into_iter().for_each(|id| hosts.close(id));
+    [2, 1].into_iter().for_each(|id| visit_wrong_directory(&mut hosts, id));
+    hosts.open(3);
+    hosts.put::<List>(3, GROUP, 42);
+    wait_for("the finding", || {
+        let health = hosts[3].cluster().health(Duration::from_secs(5)).wait().unwrap();
+        health.findings.iter().any(|finding| finding.groups.contains(&GROUP))
+    });
+    assert!(!hosts[3].drain(Duration::from_secs(2)).unwrap().is_safe());
+}
+
+#[test]
+fn a_replica_is_not_deleted_for_a_majority_that_has_begun_anew() {
+    let mut hosts = start_adopted();
+    hosts.close(4);
+    [2, 3].into_iter().for_each(|id| hosts.wipe(id));
+    [2, 3].into_iter().for_each(|id| hosts.open(id));
+    wait_for("the fences", || {
+        [2, 3].iter().all(|id| hosts[1].peer_store(HostId(*id)) == Some(hosts[*id].info().store))
+    });
+    [2, 3].into_iter().for_each(|id| bootstrap_on(&hosts, id));
+    hosts.close(1);
+    hosts.put::<List>(2, GROUP, 99);
+    let remove = || hosts[2].replica(GROUP).unwrap().remove(ReplicaId(1), TIMEOUT).unwrap().wait();
+    wait_for("the removal", || {
+        remove().is_ok() || !hosts[2].replica(GROUP).unwrap().membership().contains(ReplicaId(1))
+    });
+    hosts.open(1);
+    hosts.connected();
+    // This asks host 1 to delete the replica.
+    drop(hosts[2].remove_replica(GROUP, ReplicaId(1), None, Duration::from_secs(10)).wait());
+    assert!(hosts[1].has_replica(GROUP));
+}
+
+#[test]
+fn a_host_that_dies_as_it_starts_a_group_by_hand_makes_backups_incomplete() {
+    let mut hosts = start(4, plain);
+    hosts.create(OTHER, "list", &[1, 2, 3]).unwrap();
+    until("the reports", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().ok());
+    hosts[3].start_replica(bootstrap([3]), group_config(GROUP.0, 3), List::default).unwrap();
+    hosts.abort(3);
+    until("the catalog", || hosts[1].cluster().catalog(TIMEOUT).wait().ok());
+    let mut options = BackupOptions::default();
+    options.barrier_timeout = Duration::from_secs(2);
+    let report = hosts[1].backup(temp_dir().path(), options, |_| std::ops::ControlFlow::Continue(())).unwrap();
+    assert!(!report.manifest.is_complete(), "{report:?}");
+}
