@@ -350,7 +350,7 @@ impl Core {
             overloaded: false,
             machine_stalled: false,
             spilling: false,
-            recovers_first: false,
+            recovers_first: guard != Guard::None,
             willingness: Willingness::Willing,
             is_needed: false,
             membership,

@@ -187,9 +187,10 @@ impl Core {
         self.config.see_off_removed && (is_unconfirmed || !self.removal.leaving.is_empty())
     }
 
-    /// Whether the state machine has neither lost its state nor a snapshot to recover from.
+    /// Whether the state machine has neither lost its state nor a snapshot to recover from. It must have applied the
+    /// first entry too: a first command can be deferred like a snapshot, and then turn out to be obsolete.
     fn has_state(&self) -> bool {
-        self.guard == Guard::None && !self.recovers_first && self.apply.applied >= self.log.start().index
+        self.guard == Guard::None && !self.recovers_first && self.apply.applied >= self.log.start().index.max(Index(1))
     }
 
     /// Appends an empty entry, which confirms the membership in effect if this replica is a member that has the state.

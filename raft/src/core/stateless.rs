@@ -32,9 +32,10 @@ impl Core {
     /// Whether a replica that helps out must lead on. With the state, it does until a voter that responds has that too.
     /// Without, it does until the others have its log: any of them may be the one with the state.
     pub(super) fn has_more_to_supply(&self) -> bool {
+        let awaits_snapshot = |peer: &Progress| peer.lacks_state() || peer.snapshot_wanted || peer.is_sent_snapshot;
         let mut others = self.peers.iter().filter(|peer| !peer.witness && peer.id != self.id);
         match self.guard {
-            Guard::None => others.all(|peer| !peer.incoming || !peer.active || peer.lacks_state()),
+            Guard::None => others.all(|peer| !peer.incoming || !peer.active || awaits_snapshot(peer)),
             _ => others.any(|peer| peer.matched < self.log.last().index && !self.is_suspected(peer.id)),
         }
     }

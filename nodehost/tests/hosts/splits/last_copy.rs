@@ -22,22 +22,31 @@ struct Scene {
     others: [u64; 2],
 }
 
+fn start() -> (Hosts, Vec<Store>) {
+    let stores = Vec::from_iter((0..=3).map(|_| Store::default()));
+    let of_hosts = stores.clone();
+    let hosts = Hosts::in_memory(3, move |setup| {
+        let config = |group: GroupId| GroupConfig {
+            compaction_overhead: 0,
+            election_timeout_ms: ELECTION.as_millis() as u64,
+            ..group_config(group.0, 0)
+        };
+        setup.factories.push(of_hosts[setup.id as usize].factory("keys").config(config));
+    });
+    hosts.finalized();
+    (hosts, stores)
+}
+
+fn create(hosts: &Hosts) {
+    let new = NewGroup::new(GROUP, "keys", (1..=3).map(HostId)).first_command::<Keys>(&own(0..100));
+    hosts[1].create_group(new, TIMEOUT).wait().unwrap();
+}
+
 impl Scene {
     /// Both followers fall behind in turn, and get a snapshot while `occupied` keys are in its way.
     fn new(occupied: Range<u8>) -> Self {
-        let stores = Vec::from_iter((0..=3).map(|_| Store::default()));
-        let of_hosts = stores.clone();
-        let hosts = Hosts::in_memory(3, move |setup| {
-            let config = |group: GroupId| GroupConfig {
-                compaction_overhead: 0,
-                election_timeout_ms: ELECTION.as_millis() as u64,
-                ..group_config(group.0, 0)
-            };
-            setup.factories.push(of_hosts[setup.id as usize].factory("keys").config(config));
-        });
-        hosts.finalized();
-        let new = NewGroup::new(GROUP, "keys", (1..=3).map(HostId)).first_command::<Keys>(&own(0..100));
-        hosts[1].create_group(new, TIMEOUT).wait().unwrap();
+        let (hosts, stores) = start();
+        create(&hosts);
         (1..=3).for_each(|id| drop(hosts.read::<Keys>(id, GROUP)));
         let holder = hosts.leader(GROUP);
         let scene = Self { hosts, stores, holder, others: [1, 2].map(|n| nth_after(holder, n)) };
@@ -161,4 +170,17 @@ fn swap(leave: impl FnOnce(ConfigChange) -> ConfigChange) {
 fn the_only_voter_supplies_the_one_that_replaces_it() {
     swap(|change| change.remove(ReplicaId(1)));
     swap(|change| change.add_non_voting(ReplicaId(1), HostId(1)));
+}
+
+#[test]
+fn a_voter_whose_first_command_is_deferred_confirms_no_removal() {
+    let (hosts, stores) = start();
+    let scene = Scene { hosts, stores, holder: 1, others: [2, 3] };
+    scene.occupy(Some(DEFERS));
+    create(&scene.hosts);
+    [10, 20, 30].into_iter().for_each(|key| scene.write(key));
+    drop(scene.replica().remove(ReplicaId(1), 5 * ELECTION).unwrap().wait());
+    sleep(8 * ELECTION);
+    scene.let_others_lead();
+    scene.must_come_back();
 }
