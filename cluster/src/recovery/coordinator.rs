@@ -271,7 +271,9 @@ impl Coordinator {
     async fn finish(&self, listing: &Listing, mut steps: BTreeMap<GroupId, Step>) -> Result<RecoveryReport> {
         let recorded = self.recorded_groups(listing);
         let listed: BTreeSet<GroupId> = listing.groups().collect();
-        let unlisted = recorded.iter().flatten().filter(|group| !listed.contains(group) && !steps.contains_key(group));
+        let catalog = self.node.catalog_record().map(|record| record.group);
+        let expected = recorded.iter().flatten().chain(&catalog);
+        let unlisted = expected.filter(|group| !listed.contains(group) && !steps.contains_key(group));
         let unlisted = self.plan(listing, unlisted.map(|group| (*group, None)).collect()).await?;
         steps.extend(unlisted);
         let gone = steps.iter().filter(|(_, step)| matches!(step, Step::Gone));
@@ -299,7 +301,7 @@ impl Coordinator {
                 .filter(|group| !groups.contains_key(group) && listing.newest(**group).is_some())
                 .count(),
             used_catalog: recorded.is_some(),
-            catalog: self.node.catalog_record().map(|record| record.group),
+            catalog,
             groups: groups.into_values().collect(),
         })
     }
