@@ -54,6 +54,7 @@ impl Context {
         }
         self.facts.to_wipe.replace(lost.clone());
         self.facts.held.take();
+        self.wait_until(|| self.facts.to_wipe.borrow().is_empty()).await;
         lost
     }
 
