@@ -68,7 +68,7 @@ pub trait Shards: Send + Sync + 'static {
 }
 
 /// Whether a descriptor is in the last eighth of the process's limit, which is left to the host. The lowest free one is used first.
-fn is_reserved(descriptor: RawFd) -> bool {
+pub fn is_reserved(descriptor: RawFd) -> bool {
     getrlimit(Resource::Nofile).current.is_some_and(|limit| descriptor as u64 >= limit - limit / 8)
 }
 

@@ -5,11 +5,13 @@ use bytes::{Bytes, BytesMut};
 use clap::Parser;
 use longboat::{ConfigFile, GroupId, HostEvent, HostId, Listeners, NodeHost, ReplicaId, SystemEventListener};
 use longboat_examples::resp::{self, ProtocolError};
+use longboat_examples::server::is_reserved;
 use longboat_ranges::{Kv, RangeStore, Ranges, Span};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -153,7 +155,7 @@ impl Server {
         for stream in listener.incoming() {
             let accepted = stream.and_then(|mut stream| {
                 // Each connection holds one reference.
-                if Arc::strong_count(&self) > CONNECTIONS_MAX {
+                if Arc::strong_count(&self) > CONNECTIONS_MAX || is_reserved(stream.as_raw_fd()) {
                     return stream.write_all(b"-ERR max number of clients reached\r\n");
                 }
                 let server = Arc::clone(&self);
