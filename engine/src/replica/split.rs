@@ -148,7 +148,10 @@ impl Replica {
         }
         // A requester that has yet to apply the last possible split retries, and then finds the limit itself.
         let is_full = self.shared.lineage().children().len() >= CHILDREN_MAX;
-        if is_full || !self.cold.splits.is_empty() || self.core.has_pending_change() {
+        // A removed replica may have the only state, and would drop the child's part.
+        let is_unconfirmed = !self.core.membership().removed.is_empty() && !self.core.removed_may_go();
+        let needs_removed = is_unconfirmed && !self.core.has_state();
+        if is_full || needs_removed || !self.cold.splits.is_empty() || self.core.has_pending_change() {
             return Err(ChangeError::InFlight);
         }
         if self.shared.host.has_used(self.shared.group, begin.child) {

@@ -188,9 +188,10 @@ impl Core {
     }
 
     /// Whether the state machine has neither lost its state nor a snapshot to recover from. It must have applied the
-    /// first entry too: a first command can be deferred like a snapshot, and then turn out to be obsolete.
-    fn has_state(&self) -> bool {
-        self.guard == Guard::None && !self.recovers_first && self.apply.applied >= self.log.start().index.max(Index(1))
+    /// last change too: a first command can be deferred like a snapshot, and then turn out to be obsolete.
+    pub fn has_state(&self) -> bool {
+        let needed = self.log.start().index.max(self.membership.change_id).max(Index(1));
+        self.guard == Guard::None && !self.recovers_first && self.apply.applied >= needed
     }
 
     /// Appends an empty entry, which confirms the membership in effect if this replica is a member that has the state.
@@ -228,7 +229,9 @@ impl Core {
     /// quorum grants it to a removed replica, the group has no leader and may be unable to elect one: a witness may
     /// hold entries that only this replica also has. Or no voter may have the state. It then leads again, to supply them.
     pub(super) fn query_removal(&mut self) {
-        if self.membership.removed.contains(&self.id) && self.could_campaign() {
+        // The voters of a new child may be blank, and then cannot ask a non-voting member for its state.
+        let may_be_new_child = !self.commit.is_zero() && self.commit == self.log.start().index;
+        if (self.membership.removed.contains(&self.id) || may_be_new_child) && self.could_campaign() {
             self.become_pre_candidate();
         } else {
             self.ask_for_votes(true, false);

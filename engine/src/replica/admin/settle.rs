@@ -8,6 +8,8 @@
 use crate::group::admin::Reply;
 use longboat_raft::{Core, Index, ProgressState, ReplicaId, Role, Time};
 
+const APPLY_POLL_NANOS: u64 = 2_000_000;
+
 /// What the next heartbeat would do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
@@ -25,13 +27,15 @@ pub(super) struct Settle {
     member: Option<ReplicaId>,
     /// The latest step that was expedited, and the change that it followed.
     expedited: Option<(Index, Step)>,
+    /// When to look again whether the change is applied, which its confirmation needs.
+    not_before: Time,
     reply: Reply<bool>,
 }
 
 impl Settle {
     /// Returns the request unless it has nothing to wait for.
     pub(super) fn begin(core: &Core, member: Option<ReplicaId>, reply: Reply<bool>) -> Option<Self> {
-        let mut settle = Self { member, expedited: None, reply };
+        let mut settle = Self { member, expedited: None, not_before: Time::ZERO, reply };
         if settle.is_over(core) {
             settle.reply.resolve(Ok(false));
         }
@@ -44,13 +48,21 @@ impl Settle {
 
     /// Depends on the core, because an acknowledgement of the new member causes no ready handling.
     pub(super) fn deadline(&self, core: &Core, snapshot: Index) -> Time {
-        if self.is_over(core) || self.due_step(core, snapshot).is_some() { Time::ZERO } else { self.reply.deadline }
+        match self.due_step(core, snapshot) {
+            _ if self.is_over(core) => Time::ZERO,
+            Some(_) => self.not_before.min(self.reply.deadline),
+            None => self.reply.deadline,
+        }
     }
 
     pub(super) fn drive(&mut self, core: &mut Core, snapshot: Index, now: Time) {
         if self.is_over(core) || self.reply.deadline <= now {
             self.reply.resolve(Ok(true));
         } else if let Some(step) = self.due_step(core, snapshot) {
+            if step.1 == Step::Confirm && !core.has_state() {
+                self.not_before = now.plus_nanos(APPLY_POLL_NANOS);
+                return;
+            }
             self.expedited = Some(step);
             core.expedite_heartbeat(now);
         }

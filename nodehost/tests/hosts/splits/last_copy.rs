@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use testkit::*;
 
 const GROUP: GroupId = GroupId(1);
+const CHILD: GroupId = GroupId(2);
 /// Occupied keys that defer the group's snapshots, and that make them obsolete.
 const DEFERS: Range<u8> = 0..200;
 const OBSOLETES: Range<u8> = 50..60;
@@ -172,15 +173,63 @@ fn the_only_voter_supplies_the_one_that_replaces_it() {
     swap(|change| change.add_non_voting(ReplicaId(1), HostId(1)));
 }
 
+impl Scene {
+    /// Host 1 has the state, and the others' first command is deferred. It is the group's first entry, or a later one.
+    fn with_deferred_claim(is_first_entry: bool) -> Self {
+        let (hosts, stores) = start();
+        let scene = Self { hosts, stores, holder: 1, others: [2, 3] };
+        scene.occupy(Some(DEFERS));
+        if is_first_entry {
+            create(&scene.hosts);
+        } else {
+            scene.hosts.create(GROUP, "keys", &[1, 2, 3]).unwrap();
+            scene.hosts.put::<Keys>(1, GROUP, own(0..100));
+        }
+        [10, 20, 30].into_iter().for_each(|key| scene.write(key));
+        scene
+    }
+
+    /// The split may never happen, or only once the voters have the state.
+    fn must_come_back_after_split(&self) {
+        self.let_others_lead();
+        self.occupy(None);
+        self.hosts.partition(&[]);
+        wait_for("every key", || {
+            let read = |group| self.hosts[2].group::<Keys>(group).ok()?.read((), ELECTION).ok()?.wait().ok();
+            [GROUP, CHILD].into_iter().filter_map(read).flatten().eq([10, 20, 30])
+        });
+    }
+
+    fn remove_holder(&self) {
+        drop(self.replica().remove(ReplicaId(self.holder), 5 * ELECTION).unwrap().wait());
+        sleep(8 * ELECTION);
+    }
+}
+
 #[test]
 fn a_voter_whose_first_command_is_deferred_confirms_no_removal() {
-    let (hosts, stores) = start();
-    let scene = Scene { hosts, stores, holder: 1, others: [2, 3] };
-    scene.occupy(Some(DEFERS));
-    create(&scene.hosts);
-    [10, 20, 30].into_iter().for_each(|key| scene.write(key));
-    drop(scene.replica().remove(ReplicaId(1), 5 * ELECTION).unwrap().wait());
-    sleep(8 * ELECTION);
-    scene.let_others_lead();
-    scene.must_come_back();
+    for is_first_entry in [true, false] {
+        let scene = Scene::with_deferred_claim(is_first_entry);
+        scene.remove_holder();
+        scene.let_others_lead();
+        scene.must_come_back();
+    }
+}
+
+#[test]
+fn no_group_splits_while_a_removed_replica_has_its_only_state() {
+    let scene = Scene::with_deferred_claim(true);
+    scene.remove_holder();
+    scene.hosts[2].cluster().split_group(GROUP, CHILD, "keys", &[25], 4 * ELECTION).wait().unwrap_err();
+    scene.must_come_back_after_split();
+}
+
+#[test]
+fn a_non_voting_member_supplies_the_blank_voters_of_a_child() {
+    let scene = Scene::with_deferred_claim(true);
+    let demote = ConfigChange::new().add_non_voting(ReplicaId(1), HostId(1));
+    drop(scene.replica().change_membership(demote, 5 * ELECTION).unwrap().wait());
+    sleep(6 * ELECTION);
+    drop(scene.hosts[2].cluster().split_group(GROUP, CHILD, "keys", &[25], 4 * ELECTION).wait());
+    scene.must_come_back_after_split();
 }
