@@ -330,17 +330,20 @@ fn a_superseded_quorum_does_not_count_as_healthy() {
 
 #[test]
 fn a_parent_whose_log_has_another_split_with_the_childs_id_is_refused() {
-    let mut hosts = start(3, false, &[1, 2, 3]);
-    let old = hosts.leader(G);
-    let others = Vec::from_iter((1..=3).filter(|id| *id != old));
-    others.iter().for_each(|id| stop(&hosts, *id, G));
-    let before = last_index(&hosts, old);
-    let _first = hosts.group::<Counters>(old, G).split(OTHER, "m", &[30], TIMEOUT).unwrap();
-    wait_for("the entry", || last_index(&hosts, old) > before);
-    stop(&hosts, old, G);
-    others.iter().for_each(|id| resume(&hosts, *id));
-    split(&hosts, others[0], 60);
-    assert_eq!(hosts.read::<Counters>(old, OTHER).from, 60);
+    // The first split takes effect after all if its entry arrives late enough to find the followers running again.
+    let (mut hosts, old, others) = until("a first split that is lost", || {
+        let hosts = start(3, false, &[1, 2, 3]);
+        let old = hosts.leader(G);
+        let others = Vec::from_iter((1..=3).filter(|id| *id != old));
+        others.iter().for_each(|id| stop(&hosts, *id, G));
+        let before = last_index(&hosts, old);
+        let _first = hosts.group::<Counters>(old, G).split(OTHER, "m", &[30], TIMEOUT).unwrap();
+        wait_for("the entry", || last_index(&hosts, old) > before);
+        stop(&hosts, old, G);
+        others.iter().for_each(|id| resume(&hosts, *id));
+        split(&hosts, others[0], 60);
+        (hosts.read::<Counters>(old, OTHER).from == 60).then_some((hosts, old, others))
+    });
     others.iter().for_each(|id| hosts.abort(*id));
 
     // The child has its first epoch only during the first call.
