@@ -69,10 +69,19 @@ impl Catalog {
 
     /// Like [`Self::groups`], from what this host's replica has applied. It needs no quorum.
     pub(crate) async fn local_groups(&self, after: Option<GroupId>) -> Result<GroupPage> {
+        self.read_locally(&Query::Groups(after)).await
+    }
+
+    /// The same for [`Self::summary`].
+    pub(crate) async fn local_summary(&self) -> Result<Summary> {
+        self.read_locally(&Query::Summary).await
+    }
+
+    async fn read_locally<T: DeserializeOwned>(&self, query: &Query) -> Result<T> {
         let unavailable = |reason: String| ClusterError::CatalogUnavailable { reason };
         let replica = self.node.host().group(self.id()).ok_or_else(|| unavailable("its replica is stopped".into()))?;
         let mut reads = Reads::<CatalogMachine>::new();
-        let answer = reads.add(versioned(&Query::Groups(after)));
+        let answer = reads.add(versioned(query));
         self.node.on_pool(move || replica.lookup(None, Box::new(reads))).await?;
         decode(&answer.await.map_err(|error| unavailable(error.to_string()))?)
     }

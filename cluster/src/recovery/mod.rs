@@ -25,6 +25,7 @@ pub mod decide;
 mod plan;
 mod report;
 mod service;
+mod stores;
 
 pub use report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
 pub(crate) use service::serve;

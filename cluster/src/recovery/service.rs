@@ -63,7 +63,7 @@ pub(super) struct Check {
 pub(super) struct Checked {
     /// The hosts that it knows, except banned ones.
     pub(super) hosts: BTreeSet<HostId>,
-    /// The last stores that it has seen of the lost hosts.
+    /// The stores of the lost hosts: the last that it has seen of each, and those that its replicas record.
     pub(super) stores: Vec<(HostId, StoreId)>,
 }
 
@@ -149,7 +149,7 @@ async fn ping(_: Arc<Node>, _: Ping, _: Context) -> Result<()> {
 async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Checked> {
     let host = node.host();
     let unbanned: Vec<_> = lost.iter().copied().filter(|lost| !host.is_banned(*lost)).collect();
-    for (lost, responds) in FanOut::new(unbanned, |lost| responds(&node, lost)).all().await {
+    for (lost, responds) in FanOut::new(unbanned.clone(), |lost| responds(&node, lost)).all().await {
         if responds? {
             return Err(ClusterError::LostHostAnswers(lost));
         }
@@ -161,8 +161,9 @@ async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Che
     if host.finalized_level() < 2 {
         return Err(ClusterError::NotFinalized);
     }
-    let hosts = node.hosts();
-    Ok(Checked { hosts, stores: lost.into_iter().map(|lost| (lost, host.last_store_of(lost))).collect() })
+    let mut stores = super::stores::recorded(&node, &unbanned).await?;
+    stores.extend(lost.into_iter().map(|lost| (lost, host.last_store_of(lost))));
+    Ok(Checked { hosts: node.hosts(), stores: stores.into_iter().collect() })
 }
 
 /// Whether a host shows any sign of life.
@@ -331,7 +332,7 @@ async fn pause(node: &Node, deadline: Time, group: GroupId) -> Result<()> {
 }
 
 /// Runs blocking work on the snapshot pool.
-async fn on_pool<T: Send + 'static>(
+pub(super) async fn on_pool<T: Send + 'static>(
     node: &Node,
     work: impl FnOnce(&Starter) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T> {

@@ -365,6 +365,42 @@ fn lost_host_that_returns_is_told_and_stays_stopped() {
     assert_eq!(hosts.read::<List>(2, G), [1], "an empty store may use the ID");
 }
 
+/// Loses the other hosts, which host 1 does not remember having met. They must stop when they return after a recovery.
+fn lose_strangers(mut hosts: Hosts, lost: &[u64]) {
+    hosts.ids().into_iter().for_each(|id| hosts.abort(id));
+    drop(std::fs::remove_file(hosts.dir(1).join("peers")));
+    hosts.open(1);
+    lost.iter().for_each(|id| add_absent_peer(&hosts[1], *id));
+    if hosts[1].cluster().record().is_some() {
+        until("the catalog", || hosts[1].cluster().catalog(TIMEOUT).wait().ok());
+    }
+    recover(&hosts, 1, lost);
+    for &id in lost {
+        hosts.open(id);
+        assert_has(&until("the notice", || hosts[id].info().failed), "declared this host lost");
+    }
+}
+
+#[test]
+fn lost_host_that_only_a_membership_records_is_told() {
+    let hosts = start::<List>(3);
+    hosts.create(G, "m", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(1, G, 1);
+    lose_strangers(hosts, &[2, 3]);
+}
+
+#[test]
+fn lost_host_that_only_the_catalog_records_is_told() {
+    let mut hosts = start::<List>(1);
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let new = hosts.add_host();
+    hosts.connected();
+    let store = hosts[new].cluster().node().host().incarnations.store();
+    let recorded = || Some(hosts[1].cluster().catalog(TIMEOUT).wait().ok()?.summary.hosts.get(&HostId(new))?.store);
+    wait_for("the registration", || recorded() == Some(store));
+    lose_strangers(hosts, &[new]);
+}
+
 #[test]
 fn hosts_that_came_back_empty_need_not_be_named() {
     let mut hosts = start::<List>(3);
