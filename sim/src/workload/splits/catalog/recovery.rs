@@ -10,7 +10,7 @@ use crate::workload::splits::context::both;
 use crate::workload::splits::restore::SavedBackup;
 use longboat::{RecoverOptions, RecoveryOutcome, RecoveryReport};
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_raft::{GroupId, HostId};
+use longboat_raft::{GroupId, HostId, Membership};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +35,10 @@ impl Context {
             self.awaits(format!("host {host} returns, and is to learn that it is lost"));
             self.facts.held.borrow_mut().remove(&host);
             self.wait_until(|| self.facts.refused.borrow().contains(&host) || self.is_like_new(host, &lost)).await;
+            // Its groups have no quorum, and are to be given up like those of the other lost hosts.
+            if self.host(host).is_some_and(|host| !host.shared.registry.groups().is_empty()) {
+                self.hold(lost.clone()).await;
+            }
         }
         let impaired = impaired.into_inner();
         let is_complete = catalog.is_some_and(|catalog| !impaired.contains(&catalog));
@@ -71,13 +75,19 @@ impl Context {
         if self.has(Feature::Repeats) { self.draw_hosts(lost.len() as u64) } else { lost }
     }
 
-    /// Whether a lost host runs without replicas on a store that no survivor had seen. Nothing tells that from a new one.
+    /// Whether a lost host runs on a store that no survivor had seen, and that neither a catalog nor a surviving member of
+    /// one of its groups could record. Nothing tells that from a new one.
     fn is_like_new(&self, host: HostId, lost: &BTreeSet<HostId>) -> bool {
         let Some(RunningHost { shared, .. }) = self.host(host) else { return false };
         let ban = (host, shared.incarnations.store());
         let had_not_seen = |survivor: RunningHost| !survivor.shared.stores.recoveries.bans().contains(&ban);
         let mut survivors = self.all_hosts().filter(|id| !lost.contains(id));
-        shared.registry.groups().is_empty() && survivors.all(|id| self.host(id).is_some_and(had_not_seen))
+        let is_unrecorded = |group| {
+            let is_lost = |members: &Membership| members.hosts.values().all(|member| lost.contains(&member.host));
+            !self.has(Feature::Catalog) && shared.registry.membership(group).is_some_and(|(_, all)| is_lost(&all))
+        };
+        shared.registry.groups().into_iter().all(is_unrecorded)
+            && survivors.all(|id| self.host(id).is_some_and(had_not_seen))
     }
 
     /// Repeats the recovery, and follows its remedies, until every group serves.
