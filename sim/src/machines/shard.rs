@@ -106,26 +106,27 @@ impl Shard {
         Ok((Self { applied, lists }, child))
     }
 
-    fn words(&self) -> Vec<u64> {
-        let mut words = vec![self.applied.0, self.lists.len() as u64];
+    fn for_each_word(&self, mut visit: impl FnMut(u64)) {
+        visit(self.applied.0);
+        visit(self.lists.len() as u64);
         for (key, list) in &self.lists {
-            words.extend([u64::from(*key), list.len() as u64]);
-            words.extend(list);
+            visit(u64::from(*key));
+            visit(list.len() as u64);
+            list.iter().copied().for_each(&mut visit);
         }
-        words
     }
 
     fn hash(&self) -> u64 {
         let mut hash = Hash64::new();
-        for word in self.words() {
-            hash.word(word);
-        }
+        self.for_each_word(|word| _ = hash.word(word));
         hash.value()
     }
 
     /// `ballast` zero bytes follow the state, so that saves and transfers take several steps.
     fn save(&self, ballast: usize, out: &mut dyn io::Write) -> Result<(), MachineError> {
-        out.write_all(&self.words().into_iter().flat_map(u64::to_le_bytes).collect::<Vec<u8>>())?;
+        let mut bytes = Vec::new();
+        self.for_each_word(|word| bytes.extend(word.to_le_bytes()));
+        out.write_all(&bytes)?;
         Ok(out.write_all(&vec![0; ballast])?)
     }
 
@@ -147,18 +148,18 @@ impl Shard {
 /// Where a machine keeps its state. Only that of an on-disk machine outlives it.
 #[derive(Debug)]
 pub(crate) struct Storage {
-    current: Shard,
-    durable: Shard,
+    current: Arc<Shard>,
+    durable: Arc<Shard>,
 }
 
 impl Storage {
     fn new(has_all_keys: bool) -> Arc<Mutex<Self>> {
-        let shard = if has_all_keys { Shard::with_all_keys(Index::ZERO) } else { Shard::default() };
-        Arc::new(Mutex::new(Self { current: shard.clone(), durable: shard }))
+        let shard = Arc::new(if has_all_keys { Shard::with_all_keys(Index::ZERO) } else { Shard::default() });
+        Arc::new(Mutex::new(Self { current: Arc::clone(&shard), durable: shard }))
     }
 
     fn sync(&mut self) {
-        self.durable = self.current.clone();
+        self.durable = Arc::clone(&self.current);
     }
 }
 
@@ -188,8 +189,8 @@ pub(crate) struct ShardSettings {
 }
 
 impl ShardMachine {
-    fn state(&self) -> Shard {
-        self.storage.lock().current.clone()
+    fn state(&self) -> Arc<Shard> {
+        Arc::clone(&self.storage.lock().current)
     }
 
     fn store(&self, shard: Shard) {
@@ -197,7 +198,7 @@ impl ShardMachine {
         if let Some((other, _)) = self.overlap(&shard) {
             self.oracle.violate(format!("groups {} and {other} share keys on host {}", self.group, self.host));
         }
-        self.storage.lock().current = shard;
+        self.storage.lock().current = Arc::new(shard);
         if self.settings.syncs {
             self.make_durable();
         }
@@ -241,7 +242,7 @@ impl ShardMachine {
     }
 
     fn append(&self, index: Index, command: Append) -> Result<u64, MachineError> {
-        let mut shard = Shard { applied: index, ..self.state() };
+        let mut shard = Shard { applied: index, lists: self.state().lists.clone() };
         if command == FIRST_COMMAND && self.settings.shares_store {
             shard = Shard::with_all_keys(index);
             self.claim(&shard)?;
@@ -322,7 +323,7 @@ impl StateMachine for ShardMachine {
 
 impl ConcurrentMachine for ShardMachine {
     common_items!();
-    type View = (Shard, usize);
+    type View = (Arc<Shard>, usize);
 
     fn apply(&mut self, index: Index, command: Append) -> Result<u64, MachineError> {
         self.append(index, command)
@@ -348,7 +349,7 @@ impl ConcurrentMachine for ShardMachine {
 impl DiskMachine for ShardMachine {
     common_items!();
     type Reader = SharedStorage;
-    type View = (Shard, usize);
+    type View = (Arc<Shard>, usize);
 
     fn open(&mut self, _stop: &StopSignal) -> Result<Index, MachineError> {
         Ok(self.storage.lock().current.applied)
@@ -384,7 +385,7 @@ impl DiskMachine for ShardMachine {
         self.oracle.state(self.host, split.child(), child.applied, child.hash());
         let storage =
             Arc::clone(self.store.lock().entry((split.child(), self.replica)).or_insert_with(|| Storage::new(false)));
-        if !std::mem::replace(&mut storage.lock().current, child).applied.is_zero() {
+        if !std::mem::replace(&mut storage.lock().current, Arc::new(child)).applied.is_zero() {
             self.oracle.violate(format!("a split overwrites group {} on host {}", split.child(), self.host));
         }
         self.advance(parent).map(|()| SplitMethod::InPlace)
@@ -429,7 +430,7 @@ impl ShardFactory {
     pub(crate) fn lose_power(&self) {
         for storage in self.storage.lock().values() {
             let storage = &mut *storage.lock();
-            storage.current = storage.durable.clone();
+            storage.current = Arc::clone(&storage.durable);
         }
     }
 }

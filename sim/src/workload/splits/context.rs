@@ -247,7 +247,7 @@ impl Context {
     }
 
     pub(crate) fn host(&self, id: HostId) -> Option<RunningHost> {
-        self.hosts().into_iter().find(|host| host.shared.config.host == id)
+        self.hosts.borrow().iter().find(|host| host.shared.config.host == id).cloned()
     }
 
     /// A running host that is not on the living timeline. No client or operator uses it.

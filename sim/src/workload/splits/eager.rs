@@ -1,10 +1,10 @@
-//! Futures that continue inside their wakers. A real caller has its own thread, and acts on a result while the worker
-//! that delivered it is still in the middle of its round.
+//! Futures that heed their wakers, which the tasks do not. A real caller has its own thread, and acts on a result while
+//! the worker that delivered it is still in the middle of its round.
 
 use super::Context;
 use parking_lot::Mutex;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{self, Poll, Wake, Waker};
@@ -18,6 +18,28 @@ struct Eager<T> {
     /// Weak, because the requests of a crashed host keep their wakers forever.
     state: Weak<Mutex<State<T>>>,
     has_acted: Arc<AtomicBool>,
+}
+
+struct Flag(AtomicBool);
+
+impl Wake for Flag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Polls `future` only if it has been woken, however often the calling task is polled.
+pub(super) async fn when_woken<T>(future: impl Future<Output = T>) -> T {
+    let (mut future, flag) = (pin!(future), Arc::new(Flag(AtomicBool::new(true))));
+    let waker = Waker::from(Arc::clone(&flag));
+    poll_fn(|_| {
+        if !flag.0.load(Ordering::Relaxed) {
+            return Poll::Pending;
+        }
+        flag.0.store(false, Ordering::Relaxed);
+        future.as_mut().poll(&mut task::Context::from_waker(&waker))
+    })
+    .await
 }
 
 impl Context {

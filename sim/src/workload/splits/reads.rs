@@ -4,6 +4,7 @@
 //! Invariant: no read waits for an earlier one, so a replica meets new reads in every state that it passes through.
 
 use super::context::{next_poll, until};
+use super::eager::when_woken;
 use super::{Context, MILLI};
 use crate::check::splits::Floor;
 use crate::machines::shard::{Append, Length, NOT_OWNER, ShardMachine};
@@ -139,7 +140,7 @@ impl Context {
     fn spawn_read(&self, replica: &Arc<GroupShared>, kind: Kind, key: u8, floor: Option<Floor>) {
         let (context, replica) = (self.clone(), Arc::clone(replica));
         self.spawn(async move {
-            let request = read(&replica, kind, key, replica.deadline_after(context.timeout()));
+            let request = when_woken(read(&replica, kind, key, replica.deadline_after(context.timeout())));
             if let Some((Length(len), floor)) = context.on(&replica.host, request).await.flatten().zip(floor) {
                 context.outcomes.borrow_mut().reads += 1;
                 match len {
