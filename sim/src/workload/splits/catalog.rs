@@ -17,7 +17,8 @@ use crate::machines::shard::MACHINE;
 use crate::swarm::Swarm;
 use crate::workload::mixed::Feature;
 use longboat::{
-    Cluster, ClusterRecord, GroupState, InitOptions, NewGroup, PlacementError, PolicyChange, RebalanceOptions,
+    Cluster, ClusterRecord, GroupState, InitOptions, NewGroup, PendingCluster, PlacementError, PolicyChange,
+    RebalanceError, RebalanceOptions, RebalanceReport,
 };
 use longboat_cluster::planner::Goal;
 use longboat_cluster::rebalance::{Executor, Surveyor};
@@ -116,6 +117,8 @@ pub(crate) struct Facts {
     pub(super) backups: RefCell<Vec<Rc<SavedBackup>>>,
     /// The restores of a cluster that may have begun an epoch which a group had used.
     pub(super) epoch_reuses: Cell<u64>,
+    /// The keys of the groups that the last restore of the cluster has put in too few zones.
+    pub(super) crowded: RefCell<BTreeSet<u8>>,
     /// The IDs that any life of the catalog has allocated.
     allocated: RefCell<BTreeSet<GroupId>>,
     /// The voters that [`SUBJECT`] must end with, if it must exist. It then has a write.
@@ -150,6 +153,14 @@ impl MachineFactory for Ledgers {
 impl RunningHost {
     pub(super) fn cluster(&self) -> Cluster {
         Cluster::new(Arc::clone(&self.node))
+    }
+
+    /// Starts a rebalance or a decommission. Those of [`Cluster`] would need a thread.
+    pub(super) fn execute(&self, goal: Goal) -> PendingCluster<Result<RebalanceReport, RebalanceError>> {
+        let mut options = RebalanceOptions::default();
+        options.stall_timeout = LONG_TIMEOUT;
+        let executor = Executor::new(Surveyor::new(&self.node), goal, options);
+        self.node.run(async { Ok(executor.run(|_| ControlFlow::Continue(())).await) })
     }
 }
 
@@ -291,10 +302,8 @@ impl Context {
         self.wait_until(|| self.facts.has_root.get()).await;
         while self.facts.retired.get().is_none() {
             let start = |(at, leaving): (u64, u64)| {
-                let (host, mut options) = (self.host(HostId(at))?, RebalanceOptions::default());
-                options.stall_timeout = LONG_TIMEOUT;
-                let executor = Executor::new(Surveyor::new(&host.node), Goal::Decommission(HostId(leaving)), options);
-                let run = host.node.run(async { Ok(executor.run(|_| ControlFlow::Continue(())).await) });
+                let host = self.host(HostId(at))?;
+                let run = host.execute(Goal::Decommission(HostId(leaving)));
                 Some((HostId(leaving), host, run))
             };
             for (leaving, host, run) in [(1, 3), (2, 4)].map(start).into_iter().flatten() {

@@ -7,7 +7,9 @@ use super::context::RunningHost;
 use crate::workload::mixed::Feature;
 use longboat::Cluster;
 use longboat::view::{Condition, Finding, FindingKind, Health, HostCondition, HostView, Severity};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId};
+use longboat_cluster::planner::Goal;
+use longboat_logdb::GroupState;
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,11 +66,30 @@ impl Context {
         if reported != crowded {
             return Err(format!("health reports {reported:?} as crowded, but {crowded:?} are"));
         }
-        // They began spread, so the controller must have restored that. A restored group begins anew where it is put.
-        match crowded.is_empty() || self.has(Feature::Restore) {
-            true => Ok(()),
-            false => Err(format!("groups {crowded:?} have not regained their spread")),
+        if crowded.is_empty() {
+            return Ok(());
         }
+        // The controller must spread a group again, unless a restore has crowded it. That takes the finding's remedy.
+        let is_misplaced =
+            |group: &&GroupId| self.oracle.keys_of(**group).iter().any(|key| self.facts.crowded.borrow().contains(key));
+        if !crowded.iter().all(is_misplaced) {
+            return Err(format!("groups {crowded:?} have not regained their spread"));
+        }
+        let outcome = self.on(&host.shared, host.execute(Goal::Rebalance)).await;
+        let what = format!("groups {crowded:?} were restored in too few zones, and a rebalance gave {outcome:?}");
+        self.say(what.clone());
+        Err(what)
+    }
+
+    /// Notes the keys of the groups that the restore of a cluster has put in too few zones.
+    pub(super) fn note_crowded(&self, stores: &BTreeMap<HostId, Vec<GroupState>>) {
+        let has_crowd = |members: &Membership| {
+            let hosts = members.voters.iter().filter_map(|id| members.host_of(*id));
+            BTreeSet::from_iter(hosts.map(zone_of)).len() < members.voters.len()
+        };
+        let restored = stores.values().flatten();
+        let crowded = restored.filter(|state| state.snapshot.as_ref().is_some_and(|it| has_crowd(&it.meta.membership)));
+        self.facts.crowded.replace(crowded.flat_map(|state| self.oracle.keys_of(state.group)).collect());
     }
 
     async fn health(&self, host: &RunningHost) -> Option<Health> {

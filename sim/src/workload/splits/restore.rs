@@ -63,6 +63,7 @@ impl Context {
         }
         self.facts.epoch_reuses.update(|count| count + u64::from(is_earlier && options.epoch.is_none()));
         self.oracle.roll_back(&saved.history, &stores);
+        self.note_crowded(&stores);
         self.oracle.timelines().begin(outsiders.clone());
         let at = self.facts.backups.borrow().iter().position(|other| Rc::ptr_eq(other, &saved));
         self.facts.backups.borrow_mut().truncate(at.map_or(0, |at| at + 1));
