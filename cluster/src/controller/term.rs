@@ -190,7 +190,7 @@ impl Controller {
 
     /// Decides, and queues the steps.
     fn plan(&mut self, mut surveyed: Surveyed, policy: &Policy) -> Outcome<Decision> {
-        self.delete_leftovers(&surveyed);
+        surveyed.delete_leftovers(&self.node, RebalanceOptions::default().concurrent_moves, |_, _| true);
         let (Surveyed { survey, found }, time) = (&mut surveyed, self.now());
         let layout = &mut found.layout;
         layout.groups.extend(found.catalog.take());
@@ -226,15 +226,6 @@ impl Controller {
         self.steps.follow(&decision.plan, layout);
         self.has_work = !decision.plan.steps.is_empty() || !decision.plan.pending.is_empty();
         Ok(decision)
-    }
-
-    /// Removed replicas would keep their hosts from their groups.
-    fn delete_leftovers(&self, surveyed: &Surveyed) {
-        let found = &surveyed.found;
-        let managed = found.leftovers.iter().filter(|(group, _)| found.layout.groups[group].machine_type.is_some());
-        for leftover in managed.take(RebalanceOptions::default().concurrent_moves) {
-            surveyed.delete_leftover(self.node.placement(), *leftover);
-        }
     }
 
     /// Updates the delays in the status.

@@ -3,12 +3,13 @@
 //! Invariant: a group counts as equal only if every member that has state was compared.
 
 use crate::rpc::Method;
-use crate::view::{CatalogAccess, Condition, Coverage, GroupFilter, GroupView, MemberCondition};
+use crate::survey::{Copies, Detail};
+use crate::view::{Condition, Coverage, GroupView, MemberCondition, examine};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_engine::{NotCompared, Verdict, named_enum};
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "pass it to `Cluster::verify`"]
 pub struct VerifyOptions {
-    groups: Option<Vec<GroupId>>,
+    groups: Option<BTreeSet<GroupId>>,
     timeout: Duration,
 }
 
@@ -152,7 +153,19 @@ async fn run(
     if !(Duration::from_millis(1)..=TIMEOUT_MAX).contains(&timeout) {
         return Err(ClusterError::Invalid("the timeout must be from 1 ms to 1 h".to_owned()));
     }
-    let (groups, coverage, is_complete) = list(&cluster, selected).await?;
+    let (survey, mut groups) = (examine(&cluster.node, Detail::Rows, CALL_TIMEOUT).await?, Vec::new());
+    let listing = survey.each_group(|judged| {
+        if selected.as_ref().map_or(judged.condition != Condition::Changing, |ids| ids.contains(&judged.group)) {
+            groups.push(judged.into_view(&survey, false));
+        }
+    });
+    listing.await;
+    let is_lacking = |id: &&GroupId| groups.binary_search_by_key(*id, |view| view.group).is_err();
+    if let Some(group) = selected.iter().flatten().find(is_lacking) {
+        return Err(ClusterError::Invalid(format!("no host that answers has group {group}")));
+    }
+    let is_complete = selected.is_some() || survey.has_all_groups(Copies::Quorum);
+    let coverage = survey.coverage();
     let mut report = VerifyReport { verified: false, coverage, equal: 0, single: 0, groups: Vec::new() };
     let mut at = VerifyProgress { done: 0, total: groups.len() as u64 };
     let (mut waiting, mut running) = (groups.into_iter(), VecDeque::new());
@@ -174,33 +187,6 @@ async fn run(
     report.groups.sort_by_key(|group| group.group);
     report.verified = is_complete && report.groups.is_empty();
     Ok(report)
-}
-
-/// Returns the groups to check, and whether there can be no others.
-async fn list(
-    cluster: &Cluster,
-    selected: Option<Vec<GroupId>>,
-) -> Result<(Vec<GroupView>, Coverage, bool), ClusterError> {
-    let filter = GroupFilter { limit: GroupFilter::LIMIT_MAX, ..GroupFilter::default() };
-    let mut listed = cluster.groups(filter.clone(), CALL_TIMEOUT).await?;
-    while listed.next.is_some() {
-        let page = cluster.groups(GroupFilter { after: listed.next, ..filter.clone() }, CALL_TIMEOUT).await?;
-        listed.groups.extend(page.groups);
-        listed.next = page.next;
-    }
-    let (mut groups, coverage) = (listed.groups, listed.coverage);
-    let Some(mut selected) = selected else {
-        // They are being created or deleted.
-        groups.retain(|view| view.condition != Condition::Changing);
-        let is_complete = coverage.catalog == CatalogAccess::Available || coverage.unanswered.is_empty();
-        return Ok((groups, coverage, is_complete));
-    };
-    if let Some(group) = selected.iter().find(|id| groups.binary_search_by_key(*id, |view| view.group).is_err()) {
-        return Err(ClusterError::Invalid(format!("no host that answers has group {group}")));
-    }
-    selected.sort_unstable();
-    groups.retain(|view| selected.binary_search(&view.group).is_ok());
-    Ok((groups, coverage, true))
 }
 
 enum Checked {

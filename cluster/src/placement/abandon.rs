@@ -4,7 +4,6 @@
 //! was committed with the replica's help. Then the other voters have applied as much.
 
 use super::operation::Operation;
-use super::protocol::{Ask, Inspection};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
 use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec};
@@ -111,22 +110,14 @@ impl Operation {
         } else if leader.replica == replica || m.is_joint() {
             return Err(PlacementError::NoLeader(group));
         }
-        let others = || m.voters.iter().filter(|id| **id != replica);
+        let others = &m.voters - &[replica].into();
         let needed = match holders {
             Holders::Quorum => m.voters.len() / 2 + 1,
-            Holders::All => others().count(),
+            Holders::All => others.len(),
         };
+        let holds_all = |other: &&HostedReplica| m.is_witness(other.replica) || other.applied >= leader.applied;
         loop {
-            let hosts = others().filter_map(|id| m.host_of(*id)).collect();
-            let answers = self.ask_all::<Inspection>(hosts, &Ask::Inspect { group, machine: None }).await;
-            let holds_all = |other: &HostedReplica| {
-                others().any(|id| *id == other.replica)
-                    && other.state == HostedState::Running
-                    && other.may_share(leader.history())
-                    && !leader.fenced.contains(&other.replica)
-                    && (m.is_witness(other.replica) || other.applied >= leader.applied)
-            };
-            if answers.into_values().filter_map(|answer| answer.ok()?.replica).filter(holds_all).count() >= needed {
+            if self.serving(&leader, &others).await.iter().filter(holds_all).count() >= needed {
                 return Ok(leader);
             }
             self.pause(&format!("too few voters other than replica {replica} have the group's state")).await?;

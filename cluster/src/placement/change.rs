@@ -5,10 +5,10 @@ use super::operation::{Operation, PendingPlacement, Search};
 use super::protocol::{Ask, Inspection, Invitation, View};
 use super::steps::{self, Step, Wanted};
 use super::{Placement, PlacementError, Result};
+use crate::survey::recorded_store;
 use longboat_engine::group::admin::{Changed, Replacement, Reply};
 use longboat_engine::replica::admin::replace::is_done;
-use longboat_engine::state::peers::fencing::STORE_NOT_KNOWN;
-use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
+use longboat_engine::state::registry::hosted::HostedReplica;
 use longboat_raft::{
     ChangeError, ConfigChange, GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, changer,
 };
@@ -182,14 +182,11 @@ impl Changer {
     async fn fenced_elsewhere(&self, group: &HostedReplica, host: HostId) -> Option<ReplicaId> {
         let members = &group.membership;
         let member = steps::member_on(members, host, None).filter(|id| !group.fenced.contains(id))?;
-        let store = members.hosts[&member].store;
-        if !store.is_zero() && store != STORE_NOT_KNOWN {
+        if recorded_store(members, member).is_some() {
             return None;
         }
-        let others: Vec<_> = members.hosts.values().map(|other| other.host).filter(|other| *other != host).collect();
-        let answers = self.op.ask_all::<Inspection>(others, &Ask::Inspect { group: self.group, machine: None }).await;
-        let mut replicas = answers.into_values().filter_map(|answer| answer.ok()?.replica);
-        replicas.any(|other| other.may_share(group.history()) && other.fenced.contains(&member)).then_some(member)
+        let hosts = members.hosts.values().map(|member| member.host).collect();
+        self.op.survey(self.group, None, hosts).await.is_fenced(group, member).then_some(member)
     }
 
     /// Takes one step, and returns the result after the last.
@@ -356,14 +353,7 @@ impl Changer {
         if after.voters == group.membership.voters {
             return Ok(Vec::new());
         }
-        let hosts: Vec<_> = after.voters.iter().filter_map(|id| after.host_of(*id)).collect();
-        let answers = self.op.ask_all::<Inspection>(hosts, &Ask::Inspect { group: self.group, machine: None }).await;
-        let running = |id: &ReplicaId| {
-            let hosted = answers.get(&after.host_of(*id)?)?.as_ref().ok()?.replica.clone()?;
-            (hosted.replica == *id && hosted.state == HostedState::Running && !group.fenced.contains(id))
-                .then_some(hosted)
-        };
-        let running: Vec<_> = after.voters.iter().filter(|id| Some(**id) != new).filter_map(running).collect();
+        let running = self.op.serving(group, &after.voters).await;
         let count = running.len() + usize::from(new.is_some_and(|new| after.voters.contains(&new)));
         if count > after.voters.len() / 2 { Ok(running) } else { Err(PlacementError::WouldLoseQuorum) }
     }
@@ -382,7 +372,7 @@ impl Changer {
     /// Has a replica deleted whose removal is confirmed. Returns whether its data may remain.
     async fn discard(&self, group: &HostedReplica, replica: ReplicaId) -> bool {
         // The membership does not record the hosts of removed replicas.
-        let hosts = self.old_host.map_or_else(|| Vec::from_iter(self.op.placement.hosts()), |host| vec![host]);
+        let hosts = self.old_host.map_or_else(|| self.op.placement.hosts(), |host| [host].into());
         let request = Ask::Discard { group: self.group, history: group.history().0, replica };
         self.op.ask_all::<bool>(hosts, &request).await.values().any(|remains| *remains != Ok(false))
     }

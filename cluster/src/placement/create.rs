@@ -4,13 +4,15 @@
 //! that has lost its disk meanwhile is never bootstrapped again under a replica ID that may have voted.
 
 use super::invitation::first_history;
-use super::operation::{GroupLocation, Inspections, Operation, PendingPlacement};
-use super::protocol::{Ask, Inspection, Invitation};
+use super::operation::{GroupLocation, Operation, PendingPlacement};
+use super::protocol::{Ask, Invitation};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{self, Catalog, Command, GroupRecord, GroupState, Intent};
+use crate::survey::Survey;
 use longboat_engine::host::start::first_candidate;
 use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, StoreId};
 use longboat_rsm::RequestError;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,20 +114,17 @@ impl NewGroup {
     }
 
     /// Returns the initial membership and the members to invite, in order. Checks all of them before any is invited.
-    fn plan(&self, found: &Inspections) -> Result<(Membership, Vec<(ReplicaId, HostId)>)> {
+    fn plan(&self, found: &Survey) -> Result<(Membership, Vec<(ReplicaId, HostId)>)> {
         let group = self.group;
-        let answers = || found.iter().filter_map(|(host, answer)| Some((*host, answer.as_ref().ok()?)));
-        if answers().any(|(_, answer)| answer.deleted.is_some()) {
+        if found.inspections().any(|(_, answer)| answer.deleted.is_some()) {
             return Err(PlacementError::GroupDeleted(group));
         }
-        let replicas = answers().filter_map(|(host, answer)| Some((host, answer.replica.as_ref()?)));
         // A child of a split, or an imported group, may have the same members but has another history.
         let history = self.history()?;
-        if let Some((host, _)) = replicas.clone().find(|(_, r)| !r.may_share(history)) {
+        if let Some((host, _)) = found.replicas().find(|(_, r)| !r.may_share(history)) {
             return Err(PlacementError::GroupExists { group, host });
         }
-        let failures = || found.values().filter_map(|answer| answer.as_ref().err()).cloned();
-        let membership = match replicas.max_by_key(|(_, r)| (r.epoch, r.membership.change_id, !r.is_blank())) {
+        let membership = match found.replicas().max_by_key(|(_, r)| (r.epoch, r.membership.change_id, !r.is_blank())) {
             Some((host, r))
                 if r.machine.as_ref() != Some(&self.machine)
                     || r.history() != history
@@ -135,22 +134,22 @@ impl NewGroup {
             }
             Some((_, r)) if !r.membership.change_id.is_zero() => return Ok((r.membership.clone(), Vec::new())),
             Some((_, r)) => r.membership.clone(),
-            None if answers().any(|(_, answer)| !answer.tombstones.is_empty()) => {
+            None if found.inspections().any(|(_, answer)| !answer.tombstones.is_empty()) => {
                 // It may have moved to the hosts that did not answer.
-                return Err(failures().next().unwrap_or(PlacementError::GroupDeleted(group)));
+                return Err(found.failures().next().unwrap_or(PlacementError::GroupDeleted(group)));
             }
             None => {
-                if let Some((host, _)) = answers().find(|(_, answer)| answer.is_reserved) {
+                if let Some((host, _)) = found.inspections().find(|(_, answer)| answer.is_reserved) {
                     return Err(PlacementError::Busy(host));
                 }
-                let members = self.first_members(|host| Ok(found[&host].as_ref().map_err(Clone::clone)?.store))?;
+                let members = self.first_members(|host| Ok(found.inspection(host)?.store))?;
                 let tolerated = self.unreachable_hosts_max.unwrap_or(self.members.len() - 1);
-                failures().nth(tolerated).map_or(Ok(members), Err)?
+                found.failures().nth(tolerated).map_or(Ok(members), Err)?
             }
         };
         let mut missing = Vec::new();
         for (&replica, &Member { host, store }) in &membership.hosts {
-            let answer = found[&host].as_ref().map_err(Clone::clone)?;
+            let answer = found.inspection(host)?;
             match &answer.refusal {
                 _ if answer.replica.is_some() => {}
                 // It was bootstrapped by hand.
@@ -214,19 +213,17 @@ impl NewGroup {
 
     /// Returns the host of the first candidate, if any member had to be started.
     async fn start_members(&self, op: &mut Operation, decision: &mut Decision) -> Result<Option<HostId>> {
-        let hosts: Vec<_> = self.members.iter().map(|(host, _)| *host).collect();
-        let found = op.half().inspect_all(self.group, Some(self.machine.clone()), &hosts).await;
+        let hosts: BTreeSet<_> = self.members.iter().map(|(host, _)| *host).collect();
+        let found = op.half().survey(self.group, Some(self.machine.clone()), &op.placement.hosts() | &hosts).await;
         // A host that is resuming its replicas may have the group.
-        let is_busy = |answer: &Result<_>| matches!(answer, Err(PlacementError::Busy(_)));
-        if let Some((host, _)) = found.iter().find(|(_, answer)| is_busy(answer) && op.awaits_connections()) {
-            return Err(PlacementError::Busy(*host));
-        }
+        let is_busy = |error: &PlacementError| matches!(error, PlacementError::Busy(_)) && op.awaits_connections();
+        found.failures().find(is_busy).map_or(Ok(()), Err)?;
         let (membership, missing) = self.plan(&found)?;
         let (group, history) = (self.group, self.history()?.0);
         if !missing.is_empty()
             && let Some(catalog) = op.placement.catalog_after(&found, op.remaining() / 4).await?
         {
-            let has_replica = found.values().flatten().any(|answer| answer.replica.is_some());
+            let has_replica = found.replicas().next().is_some();
             self.decide(op, &catalog, has_replica, decision).await?;
         }
         op.has_begun = true;
@@ -248,13 +245,12 @@ impl NewGroup {
             }
         }
         // Of two creations on different hosts, at least one sees the other's members after starting its own.
-        let others = found.iter().filter(|(host, answer)| answer.is_ok() && !hosts.contains(host));
-        let others: Vec<_> = others.map(|(host, _)| *host).collect();
-        for (host, answer) in op.ask_all::<Inspection>(others, &Ask::Inspect { group, machine: None }).await {
-            if answer?.replica.is_some_and(|replica| !replica.may_share(History(history))) {
-                return Err(PlacementError::GroupExists { group, host });
-            }
+        let others = found.answers().map(|(host, _)| host).filter(|host| !hosts.contains(host)).collect();
+        let again = op.survey(group, None, others).await;
+        if let Some((host, _)) = again.replicas().find(|(_, replica)| !replica.may_share(History(history))) {
+            return Err(PlacementError::GroupExists { group, host });
         }
+        again.failures().next().map_or(Ok(()), Err)?;
         Ok(first_candidate(group, &membership).and_then(|id| membership.host_of(id)).filter(|_| !missing.is_empty()))
     }
 }

@@ -10,10 +10,11 @@
 //! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have done their part.
 //! A host that none of them knows is retired.
 
-use super::operation::{CALL_TIMEOUT, Inspections, Operation, PendingPlacement, Search};
+use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Search};
 use super::protocol::{Ask, Inspection, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
+use crate::survey::Survey;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::mailbox::deletion::LastState;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
@@ -137,13 +138,13 @@ impl Placement {
 /// Finds the group to delete, on the hosts, or else in the catalog, an earlier recovery or its parent's lineage.
 async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Catalog>)> {
     loop {
-        let found = op.half().inspect_all(group, None, &[]).await;
+        let found = op.half().survey(group, None, op.placement.hosts()).await;
         let (planned, catalog) = (plan(&found)?, op.placement.catalog_after(&found, op.remaining() / 4).await?);
         if let Some(deleted) = planned {
             return Ok((deleted, catalog));
         }
         // A host that has not answered may have the group, and must then have its factory.
-        let failure = found.into_values().find_map(Result::err);
+        let failure = found.failures().next();
         if catalog.is_none() && failure.is_none() {
             // A recovery reports a group as gone if an earlier one has continued it.
             let recovered = op.placement.host.stores.recoveries.order(group).map(|order| order.used_epoch());
@@ -173,14 +174,12 @@ async fn is_child_of_local_group(placement: &Arc<Placement>, group: GroupId) -> 
 }
 
 /// Finds the group's history and hosts, and checks that all its replicas are managed. `None` if no answer knows it.
-fn plan(found: &Inspections) -> Result<Option<DeletedGroup>> {
-    let answers = || found.iter().filter_map(|(host, answer)| Some((*host, answer.as_ref().ok()?)));
-    let replicas = || answers().filter_map(|(host, answer)| Some((host, answer.replica.as_ref()?)));
-    if let Some((host, _)) = replicas().find(|(_, replica)| replica.machine.is_none()) {
+fn plan(found: &Survey) -> Result<Option<DeletedGroup>> {
+    if let Some((host, _)) = found.replicas().find(|(_, replica)| replica.machine.is_none()) {
         return Err(PlacementError::NoFactory { host, machine: None });
     }
-    let earlier = answers().filter_map(|(_, answer)| answer.deleted.clone()).reduce(DeletedGroup::merge);
-    let newest = replicas().max_by_key(|(_, r)| (!r.is_blank(), r.epoch, r.membership.change_id));
+    let earlier = found.inspections().filter_map(|(_, answer)| answer.deleted.clone()).reduce(DeletedGroup::merge);
+    let newest = found.replicas().max_by_key(|(_, r)| (!r.is_blank(), r.epoch, r.membership.change_id));
     let mut deleted = match (earlier, newest) {
         (Some(earlier), Some((_, r)))
             if r.is_blank() || r.identity().ends_with(GroupIdentity::new(r.group, earlier.history())) =>
@@ -194,8 +193,8 @@ fn plan(found: &Inspections) -> Result<Option<DeletedGroup>> {
     if let Some((_, r)) = newest.filter(|(host, _)| !deleted.is_final() || !deleted.hosts.contains(host)) {
         deleted.hosts.extend(r.membership.hosts.values().map(|member| member.host));
     }
-    deleted.hosts.extend(replicas().map(|(host, _)| host));
-    match deleted.hosts.iter().find(|host| matches!(found.get(host), Some(Err(PlacementError::OlderBuild(_))))) {
+    deleted.hosts.extend(found.replicas().map(|(host, _)| host));
+    match deleted.hosts.iter().find(|host| matches!(found.inspection(**host), Err(PlacementError::OlderBuild(_)))) {
         Some(host) => Err(PlacementError::OlderBuild(*host)),
         None => Ok(Some(deleted)),
     }
@@ -308,7 +307,7 @@ impl Deletion {
 }
 
 async fn send(op: &Operation, hosts: BTreeSet<HostId>, notice: &Notice) -> BTreeMap<HostId, Result<Receipt>> {
-    let mut receipts = op.ask_all(Vec::from_iter(hosts), &Ask::Notify(Box::new(notice.clone()))).await;
+    let mut receipts = op.ask_all(hosts, &Ask::Notify(Box::new(notice.clone()))).await;
     // Release 0.1.1 refuses that request as malformed.
     let older = receipts.iter().filter(|(_, receipt)| matches!(receipt, Err(PlacementError::Invalid(_))));
     let older: Vec<_> = older.map(|(host, _)| *host).collect();

@@ -1,5 +1,6 @@
 //! The reasons why a placement operation fails.
 
+use longboat_engine::calls::CallError;
 use longboat_raft::{ChangeError, GroupEpoch, GroupId, HostId, Index, ReplicaId};
 use serde::{Deserialize, Serialize};
 
@@ -134,6 +135,19 @@ pub enum PlacementError {
         /// The leader's epoch.
         found: GroupEpoch,
     },
+}
+
+impl PlacementError {
+    /// The error of a call to `host` that got no reply.
+    pub(crate) fn of_call(host: HostId, error: CallError) -> Self {
+        match error {
+            CallError::Unreachable | CallError::Disconnected => Self::Unreachable(host),
+            CallError::OlderBuild | CallError::NoService => Self::OlderBuild(host),
+            CallError::Closed => Self::Closed,
+            error if error.is_transient() => Self::Busy(host),
+            error => Self::Failed { host, reason: error.to_string() },
+        }
+    }
 }
 
 mod change_error {

@@ -28,10 +28,12 @@ pub use change::{Basis, ReplicaChange};
 pub use create::NewGroup;
 pub use error::PlacementError;
 pub use operation::{GroupLocation, PendingPlacement};
+pub(crate) use protocol::{Inspect, Inspection};
 
 use crate::Node;
 use crate::catalog::Catalog;
 use crate::rpc::Rpc;
+use crate::survey::Survey;
 use longboat_engine::calls::Service;
 use longboat_engine::group::admin::{Changed, Replacement, Reply};
 use longboat_engine::host::start::Starter;
@@ -142,16 +144,10 @@ impl Placement {
         self.node().is_some_and(|node| node.catalog_record().is_some())
     }
 
-    /// The catalog, if this host or one of `hosts` that answers knows of one.
-    pub(crate) async fn catalog_among(&self, hosts: BTreeSet<HostId>, timeout: Duration) -> Result<Option<Catalog>> {
+    /// The catalog, if this host or one that has answered the survey knows of one.
+    async fn catalog_after(&self, found: &Survey, timeout: Duration) -> Result<Option<Catalog>> {
         let Some(node) = self.node() else { return Ok(None) };
-        Ok(node.catalog_among(hosts, timeout).await?)
-    }
-
-    /// The catalog, if this host or one that was inspected knows of one.
-    async fn catalog_after(&self, found: &operation::Inspections, timeout: Duration) -> Result<Option<Catalog>> {
-        let answered = found.iter().filter(|(_, answer)| answer.is_ok());
-        self.catalog_among(answered.map(|(host, _)| *host).collect(), timeout).await
+        Ok(node.catalog_among(found.answers().map(|(host, _)| host).collect(), timeout).await?)
     }
 
     pub(crate) fn host(&self) -> &Arc<HostShared> {

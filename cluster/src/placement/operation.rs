@@ -1,15 +1,17 @@
 //! What all operations share: their deadline, retries, and the search for a group's leader.
 
-use super::protocol::{Ask, Encoded, Inspection, Role, View, decode, encode};
+use super::protocol::{Ask, Encoded, Inspect, Role, View, decode, encode};
 use super::{Placement, PlacementError, Result};
 use crate::locate::{Located, backoff, locate};
 use crate::pending::pending_task;
 use crate::rpc::FanOut;
-use longboat_engine::calls::{CallError, nanos};
+use crate::survey::Survey;
+use longboat_engine::HostedReplica;
+use longboat_engine::calls::nanos;
 use longboat_raft::{ChangeError, GroupEpoch, GroupId, History, HostId, Membership, ReplicaId, Time};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,9 +51,6 @@ impl GroupLocation {
         Self { machine, epoch: leader.epoch, leader: leader.replica, membership, fenced }
     }
 }
-
-/// The answers of all known hosts about one group.
-pub(super) type Inspections = BTreeMap<HostId, Result<Inspection>>;
 
 /// The result of one search for a leader.
 pub(super) enum Search {
@@ -144,33 +143,30 @@ impl Operation {
     ) -> impl Future<Output = Result<T>> + use<T> {
         let timeout = self.remaining().min(CALL_TIMEOUT);
         let call = self.placement.rpc.ask(host, &Encoded(encode(request)), timeout);
-        async move {
-            let reply = call.await.map_err(|error| match error {
-                CallError::Unreachable | CallError::Disconnected => PlacementError::Unreachable(host),
-                CallError::OlderBuild | CallError::NoService => PlacementError::OlderBuild(host),
-                CallError::Closed => PlacementError::Closed,
-                error if error.is_transient() => PlacementError::Busy(host),
-                error => PlacementError::Failed { host, reason: error.to_string() },
-            })?;
-            decode::<Result<T>>(&reply)?
-        }
+        async move { decode::<Result<T>>(&call.await.map_err(|error| PlacementError::of_call(host, error))?)? }
     }
 
     /// Sends a request to each of `hosts`, and waits for all.
     pub(super) async fn ask_all<T: DeserializeOwned>(
         &self,
-        hosts: Vec<HostId>,
+        hosts: impl IntoIterator<Item = HostId>,
         request: &Ask,
     ) -> BTreeMap<HostId, Result<T>> {
         FanOut::new(hosts, |host| self.ask(host, request)).all().await
     }
 
-    /// Inspects the group on all known hosts, and on `also`.
-    pub(super) async fn inspect_all(&self, group: GroupId, machine: Option<String>, also: &[HostId]) -> Inspections {
-        let mut hosts = self.placement.hosts();
-        hosts.extend(also);
-        let hosts = Vec::from_iter(hosts);
-        self.ask_all(hosts, &Ask::Inspect { group, machine }).await
+    /// Surveys a group on `hosts`. They also say whether they would take a new replica of this `machine`.
+    pub(super) async fn survey(&self, group: GroupId, machine: Option<String>, hosts: BTreeSet<HostId>) -> Survey {
+        let timeout = self.remaining().min(CALL_TIMEOUT);
+        Survey::of_group(&self.placement.rpc, Inspect { group, machine }, hosts, timeout).await
+    }
+
+    /// Those of the `leader`'s `voters` that run and take part.
+    pub(super) async fn serving(&self, leader: &HostedReplica, voters: &BTreeSet<ReplicaId>) -> Vec<HostedReplica> {
+        let hosts = voters.iter().filter_map(|id| leader.membership.host_of(*id)).collect();
+        let mut serving = self.survey(leader.group, None, hosts).await.serving(leader);
+        serving.retain(|member| voters.contains(&member.replica));
+        serving
     }
 
     fn pause_length(&self) -> Duration {

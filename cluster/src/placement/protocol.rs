@@ -94,11 +94,30 @@ impl Invitation {
     }
 }
 
+/// [`Ask::Inspect`], as a survey sends it.
+pub(crate) struct Inspect {
+    pub(super) group: GroupId,
+    pub(super) machine: Option<String>,
+}
+
+impl crate::rpc::Call for Inspect {
+    const SERVICE: Service = Service::Placement;
+    type Reply = Result<Inspection>;
+
+    fn encode(&self) -> Bytes {
+        encode(&Ask::Inspect { group: self.group, machine: self.machine.clone() })
+    }
+
+    fn decode_reply(bytes: Bytes) -> Option<Self::Reply> {
+        decode(&bytes).ok()
+    }
+}
+
 /// What a host has of one group.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Inspection {
-    pub(super) store: StoreId,
-    pub(super) replica: Option<HostedReplica>,
+pub(crate) struct Inspection {
+    pub(crate) store: StoreId,
+    pub(crate) replica: Option<HostedReplica>,
     pub(super) tombstones: BTreeSet<ReplicaId>,
     pub(super) deleted: Option<DeletedGroup>,
     /// A split is about to create a group with this ID.

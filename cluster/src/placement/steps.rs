@@ -12,7 +12,7 @@
 
 use super::protocol::Inspection;
 use super::{PlacementError, Result};
-use longboat_engine::state::peers::fencing::STORE_NOT_KNOWN;
+use crate::survey::recorded_store;
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_raft::{ChangeError, ConfigChange, HostId, Member, Membership, Promotion, ReplicaId, ReplicaKind};
 
@@ -51,7 +51,7 @@ pub(super) fn member_on(m: &Membership, host: HostId, old: Option<ReplicaId>) ->
 
 /// Whether a member neither can take part on its host, nor can be invited there.
 pub(super) fn is_lost(group: &HostedReplica, member: ReplicaId, target: &Inspection) -> bool {
-    let recorded = |id| Some(group.membership.hosts.get(&id)?.store).filter(|s| !s.is_zero() && *s != STORE_NOT_KNOWN);
+    let recorded = |id| recorded_store(&group.membership, id);
     let hosted = target.replica.as_ref().filter(|hosted| hosted.replica == member);
     // A member that has fenced the leader cannot follow it.
     if recorded(group.replica).is_none() && hosted.is_some_and(|hosted| hosted.fenced.contains(&group.replica)) {

@@ -54,7 +54,7 @@ pub struct Executor {
 impl Executor {
     /// Creates an executor that runs on the surveyor's host.
     pub fn new(surveyor: Surveyor, goal: Goal, options: RebalanceOptions) -> Self {
-        let host = Arc::clone(surveyor.host());
+        let host = Arc::clone(surveyor.node.host());
         Self {
             progressed: now(&host),
             host,
@@ -90,8 +90,8 @@ impl Executor {
             return Err(RebalanceError::LocalHost(self.host.config.host));
         }
         let _entry =
-            self.leaving().filter(|_| !self.options.dry_run).map(|host| self.surveyor.decommissions().enter(host));
-        let mut survey = self.surveyor.survey(false).await?;
+            self.leaving().filter(|_| !self.options.dry_run).map(|host| self.surveyor.node.decommissions.enter(host));
+        let mut survey = self.surveyor.survey(self.goal, false).await?;
         self.check_policy().await?;
         let before = survey.found.layout.replica_counts();
         let mut plan = self.admit(&mut survey.found.layout).await?;
@@ -186,21 +186,22 @@ impl Executor {
                 return Err(RebalanceError::Stalled { remaining: progress.running + progress.remaining, cause });
             }
             reported = progress;
-            self.steps.start(self.surveyor.placement(), &self.options, time);
+            self.steps.start(self.surveyor.node.placement(), &self.options, time);
             self.host.calls.sleep(TICK).await.map_err(|_| RebalanceError::Closed)?;
         }
     }
 
     /// Surveys and plans. Returns both once nothing is left to do.
     async fn replan(&mut self) -> Result<Option<(Surveyed, Plan)>, RebalanceError> {
-        let mut survey = self.surveyor.survey(true).await?;
+        let mut survey = self.surveyor.survey(self.goal, true).await?;
         if let Some(host) =
             self.leaving().filter(|id| !survey.found.layout.hosts.get(id).is_some_and(|host| host.leaving))
         {
             return Err(RebalanceError::Undone(host));
         }
         let was_done = std::mem::take(&mut self.was_done);
-        self.delete_leftovers(&survey);
+        let is_new = |group, replica| self.cleaned.insert((group, replica));
+        survey.delete_leftovers(&self.surveyor.node, self.options.concurrent_moves, is_new);
         self.steps.overlay(&mut survey.found.layout);
         if self.leaving().is_some() {
             self.steps.avoid_given_up(&mut survey.found.layout);
@@ -306,15 +307,6 @@ impl Executor {
         match self.is_resuming && !catalog.summary(CALL_TIMEOUT).await?.leaving().contains(&host) {
             true => Err(RebalanceError::Undone(host)),
             false => Ok(()),
-        }
-    }
-
-    /// A replica that missed its removal would keep its host from taking the group again.
-    fn delete_leftovers(&mut self, survey: &Surveyed) {
-        let is_managed = |(group, _): &&(GroupId, ReplicaId)| survey.found.layout.groups[group].machine_type.is_some();
-        let new = survey.found.leftovers.iter().filter(is_managed).filter(|leftover| self.cleaned.insert(**leftover));
-        for leftover in new.take(self.options.concurrent_moves) {
-            survey.delete_leftover(self.surveyor.placement(), *leftover);
         }
     }
 

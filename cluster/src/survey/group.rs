@@ -121,7 +121,7 @@ impl Sighting<'_> {
     }
 
     /// Whether it knows no members, because it is still joining or is corrupt.
-    fn is_blank(&self) -> bool {
+    pub(super) fn is_blank(&self) -> bool {
         self.shape.members.hosts.is_empty()
     }
 }
@@ -215,6 +215,12 @@ impl<'a> Judged<'a> {
         };
         let mut judges = self.sightings.iter().filter(|s| Some(s.row.epoch()) == self.epoch());
         judges.any(|s| s.shape.fenced.contains(&replica) && counts(s))
+    }
+
+    /// Whether the host's replica is a member that runs, and takes part.
+    pub(super) fn serves_on(&self, host: HostId) -> bool {
+        let runs = |member: &&MemberView| member.host == host && member.condition == MemberCondition::Running;
+        self.members.iter().find(runs).is_some_and(|member| !self.dissents(member.replica))
     }
 
     /// Whether the member ignores the quorum that serves the group.
@@ -403,7 +409,7 @@ impl<'a> Judged<'a> {
 }
 
 /// The store that held a member when it joined, if that is known.
-pub(super) fn recorded_store(membership: &Membership, replica: ReplicaId) -> Option<StoreId> {
+pub(crate) fn recorded_store(membership: &Membership, replica: ReplicaId) -> Option<StoreId> {
     Some(membership.hosts.get(&replica)?.store).filter(|store| !store.is_zero() && *store != STORE_NOT_KNOWN)
 }
 

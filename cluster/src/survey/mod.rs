@@ -1,9 +1,10 @@
 //! The survey of a cluster: the reports of its hosts, joined with the catalog and with the hosts that have left.
 //!
-//! Health, the controller, rebalancing, backups, restores, recoveries and restarts all read it. It needs neither a catalog
-//! nor any quorum. It is not from one instant, so an election or a change of members can appear in it.
+//! Health, the controller, rebalancing, placement, backups, restores, recoveries and restarts all read it. It needs neither
+//! a catalog nor any quorum. It is not from one instant, so an election or a change of members can appear in it.
 //!
 //! - `report` and `trace` are what a host says, `fetch` asks for it, and `released` translates to and from older releases.
+//! - `inspection` asks about one group, for placement.
 //! - `links` finds the broken links between the hosts that answer.
 //! - `listing` is what the catalog says. `departures` knows which hosts have left, and `marks` and `service` store that.
 //! - `group` and `wanted` list a group's [differences](Difference) from the policy. They make no calls.
@@ -18,6 +19,7 @@ mod departures;
 mod difference;
 mod fetch;
 mod group;
+mod inspection;
 mod layout;
 mod links;
 mod listing;
@@ -34,14 +36,14 @@ pub(crate) use departures::Departures;
 pub(crate) use difference::Difference;
 pub(crate) use fetch::report_of;
 pub use group::{Condition, GroupView, MemberCondition, MemberView};
-pub(crate) use group::{Judged, Sighting};
+pub(crate) use group::{Judged, Sighting, recorded_store};
 pub(crate) use layout::Arrangement;
 pub(crate) use links::{BrokenLink, Mesh};
 pub(crate) use marks::Marks;
 pub(crate) use report::{Detail, Fault, Range, Report, Selection, fault_here};
 pub(crate) use trace::{Links, Trace, loaded};
 
-use crate::rpc::{FanOut, HostEntry};
+use crate::rpc::{FanOut, HostEntry, Rpc};
 use crate::{ClusterError, Node};
 use listing::Listing;
 use longboat_engine::calls::CallError;
@@ -140,16 +142,14 @@ pub(crate) fn serve(node: &Arc<Node>) {
 }
 
 impl Survey {
-    /// Fails only if this host closes.
-    pub(crate) async fn take(node: &Arc<Node>, scope: &Scope) -> Result<Self, ClusterError> {
-        let read = |timeout| node.run(Listing::read(Arc::clone(node), timeout));
-        let mut listing = if let Consult::Always(timeout) = scope.catalog { Some(read(timeout)) } else { None };
-        let mut survey = Self {
-            local: node.rpc().id(),
-            level: node.host().finalized_level(),
-            catalog: if let Selection::Catalog(group) = scope.only { Some(group) } else { None },
-            directory: node.rpc().directory(),
-            departures: Departures::known_to(node.rpc()),
+    /// A survey that has asked nobody yet.
+    fn new(rpc: &Rpc) -> Self {
+        Self {
+            local: rpc.id(),
+            level: rpc.host().finalized_level(),
+            catalog: None,
+            directory: rpc.directory(),
+            departures: Departures::known_to(rpc),
             reports: BTreeMap::new(),
             listing: Listing::empty(CatalogAccess::Absent),
             link_faults: BTreeMap::new(),
@@ -160,7 +160,14 @@ impl Survey {
             unseen: BTreeSet::new(),
             tombstones: BTreeSet::new(),
             untraced: BTreeSet::new(),
-        };
+        }
+    }
+
+    /// Fails only if this host closes.
+    pub(crate) async fn take(node: &Arc<Node>, scope: &Scope) -> Result<Self, ClusterError> {
+        let read = |timeout| node.run(Listing::read(Arc::clone(node), timeout));
+        let mut listing = if let Consult::Always(timeout) = scope.catalog { Some(read(timeout)) } else { None };
+        let mut survey = Self::new(node.rpc());
         survey.ask_hosts(node, scope).await?;
         if let Consult::IfSilent(timeout) = scope.catalog {
             listing = (!survey.silent().is_empty()).then(|| read(timeout));
@@ -168,7 +175,10 @@ impl Survey {
         if let Some(listing) = listing {
             survey.listing = listing.await?;
         }
-        survey.catalog = survey.catalog.or(node.catalog_record().map(|record| record.group));
+        survey.catalog = match scope.only {
+            Selection::Catalog(group) => Some(group),
+            _ => node.catalog_record().map(|record| record.group),
+        };
         survey.departures.add_recorded(&survey.listing.hosts);
         survey.departures.add_leaving(scope.leaving.iter().copied());
         if scope.relays {

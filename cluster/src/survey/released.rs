@@ -4,13 +4,13 @@
 //! them, in a reply that lacks their factories, fences and former members. Its recoveries and restarts have their own calls.
 
 use super::report::{self, Describe, Facts, Fault, Report, Row, Shape};
-use super::{Detail, Links, Scope, Selection, Sighting, Trace, trace};
+use super::{Detail, Links, Scope, Selection, Sighting, Trace, recorded_store, trace};
 use crate::catalog::FACTORY;
 use crate::placement::PlacementError;
 use crate::upkeep::StrayReason;
 use crate::{ClusterError, Node, rpc};
 use longboat_engine::calls::CallError;
-use longboat_engine::{EpochOrder, HostedReplica, Problem, ReplicaRole, STORE_NOT_KNOWN};
+use longboat_engine::{EpochOrder, HostedReplica, Problem, ReplicaRole};
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, Member, Membership, ReplicaId, StoreId, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -273,7 +273,7 @@ fn seats(members: &Membership) -> Vec<Seat> {
     let seat = |(replica, member): (&ReplicaId, &Member)| Seat {
         replica: *replica,
         host: member.host,
-        store: Some(member.store).filter(|store| !store.is_zero() && *store != STORE_NOT_KNOWN),
+        store: recorded_store(members, *replica),
         votes: [members.voters.contains(replica), members.outgoing.contains(replica)],
         is_witness: members.is_witness(*replica),
         is_joining: members.promotions.contains_key(replica),

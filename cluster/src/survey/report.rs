@@ -4,6 +4,7 @@
 
 use super::{SLICE_GROUPS, Sighting, Trace, trace, yield_now};
 use crate::catalog::FACTORY;
+use crate::placement::Inspection;
 use crate::upkeep::StrayReason;
 use crate::{Node, rpc};
 use ahash::AHashMap;
@@ -90,6 +91,9 @@ pub(crate) struct Report {
     /// Sorted by group. A report has either these or rows.
     pub(crate) traces: Vec<(GroupId, Trace)>,
     pub(super) next: Option<GroupId>,
+    /// The whole answer, in the survey of one group.
+    #[serde(skip)]
+    pub(super) inspection: Option<Box<Inspection>>,
     /// The position of each shape, while rows are added.
     #[serde(skip)]
     positions: AHashMap<Shape, usize>,

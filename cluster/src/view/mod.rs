@@ -148,7 +148,7 @@ impl Cluster {
 }
 
 /// Takes a survey in which each host has `timeout` for a reply, half of it for its step workers.
-async fn examine(node: &Arc<Node>, detail: Detail, timeout: Duration) -> Result<Survey, ClusterError> {
+pub(crate) async fn examine(node: &Arc<Node>, detail: Detail, timeout: Duration) -> Result<Survey, ClusterError> {
     if !(Duration::from_millis(1)..=TIMEOUT_MAX).contains(&timeout) {
         return Err(ClusterError::Invalid("the timeout must be from 1 ms to 1 h".to_owned()));
     }
