@@ -272,7 +272,9 @@ impl Replica {
         p.set_leader(core.term(), core.leader());
         self.publish_commit();
         update(&p.start, core.start().index.0);
-        let requests = self.tracker.under_way() + self.waiting.count() + self.admin_count();
+        // Chunks whose clients have all timed out stay tracked until their fate is known, which needs a quorum.
+        let tracked = if self.tracker.deadline() == NEVER { 0 } else { self.tracker.under_way() };
+        let requests = tracked + self.waiting.count() + self.admin_count();
         update(&p.under_way, (requests + self.cold.comparisons.len()) as u64);
         update(&p.reads_taken, self.reads.handed() + self.waiting.reads() as u64);
         let needs_snapshot = core.guard() != Guard::None;

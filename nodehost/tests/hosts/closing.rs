@@ -68,3 +68,23 @@ fn close_beside_a_job(deadline: Duration) -> Result<(), CloseError> {
     assert!(hanging.is_some(), "no state machine was dropped by a job");
     host.close(deadline)
 }
+
+#[test]
+fn a_close_does_not_wait_for_proposals_that_have_timed_out() {
+    let mut groups = Groups::start(1, 0);
+    let leader = until("a proposal that only its leader has", || {
+        let leader = groups.leader(1);
+        let (group, followers) = (groups.group(leader, 1), [1, 2].map(|n| nth_after(leader, n)));
+        followers.into_iter().for_each(|id| groups.abort(id));
+        let outcome = group.propose(1, Duration::from_millis(100)).and_then(|pending| pending.wait());
+        if outcome.is_err_and(|error| error.may_have_applied()) {
+            return Some(leader);
+        }
+        followers.into_iter().for_each(|id| groups.open(id));
+        None
+    });
+    let host = groups.take(leader);
+    let closing = std::thread::spawn(move || host.close(100 * TIMEOUT));
+    wait_for("the close", || closing.is_finished());
+    closing.join().unwrap().unwrap();
+}
