@@ -222,7 +222,7 @@ fn warn_of_gaps(manifest: &BackupManifest) {
     manifest.ownership_faults.iter().for_each(|fault| text::note(format_args!("warning: in the backup, {fault}")));
     for host in &manifest.unreachable {
         text::note(format_args!(
-            "warning: host {host} did not list its groups, and may have some that the backup lacks"
+            "warning: host {host} did not list its groups, or may have lost some while the catalog does not answer; the backup may lack them"
         ));
     }
     for export in manifest.groups.iter().filter(|export| export.stale) {

@@ -24,6 +24,11 @@ const OUTCOMES: [(&str, &str); 3] = [
     ("incomplete", "see `longboat cluster health`, and try again, perhaps with a longer --timeout"),
 ];
 
+/// The remedy for replicas that differ, unless all can be repaired.
+const KEEP: &str = "fix the cause, which is a nondeterministic state machine or bad hardware, and delete no replica: no quorum of \
+                    equal voters could rebuild it; run `longboat backup` on a host whose state is right, and restore the \
+                    group from that; --json says which groups are `repairable` instead";
+
 #[derive(Debug, clap::Args)]
 pub(super) struct Verify {
     /// The groups to compare [default: all]
@@ -59,7 +64,8 @@ fn print(out: &mut Out, report: &Value) -> Outcome<()> {
         if groups.len() > LISTED_MAX {
             out.line(format!("{} more; --json lists all", groups.len() - LISTED_MAX))?;
         }
-        out.line(format!("remedy: {remedy}"))?;
+        let is_needed = outcome == "differs" && groups.iter().any(|group| group["repairable"] != true);
+        out.line(format!("remedy: {}", if is_needed { KEEP } else { remedy }))?;
         out.line("")?;
     }
     out.line(format!("{}: {counts}", if report["verified"] == true { "verified" } else { "NOT verified" }))

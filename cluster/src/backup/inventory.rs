@@ -23,10 +23,11 @@ pub(super) struct Inventory {
     groups: BTreeMap<GroupId, Location>,
     /// The groups that the catalog lists, and no host that answered has.
     unseen: BTreeSet<GroupId>,
-    /// The hosts that did not answer, and those of them that could hide a group.
+    /// The hosts that did not answer.
     silent: BTreeSet<HostId>,
+    /// The hosts that could hide a group, or have lost one unnoticed.
     hiding: BTreeSet<HostId>,
-    /// Those whose groups no catalog lists.
+    /// The silent hosts whose groups no catalog lists.
     unlisted: BTreeSet<HostId>,
     is_conclusive: bool,
 }
@@ -99,7 +100,8 @@ impl Inventory {
             host.registry.running().iter().map(|own| (own.group, own.published.snapshot())).collect();
         let (survey, hiding) = loop {
             let survey = waiter.one(Survey::take(&node, &scope)).await?.map_err(|_| BackupError::HostStopped)?;
-            let hiding = survey.hiding(Copies::Quorum);
+            let hiding = Some(survey.hiding(Copies::Quorum)).filter(|hosts| !hosts.is_empty());
+            let hiding = hiding.unwrap_or_else(|| survey.unconfirmed());
             let may_answer = |host| !matches!(survey.reports[host], Err(CallError::OlderBuild));
             if !hiding.iter().any(may_answer) || host.clock.now() >= retry_until {
                 break (survey, hiding);

@@ -74,6 +74,9 @@ fn evict(group: &mut GroupLayout, host: HostId, crashing: &[HostId]) {
 
 /// The failed replicas that no other host can replace, in groups whose other members all seem to have the state. Once such a
 /// replica is deleted, it is repaired in place like any that its host has lost.
+///
+/// That needs the host's factory, which may be what has failed. So no more are deleted until the last ones are rebuilt. Of
+/// those that could not start, one is deleted at a time, and only if the factory runs another replica there.
 pub(super) fn to_discard(
     layout: &Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,
@@ -83,11 +86,22 @@ pub(super) fn to_discard(
     let is_short = |reason| matches!(reason, SkipReason::TooFewHosts | SkipReason::StrayReplica);
     let short: BTreeSet<_> = plan.skipped.iter().filter(|skipped| is_short(skipped.reason)).map(|s| s.group).collect();
     let moving: BTreeSet<_> = plan.steps.iter().map(|step| step.group).collect();
+    let (mut working, mut rebuilding) = (BTreeSet::new(), BTreeSet::new());
+    for (id, group) in layout.groups.iter().filter(|(_, group)| !short.is_empty() && !group.is_leaderless) {
+        for member in &group.members {
+            let is_deleted = || differences.get(id).is_some_and(|all| all.contains(&Difference::Absent(member.host)));
+            match member.state {
+                MemberState::Running => _ = working.insert((member.host, group.machine_type.as_ref())),
+                MemberState::Lost if is_deleted() => _ = rebuilding.insert((member.host, group.machine_type.as_ref())),
+                _ => {}
+            }
+        }
+    }
     let discard = |&(id, host): &(GroupId, HostId)| {
         let group = layout.groups.get(&id).filter(|_| short.contains(&id) && !moving.contains(&id))?;
         let replica = group.members.iter().find(|member| member.host == host)?.replica;
         let is_harmless = |difference: &Difference| match difference {
-            Difference::Failed(on, _) => *on == host,
+            Difference::Failed(on, _) | Difference::Lost(on) => *on == host,
             other => other.is_warning() || matches!(other, Difference::FewVoters { .. }),
         };
         let others_run =
@@ -95,7 +109,13 @@ pub(super) fn to_discard(
         let is_safe = others_run && !group.is_leaderless && differences.get(&id)?.iter().all(is_harmless);
         let (own, machine) = (layout.hosts.get(&host)?, group.machine_type.as_ref()?);
         let can_rebuild = own.up && !own.leaving && !own.record.is_crashing && !own.record.barred.contains(machine);
-        (is_safe && can_rebuild).then_some((host, Discard(Abandoned { group: id, epoch: group.epoch, replica })))
+        let factory = (host, Some(machine));
+        if !is_safe || !can_rebuild || rebuilding.contains(&factory) {
+            return None;
+        }
+        let may_be_broken = differences[&id].contains(&Difference::Failed(host, Fault::Start));
+        (!may_be_broken || (working.contains(&factory) && rebuilding.insert(factory)))
+            .then_some((host, Discard(Abandoned { group: id, epoch: group.epoch, replica })))
     };
     given_up.iter().filter_map(discard).collect()
 }

@@ -6,11 +6,12 @@ use super::interrupted::Interrupted;
 use super::{ControllerStatus, ControllerWait, Trouble};
 use crate::Node;
 use crate::catalog::{Catalog, Policy};
-use crate::planner::{GroupLayout, HostLayout, Reason, SkipReason};
+use crate::planner::{GroupLayout, HostLayout, MemberLayout, MemberState, Reason, SkipReason};
 use crate::rebalance::{RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
-use crate::survey::{CatalogAccess, Consult, Departures};
+use crate::survey::{Arrangement, CatalogAccess, Consult, Departures, Scope, service};
+use longboat_engine::group::admin::AdminRequest;
 use longboat_io::Spawner;
-use longboat_raft::{HostId, Term};
+use longboat_raft::{HostId, ReplicaKind, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::Arc;
@@ -54,6 +55,8 @@ pub(super) struct Controller {
     surveyed: Option<Probe>,
     survey_due: Duration,
     history: History,
+    /// The hosts that answered the last survey only through others. They fail every probe, but are not down.
+    cut_off: BTreeSet<HostId>,
     /// As of the last probe.
     departures: Departures,
     interrupted: Interrupted,
@@ -75,6 +78,7 @@ impl Controller {
             surveyed: None,
             survey_due: Duration::ZERO,
             history: History::default(),
+            cut_off: BTreeSet::new(),
             departures: Departures::default(),
             status: ControllerStatus::default(),
         }
@@ -118,8 +122,12 @@ impl Controller {
             return Ok(());
         }
         let started = self.now();
-        let catalog = Consult::Always(CATALOG_TIMEOUT);
-        let surveyed = self.surveyor.survey_among(probe.hosts.clone(), catalog, Some(EXAMINATION)).await?;
+        let scope = Scope::new(service::CALL_TIMEOUT, Consult::Always(CATALOG_TIMEOUT));
+        let scope = Scope { examination: Some(EXAMINATION), relays: true, ..scope };
+        let surveyed = self.surveyor.survey_among(probe.hosts.clone(), scope).await?;
+        let cut_off = probe.hosts.iter().filter(|(id, host)| !host.up && surveyed.found.layout.hosts[id].up);
+        self.cut_off = cut_off.map(|(id, _)| *id).collect();
+        self.make_way(&surveyed.found);
         if surveyed.survey.listing.access != CatalogAccess::Available {
             return Err("the catalog did not list its groups".into());
         }
@@ -137,12 +145,13 @@ impl Controller {
             tracing::warn!(hosts = ?replacing, "rebuilding the replicas that these hosts have lost or cannot run");
         }
         let may_change = |reason| matches!(reason, SkipReason::StrayReplica | SkipReason::NoQuorum);
-        let awaits_group = awaits_replica || plan.skipped.iter().any(|skipped| may_change(skipped.reason));
+        let awaits_group =
+            awaits_replica || !self.cut_off.is_empty() || plan.skipped.iter().any(|skipped| may_change(skipped.reason));
         (self.status.surveyed, self.status.replacing, self.status.waiting) = (true, replacing, waiting);
         let (elapsed, progress) = (self.now() - started, self.steps.progress());
         self.survey_due = match progress.running + progress.remaining + discards.len() {
             _ if is_outage => started,
-            // No probe shows that a group has elected a leader, that a replica has changed, or that an operator has removed a stray.
+            // No probe shows an election, a change of a replica, the removal of a stray or the death of a host that is cut off.
             0 if awaits_group => self.now() + IDLE_INTERVAL_MIN.max(elapsed * BUSY_SHARE),
             0 => self.now() + (elapsed * IDLE_SHARE).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX),
             _ => self.now() + elapsed * BUSY_SHARE,
@@ -156,6 +165,23 @@ impl Controller {
         Ok(())
     }
 
+    /// Steps need calls to the groups' hosts. So a controller with a broken link hands the catalog to a voter without any.
+    fn make_way(&self, Arrangement { layout, catalog, .. }: &Arrangement) {
+        let is_linked = |host| layout.hosts.get(&host).is_some_and(|it| it.cut_off.is_empty());
+        let can_lead = |member: &&MemberLayout| {
+            let is_ready = member.kind == ReplicaKind::Voter && member.state == MemberState::Running;
+            is_ready && is_linked(member.host) && !self.cut_off.contains(&member.host)
+        };
+        if !self.cut_off.is_empty()
+            && let Some(successor) = catalog.iter().flat_map(|(_, group)| &group.members).find(can_lead)
+            && let Some(own) = self.node.host().group(self.catalog.id()).filter(|_| !is_linked(self.node.rpc().id()))
+        {
+            tracing::info!(hosts = ?self.cut_off, to = %successor.host, "handing over the controller, which is cut off");
+            let transfer = |reply| AdminRequest::Transfer(successor.replica, reply);
+            drop(own.request(self.node.rpc().after(CALL_TIMEOUT), transfer));
+        }
+    }
+
     async fn probe(&mut self) -> Outcome<Probe> {
         let summary = self.catalog.summary(CALL_TIMEOUT).await?;
         let mut hosts = self.surveyor.exchange(false).await?;
@@ -167,7 +193,8 @@ impl Controller {
         for (&id, host) in &mut hosts {
             // Only a survey can tell that a host which answers this also serves.
             let has_served = self.surveyed.as_ref().is_none_or(|last| last.hosts.get(&id).is_none_or(|host| host.up));
-            if !host.up || has_served {
+            let is_certain = if host.up { has_served } else { !self.cut_off.contains(&id) };
+            if is_certain {
                 self.history.note_host(id, host.up, delay, time);
             }
             if let Some(known) = self.node.host().stores.standing(id) {
@@ -198,7 +225,8 @@ impl Controller {
         self.history.retain(|host| layout.hosts.contains_key(&host));
         for (id, host) in &mut layout.hosts {
             self.history.note_host(*id, host.up, policy.repair_after.unwrap_or_default(), time);
-            host.zone = host.zone.take().or_else(|| survey.zone(*id).filter(|_| !host.up).map(str::to_owned));
+            let is_unprobed = !host.up || self.cut_off.contains(id);
+            host.zone = host.zone.take().or_else(|| survey.zone(*id).filter(|_| is_unprobed).map(str::to_owned));
         }
         self.steps.overlay(layout);
         let (downtimes, mut unseen) = (self.history.downtimes(&self.departures, time), survey.unseen());
@@ -219,7 +247,7 @@ impl Controller {
         }
         for step in decision.plan.steps.iter().filter(|step| step.reason == Reason::Abort) {
             if let GroupLayout { stalled: Some(host), machine_type: Some(machine), .. } = &layout.groups[&step.group] {
-                let error = format!("the state machine of its new replica of group {} has stalled", step.group);
+                let error = format!("its new replica of group {} has stalled, or is cut off", step.group);
                 self.steps.targets.note_failed_move(*host, machine.clone(), error, time);
             }
         }

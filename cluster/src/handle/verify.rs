@@ -4,7 +4,7 @@
 
 use crate::rpc::Method;
 use crate::survey::{Copies, Detail};
-use crate::view::{Condition, Coverage, GroupView, MemberCondition, examine};
+use crate::view::{Condition, Coverage, GroupView, MemberCondition, MemberView, examine};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_engine::{NotCompared, Verdict, named_enum};
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind};
@@ -86,6 +86,8 @@ pub struct UnverifiedGroup {
     pub index: Option<Index>,
     /// The hosts whose replicas differ from a majority of the group's. Empty if there is no such majority.
     pub differing: Vec<HostId>,
+    /// Whether there are such hosts, and the equal voters are a quorum. Only then may their replicas be deleted and repaired.
+    pub repairable: bool,
     /// The details, for people.
     pub cause: String,
 }
@@ -164,7 +166,7 @@ async fn run(
     if let Some(group) = selected.iter().flatten().find(is_lacking) {
         return Err(ClusterError::Invalid(format!("no host that answers has group {group}")));
     }
-    let is_complete = selected.is_some() || survey.has_all_groups(Copies::Quorum);
+    let is_complete = selected.is_some() || (survey.has_all_groups(Copies::Quorum) && survey.unconfirmed().is_empty());
     let coverage = survey.coverage();
     let mut report = VerifyReport { verified: false, coverage, equal: 0, single: 0, groups: Vec::new() };
     let mut at = VerifyProgress { done: 0, total: groups.len() as u64 };
@@ -210,7 +212,7 @@ async fn check(node: Arc<Node>, view: GroupView, timeout: Duration) -> Result<Ch
     for host in hosts {
         let timeout = node.rpc().until(deadline);
         match node.rpc().ask(host, &Check { group, timeout }, timeout + CALL_TIMEOUT).await {
-            Ok(Ok((verdict, hosts))) => return Ok(judge(group, &verdict, &hosts)),
+            Ok(Ok((verdict, hosts))) => return Ok(judge(&view, &verdict, &hosts)),
             Ok(Err(reason)) => failure = format!("host {host}: {reason}"),
             Err(error) => match ClusterError::of_call(host, error) {
                 ClusterError::Closed => return Err(ClusterError::Closed),
@@ -225,10 +227,17 @@ async fn check(node: Arc<Node>, view: GroupView, timeout: Duration) -> Result<Ch
 }
 
 fn unchecked(group: GroupId, cause: String) -> UnverifiedGroup {
-    UnverifiedGroup { group, outcome: VerifyOutcome::Incomplete, index: None, differing: Vec::new(), cause }
+    UnverifiedGroup {
+        group,
+        outcome: VerifyOutcome::Incomplete,
+        index: None,
+        differing: Vec::new(),
+        repairable: false,
+        cause,
+    }
 }
 
-fn judge(group: GroupId, verdict: &Verdict, hosts: &BTreeMap<ReplicaId, HostId>) -> Checked {
+fn judge(view: &GroupView, verdict: &Verdict, hosts: &BTreeMap<ReplicaId, HostId>) -> Checked {
     let name = |id: &ReplicaId| hosts.get(id).map_or_else(|| format!("replica {id}"), |host| format!("host {host}"));
     let missing: Vec<_> = verdict.not_compared.iter().filter(|(_, why)| **why != NotCompared::Witness).collect();
     let members = verdict.hashes.len() + missing.len();
@@ -251,10 +260,14 @@ fn judge(group: GroupId, verdict: &Verdict, hosts: &BTreeMap<ReplicaId, HostId>)
     } else {
         VerifyOutcome::Incomplete
     };
+    let voters = || view.members.iter().filter(|member| member.kind != ReplicaKind::NonVoting);
+    let is_equal =
+        |voter: &&MemberView| verdict.hashes.contains_key(&voter.replica) && !differing.contains(&voter.host);
     Checked::Unverified(UnverifiedGroup {
-        group,
+        group: view.group,
         outcome,
         index: Some(verdict.index),
+        repairable: !differing.is_empty() && voters().filter(is_equal).count() > voters().count() / 2,
         differing,
         cause: details.join("; "),
     })

@@ -9,6 +9,7 @@
 use super::operation::{PendingPlacement, Search};
 use super::protocol::{Notice, Receipt, View};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
+use crate::survey::may_be_only_copy;
 use longboat_engine::calls::nanos;
 use longboat_engine::group::GroupShared;
 use longboat_engine::group::admin::Reply;
@@ -85,14 +86,16 @@ impl Placement {
         self.discard(group, replica, deadline).await
     }
 
-    /// Returns whether data remains, because no factory manages the replica.
+    /// Returns whether data remains, because no factory manages the replica or it may be the only copy.
     pub(crate) async fn discard(self: &Arc<Self>, group: GroupId, replica: ReplicaId, deadline: Time) -> Result<bool> {
         while self.host.group(group).is_some_and(|own| !own.is_closed() && own.published.awaits_last_results()) {
             self.sleep(LOCAL_POLL).await?;
         }
         let _claim = self.claim(group, deadline).await?;
         let hosted = self.host.hosted_replica(group).filter(|hosted| hosted.replica == replica);
-        if hosted.as_ref().is_some_and(|hosted| hosted.machine.is_none() || may_be_only_copy(hosted)) {
+        let is_kept =
+            |own: &HostedReplica| own.machine.is_none() || may_be_only_copy(replica, &own.membership, &own.fenced);
+        if hosted.as_ref().is_some_and(is_kept) {
             return Ok(true);
         }
         self.purge(group, hosted).await.map(|()| false)
@@ -286,16 +289,9 @@ impl Placement {
     }
 }
 
-/// Whether it has fenced every quorum of the voters that it knows. They may have begun the group anew.
-fn may_be_only_copy(own: &HostedReplica) -> bool {
-    let m = &own.membership;
-    let is_unnamed = |id| m.hosts.get(&id).is_some_and(|member| member.store.is_zero());
-    let anew = m.voters.iter().filter(|id| own.fenced.contains(id) && is_unnamed(**id)).count();
-    m.is_voter(own.replica) && !m.is_witness(own.replica) && anew > m.voters.len() / 2
-}
-
 fn is_removed(own: &HostedReplica, View { leader, removals_confirmed }: &View) -> bool {
-    *removals_confirmed && leader.membership.removed.contains(&own.replica) && own.may_share(leader.history())
+    let is_confirmed = *removals_confirmed && leader.membership.removed.contains(&own.replica);
+    is_confirmed && own.may_share(leader.history()) && !may_be_only_copy(own.replica, &own.membership, &own.fenced)
 }
 
 /// What must outlive a deleted group's replica, which has stopped.

@@ -185,7 +185,8 @@ impl<'a> Draft<'a> {
             let excess = |at: &usize| {
                 let seat = &self.seats[*at];
                 let crowd = self.voters_in(hosts.zone(seat.host), None, hosts);
-                (!seat.is_running, seat.forced.is_some(), crowd, hosts.load(seat.host))
+                let is_last_resort = hosts.is_last_resort(seat.host, self.machine_type);
+                (!seat.is_running, seat.forced.is_some(), crowd, is_last_resort, hosts.load(seat.host))
             };
             let at = (0..self.seats.len()).filter(|at| self.seats[*at].votes()).max_by_key(excess);
             let seat = self.seats.remove(at.expect("there is a voter too many"));

@@ -83,8 +83,8 @@ impl Hosts {
     }
 
     pub(super) fn is_last_resort(&self, at: HostIndex, machine_type: &str) -> bool {
-        let record = &self.layout(at).record;
-        self.is_impaired(at) || record.is_crashing || record.avoided.contains(machine_type)
+        let HostLayout { health, record, .. } = self.layout(at);
+        !health.is_fit() || record.is_crashing || record.avoided.contains(machine_type)
     }
 
     pub(super) fn accepts(&self, at: HostIndex, machine_type: &str) -> bool {

@@ -28,7 +28,7 @@ pub struct HostLayout {
     /// The machine types for which it has a factory.
     pub machine_types: BTreeSet<String>,
     /// Its health, as it reports it. Unless it is fit or merely draining, it gets only the replicas that must move and that
-    /// no other host can take without crowding a zone. It keeps those that it has.
+    /// no other host can take without crowding a zone. A draining host is chosen last. It keeps those that it has.
     pub health: HostHealth,
     /// It gets no replica of the catalog either, but keeps the one that it has.
     pub(crate) refuses_new_replicas: bool,
@@ -81,7 +81,7 @@ pub struct GroupLayout {
     pub(crate) dissenters: Vec<HostId>,
     /// The hosts whose member is to be replaced although it is not lost. It counts for the quorum while it runs.
     pub(crate) evicted: Vec<HostId>,
-    /// The host of a member that awaits its promotion, and whose state machine has stalled.
+    /// The host of a member that awaits its promotion, and whose state machine has stalled or whose link is broken.
     pub(crate) stalled: Option<HostId>,
     /// The survey has found no leader with a quorum.
     pub(crate) is_leaderless: bool,

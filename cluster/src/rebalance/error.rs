@@ -2,7 +2,7 @@
 
 use crate::ClusterError;
 use crate::planner::PlanError;
-use longboat_raft::HostId;
+use longboat_raft::{GroupId, HostId};
 
 /// The error returned by `NodeHost::rebalance` and the related calls.
 ///
@@ -80,6 +80,18 @@ pub enum RebalanceError {
     /// The cluster's catalog, which decides decommissions, has no quorum or could not move off the host.
     #[error(transparent)]
     Catalog(ClusterError),
+    /// The host to decommission may have writes that no other has: their group is missing, has begun anew, or shares its
+    /// ID with another.
+    #[error(
+        "host {host} may have the only copy of some writes of group {group}; see `longboat cluster health`, or repeat this with accept_data_loss (--accept-data-loss)"
+    )]
+    #[non_exhaustive]
+    OnlyCopy {
+        /// The host.
+        host: HostId,
+        /// One such group.
+        group: GroupId,
+    },
 }
 
 impl From<ClusterError> for RebalanceError {

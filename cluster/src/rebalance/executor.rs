@@ -91,8 +91,11 @@ impl Executor {
         }
         let _entry =
             self.leaving().filter(|_| !self.options.dry_run).map(|host| self.surveyor.node.decommissions.enter(host));
-        let mut survey = self.surveyor.survey(self.goal, false).await?;
+        let mut survey = self.surveyor.survey(false).await?;
         self.check_policy().await?;
+        if let Some(host) = self.leaving().filter(|_| !self.options.dry_run) {
+            self.check_copies(host, &survey)?;
+        }
         let before = survey.found.layout.replica_counts();
         let mut plan = self.admit(&mut survey.found.layout).await?;
         if self.options.dry_run {
@@ -193,7 +196,7 @@ impl Executor {
 
     /// Surveys and plans. Returns both once nothing is left to do.
     async fn replan(&mut self) -> Result<Option<(Surveyed, Plan)>, RebalanceError> {
-        let mut survey = self.surveyor.survey(self.goal, true).await?;
+        let mut survey = self.surveyor.survey(true).await?;
         if let Some(host) =
             self.leaving().filter(|id| !survey.found.layout.hosts.get(id).is_some_and(|host| host.leaving))
         {
@@ -240,6 +243,8 @@ impl Executor {
         was_done: bool,
     ) -> Result<Option<(Surveyed, Plan)>, RebalanceError> {
         let is_clean = plan.skipped.is_empty() && plan.unhealthy.is_empty() && survey.found.leftovers.is_empty();
+        // A group that is deleted during a survey looks missing.
+        let is_clean = is_clean && survey.skipped(self.goal).next().is_none();
         if !self.has_settled() && !is_clean {
             return Ok(None);
         }
@@ -259,8 +264,14 @@ impl Executor {
         Ok(Some((survey, plan)))
     }
 
+    fn check_copies(&self, host: HostId, survey: &Surveyed) -> Result<(), RebalanceError> {
+        let needed = survey.found.only_copies.get(&host).filter(|_| !self.options.accept_data_loss);
+        needed.map_or(Ok(()), |group| Err(RebalanceError::OnlyCopy { host, group: *group }))
+    }
+
     /// Checks that the survey cannot have missed a group that needs `host`.
     fn check_retirement(&self, host: HostId, survey: &Surveyed) -> Result<(), RebalanceError> {
+        self.check_copies(host, survey)?;
         let down = survey.found.layout.hosts.iter().filter(|(id, other)| !other.up && !other.leaving && **id != host);
         let down: Vec<_> = down.map(|(id, _)| *id).collect();
         if !down.is_empty() {
@@ -334,7 +345,8 @@ impl Executor {
     }
 
     fn report(&self, before: &BTreeMap<HostId, usize>, survey: &Surveyed, plan: Plan) -> RebalanceReport {
-        let (dry_run, Plan { steps, skipped, unhealthy, .. }) = (self.options.dry_run, plan);
+        let (dry_run, Plan { steps, mut skipped, unhealthy, .. }) = (self.options.dry_run, plan);
+        skipped.extend(survey.skipped(self.goal));
         let subject = self.leaving().map(|host| (host, if dry_run { HostState::Leaving } else { HostState::Retired }));
         let unsurveyed = survey.unsurveyed(self.goal);
         let obstacle = self.leaving().and_then(|host| self.check_retirement(host, survey).err());

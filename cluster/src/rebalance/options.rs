@@ -25,7 +25,7 @@ pub struct RebalanceOptions {
     /// How long to wait for any step to finish. It must cover the transfer of the largest snapshot. Default: 10
     /// minutes; from 1 ms to a week.
     pub stall_timeout: Duration,
-    /// Whether a decommission retires a host that is down, even if a group may exist only on hosts that are down.
+    /// Whether a decommission retires a host even if a group may exist only there, or on other hosts that are down.
     /// Default: false.
     pub accept_data_loss: bool,
 }

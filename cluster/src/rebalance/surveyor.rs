@@ -6,7 +6,7 @@ use super::{RebalanceError, now, sizes};
 use crate::Node;
 use crate::catalog::{Catalog, HostState};
 use crate::placement::Basis;
-use crate::planner::{Goal, HostLayout, Layout, PlanError};
+use crate::planner::{Goal, HostLayout, Layout, PlanError, SkipReason, Skipped};
 use crate::rpc::{FanOut, HostEntry};
 use crate::survey::service::{Answer, CALL_TIMEOUT, Call, call};
 use crate::survey::{Arrangement, Consult, Copies, Departures, Marks, Scope, Survey};
@@ -55,6 +55,16 @@ impl Surveyed {
         }
     }
 
+    /// The missing groups that `goal` is about. A decommission checks its own before it retires the host.
+    pub(super) fn skipped(&self, goal: Goal) -> impl Iterator<Item = Skipped> {
+        let is_left_out = move |hosts: &[HostId]| match goal {
+            Goal::Repair(host) => hosts.contains(&host),
+            _ => goal == Goal::Rebalance,
+        };
+        let missing = self.found.missing.iter().filter(move |(_, hosts)| is_left_out(hosts));
+        missing.map(|(group, _)| Skipped { group: *group, reason: SkipReason::NoQuorum })
+    }
+
     /// The hosts that may have a group which the survey lacks. A repaired host may have lost that group's last member.
     pub(super) fn unsurveyed(&self, goal: Goal) -> Vec<HostId> {
         Vec::from_iter(self.survey.hiding(Copies::Members { lost: usize::from(matches!(goal, Goal::Repair(_))) }))
@@ -69,7 +79,9 @@ impl Surveyor {
 
     /// Returns the layout, and changes nothing.
     pub async fn layout(mut self) -> Result<Layout, RebalanceError> {
-        Ok(self.survey(Goal::Rebalance, false).await?.found.layout)
+        let (hosts, scope) =
+            (self.exchange(false).await?, Scope::new(CALL_TIMEOUT, Consult::IfSilent(CATALOG_TIMEOUT)));
+        Ok(self.survey_among(hosts, scope).await?.found.layout)
     }
 
     /// Ends the decommission of `host`, if it has one.
@@ -96,11 +108,9 @@ impl Surveyor {
     }
 
     /// Takes an executor's survey. With `spread`, also updates the hosts that have missed a decommission.
-    pub(super) async fn survey(&mut self, goal: Goal, spread: bool) -> Result<Surveyed, RebalanceError> {
+    pub(super) async fn survey(&mut self, spread: bool) -> Result<Surveyed, RebalanceError> {
         let hosts = self.exchange(spread).await?;
-        // Only the catalog knows of a group whose last replica the repaired host has lost.
-        let consult = if matches!(goal, Goal::Repair(_)) { Consult::Always } else { Consult::IfSilent };
-        self.survey_among(hosts, Scope::new(CALL_TIMEOUT, consult(CATALOG_TIMEOUT))).await
+        self.survey_among(hosts, Scope::new(CALL_TIMEOUT, Consult::Always(CATALOG_TIMEOUT))).await
     }
 
     /// Surveys the hosts that an exchange has just found up, and any others that the `scope` asks through them.

@@ -23,7 +23,7 @@ const STALL: Duration = Duration::from_secs(3);
 /// How long the voters' hosts may try to call each other.
 const LINK_PATIENCE: Duration = Duration::from_secs(1);
 
-/// A group in which this host votes.
+/// A group in which this host votes, or is about to.
 struct Ballot {
     membership: Arc<Membership>,
     history: History,
@@ -73,6 +73,8 @@ async fn poll_voters(node: &Node, ballots: &mut BTreeMap<GroupId, Ballot>) -> bo
         && let Some((host, reply)) = replies.next().await
     {
         match reply {
+            // Its notice may still be on the way. Each host drains before it asks, so one of two sees the other.
+            Ok(report) if report.facts.is_draining || !will_vote(report.facts.health) => {}
             Ok(report) => {
                 for other in report.sightings(host).filter(Sighting::runs) {
                     has_advanced |= ballots.get_mut(&other.row.group).is_some_and(|ballot| ballot.record(other));
@@ -94,7 +96,13 @@ fn will_vote(health: HostHealth) -> bool {
 
 impl Ballot {
     fn of(host: &HostShared, own: &GroupShared) -> Option<Self> {
-        let (membership, fenced) = (own.membership(), host.hosted_replica(own.group)?.fenced);
+        let (mut membership, fenced) = (own.membership(), host.hosted_replica(own.group)?.fenced);
+        // Its promotion can follow at any moment.
+        if let Some(replaced) = membership.promotions.get(&own.replica).copied() {
+            let voters = &mut Arc::make_mut(&mut membership).voters;
+            voters.retain(|voter| Some(*voter) != replaced);
+            voters.insert(own.replica);
+        }
         let others = membership.all_voters().filter(|id| *id != own.replica && !fenced.contains(id));
         let behind = others.filter_map(|id| Some((id, membership.host_of(id)?, Index::ZERO))).collect();
         let (history, commit) = (own.history(), own.published.commit());

@@ -78,6 +78,17 @@ impl Survey {
         self.hiding_among(&unheard.chain(self.silent()).collect(), copies).is_empty()
     }
 
+    /// The hosts that may have lost a whole group, which only the unavailable catalog would miss. One that still has a
+    /// replica of the catalog is the least likely to have been wiped.
+    pub(crate) fn unconfirmed(&self) -> BTreeSet<HostId> {
+        let is_asked =
+            |host: &HostId| self.listing.access == CatalogAccess::Unavailable && !self.departures.has_left(*host);
+        let asked: BTreeSet<_> = self.reports.keys().copied().filter(is_asked).collect();
+        let intact = self.answers().filter(|(_, report)| report.shapes.iter().any(|shape| shape.is_catalog()));
+        let others = &asked - &intact.map(|(host, _)| host).collect();
+        if others.is_empty() { asked } else { others }
+    }
+
     /// The live groups that only the catalog lists, with their hosts.
     pub(crate) fn unseen(&self) -> BTreeMap<GroupId, &[HostId]> {
         let records = self.unseen.iter().filter_map(|group| Some((*group, self.listing.expected(*group)?)));
@@ -93,20 +104,24 @@ impl Survey {
         let unmanaged = self.listing.groups.iter().filter(|(_, record)| !record.is_managed);
         let starting_by_hand = BTreeSet::from_iter(unmanaged.flat_map(|(_, record)| &record.hosts));
         let is_registered = |host: &HostId| {
-            self.listing.hosts.get(host).is_some_and(|known| !known.store.is_zero() && known.store != STORE_NOT_KNOWN)
+            self.listing.hosts.get(host).is_some_and(|known| !known.store.is_zero()) && !self.has_withdrawn(*host)
         };
         let is_listed =
             |host| self.level >= WITHDRAWAL_LEVEL && is_registered(host) && !starting_by_hand.contains(host);
         hosts.iter().filter(|host| !is_listed(host)).copied().collect()
     }
 
+    /// Whether the host has told the catalog, or else another host, that it starts a group by hand.
+    fn has_withdrawn(&self, host: HostId) -> bool {
+        self.listing.hosts.get(&host).is_some_and(|known| known.store == STORE_NOT_KNOWN)
+            || self.answers().any(|(_, report)| report.setup.withdrawn.contains(&host))
+    }
+
     fn hiding_among(&self, silent: &BTreeSet<HostId>, copies: Copies) -> BTreeSet<HostId> {
         let mut hiding = self.unlisted(silent);
         if !self.can_hold_group(&hiding, copies) {
             // A host that has withdrawn is starting a group of any size.
-            let has_withdrawn =
-                |host: &HostId| self.listing.hosts.get(host).is_some_and(|h| h.store == STORE_NOT_KNOWN);
-            hiding.retain(|host| matches!(copies, Copies::Quorum) && has_withdrawn(host));
+            hiding.retain(|host| self.has_withdrawn(*host));
         }
         for record in self.unseen.iter().filter_map(|group| self.listing.expected(*group)) {
             let is_denied = record.hosts.iter().any(|host| self.ready(*host).is_some());

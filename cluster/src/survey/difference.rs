@@ -46,6 +46,12 @@ pub(crate) enum Difference {
     Stray(HostId),
     /// Either of the two, while the members may lack the state that it has.
     Reserve(HostId),
+    /// The host has a former member that has fenced every quorum of the voters that it knows.
+    OnlyCopy {
+        host: HostId,
+        /// One of them is still a member, so they were not repaired one by one.
+        is_contested: bool,
+    },
 }
 
 impl Difference {
@@ -61,12 +67,18 @@ impl Difference {
         if let Self::Failed(host, fault) = self { Some((host, fault)) } else { None }
     }
 
+    pub(crate) fn is_quarantine(self) -> bool {
+        matches!(self, Self::Failed(_, Fault::Corrupt | Fault::Violation))
+    }
+
     pub(crate) fn host(self) -> Option<HostId> {
         match self {
             Self::Unanswered(host) | Self::Lost(host) | Self::Absent(host) | Self::Stopped(host) => Some(host),
             Self::DeclaredLost(host) | Self::Retired(host) | Self::Failed(host, _) => Some(host),
             Self::Reported(host, _) | Self::Twin(host) | Self::Outsider(host) | Self::Stray(host) => Some(host),
-            Self::Dissenting(host) | Self::Cut(_, host) | Self::Reserve(host) => Some(host),
+            Self::Dissenting(host) | Self::Cut(_, host) | Self::Reserve(host) | Self::OnlyCopy { host, .. } => {
+                Some(host)
+            }
             Self::CatchingUp | Self::FewVoters { .. } | Self::Resize { .. } | Self::Crowded { .. } | Self::Electing => {
                 None
             }
@@ -111,6 +123,10 @@ impl Difference {
             Self::Reserve(host) => format!(
                 "keep the data on host {host} until the group has a leader and every member has its state; it may be the \
                  only copy"
+            ),
+            Self::OnlyCopy { host, .. } => format!(
+                "keep the data on host {host}, unless the group still has its earlier writes; if it has begun anew on \
+                 empty directories, stop its members' hosts, and run `longboat cluster recover --lost HOSTS` on host {host}"
             ),
             Self::Stopped(host) => format!("restart the application on host {host}"),
             Self::Failed(host, Fault::Start) => format!("fix what the log of host {host} names, and restart it"),
@@ -176,6 +192,10 @@ impl Difference {
             Self::Outsider(host) | Self::Stray(host) | Self::Reserve(host) => {
                 format!("host {host} keeps a replica that is not a member")
             }
+            Self::OnlyCopy { host, .. } => format!(
+                "host {host} keeps a former member that may have the only copy of the earlier writes, because the hosts \
+                 of most voters have run on other data directories"
+            ),
             Self::Electing => "no election has succeeded yet".to_owned(),
         }
     }

@@ -120,6 +120,11 @@ impl Sighting<'_> {
         (*member == place).then_some(*id)
     }
 
+    /// See [`may_be_only_copy`].
+    fn may_be_only_copy(&self) -> bool {
+        may_be_only_copy(self.row.replica, &self.shape.members, &self.shape.fenced)
+    }
+
     /// Whether it knows no members, because it is still joining or is corrupt.
     pub(super) fn is_blank(&self) -> bool {
         self.shape.members.hosts.is_empty()
@@ -199,12 +204,34 @@ impl<'a> Judged<'a> {
         self.sightings.iter().filter(|sighting| !self.is_member(sighting) && !sighting.is_blank())
     }
 
+    /// Whether a replica of the newest epoch may be all that is left of writes that the members lack.
+    pub(super) fn may_need(&self, sighting: &Sighting<'_>) -> bool {
+        Some(sighting.row.epoch()) == self.epoch() && sighting.may_be_only_copy()
+    }
+
+    /// What to make of a replica that is not a member.
+    pub(crate) fn outsider_difference(&self, outsider: &Sighting<'_>) -> Difference {
+        let Sighting { host, row, shape } = *outsider;
+        let is_shared = |host| self.members.iter().any(|member| member.host == host);
+        let leads_apart = outsider.leads() && !shape.members.hosts.values().any(|member| is_shared(member.host));
+        if leads_apart || self.newest.is_some_and(|newest| newest.row.history().conflicts_with(row.history())) {
+            Difference::Twin(host)
+        } else if self.may_need(outsider) {
+            let is_contested = self.members.iter().any(|member| shape.fenced.contains(&member.replica));
+            Difference::OnlyCopy { host, is_contested }
+        } else if self.has_state_everywhere() {
+            Difference::Outsider(host)
+        } else {
+            Difference::Reserve(host)
+        }
+    }
+
     /// The members that their hosts do not have.
     pub(super) fn absent_members(&self) -> impl Iterator<Item = (HostId, ReplicaId)> + '_ {
         self.members.iter().filter(|m| m.condition == MemberCondition::Absent).map(|m| (m.host, m.replica))
     }
 
-    /// Whether a replica of the newest epoch ignores the member.
+    /// Whether another member ignores it.
     pub(super) fn is_fenced(&self, replica: ReplicaId) -> bool {
         // The arbiter's followers count too. Of two that have fenced each other, the lower ID stays.
         let counts = |s: &Sighting<'_>| {
@@ -213,8 +240,7 @@ impl<'a> Judged<'a> {
             let stays = replica < s.row.replica && self.held().any(|o| o.row.replica == replica && self.ignores(o, s));
             s.host == arbiter.host || (follows && !stays && replica != arbiter.row.replica)
         };
-        let mut judges = self.sightings.iter().filter(|s| Some(s.row.epoch()) == self.epoch());
-        judges.any(|s| s.shape.fenced.contains(&replica) && counts(s))
+        self.held().any(|s| s.shape.fenced.contains(&replica) && counts(s))
     }
 
     /// Whether the host's replica is a member that runs, and takes part.
@@ -293,11 +319,15 @@ impl<'a> Judged<'a> {
         MemberView { replica, host, kind, condition, applied, problem }
     }
 
-    /// Why a member does not run.
-    fn outage(&self, survey: &Survey, member: &MemberView) -> Option<Difference> {
+    fn failure(&self, member: &MemberView) -> Option<Difference> {
         // A corrupt replica may have lost its ID.
         let is_it = |s: &&Sighting<'_>| s.host == member.host && (s.row.replica == member.replica || s.is_blank());
-        let fault = || self.sightings.iter().find(is_it)?.row.fault.map(|fault| Difference::Failed(member.host, fault));
+        self.sightings.iter().find(is_it)?.row.fault.map(|fault| Difference::Failed(member.host, fault))
+    }
+
+    /// Why a member does not run.
+    fn outage(&self, survey: &Survey, member: &MemberView) -> Option<Difference> {
+        let fault = || self.failure(member);
         Some(match (member.condition, member.problem) {
             (MemberCondition::Running, _) if self.dissents(member.replica) => Difference::Dissenting(member.host),
             (MemberCondition::Running, _) => return None,
@@ -323,6 +353,9 @@ impl<'a> Judged<'a> {
     fn judge(&mut self, survey: &Survey, membership: &Membership, expected: Option<&Expected>) -> Condition {
         let settled = self.members.iter().filter(|member| !membership.promotions.contains_key(&member.replica));
         let mut found: Vec<_> = settled.filter_map(|member| self.outage(survey, member)).collect();
+        // A quarantined replica is in the way of its repair.
+        let lost = self.members.iter().filter(|member| member.condition == MemberCondition::Lost);
+        found.extend(lost.filter_map(|member| self.failure(member)).filter(|failure| failure.is_quarantine()));
         let condition = self.compare(survey, membership, expected, &mut found);
         if condition == Condition::NoQuorum {
             // A stopped replica knows only the members in its snapshot, and may have been promoted since.
@@ -411,6 +444,13 @@ impl<'a> Judged<'a> {
 /// The store that held a member when it joined, if that is known.
 pub(crate) fn recorded_store(membership: &Membership, replica: ReplicaId) -> Option<StoreId> {
     Some(membership.hosts.get(&replica)?.store).filter(|store| !store.is_zero() && *store != STORE_NOT_KNOWN)
+}
+
+/// Whether a replica has fenced every quorum of the voters that it knows. They may have begun the group anew.
+pub(crate) fn may_be_only_copy(own: ReplicaId, members: &Membership, fenced: &[ReplicaId]) -> bool {
+    let is_unnamed = |id| members.hosts.get(id).is_some_and(|member| member.store.is_zero());
+    let anew = members.voters.iter().filter(|id| fenced.contains(id) && is_unnamed(*id)).count();
+    members.is_voter(own) && !members.is_witness(own) && anew > members.voters.len() / 2
 }
 
 /// Why the members on a host that has not answered are away.

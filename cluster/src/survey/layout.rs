@@ -1,8 +1,8 @@
 //! Derives the planner's input from a survey.
 
-use super::group::recorded_store;
-use super::{Condition, Difference, Judged, MemberCondition, MemberView, Report, Sighting, Survey};
+use super::{Condition, Difference, Judged, MemberCondition, MemberView, Report, Sighting, Survey, recorded_store};
 use crate::planner::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, Wanted};
+use crate::upkeep::StrayReason;
 use longboat_engine::{Problem, ReplicaRole};
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +18,10 @@ pub(crate) struct Arrangement {
     pub(crate) differences: BTreeMap<GroupId, Vec<Difference>>,
     /// Removed replicas that still have data.
     pub(crate) leftovers: Vec<(GroupId, ReplicaId)>,
+    /// The groups that the catalog lists and whose members no replica knows, with their recorded hosts.
+    pub(crate) missing: BTreeMap<GroupId, Vec<HostId>>,
+    /// For each host that answers, a group with writes that only it may have, perhaps in another directory.
+    pub(crate) only_copies: BTreeMap<HostId, GroupId>,
     /// The hosts that any running member's membership names, even if that is stale.
     pub(crate) named: BTreeSet<HostId>,
 }
@@ -51,10 +55,20 @@ impl Survey {
             all.layout.hosts.entry(one).and_modify(|host| _ = host.cut_off.insert(other));
         }
         for (host, report) in self.answers() {
-            report.strays.iter().for_each(|(group, _)| strays.entry(*group).or_default().push(host));
+            for &(group, reason) in &report.strays {
+                strays.entry(group).or_default().push(host);
+                all.only_copies.extend((reason == StrayReason::Clash).then_some((host, group)));
+            }
         }
         let arranging = self.each_group(|mut judged| {
-            let (id, Some(newest)) = (judged.group, judged.newest) else { return };
+            let id = judged.group;
+            let Some(newest) = judged.newest else {
+                let Some(record) = self.listing.expected(id).filter(|record| !record.is_changing) else { return };
+                all.only_copies
+                    .extend(record.hosts.iter().filter(|host| self.ready(**host).is_some()).map(|host| (*host, id)));
+                all.missing.insert(id, record.hosts.clone());
+                return;
+            };
             if judged.is_catalog() && Some(id) != self.catalog {
                 return;
             }
@@ -67,10 +81,11 @@ impl Survey {
                 all.catalog = Some((id, group));
             } else {
                 all.layout.groups.insert(id, group);
-                for Sighting { row, shape, .. } in
-                    judged.sightings.iter().filter(|s| s.row.epoch() == newest.row.epoch())
-                {
-                    if newest.shape.members.removed.contains(&row.replica) {
+                for sighting in judged.sightings.iter().filter(|s| s.row.epoch() == newest.row.epoch()) {
+                    let Sighting { host, row, shape } = *sighting;
+                    if judged.may_need(sighting) {
+                        all.only_copies.insert(host, id);
+                    } else if newest.shape.members.removed.contains(&row.replica) {
                         all.leftovers.push((id, row.replica));
                     } else if row.role != ReplicaRole::Stopped {
                         all.named.extend(shape.members.hosts.values().map(|member| member.host));
@@ -102,14 +117,16 @@ impl Survey {
         };
         let members: Vec<_> = judged.members.iter().map(member).collect();
         // A move deletes a removed replica itself. An older release does not report the catalog's former members.
-        let is_leftover = |Sighting { row, shape, .. }: &Sighting<'_>| {
+        let is_leftover = |outsider @ Sighting { row, shape, .. }: &Sighting<'_>| {
             let is_removed = shape.is_catalog() || membership.removed.contains(&row.replica);
-            row.epoch() == epoch && shape.machine.is_some() && is_removed
+            row.epoch() == epoch && shape.machine.is_some() && is_removed && !judged.may_need(outsider)
         };
         strays.extend(judged.outsiders().filter(|outsider| !is_leftover(outsider)).map(|outsider| outsider.host));
         strays.retain(|host| members.iter().all(|member| member.host != *host));
         let has_stalled = |member: &&MemberView| {
-            membership.promotions.contains_key(&member.replica) && member.problem == Some(Problem::MachineStalled)
+            let is_cut = |cut: &Difference| matches!(*cut, Difference::Cut(a, b) if [a, b].contains(&member.host));
+            membership.promotions.contains_key(&member.replica)
+                && (member.problem == Some(Problem::MachineStalled) || judged.differences.iter().any(is_cut))
         };
         GroupLayout {
             stalled: judged.members.iter().find(has_stalled).map(|member| member.host),

@@ -126,6 +126,8 @@ pub(crate) struct Setup {
     pub(crate) claims: Vec<(HostId, String)>,
     /// The peers that are on another timeline.
     pub(crate) refused: Vec<TimelineProblem>,
+    /// The peers whose withdrawal it passes on to the catalog.
+    pub(super) withdrawn: Vec<HostId>,
 }
 
 /// What many replicas have in common.
@@ -287,7 +289,8 @@ impl Row {
         let (host, GroupSummary { group, role, term, applied, lag, problem, .. }) = (node.host(), *summary);
         (self.role, self.term, self.applied, self.lag, self.problem) = (role, term, applied, lag, problem);
         let is_loading = |own: Arc<GroupShared>| own.published.snapshot() > own.published.applied();
-        let seems_sound = problem.is_none() && shape.members.is_voter(self.replica);
+        let seems_sound =
+            problem.is_none_or(|it| it == Problem::LogNotCompacted) && shape.members.is_voter(self.replica);
         self.under_replicated = summary.under_replicated || (seems_sound && host.group(group).is_some_and(is_loading));
         if role != ReplicaRole::Stopped {
             node.unstarted.lock().remove(&(group, self.replica));
@@ -325,6 +328,7 @@ impl Report {
             machines: host.factories.names(),
             claims: directory.into_iter().filter_map(|entry| Some((entry.host, entry.claimed_at?))).collect(),
             refused: host.timeline_status().refused,
+            withdrawn: node.registration.withdrawn_peers(),
         };
         Self { facts, setup, ..Self::default() }
     }

@@ -51,7 +51,11 @@ impl Judged<'_> {
         // Four voters tolerate no more failures than three. Two are kept, since they are a second copy.
         let most = staying.len().min(voters);
         let kept = odd(most).max(most.min(2));
-        odd(up.len()).max(kept)
+        // It does not grow so far that one of three zones would have the majority.
+        let zones = BTreeSet::from_iter(survey.zones.values());
+        let room = |zone| up.iter().filter(|host| survey.zones.get(host) == Some(zone)).count().min(2);
+        let usable = if zones.len() < 3 { up.len() } else { zones.into_iter().map(room).sum() };
+        odd(usable).max(odd(up.len().min(3))).max(kept)
     }
 
     /// Whether a voter could move to a zone with fewer.
@@ -74,27 +78,32 @@ impl Judged<'_> {
     }
 
     /// The former members of a crowded group, each with every host that would have its tombstone if it had been in one
-    /// of the group's present zones.
+    /// of the group's fullest zones.
     pub(super) fn former_members(&self, survey: &Survey) -> Vec<(HostId, ReplicaId)> {
         let may_be_lost = |difference: &Difference| matches!(difference, Difference::Crowded { is_lost: true, .. });
         let counts = self.differences.iter().any(may_be_lost).then(|| self.zone_counts(survey)).flatten();
         let Some((counts, members)) = counts.zip(self.membership()).filter(|_| !self.is_catalog()) else {
             return Vec::new();
         };
-        let near =
-            survey.zones.iter().filter(|(host, zone)| counts.contains_key(zone) && survey.ready(**host).is_some());
+        let near = survey.zones.iter().filter(|(host, zone)| is_full(&counts, zone) && survey.ready(**host).is_some());
         near.flat_map(|(host, _)| members.removed.iter().map(|replica| (*host, *replica))).collect()
     }
 
-    /// Whether the group's data may have been in another zone. Nothing records its former zones, but a former member
+    /// Whether a voter may have been in an emptier zone. Nothing records its former zones, but a former member
     /// leaves a tombstone, and a child is as spread as its parent. Without a catalog there is no policy to regain them.
     fn has_lost_zone(&self, survey: &Survey, counts: &Counts<'_>) -> bool {
-        let is_near = |host: &HostId| survey.zones.get(host).is_some_and(|zone| counts.contains_key(zone));
+        let is_near = |host: &HostId| survey.zones.get(host).is_some_and(|zone| is_full(counts, zone));
         let was_near = |replica: &ReplicaId| {
             survey.tombstones.contains(&(self.group, *replica))
                 || self.sightings.iter().any(|left| left.row.replica == *replica && is_near(&left.host))
         };
-        let is_parent_near = |parent| survey.listing.expected(parent).is_some_and(|p| p.hosts.iter().all(is_near));
+        let is_as_crowded = |parent: &Expected| {
+            let in_zone = |zone| parent.hosts.iter().filter(|host| survey.zones.get(host) == Some(zone)).count();
+            let is_among = |host| survey.zones.get(host).is_some_and(|zone| counts.contains_key(zone));
+            parent.hosts.iter().all(is_among)
+                && counts.keys().map(|zone| in_zone(*zone)).max() >= counts.values().copied().max()
+        };
+        let is_parent_near = |parent| survey.listing.expected(parent).is_some_and(is_as_crowded);
         let parent = survey.listing.expected(self.group).and_then(|own| own.parent);
         let has_left_zone = self.membership().is_some_and(|members| !members.removed.iter().all(was_near));
         survey.listing.policy.is_some() && (has_left_zone || !parent.is_none_or(is_parent_near))
@@ -112,4 +121,9 @@ impl Judged<'_> {
     fn voter_hosts(&self) -> impl Iterator<Item = HostId> + '_ {
         self.membership().into_iter().flat_map(|members| members.voters.iter().filter_map(|id| members.host_of(*id)))
     }
+}
+
+/// Whether a zone has voters, and at most one fewer than any other. A move out of it cannot have crowded the group.
+fn is_full(counts: &Counts<'_>, zone: &Option<String>) -> bool {
+    counts.get(zone).is_some_and(|own| counts.values().all(|other| *other <= own + 1))
 }

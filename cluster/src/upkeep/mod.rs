@@ -36,6 +36,7 @@ impl Node {
         self.open_catalog(file, zone, start_tasks)?;
         init::serve(self);
         reconcile::serve(self);
+        registration::serve(self);
         Ok(())
     }
 }
@@ -67,7 +68,7 @@ impl Cluster {
 
     /// Deletes the data of the stray replicas. **This cannot be undone.**
     ///
-    /// It keeps a clash, and a superseded replica while the later epoch has no leader.
+    /// It keeps a clash, and a superseded or removed replica while its group has no leader.
     pub fn remove_stray_replicas(&self, timeout: Duration) -> PendingCluster<StrayReport> {
         self.with_catalog(timeout, |catalog, left| async move { catalog.strays(true, left).await })
     }

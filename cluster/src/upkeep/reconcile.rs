@@ -7,7 +7,9 @@
 
 use crate::catalog::state::{Command, Comparison, Query, RECOVERED_VOTERS};
 use crate::catalog::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, TICK};
+use crate::placement::GroupLocation;
 use crate::rpc::Method;
+use crate::survey::may_be_only_copy;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{HostShared, HostedReplica, HostedState};
@@ -124,15 +126,16 @@ pub(super) fn serve(node: &Arc<Node>) {
     });
 }
 
-/// Keeps a superseded replica while its successor has no leader, since it may then be the only usable copy.
+/// Keeps a superseded or removed replica while its group has no leader, since it may then be the only usable copy.
 async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
     let placement = catalog.node.placement();
     let may_remove = match stray.reason {
-        StrayReason::Superseded => {
+        StrayReason::Superseded | StrayReason::Removed => {
+            let succeeds = |at: GroupLocation| at.epoch > stray.epoch || stray.reason == StrayReason::Removed;
             catalog.group(stray.group, REQUEST_TIMEOUT).await?.is_some_and(|record| record.is_deleted())
-                || placement.locate_group(stray.group, REQUEST_TIMEOUT).await.is_ok_and(|at| at.epoch > stray.epoch)
+                || placement.locate_group(stray.group, REQUEST_TIMEOUT).await.is_ok_and(succeeds)
         }
-        StrayReason::Deleted | StrayReason::Removed => true,
+        StrayReason::Deleted => true,
         StrayReason::Clash => false,
         StrayReason::RestoreRefused | StrayReason::RestoreWaiting => {
             crate::restore::is_waiting(catalog.node.host(), stray.group)
@@ -177,9 +180,11 @@ impl Node {
     /// This host's stray replicas, as of its last comparison with the catalog.
     pub fn stray_replicas(&self) -> Vec<StrayReplica> {
         let is_here = |stray: &StrayReplica| {
-            self.host()
-                .hosted_replica(stray.group)
-                .is_some_and(|r| (r.replica, r.epoch) == (stray.replica, stray.epoch))
+            let Some(own) = self.host().hosted_replica(stray.group) else { return false };
+            // It may have fenced the others only after it was set aside.
+            let is_needed =
+                stray.reason == StrayReason::Removed && may_be_only_copy(own.replica, &own.membership, &own.fenced);
+            (own.replica, own.epoch) == (stray.replica, stray.epoch) && !is_needed
         };
         let mut strays = {
             let mut compared = self.strays.lock();
@@ -300,6 +305,7 @@ impl Reconciler {
     /// Reports what the catalog lacks, and only then registers this host.
     async fn report_all(&mut self, catalog: &Catalog) -> Result<Scan> {
         let (mark, summary) = (catalog.node.registration.mark(), catalog.summary(REQUEST_TIMEOUT).await?);
+        catalog.withdraw_peers(&summary).await?;
         if std::mem::replace(&mut self.retractions, summary.retractions) != summary.retractions {
             self.compared.clear();
         }

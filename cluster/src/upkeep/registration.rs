@@ -1,21 +1,42 @@
 //! A host's entry in the catalog. With the host's store ID, it vouches that the catalog lists all groups of that host.
 //!
 //! The catalog records a managed group before it begins, but hears of one that is started by hand only afterwards. So
-//! the host withdraws its store ID first, and registers it again once it has reported its groups.
+//! the host withdraws its store ID first, and registers it again once it has reported its groups. No group may depend on
+//! the catalog, so if that does not answer, the host leaves its withdrawal with the other hosts.
 //!
 //! Invariant: no registration overtakes a withdrawal, or rests on a report that began before a start had ended.
 
-use crate::Node;
 use crate::catalog::state::Command;
-use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result, Summary};
+use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result, Summary, TICK};
+use crate::rpc::Method;
+use crate::{ClusterError, Node};
 use longboat_engine::{STORE_NOT_KNOWN, is_worker_thread};
-use longboat_raft::StoreId;
+use longboat_raft::HostId;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a start waits for the catalog. It then goes on, since no group may depend on the catalog.
-const WITHDRAWAL_WAIT: Duration = Duration::from_secs(10);
+/// How long the first start after a registration waits for the catalog. Later ones do not wait.
+const CATALOG_WAIT: Duration = Duration::from_secs(1);
+/// How long it waits in all, if the poller or all other hosts are busy. A host that is down fails much sooner.
+const WITHDRAWAL_WAIT: Duration = Duration::from_secs(5);
+
+/// Has a host withdraw the caller's registration, once the catalog answers.
+#[derive(Serialize, Deserialize)]
+struct Withdraw;
+
+impl Method for Withdraw {
+    const ID: u8 = 4;
+    type Reply = ();
+}
+
+pub(super) fn serve(node: &Node) {
+    node.serve(|node, Withdraw, call| async move {
+        node.registration.0.lock().peers.insert(call.from, false);
+    });
+}
 
 #[derive(Default)]
 pub(crate) struct Registration(Mutex<State>);
@@ -29,6 +50,9 @@ struct State {
     registrations: Arc<()>,
     /// A withdrawal has ended since the last registration, perhaps in vain.
     is_withdrawn: bool,
+    /// The peers that have left a withdrawal here, and whether it was passed on. It is kept for one more round, since a
+    /// survey may have read the catalog just before.
+    peers: BTreeMap<HostId, bool>,
 }
 
 /// Keeps a host from vouching for its groups.
@@ -52,6 +76,10 @@ impl Registration {
     pub(super) fn mark(&self) -> Option<Mark> {
         self.0.lock().mark()
     }
+
+    pub(crate) fn withdrawn_peers(&self) -> Vec<HostId> {
+        self.0.lock().peers.keys().copied().collect()
+    }
 }
 
 impl Node {
@@ -66,10 +94,16 @@ impl Node {
         let Some(catalog) = self.catalog().ok().filter(|_| !is_withdrawn) else { return start };
         let running = start.clone();
         let withdrawal = self.run(async move {
-            if let Err(error) = catalog.withdraw().await {
-                tracing::warn!(%error, "starting a group that backups overlook if its hosts die before the catalog answers");
+            let (outcome, node) = (catalog.withdraw().await, catalog.node);
+            if let Err(error) = &outcome
+                && !node.leave_withdrawal().await
+            {
+                tracing::warn!(%error, "starting a group that backups overlook if this host dies before it reaches another");
             }
-            catalog.node.registration.0.lock().is_withdrawn = true;
+            let is_first = !std::mem::replace(&mut node.registration.0.lock().is_withdrawn, true);
+            if outcome.is_err() && is_first {
+                node.spawn(Arc::clone(&node).repeat_withdrawal());
+            }
             drop(running);
             Ok(())
         });
@@ -77,6 +111,25 @@ impl Node {
             drop(withdrawal.wait_timeout(WITHDRAWAL_WAIT));
         }
         start
+    }
+
+    /// Other hosts forget a withdrawal when they restart, and some may not have got it.
+    async fn repeat_withdrawal(self: Arc<Self>) {
+        while self.sleep(TICK).await.is_ok() && self.registration.0.lock().is_withdrawn {
+            self.leave_withdrawal().await;
+        }
+    }
+
+    /// Tells all other hosts, and returns as soon as one has answered, or none can.
+    async fn leave_withdrawal(&self) -> bool {
+        let others = self.hosts().into_iter().filter(|host| *host != self.rpc().id());
+        let mut replies = self.rpc().call_all(others, &Withdraw, WITHDRAWAL_WAIT);
+        while let Some((_, reply)) = replies.next().await {
+            if reply.is_ok() {
+                return true;
+            }
+        }
+        false
     }
 }
 
@@ -100,21 +153,38 @@ impl Catalog {
         if known.is_some_and(|known| (known.store, &known.zone) == (store, &self.node.local().zone)) {
             return Ok(());
         }
-        self.record_store(store).await
+        self.propose(&Command::Register(self.node.rpc().id(), store, self.node.local().zone.clone()), REQUEST_TIMEOUT)
+            .await
+    }
+
+    /// Passes on the withdrawals that other hosts have left here. One that still runs then registers again.
+    pub(super) async fn withdraw_peers(&self, summary: &Summary) -> Result<()> {
+        let state = &self.node.registration.0;
+        state.lock().peers.retain(|_, is_passed_on| !*is_passed_on);
+        for peer in self.node.registration.withdrawn_peers() {
+            self.record_withdrawal(peer, summary, REQUEST_TIMEOUT).await?;
+            state.lock().peers.insert(peer, true);
+        }
+        Ok(())
     }
 
     async fn withdraw(&self) -> Result<()> {
+        let (rpc, deadline) = (self.node.rpc(), self.node.rpc().after(CATALOG_WAIT));
         while Arc::strong_count(&self.node.registration.0.lock().registrations) > 1 {
+            if rpc.now() >= deadline {
+                return Err(ClusterError::Timeout("an earlier registration has not ended".to_owned()));
+            }
             self.node.sleep(RETRY_PAUSE).await?;
         }
-        match self.summary(REQUEST_TIMEOUT).await?.hosts.get(&self.node.rpc().id()) {
-            Some(known) if known.state == HostState::Retired || known.store == STORE_NOT_KNOWN => Ok(()),
-            _ => self.record_store(STORE_NOT_KNOWN).await,
-        }
+        let summary = self.summary(rpc.until(deadline)).await?;
+        self.record_withdrawal(rpc.id(), &summary, rpc.until(deadline)).await
     }
 
-    async fn record_store(&self, store: StoreId) -> Result<()> {
-        self.propose(&Command::Register(self.node.rpc().id(), store, self.node.local().zone.clone()), REQUEST_TIMEOUT)
-            .await
+    async fn record_withdrawal(&self, host: HostId, summary: &Summary, timeout: Duration) -> Result<()> {
+        let known = summary.hosts.get(&host).cloned().unwrap_or_default();
+        if known.state == HostState::Retired || known.store == STORE_NOT_KNOWN {
+            return Ok(());
+        }
+        self.propose(&Command::Register(host, STORE_NOT_KNOWN, known.zone), timeout).await
     }
 }

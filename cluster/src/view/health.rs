@@ -27,18 +27,30 @@ impl Finding {
             matches!(cause, Difference::Stopped(_) | Difference::Failed(_, Fault::Start | Fault::Machine))
         });
         let restarts = stopped.map(|cause| cause.remedy()).collect::<Vec<_>>().join("; ");
+        let named = |is_it: fn(&&Difference) -> bool| {
+            let hosts = causes.iter().filter(is_it).filter_map(|cause| Some(format!("host {}", cause.host()?)));
+            Vec::from_iter(hosts).join(" and ")
+        };
         // These answer, so a recovery refuses their names. It counts their former replicas as lost anyway.
-        let emptied = causes.iter().filter(|cause| matches!(cause, Difference::Lost(_)));
-        let emptied = Vec::from_iter(emptied.filter_map(|cause| Some(format!("host {}", cause.host()?)))).join(" and ");
+        let emptied = named(|cause| matches!(cause, Difference::Lost(_)));
+        let lacking = named(|cause| matches!(cause, Difference::Absent(_)));
+        // The usual remedies for these delete data or need a leader.
+        let needs_repair = !lacking.is_empty() || causes.iter().any(|cause| cause.is_quarantine());
+        // A stray replica is in the way of a new one.
+        let is_blocked = |cause: &Difference| matches!(cause, Difference::Absent(host) if survey.report(*host).is_some_and(|it| !it.strays.is_empty()));
         let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
         let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Difference::DeclaredLost(_)));
         let away = away.filter_map(|cause| Some(cause.host()?.to_string())).collect::<Vec<_>>().join(",");
-        let has_gaps = !away.is_empty() || !emptied.is_empty();
+        let has_gaps = !away.is_empty() || !emptied.is_empty() || needs_repair;
         let cause = if causes.is_empty() { "various causes".to_owned() } else { joined(&|c| c.cause(survey)) };
         let remedy = match kind {
             _ if causes.is_empty() => "run `longboat cluster groups --unhealthy`".to_owned(),
             // No remedy gives up a host that responds.
             _ if !link_remedies.is_empty() => Vec::from_iter(link_remedies).join("; "),
+            FindingKind::Missing if !may_return && !lacking.is_empty() => format!(
+                "check `data_dir` on {lacking}, and restart on the right path; if the data is lost for good, run \
+                 `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`"
+            ),
             FindingKind::Missing if !may_return => {
                 "run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`".to_owned()
             }
@@ -67,6 +79,21 @@ impl Finding {
             FindingKind::NoQuorum if !away.is_empty() => format!(
                 "start or reconnect the missing hosts; if they are lost for good, run `longboat cluster recover --lost {away}`"
             ),
+            FindingKind::NoQuorum if needs_repair => {
+                "delete no data of these groups; have the application start the replicas that it has not started, or \
+                 else run `longboat cluster recover`"
+                    .to_owned()
+            }
+            FindingKind::NoLeader if needs_repair => {
+                format!("delete no data of these groups; {}", Difference::Electing.remedy())
+            }
+            FindingKind::UnderReplicated if causes.iter().any(is_blocked) => {
+                format!(
+                    "first resolve the findings of kind `{}`; {}",
+                    FindingKind::StaleReplica,
+                    joined(&|c| c.remedy())
+                )
+            }
             _ => joined(&|cause| cause.remedy()),
         };
         Self::new(kind, causes.iter().filter_map(|cause| cause.host()), cause, remedy)
@@ -118,16 +145,9 @@ impl Tally<'_> {
         let is_fragile = judged.condition != Condition::Changing && !judged.has_state_everywhere();
         self.fragile.extend(is_fragile.then_some(group));
         for outsider in judged.outsiders().filter(|_| judged.condition != Condition::Changing) {
-            let is_shared = |host| judged.members.iter().any(|member| member.host == host);
-            let is_twin =
-                outsider.leads() && !outsider.shape.members.hosts.values().any(|member| is_shared(member.host));
-            match is_twin {
-                true => self.add(FindingKind::Clash, vec![Difference::Twin(outsider.host)], group),
-                false if is_fragile => {
-                    self.add(FindingKind::StaleReplica, vec![Difference::Reserve(outsider.host)], group)
-                }
-                false => self.add(FindingKind::StaleReplica, vec![Difference::Outsider(outsider.host)], group),
-            }
+            let difference = judged.outsider_difference(outsider);
+            let clashes = matches!(difference, Difference::Twin(_) | Difference::OnlyCopy { is_contested: true, .. });
+            self.add(if clashes { FindingKind::Clash } else { FindingKind::StaleReplica }, vec![difference], group);
         }
         for member in judged.members.iter().filter(|member| member.problem == Some(Problem::LogNotCompacted)) {
             self.add(

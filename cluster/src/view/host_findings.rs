@@ -4,6 +4,7 @@ use super::finding::{Finding, FindingKind};
 use super::host::{HostCondition, HostView};
 use crate::survey::{BrokenLink, CatalogAccess, Difference, Survey};
 use longboat_engine::{HealthCause, Problem};
+use longboat_raft::HostId;
 
 /// The most broken links that are reported.
 const LINKS_MAX: usize = 100;
@@ -11,6 +12,8 @@ const LINKS_MAX: usize = 100;
 pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
     let mut findings = Vec::from_iter(hosts.iter().filter_map(|host| Finding::of_host(survey, host)));
     findings.extend(hosts.iter().filter_map(Finding::of_health));
+    let slow = survey.answers().filter(|(_, report)| report.facts.unexamined > 0 && !report.facts.has_failed);
+    findings.extend(slow.map(|(host, report)| Finding::of_slowness(host, report.facts.unexamined)));
     let of_link =
         |link: &BrokenLink| Finding::new(FindingKind::LinkBroken, [link.from, link.to], link.cause(), link.remedy());
     findings.extend(survey.mesh.broken().take(LINKS_MAX).map(of_link));
@@ -38,7 +41,6 @@ pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
 impl Finding {
     fn of_host(survey: &Survey, view: &HostView) -> Option<Self> {
         let (host, error) = (view.host, view.error.as_deref().unwrap_or_default());
-        let unexamined = survey.report(host).map_or(0, |report| report.facts.unexamined);
         let (kind, cause, remedy) = match view.condition {
             HostCondition::Down => match survey.link_faults.get(&host) {
                 Some(fault) => (FindingKind::HostDown, fault.to_string(), fault.remedy().to_owned()),
@@ -69,14 +71,15 @@ impl Finding {
                 "was declared lost".to_owned(),
                 format!("run `longboat decommission {host}`, or reuse its ID with an empty data directory"),
             ),
-            HostCondition::Up if unexamined > 0 => (
-                FindingKind::HostSlow,
-                format!("was too busy to examine {unexamined} replicas"),
-                "run `longboat cluster health` with a longer --timeout".to_owned(),
-            ),
             HostCondition::Up | HostCondition::Retired => return None,
         };
         Some(Self::new(kind, [host], format!("host {host} {cause}"), remedy))
+    }
+
+    fn of_slowness(host: HostId, unexamined: u64) -> Self {
+        let cause = format!("host {host} was too busy to examine {unexamined} replicas");
+        let remedy = "run `longboat cluster health` with a longer --timeout".to_owned();
+        Self::new(FindingKind::HostSlow, [host], cause, remedy)
     }
 
     /// Draining and failure have their own findings.

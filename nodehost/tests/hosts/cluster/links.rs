@@ -4,13 +4,16 @@ use longboat::planner::PlanOptions;
 use longboat::view::{Finding, FindingKind, Health};
 use longboat::*;
 use std::ops::ControlFlow;
+use std::sync::mpsc;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use testkit::*;
 
 const GROUP: GroupId = GroupId(9);
 /// The pause before a question to the cluster, so that waiting does not keep it busy.
 const POLL: Duration = Duration::from_millis(50);
+/// The delay of a frame on a slow network.
+const LATENCY: Duration = Duration::from_millis(20);
 
 /// The group is started by hand on the first three hosts, so its membership names no stores.
 fn start(count: u64) -> Hosts {
@@ -142,4 +145,86 @@ fn a_removed_replica_is_to_be_kept_while_its_group_has_no_leader() {
     hosts.abort(2);
     let found = finding(&hosts, 1, FindingKind::StaleReplica, "keep the data on host 3");
     assert!(!found.remedy.contains("longboat"), "{found:?}");
+}
+
+/// Five hosts with a catalog, and the group on all of them.
+fn start_in_memory() -> Hosts {
+    let hosts = Hosts::in_memory(5, |s| s.factory::<List>("list"));
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2, 3, 4, 5]).unwrap();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts
+}
+
+fn cut(hosts: &Hosts, links: Vec<[u64; 2]>) {
+    hosts.network().intercept(move |from, to, _| links.contains(&[from, to]) || links.contains(&[to, from]));
+}
+
+fn controller(hosts: &Hosts, id: u64) -> Option<ControllerStatus> {
+    sleep(POLL);
+    hosts[id].cluster().controller_status(Duration::from_secs(2)).wait().ok().filter(|status| status.surveyed)
+}
+
+#[test]
+fn the_controller_does_not_count_the_far_end_of_a_broken_link_as_down() {
+    let (hosts, marker) = (start_in_memory(), GroupId(1));
+    hosts.create(marker, "list", &[2]).unwrap();
+    // Every host has a broken link, so no other could do better.
+    cut(&hosts, vec![[1, 2], [3, 4], [4, 5]]);
+    // Only a survey after the cut finds this.
+    hosts[2].stop_replica(marker).unwrap();
+    wait_for("a wait for the stopped group alone", || {
+        let waiting = [1, 3].into_iter().find_map(|id| controller(&hosts, id)).unwrap_or_default().waiting;
+        matches!(&waiting[..], [ControllerWait::Skipped { groups, .. }] if *groups == [marker])
+    });
+}
+
+#[test]
+fn the_controller_moves_to_a_host_that_reaches_all_others() {
+    let hosts = start_in_memory();
+    let first = until("the controller", || controller(&hosts, 1)).host.0;
+    let [far, third] = [1, 2].map(|n| (first - 1 + n) % 5 + 1);
+    cut(&hosts, vec![[first, far]]);
+    wait_for("the move", || {
+        controller(&hosts, third).is_some_and(|status| ![first, far].contains(&status.host.0) && status.is_idle())
+    });
+}
+
+#[test]
+fn two_drains_at_once_are_not_both_safe() {
+    let hosts = Hosts::in_memory(3, |s| s.factory::<List>("list"));
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    let leader = hosts.leader(GROUP);
+    let [one, other] = [1, 2].map(|n| &hosts[nth_after(leader, n)]);
+    let ((frames, delayed), network) = (mpsc::channel(), hosts.network());
+    network.intercept(move |from, to, frame| frames.send((Instant::now() + LATENCY, from, to, frame.clone())).is_ok());
+    let safe = std::thread::scope(|scope| {
+        scope.spawn(move || {
+            for (due, from, to, frame) in delayed {
+                sleep(due.saturating_duration_since(Instant::now()));
+                network.deliver(from, to, frame);
+            }
+        });
+        let drains = [one, other].map(|host| scope.spawn(move || host.drain(Duration::from_secs(1))));
+        let safe = drains.map(|drain| drain.join().unwrap().is_ok_and(|report| report.is_safe()));
+        network.intercept(|_, _, _| false);
+        safe
+    });
+    assert_ne!(safe, [true; 2]);
+}
+
+#[test]
+fn a_drain_counts_a_member_that_is_about_to_be_the_only_voter() {
+    let hosts = Hosts::start(2, |s| s.factory::<List>("list"));
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    hosts.probe(2).hang(Call::Recover);
+    drop(hosts[1].move_replica(GROUP, ReplicaId(1), HostId(2), None, TIMEOUT));
+    hosts.probe(2).wait_until_held();
+    let report = hosts[2].drain(Duration::ZERO);
+    hosts.probe(2).release();
+    assert_eq!(report.unwrap().quorum_at_risk, [GROUP]);
 }

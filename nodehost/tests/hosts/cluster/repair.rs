@@ -196,6 +196,39 @@ fn groups_regain_a_zone_once_it_has_been_back_for_the_repair_delay() {
 }
 
 #[test]
+fn five_voters_regain_their_spread_although_they_have_kept_every_zone() {
+    let (mut hosts, group) = (start(6, in_zones("aabbca")), GroupId(9));
+    hosts.create(group, "list", &[1, 2, 3, 4, 5]).unwrap();
+    repair_after(&hosts, Some(1));
+    hosts.abort(4);
+    await_on(&hosts, &[group], &[1, 2, 3, 5, 6]);
+    hosts.open(4);
+    wait_for("the spread", || voters(&hosts, group).is_some_and(|on| [3, 4, 5].iter().all(|id| on.contains(id))));
+}
+
+#[test]
+fn the_catalog_does_not_grow_into_one_zone() {
+    let mut hosts = start(3, in_zones("abcaab"));
+    (4..=5).for_each(|id| hosts.open(id));
+    wait_for("both hosts", || hosts[1].cluster().catalog(TIMEOUT).wait().is_ok_and(|all| all.summary.hosts.len() == 5));
+    await_clean(&hosts);
+    assert_eq!(voters(&hosts, catalog(&hosts)), Some(vec![1, 2, 3]));
+    hosts.open(6);
+    wait_for("five voters", || voters(&hosts, catalog(&hosts)).is_some_and(|on| on.len() == 5 && on.contains(&6)));
+}
+
+#[test]
+fn the_catalogs_repair_passes_over_a_spare_that_refuses_replicas() {
+    let mut hosts = start(3, plain);
+    hosts.open(4);
+    hosts[4].refuse_new_replicas(true);
+    hosts.abort(3);
+    hosts.open(5);
+    repair_after(&hosts, Some(1));
+    await_on(&hosts, &[catalog(&hosts)], &[1, 2, 5]);
+}
+
+#[test]
 fn the_catalog_keeps_a_voter_that_it_cannot_replace() {
     let mut hosts = start(3, plain);
     repair_after(&hosts, Some(1));

@@ -1,6 +1,8 @@
 //! A repair that meets another fault loses neither data nor a voter, and does not get stuck.
 
+use longboat::view::{Finding, FindingKind};
 use longboat::*;
+use std::ops::ControlFlow;
 use std::thread::sleep;
 use std::time::Duration;
 use testkit::*;
@@ -30,6 +32,36 @@ fn adopting(s: &mut Setup) {
 fn broken(s: &mut Setup) {
     let factory = Factory::new("list", |_, _| Err::<List, _>(MachineError::user("no storage")));
     s.factories = vec![factory.adopts(|group| group == GROUP)];
+}
+
+/// A factory that builds all replicas except those of these groups.
+fn failing_for(groups: [GroupId; 2]) -> impl FnOnce(&mut Setup) {
+    let build = move |group, _| match groups.contains(&group) {
+        true => Err(MachineError::user("no storage")),
+        false => Ok(List::default()),
+    };
+    move |s| s.factories = vec![Factory::new("list", build).config(|group| group_config(group.0, 0))]
+}
+
+#[track_caller]
+fn finding(host: &NodeHost, kind: FindingKind, cause: &str) -> Finding {
+    until(&format!("{kind:?} with {cause:?}"), || {
+        sleep(POLL);
+        let health = host.cluster().health(Duration::from_secs(2)).wait().unwrap();
+        health.findings.into_iter().find(|found| found.kind == kind && found.cause.contains(cause))
+    })
+}
+
+fn decommission(host: &NodeHost, id: u64) -> Result<RebalanceReport, RebalanceError> {
+    let mut options = RebalanceOptions::default();
+    options.plan.balance = false;
+    host.decommission(HostId(id), &options, |_| ControlFlow::Continue(()))
+}
+
+fn backup(host: &NodeHost) -> BackupManifest {
+    let mut options = BackupOptions::default();
+    options.barrier_timeout = Duration::from_secs(2);
+    host.backup(temp_dir().path(), options, |_| ControlFlow::Continue(())).unwrap().manifest
 }
 
 fn set(hosts: &Hosts, change: PolicyChange) {
@@ -91,17 +123,20 @@ fn fence(hosts: &mut Hosts) {
 fn a_failed_replica_with_the_only_copy_of_a_write_is_kept() {
     let mut hosts = start(3, plain);
     create_with_witness(&hosts);
-    hosts.create(OTHER, "list", &[1, 2, 3]).unwrap();
+    let later = GroupId(10);
+    for group in [OTHER, later] {
+        hosts.create(group, "list", &[1, 2, 3]).unwrap();
+        hosts.read::<List>(1, group);
+    }
     hosts.put::<List>(2, GROUP, 1);
-    hosts.read::<List>(1, OTHER);
     hosts.close(2);
     hosts.put::<List>(1, GROUP, 42);
     hosts.close(1);
-    hosts.open_with(1, broken);
+    hosts.open_with(1, failing_for([GROUP, later]));
     hosts.open(2);
     repair(&hosts);
-    // Both replicas are due at once, and the other group can spare its own.
-    wait_for("the deletion", || !hosts[1].has_replica(OTHER));
+    // Both replicas are due at once, and the later group can spare its own.
+    wait_for("the deletion", || !hosts[1].has_replica(later));
     set(&hosts, PolicyChange::default().repair_after(None));
     assert!(hosts[1].has_replica(GROUP));
     hosts.restart(1);
@@ -266,6 +301,15 @@ fn a_replica_is_not_deleted_for_a_majority_that_has_begun_anew() {
     // This asks host 1 to delete the replica.
     drop(hosts[2].remove_replica(GROUP, ReplicaId(1), None, Duration::from_secs(10)).wait());
     assert!(hosts[1].has_replica(GROUP));
+
+    let found = finding(&hosts[2], FindingKind::Clash, "only copy of the earlier writes");
+    assert!(found.remedy.contains("recover") && !found.remedy.contains("remove-data"), "{found:?}");
+    let refused = decommission(&hosts[2], 1);
+    assert!(matches!(refused, Err(RebalanceError::OnlyCopy { group: GROUP, .. })), "{refused:?}");
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    let lost = || RecoverOptions::new([2, 3, 4].map(HostId));
+    wait_for("the recovery", || hosts[1].cluster().recover(lost()).wait().is_ok());
+    assert_eq!(hosts.read::<List>(1, GROUP), Vec::from_iter(0..20));
 }
 
 #[test]
@@ -276,8 +320,130 @@ fn a_host_that_dies_as_it_starts_a_group_by_hand_makes_backups_incomplete() {
     hosts[3].start_replica(bootstrap([3]), group_config(GROUP.0, 3), List::default).unwrap();
     hosts.abort(3);
     until("the catalog", || hosts[1].cluster().catalog(TIMEOUT).wait().ok());
-    let mut options = BackupOptions::default();
-    options.barrier_timeout = Duration::from_secs(2);
-    let report = hosts[1].backup(temp_dir().path(), options, |_| std::ops::ControlFlow::Continue(())).unwrap();
-    assert!(!report.manifest.is_complete(), "{report:?}");
+    assert!(!backup(&hosts[1]).is_complete());
+}
+
+/// Four hosts, of which the last has no replica of the catalog.
+fn start_with_outsider() -> Hosts {
+    let mut hosts = start(3, plain);
+    hosts.create(OTHER, "list", &[1, 2, 3]).unwrap();
+    hosts.add_host();
+    wait_for("the report", || {
+        sleep(POLL);
+        hosts[1].cluster().catalog(TIMEOUT).wait().is_ok_and(|all| all.summary.hosts.contains_key(&HostId(4)))
+    });
+    hosts
+}
+
+#[test]
+fn a_group_that_is_started_by_hand_without_the_catalogs_quorum_is_not_overlooked() {
+    let mut hosts = start_with_outsider();
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    // This would take far longer than any test may, if each start waited for the catalog.
+    for group in 100..300 {
+        hosts[4].start_replica(bootstrap([4]), group_config(group, 4), List::default).unwrap();
+    }
+    hosts.abort(4);
+    [2, 3].into_iter().for_each(|id| hosts.open(id));
+    until("the catalog", || hosts[1].cluster().catalog(TIMEOUT).wait().ok());
+    assert_eq!(backup(&hosts[1]).unreachable, [HostId(4)]);
+    assert!(!hosts[1].cluster().verify(VerifyOptions::default()).wait().unwrap().verified);
+    wait_for("the refusal", || matches!(decommission(&hosts[1], 4), Err(RebalanceError::MayLoseGroups { .. })));
+}
+
+#[test]
+fn a_backup_is_incomplete_while_the_catalog_cannot_say_what_wiped_hosts_had() {
+    let mut hosts = start(3, plain);
+    hosts.create(OTHER, "list", &[1]).unwrap();
+    hosts.create(GROUP, "list", &[3]).unwrap();
+    [2, 3].into_iter().for_each(|id| hosts.wipe(id));
+    [2, 3].into_iter().for_each(|id| hosts.open(id));
+    hosts.connected();
+    assert!(!backup(&hosts[1]).is_complete());
+}
+
+#[test]
+fn a_group_whose_host_is_on_a_wrong_directory_is_not_given_up() {
+    let (mut hosts, wrong) = (start_with_outsider(), temp_dir());
+    hosts.create(GROUP, "list", &[4]).unwrap();
+    hosts.put::<List>(4, GROUP, 42);
+    hosts.close(4);
+    hosts.open_with(4, |s| s.config.data_dir = wrong.path().to_owned());
+    let found = finding(&hosts[1], FindingKind::Missing, "host 4 does not have");
+    assert!(found.remedy.starts_with("check `data_dir` on host 4"), "{found:?}");
+    let (cluster, mut options) = (hosts[1].cluster(), RebalanceOptions::default());
+    options.dry_run = true;
+    let proceed = |_: &_| ControlFlow::Continue(());
+    wait_for("the skipped group", || {
+        let reports = [cluster.repair(HostId(4), &options, proceed), cluster.rebalance(&options, proceed)];
+        let skips = |report: RebalanceReport| !report.complete && report.skipped.iter().any(|it| it.group == GROUP);
+        reports.into_iter().all(|report| report.wait().is_ok_and(skips))
+    });
+    wait_for("the refusal", || matches!(decommission(&hosts[1], 4), Err(RebalanceError::OnlyCopy { .. })));
+    hosts.restart(4);
+    assert_eq!(hosts.read::<List>(4, GROUP), [42]);
+}
+
+#[test]
+fn a_fenced_voter_that_is_also_corrupt_is_reported_and_rebuilt_in_place() {
+    let mut hosts = start_adopted();
+    hosts[4].refuse_new_replicas(true);
+    fence(&mut hosts);
+    crate::journal::damage(&hosts.dir(3).join("journal"), GROUP.0);
+    hosts.open(3);
+    let found = finding(&hosts[1], FindingKind::UnderReplicated, Problem::Quarantined.description());
+    assert_has(&found.cause, "host 3 has lost its data directory");
+    repair(&hosts);
+    await_on(&hosts, GROUP, &[1, 2, 3]);
+}
+
+#[test]
+fn no_member_is_removed_in_favour_of_one_that_ignores_the_rest() {
+    let (mut hosts, wrong) = (start_adopted(), temp_dir());
+    [2, 3, 4].into_iter().for_each(|id| hosts.abort(id));
+    for is_wrong in [true, false] {
+        for id in [2, 3] {
+            hosts.open_with(id, |s| _ = is_wrong.then(|| s.config.data_dir = wrong.path().join(id.to_string())));
+            wait_for("the store", || hosts[1].peer_store(HostId(id)) == Some(hosts[id].info().store));
+        }
+        [2, 3].into_iter().filter(|_| is_wrong).for_each(|id| hosts.abort(id));
+    }
+    hosts.put::<List>(2, GROUP, 42);
+    let refused = hosts[2].remove_replica(GROUP, ReplicaId(3), None, TIMEOUT).wait();
+    assert_eq!(refused, Err(PlacementError::WouldLoseQuorum));
+}
+
+#[test]
+fn a_host_whose_factory_fails_keeps_its_replicas() {
+    let (mut hosts, groups) = (start(3, plain), [GROUP, OTHER]);
+    for group in groups {
+        hosts.create(group, "list", &[1, 2, 3]).unwrap();
+        hosts.read::<List>(3, group);
+    }
+    hosts.close(3);
+    hosts.open_with(3, broken);
+    repair(&hosts);
+    let is_stuck = |wait: &ControllerWait| matches!(wait, ControllerWait::Skipped { count: 2, .. });
+    wait_for("the decision", || {
+        sleep(POLL);
+        hosts[1].cluster().controller_status(TIMEOUT).wait().is_ok_and(|status| status.waiting.iter().any(is_stuck))
+    });
+    // Time for a deletion to take effect.
+    sleep(Duration::from_secs(1));
+    assert!(groups.iter().all(|group| hosts[3].has_replica(*group)));
+    hosts.abort(2);
+    hosts.restart(3);
+    groups.into_iter().for_each(|group| drop(hosts.read::<List>(1, group)));
+}
+
+#[test]
+fn a_group_without_a_quorum_is_not_sent_to_a_repair() {
+    let hosts = start(3, plain);
+    hosts.create(GROUP, "list", &[1, 2]).unwrap();
+    hosts[2].stop_replica(GROUP).unwrap();
+    wait_for("the deletion", || hosts[2].remove_data(GROUP).is_ok_and(|removal| removal.wait().is_ok()));
+    let found = finding(&hosts[1], FindingKind::NoQuorum, "host 2 does not have");
+    assert!(found.remedy.contains("cluster recover") && !found.remedy.contains("repair"), "{found:?}");
+    wait_for("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([])).wait().is_ok());
+    hosts.put::<List>(1, GROUP, 42);
 }

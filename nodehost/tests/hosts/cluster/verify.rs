@@ -24,6 +24,7 @@ fn only_groups_whose_replicas_were_all_compared_count_as_equal() {
     let [differing] = &report.groups[..] else { panic!("{report:?}") };
     assert!(!report.verified && differing.group == GroupId(7));
     assert_eq!((differing.outcome, &differing.differing[..]), (VerifyOutcome::Differs, &[HostId(2)][..]));
+    assert!(differing.repairable);
     let first = || VerifyOptions::default().groups([GroupId(1)]);
     wait_for("a verified group", || verify(&hosts[4], first()).verified);
 
@@ -41,4 +42,23 @@ fn only_groups_whose_replicas_were_all_compared_count_as_equal() {
     });
     hosts.abort(2);
     assert_has(&verify(&hosts[4], first()).groups[0].cause, "the group does not serve");
+}
+
+#[test]
+fn a_voter_that_differs_is_not_repairable_if_the_quorum_needs_it() {
+    let hosts = Hosts::in_memory(3, |s| {
+        let is_wrong = s.id == 2;
+        let build = move |_, _| Ok(if is_wrong { Sum::with_wrong_hash() } else { Sum::default() });
+        s.factories.push(Factory::new("sum", build).config(|group| group_config(group.0, 0)));
+    });
+    hosts.finalized();
+    let alone = NewGroup::new(GroupId(1), "sum", [HostId(2)]).and_non_voting(HostId(1)).and_non_voting(HostId(3));
+    hosts[1].cluster().create_group(alone, TIMEOUT).wait().unwrap();
+    hosts.create(GroupId(2), "sum", &[1, 2]).unwrap();
+    let report = until("both differences", || {
+        let report = verify(&hosts[1], VerifyOptions::default());
+        let differs = report.groups.iter().filter(|group| group.outcome == VerifyOutcome::Differs).count() == 2;
+        (differs && report.groups[0].differing == [HostId(2)]).then_some(report)
+    });
+    assert!(report.groups.iter().all(|group| !group.repairable), "{report:?}");
 }
