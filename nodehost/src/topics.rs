@@ -95,9 +95,9 @@ pub mod sharding {
         HostReport, HostState, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport,
     };
     pub use longboat_engine::{HostedReplica, HostedState, ReplicaPage};
-    pub use longboat_rsm::RangeDescriptor;
     pub use longboat_rsm::lineage::{SplitChild, SplitParent};
     pub use longboat_rsm::split::{Split, SplitDone, SplitError, SplitMethod, SplitRefusal};
+    pub use longboat_rsm::{RangeDescriptor, RangeState};
 }
 
 /// Change streams: following the commands that a group applies.

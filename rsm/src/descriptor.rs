@@ -24,14 +24,51 @@ pub struct RangeDescriptor {
     pub start: Vec<u8>,
     /// The first key after the span, or `None` if it has no end.
     pub end: Option<Vec<u8>>,
-    /// Rises with each change of the span. Of two descriptors that overlap, the later one has the higher generation.
+    /// Rises with each change of the span or the state. Of two descriptors that overlap, the later one has the higher
+    /// generation.
     pub generation: u64,
+    /// Whether the group serves those keys.
+    pub state: RangeState,
+}
+
+/// What a group does with the keys of its [`RangeDescriptor`]. Only groups that merge need more than the default.
+// Snapshots store these numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum RangeState {
+    /// It serves them.
+    #[default]
+    Serving = 0,
+    /// It serves them, and is taking over those of its right neighbour.
+    Merging = 1,
+    /// It refuses requests while its left neighbour takes them over.
+    Frozen = 2,
+    /// It refuses requests until it knows that no other group has them.
+    Checking = 3,
+    /// Another group has taken them over. It owns nothing, and is about to be deleted.
+    Retired = 4,
+}
+
+impl RangeState {
+    const ALL: [Self; 5] = [Self::Serving, Self::Merging, Self::Frozen, Self::Checking, Self::Retired];
+
+    /// Whether the group answers requests for its keys.
+    pub fn serves(self) -> bool {
+        matches!(self, Self::Serving | Self::Merging)
+    }
 }
 
 impl RangeDescriptor {
     /// Describes the keys from `start` to before `end`.
     pub fn new(space: impl Into<String>, start: Vec<u8>, end: Option<Vec<u8>>, generation: u64) -> Self {
-        Self { space: space.into(), start, end, generation }
+        Self { space: space.into(), start, end, generation, state: RangeState::Serving }
+    }
+
+    /// Sets [`RangeDescriptor::state`].
+    #[must_use]
+    pub fn with_state(self, state: RangeState) -> Self {
+        Self { state, ..self }
     }
 
     /// The session section that has this descriptor before `section`.
@@ -42,7 +79,7 @@ impl RangeDescriptor {
             out.put_u32_le(field.len() as u32);
             out.put_slice(field);
         }
-        out.put_u8(self.end.is_some().into());
+        out.put_u8((self.state as u8) << 1 | u8::from(self.end.is_some()));
         out.put_slice(section);
         out
     }
@@ -62,11 +99,12 @@ impl RangeDescriptor {
             input.split_off(..len as usize).map(<[u8]>::to_vec)
         };
         let (space, start, end) = (String::from_utf8(field()?).ok()?, field()?, field()?);
-        let end = match input.try_get_u8().ok()? {
+        let flags = input.try_get_u8().ok()?;
+        let end = match flags & 1 {
             0 if end.is_empty() => None,
             1 => Some(end),
             _ => return None,
         };
-        Some(Self { space, start, end, generation })
+        Some(Self { space, start, end, generation, state: *RangeState::ALL.get(usize::from(flags >> 1))? })
     }
 }

@@ -25,7 +25,7 @@ mod sync;
 
 pub use codec::{Codec, CodecError, OutputCodec, Payload};
 pub use completion::{AnyCompletion, Completion, Pending, PendingBatch};
-pub use descriptor::RangeDescriptor;
+pub use descriptor::{RangeDescriptor, RangeState};
 pub use error::{RequestError, SnapshotRefusal, Stage, TransferError};
 pub use files::{RecoveredFile, RecoveredFiles, SnapshotFiles};
 pub use machine::{

@@ -24,7 +24,7 @@ use crate::lineage::Lineage;
 use crate::reads::AnyReads;
 use crate::slice::TimeSlice;
 use crate::split::{Split, SplitMethod, SplitRefusal, not_implemented};
-use longboat_raft::{Index, Run};
+use longboat_raft::{GroupEpoch, Index, Run};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -334,6 +334,11 @@ pub trait DynMachine: Send {
     /// Invariant: from [`DynMachine::recover`] until this call the state is partial, so lookups do not see it and
     /// nothing resumes from it. A failed recovery leaves it partial.
     fn recovered_at(&mut self, _index: Index, _last_command: Index) {}
+
+    /// See [`DiskMachine::enter_epoch`].
+    fn enter_epoch(&mut self, _epoch: GroupEpoch) -> Result<(), MachineError> {
+        Ok(())
+    }
 
     /// See [`StateMachine::close_state_machine`]. The caller makes this call once, and no other after it.
     fn close_state_machine(&mut self) -> Result<(), MachineError> {

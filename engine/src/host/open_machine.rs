@@ -158,7 +158,7 @@ impl StartPoint {
             Err(_) => (index, false, (is_empty || is_alone).then_some(&[][..])),
         };
         if let Some(sessions) = sessions.filter(|_| machine >= needed && !former) {
-            return Self::resume(opened, index, needed, sessions);
+            return Self::resume(opened, (epoch, index), needed, sessions);
         }
         if is_full {
             return Self { recover: Some(meta), machine, former, ..Self::default() };
@@ -168,10 +168,13 @@ impl StartPoint {
         Self { guard: lost, machine, former, ..Self::default() }
     }
 
-    fn resume(opened: &mut Opened, index: Index, last_command: Index, sessions: &[u8]) -> Self {
+    fn resume(opened: &mut Opened, (epoch, index): (GroupEpoch, Index), last_command: Index, sessions: &[u8]) -> Self {
         let machine = opened.has;
-        let resume =
-            || opened.machine.resume_at(index, last_command).and_then(|()| opened.machine.restore_sessions(sessions));
+        let resume = || {
+            opened.machine.resume_at(index, last_command)?;
+            opened.machine.restore_sessions(sessions)?;
+            opened.machine.enter_epoch(epoch)
+        };
         let resumed = std::panic::catch_unwind(AssertUnwindSafe(resume));
         match resumed {
             Ok(Ok(())) => return Self { is_current: true, machine, ..Self::default() },

@@ -14,7 +14,7 @@ use crate::lineage::Lineage;
 use crate::reads::{AnyReads, Reads};
 use crate::slice::TimeSlice;
 use crate::split::{Split, SplitMethod, SplitRefusal, not_implemented};
-use longboat_raft::{EntryKind, Index, Run};
+use longboat_raft::{EntryKind, GroupEpoch, Index, Run};
 use parking_lot::RwLock;
 use std::io;
 use std::sync::Arc;
@@ -158,6 +158,19 @@ pub trait DiskMachine: Send + 'static {
     /// An error stops this replica. The default implementation fails if the snapshot has any files.
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
         files.none_expected()
+    }
+
+    /// Tells the state machine the epoch of the entries that follow. Called whenever it continues from a snapshot, before
+    /// any command or lookup. A group without a snapshot is in its first epoch.
+    ///
+    /// Another epoch than the one that it has stored means an import, a restore or a recovery, which may have undone
+    /// commands, or applied some that were never committed. It may change its state for that, deterministically. The write
+    /// need not be durable on return.
+    ///
+    /// # Errors
+    /// An error stops this replica.
+    fn enter_epoch(&mut self, _epoch: GroupEpoch) -> Result<(), MachineError> {
+        Ok(())
     }
 
     /// See [`StateMachine::check_split`](super::StateMachine::check_split).
@@ -537,6 +550,10 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         self.state = StorageState { applied: index, last_command, durable: index };
         (self.commands_after, self.half_recovered) = (index, false);
         self.publish_reader();
+    }
+
+    fn enter_epoch(&mut self, epoch: GroupEpoch) -> Result<(), MachineError> {
+        self.machine.0.enter_epoch(epoch)
     }
 
     /// Drops the reader first, so that remaining lookup handles do not prevent the storage from being reopened.

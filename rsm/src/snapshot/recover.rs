@@ -139,10 +139,10 @@ impl RecoverJob {
         let waits = self.progress.inside();
         let mut machine = self.machine.lock();
         drop(waits);
-        let last_command = reader.header().last_command;
+        let (last_command, epoch) = (reader.header().last_command, reader.header().epoch);
         // Storage that covers the snapshot is kept: unless it is stale, its later commands are committed too.
-        let stale = machine.kind() == MachineKind::OnDisk
-            && self.store.distrusts_storage(self.group, self.replica, reader.header().epoch)?;
+        let stale =
+            machine.kind() == MachineKind::OnDisk && self.store.distrusts_storage(self.group, self.replica, epoch)?;
         let covered = machine.storage().is_some_and(|s| s.applied >= last_command && !last_command.is_zero());
         match reader.header().content {
             Content::Full if !covered || stale => {
@@ -164,7 +164,9 @@ impl RecoverJob {
                         behind = Some(error.to_string());
                         Ok(())
                     }
-                    other => other.and_then(|()| machine.restore_sessions(&sessions)),
+                    other => other
+                        .and_then(|()| machine.restore_sessions(&sessions))
+                        .and_then(|()| machine.enter_epoch(epoch)),
                 })?;
                 behind.map_or(Ok(()), |text| Err(SnapshotError::Behind(text)))?;
             }
@@ -195,9 +197,10 @@ impl RecoverJob {
         let mut dir = FilesDir { store: &self.store, path: path.to_owned(), made: false };
         let files = dir.extract(reader, machine.kind() == MachineKind::OnDisk)?;
         reader.drain()?;
-        let last_command = reader.header().last_command;
+        let (last_command, epoch) = (reader.header().last_command, reader.header().epoch);
         run_user_code(&self.progress, || {
             machine.recover_files(&files)?;
+            machine.enter_epoch(epoch)?;
             machine.recovered_at(index, last_command);
             Ok(())
         })?;

@@ -444,6 +444,10 @@ impl<S: Checkable> DynMachine for Observed<S> {
         self.machine.resume_at(index, last_command)
     }
 
+    fn enter_epoch(&mut self, epoch: longboat_raft::GroupEpoch) -> Result<(), MachineError> {
+        self.machine.enter_epoch(epoch)
+    }
+
     fn close_state_machine(&mut self) -> Result<(), MachineError> {
         self.process.call("close_state_machine", || self.machine.close_state_machine())
     }
