@@ -24,12 +24,15 @@ impl Ranges {
         result["ranges"] = ranges.into();
         host.print(&result, |out| {
             let rows: Vec<_> = items(&result["ranges"]).iter().map(row).collect();
-            out.table(["SPACE", "START", "END", "GROUP", "SIZE", "LEADER", "HOSTS"], &rows)
+            out.table(["SPACE", "START", "END", "GROUP", "SIZE", "LEADER", "HOSTS", "STATE"], &rows)
         })?;
         let faults = items(&result["faults"]);
         if !host.is_json() {
             for silent in items(&result["unreachable"]) {
                 note(format_args!("warning: host {silent} did not answer, so ranges may be missing or outdated"));
+            }
+            if items(&result["ranges"]).is_empty() {
+                note(format_args!("no group reports such a range; `longboat cluster groups` lists all groups"));
             }
             faults.iter().for_each(|fault| note(format_args!("longboat: {}", cell(fault))));
         }
@@ -37,9 +40,10 @@ impl Ranges {
     }
 }
 
-fn row(range: &Value) -> [String; 7] {
+fn row(range: &Value) -> [String; 8] {
     let key = |name| range[name].as_str().map_or_else(|| cell(&Value::Null), |_| format!("\"{}\"", cell(&range[name])));
     let hosts = items(&range["hosts"]).iter().map(cell).collect::<Vec<_>>().join(",");
-    let [space, group, size, leader] = ["space", "group", "size", "leader"].map(|name| cell(&range[name]));
-    [space, key("start"), key("end"), group, size, leader, hosts]
+    let [space, group, size, leader, state] =
+        ["space", "group", "size", "leader", "state"].map(|name| cell(&range[name]));
+    [space, key("start"), key("end"), group, size, leader, hosts, state]
 }

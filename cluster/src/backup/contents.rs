@@ -9,9 +9,9 @@ use super::{BackupGroup, BackupManifest};
 use crate::ownership::{OwnershipFault, ownership_faults};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Membership};
-use longboat_rsm::RangeDescriptor;
 use longboat_rsm::lineage::{Lineage, SplitChild};
 use longboat_rsm::snapshot::SnapshotError;
+use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A verified export.
@@ -32,6 +32,11 @@ impl Export {
 
     pub(super) fn parent(&self) -> Option<GroupId> {
         self.lineage.parent().map(|link| link.parent)
+    }
+
+    /// The state of its range, if it is one.
+    pub(super) fn state(&self) -> Option<RangeState> {
+        self.descriptor.as_ref().map(|descriptor| descriptor.state)
     }
 }
 
@@ -79,6 +84,20 @@ impl Contents {
         ownership_faults(self.exports.iter().filter_map(|(group, export)| Some((*group, export.descriptor.as_ref()?))))
     }
 
+    /// The ranges that were exported in the middle of a merge or a check.
+    pub(super) fn unsettled(&self) -> Vec<GroupId> {
+        let is_settled =
+            |export: &Export| matches!(export.state(), None | Some(RangeState::Serving | RangeState::Retired));
+        self.exports().filter(|export| !is_settled(export)).map(|export| export.entry.group).collect()
+    }
+
+    /// Leaves out the ranges whose keys others have taken over.
+    pub(super) fn remove_retired(&mut self) {
+        let is_retired = |export: &Export| export.state() == Some(RangeState::Retired);
+        self.known.retain(|group| !self.exports.get(group).is_some_and(is_retired));
+        self.exports.retain(|_, export| !is_retired(export));
+    }
+
     /// The known groups that have no export.
     pub(super) fn lacking(&self) -> impl Iterator<Item = GroupId> {
         self.known().filter(|group| !self.exports.contains_key(group))
@@ -91,10 +110,10 @@ impl Contents {
     }
 
     /// Makes the children that new exports name known, unless they are gone. Returns those that were not known.
-    pub(super) fn add_children(&mut self, is_gone: impl Fn(GroupId, SplitChild) -> bool) -> Vec<GroupId> {
+    pub(super) fn add_children(&mut self, is_gone: impl Fn(&Export, SplitChild) -> bool) -> Vec<GroupId> {
         let mut added = Vec::new();
-        for (parent, export) in &mut self.exports {
-            let live = export.children.drain(..).filter(|split| !is_gone(*parent, *split));
+        for export in self.exports.values_mut() {
+            let live = std::mem::take(&mut export.children).into_iter().filter(|split| !is_gone(export, *split));
             added.extend(live.map(|split| split.child).filter(|child| self.known.insert(*child)));
         }
         added

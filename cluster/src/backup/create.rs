@@ -259,6 +259,19 @@ impl BackupSource {
         let is_absent = !survey.has(group) && self.host.hosted_replica(group).is_none();
         is_absent && (self.host.deleted_life(group).is_some_and(is_deleted) || is_nowhere())
     }
+
+    /// Like [`Self::is_gone`], for a child that an export names. The catalog keeps no record of a merged range, and the
+    /// descriptors of the exports show if it is missing after all.
+    fn is_child_gone(
+        &self,
+        cluster: Option<&ClusterScope>,
+        survey: &Inventory,
+        parent: &Export,
+        child: GroupId,
+    ) -> bool {
+        let is_unrecorded = cluster.is_some_and(|cluster| cluster.record(child).is_none());
+        (parent.state().is_some() && is_unrecorded && !survey.has(child)) || self.is_gone(cluster, survey, child)
+    }
 }
 
 impl std::fmt::Debug for BackupSource {
@@ -294,7 +307,9 @@ impl Attempt<'_, '_> {
             let survey =
                 Inventory::run(source, self.cluster.as_ref(), self.options.barrier_timeout, &mut self.waiter).await?;
             // Every export precedes this survey, so a child that it lacks is not yet to come.
-            self.contents.add_children(|_, split| source.is_gone(self.cluster.as_ref(), &survey, split.child));
+            self.contents.add_children(|parent, split| {
+                source.is_child_gone(self.cluster.as_ref(), &survey, parent, split.child)
+            });
             let added = self.added(&survey);
             if passes == PASSES_MAX || (passes > 0 && added.is_empty()) {
                 return Ok(survey);
@@ -367,14 +382,15 @@ impl Attempt<'_, '_> {
     /// Tries each known group that needs an export once, and then the children that the new exports name.
     async fn export_known(&mut self, survey: &Inventory, tried: &mut BTreeSet<GroupId>) -> Result<(), BackupError> {
         let (source, host) = (self.source, &self.source.host);
-        let (mut children, mut wait_until) = (BTreeSet::new(), None);
+        let (mut children, mut wait_until, mut settle_until) = (BTreeSet::new(), None, None);
         loop {
-            children.extend(self.contents.add_children(|parent, split| {
+            children.extend(self.contents.add_children(|export, split| {
+                let parent = export.entry.group;
                 // Hosts report at different times, so a child that is on none of them may have begun in between.
                 let is_recorded = self.cluster.as_ref().is_some_and(|cluster| cluster.record(split.child).is_some());
                 let has_record = is_recorded || host.deleted_life(split.child).is_some();
                 let surveyed = if has_record { survey.applied(parent) } else { survey.applied_by_all(parent) };
-                split.index <= surveyed && source.is_gone(self.cluster.as_ref(), survey, split.child)
+                split.index <= surveyed && source.is_child_gone(self.cluster.as_ref(), survey, export, split.child)
             }));
             let needs_export = |group: &GroupId| self.contents.entry(*group).is_none_or(|entry| entry.stale);
             let wanted = self.contents.known().filter(|group| !tried.contains(group)).filter(needs_export);
@@ -384,6 +400,16 @@ impl Attempt<'_, '_> {
                 tried.extend(&here);
                 self.export(survey, &here).await?;
                 wait_until = None;
+                continue;
+            }
+            // A merge whose driver has failed ends without the lock, and a check needs none.
+            let mut unsettled = self.contents.unsettled();
+            unsettled.retain(|group| self.cluster.is_some() && !self.failures.contains_key(group));
+            if !unsettled.is_empty()
+                && host.clock.now() < *settle_until.get_or_insert_with(|| deadline(host, self.options.barrier_timeout))
+            {
+                drop(self.waiter.one(host.calls.sleep(TICK)).await?);
+                self.export(survey, &unsettled).await?;
                 continue;
             }
             // A factory starts a member that has skipped its split, or was added, once the group invites it.
@@ -513,6 +539,7 @@ impl Attempt<'_, '_> {
         let mut skipped: Vec<_> = self.contents.lacking().map(|g| self.explain(survey, g)).chain(added).collect();
         // A host's backup keeps both, and its restore takes either. That of a cluster must be restorable as a whole.
         if let Some(cluster) = &self.cluster {
+            self.contents.remove_retired();
             let recorded_parent = |group| cluster.record(group)?.parent;
             for (group, ancestor) in self.contents.remove_overlapping(recorded_parent, |group| survey.has(group)) {
                 let reason = format!("the export of group {ancestor} predates its split, and still holds its keys");
@@ -523,7 +550,9 @@ impl Attempt<'_, '_> {
         // A skipped group explains a gap, and a host's backup has only some groups.
         let mut faults = if self.cluster.is_some() { self.contents.ownership_faults() } else { Vec::new() };
         faults.retain(|fault| skipped.is_empty() || !fault.owners.is_empty());
-        faults.truncate(crate::ownership::FAULTS_MAX);
+        let unsettled = self.contents.unsettled().into_iter().filter(|_| self.cluster.is_some());
+        let unsettled = unsettled.map(|group| format!("group {group} was merging, or checking its keys"));
+        let faults = faults.iter().map(|fault| super::envelope::printable(&fault.to_string())).chain(unsettled);
         // A closing host may have listed only some of its groups.
         check_running(&self.source.host)?;
         let manifest = BackupManifest {
@@ -531,7 +560,7 @@ impl Attempt<'_, '_> {
             groups: self.contents.entries().collect(),
             skipped,
             unreachable: self.unreachable(survey),
-            ownership_faults: faults.iter().map(|fault| super::envelope::printable(&fault.to_string())).collect(),
+            ownership_faults: faults.take(crate::ownership::FAULTS_MAX).collect(),
             cluster: self.cluster.as_ref().map(|cluster| self.cluster_manifest(cluster, survey)),
             ..self.manifest
         };

@@ -1,7 +1,7 @@
 //! Finds the keys that descriptors cover twice, or not at all. Makes no calls.
 
 use longboat_raft::GroupId;
-use longboat_rsm::RangeDescriptor;
+use longboat_rsm::{RangeDescriptor, RangeState};
 use serde::Serialize;
 use std::fmt;
 
@@ -22,9 +22,10 @@ pub struct OwnershipFault {
     pub owners: Vec<GroupId>,
 }
 
-/// Returns the faults, by key space and key.
+/// Returns the faults, by key space and key. A retired range owns nothing.
 pub fn ownership_faults<'a>(ranges: impl IntoIterator<Item = (GroupId, &'a RangeDescriptor)>) -> Vec<OwnershipFault> {
     let mut ranges = Vec::from_iter(ranges);
+    ranges.retain(|(_, range)| range.state != RangeState::Retired);
     ranges.retain(|(_, range)| range.end.as_ref().is_none_or(|end| *end > range.start));
     ranges.sort_by_key(|(group, range)| (&range.space, &range.start, range.generation, *group));
     let mut faults = Vec::new();

@@ -1,18 +1,19 @@
 //! Who owns which keys: the descriptors that state machines report, and the check that each key has exactly one owner.
 //!
-//! Hosts answer at different moments, and replicas lag, so a split can look like a gap or an overlap.
+//! Hosts answer at different moments, and replicas lag, so a split or a merge can look like a gap or an overlap.
 //!
 //! Invariant: a fault is reported only if two surveys have it, and neither a silent host nor a replica that lags or is
 //! stopped can explain it.
 
 mod faults;
+mod merged;
 
 pub use faults::{OwnershipFault, ownership_faults};
 
 use crate::survey::{Consult, Copies, Detail, Range, Scope, Sighting, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_raft::{GroupId, HostId};
-use longboat_rsm::RangeDescriptor;
+use longboat_rsm::{RangeDescriptor, RangeState};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +21,16 @@ use std::time::Duration;
 
 /// The most faults that are reported.
 pub(crate) const FAULTS_MAX: usize = 100;
+/// How long a range must refuse requests to be reported, and the first wait before it is looked at again.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+
+/// What health reports about keys.
+pub(crate) struct Problems {
+    pub(crate) faults: Vec<OwnershipFault>,
+    /// The ranges that have stayed in a state in which nobody serves their keys.
+    pub(crate) paused: Vec<(GroupId, RangeState)>,
+}
 
 /// The result of [`Cluster::ranges`].
 #[derive(Clone, Debug, Serialize)]
@@ -65,14 +76,27 @@ impl Cluster {
             ranges.sort_by(|one, other| {
                 (&one.descriptor.space, &one.descriptor.start).cmp(&(&other.descriptor.space, &other.descriptor.start))
             });
-            let faults = faults(&node, &survey, timeout).await?;
+            let faults = confirmed_faults(&node, &survey, timeout).await?;
             Ok(RangeMap { ranges, faults, unreachable: survey.coverage().unanswered })
         })
     }
 }
 
-/// The faults in a survey of ranges that another one confirms.
-pub(crate) async fn faults(
+/// The problems in a survey of ranges that later ones confirm.
+pub(crate) async fn faults(node: &Arc<Node>, first: &Survey, timeout: Duration) -> Result<Problems, ClusterError> {
+    let (until, mut wait, mut paused) = (node.rpc().after(PAUSE_MAX), PAUSE_MIN, Ranges::of(first).paused());
+    let mut is_last = false;
+    while !paused.is_empty() && !is_last {
+        node.sleep(wait.min(node.rpc().until(until))).await?;
+        let again = Ranges::of(&survey(node, timeout).await?).paused();
+        paused.retain(|group, descriptor| again.get(group) == Some(descriptor));
+        (wait, is_last) = (4 * wait, node.rpc().now() >= until);
+    }
+    let paused = paused.into_iter().map(|(group, descriptor)| (group, descriptor.state)).collect();
+    Ok(Problems { faults: confirmed_faults(node, first, timeout).await?, paused })
+}
+
+async fn confirmed_faults(
     node: &Arc<Node>,
     first: &Survey,
     timeout: Duration,
@@ -91,7 +115,7 @@ async fn survey(node: &Arc<Node>, timeout: Duration) -> Result<Survey, ClusterEr
 
 fn faults_in(survey: &Survey) -> Vec<OwnershipFault> {
     let ranges = Ranges::of(survey);
-    let mut faults = ownership_faults(ranges.0.iter().map(|(group, owners)| (*group, &newest(owners).descriptor)));
+    let mut faults = ownership_faults(ranges.descriptors());
     if faults.is_empty() || !survey.has_all_groups(Copies::Quorum) {
         return Vec::new();
     }
@@ -100,9 +124,13 @@ fn faults_in(survey: &Survey) -> Vec<OwnershipFault> {
         let may_be_range = shape.machine.as_ref().is_some_and(|machine| factories.contains(machine));
         may_be_range && !row.is_loaded && !ranges.0.contains_key(&row.group)
     });
+    let has_silent = !survey.coverage().unanswered.is_empty();
     faults.retain(|fault| match fault.owners[..] {
-        [one, other] => ranges.is_current(one, other) && ranges.is_current(other, one),
-        _ => !has_unknown,
+        [one, other] => {
+            let is_merge = ranges.may_be_merging(one, other, has_silent);
+            !is_merge && ranges.is_current(one, other) && ranges.is_current(other, one)
+        }
+        _ => !has_unknown && !ranges.may_be_merged(fault, has_silent),
     });
     faults.truncate(FAULTS_MAX);
     faults
@@ -119,6 +147,35 @@ impl<'a> Ranges<'a> {
             owners.retain(|(own, _)| Some(own.row.epoch()) == latest);
         }
         Self(groups)
+    }
+
+    fn descriptors(&self) -> impl Iterator<Item = (GroupId, &'a RangeDescriptor)> {
+        self.0.iter().map(|(group, owners)| (*group, &newest(owners).descriptor))
+    }
+
+    /// The ranges whose first key no range serves.
+    fn paused(&self) -> BTreeMap<GroupId, RangeDescriptor> {
+        let (serving, others): (Vec<_>, Vec<_>) = self.descriptors().partition(|(_, range)| range.state.serves());
+        let ends = BTreeMap::from_iter(serving.iter().map(|(_, range)| ((&range.space, &range.start), &range.end)));
+        let is_served = |RangeDescriptor { space, start, .. }: &RangeDescriptor| {
+            let nearest = ends.range(..=(space, start)).next_back();
+            nearest.is_some_and(|((found, _), end)| *found == space && end.as_ref().is_none_or(|end| end > start))
+        };
+        others.into_iter().filter(|(_, range)| !is_served(range)).map(|(group, range)| (group, range.clone())).collect()
+    }
+
+    /// Whether a merge or a check explains that two ranges overlap. Only silent hosts may know that `right` is frozen.
+    fn may_be_merging(&self, left: GroupId, right: GroupId, has_silent: bool) -> bool {
+        let [left, right] = [left, right].map(|group| &newest(&self.0[&group]).descriptor);
+        !left.state.serves() || !right.state.serves() || (has_silent && left.generation > right.generation)
+    }
+
+    /// Whether a merge explains a gap: a retired range has its keys, or only silent hosts know that its neighbour has grown.
+    fn may_be_merged(&self, gap: &OwnershipFault, has_silent: bool) -> bool {
+        self.descriptors().filter(|(_, range)| range.space == gap.space).any(|(group, range)| match range.state {
+            RangeState::Retired => range.start == gap.start,
+            _ => has_silent && range.end.as_ref() == Some(&gap.start) && leader(&self.0[&group]).is_none(),
+        })
     }
 
     /// Whether the leader of `group` has applied every split that may have led to `other`.

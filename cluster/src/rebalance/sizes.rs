@@ -30,9 +30,8 @@ impl Cluster {
     ///
     /// A report lasts until the replica or its host stops. One for a group that does not run here is ignored.
     pub fn report_size(&self, group: GroupId, size: u64) {
-        if self.node.host().group(group).is_some() {
-            self.node.sizes.0.lock().insert(group, size);
-        }
+        let (is_running, mut sizes) = (self.node.host().group(group).is_some(), self.node.sizes.0.lock());
+        let _ = if is_running { sizes.insert(group, size) } else { sizes.remove(&group) };
     }
 }
 

@@ -168,6 +168,11 @@ impl<C: Codec> ChangeStream<C> {
         self.feeds.iter_mut().filter(|feed| feed.cursor.group() == group).for_each(|feed| feed.state = State::Ended);
     }
 
+    /// The position in `group` up to which the stream has yielded every change. `None` until it has reached that group.
+    pub fn position(&self, group: GroupId) -> Option<StreamPosition> {
+        self.feeds.iter().find(|feed| feed.cursor.group() == group)?.yielded
+    }
+
     /// Whether no group is left, so that the stream yields nothing more.
     pub fn is_ended(&self) -> bool {
         self.feeds.iter().all(|feed| matches!(feed.state, State::Ended))

@@ -78,6 +78,9 @@ named_enum! {
         ReplacementPending = "replacement_pending",
         /// Two hosts answer, but cannot reach each other.
         LinkBroken = "link_broken",
+        /// Ranges have stayed [frozen](longboat_rsm::RangeState::Frozen) or [checking](longboat_rsm::RangeState::Checking),
+        /// so no group serves their keys.
+        RangePaused = "range_paused",
     }
 }
 
@@ -85,7 +88,10 @@ impl FindingKind {
     /// Whether findings of this kind make the cluster unhealthy.
     pub fn severity(self) -> Severity {
         if self < Self::StaleReplica
-            || matches!(self, Self::Timeline | Self::KeyOwnership | Self::SpreadLost | Self::LinkBroken)
+            || matches!(
+                self,
+                Self::Timeline | Self::KeyOwnership | Self::SpreadLost | Self::LinkBroken | Self::RangePaused
+            )
         {
             Severity::Error
         } else {

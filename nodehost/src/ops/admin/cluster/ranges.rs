@@ -23,7 +23,8 @@ pub(super) fn ranges(host: &NodeHost, args: Selection, reply: &mut Reply) -> Res
     let row = |RangeView { group, descriptor, leader, hosts, size, .. }: &RangeView| {
         json!({
             "space": descriptor.space, "start": text(&descriptor.start), "end": descriptor.end.as_ref().map(text),
-            "generation": descriptor.generation, "group": group, "size": size, "leader": leader, "hosts": hosts,
+            "generation": descriptor.generation, "state": descriptor.state, "group": group, "size": size,
+            "leader": leader, "hosts": hosts,
         })
     };
     reply.rows(&Vec::from_iter(ranges.iter().filter(|range| is_selected(&range.descriptor.space)).map(row)))?;

@@ -1,0 +1,32 @@
+//! Deletes a group whose keys a merge has given to another.
+
+use crate::Node;
+use crate::catalog::{Command, GroupRecord, GroupState, Intent};
+use crate::error::ClusterError;
+use crate::placement::PlacementError;
+use longboat_raft::GroupIdentity;
+use std::sync::Arc;
+use std::time::Duration;
+
+impl Node {
+    /// Deletes this life of a group, and spares any later one. The catalog's leader finishes the deletion on the hosts that
+    /// are not reached within `timeout`.
+    ///
+    /// # Errors
+    /// If the deletion may not have begun.
+    pub async fn delete_merged(self: &Arc<Self>, life: GroupIdentity, timeout: Duration) -> Result<(), ClusterError> {
+        let (catalog, GroupIdentity { group, history }) = (self.catalog()?, life);
+        let record = GroupRecord::new(GroupState::Deleting, None, history);
+        if catalog.begin(group, record, Intent::Delete, timeout).await?.is_some() {
+            return Ok(());
+        }
+        match self.placement().finish_deletion(group, history, timeout).await {
+            Ok(()) => catalog.finish(Command::Deleted(group, history.0)).await,
+            Err(PlacementError::Closed) => return Err(ClusterError::Closed),
+            Err(error) => {
+                tracing::debug!(%group, %error, "leaving the deletion of a merged group to the catalog's leader")
+            }
+        }
+        Ok(())
+    }
+}
