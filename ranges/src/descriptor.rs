@@ -1,43 +1,177 @@
-//! What a range knows about itself. It is replicated state, which only its group's log changes.
+//! What a range knows about itself. It is replicated state, which only its group's log and a new epoch change.
 //!
-//! Invariant: of two descriptors that overlap, the later one has the higher generation.
+//! Invariants: every change raises the version. A range's first key never changes.
 
 use crate::span::Span;
-use longboat::{GroupId, Index};
+use longboat::{GroupEpoch, GroupId, Index, RangeDescriptor, RangeState, StreamPosition};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Descriptor {
     pub(crate) span: Span,
     pub(crate) generation: u64,
-    pub(crate) state: State,
+    #[serde(with = "unless_first")]
+    pub(crate) standing: Standing,
     /// The application has asked for the boundary at the span's start.
     pub(crate) is_fixed: bool,
     /// The group that it split off, and the index of that split.
     pub(crate) parent: Option<(GroupId, Index)>,
 }
 
+/// A range's right to its keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Standing {
+    pub(crate) state: State,
+    pub(crate) epoch: GroupEpoch,
+    /// Ranks the copies of a key after a recovery. It rises when keys return to service or change groups in a merge.
+    pub(crate) tenure: u64,
+    /// The first key and the tenure of what a Commit has added, until that is known to be final.
+    pub(crate) annex: Option<(Vec<u8>, u64)>,
+    /// The parent's epoch at their split.
+    parent_epoch: GroupEpoch,
+    /// The child of its latest split, which no other host may know of yet.
+    pub(crate) last_child: Option<GroupId>,
+}
+
 /// Which requests a range accepts. It is stored, so new variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum State {
+    /// Only in this state does a range split, change its boundary or enter a merge.
     Serving,
+    /// The target of a merge, before and after its decision. It serves.
+    Reserved(Box<Merge>),
+    Committed(Box<Merge>),
+    Aborted(Box<Merge>),
+    /// The source of a merge.
+    Frozen(Box<Merge>),
+    /// Another range may have its keys.
+    Checking,
+    /// Another range has taken its keys. It keeps its rows and sessions.
+    Retired,
+    /// It will never serve again, and may be deleted.
+    Sealed,
+}
+
+/// A recovery repeats generations, so a condition also names the epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Version {
+    pub(crate) epoch: GroupEpoch,
+    pub(crate) generation: u64,
+}
+
+/// One attempt of the *target* to absorb its right neighbour, the *source*. The whole value is the merge's ID.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Merge {
+    pub(crate) target: GroupId,
+    pub(crate) target_version: Version,
+    pub(crate) source: GroupId,
+    pub(crate) source_version: Version,
+    pub(crate) source_span: Span,
+    pub(crate) source_tenure: u64,
+    /// How long its driver may take for each step.
+    pub(crate) timeout: Duration,
+}
+
+impl Standing {
+    const FIRST: Self = Self {
+        state: State::Serving,
+        epoch: FIRST_EPOCH,
+        tenure: 0,
+        annex: None,
+        parent_epoch: FIRST_EPOCH,
+        last_child: None,
+    };
+}
+
+impl State {
+    /// The state as the cluster's tools see it.
+    pub(crate) fn published(&self) -> RangeState {
+        match self {
+            Self::Serving => RangeState::Serving,
+            Self::Reserved(_) | Self::Committed(_) | Self::Aborted(_) => RangeState::Merging,
+            Self::Frozen(_) => RangeState::Frozen,
+            Self::Checking => RangeState::Checking,
+            Self::Retired | Self::Sealed => RangeState::Retired,
+        }
+    }
+
+    /// Whether the range serves its keys, or may come to without announcing it.
+    pub(crate) fn claims(&self) -> bool {
+        self.published() != RangeState::Retired
+    }
+
+    /// The merge that the range takes part in.
+    pub(crate) fn merge(&self) -> Option<&Merge> {
+        match self {
+            Self::Reserved(merge) | Self::Committed(merge) | Self::Aborted(merge) | Self::Frozen(merge) => Some(merge),
+            Self::Serving | Self::Checking | Self::Retired | Self::Sealed => None,
+        }
+    }
 }
 
 impl Descriptor {
     /// The only range of a new key space.
     pub(crate) const FIRST: Self =
-        Self { span: Span::ALL, generation: 1, state: State::Serving, is_fixed: true, parent: None };
+        Self { span: Span::ALL, generation: 1, standing: Standing::FIRST, is_fixed: true, parent: None };
+
+    pub(crate) fn state(&self) -> &State {
+        &self.standing.state
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        *self.state() == State::Serving
+    }
+
+    pub(crate) fn version(&self) -> Version {
+        Version { epoch: self.standing.epoch, generation: self.generation }
+    }
+
+    /// Its parent, and the position of their split in the parent's change stream.
+    pub(crate) fn origin(&self) -> Option<(GroupId, StreamPosition)> {
+        self.parent.map(|(parent, index)| (parent, StreamPosition::new(self.standing.parent_epoch, index)))
+    }
 
     /// Whether a request for `span` belongs here. An empty span belongs to the range of its start.
     pub(crate) fn owns(&self, span: &Span) -> bool {
         self.span.contains(span.start()) && self.span.covers(span)
     }
 
+    pub(crate) fn published(&self, space: &str) -> RangeDescriptor {
+        let (start, end) = (self.span.start().to_vec(), self.span.end().map(<[u8]>::to_vec));
+        RangeDescriptor::new(space, start, end, self.generation).with_state(self.state().published())
+    }
+
     /// The two halves after the entry of `group` at `index` has split it at `key`.
-    pub(crate) fn split(&self, key: &[u8], group: GroupId, index: Index) -> (Self, Self) {
-        let next = Self { generation: self.generation + 1, ..self.clone() };
-        let left = Self { span: self.span.before(key), ..next.clone() };
-        (left, Self { span: self.span.starting_at(key), is_fixed: false, parent: Some((group, index)), ..next })
+    pub(crate) fn split(&self, key: &[u8], (group, index): (GroupId, Index), child: GroupId) -> (Self, Self) {
+        let (generation, Standing { epoch, tenure, .. }) = (self.generation + 1, &self.standing);
+        let kept = Standing { last_child: Some(child), ..self.standing.clone() };
+        let left = Self { span: self.span.before(key), generation, standing: kept, ..*self };
+        let standing = Standing { tenure: *tenure, parent_epoch: *epoch, ..Standing::FIRST };
+        let (span, parent) = (self.span.starting_at(key), Some((group, index)));
+        (left, Self { span, generation, standing, is_fixed: false, parent })
+    }
+
+    /// A recovery or a restore may have undone or invented a step, so the range forgets its merge, and checks its keys.
+    pub(crate) fn in_epoch(&self, epoch: GroupEpoch) -> Self {
+        let state = if self.state().claims() { State::Checking } else { self.state().clone() };
+        Self { standing: Standing { state, epoch, ..self.standing.clone() }, ..self.clone() }
+    }
+}
+
+/// Stores the standing of most ranges in one byte.
+mod unless_first {
+    use super::Standing;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(standing: &Standing, serializer: S) -> Result<S::Ok, S::Error> {
+        Some(standing).filter(|standing| **standing != Standing::FIRST).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Standing, D::Error> {
+        Ok(Option::deserialize(deserializer)?.unwrap_or(Standing::FIRST))
     }
 }
 

@@ -30,7 +30,7 @@ pub enum ErrorKind {
     OutsideSpan,
     /// The request's span lies in more than one range.
     CrossesRanges,
-    /// A key, value, command or result exceeds its limit.
+    /// A key, value, command, result or merge exceeds its limit.
     TooLarge,
     /// An argument is invalid, or a value cannot be encoded or decoded.
     Invalid,
@@ -79,6 +79,7 @@ impl Error {
             ClusterError::Timeout(_)
             | ClusterError::Unreachable(_)
             | ClusterError::HostsUnreachable { .. }
+            | ClusterError::Locked { .. }
             | ClusterError::CatalogUnavailable { .. } => ErrorKind::Timeout,
             _ => ErrorKind::Failed,
         };
@@ -98,7 +99,7 @@ impl Error {
         Self::new(kind, error)
     }
 
-    /// A machine refuses a valid boundary only if a concurrent split came first.
+    /// A machine refuses a valid boundary only if a concurrent split or merge came first.
     pub(crate) fn of_split(error: RequestError) -> Self {
         let kind = match &error {
             RequestError::SplitRefused(

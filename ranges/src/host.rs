@@ -2,7 +2,7 @@
 
 use crate::handle::Ranges;
 use crate::machine::message::{Entry, Operation};
-use crate::machine::{Limits, RangeMachine, Replica, Space, check_name, engine_name};
+use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_name, engine_name};
 use crate::split::Splitter;
 use crate::store::memory::MemoryStore;
 use crate::store::pairing::{Marker, pair};
@@ -14,14 +14,18 @@ use longboat::{
 };
 use longboat_cluster::Node;
 use std::error::Error;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use std::{fmt, io};
 
 /// The store's directory in the data directory.
 const DEFAULT_DIR: &str = "ranges";
 /// The lowest `split_bytes` and `log_bytes`.
 const LIMIT_BYTES_MIN: u64 = 1 << 10;
+/// The bounds of `merge_delay`.
+const MERGE_DELAYS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(24 * 3600);
 /// The most log entries that a restart replays to rebuild a range's sessions.
 const SNAPSHOT_ENTRIES: u64 = 10_000;
 /// Logs are compacted by bytes. This bounds one whose replica restarts before it has counted enough.
@@ -81,7 +85,12 @@ impl RangeStore {
             location: Location::DataDirectory,
             cache_bytes: 256 << 20,
             rocksdb_options: String::new(),
-            limits: Limits { split_bytes: 256 << 20, log_bytes: 8 << 20 },
+            limits: Limits {
+                split_bytes: 256 << 20,
+                log_bytes: 8 << 20,
+                merge_bytes: MERGE_BYTES_MAX,
+                merge_delay: Duration::from_secs(30),
+            },
             balances_leaders: true,
             group_config: GroupConfig {
                 snapshot_entries: SNAPSHOT_ENTRIES,
@@ -100,6 +109,21 @@ impl RangeStore {
     /// Sets the size of keys and values above which a range splits. Default: 256 MiB. At least 1 KiB.
     pub fn split_bytes(mut self, bytes: u64) -> Self {
         self.limits.split_bytes = bytes;
+        self
+    }
+
+    /// Sets the size up to which two neighbouring ranges together merge by themselves. A quarter of
+    /// [`split_bytes`](Self::split_bytes) also limits it. Default and maximum: 2 MiB. Zero leaves merges to
+    /// [`Ranges::merge_at`].
+    pub fn merge_bytes(mut self, bytes: u64) -> Self {
+        self.limits.merge_bytes = bytes;
+        self
+    }
+
+    /// Sets how long a range must have neither split nor been busy before it merges by itself. A merged range also keeps its
+    /// sessions this long, so choose more than the timeout of writes. Default: 30 seconds. From 10 ms to a day.
+    pub fn merge_delay(mut self, delay: Duration) -> Self {
+        self.limits.merge_delay = delay;
         self
     }
 
@@ -151,7 +175,15 @@ impl RangeStore {
         for Registered { name, .. } in &self.spaces {
             check_name(name).map_err(|limit| ConfigError { field: "key space", value: format!("{name:?}"), limit })?;
         }
-        let Limits { split_bytes, log_bytes } = self.limits;
+        let Limits { split_bytes, log_bytes, merge_bytes, merge_delay } = self.limits;
+        if merge_bytes > MERGE_BYTES_MAX {
+            let limit = format!("must be at most {MERGE_BYTES_MAX}");
+            return Err(ConfigError { field: "merge_bytes", value: merge_bytes.to_string(), limit });
+        }
+        if !MERGE_DELAYS.contains(&merge_delay) {
+            let limit = "must be from 10 ms to a day".to_owned();
+            return Err(ConfigError { field: "merge_delay", value: format!("{merge_delay:?}"), limit });
+        }
         let limits = [("split_bytes", split_bytes), ("log_bytes", log_bytes)];
         if let Some((field, bytes)) = limits.into_iter().find(|(_, bytes)| *bytes < LIMIT_BYTES_MIN) {
             return Err(ConfigError {
@@ -207,11 +239,15 @@ impl Extension for RangeStore {
             let node = Arc::clone(cluster.node());
             let storage = Arc::new(this.open_storage(&node, &data_dir, rocks_options)?);
             crate::route::serve(&node, &storage);
-            this.spaces.iter().zip(slots).try_for_each(|(Registered { name, start, .. }, slot)| {
-                let space =
-                    || Arc::new(Space::new(name, this.limits, Arc::clone(&storage), Arc::downgrade(node.host())));
-                start(&node, Arc::clone(slot.get_or_init(space)))
-            })
+            let mut spaces = Vec::new();
+            for (Registered { name, start, .. }, slot) in this.spaces.iter().zip(slots) {
+                let new = || Arc::new(Space::new(name, this.limits, Arc::clone(&storage), Arc::downgrade(node.host())));
+                let space = slot.get_or_init(new);
+                spaces.push(Arc::downgrade(space));
+                start(&node, Arc::clone(space))?;
+            }
+            crate::merge::start_host(&node, storage, spaces);
+            StartResult::Ok(())
         };
         Ok(ExtensionParts { factories, start: Box::new(start) })
     }
@@ -226,14 +262,15 @@ pub(crate) fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
     };
     let factory = Factory::new(name, move |group, _| Ok(OnDisk(Replica::<M>::new(space()?, group))));
     factory.version(M::VERSION, version).on_delete(move |group, _| {
-        let storage = &to_delete()?.storage;
-        storage.replace(group, None)?;
-        Ok(storage.sync()?)
+        let space = to_delete()?;
+        space.storage.replace(group, None)?;
+        space.resized.add(group);
+        Ok(space.storage.sync()?)
     })
 }
 
 fn start<M: RangeMachine>(node: &Arc<Node>, space: Arc<Space>) -> StartResult {
-    Ranges::<M>::on(node, &space.name)?;
+    crate::merge::start(Ranges::<M>::on(node, &space.name)?, &space);
     Splitter::start(node, space, M::partition);
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! A sharded, ordered store on [Longboat](longboat). You write what a command does to rows. This crate stores them in
-//! RocksDB, routes each request to its range, applies it exactly once, and splits ranges as they grow.
+//! RocksDB, routes each request to its range, applies it exactly once, splits ranges as they grow, and merges
+//! them once they are nearly empty.
 //!
 //! A *key space* is a named, ordered set of rows. It is divided into *ranges*, each a Raft group that owns a [`Span`] of keys.
 //!
@@ -67,6 +68,8 @@ mod handle;
 mod host;
 mod kv;
 mod machine;
+mod merge;
+mod notes;
 mod route;
 mod span;
 mod split;
@@ -81,7 +84,7 @@ pub use error::{Error, ErrorKind};
 pub use handle::{Ranges, Scan};
 pub use host::RangeStore;
 pub use kv::{Kv, KvCommand, KvOutput};
-pub use machine::{Abort, KEY_BYTES_MAX, RangeMachine, Rows, VALUE_BYTES_MAX};
+pub use machine::{Abort, KEY_BYTES_MAX, MERGE_BYTES_MAX, RangeMachine, Rows, VALUE_BYTES_MAX};
 pub use span::Span;
 pub use store::Row;
 pub use store::memory::MemoryStore;

@@ -108,6 +108,11 @@ impl Span {
         Some(self.starting_at(other.end()?)).filter(|rest| !rest.is_empty())
     }
 
+    /// What a walk has left of it, if the `last` part that it has visited is this one.
+    pub(crate) fn rest_after(&self, last: Option<&Self>) -> Option<Self> {
+        last.map_or_else(|| Some(self.clone()).filter(|all| !all.is_empty()), |last| self.beyond(last))
+    }
+
     pub(crate) fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
         (Bound::Included(self.start()), self.end().map_or(Bound::Unbounded, Bound::Excluded))
     }

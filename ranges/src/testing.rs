@@ -15,6 +15,10 @@ use std::fmt::Debug;
 use std::io;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+#[doc(hidden)]
+pub use crate::merge::manual::{ManualMerge, MergeStep};
 
 const SPACE: &str = "simulated";
 
@@ -44,7 +48,8 @@ pub fn simulation<M: RangeMachine<Command: Debug>>(
         let opening = pair(&*store, StoreId::default(), None)?;
         let storage = Arc::new(Storage::open(store, opening, |_| true)?);
         // The simulation decides when to split and to compact.
-        let limits = Limits { split_bytes: u32::MAX.into(), log_bytes: u64::MAX };
+        let limits =
+            Limits { split_bytes: u32::MAX.into(), log_bytes: u64::MAX, merge_bytes: 0, merge_delay: Duration::ZERO };
         let space = Arc::new(Space::new(SPACE, limits, storage, Weak::new()));
         Ok(factory::<M>(&engine_name(SPACE), Arc::new(OnceLock::from(space))))
     };

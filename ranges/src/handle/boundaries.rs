@@ -1,14 +1,19 @@
-//! Lists the ranges of a key space, and splits them on request.
+//! Lists the ranges of a key space, and splits and merges them on request.
 
 use super::Ranges;
 use crate::call::{Access, Call};
 use crate::descriptor::RangeInfo;
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Description, Operation, Query, Target};
-use crate::machine::{RangeMachine, check_boundary};
+use crate::machine::{MERGE_BYTES_MAX, RangeMachine, check_boundary};
+use crate::merge::{Obstacle, STEP_TIMEOUT, Terms};
 use crate::route::Deadline;
 use crate::span::Span;
 use longboat::GroupId;
+use std::time::Duration;
+
+/// The time for a step doubles after each failure, up to this. The source stays frozen that long if its driver dies.
+const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 impl<M: RangeMachine> Ranges<M> {
     /// Makes `key` a *fixed boundary*: a range starts there, whatever its size. Repeating the call is harmless.
@@ -21,23 +26,64 @@ impl<M: RangeMachine> Ranges<M> {
         self.call(Access::Write, async move {
             checked?;
             let deadline = &mut this.deadline();
-            if !this.divide_at(&key, deadline).await?.descriptor.is_fixed {
-                let fixed = this.propose(&key, Operation::FixStart(key.clone()), deadline).await;
-                fixed.map_err(|error| error.after_effects(true))?;
+            while !this.divide_at(&key, deadline).await?.descriptor.is_fixed {
+                match this.propose(&key, Operation::FixStart(key.clone()), deadline).await {
+                    // A merge has removed the boundary.
+                    Err(error) if error.kind == ErrorKind::CrossesRanges => {}
+                    fixed => return fixed.map(drop).map_err(|error| error.after_effects(true)),
+                }
             }
             Ok(())
         })
     }
 
+    /// Makes a fixed boundary an ordinary one, which a merge may remove. It does nothing if `key` is no fixed boundary.
+    pub fn release_boundary(&self, key: impl Into<Vec<u8>>) -> Call<()> {
+        let (key, this) = (key.into(), self.clone());
+        self.call(Access::Write, async move {
+            check_inner(&key)?;
+            match this.propose(&key, Operation::ReleaseStart(key.clone()), &mut this.deadline()).await {
+                Err(error) if error.kind == ErrorKind::CrossesRanges => Ok(()),
+                released => released.map(drop),
+            }
+        })
+    }
+
+    /// Merges the range that starts at `key` into its left neighbour, however busy they are. It does nothing if no range
+    /// starts there. Requests for the right one's keys wait for a few round trips.
+    ///
+    /// It fails with [`ErrorKind::TooLarge`] if together they exceed [`MERGE_BYTES_MAX`], and with [`ErrorKind::Invalid`] at a
+    /// [fixed](Ranges::release_boundary) boundary or the end of a watch. It waits for a backup, and until every watch has
+    /// acknowledged the right one's changes.
+    pub fn merge_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
+        let (key, this) = (key.into(), self.clone());
+        self.call(Access::Write, async move {
+            check_inner(&key)?;
+            let (deadline, mut step_timeout) = (&mut this.deadline(), STEP_TIMEOUT);
+            loop {
+                let terms = Terms { bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout };
+                let Err(obstacle) = this.try_merge(&key, terms, deadline).await else { return Ok(()) };
+                if matches!(obstacle, Obstacle::Failed(_)) {
+                    step_timeout = STEP_TIMEOUT_MAX.min(2 * step_timeout);
+                }
+                let error = obstacle.at(&key);
+                let is_open = error.kind == ErrorKind::Timeout;
+                deadline.retry(error.after_effects(is_open)).await?;
+            }
+        })
+    }
+
     /// Lists the ranges that have keys of `span`, in order. Each range confirms its own entry, so all need a quorum.
     pub fn list(&self, span: impl Into<Span>) -> Call<Vec<RangeInfo>> {
-        let (mut rest, this) = (Some(span.into()).filter(|span| !span.is_empty()), self.clone());
+        let (span, this) = (span.into(), self.clone());
         self.call(Access::Read, async move {
-            let mut ranges = Vec::new();
-            while let Some(span) = rest {
-                let (group, Description { descriptor, bytes }) = this.describe(span.start()).await?;
-                rest = span.beyond(&descriptor.span);
-                ranges.push(RangeInfo { group, span: descriptor.span, is_fixed: descriptor.is_fixed, bytes });
+            let mut ranges = Vec::<RangeInfo>::new();
+            while let Some(rest) = span.rest_after(ranges.last().map(|last| &last.span)) {
+                let (group, Description { descriptor, bytes, .. }) = this.describe(rest.start()).await?;
+                // After a merge, the previous entry is out of date.
+                if ranges.pop_if(|_| descriptor.span.start() != rest.start()).is_none() {
+                    ranges.push(RangeInfo { group, span: descriptor.span, is_fixed: descriptor.is_fixed, bytes });
+                }
             }
             Ok(ranges)
         })
@@ -48,12 +94,23 @@ impl<M: RangeMachine> Ranges<M> {
         self.describe_until(key, &mut self.deadline()).await
     }
 
-    pub(super) async fn describe_until(
+    pub(crate) async fn describe_until(
         &self,
         key: &[u8],
         deadline: &mut Deadline<'_>,
     ) -> Result<(GroupId, Description)> {
-        self.ask(&Target::Key(key.to_vec()), Query::Describe(key.to_vec()), None, deadline).await
+        let target = Target::Key(key.to_vec());
+        self.ask(&target, Query::Describe(target.clone()), None, deadline).await
+    }
+
+    /// The range of the keys just before `key`.
+    pub(crate) async fn describe_before(
+        &self,
+        key: &[u8],
+        deadline: &mut Deadline<'_>,
+    ) -> Result<(GroupId, Description)> {
+        let target = Target::Before(Some(key.to_vec()));
+        self.ask(&target, Query::Describe(target.clone()), None, deadline).await
     }
 
     /// Splits at a valid boundary unless a range starts there, and returns that range.
@@ -65,12 +122,20 @@ impl<M: RangeMachine> Ranges<M> {
             if range.descriptor.span.start() == key {
                 return Ok(range);
             }
-            let split =
-                crate::split::split(&self.router.node, &self.router.space, group, key, deadline.remaining()).await;
+            let split = match range.descriptor.is_idle() {
+                true => {
+                    crate::split::split(&self.router.node, &self.router.space, group, key, deadline.remaining()).await
+                }
+                false => Err(Error::new(ErrorKind::Timeout, format_args!("group {group} is in a merge"))),
+            };
             may_have_split |= split.as_ref().map_or_else(|error| error.may_have_applied, |()| true);
             if let Err(error) = split {
                 deadline.retry(error.after_effects(may_have_split)).await?;
             }
         }
     }
+}
+
+fn check_inner(key: &[u8]) -> Result<()> {
+    if key.is_empty() { Err(Error::new(ErrorKind::Invalid, "no range precedes the empty key")) } else { Ok(()) }
 }

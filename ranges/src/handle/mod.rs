@@ -23,11 +23,11 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A handle to a key space whose machine is `M`. It works on any host of the cluster, with or without replicas.
 ///
-/// It finds the range of each request, follows splits and moves, and retries while that is safe. Clones are cheap, share
+/// It finds the range of each request, follows splits, merges and moves, and retries while that is safe. Clones are cheap, share
 /// their routes, and do not keep the host open. A call that starts after another has succeeded takes effect after it.
 pub struct Ranges<M: RangeMachine> {
     pub(crate) router: Arc<Router>,
-    client: Client<OnDisk<Replica<M>>>,
+    pub(crate) client: Client<OnDisk<Replica<M>>>,
     pub(crate) timeout: Duration,
     staleness_max: Option<Duration>,
 }

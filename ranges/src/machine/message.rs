@@ -1,8 +1,9 @@
 //! The commands, queries and replies of a range's group. They are stored and sent, so new variants go at the end.
 
 use super::RangeMachine;
+use super::step::Step;
 use crate::codec::{Blob, decode, try_encode};
-use crate::descriptor::Descriptor;
+use crate::descriptor::{Descriptor, Merge};
 use crate::error::{Error, ErrorKind, Result};
 use crate::span::Span;
 use longboat::bytes::{Bytes, BytesMut};
@@ -17,6 +18,10 @@ pub(crate) enum Operation<C> {
     Create,
     /// Fixes the boundary at the range's start, which is this key.
     FixStart(Vec<u8>),
+    /// Undoes that.
+    ReleaseStart(Vec<u8>),
+    /// Its result is the descriptor after it.
+    Step(Box<Step>),
 }
 
 /// A log entry: an operation, and its encoding.
@@ -53,16 +58,24 @@ impl<M: RangeMachine> Codec for Entry<M> {
 pub(crate) enum Query {
     /// An encoded query of the application.
     Lookup(Blob),
-    /// Asks the range of this key for a [`Description`].
-    Describe(Vec<u8>),
+    /// Asks the range that serves this target for a [`Description`].
+    Describe(Target),
     /// Asks the range at the span's start, or at its end, for a [`Page`].
     Scan { span: Span, is_reverse: bool, rows_max: u32 },
+    /// Asks for the descriptor, in any state.
+    Status,
+    /// Asks for the size of the rows, unless it exceeds this.
+    Weigh(u64),
+    /// Asks for the rows, unless they are too large to merge, or the range is not frozen for this merge.
+    FrozenRows(Box<Merge>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Description {
     pub(crate) descriptor: Descriptor,
     pub(crate) bytes: Option<u64>,
+    /// It has neither split nor written much of late.
+    pub(crate) is_calm: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -78,9 +91,11 @@ pub(crate) enum Reply {
     Changed(Blob),
     /// The encoded result of any other request that succeeded.
     Unchanged(Blob),
-    /// The range does not have the request's whole span. A group that was never given keys has no descriptor.
+    /// The range does not have the request's whole span. A group that has no keys has no descriptor.
     NotOwner(Option<Descriptor>),
     Refused(ErrorKind, String),
+    /// The range takes no such request in its present state. It may later, or another range may.
+    Paused,
 }
 
 impl Reply {
@@ -90,6 +105,12 @@ impl Reply {
 
     pub(super) fn refused(error: Error) -> Self {
         Self::Refused(error.kind, error.detail)
+    }
+
+    /// The reply to every request of the application, if the range does not serve.
+    pub(super) fn unless_serving(descriptor: &Descriptor) -> Option<Self> {
+        let state = descriptor.state();
+        (!state.published().serves()).then(|| if state.claims() { Self::Paused } else { Self::NotOwner(None) })
     }
 }
 

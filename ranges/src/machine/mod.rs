@@ -1,14 +1,17 @@
 //! The application's machine, and the on-disk state machine that runs it for one range.
 
 pub(crate) mod message;
+mod query;
 mod replica;
 mod rows;
 mod snapshot;
 mod space;
+pub(crate) mod step;
 
 pub(crate) use replica::{Replica, check_boundary};
 pub use rows::{Abort, KEY_BYTES_MAX, Rows, VALUE_BYTES_MAX};
-pub(crate) use space::{Limits, Space, check_name, engine_name};
+pub(crate) use space::{Limits, Local, Space, check_name, engine_name};
+pub use step::MERGE_BYTES_MAX;
 
 use crate::span::Span;
 use serde::Serialize;

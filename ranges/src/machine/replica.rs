@@ -1,19 +1,20 @@
 //! One replica of a range, as an on-disk state machine.
 //!
-//! Invariants: a request runs only if the descriptor covers its span. One batch stores a command's writes, its index and its
+//! Invariants: a request runs only if the range serves its whole span. One batch stores a command's writes, its index and its
 //! reply, so a retry gets the same reply after a restart. No reply and no row depends on a measured size.
 
-use super::message::{Description, Entry, Operation, Page, Query, Reply, Target};
+use super::message::{Entry, Operation, Query, Reply};
 use super::rows::Effects;
 use super::snapshot::{self, View};
-use super::{KEY_BYTES_MAX, RangeMachine, Rows, Space};
+use super::step::Step;
+use super::{KEY_BYTES_MAX, MERGE_BYTES_MAX, RangeMachine, Rows, Space, query};
 use crate::codec::{Blob, decode, encode, encode_output};
 use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind};
 use crate::span::{Shown, Span};
-use crate::store::{Order, Progress, ReadStore, Size, StoredRange};
+use crate::store::{Order, Progress, ReadStore, Row, Size, StoredRange, size_of_rows};
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RangeDescriptor, SavePart};
-use longboat::{Split, SplitMethod, SplitRefusal, StopSignal};
+use longboat::{GroupEpoch, Split, SplitMethod, SplitRefusal, StopSignal};
 use siphasher::sip::SipHasher13;
 use std::hash::Hasher;
 use std::io;
@@ -22,8 +23,6 @@ use std::sync::Arc;
 
 /// The largest encoded output. Sessions keep outputs in memory.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
-/// The size at which a page of a scan ends.
-const PAGE_BYTES: usize = 1 << 20;
 /// What a log entry counts besides its command.
 const ENTRY_BYTES: u64 = 64;
 /// A replica reconsiders its size this many times while it writes `split_bytes`. A large span deletion counts as one.
@@ -54,44 +53,85 @@ impl<M: RangeMachine> Replica<M> {
     /// Continues from a stored state.
     fn resume(&mut self, range: Option<StoredRange>, progress: Progress) {
         (self.progress, self.log_tail, self.forgotten) = (progress, (progress.applied, 0), Index::ZERO);
+        self.noted = progress.written;
         self.set_range(range);
     }
 
     fn set_range(&mut self, range: Option<StoredRange>) {
-        self.published =
-            range.as_ref().map(|StoredRange { space, descriptor: Descriptor { span, generation, .. }, .. }| {
-                RangeDescriptor::new(space, span.start().to_vec(), span.end().map(<[u8]>::to_vec), *generation)
-            });
+        self.published = range.as_ref().map(|range| range.descriptor.published(&range.space));
+        match &range {
+            Some(range) => self.space.changed(self.group, &range.descriptor),
+            None => self.space.closed(self.group),
+        }
         self.range = range;
-        self.note_resized();
-    }
-
-    fn note_resized(&mut self) {
-        self.noted = self.progress.written;
-        self.space.note_resized(self.group);
     }
 
     fn apply(&mut self, index: Index, operation: Operation<M::Command>) -> io::Result<Reply> {
         self.progress.applied = index;
-        let storage = &self.space.storage;
-        let (reply, effects) = match (operation, &self.range) {
-            (Operation::Write(command), Some(range)) => write::<M>(storage.latest(), range, command)?,
-            (Operation::Create, None) => return self.create(),
-            (Operation::FixStart(key), Some(range)) if range.descriptor.span.start() == key => {
-                let descriptor = Descriptor { is_fixed: true, ..range.descriptor.clone() };
-                self.range = Some(storage.amend(self.group, descriptor, self.progress, encode(&Reply::NOTHING))?);
-                return Ok(Reply::NOTHING);
-            }
-            (_, range) => (Reply::NotOwner(range.as_ref().map(|range| range.descriptor.clone())), Effects::default()),
+        let Some(range @ StoredRange { descriptor, .. }) = &self.range else {
+            return if matches!(operation, Operation::Create) {
+                self.create()
+            } else {
+                self.refuse(Reply::NotOwner(None))
+            };
         };
-        let step = self.space.limits.split_bytes.div_ceil(SIZE_STEPS);
+        let is_fixed = matches!(operation, Operation::FixStart(_));
+        match (operation, Reply::unless_serving(descriptor)) {
+            (Operation::Step(step), _) => self.step(range.clone(), *step),
+            (_, Some(refusal)) => self.refuse(refusal),
+            (Operation::Write(command), None) => {
+                let (reply, effects) = write::<M>(self.space.storage.latest(), range, command)?;
+                self.store(reply, effects)
+            }
+            (Operation::FixStart(key) | Operation::ReleaseStart(key), None) if descriptor.span.start() == key => {
+                if !descriptor.is_idle() {
+                    return self.refuse(Reply::Paused);
+                }
+                let descriptor = Descriptor { is_fixed, generation: descriptor.generation + 1, ..descriptor.clone() };
+                self.amend(descriptor, None, Reply::NOTHING)
+            }
+            (_, None) => self.refuse(Reply::NotOwner(Some(descriptor.clone()))),
+        }
+    }
+
+    fn refuse(&mut self, reply: Reply) -> io::Result<Reply> {
+        self.store(reply, Effects::default())
+    }
+
+    fn store(&mut self, reply: Reply, effects: Effects) -> io::Result<Reply> {
+        let (space, has_deletions) = (&self.space, effects.has_deletions());
+        let step = space.limits.split_bytes.div_ceil(SIZE_STEPS);
         let is_whole = |span: &Span| self.range.as_ref().is_some_and(|range| span.covers(&range.descriptor.span));
         let deleted = effects.deleted.iter().map(|span| if is_whole(span) { step * SIZE_STEPS } else { step });
         self.progress.written = deleted.chain([effects.bytes]).fold(self.progress.written, u64::wrapping_add);
-        storage.apply(self.group, effects.batch, self.progress, (reply != Reply::DEFAULT).then(|| encode(&reply)))?;
+        let stored = (reply != Reply::DEFAULT).then(|| encode(&reply));
+        space.storage.apply(self.group, effects.batch, self.progress, stored)?;
         if self.progress.written.wrapping_sub(self.noted) >= step {
-            self.note_resized();
+            self.noted = self.progress.written;
+            space.note_busy(self.group);
         }
+        if has_deletions {
+            space.note_shrunk(self.group);
+        }
+        Ok(reply)
+    }
+
+    fn step(&mut self, range: StoredRange, step: Step) -> io::Result<Reply> {
+        let reply = |descriptor: &Descriptor| Reply::Unchanged(Blob(encode(descriptor)));
+        let Some(next) = range.descriptor.after(&step) else { return self.refuse(reply(&range.descriptor)) };
+        let reply = reply(&next);
+        let Step::Commit(merge, added) = step else { return self.amend(next, None, reply) };
+        let added = Vec::from_iter(added.into_iter().map(|(Blob(key), Blob(value))| (key, value)));
+        let room = MERGE_BYTES_MAX.checked_sub(size_of_rows(&added));
+        match room.map(|room| range.rows(self.space.storage.latest(), room)).transpose()?.flatten() {
+            Some(own) => self.amend(next, Some(own.into_iter().chain(added).collect()), reply),
+            None => self.step(range, Step::Abort(merge)),
+        }
+    }
+
+    fn amend(&mut self, descriptor: Descriptor, rows: Option<Vec<Row>>, reply: Reply) -> io::Result<Reply> {
+        let range = self.space.storage.amend(self.group, descriptor, rows, self.progress, Some(encode(&reply)))?;
+        self.set_range(Some(range));
         Ok(reply)
     }
 
@@ -114,9 +154,10 @@ impl<M: RangeMachine> Replica<M> {
         }
     }
 
-    fn split(&mut self, split: &Split, child: Option<GroupId>) -> Result<(), MachineError> {
+    fn split(&mut self, split: &Split, keeps_child: bool) -> Result<(), MachineError> {
         self.progress.applied = split.index();
-        let range = self.space.storage.split(self.group, split.argument(), child, self.progress)?;
+        let range = self.space.storage.split(self.group, split, keeps_child, self.progress)?;
+        self.space.note_busy(self.group);
         self.set_range(Some(range));
         Ok(())
     }
@@ -149,62 +190,6 @@ fn write<M: RangeMachine>(
     Ok(outcome.unwrap_or_else(|error| (Reply::refused(error), Effects::default())))
 }
 
-/// Returns the encoded answer, or `None` if the range does not own the query's keys.
-fn read<M: RangeMachine>(
-    store: &dyn ReadStore,
-    range: &StoredRange,
-    query: Query,
-) -> io::Result<Option<Result<Vec<u8>, Error>>> {
-    let StoredRange { descriptor, prefix, size, .. } = range;
-    Ok(match query {
-        Query::Lookup(Blob(query)) => {
-            let query: M::Query = match decode(&query) {
-                Ok(query) => query,
-                Err(error) => return Ok(Some(Err(error))),
-            };
-            let span = M::query_span(&query);
-            if !descriptor.owns(&span) {
-                return Ok(None);
-            }
-            let rows = Rows::new(store, *prefix, span);
-            let answer = M::lookup(&rows, query);
-            Some(rows.finish(answer)?.and_then(|(answer, _)| encode_output(&answer)))
-        }
-        Query::Describe(key) if descriptor.span.contains(&key) => {
-            Some(encode_output(&Description { descriptor: descriptor.clone(), bytes: size.map(|size| size.bytes) }))
-        }
-        Query::Scan { span, is_reverse, rows_max } if Target::of(&span, is_reverse).is_in(&descriptor.span) => {
-            Some(encode_output(&page(store, range, &span, is_reverse, rows_max as usize)?))
-        }
-        Query::Describe(_) | Query::Scan { .. } => None,
-    })
-}
-
-fn page(
-    store: &dyn ReadStore,
-    range: &StoredRange,
-    span: &Span,
-    is_reverse: bool,
-    rows_max: usize,
-) -> io::Result<Page> {
-    let (own, order) = (&range.descriptor.span, if is_reverse { Order::Descending } else { Order::Ascending });
-    let mut rest = if is_reverse { Some(span.before(own.start())) } else { span.beyond(own) };
-    let (mut rows, mut bytes) = (Vec::new(), 0);
-    for row in range.prefix.scan(store, &span.intersection(own), order) {
-        let (key, value) = row?;
-        bytes += key.len() + value.len() + 2;
-        let is_last = rows.len() + 1 >= rows_max || bytes >= PAGE_BYTES;
-        if is_last {
-            rest = Some(if is_reverse { span.before(&key) } else { span.after(&key) });
-        }
-        rows.push((Blob(key), Blob(value)));
-        if is_last {
-            break;
-        }
-    }
-    Ok(Page { rows, rest: rest.filter(|rest| !rest.is_empty()) })
-}
-
 /// Describes why no range may start at `key`, if so.
 pub(crate) fn check_boundary<M: RangeMachine>(key: &[u8]) -> Result<(), String> {
     // One more, for the end of the longest key's span.
@@ -228,7 +213,6 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     fn open(&mut self, _stop: &StopSignal) -> Result<Index, MachineError> {
         let view = self.space.storage.view();
         let (range, progress) = (StoredRange::read(&*view, self.group)?, Progress::read(&*view, self.group)?);
-        self.space.set_open(self.group, true);
         self.resume(range, progress);
         Ok(self.progress.applied)
     }
@@ -238,13 +222,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     }
 
     fn lookup((space, group): &Self::Reader, Postcard(query): Self::Query) -> Result<Self::Answer, MachineError> {
-        let view = space.storage.view();
-        let Some(range) = StoredRange::read(&*view, *group)? else { return Ok(Postcard(Reply::NotOwner(None))) };
-        Ok(Postcard(match read::<M>(&*view, &range, query)? {
-            Some(Ok(answer)) => Reply::Unchanged(Blob(answer)),
-            Some(Err(error)) => Reply::refused(error),
-            None => Reply::NotOwner(Some(range.descriptor)),
-        }))
+        Ok(Postcard(query::answer::<M>(space, *group, query)?))
     }
 
     fn apply_batch(
@@ -277,10 +255,22 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
         Ok(())
     }
 
+    fn enter_epoch(&mut self, epoch: GroupEpoch) -> Result<(), MachineError> {
+        if let Some(range) = self.range.as_ref().filter(|range| range.descriptor.standing.epoch != epoch) {
+            let descriptor = range.descriptor.in_epoch(epoch);
+            let range = self.space.storage.amend(self.group, descriptor, None, self.progress, None)?;
+            self.set_range(Some(range));
+        }
+        Ok(())
+    }
+
     fn check_split(&self, split: &Split) -> Result<(), SplitRefusal> {
         let key = split.argument();
-        match self.range.as_ref().map(|range| &range.descriptor.span) {
-            Some(span) if span.contains(key) && span.start() != key => {
+        match self.range.as_ref().map(|range| &range.descriptor) {
+            Some(descriptor) if !descriptor.is_idle() => {
+                Err(SplitRefusal::rejected("the range is merging, or checking its keys"))
+            }
+            Some(Descriptor { span, .. }) if span.contains(key) && span.start() != key => {
                 check_boundary::<M>(key).map_err(SplitRefusal::rejected)
             }
             _ => Err(SplitRefusal::rejected(format!("the key {} is not inside the range", Shown(key)))),
@@ -288,11 +278,11 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     }
 
     fn split_in_place(&mut self, split: &Split) -> Result<SplitMethod, MachineError> {
-        self.split(split, Some(split.child())).map(|()| SplitMethod::InPlace)
+        self.split(split, true).map(|()| SplitMethod::InPlace)
     }
 
     fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
-        self.split(split, None)
+        self.split(split, false)
     }
 
     fn range_descriptor(&self) -> Option<&RangeDescriptor> {
@@ -336,7 +326,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     }
 
     fn close_state_machine(&mut self) -> Result<(), MachineError> {
-        self.space.set_open(self.group, false);
+        self.space.closed(self.group);
         Ok(())
     }
 }

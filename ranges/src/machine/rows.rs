@@ -77,6 +77,12 @@ pub(super) struct Effects {
     pub(super) deleted: Vec<Span>,
 }
 
+impl Effects {
+    pub(super) fn has_deletions(&self) -> bool {
+        self.batch.iter().any(|mutation| !matches!(mutation, Mutation::Put(..)))
+    }
+}
+
 impl<'a> Rows<'a> {
     pub(super) fn new(store: &'a dyn ReadStore, prefix: Prefix, span: Span) -> Self {
         Self { store, prefix, span, deleted: Vec::new(), writes: BTreeMap::new(), written: 0, fault: OnceCell::new() }

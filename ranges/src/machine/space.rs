@@ -1,12 +1,13 @@
 //! What the replicas of one key space share on a host.
 
+use crate::descriptor::{Descriptor, State, Version};
+use crate::notes::Notes;
 use crate::store::Storage;
 use longboat::{GroupId, Index, SnapshotOptions};
 use longboat_engine::HostShared;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::task::{Poll, Waker};
 use std::time::Duration;
 
 /// The longest name of a key space or a watch. The engine's names have 64 bytes, and get a prefix or suffix.
@@ -18,6 +19,16 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 pub(crate) struct Limits {
     pub(crate) split_bytes: u64,
     pub(crate) log_bytes: u64,
+    /// Zero turns automatic merges off.
+    pub(crate) merge_bytes: u64,
+    pub(crate) merge_delay: Duration,
+}
+
+impl Limits {
+    /// The size up to which two ranges merge by themselves. They are then far from a split.
+    pub(crate) fn merged_bytes_max(self) -> u64 {
+        self.merge_bytes.min(self.split_bytes / 4)
+    }
 }
 
 pub(crate) struct Space {
@@ -25,10 +36,23 @@ pub(crate) struct Space {
     pub(crate) limits: Limits,
     pub(crate) storage: Arc<Storage>,
     host: Weak<HostShared>,
-    /// The replicas whose storage is open.
-    open: Mutex<BTreeSet<GroupId>>,
-    /// The replicas whose size may have changed, and the task that measures them.
-    resized: Mutex<(BTreeSet<GroupId>, Option<Waker>)>,
+    open: Mutex<BTreeMap<GroupId, Local>>,
+    held_until: Mutex<Duration>,
+    /// The replicas whose size may have changed.
+    pub(crate) resized: Notes<GroupId>,
+    /// Those that may have become small enough to merge.
+    pub(crate) shrunk: Notes<GroupId>,
+    /// Those that have left [`State::Serving`].
+    pub(crate) unsettled: Notes<GroupId>,
+}
+
+/// What a replica has applied. It only schedules work: during a recovery, it may never have been committed.
+#[derive(Clone)]
+pub(crate) struct Local {
+    pub(crate) state: State,
+    pub(crate) version: Version,
+    pub(crate) changed_at: Duration,
+    busy_at: Duration,
 }
 
 /// Returns the constraint that the name of a key space or a watch violates.
@@ -47,36 +71,67 @@ pub(crate) fn engine_name(space: &str) -> String {
 
 impl Space {
     pub(crate) fn new(name: &str, limits: Limits, storage: Arc<Storage>, host: Weak<HostShared>) -> Self {
-        Self { name: name.to_owned(), limits, storage, host, open: Mutex::default(), resized: Mutex::default() }
+        let (open, held_until, resized, shrunk, unsettled) = Default::default();
+        Self { name: name.to_owned(), limits, storage, host, open, held_until, resized, shrunk, unsettled }
     }
 
-    pub(crate) fn is_open(&self, group: GroupId) -> bool {
-        self.open.lock().contains(&group)
+    /// The time on the host's clock.
+    pub(crate) fn now(&self) -> Duration {
+        Duration::from_nanos(self.host.upgrade().map_or(0, |host| host.clock.now().0))
     }
 
-    pub(super) fn set_open(&self, group: GroupId, is_open: bool) {
-        let _ = if is_open { self.open.lock().insert(group) } else { self.open.lock().remove(&group) };
+    pub(crate) fn leads(&self, group: GroupId) -> bool {
+        let replica = self.host.upgrade().and_then(|host| host.group(group));
+        replica.is_some_and(|replica| replica.leader().is_some_and(|(_, leader)| leader == replica.replica))
     }
 
-    pub(crate) fn note_resized(&self, group: GroupId) {
-        let mut resized = self.resized.lock();
-        resized.0.insert(group);
-        let waker = resized.1.take();
-        drop(resized);
-        waker.into_iter().for_each(Waker::wake);
+    /// The group's replica, if its storage is open and has a range.
+    pub(crate) fn local(&self, group: GroupId) -> Option<Local> {
+        self.open.lock().get(&group).cloned()
     }
 
-    /// Waits until some replicas have been noted, and takes them.
-    pub(crate) async fn take_resized(&self) -> BTreeSet<GroupId> {
-        std::future::poll_fn(|cx| {
-            let (groups, waker) = &mut *self.resized.lock();
-            if groups.is_empty() {
-                *waker = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
-            Poll::Ready(std::mem::take(groups))
-        })
-        .await
+    /// Records a replica's new descriptor, and tells the tasks that may have work.
+    pub(super) fn changed(&self, group: GroupId, descriptor: &Descriptor) {
+        let (now, mut open) = (self.now(), self.open.lock());
+        let busy_at = open.get(&group).map_or(now, |local| local.busy_at);
+        let (state, version) = (descriptor.state().clone(), descriptor.version());
+        open.insert(group, Local { state, version, changed_at: now, busy_at });
+        drop(open);
+        self.resized.add(group);
+        if descriptor.is_idle() { self.note_shrunk(group) } else { self.unsettled.add(group) }
+    }
+
+    pub(super) fn closed(&self, group: GroupId) {
+        self.open.lock().remove(&group);
+    }
+
+    /// The replica has split, or has written much.
+    pub(super) fn note_busy(&self, group: GroupId) {
+        let now = self.now();
+        self.open.lock().entry(group).and_modify(|local| local.busy_at = now);
+        self.resized.add(group);
+    }
+
+    pub(crate) fn note_shrunk(&self, group: GroupId) {
+        if self.limits.merge_bytes > 0 {
+            self.shrunk.add(group);
+        }
+    }
+
+    /// How long the replica must yet stay calm before its range merges by itself.
+    pub(crate) fn time_to_calm(&self, group: GroupId) -> Duration {
+        let busy_at = self.open.lock().get(&group).map(|local| local.busy_at);
+        busy_at.map_or(Duration::ZERO, |at| self.limits.merge_delay.saturating_sub(self.now().saturating_sub(at)))
+    }
+
+    /// Asks this host to start no split or merge for a while, so that a check finds all descriptors unchanged.
+    pub(crate) fn hold(&self, duration: Duration) {
+        let (until, mut held_until) = (self.now().saturating_add(duration), self.held_until.lock());
+        *held_until = until.max(*held_until);
+    }
+
+    pub(crate) fn is_held(&self) -> bool {
+        self.now() < *self.held_until.lock()
     }
 
     /// Asks for a snapshot that compacts the log through this index. Returns whether the request was accepted.

@@ -12,7 +12,9 @@ use std::sync::Arc;
 
 /// The most ranges in an answer.
 const HINTS_MAX: usize = 64;
-/// The most stored ranges that an answer looks at, in each direction. Those whose replicas do not run are skipped.
+/// The ranges in an answer that start at or before a key. The nearest may be the source of a merge that has taken place.
+const PRECEDING_MAX: usize = 4;
+/// The most stored ranges that an answer looks at, in each direction. Retired and stopped ones are skipped.
 const EXAMINED_MAX: usize = 4_096;
 
 /// Asks for the range at the target, and for the next ones in its direction.
@@ -53,13 +55,14 @@ fn answer(host: &HostShared, storage: &Storage, FindRanges { space, target }: &F
     let hints = |ranges: &mut dyn Iterator<Item = (&(String, Vec<u8>, GroupId), &crate::descriptor::Descriptor)>,
                  count| {
         let ranges = ranges.take_while(|((name, ..), _)| name == space).take(EXAMINED_MAX);
-        let running = ranges.filter_map(|((_, _, group), descriptor)| {
-            let replica = host.group(*group).filter(|replica| replica.descriptor().is_some())?;
-            Some(Hint { route: Route::new(*group, descriptor), has_leader: replica.leader().is_some() })
-        });
+        let running =
+            ranges.filter(|(_, descriptor)| descriptor.state().claims()).filter_map(|((_, _, group), descriptor)| {
+                let replica = host.group(*group).filter(|replica| replica.descriptor().is_some())?;
+                Some(Hint { route: Route::new(*group, descriptor), has_leader: replica.leader().is_some() })
+            });
         Vec::from_iter(running.take(count))
     };
-    let preceding = if matches!(target, Target::Key(_)) { 1 } else { HINTS_MAX };
+    let preceding = if matches!(target, Target::Key(_)) { PRECEDING_MAX } else { HINTS_MAX };
     let mut found = hints(&mut directory.range(..&place).rev(), preceding);
     found.extend(hints(&mut directory.range(&place..), HINTS_MAX - preceding));
     found

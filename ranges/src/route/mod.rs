@@ -94,12 +94,14 @@ impl Router {
         deadline: &mut Deadline<'_>,
         mut attempt: impl FnMut(GroupId, Duration) -> PendingRequest<Postcard<Reply>>,
     ) -> Result<(GroupId, Vec<u8>)> {
-        let mut refuted = Vec::new();
+        let (mut refuted, mut paused) = (Vec::new(), None);
         loop {
             let cached = self.cache.read().find(target).map(|route| route.group);
             let group = match cached.filter(|group| !refuted.contains(group)) {
                 Some(group) => group,
-                None => self.search(target, &mut refuted, deadline).await?.group,
+                None => {
+                    self.search(target, &mut refuted, deadline).await.map_err(|error| explain(error, paused))?.group
+                }
             };
             // A write that timed out could not go elsewhere, so it gets all the time.
             let timeout = if access == Access::Write { deadline.remaining() } else { deadline.attempt_timeout() };
@@ -109,6 +111,11 @@ impl Router {
                 Ok(Reply::NotOwner(descriptor)) => {
                     self.correct(target, group, descriptor)?;
                     refuted.push(group);
+                }
+                // Its target may serve the key already. If no host reports that, the search pauses and finds this group again.
+                Ok(Reply::Paused) => {
+                    self.cache.write().evict(target, group);
+                    refuted.push(*paused.insert(group));
                 }
                 Err(error) if matches!(error.kind, ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup) => {
                     // A group that does not answer may have given the key away long ago.
@@ -195,4 +202,11 @@ impl Router {
         }
         latest
     }
+}
+
+/// Names the group that has refused a request, if no other was found in time.
+fn explain(error: Error, paused: Option<GroupId>) -> Error {
+    let Some(group) = paused.filter(|_| error.kind == ErrorKind::Timeout) else { return error };
+    let detail = format!("group {group} is merging, or checking its keys; see `longboat cluster health`");
+    Error { detail, ..error }
 }

@@ -4,6 +4,7 @@
 
 mod measure;
 
+use crate::descriptor::State as RangeState;
 use crate::error::{Error, Result};
 use crate::machine::{Space, engine_name};
 use longboat::{Cluster, GroupId};
@@ -63,12 +64,15 @@ impl Splitter {
 
     async fn measure_written(self: Arc<Self>) {
         loop {
-            for group in self.space.take_resized().await {
+            for group in self.space.resized.take().await {
                 if self.node.host().group(group).is_some() {
                     self.examine(group).await;
-                } else if self.space.is_open(group) {
+                } else if self.space.local(group).is_some() {
                     // Its storage opens before it runs.
-                    self.space.note_resized(group);
+                    self.space.resized.add(group);
+                } else {
+                    // This forgets its size.
+                    Cluster::new(Arc::clone(&self.node)).report_size(group, 0);
                 }
             }
             if self.node.sleep(MEASURE_PAUSE).await.is_err() {
@@ -92,6 +96,9 @@ impl Splitter {
         };
         let (Measured::Unchanged { bytes } | Measured::Scanned { bytes, .. }) = measured else { return };
         Cluster::new(Arc::clone(&self.node)).report_size(group, bytes);
+        if bytes <= self.space.limits.merged_bytes_max() && matches!(measured, Measured::Scanned { .. }) {
+            self.space.note_shrunk(group);
+        }
         let mut state = self.state.lock();
         if bytes <= self.space.limits.split_bytes {
             state.oversized.remove(&group);
@@ -124,13 +131,14 @@ impl Splitter {
         oversized.retain(|group, range| {
             let is_current = generation(*group).is_some_and(|generation| generation <= range.generation);
             if !is_current {
-                self.space.note_resized(*group);
+                self.space.resized.add(*group);
             }
             is_current
         });
-        let leads = |group| host.group(group).is_some_and(|it| it.leader().is_some_and(|(_, id)| id == it.replica));
+        let is_idle = |group| self.space.local(group).is_some_and(|local| local.state == RangeState::Serving);
+        let may_split = |group| self.space.leads(group) && is_idle(group) && !self.space.is_held();
         let in_turn = oversized.iter().filter(|(group, _)| **group > *turn).chain(oversized.range(..=*turn));
-        let due = in_turn.filter(|(group, _)| !splitting.contains(group) && leads(**group));
+        let due = in_turn.filter(|(group, _)| !splitting.contains(group) && may_split(**group));
         let due = due.filter_map(|(group, range)| Some((*group, range.middle.clone()?)));
         let due = Vec::from_iter(due.take(SPLITS_MAX - splitting.len()));
         splitting.extend(due.iter().map(|(group, _)| *group));

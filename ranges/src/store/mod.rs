@@ -20,6 +20,11 @@ use std::sync::Arc;
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
+/// The bytes of their keys and values.
+pub(crate) fn size_of_rows(rows: &[Row]) -> u64 {
+    rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
+}
+
 /// The rows of a scan. An error is the last item.
 pub(crate) type RowIter<'a> = Box<dyn Iterator<Item = io::Result<Row>> + 'a>;
 
@@ -60,4 +65,7 @@ pub(crate) trait Store: ReadStore + Sync {
     }
 
     fn sync(&self) -> io::Result<()>;
+
+    /// Frees the space of the deleted rows in `span` now, instead of whenever later writes cause it. May take long.
+    fn reclaim(&self, _span: &Span) {}
 }

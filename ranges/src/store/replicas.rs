@@ -3,11 +3,12 @@
 //! Invariants: claims never overlap, even if spans do. A claim changes only in a *switch*, which holds one lock, rereads
 //! the stored row, and deletes the rows that it gives up in the same batch. Rows outside all claims are deleted at open.
 
-use super::{Mutation, Order, Prefix, ReadStore, Row, Store, keys};
+use super::{Mutation, Order, Prefix, ReadStore, Row, Store, keys, size_of_rows};
 use crate::codec::{decode, encode};
 use crate::descriptor::Descriptor;
+use crate::notes::Notes;
 use crate::span::Span;
-use longboat::{GroupId, Index};
+use longboat::{GroupId, Index, Split};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -52,6 +53,8 @@ pub(crate) struct Storage {
     switching: Mutex<()>,
     /// Never locked during I/O, because the poller reads it.
     directory: RwLock<Directory>,
+    /// The start and end of each claim that a merge has ended, until its space is reclaimed.
+    pub(crate) merged: Notes<(Vec<u8>, Vec<u8>)>,
 }
 
 /// One batch that changes claims.
@@ -60,11 +63,27 @@ struct Switch {
     batch: Vec<Mutation>,
     removed: Vec<(GroupId, StoredRange)>,
     added: Vec<(GroupId, StoredRange)>,
+    /// A claim that ends because of a merge.
+    merged: Option<Span>,
 }
 
 impl StoredRange {
     pub(crate) fn read(store: &dyn ReadStore, group: GroupId) -> io::Result<Option<Self>> {
         store.get(&keys::range(group))?.map(|row| parse(&row)).transpose()
+    }
+
+    /// All its rows, unless their keys and values exceed `bytes_max`.
+    pub(crate) fn rows(&self, store: &dyn ReadStore, bytes_max: u64) -> io::Result<Option<Vec<Row>>> {
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        for row in self.prefix.scan(store, &self.descriptor.span, Order::Bulk) {
+            let (key, value) = row?;
+            bytes += (key.len() + value.len()) as u64;
+            if bytes > bytes_max {
+                return Ok(None);
+            }
+            rows.push((key, value));
+        }
+        Ok(Some(rows))
     }
 
     fn claim(&self) -> Span {
@@ -91,6 +110,7 @@ impl Switch {
     fn remove(&mut self, group: GroupId, old: StoredRange) {
         self.batch.extend([old.claim(), keys::replies(group)].map(Mutation::DeleteSpan));
         self.batch.extend([keys::range(group), keys::progress(group)].map(Mutation::Delete));
+        self.merged = (!old.descriptor.state().claims()).then(|| old.claim());
         self.removed.push((group, old));
     }
 
@@ -104,7 +124,8 @@ impl Storage {
     /// Opens the `opening`th time. Deletes the replicas that `is_known` denies, as a restore leaves them behind.
     pub(crate) fn open(store: Arc<dyn Store>, opening: u32, is_known: impl Fn(GroupId) -> bool) -> io::Result<Self> {
         let next_prefix = AtomicU64::new(u64::from(opening) << 32);
-        let storage = Self { store, next_prefix, switching: Mutex::default(), directory: RwLock::default() };
+        let (switching, directory, merged) = Default::default();
+        let storage = Self { store, next_prefix, switching, directory, merged };
         let (mut switch, mut claims) = (Switch::default(), Vec::new());
         for row in storage.store.scan(&keys::ranges(), Order::Bulk) {
             let (key, value) = row?;
@@ -163,6 +184,11 @@ impl Storage {
         self.store.sync()
     }
 
+    /// See [`Store::reclaim`].
+    pub(crate) fn reclaim(&self, span: &Span) {
+        self.store.reclaim(span);
+    }
+
     /// Writes the effects of the command at `progress.applied`, and its reply if that must be kept.
     pub(crate) fn apply(
         &self,
@@ -213,33 +239,46 @@ impl Storage {
         self.commit(switch)
     }
 
-    /// Applies a command that changes the descriptor but not its span.
+    /// Changes a replica's descriptor, and deletes the rows that it gives up. `rows` replace its own, under a new prefix:
+    /// a lagging replica of another group may still claim their keys under the old one.
     pub(crate) fn amend(
         &self,
         group: GroupId,
         descriptor: Descriptor,
+        rows: Option<Vec<Row>>,
         progress: Progress,
-        reply: Vec<u8>,
+        reply: Option<Vec<u8>>,
     ) -> io::Result<StoredRange> {
         let (_switching, mut switch) = (self.switching.lock(), Switch::default());
-        let range = StoredRange { descriptor, ..self.existing(group)? };
+        let old = self.existing(group)?;
+        let mut range = StoredRange { descriptor, ..old.clone() };
+        if let Some(rows) = rows {
+            let size = Size { bytes: size_of_rows(&rows), written: progress.written };
+            (range.prefix, range.size) = (self.new_prefix(), Some(size));
+            switch.batch.push(Mutation::DeleteSpan(old.claim()));
+            switch.batch.extend(rows.into_iter().map(|(key, value)| Mutation::Put(range.prefix.key(&key), value)));
+            switch.merged = Some(old.claim());
+        } else if let Some(given_up) = old.claim().beyond(&range.claim()) {
+            range.size = None;
+            switch.batch.push(Mutation::DeleteSpan(given_up));
+        }
         switch.put(group, range.clone(), progress);
-        switch.batch.push(Mutation::Put(keys::reply(group, progress.applied), reply));
+        switch.batch.extend(reply.map(|reply| Mutation::Put(keys::reply(group, progress.applied), reply)));
         self.commit(switch).map(|()| range)
     }
 
-    /// Applies the split at `progress.applied`, and returns the parent's row. The keys from `key` on stay under their
-    /// prefix for `child`. They are deleted if there is no child, or if a snapshot has given it a state already.
+    /// Applies a split, and returns the parent's row. The child's keys stay under their prefix. They are deleted unless this
+    /// host `keeps_child`, or if a snapshot has given it a state already.
     pub(crate) fn split(
         &self,
         parent: GroupId,
-        key: &[u8],
-        child: Option<GroupId>,
+        split: &Split,
+        keeps_child: bool,
         progress: Progress,
     ) -> io::Result<StoredRange> {
         let (_switching, mut switch) = (self.switching.lock(), Switch::default());
-        let whole = self.existing(parent)?;
-        let halves = whole.descriptor.split(key, parent, progress.applied);
+        let (whole, child) = (self.existing(parent)?, keeps_child.then_some(split.child()));
+        let halves = whole.descriptor.split(split.argument(), (parent, split.index()), split.child());
         let [left, right] =
             <[_; 2]>::from(halves).map(|descriptor| StoredRange { descriptor, size: None, ..whole.clone() });
         let found = child.map(|child| StoredRange::read(&*self.store, child)).transpose()?.flatten();
@@ -270,6 +309,9 @@ impl Storage {
 
     fn commit(&self, switch: Switch) -> io::Result<()> {
         self.store.write(switch.batch)?;
+        if let Some(claim) = switch.merged {
+            self.merged.add((claim.start().to_vec(), claim.end().expect("a prefix bounds it").to_vec()));
+        }
         let mut directory = self.directory.write();
         for (group, range) in switch.removed {
             directory.remove(&range.place(group));

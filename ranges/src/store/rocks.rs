@@ -3,7 +3,10 @@
 use super::{Mutation, Order, ReadStore, Row, RowIter, Store};
 use crate::span::Span;
 use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, DBWithThreadMode, FlushOptions, IngestExternalFileOptions};
-use rocksdb::{IteratorMode, Options, ReadOptions, SingleThreaded, SnapshotWithThreadMode, SstFileWriter, WriteBatch};
+use rocksdb::{
+    CompactOptions, IteratorMode, Options, ReadOptions, SingleThreaded, SnapshotWithThreadMode, SstFileWriter,
+    WriteBatch,
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -176,5 +179,11 @@ impl Store for Rocks {
 
     fn sync(&self) -> io::Result<()> {
         self.db.flush_wal(true).map_err(io::Error::other)
+    }
+
+    fn reclaim(&self, span: &Span) {
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        self.db.compact_range_opt(Some(span.start()), span.end(), &options);
     }
 }

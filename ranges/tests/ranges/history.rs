@@ -1,7 +1,8 @@
 //! Checks what the clients of [`Lists`](crate::support::Lists) were told. Each write appends a number of its own.
 
 use crate::support::items;
-use longboat_ranges::{Error, Row};
+use longboat::{GroupId, StreamPosition};
+use longboat_ranges::{Change, Error, Row};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default)]
@@ -62,6 +63,47 @@ impl History {
             }
         }
         Ok(())
+    }
+}
+
+/// What the consumers of one watch were told.
+#[derive(Debug, Default)]
+pub(crate) struct Watched {
+    lists: BTreeMap<String, Vec<u64>>,
+    /// Where each item was delivered.
+    places: BTreeMap<u64, (GroupId, StreamPosition)>,
+    /// The items that the present consumer has got since its last acknowledgement.
+    unacked: BTreeSet<u64>,
+    acked: BTreeSet<u64>,
+}
+
+impl Watched {
+    /// Only a new consumer may get an item again, and only if it was not acknowledged.
+    pub(crate) fn saw(&mut self, Change { group, position, command, .. }: Change<(String, u64)>) {
+        let (key, item) = command.unwrap();
+        assert!(!self.acked.contains(&item) && self.unacked.insert(item), "{item} of {key} was delivered again");
+        match self.places.insert(item, (group, position)) {
+            Some(earlier) => assert_eq!(earlier, (group, position), "{item} of {key}"),
+            None => self.lists.entry(key).or_default().push(item),
+        }
+    }
+
+    pub(crate) fn acknowledged(&mut self) {
+        self.acked.append(&mut self.unacked);
+    }
+
+    pub(crate) fn reopened(&mut self) {
+        self.unacked.clear();
+    }
+
+    /// Describes a key of which it has yet to see some items. Panics unless it has seen the others in their order.
+    pub(crate) fn lacks(&self, stored: &BTreeMap<String, Vec<u64>>) -> Option<String> {
+        stored.iter().find_map(|(key, list)| {
+            let seen = self.lists.get(key).map_or(&[][..], Vec::as_slice);
+            let common = seen.len().min(list.len());
+            assert_eq!(seen[..common], list[..common], "the watch of {key}");
+            (common < list.len()).then(|| format!("the watch has {seen:?} of {key}: {list:?}"))
+        })
     }
 }
 

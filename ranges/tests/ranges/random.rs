@@ -1,12 +1,12 @@
-//! Appends unique numbers to lists through splits, moves and power losses, and checks every result.
+//! Appends unique numbers to lists through splits, merges, moves and power losses, and checks every result.
 
-use crate::history::{History, lists_of};
+use crate::history::{History, Watched, lists_of};
 use crate::support::*;
 use longboat::{HostId, NodeHost};
-use longboat_ranges::{MemoryStore, Ranges};
+use longboat_ranges::{MemoryStore, Ranges, Watch};
 use parking_lot::{Mutex, RwLock};
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, wait_for};
 
 /// The last one has the watch, and never restarts.
@@ -19,6 +19,7 @@ const STEP_WRITES: usize = 30;
 struct Load {
     handles: RwLock<Vec<Ranges<Lists>>>,
     history: Mutex<History>,
+    watched: Mutex<Watched>,
     next_item: AtomicU64,
     is_stopped: AtomicBool,
 }
@@ -37,6 +38,23 @@ impl Load {
             let result = lists.write((key.clone(), item)).wait();
             self.history.lock().wrote(&key, length, item, Some(result));
         }
+    }
+
+    /// Consumes the watch, so that ranges can merge. Returns it once the load has stopped.
+    fn run_consumer(&self, lists: &Ranges<Lists>, mut rng: fastrand::Rng) -> Watch<Lists> {
+        let mut watch = lists.watch("checker", ..).wait().unwrap();
+        while !self.is_stopped.load(Ordering::Relaxed) {
+            if let Some(change) = watch.next_timeout(Duration::from_millis(1)) {
+                self.watched.lock().saw(change.unwrap());
+                continue;
+            }
+            watch.ack().wait().unwrap();
+            self.watched.lock().acknowledged();
+            if rng.u8(..100) == 0 {
+                watch = lists.watch("checker", ..).wait().unwrap();
+            }
+        }
+        watch
     }
 
     fn await_writes(&self) {
@@ -58,20 +76,22 @@ fn lists(host: &NodeHost) -> Ranges<Lists> {
     handle(host, "lists")
 }
 
-/// Splits a range or moves a replica. It may fail, and may finish later.
+/// Splits a range, merges two or moves a replica. It may fail, and may finish later.
 fn reshape(host: &NodeHost, rng: &mut fastrand::Rng) -> impl FnOnce() + use<> {
     let (lists, key) = (lists(host), key(rng.usize(..KEYS)));
-    let (mut split, mut moved) = (None, None);
-    if rng.bool() {
-        split = Some(lists.split_at(key));
+    let (mut reshaped, mut moved, range) = (None, None, range_of(&lists, &key));
+    if rng.u8(..3) == 0 {
+        reshaped = Some(lists.split_at(key));
+    } else if rng.bool() && lists.release_boundary(range.span.start()).wait().is_ok() {
+        reshaped = Some(lists.with_timeout(TIMEOUT / 12).merge_at(range.span.start()));
     } else {
-        let group = range_of(&lists, &key).group;
+        let group = range.group;
         let members = host.cluster().locate_group(group, TIMEOUT).wait().unwrap().membership.hosts;
         let free = (1..HOSTS).map(HostId).find(|host| members.values().all(|member| member.host != *host));
         let old = *members.keys().nth(rng.usize(..members.len())).unwrap();
         moved = free.map(|to| host.cluster().move_replica(group, old, to, None, TIMEOUT / 4));
     }
-    move || drop((split.map(|call| call.wait()), moved.map(|call| call.wait())))
+    move || drop((reshaped.map(|call| call.wait()), moved.map(|call| call.wait())))
 }
 
 fn inject(hosts: &mut Hosts, stores: &[MemoryStore], load: &Load, rng: &mut fastrand::Rng) {
@@ -97,7 +117,7 @@ fn inject(hosts: &mut Hosts, stores: &[MemoryStore], load: &Load, rng: &mut fast
 }
 
 #[test]
-fn every_write_is_applied_and_watched_once_through_splits_moves_and_power_losses() {
+fn every_write_is_applied_and_watched_once_through_splits_merges_moves_and_power_losses() {
     let seed = variable("LONGBOAT_SEED").unwrap_or_else(|| fastrand::u64(..));
     println!("to repeat the faults, run this test with LONGBOAT_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
@@ -105,34 +125,36 @@ fn every_write_is_applied_and_watched_once_through_splits_moves_and_power_losses
         start_in_memory(HOSTS, store().space::<Lists>("lists").split_bytes(1 << 10).log_bytes(1 << 10));
     create::<Lists>(&hosts, "lists", 3);
     let observer = lists(&hosts[HOSTS]);
-    let mut watch = observer.watch("checker", ..).wait().unwrap();
+    drop(observer.watch("checker", ..).wait().unwrap());
     let handles = RwLock::new(hosts.iter().map(lists).collect());
-    let load = Load { handles, history: Mutex::default(), next_item: 0.into(), is_stopped: false.into() };
-    std::thread::scope(|scope| {
-        let (load, _stop) = (&load, Stop(&load));
+    let load = Load {
+        handles,
+        history: Mutex::default(),
+        watched: Mutex::default(),
+        next_item: 0.into(),
+        is_stopped: false.into(),
+    };
+    let mut watch = std::thread::scope(|scope| {
+        let (load, stop, observer, forked) = (&load, Stop(&load), &observer, rng.fork());
+        let consumer = scope.spawn(move || load.run_consumer(observer, forked));
         for mut rng in Vec::from_iter((0..CLIENTS).map(|_| rng.fork())) {
             scope.spawn(move || load.run_client(rng.fork()));
         }
         for _ in 0..variable("LONGBOAT_FAULTS").unwrap_or(8) {
             inject(&mut hosts, &stores, load, &mut rng);
         }
+        drop(stop);
+        consumer.join().unwrap()
     });
 
     verify(&hosts, &observer);
     let stored = lists_of(collect(observer.scan(..)));
-    let history = load.history.into_inner();
+    let history = load.history.lock();
     history.check(&stored).unwrap();
 
-    let mut watched = BTreeMap::<String, Vec<u64>>::new();
-    for count in 0..stored.values().flatten().count() {
-        let (key, item) = watch.next_timeout(TIMEOUT).unwrap().unwrap().command.unwrap();
-        watched.entry(key).or_default().push(item);
-        if count % 150 == 149 {
-            watch.ack().wait().unwrap();
-            watch = observer.watch("checker", ..).wait().unwrap();
-        }
+    while load.watched.lock().lacks(&stored).is_some() {
+        load.watched.lock().saw(watch.next_timeout(TIMEOUT).unwrap().unwrap());
     }
-    assert_eq!(watched, stored);
     let (writes, ranges) = (history.acknowledged.len(), observer.list(..).wait().unwrap().len());
     println!("{writes} writes, {} unknown, {ranges} ranges", history.unknown.len());
 }

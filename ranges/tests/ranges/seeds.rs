@@ -1,11 +1,11 @@
 //! The whole crate in the deterministic simulator, on the hosts and under the faults of its mixed seeds.
 //!
-//! Clients append to lists while ranges split and move. A stopped host's store loses some of its unsynced writes.
+//! Clients append to lists while ranges split, merge and move, and a watch is consumed. A stopped host's store loses some of its unsynced writes.
 
-use crate::history::{History, lists_of};
+use crate::history::{History, Watched, lists_of};
 use crate::support::{Lists, key, variable};
-use longboat::{Cluster, GroupId, HostId, PolicyChange, ReplicaId, VerifyOptions, VerifyOutcome};
-use longboat_ranges::{MemoryStore, RangeStore, Ranges, Span};
+use longboat::{Cluster, GroupId, HostId, PolicyChange, RangeState, ReplicaId, VerifyOptions, VerifyOutcome};
+use longboat_ranges::{ErrorKind, MemoryStore, RangeStore, Ranges, Span};
 use longboat_sim::{Trace, World};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -48,11 +48,13 @@ struct Load {
     running: RefCell<BTreeMap<HostId, Host>>,
     rng: RefCell<fastrand::Rng>,
     history: RefCell<History>,
+    watched: RefCell<Watched>,
     next_item: Cell<u64>,
     is_stopped: Cell<bool>,
     /// The last failure of a call that must succeed.
     awaited: RefCell<String>,
     moves: Cell<usize>,
+    merges: Cell<usize>,
     ranges: Cell<usize>,
 }
 
@@ -120,11 +122,48 @@ impl Load {
         }
     }
 
+    /// Consumes the watch at random hosts. It acknowledges whenever it has caught up, so that ranges can merge.
+    async fn consume_while(&self, is_wanted: impl Fn() -> bool) {
+        while is_wanted() {
+            let host = self.host_after(10).await;
+            let Some(Ok(mut watch)) = self.on(&host, host.lists.watch("checker", ..)).await else { continue };
+            self.watched.borrow_mut().reopened();
+            while is_wanted() && self.running.borrow().values().any(|it| it.is(&host.cluster)) {
+                match watch.next_timeout(Duration::ZERO) {
+                    Some(Ok(change)) => self.watched.borrow_mut().saw(change),
+                    Some(Err(error)) if error.kind == ErrorKind::Timeout => {}
+                    // Such as after a late acknowledgement of an earlier consumer. A lost change fails the final check.
+                    Some(Err(_)) => break,
+                    None if self.below(500) == 0 => break,
+                    None => {
+                        if self.on(&host, watch.ack()).await == Some(Ok(())) {
+                            self.watched.borrow_mut().acknowledged();
+                        }
+                        self.host_after(2).await;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn run_merges(&self) {
+        while let Some(host) = self.next_host(200).await {
+            let merge = async {
+                let start = host.lists.list(Span::key(key(self.below(KEYS)))).await?.remove(0).span.start().to_vec();
+                host.lists.release_boundary(start.clone()).await?;
+                host.lists.merge_at(start).await
+            };
+            let is_merged = self.on(&host, merge).await == Some(Ok(()));
+            self.merges.set(self.merges.get() + usize::from(is_merged));
+        }
+    }
+
     async fn run_operator(&self, hosts: u64) {
         while let Some(host) = self.next_host(400).await {
             let key = key(self.below(KEYS));
             if self.below(2) == 0 {
-                self.on(&host, host.lists.split_at(key)).await;
+                self.on(&host, host.lists.split_at(key.clone())).await;
+                self.on(&host, host.lists.release_boundary(key)).await;
             } else if let Some(Some(())) = self.on(&host, self.move_replica(&host, &key, hosts)).await {
                 self.moves.set(self.moves.get() + 1);
             }
@@ -152,25 +191,21 @@ impl Load {
         let stored = self.insist("the scan", scan).await;
         self.history.borrow().check(&stored).unwrap();
 
-        let mut watch = self.insist("the watch", async |host| host.lists.watch("checker", ..).await).await;
-        let mut watched = BTreeMap::<String, Vec<u64>>::new();
-        for (key, list) in &stored {
-            while watched.get(key).map_or(0, Vec::len) < list.len() {
-                self.awaited.replace(format!("the watch has {:?} of {key}: {list:?}", watched.get(key)));
-                let (key, item) = watch.recv().await.unwrap().unwrap().command.unwrap();
-                watched.entry(key).or_default().push(item);
-            }
-            assert_eq!(watched[key][..list.len()], *list, "the watch of {key}");
-        }
+        self.consume_while(|| self.watched.borrow().lacks(&stored).map(|lack| self.awaited.replace(lack)).is_some())
+            .await;
 
-        let map = self.insist("the ranges", async |host| host.cluster.ranges(TIMEOUT).await).await;
-        assert!(map.faults.is_empty(), "{map:?}");
-        self.ranges.set(map.ranges.len());
+        // No range stays frozen, and every merged one is deleted.
         let verify = async |host: &Host| {
+            let map = host.cluster.ranges(TIMEOUT).await.unwrap();
+            assert!(map.faults.is_empty(), "{map:?}");
+            if map.ranges.iter().any(|range| range.descriptor.state != RangeState::Serving) {
+                return Err(format!("{map:?}"));
+            }
+            self.ranges.set(map.ranges.len());
             let options = VerifyOptions::default().groups(map.ranges.iter().map(|range| range.group)).timeout(TIMEOUT);
-            let report = host.cluster.verify(options).await.unwrap();
+            let report = host.cluster.verify(options).await.map_err(|error| error.to_string())?;
             assert!(report.groups.iter().all(|group| group.outcome == VerifyOutcome::Incomplete), "{report:?}");
-            if report.verified { Ok(()) } else { Err(report) }
+            if report.verified { Ok(()) } else { Err(format!("{report:?}")) }
         };
         self.insist("the comparison", verify).await;
     }
@@ -195,13 +230,17 @@ impl Driver<'_> {
         }
     }
 
-    /// Runs without new faults until all tasks have ended.
-    fn finish(&mut self) {
+    /// Runs without new faults, and returns whether all tasks have ended.
+    fn run_calmly(&mut self) -> bool {
         for _ in 0..END_NANOS / CALM_NANOS {
             self.world.postpone_faults(2 * CALM_NANOS);
             self.run(CALM_NANOS);
         }
-        assert!(self.tasks.is_empty(), "no progress without faults: {}", self.load.awaited.borrow());
+        self.tasks.is_empty()
+    }
+
+    fn finish(&mut self) {
+        assert!(self.run_calmly(), "no progress without faults: {}", self.load.awaited.borrow());
     }
 
     fn follow_hosts(&mut self) {
@@ -227,6 +266,7 @@ struct Outcome {
     writes: usize,
     ranges: usize,
     moves: usize,
+    merges: usize,
     faults: u64,
     hash: u64,
 }
@@ -237,6 +277,7 @@ fn run(seed: u64) -> Outcome {
     let swarm = Arc::clone(&world.around.swarm);
     let timing = swarm.replica(GroupId(1), ReplicaId(1), false);
     let store = RangeStore::new().space::<Lists>("lists").split_bytes(1 << 10).log_bytes(1 << 10).cache_bytes(1 << 10);
+    let store = store.merge_delay(if seed.is_multiple_of(2) { TIMEOUT / 10 } else { TIMEOUT });
     let store = store.group_config(|config| {
         config.election_timeout_ms = timing.election_timeout_nanos / MILLI;
         config.heartbeat_interval_ms = timing.heartbeat_interval_nanos / MILLI;
@@ -251,8 +292,14 @@ fn run(seed: u64) -> Outcome {
     let mut driver = Driver { world, stores, load: &load, tasks: vec![Box::pin(load.create())] };
     // The creation needs all hosts at once, which dense faults never allow.
     driver.run(swarm.fault_nanos / 4);
-    driver.finish();
+    // Nor do some faults that last until the end.
+    if !driver.run_calmly() {
+        driver.world.heal();
+        driver.finish();
+    }
     driver.tasks.push(Box::pin(load.run_operator(swarm.hosts)));
+    driver.tasks.push(Box::pin(load.run_merges()));
+    driver.tasks.push(Box::pin(load.consume_while(|| !load.is_stopped.get())));
     driver.tasks.extend((0..CLIENTS).map(|_| Box::pin(load.run_client()) as Task));
     driver.run(swarm.fault_nanos);
     driver.world.heal();
@@ -268,7 +315,8 @@ fn run(seed: u64) -> Outcome {
     load.running.take();
     assert_eq!(world.end().1, None, "a leak");
     let writes = load.history.borrow().acknowledged.len();
-    let outcome = Outcome { writes, ranges: load.ranges.get(), moves: load.moves.get(), faults, hash };
+    let outcome =
+        Outcome { writes, ranges: load.ranges.get(), moves: load.moves.get(), merges: load.merges.get(), faults, hash };
     println!("{outcome:?}");
     assert!(writes > 0, "the run has tested nothing");
     outcome
@@ -279,7 +327,8 @@ fn every_write_is_applied_and_watched_once_under_the_faults_of_mixed_seeds() {
     let first = variable("LONGBOAT_SEED");
     let count = variable("LONGBOAT_SEEDS").unwrap_or(if first.is_some() { 1 } else { 2 });
     let outcomes = Vec::from_iter((first.unwrap_or(0)..).take(count as usize).map(run));
-    let is_eventful = |run: &Outcome| run.writes > 100 && run.ranges > 2 && run.moves > 0 && run.faults > 0;
+    let is_eventful =
+        |run: &Outcome| run.writes > 100 && run.ranges > 2 && run.moves > 0 && run.merges > 0 && run.faults > 0;
     assert!(first.is_some() || outcomes.iter().any(is_eventful), "{outcomes:?}");
 }
 

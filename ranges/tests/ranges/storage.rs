@@ -115,6 +115,8 @@ fn invalid_settings_are_refused_before_anything_is_written() {
         (store().space::<Kv>("kv"), "each factory needs its own name"),
         (store().space::<Kv>(""), "1 to 48 ASCII letters"),
         (store().split_bytes(0), "split_bytes"),
+        (store().merge_bytes(3 << 20), "merge_bytes"),
+        (store().merge_delay(std::time::Duration::ZERO), "merge_delay"),
         (store().rocksdb_options("no_such_option=1"), "no_such_option"),
         (store().group_config(|config| config.heartbeat_interval_ms = 0), "heartbeat_interval_ms"),
     ] {

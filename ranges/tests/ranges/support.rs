@@ -1,9 +1,14 @@
 //! Clusters and machines for the tests.
 
-use longboat::{GroupId, HostId, NodeHost, ReplicaId};
+use longboat::{GroupId, HostId, NodeHost, RangeState, ReplicaId};
+use longboat_ranges::testing::{ManualMerge, MergeStep};
 use longboat_ranges::{Abort, Kv, MemoryStore, RangeInfo, RangeMachine, RangeStore, Ranges, Row, Rows, Scan, Span};
 use std::sync::Arc;
+use std::time::Duration;
 use testkit::{Hosts, Setup, TIMEOUT, until};
+
+/// Longer than any test.
+pub(crate) const NEVER: Duration = Duration::from_secs(3600);
 
 /// Each key has a list of numbers. A command appends one, and returns the list's new length.
 pub(crate) struct Lists;
@@ -41,6 +46,11 @@ pub(crate) fn items(list: &[u8]) -> Vec<u64> {
 pub(crate) fn store() -> RangeStore {
     let store = RangeStore::new().space::<Kv>("kv").cache_bytes(1 << 20).balance_leaders(false);
     store.group_config(|config| (config.election_timeout_ms, config.heartbeat_interval_ms) = (500, 40))
+}
+
+/// The same, with merges only on request. A merged range is deleted after `delay`.
+pub(crate) fn manual_store(delay: Duration) -> RangeStore {
+    store().merge_bytes(0).merge_delay(delay)
 }
 
 pub(crate) fn install(setup: &mut Setup, store: RangeStore) {
@@ -96,6 +106,38 @@ pub(crate) fn collect<M: RangeMachine>(scan: Scan<M>) -> Vec<Row> {
 
 pub(crate) fn range_of<M: RangeMachine>(ranges: &Ranges<M>, key: &str) -> RangeInfo {
     ranges.list(Span::key(key)).wait().unwrap().remove(0)
+}
+
+/// Makes a boundary that a merge may remove.
+pub(crate) fn divide<M: RangeMachine>(ranges: &Ranges<M>, key: &str) {
+    ranges.split_at(key).wait().unwrap();
+    ranges.release_boundary(key).wait().unwrap();
+}
+
+/// A merge that no leader takes over.
+pub(crate) fn plan<M: RangeMachine>(ranges: &Ranges<M>, key: &str) -> ManualMerge {
+    ManualMerge::plan(ranges, key, NEVER).wait().unwrap()
+}
+
+/// Returns the state of the last step's group, unless that is deleted.
+pub(crate) fn send<M: RangeMachine>(merge: &ManualMerge, via: &Ranges<M>, steps: &[MergeStep]) -> Option<RangeState> {
+    steps.iter().fold(None, |_, step| until("a step", || merge.send(via, *step).wait().ok()))
+}
+
+/// Waits until every range serves or is in the state `also`, and each key has one owner. Returns the groups that serve.
+pub(crate) fn at_rest(host: &NodeHost, also: RangeState) -> Vec<GroupId> {
+    until("the end of all merges", || {
+        let map = host.cluster().ranges(TIMEOUT).wait().unwrap();
+        let (serving, others): (Vec<_>, Vec<_>) =
+            map.ranges.iter().partition(|it| it.descriptor.state == RangeState::Serving);
+        let is_at_rest = map.faults.is_empty() && others.iter().all(|it| it.descriptor.state == also);
+        is_at_rest.then(|| serving.iter().map(|range| range.group).collect())
+    })
+}
+
+pub(crate) fn starts<M: RangeMachine>(ranges: &Ranges<M>) -> Vec<String> {
+    let listed = ranges.list(..).wait().unwrap();
+    listed.iter().map(|range| range.span.start().escape_ascii().to_string()).collect()
 }
 
 pub(crate) fn move_replica(via: &NodeHost, group: GroupId, from: u64, to: u64) {

@@ -1,4 +1,4 @@
-//! The protocol that merges two neighbouring ranges, and its exhaustive check. Longboat does not implement it yet.
+//! The protocol that merges two neighbouring ranges, and its exhaustive check. `longboat-ranges` implements it.
 //!
 //! `groups` models a key space with merges, splits, recoveries and backups, on the commands of `range` and the check of
 //! `verdict`. `clients` models retries, lease reads and a watch, and `storage` one host's lagging replicas. As in
@@ -77,8 +77,9 @@
 //! every group, and every child that those name, until two passes are equal. One such view serves any number of checks. Only
 //! a group that is deleted, or that a recovery has found gone, may be left out.
 //!
-//! A range *loses* a key to another that serves it, or that is `Checking` with a higher tenure for it. The higher group ID
-//! breaks a tie. A retired range *can revive* if it does not lose its first key, and no frozen range has that key.
+//! A range *loses* a key to another that serves it, or that is `Checking` with a higher tenure for it. The later first key
+//! breaks a tie, and then the higher group ID, so a range outranks its ancestors. A retired range *can revive* if it does not
+//! lose its first key, and no frozen range has that key.
 //!
 //! | A range that is | Finds, in this order | Verdict |
 //! | --- | --- | --- |

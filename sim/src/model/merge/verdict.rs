@@ -56,7 +56,7 @@ impl View<'_> {
     }
 
     fn loses(&self, own: Member<'_>, key: u8) -> bool {
-        let rank = |(group, range): Member<'_>| (range.tenure_of(key), group);
+        let rank = |(group, range): Member<'_>| (range.tenure_of(key), range.start, group);
         let outranks = |other: Member<'_>| other.1.state == State::Checking && rank(other) > rank(own);
         self.others(own).any(|other| other.1.serves(key) || (other.1.has(key) && outranks(other)))
     }

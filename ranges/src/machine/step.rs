@@ -1,0 +1,108 @@
+//! The commands that change a range's state, and their conditions. `sim/src/model/merge.rs` specifies and checks them.
+//!
+//! Invariant: a step whose condition fails changes nothing, so any of them may be delayed or repeated.
+
+use crate::codec::Blob;
+use crate::descriptor::{Descriptor, Merge, State, Version};
+use crate::span::Span;
+use serde::{Deserialize, Serialize};
+
+/// The most bytes of keys and values in a merged range. Replicas decide by it, so it must never change.
+pub const MERGE_BYTES_MAX: u64 = 2 << 20;
+
+/// Logs keep it, so new variants go at the end.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Step {
+    Reserve(Merge),
+    Freeze(Merge),
+    /// It has the source's rows.
+    Commit(Merge, Vec<(Blob, Blob)>),
+    Abort(Merge),
+    Retire(Merge),
+    Thaw(Merge),
+    FinishCommit(Merge),
+    FinishAbort(Merge),
+    /// It holds only for this version.
+    Obey(Version, Verdict),
+}
+
+/// What becomes of a range that does not serve.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Verdict {
+    /// Its target has forgotten the merge.
+    Doubt,
+    Resume,
+    /// It gives up the keys from this one on.
+    Yield(Vec<u8>),
+    Revive,
+    Seal,
+}
+
+impl Descriptor {
+    /// The descriptor after `step`, unless its condition fails.
+    pub(crate) fn after(&self, step: &Step) -> Option<Self> {
+        let (mut next, version) = (self.clone(), self.version());
+        next.standing.state = match (step, self.state()) {
+            (Step::Reserve(merge), State::Serving) if merge.target_version == version => {
+                State::Reserved(merge.clone().into())
+            }
+            (Step::Freeze(merge), State::Serving) if merge.source_version == version => {
+                State::Frozen(merge.clone().into())
+            }
+            (Step::Commit(merge, _), State::Reserved(own)) if **own == *merge => {
+                let source = &merge.source_span;
+                next.span = Span::new(self.span.start().to_vec(), source.end().map(<[u8]>::to_vec));
+                next.standing.annex = Some((source.start().to_vec(), merge.source_tenure + 1));
+                next.generation = self.generation.max(merge.source_version.generation + 1);
+                State::Committed(own.clone())
+            }
+            (Step::Abort(merge), State::Reserved(own)) if **own == *merge => State::Aborted(own.clone()),
+            (Step::Retire(merge), State::Frozen(own)) if **own == *merge => State::Retired,
+            (Step::Thaw(merge), State::Frozen(own)) if **own == *merge => next.resume(),
+            // The new generation stops a late Freeze.
+            (Step::Thaw(merge), State::Serving) if merge.source_version == version => State::Serving,
+            (Step::FinishCommit(merge), State::Committed(own)) | (Step::FinishAbort(merge), State::Aborted(own))
+                if **own == *merge =>
+            {
+                next.join_annex();
+                State::Serving
+            }
+            (Step::Obey(checked, verdict), _) if *checked == version => next.obey(verdict)?,
+            _ => return None,
+        };
+        next.generation += 1;
+        Some(next)
+    }
+
+    fn obey(&mut self, verdict: &Verdict) -> Option<State> {
+        Some(match (verdict, self.state()) {
+            (Verdict::Doubt, State::Frozen(_)) | (Verdict::Revive, State::Retired) => State::Checking,
+            (Verdict::Resume, State::Checking) => self.resume(),
+            (Verdict::Yield(key), State::Checking) if key == self.span.start() => State::Retired,
+            (Verdict::Yield(key), State::Checking) => {
+                self.span = self.span.before(key);
+                self.standing.annex.take_if(|(start, _)| *start >= *key);
+                State::Checking
+            }
+            (Verdict::Seal, State::Retired) => State::Sealed,
+            _ => return None,
+        })
+    }
+
+    /// The new tenure exceeds that of any Commit that has lost, and that a recovery might still replay.
+    fn resume(&mut self) -> State {
+        self.join_annex();
+        self.standing.tenure += 2;
+        State::Serving
+    }
+
+    fn join_annex(&mut self) {
+        let annexed = self.standing.annex.take().map_or(0, |(_, tenure)| tenure);
+        self.standing.tenure = self.standing.tenure.max(annexed);
+    }
+
+    pub(crate) fn tenure_of(&self, key: &[u8]) -> u64 {
+        let annex = self.standing.annex.as_ref().filter(|(start, _)| key >= &start[..]);
+        annex.map_or(self.standing.tenure, |(_, tenure)| *tenure)
+    }
+}

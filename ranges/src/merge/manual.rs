@@ -1,0 +1,79 @@
+//! A driver that sends the steps of a merge one by one and holds no lock, for this crate's tests of races.
+
+use super::Terms;
+use crate::call::{Access, Call};
+use crate::codec::Blob;
+use crate::descriptor::Merge;
+use crate::error::{Error, ErrorKind};
+use crate::handle::Ranges;
+use crate::machine::message::Query;
+use crate::machine::step::Step;
+use crate::machine::{MERGE_BYTES_MAX, RangeMachine};
+use longboat::{GroupId, RangeState};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// One attempt to merge two ranges.
+#[derive(Debug)]
+pub struct ManualMerge {
+    /// The left range.
+    pub target: GroupId,
+    /// The right range.
+    pub source: GroupId,
+    merge: Merge,
+    /// What was read after Freeze.
+    rows: Arc<Mutex<Vec<(Blob, Blob)>>>,
+}
+
+/// A command of a merge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the model documents them")]
+pub enum MergeStep {
+    Reserve,
+    Freeze,
+    Commit,
+    Abort,
+    Retire,
+    Thaw,
+    FinishCommit,
+    FinishAbort,
+}
+
+impl ManualMerge {
+    /// Reads the ranges at `key`. The target's leader takes over once a step has been overdue for `patience`.
+    pub fn plan<M: RangeMachine>(ranges: &Ranges<M>, key: &str, patience: Duration) -> Call<Self> {
+        let (this, key) = (ranges.clone(), key.as_bytes().to_vec());
+        ranges.call(Access::Read, async move {
+            let terms = Terms { bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout: this.timeout };
+            let planned = this.plan(&key, terms, &mut this.deadline()).await.map_err(|obstacle| obstacle.at(&key))?;
+            let merge =
+                Merge { timeout: patience, ..planned.ok_or(Error::new(ErrorKind::Invalid, "no range starts there"))? };
+            Ok(Self { target: merge.target, source: merge.source, merge, rows: Arc::default() })
+        })
+    }
+
+    /// Resolves to the state of the step's group afterwards, or to `None` if that is deleted.
+    pub fn send<M: RangeMachine>(&self, ranges: &Ranges<M>, step: MergeStep) -> Call<Option<RangeState>> {
+        let (this, merge, rows) = (ranges.clone(), self.merge.clone(), Arc::clone(&self.rows));
+        let (group, command) = match step {
+            MergeStep::Reserve => (self.target, Step::Reserve(merge.clone())),
+            MergeStep::Freeze => (self.source, Step::Freeze(merge.clone())),
+            MergeStep::Commit => (self.target, Step::Commit(merge.clone(), rows.lock().clone())),
+            MergeStep::Abort => (self.target, Step::Abort(merge.clone())),
+            MergeStep::Retire => (self.source, Step::Retire(merge.clone())),
+            MergeStep::Thaw => (self.source, Step::Thaw(merge.clone())),
+            MergeStep::FinishCommit => (self.target, Step::FinishCommit(merge.clone())),
+            MergeStep::FinishAbort => (self.target, Step::FinishAbort(merge.clone())),
+        };
+        ranges.call(Access::Write, async move {
+            let after = this.step(group, command, this.timeout).await?;
+            if step == MergeStep::Freeze
+                && let Some(Some(read)) = this.query(group, Query::FrozenRows(merge.into()), this.timeout).await?
+            {
+                *rows.lock() = read;
+            }
+            Ok(after.map(|range| range.state().published()))
+        })
+    }
+}

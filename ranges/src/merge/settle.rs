@@ -1,0 +1,161 @@
+//! The duties of the leader of a range that is not idle: it ends a merge whose driver has failed, checks the range's keys,
+//! and deletes it once it is merged.
+
+use super::STEP_TIMEOUT;
+use super::tasks::{Permits, for_each_noted};
+use super::verdict::verdicts;
+use crate::descriptor::{Descriptor, State};
+use crate::error::{Error, ErrorKind, Result};
+use crate::handle::Ranges;
+use crate::machine::message::Query;
+use crate::machine::step::{Step, Verdict};
+use crate::machine::{Local, RangeMachine, Space};
+use crate::route::Deadline;
+use longboat::GroupId;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The bounds of the interval at which a task looks at its replica. It grows with the age of the replica's state.
+const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_MAX: Duration = Duration::from_millis(500);
+/// The longest pause between two attempts.
+const BACKOFF_MAX: Duration = Duration::from_secs(4);
+/// The most merged ranges of one key space that a host seals or deletes at a time.
+const DELETIONS_MAX: usize = 16;
+/// The most verdicts in flight.
+const VERDICTS_MAX: usize = 256;
+
+struct Settler<M: RangeMachine> {
+    ranges: Ranges<M>,
+    space: Arc<Space>,
+    deletions: Permits,
+    /// When the next check may begin. One serves all ranges.
+    next_check: Mutex<Duration>,
+}
+
+pub(super) fn start<M: RangeMachine>(ranges: Ranges<M>, space: Arc<Space>) {
+    let (node, deletions) = (Arc::clone(&ranges.router.node), Permits::new(DELETIONS_MAX));
+    let settler = Arc::new(Settler { ranges, space: Arc::clone(&space), deletions, next_check: Mutex::default() });
+    for_each_noted(&node, space, |space| &space.unsettled, move |group| Arc::clone(&settler).tend(group));
+}
+
+impl<M: RangeMachine> Settler<M> {
+    /// Runs until the replica is idle or closed.
+    async fn tend(self: Arc<Self>, group: GroupId) -> Option<()> {
+        let (space, mut retry) = (&self.space, None);
+        loop {
+            let Local { state, version, changed_at, .. } = space.local(group)?;
+            let patience = match &state {
+                State::Serving => return None,
+                // The driver may still be at work.
+                State::Reserved(merge) => 2 * merge.timeout,
+                State::Frozen(_) => STEP_TIMEOUT,
+                State::Committed(merge) | State::Aborted(merge) => merge.timeout,
+                // Clients may still retry their commands.
+                State::Retired => space.limits.merge_delay,
+                State::Checking | State::Sealed => Duration::ZERO,
+            };
+            let age = space.now().saturating_sub(changed_at);
+            let is_due = age >= patience && retry.is_none_or(|(failed, at)| failed != version || space.now() >= at);
+            if is_due && space.leads(group) {
+                // Boxed, since many tasks sleep and few work.
+                match Box::pin(self.advance(group, &state)).await {
+                    Err(error) if error.kind != ErrorKind::Closed && age > patience + BACKOFF_MAX => {
+                        tracing::warn!(%group, state = ?state.published(), %error, "a range cannot leave its state");
+                    }
+                    _ => {}
+                }
+                retry = Some((version, space.now() + BACKOFF_MAX.min((age - patience) / 4)));
+            }
+            self.ranges.router.node.sleep((age / 4).clamp(POLL_MIN, POLL_MAX)).await.ok()?;
+        }
+    }
+
+    async fn advance(&self, group: GroupId, state: &State) -> Result<()> {
+        if *state == State::Checking {
+            return self.check().await;
+        }
+        let permit = if state.claims() { None } else { Some(self.deletions.acquire().await) };
+        let Some(range) = self.status(group).await?.filter(|range| range.state() == state) else { return Ok(()) };
+        match state {
+            State::Frozen(merge) => {
+                // A check needs every range, and a target that remembers the merge needs only the source.
+                let target = self.status(merge.target).await?;
+                let is_forgotten = target.is_none_or(|target| target.state().merge() != Some(merge));
+                if is_forgotten { self.obey(group, &range, Verdict::Doubt).await } else { Ok(()) }
+            }
+            State::Retired if self.space.is_held() => Ok(()),
+            State::Retired => {
+                if self.confirm_served(&range).await.is_ok() {
+                    return self.obey(group, &range, Verdict::Seal).await;
+                }
+                drop(permit);
+                self.check().await
+            }
+            State::Sealed => self.delete(group, &range).await,
+            _ => self.ranges.conclude(&range).await,
+        }
+    }
+
+    async fn status(&self, group: GroupId) -> Result<Option<Descriptor>> {
+        self.ranges.query(group, Query::Status, REQUEST_TIMEOUT).await
+    }
+
+    async fn obey(&self, group: GroupId, range: &Descriptor, verdict: Verdict) -> Result<()> {
+        self.ranges.step(group, Step::Obey(range.version(), verdict), REQUEST_TIMEOUT).await.map(drop)
+    }
+
+    /// Succeeds if other ranges serve all keys of a retired one. Each key's copy is then obsolete, so they need not do so at
+    /// one moment.
+    async fn confirm_served(&self, retired: &Descriptor) -> Result<()> {
+        let mut last = None;
+        while let Some(rest) = retired.span.rest_after(last.as_ref()) {
+            let deadline = &mut Deadline::after(&self.ranges.router.node, REQUEST_TIMEOUT);
+            last = Some(self.ranges.describe_until(rest.start(), deadline).await?.1.descriptor.span);
+        }
+        Ok(())
+    }
+
+    /// Deletes the life in which the group was read to be sealed.
+    async fn delete(&self, group: GroupId, sealed: &Descriptor) -> Result<()> {
+        let node = &self.ranges.router.node;
+        let Some(own) = node.host().hosted_replica(group).filter(|own| own.epoch == sealed.standing.epoch) else {
+            return Ok(());
+        };
+        let _lock = self.ranges.exclude_backups(REQUEST_TIMEOUT).await?;
+        node.delete_merged(own.identity(), REQUEST_TIMEOUT).await.map_err(Error::of_cluster)
+    }
+
+    /// Sends the verdicts of one view, unless another task is at it.
+    async fn check(&self) -> Result<()> {
+        let began = self.space.now();
+        {
+            let mut next_check = self.next_check.lock();
+            if began < *next_check {
+                return Ok(());
+            }
+            *next_check = Duration::MAX;
+        }
+        let checked = self.send_verdicts().await;
+        let (now, took) = (self.space.now(), self.space.now().saturating_sub(began));
+        *self.next_check.lock() = now + took.clamp(POLL_MIN, POLL_MAX);
+        checked
+    }
+
+    async fn send_verdicts(&self) -> Result<()> {
+        let view = self.ranges.view().await?;
+        for batch in verdicts(&view).chunks(VERDICTS_MAX) {
+            let send = |(group, verdict): &(GroupId, Verdict)| {
+                tracing::info!(%group, span = %view[group].span, ?verdict, "a range has checked its keys");
+                self.ranges.step(*group, Step::Obey(view[group].version(), verdict.clone()), REQUEST_TIMEOUT)
+            };
+            let sent = Vec::from_iter(batch.iter().map(send));
+            for sent in sent {
+                sent.await?;
+            }
+        }
+        Ok(())
+    }
+}

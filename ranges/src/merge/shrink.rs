@@ -1,0 +1,105 @@
+//! Merges small ranges without a request.
+//!
+//! A replica is looked at once it has been calm for a while after a deletion, a small measurement or its start. If it is
+//! small, it tries both of its boundaries. So two ranges that are too large together cost nothing until one of them changes.
+
+use super::tasks::{Permits, for_each_noted};
+use super::{Obstacle, STEP_TIMEOUT, Terms};
+use crate::descriptor::{Descriptor, State};
+use crate::error::ErrorKind;
+use crate::handle::Ranges;
+use crate::machine::{RangeMachine, Space};
+use crate::route::Deadline;
+use crate::store::{Progress, Size, StoredRange, size_of_rows};
+use longboat::GroupId;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The most ranges of one key space that a host weighs or merges at a time.
+const ATTEMPTS_MAX: usize = 4;
+/// The time to find both ranges, and to get the catalog's lock.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFLICT_PAUSE: Duration = Duration::from_millis(200);
+/// The rate at which each attempt may read ranges that prove too large.
+const BYTES_PER_SECOND: f64 = (1 << 20) as f64;
+
+struct Shrinker<M: RangeMachine> {
+    ranges: Ranges<M>,
+    space: Arc<Space>,
+    permits: Permits,
+}
+
+pub(super) fn start<M: RangeMachine>(ranges: Ranges<M>, space: Arc<Space>) {
+    let node = Arc::clone(&ranges.router.node);
+    let shrinker = Arc::new(Shrinker { ranges, space: Arc::clone(&space), permits: Permits::new(ATTEMPTS_MAX) });
+    for_each_noted(&node, space, |space| &space.shrunk, move |group| Arc::clone(&shrinker).tend(group));
+}
+
+impl<M: RangeMachine> Shrinker<M> {
+    async fn tend(self: Arc<Self>, group: GroupId) -> Option<()> {
+        let (space, delay) = (&self.space, self.space.limits.merge_delay);
+        let (mut pause, mut has_deferred) = (delay, false);
+        loop {
+            self.ranges.router.node.sleep(pause).await.ok()?;
+            let local = space.local(group).filter(|local| local.state.claims())?;
+            pause = match local.state {
+                State::Serving if !space.is_held() => space.time_to_calm(group),
+                State::Serving => CONFLICT_PAUSE,
+                _ => CONFLICT_PAUSE.max(delay.min(space.now().saturating_sub(local.changed_at))),
+            };
+            if !pause.is_zero() {
+                continue;
+            }
+            // A follower acts only in case its leader has failed to, so it need not remember the range for good.
+            has_deferred = !has_deferred && !space.leads(group);
+            if has_deferred {
+                pause = delay;
+                continue;
+            }
+            let _permit = self.permits.acquire().await;
+            // Boxed, since many tasks sleep and few work.
+            pause = Box::pin(self.try_boundaries(group)).await?;
+        }
+    }
+
+    /// Returns the pause before another attempt, unless none can succeed until a range changes.
+    async fn try_boundaries(&self, group: GroupId) -> Option<Duration> {
+        let (node, space, limits) = (&self.ranges.router.node, Arc::clone(&self.space), self.space.limits);
+        let weighed = node.on_pool(move || weigh(&space, group)).await.ok()?;
+        let Some(range) = weighed.inspect_err(|error| tracing::warn!(%group, %error, "cannot measure a range")).ok()?
+        else {
+            node.sleep(Duration::from_secs_f64(limits.merged_bytes_max() as f64 / BYTES_PER_SECOND)).await.ok()?;
+            return None;
+        };
+        let terms = Terms { bytes_max: limits.merged_bytes_max(), needs_calm: true, step_timeout: STEP_TIMEOUT };
+        let (start, mut pause) = (Some(range.span.start()).filter(|_| !range.is_fixed), None::<Duration>);
+        for key in start.into_iter().chain(range.span.end()) {
+            let next = match self.ranges.try_merge(key, terms, &mut Deadline::after(node, ATTEMPT_TIMEOUT)).await {
+                // The replica may have yet to apply that.
+                Ok(()) => return Some(CONFLICT_PAUSE / 4),
+                Err(Obstacle::Fixed | Obstacle::TooLarge) => continue,
+                Err(Obstacle::Failed(error)) if error.kind == ErrorKind::TooLarge => continue,
+                Err(Obstacle::Conflict) => CONFLICT_PAUSE,
+                Err(obstacle) => {
+                    tracing::debug!(%group, error = %obstacle.at(key), "cannot merge a small range yet");
+                    CONFLICT_PAUSE.max(limits.merge_delay / 2)
+                }
+            };
+            pause = Some(pause.map_or(next, |pause| pause.min(next)));
+        }
+        pause
+    }
+}
+
+/// Returns the descriptor of a replica that is small enough to merge, and records its size. Blocks.
+fn weigh(space: &Space, group: GroupId) -> io::Result<Option<Descriptor>> {
+    let view = space.storage.view();
+    let Some(range) = StoredRange::read(&*view, group)? else { return Ok(None) };
+    let Some(rows) = range.rows(&*view, space.limits.merged_bytes_max())? else { return Ok(None) };
+    let size = Size { bytes: size_of_rows(&rows), written: Progress::read(&*view, group)?.written };
+    if range.size.is_none_or(|known| known.bytes != size.bytes) && space.storage.set_size(group, &range, size)? {
+        space.resized.add(group);
+    }
+    Ok(Some(range.descriptor))
+}

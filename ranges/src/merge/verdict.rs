@@ -1,0 +1,101 @@
+//! The check: what becomes of the ranges that are checking or retired, given all descriptors of one moment. Makes no calls.
+//!
+//! Invariant: a range announces its claim before it looks for others, and serves only once they have withdrawn theirs.
+
+use crate::descriptor::{Descriptor, State};
+use crate::machine::step::Verdict;
+use crate::span::Span;
+use longboat::GroupId;
+use std::collections::BTreeMap;
+
+struct Member<'a> {
+    group: GroupId,
+    range: &'a Descriptor,
+    /// The places of the members whose spans or reservations meet its own.
+    rivals: Vec<usize>,
+}
+
+/// By first key.
+struct View<'a>(Vec<Member<'a>>);
+
+/// The ranges that need not wait, except those that are only to be sealed.
+pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>) -> Vec<(GroupId, Verdict)> {
+    let view = View::of(ranges);
+    let verdict = |own: &Member<'_>| match own.range.state() {
+        State::Checking => view.of_checking(own),
+        State::Retired => view.can_revive(own).then_some(Verdict::Revive),
+        _ => None,
+    };
+    view.0.iter().filter_map(|own| Some((own.group, verdict(own)?))).collect()
+}
+
+impl<'a> View<'a> {
+    fn of(ranges: &'a BTreeMap<GroupId, Descriptor>) -> Self {
+        let mut members =
+            Vec::from_iter(ranges.iter().map(|(&group, range)| Member { group, range, rivals: Vec::new() }));
+        members.sort_by_key(|member| member.range.span.start());
+        for left in 0..members.len() {
+            let range = members[left].range;
+            let reach =
+                if let State::Reserved(merge) = range.state() { merge.source_span.end() } else { range.span.end() };
+            for right in left + 1..members.len() {
+                if reach.is_some_and(|end| end <= members[right].range.span.start()) {
+                    break;
+                }
+                members[left].rivals.push(right);
+                members[right].rivals.push(left);
+            }
+        }
+        Self(members)
+    }
+
+    fn rivals(&self, own: &Member<'_>) -> impl Iterator<Item = &Member<'a>> {
+        own.rivals.iter().map(|at| &self.0[*at])
+    }
+
+    fn of_checking(&self, own: &Member<'_>) -> Option<Verdict> {
+        let span = &own.range.span;
+        let overlaps = |other: &Span| !span.intersection(other).is_empty();
+        // A Commit or a Thaw may be on its way.
+        let is_in_merge = self.rivals(own).any(|other| match other.range.state() {
+            State::Reserved(merge) => overlaps(&merge.source_span),
+            State::Frozen(_) => overlaps(&other.range.span),
+            _ => false,
+        });
+        if is_in_merge {
+            return None;
+        }
+        // Ranks change only at these keys.
+        let mut edges = Vec::new();
+        for range in self.rivals(own).map(|other| other.range).chain([own.range]) {
+            edges.push(range.span.start());
+            edges.extend(range.standing.annex.as_ref().map(|(start, _)| &start[..]));
+        }
+        if let Some(key) = edges.into_iter().filter(|key| span.contains(key) && self.loses(own, key)).min() {
+            return Some(Verdict::Yield(key.to_vec()));
+        }
+        let is_contested = self.rivals(own).any(|other| match other.range.state() {
+            State::Checking => true,
+            State::Retired => self.can_revive(other),
+            _ => false,
+        });
+        (!is_contested).then_some(Verdict::Resume)
+    }
+
+    fn can_revive(&self, own: &Member<'_>) -> bool {
+        let start = own.range.span.start();
+        let freezes =
+            |other: &Member<'_>| matches!(other.range.state(), State::Frozen(_)) && other.range.span.contains(start);
+        !self.rivals(own).any(freezes) && !self.loses(own, start)
+    }
+
+    /// Of two with one tenure, the later first key wins: a range starts after each of its ancestors, and has the newer rows.
+    fn loses(&self, own: &Member<'_>, key: &[u8]) -> bool {
+        let rank =
+            |member: &Member<'_>| (member.range.tenure_of(key), member.range.span.start().to_vec(), member.group);
+        self.rivals(own).filter(|other| other.range.span.contains(key)).any(|other| match other.range.state() {
+            State::Checking => rank(other) > rank(own),
+            state => state.published().serves(),
+        })
+    }
+}

@@ -1,0 +1,121 @@
+//! `Feed`: the change stream of one range in a watch. It ends without an error if the range has merged.
+
+use crate::call::{Access, Call};
+use crate::error::{Error, ErrorKind, Result};
+use crate::handle::Ranges;
+use crate::machine::RangeMachine;
+use crate::machine::message::Entry;
+use futures_core::Stream;
+use longboat::{Change, ChangeStream, Cursor, GroupId, StreamError, StreamPosition};
+use parking_lot::Mutex;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+pub(super) struct Feed<M: RangeMachine> {
+    source: Arc<Source>,
+    stream: ChangeStream<Entry<M>>,
+    /// An error that a merge would explain, and the call that finds out.
+    doubt: Option<(StreamError, Call<bool>)>,
+    /// The position at which it last let a child's feed begin.
+    pub(super) last_split: StreamPosition,
+}
+
+/// What a feed shares with its calls.
+struct Source {
+    cursor: Cursor,
+    /// The range's first key.
+    start: Vec<u8>,
+    /// A position that the cursor is known to have reached.
+    acked: Mutex<StreamPosition>,
+}
+
+pub(super) enum Event<M: RangeMachine> {
+    Change(Change<Entry<M>>),
+    Failed(Error),
+    /// Another range has its keys, and had them only once all its changes were acknowledged.
+    Merged,
+    /// An earlier error was final.
+    Ended,
+}
+
+impl<M: RangeMachine> Feed<M> {
+    pub(super) fn new(cursor: Cursor, start: &[u8], acked: StreamPosition, timeout: Duration) -> Self {
+        let stream = cursor.changes(timeout);
+        let source = Arc::new(Source { cursor, start: start.to_vec(), acked: Mutex::new(acked) });
+        Self { source, stream, doubt: None, last_split: StreamPosition::default() }
+    }
+
+    pub(super) fn group(&self) -> GroupId {
+        self.source.cursor.group()
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.source.cursor.name()
+    }
+
+    /// The position through which it has yielded all changes.
+    pub(super) fn position(&self) -> Option<StreamPosition> {
+        self.stream.position(self.group())
+    }
+
+    pub(super) fn has_unacked_split(&self) -> bool {
+        self.last_split > *self.source.acked.lock()
+    }
+
+    /// Acknowledges what it has yielded so far, once the future is polled.
+    pub(super) fn ack(&self, ranges: &Ranges<M>) -> Option<impl Future<Output = Result<()>> + Send + use<M>> {
+        let through = self.position().filter(|position| *position > *self.source.acked.lock())?;
+        let (source, ranges) = (Arc::clone(&self.source), ranges.clone());
+        Some(async move {
+            if let Err(error) = source.cursor.ack(through, ranges.timeout).await
+                && !(may_be_merge(&error) && source.is_merged(&ranges).await == Ok(true))
+            {
+                return Err(Error::of_stream(error));
+            }
+            let mut acked = source.acked.lock();
+            *acked = through.max(*acked);
+            Ok(())
+        })
+    }
+
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, ranges: &Ranges<M>) -> Poll<Event<M>> {
+        loop {
+            if let Some((_, call)) = &mut self.doubt {
+                let is_merged = ready!(Pin::new(call).poll(cx));
+                let (error, _) = self.doubt.take().expect("it was just polled");
+                return Poll::Ready(match (is_merged, error) {
+                    (Ok(true), _) => Event::Merged,
+                    // The stream has ended, so the question stays open.
+                    (Err(open), error @ StreamError::UnknownGroup(_)) if open.kind == ErrorKind::Timeout => {
+                        self.inquire(error, ranges);
+                        Event::Failed(open)
+                    }
+                    (_, error) => Event::Failed(Error::of_stream(error)),
+                });
+            }
+            match ready!(Pin::new(&mut self.stream).poll_next(cx)) {
+                Some(Ok(change)) => return Poll::Ready(Event::Change(change)),
+                Some(Err(error)) if may_be_merge(&error) => self.inquire(error, ranges),
+                Some(Err(error)) => return Poll::Ready(Event::Failed(Error::of_stream(error))),
+                None => return Poll::Ready(Event::Ended),
+            }
+        }
+    }
+
+    fn inquire(&mut self, error: StreamError, ranges: &Ranges<M>) {
+        let (source, asking) = (Arc::clone(&self.source), ranges.clone());
+        self.doubt = Some((error, ranges.call(Access::Read, async move { source.is_merged(&asking).await })));
+    }
+}
+
+impl Source {
+    async fn is_merged<M: RangeMachine>(&self, ranges: &Ranges<M>) -> Result<bool> {
+        Ok(ranges.describe(&self.start).await?.0 != self.cursor.group())
+    }
+}
+
+fn may_be_merge(error: &StreamError) -> bool {
+    matches!(error, StreamError::UnknownGroup(_) | StreamError::Timeout { .. })
+}

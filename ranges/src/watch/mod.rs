@@ -1,0 +1,181 @@
+//! Watches: the commands that change a span, from the change streams of its ranges.
+//!
+//! Invariants: a child's feed begins only once its parent's has passed their split, and is acknowledged after that split. A
+//! range merges only once all its changes are acknowledged. So the changes of a key come in order, and once.
+
+mod feed;
+mod open;
+
+use crate::call::{Access, Call};
+use crate::error::Result;
+use crate::handle::Ranges;
+use crate::machine::RangeMachine;
+use crate::machine::message::{Entry, Operation};
+use crate::span::Span;
+use feed::{Event, Feed};
+use futures_core::Stream;
+use longboat::{ChangeKind, Cursor, GroupId, StreamPosition};
+use longboat_cluster::blocking::thread_waker;
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+/// The commands that have changed a span, from [`Ranges::watch`].
+///
+/// It is both a blocking [`Iterator`] and a [`futures_core::Stream`]. It yields each command once, and the commands of one key
+/// in order. A watch that is opened again starts after the last [acknowledged](Watch::ack) one.
+///
+/// It continues after [`ErrorKind::Timeout`](crate::ErrorKind::Timeout). After any other error it no longer follows that
+/// range, so open it again.
+pub struct Watch<M: RangeMachine> {
+    ranges: Ranges<M>,
+    span: Span,
+    /// Parents precede their children.
+    feeds: Vec<Feed<M>>,
+    /// By parent: the feeds that begin once it has passed these positions.
+    waiting: BTreeMap<GroupId, Vec<(StreamPosition, Feed<M>)>>,
+    /// The feed that is polled first.
+    turn: usize,
+}
+
+/// One item of a [`Watch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Change<C> {
+    /// The group of the range that changed.
+    pub group: GroupId,
+    /// The position in that group's stream. It rises, and is the same in every delivery.
+    pub position: StreamPosition,
+    /// The command, which has written rows. `None` says that the range was restored or recovered, which may have undone
+    /// commands that were delivered before, and merges. Acknowledge it, and open the watch again.
+    pub command: Option<C>,
+}
+
+impl<M: RangeMachine> Watch<M> {
+    fn new(ranges: Ranges<M>, span: Span) -> Self {
+        Self { ranges, span, feeds: Vec::new(), waiting: BTreeMap::new(), turn: 0 }
+    }
+
+    /// Waits for the next item in async code. Dropping the future loses nothing.
+    pub async fn recv(&mut self) -> Option<Result<Change<M::Command>>> {
+        std::future::poll_fn(|cx| self.poll_change(cx)).await
+    }
+
+    /// Like [`Iterator::next`], but also returns `None` if there is no item within `wait`.
+    pub fn next_timeout(&mut self, wait: Duration) -> Option<Result<Change<M::Command>>> {
+        let (began, waker) = (Instant::now(), thread_waker());
+        loop {
+            if let Poll::Ready(item) = self.poll_change(&mut Context::from_waker(&waker)) {
+                return item;
+            }
+            std::thread::park_timeout(wait.checked_sub(began.elapsed())?);
+        }
+    }
+
+    /// Acknowledges every change that was yielded. Call it once their effects are durable.
+    ///
+    /// It costs a log entry in each range that has advanced, so acknowledge batches.
+    pub fn ack(&mut self) -> Call<()> {
+        let (mut splits, mut others, ranges) = (Vec::new(), Vec::new(), self.ranges.clone());
+        for feed in &self.feeds {
+            if feed.has_unacked_split() { &mut splits } else { &mut others }.extend(feed.ack(&ranges));
+        }
+        self.ranges.call(Access::Write, async move {
+            // Otherwise a restart could repeat a parent's old commands, but not its child's newer ones.
+            for ack in splits {
+                ack.await.map_err(|error| error.after_effects(true))?;
+            }
+            let (calls, mut result) =
+                (Vec::from_iter(others.into_iter().map(|ack| ranges.call(Access::Write, ack))), Ok(()));
+            for call in calls {
+                result = result.and(call.await);
+            }
+            result.map_err(|error| error.after_effects(true))
+        })
+    }
+
+    fn poll_change(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Change<M::Command>>>> {
+        let (mut idle, mut has_ended) = (0, true);
+        while idle < self.feeds.len() {
+            let (at, count) = (self.turn % self.feeds.len(), self.feeds.len());
+            let polled = self.feeds[at].poll(cx, &self.ranges);
+            self.turn = at + 1;
+            self.release_children(at, matches!(polled, Poll::Ready(Event::Merged)));
+            match polled {
+                Poll::Pending | Poll::Ready(Event::Ended) if self.feeds.len() == count => {
+                    (idle, has_ended) = (idle + 1, has_ended && polled.is_ready());
+                    continue;
+                }
+                Poll::Pending | Poll::Ready(Event::Ended) => {}
+                Poll::Ready(Event::Merged) => drop(self.feeds.remove(at)),
+                Poll::Ready(Event::Failed(error)) => return Poll::Ready(Some(Err(error))),
+                Poll::Ready(Event::Change(change)) => {
+                    if let Some(change) = self.accept(at, change) {
+                        return Poll::Ready(Some(Ok(change)));
+                    }
+                }
+            }
+            (idle, has_ended) = (0, true);
+        }
+        if has_ended { Poll::Ready(None) } else { Poll::Pending }
+    }
+
+    /// Begins the feeds that have waited for the one at `at`. It need not yield their splits, which may be acknowledged late.
+    fn release_children(&mut self, at: usize, has_merged: bool) {
+        let (parent, position) = (self.feeds[at].group(), self.feeds[at].position());
+        let Some(mut children) = self.waiting.remove(&parent) else { return };
+        for (split, child) in children.extract_if(.., |(split, _)| has_merged || position >= Some(*split)) {
+            self.feeds[at].last_split = split.max(self.feeds[at].last_split);
+            self.feeds.push(child);
+        }
+        self.waiting.extend((!children.is_empty()).then_some((parent, children)));
+    }
+
+    /// A merge that raced with the watch's creation may have added keys beyond its end.
+    fn accept(&mut self, at: usize, change: longboat::Change<Entry<M>>) -> Option<Change<M::Command>> {
+        let longboat::Change { group, position, kind, .. } = change;
+        match kind {
+            ChangeKind::Command(Entry { operation: Operation::Write(command), .. }) => {
+                let is_inside = !self.span.intersection(&M::command_span(&command)).is_empty();
+                is_inside.then_some(Change { group, position, command: Some(command) })
+            }
+            ChangeKind::NewEpoch => Some(Change { group, position, command: None }),
+            ChangeKind::Split { child, argument: start } => {
+                let (node, timeout) = (&self.ranges.router.node, self.ranges.timeout);
+                let cursor = Cursor::at(node.rpc(), child, self.feeds[at].name()).expect("the parent's name is valid");
+                if !self.span.contains(&start) {
+                    drop(cursor.delete(timeout));
+                } else if self.feeds.iter().all(|feed| feed.group() != child) {
+                    self.feeds[at].last_split = position;
+                    self.feeds.push(Feed::new(cursor, &start, StreamPosition::default(), timeout));
+                }
+                None
+            }
+            _ => None,
+        }
+    }
+}
+
+impl<M: RangeMachine> Iterator for Watch<M> {
+    type Item = Result<Change<M::Command>>;
+
+    /// Blocks until there is a change or an error.
+    fn next(&mut self) -> Option<Self::Item> {
+        self.next_timeout(Duration::MAX)
+    }
+}
+
+impl<M: RangeMachine> Stream for Watch<M> {
+    type Item = Result<Change<M::Command>>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.get_mut().poll_change(cx)
+    }
+}
+
+impl<M: RangeMachine> std::fmt::Debug for Watch<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Watch").field("ranges", &self.ranges).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,134 @@
+//! Creates, opens and removes the cursors of a watch.
+//!
+//! A watch first splits at both ends of its span, and only the ranges inside have its cursor. Their children inherit it, and
+//! two ranges merge only if both have it or neither does.
+//!
+//! Invariant: no range that starts before the span gets the cursor.
+
+use super::{Feed, Watch};
+use crate::call::{Access, Call};
+use crate::codec::encode;
+use crate::descriptor::Descriptor;
+use crate::error::{Error, ErrorKind, Result};
+use crate::handle::Ranges;
+use crate::machine::{RangeMachine, check_boundary, check_name};
+use crate::span::Span;
+use longboat::{Cursor, CursorOptions, GroupId, StreamError};
+use siphasher::sip::SipHasher13;
+use std::collections::BTreeMap;
+
+/// Whether a walk over the ranges of a span splits those that exceed it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ends {
+    Divide,
+    Keep,
+}
+
+impl<M: RangeMachine> Ranges<M> {
+    /// Opens a watch of the commands that write rows in `span`. The name and the span together identify it.
+    ///
+    /// The first call creates it, and it has every command that starts after that call. Until it is
+    /// [removed](Ranges::unwatch), each range keeps up to 32 MiB of unacknowledged commands. Beyond that, the watch fails with
+    /// [`ErrorKind::Gap`]. Run one consumer at a time.
+    ///
+    /// Both ends of the span become boundaries of ranges, so they must not be inside a [partition](RangeMachine::partition).
+    /// A range inside merges into its neighbour only once its changes are acknowledged.
+    pub fn watch(&self, name: &str, span: impl Into<Span>) -> Call<Watch<M>> {
+        let (span, this) = (span.into(), self.clone());
+        let name = cursor_name::<M>(name, &span);
+        self.call(Access::Write, async move {
+            let name = name?;
+            this.open_watch(&name, span).await.map_err(|error| error.after_effects(true))
+        })
+    }
+
+    /// Removes a watch, and the commands that it has not acknowledged. After an error, repeat the call.
+    pub fn unwatch(&self, name: &str, span: impl Into<Span>) -> Call<()> {
+        let (span, this) = (span.into(), self.clone());
+        let name = cursor_name::<M>(name, &span);
+        self.call(Access::Write, async move {
+            let (name, timeout) = (name?, this.timeout);
+            let delete = |cursor: Cursor| async move {
+                match cursor.delete(timeout).await {
+                    Err(StreamError::UnknownCursor { .. }) => Ok(()),
+                    deleted => deleted,
+                }
+            };
+            this.each_cursor(&name, &span, Ends::Keep, delete)
+                .await
+                .map(drop)
+                .map_err(|error| error.after_effects(true))
+        })
+    }
+
+    async fn open_watch(&self, name: &str, span: Span) -> Result<Watch<M>> {
+        let timeout = self.timeout;
+        let open = |cursor: Cursor| async move {
+            match cursor.info(timeout).await {
+                Err(StreamError::UnknownCursor { .. }) => cursor.create(CursorOptions::default(), timeout).await,
+                found => found,
+            }
+        };
+        let visited = self.each_cursor(name, &span, Ends::Divide, open).await?;
+        let (mut watch, mut positions) = (Watch::new(self.clone(), span), BTreeMap::<GroupId, _>::new());
+        // A parent precedes its children. One that has merged had acknowledged their splits.
+        for (cursor, descriptor, info) in visited {
+            positions.insert(cursor.group(), info.position);
+            let feed = Feed::new(cursor, descriptor.span.start(), info.position, timeout);
+            match descriptor.origin().filter(|(parent, split)| positions.get(parent).is_some_and(|at| at < split)) {
+                Some((parent, split)) => watch.waiting.entry(parent).or_default().push((split, feed)),
+                None => watch.feeds.push(feed),
+            }
+        }
+        Ok(watch)
+    }
+
+    /// Visits the cursor of each range in `span`, in order. Ranges that split or merge meanwhile are visited again.
+    async fn each_cursor<T, F: Future<Output = Result<T, StreamError>>>(
+        &self,
+        name: &str,
+        span: &Span,
+        ends: Ends,
+        visit: impl Fn(Cursor) -> F,
+    ) -> Result<Vec<(Cursor, Descriptor, T)>> {
+        let mut visited = Vec::<(Cursor, Descriptor, T)>::new();
+        while let Some(rest) = span.rest_after(visited.last().map(|(_, last, _)| &last.span)) {
+            let (group, range) = self.describe(rest.start()).await?;
+            if ends == Ends::Divide && !span.covers(&range.descriptor.span) {
+                for key in std::iter::once(span.start()).chain(span.end()) {
+                    self.divide_at(key, &mut self.deadline()).await?;
+                }
+                continue;
+            }
+            let cursor = Cursor::at(self.router.node.rpc(), group, name).map_err(Error::of_stream)?;
+            let result = visit(cursor.clone()).await;
+            // Only a child that splits off after this has inherited what the visit did, and only a later merge has seen it.
+            let (owner, range) = self.describe(rest.start()).await?;
+            if owner != group {
+                continue;
+            }
+            let result = result.map_err(Error::of_stream)?;
+            // Otherwise keys could pass from here to a range that was split off behind the walk.
+            if let Some((left, version)) = visited.last().map(|(cursor, last, _)| (cursor.group(), last.version())) {
+                let status = self.describe_before(rest.start(), &mut self.deadline()).await?;
+                if (status.0, status.1.descriptor.version()) != (left, version) {
+                    visited.pop();
+                    continue;
+                }
+            }
+            visited.push((cursor, range.descriptor, result));
+        }
+        Ok(visited)
+    }
+}
+
+/// Validates a watch. All releases must agree on the result.
+fn cursor_name<M: RangeMachine>(name: &str, span: &Span) -> Result<String> {
+    let invalid = |problem| Error::new(ErrorKind::Invalid, problem);
+    check_name(name).map_err(|limit| invalid(format!("the name of a watch {limit}")))?;
+    if span.is_empty() {
+        return Err(invalid(format!("the span {span} is empty")));
+    }
+    std::iter::once(span.start()).chain(span.end()).try_for_each(check_boundary::<M>).map_err(invalid)?;
+    Ok(format!("{name}.{:015x}", SipHasher13::new().hash(&encode(span)) >> 4))
+}

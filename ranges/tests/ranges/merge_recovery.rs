@@ -1,0 +1,200 @@
+//! Backups, restores and recoveries that meet a merge.
+
+use crate::support::*;
+use longboat::RangeState::Retired;
+use longboat::{
+    BackupManifest, BackupOptions, GroupId, HostId, RecoverOptions, ReplicaId, RestoreOptions, restore_backup,
+};
+use longboat_ranges::Kv;
+use longboat_ranges::testing::MergeStep::*;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
+
+fn back_up(hosts: &Hosts, dir: &Path, barrier_timeout: Duration) -> BackupManifest {
+    let mut options = BackupOptions::default();
+    options.barrier_timeout = barrier_timeout;
+    hosts[1].cluster().backup(dir, options, |_| ControlFlow::Continue(())).wait().unwrap().manifest
+}
+
+/// Waits until host 1 has applied all that any host has of the group.
+fn catch_up(hosts: &Hosts, group: GroupId) {
+    let applied = |id: u64| hosts[id].replicas().iter().find(|it| it.group == group).map(|it| it.applied);
+    let latest = hosts.ids().into_iter().map(applied).max().unwrap();
+    wait_for("the survivor", || applied(1) >= latest);
+}
+
+/// Host 1 gets no more entries of the group.
+fn fall_behind(hosts: &Hosts, group: GroupId) {
+    hosts[1].stop_replica(group).unwrap();
+    wait_for("the stop", || hosts[1].replica(group).is_err());
+}
+
+fn lose_hosts_2_and_3(hosts: &mut Hosts) {
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.restart(1);
+}
+
+fn recover(hosts: &Hosts) {
+    hosts.connected();
+    let report = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
+    assert!(report.is_complete(), "{report:?}");
+}
+
+#[test]
+fn a_backup_without_the_lock_is_complete_only_once_the_merge_has_ended() {
+    let (mut hosts, dir) = (start(1, |_| manual_store(NEVER)), temp_dir());
+    let first = create::<Kv>(&hosts, "kv", 1);
+    let rows = fill(&first, 0..10, 100);
+    [3, 6].into_iter().for_each(|boundary| divide(&first, &key(boundary)));
+    let merge = plan(&first, &key(3));
+    send(&merge, &first, &[Reserve]);
+    for step in [Freeze, Commit, Retire] {
+        send(&merge, &first, &[step]);
+        assert!(!back_up(&hosts, temp_dir().path(), Duration::from_millis(300)).is_complete(), "{step:?}");
+    }
+    send(&merge, &first, &[FinishCommit]);
+    let manifest = back_up(&hosts, dir.path(), TIMEOUT);
+    assert!(manifest.is_complete() && manifest.groups.iter().all(|it| it.group != merge.source), "{manifest:?}");
+
+    // The restore undoes a later merge.
+    first.merge_at(key(6)).wait().unwrap();
+    fill(&first, 0..10, 5);
+    hosts.close(1);
+    let mut options = RestoreOptions::default();
+    options.remove_unknown_groups = true;
+    restore_backup(&hosts.config(1), dir.path(), options, |_| ControlFlow::Continue(())).unwrap();
+    hosts.open(1);
+    let restored = kv(&hosts[1]);
+    assert_eq!((collect(restored.scan(..)), starts(&restored).len()), (rows.clone(), 2));
+    restored.merge_at(key(6)).wait().unwrap();
+    assert_eq!(collect(restored.scan(..)), rows);
+}
+
+#[test]
+fn merges_neither_starve_nor_spoil_backups() {
+    let (hosts, is_done) = (start(1, |_| manual_store(Duration::from_millis(10))), AtomicBool::new(false));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    fill(&kv, 0..20, 100);
+    (1..20).for_each(|boundary| divide(&kv, &key(boundary)));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            (1..20).for_each(|boundary| kv.merge_at(key(boundary)).wait().unwrap());
+            is_done.store(true, Ordering::Relaxed);
+        });
+        // On a busy machine, a merge or a deletion may outlast its lock.
+        for _ in (0..5).take_while(|backups| *backups == 0 || !is_done.load(Ordering::Relaxed)) {
+            wait_for("a complete backup", || back_up(&hosts, temp_dir().path(), TIMEOUT).is_complete());
+        }
+    });
+}
+
+#[test]
+fn a_recovery_that_loses_any_step_leaves_each_key_with_one_owner() {
+    const STEPS: [longboat_ranges::testing::MergeStep; 5] = [Reserve, Freeze, Commit, Retire, FinishCommit];
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    let pairs = STEPS.len() + 1;
+    fill(&first, 0..2 * pairs, 1);
+    (1..2 * pairs).for_each(|boundary| divide(&first, &key(boundary)));
+    verify(&hosts, &first);
+
+    // Pair n loses step n and the later ones of its group. The last loses only the write after the merge.
+    let (merges, via) = (Vec::from_iter((0..pairs).map(|pair| plan(&first, &key(2 * pair + 1)))), kv(&hosts[2]));
+    let loses_source = |pair: usize| matches!(STEPS.get(pair), Some(Freeze | Retire));
+    for (pair, merge) in merges.iter().enumerate() {
+        let (behind, current) =
+            if loses_source(pair) { (merge.source, merge.target) } else { (merge.target, merge.source) };
+        send(merge, &via, &STEPS[..pair]);
+        catch_up(&hosts, behind);
+        fall_behind(&hosts, behind);
+        send(merge, &via, &STEPS[pair..]);
+        via.put(key(2 * pair + 1), "merged").wait().unwrap();
+        catch_up(&hosts, current);
+    }
+    lose_hosts_2_and_3(&mut hosts);
+    recover(&hosts);
+
+    let survivor = kv(&hosts[1]);
+    let expected = (0..2 * pairs).map(|number| match number % 2 == 1 && loses_source(number / 2) {
+        true => (key(number).into_bytes(), b"merged".to_vec()),
+        false => (key(number).into_bytes(), vec![number as u8]),
+    });
+    assert_eq!(collect(survivor.scan(..)), Vec::from_iter(expected));
+    // The source revives if its target has lost Commit.
+    let kept =
+        merges.iter().zip(0..).flat_map(|(it, pair)| [Some(it.target), matches!(pair, 0 | 2).then_some(it.source)]);
+    assert_eq!(at_rest(&hosts[1], Retired), Vec::from_iter(kept.flatten()));
+    survivor.merge_at(key(1)).wait().unwrap();
+}
+
+/// Four hosts, of which only the last has the ranges from each of `boundaries` to the next letter.
+fn with_sources_apart(boundaries: &[&str]) -> Hosts {
+    let hosts = Hosts::in_memory(4, |setup| install(setup, manual_store(NEVER)));
+    hosts.connected();
+    let kv = create::<Kv>(&hosts, "kv", 3);
+    for boundary in boundaries {
+        [format!("{boundary}~"), (*boundary).to_owned()].iter().for_each(|boundary| divide(&kv, boundary));
+        kv.put(*boundary, "old").wait().unwrap();
+        let (group, cluster) = (range_of(&kv, boundary).group, hosts[4].cluster());
+        move_replica(&hosts[4], group, 1, 4);
+        [2, 3]
+            .map(ReplicaId)
+            .into_iter()
+            .for_each(|id| drop(until("a removal", || cluster.remove_replica(group, id, None, TIMEOUT).wait().ok())));
+    }
+    verify(&hosts, &kv);
+    hosts
+}
+
+#[test]
+fn a_source_keeps_its_keys_if_its_target_replays_a_commit_that_lost_or_forgets_the_merge() {
+    let mut hosts = with_sources_apart(&["f", "m"]);
+    let (cut_off, other) = (kv(&hosts[1]), kv(&hosts[4]));
+    let (lost, forgotten) = (plan(&other, "f"), plan(&other, "m"));
+    fall_behind(&hosts, forgotten.target);
+    send(&forgotten, &other, &[Reserve, Freeze]);
+
+    send(&lost, &cut_off, &[Reserve, Freeze]);
+    until("the leader", || {
+        let leader = hosts[hosts.leader(lost.target)].replica(lost.target).ok()?;
+        drop(leader.transfer_leader(ReplicaId(1), TIMEOUT).map(|transfer| transfer.wait()));
+        (hosts.leader(lost.target) == 1).then_some(())
+    });
+    hosts.partition(&[1]);
+    lost.send(&cut_off.with_timeout(Duration::from_millis(300)), Commit).wait().unwrap_err();
+    send(&lost, &other, &[Abort, Thaw]);
+    other.put("f", "new").wait().unwrap();
+    lose_hosts_2_and_3(&mut hosts);
+    hosts.partition(&[]);
+    recover(&hosts);
+
+    for (key, value, source) in [("f", "new", lost.source), ("m", "old", forgotten.source)] {
+        let survivor = kv(&hosts[1]);
+        assert_eq!((survivor.get(key).wait().unwrap(), range_of(&survivor, key).group), (Some(value.into()), source));
+    }
+    wait_for("five ranges", || at_rest(&hosts[1], Retired).len() == 5);
+    assert_eq!(starts(&kv(&hosts[1])), ["", "f", "f~", "m", "m~"]);
+}
+
+#[test]
+fn a_target_that_loses_its_commit_after_the_source_was_deleted_leaves_a_gap_and_no_old_rows() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(Duration::from_millis(10)));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    first.put("a", "kept").wait().unwrap();
+    divide(&first, "m");
+    verify(&hosts, &first);
+    let merge = plan(&first, "m");
+    fall_behind(&hosts, merge.target);
+    kv(&hosts[2]).merge_at("m").wait().unwrap();
+    wait_for("the deletion", || hosts.holders(merge.source).is_empty());
+    lose_hosts_2_and_3(&mut hosts);
+    recover(&hosts);
+
+    assert_eq!(kv(&hosts[1]).get("a").wait().unwrap(), Some("kept".into()));
+    let faults =
+        until("a gap", || Some(hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().faults).filter(|it| !it.is_empty()));
+    assert_eq!(faults[0].to_string(), r#"no group owns the keys "m".. of "kv""#);
+}
