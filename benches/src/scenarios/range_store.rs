@@ -1,4 +1,7 @@
-//! The loads of `longboat-ranges`: writes to many ranges, cold lookups among them, and the move and split of a large one.
+//! The loads of `longboat-ranges`: writes to many ranges, cold lookups among them, the move and split of a large one, and
+//! merges.
+
+mod merges;
 
 use crate::harness::cluster::BoxError;
 use crate::harness::process;
@@ -50,6 +53,12 @@ pub struct Options {
     /// MiB in the range that moves and splits.
     #[arg(long, default_value_t = 1_024, value_parser = value_parser!(u32).range(1..=65_536))]
     pub mib: u32,
+    /// The splits and merges that the queue goes through.
+    #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(2..=100_000_000))]
+    pub merges: u32,
+    /// The store's merge delay, in seconds.
+    #[arg(long, value_name = "S", default_value_t = 30.0, value_parser = seconds)]
+    pub merge_delay: f64,
     /// RocksDB's options, as an option string.
     #[arg(long, default_value = "")]
     pub rocksdb_options: String,
@@ -64,6 +73,14 @@ pub enum Load {
     Lookup,
     /// The move of a large range under puts to the others, and then its split.
     Move,
+    /// Merges on request, of ranges with 256 KiB, under puts to each of them.
+    Merge,
+    /// The deletion of all keys, after which the ranges merge.
+    Shrink,
+    /// A queue that is appended to at one end, and deleted at the other.
+    Queue,
+    /// The same while one host is down, and that host's return.
+    QueueWithoutHost,
 }
 
 /// The results of the benchmark, by name. A name ends with its unit.
@@ -93,11 +110,17 @@ struct Bench<'a> {
 pub fn run(options: &Options, dir: &Path) -> Result<RangeStoreReport, BoxError> {
     let dir = tempfile::tempdir_in(dir)?;
     let mut bench = Bench::start(options, dir.path())?;
-    bench.split_all()?;
+    if !matches!(options.load, Load::Queue | Load::QueueWithoutHost) {
+        bench.split_all()?;
+    }
     match options.load {
         Load::Writes => bench.writes(),
         Load::Lookup => bench.lookups(),
         Load::Move => bench.move_and_split(),
+        Load::Merge => bench.merge_under_writes(),
+        Load::Shrink => bench.shrink(),
+        Load::Queue => bench.queue(),
+        Load::QueueWithoutHost => bench.queue_without_host(),
     }?;
     Ok(bench.report)
 }
@@ -123,8 +146,12 @@ fn millis(since: Instant) -> f64 {
 
 impl<'a> Bench<'a> {
     fn start(options: &'a Options, dir: &Path) -> Result<Self, BoxError> {
-        let store =
-            RangeStore::new().space::<Kv>(SPACE).split_bytes(u64::MAX / 2).rocksdb_options(&options.rocksdb_options);
+        let store = RangeStore::new().space::<Kv>(SPACE).rocksdb_options(&options.rocksdb_options);
+        let store = store.merge_delay(Duration::from_secs_f64(options.merge_delay));
+        let store = match options.load {
+            Load::Shrink | Load::Queue | Load::QueueWithoutHost => store.split_bytes(merges::SPLIT_BYTES),
+            _ => store.split_bytes(u64::MAX / 2).merge_bytes(0),
+        };
         let root = dir.to_owned();
         let mut hosts = Hosts::start(0, move |setup| {
             let (data_dir, store) = (root.join(format!("host-{}", setup.id)), store.clone());

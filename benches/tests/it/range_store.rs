@@ -4,9 +4,17 @@ use crate::report;
 
 #[test]
 fn each_load_reports_its_figures() {
-    for (load, figure) in [("writes --at-leader", "puts_per_s"), ("lookup", "cold_p50_us"), ("move", "move_ms")] {
-        let report =
-            report(&format!("range-store --ranges 5 --clients 2 --warmup 0.1 --duration 0.2 --mib 2 --load {load}"));
+    let sizes = "--ranges 5 --clients 2 --warmup 0.1 --duration 0.2 --mib 2 --merges 4 --merge-delay 0.1";
+    for (load, figure) in [
+        ("writes --at-leader", "puts_per_s"),
+        ("lookup", "cold_p50_us"),
+        ("move", "move_ms"),
+        ("merge", "pause_max_us"),
+        ("shrink", "merged_ms"),
+        ("queue", "end_catalog"),
+        ("queue-without-host", "catch_up_ms"),
+    ] {
+        let report = report(&format!("range-store {sizes} --load {load}"));
         assert!(report[figure].as_f64().is_some_and(|value| value > 0.0), "{report}");
     }
 }

@@ -1,4 +1,4 @@
-//! Kills, pauses and isolates hosts while their ranges split and move, and checks every key afterwards.
+//! Kills, pauses and isolates hosts while their ranges split, merge and move, and checks every key afterwards.
 
 mod server;
 
@@ -41,6 +41,7 @@ struct Load {
     /// The numbers of such keys that were sent and that were acknowledged.
     fillers: [AtomicU64; 2],
     moves: AtomicU64,
+    merges: AtomicU64,
 }
 
 impl Load {
@@ -77,6 +78,15 @@ impl Load {
                 _ => drop(self.read(address, number)),
             }
             std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Merges random ranges. The result is mostly too large, and splits again.
+    fn merger(&self, mut rng: Rng) {
+        while self.server.merges() && !self.stop.load(Ordering::Relaxed) {
+            let merged = self.server.merge(*rng.pick(&self.addresses), &register(rng.below(REGISTERS)));
+            self.merges.fetch_add(u64::from(merged.is_ok()), Ordering::Relaxed);
+            std::thread::sleep(Duration::from_millis(500));
         }
     }
 
@@ -177,16 +187,19 @@ impl<'a> Hosts<'a> {
     }
 }
 
-/// Runs for `lasts`, and in any case until a range has split and a replica has moved.
+/// Runs for `lasts`, and in any case until a range has split, a replica has moved and, if the server can, two ranges have
+/// merged.
 pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Result {
     println!("seed {seed}, {} for {lasts:?}, {HOSTS} hosts in {}", server.program(), dir.display());
     std::fs::create_dir_all(dir)?;
     let (addresses, epoch, mut rng) = (free_addresses(HOSTS)?, Instant::now(), Rng::new(seed));
-    let (stop, serial, histories, fillers, moves) = Default::default();
-    let load = &Load { server, addresses, epoch, stop, serial, histories, fillers, moves };
+    let (stop, serial, histories, fillers, moves, merges) = Default::default();
+    let load = &Load { server, addresses, epoch, stop, serial, histories, fillers, moves, merges };
     let mut hosts = Hosts::start(server, dir, &load.addresses)?;
     retry("the first range", || server.init(load.addresses[0]))?;
     let faults = std::thread::scope(|scope| {
+        let forked = rng.fork();
+        scope.spawn(move || load.merger(forked));
         for (client, rng) in (0..=clients).map(|client| (client, rng.fork())) {
             scope.spawn(move || if client == 0 { load.mover(rng) } else { load.client(rng) });
         }
@@ -196,7 +209,10 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
                 std::thread::sleep(Duration::from_millis(rng.between(500, 3_000)));
                 faults += hosts.fault(&mut rng).map(|()| 1)?;
             }
-            let has_both = || Ok(server.count(load.addresses[0])?.1 > 1 && load.moves.load(Ordering::Relaxed) > 0);
+            let has_merged = || load.merges.load(Ordering::Relaxed) > 0;
+            let has_split =
+                || Result::Ok(if server.merges() { has_merged() } else { server.count(load.addresses[0])?.1 > 1 });
+            let has_both = || has_split().map(|has| has && load.moves.load(Ordering::Relaxed) > 0);
             retry("a split and a move", || has_both().and_then(|has| has.then_some(faults).ok_or("none yet".into())))
         };
         let faults = inject();
@@ -225,6 +241,9 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
         .iter()
         .try_for_each(|(key, history)| history::check(history).map_err(|error| format!("key {key}: {error}")))?;
     let (operations, moves) = (histories.values().map(Vec::len).sum::<usize>(), load.moves.load(Ordering::Relaxed));
-    println!("{faults} faults, {moves} moves, {ranges} ranges, {operations} operations: every key is linearizable");
+    let merges = load.merges.load(Ordering::Relaxed);
+    println!(
+        "{faults} faults, {moves} moves, {merges} merges, {ranges} ranges, {operations} operations: every key is linearizable"
+    );
     Ok(())
 }

@@ -31,7 +31,7 @@ const KEYS_MAX: usize = 10_000;
 /// The backoff after a failed `accept` or creation.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A key-value server for redis-cli, whose ranges split as they grow.
+/// A key-value server for redis-cli, whose ranges split as they grow, and merge as they shrink.
 #[derive(Parser)]
 struct Options {
     /// The host's configuration file.
@@ -85,6 +85,11 @@ impl Server {
                 for range in ranges {
                     resp::write_simple(out, &format!("{} {}", range.group, range.span));
                 }
+            }
+            (b"MERGE", &[key]) => {
+                let start = kv.list(Span::key(key)).wait()?.remove(0).span.start().to_vec();
+                kv.merge_at(start).wait()?;
+                resp::write_simple(out, "OK");
             }
             (b"REPLICAS", []) => {
                 let replicas = self.host.replicas();

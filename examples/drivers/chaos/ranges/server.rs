@@ -97,6 +97,16 @@ impl Server {
         }
     }
 
+    /// Whether its ranges merge.
+    pub(super) fn merges(self) -> bool {
+        self == Self::RangeRedis
+    }
+
+    /// Merges the range of `key` into its left neighbour.
+    pub(super) fn merge(self, address: SocketAddr, key: &str) -> Result {
+        ask_resp(address, &format!("MERGE {key}")).map(drop)
+    }
+
     pub(super) fn move_replica(self, address: SocketAddr, (group, replica): (u64, u64), to: u64) -> Result {
         match self {
             Self::RangeKv => ask_line::<Reply>(address, &format!("move {group} {replica} {to}")).map(drop),
