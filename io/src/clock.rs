@@ -7,6 +7,11 @@ use longboat_raft::Time;
 pub trait Clock: Send + Sync + 'static {
     /// The current moment, in nanoseconds since an arbitrary start.
     fn now(&self) -> Time;
+
+    /// The date in nanoseconds since 1970, or zero if it is unknown. It may jump, and differs between hosts.
+    fn unix_nanos(&self) -> u64 {
+        0
+    }
 }
 
 /// The machine's monotonic clock; its start is when it was made. It runs while the machine is suspended, as leases need.
@@ -29,6 +34,10 @@ impl Default for MonotonicClock {
 }
 
 impl Clock for MonotonicClock {
+    fn unix_nanos(&self) -> u64 {
+        std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos() as u64)
+    }
+
     fn now(&self) -> Time {
         Time(platform::uptime_nanos() - self.start_nanos + 1_000_000_000)
     }

@@ -20,14 +20,21 @@ use std::sync::Arc;
 
 /// The feature level from which a lineage may be stored.
 pub const LINEAGE_LEVEL: u32 = 2;
-/// The number of children at which a group refuses to split again. They take 1 MiB in each snapshot.
+/// The feature level from which a split has a nonce.
+pub const NONCE_LEVEL: u32 = 3;
+/// The number of children at which a group refuses to split again. They take 1.25 MiB in each snapshot.
 pub const CHILDREN_MAX: usize = 65_536;
+/// The most ancestors that a group remembers beyond its parent.
+pub const ANCESTORS_MAX: usize = 32;
 /// The first bytes of a session section that starts with a lineage.
 const VERSION: [u8; 4] = 3u32.to_le_bytes();
 /// The same, if a lease setting precedes the links.
 const LEASE_VERSION: [u8; 4] = 4u32.to_le_bytes();
-/// The size of an encoded group ID and index.
+/// The same, if the lease setting may be zero, earlier ancestors follow it, and each link ends with a nonce.
+const NONCE_VERSION: [u8; 4] = 8u32.to_le_bytes();
+/// The size of an encoded group ID and index, and that of a nonce.
 const LINK_BYTES: usize = 16;
+const NONCE_BYTES: usize = 4;
 
 /// A group that split off another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +44,8 @@ pub struct SplitChild {
     pub child: GroupId,
     /// The index of the split in the parent's log.
     pub index: Index,
+    /// A random number that the child has too, or zero if the split preceded feature level 3.
+    pub nonce: u32,
 }
 
 /// The group that another one split off.
@@ -47,6 +56,13 @@ pub struct SplitParent {
     pub parent: GroupId,
     /// The index of the split in its log.
     pub index: Index,
+    /// A random number that the parent has too, or zero if the split preceded feature level 3.
+    pub nonce: u32,
+}
+
+/// Whether two records of a split into one ID may be of the same split. A restored parent can repeat the ID and the index.
+pub fn nonces_agree(one: u32, other: u32) -> bool {
+    one == other || one == 0 || other == 0
 }
 
 /// A group's parent and children. Cheap to clone, and one word for a group that has neither.
@@ -56,14 +72,24 @@ pub struct Lineage(Option<Arc<Links>>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Links {
     parent: Option<SplitParent>,
+    /// The parent's own ancestors, nearest first. A restore or a deletion can erase every other record of them.
+    earlier: Vec<SplitParent>,
     children: Vec<SplitChild>,
     lease_nanos: u64,
 }
 
+impl Links {
+    fn has_nonces(&self) -> bool {
+        self.parent.is_some_and(|link| link.nonce != 0) || self.children.iter().any(|link| link.nonce != 0)
+    }
+}
+
 impl Lineage {
-    /// The lineage with which a child of `parent` begins.
-    pub(crate) fn of_child(parent: GroupId, index: Index) -> Self {
-        Self(Some(Arc::new(Links { parent: Some(SplitParent { parent, index }), ..Links::default() })))
+    /// The lineage with which a child begins, if this is that of `parent`.
+    pub(crate) fn of_child(&self, parent: GroupId, index: Index, nonce: u32) -> Self {
+        // A split without a nonce may precede the feature level of ancestors.
+        let earlier = self.ancestors().filter(|_| nonce != 0).take(ANCESTORS_MAX).collect();
+        Self(Some(Arc::new(Links { parent: Some(SplitParent { parent, index, nonce }), earlier, ..Links::default() })))
     }
 
     /// Whether it names no group and has no lease setting.
@@ -74,6 +100,12 @@ impl Lineage {
     /// The group that this one split off.
     pub fn parent(&self) -> Option<SplitParent> {
         self.0.as_ref()?.parent
+    }
+
+    /// The splits that led to this group, nearest first. They end early after one without a nonce, or [`ANCESTORS_MAX`]
+    /// beyond the parent.
+    pub fn ancestors(&self) -> impl Iterator<Item = SplitParent> + '_ {
+        self.0.iter().flat_map(|links| links.parent.iter().chain(&links.earlier).copied())
     }
 
     /// The groups that split off this one, oldest first.
@@ -92,9 +124,9 @@ impl Lineage {
     }
 
     /// Records an accepted split. Replaying it changes nothing.
-    pub fn add(&mut self, child: GroupId, index: Index) {
+    pub fn add(&mut self, child: GroupId, index: Index, nonce: u32) {
         if let Err(at) = self.find(index) {
-            Arc::make_mut(self.0.get_or_insert_default()).children.insert(at, SplitChild { child, index });
+            Arc::make_mut(self.0.get_or_insert_default()).children.insert(at, SplitChild { child, index, nonce });
         }
     }
 
@@ -106,6 +138,16 @@ impl Lineage {
         }
     }
 
+    /// What a store of this feature level can hold of it.
+    pub(crate) fn at_level(mut self, level: u32) -> Self {
+        if let Some(links) = self.0.as_mut().filter(|_| level < NONCE_LEVEL).map(Arc::make_mut) {
+            links.earlier.clear();
+            links.parent.iter_mut().for_each(|link| link.nonce = 0);
+            links.children.iter_mut().for_each(|link| link.nonce = 0);
+        }
+        self
+    }
+
     fn find(&self, index: Index) -> Result<usize, usize> {
         self.children().binary_search_by_key(&index, |child| child.index)
     }
@@ -113,16 +155,25 @@ impl Lineage {
     /// The session section that has this lineage before `tables`. An empty lineage adds nothing.
     pub(crate) fn prepend_to(&self, mut tables: Vec<u8>) -> Vec<u8> {
         let Some(links) = &self.0 else { return tables };
+        let has_nonces = links.has_nonces();
         let mut out = match links.lease_nanos {
+            nanos if has_nonces => [&NONCE_VERSION[..], &nanos.to_le_bytes()].concat(),
             0 => VERSION.to_vec(),
             nanos => [&LEASE_VERSION[..], &nanos.to_le_bytes()].concat(),
         };
+        if has_nonces {
+            out.put_u32_le(links.earlier.len() as u32);
+        }
         out.put_u32_le(links.children.len() as u32);
-        let parent = links.parent.map(|link| (link.parent, link.index)).unwrap_or_default();
-        for (group, index) in std::iter::once(parent).chain(links.children.iter().map(|link| (link.child, link.index)))
-        {
+        let parent = links.parent.map(|link| (link.parent, link.index, link.nonce)).unwrap_or_default();
+        let children = links.children.iter().map(|link| (link.child, link.index, link.nonce));
+        let earlier = links.earlier.iter().map(|link| (link.parent, link.index, link.nonce));
+        for (group, index, nonce) in std::iter::once(parent).chain(earlier).chain(children) {
             out.put_u64_le(group.0);
             out.put_u64_le(index.0);
+            if has_nonces {
+                out.put_u32_le(nonce);
+            }
         }
         tables.splice(..0, out);
         tables
@@ -132,28 +183,41 @@ impl Lineage {
     pub(crate) fn split_off(section: &[u8]) -> Result<(Self, &[u8]), MachineError> {
         let (_, section) = RangeDescriptor::split_off(section)?;
         let invalid = |reason: &str| MachineError::Sessions(format!("lineage: {reason}"));
+        let has_nonces = section.starts_with(&NONCE_VERSION);
         let (lease_nanos, mut rest) = match section.split_first_chunk() {
             Some((&VERSION, rest)) => (0, rest),
-            Some((&LEASE_VERSION, mut rest)) => {
-                let nanos = rest.try_get_u64_le().ok().filter(|nanos| (1..=LEASE_NANOS_MAX).contains(nanos));
+            Some((&LEASE_VERSION | &NONCE_VERSION, mut rest)) => {
+                let valid = u64::from(!has_nonces)..=LEASE_NANOS_MAX;
+                let nanos = rest.try_get_u64_le().ok().filter(|nanos| valid.contains(nanos));
                 (nanos.ok_or_else(|| invalid("invalid lease setting"))?, rest)
             }
             _ => return Ok((Self::default(), section)),
         };
-        let bytes =
-            rest.try_get_u32_le().ok().and_then(|count| (count as usize).checked_add(1)?.checked_mul(LINK_BYTES));
+        let link_bytes = LINK_BYTES + if has_nonces { NONCE_BYTES } else { 0 };
+        let earlier = if has_nonces { rest.try_get_u32_le().ok().map(|count| count as usize) } else { Some(0) };
+        let earlier = earlier.filter(|count| *count <= ANCESTORS_MAX).ok_or_else(|| invalid("invalid ancestors"))?;
+        let bytes = rest
+            .try_get_u32_le()
+            .ok()
+            .and_then(|count| (count as usize).checked_add(1 + earlier)?.checked_mul(link_bytes));
         let (links, tables) =
             bytes.and_then(|bytes| rest.split_at_checked(bytes)).ok_or_else(|| invalid("truncated"))?;
-        let mut links =
-            links.chunks_exact(LINK_BYTES).map(|mut link| (GroupId(link.get_u64_le()), Index(link.get_u64_le())));
+        let mut links = links
+            .chunks_exact(link_bytes)
+            .map(|mut link| (GroupId(link.get_u64_le()), Index(link.get_u64_le()), link.try_get_u32_le().unwrap_or(0)));
         let parent = links.next().filter(|link| *link != Default::default());
+        let ancestor = |(parent, index, nonce)| SplitParent { parent, index, nonce };
         let links = Links {
-            parent: parent.map(|(parent, index)| SplitParent { parent, index }),
-            children: links.map(|(child, index)| SplitChild { child, index }).collect(),
+            parent: parent.map(ancestor),
+            earlier: links.by_ref().take(earlier).map(ancestor).collect(),
+            children: links.map(|(child, index, nonce)| SplitChild { child, index, nonce }).collect(),
             lease_nanos,
         };
         if links == Links::default() || !links.children.is_sorted_by(|one, next| one.index < next.index) {
             return Err(invalid("it is empty, or its children are not in order"));
+        }
+        if links.has_nonces() != has_nonces {
+            return Err(invalid("the version does not match the nonces"));
         }
         Ok((Self(Some(Arc::new(links))), tables))
     }

@@ -14,17 +14,26 @@ use longboat_raft::{GroupId, HostId, Index, ReplicaId, Run};
 pub const SPLIT_ARGUMENT_BYTES_MAX: usize = 64 << 10;
 
 /// A committed split, as passed to [`StateMachine::check_split`](crate::StateMachine::check_split).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Eq)]
 pub struct Split {
     index: Index,
     child: GroupId,
     argument: Bytes,
+    /// See [`SplitBegin::nonce`].
+    pub(crate) nonce: u32,
+}
+
+/// Compares what a state machine can see.
+impl PartialEq for Split {
+    fn eq(&self, other: &Self) -> bool {
+        (self.index, self.child, &self.argument) == (other.index, other.child, &other.argument)
+    }
 }
 
 impl Split {
     /// Creates a split, for example to test a state machine.
     pub fn new(index: Index, child: GroupId, argument: impl Into<Bytes>) -> Self {
-        Self { index, child, argument: argument.into() }
+        Self { index, child, argument: argument.into(), nonce: 0 }
     }
 
     /// The index of the split in the parent's log. The child's log continues from it.

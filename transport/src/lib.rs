@@ -28,6 +28,9 @@ pub use registry::{Registry, StaticRegistry};
 pub use tcp::{BindError, Finalizer, LinkFault, TcpConfig, TcpTransport, UpgradeError};
 pub use wire::FEATURE_LEVEL;
 
+/// The room for a [notice](FrameSink::notice_for) in a handshake.
+pub const NOTICE_BYTES_MAX: usize = 448;
+
 /// A traffic class. Each has its own connection, so bulk data never delays control messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
@@ -148,6 +151,15 @@ pub trait FrameSink {
     fn shares_history(&self, _host: HostId) -> bool {
         true
     }
+
+    /// What to tell a host whose handshake is refused because of who it is, and which therefore gets no frames. At most
+    /// [`NOTICE_BYTES_MAX`] bytes, or none.
+    fn notice_for(&mut self, _host: HostId, _store: StoreId) -> Vec<u8> {
+        Vec::new()
+    }
+
+    /// The process at this host's address has refused a handshake with a [notice](Self::notice_for).
+    fn refused(&mut self, _host: HostId, _store: StoreId, _notice: &[u8]) {}
 
     /// An attempt to connect to this host failed. Called for each attempt.
     fn connect_failed(&mut self, host: HostId, reason: &str) {

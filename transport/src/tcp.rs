@@ -186,6 +186,8 @@ struct Shared {
     moved: Mutex<Vec<HostId>>,
     /// The attempts to connect that failed in this poll, with the reasons.
     failed_attempts: Mutex<Vec<(HostId, String)>>,
+    /// The notices that came with those attempts, each with its sender's store.
+    notices: Mutex<Vec<(HostId, StoreId, hello::Notice)>>,
     /// A sender or the registry wants the polling thread to look after connections.
     attention: AtomicBool,
     closed: AtomicBool,
@@ -299,6 +301,7 @@ impl TcpTransport {
             peers: RwLock::default(),
             moved: Mutex::default(),
             failed_attempts: Mutex::default(),
+            notices: Mutex::default(),
             attention: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             warnings: warnings::Warnings::default(),

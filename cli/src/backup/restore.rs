@@ -98,6 +98,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
             fields["restored"] = report.restored.iter().map(crate::show::imported_fields).collect();
             fields["elsewhere"] = report.elsewhere.iter().map(|group| group.0).collect();
             fields["unrestored"] = report.unrestored.iter().map(|group| group.0).collect();
+            fields["removed"] = report.removed.iter().map(|group| group.0).collect();
             fields["hosts"] = report.hosts.iter().map(|host| host.0).collect();
             fields["starts_timeline"] = report.starts_timeline.into();
             fields["dry_run"] = restore.dry_run.into();
@@ -108,6 +109,11 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         out.line(format_args!("{verb} {restored} groups to {} as host {}", host.data_dir.display(), host.host_id))?;
         if earlier > 0 {
             out.line(format_args!("{earlier} of them had already been restored and were left as they are"))?;
+        }
+        if !report.removed.is_empty() {
+            let verb = if restore.dry_run { "would remove" } else { "removed" };
+            let groups = Vec::from_iter(report.removed.iter().map(GroupId::to_string)).join(",");
+            out.line(format_args!("{verb} these groups with their data, since the backup lacks them: {groups}"))?;
         }
         if !report.elsewhere.is_empty() {
             out.line(format_args!("{} other groups have no member on this host", report.elsewhere.len()))?;
@@ -148,7 +154,11 @@ fn remedy(error: &BackupError) -> Option<String> {
         BackupError::LostMembers { .. } => "--onto HOST,..".to_owned(),
         BackupError::NothingToRestore(_) | BackupError::HostMap(_) => "--hosts OLD=NEW,..".to_owned(),
         BackupError::Import { source, .. } => match **source {
-            ImportError::EpochTaken { found, .. } => format!("--epoch {}", found.0 + 1),
+            ImportError::EpochTaken { found, .. } => format!(
+                "--epoch {}, with all hosts of the restore stopped and restored alike; a single host rejoins the others \
+                 by starting with an empty data directory, and by `longboat repair HOST`",
+                found.0 + 1
+            ),
             ImportError::Removed { .. } => "or restore into empty data directories on all hosts".to_owned(),
             _ => return None,
         },

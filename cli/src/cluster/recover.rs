@@ -62,6 +62,9 @@ fn print(out: &mut Out, report: &RecoveryReport) -> Outcome<()> {
     let count = |outcome| format!("{} {outcome}", report.groups.iter().filter(|g| g.outcome == outcome).count());
     let counts = [Whole, MayHaveLostWrites, Gone, NotRecovered].map(count).join(", ");
     out.line(format_args!("groups: {} kept their quorum, {counts}", report.healthy))?;
+    if report.groups.iter().any(|group| group.outcome == Whole) {
+        out.line("`whole` assumes that you have not imported or recovered those groups on the lost hosts, cut off from these")?;
+    }
     if !report.used_catalog {
         out.line("no catalog answered, so groups that were only on lost hosts may be missing from this list")?;
     } else if report.groups.iter().any(|g| Some(g.group) == report.catalog && g.outcome == MayHaveLostWrites) {

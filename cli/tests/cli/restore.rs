@@ -22,7 +22,7 @@ fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
     assert_has(&refusal(&dir, &restore), "manifest");
     assert_has(&refusal(&dir, "cluster restore --from s3://bucket/backup"), "s3://bucket/backup");
     text(&dir, &format!("cluster backup --to {}", backup.path().display()));
-    for (flags, kind) in [("", "group_exists"), ("--groups 2", "group_exists"), ("--groups 9", "no_such_group")] {
+    for (flags, kind) in [("", "nothing_to_restore"), ("--groups 2", "group_exists"), ("--groups 9", "no_such_group")] {
         let output = on(&dir, format!("{restore} --json {flags}").trim());
         assert_eq!((output.status.code(), &crate::json_of(&output)["error"]["kind"]), (Some(1), &json!(kind)));
     }

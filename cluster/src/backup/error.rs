@@ -165,6 +165,20 @@ pub enum BackupError {
         list(.0.iter())
     )]
     NotInBackup(Vec<GroupId>),
+    /// Groups to remove descend from groups that a partial backup lacks. Each pair is an ancestor and its descendant.
+    #[error(
+        "{}, which the backup lacks, so no group would get the keys back; restore single groups or a complete backup, or \
+         delete those descendants first to give up their keys",
+        list(.0.iter().map(|(ancestor, group)| format!("group {group} descends from group {ancestor}")))
+    )]
+    SplitOffSkipped(Vec<(GroupId, GroupId)>),
+    /// The data directory names no cluster, and its replicas of these groups are not those that the backup knows.
+    #[error(
+        "this data directory was no part of the backup's cluster, and has other groups with these IDs: {}; check the backup \
+         and the directory, or restore into an empty one",
+        list(.0.iter())
+    )]
+    ForeignDirectory(Vec<GroupId>),
     /// The host closed or failed during the backup.
     #[error("the host stopped during the backup; restart it and run the backup again to resume")]
     HostStopped,

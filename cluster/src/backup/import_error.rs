@@ -56,7 +56,7 @@ pub enum ImportError {
     /// writes acknowledged since then.
     #[error(
         "group {group} cannot be imported in epoch {asked}: it has already reached epoch {found}; \
-         omit it if it has run since an earlier import, or use a later epoch on every host{}",
+         to replace it and lose its writes since, use a later epoch on every host{}",
         also(others)
     )]
     EpochTaken {

@@ -91,14 +91,19 @@ impl ClusterScope {
 
     /// Whether an operation may have held the lock since `earlier` was written. A rebuilt or recovered catalog cannot tell.
     pub(super) fn has_operated_since(&self, earlier: &ClusterManifest) -> bool {
-        let summary = &self.contents.summary;
-        (self.generation(), self.epoch, summary.operations)
+        (self.generation(), self.epoch, self.operations())
             != (earlier.generation, earlier.catalog_epoch, earlier.operations)
+    }
+
+    /// Counts from the timeline's ID, since two restores on empty disks have the same generation and epoch.
+    fn operations(&self) -> u64 {
+        let timeline = self.node.host().timeline_status().id.unwrap_or_default();
+        self.contents.summary.operations.wrapping_add(timeline.bits())
     }
 
     /// Describes the cluster of which `groups` were exported. They are sorted.
     pub(super) fn manifest(&self, groups: Vec<ClusterGroup>) -> ClusterManifest {
-        let catalog::Summary { record, policy, hosts, next_id, operations, .. } = &self.contents.summary;
+        let catalog::Summary { record, policy, hosts, next_id, .. } = &self.contents.summary;
         let is_exported = |group: &GroupId| groups.binary_search_by_key(group, |exported| exported.group).is_ok();
         let deleted = self.contents.groups.iter().filter(|(id, r)| r.state == GroupState::Deleted && !is_exported(id));
         let deleted = deleted.map(|(group, r)| DeletedGroup { group: *group, epoch: r.epoch, origin: r.origin });
@@ -110,7 +115,7 @@ impl ClusterScope {
             generation: self.generation(),
             catalog: record.group,
             catalog_epoch: self.epoch,
-            operations: *operations,
+            operations: self.operations(),
             zones: active.clone().filter_map(|(id, host)| Some((*id, host.zone.clone()?))).collect(),
             hosts: active.map(|(id, _)| *id).collect(),
             next_id: *next_id,

@@ -3,7 +3,7 @@
 use super::RecoverOptions;
 use super::plan::{Listing, Planner, Step};
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
-use super::service::{Accept, Ban, Check, Discard, Execute, Inspect, Inspected, PAGE_GROUPS, Peek};
+use super::service::{Accept, Ban, Check, Date, Discard, Execute, Inspect, Inspected, LastStarts, PAGE_GROUPS, Peek};
 use crate::catalog::{GroupRecord, GroupState};
 use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
@@ -39,6 +39,8 @@ struct Coordinator {
     /// The named hosts, and those that were banned earlier.
     lost: BTreeSet<HostId>,
     survivors: BTreeSet<HostId>,
+    /// See [`Listing::cut_off`].
+    cut_off: BTreeSet<HostId>,
     deadline: Time,
     /// The orders that this call has tried to carry out.
     tried: BTreeSet<(GroupId, GroupEpoch)>,
@@ -51,46 +53,34 @@ pub(super) async fn recover(node: Arc<Node>, options: RecoverOptions, progress: 
     if options.lost.contains(&own) {
         return Err(ClusterError::LostHostAnswers(own));
     }
-    let is_known = |host: &HostId| {
-        known.contains(host)
-            || node.host().is_banned(*host)
-            || node.rpc().directory().iter().any(|entry| entry.host == *host)
-    };
-    if let Some(host) = options.lost.iter().find(|host| !is_known(host) && node.host().last_store_of(**host).is_zero())
-    {
-        return Err(ClusterError::Invalid(format!(
-            "host {host} is not known; `longboat cluster hosts` lists the hosts"
-        )));
-    }
     let lost = &options.lost | &node.host().banned_hosts();
     let survivors = &known - &options.lost;
     let deadline = node.rpc().after(options.timeout);
-    let (tried, failures) = Default::default();
-    Coordinator { progress, node, options, lost, survivors, deadline, tried, failures }.run().await
+    let (cut_off, tried, failures) = Default::default();
+    Coordinator { progress, node, options, lost, survivors, cut_off, deadline, tried, failures }.run().await
 }
 
 impl Coordinator {
     async fn run(mut self) -> Result<RecoveryReport> {
         self.report(RecoveryPhase::Check, 0, self.survivors.len());
-        let ban = self.check().await?;
+        // A mistyped ID leaves a lost host among the survivors.
+        let ban = self.check().await.map_err(|error| self.check_known(|_| false).err().unwrap_or(error))?;
+        self.check_names().await?;
+        self.cut_off = self.find_cut_off().await?;
         if !self.options.dry_run {
+            let date = Date { unix_nanos: self.node.host().clock.unix_nanos() };
             // In order, so that of two coordinators that name each other, the first host that both reach admits one.
             let own = self.node.rpc().id();
             for host in self.survivors.iter().copied().filter(|host| *host != own).chain([own]) {
+                if !self.options.lost.is_empty() {
+                    self.ask_unless_older(host, &date).await?;
+                }
                 self.ask(host, &ban).await?;
             }
         }
         for round in 0.. {
-            let mut listing = self.list().await?;
+            let (listing, mut catalog) = self.list_with_catalog().await?;
             let is_over = self.options.dry_run || round == ROUNDS_MAX;
-            let catalog = self.node.catalog_record().map(|record| (record.group, None));
-            let mut catalog = self.plan(&listing, Vec::from_iter(catalog)).await?;
-            listing.complete(self.records(&catalog).await);
-            listing.is_catalog_behind = catalog.iter().any(|(group, step)| {
-                let done =
-                    || listing.orders().find(|order| order.group == *group && self.planner(&listing).is_own(order));
-                step.order().or_else(done).is_some_and(|order| !order.is_whole)
-            });
             // An interrupted recovery has stopped the catalog's replicas. The other groups are decided by its records.
             if listing.records().is_none() && !is_over {
                 let orders = self.next_orders(&listing, &mut catalog).await?;
@@ -126,6 +116,14 @@ impl Coordinator {
         self.ask_within(host, request, Duration::MAX).await
     }
 
+    /// Makes a request that release 0.1.2 lacks.
+    async fn ask_unless_older<T: Default, M: Method<Reply = Result<T>>>(&self, host: HostId, request: &M) -> Result<T> {
+        match self.ask(host, request).await {
+            Err(ClusterError::OlderBuild(_)) => Ok(T::default()),
+            reply => reply,
+        }
+    }
+
     async fn ask_within<T, M: Method<Reply = Result<T>>>(
         &self,
         host: HostId,
@@ -158,9 +156,72 @@ impl Coordinator {
                 let what = format!("host {host} knows host {other}, and this host does not; run the recovery there");
                 return Err(ClusterError::Invalid(what));
             }
+            if let Some(back) = checked.hosts.iter().find(|h| self.lost.contains(h) && !self.options.lost.contains(h)) {
+                let what =
+                    format!("host {host} has seen host {back} with a new data directory; start it, or name it too");
+                return Err(ClusterError::Invalid(what));
+            }
             stores.extend(checked.stores);
         }
         Ok(Ban { stores: stores.into_iter().collect() })
+    }
+
+    /// Checks that every named host is one of the cluster, and that no group depends on one that is not asked.
+    async fn check_names(&self) -> Result<()> {
+        let ((listing, _), directory) = (self.list_with_catalog().await?, self.node.rpc().directory());
+        self.check_known(|named| listing.names_host(named))?;
+        let retired = directory.iter().filter(|entry| entry.retired).map(|entry| entry.host).collect();
+        match listing.overlooked_host(&self.survivors, &self.lost, &retired) {
+            Some((other, group)) => Err(ClusterError::Invalid(format!(
+                "group {group} depends on host {other}, which is retired or has no address here; start it, or name it too"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that this host knows of every named one, unless that `is_listed`.
+    fn check_known(&self, is_listed: impl Fn(HostId) -> bool) -> Result<()> {
+        let (host, known, directory) = (self.node.host(), self.node.hosts(), self.node.rpc().directory());
+        let is_known = |named: HostId| {
+            known.contains(&named)
+                || host.is_banned(named)
+                || !host.last_store_of(named).is_zero()
+                || directory.iter().any(|entry| entry.host == named)
+                || is_listed(named)
+        };
+        match self.options.lost.iter().find(|named| !is_known(**named)) {
+            Some(unknown) => Err(ClusterError::Invalid(format!(
+                "host {unknown} is not known; `longboat cluster hosts` lists the hosts"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Lists the survivors' groups and the catalog's records. Also returns the step of the catalog's own group.
+    async fn list_with_catalog(&self) -> Result<(Listing, BTreeMap<GroupId, Step>)> {
+        let (mut listing, record) = (self.list().await?, self.node.catalog_record());
+        let catalog = self.plan(&listing, Vec::from_iter(record.map(|record| (record.group, None)))).await?;
+        listing.complete(self.records(&catalog).await);
+        listing.is_catalog_behind = record.is_some_and(|record| {
+            let done = listing.orders().find(|order| order.group == record.group);
+            let mut orders = catalog.values().filter_map(Step::order).chain(done);
+            // A rebuilt catalog knows only what the hosts that it found had.
+            record.generation > 1 || orders.any(|order| !order.is_whole)
+        });
+        Ok((listing, catalog))
+    }
+
+    /// The survivors that know an earlier start of a lost host than another does. It may have been restored in between.
+    async fn find_cut_off(&self) -> Result<BTreeSet<HostId>> {
+        let (request, mut seen) = (LastStarts { hosts: self.options.lost.clone() }, Vec::new());
+        for (host, starts) in
+            FanOut::new(self.survivors.clone(), |host| self.ask_unless_older(host, &request)).all().await
+        {
+            seen.extend(starts?.into_iter().map(|(lost, incarnation)| (lost, incarnation, host)));
+        }
+        seen.sort_unstable();
+        let last = BTreeMap::from_iter(seen.iter().map(|(lost, incarnation, _)| (*lost, *incarnation)));
+        Ok(seen.into_iter().filter(|(lost, incarnation, _)| *incarnation < last[lost]).map(|(.., host)| host).collect())
     }
 
     async fn list(&self) -> Result<Listing> {
@@ -172,6 +233,7 @@ impl Coordinator {
             let traces = report.map_err(|error| self.failure(host, error))?.traces;
             traces.into_iter().for_each(|(group, trace)| listing.add(host, group, trace));
         }
+        (listing.cut_off, listing.is_minority) = (self.cut_off.clone(), listing.is_outnumbered_by(&self.options.lost));
         Ok(listing)
     }
 
@@ -371,7 +433,9 @@ impl Coordinator {
                             "group {owner} owns its keys again, as before their split; run {delete}, or delete group \
                              {owner} and restore both with {restore}"
                         ),
-                        None => format!("run {restore}, or {delete}"),
+                        None => {
+                            format!("run {restore}, or {delete}; if it was restored offline, wait for that to serve")
+                        }
                     };
                     (RecoveryOutcome::Gone, Some(format!("no surviving replica has its state; {remedy}")))
                 }

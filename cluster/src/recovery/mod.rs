@@ -12,7 +12,8 @@
 //!   so a group has one per epoch.
 //! - A deletion excuses only the life that it names, and earlier ones. The new epoch is above the catalog's, and the
 //!   survivor of another life than the catalog's is never whole. Without the catalog, neither is one that has had
-//!   no leader since some host started.
+//!   no leader since some host started, or one among a minority of the hosts. Nor, in any case, is one that has missed
+//!   a start of a lost host.
 //! - A superseded replica is deleted only after the new epoch has had a leader.
 //! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused.
 //!   So is one that lacks the split towards a later descendant, or may lack it because nothing records the groups between them.

@@ -46,8 +46,12 @@ pub(super) struct Listing {
     parents: BTreeMap<GroupId, GroupId>,
     /// The catalog's records, if it has answered.
     records: Option<BTreeMap<GroupId, GroupRecord>>,
-    /// The catalog may have lost writes in this recovery, such as the record of a later epoch.
+    /// The catalog may have lost writes in a recovery or a rebuild, such as the record of a later epoch.
     pub(super) is_catalog_behind: bool,
+    /// The survivors that have missed a start of a lost host, which another has seen.
+    pub(super) cut_off: BTreeSet<HostId>,
+    /// See [`Self::is_outnumbered_by`].
+    pub(super) is_minority: bool,
 }
 
 impl Listing {
@@ -87,6 +91,54 @@ impl Listing {
             }
         }
         (self.bypassed, self.untraced) = (bypassed, untraced);
+    }
+
+    /// Whether fewer hosts have replicas than are lost or have lost theirs. The survivors may then have been the ones that
+    /// were cut off, while the cluster went on to a later epoch.
+    pub(super) fn is_outnumbered_by(&self, lost: &BTreeSet<HostId>) -> bool {
+        let (mut present, mut absent) = (BTreeSet::new(), lost.clone());
+        for (host, replica) in self.groups().flat_map(|group| self.replicas(group)) {
+            present.extend((!replica.is_blank()).then_some(host));
+            absent.extend(replica.fenced.iter().filter_map(|id| replica.membership.host_of(*id)));
+        }
+        present.difference(&absent).count() < absent.len()
+    }
+
+    /// Whether a replica or the catalog has a member on this host.
+    pub(super) fn names_host(&self, host: HostId) -> bool {
+        let mut members =
+            self.groups().flat_map(|group| self.replicas(group)).flat_map(|(_, r)| r.membership.hosts.values());
+        members.any(|member| member.host == host) || self.records.iter().flatten().any(|(_, r)| r.hosts.contains(&host))
+    }
+
+    /// A host that is not `asked` and has not left, although a group's fate depends on it, with that group.
+    pub(super) fn overlooked_host(
+        &self,
+        asked: &BTreeSet<HostId>,
+        lost: &BTreeSet<HostId>,
+        retired: &BTreeSet<HostId>,
+    ) -> Option<(HostId, GroupId)> {
+        let is_overlooked = |host: &HostId| !asked.contains(host) && !lost.contains(host);
+        let for_quorum = self.groups().find_map(|group| {
+            let HostedReplica { membership, fenced, epoch, .. } = self.newest(group)?;
+            let is_on = |id, hosts: &dyn Fn(&HostId) -> bool| membership.host_of(id).is_some_and(|host| hosts(&host));
+            let is_missing = |id| is_on(id, &|host| lost.contains(host)) || fenced.contains(&id);
+            let is_needed = self.record(group).is_none_or(|record| !record.is_deleted() && record.epoch <= *epoch)
+                && !is_blocked(membership, is_missing)
+                && is_blocked(membership, |id| is_missing(id) || is_on(id, &is_overlooked));
+            let host = membership.all_voters().filter_map(|id| membership.host_of(id)).find(is_overlooked);
+            Some((host.filter(|_| is_needed)?, group))
+        });
+        let mut unseen =
+            self.records.iter().flatten().filter(|(group, record)| !record.is_deleted() && !self.has_state(**group));
+        for_quorum.or_else(|| {
+            unseen.find_map(|(group, record)| {
+                Some((
+                    record.hosts.iter().copied().find(|host| is_overlooked(host) && !retired.contains(host))?,
+                    *group,
+                ))
+            })
+        })
     }
 
     pub(super) fn records(&self) -> Option<&BTreeMap<GroupId, GroupRecord>> {
@@ -244,7 +296,8 @@ pub(super) struct Planner<'a> {
 impl Planner<'_> {
     /// Whether an order belongs to this recovery, or to an earlier attempt at it.
     pub(super) fn is_own(&self, order: &EpochOrder) -> bool {
-        order.lost == *self.named || (!order.lost.is_empty() && order.lost.is_subset(self.named))
+        // A repeat leaves out the hosts that have come back empty.
+        self.named.is_empty() || !order.lost.is_disjoint(self.named)
     }
 
     /// Decides on one group. Its replicas below the epoch `stopped` no longer run, so they need an order in any case.
@@ -291,9 +344,7 @@ impl Planner<'_> {
             return Step::Refuse(reason);
         }
         let was_whole = order.as_ref().is_none_or(|order| open.is_some() || order.is_whole || !self.is_own(order));
-        // Without a whole catalog, only a replica that has followed the group knows that the lost hosts had no later epoch.
-        let is_confirmed = (self.listing.records().is_some() && !self.listing.is_catalog_behind)
-            || survivors.latest().any(|log| self.listing.trace(group, log.host).is_none_or(|own| !own.is_unled));
+        let is_confirmed = survivors.latest().any(|log| self.would_know_of_a_later_epoch(group, log.host));
         let is_whole = choice.is_whole && was_whole && is_current;
         let children = choice.log.splits.iter().filter(|child| !self.listing.has_state(**child));
         let may_lack_a_split = !is_whole || children.clone().next().is_some();
@@ -316,6 +367,15 @@ impl Planner<'_> {
             lost: self.named.clone(),
             children: children.map(|child| (*child, self.listing.next_epoch(*child).min(EPOCH_MAX))).collect(),
         })
+    }
+
+    /// Whether a survivor would have heard if the group had begun a later epoch on the lost hosts. Without a whole catalog,
+    /// its replica must have followed the group.
+    fn would_know_of_a_later_epoch(&self, group: GroupId, host: HostId) -> bool {
+        let listing = self.listing;
+        let has_catalog = listing.records().is_some() && !listing.is_catalog_behind;
+        let has_followed = listing.trace(group, host).is_none_or(|own| !own.is_unled);
+        !listing.cut_off.contains(&host) && (has_catalog || (has_followed && !listing.is_minority))
     }
 
     /// Whether one deletion has ended every known life of the group.

@@ -1,6 +1,6 @@
 //! A survivor's side of a recovery. Every request is idempotent.
 //!
-//! A replica whose restore the cluster has refused is no survivor, and is left out.
+//! A restored replica that the cluster has yet to admit is no survivor, and is left out.
 
 use crate::catalog::GroupPage;
 use crate::placement::PlacementError;
@@ -48,6 +48,8 @@ methods! {
     106: Execute -> Vec<(GroupId, String)> = execute;
     107: Discard -> () = discard;
     108: Peek -> GroupPage = peek;
+    109: Date -> () = date;
+    110: LastStarts -> Vec<(HostId, u64)> = last_starts;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -71,6 +73,18 @@ pub(super) struct Checked {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Ban {
     pub(super) stores: Vec<(HostId, StoreId)>,
+}
+
+/// Records the date of a recovery or a restore, which decides against one that other hosts have had.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Date {
+    pub(super) unix_nanos: u64,
+}
+
+/// Asks for the last incarnation of each of these hosts that the receiver has met.
+#[derive(Serialize, Deserialize)]
+pub(super) struct LastStarts {
+    pub(super) hosts: BTreeSet<HostId>,
 }
 
 /// Describes the logs of groups. With an epoch, first stops the replica if it is in an earlier one.
@@ -115,7 +129,8 @@ pub(super) struct Peek {
     pub(super) after: Option<GroupId>,
 }
 
-/// Answers recoveries, and tells the hosts that connect of the bans: a banned one must stop, and a new one lacks them.
+/// Answers recoveries, and tells the hosts that connect of the bans and their date: a banned one must stop, and a new
+/// one lacks them.
 pub(crate) fn serve(node: &Arc<Node>) {
     serve_methods(node);
     let weak = Arc::downgrade(node);
@@ -125,17 +140,23 @@ pub(crate) fn serve(node: &Arc<Node>) {
 /// Repeats the notice, since the replies of a banned host are dropped like its other frames.
 fn notify(node: Arc<Node>, host: HostId) {
     let mut stores = node.host().stores.recoveries.bans();
-    // A new host has never met the lost ones, and knows no store of theirs.
+    // A new host has never met the lost ones, and knows no store of theirs. That ends once a host is back with a new one.
+    stores.retain(|(_, store)| !store.is_zero());
     stores.extend(node.host().banned_hosts().into_iter().map(|lost| (lost, StoreId::ZERO)));
-    if stores.is_empty() || host == node.rpc().id() {
+    let date = Date { unix_nanos: node.host().stores.timeline.decided_at() };
+    if (stores.is_empty() && date.unix_nanos == 0) || host == node.rpc().id() {
         return;
     }
     Arc::clone(&node).spawn(async move {
         let notice = Ban { stores };
         for attempt in 0..NOTICES_MAX {
-            if node.sleep(NOTICE_PAUSE * (1 << attempt)).await.is_err()
-                || node.rpc().call(host, &notice, NOTICE_PAUSE * (8 << attempt)).await == Ok(Ok(()))
-            {
+            if node.sleep(NOTICE_PAUSE * (1 << attempt)).await.is_err() {
+                return;
+            }
+            let (rpc, timeout) = (node.rpc(), NOTICE_PAUSE * (8 << attempt));
+            let is_dated = !rpc.call(host, &date, timeout).await.is_err_and(|error| error.is_transient());
+            let is_told = notice.stores.is_empty() || rpc.call(host, &notice, timeout).await == Ok(Ok(()));
+            if is_dated && is_told {
                 return;
             }
         }
@@ -190,6 +211,16 @@ async fn ban(node: Arc<Node>, Ban { stores }: Ban, _: Context) -> Result<()> {
     Ok(())
 }
 
+async fn date(node: Arc<Node>, Date { unix_nanos }: Date, _: Context) -> Result<()> {
+    let host = Arc::clone(node.host());
+    on_pool(&node, move |_| host.stores.timeline.decide(unix_nanos)).await
+}
+
+async fn last_starts(node: Arc<Node>, LastStarts { hosts }: LastStarts, _: Context) -> Result<Vec<(HostId, u64)>> {
+    let start = |host| Some((host, node.host().stores.standing(host)?.incarnation));
+    Ok(hosts.into_iter().filter_map(start).filter(|(_, incarnation)| *incarnation != 0).collect())
+}
+
 async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) -> Result<Vec<Inspected>> {
     let host = Arc::clone(node.host());
     // With an order of that epoch, a replica in an earlier one may be a new member that has yet to hear from the group.
@@ -200,7 +231,7 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
     let mut states = Vec::new();
     for (group, _) in groups {
         let state = loop {
-            if node.refusals.contains(&host, group) {
+            if crate::restore::is_waiting(&host, group) {
                 break None;
             }
             let (running, stored) = host.registry.find(group);

@@ -2,7 +2,8 @@
 //!
 //! With a catalog, a group waits until its epoch is known to be unused and its keys to be free. Without one nothing can
 //! prove that, so it waits only while the hosts that answer show a conflict. A catalog that cannot have a quorum is
-//! replaced by the answers of all hosts.
+//! replaced by the answers of all hosts. If some are silent, the local replica of the catalog stands in for the groups that
+//! cannot have changed on those.
 //!
 //! Invariants:
 //! - The catalog learns of an unchecked life only here, so a refused one supersedes nothing in it.
@@ -47,12 +48,6 @@ pub(crate) struct Refusals {
 }
 
 impl Refusals {
-    /// Whether the group's replica is among them, and still waits.
-    pub(crate) fn contains(&self, host: &HostShared, group: GroupId) -> bool {
-        let is_held = self.held.lock().contains(&group);
-        self.is_refused(host, group) || (is_held && is_waiting(host, group))
-    }
-
     /// Whether the group's replica was refused, and still waits.
     pub(crate) fn is_refused(&self, host: &HostShared, group: GroupId) -> bool {
         let is_listed = self.refused.lock().contains(&group);
@@ -107,10 +102,20 @@ impl Obstacle {
 /// The outcome of a check: the groups that may serve, with their records, and what stands in the way of the others.
 type Findings = (Vec<(GroupId, GroupRecord)>, BTreeMap<GroupId, Obstacle>);
 
+/// Whether the catalog can answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Quorum {
+    Present,
+    /// Not unless hosts return that do not answer.
+    Away,
+    /// Every host answers, and too few of them have a replica.
+    Lost,
+}
+
 struct Admission {
     node: Arc<Node>,
     file: PeerFile,
-    /// The groups whose keys need no check.
+    /// The groups that came with all their relatives.
     together: BTreeSet<GroupId>,
     /// Until when it waits for hosts that do not answer, and for a first peer.
     grace: Time,
@@ -182,11 +187,17 @@ impl Admission {
     async fn attempt(&mut self) -> Result<(), OnlineRestoreError> {
         let node = Arc::clone(&self.node);
         let catalog = node.catalog_among(node.hosts(), REQUEST_TIMEOUT).await?;
-        let is_lost = match &catalog {
-            Some(catalog) => self.is_lost(catalog).await?,
-            None => Some(false),
+        let quorum = match &catalog {
+            Some(catalog) => self.quorum(catalog).await?,
+            None => Some(Quorum::Present),
         };
-        let Some(is_lost) = is_lost else { return Ok(()) };
+        let Some(quorum) = quorum else { return Ok(()) };
+        if let Some(catalog) = catalog.as_ref().filter(|_| quorum == Quorum::Away)
+            && self.admit_by_local_replica(catalog).await?
+        {
+            return Ok(());
+        }
+        let is_lost = quorum == Quorum::Lost;
         let catalog = catalog.filter(|_| !is_lost);
         // The first check needs no turn, so that a refused group does not keep disturbing backups.
         let census = Census::take(&node, catalog.as_ref()).await?;
@@ -218,20 +229,38 @@ impl Admission {
         Ok(())
     }
 
-    /// Whether every host answers, and too few of them have a replica of the catalog for a quorum. `None` if its voters
-    /// may still be starting.
-    async fn is_lost(&self, catalog: &Catalog) -> Result<Option<bool>, ClusterError> {
+    /// Judges by this host's replica of the catalog, which may lag. A group splits, moves or begins an epoch only with a
+    /// quorum, so that suffices if the silent hosts have none. Returns whether it has admitted any group.
+    async fn admit_by_local_replica(&self, catalog: &Catalog) -> Result<bool, ClusterError> {
+        let Ok(contents) = catalog.local_contents().await else { return Ok(false) };
+        let census = Census::with(&self.node, Some(contents)).await?;
+        let is_in_sight = |group: &GroupId| {
+            census.record(*group).is_some_and(|record| !record.is_deleted())
+                && census.silent_voters(*group).is_some_and(|(silent, voters)| 2 * silent < voters)
+        };
+        // One group may be free to serve only because another is restored with it.
+        if !self.node.host().registry.unchecked.groups().iter().all(is_in_sight) {
+            return Ok(false);
+        }
+        let admitted = BTreeSet::from_iter(self.judge(census).await?.0.into_iter().map(|(group, _)| group));
+        let has_admitted = !admitted.is_empty();
+        self.release(admitted).await;
+        Ok(has_admitted)
+    }
+
+    /// `None` if the catalog's voters may still be starting.
+    async fn quorum(&self, catalog: &Catalog) -> Result<Option<Quorum>, ClusterError> {
         let scope = Scope { only: Selection::Catalog(catalog.id()), ..Scope::new(CONNECT_GRACE, Consult::Never) };
         let (host, survey, mut condition) = (self.node.host(), Survey::take(&self.node, &scope).await?, None);
         survey.each_group(|judged| condition = Some(judged.condition)).await;
         if condition > Some(Condition::NoQuorum) {
-            return Ok(Some(false));
+            return Ok(Some(Quorum::Present));
         }
         // A catalog of which no replica is seen may be on hosts that are not known yet.
         let is_explained = condition.is_some() || !host.banned_hosts().is_empty();
         let mut all = survey.hosts().into_iter().chain(host.stores.hosts());
         let is_lost = is_explained && all.all(|id| survey.ready(id).is_some() || survey.departures.has_left(id));
-        Ok((self.node.rpc().now() >= self.grace).then_some(is_lost))
+        Ok((self.node.rpc().now() >= self.grace).then_some(if is_lost { Quorum::Lost } else { Quorum::Away }))
     }
 
     /// Whether a census without a catalog is worth repeating.
@@ -302,10 +331,7 @@ fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Optio
     if was_refused {
         return continued.or_else(|| census.silent_rival(life)).map(Obstacle::Continued);
     }
-    let is_mostly_silent = census.record(life.group).is_some_and(|record| {
-        let silent = record.hosts.iter().filter(|host| census.unreachable.contains(host)).count();
-        2 * silent > record.former_voters().map_or(record.hosts.len(), usize::from).min(record.hosts.len())
-    });
+    let is_mostly_silent = census.silent_voters(life.group).is_some_and(|(silent, voters)| 2 * silent > voters);
     let live = continued.or_else(|| census.silent_rival(life).filter(|_| is_mostly_silent))?;
     awaited_member(census, replica).map(|member| Obstacle::Awaited { live, member })
 }
@@ -330,7 +356,7 @@ fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
 fn used_epoch(census: &Census, life: GroupIdentity) -> Option<GroupEpoch> {
     if census.catalog.is_none() && census.has_catalog() {
         let deleted =
-            census.traces(life.group).filter_map(|(_, trace)| Some(History(trace.deleted.as_ref()?.0).epoch()));
+            census.traces(life.group).filter_map(|(_, trace)| Some(History(trace.deleted.as_ref()?.history).epoch()));
         return deleted.max().filter(|deleted| *deleted >= life.epoch());
     }
     let is_used = |record: &&GroupRecord| match life.relation_to(record.identity(life.group)) {
@@ -341,7 +367,7 @@ fn used_epoch(census: &Census, life: GroupIdentity) -> Option<GroupEpoch> {
     census.record(life.group).filter(is_used).map(|record| record.epoch)
 }
 
-/// Judges this host's unchecked replicas. Those in `together` need no check of their keys.
+/// Judges this host's unchecked replicas. Those in `together` came with all their relatives.
 fn judge(host: &HostShared, census: &Census, together: &BTreeSet<GroupId>) -> Findings {
     let (mut obstacles, mut restored, mut records) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
     let mut awaiting = Vec::new();
@@ -359,9 +385,10 @@ fn judge(host: &HostShared, census: &Census, together: &BTreeSet<GroupId>) -> Fi
             None => {}
         }
         let mut record = crate::upkeep::describe(host, replica);
-        if !together.contains(&group) {
+        let is_witness = replica.membership.is_witness(replica.replica);
+        if !(is_witness && together.contains(&group)) {
             // A witness knows no keys, so it waits for a leader.
-            let knows_keys = trace.is_loaded && !replica.membership.is_witness(replica.replica);
+            let knows_keys = trace.is_loaded && !is_witness;
             let Some(links) = trace.links.as_ref().filter(|_| knows_keys) else { continue };
             record.parent = links.parent.map(|(parent, _)| parent);
             restored.insert(group, links.clone());
@@ -371,8 +398,15 @@ fn judge(host: &HostShared, census: &Census, together: &BTreeSet<GroupId>) -> Fi
     // A refused group's earlier life stays in place, so the others are checked again without it.
     loop {
         let family = Family::new(census, None, &restored);
-        let check =
-            |group: &GroupId| Some((*group, Obstacle::Keys(family.check(*group, census.factory(*group)).err()?)));
+        let check = |group: &GroupId| {
+            let error = family.check(*group, census.factory(*group)).err()?;
+            // Their restore has compared them with each other, and a range does not wait for all others to start.
+            let is_excused = match &error {
+                OnlineRestoreError::KeysOwned { owner, .. } => together.contains(owner),
+                _ => restored[group].keys.is_some(),
+            };
+            (!(is_excused && together.contains(group))).then_some((*group, Obstacle::Keys(error)))
+        };
         let mut blocked = Vec::from_iter(restored.keys().filter_map(check));
         if blocked.is_empty() {
             blocked = std::mem::take(&mut awaiting);

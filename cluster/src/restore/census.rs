@@ -1,7 +1,7 @@
 //! What the hosts and the catalog have of each group: its lives, its splits and the epochs that it has used.
 
 use super::REQUEST_TIMEOUT;
-use crate::catalog::{Catalog, Contents, GroupRecord};
+use crate::catalog::{Catalog, Contents, GroupRecord, GroupState};
 use crate::survey::{Consult, Departures, Detail, Report, Scope, Selection, Survey, Trace};
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
@@ -37,9 +37,18 @@ impl Census {
             Some(catalog) => Some(catalog.contents(REQUEST_TIMEOUT).await?),
             None => None,
         };
+        Self::with(node, contents).await
+    }
+
+    /// Asks those hosts, with the catalog's contents already read.
+    pub(super) async fn with(node: &Arc<Node>, contents: Option<Contents>) -> Result<Self, ClusterError> {
         let (mut hosts, mut departures) = (node.hosts(), Departures::known_to(node.rpc()));
         if let Some(contents) = &contents {
             hosts.extend(contents.summary.hosts.keys());
+            // A restored catalog names hosts that have yet to start.
+            hosts.extend(
+                contents.groups.values().filter(|record| !record.is_deleted()).flat_map(|record| &record.hosts),
+            );
             departures.add_recorded(&contents.summary.hosts);
         }
         hosts.retain(|host| *host == node.rpc().id() || !departures.has_left(*host));
@@ -81,6 +90,21 @@ impl Census {
         } else {
             Err(ClusterError::HostsUnreachable { hosts: Vec::from_iter(self.unreachable) })
         }
+    }
+
+    /// Becomes what it would be after the deletion of a group.
+    pub(super) fn assume_deleted(&mut self, group: GroupId) {
+        self.traces.get_mut(&group).into_iter().flatten().for_each(|(_, trace)| trace.assume_deleted());
+        if let Some(record) = self.catalog.as_mut().and_then(|catalog| catalog.groups.get_mut(&group)) {
+            record.state = GroupState::Deleted;
+        }
+    }
+
+    /// How many of the group's recorded hosts have not answered, and how many voters it has.
+    pub(super) fn silent_voters(&self, group: GroupId) -> Option<(usize, usize)> {
+        let record = self.record(group)?;
+        let silent = record.hosts.iter().filter(|host| self.unreachable.contains(host)).count();
+        Some((silent, record.former_voters().map_or(record.hosts.len(), usize::from).min(record.hosts.len())))
     }
 
     /// Whether a host that has answered knows of a catalog.
@@ -150,7 +174,7 @@ impl Census {
         let (group, life) = (replica.group, replica.identity());
         if self.catalog.is_none() {
             let mut deleted = self.traces(group).filter_map(|(_, trace)| trace.deleted.as_ref());
-            return !deleted.any(|(history, _)| life.ends_with(GroupIdentity::new(group, History(*history))));
+            return !deleted.any(|deleted| life.ends_with(GroupIdentity::new(group, History(deleted.history))));
         }
         match self.record(group) {
             Some(record) if record.is_deleted() && life.ends_with(record.identity(group)) => false,
@@ -175,7 +199,7 @@ impl Census {
     /// The last epoch that the group may have used.
     pub(super) fn last_epoch(&self, group: GroupId) -> GroupEpoch {
         let used = self.traces(group).flat_map(|(_, trace)| {
-            let deleted = trace.deleted.as_ref().map(|(history, _)| History(*history).epoch());
+            let deleted = trace.deleted.as_ref().map(|deleted| History(deleted.history).epoch());
             let ordered = trace.order.as_ref().map(EpochOrder::used_epoch);
             trace.replica.iter().map(|replica| replica.epoch).chain(deleted).chain(ordered)
         });

@@ -9,16 +9,16 @@ use super::{
     REQUEST_TIMEOUT, RETRY_PAUSE, RestoredGroup, turn,
 };
 use crate::backup::{BackupDir, BackupGroup, BackupManifest, check_cluster};
-use crate::catalog::{Catalog, CatalogLock, Command};
+use crate::catalog::{Catalog, CatalogLock, Command, GroupRecord, GroupState};
 use crate::rpc::{FanOut, Method};
 use crate::survey::Links;
 use crate::{ClusterError, Node};
 use longboat_engine::Starter;
 use longboat_engine::host::recovery::StagedReplica;
 use longboat_io::SharedDisk;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Time};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, Time};
 use longboat_rsm::snapshot::export_descriptor;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,6 +31,8 @@ type Result<T> = std::result::Result<T, OnlineRestoreError>;
 /// A batch ends at this many groups, or once its exports have this many bytes. Its groups grow at the same time.
 const BATCH_GROUPS: usize = 64;
 const BATCH_BYTES: u64 = 256 << 20;
+/// The most IDs that one entry of the catalog reserves.
+const BATCH_RECORDS: usize = 1024;
 /// How long a host may take to connect before it counts as unreachable.
 const CONNECT_GRACE: Duration = Duration::from_secs(3);
 
@@ -93,8 +95,12 @@ impl Coordinator {
         };
         let census = self.census(&catalog).await?;
         let hosts = census.offers.keys().copied().collect();
-        let plans = self.plan(Arc::clone(&manifest), census).await?;
+        let (plans, mut existing) = self.plan(Arc::clone(&manifest), census).await?;
         self.verify(&plans).await?;
+        // Last, since its remedy deletes the group.
+        if let Some((group, host)) = existing.pop_first() {
+            return Err(OnlineRestoreError::GroupExists { group, host });
+        }
         let groups = match lock {
             Some(lock) => self.carry_out(Turn { catalog, lock, hosts }, &plans).await?,
             None => plans.iter().map(|plan| plan.report(plan.hosts.iter().copied())).collect(),
@@ -115,16 +121,28 @@ impl Coordinator {
         }
     }
 
-    async fn plan(&self, manifest: Arc<BackupManifest>, census: Census) -> Result<Vec<Planned>> {
+    /// Plans as if the named groups that exist were deleted. Also returns those, each with a host that has it.
+    async fn plan(
+        &self,
+        manifest: Arc<BackupManifest>,
+        mut census: Census,
+    ) -> Result<(Vec<Planned>, BTreeMap<GroupId, HostId>)> {
         let (own, named) = (self.node.rpc().id(), self.options.groups.clone());
         self.on_pool(move |dir, starter| {
+            let existing =
+                named.as_ref().map(|named| Planner { manifest: &manifest, census: &census, own }.existing(named));
+            let existing = existing.unwrap_or_default();
+            existing.keys().for_each(|group| census.assume_deleted(*group));
             let planner = Planner { manifest: &manifest, census: &census, own };
             let selected = planner.select(named.as_ref())?;
             let headers = selected
                 .iter()
                 .map(|one| read_header(starter.export_disk(), dir, &one.export))
                 .collect::<Result<Vec<_>>>()?;
-            planner.plan(&selected, &headers)
+            // The backup need not be intact in what is not restored.
+            let nonce = |export: &BackupGroup| Some((export.group, dir.lineage(export.name()).ok()?.parent()?.nonce));
+            let nonces = planner.orphans().filter_map(nonce).collect();
+            Ok((planner.plan(&selected, &headers, &nonces)?, existing))
         })
         .await
     }
@@ -139,6 +157,7 @@ impl Coordinator {
     }
 
     async fn carry_out(&self, turn: Turn, plans: &[Planned]) -> Result<Vec<RestoredGroup>> {
+        self.reserve(&turn.catalog, plans).await?;
         let mut groups = Vec::new();
         while groups.len() < plans.len() {
             self.report(OnlineRestorePhase::Restore, groups.len(), plans.len());
@@ -161,6 +180,26 @@ impl Coordinator {
         // The groups are recorded and serve, so the lock has done its work even if it has expired since.
         let _ = turn.lock.release(REQUEST_TIMEOUT).await;
         Ok(groups)
+    }
+
+    /// Keeps new groups from taking the IDs that the catalog does not know, as after a rollback. It accepts a record of
+    /// epoch zero only for an ID that has none.
+    async fn reserve(&self, catalog: &Catalog, plans: &[Planned]) -> Result<()> {
+        let reserved = GroupRecord::new(GroupState::Reserved, None, History::default());
+        let groups = Vec::from_iter(plans.iter().filter(|plan| plan.is_unrecorded).map(|plan| plan.life.group));
+        if groups.is_empty() {
+            return Ok(());
+        }
+        self.has_begun.store(true, Ordering::Relaxed);
+        for batch in groups.chunks(BATCH_RECORDS) {
+            let records = batch.iter().map(|group| (*group, reserved.clone())).collect();
+            catalog.propose::<()>(&Command::Mirror(records), REQUEST_TIMEOUT).await?;
+        }
+        let records = catalog.contents(REQUEST_TIMEOUT).await?.groups;
+        groups
+            .into_iter()
+            .find(|group| records.get(group) != Some(&reserved))
+            .map_or(Ok(()), |group| Err(overtaken(group)))
     }
 
     /// Starts each group as the only voter.
@@ -204,10 +243,11 @@ impl Coordinator {
         let expected = Vec::from_iter(own.chain(plans.iter().filter_map(|plan| plan.ancestor)));
         let groups = expected.iter().map(|(group, _)| *group).collect();
         let census = Census::of_hosts(&self.node, turn.hosts.clone(), Some(&groups)).await?.complete()?;
-        match expected.into_iter().find(|(group, epoch)| census.last_epoch(*group) > *epoch) {
-            Some((group, _)) => Err(overtaken(group)),
-            None => Ok(()),
-        }
+        let advanced = expected.into_iter().find(|(group, epoch)| census.last_epoch(*group) > *epoch);
+        // A group that is started by hand asks the catalog for nothing.
+        let is_started = |plan: &&&Planned| plan.is_unrecorded && !census.holders(plan.life.group).is_empty();
+        let started = || plans.iter().find(is_started).map(|plan| plan.life.group);
+        advanced.map(|(group, _)| group).or_else(started).map_or(Ok(()), |group| Err(overtaken(group)))
     }
 
     async fn start(&self, catalog: &Catalog, plan: &Planned, staged: StagedReplica) -> Result<()> {
@@ -270,5 +310,6 @@ fn first_batch(plans: &[Planned]) -> &[Planned] {
 }
 
 fn overtaken(group: GroupId) -> OnlineRestoreError {
-    ClusterError::Invalid(format!("group {group} was recovered, restored or deleted during the restore")).into()
+    ClusterError::Invalid(format!("group {group} was recovered, restored, created or deleted during the restore"))
+        .into()
 }

@@ -24,10 +24,16 @@ pub enum OnlineRestoreError {
         "this is the backup of a host; use one of `longboat cluster backup`, or `longboat restore` on stopped hosts"
     )]
     NotClusterBackup,
-    /// A group to restore still has a replica with its state. If no groups were named, all of the backup's do.
+    /// No groups were named, and all of the backup's exist.
     #[error(
-        "group {group} still exists, on host {host}; if it has lost its quorum, run `longboat cluster recover`, and to \
-         replace it by the backup, first run `longboat cluster delete-group {group}`"
+        "every group of the backup exists, so there is nothing to restore; if some have lost their quorum, run `longboat \
+         cluster recover`, and to check whether the backup can replace one, name it with --groups"
+    )]
+    NothingToRestore,
+    /// A named group still has a replica with its state. Every other check has passed, as if the named groups were deleted.
+    #[error(
+        "group {group} still exists, on host {host}, and every other check has passed; if it has lost its quorum, run \
+         `longboat cluster recover`, and to replace it by the backup, first run `longboat cluster delete-group {group}`"
     )]
     GroupExists {
         /// The group.

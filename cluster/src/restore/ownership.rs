@@ -13,41 +13,51 @@ use crate::backup::BackupManifest;
 use crate::survey::Links;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Index};
+use longboat_rsm::lineage::nonces_agree;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A cluster backup, and the nonces of the splits that created its groups, as far as they were read.
+#[derive(Clone, Copy)]
+pub(super) struct Backup<'a> {
+    pub(super) manifest: &'a BackupManifest,
+    pub(super) nonces: &'a BTreeMap<GroupId, u32>,
+}
 
 /// The splits among all groups that the cluster, the backup or a restored group knows.
 pub(super) struct Family<'a> {
     census: &'a Census,
-    backup: Option<&'a BackupManifest>,
+    backup: Option<Backup<'a>>,
     /// The groups to restore, with the lineages that replace any others of theirs.
     restored: &'a BTreeMap<GroupId, Links>,
     /// Each group's parent, and the index of their split if it is known.
     parents: BTreeMap<GroupId, (GroupId, Option<Index>)>,
+    /// The nonce of that split, by the group's own state.
+    nonces: BTreeMap<GroupId, u32>,
     /// For each group, the children through which an owner descends from it, each with such an owner.
     branches: BTreeMap<GroupId, BTreeMap<GroupId, GroupId>>,
     /// The groups that exist, and their ancestors.
     inhabited: BTreeSet<GroupId>,
     /// The groups of the backup, and their ancestors.
     backed_up: BTreeSet<GroupId>,
-    /// An owner whose known ancestors end at a group that may have split off any export.
-    untraced: Option<GroupId>,
+    /// The groups that a lineage shows to have had no parent.
+    roots: BTreeSet<GroupId>,
+    /// For each factory, an owner whose known ancestors end at a group that may have split off any export.
+    untraced: BTreeMap<Option<&'a str>, GroupId>,
     spans: Spans,
 }
 
 impl<'a> Family<'a> {
-    pub(super) fn new(
-        census: &'a Census,
-        backup: Option<&'a BackupManifest>,
-        restored: &'a BTreeMap<GroupId, Links>,
-    ) -> Self {
-        let (parents, branches, inhabited, backed_up, untraced) = Default::default();
+    pub(super) fn new(census: &'a Census, backup: Option<Backup<'a>>, restored: &'a BTreeMap<GroupId, Links>) -> Self {
+        let (parents, nonces, branches, inhabited, backed_up, roots, untraced) = Default::default();
         let spans = Spans::new(census, restored);
-        let mut family = Self { census, backup, restored, parents, branches, inhabited, backed_up, untraced, spans };
+        let mut family =
+            Self { census, backup, restored, parents, nonces, branches, inhabited, backed_up, roots, untraced, spans };
         let groups = census.groups();
         family.link(&groups);
         let existing = Vec::from_iter(groups.into_iter().filter(|group| census.exists(*group)));
         family.inhabited = family.with_ancestors(existing.iter().copied());
-        family.backed_up = family.with_ancestors(backup.iter().flat_map(|backup| &backup.groups).map(|e| e.group));
+        family.backed_up =
+            family.with_ancestors(backup.iter().flat_map(|backup| &backup.manifest.groups).map(|e| e.group));
         for owner in existing.into_iter().chain(restored.keys().copied()) {
             let mut child = owner;
             while let Some(&(parent, _)) = family.parents.get(&child)
@@ -57,35 +67,35 @@ impl<'a> Family<'a> {
                 child = parent;
             }
         }
-        family.untraced = family.find_untraced().filter(|_| backup.is_some());
+        if backup.is_some() {
+            family.untraced = family.find_untraced();
+        }
         family
     }
 
-    /// Looks for an absent group that is younger than the backup, and of which nothing says whether it had a parent.
-    fn find_untraced(&self) -> Option<GroupId> {
+    /// Looks for absent groups that are younger than the backup, and of which nothing says whether they had a parent.
+    fn find_untraced(&self) -> BTreeMap<Option<&'a str>, GroupId> {
         // A record without hosts is only that of a deletion.
         let is_root = |group| self.census.record(group).is_some_and(|record| !record.hosts.is_empty());
         let is_untraced = |group: GroupId| {
             !(self.parents.contains_key(&group)
                 || self.backed_up.contains(&group)
+                || self.roots.contains(&group)
                 || is_root(group)
                 || self.census.exists(group))
         };
-        self.branches
-            .iter()
-            .filter(|(group, _)| is_untraced(**group))
-            .find_map(|(_, owners)| owners.values().next())
-            .copied()
+        let owners = self.branches.iter().filter(|(group, _)| is_untraced(**group)).flat_map(|(_, all)| all.values());
+        owners.map(|owner| (self.census.factory(*owner), *owner)).collect()
     }
 
     /// Finds the parents. A later source overrides an earlier one.
     fn link(&mut self, groups: &BTreeSet<GroupId>) {
-        let (census, mut own) = (self.census, Vec::new());
+        let (census, mut known) = (self.census, Vec::new());
         for &group in groups {
             let holders = census.holders(group);
             for links in holders.iter().filter_map(|holder| holder.trace.links.as_ref()) {
                 self.parents.extend(links.children.keys().map(|child| (*child, (group, None))));
-                own.extend(links.parent.map(|link| (group, link)));
+                known.push((group, links));
             }
             // A deletion also names the children from before lineages were stored, which no state can confirm.
             let is_older = |child: &&GroupId| {
@@ -94,16 +104,28 @@ impl<'a> Family<'a> {
                 own.chain(self.restored.get(child)).any(|links| links.parent.is_none())
             };
             if holders.is_empty() {
-                let children = self.deleted_children(group).into_iter().flatten().filter(|child| !is_older(child));
-                let children = Vec::from_iter(children);
+                let lives = census.traces(group).filter_map(|(_, trace)| trace.deleted.as_ref());
+                let children = Vec::from_iter(lives.flat_map(|life| &life.children).filter(|child| !is_older(child)));
                 self.parents.extend(children.into_iter().map(|child| (*child, (group, None))));
             }
         }
-        let exported = self.backup.iter().flat_map(|backup| &backup.cluster).flat_map(|cluster| &cluster.groups);
+        let exported =
+            self.backup.iter().flat_map(|backup| &backup.manifest.cluster).flat_map(|cluster| &cluster.groups);
         self.parents.extend(exported.filter_map(|export| Some((export.group, (export.parent?, None)))));
         self.parents.extend(groups.iter().filter_map(|group| Some((*group, (census.record(*group)?.parent?, None)))));
-        own.extend(self.restored.iter().filter_map(|(group, links)| Some((*group, links.parent?))));
-        self.parents.extend(own.into_iter().map(|(group, (parent, index))| (group, (parent, Some(index)))));
+        known.extend(self.restored.iter().map(|(group, links)| (*group, links)));
+        let complete = known.iter().filter(|(_, links)| links.reaches_root());
+        self.roots.extend(
+            complete
+                .filter_map(|(_, links)| links.ancestry().last().map(|last| last.1).or(links.parent))
+                .map(|(root, _)| root),
+        );
+        let inherited = known.iter().flat_map(|(_, links)| links.ancestry());
+        let own = known.iter().filter_map(|(group, links)| Some((*group, links.parent?, links.nonce)));
+        for (group, (parent, index), nonce) in inherited.chain(own) {
+            self.parents.insert(group, (parent, Some(index)));
+            self.nonces.insert(group, nonce);
+        }
     }
 
     /// Checks one of the restored groups. Returns the existing ancestor on whose state the answer rests, if there is one.
@@ -117,7 +139,8 @@ impl<'a> Family<'a> {
             let is_certain = self.restored.contains_key(&owner) || !self.census.holders(owner).is_empty();
             return Err(conflict(group, owner, is_certain));
         }
-        if let Some(owner) = self.untraced {
+        // A group to restore may be unknown here, and so may its factory.
+        if let Some(&owner) = self.untraced.get(&factory).or_else(|| self.untraced.get(&None)) {
             return Err(OnlineRestoreError::KeysOwned { group, owner });
         }
         // Imports can make the ancestors form a cycle.
@@ -132,7 +155,24 @@ impl<'a> Family<'a> {
             }
             child = parent;
         }
-        Ok(None)
+        match self.possible_ancestor(child, factory).filter(|_| child != group) {
+            Some(owner) => Err(OnlineRestoreError::KeysOwned { group, owner }),
+            None => Ok(None),
+        }
+    }
+
+    /// An existing group that may have split off `last` in an earlier life, if this timeline has never heard of that.
+    fn possible_ancestor(&self, last: GroupId, factory: Option<&str>) -> Option<GroupId> {
+        let (census, mut exports) = (self.census, self.backup.iter().flat_map(|backup| &backup.manifest.groups));
+        let is_known = self.roots.contains(&last)
+            || census.catalog.is_none()
+            || census.record(last).is_some()
+            || self.inhabited.contains(&last)
+            || exports.any(|export| export.group == last);
+        let may_be_it = |other: &GroupId| {
+            census.exists(*other) && census.last_epoch(*other) > FIRST_EPOCH && census.factory(*other) == factory
+        };
+        if is_known { None } else { self.inhabited.iter().copied().find(may_be_it) }
     }
 
     /// Checks that an existing ancestor of `group` has split off `child`. One replica proves it, since splits are committed.
@@ -149,29 +189,40 @@ impl<'a> Family<'a> {
 
     /// An owner below a sibling of `child`, if their absent `parent` may have split them off in different lives.
     fn rival(&self, parent: GroupId, child: GroupId) -> Option<GroupId> {
-        let exports = self.backup.map_or(&[][..], |backup| &backup.groups);
+        let exports = self.backup.map_or(&[][..], |backup| &backup.manifest.groups);
         let exported = exports.binary_search_by_key(&parent, |export| export.group).ok().map(|at| exports[at].epoch);
         // A sibling may come from a life before that of the export, as well as from a later one.
         let has_one_life = self.census.last_epoch(parent).max(exported.unwrap_or(FIRST_EPOCH)) == FIRST_EPOCH;
         if self.inhabited.contains(&child) || has_one_life {
             return None;
         }
-        let mut lives = self.deleted_children(parent);
-        lives.push(&self.backed_up);
-        lives.retain(|children| children.contains(&child));
-        let is_rival = |sibling: &GroupId| *sibling != child && !lives.iter().any(|life| life.contains(sibling));
+        let is_rival = |sibling: &GroupId| *sibling != child && !self.are_of_one_life(parent, [child, *sibling]);
         self.branches.get(&parent)?.iter().find(|(sibling, _)| is_rival(sibling)).map(|(_, owner)| *owner)
+    }
+
+    /// Whether the backup, or a deleted life of `parent` that a host remembers, has both children.
+    fn are_of_one_life(&self, parent: GroupId, children: [GroupId; 2]) -> bool {
+        let is_backed_up = |child: &GroupId| {
+            let exported = self.backup.and_then(|backup| backup.nonces.get(child).copied());
+            self.backed_up.contains(child) && nonces_agree(exported.unwrap_or(0), self.nonce(*child))
+        };
+        let mut lives = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
+        children.iter().all(is_backed_up)
+            || lives.any(|life| {
+                let has_nonce = |nonce| nonce == 0 || life.nonces.is_empty() || life.nonces.contains(&nonce);
+                children.iter().all(|child| life.children.contains(child) && has_nonce(self.nonce(*child)))
+            })
     }
 
     /// Whether a lineage has the split that created `child`, and not merely one into its ID.
     fn has_split(&self, links: &Links, child: GroupId) -> bool {
         let created = self.parents.get(&child).and_then(|(_, index)| *index);
         links.children.get(&child).is_some_and(|index| created.is_none_or(|created| created == *index))
+            && nonces_agree(links.nonces.get(&child).copied().unwrap_or(0), self.nonce(child))
     }
 
-    /// The children of each deleted life of the group that a host remembers.
-    fn deleted_children(&self, group: GroupId) -> Vec<&'a BTreeSet<GroupId>> {
-        self.census.traces(group).filter_map(|(_, trace)| Some(&trace.deleted.as_ref()?.1)).collect()
+    fn nonce(&self, child: GroupId) -> u32 {
+        self.nonces.get(&child).copied().unwrap_or(0)
     }
 
     fn with_ancestors(&self, groups: impl Iterator<Item = GroupId>) -> BTreeSet<GroupId> {

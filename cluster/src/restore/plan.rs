@@ -1,7 +1,7 @@
 //! Decides which groups an online restore brings back, in which epochs and on which hosts. Makes no calls.
 
 use super::census::Census;
-use super::ownership::Family;
+use super::ownership::{Backup, Family};
 use super::{OnlineRestoreError, RestoreOutcome, RestoredGroup};
 use crate::backup::{BackupError, BackupGroup, BackupManifest, ClusterGroup};
 use crate::catalog::{Contents, GroupRecord, GroupState, HostState};
@@ -22,6 +22,8 @@ pub(super) struct Planned {
     pub(super) life: GroupIdentity,
     /// The catalog's record of the new life. `None` if an earlier call has imported it.
     pub(super) record: Option<GroupRecord>,
+    /// It is to be imported, and neither the catalog nor a host knows its ID.
+    pub(super) is_unrecorded: bool,
     /// The hosts that are to have its voters, in the order in which they get them.
     pub(super) hosts: Vec<HostId>,
     pub(super) voters_wanted: usize,
@@ -63,6 +65,12 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
+    /// The `named` groups that exist and that no earlier call has imported, each with a host that has it.
+    pub(super) fn existing(&self, named: &BTreeSet<GroupId>) -> BTreeMap<GroupId, HostId> {
+        let exports = self.manifest.groups.iter().filter(|export| named.contains(&export.group));
+        exports.filter_map(|export| Some((export.group, self.earlier_import(export).err()?))).collect()
+    }
+
     /// The `named` groups, or else those of the backup that do not exist.
     pub(super) fn select(&self, named: Option<&BTreeSet<GroupId>>) -> Result<Vec<Selected>> {
         let lacks = |group: &&GroupId| self.manifest.groups.binary_search_by_key(*group, |e| e.group).is_err();
@@ -75,21 +83,31 @@ impl Planner<'_> {
         if named.is_none() && !skipped.is_empty() {
             return Err(BackupError::Partial(skipped).into());
         }
-        let (mut selected, mut existing) = (Vec::new(), None);
+        let mut selected = Vec::new();
         let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
         for (export, described) in self.manifest.groups.iter().zip(described) {
             if named.is_none_or(|named| named.contains(&export.group)) {
                 match self.earlier_import(export) {
                     Ok(imported) => selected.push(Selected { export: *export, described: described.clone(), imported }),
-                    Err(error) => existing = existing.or(Some(error)),
+                    Err(host) if named.is_some() => {
+                        return Err(OnlineRestoreError::GroupExists { group: export.group, host });
+                    }
+                    Err(_) => {}
                 }
             }
         }
-        existing.filter(|_| named.is_some() || selected.is_empty()).map_or(Ok(selected), Err)
+        if selected.is_empty() { Err(OnlineRestoreError::NothingToRestore) } else { Ok(selected) }
     }
 
-    /// The replica of the life that an earlier call has begun from this export. Fails if the group has another life.
-    fn earlier_import(&self, export: &BackupGroup) -> Result<Option<HostedReplica>> {
+    /// The exports whose parents do not exist, so that only they can say which life of it has split them off.
+    pub(super) fn orphans(&self) -> impl Iterator<Item = &BackupGroup> {
+        let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
+        let is_orphan = |one: &ClusterGroup| one.parent.is_some_and(|parent| !self.census.exists(parent));
+        self.manifest.groups.iter().zip(described).filter(move |(_, one)| is_orphan(one)).map(|(export, _)| export)
+    }
+
+    /// The replica of the life that an earlier call has begun from this export. Fails with a host of any other life.
+    fn earlier_import(&self, export: &BackupGroup) -> std::result::Result<Option<HostedReplica>, HostId> {
         let (group, holders) = (export.group, self.census.holders(export.group));
         let record = self.census.record(group);
         let Some(newest) = holders.iter().max_by_key(|holder| holder.replica.membership.change_id) else {
@@ -97,22 +115,27 @@ impl Planner<'_> {
                 |record: &&GroupRecord| matches!(record.state, GroupState::Creating | GroupState::Splitting);
             let mut hosts = record.filter(is_starting).into_iter().flat_map(|record| &record.hosts);
             let starter = hosts.find(|host| self.census.offers.contains_key(host));
-            return starter.map_or(Ok(None), |&host| Err(OnlineRestoreError::GroupExists { group, host }));
+            return starter.map_or(Ok(None), |&host| Err(host));
         };
         let life = newest.replica.identity();
         let mut importers = self.catalog().summary.hosts.keys().chain(self.census.offers.keys());
         let is_import = importers.any(|host| self.life(export, life.epoch(), *host).history == life.history);
         match is_import && record.is_none_or(|record| record.epoch <= life.epoch()) {
             true => Ok(Some(newest.replica.clone())),
-            false => Err(OnlineRestoreError::GroupExists { group, host: newest.host }),
+            false => Err(newest.host),
         }
     }
 
-    /// Plans the selected groups. `headers` is parallel to them.
-    pub(super) fn plan(&self, selected: &[Selected], headers: &[Header]) -> Result<Vec<Planned>> {
+    /// Plans the selected groups. `headers` is parallel to them, and `nonces` has those of the [orphans](Self::orphans).
+    pub(super) fn plan(
+        &self,
+        selected: &[Selected],
+        headers: &[Header],
+        nonces: &BTreeMap<GroupId, u32>,
+    ) -> Result<Vec<Planned>> {
         let new = selected.iter().zip(headers).filter(|(one, _)| one.imported.is_none());
         let restored = new.map(|(one, header)| (one.export.group, header.links.clone())).collect();
-        let family = Family::new(self.census, Some(self.manifest), &restored);
+        let family = Family::new(self.census, Some(Backup { manifest: self.manifest, nonces }), &restored);
         let mut loads = BTreeMap::new();
         for group in self.census.groups() {
             self.census.holders(group).iter().for_each(|holder| *loads.entry(holder.host).or_default() += 1);
@@ -126,15 +149,25 @@ impl Planner<'_> {
             let voters_wanted = wanted.unwrap_or(header.members.voters.len());
             let hosts = self.hosts(selected, &factory, voters_wanted, &mut loads)?;
             let life = imported.as_ref().map_or_else(|| self.next_life(export), |replica| Ok(replica.identity()))?;
-            let (record, leftovers, ancestor) = Default::default();
-            let mut plan =
-                Planned { export: *export, factory, life, record, hosts, voters_wanted, leftovers, ancestor };
+            let (record, is_unrecorded, leftovers, ancestor) = Default::default();
+            let mut plan = Planned {
+                export: *export,
+                factory,
+                life,
+                record,
+                is_unrecorded,
+                hosts,
+                voters_wanted,
+                leftovers,
+                ancestor,
+            };
             if imported.is_none() {
                 plan.ancestor = family
                     .check(group, Some(&plan.factory))?
                     .map(|ancestor| (ancestor, self.census.last_epoch(ancestor)));
                 let removable = self.replicas(group).filter(|(_, replica)| is_removable(replica));
                 plan.leftovers = removable.map(|(host, replica)| (host, replica.replica, replica.epoch)).collect();
+                plan.is_unrecorded = self.census.record(group).is_none() && plan.leftovers.is_empty();
                 plan.record = Some(self.record(&plan, header));
             }
             Ok(plan)

@@ -14,7 +14,7 @@ const VERSION: u32 = 1;
 pub const UNCHECKED: List = List("unchecked");
 /// Those that a check has refused.
 pub const REFUSED: List = List("refused");
-/// Those that came with all their relatives, so that their keys need no check.
+/// Those that came with all their relatives, so that their keys need no check against each other.
 pub const TOGETHER: List = List("together");
 
 /// A file that lists groups.

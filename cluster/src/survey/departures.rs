@@ -2,7 +2,8 @@
 
 use crate::catalog::{HostRecord, HostState};
 use crate::rpc::Rpc;
-use longboat_raft::HostId;
+use longboat_engine::STORE_NOT_KNOWN;
+use longboat_raft::{HostId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Joins gossip's retirements, the bans of recoveries, the catalog's host states and the caller's decommissions.
@@ -10,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Departures {
     retired: BTreeSet<HostId>,
     lost: BTreeSet<HostId>,
+    /// The banned stores of the lost hosts that this one has never met.
+    unmet: Vec<(HostId, StoreId)>,
     leaving: BTreeSet<HostId>,
 }
 
@@ -17,7 +20,9 @@ impl Departures {
     /// What this host knows without asking.
     pub(crate) fn known_to(rpc: &Rpc) -> Self {
         let retired = rpc.directory().into_iter().filter(|entry| entry.retired).map(|entry| entry.host).collect();
-        Self { retired, lost: rpc.host().banned_hosts(), leaving: BTreeSet::new() }
+        let (host, mut unmet) = (rpc.host(), rpc.host().stores.recoveries.bans());
+        unmet.retain(|(lost, store)| !store.is_zero() && host.last_store_of(*lost).is_zero());
+        Self { retired, lost: host.banned_hosts(), unmet, leaving: BTreeSet::new() }
     }
 
     /// Adds what the catalog records.
@@ -25,6 +30,14 @@ impl Departures {
         let in_state = |state| hosts.iter().filter(move |(_, host)| host.state == state).map(|(id, _)| *id);
         self.retired.extend(in_state(HostState::Retired));
         self.leaving.extend(in_state(HostState::Leaving));
+        // Such a host may be back with a new store.
+        for (host, _) in &self.unmet {
+            let is_new =
+                |store| ![StoreId::ZERO, STORE_NOT_KNOWN].contains(&store) && !self.unmet.contains(&(*host, store));
+            if hosts.get(host).is_some_and(|record| is_new(record.store)) {
+                self.lost.remove(host);
+            }
+        }
     }
 
     pub(super) fn add_leaving(&mut self, hosts: impl IntoIterator<Item = HostId>) {

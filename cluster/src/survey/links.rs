@@ -118,7 +118,7 @@ impl BrokenLink {
             Breach::NoAddress => {
                 format!("add host {to} to the peers of host {from} and restart it, or check its seeds")
             }
-            Breach::Fault(fault @ (LinkFault::Tls(_) | LinkFault::Refused(_))) => fault.remedy().to_owned(),
+            Breach::Fault(fault @ (LinkFault::Tls(_) | LinkFault::Refused(..))) => fault.remedy().to_owned(),
             Breach::Fault(_) | Breach::NoConnection(_) | Breach::Silence => {
                 format!("correct the addresses that hosts {from} and {to} have for each other, or check the firewall")
             }

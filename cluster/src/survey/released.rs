@@ -192,7 +192,7 @@ async fn survivors(node: &Node, host: HostId, scope: &Scope) -> Result<Report, C
         for Survivor { group, replica, order, parent, children } in page {
             // A recovery takes the index of a split from its child.
             let children = children.into_iter().map(|child| (child, Index::ZERO)).collect();
-            let links = Some(Links { parent, children, keys: None });
+            let links = Some(Links { parent, children, ..Links::default() });
             report.traces.push((group, Trace { replica, order, links, ..Trace::default() }));
         }
         if is_last {

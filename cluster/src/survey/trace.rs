@@ -6,7 +6,7 @@ use crate::Node;
 use longboat_engine::{EpochOrder, GroupShared, HostShared, HostedReplica, Starter};
 use longboat_raft::{GroupId, Index};
 use longboat_rsm::RangeDescriptor;
-use longboat_rsm::lineage::{Lineage, Remains};
+use longboat_rsm::lineage::{ANCESTORS_MAX, Lineage, Remains};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,10 +32,19 @@ pub(crate) struct Trace {
     pub(crate) is_unled: bool,
     /// The replica's splits, if they are readable.
     pub(crate) links: Option<Links>,
-    /// The history of a deleted life, and its children.
-    pub(crate) deleted: Option<(u64, BTreeSet<GroupId>)>,
+    /// A deleted life.
+    pub(crate) deleted: Option<DeletedLife>,
     /// The latest order of a recovery.
     pub(crate) order: Option<EpochOrder>,
+}
+
+/// What a host remembers of a life that was deleted.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DeletedLife {
+    pub(crate) history: u64,
+    pub(crate) children: BTreeSet<GroupId>,
+    /// The nonces of its splits, or none.
+    pub(crate) nonces: BTreeSet<u32>,
 }
 
 /// A group's parent and children, with the indexes of their splits, and its descriptor.
@@ -44,12 +53,33 @@ pub(crate) struct Links {
     pub(crate) parent: Option<(GroupId, Index)>,
     pub(crate) children: BTreeMap<GroupId, Index>,
     pub(crate) keys: Option<RangeDescriptor>,
+    /// The nonce of the split that created the group, or zero.
+    pub(crate) nonce: u32,
+    /// Those of the children that have one.
+    pub(crate) nonces: BTreeMap<GroupId, u32>,
+    /// The parent's own ancestors, nearest first, with the index and the nonce of each one's split.
+    pub(crate) earlier: Vec<(GroupId, Index, u32)>,
 }
 
 impl Links {
     pub(crate) fn new(lineage: &Lineage, keys: Option<RangeDescriptor>) -> Self {
         let children = lineage.children().iter().map(|split| (split.child, split.index)).collect();
-        Self { parent: lineage.parent().map(|split| (split.parent, split.index)), children, keys }
+        let nonces = lineage.children().iter().filter(|split| split.nonce != 0).map(|split| (split.child, split.nonce));
+        let (parent, nonce) = lineage.parent().map(|split| ((split.parent, split.index), split.nonce)).unzip();
+        let earlier = lineage.ancestors().skip(1).map(|split| (split.parent, split.index, split.nonce)).collect();
+        Self { parent, children, keys, nonce: nonce.unwrap_or(0), nonces: nonces.collect(), earlier }
+    }
+
+    /// Each ancestor but the last, with its parent and the index and the nonce of their split.
+    pub(crate) fn ancestry(&self) -> impl Iterator<Item = (GroupId, (GroupId, Index), u32)> + '_ {
+        let below =
+            self.parent.iter().map(|(parent, _)| *parent).chain(self.earlier.iter().map(|(parent, ..)| *parent));
+        below.zip(&self.earlier).map(|(group, &(parent, index, nonce))| (group, (parent, index), nonce))
+    }
+
+    /// Whether the last of the ancestors is known to have had no parent.
+    pub(crate) fn reaches_root(&self) -> bool {
+        self.earlier.len() < ANCESTORS_MAX && self.earlier.last().map_or(self.nonce, |(.., nonce)| *nonce) != 0
     }
 }
 
@@ -67,6 +97,14 @@ impl Trace {
         self.links.as_ref().is_some_and(|links| links.children.contains_key(&child))
     }
 
+    /// Becomes what a deletion of the group would leave.
+    pub(crate) fn assume_deleted(&mut self) {
+        let Some(replica) = self.replica.take() else { return };
+        let links = self.links.take().unwrap_or_default();
+        let (children, nonces) = (links.children.into_keys().collect(), links.nonces.into_values().collect());
+        self.deleted = Some(DeletedLife { history: replica.identity().history.0, children, nonces });
+    }
+
     fn of_lives(node: &Node, starter: &Starter, group: GroupId) -> Self {
         let (host, is_refused) = (node.host(), node.refusals.is_refused(node.host(), group));
         let (is_unchecked, replica) = (crate::restore::is_waiting(host, group), host.hosted_replica(group));
@@ -77,15 +115,16 @@ impl Trace {
             replica.as_ref().and_then(|_| starter.readable_lineage(group)).map(|lineage| Links::new(&lineage, keys));
         let remains = host.factories.remains(group).and_then(|bytes| Remains::decode(&bytes));
         let children = remains.iter().flat_map(Remains::children).collect();
-        let deleted = host.factories.deleted(group).map(|deleted| (deleted.history, children));
+        let nonces = remains.iter().flat_map(Remains::nonces).collect();
+        let deleted = host.factories.deleted(group).map(|life| DeletedLife { history: life.history, children, nonces });
         let order = host.stores.recoveries.order(group);
         Self { replica, is_unchecked, is_refused, is_loaded, links, deleted, order, ..Self::default() }
     }
 
-    /// A replica whose restore the cluster has refused is no survivor.
+    /// A restored replica that the cluster has yet to admit is no survivor.
     fn of_survivor(node: &Node, starter: &Starter, group: GroupId, is_deferred: bool) -> Self {
         let host = node.host();
-        let replica = host.hosted_replica(group).filter(|_| !node.refusals.contains(host, group));
+        let replica = host.hosted_replica(group).filter(|_| !crate::restore::is_waiting(host, group));
         let links = replica.as_ref().map(|_| Links::new(&starter.known_lineage(group), None));
         let is_unled = !host.has_followed(group) && !host.factories.is_catalog(group);
         Self { replica, is_deferred, is_unled, links, order: host.stores.recoveries.order(group), ..Self::default() }
@@ -109,7 +148,7 @@ fn page(node: &Node, starter: &Starter, request: &Describe) -> Report {
     let (host, mut report) = (node.host(), Report::of_host(node));
     let (mut groups, is_recovery) = (request.groups(host), request.detail == Detail::Survivors);
     if is_recovery {
-        groups.retain(|group| !node.refusals.contains(host, *group));
+        groups.retain(|group| !crate::restore::is_waiting(host, *group));
     } else {
         groups.extend(host.factories.deletions().into_iter().map(|(group, _)| group));
     }
@@ -125,7 +164,7 @@ fn page(node: &Node, starter: &Starter, request: &Describe) -> Report {
             true => Trace::of_survivor(node, starter, group, deferred.contains(&group)),
             false => Trace::of_lives(node, starter, group),
         };
-        children += trace.children().count() + trace.deleted.as_ref().map_or(0, |(_, children)| children.len());
+        children += trace.children().count() + trace.deleted.as_ref().map_or(0, |life| life.children.len());
         report.traces.push((group, trace));
     }
     report

@@ -16,6 +16,8 @@ use std::panic::AssertUnwindSafe;
 
 /// The feature level from which an on-disk state machine may have sessions.
 const DISK_SESSIONS_LEVEL: u32 = 2;
+/// The feature level from which session IDs are random. Below it they repeat if a restore repeats an epoch.
+const RANDOM_IDS_LEVEL: u32 = 3;
 
 impl GroupShared {
     /// The call that registers a session in the group's current epoch.
@@ -26,7 +28,13 @@ impl GroupShared {
         if self.membership().hosts.is_empty() {
             return Err(RequestError::NoLeader);
         }
-        let history = self.epoch().0.saturating_sub(FIRST_EPOCH.0);
+        // A restored host that is alone has had no other reason to finalize its level.
+        let is_random = self.host.finalized_level() >= RANDOM_IDS_LEVEL
+            || (self.epoch() > FIRST_EPOCH && self.host.require_exact_level(RANDOM_IDS_LEVEL).is_ok());
+        let history = match is_random {
+            true => SessionCall::random_history(self.host.nonce()),
+            false => self.epoch().0.saturating_sub(FIRST_EPOCH.0),
+        };
         Ok(SessionCall::Register { sessions_max: self.sessions_max, history })
     }
 

@@ -34,7 +34,7 @@ pub fn stored_lineage(snapshots: &SnapshotStore, log: &dyn LogReader, state: &Gr
         last = runs.last().ok_or_else(|| failed(format!("entry {next}: it is missing")))?.last();
         for run in &runs {
             match SplitEntry::of(run) {
-                Some(SplitEntry::Begin(begin)) => lineage.add(begin.child, run.first()),
+                Some(SplitEntry::Begin(begin)) => lineage.add(begin.child, run.first(), begin.nonce),
                 Some(SplitEntry::End { index, accepted: false }) => lineage.remove(index),
                 _ => {}
             }

@@ -40,7 +40,7 @@ use crate::state::stalls::Stalls;
 use crate::state::vitals::Vitals;
 use crate::util::{Interner, ShrinkSignal};
 use longboat_io::Clock;
-use longboat_raft::{GroupId, HostId};
+use longboat_raft::{GroupId, HostId, stable_hash};
 use longboat_rsm::{RequestError, panic_text};
 use longboat_transport::Transport;
 use longboat_transport::wire::Starts;
@@ -114,6 +114,11 @@ impl HostShared {
     /// higher count.
     pub(crate) fn starts(&self) -> Starts {
         Starts { incarnation: self.config.incarnation, count: self.peers.starts() }
+    }
+
+    /// A number that no other moment gives, on this host or another, in this history of the cluster or another.
+    pub fn nonce(&self) -> u64 {
+        stable_hash([self.config.seed, self.config.incarnation, self.clock.now().0])
     }
 
     /// Whether `host` has an address, and is not retired.

@@ -14,6 +14,11 @@ pub struct TimelineId(pub(crate) u64);
 impl TimelineId {
     /// The timeline of a cluster that no restore has given another.
     pub const ZERO: Self = Self(0);
+
+    /// The ID as a number.
+    pub fn bits(self) -> u64 {
+        self.0
+    }
 }
 
 impl fmt::Display for TimelineId {

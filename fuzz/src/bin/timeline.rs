@@ -1,4 +1,4 @@
-//! The files `timeline` and `replaced`, and sealed frames: each is rejected as invalid, or a restore can replace it.
+//! The files of a timeline, and sealed frames: each is rejected as invalid, or a restore can replace it.
 //!
 //! An input that does not start with `L` is a body, and gets a header with the right checksum.
 #![no_main]
@@ -10,7 +10,8 @@ use longboat_raft::{HostId, StoreId};
 libfuzzer_sys::fuzz_target!(|data: &[u8]| bounded(FILE_BYTES_MAX, || {
     drop(longboat_transport::wire::timeline::open(data.to_vec().into()));
     let plan = RestorePlan { cluster: 1, backup: 2, digest: 3, hosts: [HostId(1)].into(), flags: String::new() };
-    for file in [with_file("timeline", b"LBTIMEL1", data), with_file("replaced", b"LBREPLA1", data)] {
+    for (name, magic) in [("timeline", b"LBTIMEL1"), ("replaced", b"LBREPLA1"), ("decided", b"LBDECID1")] {
+        let file = with_file(name, magic, data);
         match Timeline::open(file.clone()) {
             Ok(timeline) => {
                 timeline.restore((HostId(1), StoreId(4)), plan.clone(), true).expect("the disk works");

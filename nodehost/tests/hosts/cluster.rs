@@ -3,6 +3,7 @@
 mod backup;
 mod catalog;
 mod controller;
+mod histories;
 mod identity;
 mod links;
 mod operations;

@@ -32,7 +32,8 @@ pub enum SessionCall {
     Register {
         /// How many sessions the group keeps from here on. In the entry, so that every replica keeps the same ones.
         sessions_max: u32,
-        /// How often the group had been imported. An import sets the log back, and its indexes come again.
+        /// Tells this history of the group from others, whose logs have the same indexes: a random number from
+        /// [`SessionCall::random_history`], or else how often the group had been imported.
         history: u64,
     },
     /// The session ends.
@@ -46,14 +47,24 @@ pub enum SessionCall {
 const HISTORY_SHIFT: u32 = 48;
 
 impl SessionId {
-    /// The ID of the session registered by the entry at `index`, after `history` imports of the group. An import reuses
-    /// indexes, so the count keeps an old client from being mistaken for a new one.
+    /// The ID of the session registered by the entry at `index`. An import reuses indexes, so `history` keeps an old
+    /// client from being mistaken for a new one. It is the number of imports or, above 65,535, a random number.
     pub const fn registered(index: Index, history: u64) -> Self {
-        Self(index.0 | history << HISTORY_SHIFT)
+        match history > u16::MAX as u64 {
+            true => Self(history.wrapping_add(index.0)),
+            false => Self(index.0 | history << HISTORY_SHIFT),
+        }
     }
 }
 
 impl SessionCall {
+    /// A registration's `history` with 61 random bits, whose session IDs are positive also as `i64`. Builds below feature
+    /// level 3 would derive other IDs from it.
+    #[doc(hidden)]
+    pub const fn random_history(random: u64) -> u64 {
+        1 << 62 | random >> 3
+    }
+
     /// The flags of the entry's descriptor.
     pub(crate) const fn flags(self) -> u8 {
         let op = match self {

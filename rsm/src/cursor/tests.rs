@@ -60,7 +60,13 @@ impl Replica {
     /// Applies the first entry of a split, and returns its index.
     fn begin_split(&mut self, child: u64, accepts: bool) -> Index {
         let members = Membership::from_voters([(ReplicaId(1), Member { host: HostId(1), ..Member::default() })]);
-        let begin = SplitBegin { child: GroupId(child), machine_type: "sink".into(), argument: Bytes::new(), members };
+        let begin = SplitBegin {
+            child: GroupId(child),
+            machine_type: "sink".into(),
+            argument: Bytes::new(),
+            members,
+            nonce: 0,
+        };
         if accepts {
             self.machine.apply_split(&begin.at(self.last.next())).expect("applies");
         }

@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 
 /// The most children that are remembered. With the cursors, they take less than 64 KiB.
 const CHILDREN_MAX: usize = 4096;
+/// The most nonces. They take 4 KiB.
+const NONCES_MAX: usize = 1024;
 
 /// The children of a deleted group, and the cursors that had consumed it.
 /// `docs/internals/splits.md` has the format.
@@ -23,6 +25,9 @@ pub struct Remains {
     /// The last index in the replica's log.
     #[prost(uint64, tag = "3")]
     last_index: u64,
+    /// The nonces of its splits, or none if they are too many.
+    #[prost(fixed32, repeated, tag = "4")]
+    nonces: Vec<u32>,
 }
 
 impl Remains {
@@ -32,7 +37,9 @@ impl Remains {
         let mut children: BTreeSet<GroupId> = cursors.map(Cursors::children).unwrap_or_default();
         children.extend(lineage.children().iter().map(|link| link.child));
         let cursors_at_end = cursors.filter(|_| is_final && children.len() <= CHILDREN_MAX).map(Cursors::at_end);
+        let nonces = Vec::from_iter(lineage.children().iter().map(|link| link.nonce).filter(|nonce| *nonce != 0));
         Self {
+            nonces: if nonces.len() <= NONCES_MAX { nonces } else { Vec::new() },
             last_index: if children.is_empty() && cursors.is_none() { 0 } else { last.0 },
             children: children.into_iter().take(CHILDREN_MAX).map(|child| child.0).collect(),
             consumed: cursors_at_end.unwrap_or_default(),
@@ -54,6 +61,11 @@ impl Remains {
         self.children.iter().copied().map(GroupId)
     }
 
+    /// The nonces of those splits, if they are remembered.
+    pub fn nonces(&self) -> impl Iterator<Item = u32> {
+        self.nonces.iter().copied()
+    }
+
     /// Whether `cursor` had certainly acknowledged every change of the group.
     pub fn is_consumed(&self, cursor: &str) -> bool {
         self.consumed.iter().any(|name| name == cursor)
@@ -64,6 +76,10 @@ impl Remains {
         self.children.extend(other.children);
         self.children.sort_unstable();
         self.children.dedup();
+        // One replica's splits begin with those of any that lags behind it.
+        if other.nonces.len() > self.nonces.len() {
+            self.nonces = other.nonces;
+        }
         match other.last_index.cmp(&self.last_index) {
             Ordering::Less => {}
             Ordering::Equal if other.consumed.is_empty() => {}

@@ -11,8 +11,8 @@ const NO_SESSIONS: &[u8] = b"\x01\0\0\0\0\0\0\0";
 
 #[test]
 fn the_fixture_is_read_and_written_unchanged() {
-    let mut lineage = Lineage::of_child(GroupId(7), Index(5));
-    [(300, 20), (8, 10), (300, 20)].into_iter().for_each(|(child, index)| lineage.add(GroupId(child), Index(index)));
+    let mut lineage = Lineage::default().of_child(GroupId(7), Index(5), 0);
+    [(300, 20), (8, 10), (300, 20)].into_iter().for_each(|(child, index)| lineage.add(GroupId(child), Index(index), 0));
     assert_eq!(lineage.prepend_to(NO_SESSIONS.to_vec()), FIXTURE);
     assert_eq!(Lineage::split_off(FIXTURE).expect("valid"), (lineage, NO_SESSIONS));
     assert_eq!(check_tables(FIXTURE).expect("valid"), 0);
@@ -31,6 +31,18 @@ fn a_lease_setting_is_read_and_written_unchanged() {
 }
 
 #[test]
+fn nonces_and_ancestors_are_stored_from_level_3_on() {
+    let mut lineage = Lineage::default().of_child(GroupId(6), Index(2), 0).of_child(GroupId(7), Index(5), 76);
+    assert!(lineage.ancestors().map(|link| link.parent.0).eq([7, 6]));
+    lineage.add(GroupId(8), Index(10), 77);
+    lineage.add(GroupId(300), Index(20), 78);
+    let section = lineage.clone().at_level(3).prepend_to(NO_SESSIONS.to_vec());
+    assert!(section.starts_with(&NONCE_VERSION) && check_tables(&section).is_ok());
+    assert_eq!(Lineage::split_off(&section).expect("valid"), (lineage.clone(), NO_SESSIONS));
+    assert_eq!(lineage.at_level(2).prepend_to(NO_SESSIONS.to_vec()), FIXTURE);
+}
+
+#[test]
 fn a_truncated_unordered_or_nested_lineage_is_invalid() {
     let end = FIXTURE.len() - NO_SESSIONS.len();
     (VERSION.len()..end).for_each(|at| assert!(check_tables(&FIXTURE[..at]).is_err(), "{at} bytes"));
@@ -43,7 +55,7 @@ fn a_truncated_unordered_or_nested_lineage_is_invalid() {
 #[test]
 fn a_refused_split_leaves_no_trace() {
     let mut lineage = Lineage::default();
-    lineage.add(GroupId(8), Index(10));
+    lineage.add(GroupId(8), Index(10), 0);
     lineage.remove(Index(10));
     assert_eq!(lineage.prepend_to(NO_SESSIONS.to_vec()), NO_SESSIONS);
 }

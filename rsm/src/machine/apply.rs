@@ -323,7 +323,9 @@ impl<O: Send + 'static> Applier<O> {
     /// it, until the second entry says otherwise.
     fn note_split(&mut self, run: &Run, stored: Index) {
         match SplitEntry::of(run) {
-            Some(SplitEntry::Begin(begin)) if stored >= run.first() => self.lineage.add(begin.child, run.first()),
+            Some(SplitEntry::Begin(begin)) if stored >= run.first() => {
+                self.lineage.add(begin.child, run.first(), begin.nonce)
+            }
             Some(SplitEntry::End { index, accepted: false }) => self.lineage.remove(index),
             _ => {}
         }
@@ -493,7 +495,7 @@ impl<O: Send + 'static> Applier<O> {
     /// Notes that an in-memory state machine has accepted `split`.
     pub(super) fn accept_split(&mut self, split: &Split) {
         self.cursors.iter().for_each(|cursors| cursors.accept_split(split.index()));
-        self.lineage.add(split.child(), split.index());
+        self.lineage.add(split.child(), split.index(), split.nonce);
     }
 
     pub(super) fn lineage(&self) -> Lineage {

@@ -102,6 +102,7 @@ impl SnapshotStore {
         let section = reader.sessions()?;
         let section = (level < REFUSALS_LEVEL).then(|| without_refusals(&section)).flatten().unwrap_or(section);
         let (lineage, tables) = lineage_of(&section)?;
+        let lineage = lineage.at_level(level);
         let continued = || imported_tables(tables.to_vec(), header.epoch, header.meta.pos.index);
         let sessions = match keep {
             Keep::All => continued().map(|tables| lineage.prepend_to(tables)),

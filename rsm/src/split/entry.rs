@@ -8,6 +8,8 @@ use longboat_raft::{ControlKind, GroupId, Index, Membership, Run};
 
 const BEGIN: u8 = 1;
 const END: u8 = 2;
+/// The nonce follows, and then the fields of `BEGIN`.
+const BEGIN_WITH_NONCE: u8 = 3;
 
 /// The body of a split's control entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,15 +36,17 @@ pub struct SplitBegin {
     pub argument: Bytes,
     /// The child's members: those of the parent, each with its store ID.
     pub members: Membership,
+    /// Tells the split from one with the same child and index in another history of the parent. Zero if it has none.
+    pub nonce: u32,
 }
 
 impl SplitBegin {
     /// The split as the state machine sees it, if its entry has this index.
     pub fn at(&self, index: Index) -> Split {
-        Split::new(index, self.child, self.argument.clone())
+        Split { nonce: self.nonce, ..Split::new(index, self.child, self.argument.clone()) }
     }
 
-    fn decode(mut body: &[u8]) -> Option<Self> {
+    fn decode(nonce: u32, mut body: &[u8]) -> Option<Self> {
         let child = GroupId(body.try_get_u64_le().ok()?);
         let name_bytes = usize::from(body.try_get_u8().ok()?);
         let argument_bytes = body.try_get_u32_le().ok()? as usize;
@@ -56,6 +60,7 @@ impl SplitBegin {
             machine_type,
             argument: Bytes::copy_from_slice(argument),
             members,
+            nonce,
         })
     }
 }
@@ -71,8 +76,12 @@ impl SplitEntry {
 
     /// Decodes the body of a control entry. Returns `None` if it is invalid.
     pub fn decode(body: &[u8]) -> Option<Self> {
+        let begin = |nonce, rest| SplitBegin::decode(nonce, rest).map(|begin| Self::Begin(Box::new(begin)));
         match body {
-            [BEGIN, rest @ ..] => SplitBegin::decode(rest).map(|begin| Self::Begin(Box::new(begin))),
+            [BEGIN, rest @ ..] => begin(0, rest),
+            [BEGIN_WITH_NONCE, rest @ ..] => {
+                rest.split_first_chunk().and_then(|(nonce, rest)| begin(u32::from_le_bytes(*nonce), rest))
+            }
             [END, accepted @ (0 | 1), index @ ..] => {
                 Some(Self::End { index: Index(u64::from_le_bytes(index.try_into().ok()?)), accepted: *accepted == 1 })
             }
@@ -85,7 +94,12 @@ impl SplitEntry {
         let mut out = Vec::new();
         match self {
             Self::Begin(begin) => {
-                out.put_u8(BEGIN);
+                if begin.nonce == 0 {
+                    out.put_u8(BEGIN);
+                } else {
+                    out.put_u8(BEGIN_WITH_NONCE);
+                    out.put_u32_le(begin.nonce);
+                }
                 out.put_u64_le(begin.child.0);
                 out.put_u8(u8::try_from(begin.machine_type.len()).expect("the machine type was checked"));
                 out.put_u32_le(u32::try_from(begin.argument.len()).expect("the argument was checked"));
@@ -114,7 +128,8 @@ mod tests {
 
     fn begin() -> SplitBegin {
         let members = Membership::from_voters([(ReplicaId(1), Member { host: HostId(7), store: StoreId::ZERO })]);
-        SplitBegin { child: GroupId(9), machine_type: "kv".to_owned(), argument: Bytes::from_static(b"m"), members }
+        let (machine_type, argument) = ("kv".to_owned(), Bytes::from_static(b"m"));
+        SplitBegin { child: GroupId(9), machine_type, argument, members, nonce: 0 }
     }
 
     #[test]
@@ -124,6 +139,13 @@ mod tests {
             assert_eq!(entry.encode(), bytes);
             assert_eq!(SplitEntry::decode(bytes), Some(entry));
         }
+    }
+
+    #[test]
+    fn a_nonce_precedes_the_other_fields() {
+        let entry = SplitEntry::Begin(Box::new(SplitBegin { nonce: 7, ..begin() }));
+        let bytes = [b"\x03\x07\0\0\0", &BEGIN_FIXTURE[1..]].concat();
+        assert_eq!((entry.encode(), SplitEntry::decode(&bytes)), (bytes, Some(entry)));
     }
 
     #[test]

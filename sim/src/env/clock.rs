@@ -130,6 +130,11 @@ impl HostClock {
 }
 
 impl Clock for HostClock {
+    /// Hosts agree on the order of an operator's commands.
+    fn unix_nanos(&self) -> u64 {
+        self.world.now().0
+    }
+
     fn now(&self) -> Time {
         let now = self.local_time(self.world.now());
         self.latest.fetch_max(now.0, Ordering::Relaxed);

@@ -21,8 +21,8 @@ const DIAL_BACK: Duration = Duration::from_secs(2);
 pub enum LinkFault {
     /// TLS fails, for this reason.
     Tls(String),
-    /// One of the two refuses the other's handshake, for this reason.
-    Refused(String),
+    /// One of the two refuses the other's handshake, for this reason. The peer has presented this store.
+    Refused(String, StoreId),
     /// The peer dials this host, but dialling its address fails for this reason. It has presented this store.
     WrongAddress(String, StoreId),
     /// The peer accepts this host's connections, but does not reach it in return.
@@ -37,7 +37,7 @@ impl LinkFault {
                 "give both hosts the same CA file, valid certificates and the same TLS mode, and run `longboat cert \
                  reload` where the files changed"
             }
-            Self::Refused(_) => "correct what the refusal names, and restart the host whose settings changed",
+            Self::Refused(..) => "correct what the refusal names, and restart the host whose settings changed",
             Self::WrongAddress(..) => {
                 "correct its discovery.advertised_address or its entry in peers, or check the firewall; if it is a new \
                  machine, run `longboat cluster replace HOST --address ADDRESS`"
@@ -54,7 +54,7 @@ impl fmt::Display for LinkFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tls(why) => write!(f, "responds, but TLS fails: {why}"),
-            Self::Refused(why) => write!(f, "responds, but the handshake fails: {why}"),
+            Self::Refused(why, _) => write!(f, "responds, but the handshake fails: {why}"),
             Self::WrongAddress(why, _) => write!(f, "runs, but cannot be reached at its address: {why}"),
             Self::NoDialBack => f.write_str("responds, but cannot reach this host at its address"),
         }
@@ -79,13 +79,13 @@ impl Failure {
         }
     }
 
-    /// `answered_by` is the host that the answer names, if it could be decoded.
-    pub(super) fn of_hello(error: &HelloError, peer: HostId, answered_by: Option<HostId>) -> Self {
+    /// `answered_by` is the host and the store that the answer names, if it could be decoded.
+    pub(super) fn of_hello(error: &HelloError, peer: HostId, answered_by: Option<(HostId, StoreId)>) -> Self {
         match answered_by {
-            Some(host) if host == peer => Self::Fault(LinkFault::Refused(error.to_string())),
+            Some((host, store)) if host == peer => Self::Fault(LinkFault::Refused(error.to_string(), store)),
             // A host does not name itself to a sender that it could not authenticate.
-            Some(host) if host.is_zero() => Self::Fault(LinkFault::Tls(error.to_string())),
-            Some(host) => Self::Unanswered(format!("host {host} answers there")),
+            Some((host, _)) if host.is_zero() => Self::Fault(LinkFault::Tls(error.to_string())),
+            Some((host, _)) => Self::Unanswered(format!("host {host} answers there")),
             None => Self::Unanswered(error.to_string()),
         }
     }

@@ -16,7 +16,7 @@ use prost::Message as _;
 /// The lowest wire version that this build speaks.
 pub(super) const WIRE_VERSION_LOWEST: u8 = 1;
 
-/// The most bytes of a handshake message; ours have less than 800.
+/// The most bytes of a handshake message; ours have less than 800, and a notice is left out unless it fits.
 pub(super) const HELLO_BYTES_MAX: usize = 1024;
 pub(super) const HELLO_ENVELOPE_BYTES: usize = 16;
 /// The lane of a probe. No such lane exists, so every build replies with its identity and replaces no connection.
@@ -56,7 +56,12 @@ pub(super) struct Hello {
     /// Empty unless the sender gossips over this connection.
     #[prost(string, tag = "12")]
     advertised_address: String,
+    /// See [`FrameSink::notice_for`](crate::FrameSink::notice_for).
+    #[prost(bytes, tag = "13")]
+    notice: Notice,
 }
+
+pub(super) type Notice = Vec<u8>;
 
 /// The peer's identity, from a validated handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,6 +128,13 @@ pub(super) enum HelloError {
     Refused(String),
 }
 
+impl HelloError {
+    /// Whether the sender is a host of this deployment, and is refused for its ID or its store.
+    pub(super) fn is_about_identity(&self) -> bool {
+        matches!(self, Self::UnknownHost(_) | Self::Duplicate { .. } | Self::Rejected { .. })
+    }
+}
+
 impl Hello {
     /// The handshake that this host sends to `other`.
     pub(super) fn new(config: &TcpConfig, lane: Lane, other: HostId) -> Self {
@@ -139,12 +151,24 @@ impl Hello {
             refusal: String::new(),
             feature_level: FEATURE_LEVEL,
             advertised_address: String::new(),
+            notice: Notice::new(),
         }
     }
 
     /// Offers gossip, if the connection allows it.
     pub(super) fn offering(self, gossip: Option<&Gossip>) -> Self {
         Self { advertised_address: gossip.map(|gossip| gossip.address().to_string()).unwrap_or_default(), ..self }
+    }
+
+    /// Adds a notice, if it fits.
+    pub(super) fn with_notice(self, notice: Notice) -> Self {
+        let with = Self { notice, ..self };
+        if with.encoded_len() <= HELLO_BYTES_MAX { with } else { Self { notice: Notice::new(), ..with } }
+    }
+
+    /// The notice in this answer, if it has one from `host`.
+    pub(super) fn notice_of(&self, host: HostId) -> Option<Notice> {
+        (self.host() == host && !self.notice.is_empty()).then(|| self.notice.clone())
     }
 
     pub(super) fn offers_gossip(&self) -> bool {

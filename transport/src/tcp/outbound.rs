@@ -446,7 +446,7 @@ impl Outbound {
         }
         let gossip = shared.gossip_over(&**socket);
         let answer = Hello::take(&mut self.received);
-        let answered_by = answer.as_ref().ok().and_then(Option::as_ref).map(Hello::host);
+        let answered_by = answer.as_ref().ok().and_then(Option::as_ref).map(|by| (by.host(), by.process().0));
         let greeting = match answer {
             Ok(None) => return Change::None,
             Ok(Some(_)) if !self.received.is_empty() => Err(HelloError::Trailing(self.received.len())),
@@ -457,6 +457,9 @@ impl Outbound {
             Ok(Some(answer)) => {
                 if let Some(gossip) = gossip.filter(|_| answer.reports_retirement(&shared.config)) {
                     gossip.learn_of_retirement();
+                }
+                if let Some(notice) = answer.notice_of(self.host) {
+                    shared.notices.lock().push((self.host, answer.process().0, notice));
                 }
                 let greeting = answer.check_answer(&shared.config, self.host, self.lane);
                 greeting.map(|greeting| Greeting { gossips: gossip.is_some() && answer.offers_gossip(), ..greeting })

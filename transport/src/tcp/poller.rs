@@ -159,6 +159,8 @@ impl Poller {
             self.maintain(shared, now);
             let failed = std::mem::take(&mut *shared.failed_attempts.lock());
             failed.iter().for_each(|(host, why)| sink.connect_failed(*host, why));
+            let notices = std::mem::take(&mut *shared.notices.lock());
+            notices.iter().for_each(|(host, store, notice)| sink.refused(*host, *store, notice));
         }
         for host in self.lost.drain(..) {
             sink.disconnected(host);
@@ -257,7 +259,7 @@ impl Poller {
                     Some(ours) => self.inbound.encrypt(slot, ours),
                     None => return self.close(shared, slot, &Refusal::Disabled.into()),
                 },
-                Ok(Read::Greeted(hello)) => match self.greeted(shared, now, slot, &hello) {
+                Ok(Read::Greeted(hello)) => match self.greeted(shared, sink, now, slot, &hello) {
                     Ok(greeting) if !self.is_verified(&greeting) => return self.hold(shared, now, slot, greeting),
                     Ok(greeting) => {
                         if self.enter(shared, slot, Phase::Open(greeting)) {
@@ -281,7 +283,14 @@ impl Poller {
     }
 
     /// Validates and answers a handshake.
-    fn greeted(&mut self, shared: &Shared, now: Instant, slot: usize, hello: &Hello) -> Result<Greeting, CloseReason> {
+    fn greeted(
+        &mut self,
+        shared: &Shared,
+        sink: &mut dyn FrameSink,
+        now: Instant,
+        slot: usize,
+        hello: &Hello,
+    ) -> Result<Greeting, CloseReason> {
         let socket = &*self.inbound.occupant(slot).socket;
         // An answer that does not fit into a fresh socket, or meets a broken one, needs no handling: the other side runs into
         // its deadline, and a broken connection shows when it is read.
@@ -303,7 +312,10 @@ impl Poller {
                 gossip.map_or(Ok(()), |gossip| gossip.admit(shared, hello))?;
                 Ok(Greeting { gossips: gossip.is_some(), ..greeting })
             });
-        answer(Hello::answer(&shared.config, hello, judged.as_ref().err()).offering(offer));
+        let refusal = judged.as_ref().err();
+        let notice =
+            refusal.filter(|why| why.is_about_identity()).map(|_| sink.notice_for(hello.host(), hello.process().0));
+        answer(Hello::answer(&shared.config, hello, refusal).offering(offer).with_notice(notice.unwrap_or_default()));
         let greeting = judged.map_err(|error| if hello.is_probe() { CloseReason::Probe } else { error.into() })?;
         // Dial back for verification and replies, on the control lane and on the peer's lane.
         shared.want(greeting.host, &[Lane::Control, greeting.lane]);

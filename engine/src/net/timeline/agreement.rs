@@ -7,8 +7,9 @@
 //! - A timeline needs a majority of its plan's hosts, and a store has one plan. Plans with different lists of hosts count
 //!   different majorities, so they hold each other back while they can, and one gives way if both have settled.
 //! - A host joins a timeline by a restore only once. Otherwise a second restore of a backup could continue the first.
+//! - Of a restore and a recovery that know nothing of each other, the later one prevails.
 
-use crate::state::peers::timeline::record::{Ballot, Record, Stage, Statement, Vote};
+use crate::state::peers::timeline::record::{Ballot, Ban, Notice, Record, Stage, Statement, Vote};
 use crate::state::peers::timeline::{EARLIER_MAX, RestorePlan};
 use crate::status::timeline::TimelineId;
 use longboat_raft::HostId;
@@ -136,6 +137,24 @@ pub(super) fn successor<'a>(host: HostId, own: &Statement, heard: &Heard<'a>) ->
         shared_timeline(host, own, said).is_none()
             && (record.earlier.contains(&id) || (is_named && (id == TimelineId::ZERO || is_beaten())))
     })
+}
+
+/// Whether `host` must stop because of the recovery that a peer tells of. `own` is what it would tell that peer.
+///
+/// A restore brings lost hosts back, and a recovery gives up a restore of the hosts that it declares lost. So does each of
+/// two recoveries with the other.
+pub(super) fn is_lost(host: HostId, own: &Notice, theirs: &Notice) -> bool {
+    let (ours, said) = (&own.statement, &theirs.statement);
+    if said.is_replaced || said.timeline().is_none() {
+        return false;
+    }
+    let is_earlier = (1..theirs.decided_at).contains(&own.decided_at);
+    let Some(record) = ours.record.as_ref().filter(|_| ours.timeline() != said.timeline()) else {
+        return theirs.ban == Ban::Store && (own.ban != Ban::Store || is_earlier);
+    };
+    let is_open = |theirs: &Record| theirs.has_plan_of(record) && !theirs.has_outlived(host, record);
+    let will_join = record.timeline().is_none() && said.record.as_ref().is_some_and(is_open);
+    theirs.ban != Ban::None && is_earlier && ours.cluster == said.cluster && !will_join
 }
 
 /// Whether a settled host gives way to another timeline, whose plan names it.

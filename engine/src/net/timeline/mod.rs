@@ -1,7 +1,7 @@
 //! Keeps apart the histories of a cluster before and after a restore. See `docs/internals/timelines.md`.
 //!
 //! Every frame passes one gate, above whatever transport the host has. Only *statements*, in which hosts describe their
-//! stores, cross it between timelines.
+//! stores, cross it between timelines. They also come with the refusal of a handshake, so they reach retired hosts.
 //!
 //! Invariants:
 //! - A frame is delivered only if it carries the receiver's timeline. A host that has none yet delivers nothing.
@@ -16,18 +16,18 @@ mod writer;
 pub(crate) use gate::Gate;
 
 use crate::state::HostShared;
-use crate::state::peers::timeline::record::{self, REPLACED, Record, Stage, Statement, TIMELINE};
+use crate::state::peers::timeline::record::{self, Ban, Notice, REPLACED, Record, Stage, Statement, TIMELINE};
 use crate::state::peers::timeline::{Routes, nonce};
 use crate::status::timeline::{TimelineId, TimelineState, TimelineStatus};
 use bytes::Bytes;
 use longboat_io::Spawner;
 use longboat_raft::{HostId, StoreId, Time, stable_hash};
 use longboat_transport::wire::timeline::{self as wire, Opened};
-use longboat_transport::{FrameSink, Lane, Transport};
+use longboat_transport::{FrameSink, Lane, NOTICE_BYTES_MAX, Transport};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use writer::Write;
+use writer::{BanJob, Write};
 
 /// The feature level of seals and statements.
 pub const TIMELINE_LEVEL: u32 = 3;
@@ -35,6 +35,8 @@ pub const TIMELINE_LEVEL: u32 = 3;
 const REPEAT_NANOS: u64 = 250_000_000;
 /// How long the lowest host waits for the first ballot to progress. Higher hosts and later ballots wait multiples.
 const PATIENCE_NANOS: u64 = 1_000_000_000;
+/// The earlier timelines in a notice that had to be shortened.
+const EARLIER_SHORT: usize = 4;
 
 /// The receiving half of the gate, which also moves the store onto a timeline. Runs on the poller.
 pub(crate) struct Gatekeeper {
@@ -46,6 +48,10 @@ pub(crate) struct Gatekeeper {
     successor: Option<(HostId, Statement)>,
     unwritten: Option<(Change, Write)>,
     peers: BTreeMap<HostId, Peer>,
+    /// What the hosts that refuse this one's handshake have said. It can only stop this host.
+    refusers: BTreeMap<HostId, Notice>,
+    /// A recovery has declared this host lost.
+    is_lost: bool,
     /// Whether anything has happened since the last review.
     has_news: bool,
     repeat_at: Option<Time>,
@@ -67,7 +73,7 @@ struct Peer {
     is_reported: bool,
     /// Zero until it says otherwise.
     timeline: Option<TimelineId>,
-    said: Option<Statement>,
+    said: Option<Notice>,
 }
 
 impl Default for Peer {
@@ -85,6 +91,8 @@ impl Gatekeeper {
         let peers = others.map(|other| (*other, Peer::default())).collect();
         let (has_news, progress_at) = (record.is_some(), host.clock.now());
         let keeper = Self {
+            refusers: BTreeMap::new(),
+            is_lost: host.is_banned(host.config.host),
             host,
             gate,
             pool,
@@ -139,24 +147,61 @@ impl Gatekeeper {
 
     /// Whether statements have nothing more to settle with this peer.
     fn knows(&self, peer: &Peer) -> bool {
-        let has_stated = peer.said.as_ref().is_some_and(|said| said.timeline() == peer.timeline);
+        let has_stated = peer.said.as_ref().is_some_and(|said| said.statement.timeline() == peer.timeline);
         self.admits(peer) && (has_stated || peer.timeline == Some(TimelineId::ZERO))
     }
 
     fn statement(&self) -> Statement {
         let cluster = self.host.stores.timeline.cluster();
-        Statement { cluster, record: self.record.clone(), is_replaced: self.successor.is_some() }
+        Statement { cluster, record: self.record.clone(), is_replaced: self.successor.is_some() || self.is_lost }
+    }
+
+    /// What this host has to tell a peer with this store.
+    fn notice(&self, to: HostId, store: Option<StoreId>) -> Notice {
+        let (decided_at, ban) = (self.host.stores.timeline.decided_at(), self.host.stores.recoveries.ban_of(to, store));
+        Notice { statement: self.statement(), decided_at, ban }
+    }
+
+    fn store_of(&self, peer: HostId) -> Option<StoreId> {
+        Some(self.peers.get(&peer)?.process?.0)
+    }
+
+    /// Stops the host if a peer with this store tells of a recovery that has declared it lost.
+    fn heed(&mut self, from: HostId, store: Option<StoreId>, theirs: &Notice) {
+        self.has_news = true;
+        if !self.is_lost && agreement::is_lost(self.host.config.host, &self.notice(from, store), theirs) {
+            self.is_lost = true;
+            self.pool.spawn(Box::new(BanJob(Arc::clone(&self.host))));
+        }
+    }
+
+    /// The peer's record, if it is that of a restore whose hosts a later recovery has declared lost.
+    fn given_up<'a>(&self, peer: HostId, said: &'a Notice) -> Option<&'a Record> {
+        let is_earlier = said.decided_at < self.host.stores.timeline.decided_at();
+        let record =
+            said.statement.record.as_ref().filter(|record| is_earlier && record.timeline() != self.timeline())?;
+        let is_lost = |host: &HostId| self.host.stores.recoveries.ban_of(*host, None) != Ban::None;
+        record.joined.keys().chain([&peer]).any(is_lost).then_some(record)
     }
 
     fn state(&self, to: HostId, wants_reply: bool) {
         let link = &self.gate.link;
         if link.finalized_level().max(link.peer_level(to).unwrap_or(0)) >= TIMELINE_LEVEL {
-            link.send(to, Lane::Control, &[wire::statement(&record::encode(&(wants_reply, self.statement())))]);
+            let notice = self.notice(to, self.store_of(to));
+            link.send(to, Lane::Control, &[wire::statement(&record::encode(&(wants_reply, notice)))]);
         }
     }
 
     fn heard(&self) -> Vec<(HostId, &Statement)> {
-        self.peers.iter().filter_map(|(host, peer)| Some((*host, peer.said.as_ref()?))).collect()
+        self.peers.iter().filter_map(|(host, peer)| Some((*host, &peer.said.as_ref()?.statement))).collect()
+    }
+
+    /// The statements that can show this host's timeline to be replaced.
+    fn rivals(&self) -> Vec<(HostId, &Statement)> {
+        let stated = self.peers.iter().filter_map(|(host, peer)| Some((host, peer.said.as_ref()?)));
+        let all = BTreeMap::from_iter(stated.chain(&self.refusers));
+        let standing = all.into_iter().filter(|(host, said)| self.given_up(**host, said).is_none());
+        standing.map(|(host, said)| (*host, &said.statement)).collect()
     }
 
     fn note_wanted(&mut self) {
@@ -221,7 +266,7 @@ impl Gatekeeper {
     }
 
     fn next_change(&mut self, now: Time) -> Option<Change> {
-        if self.successor.is_some() {
+        if self.successor.is_some() || self.is_lost {
             return None;
         }
         let (host, store) = (self.host.config.host, self.host.incarnations.store());
@@ -231,7 +276,7 @@ impl Gatekeeper {
             return Some(Change::Record(agreement::adopt(host, nonce(store, 0), theirs)));
         }
         let statement = self.statement();
-        if let Some((peer, said)) = agreement::successor(host, &statement, &heard) {
+        if let Some((peer, said)) = agreement::successor(host, &statement, &self.rivals()) {
             // It stops at once, also with a full disk. The peers tell it again after a restart.
             self.successor = Some((peer, said.clone()));
             self.peers.keys().for_each(|peer| self.state(*peer, false));
@@ -253,7 +298,7 @@ impl Gatekeeper {
     /// The connected peers that wait for a timeline with the same plan, and have a vote in it.
     fn fellows(&self) -> BTreeSet<HostId> {
         let is_fellow = |host, peer: &Peer| {
-            let (own, theirs) = (self.record.as_ref()?, peer.said.as_ref()?.record.as_ref()?);
+            let (own, theirs) = (self.record.as_ref()?, peer.said.as_ref()?.statement.record.as_ref()?);
             let is_alike = own.has_plan_of(theirs) && own.plan.hosts.contains(&host);
             (is_alike && peer.is_connected && peer.timeline.is_none()).then_some(host)
         };
@@ -308,8 +353,12 @@ impl Gatekeeper {
     fn publish(&self) -> TimelineStatus {
         let (host, own) = (self.host.config.host, self.statement());
         let strangers = self.peers.iter().filter(|(_, peer)| !self.admits(peer));
-        let refused: Vec<_> =
-            strangers.filter_map(|(id, peer)| problems::refusal((host, &own), (*id, peer.said.as_ref()?))).collect();
+        let refusal = |(id, peer): (&HostId, &Peer)| {
+            let said = peer.said.as_ref()?;
+            let given_up = self.given_up(*id, said).map(|record| problems::given_up(*id, record));
+            given_up.or_else(|| problems::refusal((host, &own), (*id, &said.statement)))
+        };
+        let refused: Vec<_> = strangers.filter_map(refusal).collect();
         let (state, problem) = match (&self.successor, &self.record) {
             (Some((peer, said)), _) => (TimelineState::Replaced, Some(problems::replaced(host, (*peer, said)))),
             (None, Some(record)) if record.timeline().is_none() => {
@@ -340,13 +389,13 @@ struct Filter<'a> {
 
 impl Filter<'_> {
     fn statement(&mut self, from: HostId, body: &[u8]) {
-        let Ok((wants_reply, said)) = postcard::from_bytes::<(bool, Statement)>(body) else {
+        let Ok((wants_reply, said)) = postcard::from_bytes::<(bool, Notice)>(body) else {
             self.keeper.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             return;
         };
+        self.keeper.heed(from, self.keeper.store_of(from), &said);
         let peer = self.keeper.peers.entry(from).or_default();
-        (peer.timeline, peer.said, peer.is_connected) = (said.timeline(), Some(said), true);
-        self.keeper.has_news = true;
+        (peer.timeline, peer.said, peer.is_connected) = (said.statement.timeline(), Some(said), true);
         self.keeper.report(self.sink);
         if wants_reply {
             self.keeper.state(from, false);
@@ -392,6 +441,7 @@ impl FrameSink for Filter<'_> {
 
     fn connected(&mut self, host: HostId, store: StoreId, incarnation: u64) {
         let keeper = &mut *self.keeper;
+        keeper.refusers.remove(&host);
         let (own, peer) = (keeper.timeline(), keeper.peers.entry(host).or_default());
         if peer.process.is_some_and(|process| process != (store, incarnation)) {
             *peer = Peer { is_reported: peer.is_reported, ..Peer::default() };
@@ -405,9 +455,31 @@ impl FrameSink for Filter<'_> {
             keeper.has_news = true;
             keeper.report(self.sink);
         }
-        if keeper.record.is_some() {
+        if keeper.record.is_some() || keeper.host.stores.recoveries.ban_of(host, Some(store)) == Ban::Store {
             keeper.state(host, true);
         }
+    }
+
+    fn notice_for(&mut self, host: HostId, store: StoreId) -> Vec<u8> {
+        let mut notice = self.keeper.notice(host, Some(store));
+        if notice.statement.record.is_none() && notice.ban == Ban::None {
+            return Vec::new();
+        }
+        let is_long = record::encode(&notice).len() > NOTICE_BYTES_MAX;
+        if let Some(record) = notice.statement.record.as_mut().filter(|_| is_long) {
+            (record.plan.flags, record.joined) = ("...".to_owned(), BTreeMap::new());
+            record.earlier = record.earlier.iter().copied().take(EARLIER_SHORT).collect();
+        }
+        record::encode(&notice)
+    }
+
+    fn refused(&mut self, host: HostId, store: StoreId, notice: &[u8]) {
+        let Ok(said) = postcard::from_bytes::<Notice>(notice) else {
+            self.keeper.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
+            return;
+        };
+        self.keeper.heed(host, Some(store), &said);
+        self.keeper.refusers.insert(host, said);
     }
 
     fn shares_history(&self, host: HostId) -> bool {

@@ -26,6 +26,12 @@ pub(super) fn refusal(own: Side<'_>, peer: Side<'_>) -> Option<TimelineProblem> 
     Some(TimelineProblem { host: peer.0, cause, remedy })
 }
 
+/// Why a host refuses `peer`, whose restore a recovery has given up.
+pub(super) fn given_up(peer: HostId, record: &Record) -> TimelineProblem {
+    let cause = format!("host {peer} is restored from {}, which a later recovery has given up", source(&record.plan));
+    TimelineProblem { host: peer, cause, remedy: start_empty(peer) }
+}
+
 /// Why `host` has stopped serving.
 pub(super) fn replaced(host: HostId, successor: Side<'_>) -> TimelineProblem {
     let (cause, remedy) = match &successor.1.record {

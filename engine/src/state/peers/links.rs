@@ -82,13 +82,15 @@ impl HostShared {
         self.transport.upgrade()?.link_fault(host)
     }
 
-    /// Whether `host` responds despite a link fault, and so may be serving with others. A machine with another store at
-    /// another address is a replacement, and says nothing about the host.
+    /// Whether `host` responds despite a link fault, and so may be serving with others. A process with another store is
+    /// a replacement or a stranger, and says nothing about the host.
     pub fn responds_despite_fault(&self, host: HostId) -> bool {
         let known = self.last_store_of(host);
         self.link_fault(host).is_some_and(|fault| match fault {
-            LinkFault::WrongAddress(_, store) => store == known || store.is_zero() || known.is_zero(),
-            LinkFault::Tls(_) | LinkFault::Refused(_) | LinkFault::NoDialBack => true,
+            LinkFault::WrongAddress(_, store) | LinkFault::Refused(_, store) => {
+                store == known || store.is_zero() || known.is_zero()
+            }
+            LinkFault::Tls(_) | LinkFault::NoDialBack => true,
         })
     }
 

@@ -8,6 +8,7 @@
 use crate::group::GroupShared;
 use crate::state::HostShared;
 use crate::state::peers::fencing::{PeerFile, PeerStores};
+use crate::state::peers::timeline::record::Ban;
 use longboat_logdb::GroupState;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, ReplicaId, StoreId, crc, stable_hash};
 use parking_lot::{Mutex, RwLock};
@@ -149,6 +150,18 @@ impl Recoveries {
     /// The banned stores, sorted.
     pub fn bans(&self) -> Vec<(HostId, StoreId)> {
         self.contents.read().banned.iter().copied().collect()
+    }
+
+    /// What has been declared lost of a host that has this store.
+    pub(crate) fn ban_of(&self, host: HostId, store: Option<StoreId>) -> Ban {
+        let banned = &self.contents.read().banned;
+        if store.is_some_and(|store| banned.contains(&(host, store))) {
+            Ban::Store
+        } else if banned.range((host, StoreId::ZERO)..).next().is_some_and(|ban| ban.0 == host) {
+            Ban::Host
+        } else {
+            Ban::None
+        }
     }
 
     /// Accepts each order unless its group has one of that epoch or a later one. Returns the orders in force.

@@ -100,7 +100,7 @@ fn peers(host: &NodeHost) -> Value {
 fn kind_of(fault: &LinkFault) -> &'static str {
     match fault {
         LinkFault::Tls(_) => "tls_failure",
-        LinkFault::Refused(_) => "refused",
+        LinkFault::Refused(..) => "refused",
         LinkFault::WrongAddress(..) => "wrong_address",
         LinkFault::NoDialBack => "one_way",
     }

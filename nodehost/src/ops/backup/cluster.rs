@@ -88,7 +88,7 @@ impl WholeCluster {
         Self { record, state, header, spool, layout, plan, hosts, catalog }
     }
 
-    /// Takes the replicas and tombstones that must go out of `found`, and returns them.
+    /// Takes the replicas and tombstones that must go out of `found`. Returns them, and the unknown groups among them.
     pub(super) fn take_leftovers(
         &self,
         config: &NodeHostConfig,
@@ -96,7 +96,7 @@ impl WholeCluster {
         options: &RestoreOptions,
         placement: &PlacementFile,
         found: &mut BTreeMap<GroupId, GroupState>,
-    ) -> Result<Vec<GroupState>, BackupError> {
+    ) -> Result<(Vec<GroupState>, Vec<GroupId>), BackupError> {
         let (known, mut unknown, mut leftovers) = (manifest.known_groups(), Vec::new(), Vec::new());
         // A split in place creates its child's storage before the replica, and the restored parent will not finish it.
         let unstarted = placement.groups().into_iter().filter(|group| !found.contains_key(group));
@@ -128,7 +128,7 @@ impl WholeCluster {
             leftovers.push(state);
         }
         if unknown.is_empty() || options.remove_unknown_groups {
-            Ok(leftovers)
+            Ok((leftovers, unknown))
         } else {
             Err(BackupError::NotInBackup(unknown))
         }

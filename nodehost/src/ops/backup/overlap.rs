@@ -14,7 +14,7 @@ use longboat_cluster::restore::unchecked::{List, REFUSED, TOGETHER, UNCHECKED};
 use longboat_engine::{PeerFile, PlacementFile, Recoveries, stored_lineage};
 use longboat_logdb::{GroupState, LogReader};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Index};
-use longboat_rsm::lineage::{Lineage, Remains, SplitParent};
+use longboat_rsm::lineage::{Lineage, Remains, SplitChild, SplitParent, nonces_agree};
 use longboat_rsm::snapshot::SnapshotStore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -50,16 +50,44 @@ impl Overlap<'_> {
             let is_undone = |link: &SplitParent| {
                 let parent = kept.get(&link.parent).filter(|parent| parent.bootstrap.epoch > FIRST_EPOCH);
                 let lineage = parent.and_then(|parent| self.lineage(parent));
-                lineage.is_some_and(|lineage| lineage.children().iter().all(|split| split.child != group))
+                let is_it = |split: &SplitChild| split.child == group && nonces_agree(split.nonce, link.nonce);
+                lineage.is_some_and(|lineage| !lineage.children().iter().any(is_it))
             };
             let link = self.exported_lineage(export)?.parent().filter(|link| predates(link) || is_undone(link));
             splits.extend(link.map(|link| (link.parent, group)));
         }
         for state in kept.values() {
             let link = self.lineage(state).and_then(|lineage| lineage.parent());
-            splits.extend(link.filter(predates).map(|link| (link.parent, state.group)));
+            // The indexes of a kept child say nothing if another life of its parent has split it off.
+            let is_foreign = |link: &SplitParent| {
+                let parent = self.exports.get(&link.parent).and_then(|export| self.exported_lineage(export).ok());
+                let is_it = |split: &SplitChild| split.child == state.group && nonces_agree(split.nonce, link.nonce);
+                link.nonce != 0 && parent.is_some_and(|parent| !parent.children().iter().any(is_it))
+            };
+            splits
+                .extend(link.filter(|link| predates(link) || is_foreign(link)).map(|link| (link.parent, state.group)));
         }
         if splits.is_empty() { self.check_descriptors() } else { Err(BackupError::SplitSinceBackup(splits)) }
+    }
+
+    /// Refuses to remove a group whose keys no restored ancestor has.
+    pub(super) fn check_removals<'s>(&self, states: impl Iterator<Item = &'s GroupState>) -> Result<(), BackupError> {
+        let known = self.manifest.known_groups();
+        let skipped = |state: &GroupState| {
+            let nearest = self.lineage(state)?.ancestors().find(|link| known.contains(&link.parent))?.parent;
+            (!self.exports.contains_key(&nearest)).then_some((nearest, state.group))
+        };
+        let splits = Vec::from_iter(states.filter(|_| !self.manifest.skipped.is_empty()).filter_map(skipped));
+        if splits.is_empty() { Ok(()) } else { Err(BackupError::SplitOffSkipped(splits)) }
+    }
+
+    /// Refuses to overwrite replicas that have run, in a directory that nothing ties to the backup's cluster.
+    pub(super) fn check_foreign(&self) -> Result<(), BackupError> {
+        let has_run = |state: &&GroupState| state.snapshot.as_ref().is_none_or(|at| at.meta.pos != state.last);
+        let is_own = |state: &&GroupState| state.bootstrap.epoch == FIRST_EPOCH || has_run(state);
+        let groups =
+            Vec::from_iter(self.exports.keys().filter_map(|group| self.live(*group)).filter(is_own).map(|s| s.group));
+        if groups.is_empty() { Ok(()) } else { Err(BackupError::ForeignDirectory(groups)) }
     }
 
     /// Refuses exports that hold the same keys.
@@ -146,11 +174,13 @@ impl Overlap<'_> {
     fn stored_owner(&self, mut child: GroupId, mut link: Option<SplitParent>) -> Option<GroupId> {
         // Below this level a lineage may lack any split. Imports can make the ancestors form a cycle.
         let mut seen = BTreeSet::new();
-        while let Some(SplitParent { parent, index, .. }) = link.filter(|_| self.level >= LINEAGE_LEVEL)
+        while let Some(SplitParent { parent, index, nonce, .. }) = link.filter(|_| self.level >= LINEAGE_LEVEL)
             && !self.exports.contains_key(&parent)
             && seen.insert(parent)
         {
-            let has_split = |lineage: &Lineage| lineage.children().iter().any(|s| (s.child, s.index) == (child, index));
+            let is_it =
+                |split: &SplitChild| (split.child, split.index) == (child, index) && nonces_agree(split.nonce, nonce);
+            let has_split = |lineage: &Lineage| lineage.children().iter().any(is_it);
             let export = self.export(parent);
             // The backup need not be intact in what is not restored.
             let exported = export.and_then(|export| Some((export.epoch, self.exported_lineage(export).ok()?)));

@@ -15,8 +15,8 @@ use crate::host::discovery::read_table;
 use crate::ops::import::{self, Planned, UsedEpochs};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
 use longboat_cluster::backup::check_cluster;
-use longboat_engine::{PeerFile, PeerStores, PlacementFile, TIMELINE_LEVEL};
-use longboat_io::{NamedDisk, RealDisk, SharedDisk};
+use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, TIMELINE_LEVEL};
+use longboat_io::{Clock, MonotonicClock, NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{GroupState, LogDb, LogReader, Opened, ReadOnlyLog, SharedLog, SharedLogConfig};
 use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, StoreId, stable_hash};
 use longboat_rsm::lineage::LINEAGE_LEVEL;
@@ -72,6 +72,8 @@ pub struct RestoreReport {
     /// The groups that this or an earlier backup knows and that have no replica here, sorted. The host
     /// [refuses to bootstrap them](crate::NodeHost::unrestored_groups).
     pub unrestored: Vec<GroupId>,
+    /// The groups that the backup does not know and that were [removed](RestoreOptions::remove_unknown_groups), sorted.
+    pub removed: Vec<GroupId>,
     /// The hosts on which to run the restore of a whole cluster. Empty for any other restore.
     pub hosts: Vec<HostId>,
     /// Whether the host will refuse one that has missed this restore. It takes the restore of a whole cluster, into a new
@@ -120,10 +122,10 @@ pub fn restore_on(
     options: &RestoreOptions,
     progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
 ) -> Result<RestoreReport, BackupError> {
-    restore_into(disk, config, config.log(), path, options, progress)
+    restore_into(disk, config, config.log(), MonotonicClock::new().unix_nanos(), path, options, progress)
 }
 
-/// Restores into the log store that `log` describes. The simulator passes its own.
+/// Restores into the log store that `log` describes, at the date `unix_nanos`. The simulator passes its own.
 ///
 /// # Errors
 /// See [`restore_backup`].
@@ -131,12 +133,13 @@ pub fn restore_into(
     disk: &SharedDisk,
     config: &NodeHostConfig,
     log: SharedLogConfig,
+    unix_nanos: u64,
     path: &Path,
     options: &RestoreOptions,
     progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
 ) -> Result<RestoreReport, BackupError> {
     let (disk, dir, reporter) = (NamedDisk::wrap(disk), BackupDir::new(disk, path), Reporter::new(progress));
-    let mut restore = Restore { disk, config, options, dir, reporter };
+    let mut restore = Restore { disk, config, options, unix_nanos, dir, reporter };
     config.validate().map_err(|error| restore.failed(error))?;
     let manifest = restore.dir.read_finished_manifest()?;
     let file = PeerFile::new(Arc::clone(&restore.disk), &config.data_dir);
@@ -145,14 +148,14 @@ pub fn restore_into(
     // An unreadable table is reported when the host opens.
     let table = read_table(&file).unwrap_or_default();
     let selection = select(&restore.dir, &manifest, options, config, record.is_some(), table.retired())?;
-    let Outcome { restored, unrestored, level } = restore.run(log, &manifest, &selection)?;
+    let Outcome { restored, unrestored, removed, level } = restore.run(log, &manifest, &selection)?;
     if !options.dry_run {
         tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
     }
     let elsewhere = selection.elsewhere.iter().map(|export| export.group).collect();
     let starts_timeline = selection.whole.is_some() && level >= TIMELINE_LEVEL;
     let hosts = selection.whole.into_iter().flat_map(|whole| whole.hosts).collect();
-    Ok(RestoreReport { manifest, restored, elsewhere, unrestored, hosts, starts_timeline })
+    Ok(RestoreReport { manifest, restored, elsewhere, unrestored, removed, hosts, starts_timeline })
 }
 
 /// Returns the marker of an interrupted restore in `data_dir`, if there is one.
@@ -172,6 +175,8 @@ struct Selection {
     /// The hosts of each group that is to rejoin a running cluster with its former members.
     rejoining: Vec<(GroupId, BTreeSet<HostId>)>,
     whole: Option<WholeCluster>,
+    /// The stores that the exports record of this host, unless its directory names a cluster.
+    stores: Option<BTreeSet<StoreId>>,
 }
 
 fn select(
@@ -203,6 +208,8 @@ fn select(
     let exports: Vec<_> = manifest.groups.iter().filter(is_selected).collect();
     let membership = |export: &&BackupGroup| Ok(dir.open(export)?.header().meta.membership.clone());
     let memberships = exports.iter().map(membership).collect::<Result<Vec<_>, BackupError>>()?;
+    let own = memberships.iter().flat_map(|members| members.hosts.values()).filter(|member| member.host == host);
+    selection.stores = (!is_in_cluster).then(|| own.map(|member| member.store).collect());
     let mut placer = Placer::new(&options.placement, zones(manifest, options)?, &memberships);
     let (mut layout, mut members_digest) = (Layout::new(), 0);
     for (export, exported) in exports.into_iter().zip(&memberships) {
@@ -287,6 +294,7 @@ struct Restore<'a> {
     disk: SharedDisk,
     config: &'a NodeHostConfig,
     options: &'a RestoreOptions,
+    unix_nanos: u64,
     dir: BackupDir,
     reporter: Reporter<'a>,
 }
@@ -298,6 +306,8 @@ struct Plan {
     /// The catalog's replica, if it has yet to be imported.
     catalog: Vec<Planned>,
     leftovers: Vec<GroupState>,
+    /// The groups among them that the backup does not know.
+    removed: Vec<GroupId>,
     unrestored: BTreeSet<GroupId>,
     placement: PlacementFile,
     peers: PeerStores,
@@ -312,7 +322,8 @@ struct Plan {
 impl Plan {
     fn outcome(&self) -> Outcome {
         let restored = self.groups.iter().map(Planned::done).collect();
-        Outcome { restored, unrestored: self.unrestored.iter().copied().collect(), level: self.level }
+        let unrestored = self.unrestored.iter().copied().collect();
+        Outcome { restored, unrestored, removed: self.removed.clone(), level: self.level }
     }
 }
 
@@ -320,6 +331,7 @@ impl Plan {
 struct Outcome {
     restored: Vec<Imported>,
     unrestored: Vec<GroupId>,
+    removed: Vec<GroupId>,
     level: u32,
 }
 
@@ -373,11 +385,12 @@ impl Restore<'_> {
         manifest: &BackupManifest,
         selection: &Selection,
     ) -> Result<Plan, BackupError> {
-        let Selection { exports, imports, elsewhere, foreign, rejoining, whole } = selection;
+        let Selection { exports, imports, elsewhere, foreign, rejoining, whole, stores } = selection;
         let (disk, host, data_dir) = (&self.disk, self.config.host_id, &self.config.data_dir);
         let finalized = longboat_logdb::finalized_level(disk, data_dir, host).map_err(|error| self.failed(error))?;
         let digest = stable_hash(imports.iter().map(Import::digest).chain(whole.as_ref().map(|_| manifest.id)));
         let marker = data_dir.join(format!("{MARKER_PREFIX}{digest:016x}"));
+        let store = stored.as_ref().map(|stored| stored.id);
         let (found_marker, level, mut found, reader) = match stored {
             Some(Stored { id, groups, reader }) => {
                 let level = import::storable_level(disk, self.config, id).map_err(|error| self.failed(error))?;
@@ -390,9 +403,9 @@ impl Restore<'_> {
         }
         let (file, is_resumed) = (self.file(), found_marker.is_some());
         let (placement, peers) = (PlacementFile::open(file.clone())?, PeerStores::open(file.clone())?);
-        let mut leftovers = match whole {
+        let (mut leftovers, removed) = match whole {
             Some(whole) => whole.take_leftovers(self.config, manifest, self.options, &placement, &mut found)?,
-            None => Vec::new(),
+            None => Default::default(),
         };
         let overlap = Overlap {
             dir: &self.dir,
@@ -407,7 +420,12 @@ impl Restore<'_> {
         };
         let (mut imports, mut unrestored) = (imports.clone(), BTreeSet::new());
         if whole.is_some() {
+            let may_be_this = |named: &StoreId| Some(*named) == store || named.is_zero() || *named == STORE_NOT_KNOWN;
+            if !is_resumed && stores.as_ref().is_some_and(|stores| !stores.iter().any(may_be_this)) {
+                overlap.check_foreign()?;
+            }
             overlap.check_exports()?;
+            overlap.check_removals(leftovers.iter().filter(|state| removed.binary_search(&state.group).is_ok()))?;
         } else {
             unrestored = unrestored::read(&file)?;
             if !is_resumed {
@@ -427,7 +445,9 @@ impl Restore<'_> {
         let (mut groups, mut catalog) = plan_all(&found).map_err(|error: ImportError| self.failed(error))?;
         let imported = groups.iter().chain(&catalog).map(Planned::done);
         let has_changes = imported.clone().any(|one| !one.was_done) || leftovers.iter().any(|state| !state.removed);
-        let is_new = whole.as_ref().is_some_and(|whole| has_changes || !peers.timeline.has_plan(&whole.plan));
+        let is_lost = peers.recoveries.bans().iter().any(|ban| (ban.0, Some(ban.1)) == (host, store));
+        let is_new =
+            whole.as_ref().is_some_and(|whole| has_changes || is_lost || !peers.timeline.has_plan(&whole.plan));
         let will_wait = whole.is_some() && level >= TIMELINE_LEVEL && (is_new || peers.timeline.is_waiting());
         let led = if will_wait { take_led(imported, &mut found) } else { Vec::new() };
         if !led.is_empty() {
@@ -438,7 +458,19 @@ impl Restore<'_> {
         unrestored.extend(manifest.known_groups());
         unrestored.retain(|group| found.get(group).is_none_or(|state| state.removed));
         unrestored.retain(|group| exports.binary_search_by_key(group, |export| export.group).is_err());
-        Ok(Plan { groups, catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed, is_new })
+        Ok(Plan {
+            groups,
+            catalog,
+            leftovers,
+            removed,
+            unrestored,
+            placement,
+            peers,
+            level,
+            marker,
+            is_resumed,
+            is_new,
+        })
     }
 
     fn write(
@@ -446,7 +478,9 @@ impl Restore<'_> {
         (log, store): (&mut SharedLog, StoreId),
         manifest: &BackupManifest,
         Selection { exports, whole, .. }: &Selection,
-        Plan { groups, mut catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed, is_new }: Plan,
+        Plan {
+            groups, mut catalog, leftovers, unrestored, placement, peers, level, marker, is_resumed, is_new, ..
+        }: Plan,
     ) -> Result<(), BackupError> {
         let (file, data_dir) = (self.file(), &self.config.data_dir);
         if !is_resumed {
@@ -469,6 +503,8 @@ impl Restore<'_> {
                 }
                 peers.timeline.restore((self.config.host_id, store), whole.plan.clone(), level >= TIMELINE_LEVEL)?;
             }
+            // Also in a repeat, which says that the operator still wants this restore.
+            peers.timeline.decide(self.unix_nanos)?;
             whole.write_record(&file, is_new)?;
             peers.recoveries.forget_orders()?;
             import::forget(log, &leftovers).map_err(|error| self.failed(error))?;

@@ -770,7 +770,7 @@ fn without_a_catalog_only_a_survivor_that_has_followed_its_group_is_whole() {
         Stopped,
     }
     for survivor in [Survivor::Current, Survivor::Restarted, Survivor::Off, Survivor::Stopped] {
-        let mut hosts = start_with::<Counters>(3, false, &[1, 2]);
+        let mut hosts = start_with::<Counters>(2, false, &[1, 2]);
         let dir = back_up(&hosts);
         match survivor {
             Survivor::Off => hosts.close(1),
@@ -778,18 +778,17 @@ fn without_a_catalog_only_a_survivor_that_has_followed_its_group_is_whole() {
             _ => {}
         }
         if survivor != Survivor::Current {
-            restore_offline(&mut hosts, &dir, G, &[2, 3]);
+            restore_offline(&mut hosts, &dir, G, &[2]);
             hosts.put::<Counters>(2, G, 70);
         }
-        [2, 3].into_iter().for_each(|id| hosts.abort(id));
+        hosts.abort(2);
         match survivor {
             Survivor::Off => hosts.open(1),
             Survivor::Restarted => hosts.restart(1),
             _ => {}
         }
         let expected = if survivor == Survivor::Current { Whole } else { MayHaveLostWrites };
-        let lost: &[u64] = if hosts[1].cluster().node().hosts().contains(&HostId(3)) { &[2, 3] } else { &[2] };
-        assert_eq!(outcomes(&recover(&hosts, 1, lost)), [(G, expected)]);
+        assert_eq!(outcomes(&recover(&hosts, 1, &[2])), [(G, expected)]);
     }
 }
 

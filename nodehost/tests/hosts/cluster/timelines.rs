@@ -291,6 +291,129 @@ fn a_rollback_in_place_brings_back_the_hosts_that_a_recovery_has_declared_lost()
     assert_eq!([1, 2, 3].map(|id| hosts.put::<Sum>(id, G, 1)), [2, 3, 4]);
 }
 
+#[track_caller]
+fn recover(hosts: &Hosts, at: u64, lost: &[u64]) {
+    let options = RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT);
+    until("the recovery", || hosts[at].cluster().recover(options.clone()).wait().ok());
+}
+
+#[track_caller]
+fn assert_lost(hosts: &Hosts, ids: &[u64]) {
+    for id in ids {
+        assert_has(&until("the notice", || hosts[*id].info().failed), "declared this host lost");
+    }
+}
+
+/// Opens a host that knows `peer`, while no other host knows it.
+fn open_uninvited(hosts: &mut Hosts, id: u64, peer: u64) {
+    hosts.open_with(id, |s| s.is_introduced = false);
+    hosts[id].set_peer_address(HostId(peer), hosts[peer].local_address());
+}
+
+#[test]
+fn lost_hosts_stop_although_they_were_retired() {
+    for (gossips, is_restored) in [(true, false), (false, true)] {
+        let hosts = Hosts::start(3, move |s| {
+            setup(s);
+            (s.options.discovery.gossip, s.options.discovery.insecure) = (gossips, gossips);
+        });
+        hosts.finalized();
+        let (mut hosts, dir) = backed_up(hosts, &[1, 2, 3]);
+        hosts.read::<Sum>(3, G);
+        [1, 2].into_iter().for_each(|id| hosts.abort(id));
+        if is_restored {
+            restore(&hosts, &[1, 2], &dir, &in_place());
+        }
+        recover(&hosts, 3, &[1, 2]);
+        for id in [1, 2] {
+            wait_for("the retirement", || !gossips || hosts[3].retire_host(HostId(id)).is_ok());
+            hosts[3].remove_peer(HostId(id));
+            open_uninvited(&mut hosts, id, 3);
+        }
+        assert_lost(&hosts, &[1, 2]);
+        drop(hosts.take(1).abort());
+        hosts.open_with(1, |s| s.is_introduced = false);
+        assert!(hosts[1].info().failed.is_some());
+        assert_eq!(hosts.put::<Sum>(3, G, 1), 2);
+    }
+}
+
+#[test]
+fn a_forgotten_host_stops_although_the_restored_ones_refuse_its_handshake() {
+    let hosts = Hosts::start(3, setup);
+    hosts.finalized();
+    let (mut hosts, dir) = backed_up(hosts, &[1, 2, 3]);
+    hosts.close_all();
+    restore(&hosts, &[1, 2], &dir, &in_place());
+    open(&mut hosts, &[1, 2]);
+    agreed(&hosts, &[1, 2]);
+    open_uninvited(&mut hosts, 3, 1);
+    problem(&hosts, 3, Replaced, "has missed");
+}
+
+#[test]
+fn a_recovery_prevails_over_a_rollback_that_was_given_up() {
+    for (is_empty, settles_apart) in [(false, false), (true, true)] {
+        let (mut hosts, dir) = start(3, &[1, 2, 3]);
+        assert_eq!(hosts.put::<Sum>(3, G, 100), 101);
+        [1, 2].into_iter().for_each(|id| if is_empty { hosts.wipe(id) } else { hosts.abort(id) });
+        restore(&hosts, &[1, 2], &dir, &in_place());
+        recover(&hosts, 3, &[1, 2]);
+        if settles_apart {
+            hosts.partition(&[3]);
+        }
+        open(&mut hosts, &[1, 2]);
+        if settles_apart {
+            agreed(&hosts, &[1, 2]);
+            hosts.partition(&[]);
+        }
+        assert_lost(&hosts, &[1, 2]);
+        assert_eq!((hosts.put::<Sum>(3, G, 1), agreed(&hosts, &[3])), (102, TimelineId::ZERO));
+    }
+}
+
+#[test]
+fn a_rollback_prevails_over_an_earlier_recovery_whose_survivor_was_forgotten() {
+    let (mut hosts, dir) = start(3, &[1, 2, 3]);
+    [1, 2].into_iter().for_each(|id| hosts.abort(id));
+    restore(&hosts, &[1, 2], &dir, &in_place());
+    recover(&hosts, 3, &[1, 2]);
+    restore(&hosts, &[1, 2], &dir, &in_place());
+    open(&mut hosts, &[1, 2]);
+    problem(&hosts, 3, Replaced, "has missed");
+    assert_eq!(hosts.put::<Sum>(1, G, 1), 2);
+}
+
+#[test]
+fn of_two_recoveries_that_name_each_other_the_later_prevails() {
+    let (mut hosts, _dir) = start(2, &[1, 2]);
+    hosts.abort(2);
+    recover(&hosts, 1, &[2]);
+    hosts.abort(1);
+    hosts.open(2);
+    recover(&hosts, 2, &[1]);
+    hosts.open(1);
+    assert_lost(&hosts, &[1]);
+    assert_eq!(hosts.put::<Sum>(2, G, 1), 2);
+}
+
+#[test]
+fn a_session_of_an_abandoned_timeline_has_expired() {
+    let (mut hosts, dir) = start(1, &[1]);
+    let [mut abandoned, mut present] = [(); 2].map(|()| {
+        restore_empty(&mut hosts, &[1], &dir, &in_place());
+        hosts.open(1);
+        hosts.read::<Sum>(1, G);
+        hosts.group::<Sum>(1, G).register_session(TIMEOUT).unwrap().wait().unwrap()
+    });
+    let add = |session: &mut ClientSession, value| {
+        let series = session.begin().unwrap();
+        hosts.group::<Sum>(1, G).propose_in(session, series, value, TIMEOUT).unwrap().wait()
+    };
+    assert_eq!(add(&mut present, 5), Ok(6));
+    assert_eq!(add(&mut abandoned, 7), Err(RequestError::SessionExpired));
+}
+
 #[test]
 fn a_host_that_is_restored_alone_serves_nothing_and_stops_no_other() {
     let (mut hosts, _) = start(3, &[3]);
@@ -553,9 +676,18 @@ fn a_store_with_a_corrupt_file_of_the_cluster_fails_its_verification() {
     let (mut hosts, dir) = start(1, &[1]);
     restore_empty(&mut hosts, &[1], &dir, &in_place());
     let verify = || StoreReader::open(hosts.dir(1), None).unwrap().verify_host_files();
-    for name in
-        ["timeline", "replaced", "unchecked", "refused", "together", "unrestored", "versions", "cluster", "recovery"]
-    {
+    for name in [
+        "timeline",
+        "replaced",
+        "decided",
+        "unchecked",
+        "refused",
+        "together",
+        "unrestored",
+        "versions",
+        "cluster",
+        "recovery",
+    ] {
         let path = hosts.dir(1).join(name);
         let intact = std::fs::read(&path);
         std::fs::write(&path, "corrupt").unwrap();

@@ -189,6 +189,14 @@ impl FrameSink for CapturingSink<'_> {
         self.sink.connected(host, store, incarnation);
     }
 
+    fn notice_for(&mut self, host: HostId, store: StoreId) -> Vec<u8> {
+        self.sink.notice_for(host, store)
+    }
+
+    fn refused(&mut self, host: HostId, store: StoreId, notice: &[u8]) {
+        self.sink.refused(host, store, notice);
+    }
+
     fn connect_failed(&mut self, host: HostId, reason: &str) {
         self.sink.connect_failed(host, reason);
     }

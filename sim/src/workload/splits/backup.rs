@@ -156,7 +156,7 @@ impl Context {
             let outcome = backup.restore(&disk, &log, &options);
             self.say(format!("host {id}: the restore of {} in place gave {outcome:?}", backup.dir.display()));
             if !matches!(outcome, Ok(()) | Err(BackupError::NothingToRestore(_))) {
-                if self.has(Feature::Catalog) {
+                if self.has(Feature::Catalog) && !matches!(outcome, Err(BackupError::SplitOffSkipped(_))) {
                     return Err(format!("host {id} refuses the restore of its cluster: {outcome:?}").into());
                 }
                 is_refused = true;
@@ -202,7 +202,7 @@ impl Backup {
     ) -> Result<(), BackupError> {
         let config = NodeHostConfig { data_dir: log.data_dir.clone(), host_id: log.host_id, ..Default::default() };
         let mut progress = |_| ControlFlow::Continue(());
-        restore_into(&disk.process(), &config, log.clone(), &self.dir, options, &mut progress).map(drop)
+        restore_into(&disk.process(), &config, log.clone(), disk.now().0, &self.dir, options, &mut progress).map(drop)
     }
 }
 

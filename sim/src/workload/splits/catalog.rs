@@ -115,8 +115,6 @@ pub(crate) struct Facts {
     pub(super) awaited: RefCell<String>,
     /// The complete backups that episodes have taken, oldest first.
     pub(super) backups: RefCell<Vec<Rc<SavedBackup>>>,
-    /// The restores of a cluster that may have begun an epoch which a group had used.
-    pub(super) epoch_reuses: Cell<u64>,
     /// The keys of the groups that the last restore of the cluster has put in too few zones.
     pub(super) crowded: RefCell<BTreeSet<u8>>,
     /// The IDs that any life of the catalog has allocated.

@@ -23,13 +23,11 @@ pub(crate) struct Client {
     context: Context,
     routes: [GroupId; KEYS as usize],
     sessions: BTreeMap<GroupId, ClientSession>,
-    /// The restores that may have reused an epoch, as of those sessions.
-    epoch_reuses: u64,
 }
 
 impl Client {
     pub(crate) fn new(context: Context) -> Self {
-        Self { context, routes: [ROOT; KEYS as usize], sessions: BTreeMap::new(), epoch_reuses: 0 }
+        Self { context, routes: [ROOT; KEYS as usize], sessions: BTreeMap::new() }
     }
 
     pub(super) fn with_current_routes(context: Context) -> Self {
@@ -106,28 +104,14 @@ impl Client {
         (refuser != owner).then_some(())
     }
 
-    /// Drops the sessions if another client may get their IDs, and returns whether it has.
-    fn drop_reused_sessions(&mut self) -> bool {
-        let reuses = self.context.facts.epoch_reuses.get();
-        let is_reused = std::mem::replace(&mut self.epoch_reuses, reuses) != reuses;
-        if is_reused {
-            self.sessions.clear();
-        }
-        is_reused
-    }
-
     /// Returns the group's answer.
     async fn write_to(&mut self, group: GroupId, command: Append) -> Option<u64> {
-        self.drop_reused_sessions();
         let mut session = match self.sessions.remove(&group) {
             Some(session) => session,
             None => self.register(group).await?,
         };
         let series = session.begin()?;
         for _ in 0..ATTEMPTS_MAX {
-            if self.drop_reused_sessions() {
-                break;
-            }
             let is_lost = self.context.rng().chance(LOST_PERMILLE);
             match self.send(group, session.call(series), command).await {
                 Ok(_) if is_lost => self.context.pause(LOST_NANOS).await,

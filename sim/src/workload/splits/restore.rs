@@ -61,7 +61,6 @@ impl Context {
                 stores.insert(host, self.restore_host(host, backup, &options).await);
             }
         }
-        self.facts.epoch_reuses.update(|count| count + u64::from(is_earlier && options.epoch.is_none()));
         self.oracle.roll_back(&saved.history, &stores);
         self.note_crowded(&stores);
         self.oracle.timelines().begin(outsiders.clone());

@@ -13,10 +13,10 @@ use crate::state::peers::fencing::PeerFile;
 use crate::status::timeline::{TimelineId, TimelineProblem, TimelineStatus};
 use longboat_raft::{HostId, StoreId, stable_hash};
 use parking_lot::{Mutex, RwLock};
-use record::{REPLACED, Record, Stage, Statement, TIMELINE, Vote};
+use record::{DECIDED, REPLACED, Record, Stage, Statement, TIMELINE, Vote};
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 /// The most earlier timelines that a record lists. The hosts of others are recognized by a majority.
 pub(crate) const EARLIER_MAX: usize = 256;
@@ -27,6 +27,9 @@ pub struct Timeline {
     /// The files, as they were when the store was opened.
     pub(crate) record: Option<Record>,
     pub(crate) successor: Option<(HostId, Statement)>,
+    decided_at: AtomicU64,
+    /// Held while that is written.
+    deciding: Mutex<()>,
     belonging: Mutex<Belonging>,
     routes: RwLock<Routes>,
     /// Spares frames the lock: the host is on timeline zero, and knows of no peer that is not.
@@ -63,6 +66,8 @@ impl Timeline {
         let belonging = record.as_ref().map_or(Belonging::None, |record| Belonging::Cluster(record.plan.cluster));
         Ok(Self {
             is_waiting: AtomicBool::new(record.as_ref().is_some_and(|record| record.timeline().is_none())),
+            decided_at: AtomicU64::new(DECIDED.read(&file)?.unwrap_or(0)),
+            deciding: Mutex::default(),
             file,
             record,
             successor,
@@ -121,6 +126,26 @@ impl Timeline {
         let record = Record { plan, nonce, stage, joined, earlier: earlier.take(EARLIER_MAX).collect() };
         self.file.write(TIMELINE.name, &TIMELINE.encode(&record))?;
         self.file.remove(REPLACED.name)
+    }
+
+    /// The date of the cluster's last restore or recovery, in nanoseconds since 1970. Zero if none is known.
+    ///
+    /// The two undo each other, and a store that has missed one has no other way to tell which came last.
+    pub fn decided_at(&self) -> u64 {
+        self.decided_at.load(SeqCst)
+    }
+
+    /// Raises that date. Blocks.
+    ///
+    /// # Errors
+    /// If the file cannot be written. Nothing has changed then.
+    pub fn decide(&self, unix_nanos: u64) -> io::Result<()> {
+        let _alone = self.deciding.lock();
+        if unix_nanos > self.decided_at() {
+            self.file.write(DECIDED.name, &DECIDED.encode(&unix_nanos))?;
+            self.decided_at.store(unix_nanos, SeqCst);
+        }
+        Ok(())
     }
 
     pub(crate) fn cluster(&self) -> Option<u128> {

@@ -1,5 +1,5 @@
-//! What a store records about its timeline, what hosts tell each other of it, and the files `timeline` and `replaced`.
-//! See `docs/internals/timelines.md`.
+//! What a store records about its timeline, what hosts tell each other of it, and the files `timeline`, `replaced`
+//! and `decided`. See `docs/internals/timelines.md`.
 
 use crate::state::peers::fencing::PeerFile;
 use crate::status::timeline::TimelineId;
@@ -25,6 +25,10 @@ pub(crate) const REPLACED: StoredFile<(HostId, Statement)> = StoredFile {
     remedy: "the host has missed a restore, so move the data directory away, and restore the host or start it empty",
     contents: PhantomData,
 };
+
+/// The date of the last restore or recovery that this store has been part of.
+pub(crate) const DECIDED: StoredFile<u64> =
+    StoredFile { name: "decided", magic: *b"LBDECID1", remedy: "delete it", contents: PhantomData };
 
 /// What the restore of a whole cluster makes of a backup. Hosts that are to serve together need the same.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,6 +129,26 @@ impl Statement {
         let is_started = self.timeline().is_some_and(|id| id != TimelineId::ZERO);
         self.record.as_ref().filter(|_| is_started && !self.is_replaced)
     }
+}
+
+/// What a host tells one other host.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Notice {
+    pub(crate) statement: Statement,
+    /// The date of its last restore or recovery, in nanoseconds since 1970. Zero if it knows none.
+    pub(crate) decided_at: u64,
+    /// What its recoveries have declared of the receiver.
+    pub(crate) ban: Ban,
+}
+
+/// What recoveries have declared lost of a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Ban {
+    None,
+    /// Another store with its ID.
+    Host,
+    /// Its present store.
+    Store,
 }
 
 /// A small file: a magic that ends with its version, a CRC-32C, and a `T` in postcard's encoding.

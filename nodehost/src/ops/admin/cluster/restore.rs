@@ -63,6 +63,7 @@ impl From<OnlineRestoreError> for Failure {
             E::Cluster(error) => return error.into(),
             E::Closed => ("closed", Value::Null),
             E::NotClusterBackup => ("not_cluster_backup", Value::Null),
+            E::NothingToRestore => ("nothing_to_restore", Value::Null),
             E::GroupExists { group, host } => ("group_exists", json!({ "group": group, "host": host })),
             E::KeysOwned { group, owner } => ("keys_owned", json!({ "group": group, "owner": owner })),
             E::RelativeUnavailable { group, relative } => {

@@ -1,0 +1,440 @@
+//! Rollbacks, restores and recoveries follow each other, and still no key has two owners and no loss goes unreported.
+
+use longboat::OnlineRestoreError as Refusal;
+use longboat::RecoveryOutcome::MayHaveLostWrites;
+use longboat::*;
+use std::ops::ControlFlow;
+use std::sync::{Arc, Barrier};
+use std::time::Duration;
+use tempfile::TempDir;
+use testkit::*;
+
+const G: GroupId = GroupId(1);
+const CHILD: GroupId = GroupId(2);
+const THIRD: GroupId = GroupId(3);
+const OTHER: GroupId = GroupId(4);
+
+fn proceed(_: BackupProgress) -> ControlFlow<()> {
+    ControlFlow::Continue(())
+}
+
+fn setup(s: &mut Setup) {
+    let config = |group: GroupId| GroupConfig { check_quorum: false, ..group_config(group.0, 0) };
+    s.factory_with::<Counters>("m", |new| new.config(config).adopts(|_| true));
+}
+
+/// Hosts with `G`, which has counted the key 70 once.
+fn prepare(hosts: Hosts, has_catalog: bool, on: &[u64]) -> Hosts {
+    hosts.connected();
+    hosts.finalized();
+    if has_catalog {
+        hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    }
+    hosts.create(G, "m", on).unwrap();
+    hosts.put::<Counters>(on[0], G, 70);
+    hosts
+}
+
+fn start(count: u64, on: &[u64]) -> Hosts {
+    prepare(Hosts::in_memory(count, setup), true, on)
+}
+
+fn attempt(hosts: &Hosts, dir: &TempDir) -> Result<BackupManifest, BackupError> {
+    let mut options = BackupOptions::default();
+    options.barrier_timeout = Duration::from_secs(2);
+    Ok(hosts[1].cluster().backup(dir, options, proceed).wait()?.manifest)
+}
+
+fn back_up(hosts: &Hosts) -> TempDir {
+    until("a complete backup", || {
+        let dir = temp_dir();
+        attempt(hosts, &dir).ok()?.is_complete().then_some(dir)
+    })
+}
+
+fn only(groups: &[GroupId]) -> OnlineRestoreOptions {
+    OnlineRestoreOptions::default().groups(groups.iter().copied()).timeout(TIMEOUT)
+}
+
+fn restore(hosts: &Hosts, at: u64, dir: &TempDir, groups: &[GroupId]) -> Result<OnlineRestoreReport, Refusal> {
+    until("a decision", || match hosts[at].cluster().restore(dir, only(groups)).wait() {
+        Err(Refusal::RelativeUnavailable { .. }) => None,
+        outcome => Some(outcome),
+    })
+}
+
+fn with_members(group: GroupId, on: &[u64]) -> RestoreOptions {
+    let mut options = RestoreOptions::default();
+    let members = InitialMembers::voters(on.iter().map(|id| (ReplicaId(100 + id), HostId(*id))));
+    (options.groups, options.placement) = (Some([group].into()), RestorePlacement::Members(members));
+    options
+}
+
+fn in_place() -> RestoreOptions {
+    let mut options = RestoreOptions::default();
+    options.remove_unknown_groups = true;
+    options
+}
+
+fn delete(hosts: &Hosts, group: GroupId) {
+    until("the deletion", || hosts[1].delete_group(group, TIMEOUT).wait().ok());
+}
+
+fn split(hosts: &Hosts, parent: GroupId, child: GroupId, key: u8) {
+    until("the split", || {
+        let split = || hosts.group::<Counters>(1, parent).split(child, "m", &[key], TIMEOUT).ok()?.wait().ok();
+        split().map(drop).or(hosts[1].has_replica(child).then_some(()))
+    });
+    assert_eq!(hosts.read::<Counters>(1, child).from, u64::from(key));
+}
+
+fn outcome(report: &RecoveryReport, group: GroupId) -> Option<RecoveryOutcome> {
+    report.groups.iter().find(|one| one.group == group).map(|one| one.outcome)
+}
+
+fn stop(hosts: &Hosts, id: u64, group: GroupId) {
+    hosts[id].stop_replica(group).unwrap();
+    wait_for("the stop", || hosts[id].stopped_groups().contains(&group));
+}
+
+/// Restores the whole cluster on the running hosts, in place or on empty disks.
+fn roll_back(hosts: &mut Hosts, dir: &TempDir, is_empty: bool) {
+    let ids = hosts.ids();
+    ids.iter().for_each(|id| if is_empty { hosts.wipe(*id) } else { hosts.abort(*id) });
+    ids.iter().for_each(|id| drop(restore_backup(&hosts.config(*id), dir, in_place(), proceed).unwrap()));
+    ids.iter().for_each(|id| hosts.open(*id));
+    hosts.connected();
+    reconcile(hosts);
+}
+
+/// Has every host report its groups, and every replica of the catalog apply that.
+fn reconcile(hosts: &Hosts) {
+    until("the reports", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().ok());
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    let applied =
+        || hosts.iter().filter_map(|host| Some(host.cluster().node().host().hosted_replica(catalog)?.applied));
+    let written = applied().max();
+    wait_for("the catalog's followers", || applied().min() >= written);
+}
+
+fn try_recover(hosts: &Hosts, at: u64, lost: &[u64]) -> Result<RecoveryReport, ClusterError> {
+    let options = RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT);
+    until("the lost hosts to fall silent", || match hosts[at].cluster().recover(options.clone()).wait() {
+        Err(ClusterError::LostHostAnswers(_)) => None,
+        outcome => Some(outcome),
+    })
+}
+
+#[track_caller]
+fn recover(hosts: &Hosts, at: u64, lost: &[u64]) -> RecoveryReport {
+    try_recover(hosts, at, lost).unwrap()
+}
+
+/// Restarts a host with the only member of a restored group.
+#[track_caller]
+fn restore_offline(hosts: &mut Hosts, id: u64, dir: &TempDir, group: GroupId) {
+    hosts.close(id);
+    let mut options = with_members(group, &[id]);
+    options.allow_unknown_groups = true;
+    restore_backup(&hosts.config(id), dir, options, proceed).unwrap();
+    hosts.open(id);
+}
+
+#[track_caller]
+fn assert_owned(outcome: Result<OnlineRestoreReport, Refusal>, by: GroupId) {
+    assert!(matches!(outcome, Err(Refusal::KeysOwned { owner, .. }) if owner == by), "{outcome:?}");
+}
+
+/// Waits until the host has refused its restored replica, which must never have had a leader.
+#[track_caller]
+fn assert_refused(hosts: &Hosts, id: u64, group: GroupId) {
+    let node = hosts[id].cluster().node().clone();
+    let has_leader = || node.host().hosted_replica(group).unwrap().leader.is_some();
+    wait_for("a decision", || has_leader() || node.stray_replicas().iter().any(|stray| stray.group == group));
+    assert!(!has_leader(), "group {group} serves");
+}
+
+#[test]
+fn a_child_of_an_abandoned_timeline_is_refused_although_its_id_and_index_repeat() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    let [abandoned, present] = [[50, 20], [70, 30]].map(|[child, third]| {
+        roll_back(&mut hosts, &before, true);
+        split(&hosts, G, CHILD, child);
+        split(&hosts, G, THIRD, third);
+        back_up(&hosts)
+    });
+    delete(&hosts, CHILD);
+    assert_owned(restore(&hosts, 1, &abandoned, &[CHILD]), G);
+    delete(&hosts, G);
+    assert_owned(restore(&hosts, 1, &abandoned, &[CHILD]), THIRD);
+    assert_owned(restore(&hosts, 1, &abandoned, &[G, CHILD]), THIRD);
+    restore(&hosts, 1, &present, &[CHILD]).unwrap();
+}
+
+#[test]
+fn a_grandchild_is_not_restored_beside_its_rolled_back_grandparent() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    split(&hosts, CHILD, THIRD, 80);
+    delete(&hosts, CHILD);
+    let after = back_up(&hosts);
+    roll_back(&mut hosts, &before, false);
+    assert_owned(restore(&hosts, 1, &after, &[THIRD]), G);
+    let new = hosts.add_host();
+    hosts.connected();
+    restore_offline(&mut hosts, new, &after, THIRD);
+    assert_refused(&hosts, new, THIRD);
+}
+
+#[test]
+fn a_grandparent_is_not_restored_beside_a_grandchild_whose_parent_the_catalog_has_forgotten() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    split(&hosts, CHILD, THIRD, 80);
+    [CHILD, G].into_iter().for_each(|group| delete(&hosts, group));
+    let after = back_up(&hosts);
+    roll_back(&mut hosts, &after, true);
+    assert_owned(restore(&hosts, 1, &before, &[G]), THIRD);
+    restore_offline(&mut hosts, 1, &before, G);
+    assert_refused(&hosts, 1, G);
+}
+
+#[test]
+fn a_restore_asks_for_the_deletion_of_a_group_only_if_it_would_then_succeed() {
+    let hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    let all = hosts[1].cluster().restore(&before, OnlineRestoreOptions::default()).wait();
+    assert!(matches!(all, Err(Refusal::NothingToRestore)), "{all:?}");
+    split(&hosts, G, CHILD, 50);
+    assert_owned(restore(&hosts, 1, &before, &[G]), CHILD);
+    delete(&hosts, CHILD);
+    assert!(matches!(restore(&hosts, 1, &before, &[G]), Err(Refusal::GroupExists { group: G, .. })));
+    assert_eq!(hosts.read::<Counters>(1, G).to, 50);
+    delete(&hosts, G);
+    restore(&hosts, 1, &before, &[G]).unwrap();
+}
+
+#[test]
+fn a_restore_does_not_replace_a_group_that_was_created_since_its_checks() {
+    let mut hosts = start(2, &[1]);
+    let before = back_up(&hosts);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    let after = back_up(&hosts);
+    roll_back(&mut hosts, &before, false);
+    let pause = Arc::new(Barrier::new(2));
+    let paused = Arc::clone(&pause);
+    until("the checks", || hosts[2].cluster().restore(&after, only(&[OTHER]).dry_run(true)).wait().ok());
+    let restoring = hosts[2].cluster().restore_with_progress(&after, only(&[OTHER]), move |at| {
+        if at.phase == OnlineRestorePhase::Verify {
+            (0..2).for_each(|_| _ = paused.wait());
+        }
+    });
+    pause.wait();
+    let created =
+        hosts[1].create_group(NewGroup::new(OTHER, "m", [HostId(1)]).unreachable_hosts_max(1), TIMEOUT).wait();
+    pause.wait();
+    let restored = restoring.wait();
+    assert!(created.is_err() || restored.is_err(), "{restored:?}");
+}
+
+#[test]
+fn a_restore_and_a_recovery_do_not_overlook_a_restored_host_that_has_yet_to_start() {
+    let mut hosts = start(3, &[1]);
+    let before = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    until("the move", || hosts[1].move_replica(CHILD, ReplicaId(1), HostId(3), None, TIMEOUT).wait().ok());
+    reconcile(&hosts);
+    let after = back_up(&hosts);
+    (1..=3).for_each(|id| hosts.wipe(id));
+    (1..=3).for_each(|id| drop(restore_backup(&hosts.config(id), &after, in_place(), proceed).unwrap()));
+    (1..=2).for_each(|id| hosts.open(id));
+    hosts.connected();
+    delete(&hosts, G);
+    let refused = restore(&hosts, 1, &before, &[G]);
+    assert!(matches!(refused, Err(Refusal::Cluster(ClusterError::HostsUnreachable { .. }))), "{refused:?}");
+    assert_has(&try_recover(&hosts, 1, &[]).unwrap_err().to_string(), "depends on host 3");
+    assert_eq!(outcome(&recover(&hosts, 1, &[3]), CHILD), Some(RecoveryOutcome::Gone));
+}
+
+#[test]
+fn a_backup_is_not_resumed_on_another_timeline() {
+    let mut hosts = start(1, &[1]);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    let (first, dir) = (back_up(&hosts), temp_dir());
+    roll_back(&mut hosts, &first, true);
+    hosts.read::<Counters>(1, OTHER);
+    stop(&hosts, 1, OTHER);
+    until("a partial backup", || attempt(&hosts, &dir).ok());
+    roll_back(&mut hosts, &first, true);
+    let resumed =
+        until("a decision", || Some(attempt(&hosts, &dir)).filter(|r| !matches!(r, Err(BackupError::Cluster(_)))));
+    assert!(matches!(resumed, Err(BackupError::CannotResume { .. })), "{resumed:?}");
+}
+
+#[test]
+fn a_partial_rollback_does_not_remove_the_child_of_a_parent_that_it_keeps() {
+    let mut hosts = start(1, &[1]);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    let (complete, partial) = (back_up(&hosts), temp_dir());
+    stop(&hosts, 1, G);
+    until("a partial backup", || attempt(&hosts, &partial).ok());
+    assert!(hosts[1].resume_managed().is_empty());
+    split(&hosts, G, CHILD, 50);
+    hosts.close(1);
+    let mut options = in_place();
+    options.allow_partial = true;
+    let refused = restore_backup(&hosts.config(1), &partial, options, proceed);
+    assert!(matches!(&refused, Err(BackupError::SplitOffSkipped(splits)) if *splits == [(G, CHILD)]), "{refused:?}");
+    assert_eq!(restore_backup(&hosts.config(1), &complete, in_place(), proceed).unwrap().removed, [CHILD]);
+}
+
+#[test]
+fn a_cluster_backup_does_not_overwrite_another_cluster_that_has_no_catalog() {
+    let foreign = back_up(&start(1, &[1]));
+    let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+    hosts.close(1);
+    let refused = restore_backup(&hosts.config(1), &foreign, RestoreOptions::default(), proceed);
+    assert!(matches!(refused, Err(BackupError::ForeignDirectory(_))), "{refused:?}");
+}
+
+#[test]
+fn without_a_catalog_a_whole_backup_of_a_host_does_not_serve_beside_a_later_child() {
+    let (mut hosts, dir) = (prepare(Hosts::in_memory(2, setup), false, &[1]), temp_dir());
+    drop(hosts[1].backup(&dir, BackupOptions::default(), proceed).unwrap());
+    split(&hosts, G, CHILD, 50);
+    until("the move", || hosts[1].move_replica(CHILD, ReplicaId(1), HostId(2), None, TIMEOUT).wait().ok());
+    hosts.wipe(1);
+    let mut options = RestoreOptions::default();
+    options.allow_partial = true;
+    restore_backup(&hosts.config(1), &dir, options, proceed).unwrap();
+    hosts.probe(1).hold(Call::Recover);
+    hosts.open(1);
+    hosts.connected();
+    hosts.probe(1).release();
+    assert_refused(&hosts, 1, G);
+}
+
+#[test]
+fn a_restored_group_does_not_wait_for_the_catalog_if_its_own_hosts_answer() {
+    let mut hosts = start(3, &[1]);
+    let dir = back_up(&hosts);
+    reconcile(&hosts);
+    hosts.put::<Counters>(1, G, 70);
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    restore_offline(&mut hosts, 1, &dir, G);
+    assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+}
+
+#[test]
+fn a_recovery_does_not_replace_a_serving_group_by_a_restore_that_was_never_checked() {
+    let mut hosts = start(4, &[3]);
+    let dir = back_up(&hosts);
+    assert_eq!(hosts.put::<Counters>(3, G, 70), 2);
+    hosts.close(4);
+    restore_backup(&hosts.config(4), &dir, with_members(G, &[1, 4]), proceed).unwrap();
+    [1, 2].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(4);
+    hosts.connected();
+    // Once host 1 is lost, the restore waits for good.
+    assert_eq!(outcome(&recover(&hosts, 3, &[1, 2]), G), None);
+    assert_eq!(hosts.put::<Counters>(3, G, 70), 3);
+}
+
+#[test]
+fn a_survivor_that_was_cut_off_during_a_restore_is_not_whole() {
+    // Either it is a minority, or host 3 has seen what it has missed.
+    for (cut, lost) in [(&[2, 3][..], &[2, 3][..]), (&[2], &[2])] {
+        let (mut hosts, dir) = (prepare(Hosts::in_memory(3, setup), false, &[1, 2]), temp_dir());
+        hosts.create(OTHER, "m", &[2, 3]).unwrap();
+        drop(hosts[2].backup(&dir, BackupOptions::default(), proceed).unwrap());
+        let seen = |hosts: &Hosts| hosts[3].cluster().node().host().stores.standing(HostId(2)).unwrap().incarnation;
+        let before = seen(&hosts);
+        hosts.network().intercept(move |from, to, _| from.min(to) == 1 && cut.contains(&from.max(to)));
+        restore_offline(&mut hosts, 2, &dir, G);
+        hosts.put::<Counters>(2, G, 70);
+        wait_for("the new start to be seen", || seen(&hosts) > before);
+        lost.iter().for_each(|id| hosts.abort(*id));
+        assert_eq!(outcome(&recover(&hosts, 1, lost), G), Some(MayHaveLostWrites));
+    }
+}
+
+#[test]
+fn a_rebuilt_catalog_does_not_vouch_for_a_survivor_that_missed_a_restore() {
+    let mut hosts = start(4, &[2, 4]);
+    let dir = back_up(&hosts);
+    reconcile(&hosts);
+    hosts.close(4);
+    restore_offline(&mut hosts, 2, &dir, G);
+    assert_eq!(hosts.put::<Counters>(2, G, 70), 2);
+    [1, 2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(4);
+    [1, 2, 3].into_iter().for_each(|id| add_absent_peer(&hosts[4], id));
+    let options = InitOptions::default().rebuild([1, 2, 3].map(HostId)).timeout(TIMEOUT);
+    assert!(hosts[4].cluster().init(options).wait().unwrap().created);
+    assert_eq!(outcome(&recover(&hosts, 4, &[1, 2, 3]), G), Some(MayHaveLostWrites));
+}
+
+#[test]
+fn a_repeated_recovery_reports_lost_writes_also_if_hosts_have_come_back_empty() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    recover(&hosts, 1, &[2, 3]);
+    for (back, lost) in [(3, &[2][..]), (2, &[])] {
+        hosts.wipe(back);
+        hosts.open(back);
+        hosts.connected();
+        let report = until("a recovery", || try_recover(&hosts, 1, lost).ok());
+        assert_eq!(outcome(&report, G), Some(MayHaveLostWrites));
+    }
+}
+
+#[test]
+fn a_recovery_does_not_count_on_a_retired_host() {
+    let gossiping = |s: &mut Setup| {
+        setup(s);
+        (s.options.discovery.gossip, s.options.discovery.insecure) = (true, true);
+    };
+    let mut hosts = prepare(Hosts::start(4, gossiping), false, &[1, 2, 3]);
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts[4].retire_host(HostId(3)).unwrap();
+    wait_for("the gossip", || !hosts[1].cluster().node().hosts().contains(&HostId(3)));
+    assert_has(&try_recover(&hosts, 1, &[2]).unwrap_err().to_string(), "group 1 depends on host 3");
+    assert_eq!(outcome(&recover(&hosts, 1, &[2, 3]), G), Some(MayHaveLostWrites));
+}
+
+#[test]
+fn a_host_of_another_deployment_at_the_address_of_a_lost_one_does_not_hold_up_the_recovery() {
+    let mut hosts = prepare(Hosts::start(2, setup), false, &[1, 2]);
+    let mut strangers = Hosts::start(0, |s| s.config.deployment_id ^= 1);
+    strangers.open(2);
+    hosts.abort(2);
+    hosts[1].set_peer_address(HostId(2), strangers[2].local_address());
+    wait_for("the refusal", || hosts[1].cluster().node().host().link_fault(HostId(2)).is_some());
+    assert!(recover(&hosts, 1, &[2]).is_complete());
+}
+
+#[test]
+fn a_new_host_does_not_take_a_host_with_a_reused_id_for_lost() {
+    let mut hosts = start(3, &[1, 2]);
+    hosts.abort(3);
+    recover(&hosts, 1, &[3]);
+    hosts.add_host();
+    wait_for("the notice", || hosts[4].cluster().node().host().is_banned(HostId(3)));
+    // Host 4 does not meet the new store.
+    hosts.network().intercept(|from, to, _| (from.min(to), from.max(to)) == (3, 4));
+    hosts.wipe(3);
+    hosts.open(3);
+    until("the group", || hosts[1].create_group(NewGroup::new(CHILD, "m", [HostId(3)]), TIMEOUT).wait().ok());
+    let dir = back_up(&hosts);
+    let store = Some(hosts[3].info().store);
+    let recorded =
+        || hosts[1].cluster().catalog(TIMEOUT).wait().ok()?.summary.hosts.get(&HostId(3)).map(|host| host.store);
+    wait_for("its registration", || recorded() == store);
+    hosts.close(3);
+    let refused = restore(&hosts, 4, &dir, &[CHILD]);
+    assert!(matches!(refused, Err(Refusal::Cluster(ClusterError::HostsUnreachable { .. }))), "{refused:?}");
+    assert_has(&try_recover(&hosts, 4, &[]).unwrap_err().to_string(), "host 3");
+}
