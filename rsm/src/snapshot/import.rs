@@ -39,9 +39,29 @@ pub enum Keep {
 /// A complete, durable import that is not yet published. Dropping it removes its files and leaves the store unchanged.
 #[derive(Debug)]
 pub struct StagedImport {
-    store: SnapshotStore,
-    replica: ReplicaId,
     publication: Publication,
+    /// Declared last, so that the temporary files are removed first.
+    dir: ReplicaDir,
+}
+
+/// The directory of the replica that an import is for. Dropping it removes the directory if that is empty: the replica
+/// may never exist, and nothing else would remove it before the next start.
+#[derive(Debug)]
+struct ReplicaDir {
+    store: SnapshotStore,
+    group: GroupId,
+    replica: ReplicaId,
+    is_used: bool,
+}
+
+impl Drop for ReplicaDir {
+    fn drop(&mut self) {
+        if !self.is_used
+            && let Err(error) = self.store.remove_empty_replica(self.group, self.replica)
+        {
+            tracing::warn!(group = %self.group, %error, "cannot remove the directory of an abandoned import");
+        }
+    }
 }
 
 impl StagedImport {
@@ -50,7 +70,7 @@ impl StagedImport {
     pub fn distrust_storage(&self) -> Result<(), SnapshotError> {
         let header = self.publication.header();
         if header.kind == MachineKind::OnDisk {
-            self.store.distrust_storage(header.group, self.replica, header.epoch)?;
+            self.dir.store.distrust_storage(header.group, self.dir.replica, header.epoch)?;
         }
         Ok(())
     }
@@ -58,6 +78,7 @@ impl StagedImport {
     /// Durably renames the snapshot to its final name. It takes effect once the log store records it.
     pub fn publish(mut self) -> Result<SavedSnapshot, SnapshotError> {
         self.publication.complete()?;
+        self.dir.is_used = true;
         Ok(SavedSnapshot { meta: self.publication.header().meta.clone(), bytes: self.publication.bytes() })
     }
 }
@@ -111,11 +132,12 @@ impl SnapshotStore {
         };
         let sessions = sessions.map_err(|error| SnapshotError::corrupt(error.to_string()))?;
         header.session_bytes = sessions.len() as u64;
+        let dir = ReplicaDir { store: self.clone(), group: header.group, replica, is_used: false };
         let mut writer = self.begin(header, replica, Arc::default())?;
         copy(&sessions, &mut reader, &mut writer)?;
         let mut publication = writer.finish()?;
         publication.write()?;
-        Ok(StagedImport { store: self.clone(), replica, publication })
+        Ok(StagedImport { publication, dir })
     }
 
     /// Exports a snapshot of this store to a directory of its own in `to`, and returns that.

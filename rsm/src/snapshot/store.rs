@@ -352,6 +352,16 @@ impl SnapshotStore {
         Ok(())
     }
 
+    /// Removes a replica's directory if it is empty. That of the group stays, since another replica may be about to use it.
+    pub(super) fn remove_empty_replica(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
+        let dir = self.replica_dir(group, replica);
+        if self.names(&dir)?.is_empty() {
+            self.names.anchored.lock().remove(&(group, replica));
+            self.disk.remove_dir_all(&dir)?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn group_dir(&self, group: GroupId) -> PathBuf {
         self.root.join(group.0.to_string())
     }

@@ -518,6 +518,23 @@ fn an_export_is_refused_with_the_metadata_of_another() {
 }
 
 #[test]
+fn an_unpublished_import_leaves_no_replica_and_removes_no_snapshot() {
+    let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (store, export) = (store(&dir), to.path().join("snapshot-7-3"));
+    let prepared = prepared(&shared(List(vec![1])), Content::Full);
+    save_to(&store, prepared, header(3, Content::Full), Some(to.path().to_owned()), &Arc::default()).unwrap();
+    let stage = || store.import(&export, REPLICA, |_| ()).unwrap();
+    drop(stage());
+    assert_eq!(store.replicas().unwrap(), []);
+
+    let (first, second) = (stage(), stage());
+    drop(first);
+    second.publish().unwrap();
+    drop(stage());
+    store.verify(GROUP, REPLICA, Index(3)).unwrap();
+}
+
+#[test]
 fn an_import_rolls_storage_back_once() {
     let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let (disk, machine) = with_three_commands();
