@@ -14,6 +14,7 @@ mod decide;
 mod failed;
 mod fenced;
 mod history;
+mod idle;
 mod interrupted;
 mod pooled;
 mod replace;

@@ -3,7 +3,7 @@
 use super::decide::{self, Decision, Inputs};
 use super::history::{History, Incarnation};
 use super::interrupted::Interrupted;
-use super::{ControllerStatus, ControllerWait, Trouble};
+use super::{ControllerStatus, ControllerWait, Trouble, idle};
 use crate::Node;
 use crate::catalog::{Catalog, Policy};
 use crate::planner::{GroupLayout, HostLayout, MemberLayout, MemberState, Reason, SkipReason};
@@ -21,11 +21,6 @@ use std::time::Duration;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// While there is work, surveys take at most one part in this many of the time, unless the steps have run out.
 const BUSY_SHARE: u32 = 10;
-/// The same without work. A probe that finds a change starts a survey at once.
-const IDLE_SHARE: u32 = 100;
-/// The bounds of the time between two surveys without work.
-const IDLE_INTERVAL_MIN: Duration = Duration::from_secs(5);
-const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// The timeout of a read of the policy, and of the deletion of a failed replica.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a read of all groups.
@@ -54,6 +49,8 @@ pub(super) struct Controller {
     /// The probe before the last survey.
     surveyed: Option<Probe>,
     survey_due: Duration,
+    /// The wait after the last survey, if that has found nothing to do or await. Otherwise zero.
+    idle_interval: Duration,
     history: History,
     /// The hosts that answered the last survey only through others. They fail every probe, but are not down.
     cut_off: BTreeSet<HostId>,
@@ -77,6 +74,7 @@ impl Controller {
             has_work: false,
             surveyed: None,
             survey_due: Duration::ZERO,
+            idle_interval: Duration::ZERO,
             history: History::default(),
             cut_off: BTreeSet::new(),
             departures: Departures::default(),
@@ -117,11 +115,12 @@ impl Controller {
     /// Probes, and then surveys and plans if that is due.
     async fn review(&mut self) -> Outcome<()> {
         let mut probe = self.probe().await?;
-        if self.surveyed.as_ref() == Some(&probe) && self.now() < self.survey_due {
+        let is_unchanged = self.surveyed.as_ref() == Some(&probe);
+        if is_unchanged && self.now() < self.survey_due {
             self.count_down(&probe.policy);
             return Ok(());
         }
-        let started = self.now();
+        let (started, last_interval) = (self.now(), std::mem::take(&mut self.idle_interval));
         let scope = Scope::new(service::CALL_TIMEOUT, Consult::Always(CATALOG_TIMEOUT));
         let scope = Scope { examination: Some(EXAMINATION), relays: true, ..scope };
         let surveyed = self.surveyor.survey_among(probe.hosts.clone(), scope).await?;
@@ -152,8 +151,11 @@ impl Controller {
         self.survey_due = match progress.running + progress.remaining + discards.len() {
             _ if is_outage => started,
             // No probe shows an election, a change of a replica, the removal of a stray or the death of a host that is cut off.
-            0 if awaits_group => self.now() + IDLE_INTERVAL_MIN.max(elapsed * BUSY_SHARE),
-            0 => self.now() + (elapsed * IDLE_SHARE).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX),
+            0 if awaits_group => self.now() + idle::INTERVAL_MIN.max(elapsed * BUSY_SHARE),
+            0 => {
+                self.idle_interval = idle::interval(if is_unchanged { last_interval } else { Duration::ZERO }, elapsed);
+                self.now() + self.idle_interval
+            }
             _ => self.now() + elapsed * BUSY_SHARE,
         };
         // A replica is deleted only when its replacement can begin.
