@@ -10,6 +10,7 @@ use super::context::{RunningHost, all, next_poll, until};
 use super::{Client, Context, MILLI, SECOND};
 use crate::machines::shard::Append;
 use crate::workload::mixed::Feature;
+use longboat_engine::GroupShared;
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId, ReplicaKind};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,6 +40,8 @@ enum Flaw {
     LostMember(HostId),
     /// The target of an unfinished move: it is lost, or a restore has dropped its promotion.
     NonVoter(ReplicaId),
+    /// A member on a replaced host has heard from no leader. A split may still give its child the host's former store.
+    Unheard,
 }
 
 impl Context {
@@ -245,7 +248,14 @@ impl Context {
         let useless = members.learners.iter().find(|id| is_gone(id) || !members.promotions.contains_key(id));
         let gone = members.voters.iter().find(is_gone).and_then(|id| members.host_of(*id));
         let flaw = useless.copied().map(Flaw::NonVoter).or(gone.map(Flaw::LostMember));
-        flaw.or((members.voters.len() < VOTERS).then_some(Flaw::TooFewVoters))
+        let is_unheard = |own: &Arc<GroupShared>| {
+            members.voters.contains(&own.replica) && lost.contains(&own.host.config.host) && own.leader().is_none()
+        };
+        flaw.or((members.voters.len() < VOTERS).then_some(Flaw::TooFewVoters)).or(self
+            .replicas(group)
+            .iter()
+            .any(is_unheard)
+            .then_some(Flaw::Unheard))
     }
 
     /// Does what no controller does.
@@ -254,6 +264,7 @@ impl Context {
         let (placement, after, timeout) = (host.node.placement(), Some(members.change_id), self.timeout());
         let request = match flaw {
             Flaw::NonVoter(replica) => placement.remove_replica(group, replica, after, timeout),
+            Flaw::Unheard => return None,
             _ if self.has(Feature::Catalog) => return None,
             Flaw::LostMember(host) => placement.repair_replica(group, host, timeout),
             Flaw::TooFewVoters if members.hosts.len() >= VOTERS => return None,
