@@ -10,7 +10,7 @@ use crate::workload::splits::context::both;
 use crate::workload::splits::restore::SavedBackup;
 use longboat::{RecoverOptions, RecoveryOutcome, RecoveryReport};
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_raft::{GroupId, HostId, Membership};
+use longboat_raft::{GroupId, HostId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,16 +75,18 @@ impl Context {
         if self.has(Feature::Repeats) { self.draw_hosts(lost.len() as u64) } else { lost }
     }
 
-    /// Whether a lost host runs on a store that no survivor had seen, and that neither a catalog nor a surviving member of
-    /// one of its groups could record. Nothing tells that from a new one.
+    /// Whether a lost host runs on a store that no survivor had seen, and whose groups cannot have told them of it: they
+    /// are restored and name no store, or are lost whole without a catalog. Nothing tells that store from a new one.
     fn is_like_new(&self, host: HostId, lost: &BTreeSet<HostId>) -> bool {
         let Some(RunningHost { shared, .. }) = self.host(host) else { return false };
         let ban = (host, shared.incarnations.store());
         let had_not_seen = |survivor: RunningHost| !survivor.shared.stores.recoveries.bans().contains(&ban);
         let mut survivors = self.all_hosts().filter(|id| !lost.contains(id));
         let is_unrecorded = |group| {
-            let is_lost = |members: &Membership| members.hosts.values().all(|member| lost.contains(&member.host));
-            !self.has(Feature::Catalog) && shared.registry.membership(group).is_some_and(|(_, all)| is_lost(&all))
+            let Some((_, members)) = shared.registry.membership(group) else { return false };
+            let is_named = members.hosts.values().any(|member| (member.host, member.store) == ban);
+            let is_lost = members.hosts.values().all(|member| lost.contains(&member.host));
+            !is_named || (is_lost && !self.has(Feature::Catalog))
         };
         shared.registry.groups().into_iter().all(is_unrecorded)
             && survivors.all(|id| self.host(id).is_some_and(had_not_seen))
