@@ -19,7 +19,7 @@ use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
     BackupError, BackupManifest, BackupPhase, BackupProgress, LINEAGE_LEVEL, SkipCause, SkippedGroup, barrier,
 };
-use crate::catalog::ClusterId;
+use crate::catalog::{ClusterId, GroupRecord};
 use crate::placement::Placement;
 use crate::{ClusterError, Node};
 use longboat_engine::{GroupShared, HostShared, HostedState};
@@ -387,7 +387,10 @@ impl Attempt<'_, '_> {
             children.extend(self.contents.add_children(|export, split| {
                 let parent = export.entry.group;
                 // Hosts report at different times, so a child that is on none of them may have begun in between.
-                let is_recorded = self.cluster.as_ref().is_some_and(|cluster| cluster.record(split.child).is_some());
+                let is_recorded = self
+                    .cluster
+                    .as_ref()
+                    .is_some_and(|cluster| cluster.record(split.child).is_some_and(GroupRecord::is_deleted));
                 let has_record = is_recorded || host.deleted_life(split.child).is_some();
                 let surveyed = if has_record { survey.applied(parent) } else { survey.applied_by_all(parent) };
                 split.index <= surveyed && source.is_child_gone(self.cluster.as_ref(), survey, export, split.child)
