@@ -213,6 +213,11 @@ impl Cursors {
         self.0.lock().children()
     }
 
+    /// Has each cursor forget all but the last `count` children that it has acknowledged.
+    pub(crate) fn keep_last_children(&self, count: usize) {
+        self.0.lock().keep_last_children(count);
+    }
+
     /// The names of the cursors that have acknowledged every change.
     pub(crate) fn at_end(&self) -> Vec<String> {
         self.0.lock().at_end()

@@ -4,7 +4,8 @@
 //! below feature level 2 cannot read it, so the engine omits it until that level is finalized, and a lineage may lack
 //! the splits that were applied before then.
 //!
-//! Invariant: children are sorted by the index of their split. A child stays listed after its deletion.
+//! Invariant: children are sorted by the index of their split. A child stays listed after its deletion, unless the group
+//! merges and has split often since.
 
 mod remains;
 #[cfg(test)]
@@ -26,6 +27,8 @@ pub const NONCE_LEVEL: u32 = 3;
 pub const CHILDREN_MAX: usize = 65_536;
 /// The most ancestors that a group remembers beyond its parent.
 pub const ANCESTORS_MAX: usize = 32;
+/// The children that a group remembers if it [merges](crate::DiskMachine::MERGES). It may split and merge without end.
+pub const MERGING_CHILDREN_MAX: usize = 64;
 /// The first bytes of a session section that starts with a lineage.
 const VERSION: [u8; 4] = 3u32.to_le_bytes();
 /// The same, if a lease setting precedes the links.
@@ -135,6 +138,13 @@ impl Lineage {
         if let (Ok(at), Some(links)) = (self.find(index), &mut self.0) {
             Arc::make_mut(links).children.remove(at);
             self.0.take_if(|links| **links == Links::default());
+        }
+    }
+
+    /// Forgets all but the last `count` children.
+    pub(crate) fn keep_last_children(&mut self, count: usize) {
+        if let Some(links) = self.0.as_mut().filter(|links| links.children.len() > count).map(Arc::make_mut) {
+            links.children.drain(..links.children.len() - count);
         }
     }
 

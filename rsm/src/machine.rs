@@ -148,6 +148,8 @@ pub trait Machine: Send + Sized + 'static {
     type Answer: Send + 'static;
     /// The trait that this state machine implements.
     const KIND: MachineKind;
+    /// See [`DiskMachine::MERGES`].
+    const MERGES: bool = false;
 
     /// The codec for outputs cached by client sessions, or `None` if sessions are not supported.
     fn session_results() -> Option<OutputCodec<Self::Output>>;

@@ -2,6 +2,7 @@
 //!
 //! Entries, queries and snapshots are a version byte and then postcard.
 
+use super::merged::Merged;
 use super::state::{Command, Query, State};
 use super::{ClusterRecord, FACTORY, GroupRecord, Policy};
 use crate::rpc::encode;
@@ -18,18 +19,34 @@ use std::io;
 use std::sync::Arc;
 
 const VERSION: u8 = 1;
+/// The version of a snapshot in which the merged groups follow the state.
+const MERGED_VERSION: u8 = 2;
 
 pub(super) fn versioned(value: &impl Serialize) -> Bytes {
     encode(vec![VERSION], value)
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MachineError> {
-    let value = bytes.strip_prefix(&[VERSION]).and_then(|body| postcard::from_bytes(body).ok());
+    decode_version(VERSION, bytes)
+}
+
+fn decode_version<T: DeserializeOwned>(version: u8, bytes: &[u8]) -> Result<T, MachineError> {
+    let value = bytes.strip_prefix(&[version]).and_then(|body| postcard::from_bytes(body).ok());
     value.ok_or_else(|| MachineError::user("the catalog's data is malformed, or that of a newer build".to_owned()))
 }
 
 #[derive(Default)]
 pub(super) struct CatalogMachine(State);
+
+impl CatalogMachine {
+    fn encode(&self) -> Bytes {
+        if self.0.merged.is_empty() {
+            versioned(&self.0)
+        } else {
+            encode(vec![MERGED_VERSION], &(&self.0, &self.0.merged))
+        }
+    }
+}
 
 impl StateMachine for CatalogMachine {
     type Command = Bytes;
@@ -46,18 +63,23 @@ impl StateMachine for CatalogMachine {
     }
 
     fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError> {
-        Ok(out.write_all(&versioned(&self.0))?)
+        Ok(out.write_all(&self.encode())?)
     }
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
-        self.0 = decode(&bytes)?;
+        let (state, merged) = match bytes.first() {
+            Some(&MERGED_VERSION) => decode_version(MERGED_VERSION, &bytes)?,
+            _ => (decode(&bytes)?, Merged::default()),
+        };
+        self.0 = state;
+        self.0.merged = merged;
         Ok(())
     }
 
     fn state_hash(&self) -> Option<u64> {
-        Some(crc32c(0, &versioned(&self.0)).into())
+        Some(crc32c(0, &self.encode()).into())
     }
 }
 

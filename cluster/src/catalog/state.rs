@@ -3,6 +3,7 @@
 //! Invariants: a group has an intent exactly while it is creating, splitting or deleting. Its epoch never falls. A
 //! command may be applied twice, or late, so each names the state that it expects.
 
+use super::merged::Merged;
 use super::types::leaving;
 use super::{
     ClusterRecord, GroupPage, GroupRecord, GroupState, HostRecord, HostState, LockInfo, LockKind, Policy, PolicyChange,
@@ -40,6 +41,8 @@ pub(crate) enum Intent {
     Delete,
     /// A creation with a first command.
     CreateWith(Vec<(HostId, ReplicaKind)>, Vec<u8>),
+    /// A deletion after which only the group's ID is kept. Needs feature level 3.
+    DeleteMerged,
 }
 
 /// A log entry. Its output is the type named here, or `()`.
@@ -126,6 +129,9 @@ pub(crate) struct State {
     live: u64,
     operations: u64,
     retractions: u64,
+    /// A record in `groups` overrides it. Snapshots have it after the other fields.
+    #[serde(skip)]
+    pub(super) merged: Merged,
 }
 
 fn output(value: impl Serialize) -> Bytes {
@@ -219,7 +225,7 @@ impl State {
                 operations: self.operations,
                 retractions: self.retractions,
             }),
-            Query::Group(group) => output(self.groups.get(&group)),
+            Query::Group(group) => output(self.known(group)),
             Query::Groups(after) => {
                 let page = self.groups.range(following(after)).take(PAGE_GROUPS);
                 let groups: Vec<_> = page.map(|(group, record)| (*group, record.clone())).collect();
@@ -235,9 +241,23 @@ impl State {
                 })))
             }
             Query::Compare(reports) => {
-                let compare = |(group, report): &(_, _)| merge(self.groups.get(group), report);
+                let compare = |(group, report): &(_, _)| self.compare(*group, report);
                 output(Vec::from_iter(reports.iter().map(|report| compare(report).err().unwrap_or(Comparison::New))))
             }
+        }
+    }
+
+    fn known(&self, group: GroupId) -> Option<&GroupRecord> {
+        self.groups.get(&group).or(self.merged.record(group))
+    }
+
+    fn compare(&self, group: GroupId, report: &GroupRecord) -> Result<GroupRecord, Comparison> {
+        match merge(self.known(group), report) {
+            // Its host would delete it.
+            Err(Comparison::Deleted) if !(self.groups.contains_key(&group) || self.merged.may_own(report)) => {
+                Err(Comparison::Clash)
+            }
+            compared => compared,
         }
     }
 
@@ -263,7 +283,7 @@ impl State {
 
     fn begin(&mut self, index: Index, group: GroupId, new: GroupRecord, intent: Intent) -> Option<GroupRecord> {
         use GroupState::{Creating, Deleted, Reserved, Splitting};
-        let (mut record, intent) = match (self.groups.get(&group), intent) {
+        let (mut record, intent) = match (self.known(group), intent) {
             (None, intent) => (new, intent),
             (Some(old), Intent::Create(_) | Intent::CreateWith(..))
                 if (old.state, old.history(), &old.factory) == (Creating, new.history(), &new.factory) =>
@@ -278,10 +298,12 @@ impl State {
                 let is_repeated = matches!(earlier, Some(Intent::Split { token: own, .. }) if *own == token);
                 (new, Intent::Split { token: token.filter(|_| is_repeated), timeout })
             }
-            (Some(old), Intent::Delete) if old.state == Deleted && old.epoch >= new.epoch => return None,
-            (Some(old), Intent::Delete) if old.epoch <= new.epoch => {
+            (Some(old), Intent::Delete | Intent::DeleteMerged) if old.state == Deleted && old.epoch >= new.epoch => {
+                return None;
+            }
+            (Some(old), intent @ (Intent::Delete | Intent::DeleteMerged)) if old.epoch <= new.epoch => {
                 let origin = if old.epoch == new.epoch && new.origin == 0 { old.origin } else { new.origin };
-                (GroupRecord { state: new.state, epoch: new.epoch, origin, ..old.clone() }, Intent::Delete)
+                (GroupRecord { state: new.state, epoch: new.epoch, origin, ..old.clone() }, intent)
             }
             (Some(old), _) => return Some(old.clone()),
         };
@@ -300,13 +322,17 @@ impl State {
             let is_same = Relation::of(record.history(), history) == Relation::Same;
             is_same && record.is_deleted() == (state == GroupState::Deleted)
         };
-        if self.groups.get(&group).is_some_and(is_it) {
+        let Some(record) = self.groups.get(&group).filter(|record| is_it(record)) else { return };
+        if record.epoch == FIRST_EPOCH && matches!(self.intents.get(&group), Some((_, Intent::DeleteMerged))) {
+            self.merged.insert(group, record.factory.clone());
+            self.set(group, None);
+        } else {
             self.set_state(group, state);
         }
     }
 
     fn mirror(&mut self, group: GroupId, report: &GroupRecord) {
-        let known = self.groups.get(&group);
+        let known = self.known(group);
         let Ok(mut merged) = merge(known, report) else { return };
         // A split may have had no intent, or one from before the first report of its parent's new epoch.
         let is_first = report.epoch == FIRST_EPOCH && !report.is_deleted() && known.is_none_or(|old| old.voters == 0);

@@ -8,6 +8,9 @@ use longboat_raft::GroupIdentity;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The feature level from which the catalog knows [`Intent::DeleteMerged`].
+const MERGED_LEVEL: u32 = 3;
+
 impl Node {
     /// Deletes this life of a group, and spares any later one. The catalog's leader finishes the deletion on the hosts that
     /// are not reached within `timeout`.
@@ -16,8 +19,11 @@ impl Node {
     /// If the deletion may not have begun.
     pub async fn delete_merged(self: &Arc<Self>, life: GroupIdentity, timeout: Duration) -> Result<(), ClusterError> {
         let (catalog, GroupIdentity { group, history }) = (self.catalog()?, life);
+        if self.host().finalized_level() < MERGED_LEVEL {
+            return Err(ClusterError::NotFinalized);
+        }
         let record = GroupRecord::new(GroupState::Deleting, None, history);
-        if catalog.begin(group, record, Intent::Delete, timeout).await?.is_some() {
+        if catalog.begin(group, record, Intent::DeleteMerged, timeout).await?.is_some() {
             return Ok(());
         }
         match self.placement().finish_deletion(group, history, timeout).await {

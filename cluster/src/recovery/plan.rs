@@ -10,6 +10,7 @@ use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Index, LogPos, Relation, ReplicaId,
 };
+use longboat_rsm::lineage::MERGING_CHILDREN_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -83,7 +84,9 @@ impl Listing {
         let (mut bypassed, mut untraced) = (BTreeMap::<GroupId, BTreeMap<_, _>>::new(), BTreeMap::new());
         for (&parent, orphans) in self.splits.iter().filter(|(parent, _)| !self.has_state(**parent)) {
             let gone = self.line(parent).take_while(|group| !self.has_state(*group)).last();
-            let (Some(gone), Some(&orphan)) = (gone, orphans.keys().next()) else { continue };
+            // A group that merges checks its keys itself, and nothing records its merged ancestors.
+            let orphan = orphans.keys().find(|orphan| !self.groups[*orphan].values().any(|trace| trace.merges));
+            let (Some(gone), Some(&orphan)) = (gone, orphan) else { continue };
             if let Some(ancestor) = self.parents.get(&gone) {
                 bypassed.entry(*ancestor).or_default().insert(gone, orphan);
             } else if !roots.contains(&gone) {
@@ -227,7 +230,10 @@ impl Listing {
                 && self.recorded_life(group).is_none_or(|recorded| recorded.epoch() <= newest.epoch)
                 && !is_blocked(&newest.membership, |id| is_lost(id) || newest.fenced.contains(&id))
         };
-        let children = self.groups.values().flatten().flat_map(|(_, listed)| listed.children());
+        let children = self.groups.values().flatten().flat_map(|(_, listed)| {
+            let lists_all = listed.merges && self.records.is_some() && !self.is_catalog_behind;
+            listed.children().filter(move |child| !lists_all || self.record(*child).is_some())
+        });
         self.groups().chain(children).filter(|group| !serves(*group)).collect()
     }
 
@@ -405,7 +411,8 @@ impl Planner<'_> {
             Some(order) => (order.epoch, order.is_whole || order.children.contains_key(&child)),
             None => (recreated(owner)?, false),
         };
-        let has_split = has_split || listed(owner).any(|listed| listed.has_child(child));
+        let may_have_forgotten = |listed: &Trace| listed.merges && listed.children().count() >= MERGING_CHILDREN_MAX;
+        let has_split = has_split || listed(owner).any(|listed| listed.has_child(child) || may_have_forgotten(listed));
         (!has_split).then(|| EpochOrder::absorbed(gone, listing.next_epoch(gone), GroupIdentity::new(owner, epoch)))
     }
 

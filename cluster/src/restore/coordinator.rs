@@ -2,8 +2,9 @@
 
 use super::census::Census;
 use super::grow::grow;
-use super::plan::{Header, Planned, Planner};
+use super::plan::{Header, Planned, Planner, Selected};
 use super::service::{Clear, Revive};
+use super::spans::Spans;
 use super::{
     OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
     REQUEST_TIMEOUT, RETRY_PAUSE, RestoredGroup, turn,
@@ -139,6 +140,8 @@ impl Coordinator {
                 .iter()
                 .map(|one| read_header(starter.export_disk(), dir, &one.export))
                 .collect::<Result<Vec<_>>>()?;
+            let (selected, headers) =
+                if named.is_none() { without_merged(&census, selected, headers)? } else { (selected, headers) };
             // The backup need not be intact in what is not restored.
             let nonce = |export: &BackupGroup| Some((export.group, dir.lineage(export.name()).ok()?.parent()?.nonce));
             let nonces = planner.orphans().filter_map(nonce).collect();
@@ -196,9 +199,10 @@ impl Coordinator {
             catalog.propose::<()>(&Command::Mirror(records), REQUEST_TIMEOUT).await?;
         }
         let records = catalog.contents(REQUEST_TIMEOUT).await?.groups;
+        // The ID of a merged group is taken without a record.
         groups
             .into_iter()
-            .find(|group| records.get(group) != Some(&reserved))
+            .find(|group| records.get(group).is_some_and(|record| *record != reserved))
             .map_or(Ok(()), |group| Err(overtaken(group)))
     }
 
@@ -298,6 +302,21 @@ fn read_header(disk: &SharedDisk, dir: &BackupDir, export: &BackupGroup) -> Resu
     let lineage = dir.lineage(name).map_err(|error| dir.unusable(name, error))?;
     let keys = export_descriptor(disk, &export.export_dir(dir.path())).map_err(|error| dir.unusable(name, error))?;
     Ok(Header { links: Links::new(&lineage, keys), members })
+}
+
+/// Leaves out the deleted ranges whose keys an existing one has taken over.
+fn without_merged(
+    census: &Census,
+    selected: Vec<Selected>,
+    headers: Vec<Header>,
+) -> Result<(Vec<Selected>, Vec<Header>)> {
+    let mut all = Vec::from_iter(selected.into_iter().zip(headers));
+    let is_deleted = |group| census.record(group).is_none_or(GroupRecord::is_deleted) && !census.exists(group);
+    let deleted = all.iter().filter(|(one, _)| is_deleted(one.export.group));
+    let deleted = BTreeMap::from_iter(deleted.map(|(one, header)| (one.export.group, header.links.clone())));
+    let spans = Spans::new(census, &deleted);
+    all.retain(|(one, _)| !(deleted.contains_key(&one.export.group) && spans.overlaps(one.export.group)));
+    if all.is_empty() { Err(OnlineRestoreError::NothingToRestore) } else { Ok(all.into_iter().unzip()) }
 }
 
 fn first_batch(plans: &[Planned]) -> &[Planned] {

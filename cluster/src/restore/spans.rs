@@ -41,6 +41,11 @@ impl Spans {
         spans
     }
 
+    /// Whether another group has keys of this one.
+    pub(super) fn overlaps(&self, group: GroupId) -> bool {
+        self.overlaps.contains_key(&group)
+    }
+
     /// Checks a restored group that has a descriptor.
     pub(super) fn check(&self, group: GroupId, factory: Option<&str>) -> Result<(), OnlineRestoreError> {
         if let Some(&owner) = self.overlaps.get(&group) {

@@ -30,6 +30,8 @@ pub(crate) struct Trace {
     pub(crate) is_deferred: bool,
     /// The replica has had no leader since some host started, and so may have missed a later epoch.
     pub(crate) is_unled: bool,
+    /// Its group [merges](longboat_rsm::DiskMachine::MERGES). Only a survivor's trace says so.
+    pub(crate) merges: bool,
     /// The replica's splits, if they are readable.
     pub(crate) links: Option<Links>,
     /// A deleted life.
@@ -127,7 +129,16 @@ impl Trace {
         let replica = host.hosted_replica(group).filter(|_| !crate::restore::is_waiting(host, group));
         let links = replica.as_ref().map(|_| Links::new(&starter.known_lineage(group), None));
         let is_unled = !host.has_followed(group) && !host.factories.is_catalog(group);
-        Self { replica, is_deferred, is_unled, links, order: host.stores.recoveries.order(group), ..Self::default() }
+        let merges = replica.as_ref().and_then(|own| own.machine.as_ref()).is_some_and(|it| host.factories.merges(it));
+        Self {
+            replica,
+            is_deferred,
+            is_unled,
+            merges,
+            links,
+            order: host.stores.recoveries.order(group),
+            ..Self::default()
+        }
     }
 }
 

@@ -115,7 +115,7 @@ async fn finish(catalog: Catalog, Unfinished { group, record, since, intent }: U
                 created => created.map(|_| Command::Created(group, history.0)),
             }
         }
-        Intent::Delete => placement
+        Intent::Delete | Intent::DeleteMerged => placement
             .finish_deletion(group, history, ATTEMPT_TIMEOUT)
             .await
             .map(|()| Command::Deleted(group, history.0)),

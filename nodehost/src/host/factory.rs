@@ -36,6 +36,7 @@ type PerReplica<T> = Arc<dyn Fn(GroupId, ReplicaId) -> Result<T, MachineError> +
 pub struct Factory {
     name: String,
     kind: MachineKind,
+    merges: bool,
     machine_type: TypeId,
     build: PerReplica<Box<dyn DynMachine>>,
     config: Arc<dyn Fn(GroupId) -> GroupConfig + Send + Sync>,
@@ -67,6 +68,7 @@ impl Factory {
         Self {
             name: name.to_owned(),
             kind: S::KIND,
+            merges: S::MERGES,
             machine_type: TypeId::of::<S>(),
             build: Arc::new(move |group, replica| build(group, replica).map(S::into_dyn)),
             config: Arc::new(|_| GroupConfig::default()),
@@ -126,6 +128,10 @@ struct Registered(Factory);
 impl MachineFactory for Registered {
     fn name(&self) -> &str {
         &self.0.name
+    }
+
+    fn merges(&self) -> bool {
+        self.0.merges
     }
 
     fn version(&self) -> u32 {

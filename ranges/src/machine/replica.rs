@@ -209,6 +209,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     type Answer = Postcard<Reply>;
     type Reader = (Arc<Space>, GroupId);
     type View = View;
+    const MERGES: bool = true;
 
     fn open(&mut self, _stop: &StopSignal) -> Result<Index, MachineError> {
         let view = self.space.storage.view();

@@ -1,6 +1,7 @@
 //! Backups, restores and recoveries that meet a merge.
 
 use crate::support::*;
+use longboat::OnlineRestoreOptions;
 use longboat::RangeState::Retired;
 use longboat::{
     BackupManifest, BackupOptions, GroupId, HostId, RecoverOptions, ReplicaId, RestoreOptions, restore_backup,
@@ -197,4 +198,45 @@ fn a_target_that_loses_its_commit_after_the_source_was_deleted_leaves_a_gap_and_
     let faults =
         until("a gap", || Some(hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().faults).filter(|it| !it.is_empty()));
     assert_eq!(faults[0].to_string(), r#"no group owns the keys "m".. of "kv""#);
+}
+
+/// Merges the range at `key`, and waits until the catalog keeps only its ID.
+fn merge_and_forget(hosts: &Hosts, via: u64, key: &str) {
+    let source = range_of(&kv(&hosts[via]), key).group;
+    kv(&hosts[via]).merge_at(key).wait().unwrap();
+    wait_for("the deletion", || !hosts[via].cluster().catalog(TIMEOUT).wait().unwrap().groups.contains_key(&source));
+}
+
+#[test]
+fn a_survivor_that_has_missed_a_merged_child_yields_to_its_descendant() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(Duration::from_millis(10)));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    ["a", "x"].into_iter().for_each(|key| first.put(key, "old").wait().unwrap());
+    verify(&hosts, &first);
+    fall_behind(&hosts, range_of(&first, "").group);
+    let via = kv(&hosts[2]);
+    ["f", "m"].into_iter().for_each(|boundary| divide(&via, boundary));
+    via.put("x", "new").wait().unwrap();
+    merge_and_forget(&hosts, 2, "f");
+    catch_up(&hosts, range_of(&via, "x").group);
+    lose_hosts_2_and_3(&mut hosts);
+    recover(&hosts);
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), [("a".into(), "old".into()), ("x".into(), "new".into())]);
+    assert_eq!(starts(&kv(&hosts[1])), ["", "m"]);
+}
+
+#[test]
+fn a_running_cluster_restores_a_merged_range_only_if_no_other_has_its_keys() {
+    let (hosts, dir) = (start(1, |_| manual_store(Duration::from_millis(10))), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    let rows = fill(&kv, 0..4, 10);
+    (1..4).for_each(|boundary| divide(&kv, &key(boundary)));
+    assert!(back_up(&hosts, dir.path(), TIMEOUT).is_complete());
+    [1, 3].into_iter().for_each(|boundary| merge_and_forget(&hosts, 1, &key(boundary)));
+    assert!(back_up(&hosts, temp_dir().path(), TIMEOUT).is_complete());
+
+    hosts[1].cluster().delete_group(range_of(&kv, &key(2)).group, TIMEOUT).wait().unwrap();
+    let report = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    assert_eq!((report.groups.len(), collect(kv.scan(..))), (2, rows));
+    assert_eq!(starts(&kv), [String::new(), key(2), key(3)]);
 }

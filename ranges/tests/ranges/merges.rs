@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use longboat::view::FindingKind;
-use longboat::{GroupId, RangeState};
+use longboat::{GroupId, GroupState, RangeState};
 use longboat_ranges::testing::MergeStep::*;
 use longboat_ranges::{ErrorKind, Kv, KvCommand, Watch};
 use std::collections::BTreeSet;
@@ -176,4 +176,37 @@ fn a_watch_that_begins_during_a_merge_has_only_its_span() {
     assert_eq!([next_value(&mut left), next_value(&mut right)], ["left", "right"]);
     let outside = range_of(&kv, "x").group;
     wait_for("only its own cursor", || hosts[1].cursors(outside, TIMEOUT).wait().unwrap().len() == 1);
+}
+
+#[test]
+fn lineage_cursors_and_the_catalog_level_off() {
+    let mut hosts = start(1, |_| manual_store(SOON));
+    let first = create::<Kv>(&hosts, "kv", 1);
+    let (root, mut watch, mut child) =
+        (range_of(&first, "").group, first.watch("w", ..).wait().unwrap(), GroupId::ZERO);
+    for round in 0..70 {
+        divide(&first, "m");
+        child = range_of(&first, "m").group;
+        first.put("x", round.to_string()).wait().unwrap();
+        assert_eq!(next_value(&mut watch), round.to_string());
+        watch.ack().wait().unwrap();
+        first.merge_at("m").wait().unwrap();
+    }
+    // A split that has failed may keep its ID reserved.
+    let records = |hosts: &Hosts| {
+        let catalog = hosts[1].cluster().catalog(TIMEOUT).wait().unwrap();
+        catalog.groups.values().filter(|record| record.state != GroupState::Reserved).count()
+    };
+    wait_for("the deletions", || records(&hosts) == 1);
+    for group in [root, hosts[1].cluster().record().unwrap().group] {
+        testkit::snapshot(&hosts[1].replica(group).unwrap());
+    }
+
+    hosts.restart(1);
+    assert_eq!(hosts[1].cursors(root, TIMEOUT).wait().unwrap()[0].children.len(), 64);
+    assert_eq!(hosts[1].replica(root).unwrap().children().len(), 64);
+    assert_eq!(records(&hosts), 1);
+    let reused = hosts[1].cluster().split_group(root, child, "ranges.kv", b"m", TIMEOUT).wait().unwrap_err();
+    assert_has(&reused.to_string(), "is already used");
+    assert!(hosts[1].cluster().group_record(child, TIMEOUT).wait().unwrap().unwrap().is_deleted());
 }

@@ -102,6 +102,12 @@ impl Table {
         acknowledged.chain(self.backlog.iter().filter_map(Record::child)).collect()
     }
 
+    pub(super) fn keep_last_children(&mut self, count: usize) {
+        for Cursor { children, .. } in self.cursors.values_mut() {
+            children.drain(..children.len().saturating_sub(count));
+        }
+    }
+
     pub(super) fn at_end(&self) -> Vec<String> {
         let last = self.backlog.iter().rfind(|record| !record.is_refused).map(|record| record.position);
         let is_at_end = |cursor: &Cursor| !cursor.expired && last <= Some(cursor.position);

@@ -8,7 +8,7 @@ use crate::codec::{Codec, CodecError, OutputCodec, Payload};
 use crate::completion::{AnyCompletion, Completion};
 use crate::cursor::{self, Cursors, Updated};
 use crate::error::RequestError;
-use crate::lineage::Lineage;
+use crate::lineage::{Lineage, MERGING_CHILDREN_MAX};
 use crate::packed;
 use crate::session::{SessionAnswer, SessionTable, Verdict};
 use crate::slice::TimeSlice;
@@ -129,6 +129,8 @@ pub(super) trait Applies {
     type Output: Send + 'static;
     /// Whether its state outlives the process, and so may be ahead of the session table and the cursors.
     const HAS_STORAGE: bool = false;
+    /// See [`DiskMachine::MERGES`](super::DiskMachine::MERGES).
+    const MERGES: bool = false;
 
     fn apply_batch(
         &mut self,
@@ -272,6 +274,10 @@ impl<O: Send + 'static> Applier<O> {
                 results.updated = Cursors::applied(&mut self.cursors, run, (after, last), &results.omitted, stored)?;
                 self.note_split(run, stored);
                 run.lease_nanos().into_iter().for_each(|nanos| self.lineage.set_lease_nanos(nanos));
+            }
+            if M::MERGES && run.is_control() {
+                self.lineage.keep_last_children(MERGING_CHILDREN_MAX);
+                self.cursors.iter().for_each(|cursors| cursors.keep_last_children(MERGING_CHILDREN_MAX));
             }
             Ok(last)
         });

@@ -43,6 +43,13 @@ pub trait DiskMachine: Send + 'static {
     /// A point-in-time view of the state, with a cursor that tracks how much of it has been saved.
     type View: Send + 'static;
 
+    /// Whether its groups take over each other's keys, as those of `longboat-ranges` do. It must never change.
+    ///
+    /// Descent then says nothing about who has a key. A group and its cursors remember only its last 64 children, and a
+    /// recovery follows no split through a group that is gone. So each group must check its keys against the other groups
+    /// [in a new epoch](Self::enter_epoch), before it serves them.
+    const MERGES: bool = false;
+
     /// Opens or creates the storage and returns the index of its last command, or zero if it has none. Called once,
     /// before any other method. `stop` is set if the host closes in the meantime.
     ///
@@ -283,6 +290,7 @@ impl<M: DiskMachine> Machine for OnDisk<M> {
     type Query = M::Query;
     type Answer = M::Answer;
     const KIND: MachineKind = MachineKind::OnDisk;
+    const MERGES: bool = M::MERGES;
 
     fn session_results() -> Option<OutputCodec<M::Output>> {
         M::session_results()
@@ -297,6 +305,7 @@ impl<M: DiskMachine> Applies for OnDisk<M> {
     type Command = M::Command;
     type Output = M::Output;
     const HAS_STORAGE: bool = true;
+    const MERGES: bool = M::MERGES;
 
     fn apply_batch(
         &mut self,

@@ -30,6 +30,11 @@ pub trait MachineFactory: Send + Sync {
         false
     }
 
+    /// See [`DiskMachine::MERGES`](longboat_rsm::DiskMachine::MERGES).
+    fn merges(&self) -> bool {
+        false
+    }
+
     /// The latest version whose commands it knows.
     fn version(&self) -> u32 {
         FIRST_VERSION
@@ -170,6 +175,11 @@ impl Factories {
     /// Whether a factory has this name.
     pub fn has(&self, machine: &str) -> bool {
         self.find(machine).is_some()
+    }
+
+    /// Whether the groups of the factory `machine` [merge](MachineFactory::merges).
+    pub fn merges(&self, machine: &str) -> bool {
+        self.find(machine).is_some_and(|factory| factory.merges())
     }
 
     /// Records that the group is a catalog of the cluster, or is to become one.
