@@ -171,7 +171,9 @@ impl Core {
     }
 
     fn election_deadline(&self) -> Time {
-        let delay = if self.is_reluctant() && !self.is_needed { RELUCTANT_DELAY_TIMEOUTS } else { 0 };
+        // A leader that is no voter only helps out. It would be elected again and again before a late voter times out.
+        let is_helped = || self.leader.is_some_and(|leader| !self.membership.is_voter(leader));
+        let delay = if self.is_reluctant() && !self.is_needed && !is_helped() { RELUCTANT_DELAY_TIMEOUTS } else { 0 };
         self.election_base.plus_nanos(self.election_timeout_nanos + delay * self.config.election_timeout_nanos)
     }
 

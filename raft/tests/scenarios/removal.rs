@@ -30,6 +30,18 @@ fn a_learner_that_lags_is_not_promoted() {
     }
 }
 
+#[test]
+fn a_reluctant_voter_succeeds_the_removed_leader() {
+    for willingness in [Willingness::Reluctant, Willingness::Unwilling] {
+        let mut c = Cluster::elected_among(&[1, 2], with_removal_notices);
+        c.core(2).set_willingness(willingness);
+        c.change_through(1, ConfigChange::remove(id(1)));
+        c.pass(30 * ELECTION);
+        assert_eq!(c.leaders(), [2]);
+        assert!(got_removal_notice(&mut c, 1));
+    }
+}
+
 /// Only 1 and 4 learn that the removal of 4 is committed, and then 1 fails. 2 and 3 are a majority of the new
 /// configuration, but under the old one they need 4's vote, so 4 must not have been deleted.
 #[test]
