@@ -1,6 +1,7 @@
 //! A key-value server whose ranges split as they grow. `examples/README.md` lists its requests, which are lines of text.
 
 use clap::Parser;
+use longboat::view::GroupFilter;
 use longboat::{Client, ConfigFile, Factory, GroupConfig, GroupId, HostId, NewGroup, NodeHost, OnDisk, Postcard};
 use longboat::{ClientErrorKind, HostEvent, Listeners, SystemEventListener};
 use longboat_examples::range::{Command, END, Pairing, Query, RangeKv, Reply, Store};
@@ -50,7 +51,7 @@ struct Options {
 struct Server {
     host: NodeHost,
     client: Client<OnDisk<RangeKv>>,
-    /// The known groups by their first key, which never changes.
+    /// The known groups by the first key that each is known to own. A split never takes a range's first key.
     routes: Mutex<BTreeMap<String, GroupId>>,
     /// Each request in progress shares this lock, so that a shutdown can wait for them and hold back others.
     requests: RwLock<()>,
@@ -59,18 +60,21 @@ struct Server {
 impl Server {
     /// Sends a request to the group that owns `key`.
     async fn ask<F: Future<Output = Outcome>>(&self, key: &str, request: impl Fn(GroupId) -> F) -> Result<Reply> {
-        let mut has_forgotten = false;
+        let mut has_searched = false;
         loop {
             let group = self.routes.lock().range(..=key.to_owned()).next_back().map_or(ROOT, |route| *route.1);
             let reply = match request(group).await {
                 // It had no effect, and a new command learns where the key is.
                 Err(error) if error.kind == ClientErrorKind::CommandRefused => continue,
-                // After a recovery or a restore, the parent may own the keys again.
+                // One of its children may own the key, or its parent after a recovery or a restore.
                 Err(error)
-                    if error.kind == ClientErrorKind::UnknownGroup && !error.may_have_applied && !has_forgotten =>
+                    if error.kind == ClientErrorKind::UnknownGroup && !error.may_have_applied && !has_searched =>
                 {
-                    self.routes.lock().clear();
-                    has_forgotten = true;
+                    let owner = self.search(key).await?.ok_or(error)?;
+                    let mut routes = self.routes.lock();
+                    routes.retain(|_, route| *route != group);
+                    routes.insert(key.to_owned(), owner);
+                    has_searched = true;
                     continue;
                 }
                 outcome => outcome?.0,
@@ -83,21 +87,36 @@ impl Server {
         }
     }
 
+    /// Asks every group whether it owns `key`.
+    async fn search(&self, key: &str) -> Result<Option<GroupId>> {
+        let mut all = GroupFilter::default();
+        all.limit = GroupFilter::LIMIT_MAX;
+        let (listing, get) = (self.host.cluster().groups(all, TIMEOUT).await?, Postcard(Query::Get(key.into())));
+        let reads = listing.groups.iter().map(|view| (view.group, self.client.read(view.group, &get, TIMEOUT)));
+        for (group, read) in Vec::from_iter(reads) {
+            if let Ok(Postcard(Reply::Value(_))) = read.await {
+                return Ok(Some(group));
+            }
+        }
+        Ok(None)
+    }
+
     async fn execute(&self, line: &str) -> Result<String> {
         let Self { host, client, .. } = self;
         let reply = match line.split_whitespace().collect::<Vec<_>>()[..] {
-            ["put", key, value] if key < END => {
+            ["put" | "get" | "count", key, ..] if key >= END => return Err("the key is out of range".into()),
+            ["put", key, value] => {
                 let put = Postcard(Command::Put(key.into(), value.into()));
                 self.ask(key, |group| client.propose(group, &put, TIMEOUT)).await?
             }
-            ["get", key, ref staleness @ ..] if key < END && staleness.len() < 2 => {
+            ["get", key, ref staleness @ ..] if staleness.len() < 2 => {
                 let bound = staleness.first().map(|ms| ms.parse().map(Duration::from_millis)).transpose()?;
                 let get = Postcard(Query::Get(key.into()));
                 let bounded = |group, bound| client.bounded_read(group, &get, bound, TIMEOUT);
                 let read = |group| bound.map_or_else(|| client.read(group, &get, TIMEOUT), |max| bounded(group, max));
                 self.ask(key, read).await?
             }
-            ["count", key] if key < END => {
+            ["count", key] => {
                 self.ask(key, |group| client.read(group, &Postcard(Query::Count(key.into())), TIMEOUT)).await?
             }
             ["init", ref hosts @ ..] => {

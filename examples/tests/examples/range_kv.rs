@@ -363,6 +363,22 @@ fn a_restored_parent_serves_the_keys_of_its_deleted_children_without_a_restart()
 }
 
 #[test]
+fn a_deleted_range_hides_no_other() {
+    let (site, process) = Site::with_a_key();
+    site.split();
+    site.longboat("cluster init --data-dir host-1");
+    site.longboat("cluster delete-group 1 --yes --data-dir host-1");
+    // It forgets its routes.
+    stop(process);
+    let _process = site.start(1);
+    site.expect(1, "get c", "vvv");
+    site.expect(1, "put b new", DONE);
+    site.expect(1, "get b", "new");
+    assert_has(&site.ask(1, b"get a\n").unwrap(), "Error");
+    assert_has(&site.ask(1, "get \u{10FFFF}\n".as_bytes()).unwrap(), "out of range");
+}
+
+#[test]
 fn a_host_that_lost_both_directories_is_repaired() {
     let site = Site::new(3);
     let [_first, second, third] = [1, 2, 3].map(|id| site.start(id));
