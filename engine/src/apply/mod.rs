@@ -246,8 +246,9 @@ impl ApplyWorker {
         }
     }
 
+    /// Whether the state machine has all that the snapshot has. One that has lost its state needs any snapshot.
     fn is_behind(&self, shared: &GroupShared, meta: &SnapshotMeta) -> bool {
-        meta.pos.index.0 <= shared.published.applied.load(Ordering::Acquire)
+        !shared.machine.is_lost() && meta.pos.index.0 <= shared.published.applied.load(Ordering::Acquire)
     }
 
     /// Streams a view to a follower, if the state machine is ready and not already streaming. Otherwise the ticket is

@@ -122,7 +122,7 @@ impl Replica {
             Problem::MachineStalled,
             view.stall(self).is_some() || view.deferrals.contains_key(&self.config.group),
         );
-        found.add(Problem::StateLost, core.guard() != Guard::None);
+        found.add(Problem::StateLost, core.guard() != Guard::None || self.shared.machine.is_lost());
         found.add(Problem::DiskFull, self.shared.host.budgets.disk().refuses_commands().is_some());
         found.add(Problem::SingleCopy, core.single_copy_after().is_some());
         found.add(Problem::LogNotCompacted, self.is_log_overgrown());
@@ -301,7 +301,8 @@ impl Replica {
                 format!("{call} has not returned for {} ms", now.nanos_since(since) / 1_000_000)
             }
             Problem::StateLost => {
-                "its snapshot is obsolete, or that or a committed entry is corrupt or missing".to_owned()
+                "its snapshot or first command is obsolete, or a snapshot or committed entry is corrupt or missing"
+                    .to_owned()
             }
             Problem::DiskFull => {
                 let refusal = self.shared.host.budgets.disk().refuses_commands();

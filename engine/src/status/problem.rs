@@ -106,7 +106,8 @@ impl Problem {
             }
             Self::MachineStalled => "find out what blocks the state machine, and restart the process if it persists",
             Self::StateLost => {
-                "none while a leader can send a snapshot; otherwise run `longboat restore` with a backup"
+                "none while a leader can send a snapshot; if every replica has logged that its state is obsolete, delete \
+                 the other group that has its keys and restart one host; otherwise run `longboat restore` with a backup"
             }
             Self::DiskFull => "add disk space, or run `longboat compact GROUP` for the groups with long logs",
             Self::NoAddress => {

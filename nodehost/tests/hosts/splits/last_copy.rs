@@ -3,7 +3,7 @@
 use super::shared_store::{Keys, Store, own};
 use longboat::*;
 use std::ops::Range;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use testkit::*;
@@ -232,4 +232,53 @@ fn a_non_voting_member_supplies_the_blank_voters_of_a_child() {
     sleep(6 * ELECTION);
     drop(scene.hosts[2].cluster().split_group(GROUP, CHILD, "keys", &[25], 4 * ELECTION).wait());
     scene.must_come_back_after_split();
+}
+
+/// The leader's snapshot predates the claim, which it has yet to make durable.
+#[test]
+fn a_follower_recovers_from_a_snapshot_at_its_own_index() {
+    let (stores, disks): (Vec<_>, Vec<_>) = (0..=3).map(|_| (Store::default(), SlowDisk::default())).unzip();
+    let of_hosts = (stores.clone(), disks.clone());
+    let hosts = Hosts::in_memory(3, move |setup| {
+        setup.factories.push(of_hosts.0[setup.id as usize].factory("keys").config(|group| group_config(group.0, 0)));
+        let disk = Arc::new(of_hosts.1[setup.id as usize].clone());
+        setup.builder(|builder| builder.file_system(disk));
+    });
+    hosts.finalized();
+    hosts.create(GROUP, "keys", &[1, 2, 3]).unwrap();
+    (1..=3).for_each(|id| drop(hosts.read::<Keys>(id, GROUP)));
+    let leader = hosts.leader(GROUP);
+    let follower = nth_after(leader, 1);
+    stores[follower as usize].occupy(Some(OBSOLETES));
+    disks[leader as usize].delay(Duration::from_millis(300));
+    hosts.put::<Keys>(leader, GROUP, own(0..100));
+    disks[leader as usize].recover();
+    stores[follower as usize].occupy(None);
+    hosts.put::<Keys>(leader, GROUP, 10);
+    wait_for("the follower's state", || has_key(&hosts, follower, 10));
+}
+
+#[test]
+fn a_restart_repeats_a_claim_that_all_found_obsolete() {
+    let (mut hosts, stores) = start();
+    (1..=3).for_each(|id| stores[id].occupy(Some(OBSOLETES)));
+    let new = NewGroup::new(GROUP, "keys", (1..=3).map(HostId)).first_command::<Keys>(&own(0..100));
+    let creation = hosts[1].create_group(new, TIMEOUT);
+    for id in 1..=3 {
+        let status = || hosts[id].replica(GROUP).ok()?.status().ok()?.wait().ok();
+        let diagnosis =
+            until("the problem", || status()?.diagnoses.into_iter().find(|d| d.problem == Problem::StateLost));
+        assert_has(diagnosis.remedy, "restart one host");
+    }
+    drop(creation);
+    (1..=3).for_each(|id| stores[id].occupy(None));
+    hosts.restart(2);
+    (1..=3).for_each(|id| drop(hosts.read::<Keys>(id, GROUP)));
+    hosts.put::<Keys>(2, GROUP, 10);
+    (1..=3).for_each(|id| wait_for("the state", || has_key(&hosts, id, 10)));
+}
+
+fn has_key(hosts: &Hosts, id: u64, key: u64) -> bool {
+    let read = hosts[id].group::<Keys>(GROUP).and_then(|group| group.read((), TIMEOUT)?.wait());
+    read.is_ok_and(|keys| keys.contains(&key))
 }
