@@ -198,7 +198,7 @@ fn warn(report: &Value) {
     let unsurveyed: Vec<_> = items(&report["unsurveyed"]).iter().map(cell).collect();
     if !unsurveyed.is_empty() {
         note(format_args!(
-            "warning: hosts {} did not answer; a group that exists only there is not listed",
+            "warning: hosts {} did not answer, or the catalog did not; a group that was only on them is not listed",
             unsurveyed.join(", ")
         ));
     }

@@ -1,10 +1,12 @@
 //! Deletes a replica that is still a member, so that its host can take the replacement and the group keeps its size.
 //!
 //! Invariant: the replica has stopped first. Then a leader has served a linearizable read, and so has applied all that
-//! was committed with the replica's help. Then the other voters have applied as much.
+//! was committed with the replica's help. Then the other voters have applied as much. Their indexes say nothing
+//! if they have begun the group anew, so a replica that suggests this is deleted only by an operator's repair.
 
 use super::operation::Operation;
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
+use crate::survey::is_displaced;
 use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
@@ -29,16 +31,29 @@ pub(super) enum Holders {
     All,
 }
 
+/// What becomes of a replica whose group the other members may have begun anew.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum IfDisplaced {
+    Keep,
+    /// An operator has asked for the repair of its host.
+    Delete,
+}
+
 impl Placement {
     /// Deletes a replica that has failed.
     pub(crate) async fn abandon_failed(self: &Arc<Self>, member: Abandoned, deadline: Time) -> Result<()> {
         let _claim = self.claim(member.group, deadline).await?;
-        let own = self.confirm_stopped(member, Holders::All, deadline).await?;
+        let own = self.confirm_stopped(member, Holders::All, IfDisplaced::Keep, deadline).await?;
         self.purge(member.group, Some(own)).await
     }
 
     /// Stops and deletes a fenced replica. It runs again if it is needed: a peer that has not fenced it may depend on it.
-    pub(super) async fn abandon_fenced(self: &Arc<Self>, member: Abandoned, deadline: Time) -> Result<()> {
+    pub(super) async fn abandon_fenced(
+        self: &Arc<Self>,
+        member: Abandoned,
+        if_displaced: IfDisplaced,
+        deadline: Time,
+    ) -> Result<()> {
         let (Abandoned { group, replica, .. }, _claim) = (member, self.claim(member.group, deadline).await?);
         let Some(HostedReplica { state, machine: Some(machine), .. }) = self.managed(member) else {
             return Err(PlacementError::Busy(self.id()));
@@ -47,7 +62,7 @@ impl Placement {
         while self.host.group(group).is_some_and(|own| !own.is_closed()) {
             self.sleep(LOCAL_POLL).await?;
         }
-        let error = match self.confirm_stopped(member, Holders::Quorum, deadline).await {
+        let error = match self.confirm_stopped(member, Holders::Quorum, if_displaced, deadline).await {
             Ok(own) => return self.purge(group, Some(own)).await,
             Err(error) => error,
         };
@@ -82,6 +97,7 @@ impl Placement {
         self: &Arc<Self>,
         member: Abandoned,
         holders: Holders,
+        if_displaced: IfDisplaced,
         deadline: Time,
     ) -> Result<HostedReplica> {
         let busy = || PlacementError::Busy(self.id());
@@ -90,7 +106,16 @@ impl Placement {
         // The rest of the time is for the reply.
         let leader = self.operation(self.rpc.until(deadline) * 4 / 5).confirm_unneeded(member, holders).await?;
         let is_placed_here = leader.membership.host_of(member.replica) == Some(self.id());
-        stopped().filter(|own| is_placed_here && own.may_share(leader.history())).ok_or_else(busy)
+        let own = stopped().filter(|own| is_placed_here && own.may_share(leader.history())).ok_or_else(busy)?;
+        // This host has just heard from the others, so it has met their stores, which a survey may have preceded.
+        if if_displaced == IfDisplaced::Keep
+            && is_displaced(own.replica, &own.membership, &own.fenced, &leader.membership)
+        {
+            return Err(self.failed(
+                "its replica may have the only copy of the earlier writes; check `data_dir` on the other members' hosts",
+            ));
+        }
+        Ok(own)
     }
 
     fn managed(&self, Abandoned { group, epoch, replica }: Abandoned) -> Option<HostedReplica> {

@@ -1,6 +1,6 @@
 //! Adds, moves, repairs and removes a member, by carrying out the steps that `steps` chooses.
 
-use super::abandon::{Abandoned, Holders};
+use super::abandon::{Abandoned, Holders, IfDisplaced};
 use super::operation::{Operation, PendingPlacement, Search};
 use super::protocol::{Ask, Inspection, Invitation, View};
 use super::steps::{self, Step, Wanted};
@@ -60,6 +60,7 @@ struct Changer {
     new: Option<(ReplicaId, StoreId)>,
     /// The host of the member to remove, once known.
     old_host: Option<HostId>,
+    if_displaced: IfDisplaced,
 }
 
 impl Placement {
@@ -82,7 +83,19 @@ impl Placement {
         host: HostId,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaChange> {
-        self.run(timeout, move |op| Changer::new(op, group, None.into()).place(None, host))
+        self.run(timeout, move |op| Changer::repairing(op, group, None.into()).place(None, host))
+    }
+
+    /// Like [`Self::move_replica`], as a step of the repair of `host` that an operator has asked for.
+    pub(crate) fn rebuild_replica(
+        self: &Arc<Self>,
+        group: GroupId,
+        old: ReplicaId,
+        host: HostId,
+        after: Basis,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaChange> {
+        self.run(timeout, move |op| Changer::repairing(op, group, after).place(Some(Wanted::InPlaceOf(old)), host))
     }
 
     /// Adds a member on the host `to`.
@@ -143,7 +156,11 @@ impl Placement {
 
 impl Changer {
     fn new(op: Operation, group: GroupId, Basis { epoch, change_id }: Basis) -> Self {
-        Self { op, group, epoch, after: change_id, new: None, old_host: None }
+        Self { op, group, epoch, after: change_id, new: None, old_host: None, if_displaced: IfDisplaced::Keep }
+    }
+
+    fn repairing(op: Operation, group: GroupId, after: Basis) -> Self {
+        Self { if_displaced: IfDisplaced::Delete, ..Self::new(op, group, after) }
     }
 
     /// Finds the leader, which must be in the request's epoch. A superseded one may still run beside its successor.
@@ -266,7 +283,7 @@ impl Changer {
     async fn abandon(&mut self, group: &HostedReplica, replica: ReplicaId, host: HostId) -> Result<()> {
         self.check_quorum(group, &ConfigChange::remove(replica), None).await?;
         let member = Abandoned { group: self.group, epoch: group.epoch, replica };
-        match self.op.ask::<()>(host, &Ask::Abandon(member)).await {
+        match self.op.ask::<()>(host, &Ask::Abandon(member, self.if_displaced)).await {
             // An older release does not know the request, and deletes what it is told to.
             Err(PlacementError::Invalid(_)) => {
                 self.op.confirm_unneeded(member, Holders::Quorum).await?;

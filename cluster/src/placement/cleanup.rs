@@ -9,7 +9,7 @@
 use super::operation::{PendingPlacement, Search};
 use super::protocol::{Notice, Receipt, View};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
-use crate::survey::may_be_only_copy;
+use crate::survey::{is_displaced, may_be_only_copy};
 use longboat_engine::calls::nanos;
 use longboat_engine::group::GroupShared;
 use longboat_engine::group::admin::Reply;
@@ -82,6 +82,12 @@ impl Placement {
                 break;
             }
             self.sleep(LOCAL_POLL).await?;
+        }
+        // Only the leader's membership shows whether fenced members were repaired, or have created the group anew.
+        let is_apart =
+            |own: HostedReplica| own.replica == replica && 2 * own.fenced.len() > own.membership.voters.len();
+        if self.host.hosted_replica(group).is_some_and(is_apart) && self.find_if_removed(group).await?.is_none() {
+            return Ok(true);
         }
         self.discard(group, replica, deadline).await
     }
@@ -291,7 +297,9 @@ impl Placement {
 
 fn is_removed(own: &HostedReplica, View { leader, removals_confirmed }: &View) -> bool {
     let is_confirmed = *removals_confirmed && leader.membership.removed.contains(&own.replica);
-    is_confirmed && own.may_share(leader.history()) && !may_be_only_copy(own.replica, &own.membership, &own.fenced)
+    let is_needed = may_be_only_copy(own.replica, &own.membership, &own.fenced)
+        || is_displaced(own.replica, &own.membership, &own.fenced, &leader.membership);
+    is_confirmed && own.may_share(leader.history()) && !is_needed
 }
 
 /// What must outlive a deleted group's replica, which has stopped.

@@ -2,6 +2,7 @@
 //!
 //! The encoding depends on the order of variants and fields. Every request is idempotent.
 
+use super::abandon::IfDisplaced;
 use super::{Abandoned, PlacementError, Result};
 use bytes::Bytes;
 use longboat_engine::calls::Service;
@@ -46,7 +47,7 @@ pub(super) enum Ask {
     /// An `Option<Vec<u8>>`: the command with which the group's log begins, unless it is compacted. Needs feature level 2.
     FirstCommand { group: GroupId },
     /// Stops a fenced voter, and deletes it if the others hold everything. `()`. Needs feature level 3.
-    Abandon(Abandoned),
+    Abandon(Abandoned, IfDisplaced),
 }
 
 /// Tells a host that a group is deleted. It never affects a replica of a later epoch.

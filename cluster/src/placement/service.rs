@@ -41,7 +41,7 @@ impl Placement {
             Ask::Discard { group, history, replica } => {
                 ok(self.discard_after_notice(group, History(history), replica, deadline).await?)
             }
-            Ask::Abandon(member) => self.abandon_fenced(member, deadline).await.map(ok)?,
+            Ask::Abandon(member, if_displaced) => self.abandon_fenced(member, if_displaced, deadline).await.map(ok)?,
             Ask::Watch { group } => {
                 self.watch(group);
                 ok(())

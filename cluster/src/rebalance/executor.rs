@@ -62,7 +62,7 @@ impl Executor {
             goal,
             options,
             is_resuming: false,
-            steps: Steps::default(),
+            steps: Steps::towards(goal),
             cleaned: BTreeSet::new(),
             least_work: usize::MAX,
             backoff: BACKOFF_MIN,
@@ -348,7 +348,8 @@ impl Executor {
         let (dry_run, Plan { steps, mut skipped, unhealthy, .. }) = (self.options.dry_run, plan);
         skipped.extend(survey.skipped(self.goal));
         let subject = self.leaving().map(|host| (host, if dry_run { HostState::Leaving } else { HostState::Retired }));
-        let unsurveyed = survey.unsurveyed(self.goal);
+        let unsurveyed =
+            Vec::from_iter(survey.unconfirmed(self.goal).chain(survey.unsurveyed(self.goal)).collect::<BTreeSet<_>>());
         let obstacle = self.leaving().and_then(|host| self.check_retirement(host, survey).err());
         let complete = match subject {
             Some(_) => obstacle.is_none() && skipped.iter().all(|group| group.reason != SkipReason::NoQuorum),

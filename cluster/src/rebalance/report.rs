@@ -40,7 +40,8 @@ pub struct RebalanceReport {
     pub skipped: Vec<Skipped>,
     /// See [`Plan::unhealthy`](crate::planner::Plan::unhealthy).
     pub unhealthy: Vec<GroupId>,
-    /// The hosts that did not answer, if they are enough to hold all replicas of a group. Such a group is not listed.
+    /// The hosts that did not answer, if they are enough to hold all replicas of a group. While the catalog does not
+    /// answer, also those that may have lost a whole group. Such a group is not listed.
     pub unsurveyed: Vec<HostId>,
     /// In the dry run of a decommission, why the host could not be retired.
     pub obstacle: Option<String>,

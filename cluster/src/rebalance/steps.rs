@@ -6,7 +6,7 @@
 use super::targets::Targets;
 use super::{RebalanceOptions, RebalanceProgress};
 use crate::placement::{Basis, PendingPlacement, Placement, PlacementError, ReplicaChange};
-use crate::planner::{Action, GroupLayout, Layout, MemberChange, MemberState, Plan, Reason, Step};
+use crate::planner::{Action, Goal, GroupLayout, Layout, MemberChange, MemberState, Plan, Reason, Step};
 use longboat_engine::{HealthCause, HostHealth};
 use longboat_raft::{GroupId, HostId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -42,6 +42,8 @@ pub(crate) struct Steps {
     problem: Option<String>,
     /// Which hosts the plan avoids, and why.
     avoided: Option<String>,
+    /// The host whose repair an operator has asked for.
+    repaired: Option<HostId>,
 }
 
 struct Planned {
@@ -93,6 +95,11 @@ fn blames(error: &PlacementError, group: GroupId, target: HostId) -> bool {
 }
 
 impl Steps {
+    /// The steps of an operator's request.
+    pub(crate) fn towards(goal: Goal) -> Self {
+        Self { repaired: if let Goal::Repair(host) = goal { Some(host) } else { None }, ..Self::default() }
+    }
+
     /// Adds the running steps that the survey does not show.
     pub(crate) fn overlay(&self, layout: &mut Layout) {
         for Running { step, basis, .. } in &self.running {
@@ -181,7 +188,12 @@ impl Steps {
             && let Some((_, Planned { step, basis, machine })) = self.next(options)
         {
             tracing::info!(reason = ?step.reason, "starting to {step}");
-            let result = begin_step(placement, &step, basis, options.stall_timeout);
+            let result = match step.action {
+                Action::Move { replica, to, .. } if self.repaired == Some(to) => {
+                    placement.rebuild_replica(step.group, replica, to, basis, options.stall_timeout)
+                }
+                _ => begin_step(placement, &step, basis, options.stall_timeout),
+            };
             if let (Action::Remove { from, .. }, Reason::Abort) = (step.action, step.reason) {
                 self.given_up.insert(from);
             }

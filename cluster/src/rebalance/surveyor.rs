@@ -65,6 +65,11 @@ impl Surveyed {
         missing.map(|(group, _)| Skipped { group: *group, reason: SkipReason::NoQuorum })
     }
 
+    /// The hosts that `goal` is about, and that may have lost a group which only the unavailable catalog knows.
+    pub(super) fn unconfirmed(&self, goal: Goal) -> impl Iterator<Item = HostId> {
+        self.survey.unconfirmed().into_iter().filter(move |host| [Goal::Rebalance, Goal::Repair(*host)].contains(&goal))
+    }
+
     /// The hosts that may have a group which the survey lacks. A repaired host may have lost that group's last member.
     pub(super) fn unsurveyed(&self, goal: Goal) -> Vec<HostId> {
         Vec::from_iter(self.survey.hiding(Copies::Members { lost: usize::from(matches!(goal, Goal::Repair(_))) }))

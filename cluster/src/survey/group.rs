@@ -125,6 +125,11 @@ impl Sighting<'_> {
         may_be_only_copy(self.row.replica, &self.shape.members, &self.shape.fenced)
     }
 
+    /// See [`is_displaced`].
+    fn is_displaced(&self, serving: &Membership) -> bool {
+        is_displaced(self.row.replica, &self.shape.members, &self.shape.fenced, serving)
+    }
+
     /// Whether it knows no members, because it is still joining or is corrupt.
     pub(super) fn is_blank(&self) -> bool {
         self.shape.members.hosts.is_empty()
@@ -206,7 +211,8 @@ impl<'a> Judged<'a> {
 
     /// Whether a replica of the newest epoch may be all that is left of writes that the members lack.
     pub(super) fn may_need(&self, sighting: &Sighting<'_>) -> bool {
-        Some(sighting.row.epoch()) == self.epoch() && sighting.may_be_only_copy()
+        let is_displaced = || self.membership().is_some_and(|members| sighting.is_displaced(members));
+        Some(sighting.row.epoch()) == self.epoch() && (sighting.may_be_only_copy() || is_displaced())
     }
 
     /// What to make of a replica that is not a member.
@@ -251,7 +257,16 @@ impl<'a> Judged<'a> {
 
     /// Whether the member ignores the quorum that serves the group.
     pub(super) fn dissents(&self, replica: ReplicaId) -> bool {
-        self.arbiter.is_some_and(|arbiter| self.held().any(|s| s.row.replica == replica && self.ignores(s, &arbiter)))
+        let ignores = |arbiter| self.held().any(|s| s.row.replica == replica && self.ignores(s, &arbiter));
+        self.arbiter.is_some_and(ignores) || self.is_outvoted(replica)
+    }
+
+    /// Whether a quorum runs that may have begun the group anew without the member. It may have fenced the member too.
+    pub(super) fn is_outvoted(&self, replica: ReplicaId) -> bool {
+        let Some(members) = self.membership() else { return false };
+        let runs = |id| self.members.iter().any(|m| m.replica == id && m.condition == MemberCondition::Running);
+        self.sightings.iter().any(|s| s.row.replica == replica && self.is_member(s) && s.is_displaced(members))
+            && !is_blocked(members, |id| id == replica || !runs(id))
     }
 
     /// Whether `one` has fenced `other` for good. The fence of a member with a recorded store ends when that store returns.
@@ -331,6 +346,7 @@ impl<'a> Judged<'a> {
         Some(match (member.condition, member.problem) {
             (MemberCondition::Running, _) if self.dissents(member.replica) => Difference::Dissenting(member.host),
             (MemberCondition::Running, _) => return None,
+            (MemberCondition::Lost, _) if self.is_outvoted(member.replica) => Difference::Dissenting(member.host),
             (MemberCondition::Stopped, Some(problem)) => fault().unwrap_or(Difference::Reported(member.host, problem)),
             (MemberCondition::Stopped, None) => fault().unwrap_or(Difference::Stopped(member.host)),
             (MemberCondition::Absent, _) => fault().unwrap_or(Difference::Absent(member.host)),
@@ -353,6 +369,8 @@ impl<'a> Judged<'a> {
     fn judge(&mut self, survey: &Survey, membership: &Membership, expected: Option<&Expected>) -> Condition {
         let settled = self.members.iter().filter(|member| !membership.promotions.contains_key(&member.replica));
         let mut found: Vec<_> = settled.filter_map(|member| self.outage(survey, member)).collect();
+        let stopped = self.members.iter().filter(|member| member.condition == MemberCondition::Stopped);
+        found.extend(stopped.filter(|m| self.is_outvoted(m.replica)).map(|m| Difference::Dissenting(m.host)));
         // A quarantined replica is in the way of its repair.
         let lost = self.members.iter().filter(|member| member.condition == MemberCondition::Lost);
         found.extend(lost.filter_map(|member| self.failure(member)).filter(|failure| failure.is_quarantine()));
@@ -451,6 +469,17 @@ pub(crate) fn may_be_only_copy(own: ReplicaId, members: &Membership, fenced: &[R
     let is_unnamed = |id| members.hosts.get(id).is_some_and(|member| member.store.is_zero());
     let anew = members.voters.iter().filter(|id| fenced.contains(id) && is_unnamed(*id)).count();
     members.is_voter(own) && !members.is_witness(own) && anew > members.voters.len() / 2
+}
+
+/// Whether the members `serving`, of the same epoch as a voter that knows `members`, may have begun its group anew.
+///
+/// Members that were repaired one by one have other IDs. `create_group` gives the same IDs again, and records other stores.
+pub(crate) fn is_displaced(own: ReplicaId, members: &Membership, fenced: &[ReplicaId], serving: &Membership) -> bool {
+    let has_other_store =
+        |id: &ReplicaId| recorded_store(members, *id).zip(recorded_store(serving, *id)).is_some_and(|(a, b)| a != b);
+    let is_created_anew =
+        members.is_voter(own) && !members.is_witness(own) && members.hosts.keys().any(has_other_store);
+    is_created_anew || (may_be_only_copy(own, members, fenced) && fenced.iter().any(|id| serving.contains(*id)))
 }
 
 /// Why the members on a host that has not answered are away.

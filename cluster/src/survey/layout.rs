@@ -108,6 +108,7 @@ impl Survey {
         let member = |member: &MemberView| {
             let MemberView { replica, host, kind, .. } = *member;
             let state = match member.condition {
+                _ if judged.is_outvoted(replica) => MemberState::Unavailable,
                 _ if self.is_lost(judged, membership, member) => MemberState::Lost,
                 _ if judged.dissents(replica) => MemberState::Unavailable,
                 MemberCondition::Running if self.ready(host).is_some() => MemberState::Running,

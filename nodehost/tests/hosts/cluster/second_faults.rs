@@ -1,8 +1,10 @@
 //! A repair that meets another fault loses neither data nor a voter, and does not get stuck.
 
+use longboat::planner::PlanOptions;
 use longboat::view::{Finding, FindingKind};
 use longboat::*;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 use testkit::*;
@@ -312,6 +314,96 @@ fn a_replica_is_not_deleted_for_a_majority_that_has_begun_anew() {
     assert_eq!(hosts.read::<List>(1, GROUP), Vec::from_iter(0..20));
 }
 
+/// Starts the group on hosts 4 to 6 as an application does: with a bootstrap, or else by creating it.
+fn begin(hosts: &Hosts, is_bootstrapped: bool) {
+    hosts.connected();
+    if is_bootstrapped {
+        for id in 4..=6 {
+            let machine = hosts.machine::<List>(id, GROUP);
+            hosts[id].start_replica(bootstrap(4..=6), group_config(GROUP.0, id), || machine).unwrap();
+        }
+    } else {
+        until("the group", || hosts.create(GROUP, "list", &[4, 5, 6]).ok());
+    }
+}
+
+/// Three hosts have written 42, and then begun the group anew on the directories in `wrong`. The first of them is
+/// closed. Returns its replica.
+fn begin_anew(wrong: &Path, is_bootstrapped: bool) -> (Hosts, ReplicaId) {
+    let mut hosts = Hosts::in_memory(0, adopting);
+    (4..=6).for_each(|id| hosts.open(id));
+    hosts.connected();
+    hosts.finalized();
+    begin(&hosts, is_bootstrapped);
+    hosts.put::<List>(4, GROUP, 42);
+    (4..=6).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    let replica = hosts[4].cluster().node().host().hosted_replica(GROUP).unwrap().replica;
+    hosts.close_all();
+    (4..=6).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.join(id.to_string())));
+    hosts.connected();
+    hosts.finalized();
+    begin(&hosts, is_bootstrapped);
+    (4..=6).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts.close(4);
+    (hosts, replica)
+}
+
+#[test]
+fn the_first_host_to_return_from_a_wrong_directory_keeps_the_only_copy() {
+    for is_bootstrapped in [true, false] {
+        let wrong = temp_dir();
+        let (mut hosts, replica) = begin_anew(wrong.path(), is_bootstrapped);
+        hosts.open(4);
+        let found = finding(&hosts[5], FindingKind::UnderReplicated, "host 4 ignores");
+        assert_has(&found.remedy, "only host 4 has the earlier writes");
+        wait_for("a plan without steps", || {
+            hosts[5].cluster().layout().wait().unwrap().plan(&PlanOptions::default()).unwrap().steps.is_empty()
+        });
+        // The controller would take this step after a survey that came too early.
+        wait_for("the refusal", || {
+            let error = hosts[5].move_replica(GROUP, replica, HostId(4), None, TIMEOUT).wait().unwrap_err();
+            error.to_string().contains("only copy")
+        });
+
+        for id in [5, 6] {
+            hosts.restart(id);
+            hosts.connected();
+        }
+        wait_for("the recovery", || {
+            hosts[4].cluster().recover(RecoverOptions::new([])).wait().is_ok_and(|report| report.is_complete())
+        });
+        let leader = until("a leader", || hosts[4].locate_group(GROUP, TIMEOUT).wait().ok());
+        let on = leader.membership.host_of(leader.leader).unwrap();
+        assert!(hosts.read::<List>(on.0, GROUP).contains(&42));
+    }
+}
+
+#[test]
+fn the_only_copy_is_reported_and_kept_although_it_fails_to_start_and_is_removed() {
+    for is_bootstrapped in [true, false] {
+        let wrong = temp_dir();
+        let (mut hosts, replica) = begin_anew(wrong.path(), is_bootstrapped);
+        hosts.open_with(4, broken);
+        finding(&hosts[5], FindingKind::UnderReplicated, "host 4 ignores");
+        let removed = until("the removal", || hosts[5].remove_replica(GROUP, replica, None, TIMEOUT).wait().ok());
+        assert!(removed.data_left && hosts[4].has_replica(GROUP));
+        finding(&hosts[5], FindingKind::Clash, "only copy of the earlier writes");
+    }
+}
+
+#[test]
+fn a_repair_of_its_host_gives_up_the_only_copy() {
+    let wrong = temp_dir();
+    let (mut hosts, _) = begin_anew(wrong.path(), false);
+    hosts.open(4);
+    finding(&hosts[5], FindingKind::UnderReplicated, "host 4 ignores");
+    wait_for("the repair", || {
+        drop(hosts[5].cluster().repair(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait());
+        hosts[5].cluster().health(TIMEOUT).wait().is_ok_and(|health| health.healthy)
+    });
+    assert!(hosts.read::<List>(4, GROUP).is_empty());
+}
+
 #[test]
 fn a_host_that_dies_as_it_starts_a_group_by_hand_makes_backups_incomplete() {
     let mut hosts = start(4, plain);
@@ -352,13 +444,19 @@ fn a_group_that_is_started_by_hand_without_the_catalogs_quorum_is_not_overlooked
 }
 
 #[test]
-fn a_backup_is_incomplete_while_the_catalog_cannot_say_what_wiped_hosts_had() {
+fn backups_and_repairs_are_incomplete_while_the_catalog_cannot_say_what_wiped_hosts_had() {
     let mut hosts = start(3, plain);
     hosts.create(OTHER, "list", &[1]).unwrap();
     hosts.create(GROUP, "list", &[3]).unwrap();
     [2, 3].into_iter().for_each(|id| hosts.wipe(id));
     [2, 3].into_iter().for_each(|id| hosts.open(id));
     hosts.connected();
+    let (cluster, options) = (hosts[1].cluster(), RebalanceOptions::default());
+    let proceed = |_: &_| ControlFlow::Continue(());
+    for report in [cluster.repair(HostId(3), &options, proceed), cluster.rebalance(&options, proceed)] {
+        let report = report.wait().unwrap();
+        assert!(!report.complete && report.unsurveyed.contains(&HostId(3)), "{report:?}");
+    }
     assert!(!backup(&hosts[1]).is_complete());
 }
 
