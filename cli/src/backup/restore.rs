@@ -156,10 +156,12 @@ fn remedy(error: &BackupError) -> Option<String> {
         BackupError::Import { source, .. } => match **source {
             ImportError::EpochTaken { found, .. } => format!(
                 "--epoch {}, with all hosts of the restore stopped and restored alike; a single host rejoins the others \
-                 by starting with an empty data directory, and by `longboat repair HOST`",
+                 by starting with an empty data directory, and by `longboat repair HOST`; keep its old directory",
                 found.0 + 1
             ),
-            ImportError::Removed { .. } => "or restore into empty data directories on all hosts".to_owned(),
+            ImportError::Removed { .. } => {
+                "name the new IDs with --members, such as 11=1,12=2,13=3; to roll back every group, restore into empty data directories on all hosts".to_owned()
+            }
             _ => return None,
         },
         _ => return None,

@@ -129,7 +129,9 @@ pub struct Skipped {
 #[non_exhaustive]
 pub enum SkipReason {
     /// A membership change needs a quorum.
-    #[error("no quorum of its voters is running; start their hosts, or restore the group from a snapshot")]
+    #[error(
+        "no quorum of its voters is running; start their hosts; if their data is lost, run `longboat cluster recover`"
+    )]
     NoQuorum,
     /// Every host that could take a replica already has one.
     #[error(
