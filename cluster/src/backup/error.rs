@@ -111,7 +111,7 @@ pub enum BackupError {
     /// No restored group would have a member on this host.
     #[error(
         "no group of the backup has a member on host {0}, which must not start with its old replicas; check the host \
-         ID, empty its data directory, or map an old host to it"
+         ID, move its data directory away and keep it, or map an old host to it"
     )]
     NothingToRestore(HostId),
     /// The data directory holds an interrupted restore of another backup, or with other options. The path is its marker.

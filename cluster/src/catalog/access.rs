@@ -77,19 +77,6 @@ impl Catalog {
         self.read_locally(&Query::Summary).await
     }
 
-    /// The same for [`Self::contents`].
-    pub(crate) async fn local_contents(&self) -> Result<Contents> {
-        let (mut groups, mut after) = (BTreeMap::new(), None);
-        loop {
-            let page = self.local_groups(after).await?;
-            groups.extend(page.groups);
-            after = page.next;
-            if after.is_none() {
-                return Ok(Contents { summary: self.local_summary().await?, groups });
-            }
-        }
-    }
-
     async fn read_locally<T: DeserializeOwned>(&self, query: &Query) -> Result<T> {
         let unavailable = |reason: String| ClusterError::CatalogUnavailable { reason };
         let replica = self.node.host().group(self.id()).ok_or_else(|| unavailable("its replica is stopped".into()))?;

@@ -169,14 +169,16 @@ async fn ping(_: Arc<Node>, _: Ping, _: Context) -> Result<()> {
 
 async fn check(node: Arc<Node>, Check { lost }: Check, _: Context) -> Result<Checked> {
     let host = node.host();
+    if let Some(problem) = host.timeline_status().problem {
+        return Err(ClusterError::Failed { host: node.rpc().id(), reason: problem.to_string() });
+    }
     let unbanned: Vec<_> = lost.iter().copied().filter(|lost| !host.is_banned(*lost)).collect();
     for (lost, responds) in FanOut::new(unbanned.clone(), |lost| responds(&node, lost)).all().await {
         if responds? {
             return Err(ClusterError::LostHostAnswers(lost));
         }
     }
-    let waiting = || host.timeline_status().problem.map(|problem| problem.to_string());
-    if let Some(reason) = host.lifecycle.failure().or_else(waiting) {
+    if let Some(reason) = host.lifecycle.failure() {
         return Err(ClusterError::Failed { host: node.rpc().id(), reason });
     }
     if host.finalized_level() < 2 {

@@ -2,8 +2,7 @@
 //!
 //! With a catalog, a group waits until its epoch is known to be unused and its keys to be free. Without one nothing can
 //! prove that, so it waits only while the hosts that answer show a conflict. A catalog that cannot have a quorum is
-//! replaced by the answers of all hosts. If some are silent, the local replica of the catalog stands in for the groups that
-//! cannot have changed on those.
+//! replaced by the answers of all hosts.
 //!
 //! Invariants:
 //! - The catalog learns of an unchecked life only here, so a refused one supersedes nothing in it.
@@ -74,7 +73,8 @@ enum Obstacle {
     EpochUsed(GroupEpoch),
     #[error(
         "host {0} has the group from another restore, with other members or data; stop the hosts that got the wrong \
-         backup, `--onto` or `--zones`, move their data directories away, and repeat the right restore there"
+         backup, `--onto` or `--zones`, move their data directories away and keep them, and repeat the right restore \
+         there"
     )]
     OtherRestore(HostId),
     #[error(
@@ -101,16 +101,6 @@ impl Obstacle {
 
 /// The outcome of a check: the groups that may serve, with their records, and what stands in the way of the others.
 type Findings = (Vec<(GroupId, GroupRecord)>, BTreeMap<GroupId, Obstacle>);
-
-/// Whether the catalog can answer.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Quorum {
-    Present,
-    /// Not unless hosts return that do not answer.
-    Away,
-    /// Every host answers, and too few of them have a replica.
-    Lost,
-}
 
 struct Admission {
     node: Arc<Node>,
@@ -187,17 +177,11 @@ impl Admission {
     async fn attempt(&mut self) -> Result<(), OnlineRestoreError> {
         let node = Arc::clone(&self.node);
         let catalog = node.catalog_among(node.hosts(), REQUEST_TIMEOUT).await?;
-        let quorum = match &catalog {
-            Some(catalog) => self.quorum(catalog).await?,
-            None => Some(Quorum::Present),
+        let is_lost = match &catalog {
+            Some(catalog) => self.is_lost(catalog).await?,
+            None => Some(false),
         };
-        let Some(quorum) = quorum else { return Ok(()) };
-        if let Some(catalog) = catalog.as_ref().filter(|_| quorum == Quorum::Away)
-            && self.admit_by_local_replica(catalog).await?
-        {
-            return Ok(());
-        }
-        let is_lost = quorum == Quorum::Lost;
+        let Some(is_lost) = is_lost else { return Ok(()) };
         let catalog = catalog.filter(|_| !is_lost);
         // The first check needs no turn, so that a refused group does not keep disturbing backups.
         let census = Census::take(&node, catalog.as_ref()).await?;
@@ -229,38 +213,20 @@ impl Admission {
         Ok(())
     }
 
-    /// Judges by this host's replica of the catalog, which may lag. A group splits, moves or begins an epoch only with a
-    /// quorum, so that suffices if the silent hosts have none. Returns whether it has admitted any group.
-    async fn admit_by_local_replica(&self, catalog: &Catalog) -> Result<bool, ClusterError> {
-        let Ok(contents) = catalog.local_contents().await else { return Ok(false) };
-        let census = Census::with(&self.node, Some(contents)).await?;
-        let is_in_sight = |group: &GroupId| {
-            census.record(*group).is_some_and(|record| !record.is_deleted())
-                && census.silent_voters(*group).is_some_and(|(silent, voters)| 2 * silent < voters)
-        };
-        // One group may be free to serve only because another is restored with it.
-        if !self.node.host().registry.unchecked.groups().iter().all(is_in_sight) {
-            return Ok(false);
-        }
-        let admitted = BTreeSet::from_iter(self.judge(census).await?.0.into_iter().map(|(group, _)| group));
-        let has_admitted = !admitted.is_empty();
-        self.release(admitted).await;
-        Ok(has_admitted)
-    }
-
-    /// `None` if the catalog's voters may still be starting.
-    async fn quorum(&self, catalog: &Catalog) -> Result<Option<Quorum>, ClusterError> {
+    /// Whether every host answers, and too few of them have a replica of the catalog for a quorum. `None` if its voters
+    /// may still be starting.
+    async fn is_lost(&self, catalog: &Catalog) -> Result<Option<bool>, ClusterError> {
         let scope = Scope { only: Selection::Catalog(catalog.id()), ..Scope::new(CONNECT_GRACE, Consult::Never) };
         let (host, survey, mut condition) = (self.node.host(), Survey::take(&self.node, &scope).await?, None);
         survey.each_group(|judged| condition = Some(judged.condition)).await;
         if condition > Some(Condition::NoQuorum) {
-            return Ok(Some(Quorum::Present));
+            return Ok(Some(false));
         }
         // A catalog of which no replica is seen may be on hosts that are not known yet.
         let is_explained = condition.is_some() || !host.banned_hosts().is_empty();
         let mut all = survey.hosts().into_iter().chain(host.stores.hosts());
         let is_lost = is_explained && all.all(|id| survey.ready(id).is_some() || survey.departures.has_left(id));
-        Ok((self.node.rpc().now() >= self.grace).then_some(if is_lost { Quorum::Lost } else { Quorum::Away }))
+        Ok((self.node.rpc().now() >= self.grace).then_some(is_lost))
     }
 
     /// Whether a census without a catalog is worth repeating.

@@ -37,11 +37,6 @@ impl Census {
             Some(catalog) => Some(catalog.contents(REQUEST_TIMEOUT).await?),
             None => None,
         };
-        Self::with(node, contents).await
-    }
-
-    /// Asks those hosts, with the catalog's contents already read.
-    pub(super) async fn with(node: &Arc<Node>, contents: Option<Contents>) -> Result<Self, ClusterError> {
         let (mut hosts, mut departures) = (node.hosts(), Departures::known_to(node.rpc()));
         if let Some(contents) = &contents {
             hosts.extend(contents.summary.hosts.keys());

@@ -166,9 +166,13 @@ impl Gatekeeper {
         Some(self.peers.get(&peer)?.process?.0)
     }
 
-    /// Stops the host if a peer with this store tells of a recovery that has declared it lost.
+    /// Notes that a peer with this store runs, and stops the host if it tells of a recovery that has declared it lost.
     fn heed(&mut self, from: HostId, store: Option<StoreId>, theirs: &Notice) {
         self.has_news = true;
+        let (said, cluster) = (&theirs.statement, self.host.stores.timeline.cluster());
+        if !said.is_replaced && said.cluster == cluster && said.timeline() != self.timeline() {
+            self.host.links.stated_apart(self.host.clock.now(), from);
+        }
         if !self.is_lost && agreement::is_lost(self.host.config.host, &self.notice(from, store), theirs) {
             self.is_lost = true;
             self.pool.spawn(Box::new(BanJob(Arc::clone(&self.host))));

@@ -83,8 +83,8 @@ fn of_waiting((host, own): Side<'_>, (peer, theirs): Side<'_>) -> Option<(String
     let remedy = match record.timeline() {
         Some(_) => format!("{}; {instead}", join(host, record)),
         None => {
-            "stop the hosts that got the wrong restore, move their data directories away, and repeat the right one \
-                 there"
+            "stop the hosts that got the wrong restore, move their data directories away and keep them, and repeat \
+                 the right one there"
                 .to_owned()
         }
     };
@@ -99,7 +99,8 @@ fn of_settled(one: Side<'_>, other: Side<'_>) -> (String, String) {
     }
     (
         format!("hosts {} and {} continue different restores", one.0, other.0),
-        "stop the one that has missed the last restore, move its data directory away, and start it with an empty one"
+        "stop the one that has missed the last restore, move its data directory away and keep it, and start the host \
+         with an empty one"
             .to_owned(),
     )
 }
@@ -127,7 +128,7 @@ fn difference((host, own): (HostId, &RestorePlan), (peer, theirs): (HostId, &Res
 fn join(host: HostId, record: &Record) -> String {
     if record.plan.hosts.contains(&host) && !record.joined.contains_key(&host) {
         format!(
-            "stop host {host}, move its data directory away, restore it from {}, and start it",
+            "stop host {host}, move its data directory away and keep it, restore the host from {}, and start it",
             source(&record.plan)
         )
     } else {
@@ -137,7 +138,8 @@ fn join(host: HostId, record: &Record) -> String {
 
 fn start_empty(host: HostId) -> String {
     format!(
-        "stop host {host}, move its data directory away, start it with an empty one, and run `longboat repair {host}`"
+        "stop host {host}, move its data directory away and keep it, start the host with an empty one, and run \
+         `longboat repair {host}`"
     )
 }
 

@@ -10,6 +10,9 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// How long a statement from another timeline shows that its sender runs. It is repeated several times a second.
+const STATEMENT_LIFE_NANOS: u64 = 3_000_000_000;
+
 /// What is known about the connections to one peer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Link {
@@ -18,6 +21,8 @@ pub(crate) struct Link {
     incarnation: u64,
     /// When its last heartbeat arrived, and from which incarnation.
     heartbeat: Option<(Time, u64)>,
+    /// When it last stated that it belongs to this cluster, but not to this timeline.
+    stated_apart_at: Option<Time>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,6 +66,10 @@ impl Links {
         self.0.lock().entry(host).or_default().heartbeat = Some((now, incarnation));
     }
 
+    pub(crate) fn stated_apart(&self, now: Time, host: HostId) {
+        self.0.lock().entry(host).or_default().stated_apart_at = Some(now);
+    }
+
     pub(crate) fn disconnected(&self, host: HostId) {
         if let Some(link) = self.0.lock().get_mut(&host).filter(|link| link.is_connected()) {
             link.state = State::Disconnected;
@@ -82,9 +91,14 @@ impl HostShared {
         self.transport.upgrade()?.link_fault(host)
     }
 
-    /// Whether `host` responds despite a link fault, and so may be serving with others. A process with another store is
-    /// a replacement or a stranger, and says nothing about the host.
+    /// Whether `host` responds although no call reaches it, and so may be serving with others: it is on another timeline,
+    /// or has a link fault. In the latter case, a process with another store is a replacement or a stranger, and says
+    /// nothing about the host.
     pub fn responds_despite_fault(&self, host: HostId) -> bool {
+        let stated_at = self.links.get(host).stated_apart_at;
+        if stated_at.is_some_and(|at| self.clock.now() < at.plus_nanos(STATEMENT_LIFE_NANOS)) {
+            return true;
+        }
         let known = self.last_store_of(host);
         self.link_fault(host).is_some_and(|fault| match fault {
             LinkFault::WrongAddress(_, store) | LinkFault::Refused(_, store) => {

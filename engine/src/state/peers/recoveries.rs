@@ -23,7 +23,8 @@ const MAGIC: [u8; 8] = *b"LBRECOV1";
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// The failure of a host whose own store is banned.
 const BANNED: &str = "`longboat cluster recover` has declared this host lost, and the cluster has continued without it; \
-    stop it, move its data directory away, and start it with an empty one";
+    stop it, move its data directory away and keep it, since it may have the only copy of some writes, and start the host \
+    with an empty one";
 
 /// The decision that one replica continues a group alone, in a new epoch. With host zero it only ends the earlier epochs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

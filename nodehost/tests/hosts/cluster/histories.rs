@@ -317,15 +317,91 @@ fn without_a_catalog_a_whole_backup_of_a_host_does_not_serve_beside_a_later_chil
     assert_refused(&hosts, 1, G);
 }
 
+/// Starts host 1, where `G` is restored, while the catalog has no quorum. The group must wait for that.
+#[track_caller]
+fn open_without_the_catalog(hosts: &mut Hosts, dir: &TempDir) {
+    restore_backup(&hosts.config(1), dir, with_members(G, &[1]), proceed).unwrap();
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(1);
+    // This outlasts the time that hosts get to connect.
+    let read = hosts.group::<Counters>(1, G).read((), Duration::from_secs(5));
+    assert!(!read.is_ok_and(|read| read.wait().is_ok()), "the group serves");
+    [2, 3].into_iter().for_each(|id| hosts.open(id));
+    hosts.connected();
+}
+
 #[test]
-fn a_restored_group_does_not_wait_for_the_catalog_if_its_own_hosts_answer() {
-    let mut hosts = start(3, &[1]);
+fn a_lagging_replica_of_the_catalog_admits_no_parent_beside_its_child() {
+    let mut hosts = start(4, &[4]);
     let dir = back_up(&hosts);
     reconcile(&hosts);
+    hosts.close(1);
+    until("the split", || {
+        let split = || hosts.group::<Counters>(4, G).split(CHILD, "m", &[50], TIMEOUT).ok()?.wait().ok();
+        split().map(drop).or(hosts[4].has_replica(CHILD).then_some(()))
+    });
+    let replica = until("the child", || hosts[4].cluster().node().host().hosted_replica(CHILD)).replica;
+    until("the move", || hosts[4].move_replica(CHILD, replica, HostId(2), None, TIMEOUT).wait().ok());
+    open_without_the_catalog(&mut hosts, &dir);
+    assert_refused(&hosts, 1, G);
+}
+
+#[test]
+fn a_restored_group_waits_for_the_catalog_which_stops_the_old_life_and_remembers_the_new_one() {
+    let mut hosts = start(4, &[4]);
+    let dir = back_up(&hosts);
+    reconcile(&hosts);
+    hosts.close(1);
+    open_without_the_catalog(&mut hosts, &dir);
     hosts.put::<Counters>(1, G, 70);
+    wait_for("the old life to stop", || hosts[4].stopped_groups().contains(&G));
+    hosts.abort(1);
+    hosts.restart(4);
+    hosts.connected();
+    assert_eq!(outcome(&recover(&hosts, 4, &[1]), G), Some(MayHaveLostWrites));
+}
+
+#[test]
+fn hosts_that_serve_on_another_timeline_cannot_be_declared_lost() {
+    for start in [Hosts::start, Hosts::in_memory] {
+        let mut hosts = prepare(start(3, setup), true, &[1, 2, 3]);
+        let dir = back_up(&hosts);
+        hosts.add_host();
+        wait_for("its record", || hosts[4].cluster().record().is_some());
+        hosts.abort(4);
+        roll_back(&mut hosts, &dir, true);
+        hosts.open(4);
+        wait_for("the refusals", || hosts[4].info().timeline.refused.len() == 3);
+        let options = RecoverOptions::new([1, 2, 3].map(HostId)).dry_run(true);
+        let preview = || hosts[4].cluster().recover(options.clone()).wait();
+        wait_for("the refusal", || matches!(preview(), Err(ClusterError::LostHostAnswers(_))));
+        (1..=3).for_each(|id| hosts.abort(id));
+        let preview = || hosts[4].cluster().recover(options.clone()).wait();
+        wait_for("their silence", || !matches!(preview(), Err(ClusterError::LostHostAnswers(_))));
+    }
+}
+
+#[test]
+fn a_host_that_was_declared_lost_by_mistake_can_continue_the_cluster() {
+    let mut hosts = start(2, &[1, 2]);
+    hosts.abort(2);
+    recover(&hosts, 1, &[2]);
+    hosts.add_host();
+    wait_for("the notice", || hosts[3].cluster().node().host().is_banned(HostId(2)));
+    [1, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(2);
+    recover(&hosts, 2, &[1]);
+    let count = hosts.put::<Counters>(2, G, 70);
+    // The later recovery has not banned this host, and so believes it.
+    hosts.open(3);
+    assert_has(&until("the notice", || hosts[2].info().failed), "keep it");
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
-    restore_offline(&mut hosts, 1, &dir, G);
-    assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+
+    std::fs::remove_file(hosts.dir(2).join("recovery")).unwrap();
+    hosts.open(2);
+    [1, 3].into_iter().for_each(|id| add_absent_peer(&hosts[2], id));
+    assert_eq!(outcome(&recover(&hosts, 2, &[1, 3]), G), None);
+    assert!(hosts.put::<Counters>(2, G, 70) > count);
 }
 
 #[test]

@@ -155,7 +155,7 @@ fn a_forgotten_host_is_refused_deletes_nothing_and_is_healed_by_the_printed_reme
     assert_eq!(hosts[4].info().failed, Some(own.to_string()));
     for at in [1, 4] {
         let remedy = finding(&hosts, at, 4, "host 4 has missed the restore").remedy;
-        assert_has(&remedy, "move its data directory away, restore it from backup");
+        assert_has(&remedy, "away and keep it, restore the host from backup");
     }
     restore_empty(&mut hosts, &[4], &dir, &RestoreOptions::default());
     hosts.open(4);
@@ -201,7 +201,10 @@ fn a_rollback_stops_a_forgotten_host_that_has_joined_since_the_backup() {
     (1..=3).for_each(|id| hosts.abort(id));
     restore(&hosts, &[1, 2, 3], &dir, &in_place());
     open(&mut hosts, &[1, 2, 3]);
-    assert_has(&problem(&hosts, new, Replaced, "is no part of the restore").remedy, "start it with an empty one");
+    assert_has(
+        &problem(&hosts, new, Replaced, "is no part of the restore").remedy,
+        "keep it, start the host with an empty one",
+    );
     assert_serves_nothing(&hosts, new, OTHER);
 }
 
@@ -557,7 +560,7 @@ fn an_empty_host_joins_the_timeline_unless_it_has_met_the_old_one() {
     for (at, peer) in [(1, 4), (4, 1)] {
         let problem = until("the refusal", || refused(at, peer));
         assert_has(&problem.cause, "host 4 is no part of the restore");
-        assert_has(&problem.remedy, "start it with an empty one");
+        assert_has(&problem.remedy, "keep it, start the host with an empty one");
     }
 
     [3, 4].into_iter().for_each(|id| hosts.wipe(id));

@@ -15,14 +15,15 @@ use std::marker::PhantomData;
 pub(crate) const TIMELINE: StoredFile<Record> = StoredFile {
     name: "timeline",
     magic: *b"LBTIMEL1",
-    remedy: "move the data directory away, and restore the host or start it empty",
+    remedy: "move the data directory away and keep it, and restore the host or start it empty",
     contents: PhantomData,
 };
 /// The host that has shown this store's timeline to be replaced, and what it said.
 pub(crate) const REPLACED: StoredFile<(HostId, Statement)> = StoredFile {
     name: "replaced",
     magic: *b"LBREPLA1",
-    remedy: "the host has missed a restore, so move the data directory away, and restore the host or start it empty",
+    remedy: "the host has missed a restore, so move the data directory away and keep it, and restore the host or \
+             start it empty",
     contents: PhantomData,
 };
 
