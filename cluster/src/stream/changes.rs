@@ -136,6 +136,10 @@ impl Feed {
             StreamError::Gap(Gap { resume: Some(_), .. }) => (State::Idle, None),
             // The changes before it can still be acknowledged.
             StreamError::Decode { .. } | StreamError::Closed => (State::Ended, self.yielded),
+            // The group may return, and repeat its changes. Its child's must not be acknowledged without them.
+            StreamError::UnknownGroup(_) if self.last_split > *self.acked.lock() && self.cursor.remains().is_none() => {
+                (State::Ended, self.yielded)
+            }
             _ => (State::Ended, None),
         };
     }
