@@ -157,7 +157,7 @@ pub(crate) fn report(
     })?;
     if is_fixable {
         text::note(format_args!("longboat: the backup is incomplete; fix the problems above and repeat the command"));
-    } else if !ok {
+    } else if !ok && !manifest.skipped.is_empty() {
         text::note(format_args!(
             "longboat: this backup is usable; back up the skipped groups on other hosts. With --allow-partial, the next one exits with 0"
         ));
