@@ -117,6 +117,17 @@ impl Descriptor {
     pub(crate) const FIRST: Self =
         Self { span: Span::ALL, generation: 1, standing: Standing::FIRST, is_fixed: true, parent: None };
 
+    /// An empty range for the gap at `start`. With the lowest tenure, it yields at the next range in its check.
+    pub(crate) fn for_gap(start: Vec<u8>) -> Self {
+        let standing = Standing { state: State::Checking, ..Standing::FIRST };
+        Self { span: Span::new(start, None), standing, ..Self::FIRST }
+    }
+
+    /// Whether it, or its parent before their split, was restored or recovered.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.standing.epoch.max(self.standing.parent_epoch) > FIRST_EPOCH
+    }
+
     pub(crate) fn state(&self) -> &State {
         &self.standing.state
     }

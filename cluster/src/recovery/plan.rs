@@ -454,6 +454,10 @@ impl Planner<'_> {
     /// Refuses a log that lacks the split towards a surviving descendant. Its indexes say something about a split only if
     /// it `is_current`: a superseded life may have passed the index without the split.
     fn missing_split(&self, group: GroupId, log: &ReplicaLog, is_current: bool) -> Option<String> {
+        // It checks its keys in the new epoch, and yields those of the descendant.
+        if self.listing.trace(group, log.host).is_some_and(|own| own.merges) {
+            return None;
+        }
         let splits = |parent| self.listing.splits.get(&parent).into_iter().flatten();
         let has_applied =
             |child, index| index <= log.commit && (is_current || self.listing.names_child(group, log.host, child));

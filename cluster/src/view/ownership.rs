@@ -6,7 +6,8 @@ use crate::ownership::{FAULTS_MAX, Problems};
 use longboat_raft::GroupId;
 use longboat_rsm::RangeState;
 
-const GAP_REMEDY: &str = "requests for them time out; restore their range from a backup";
+const GAP_REMEDY: &str = "requests for them time out; restore their range from a backup, or, if none has it, give up their rows \
+     with `Ranges::fill_gaps`";
 const OVERLAP_REMEDY: &str =
     "stop writing to them, since either group may answer; restore both from one backup, or delete the later group";
 const FROZEN: [&str; 2] = [
@@ -18,12 +19,17 @@ const CHECKING: [&str; 2] = [
     "they need the catalog, and a quorum of every range of their key space; bring back or delete the groups that the other \
      findings or the hosts' logs name",
 ];
+const RETIRED: [&str; 2] = [
+    "retired ranges have old rows of keys that no range serves",
+    "if the range that took them over is lost, restore it from a backup, or accept the old rows with `Ranges::fill_gaps`",
+];
 
 impl Health {
     pub(super) fn with_ownership(mut self, Problems { faults, paused }: Problems) -> Self {
         self.healthy &= faults.is_empty() && paused.is_empty();
-        let (frozen, checking) = paused.into_iter().partition(|(_, state)| *state == RangeState::Frozen);
-        let pauses = [(frozen, FROZEN), (checking, CHECKING)].into_iter().filter_map(pause);
+        let (frozen, others): (_, Vec<_>) = paused.into_iter().partition(|(_, state)| *state == RangeState::Frozen);
+        let (retired, checking) = others.into_iter().partition(|(_, state)| *state == RangeState::Retired);
+        let pauses = [(frozen, FROZEN), (checking, CHECKING), (retired, RETIRED)].into_iter().filter_map(pause);
         let findings = faults.into_iter().map(|fault| {
             let remedy = if fault.owners.is_empty() { GAP_REMEDY } else { OVERLAP_REMEDY };
             let finding = Finding::new(FindingKind::KeyOwnership, [], fault.to_string(), remedy.to_owned());

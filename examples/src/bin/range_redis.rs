@@ -91,6 +91,11 @@ impl Server {
                 kv.merge_at(start).wait()?;
                 resp::write_simple(out, "OK");
             }
+            (b"FILLGAPS", hosts @ [_, ..]) => {
+                let hosts: Vec<_> = hosts.iter().map(|host| number(host).map(HostId)).collect::<Result<_>>()?;
+                kv.fill_gaps(hosts).wait()?;
+                resp::write_simple(out, "OK");
+            }
             (b"REPLICAS", []) => {
                 let replicas = self.host.replicas();
                 resp::write_array(out, replicas.len());

@@ -40,6 +40,12 @@ impl<M: RangeMachine> Ranges<M> {
         }
         let report =
             cluster.init(InitOptions::default().timeout(deadline.remaining())).await.map_err(Error::of_cluster)?;
+        // A range that is stopped or still loading gives no hint.
+        let (machine, first) = (Some(engine_name(&router.space)), first_group(&router.space));
+        let catalog = cluster.catalog(deadline.remaining()).await.map_err(Error::of_cluster)?;
+        if catalog.groups.iter().any(|(group, it)| *group != first && it.factory == machine && !it.is_deleted()) {
+            return Ok(());
+        }
         if report.groups == 0 {
             let change = PolicyChange::default().balance(true);
             cluster.set_policy(change, deadline.remaining()).await.map_err(Error::of_cluster)?;
@@ -49,7 +55,7 @@ impl<M: RangeMachine> Ranges<M> {
             Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::NotFinalized) => {}
             Err(error) => return Err(Error::of_cluster(error)),
         }
-        let first = NewGroup::new(first_group(&router.space), &engine_name(&router.space), hosts.iter().copied());
+        let first = NewGroup::new(first, &engine_name(&router.space), hosts.iter().copied());
         let first = first.first_command::<OnDisk<Replica<M>>>(&Entry::new(&Operation::Create)?);
         match router.node.placement().create_group(first, deadline.remaining()).await {
             Ok(_) | Err(PlacementError::GroupExists { .. }) => self.describe_until(&[], deadline).await.map(drop),
@@ -59,7 +65,7 @@ impl<M: RangeMachine> Ranges<M> {
 }
 
 /// All releases must agree on this.
-fn first_group(space: &str) -> GroupId {
+pub(crate) fn first_group(space: &str) -> GroupId {
     let hash = SipHasher13::new().hash(space.as_bytes());
     GroupId(FIRST_GROUPS.start + hash % (FIRST_GROUPS.end - FIRST_GROUPS.start))
 }

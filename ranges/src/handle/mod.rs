@@ -4,6 +4,7 @@ mod boundaries;
 mod create;
 mod scan;
 
+pub(crate) use create::first_group;
 pub use scan::Scan;
 
 use crate::call::{Access, Call};
@@ -34,6 +35,8 @@ pub struct Ranges<M: RangeMachine> {
 
 impl<M: RangeMachine> Ranges<M> {
     /// Returns a handle to the key space `name`, which need not exist yet. Keep it, or a clone, for its routes.
+    ///
+    /// Only a host that has the key space in its [`RangeStore`](crate::RangeStore) can check that `M` is its machine.
     ///
     /// # Errors
     /// Fails if the name is invalid, or this host uses it with another machine.

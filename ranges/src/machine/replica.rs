@@ -69,10 +69,10 @@ impl<M: RangeMachine> Replica<M> {
     fn apply(&mut self, index: Index, operation: Operation<M::Command>) -> io::Result<Reply> {
         self.progress.applied = index;
         let Some(range @ StoredRange { descriptor, .. }) = &self.range else {
-            return if matches!(operation, Operation::Create) {
-                self.create()
-            } else {
-                self.refuse(Reply::NotOwner(None))
+            return match operation {
+                Operation::Create => self.create(Descriptor::FIRST),
+                Operation::FixStart(key) => self.create(Descriptor::for_gap(key)),
+                _ => self.refuse(Reply::NotOwner(None)),
             };
         };
         let is_fixed = matches!(operation, Operation::FixStart(_));
@@ -136,10 +136,10 @@ impl<M: RangeMachine> Replica<M> {
     }
 
     /// The first entry of a group, which no session or change stream precedes.
-    fn create(&mut self) -> io::Result<Reply> {
+    fn create(&mut self, descriptor: Descriptor) -> io::Result<Reply> {
         let (space, storage) = (self.space.name.clone(), &self.space.storage);
         let (prefix, size) = (storage.new_prefix(), Some(Size::default()));
-        let range = StoredRange { space, descriptor: Descriptor::FIRST, prefix, size };
+        let range = StoredRange { space, descriptor, prefix, size };
         storage.replace(self.group, Some((range.clone(), self.progress)))?;
         self.set_range(Some(range));
         Ok(Reply::DEFAULT)

@@ -57,7 +57,11 @@ impl Descriptor {
                 State::Committed(own.clone())
             }
             (Step::Abort(merge), State::Reserved(own)) if **own == *merge => State::Aborted(own.clone()),
-            (Step::Retire(merge), State::Frozen(own)) if **own == *merge => State::Retired,
+            (Step::Retire(merge), State::Frozen(own)) if **own == *merge => {
+                // As after Commit. So a left neighbour that has had these keys and given them up has a higher one.
+                next.generation = self.generation.max(merge.target_version.generation + 1);
+                State::Retired
+            }
             (Step::Thaw(merge), State::Frozen(own)) if **own == *merge => next.resume(),
             // The new generation stops a late Freeze.
             (Step::Thaw(merge), State::Serving) if merge.source_version == version => State::Serving,

@@ -5,10 +5,12 @@
 //! - `shrink` finds the ranges that should merge.
 //! - `settle` finishes what a driver has left, and deletes merged ranges.
 //! - `view` and `verdict` decide who serves which keys after a recovery or a restore.
+//! - `gaps` gives an owner to the keys of lost ranges.
 //!
 //! Invariant: no driver acts on a state that it has not read linearizably, and none stores anything.
 
 mod attempt;
+mod gaps;
 #[cfg(feature = "testing")]
 pub(crate) mod manual;
 mod settle;

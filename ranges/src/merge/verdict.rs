@@ -6,13 +6,22 @@ use crate::descriptor::{Descriptor, State};
 use crate::machine::step::Verdict;
 use crate::span::Span;
 use longboat::GroupId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 struct Member<'a> {
     group: GroupId,
     range: &'a Descriptor,
     /// The places of the members whose spans or reservations meet its own.
     rivals: Vec<usize>,
+    /// A range that is not retired ends at its first key, and has no higher generation.
+    follows_older: bool,
+}
+
+impl Member<'_> {
+    /// Of two with one tenure, the later first key wins: a range starts after each of its ancestors, and has the newer rows.
+    fn rank(&self, key: &[u8]) -> (u64, &[u8], GroupId) {
+        (self.range.tenure_of(key), self.range.span.start(), self.group)
+    }
 }
 
 /// By first key.
@@ -31,8 +40,13 @@ pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>) -> Vec<(GroupId, 
 
 impl<'a> View<'a> {
     fn of(ranges: &'a BTreeMap<GroupId, Descriptor>) -> Self {
-        let mut members =
-            Vec::from_iter(ranges.iter().map(|(&group, range)| Member { group, range, rivals: Vec::new() }));
+        let claiming = ranges.values().filter(|range| range.state().claims());
+        let ends = BTreeSet::from_iter(claiming.filter_map(|range| Some((range.span.end()?, range.generation))));
+        let mut members = Vec::from_iter(ranges.iter().map(|(&group, range)| {
+            let start = range.span.start();
+            let follows_older = ends.range((start, 0)..=(start, range.generation)).next().is_some();
+            Member { group, range, rivals: Vec::new(), follows_older }
+        }));
         members.sort_by_key(|member| member.range.span.start());
         for left in 0..members.len() {
             let range = members[left].range;
@@ -86,15 +100,22 @@ impl<'a> View<'a> {
         let start = own.range.span.start();
         let freezes =
             |other: &Member<'_>| matches!(other.range.state(), State::Frozen(_)) && other.range.span.contains(start);
-        !self.rivals(own).any(freezes) && !self.loses(own, start)
+        self.is_missed(own) && !self.rivals(own).any(freezes) && !self.loses(own, start)
     }
 
-    /// Of two with one tenure, the later first key wins: a range starts after each of its ancestors, and has the newer rows.
+    /// Whether another range shows a state from before this one retired. If the owner of its keys is only gone, a backup may
+    /// have newer rows.
+    fn is_missed(&self, own: &Member<'_>) -> bool {
+        let is_outranked = |other: &Member<'_>| {
+            let shared = own.range.span.intersection(&other.range.span);
+            !shared.is_empty() && own.rank(shared.start()) > other.rank(shared.start())
+        };
+        own.follows_older || self.rivals(own).filter(|other| *other.range.state() == State::Checking).any(is_outranked)
+    }
+
     fn loses(&self, own: &Member<'_>, key: &[u8]) -> bool {
-        let rank =
-            |member: &Member<'_>| (member.range.tenure_of(key), member.range.span.start().to_vec(), member.group);
         self.rivals(own).filter(|other| other.range.span.contains(key)).any(|other| match other.range.state() {
-            State::Checking => rank(other) > rank(own),
+            State::Checking => other.rank(key) > own.rank(key),
             state => state.published().serves(),
         })
     }

@@ -169,7 +169,8 @@ impl Router {
                 self.cache.write().replace(route.clone());
                 return Ok(route);
             }
-            let (space, key, remedy) = (&self.space, Shown(key), "create it, or see `longboat cluster health`");
+            let (space, key, remedy) =
+                (&self.space, Shown(key), "create it if it is new, or see `longboat cluster health`");
             let detail = format!("no host reports a range of the key space {space:?} at {key}; {remedy}");
             deadline.extend_attempts();
             deadline.retry(Error::new(ErrorKind::Timeout, detail)).await?;

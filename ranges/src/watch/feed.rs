@@ -18,6 +18,8 @@ pub(super) struct Feed<M: RangeMachine> {
     stream: ChangeStream<Entry<M>>,
     /// An error that a merge would explain, and the call that finds out.
     doubt: Option<(StreamError, Call<bool>)>,
+    /// Its position before the last poll. A stream that fails forgets its own.
+    reached: Option<StreamPosition>,
     /// The position at which it last let a child's feed begin.
     pub(super) last_split: StreamPosition,
 }
@@ -44,7 +46,7 @@ impl<M: RangeMachine> Feed<M> {
     pub(super) fn new(cursor: Cursor, start: &[u8], acked: StreamPosition, timeout: Duration) -> Self {
         let stream = cursor.changes(timeout);
         let source = Arc::new(Source { cursor, start: start.to_vec(), acked: Mutex::new(acked) });
-        Self { source, stream, doubt: None, last_split: StreamPosition::default() }
+        Self { source, stream, doubt: None, reached: None, last_split: StreamPosition::default() }
     }
 
     pub(super) fn group(&self) -> GroupId {
@@ -57,7 +59,7 @@ impl<M: RangeMachine> Feed<M> {
 
     /// The position through which it has yielded all changes.
     pub(super) fn position(&self) -> Option<StreamPosition> {
-        self.stream.position(self.group())
+        self.stream.position(self.group()).or(self.reached)
     }
 
     pub(super) fn has_unacked_split(&self) -> bool {
@@ -87,6 +89,7 @@ impl<M: RangeMachine> Feed<M> {
                 let (error, _) = self.doubt.take().expect("it was just polled");
                 return Poll::Ready(match (is_merged, error) {
                     (Ok(true), _) => Event::Merged,
+                    (Err(gap), _) if gap.kind == ErrorKind::Gap => Event::Failed(gap),
                     // The stream has ended, so the question stays open.
                     (Err(open), error @ StreamError::UnknownGroup(_)) if open.kind == ErrorKind::Timeout => {
                         self.inquire(error, ranges);
@@ -95,6 +98,7 @@ impl<M: RangeMachine> Feed<M> {
                     (_, error) => Event::Failed(Error::of_stream(error)),
                 });
             }
+            self.reached = self.position();
             match ready!(Pin::new(&mut self.stream).poll_next(cx)) {
                 Some(Ok(change)) => return Poll::Ready(Event::Change(change)),
                 Some(Err(error)) if may_be_merge(&error) => self.inquire(error, ranges),
@@ -111,8 +115,23 @@ impl<M: RangeMachine> Feed<M> {
 }
 
 impl Source {
+    /// Fails with a gap if the keys have gone to a range without the cursor, which no merge allows.
     async fn is_merged<M: RangeMachine>(&self, ranges: &Ranges<M>) -> Result<bool> {
-        Ok(ranges.describe(&self.start).await?.0 != self.cursor.group())
+        let mut owner = ranges.describe(&self.start).await?.0;
+        while owner != self.cursor.group() {
+            let cursor = Cursor::at(ranges.router.node.rpc(), owner, self.cursor.name()).map_err(Error::of_stream)?;
+            let Err(error) = cursor.info(ranges.timeout).await else { return Ok(true) };
+            // That range may have merged too.
+            if std::mem::replace(&mut owner, ranges.describe(&self.start).await?.0) == owner {
+                let error = Error::of_stream(error);
+                return Err(if error.kind == ErrorKind::Failed {
+                    Error { kind: ErrorKind::Timeout, ..error }
+                } else {
+                    error
+                });
+            }
+        }
+        Ok(false)
     }
 }
 

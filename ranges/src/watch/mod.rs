@@ -37,6 +37,8 @@ pub struct Watch<M: RangeMachine> {
     waiting: BTreeMap<GroupId, Vec<(StreamPosition, Feed<M>)>>,
     /// The feed that is polled first.
     turn: usize,
+    /// Its first item, if a restore may have removed an earlier watch of this name.
+    notice: Option<(GroupId, StreamPosition)>,
 }
 
 /// One item of a [`Watch`].
@@ -54,7 +56,7 @@ pub struct Change<C> {
 
 impl<M: RangeMachine> Watch<M> {
     fn new(ranges: Ranges<M>, span: Span) -> Self {
-        Self { ranges, span, feeds: Vec::new(), waiting: BTreeMap::new(), turn: 0 }
+        Self { ranges, span, feeds: Vec::new(), waiting: BTreeMap::new(), turn: 0, notice: None }
     }
 
     /// Waits for the next item in async code. Dropping the future loses nothing.
@@ -75,7 +77,8 @@ impl<M: RangeMachine> Watch<M> {
 
     /// Acknowledges every change that was yielded. Call it once their effects are durable.
     ///
-    /// It costs a log entry in each range that has advanced, so acknowledge batches.
+    /// It costs a log entry in each range that has advanced, so acknowledge batches. Call it also when the watch is idle:
+    /// a range that has split merges only once that is acknowledged.
     pub fn ack(&mut self) -> Call<()> {
         let (mut splits, mut others, ranges) = (Vec::new(), Vec::new(), self.ranges.clone());
         for feed in &self.feeds {
@@ -96,6 +99,9 @@ impl<M: RangeMachine> Watch<M> {
     }
 
     fn poll_change(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Change<M::Command>>>> {
+        if let Some((group, position)) = self.notice.take() {
+            return Poll::Ready(Some(Ok(Change { group, position, command: None })));
+        }
         let (mut idle, mut has_ended) = (0, true);
         while idle < self.feeds.len() {
             let (at, count) = (self.turn % self.feeds.len(), self.feeds.len());

@@ -10,10 +10,10 @@ use crate::call::{Access, Call};
 use crate::codec::encode;
 use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind, Result};
-use crate::handle::Ranges;
+use crate::handle::{Ranges, first_group};
 use crate::machine::{RangeMachine, check_boundary, check_name};
 use crate::span::Span;
-use longboat::{Cursor, CursorOptions, GroupId, StreamError};
+use longboat::{Cursor, CursorInfo, CursorOptions, GroupId, StreamError};
 use siphasher::sip::SipHasher13;
 use std::collections::BTreeMap;
 
@@ -30,6 +30,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// The first call creates it, and it has every command that starts after that call. Until it is
     /// [removed](Ranges::unwatch), each range keeps up to 32 MiB of unacknowledged commands. Beyond that, the watch fails with
     /// [`ErrorKind::Gap`]. Run one consumer at a time.
+    ///
+    /// A restore, a recovery or [`Ranges::fill_gaps`] can leave ranges without the watch. The call fails with
+    /// [`ErrorKind::Gap`] if others still have it. If none has, it creates the watch, whose first change has no command.
     ///
     /// Both ends of the span become boundaries of ranges, so they must not be inside a [partition](RangeMachine::partition).
     /// A range inside merges into its neighbour only once its changes are acknowledged.
@@ -62,15 +65,20 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     async fn open_watch(&self, name: &str, span: Span) -> Result<Watch<M>> {
-        let timeout = self.timeout;
-        let open = |cursor: Cursor| async move {
-            match cursor.info(timeout).await {
-                Err(StreamError::UnknownCursor { .. }) => cursor.create(CursorOptions::default(), timeout).await,
-                found => found,
-            }
-        };
-        let visited = self.each_cursor(name, &span, Ends::Divide, open).await?;
-        let (mut watch, mut positions) = (Watch::new(self.clone(), span), BTreeMap::<GroupId, _>::new());
+        let (timeout, mut watch) = (self.timeout, Watch::new(self.clone(), span.clone()));
+        let mut visited = self.existing_cursors(name, &span).await?;
+        if visited.is_empty() {
+            let open = |cursor: Cursor| async move {
+                match cursor.info(timeout).await {
+                    Err(StreamError::UnknownCursor { .. }) => cursor.create(CursorOptions::default(), timeout).await,
+                    found => found,
+                }
+            };
+            visited = self.each_cursor(name, &span, Ends::Divide, open).await?;
+            let restored = visited.iter().find(|(cursor, range, _)| self.may_have_lost_cursors(cursor.group(), range));
+            watch.notice = restored.map(|(cursor, _, info)| (cursor.group(), info.position));
+        }
+        let mut positions = BTreeMap::<GroupId, _>::new();
         // A parent precedes its children. One that has merged had acknowledged their splits.
         for (cursor, descriptor, info) in visited {
             positions.insert(cursor.group(), info.position);
@@ -81,6 +89,36 @@ impl<M: RangeMachine> Ranges<M> {
             }
         }
         Ok(watch)
+    }
+
+    /// The cursors of all ranges in `span`, or none if the watch has yet to be created in some.
+    async fn existing_cursors(&self, name: &str, span: &Span) -> Result<Vec<(Cursor, Descriptor, CursorInfo)>> {
+        let timeout = self.timeout;
+        let find = |cursor: Cursor| async move {
+            match cursor.info(timeout).await {
+                Err(StreamError::UnknownCursor { .. }) => Ok(None),
+                found => found.map(Some),
+            }
+        };
+        let (mut found, mut missing) = (Vec::new(), Vec::new());
+        for (cursor, range, info) in self.each_cursor(name, span, Ends::Divide, find).await? {
+            match info {
+                Some(info) => found.push((cursor, range, info)),
+                None => missing.push((cursor.group(), range)),
+            }
+        }
+        match missing.iter().find(|(group, range)| self.may_have_lost_cursors(*group, range)) {
+            Some((group, _)) if !found.is_empty() => {
+                let name = name.to_owned();
+                Err(Error::of_stream(StreamError::UnknownCursor { group: *group, name }))
+            }
+            _ => Ok(if missing.is_empty() { found } else { Vec::new() }),
+        }
+    }
+
+    /// Whether the range was restored or recovered, or has filled a gap. Any other lacks a cursor only until it is created.
+    fn may_have_lost_cursors(&self, group: GroupId, range: &Descriptor) -> bool {
+        range.is_restored() || (range.parent.is_none() && group != first_group(&self.router.space))
     }
 
     /// Visits the cursor of each range in `span`, in order. Ranges that split or merge meanwhile are visited again.

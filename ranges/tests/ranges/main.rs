@@ -1,6 +1,8 @@
 //! The range store on real hosts, through its public API.
 #![allow(clippy::unwrap_used)]
 
+mod applications;
+mod gaps;
 mod growth;
 mod history;
 mod kv;

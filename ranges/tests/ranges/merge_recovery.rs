@@ -27,12 +27,6 @@ fn catch_up(hosts: &Hosts, group: GroupId) {
     wait_for("the survivor", || applied(1) >= latest);
 }
 
-/// Host 1 gets no more entries of the group.
-fn fall_behind(hosts: &Hosts, group: GroupId) {
-    hosts[1].stop_replica(group).unwrap();
-    wait_for("the stop", || hosts[1].replica(group).is_err());
-}
-
 fn lose_hosts_2_and_3(hosts: &mut Hosts) {
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
     hosts.restart(1);
@@ -110,7 +104,7 @@ fn a_recovery_that_loses_any_step_leaves_each_key_with_one_owner() {
             if loses_source(pair) { (merge.source, merge.target) } else { (merge.target, merge.source) };
         send(merge, &via, &STEPS[..pair]);
         catch_up(&hosts, behind);
-        fall_behind(&hosts, behind);
+        stop(&hosts, behind);
         send(merge, &via, &STEPS[pair..]);
         via.put(key(2 * pair + 1), "merged").wait().unwrap();
         catch_up(&hosts, current);
@@ -155,7 +149,7 @@ fn a_source_keeps_its_keys_if_its_target_replays_a_commit_that_lost_or_forgets_t
     let mut hosts = with_sources_apart(&["f", "m"]);
     let (cut_off, other) = (kv(&hosts[1]), kv(&hosts[4]));
     let (lost, forgotten) = (plan(&other, "f"), plan(&other, "m"));
-    fall_behind(&hosts, forgotten.target);
+    stop(&hosts, forgotten.target);
     send(&forgotten, &other, &[Reserve, Freeze]);
 
     send(&lost, &cut_off, &[Reserve, Freeze]);
@@ -188,7 +182,7 @@ fn a_target_that_loses_its_commit_after_the_source_was_deleted_leaves_a_gap_and_
     divide(&first, "m");
     verify(&hosts, &first);
     let merge = plan(&first, "m");
-    fall_behind(&hosts, merge.target);
+    stop(&hosts, merge.target);
     kv(&hosts[2]).merge_at("m").wait().unwrap();
     wait_for("the deletion", || hosts.holders(merge.source).is_empty());
     lose_hosts_2_and_3(&mut hosts);
@@ -213,7 +207,7 @@ fn a_survivor_that_has_missed_a_merged_child_yields_to_its_descendant() {
     let first = create::<Kv>(&hosts, "kv", 3);
     ["a", "x"].into_iter().for_each(|key| first.put(key, "old").wait().unwrap());
     verify(&hosts, &first);
-    fall_behind(&hosts, range_of(&first, "").group);
+    stop(&hosts, range_of(&first, "").group);
     let via = kv(&hosts[2]);
     ["f", "m"].into_iter().for_each(|boundary| divide(&via, boundary));
     via.put("x", "new").wait().unwrap();
@@ -239,4 +233,29 @@ fn a_running_cluster_restores_a_merged_range_only_if_no_other_has_its_keys() {
     let report = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!((report.groups.len(), collect(kv.scan(..))), (2, rows));
     assert_eq!(starts(&kv), [String::new(), key(2), key(3)]);
+}
+
+#[test]
+fn a_survivor_that_has_missed_a_split_yields_to_its_child() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    first.split_at("t").wait().unwrap();
+    ["a", "n", "x"].into_iter().for_each(|key| first.put(key, "old").wait().unwrap());
+    verify(&hosts, &first);
+    stop(&hosts, range_of(&first, "").group);
+    let via = kv(&hosts[2]);
+    via.split_at("m").wait().unwrap();
+    via.put("n", "new").wait().unwrap();
+    catch_up(&hosts, range_of(&via, "n").group);
+    lose_hosts_2_and_3(&mut hosts);
+    recover(&hosts);
+    let rows = [("a", "old"), ("n", "new"), ("x", "old")].map(|(key, value)| (key.into(), value.into()));
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
+    assert_eq!(at_rest(&hosts[1], Retired).len(), 3);
+
+    let dir = temp_dir();
+    back_up_whole(&hosts, dir.path());
+    hosts[1].cluster().delete_group(range_of(&kv(&hosts[1]), "n").group, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
 }

@@ -1,16 +1,11 @@
 //! Backup, restore and recovery of a cluster of ranges.
 
 use crate::support::*;
-use longboat::{BackupOptions, HostId, RecoverOptions, RestoreOptions, RestorePlacement, restore_backup};
+use longboat::{HostId, RecoverOptions, RestoreOptions, RestorePlacement, restore_backup};
 use longboat_ranges::{Kv, KvCommand};
 use std::ops::ControlFlow;
 use std::path::Path;
 use testkit::{Hosts, TIMEOUT, temp_dir};
-
-fn back_up(hosts: &Hosts, dir: &Path) {
-    let backup = hosts[1].cluster().backup(dir, BackupOptions::default(), |_| ControlFlow::Continue(()));
-    assert!(backup.wait().unwrap().manifest.is_complete());
-}
 
 fn restore(hosts: &mut Hosts, ids: &[u64], dir: &Path, options: &RestoreOptions) {
     for id in ids {
@@ -26,7 +21,7 @@ fn a_backup_restores_on_new_hosts_where_ranges_split_on() {
     let rows = fill(&first, 0..30, 100);
     [10, 20].into_iter().for_each(|boundary| first.split_at(key(boundary)).wait().unwrap());
     lists.write(("a".into(), 7)).wait().unwrap();
-    back_up(&hosts, dir.path());
+    back_up_whole(&hosts, dir.path());
     hosts.close_all();
 
     let ids = [(); 3].map(|()| hosts.add_closed());
@@ -49,7 +44,7 @@ fn a_restore_in_place_undoes_later_writes_and_splits() {
     let rows = fill(&first, 0..30, 100);
     first.split_at(key(10)).wait().unwrap();
     drop(first.watch("w", ..key(10)).wait().unwrap());
-    back_up(&hosts, dir.path());
+    back_up_whole(&hosts, dir.path());
     [5, 20].into_iter().for_each(|boundary| first.split_at(key(boundary)).wait().unwrap());
     fill(&first, 0..40, 1_000);
     verify(&hosts, &first);

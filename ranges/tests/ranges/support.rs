@@ -1,11 +1,13 @@
 //! Clusters and machines for the tests.
 
-use longboat::{GroupId, HostId, NodeHost, RangeState, ReplicaId};
+use longboat::{BackupOptions, GroupId, HostId, NodeHost, RangeState, ReplicaId};
 use longboat_ranges::testing::{ManualMerge, MergeStep};
 use longboat_ranges::{Abort, Kv, MemoryStore, RangeInfo, RangeMachine, RangeStore, Ranges, Row, Rows, Scan, Span};
+use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use testkit::{Hosts, Setup, TIMEOUT, until};
+use testkit::{Hosts, Setup, TIMEOUT, until, wait_for};
 
 /// Longer than any test.
 pub(crate) const NEVER: Duration = Duration::from_secs(3600);
@@ -144,6 +146,18 @@ pub(crate) fn move_replica(via: &NodeHost, group: GroupId, from: u64, to: u64) {
     let members = via.cluster().locate_group(group, TIMEOUT).wait().unwrap().membership;
     let old: ReplicaId = *members.hosts.iter().find(|(_, member)| member.host == HostId(from)).unwrap().0;
     until("the move", || via.cluster().move_replica(group, old, HostId(to), None, TIMEOUT).wait().ok());
+}
+
+/// Stops host 1's replica of the group, until that host restarts.
+pub(crate) fn stop(hosts: &Hosts, group: GroupId) {
+    hosts[1].stop_replica(group).unwrap();
+    wait_for("the stop", || hosts[1].replica(group).is_err());
+}
+
+pub(crate) fn back_up_whole(hosts: &Hosts, dir: &Path) {
+    let backup = hosts[1].cluster().backup(dir, BackupOptions::default(), |_| ControlFlow::Continue(()));
+    let manifest = backup.wait().unwrap().manifest;
+    assert!(manifest.is_complete(), "{manifest:?}");
 }
 
 /// Checks that all replicas of each range have the same state.

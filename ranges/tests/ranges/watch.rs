@@ -1,8 +1,10 @@
 //! Watches of a span.
 
 use crate::support::*;
+use longboat::{CursorOptions, OnlineRestoreOptions, StreamError};
 use longboat_ranges::{ErrorKind, Kv, KvCommand, Span, Watch};
-use testkit::TIMEOUT;
+use std::time::Duration;
+use testkit::{TIMEOUT, temp_dir, until, wait_for};
 
 /// The next `count` commands, as `key=value` for a put.
 fn take(watch: &mut Watch<Kv>, count: usize) -> Vec<String> {
@@ -67,4 +69,52 @@ fn one_name_with_two_spans_is_two_watches() {
     assert_eq!(take(&mut all, 1), ["b=1"]);
     assert_eq!(kv.watch("no spaces", ..).wait().unwrap_err().kind, ErrorKind::Invalid);
     assert_eq!(kv.watch("w", "b".."a").wait().unwrap_err().kind, ErrorKind::Invalid);
+}
+
+#[test]
+fn an_ack_fails_while_a_parent_with_unacknowledged_changes_is_stopped() {
+    const BRIEF: Duration = Duration::from_millis(300);
+    let mut hosts = start(1, |_| manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 1);
+    let parent = range_of(&first, "").group;
+    drop(first.watch("w", ..).wait().unwrap());
+    let cursor = hosts[1].cursor(parent, "plain").unwrap();
+    cursor.create(CursorOptions::default(), TIMEOUT).wait().unwrap();
+    first.put("x", "1").wait().unwrap();
+    first.split_at("m").wait().unwrap();
+    first.put("x", "2").wait().unwrap();
+    let mut watch = until("the watch", || first.with_timeout(BRIEF).watch("w", ..).wait().ok());
+    let mut stream = cursor.changes::<Vec<u8>>(BRIEF).follow_splits();
+    (0..2).for_each(|_| drop(until("a change", || watch.next_timeout(BRIEF)?.ok())));
+    wait_for("the child's change", || matches!(stream.next_timeout(BRIEF), Some(Ok(it)) if it.group != parent));
+
+    stop(&hosts, parent);
+    wait_for("the watch's error", || matches!(watch.next_timeout(BRIEF), Some(Err(_))));
+    watch.ack().wait().unwrap_err();
+    wait_for("the stream's error", || matches!(stream.next_timeout(BRIEF), Some(Err(StreamError::UnknownGroup(_)))));
+    stream.ack().wait().unwrap_err();
+    drop((watch, stream));
+    hosts.restart(1);
+    assert_eq!(take(&mut kv(&hosts[1]).watch("w", ..).wait().unwrap(), 2), ["x=1", "x=2"]);
+}
+
+#[test]
+fn a_watch_reports_a_range_that_was_restored_without_it() {
+    let (hosts, dir) = (start(1, |_| manual_store(NEVER)), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    kv.split_at("m").wait().unwrap();
+    back_up_whole(&hosts, dir.path());
+    drop((kv.watch("all", ..).wait().unwrap(), kv.watch("right", "m"..).wait().unwrap()));
+    hosts[1].cluster().delete_group(range_of(&kv, "x").group, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    kv.put("x", "missed").wait().unwrap();
+
+    (0..2).for_each(|_| assert_eq!(kv.watch("all", ..).wait().unwrap_err().kind, ErrorKind::Gap));
+    kv.unwatch("all", ..).wait().unwrap();
+    let watches = [kv.watch("all", ..), kv.watch("right", "m"..)].map(|call| call.wait().unwrap());
+    kv.put("x", "later").wait().unwrap();
+    for mut watch in watches {
+        assert_eq!(watch.next_timeout(TIMEOUT).unwrap().unwrap().command, None);
+        assert_eq!(take(&mut watch, 1), ["x=later"]);
+    }
 }

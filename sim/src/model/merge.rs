@@ -42,7 +42,7 @@
 //! | Freeze | S | `Serving`, at the reserved version | `Frozen` |
 //! | Commit, with S's rows, tenure and generation | T | `Reserved` for this ID | `Committed`. The span and rows include S's, the generation exceeds both, and the annex has S's tenure + 1. Above the size limit, it acts as Abort. |
 //! | Abort | T | `Reserved` for this ID | `Aborted` |
-//! | Retire | S | `Frozen` for this ID | `Retired` |
+//! | Retire | S | `Frozen` for this ID | `Retired`, with the generation that Commit gave T |
 //! | Thaw | S | `Frozen` for this ID | `Serving`, tenure + 2 |
 //! | | | `Serving`, at the reserved version | Only the generation rises, which stops a late Freeze. |
 //! | Finish, with the decision | T | that decision, for this ID | `Serving`. Joins the annex. |
@@ -79,7 +79,9 @@
 //!
 //! A range *loses* a key to another that serves it, or that is `Checking` with a higher tenure for it. The later first key
 //! breaks a tie, and then the higher group ID, so a range outranks its ancestors. A retired range *can revive* if it does not
-//! lose its first key, and no frozen range has that key.
+//! lose its first key, no frozen range has that key, and it is *missed*: a range that is not retired ends at that key and has
+//! no higher generation, or it outranks a checking range at the first key that they share. Either shows that a group has gone
+//! back to a state from before it retired. If the owner of its keys is only gone, a backup may have newer rows.
 //!
 //! | A range that is | Finds, in this order | Verdict |
 //! | --- | --- | --- |
@@ -92,8 +94,8 @@
 //! | | neither | wait |
 //!
 //! So a range announces its claim before it looks for others, and serves only once they have withdrawn theirs. Keys stay
-//! without a range only if their group is gone, or if T loses a Commit after S was sealed. That *gap* needs an operator. A
-//! range that fills it must begin as `Checking`.
+//! without a range only if their group is gone, or if T loses a Commit and S is sealed or cannot revive. That *gap* needs an
+//! operator, whom the models leave out. A range that fills it must begin as `Checking`.
 //!
 //! # Backups
 //!
@@ -173,6 +175,10 @@ pub enum Rule {
     AnnexHasOwnTenure,
     /// A retired range revives if its target has lost the Commit.
     RetiredRangeRevives,
+    /// It does not if its target is only gone.
+    RevivalNeedsRollback,
+    /// Nor if the target has split its keys off again, and that child is gone.
+    RevivalChecksGeneration,
     /// It checks before it serves.
     RevivedRangeChecks,
     /// A range is sealed only if others serve all its keys.

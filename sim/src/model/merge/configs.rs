@@ -132,7 +132,7 @@ pub fn named(name: &str) -> Option<Config> {
 }
 
 /// Every rule, with a configuration that fails without it.
-pub const RULES: [(Rule, &str); 47] = [
+pub const RULES: [(Rule, &str); 49] = [
     (Rule::ReserveChecksGeneration, "merge-neighbours"),
     (Rule::FreezeChecksGeneration, "merge-neighbours"),
     (Rule::CommitChecksId, "merge-neighbours"),
@@ -149,6 +149,8 @@ pub const RULES: [(Rule, &str); 47] = [
     (Rule::WaitForReservation, "merge-recovery"),
     (Rule::WaitForFrozen, "merge-recovery"),
     (Rule::RetiredRangeRevives, "merge-recovery"),
+    (Rule::RevivalNeedsRollback, "merge-recovery"),
+    (Rule::RevivalChecksGeneration, "merge-recovery"),
     (Rule::SealBeforeDeletion, "merge-recovery"),
     (Rule::CommandsCheckEpoch, "merge-recover-both"),
     (Rule::VerdictChecksVersion, "merge-recover-both"),

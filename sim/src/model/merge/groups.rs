@@ -8,7 +8,8 @@
 //! write to a key whenever it begins to serve it.
 //!
 //! Invariants: at most one group serves a key. It has the last acknowledged write or, if a recovery has destroyed that,
-//! the newest copy that was left. A complete backup has every key, with the writes from before it began.
+//! the newest copy that was left. The mere loss of a group revives no retired range. A complete backup has every key, with
+//! the writes from before it began.
 
 use super::range::{KEYS, Merge, Range, Rows, State as RangeState, Step, Verdict, Version};
 use super::verdict::View;
@@ -47,9 +48,12 @@ pub(super) struct State {
     verdicts: [Option<Proposal>; GROUPS],
     /// For each group, bit n is set if a driver has asked to delete it in epoch n.
     deletions: [u8; GROUPS],
-    survivors: [Option<Survivor>; GROUPS],
+    /// For each group, the replica that a recovery will choose.
+    survivors: [Option<Range>; GROUPS],
     /// Recoveries and restores so far.
     epoch: u8,
+    /// Those of them that found a group gone.
+    losses: u8,
     /// A descriptor that a check has read before the others.
     early_read: Option<(u8, Range)>,
     backup: Option<Backup>,
@@ -74,14 +78,6 @@ struct Proposal {
     version: Version,
     /// What it discards counts as lost by that recovery, which could as well have come after it.
     predates_recovery: bool,
-}
-
-/// The replica that a recovery will choose.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Survivor {
-    range: Range,
-    /// A bit for each descendant whose split it lacks.
-    descendants: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -109,7 +105,7 @@ pub(super) enum Action {
     /// The later survivor receives no more entries.
     Lag(usize),
     Recover(usize, Tail),
-    /// A recovery finds no survivor.
+    /// A recovery finds no survivor, or an operator deletes the group.
     Lose(usize),
     BeginBackup,
     Export(usize),
@@ -188,10 +184,11 @@ impl Groups {
                 (state.deletions[group], state.verdicts[group]) = (0, None);
             }
             Action::Lag(group) if state.survivors[group].is_none() && self.may_recover(state) => {
-                state.survivors[group] = Some(Survivor { range: state.ranges[group]?, descendants: 0 });
+                state.survivors[group] = Some(state.ranges[group]?);
             }
             Action::Lose(group) if state.ranges[group].is_some() && self.may_recover(state) => {
-                state.replace(group, None)
+                state.losses += 1;
+                state.replace(group, None);
             }
             Action::Recover(group, tail) => self.recover(state, group, tail)?,
             Action::BeginBackup if state.backup.is_none() && state.epoch == 0 => {
@@ -266,8 +263,7 @@ impl Groups {
 
     /// For a group that is deleted or gone, this is a restore from an export.
     fn recover(&self, state: &mut State, group: usize, tail: Tail) -> Option<()> {
-        // The engine refuses a survivor that lacks the split towards a live descendant.
-        let mut range = state.survivors[group].filter(|it| it.descendants & state.live() == 0)?.range;
+        let mut range = state.survivors[group]?;
         let mut replay = |id: usize, step| {
             let attempt = state.attempts[id].filter(|attempt| attempt.receiver(step) == Some(group))?;
             range.apply(step, &attempt.merge, self.rules);
@@ -341,13 +337,6 @@ impl State {
     }
 
     fn add_child(&mut self, parent: usize, child: Range) {
-        for (group, survivor) in self.survivors.iter_mut().enumerate() {
-            if let Some(survivor) =
-                survivor.as_mut().filter(|it| group == parent || it.descendants & (1 << parent) != 0)
-            {
-                survivor.descendants |= 1 << self.groups;
-            }
-        }
         self.children[parent] |= 1 << self.groups;
         self.ranges[usize::from(self.groups)] = Some(child);
         self.groups += 1;
@@ -461,17 +450,20 @@ impl Model for Groups {
         if state.ranges.iter().flatten().any(|range| range.version.generation > GENERATION_MAX) {
             return Err("a range changes for ever");
         }
+        if state.epoch == state.losses && state.verdicts.iter().flatten().any(|it| it.verdict == Verdict::Revive) {
+            return Err("old rows return, although no group has gone back");
+        }
         Ok(())
     }
 
-    /// A recovery may leave a gap, if the keys have no copy or only one in the tail of a retired range, which then stays.
+    /// A recovery may leave a gap, if the keys have no copy, or only one in a retired range that cannot revive.
     fn is_settled(&self, state: &State) -> bool {
         let (ranges, is_gap) = (state.ranges.iter().flatten(), |key| state.servers(key) == 0);
-        let stays = |range: &Range| {
-            range.state == RangeState::Retired && state.epoch > 0 && !is_gap(range.start) && range.keys().any(is_gap)
-        };
+        let view = View { ranges: &state.ranges, rules: Rules { without: None } };
+        let stays = |range: &Range| range.state == RangeState::Retired && state.epoch > 0;
         let is_lost = |key| state.required[usize::from(key)] == 0 || ranges.clone().any(|it| stays(it) && it.has(key));
         ranges.clone().all(|range| range.state == RangeState::Serving || stays(range))
+            && (0..GROUPS).all(|group| view.verdict(group).is_none())
             && (0..KEYS as u8).filter(|key| is_gap(*key)).all(is_lost)
     }
 

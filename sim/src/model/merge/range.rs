@@ -122,7 +122,10 @@ impl Range {
                 self.commit(merge, rules);
             }
             (Step::Abort, State::Reserved { id: own, .. }) if own == id => self.enter(State::Aborted(id)),
-            (Step::Retire, State::Frozen(own)) if own == id => self.enter(State::Retired),
+            (Step::Retire, State::Frozen(own)) if own == id => {
+                self.version.generation = self.version.generation.max(target.generation + 1);
+                self.enter(State::Retired);
+            }
             (Step::Thaw, State::Frozen(own)) if own == id || !rules.has(Rule::ThawChecksId) => {
                 self.tenure += if rules.has(Rule::ThawRaisesTenure) { 2 } else { 0 };
                 self.enter(State::Serving);

@@ -52,12 +52,24 @@ impl View<'_> {
     fn can_revive(&self, own: Member<'_>) -> bool {
         let start = own.1.start;
         let is_frozen = self.others(own).any(|(_, other)| other.has(start) && matches!(other.state, State::Frozen(_)));
-        !is_frozen && !self.loses(own, start) && self.rules.has(Rule::RetiredRangeRevives)
+        let is_missed = self.is_missed(own) || !self.rules.has(Rule::RevivalNeedsRollback);
+        is_missed && !is_frozen && !self.loses(own, start) && self.rules.has(Rule::RetiredRangeRevives)
+    }
+
+    /// Whether another range shows a state from before this one retired.
+    fn is_missed(&self, own: Member<'_>) -> bool {
+        self.others(own).any(|other| {
+            let is_older = other.1.version.generation <= own.1.version.generation
+                || !self.rules.has(Rule::RevivalChecksGeneration);
+            let key = own.1.start.max(other.1.start);
+            let is_rival = other.1.state == State::Checking && own.1.has(key) && other.1.has(key);
+            (other.1.claims() && other.1.end == own.1.start && is_older)
+                || (is_rival && rank(own, key) > rank(other, key))
+        })
     }
 
     fn loses(&self, own: Member<'_>, key: u8) -> bool {
-        let rank = |(group, range): Member<'_>| (range.tenure_of(key), range.start, group);
-        let outranks = |other: Member<'_>| other.1.state == State::Checking && rank(other) > rank(own);
+        let outranks = |other: Member<'_>| other.1.state == State::Checking && rank(other, key) > rank(own, key);
         self.others(own).any(|other| other.1.serves(key) || (other.1.has(key) && outranks(other)))
     }
 
@@ -65,4 +77,8 @@ impl View<'_> {
         let ranges = self.ranges.iter().enumerate().filter(move |(group, _)| *group != own);
         ranges.filter_map(|(group, range)| Some((group, range.as_ref()?)))
     }
+}
+
+fn rank((group, range): Member<'_>, key: u8) -> (u8, u8, usize) {
+    (range.tenure_of(key), range.start, group)
 }

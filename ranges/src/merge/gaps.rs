@@ -1,0 +1,89 @@
+//! Gives an owner to the keys that have none, at an operator's request.
+//!
+//! Invariant: the owner begins as `Checking`, so only the check lets it serve. It takes no key from a range that exists.
+
+use super::STEP_TIMEOUT;
+use crate::call::{Access, Call};
+use crate::descriptor::{Descriptor, State};
+use crate::error::{Error, ErrorKind, Result};
+use crate::handle::{Ranges, first_group};
+use crate::machine::message::{Entry, Operation};
+use crate::machine::step::{Step, Verdict};
+use crate::machine::{RangeMachine, Replica, engine_name};
+use crate::route::Deadline;
+use crate::span::Span;
+use longboat::{Cluster, GroupId, HostId, NewGroup, OnDisk};
+use longboat_cluster::catalog::GroupState;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+impl<M: RangeMachine> Ranges<M> {
+    /// Gives up the rows of lost ranges, so that every key has an owner again. Restore what a backup has first, and never
+    /// call this during a restore, or as a matter of routine.
+    ///
+    /// A retired range that begins in a gap serves again, with the rows that it had at its merge. The other keys get an empty
+    /// range on `hosts`, which begins at a fixed boundary. Existing ranges keep their keys, and need a quorum. A group that is
+    /// gone must be deleted first. After an error, repeat the call. Then remove and create the watches of those keys.
+    pub fn fill_gaps(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
+        let (hosts, this) = (Vec::from_iter(hosts), self.clone());
+        self.call(Access::Write, async move {
+            let deadline = &mut this.deadline();
+            while let Err(error) = this.try_fill(&hosts, deadline).await {
+                deadline.retry(error).await.map_err(|error| error.after_effects(true))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Succeeds if there is no gap. Otherwise it begins to close one.
+    async fn try_fill(&self, hosts: &[HostId], deadline: &Deadline<'_>) -> Result<()> {
+        let (view, cluster) = (self.view().await?, Cluster::new(Arc::clone(&self.router.node)));
+        if let Some((group, _)) = view.iter().find(|(_, range)| *range.state() == State::Checking) {
+            return Err(Error::new(ErrorKind::Timeout, format_args!("group {group} is checking its keys")));
+        }
+        let Some(gap) = first_gap(&view) else { return Ok(()) };
+        self.check_catalog(&view, deadline).await?;
+        let retired = Vec::from_iter(view.iter().filter(|(_, range)| gap.contains(range.span.start())));
+        for (group, range) in &retired {
+            self.step(**group, Step::Obey(range.version(), Verdict::Revive), STEP_TIMEOUT).await?;
+        }
+        if retired.is_empty() {
+            let ids = cluster.allocate_group_ids(1, deadline.remaining()).await.map_err(Error::of_cluster)?;
+            let first = Entry::new(&Operation::FixStart(gap.start().to_vec()))?;
+            let new = NewGroup::new(ids[0], &engine_name(&self.router.space), hosts.iter().copied());
+            let new = new.first_command::<OnDisk<Replica<M>>>(&first);
+            cluster.create_group(new, deadline.remaining()).await.map_err(Error::of_placement)?;
+        }
+        Err(Error::new(ErrorKind::Timeout, format_args!("the keys {gap} have no owner yet")))
+    }
+
+    /// Fails if the catalog expects a range that the view lacks. If that returned, it would yield to the empty one.
+    async fn check_catalog(&self, view: &BTreeMap<GroupId, Descriptor>, deadline: &Deadline<'_>) -> Result<()> {
+        let (space, cluster) = (&self.router.space, Cluster::new(Arc::clone(&self.router.node)));
+        let groups = cluster.catalog(deadline.remaining()).await.map_err(Error::of_cluster)?.groups;
+        if view.is_empty() && !groups.contains_key(&first_group(space)) {
+            return Err(Error::new(ErrorKind::Invalid, format_args!("the key space {space:?} was never created")));
+        }
+        let machine = Some(engine_name(space));
+        for (group, record) in groups.iter().filter(|(_, record)| record.factory == machine) {
+            if !record.is_deleted() && record.state != GroupState::Reserved && !view.contains_key(group) {
+                let remedy = format!("if it is gone, restore it, or run `longboat cluster delete-group {group}`");
+                return Err(Error::new(ErrorKind::Timeout, format_args!("group {group} may have the keys; {remedy}")));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn first_gap(view: &BTreeMap<GroupId, Descriptor>) -> Option<Span> {
+    let mut spans = Vec::from_iter(view.values().filter(|range| range.state().claims()).map(|range| &range.span));
+    spans.sort_by_key(|span| span.start());
+    let mut rest = Span::ALL;
+    for span in spans {
+        if rest.start() < span.start() {
+            return Some(rest.before(span.start()));
+        }
+        rest = rest.starting_at(span.end()?);
+    }
+    Some(rest)
+}

@@ -1,0 +1,123 @@
+//! Keys whose range is lost: what must not take them over, and how they get an owner again.
+
+use crate::support::*;
+use longboat::view::FindingKind;
+use longboat::{BackupOptions, HostId, OnlineRestoreOptions, RangeState, RestoreOptions, restore_backup};
+use longboat_ranges::{ErrorKind, Kv, Ranges};
+use std::ops::ControlFlow;
+use std::time::Duration;
+use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
+
+const BRIEF: Duration = Duration::from_millis(300);
+
+fn delete_range(hosts: &Hosts, kv: &Ranges<Kv>, key: &str) {
+    hosts[1].cluster().delete_group(range_of(kv, key).group, TIMEOUT).wait().unwrap();
+}
+
+#[test]
+fn create_makes_no_first_range_beside_restored_ones_that_do_not_run() {
+    let (mut hosts, dir, proceed) = (start(1, |_| manual_store(NEVER)), temp_dir(), |_| ControlFlow::Continue(()));
+    let first = create::<Kv>(&hosts, "kv", 1);
+    first.split_at("k").wait().unwrap();
+    let (rows, lost, kept) = (fill(&first, 0..100, 10_000), range_of(&first, "").group, range_of(&first, "k").group);
+    stop(&hosts, lost);
+    let mut options = BackupOptions::default();
+    options.barrier_timeout = BRIEF;
+    let backup = until("a backup of the other range", || {
+        let dir = tempfile::tempdir_in(&dir).unwrap();
+        let manifest = hosts[1].cluster().backup(dir.path(), options.clone(), proceed).wait().ok()?.manifest;
+        manifest.groups.iter().any(|export| export.group == kept && !export.stale).then_some(dir)
+    });
+    hosts.wipe(1);
+    let mut options = RestoreOptions::default();
+    options.allow_partial = true;
+    restore_backup(&hosts.config(1), backup.path(), options, proceed).unwrap();
+    longboat::abandon_groups(&hosts.config(1), [lost]).unwrap();
+
+    hosts.open(1);
+    let restored = kv(&hosts[1]);
+    restored.create([HostId(1)]).wait().unwrap();
+    assert_eq!(collect(restored.scan("k"..)), rows);
+    stop(&hosts, kept);
+    restored.create([HostId(1)]).wait().unwrap();
+    assert!(hosts.holders(lost).is_empty());
+
+    hosts.restart(1);
+    kv(&hosts[1]).fill_gaps([HostId(1)]).wait().unwrap();
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
+}
+
+#[test]
+fn a_retired_range_does_not_serve_old_rows_once_the_owner_of_its_keys_is_deleted() {
+    for splits_again in [false, true] {
+        let (hosts, dir) = (start(1, |_| manual_store(NEVER)), temp_dir());
+        let kv = create::<Kv>(&hosts, "kv", 1);
+        ["t", "m", "f"].into_iter().for_each(|boundary| divide(&kv, boundary));
+        kv.put("p", "old").wait().unwrap();
+        kv.merge_at("m").wait().unwrap();
+        kv.put("p", "new").wait().unwrap();
+        if splits_again {
+            divide(&kv, "m");
+        }
+        back_up_whole(&hosts, dir.path());
+        let unrelated = OnlineRestoreOptions::default().groups([range_of(&kv, "x").group]);
+        ["p", "x"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
+
+        // One range's check decides on all.
+        hosts[1].cluster().restore(dir.path(), unrelated).wait().unwrap();
+        kv.get("x").wait().unwrap();
+        assert_eq!(kv.with_timeout(BRIEF).get("p").wait().unwrap_err().kind, ErrorKind::Timeout);
+        let finding = until("a finding", || {
+            let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
+            findings.into_iter().find(|it| it.kind == FindingKind::RangePaused && it.cause.contains("retired"))
+        });
+        assert_has(&finding.remedy, "restore");
+        hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+        assert_eq!(kv.get("p").wait().unwrap(), Some("new".into()));
+    }
+}
+
+#[test]
+fn gaps_are_filled_with_retired_and_empty_ranges_and_the_others_keep_their_rows() {
+    let (hosts, _stores) = start_in_memory(3, manual_store(NEVER));
+    let (kv, all) = (create::<Kv>(&hosts, "kv", 3), [1, 2, 3].map(HostId));
+    ["x", "t", "m", "f", "c"].into_iter().for_each(|boundary| divide(&kv, boundary));
+    ["a", "c", "f", "m", "t", "x"].into_iter().for_each(|key| kv.put(key, "1").wait().unwrap());
+    kv.merge_at("m").wait().unwrap();
+    ["a", "f", "x"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
+    assert_eq!(kv.fill_gaps([]).wait().unwrap_err().kind, ErrorKind::Invalid);
+    assert_eq!(handle::<Kv>(&hosts[1], "vk").fill_gaps(all).wait().unwrap_err().kind, ErrorKind::Invalid);
+
+    let calls = [1, 2].map(|id| handle::<Kv>(&hosts[id], "kv").fill_gaps(all));
+    calls.into_iter().for_each(|call| call.wait().unwrap());
+    assert_eq!(collect(kv.scan(..)), ["c", "m", "t"].map(|key| (key.into(), "1".into())));
+    ["a", "f", "x"].into_iter().for_each(|key| kv.put(key, "2").wait().unwrap());
+    wait_for("six ranges", || at_rest(&hosts[1], RangeState::Retired).len() == 6);
+    assert_eq!(starts(&kv), ["", "c", "f", "m", "t", "x"]);
+    verify(&hosts, &kv);
+    back_up_whole(&hosts, temp_dir().path());
+}
+
+#[test]
+fn a_range_that_is_stopped_is_no_gap() {
+    let mut hosts = start(1, |_| manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 1);
+    first.split_at("m").wait().unwrap();
+    first.put("x", "1").wait().unwrap();
+    stop(&hosts, range_of(&first, "x").group);
+    assert_eq!(first.with_timeout(BRIEF).fill_gaps([HostId(1)]).wait().unwrap_err().kind, ErrorKind::Timeout);
+    hosts.restart(1);
+    assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("1".into()));
+}
+
+#[test]
+fn a_watch_has_a_gap_where_a_range_was_filled() {
+    let hosts = start(1, |_| manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    kv.split_at("m").wait().unwrap();
+    let mut watch = kv.watch("w", ..).wait().unwrap();
+    delete_range(&hosts, &kv, "x");
+    kv.fill_gaps([HostId(1)]).wait().unwrap();
+    assert_eq!(watch.next_timeout(TIMEOUT).unwrap().unwrap_err().kind, ErrorKind::Gap);
+    assert_eq!(kv.watch("w", ..).wait().unwrap_err().kind, ErrorKind::Gap);
+}
