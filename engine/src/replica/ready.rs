@@ -74,8 +74,7 @@ impl Replica {
             cx.pipeline.push_token(self.at, token);
         }
         if let Some(meta) = out.recover.clone() {
-            // The log is kept, so recovery need not wait for the record: a crash only leaves the state machine further
-            // along that log.
+            // The log is kept, so the entries after the snapshot are handed out at once.
             let record = Some(self.record_install(cx, meta, false));
             cx.pipeline.push(Update { record, ..self.empty_update() });
         }

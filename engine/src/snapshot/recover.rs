@@ -18,7 +18,7 @@ use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{Index, Run, SnapshotMeta, sometimes};
 use longboat_rsm::snapshot::{RecoverJob, RecoverTask, SnapshotError};
 use longboat_rsm::split::replay_run;
-use longboat_rsm::{MachineError, panic_text};
+use longboat_rsm::{MachineError, MachineKind, panic_text};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,6 +34,10 @@ impl SnapshotIo {
     }
 
     pub(super) fn recover_from(self: &Arc<Self>, shared: &Arc<GroupShared>, index: Index) {
+        // After a crash, storage that is ahead of the record would be asked for refusals that no snapshot carries.
+        if shared.machine.kind() == MachineKind::OnDisk && shared.published.snapshot() < index {
+            return self.await_record(shared, index);
+        }
         let (group_shared, io) = (Arc::clone(shared), Arc::clone(self));
 
         tracing::debug!(group = %shared.group, replica = %shared.replica, %index, "recovery started");

@@ -24,8 +24,10 @@ impl StepWorker {
             if (waiting - self.applying.len()) % PREFETCH_AHEAD == 1 {
                 self.table.prefetch_again(self.applying.iter().take(PREFETCH_AHEAD).map(|(at, _)| at.slot), waiting);
             }
+            if self.table.replica_at(at).is_some() {
+                self.guarded(at.slot, |w| w.table.replica(at.slot).take_applied());
+            }
             if let Some(replica) = self.table.replica_at(at) {
-                replica.take_applied();
                 if replica.awaits_apply() && now.nanos_since(since) < APPLY_WAIT_NANOS {
                     return;
                 }

@@ -80,6 +80,7 @@ impl Replica {
             return;
         }
         let Recovery::Done { used } = how else {
+            self.take_applied();
             self.core.lose_machine(cx.io.host.clock.now());
             self.forget_older(Index::ZERO);
             return self.shared.emit(|| ReplicaEvent::StateLost { index });

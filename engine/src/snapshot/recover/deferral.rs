@@ -42,7 +42,16 @@ impl SnapshotIo {
             let (group, replica) = (shared.group, shared.replica);
             tracing::warn!(%group, %replica, reason, remedy = REMEDY, "state machine waits for another group on this host");
         }
-        let until = self.host.clock.now().plus_nanos(DELAY_NANOS << (count - 1).min(DOUBLINGS_MAX));
+        self.retry_after(shared, retry, DELAY_NANOS << (count - 1).min(DOUBLINGS_MAX));
+    }
+
+    /// Repeats a recovery that waits only for its snapshot's record to be durable.
+    pub(super) fn await_record(self: &Arc<Self>, shared: &Arc<GroupShared>, index: Index) {
+        self.retry_after(shared, Retry::Recovery(index), DELAY_NANOS);
+    }
+
+    fn retry_after(self: &Arc<Self>, shared: &Arc<GroupShared>, retry: Retry, nanos: u64) {
+        let until = self.host.clock.now().plus_nanos(nanos);
         let (io, shared) = (Arc::clone(self), Some(Arc::clone(shared)));
         self.spawner.spawn(Box::new(DeferredJob { io, shared, retry, until }));
     }
