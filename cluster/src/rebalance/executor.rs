@@ -254,7 +254,7 @@ impl Executor {
             }
             // A survey is not atomic, and can miss a group that is created meanwhile. So a retirement takes two.
             if !was_done || survey.found.named.contains(&host) {
-                self.awaited = format!("a replica that lags still has a member on host {host}");
+                self.awaited = format!("a replica that lags or lacks its state still needs host {host}");
                 return Ok(None);
             }
             if let Err(error) = self.retire(host, &survey.found.layout).await {

@@ -293,8 +293,9 @@ impl<'a> Judged<'a> {
 
     /// Whether it has a leader, and no member that runs lacks its state. Otherwise a former member may have the only copy.
     pub(crate) fn has_state_everywhere(&self) -> bool {
-        let lacks_state =
-            |member: &MemberView| matches!(member.problem, Some(Problem::StateLost | Problem::SingleCopy));
+        let lacks_state = |member: &MemberView| {
+            matches!(member.problem, Some(Problem::StateLost | Problem::MachineStalled | Problem::SingleCopy))
+        };
         self.leader.is_some()
             && self.condition > Condition::NoLeader
             && !self.differences.contains(&Difference::CatchingUp)

@@ -87,6 +87,8 @@ impl Survey {
                         all.only_copies.insert(host, id);
                     } else if newest.shape.members.removed.contains(&row.replica) {
                         all.leftovers.push((id, row.replica));
+                        // It may have to supply its state.
+                        all.named.extend((!judged.has_state_everywhere()).then_some(host));
                     } else if row.role != ReplicaRole::Stopped {
                         all.named.extend(shape.members.hosts.values().map(|member| member.host));
                     }

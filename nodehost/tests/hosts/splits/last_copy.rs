@@ -2,7 +2,7 @@
 
 use super::shared_store::{Keys, Store, own};
 use longboat::*;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, mpsc};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -234,9 +234,8 @@ fn a_non_voting_member_supplies_the_blank_voters_of_a_child() {
     scene.must_come_back_after_split();
 }
 
-/// The leader's snapshot predates the claim, which it has yet to make durable.
-#[test]
-fn a_follower_recovers_from_a_snapshot_at_its_own_index() {
+/// The leader has yet to make the claim durable, so its snapshot is at or below the follower's applied index.
+fn recovers_beside_a_slow_leader(earlier_commands: u64) {
     let (stores, disks): (Vec<_>, Vec<_>) = (0..=3).map(|_| (Store::default(), SlowDisk::default())).unzip();
     let of_hosts = (stores.clone(), disks.clone());
     let hosts = Hosts::in_memory(3, move |setup| {
@@ -250,12 +249,43 @@ fn a_follower_recovers_from_a_snapshot_at_its_own_index() {
     let leader = hosts.leader(GROUP);
     let follower = nth_after(leader, 1);
     stores[follower as usize].occupy(Some(OBSOLETES));
-    disks[leader as usize].delay(Duration::from_millis(300));
-    hosts.put::<Keys>(leader, GROUP, own(0..100));
+    disks[leader as usize].delay(Duration::from_millis(700));
+    (0..earlier_commands).for_each(|_| _ = hosts.put::<Keys>(follower, GROUP, 1));
+    drop(hosts.group::<Keys>(follower, GROUP).propose(own(0..100), TIMEOUT).and_then(|claim| claim.wait()));
+    sleep(Duration::from_millis(100));
     disks[leader as usize].recover();
     stores[follower as usize].occupy(None);
-    hosts.put::<Keys>(leader, GROUP, 10);
+    // Both commands may be repeated.
+    let write = |command| hosts.group::<Keys>(leader, GROUP).propose(command, TIMEOUT).ok()?.wait().ok();
+    [own(0..100), 10].into_iter().for_each(|command| _ = until("a write", || write(command)));
     wait_for("the follower's state", || has_key(&hosts, follower, 10));
+}
+
+#[test]
+fn a_follower_with_an_obsolete_claim_recovers_although_the_leader_lags() {
+    (0..2).for_each(recovers_beside_a_slow_leader);
+}
+
+#[test]
+fn a_decommission_waits_for_a_removed_replica_to_supply_its_state() {
+    for occupied in [DEFERS, OBSOLETES] {
+        let (hosts, stores) = start();
+        (2..=3).for_each(|id| stores[id].occupy(Some(DEFERS)));
+        create(&hosts);
+        write(&hosts.group::<Keys>(1, GROUP), 10);
+        let replica = hosts[1].replica(GROUP).unwrap();
+        wait_for("the removal", || {
+            drop(replica.remove(ReplicaId(1), ELECTION).and_then(|removal| removal.wait()));
+            replica.membership().removed.contains(&ReplicaId(1))
+        });
+        (2..=3).for_each(|id| stores[id].occupy(Some(occupied.clone())));
+        let mut options = RebalanceOptions::default();
+        options.stall_timeout = 4 * ELECTION;
+        let outcome = hosts[2].cluster().decommission(HostId(1), &options, |_| ControlFlow::Continue(())).wait();
+        assert!(outcome.is_err(), "{outcome:?}");
+        (2..=3).for_each(|id| stores[id].occupy(None));
+        wait_for("the state", || has_key(&hosts, 2, 10));
+    }
 }
 
 #[test]
