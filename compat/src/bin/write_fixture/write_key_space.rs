@@ -43,6 +43,6 @@ pub(crate) fn write_key_space(root: &Path) -> Result {
     Ok([LOST, COPY].iter().try_for_each(|id| fs::remove_dir_all(root.join(format!("host-{id}"))))?)
 }
 
-fn back_up(host: &NodeHost, dir: &Path) -> Result<BackupManifest> {
+pub(crate) fn back_up(host: &NodeHost, dir: &Path) -> Result<BackupManifest> {
     Ok(host.cluster().backup(dir, BackupOptions::default(), |_| ControlFlow::Continue(())).wait()?.manifest)
 }
