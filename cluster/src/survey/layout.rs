@@ -4,7 +4,7 @@ use super::{Condition, Difference, Judged, MemberCondition, MemberView, Report, 
 use crate::planner::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, Wanted};
 use crate::upkeep::StrayReason;
 use longboat_engine::{Problem, ReplicaRole};
-use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
+use longboat_raft::{GroupId, HostId, Membership, ReplicaId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Where the replicas are, and what is wrong with that.
@@ -87,8 +87,11 @@ impl Survey {
                         all.only_copies.insert(host, id);
                     } else if newest.shape.members.removed.contains(&row.replica) {
                         all.leftovers.push((id, row.replica));
-                        // It may have to supply its state.
-                        all.named.extend((!judged.has_state_everywhere()).then_some(host));
+                        // It may have to supply its state, until a voter has applied the removal.
+                        let has_state = |member: &MemberView| {
+                            member.kind == ReplicaKind::Voter && member.applied >= Some(newest.row.change_id)
+                        };
+                        all.named.extend((!judged.members.iter().any(has_state)).then_some(host));
                     } else if row.role != ReplicaRole::Stopped {
                         all.named.extend(shape.members.hosts.values().map(|member| member.host));
                     }
