@@ -83,6 +83,10 @@ impl Overlap<'_> {
 
     /// Refuses to overwrite replicas that have run, in a directory that nothing ties to the backup's cluster.
     pub(super) fn check_foreign(&self) -> Result<(), BackupError> {
+        // A new host can have a replica of the catalog before it has recorded the cluster.
+        if self.manifest.cluster.as_ref().is_some_and(|cluster| self.live(cluster.catalog).is_some()) {
+            return Ok(());
+        }
         let has_run = |state: &&GroupState| state.snapshot.as_ref().is_none_or(|at| at.meta.pos != state.last);
         let is_own = |state: &&GroupState| state.bootstrap.epoch == FIRST_EPOCH || has_run(state);
         let groups =
