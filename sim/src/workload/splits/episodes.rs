@@ -217,12 +217,18 @@ impl Context {
         let mut client = Client::with_current_routes(self.clone());
         while let Some(key) = self.pick(&self.oracle.keys_of(group))
             && client.write(key).await.is_none()
+            && !self.has_fenced_member(group)
         {
             self.awaits(format!("a majority of group {group} does not serve while host {down} is down"));
             self.pause(RETRY_NANOS / 4).await;
             // A disk fault may have kept replicas from starting.
             self.hosts().iter().for_each(|host| drop(host.node.placement().resume()));
         }
+    }
+
+    /// Whether the other hosts may be no majority. A split can name a store that its host has just replaced.
+    fn has_fenced_member(&self, group: GroupId) -> bool {
+        self.hosts().iter().filter_map(|host| host.shared.hosted_replica(group)).any(|own| !own.fenced.is_empty())
     }
 
     /// Returns once every group has its voters, and no other member than one that is being added.
