@@ -14,26 +14,28 @@ use longboat_raft::{GroupId, HostId, Index, ReplicaId, Run};
 pub const SPLIT_ARGUMENT_BYTES_MAX: usize = 64 << 10;
 
 /// A committed split, as passed to [`StateMachine::check_split`](crate::StateMachine::check_split).
-#[derive(Clone, Debug, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Split {
     index: Index,
     child: GroupId,
     argument: Bytes,
-    /// See [`SplitBegin::nonce`].
-    pub(crate) nonce: u32,
+    pub(crate) nonce: HiddenNonce,
 }
 
-/// Compares what a state machine can see.
-impl PartialEq for Split {
-    fn eq(&self, other: &Self) -> bool {
-        (self.index, self.child, &self.argument) == (other.index, other.child, &other.argument)
+/// A [`SplitBegin::nonce`]. All are equal, because a state machine can neither see nor set one.
+#[derive(Clone, Debug, Eq)]
+pub(crate) struct HiddenNonce(pub(crate) u32);
+
+impl PartialEq for HiddenNonce {
+    fn eq(&self, _: &Self) -> bool {
+        true
     }
 }
 
 impl Split {
     /// Creates a split, for example to test a state machine.
     pub fn new(index: Index, child: GroupId, argument: impl Into<Bytes>) -> Self {
-        Self { index, child, argument: argument.into(), nonce: 0 }
+        Self { index, child, argument: argument.into(), nonce: HiddenNonce(0) }
     }
 
     /// The index of the split in the parent's log. The child's log continues from it.

@@ -501,7 +501,7 @@ impl<O: Send + 'static> Applier<O> {
     /// Notes that an in-memory state machine has accepted `split`.
     pub(super) fn accept_split(&mut self, split: &Split) {
         self.cursors.iter().for_each(|cursors| cursors.accept_split(split.index()));
-        self.lineage.add(split.child(), split.index(), split.nonce);
+        self.lineage.add(split.child(), split.index(), split.nonce.0);
     }
 
     pub(super) fn lineage(&self) -> Lineage {

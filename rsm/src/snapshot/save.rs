@@ -102,7 +102,7 @@ impl Prepared {
         let cursors = machine.cursors().map(|cursors| cursors.for_child(split.index())).unwrap_or_default();
         Self {
             source: Source::Child(Arc::clone(shared), split.clone()),
-            sessions: machine.lineage().of_child(parent, split.index(), split.nonce).prepend_to(cursors),
+            sessions: machine.lineage().of_child(parent, split.index(), split.nonce.0).prepend_to(cursors),
             last_command: if kind == MachineKind::OnDisk { stored } else { Index::ZERO },
             descriptor: None,
         }

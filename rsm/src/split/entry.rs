@@ -43,7 +43,7 @@ pub struct SplitBegin {
 impl SplitBegin {
     /// The split as the state machine sees it, if its entry has this index.
     pub fn at(&self, index: Index) -> Split {
-        Split { nonce: self.nonce, ..Split::new(index, self.child, self.argument.clone()) }
+        Split { nonce: super::HiddenNonce(self.nonce), ..Split::new(index, self.child, self.argument.clone()) }
     }
 
     fn decode(nonce: u32, mut body: &[u8]) -> Option<Self> {
