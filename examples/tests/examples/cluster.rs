@@ -260,7 +260,7 @@ fn members_and_leaders_change_by_command_at_any_host() {
     // Removed, it is gone from there, and its id is refused.
     cluster.change(2, "LONGBOAT REMOVE 5 4", "not a member");
     // Asked of the very replica: it answers, or has stopped by then.
-    let done = |said: &String| said.starts_with("+OK") || said.contains("has no replica");
+    let done = |said: &String| said.starts_with("+OK") || said.contains("has no running replica");
     until("REMOVE 6 4", || cluster.ask(3, "LONGBOAT REMOVE 6 4"), done);
     for group in [5, 6] {
         let gone = cluster.settled(0, &format!("LONGBOAT ADD {group} 4 4"));
