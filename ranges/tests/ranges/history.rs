@@ -96,6 +96,11 @@ impl Watched {
         self.unacked.clear();
     }
 
+    /// The items of each key, in the order of their first delivery.
+    pub(crate) fn lists(&self) -> &BTreeMap<String, Vec<u64>> {
+        &self.lists
+    }
+
     /// Describes a key of which it has yet to see some items. Panics unless it has seen the others in their order.
     pub(crate) fn lacks(&self, stored: &BTreeMap<String, Vec<u64>>) -> Option<String> {
         stored.iter().find_map(|(key, list)| {

@@ -155,6 +155,7 @@ fn every_write_is_applied_and_watched_once_through_splits_merges_moves_and_power
     while load.watched.lock().lacks(&stored).is_some() {
         load.watched.lock().saw(watch.next_timeout(TIMEOUT).unwrap().unwrap());
     }
+    assert_eq!(*load.watched.lock().lists(), stored);
     let (writes, ranges) = (history.acknowledged.len(), observer.list(..).wait().unwrap().len());
     println!("{writes} writes, {} unknown, {ranges} ranges", history.unknown.len());
 }
