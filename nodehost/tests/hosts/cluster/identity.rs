@@ -224,7 +224,7 @@ fn a_group_that_a_new_host_restores_in_the_epoch_of_its_deletion_waits_for_a_lat
     restore(&hosts, new, &dir, later).unwrap();
     hosts.open(new);
     assert_eq!(count_of(&hosts, new, G), 1);
-    let attempt = || hosts[1].cluster().backup(temp_dir(), BackupOptions::default(), proceed).wait().ok();
+    let attempt = || hosts[1].cluster().backup(temp_dir().path(), BackupOptions::default(), proceed).wait().ok();
     let manifest = until("a complete backup", || Some(attempt()?.manifest).filter(BackupManifest::is_complete));
     assert_eq!(manifest.groups.len(), 1);
 }
@@ -290,7 +290,7 @@ fn a_deleted_and_restored_group_is_missed_when_its_host_is_lost() {
     hosts.abort(4);
     let mut hasty = BackupOptions::default();
     hasty.barrier_timeout = Duration::from_millis(200);
-    let attempt = || hosts[1].cluster().backup(temp_dir(), hasty.clone(), proceed).wait().ok();
+    let attempt = || hosts[1].cluster().backup(temp_dir().path(), hasty.clone(), proceed).wait().ok();
     assert_eq!(Vec::from_iter(until("a backup", attempt).manifest.skipped.iter().map(|g| g.group)), [G]);
     assert_eq!(outcomes(&recover(&hosts, 1, &[4])), [(G, Gone)]);
 }

@@ -412,7 +412,8 @@ fn with_refused_parent() -> (Hosts, TempDir) {
 fn a_refused_restore_does_not_spoil_a_backup() {
     let (hosts, _dir) = with_refused_parent();
     for at in [1, 3] {
-        let backup = hosts[at].cluster().backup(temp_dir(), BackupOptions::default(), proceed);
+        let dir = temp_dir();
+        let backup = hosts[at].cluster().backup(&dir, BackupOptions::default(), proceed);
         let manifest = backup.wait().unwrap().manifest;
         assert!(manifest.is_complete() && manifest.groups[0].epoch == GroupEpoch(1), "at {at}: {manifest:?}");
     }
