@@ -31,7 +31,7 @@ fn hangs_anywhere_and_holds_up_no_other_group<M: Summing>(threads: Threads) {
     let hanging = many.group(APPLY).propose(1, TIMEOUT).unwrap();
     many.probe(APPLY).wait_until_held();
     assert!(many.add_one(others()).into_iter().all(|count| count == 2));
-    assert_eq!(stalled(&many), [(APPLY, true)]);
+    wait_for("the only stall", || stalled(&many) == [(APPLY, true)]);
     let behind = many.group(APPLY).propose(1, TIMEOUT).unwrap();
 
     many.probe(LOOKUP).hang(Call::Lookup);
@@ -120,9 +120,9 @@ fn when_five_state_machines_hang_the_others_wait_until_one_returns() {
         many.probe(group).wait_until_held();
         let others_go_on = group < 5;
         wait_for("event", || events.of(group).contains(&ReplicaEvent::MachineStalled { others_go_on }));
-        assert_eq!(stalled(&many).len() as u64, group);
+        // On a busy machine an ordinary call can count as stalled for a moment.
+        wait_for("the stalls", || stalled(&many) == Vec::from_iter((1..=group).map(|g| (g, g < 5))));
     }
-    assert_eq!(stalled(&many)[4], (5, false));
     let mut others: Vec<_> = others().map(|g| many.group(g).propose(1, TIMEOUT).unwrap()).collect();
     let first = others.remove(0).wait_timeout(Duration::from_millis(200));
     let first = first.expect_err("whoever shares the fifth one's worker waits for it");

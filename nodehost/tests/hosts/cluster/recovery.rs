@@ -115,7 +115,8 @@ fn on_disk_survivor_continues_with_its_whole_log() {
 #[test]
 fn on_disk_survivor_whose_snapshot_has_no_file_is_not_taken_for_a_witness() {
     type M = Filed<List>;
-    let config = |group: GroupId| GroupConfig { snapshot_entries: 20, ..group_config(group.0, 0) };
+    let config =
+        |group: GroupId| GroupConfig { snapshot_entries: 20, compaction_overhead: 30, ..group_config(group.0, 0) };
     let mut hosts = Hosts::start(3, move |s| s.factory_with::<M>("m", |factory| factory.config(config)));
     hosts.connected();
     hosts.finalized();
