@@ -22,9 +22,9 @@ pub(crate) struct Asked {
 }
 
 /// How reads are confirmed.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Via {
-    /// By the core, under this context.
+    /// By the core, under this context. Adjacent chunks may share it.
     Core(u64),
     /// By the leader, under this context. The core does not know of the request.
     Leader(u64),
@@ -116,13 +116,16 @@ impl PendingRequests {
         let no_leader = RequestError::Timeout { stage: Stage::NoLeader, may_have_applied: false };
         self.parked.retain_mut(|c| c.expire(now, &no_leader));
         let late = RequestError::Timeout { stage: Stage::Quorum, may_have_applied: false };
+        let mut abandoned = Vec::new();
         self.asked.retain_mut(|r| {
             let waits = r.chunk.expire(now, &late);
-            if !waits {
-                r.via.give_up(core);
-            }
+            abandoned.extend((!waits).then(|| r.via.clone()));
             waits
         });
+        abandoned.dedup();
+        for via in abandoned.iter().filter(|via| self.asked.iter().all(|r| r.via != **via)) {
+            via.give_up(core);
+        }
         self.confirmed.retain_mut(|r| r.1.expire(now, &late));
         self.unasked.retain_mut(|r| r.expire(now, &late));
         self.waits.expire(now);

@@ -193,10 +193,11 @@ impl Replica {
 
     /// Requests one read index for all reads that lack one.
     pub(crate) fn ask_reads(&mut self, now: Time) {
-        for reads in std::mem::take(&mut self.waiting.unasked) {
-            let context = self.ask_for_index(now);
-            let is_early = !self.term_has_begun();
-            self.waiting.asked.push_back(Asked { via: Via::Core(context), since: now, is_early, chunk: reads });
+        if !self.waiting.unasked.is_empty() {
+            let (context, is_early) = (self.ask_for_index(now), !self.term_has_begun());
+            for chunk in std::mem::take(&mut self.waiting.unasked) {
+                self.waiting.asked.push_back(Asked { via: Via::Core(context), since: now, is_early, chunk });
+            }
         }
         self.reads.retry_at = NEVER;
     }
@@ -237,9 +238,12 @@ impl Replica {
     }
 
     pub(crate) fn read_ready(&mut self, now: Time, context: u64, index: Option<Index>) {
-        match self.waiting.asked.iter().position(|r| r.via == Via::Core(context)) {
-            Some(at) => self.read_answered(now, at, index),
-            None => self.admin_read_ready(context, index),
+        let is_answered = |asked: &Asked| asked.via == Via::Core(context);
+        let Some(at) = self.waiting.asked.iter().position(is_answered) else {
+            return self.admin_read_ready(context, index);
+        };
+        while self.waiting.asked.get(at).is_some_and(is_answered) {
+            self.read_answered(now, at, index);
         }
     }
 
