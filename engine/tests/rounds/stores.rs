@@ -4,7 +4,7 @@ use crate::fixtures::heartbeat;
 use crate::single_host::{SingleHost, events, voters};
 use longboat_engine::{HostEvent, STORE_NOT_KNOWN, Start};
 use longboat_raft::{Body, GroupEpoch, HostId, Index, LogPos, Member, Membership, ReplicaId, StoreId, Term};
-use longboat_transport::wire::{HostHeartbeat, HostMessage};
+use longboat_transport::wire::{HostHeartbeat, HostMessage, timeline};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -301,4 +301,20 @@ fn a_host_that_was_rolled_back_serves_no_more() {
     assert!(single.host.shared.lifecycle.has_failed(), "the rolled-back host kept running");
     drop(single);
     assert!(SingleHost::try_open(dir.path()).is_none(), "the rolled-back directory was reopened");
+}
+
+/// A notice for the lost store may still be under way when the host returns with an empty directory.
+#[test]
+fn a_ban_stops_only_the_store_that_it_names() {
+    let mut single = SingleHost::temporary();
+    single.connect(2, BEFORE);
+    let own = single.host.shared.incarnations.store();
+    for (banned, stops) in [(StoreId(own.0 ^ 1), false), (own, true)] {
+        let (wants_reply, statement, decided_at, ban_of_store) = (false, (None::<()>, None::<()>, false), 1_u64, 2_u8);
+        let notice = postcard::to_extend(&(wants_reply, statement, decided_at, ban_of_store, banned), Vec::new());
+        single.arrive(2, timeline::statement(&notice.expect("encodes")));
+        single.poll();
+        single.run_jobs();
+        assert_eq!(single.host.shared.is_banned(HostId(1)), stops);
+    }
 }

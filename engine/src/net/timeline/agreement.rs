@@ -12,7 +12,7 @@
 use crate::state::peers::timeline::record::{Ballot, Ban, Notice, Record, Stage, Statement, Vote};
 use crate::state::peers::timeline::{EARLIER_MAX, RestorePlan};
 use crate::status::timeline::TimelineId;
-use longboat_raft::HostId;
+use longboat_raft::{HostId, StoreId};
 
 /// The latest statement of each peer.
 pub(super) type Heard<'a> = [(HostId, &'a Statement)];
@@ -139,18 +139,18 @@ pub(super) fn successor<'a>(host: HostId, own: &Statement, heard: &Heard<'a>) ->
     })
 }
 
-/// Whether `host` must stop because of the recovery that a peer tells of. `own` is what it would tell that peer.
+/// Whether `host` must stop on `store` because of the recovery that a peer tells of. `own` is what it would tell that peer.
 ///
 /// A restore brings lost hosts back, and a recovery gives up a restore of the hosts that it declares lost. So does each of
 /// two recoveries with the other.
-pub(super) fn is_lost(host: HostId, own: &Notice, theirs: &Notice) -> bool {
+pub(super) fn is_lost(host: HostId, store: StoreId, own: &Notice, theirs: &Notice) -> bool {
     let (ours, said) = (&own.statement, &theirs.statement);
     if said.is_replaced || said.timeline().is_none() {
         return false;
     }
     let is_earlier = (1..theirs.decided_at).contains(&own.decided_at);
     let Some(record) = ours.record.as_ref().filter(|_| ours.timeline() != said.timeline()) else {
-        return theirs.ban == Ban::Store && (own.ban != Ban::Store || is_earlier);
+        return theirs.ban == Ban::Store(store) && (!matches!(own.ban, Ban::Store(_)) || is_earlier);
     };
     let is_open = |theirs: &Record| theirs.has_plan_of(record) && !theirs.has_outlived(host, record);
     let will_join = record.timeline().is_none() && said.record.as_ref().is_some_and(is_open);

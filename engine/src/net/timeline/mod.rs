@@ -173,7 +173,8 @@ impl Gatekeeper {
         if !said.is_replaced && said.cluster == cluster && said.timeline() != self.timeline() {
             self.host.links.stated_apart(self.host.clock.now(), from);
         }
-        if !self.is_lost && agreement::is_lost(self.host.config.host, &self.notice(from, store), theirs) {
+        let (host, own_store) = (self.host.config.host, self.host.incarnations.store());
+        if !self.is_lost && agreement::is_lost(host, own_store, &self.notice(from, store), theirs) {
             self.is_lost = true;
             self.pool.spawn(Box::new(BanJob(Arc::clone(&self.host))));
         }
@@ -459,7 +460,7 @@ impl FrameSink for Filter<'_> {
             keeper.has_news = true;
             keeper.report(self.sink);
         }
-        if keeper.record.is_some() || keeper.host.stores.recoveries.ban_of(host, Some(store)) == Ban::Store {
+        if keeper.record.is_some() || keeper.host.stores.recoveries.ban_of(host, Some(store)) == Ban::Store(store) {
             keeper.state(host, true);
         }
     }

@@ -156,8 +156,8 @@ impl Recoveries {
     /// What has been declared lost of a host that has this store.
     pub(crate) fn ban_of(&self, host: HostId, store: Option<StoreId>) -> Ban {
         let banned = &self.contents.read().banned;
-        if store.is_some_and(|store| banned.contains(&(host, store))) {
-            Ban::Store
+        if let Some(store) = store.filter(|store| banned.contains(&(host, *store))) {
+            Ban::Store(store)
         } else if banned.range((host, StoreId::ZERO)..).next().is_some_and(|ban| ban.0 == host) {
             Ban::Host
         } else {

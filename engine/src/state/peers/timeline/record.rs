@@ -3,7 +3,7 @@
 
 use crate::state::peers::fencing::PeerFile;
 use crate::status::timeline::TimelineId;
-use longboat_raft::{HostId, crc};
+use longboat_raft::{HostId, StoreId, crc};
 use longboat_transport::wire::timeline::STATEMENT_BYTES_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -148,8 +148,8 @@ pub(crate) enum Ban {
     None,
     /// Another store with its ID.
     Host,
-    /// Its present store.
-    Store,
+    /// The store with which it has last connected. A frame may outlast that store, so the receiver compares it.
+    Store(StoreId),
 }
 
 /// A small file: a magic that ends with its version, a CRC-32C, and a `T` in postcard's encoding.
