@@ -230,6 +230,13 @@ impl Controller {
             let is_unprobed = !host.up || self.cut_off.contains(id);
             host.zone = host.zone.take().or_else(|| survey.zone(*id).filter(|_| is_unprobed).map(str::to_owned));
         }
+        // Such a member can start and vote without a quorum, and its replacement could not.
+        for (id, replica) in &found.inherited {
+            let members = layout.groups.get_mut(id).into_iter().flat_map(|group| &mut group.members);
+            members
+                .filter(|member| member.replica == *replica)
+                .for_each(|member| member.state = MemberState::Unavailable);
+        }
         self.steps.overlay(layout);
         let (downtimes, mut unseen) = (self.history.downtimes(&self.departures, time), survey.unseen());
         let is_awaited = |host| downtimes.get(host).is_some_and(|downtime| *downtime < Duration::MAX);

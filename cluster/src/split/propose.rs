@@ -114,11 +114,10 @@ fn child_members(parent: &GroupShared, current: &Membership) -> Result<Membershi
     }
     let host = &parent.host;
     let mut members = Membership { removed: BTreeSet::new(), ..current.clone() };
-    for member in members.hosts.values_mut().filter(|m| m.store.is_zero() || m.store == STORE_NOT_KNOWN) {
-        member.store = match host.stores.standing(member.host) {
-            _ if member.host == host.config.host => host.incarnations.store(),
-            Some(known) if !known.store.is_zero() => known.store,
-            _ => STORE_NOT_KNOWN,
+    for (replica, member) in members.hosts.iter_mut().filter(|(_, m)| m.store.is_zero() || m.store == STORE_NOT_KNOWN) {
+        member.store = match member.host == host.config.host {
+            true => host.incarnations.store(),
+            false => host.stores.store_of(parent.group, parent.epoch(), *replica, *member),
         };
     }
     // Checked last, so that a store that changes meanwhile is not recorded.

@@ -3,7 +3,8 @@
 use super::{Condition, Difference, Judged, MemberCondition, MemberView, Report, Sighting, Survey, recorded_store};
 use crate::planner::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, Wanted};
 use crate::upkeep::StrayReason;
-use longboat_engine::{Problem, ReplicaRole};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::{Problem, ReplicaRole, STORE_NOT_KNOWN};
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +17,8 @@ pub(crate) struct Arrangement {
     pub(crate) catalog: Option<(GroupId, GroupLayout)>,
     /// The differences of the groups that have any.
     pub(crate) differences: BTreeMap<GroupId, Vec<Difference>>,
+    /// The members that count as lost, but that their hosts will start once they have learned of a split.
+    pub(crate) inherited: BTreeSet<(GroupId, ReplicaId)>,
     /// Removed replicas that still have data.
     pub(crate) leftovers: Vec<(GroupId, ReplicaId)>,
     /// The groups that the catalog lists and whose members no replica knows, with their recorded hosts.
@@ -73,6 +76,8 @@ impl Survey {
                 return;
             }
             let group = self.group_layout(&judged, newest, strays.remove(&id).unwrap_or_default());
+            let inherited = judged.members.iter().filter(|member| self.is_inherited(&judged, newest, member));
+            all.inherited.extend(inherited.map(|member| (id, member.replica)));
             for member in &group.members {
                 let unknown = || HostLayout { leaving: self.departures.has_left(member.host), ..HostLayout::default() };
                 all.layout.hosts.entry(member.host).or_insert_with(unknown);
@@ -144,6 +149,27 @@ impl Survey {
             members,
             strays,
             ..GroupLayout::default()
+        }
+    }
+
+    /// Whether an absent member, whose store a split could not name, is on a host that runs the same replica of an ancestor.
+    fn is_inherited(&self, judged: &Judged<'_>, newest: Sighting<'_>, member: &MemberView) -> bool {
+        let MemberView { replica, host, condition, .. } = *member;
+        let is_unnamed = condition == MemberCondition::Absent
+            && newest.row.epoch() == FIRST_EPOCH
+            && newest.shape.members.hosts[&replica].store == STORE_NOT_KNOWN
+            && !self.tombstones.contains(&(judged.group, replica));
+        let Some(Report { rows, .. }) = self.report(host).filter(|_| is_unnamed) else { return false };
+        let parent = |group: &GroupId| {
+            let parent = self.listing.expected(*group)?.parent?;
+            self.listing.expected(parent)?.hosts.contains(&host).then_some(parent)
+        };
+        // Imports can make them form a cycle.
+        let mut ancestors = std::iter::successors(parent(&judged.group), parent).take(self.listing.groups.len());
+        match ancestors.find_map(|group| rows.binary_search_by_key(&group, |row| row.group).ok()) {
+            Some(at) => rows[at].replica == replica && rows[at].role != ReplicaRole::Stopped,
+            // The split may have begun after the catalog was read.
+            None => self.listing.expected(judged.group).is_none(),
         }
     }
 

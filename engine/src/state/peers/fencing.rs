@@ -22,7 +22,7 @@ use crate::state::peers::timeline::Timeline;
 use longboat_io::{Job, JobState, SharedDisk};
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
-    ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId, crc, sometimes,
+    ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Member, Membership, ReplicaId, StoreId, crc, sometimes,
 };
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
@@ -260,12 +260,23 @@ impl PeerStores {
     /// The group's fenced members.
     pub fn fenced(&self, group: GroupId, epoch: GroupEpoch, members: &Membership) -> Vec<ReplicaId> {
         let table = self.table.read();
-        let is_fenced = |(replica, member): &(&ReplicaId, &longboat_raft::Member)| {
+        let is_fenced = |(replica, member): &(&ReplicaId, &Member)| {
             let Some(known) = table.get(&member.host) else { return false };
             let recorded = !member.store.is_zero() && member.store != STORE_NOT_KNOWN;
             known.fenced.contains(&(group, epoch, **replica)) || (recorded && member.store != known.standing.store)
         };
         members.hosts.iter().filter(is_fenced).map(|(replica, _)| *replica).collect()
+    }
+
+    /// The store that a member is held to, or [`STORE_NOT_KNOWN`]. A member that is not bound yet may be on a later store
+    /// than the last that its host has presented.
+    pub fn store_of(&self, group: GroupId, epoch: GroupEpoch, replica: ReplicaId, member: Member) -> StoreId {
+        let is_held = |known: &&PeerRecord| {
+            member.store.is_zero()
+                || (member.store == STORE_NOT_KNOWN && known.bound.contains(&(group, epoch, replica)))
+        };
+        let held = self.table.read().get(&member.host).filter(is_held).map(|known| known.standing.store);
+        Some(held.unwrap_or(member.store)).filter(|store| !store.is_zero()).unwrap_or(STORE_NOT_KNOWN)
     }
 
     /// Prepares for a new replica on the host `own`, which has none of the group. If the quorum that has added it must
@@ -519,7 +530,6 @@ mod tests {
     use super::*;
     use longboat_io::RealDisk;
     use longboat_io::sim::{SimDisk, SimDiskConfig, SimOp};
-    use longboat_raft::Member;
 
     const A: StoreId = StoreId(10);
     const B: StoreId = StoreId(11);

@@ -344,6 +344,50 @@ fn a_restored_host_gets_the_child_of_a_split_that_preceded_its_first_start() {
 }
 
 #[test]
+fn a_split_does_not_name_the_store_that_a_host_had_before_a_restore() {
+    let ((mut hosts, _stores), backup) = (start(3, 3), temp_dir());
+    back_up(&hosts, backup.path());
+    hosts.close_all();
+    hosts.wipe(3);
+    for id in 1..=3 {
+        restore_backup(&hosts.config(id), backup.path(), RestoreOptions::default(), proceed).unwrap();
+    }
+    (1..=2).for_each(|id| hosts.open(id));
+    split(&hosts);
+    hosts.open(3);
+    wait_for("the child", || hosts[3].has_replica(CHILD));
+    assert_eq!(hosts.read::<Keys>(3, CHILD), [70]);
+}
+
+#[test]
+fn the_controller_keeps_a_member_whose_restored_host_has_yet_to_apply_the_split() {
+    let ((mut hosts, stores), backup) = (start(3, 3), temp_dir());
+    back_up(&hosts, backup.path());
+    hosts.close_all();
+    for id in 1..=3 {
+        hosts.wipe(id);
+        restore_backup(&hosts.config(id), backup.path(), RestoreOptions::default(), proceed).unwrap();
+    }
+    (1..=2).for_each(|id| hosts.open(id));
+    write(&hosts, 1, PARENT, 20);
+    split(&hosts);
+    let (cluster, policy) = (hosts[1].cluster(), PolicyChange::default().repair_after(Some(Duration::from_secs(3600))));
+    until("the policy", || cluster.set_policy(policy, TIMEOUT).wait().ok());
+    let awaits_host = || {
+        let status = cluster.controller_status(TIMEOUT).wait().ok().filter(|status| status.surveyed)?;
+        Some(status.waiting.iter().any(|wait| matches!(wait, ControllerWait::RepairDelay { host: HostId(3), .. })))
+    };
+    wait_for("a survey without the host", || awaits_host() == Some(true));
+    stores[3].disturb(PARENT, Call::Apply, Fault::Blocks);
+    hosts.open(3);
+    wait_for("a survey with the host", || awaits_host() == Some(false));
+    let replacing = until("the status", || cluster.controller_status(TIMEOUT).wait().ok()).replacing;
+    stores[3].heal();
+    assert_eq!(replacing, []);
+    assert_eq!(until("the child", || hosts[3].replica(CHILD).ok()).replica(), ReplicaId(3));
+}
+
+#[test]
 fn a_rollback_deletes_the_storage_of_an_unstarted_child() {
     let ((mut hosts, stores), backup) = (start(3, 3), temp_dir());
     back_up(&hosts, backup.path());
