@@ -10,7 +10,6 @@ use super::context::{RunningHost, all, next_poll, until};
 use super::{Client, Context, MILLI, SECOND};
 use crate::machines::shard::Append;
 use crate::workload::mixed::Feature;
-use longboat_engine::GroupShared;
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId, ReplicaKind};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,8 +39,6 @@ enum Flaw {
     LostMember(HostId),
     /// The target of an unfinished move: it is lost, or a restore has dropped its promotion.
     NonVoter(ReplicaId),
-    /// A member on a replaced host has heard from no leader. A split may still give its child the host's former store.
-    Unheard,
 }
 
 impl Context {
@@ -217,18 +214,12 @@ impl Context {
         let mut client = Client::with_current_routes(self.clone());
         while let Some(key) = self.pick(&self.oracle.keys_of(group))
             && client.write(key).await.is_none()
-            && !self.has_fenced_member(group)
         {
             self.awaits(format!("a majority of group {group} does not serve while host {down} is down"));
             self.pause(RETRY_NANOS / 4).await;
             // A disk fault may have kept replicas from starting.
             self.hosts().iter().for_each(|host| drop(host.node.placement().resume()));
         }
-    }
-
-    /// Whether the other hosts may be no majority. A split can name a store that its host has just replaced.
-    fn has_fenced_member(&self, group: GroupId) -> bool {
-        self.hosts().iter().filter_map(|host| host.shared.hosted_replica(group)).any(|own| !own.fenced.is_empty())
     }
 
     /// Returns once every group has its voters, and no other member than one that is being added.
@@ -254,14 +245,7 @@ impl Context {
         let useless = members.learners.iter().find(|id| is_gone(id) || !members.promotions.contains_key(id));
         let gone = members.voters.iter().find(is_gone).and_then(|id| members.host_of(*id));
         let flaw = useless.copied().map(Flaw::NonVoter).or(gone.map(Flaw::LostMember));
-        let is_unheard = |own: &Arc<GroupShared>| {
-            members.voters.contains(&own.replica) && lost.contains(&own.host.config.host) && own.leader().is_none()
-        };
-        flaw.or((members.voters.len() < VOTERS).then_some(Flaw::TooFewVoters)).or(self
-            .replicas(group)
-            .iter()
-            .any(is_unheard)
-            .then_some(Flaw::Unheard))
+        flaw.or((members.voters.len() < VOTERS).then_some(Flaw::TooFewVoters))
     }
 
     /// Does what no controller does.
@@ -270,7 +254,6 @@ impl Context {
         let (placement, after, timeout) = (host.node.placement(), Some(members.change_id), self.timeout());
         let request = match flaw {
             Flaw::NonVoter(replica) => placement.remove_replica(group, replica, after, timeout),
-            Flaw::Unheard => return None,
             _ if self.has(Feature::Catalog) => return None,
             Flaw::LostMember(host) => placement.repair_replica(group, host, timeout),
             Flaw::TooFewVoters if members.hosts.len() >= VOTERS => return None,

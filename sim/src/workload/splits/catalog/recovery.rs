@@ -25,6 +25,11 @@ impl Context {
         self.await_initializations().await;
         let backup = if self.features.restores_online() { self.back_up_before_a_split().await } else { None };
         let lost = self.draw_lost_hosts();
+        // Hosts that have all just begun on empty directories could not tell that the cluster has had a catalog.
+        self.awaits(format!("only the hosts {lost:?} know of the catalog"));
+        let knows_catalog =
+            |host: &RunningHost| !lost.contains(&host.shared.config.host) && host.cluster().record().is_some();
+        self.wait_until(|| !self.has(Feature::Catalog) || self.hosts().iter().any(knows_catalog)).await;
         self.hold(lost.clone()).await;
         self.pause_requests().await;
         self.oracle.begin_recovery(lost.clone());
