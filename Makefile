@@ -1,6 +1,6 @@
 # `make` lists the targets. Every target installs what it needs.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-repair demo-scale check test verify plants portable models compat chaos fuzz package minimal lint fmt bench bench-report setup bench-compare
+.PHONY: help demo demo-repair demo-scale check test verify plants portable models compat chaos fuzz package minimal lint fmt bench bench-report setup bench-compare bench-instructions
 .NOTPARALLEL:
 export PATH := $(PATH):$(HOME)/.cargo/bin
 # Many tests mostly wait for timers and syncs.
@@ -13,7 +13,7 @@ BIN := "$(or $(CARGO_TARGET_DIR),target)/release"
 
 help: ## list the targets
 	@echo "Longboat: a multi-group Raft engine. The first build compiles RocksDB: 10 to 20 minutes on 2 cores, once."
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: setup ## kill hosts of a 3-host, 64-group cluster under load; check that no acknowledged write is lost
 	@scripts/cargo.sh build --bin demo --bin sharded_kv
@@ -78,6 +78,9 @@ bench-report: setup ## the same, written to docs/bench with plots
 
 bench-compare: ## compare with raft-rs, openraft and dragonboat (needs Go 1.23): about an hour; ARGS=--help lists the options
 	@scripts/bench-compare.sh $(ARGS)
+
+bench-instructions: ## count instructions and cache misses per request, by function; ARGS=--help lists the options
+	@scripts/bench-instructions.sh $(ARGS)
 
 setup:
 	@scripts/setup.sh

@@ -3,7 +3,7 @@
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh rust_linters script_linters
 export RUFF_NO_CACHE=true
-python=(compat benches/compare examples/tests/redis_py)
+python=(compat benches/compare benches/instructions examples/tests/redis_py)
 others=(fuzz/Cargo.toml benches/compare/{raft-rs,openraft}/Cargo.toml)
 
 if [ "${1:-}" = format ]; then

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|openssl|prometheus|python3|strace]...: installs what a build needs, then the named extras.
+# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|openssl|prometheus|python3|strace|valgrind]...: installs what a build needs, then the named extras.
 # Does nothing, and needs no privileges, when nothing is missing.
 #
 # A build needs a C++ compiler for RocksDB, and libclang with its headers for the bindings. `target` becomes a link into
@@ -125,7 +125,7 @@ for extra in "$@"; do
         # Only root can mount the volume that the tests make with it.
         btrfs) [ "$(id -u)" != 0 ] || ! grep -qw btrfs /proc/filesystems || command -v mkfs.btrfs >/dev/null || install_packages btrfs-progs ;;
         prometheus) prometheus_programs ;;
-        git | jq | openssl | python3 | strace) program "$extra" ;;
+        git | jq | openssl | python3 | strace | valgrind) program "$extra" ;;
         *) die "unknown extra: $extra" ;;
     esac
 done

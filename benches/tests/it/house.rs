@@ -27,6 +27,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("examples", &["nodehost", "ranges"]),
     ("compat", &["nodehost", "ranges", "examples"]),
     ("benches", &["raft", "io", "rsm", "logdb", "transport", "engine", "nodehost", "ranges", "testkit", "examples"]),
+    ("instructions", &["raft", "io", "rsm", "logdb", "transport", "engine"]),
 ];
 
 fn root() -> PathBuf {
