@@ -481,7 +481,11 @@ impl Attempt<'_, '_> {
 
     /// Says why a known group has no export.
     fn explain(&self, survey: &Inventory, group: GroupId) -> SkippedGroup {
-        if self.cluster.is_some() {
+        if let Some(cluster) = &self.cluster {
+            if cluster.left_out.contains(&group) && !survey.has(group) {
+                let reason = "a restore left it out; restore it from another backup, or delete it";
+                return SkippedGroup::new(group, SkipCause::Missing, reason);
+            }
             return self.failures.get(&group).cloned().unwrap_or_else(|| nowhere(group));
         }
         let host = &self.source.host;

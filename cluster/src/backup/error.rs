@@ -133,7 +133,7 @@ pub enum BackupError {
     Cluster(#[from] ClusterError),
     /// The backup to resume or to restore is one of another cluster.
     #[error(
-        "the backup is of cluster {backup}, but this host belongs to cluster {found}; use another backup directory, or restore into an empty data directory"
+        "the backup is of cluster {backup}, but this host belongs to cluster {found}; use another backup directory, or restore that cluster on hosts of its own"
     )]
     OtherCluster {
         /// The cluster in the backup.

@@ -5,12 +5,13 @@
 use super::contents::Export;
 use super::manifest::{ClusterGroup, ClusterManifest, DeletedGroup};
 use super::remote::Remote;
+use super::service::Unrestored;
 use super::{BackupError, BackupManifest};
 use crate::catalog::{self, Catalog, CatalogLock, ClusterId, ClusterRecord, GroupRecord, GroupState, LockKind, Policy};
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ pub(super) struct ClusterScope {
     /// The catalog as it was last read.
     contents: catalog::Contents,
     epoch: GroupEpoch,
+    /// The groups that a restore has left out, and of which the catalog has no record.
+    pub(super) left_out: BTreeSet<GroupId>,
 }
 
 impl ClusterScope {
@@ -37,8 +40,9 @@ impl ClusterScope {
         let lock = catalog.lock(LockKind::Backup, &format!("a backup at host {}", node.rpc().id()), timeout).await?;
         catalog.take_in_new_hosts(timeout).await?;
         let (contents, epoch) = read(node, &catalog, timeout).await?;
+        let left_out = left_out(node, &catalog, &contents, timeout).await?;
         let remote = Remote::new(Arc::clone(node), seed);
-        Ok(Self { remote, node: Arc::clone(node), catalog, timeout, _lock: lock, contents, epoch })
+        Ok(Self { remote, node: Arc::clone(node), catalog, timeout, _lock: lock, contents, epoch, left_out })
     }
 
     /// Reads the catalog again.
@@ -55,11 +59,11 @@ impl ClusterScope {
     }
 
     pub(super) fn is_live(&self, group: GroupId) -> bool {
-        self.record(group).is_some_and(|record| record.state == GroupState::Live)
+        self.record(group).map_or(self.left_out.contains(&group), |record| record.state == GroupState::Live)
     }
 
     pub(super) fn live(&self) -> impl Iterator<Item = GroupId> {
-        self.contents.groups.keys().copied().filter(|group| self.is_live(*group))
+        self.contents.groups.keys().chain(&self.left_out).copied().filter(|group| self.is_live(*group))
     }
 
     /// Whether the catalog records a deletion that has ended this life.
@@ -105,7 +109,7 @@ impl ClusterScope {
     pub(super) fn manifest(&self, groups: Vec<ClusterGroup>) -> ClusterManifest {
         let catalog::Summary { record, policy, hosts, next_id, .. } = &self.contents.summary;
         let is_exported = |group: &GroupId| groups.binary_search_by_key(group, |exported| exported.group).is_ok();
-        let deleted = self.contents.groups.iter().filter(|(id, r)| r.state == GroupState::Deleted && !is_exported(id));
+        let deleted = self.contents.groups.iter().filter(|(id, r)| r.is_deleted() && !is_exported(id));
         let deleted = deleted.map(|(group, r)| DeletedGroup { group: *group, epoch: r.epoch, origin: r.origin });
         let active = hosts
             .iter()
@@ -126,6 +130,24 @@ impl ClusterScope {
             groups,
         }
     }
+}
+
+/// Every host of the restore lists these groups, so one that answers is enough.
+async fn left_out(
+    node: &Node,
+    catalog: &Catalog,
+    contents: &catalog::Contents,
+    timeout: Duration,
+) -> Result<BTreeSet<GroupId>, ClusterError> {
+    let hosts = node.hosts().into_iter().filter(|host| !node.rpc().is_unreachable(*host));
+    let lists = node.rpc().call_all(hosts, &Unrestored, TIMEOUT_MIN).all().await;
+    let listed = lists.into_values().flatten().flatten().filter(|group| !contents.groups.contains_key(group));
+    let (listed, mut left_out) = (BTreeSet::from_iter(listed), BTreeSet::new());
+    for group in listed {
+        // The contents omit the ranges that were merged into others.
+        left_out.extend(catalog.group(group, timeout).await?.is_none().then_some(group));
+    }
+    Ok(left_out)
 }
 
 async fn read(

@@ -94,6 +94,15 @@ impl Method for Release {
     type Reply = ();
 }
 
+/// Asks for the groups of a restored backup that got no replica on the host, unless it knows them to be deleted.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Unrestored;
+
+impl Method for Unrestored {
+    const ID: u8 = 64;
+    type Reply = Vec<GroupId>;
+}
+
 struct Spool {
     group: GroupId,
     /// Numbers the directory. The snapshot store remembers each export directory, so they are reused.
@@ -116,6 +125,11 @@ pub fn serve(node: &Arc<Node>, disk: SharedDisk, dir: PathBuf) {
     {
         tracing::warn!(dir = %dir.display(), %error, "cannot remove the exports of an interrupted backup");
     }
+    node.serve(|node: Arc<Node>, Unrestored, _| async move {
+        let mut groups = node.placement().on_pool(|_, starter| Ok(starter.unrestored())).await.unwrap_or_default();
+        groups.retain(|group| !node.host().factories.is_deleted(*group));
+        groups
+    });
     let service = Arc::new(Service { disk, dir, spools: Mutex::default() });
     node.serve(|node: Arc<Node>, Barrier { group, epoch }, call| async move {
         let replica = barrier::full_replica(node.host(), group, epoch)?;

@@ -135,7 +135,8 @@ impl Placement {
     }
 }
 
-/// Finds the group to delete, on the hosts, or else in the catalog, an earlier recovery or its parent's lineage.
+/// Finds the group to delete, on the hosts, or else in the catalog, an earlier recovery or restore, or its
+/// parent's lineage.
 async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Catalog>)> {
     loop {
         let found = op.half().survey(group, None, op.placement.hosts()).await;
@@ -145,30 +146,36 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Ca
         }
         // A host that has not answered may have the group, and must then have its factory.
         let failure = found.failures().next();
-        if catalog.is_none() && failure.is_none() {
+        let has_catalog = catalog.is_some();
+        let catalog = catalog.filter(|_| failure.is_none() || !op.awaits_connections());
+        let record = match &catalog {
+            Some(catalog) => catalog.group(group, op.remaining()).await?,
+            None => None,
+        };
+        if let Some(record) = record {
+            if record.state != GroupState::Splitting && (failure.is_none() || record.factory.is_some()) {
+                return Ok((DeletedGroup::new(record.history()), catalog));
+            }
+        } else if failure.is_none() {
             // A recovery reports a group as gone if an earlier one has continued it.
             let recovered = op.placement.host.stores.recoveries.order(group).map(|order| order.used_epoch());
-            if recovered.is_some() || is_child_of_local_group(&op.placement, group).await? {
-                return Ok((DeletedGroup::new(recovered.unwrap_or(FIRST_EPOCH).into()), None));
+            if recovered.is_some() || is_named_here(&op.placement, group, has_catalog).await? {
+                return Ok((DeletedGroup::new(recovered.unwrap_or(FIRST_EPOCH).into()), catalog));
             }
-        }
-        if let Some(catalog) = catalog.filter(|_| failure.is_none() || !op.awaits_connections())
-            && let Some(record) = catalog.group(group, op.remaining()).await?
-            && record.state != GroupState::Splitting
-            && (failure.is_none() || record.factory.is_some())
-        {
-            return Ok((DeletedGroup::new(record.history()), Some(catalog)));
         }
         op.retry(failure.ok_or(PlacementError::UnknownGroup(group))?).await?;
     }
 }
 
-/// Whether a replica on this host has split the group off. Without a catalog, nothing else names a child whose hosts are lost.
-async fn is_child_of_local_group(placement: &Arc<Placement>, group: GroupId) -> Result<bool> {
+/// Whether a replica on this host has split the group off, or has begun to. Nothing else may name a child that no host
+/// has. With a catalog, a group that a restore has left out counts too.
+async fn is_named_here(placement: &Arc<Placement>, group: GroupId, has_catalog: bool) -> Result<bool> {
     placement
         .on_pool(move |this, starter| {
-            let has_split = |parent| starter.known_lineage(parent).children().iter().any(|split| split.child == group);
-            Ok(this.host.registry.groups().into_iter().any(has_split))
+            let lineage = |parent| starter.readable_lineage(parent).unwrap_or_else(|| starter.known_lineage(parent));
+            let has_split = |parent| lineage(parent).children().iter().any(|split| split.child == group);
+            let is_left_out = has_catalog && starter.unrestored().contains(&group);
+            Ok(is_left_out || this.host.registry.groups().into_iter().any(has_split))
         })
         .await
 }

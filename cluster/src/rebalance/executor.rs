@@ -296,6 +296,11 @@ impl Executor {
             self.check_recorded(host, catalog).await?;
             catalog.vacate(host, timeout).await?;
         }
+        // Its groups may have been given up, and may be restored or replaced.
+        if self.options.accept_data_loss && layout.hosts.get(&host).is_none_or(|own| !own.up) {
+            let survivors = layout.hosts.iter().filter(|(_, other)| other.up).map(|(id, _)| *id).collect();
+            crate::recovery::declare_lost(Arc::clone(&self.surveyor.node), host, survivors).await?;
+        }
         let (local, request) = (self.host.config.host, Call::Retire(host));
         let answer = call(&self.host, local, &request).await.unwrap_or_else(|error| Err(error.to_string()));
         answer.map_err(|reason| RebalanceError::HostFailed { host: local, reason })?;

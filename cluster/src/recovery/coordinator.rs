@@ -3,7 +3,10 @@
 use super::RecoverOptions;
 use super::plan::{Listing, Planner, Step};
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
-use super::service::{Accept, Ban, Check, Date, Discard, Execute, Inspect, Inspected, LastStarts, PAGE_GROUPS, Peek};
+use super::service::{
+    Accept, Ban, Check, Checked, Date, Discard, Execute, Inspect, Inspected, LastStarts, PAGE_GROUPS, Peek,
+};
+use crate::catalog::record::Exchange;
 use crate::catalog::{GroupRecord, GroupState};
 use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
@@ -49,47 +52,58 @@ struct Coordinator {
 }
 
 pub(super) async fn recover(node: Arc<Node>, options: RecoverOptions, progress: Reporter) -> Result<RecoveryReport> {
-    let (own, known) = (node.rpc().id(), node.hosts());
-    if options.lost.contains(&own) {
-        return Err(ClusterError::LostHostAnswers(own));
+    if options.lost.contains(&node.rpc().id()) {
+        return Err(ClusterError::LostHostAnswers(node.rpc().id()));
     }
-    let lost = &options.lost | &node.host().banned_hosts();
-    let survivors = &known - &options.lost;
-    let deadline = node.rpc().after(options.timeout);
-    let (cut_off, tried, failures) = Default::default();
-    Coordinator { progress, node, options, lost, survivors, cut_off, deadline, tried, failures }.run().await
+    Coordinator::new(node, options, progress).run().await
+}
+
+/// Bans the store of a host whose groups are given up, as a recovery would, so that they never serve again.
+pub(crate) async fn declare_lost(node: Arc<Node>, host: HostId, survivors: BTreeSet<HostId>) -> Result<()> {
+    let coordinator = Coordinator { survivors, ..Coordinator::new(node, RecoverOptions::new([host]), Box::new(drop)) };
+    let check = Check { lost: [host].into() };
+    let mut stores = BTreeSet::new();
+    for (_, checked) in coordinator.ask_all(&check).await {
+        match checked {
+            // No host can store a ban before then.
+            Err(ClusterError::NotFinalized | ClusterError::OlderBuild(_)) => return Ok(()),
+            checked => stores.extend(checked?.stores),
+        }
+    }
+    coordinator.ban(&Ban { stores: stores.into_iter().collect() }).await
 }
 
 impl Coordinator {
+    fn new(node: Arc<Node>, options: RecoverOptions, progress: Reporter) -> Self {
+        let lost = &options.lost | &node.host().banned_hosts();
+        let survivors = &node.hosts() - &options.lost;
+        let deadline = node.rpc().after(options.timeout);
+        let (cut_off, tried, failures) = Default::default();
+        Self { progress, node, options, lost, survivors, cut_off, deadline, tried, failures }
+    }
+
     async fn run(mut self) -> Result<RecoveryReport> {
         self.report(RecoveryPhase::Check, 0, self.survivors.len());
         // A mistyped ID leaves a lost host among the survivors.
         let ban = self.check().await.map_err(|error| self.check_known(|_| false).err().unwrap_or(error))?;
+        self.check_one_cluster().await?;
         self.check_names().await?;
         self.cut_off = self.find_cut_off().await?;
         if !self.options.dry_run {
-            let date = Date { unix_nanos: self.node.host().clock.unix_nanos() };
-            // In order, so that of two coordinators that name each other, the first host that both reach admits one.
-            let own = self.node.rpc().id();
-            for host in self.survivors.iter().copied().filter(|host| *host != own).chain([own]) {
-                if !self.options.lost.is_empty() {
-                    self.ask_unless_older(host, &date).await?;
-                }
-                self.ask(host, &ban).await?;
-            }
+            self.ban(&ban).await?;
         }
         for round in 0.. {
             let (listing, mut catalog) = self.list_with_catalog().await?;
             let is_over = self.options.dry_run || round == ROUNDS_MAX;
-            // An interrupted recovery has stopped the catalog's replicas. The other groups are decided by its records.
-            if listing.records().is_none() && !is_over {
+            // The other groups are decided by its records, and a survivor may not have applied the last of them.
+            if !is_over {
                 let orders = self.next_orders(&listing, &mut catalog).await?;
                 if !orders.is_empty() {
-                    self.carry_out(orders).await?;
+                    self.carry_out_in_batches(&orders).await?;
                     continue;
                 }
             }
-            let suspects = listing.suspects(&self.lost).into_iter().map(|group| (group, None));
+            let suspects = listing.suspects().into_iter().map(|group| (group, None));
             let mut steps = self.plan(&listing, suspects.collect()).await?;
             let orders = if is_over { Vec::new() } else { self.next_orders(&listing, &mut steps).await? };
             if orders.is_empty() {
@@ -98,14 +112,21 @@ impl Coordinator {
                 }
                 return self.finish(&listing, steps).await;
             }
-            let size = (orders.len() / BATCHES).clamp(BATCH_ORDERS_MIN, PAGE_GROUPS);
-            for (at, batch) in orders.chunks(size).enumerate() {
-                self.report(RecoveryPhase::Recover, at * size, orders.len());
-                self.carry_out(batch.to_vec()).await?;
-            }
-            self.report(RecoveryPhase::Recover, orders.len(), orders.len());
+            self.carry_out_in_batches(&orders).await?;
         }
         unreachable!("the last round has no orders")
+    }
+
+    async fn ban(&self, ban: &Ban) -> Result<()> {
+        let (own, date) = (self.node.rpc().id(), Date { unix_nanos: self.node.host().clock.unix_nanos() });
+        // In order, so that of two coordinators that name each other, the first host that both reach admits one.
+        for host in self.survivors.iter().copied().filter(|host| *host != own).chain([own]) {
+            if !self.options.lost.is_empty() {
+                self.ask_unless_older(host, &date).await?;
+            }
+            self.ask(host, ban).await?;
+        }
+        Ok(())
     }
 
     fn report(&self, phase: RecoveryPhase, done: usize, total: usize) {
@@ -145,12 +166,15 @@ impl Coordinator {
         }
     }
 
+    async fn ask_all(&self, check: &Check) -> BTreeMap<HostId, Result<Checked>> {
+        FanOut::new(self.survivors.clone(), |host| self.ask_within(host, check, CHECK_TIMEOUT)).all().await
+    }
+
     /// Checks that exactly the survivors answer, and returns the ban of the lost hosts' stores.
     async fn check(&self) -> Result<Ban> {
         let check = Check { lost: self.lost.clone() };
-        let replies = FanOut::new(self.survivors.clone(), |host| self.ask_within(host, &check, CHECK_TIMEOUT));
         let mut stores = BTreeSet::new();
-        for (host, checked) in replies.all().await {
+        for (host, checked) in self.ask_all(&check).await {
             let checked = checked?;
             if let Some(other) = checked.hosts.iter().find(|h| !self.survivors.contains(h) && !self.lost.contains(h)) {
                 let what = format!("host {host} knows host {other}, and this host does not; run the recovery there");
@@ -164,6 +188,31 @@ impl Coordinator {
             stores.extend(checked.stores);
         }
         Ok(Ban { stores: stores.into_iter().collect() })
+    }
+
+    /// Two clusters can have groups with the same ID and origin, whose logs say nothing about each other.
+    async fn check_one_cluster(&self) -> Result<()> {
+        let (request, mut clusters) = (Exchange::default(), BTreeMap::<_, Vec<_>>::new());
+        for (host, reply) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &request)).all().await {
+            match reply {
+                // It runs without the catalog's services.
+                Err(ClusterError::OlderBuild(_)) => {}
+                reply => {
+                    if let Some(record) = reply?.stored.established {
+                        clusters.entry(record.cluster).or_default().push(host.to_string());
+                    }
+                }
+            }
+        }
+        if clusters.len() <= 1 {
+            return Ok(());
+        }
+        let sides = clusters.iter().map(|(cluster, hosts)| format!("cluster {cluster} has hosts {}", hosts.join(", ")));
+        Err(ClusterError::Invalid(format!(
+            "the survivors belong to different clusters ({}); restart those with a wrong `data_dir` on the right one, or \
+             stop them and name them as lost",
+            Vec::from_iter(sides).join("; ")
+        )))
     }
 
     /// Checks that every named host is one of the cluster, and that no group depends on one that is not asked.
@@ -259,18 +308,39 @@ impl Coordinator {
         let mut steps = BTreeMap::new();
         for page in groups.chunks(PAGE_GROUPS) {
             self.report(RecoveryPhase::Inspect, steps.len(), groups.len());
-            let inspect = Inspect { groups: page.to_vec() };
-            let mut found: BTreeMap<GroupId, Vec<(HostId, Inspected)>> = BTreeMap::new();
-            for (host, all) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &inspect)).all().await {
-                all?.into_iter().for_each(|one| found.entry(one.group).or_default().push((host, one)));
-            }
+            let mut found = self.inspect(page.to_vec()).await?;
+            let children = found.values().flat_map(|found| listing.absent_children(found));
+            let deleted = self.deleted(listing, children.collect()).await?;
             for &(group, stopped) in page {
                 let found = found.remove(&group).unwrap_or_default();
                 let deletions = self.deletions(group, listing.deletions_needed(group, &found)).await?;
-                steps.insert(group, self.planner(listing).step(group, found, stopped, &deletions));
+                steps.insert(group, self.planner(listing).step(group, found, stopped, &deletions, &deleted));
             }
         }
         Ok(steps)
+    }
+
+    async fn inspect(
+        &self,
+        groups: Vec<(GroupId, Option<GroupEpoch>)>,
+    ) -> Result<BTreeMap<GroupId, Vec<(HostId, Inspected)>>> {
+        let (inspect, mut found) = (Inspect { groups }, BTreeMap::<_, Vec<_>>::new());
+        for (host, all) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &inspect)).all().await {
+            all?.into_iter().for_each(|one| found.entry(one.group).or_default().push((host, one)));
+        }
+        Ok(found)
+    }
+
+    /// Those of `groups` that the catalog or any survivor knows to be deleted.
+    async fn deleted(&self, listing: &Listing, groups: Vec<GroupId>) -> Result<BTreeSet<GroupId>> {
+        let mut deleted = BTreeSet::new();
+        for page in groups.chunks(PAGE_GROUPS) {
+            for (group, found) in self.inspect(page.iter().map(|group| (*group, None)).collect()).await? {
+                let deletions = self.deletions(group, listing.deletions_needed(group, &found)).await?;
+                deleted.extend(self.planner(listing).is_deleted(group, &found, &deletions).then_some(group));
+            }
+        }
+        Ok(deleted)
     }
 
     /// Asks each of these hosts which life of the group was deleted.
@@ -300,6 +370,18 @@ impl Coordinator {
         // Parents go first: a child's new epoch no longer shows which entry has created it.
         orders.sort_by_cached_key(|order| listing.depth(order.group));
         Ok(orders)
+    }
+
+    /// The progress includes the orders of earlier rounds.
+    async fn carry_out_in_batches(&mut self, orders: &[EpochOrder]) -> Result<()> {
+        let (size, earlier) = ((orders.len() / BATCHES).clamp(BATCH_ORDERS_MIN, PAGE_GROUPS), self.tried.len());
+        let total = earlier + orders.len();
+        for (at, batch) in orders.chunks(size).enumerate() {
+            self.report(RecoveryPhase::Recover, earlier + at * size, total);
+            self.carry_out(batch.to_vec()).await?;
+        }
+        self.report(RecoveryPhase::Recover, total, total);
+        Ok(())
     }
 
     async fn carry_out(&mut self, mut orders: Vec<EpochOrder>) -> Result<()> {
@@ -361,6 +443,7 @@ impl Coordinator {
             healthy: listed
                 .iter()
                 .filter(|group| !groups.contains_key(group) && listing.newest(**group).is_some())
+                .filter(|group| listing.records().and_then(|all| all.get(group)).is_none_or(|own| !own.is_deleted()))
                 .count(),
             used_catalog: recorded.is_some(),
             catalog,

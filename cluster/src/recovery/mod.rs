@@ -3,7 +3,8 @@
 //! The calling host coordinates and stores nothing of its own, so repeating the call resumes it.
 //!
 //! 1. Every survivor checks that the lost hosts do not answer, and bans their stores.
-//! 2. The replicas of each group without a quorum stop, and report their logs. [`decide`] chooses one.
+//! 2. The catalog takes the following steps first, so that its whole log decides on the other groups. The replicas of each
+//!    group without a quorum stop, and report their logs. [`decide`] chooses one.
 //! 3. Every survivor accepts that order durably, in the order of their IDs.
 //! 4. The chosen replica applies its whole log and starts in the new epoch. The other replicas are deleted.
 //!
@@ -28,8 +29,9 @@ mod report;
 mod service;
 mod stores;
 
+pub(crate) use coordinator::declare_lost;
 pub use report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
-pub(crate) use service::serve;
+pub(crate) use service::{accept_orders, serve};
 
 use crate::{Cluster, PendingCluster};
 use longboat_raft::HostId;

@@ -186,9 +186,20 @@ impl Listing {
         self.untraced.iter().map(|(gone, orphan)| (*gone, *orphan)).find(is_no_ancestor)
     }
 
-    /// Whether the lineage of the group's replica on `host` names the child.
-    fn names_child(&self, group: GroupId, host: HostId, child: GroupId) -> bool {
-        self.trace(group, host).is_some_and(|trace| trace.has_child(child))
+    /// Whether the lineage of the group's replica on `host` has the split that created the child.
+    fn has_split(&self, group: GroupId, host: HostId, child: GroupId) -> bool {
+        let own =
+            self.groups.get(&child).into_iter().flat_map(BTreeMap::values).filter_map(|trace| trace.links.as_ref());
+        let created = own.filter_map(|links| Some((links.parent?.1, links.nonce))).max();
+        let (index, nonce) = created.unwrap_or_default();
+        let links = self.trace(group, host).and_then(|trace| trace.links.as_ref());
+        links.is_some_and(|links| links.has_split(child, index, nonce))
+    }
+
+    /// The children of splits in these logs that no survivor has.
+    pub(super) fn absent_children(&self, found: &[(HostId, Inspected)]) -> BTreeSet<GroupId> {
+        let splits = found.iter().flat_map(|(_, found)| &found.log).flat_map(|log| &log.splits);
+        splits.copied().filter(|child| !self.has_state(*child)).collect()
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
@@ -222,13 +233,13 @@ impl Listing {
     }
 
     /// The groups that may lack a quorum, and the children of splits that no survivor lists.
-    pub(super) fn suspects(&self, lost: &BTreeSet<HostId>) -> BTreeSet<GroupId> {
+    pub(super) fn suspects(&self) -> BTreeSet<GroupId> {
         let serves = |group| {
             let Some(newest) = self.newest(group) else { return false };
-            let is_lost = |id| newest.membership.host_of(id).is_some_and(|host| lost.contains(&host));
+            let is_absent = |id| self.replicas(group).all(|(_, replica)| replica.replica != id);
             self.has_leader(group, newest.epoch)
                 && self.recorded_life(group).is_none_or(|recorded| recorded.epoch() <= newest.epoch)
-                && !is_blocked(&newest.membership, |id| is_lost(id) || newest.fenced.contains(&id))
+                && !is_blocked(&newest.membership, |id| is_absent(id) || newest.fenced.contains(&id))
         };
         let children = self.groups.values().flatten().flat_map(|(_, listed)| {
             let lists_all = listed.merges && self.records.is_some() && !self.is_catalog_behind;
@@ -307,12 +318,14 @@ impl Planner<'_> {
     }
 
     /// Decides on one group. Its replicas below the epoch `stopped` no longer run, so they need an order in any case.
+    /// The `deleted` children are not created again.
     pub(super) fn step(
         &self,
         group: GroupId,
         found: Vec<(HostId, Inspected)>,
         stopped: Option<GroupEpoch>,
         deletions: &[GroupIdentity],
+        deleted: &BTreeSet<GroupId>,
     ) -> Step {
         if self.is_deleted(group, &found, deletions) {
             return Step::Nothing;
@@ -346,7 +359,7 @@ impl Planner<'_> {
             });
         let refusal = Self::refusal(choice.log, survivors, epoch);
         let refusal = refusal.or_else(|| self.other_split(group, choice.log));
-        if let Some(reason) = refusal.or_else(|| self.missing_split(group, choice.log, is_current)) {
+        if let Some(reason) = refusal.or_else(|| self.missing_split(group, choice.log)) {
             return Step::Refuse(reason);
         }
         let was_whole = order.as_ref().is_none_or(|order| open.is_some() || order.is_whole || !self.is_own(order));
@@ -364,6 +377,7 @@ impl Planner<'_> {
                  `longboat cluster delete-group {orphan}`"
             ));
         }
+        let children = children.filter(|child| !deleted.contains(child));
         Step::Propose(EpochOrder {
             group,
             epoch,
@@ -385,7 +399,12 @@ impl Planner<'_> {
     }
 
     /// Whether one deletion has ended every known life of the group.
-    fn is_deleted(&self, group: GroupId, found: &[(HostId, Inspected)], deletions: &[GroupIdentity]) -> bool {
+    pub(super) fn is_deleted(
+        &self,
+        group: GroupId,
+        found: &[(HostId, Inspected)],
+        deletions: &[GroupIdentity],
+    ) -> bool {
         let lives = self.listing.lives(group, found);
         let recorded = self.listing.record(group).filter(|record| record.is_deleted());
         let mut deleted = deletions.iter().copied().chain(recorded.map(|r| r.identity(group)));
@@ -439,7 +458,8 @@ impl Planner<'_> {
             lives.retain(|life| life.epoch() == FIRST_EPOCH && life.history.has_fingerprint());
             let is_at = |first, last| lives.iter().any(|life| has_created(group, log, *life, first..=last));
             match listing.splits.get(&group).and_then(|splits| splits.get(child)) {
-                Some(index) => *index > log.commit && !is_at(index.0, index.0),
+                Some(index) if lives.is_empty() => *index > log.commit,
+                Some(index) => !is_at(index.0, index.0),
                 None => !lives.is_empty() && !is_at(0, log.last.1.0),
             }
         };
@@ -451,23 +471,20 @@ impl Planner<'_> {
         ))
     }
 
-    /// Refuses a log that lacks the split towards a surviving descendant. Its indexes say something about a split only if
-    /// it `is_current`: a superseded life may have passed the index without the split.
-    fn missing_split(&self, group: GroupId, log: &ReplicaLog, is_current: bool) -> Option<String> {
+    /// Refuses a log that lacks the split towards a surviving descendant. Its indexes say nothing: a superseded life may
+    /// have passed the index without the split, and only a whole catalog knows that it is superseded.
+    fn missing_split(&self, group: GroupId, log: &ReplicaLog) -> Option<String> {
         // It checks its keys in the new epoch, and yields those of the descendant.
         if self.listing.trace(group, log.host).is_some_and(|own| own.merges) {
             return None;
         }
         let splits = |parent| self.listing.splits.get(&parent).into_iter().flatten();
-        let has_applied =
-            |child, index| index <= log.commit && (is_current || self.listing.names_child(group, log.host, child));
-        let unknown =
-            splits(group).filter(|(child, index)| !has_applied(**child, **index) && !log.splits.contains(child));
+        let has_applied = |child: &GroupId| self.listing.has_split(group, log.host, *child);
+        let unknown = splits(group).filter(|(child, _)| !has_applied(child) && !log.splits.contains(child));
         // A child that is created from the log has none of its own splits.
         let recreated = log.splits.iter().filter(|child| !self.listing.has_state(**child));
         let bypassed = self.listing.bypassed.get(&group).into_iter().flatten();
-        let distant = bypassed
-            .filter(|(child, _)| log.splits.contains(*child) || !self.listing.names_child(group, log.host, **child));
+        let distant = bypassed.filter(|(child, _)| log.splits.contains(*child) || !has_applied(child));
         let near = unknown.chain(recreated.flat_map(|child| splits(*child))).map(|(child, _)| child);
         let child = near.chain(distant.map(|(_, orphan)| orphan)).next()?;
         Some(format!(

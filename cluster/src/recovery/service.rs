@@ -1,6 +1,7 @@
 //! A survivor's side of a recovery. Every request is idempotent.
 //!
-//! A restored replica that the cluster has yet to admit is no survivor, and is left out.
+//! A restored replica that the cluster has yet to admit is no survivor: it has replaced the member that was here. It may
+//! be admitted at any moment, so a recovery of its group takes a later epoch.
 
 use crate::catalog::GroupPage;
 use crate::placement::PlacementError;
@@ -231,11 +232,9 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
         groups.iter().filter_map(|(group, epoch)| Some((*group, epoch.filter(|epoch| is_new(*group, *epoch))?)));
     stop_earlier(&node, stops.collect(), call.deadline).await?;
     let mut states = Vec::new();
-    for (group, _) in groups {
+    for (group, stopped) in groups {
+        let is_waiting = crate::restore::is_waiting(&host, group);
         let state = loop {
-            if crate::restore::is_waiting(&host, group) {
-                break None;
-            }
             let (running, stored) = host.registry.find(group);
             let Some(running) = running else { break stored };
             if let Ok(pending) = running.request(call.deadline, |reply| AdminRequest::Log(LogRequest::Stored(reply)))
@@ -249,16 +248,19 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
             }
             pause(&node, call.deadline, group).await?;
         };
-        states.push((group, state));
+        states.push((group, state, is_waiting, stopped.is_some()));
     }
     let describe = move |starter: &Starter| {
-        let one = |(group, state): (GroupId, Option<longboat_logdb::GroupState>)| {
+        let one = |(group, state, is_waiting, is_ending): (GroupId, Option<longboat_logdb::GroupState>, bool, bool)| {
             let mut destroyed = state.as_ref().map(|state| state.bootstrap.gone.clone()).unwrap_or_default();
-            destroyed.extend(state.iter().filter(|state| state.quarantined.is_some()).map(|s| s.bootstrap.replica));
-            let log = state.filter(|s| !s.removed && s.quarantined.is_none()).map(|state| starter.describe_log(state));
+            let is_unusable = |state: &longboat_logdb::GroupState| is_waiting || state.quarantined.is_some();
+            destroyed.extend(state.iter().filter(|state| is_unusable(state)).map(|state| state.bootstrap.replica));
+            let restored = state.as_ref().filter(|_| is_waiting && is_ending).map(|state| state.bootstrap.epoch);
+            let log = state.filter(|s| !s.removed && !is_unusable(s)).map(|state| starter.describe_log(state));
             let recoveries = &host.stores.recoveries;
             let successor = recoveries.successor(group).filter(|by| log.as_ref().is_some_and(|log| log.epoch < *by));
-            let orders = successor.map(|by| EpochOrder::ending(group, by)).into_iter().chain(recoveries.order(group));
+            let ending = successor.or(restored).map(|by| EpochOrder::ending(group, by));
+            let orders = ending.into_iter().chain(recoveries.order(group));
             let order = orders.max_by_key(|order| order.epoch);
             Inspected { group, log, destroyed, is_deleted: host.factories.is_deleted(group), order }
         };
@@ -268,12 +270,21 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
 }
 
 async fn accept(node: Arc<Node>, Accept { orders }: Accept, call: Context) -> Result<Vec<EpochOrder>> {
+    accept_orders(&node, orders, call.deadline).await
+}
+
+/// Records orders, and waits until the replicas that they supersede have stopped. Returns the orders in force.
+pub(crate) async fn accept_orders(
+    node: &Arc<Node>,
+    orders: Vec<EpochOrder>,
+    deadline: Time,
+) -> Result<Vec<EpochOrder>> {
     let host = Arc::clone(node.host());
-    let orders = on_pool(&node, move |_| host.stores.recoveries.accept(orders)).await?;
+    let orders = on_pool(node, move |_| host.stores.recoveries.accept(orders)).await?;
     // A restart may have started one again since it was inspected.
     let has_members = |group| node.host().hosted_replica(group).is_some_and(|own| !own.membership.hosts.is_empty());
     let superseded = orders.iter().filter(|order| has_members(order.group)).map(|order| (order.group, order.epoch));
-    stop_earlier(&node, superseded.collect(), call.deadline).await?;
+    stop_earlier(node, superseded.collect(), deadline).await?;
     Ok(orders)
 }
 

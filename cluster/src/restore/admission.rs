@@ -8,13 +8,15 @@
 //! - The catalog learns of an unchecked life only here, so a refused one supersedes nothing in it.
 //! - A life that any of its hosts has refused never supersedes one that may serve, since that has gone on taking writes.
 //!   So it does that only once all of them have it, and have not.
+//! - The life that it replaces stops for good before the last check of the keys, so that no split of it comes later.
+//! - A life begins once. A replica that comes after that may be a copy on an emptied disk, so it waits for a leader.
 
-use super::census::Census;
+use super::census::{Census, Holder};
 use super::ownership::Family;
-use super::service::Revive;
-use super::unchecked::{REFUSED, TOGETHER, UNCHECKED};
+use super::service::{End, Revive};
+use super::unchecked::{REFUSED, SOURCES, TOGETHER, UNCHECKED};
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn};
-use crate::catalog::{Catalog, Command, GroupRecord};
+use crate::catalog::{Catalog, ClusterId, Command, GroupRecord};
 use crate::survey::{Condition, Consult, Scope, Selection, Survey, loaded};
 use crate::upkeep::StrayReason;
 use crate::{ClusterError, Node};
@@ -88,6 +90,15 @@ enum Obstacle {
          cleanup --yes`"
     )]
     Awaited { live: HostId, member: HostId },
+    #[error(
+        "this restore has begun on host {0}, and the replica waits for a leader; start that host and its replica, or run \
+         `longboat cluster recover`"
+    )]
+    Begun(HostId),
+    #[error(
+        "the backup is of cluster {0}, and this cluster has its own group with that ID; run `longboat cluster cleanup --yes`"
+    )]
+    OtherCluster(ClusterId),
     #[error(transparent)]
     Keys(OnlineRestoreError),
 }
@@ -95,18 +106,38 @@ enum Obstacle {
 impl Obstacle {
     /// Whether it is more than a wait for other hosts or groups.
     fn is_refusal(&self) -> bool {
-        !matches!(self, Self::Awaited { .. } | Self::Keys(OnlineRestoreError::RelativeUnavailable { .. }))
+        !matches!(
+            self,
+            Self::Awaited { .. } | Self::Begun(_) | Self::Keys(OnlineRestoreError::RelativeUnavailable { .. })
+        )
     }
 }
 
-/// The outcome of a check: the groups that may serve, with their records, and what stands in the way of the others.
-type Findings = (Vec<(GroupId, GroupRecord)>, BTreeMap<GroupId, Obstacle>);
+/// The outcome of a check.
+struct Findings {
+    /// The groups that may serve, with their records.
+    admitted: Vec<(GroupId, GroupRecord)>,
+    /// What each host must stop first.
+    replaced: BTreeMap<HostId, End>,
+    /// What stands in the way of the others.
+    obstacles: BTreeMap<GroupId, Obstacle>,
+}
+
+/// What only this host knows of its unchecked replicas.
+#[derive(Clone)]
+struct Provenance {
+    /// The groups that came with all their relatives.
+    together: BTreeSet<GroupId>,
+    /// The clusters whose backups they came from.
+    sources: BTreeMap<GroupId, ClusterId>,
+    /// The groups whose lives it has recorded in the catalog since it started.
+    recorded: BTreeSet<GroupId>,
+}
 
 struct Admission {
     node: Arc<Node>,
     file: PeerFile,
-    /// The groups that came with all their relatives.
-    together: BTreeSet<GroupId>,
+    provenance: Provenance,
     /// Until when it waits for hosts that do not answer, and for a first peer.
     grace: Time,
     grace_alone: Time,
@@ -130,12 +161,14 @@ pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()
     let together = TOGETHER.read(&file)?;
     let is_single = |group: &GroupId| registry.membership(*group).is_some_and(|(_, members)| members.hosts.len() == 1);
     let needs_no_peer = groups.iter().all(|group| together.contains(group) && is_single(group));
+    let sources = SOURCES.read(&file)?.into_iter().collect();
+    let provenance = Provenance { together, sources, recorded: BTreeSet::new() };
     registry.unchecked.extend(groups);
     let grace = node.rpc().after(CONNECT_GRACE);
     let expects_peers = has_seeds || !node.host().stores.hosts().is_empty();
     let naming = if needs_no_peer { Duration::ZERO } else { NAMING_GRACE };
     let grace_alone = if expects_peers { grace } else { node.rpc().after(naming) };
-    node.spawn(Admission { node: Arc::clone(node), file, together, grace, grace_alone, told: BTreeMap::new() }.run());
+    node.spawn(Admission { node: Arc::clone(node), file, provenance, grace, grace_alone, told: BTreeMap::new() }.run());
     Ok(())
 }
 
@@ -190,19 +223,17 @@ impl Admission {
         }
         let census = if is_lost { census.complete()? } else { census };
         let silent = census.unreachable.clone();
-        let (mut admitted, obstacles) = self.judge(census).await?;
-        self.tell(&obstacles).await;
-        if catalog.is_none() && !silent.is_empty() && !admitted.is_empty() {
-            tracing::warn!(?silent, "restored groups serve without a check against the hosts that do not answer");
+        let found = self.judge(census).await?;
+        self.tell(&found.obstacles).await;
+        if found.admitted.is_empty() {
+            return Ok(());
         }
-        if let Some(catalog) = catalog.filter(|_| !admitted.is_empty()) {
-            let lock = turn::take(&node, &catalog).await?;
-            admitted = self.judge(Census::take(&node, Some(&catalog)).await?).await?.0;
-            lock.check(REQUEST_TIMEOUT).await?;
-            for batch in admitted.chunks(BATCH_GROUPS) {
-                catalog.propose::<()>(&Command::Mirror(batch.to_vec()), REQUEST_TIMEOUT).await?;
-            }
-            lock.release(REQUEST_TIMEOUT).await?;
+        let admitted = match catalog {
+            Some(catalog) => self.record(&catalog).await?,
+            None => self.replace(None, found).await?,
+        };
+        if node.catalog_record().is_none() && !silent.is_empty() && !admitted.is_empty() {
+            tracing::warn!(?silent, "restored groups serve without a check against the hosts that do not answer");
         }
         self.release(admitted.iter().map(|(group, _)| *group).collect()).await;
         for batch in admitted.chunks(BATCH_GROUPS) {
@@ -211,6 +242,38 @@ impl Admission {
             node.rpc().call_all(node.hosts(), &revive, REQUEST_TIMEOUT).all().await;
         }
         Ok(())
+    }
+
+    /// Checks the groups in a turn, and records the lives that pass. Returns those that may serve.
+    async fn record(&mut self, catalog: &Catalog) -> Result<Vec<(GroupId, GroupRecord)>, OnlineRestoreError> {
+        let lock = turn::take(&self.node, catalog).await?;
+        let found = self.judge(Census::take(&self.node, Some(catalog)).await?).await?;
+        lock.check(REQUEST_TIMEOUT).await?;
+        self.provenance.recorded.extend(found.admitted.iter().map(|(group, _)| *group));
+        for batch in found.admitted.chunks(BATCH_GROUPS) {
+            catalog.propose::<()>(&Command::Mirror(batch.to_vec()), REQUEST_TIMEOUT).await?;
+        }
+        let admitted = self.replace(Some(catalog), found).await?;
+        lock.release(REQUEST_TIMEOUT).await?;
+        Ok(admitted)
+    }
+
+    /// Ends the lives that the admitted groups replace. Returns the groups that pass again, since those could still split.
+    async fn replace(
+        &self,
+        catalog: Option<&Catalog>,
+        Findings { mut admitted, replaced, .. }: Findings,
+    ) -> Result<Vec<(GroupId, GroupRecord)>, ClusterError> {
+        if replaced.is_empty() {
+            return Ok(admitted);
+        }
+        for (&host, end) in &replaced {
+            self.node.rpc().ask(host, end, REQUEST_TIMEOUT).await.map_err(|e| ClusterError::of_call(host, e))??;
+        }
+        let again = self.judge(Census::take(&self.node, catalog).await?).await?;
+        let passed = BTreeSet::from_iter(again.admitted.iter().map(|(group, _)| *group));
+        admitted.retain(|(group, _)| again.replaced.is_empty() && passed.contains(group));
+        Ok(admitted)
     }
 
     /// Whether every host answers, and too few of them have a replica of the catalog for a quorum. `None` if its voters
@@ -239,8 +302,8 @@ impl Admission {
     }
 
     async fn judge(&self, census: Census) -> Result<Findings, ClusterError> {
-        let (host, together) = (Arc::clone(self.node.host()), self.together.clone());
-        self.node.on_pool(move || judge(&host, &census, &together)).await
+        let (node, provenance) = (Arc::clone(&self.node), self.provenance.clone());
+        self.node.on_pool(move || judge(&node, &census, &provenance)).await
     }
 
     /// Logs the obstacles that are new, records the refused replicas, and lists them as strays.
@@ -293,7 +356,11 @@ fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Optio
     if let Some(rival) = rivals.iter().find(|rival| rival.replica.epoch == replica.epoch) {
         return Some(Obstacle::OtherRestore(rival.host));
     }
-    let continued = rivals.iter().find(|rival| !rival.trace.is_unchecked).map(|rival| rival.host);
+    let continued = rivals.iter().filter(|rival| !rival.trace.is_unchecked).max_by_key(|rival| rival.replica.epoch);
+    if let Some(later) = continued.filter(|rival| rival.replica.epoch > replica.epoch) {
+        return Some(Obstacle::EpochUsed(later.replica.epoch));
+    }
+    let continued = continued.map(|rival| rival.host);
     if was_refused {
         return continued.or_else(|| census.silent_rival(life)).map(Obstacle::Continued);
     }
@@ -304,11 +371,9 @@ fn rivalry(census: &Census, replica: &HostedReplica, was_refused: bool) -> Optio
 
 /// A host of the replica's members that may have refused its life, unless that has been admitted.
 fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
-    let (group, life) = (replica.group, replica.identity());
-    let is_it = |other: GroupIdentity| other.relation_to(life) == Relation::Same;
-    let fellows = census.traces(group).filter(|(_, trace)| trace.replica.as_ref().is_some_and(|r| is_it(r.identity())));
-    let fellows = BTreeMap::from_iter(fellows);
-    let is_recorded = census.record(group).is_some_and(|record| is_it(record.identity(group)));
+    let life = replica.identity();
+    let fellows = BTreeMap::from_iter(census.fellows(life).map(|fellow| (fellow.host, fellow.trace)));
+    let is_recorded = census.record_of(life).is_some();
     if is_recorded || fellows.values().any(|trace| !trace.is_unchecked) {
         return None;
     }
@@ -318,8 +383,38 @@ fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
     replica.membership.hosts.values().map(|member| member.host).find(|host| !agrees(host))
 }
 
-/// An epoch that rules out this life: by the catalog or, if that is lost, by the records of the hosts.
+/// What keeps a replica from campaigning if its life may have had a leader. Unless this host `has_recorded` the life, the
+/// replica may come from a repeat of the restore, in place of one that has acknowledged writes.
+fn earlier_start(census: &Census, own: Holder<'_>, has_recorded: bool) -> Option<Obstacle> {
+    let (life, id, members) = (own.replica.identity(), own.replica.replica, &own.replica.membership);
+    let counts_on_it =
+        |fellow: &Holder<'_>| fellow.replica.membership.contains(id) && !fellow.replica.fenced.contains(&id);
+    let checked = || census.fellows(life).filter(|fellow| !fellow.trace.is_unchecked);
+    let led = || checked().filter(|fellow| fellow.trace.last > own.trace.last);
+    if led().any(|fellow| !counts_on_it(&fellow)) {
+        return Some(Obstacle::EpochUsed(life.epoch()));
+    } else if let Some(fellow) = led().next() {
+        return Some(Obstacle::Begun(fellow.host));
+    }
+    let record = census.record_of(life)?;
+    let silent = record.hosts.iter().copied().find(|host| census.unreachable.contains(host)).map(Obstacle::Begun);
+    if record.change_id > members.change_id {
+        return silent.or(Some(Obstacle::EpochUsed(life.epoch())));
+    }
+    silent.filter(|_| !has_recorded && !checked().any(|fellow| counts_on_it(&fellow)))
+}
+
+/// Whether the cluster has, or had, a life of the group other than this one.
+fn has_other_life(census: &Census, life: GroupIdentity) -> bool {
+    let is_recorded = census.record(life.group).is_some() && census.record_of(life).is_none();
+    is_recorded || !census.rivals(life).is_empty()
+}
+
+/// An epoch that rules out this life: by a recovery, by the catalog or, if that is lost, by the records of the hosts.
 fn used_epoch(census: &Census, life: GroupIdentity) -> Option<GroupEpoch> {
+    if let Some(ordered) = census.ordered_epoch(life.group).filter(|ordered| *ordered >= life.epoch()) {
+        return Some(ordered.max(census.last_epoch(life.group)));
+    }
     if census.catalog.is_none() && census.has_catalog() {
         let deleted =
             census.traces(life.group).filter_map(|(_, trace)| Some(History(trace.deleted.as_ref()?.history).epoch()));
@@ -333,15 +428,19 @@ fn used_epoch(census: &Census, life: GroupIdentity) -> Option<GroupEpoch> {
     census.record(life.group).filter(is_used).map(|record| record.epoch)
 }
 
-/// Judges this host's unchecked replicas. Those in `together` came with all their relatives.
-fn judge(host: &HostShared, census: &Census, together: &BTreeSet<GroupId>) -> Findings {
+/// Judges this host's unchecked replicas.
+fn judge(node: &Node, census: &Census, Provenance { together, sources, recorded }: &Provenance) -> Findings {
     let (mut obstacles, mut restored, mut records) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-    let mut awaiting = Vec::new();
+    let (host, cluster, mut awaiting) = (node.host(), node.catalog_record().map(|record| record.cluster), Vec::new());
     for group in host.registry.unchecked.groups() {
-        let own = census.traces(group).find(|(at, trace)| *at == host.config.host && trace.is_unchecked);
-        let Some((replica, trace)) = own.and_then(|(_, own)| Some((own.replica.as_ref()?, own))) else { continue };
-        let used = used_epoch(census, replica.identity()).map(Obstacle::EpochUsed);
-        match used.or_else(|| rivalry(census, replica, trace.is_refused)) {
+        let own = census.replicas(group).find(|own| own.host == host.config.host && own.trace.is_unchecked);
+        let Some(own @ Holder { replica, trace, .. }) = own else { continue };
+        let foreign = sources.get(&group).copied().filter(|source| cluster.is_some_and(|own| own != *source));
+        let obstacle = (foreign.filter(|_| has_other_life(census, replica.identity())).map(Obstacle::OtherCluster))
+            .or_else(|| used_epoch(census, replica.identity()).map(Obstacle::EpochUsed))
+            .or_else(|| earlier_start(census, own, recorded.contains(&group)))
+            .or_else(|| rivalry(census, replica, trace.is_refused));
+        match obstacle {
             // It is better refused now, if its keys are not free.
             Some(obstacle @ Obstacle::Awaited { .. }) => awaiting.push((group, obstacle)),
             Some(obstacle) => {
@@ -378,7 +477,8 @@ fn judge(host: &HostShared, census: &Census, together: &BTreeSet<GroupId>) -> Fi
             blocked = std::mem::take(&mut awaiting);
         }
         if blocked.is_empty() {
-            return (Vec::from_iter(records), obstacles);
+            let admitted = Vec::from_iter(records);
+            return Findings { replaced: replaced_by(census, &admitted), admitted, obstacles };
         }
         for (group, obstacle) in blocked {
             restored.remove(&group);
@@ -389,4 +489,15 @@ fn judge(host: &HostShared, census: &Census, together: &BTreeSet<GroupId>) -> Fi
             }
         }
     }
+}
+
+/// The earlier lives of these groups that may still serve, by host.
+fn replaced_by(census: &Census, admitted: &[(GroupId, GroupRecord)]) -> BTreeMap<HostId, End> {
+    let mut replaced = BTreeMap::<HostId, End>::new();
+    for (group, record) in admitted {
+        for rival in census.rivals(record.identity(*group)).iter().filter(|rival| !rival.trace.is_unchecked) {
+            replaced.entry(rival.host).or_default().0.push((*group, record.epoch));
+        }
+    }
+    replaced
 }

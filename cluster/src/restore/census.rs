@@ -20,6 +20,8 @@ pub(super) struct Census {
     pub(super) unreachable: BTreeSet<HostId>,
     pub(super) older: BTreeSet<HostId>,
     traces: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
+    /// The last epoch that a recovery has chosen for each group, also as the child of another.
+    ordered: BTreeMap<GroupId, GroupEpoch>,
 }
 
 /// A replica with the state of a life that nothing has ended.
@@ -28,6 +30,14 @@ pub(super) struct Holder<'a> {
     pub(super) host: HostId,
     pub(super) replica: &'a HostedReplica,
     pub(super) trace: &'a Trace,
+}
+
+impl Holder<'_> {
+    /// Whether the replica has stopped for good, because its host knows of a later life.
+    fn has_ended(self) -> bool {
+        let ends = |order: &EpochOrder| !order.has_replica() && order.epoch > self.replica.epoch;
+        self.replica.state != HostedState::Running && self.trace.order.as_ref().is_some_and(ends)
+    }
 }
 
 impl Census {
@@ -64,6 +74,7 @@ impl Census {
             match report {
                 Ok(mut report) => {
                     for (group, trace) in report.traces.drain(..) {
+                        trace.order.iter().for_each(|order| census.note_order(order));
                         census.traces.entry(group).or_default().insert(host, trace);
                     }
                     census.offers.insert(host, report);
@@ -74,6 +85,14 @@ impl Census {
             }
         }
         Ok(census)
+    }
+
+    fn note_order(&mut self, order: &EpochOrder) {
+        if order.has_replica() {
+            for (&group, &epoch) in order.children.iter().chain([(&order.group, &order.epoch)]) {
+                self.ordered.entry(group).and_modify(|last| *last = epoch.max(*last)).or_insert(epoch);
+            }
+        }
     }
 
     /// Fails unless every host has answered.
@@ -116,11 +135,16 @@ impl Census {
         self.catalog.as_ref()?.groups.get(&group)
     }
 
+    /// The group's record, if it is that of this life.
+    pub(super) fn record_of(&self, life: GroupIdentity) -> Option<&GroupRecord> {
+        self.record(life.group).filter(|record| life.relation_to(record.identity(life.group)) == Relation::Same)
+    }
+
     pub(super) fn traces(&self, group: GroupId) -> impl Iterator<Item = (HostId, &Trace)> {
         self.traces.get(&group).into_iter().flatten().map(|(host, trace)| (*host, trace))
     }
 
-    fn replicas(&self, group: GroupId) -> impl Iterator<Item = Holder<'_>> {
+    pub(super) fn replicas(&self, group: GroupId) -> impl Iterator<Item = Holder<'_>> {
         self.traces(group).filter_map(|(host, trace)| Some(Holder { host, replica: trace.replica.as_ref()?, trace }))
     }
 
@@ -141,9 +165,15 @@ impl Census {
         holders
     }
 
+    /// The replicas of this life that know their members.
+    pub(super) fn fellows(&self, life: GroupIdentity) -> impl Iterator<Item = Holder<'_>> {
+        let members = self.replicas(life.group).filter(|holder| !holder.replica.is_blank());
+        members.filter(move |holder| holder.replica.identity().relation_to(life) == Relation::Same)
+    }
+
     /// The replicas of the group's other lives, if the hosts that have answered leave such a life a quorum.
     pub(super) fn rivals(&self, life: GroupIdentity) -> Vec<Holder<'_>> {
-        let all = self.replicas(life.group);
+        let all = self.replicas(life.group).filter(|holder| !holder.has_ended());
         let is_of = |holder: &Holder<'_>, life| holder.replica.identity().relation_to(life) == Relation::Same;
         let others = Vec::from_iter(all.filter(|holder| !is_of(holder, life) && self.counts(*holder)));
         let may_serve = |rival: &Holder<'_>| {
@@ -178,11 +208,32 @@ impl Census {
         }
     }
 
-    /// Whether the group has a holder, or the catalog places it on a host that has not answered.
+    /// Whether the group has a holder, is being split off, or the catalog places it on a host that has not answered.
     pub(super) fn exists(&self, group: GroupId) -> bool {
         let record = self.record(group).filter(|record| !record.is_deleted());
         !self.holders(group).is_empty()
+            || record.is_some_and(|record| record.state == GroupState::Splitting)
             || record.is_some_and(|record| record.hosts.iter().any(|host| self.unreachable.contains(host)))
+    }
+
+    /// The children that the group's replicas have begun to split off, and that have been neither seen nor deleted. A
+    /// restart can finish such a split.
+    pub(super) fn unborn_children(&self, group: GroupId, is_range: bool) -> impl Iterator<Item = GroupId> {
+        let is_unborn = move |child: &GroupId| {
+            let is_seen = |trace: &Trace| {
+                trace.deleted.is_some() || trace.replica.as_ref().is_some_and(|replica| !replica.is_blank())
+            };
+            // A range that was merged into another leaves no record.
+            let is_open = |record: &GroupRecord| matches!(record.state, GroupState::Splitting | GroupState::Reserved);
+            self.record(*child).map_or(!is_range, is_open) && !self.traces(*child).any(|(_, trace)| is_seen(trace))
+        };
+        let checked = self.traces(group).map(|(_, trace)| trace).filter(|trace| !trace.is_unchecked);
+        checked.flat_map(move |trace| trace.children().filter(is_unborn).chain(trace.seeding.iter().copied()))
+    }
+
+    /// The last epoch that a recovery has chosen for the group, even if it was interrupted before that began.
+    pub(super) fn ordered_epoch(&self, group: GroupId) -> Option<GroupEpoch> {
+        self.ordered.get(&group).copied()
     }
 
     /// The factory of the group's replicas, or else of its record.
@@ -198,7 +249,8 @@ impl Census {
             let ordered = trace.order.as_ref().map(EpochOrder::used_epoch);
             trace.replica.iter().map(|replica| replica.epoch).chain(deleted).chain(ordered)
         });
-        used.chain(self.record(group).map(|record| record.epoch)).fold(FIRST_EPOCH, GroupEpoch::max)
+        let recorded = self.record(group).map(|record| record.epoch);
+        used.chain(recorded).chain(self.ordered_epoch(group)).fold(FIRST_EPOCH, GroupEpoch::max)
     }
 }
 

@@ -304,7 +304,7 @@ fn read_header(disk: &SharedDisk, dir: &BackupDir, export: &BackupGroup) -> Resu
     Ok(Header { links: Links::new(&lineage, keys), members })
 }
 
-/// Leaves out the deleted ranges whose keys an existing one has taken over.
+/// Leaves out the deleted ranges all of whose keys existing ones have taken over.
 fn without_merged(
     census: &Census,
     selected: Vec<Selected>,
@@ -315,7 +315,7 @@ fn without_merged(
     let deleted = all.iter().filter(|(one, _)| is_deleted(one.export.group));
     let deleted = BTreeMap::from_iter(deleted.map(|(one, header)| (one.export.group, header.links.clone())));
     let spans = Spans::new(census, &deleted);
-    all.retain(|(one, _)| !(deleted.contains_key(&one.export.group) && spans.overlaps(one.export.group)));
+    all.retain(|(one, _)| !(deleted.contains_key(&one.export.group) && spans.is_taken_over(one.export.group)));
     if all.is_empty() { Err(OnlineRestoreError::NothingToRestore) } else { Ok(all.into_iter().unzip()) }
 }
 

@@ -54,7 +54,8 @@ pub enum OnlineRestoreError {
     },
     /// Whether a group's keys are free depends on a group that does not serve.
     #[error(
-        "group {relative} may own keys of group {group}, and cannot tell while it does not serve; start or recover it first"
+        "group {relative} may own keys of group {group}, and cannot tell while it does not serve; start or recover it \
+         first, wait if it is being split off, or delete it"
     )]
     RelativeUnavailable {
         /// The group to restore.

@@ -131,6 +131,10 @@ impl<'a> Family<'a> {
     /// Checks one of the restored groups. Returns the existing ancestor on whose state the answer rests, if there is one.
     pub(super) fn check(&self, group: GroupId, factory: Option<&str>) -> Result<Option<GroupId>, OnlineRestoreError> {
         let own = &self.restored[&group];
+        let mut unborn = self.census.unborn_children(group, own.keys.is_some());
+        if let Some(relative) = unborn.find(|child| !self.has_split(own, *child)) {
+            return Err(OnlineRestoreError::RelativeUnavailable { group, relative });
+        }
         if own.keys.is_some() {
             return self.spans.check(group, factory).map(|()| None);
         }
@@ -178,6 +182,10 @@ impl<'a> Family<'a> {
     /// Checks that an existing ancestor of `group` has split off `child`. One replica proves it, since splits are committed.
     fn check_ancestor(&self, group: GroupId, ancestor: GroupId, child: GroupId) -> Result<(), OnlineRestoreError> {
         let holders = self.census.current_holders(ancestor);
+        // Its unfinished recovery may create the child again, or continue from before the split.
+        if holders.iter().any(|holder| Some(holder.replica.epoch) < self.census.ordered_epoch(ancestor)) {
+            return Err(conflict(group, ancestor, false));
+        }
         if holders.iter().filter_map(|holder| holder.trace.links.as_ref()).any(|links| self.has_split(links, child)) {
             return Ok(());
         }
@@ -192,7 +200,10 @@ impl<'a> Family<'a> {
         let exports = self.backup.map_or(&[][..], |backup| &backup.manifest.groups);
         let exported = exports.binary_search_by_key(&parent, |export| export.group).ok().map(|at| exports[at].epoch);
         // A sibling may come from a life before that of the export, as well as from a later one.
-        let has_one_life = self.census.last_epoch(parent).max(exported.unwrap_or(FIRST_EPOCH)) == FIRST_EPOCH;
+        let is_first = self.census.last_epoch(parent).max(exported.unwrap_or(FIRST_EPOCH)) == FIRST_EPOCH;
+        // Each timeline can have a first life with this ID, and nonces tell them apart.
+        let mut deleted = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
+        let has_one_life = is_first && deleted.all(|life| life.nonces.is_empty());
         if self.inhabited.contains(&child) || has_one_life {
             return None;
         }
@@ -217,8 +228,7 @@ impl<'a> Family<'a> {
     /// Whether a lineage has the split that created `child`, and not merely one into its ID.
     fn has_split(&self, links: &Links, child: GroupId) -> bool {
         let created = self.parents.get(&child).and_then(|(_, index)| *index);
-        links.children.get(&child).is_some_and(|index| created.is_none_or(|created| created == *index))
-            && nonces_agree(links.nonces.get(&child).copied().unwrap_or(0), self.nonce(child))
+        links.has_split(child, created.unwrap_or_default(), self.nonce(child))
     }
 
     fn nonce(&self, child: GroupId) -> u32 {

@@ -4,10 +4,11 @@
 
 use super::OnlineRestoreError;
 use super::census::Census;
-use crate::ownership::ownership_faults;
+use crate::ownership::{OwnershipFault, ownership_faults};
 use crate::survey::Links;
 use longboat_raft::GroupId;
-use std::collections::BTreeMap;
+use longboat_rsm::{RangeDescriptor, RangeState};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How the spans of the existing and the restored groups meet.
 #[derive(Default)]
@@ -16,6 +17,8 @@ pub(super) struct Spans {
     overlaps: BTreeMap<GroupId, GroupId>,
     /// For each factory, an existing group that cannot tell its keys now.
     unknown: BTreeMap<String, GroupId>,
+    /// The restored groups all of whose keys have existing owners.
+    taken_over: BTreeSet<GroupId>,
 }
 
 impl Spans {
@@ -33,6 +36,15 @@ impl Spans {
                 spans.unknown.extend(census.factory(group).map(|factory| (factory.to_owned(), group)));
             }
         }
+        let (new, existing): (Vec<_>, Vec<_>) =
+            all.iter().copied().partition(|(group, _)| restored.contains_key(group));
+        let owning = existing.iter().filter(|(_, keys)| keys.state != RangeState::Retired);
+        let spaces = BTreeSet::from_iter(owning.map(|(_, keys)| &keys.space));
+        let mut gaps = ownership_faults(existing.iter().copied());
+        gaps.retain(|fault| fault.owners.is_empty());
+        let is_owned =
+            |keys: &RangeDescriptor| spaces.contains(&keys.space) && !gaps.iter().any(|gap| meets(gap, keys));
+        spans.taken_over = new.into_iter().filter(|(_, keys)| is_owned(keys)).map(|(group, _)| group).collect();
         for fault in ownership_faults(all) {
             if let [one, other] = fault.owners[..] {
                 spans.overlaps.extend([(one, other), (other, one)]);
@@ -41,9 +53,9 @@ impl Spans {
         spans
     }
 
-    /// Whether another group has keys of this one.
-    pub(super) fn overlaps(&self, group: GroupId) -> bool {
-        self.overlaps.contains_key(&group)
+    /// Whether existing groups own all keys of this one.
+    pub(super) fn is_taken_over(&self, group: GroupId) -> bool {
+        self.taken_over.contains(&group)
     }
 
     /// Checks a restored group that has a descriptor.
@@ -54,4 +66,10 @@ impl Spans {
         let unknown = factory.and_then(|factory| self.unknown.get(factory));
         unknown.map_or(Ok(()), |&relative| Err(OnlineRestoreError::RelativeUnavailable { group, relative }))
     }
+}
+
+fn meets(gap: &OwnershipFault, keys: &RangeDescriptor) -> bool {
+    gap.space == keys.space
+        && gap.end.as_ref().is_none_or(|end| *end > keys.start)
+        && keys.end.as_ref().is_none_or(|end| *end > gap.start)
 }

@@ -1,35 +1,42 @@
-//! The lists of a data directory about the groups that were restored there offline. They have one format, and older builds
-//! ignore them.
+//! The lists of a data directory about the groups that were restored there offline. Older builds ignore them.
 
 use crate::backup::envelope::{self, FILE_BYTES_MAX};
+use crate::catalog::ClusterId;
 use longboat_engine::PeerFile;
 use longboat_raft::GroupId;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::io;
+use std::marker::PhantomData;
 
 const MAGIC: &str = "longboat-unchecked";
 const VERSION: u32 = 1;
 
 /// The groups that have yet to be checked. The other lists count only for these.
-pub const UNCHECKED: List = List("unchecked");
+pub const UNCHECKED: List = List("unchecked", PhantomData);
 /// Those that a check has refused.
-pub const REFUSED: List = List("refused");
+pub const REFUSED: List = List("refused", PhantomData);
 /// Those that came with all their relatives, so that their keys need no check against each other.
-pub const TOGETHER: List = List("together");
+pub const TOGETHER: List = List("together", PhantomData);
+/// The cluster whose backup each came from, if the data directory had none to compare it with.
+pub const SOURCES: List<(GroupId, ClusterId)> = List("sources", PhantomData);
 
 /// A file that lists groups.
 #[derive(Clone, Copy, Debug)]
-pub struct List(&'static str);
+pub struct List<T = GroupId>(&'static str, PhantomData<T>);
 
 impl List {
-    /// Every list.
+    /// Every list of mere IDs.
     pub const ALL: [Self; 3] = [REFUSED, TOGETHER, UNCHECKED];
+}
 
+impl<T: Copy + Ord + Serialize + DeserializeOwned> List<T> {
     /// Reads the list, which is empty if there is no file.
     ///
     /// # Errors
     /// If the file is unreadable or corrupt.
-    pub fn read(self, file: &PeerFile) -> io::Result<BTreeSet<GroupId>> {
+    pub fn read(self, file: &PeerFile) -> io::Result<BTreeSet<T>> {
         let Some(bytes) = file.read_bytes(self.0, FILE_BYTES_MAX)? else { return Ok(BTreeSet::new()) };
         envelope::decode(MAGIC, VERSION, &bytes).map(|(_, groups)| groups).map_err(|why| self.invalid(file, &why))
     }
@@ -38,7 +45,7 @@ impl List {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn write(self, file: &PeerFile, groups: &BTreeSet<GroupId>) -> io::Result<()> {
+    pub fn write(self, file: &PeerFile, groups: &BTreeSet<T>) -> io::Result<()> {
         if self.read(file).is_ok_and(|earlier| earlier == *groups) {
             return Ok(());
         }

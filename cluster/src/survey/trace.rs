@@ -6,7 +6,7 @@ use crate::Node;
 use longboat_engine::{EpochOrder, GroupShared, HostShared, HostedReplica, Starter};
 use longboat_raft::{GroupId, Index};
 use longboat_rsm::RangeDescriptor;
-use longboat_rsm::lineage::{ANCESTORS_MAX, Lineage, Remains};
+use longboat_rsm::lineage::{ANCESTORS_MAX, Lineage, Remains, nonces_agree};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,6 +34,10 @@ pub(crate) struct Trace {
     pub(crate) merges: bool,
     /// The replica's splits, if they are readable.
     pub(crate) links: Option<Links>,
+    /// The children of committed splits that the replica is applying.
+    pub(crate) seeding: Vec<GroupId>,
+    /// The end of the replica's log.
+    pub(crate) last: Index,
     /// A deleted life.
     pub(crate) deleted: Option<DeletedLife>,
     /// The latest order of a recovery.
@@ -70,6 +74,13 @@ impl Links {
         let (parent, nonce) = lineage.parent().map(|split| ((split.parent, split.index), split.nonce)).unzip();
         let earlier = lineage.ancestors().skip(1).map(|split| (split.parent, split.index, split.nonce)).collect();
         Self { parent, children, keys, nonce: nonce.unwrap_or(0), nonces: nonces.collect(), earlier }
+    }
+
+    /// Whether it has the split that created `child` at this index with this nonce, and not merely one into its ID. An
+    /// index or a nonce that is zero is unknown.
+    pub(crate) fn has_split(&self, child: GroupId, index: Index, nonce: u32) -> bool {
+        self.children.get(&child).is_some_and(|own| own.is_zero() || index.is_zero() || *own == index)
+            && nonces_agree(self.nonces.get(&child).copied().unwrap_or(0), nonce)
     }
 
     /// Each ancestor but the last, with its parent and the index and the nonce of their split.
@@ -110,7 +121,12 @@ impl Trace {
     fn of_lives(node: &Node, starter: &Starter, group: GroupId) -> Self {
         let (host, is_refused) = (node.host(), node.refusals.is_refused(node.host(), group));
         let (is_unchecked, replica) = (crate::restore::is_waiting(host, group), host.hosted_replica(group));
-        let loaded = loaded(host, group);
+        // Before the lineage, which names a child once it is seeded.
+        let (seeding, loaded) = (host.splits.seeded_by(group), loaded(host, group));
+        let last = match host.registry.find(group) {
+            (Some(running), _) => running.published.last().max(running.published.snapshot()),
+            (None, stored) => stored.map_or(Index::ZERO, |state| state.last.index),
+        };
         let is_loaded = loaded.as_ref().is_some_and(|own| is_unchecked || own.published.has_caught_up());
         let keys = loaded.as_ref().and_then(|own| own.descriptor()).map(Arc::unwrap_or_clone);
         let links =
@@ -120,7 +136,7 @@ impl Trace {
         let nonces = remains.iter().flat_map(Remains::nonces).collect();
         let deleted = host.factories.deleted(group).map(|life| DeletedLife { history: life.history, children, nonces });
         let order = host.stores.recoveries.order(group);
-        Self { replica, is_unchecked, is_refused, is_loaded, links, deleted, order, ..Self::default() }
+        Self { replica, is_unchecked, is_refused, is_loaded, links, seeding, last, deleted, order, ..Self::default() }
     }
 
     /// A restored replica that the cluster has yet to admit is no survivor.

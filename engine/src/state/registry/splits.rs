@@ -55,6 +55,11 @@ impl Splits {
         self.seeding.lock().iter().any(|task| task.1 == child)
     }
 
+    /// The groups that the local replica of `parent` is about to create.
+    pub fn seeded_by(&self, parent: GroupId) -> Vec<GroupId> {
+        self.seeding.lock().iter().filter(|task| task.0 == parent).map(|task| task.1).collect()
+    }
+
     /// Whether a split has reserved this ID, or is about to create the group.
     pub fn is_reserved(&self, child: GroupId, now: Time) -> bool {
         self.reserved.lock().get(&child).is_some_and(|held| now < held.until) || self.is_seeding(child)

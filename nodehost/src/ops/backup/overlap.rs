@@ -9,8 +9,9 @@ use super::BackupDir;
 use super::cluster::read_intact_record;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions, RestorePlacement};
 use crate::ops::import::{Planned, outlives_deletion};
+use longboat_cluster::catalog::ClusterId;
 use longboat_cluster::ownership::ownership_faults;
-use longboat_cluster::restore::unchecked::{List, REFUSED, TOGETHER, UNCHECKED};
+use longboat_cluster::restore::unchecked::{List, REFUSED, SOURCES, TOGETHER, UNCHECKED};
 use longboat_engine::{PeerFile, PlacementFile, Recoveries, stored_lineage};
 use longboat_logdb::{GroupState, LogReader};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Index};
@@ -273,11 +274,13 @@ impl Overlap<'_> {
 /// Lists the replicas that the running cluster must check. A timeline does that for the restore of a whole cluster.
 pub(super) fn record_unchecked(
     file: &PeerFile,
+    manifest: &BackupManifest,
     is_whole: bool,
     options: &RestoreOptions,
     planned: &[Planned],
 ) -> io::Result<()> {
     if is_whole {
+        SOURCES.write(file, &BTreeSet::new())?;
         return List::ALL.into_iter().try_for_each(|list| list.write(file, &BTreeSet::new()));
     }
     let all = BTreeSet::from_iter(planned.iter().map(|plan| plan.done().group));
@@ -285,9 +288,14 @@ pub(super) fn record_unchecked(
     let new = BTreeSet::from_iter(new.map(|imported| imported.group));
     // A repeat asks anew for the group to be replaced.
     REFUSED.write(file, &(&REFUSED.read(file)? - &all))?;
-    let joins_others = options.groups.is_some()
-        || matches!(options.placement, RestorePlacement::Onto(_))
-        || read_intact_record(file)?.is_some();
+    let (is_in_cluster, mut sources) = (read_intact_record(file)?.is_some(), SOURCES.read(file)?);
+    sources.retain(|(group, _)| !all.contains(group));
+    if let Some(cluster) = manifest.cluster.as_ref().filter(|_| !is_in_cluster) {
+        sources.extend(all.iter().map(|group| (*group, ClusterId(cluster.id))));
+    }
+    SOURCES.write(file, &sources)?;
+    let joins_others =
+        options.groups.is_some() || matches!(options.placement, RestorePlacement::Onto(_)) || is_in_cluster;
     let together = TOGETHER.read(file)?;
     TOGETHER.write(file, &if joins_others { &together - &new } else { &together | &new })?;
     UNCHECKED.write(file, &(&UNCHECKED.read(file)? | &new))

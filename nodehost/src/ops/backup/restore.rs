@@ -350,6 +350,10 @@ impl Restore<'_> {
         selection: &Selection,
     ) -> Result<Outcome, BackupError> {
         let is_new = !import::has_store(&self.disk, self.config).map_err(|error| self.failed(error))?;
+        if is_new && BackupDir::new(&self.disk, &self.config.data_dir).read_finished_manifest().is_ok() {
+            let why = format!("{} holds a backup; restore into another directory", self.config.data_dir.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why).into());
+        }
         // Before creating a store, which would bind the directory to a possibly mistaken host ID.
         if is_new || self.options.dry_run {
             let stored = if is_new { None } else { self.read_store()? };
@@ -488,7 +492,7 @@ impl Restore<'_> {
         }
         self.disk.sync_dir(data_dir)?;
         unrestored::write(&file, &unrestored)?;
-        record_unchecked(&file, whole.is_some(), self.options, &groups)?;
+        record_unchecked(&file, manifest, whole.is_some(), self.options, &groups)?;
         if let Some(cluster) = &manifest.cluster {
             let files = (&placement, &self.snapshots());
             record_factories(files, cluster, whole.is_some(), groups.iter().chain(&catalog), &leftovers)?;

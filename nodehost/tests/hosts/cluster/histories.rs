@@ -514,3 +514,196 @@ fn a_new_host_does_not_take_a_host_with_a_reused_id_for_lost() {
     assert!(matches!(refused, Err(Refusal::Cluster(ClusterError::HostsUnreachable { .. }))), "{refused:?}");
     assert_has(&try_recover(&hosts, 4, &[]).unwrap_err().to_string(), "host 3");
 }
+
+/// Splits a group that host 1 may lack.
+fn split_at(hosts: &Hosts, id: u64, parent: GroupId, child: GroupId) {
+    until("the split", || {
+        let split = || hosts.group::<Counters>(id, parent).split(child, "m", &[50], TIMEOUT).ok()?.wait().ok();
+        split().map(drop).or(hosts[id].has_replica(child).then_some(()))
+    });
+}
+
+#[test]
+fn a_superseded_parent_whose_log_is_past_the_split_is_not_recovered_beside_the_child() {
+    for has_catalog in [false, true] {
+        let (mut hosts, dir) = (prepare(Hosts::in_memory(4, setup), has_catalog, &[1, 2]), temp_dir());
+        drop(hosts[2].backup(&dir, BackupOptions::default(), proceed).unwrap());
+        (0..30).for_each(|_| _ = hosts.put::<Counters>(1, G, 70));
+        hosts.close(1);
+        restore_offline(&mut hosts, 2, &dir, G);
+        hosts.put::<Counters>(2, G, 70);
+        split_at(&hosts, 2, G, CHILD);
+        let replica = until("the child", || hosts[2].cluster().node().host().hosted_replica(CHILD)).replica;
+        until("the move", || hosts[2].move_replica(CHILD, replica, HostId(4), None, TIMEOUT).wait().ok());
+        [2, 3].into_iter().for_each(|id| hosts.abort(id));
+        hosts.open(1);
+        [2, 3].into_iter().for_each(|id| add_absent_peer(&hosts[1], id));
+        hosts.connected();
+        assert_eq!(outcome(&recover(&hosts, 1, &[2, 3]), G), Some(RecoveryOutcome::NotRecovered));
+    }
+}
+
+#[test]
+fn a_member_that_a_waiting_restore_has_overwritten_counts_as_lost() {
+    let mut hosts = start(5, &[3, 4, 5]);
+    let (dir, mut options) = (back_up(&hosts), RestoreOptions::default());
+    options.groups = Some([G].into());
+    hosts.close(4);
+    restore_backup(&hosts.config(4), &dir, options, proceed).unwrap();
+    hosts.open(4);
+    hosts.connected();
+    assert_refused(&hosts, 4, G);
+    let count = hosts.put::<Counters>(3, G, 70);
+    hosts.abort(5);
+    assert_eq!(outcome(&recover(&hosts, 3, &[5]), G), Some(MayHaveLostWrites));
+    assert!(hosts.put::<Counters>(3, G, 70) > count);
+}
+
+#[test]
+fn a_restored_group_serves_only_once_its_old_life_has_stopped_for_good() {
+    for has_catalog in [false, true] {
+        let (mut hosts, dir) = (prepare(Hosts::in_memory(2, setup), has_catalog, &[1]), temp_dir());
+        drop(hosts[1].backup(&dir, BackupOptions::default(), proceed).unwrap());
+        let splits = |hosts: &Hosts| {
+            let split = || hosts[1].group::<Counters>(G).ok()?.split(CHILD, "m", &[50], TIMEOUT).ok()?.wait().ok();
+            split().is_some()
+        };
+        restore_offline(&mut hosts, 2, &dir, G);
+        hosts.put::<Counters>(2, G, 70);
+        assert!(!splits(&hosts));
+        hosts.restart(1);
+        assert!(!splits(&hosts) && !hosts[1].has_replica(CHILD));
+    }
+}
+
+#[test]
+fn a_restored_group_is_not_admitted_during_a_slow_split_of_its_old_life() {
+    let mut hosts = start(4, &[1]);
+    let dir = back_up(&hosts);
+    hosts.probe(1).hang(Call::SaveSplit);
+    let split = hosts.group::<Counters>(1, G).split(CHILD, "m", &[50], TIMEOUT).unwrap();
+    hosts.probe(1).wait_until_held();
+    restore_offline(&mut hosts, 4, &dir, G);
+    let read = hosts.group::<Counters>(4, G).read((), Duration::from_secs(2));
+    assert!(!read.is_ok_and(|read| read.wait().is_ok()), "the group serves");
+    hosts.probe(1).release();
+    drop(split.wait());
+    assert_refused(&hosts, 4, G);
+    assert_eq!(hosts.read::<Counters>(1, G).to, 50);
+}
+
+#[test]
+fn another_clusters_backup_on_a_new_host_does_not_replace_a_live_group() {
+    let foreign = back_up(&start(1, &[1]));
+    let mut hosts = start(1, &[1]);
+    let new = hosts.add_closed();
+    restore_backup(&hosts.config(new), &foreign, with_members(G, &[new]), proceed).unwrap();
+    hosts.open(new);
+    assert_refused(&hosts, new, G);
+    assert_eq!(hosts.read::<Counters>(1, G).to, 100);
+}
+
+#[test]
+fn a_repeat_on_emptied_disks_does_not_begin_a_life_again() {
+    let mut hosts = start(6, &[4]);
+    let dir = back_up(&hosts);
+    let run = |hosts: &mut Hosts, ids: &[u64]| {
+        for id in ids {
+            restore_backup(&hosts.config(*id), &dir, with_members(G, &[4, 5, 6]), proceed).unwrap();
+        }
+        ids.iter().for_each(|id| hosts.open(*id));
+    };
+    (4..=6).for_each(|id| hosts.close(id));
+    run(&mut hosts, &[4, 5, 6]);
+    let count = hosts.put::<Counters>(4, G, 70);
+    hosts.connected();
+    (4..=6).for_each(|id| _ = hosts.read::<Counters>(id, G));
+    hosts.close(4);
+    (5..=6).for_each(|id| hosts.wipe(id));
+    run(&mut hosts, &[5, 6]);
+    // This outlasts the time that hosts get to connect.
+    let read = hosts.group::<Counters>(5, G).read((), Duration::from_secs(5));
+    assert!(!read.is_ok_and(|read| read.wait().is_ok()), "the group serves");
+    hosts.open(4);
+    hosts.connected();
+    (5..=6).for_each(|id| assert_refused(&hosts, id, G));
+    assert_eq!(outcome(&recover(&hosts, 4, &[]), G), Some(MayHaveLostWrites));
+    assert!(hosts.put::<Counters>(4, G, 70) > count);
+}
+
+#[test]
+fn a_cluster_backup_is_incomplete_until_a_group_that_a_restore_left_out_is_deleted() {
+    let (mut hosts, partial, mut options) = (start(1, &[1]), temp_dir(), in_place());
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    stop(&hosts, 1, OTHER);
+    until("a partial backup", || attempt(&hosts, &partial).ok());
+    hosts.wipe(1);
+    options.allow_partial = true;
+    restore_backup(&hosts.config(1), &partial, options, proceed).unwrap();
+    hosts.open(1);
+    let manifest = until("a backup", || attempt(&hosts, &temp_dir()).ok());
+    assert!(manifest.skipped.iter().any(|skipped| skipped.group == OTHER), "{manifest:?}");
+    delete(&hosts, OTHER);
+    back_up(&hosts);
+}
+
+#[test]
+fn children_of_parents_that_two_timelines_created_under_one_id_do_not_serve_together() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    split(&hosts, OTHER, CHILD, 50);
+    let abandoned = back_up(&hosts);
+    roll_back(&mut hosts, &before, true);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    split(&hosts, OTHER, THIRD, 30);
+    delete(&hosts, OTHER);
+    assert_owned(restore(&hosts, 1, &abandoned, &[CHILD]), THIRD);
+}
+
+#[test]
+fn a_recovery_does_not_create_a_child_whose_deletion_the_survivor_has_missed() {
+    let mut hosts = prepare(Hosts::in_memory(5, setup), true, &[4, 5]);
+    split_at(&hosts, 4, G, CHILD);
+    hosts.read::<Counters>(4, CHILD);
+    let own = until("the child", || hosts[4].cluster().node().host().hosted_replica(CHILD)).replica;
+    until("the move", || hosts[5].move_replica(CHILD, own, HostId(3), None, TIMEOUT).wait().ok());
+    reconcile(&hosts);
+    hosts.close(4);
+    until("the deletion", || {
+        drop(hosts[1].delete_group(CHILD, Duration::from_secs(2)).wait());
+        let record = hosts[1].cluster().group_record(CHILD, TIMEOUT).wait().ok()??;
+        (record.is_deleted() && !hosts[3].has_replica(CHILD)).then_some(())
+    });
+    hosts.abort(5);
+    hosts.open(4);
+    add_absent_peer(&hosts[4], 5);
+    hosts.connected();
+    let options = RecoverOptions::new([HostId(5)]).timeout(TIMEOUT).dry_run(true);
+    let plan = until("a plan", || hosts[1].cluster().recover(options.clone()).wait().ok());
+    assert_eq!((outcome(&plan, CHILD), outcome(&recover(&hosts, 1, &[5]), CHILD)), (None, None));
+    assert_eq!(hosts.read::<Counters>(4, G).to, 50);
+}
+
+#[test]
+fn a_host_whose_groups_a_decommission_has_given_up_does_not_serve_them_again() {
+    let (mut hosts, mut options) = (start(4, &[4]), RebalanceOptions::default());
+    hosts.abort(4);
+    options.accept_data_loss = true;
+    until("the decommission", || hosts[1].decommission(HostId(4), &options, |_| ControlFlow::Continue(())).ok());
+    assert!(hosts.iter().all(|host| host.cluster().node().host().is_banned(HostId(4))));
+}
+
+#[test]
+fn a_recovery_refuses_survivors_of_two_clusters() {
+    let mut hosts = start(2, &[1, 2]);
+    hosts.close(2);
+    let file = longboat_engine::PeerFile::new(Arc::new(longboat_io::RealDisk), hosts.config(2).data_dir);
+    let mut record = hosts[1].cluster().record().unwrap();
+    record.cluster.0 ^= 1;
+    longboat_cluster::catalog::write_record(&file, &record).unwrap();
+    hosts.open(2);
+    hosts.connected();
+    let refused = try_recover(&hosts, 1, &[]).unwrap_err();
+    assert!(refused.to_string().contains("different clusters"), "{refused}");
+}

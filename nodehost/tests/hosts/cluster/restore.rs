@@ -751,6 +751,27 @@ fn a_range_is_not_restored_beside_an_unrelated_one_that_has_taken_its_keys() {
     assert!(restore(&hosts, 1, &dir, only(&[CHILD])).unwrap().is_complete());
 }
 
+#[test]
+fn a_restore_without_names_passes_over_a_deleted_range_only_if_all_its_keys_have_owners() {
+    let hosts = Hosts::in_memory(1, |s| s.factories.push(Factory::new("m", |_, _| Ok(Span::default()))));
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let own = |group, start: u64, end: u64| hosts.put::<Span>(1, group, start * 256 + end);
+    let create = |group, start, end| {
+        hosts.create(group, "m", &[1]).unwrap();
+        own(group, start, end);
+    };
+    create(G, 0, 20);
+    create(THIRD, 20, 0);
+    let (dir, all) = (back_up(&hosts), OnlineRestoreOptions::default().timeout(TIMEOUT));
+    own(G, 0, 10);
+    create(CHILD, 10, 20);
+    [G, THIRD].into_iter().for_each(|group| delete(&hosts, 1, group));
+    assert_owned(restore(&hosts, 1, &dir, all.clone()), G, CHILD);
+    own(CHILD, 0, 20);
+    assert_eq!(Vec::from_iter(restore(&hosts, 1, &dir, all).unwrap().groups.iter().map(|one| one.group)), [THIRD]);
+}
+
 for_each_kind! { Counters: a_group_that_is_restored_offline_serves_after_the_checks, }
 
 fn a_group_that_is_restored_offline_serves_after_the_checks<M: TestMachine<Query = (), Answer = Shard>>() {
