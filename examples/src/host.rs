@@ -4,12 +4,15 @@ mod admin;
 mod agreement;
 mod catalog;
 mod changes;
+mod claims;
 mod cluster;
 mod epochs;
 mod layout;
+mod lives;
 mod machines;
+mod reconcile;
+mod requests;
 mod reshard;
-mod restore;
 mod startup;
 mod upkeep;
 mod watcher;
@@ -17,14 +20,14 @@ mod watcher;
 use crate::kv::{Answer, Command, Output, Query};
 use crate::server::admin::{Admin, Answering};
 use crate::server::{Failure, Results, Shards};
-use crate::slot_map::{MAP_GROUP, SlotMap};
+use crate::slot_map::{NO_GROUP, SlotMap, is_map};
 use cluster::Cluster;
+use epochs::Epochs;
 pub use layout::Layout;
-use longboat::{
-    ClientError, ClientErrorKind, ConfigFile, GroupConfig, GroupId, GroupInfo, HostId, Listeners, NodeHost,
-    NodeHostConfig, StartError,
-};
+use lives::Lives;
+use longboat::{ConfigFile, GroupConfig, GroupId, GroupInfo, HostId, Listeners, NodeHost, NodeHostConfig, StartError};
 use machines::Machines;
+use requests::{propose, read};
 use startup::{Doubt, Gate, Startup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -36,12 +39,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use watcher::Watcher;
 
-/// This many values of the largest size fit in one reply from another host.
-const LARGE_READS: usize = 8;
 /// The time that requests in progress get when a host is dropped.
 const DROP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The deployment ID, which keeps out other applications that use the same ports.
 const DEPLOYMENT: u64 = 0x6b76;
+
+const NO_OWNER: &str = "no group has this slot; restore its group, or give up its keys with LONGBOAT RECREATE";
 
 /// A host's settings. All but `host_id` and `data` are the same on every host.
 #[derive(Clone, Debug)]
@@ -172,7 +175,8 @@ impl KvHost {
                 error => return Err(error.into()),
             }
         }
-        let cluster = Arc::new(Cluster::new(host.clone(), &layout)?);
+        let lives = Lives::load(&file.host.data_dir, !Epochs::local(&host, file.host.host_id)?.is_empty())?;
+        let cluster = Arc::new(Cluster::new(host.clone(), &layout, lives)?);
         let gate = Startup::new(&cluster, &machines, &layout, &file, record)?.run()?;
         let watcher = Watcher::start(&cluster, &gate, file.options.discovery.gossip && !layout.join)?;
         upkeep::start(&cluster, &gate, &layout, &file)?;
@@ -191,11 +195,33 @@ impl KvHost {
 
     /// The results of a batch, if the host does not serve the group's keys.
     fn refusal<T: Send + 'static>(&self, group: GroupId, count: usize) -> Option<Results<T>> {
-        let failure = match self.gate.check_group(group).err()? {
-            Doubt::Wait(reason) => Failure::Transient(reason),
-            Doubt::Refuse(error) => Failure::Final(format!("ERR {error}")),
+        let failure = match self.gate.check() {
+            Ok(()) if group == NO_GROUP => Failure::Transient(NO_OWNER.to_owned()),
+            Ok(()) => return None,
+            Err(Doubt::Wait(reason)) => Failure::Transient(reason),
+            Err(Doubt::Refuse(error)) => Failure::Final(format!("ERR {error}")),
         };
         Some(Box::pin(std::future::ready((0..count).map(|_| Err(failure.clone())).collect())))
+    }
+
+    /// Sends a batch once it is known that the group is in a life that may serve. `send` gets the time that is left.
+    fn after_check<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        count: usize,
+        timeout: Duration,
+        send: impl FnOnce(Arc<Cluster>, Duration) -> Results<T> + Send + 'static,
+    ) -> Results<T> {
+        let (cluster, begun) = (Arc::clone(&self.cluster), Instant::now());
+        Box::pin(async move {
+            let checked = cluster.check_life(group).await;
+            // A short attempt would make unknown outcomes likely.
+            let left = timeout.checked_sub(begun.elapsed()).filter(|left| *left > timeout / 2);
+            match checked.and_then(|()| left.ok_or_else(|| Failure::Transient(format!("group {group} is slow")))) {
+                Ok(left) => send(cluster, left).await,
+                Err(failure) => (0..count).map(|_| Err(failure.clone())).collect(),
+            }
+        })
     }
 
     /// Returns the number of groups that the cluster began with.
@@ -251,27 +277,6 @@ impl KvHost {
     }
 }
 
-/// Sorts the errors of the library's client by what the server may do about them.
-async fn classify<T>(
-    cluster: &Cluster,
-    group: GroupId,
-    results: Vec<Result<T, ClientError>>,
-) -> Vec<Result<T, Failure>> {
-    use ClientErrorKind::{Interrupted, Timeout, UnknownGroup};
-    let is_unknown = results.iter().any(|result| result.as_ref().is_err_and(|error| error.kind == UnknownGroup));
-    let is_missing = is_unknown && Box::pin(cluster.is_missing_from_backup(group)).await;
-    let failure = |error: ClientError| match error.kind {
-        _ if error.may_have_applied => Failure::Final(format!("UNKNOWN {error}")),
-        UnknownGroup if is_missing => {
-            Failure::Final(format!("ERR group {group} was not in the restored backup; restore it from another"))
-        }
-        UnknownGroup if cluster.has_catalog() => Failure::Transient(format!("{error}; see `longboat cluster health`")),
-        Interrupted | Timeout | UnknownGroup => Failure::Transient(error.to_string()),
-        _ => Failure::Final(format!("TRYAGAIN {error}")),
-    };
-    results.into_iter().map(|result| result.map_err(failure)).collect()
-}
-
 impl Shards for KvHost {
     fn slot_map(&self) -> Arc<SlotMap> {
         self.cluster.slot_map()
@@ -285,27 +290,25 @@ impl Shards for KvHost {
         if let Some(refusal) = self.refusal(group, commands.len()) {
             return refusal;
         }
-        let (pending, cluster) = (self.cluster.propose(group, commands, timeout), Arc::clone(&self.cluster));
-        Box::pin(async move { classify(&cluster, group, pending.await).await })
+        if self.cluster.is_admitted(group, Instant::now()) {
+            return propose(Arc::clone(&self.cluster), group, commands, timeout);
+        }
+        let commands = commands.to_vec();
+        self.after_check(group, commands.len(), timeout, move |cluster, left| propose(cluster, group, &commands, left))
     }
 
     fn read(&self, group: GroupId, queries: &[Query], timeout: Duration) -> Results<Answer> {
         if let Some(refusal) = self.refusal(group, queries.len()) {
             return refusal;
         }
-        let (pending, deadline) = (self.cluster.read(group, queries, timeout), Instant::now() + timeout);
-        let (cluster, queries) = (Arc::clone(&self.cluster), queries.to_vec());
-        Box::pin(async move {
-            let mut results = pending.await;
-            if results.iter().any(|result| result.as_ref().is_err_and(|e| e.kind == ClientErrorKind::TooLarge)) {
-                results.clear();
-                for queries in queries.chunks(LARGE_READS) {
-                    let timeout = deadline.saturating_duration_since(Instant::now());
-                    results.extend(cluster.read(group, queries, timeout).await);
-                }
-            }
-            classify(&cluster, group, results).await
-        })
+        let queries = queries.to_vec();
+        // A count of all keys succeeds only if every group confirms its range, so the groups check each other.
+        if matches!(queries[..], [Query::CountIn(_)]) {
+            return read(Arc::clone(&self.cluster), group, queries, timeout);
+        } else if self.cluster.is_admitted(group, Instant::now()) {
+            return read(Arc::clone(&self.cluster), group, queries, timeout);
+        }
+        self.after_check(group, queries.len(), timeout, move |cluster, left| read(cluster, group, queries, left))
     }
 
     fn is_upgraded(&self) -> bool {
@@ -330,8 +333,7 @@ impl Shards for KvHost {
     }
 
     fn info(&self, section: Option<&str>, out: &mut String) {
-        let has_keys =
-            self.host.replicas().into_iter().filter(|info| info.machine.is_some() && info.group != MAP_GROUP);
+        let has_keys = self.host.replicas().into_iter().filter(|info| info.machine.is_some() && !is_map(info.group));
         let infos: Vec<_> = has_keys.filter_map(|info| Some(self.host.replica(info.group).ok()?.info())).collect();
         let wanted = |name| section.is_none_or(|section| matches!(section, "all" | "everything") || section == name);
         let mut written = Ok(());

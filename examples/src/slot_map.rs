@@ -5,7 +5,7 @@
 //! finish an operation, and the operations on a group have increasing IDs.
 
 use crate::slots::{SLOTS, slot};
-use longboat::{GroupId, Index, MachineError, Postcard, StateFormat, StateMachine};
+use longboat::{GroupEpoch, GroupId, Index, MachineError, Postcard, StateFormat, StateMachine};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -13,6 +13,21 @@ use std::ops::Range;
 
 /// The group of the slot map. Initial data groups have lower IDs, and the children of splits higher ones.
 pub const MAP_GROUP: GroupId = GroupId(1_000_000);
+
+/// A map that is gone is replaced by one with the next lower ID, down to this one.
+pub const MAP_GROUP_MIN: GroupId = GroupId(MAP_GROUP.0 - 30_000);
+/// The owner of slots whose keys no group has.
+pub const NO_GROUP: GroupId = GroupId(0);
+
+/// Whether this is the ID of a slot map.
+pub fn is_map(group: GroupId) -> bool {
+    (MAP_GROUP_MIN..=MAP_GROUP).contains(&group)
+}
+
+/// The version that a map takes once it has been corrected in this life. No earlier life has reached it.
+pub fn first_version(map: GroupId, epoch: GroupEpoch) -> u64 {
+    (MAP_GROUP.0 - map.0) << 48 | epoch.0.saturating_sub(1) << 32
+}
 
 const FORMAT: StateFormat = StateFormat::new(1);
 
@@ -55,7 +70,7 @@ pub struct Boundary {
 
 /// A command to the slot map, whose output is the resulting map. Each is safe to repeat, but a `Split` or `Merge` that
 /// arrives late can undo a later operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MapCommand {
     /// Spreads the slots over this many initial groups, if the map is empty.
     Initialize(u16),
@@ -70,6 +85,13 @@ pub enum MapCommand {
     /// Begins to split a range at this slot into this child, unless its group is busy, the slot starts it, or the ID is
     /// below [`SlotMap::next_child`]. Needs feature level 2.
     SplitInto(u16, u64),
+    /// Replaces the map by one that was derived from the groups, unless it has changed since. Needs feature level 3.
+    Adopt {
+        /// The version from which it was derived.
+        replaces: u64,
+        /// The new map.
+        map: Box<SlotMap>,
+    },
 }
 
 impl Operation {
@@ -117,11 +139,28 @@ impl SlotMap {
         self.owners.iter().find(|(_, owner)| **owner == group.0).map_or(0..0, |(first, _)| self.range_of(*first))
     }
 
-    /// Routes slots to a group, in a local copy.
+    /// Gives slots to a group, in a local copy.
     pub fn assign(&mut self, slots: Range<u16>, group: GroupId) {
         let next = (slots.end < SLOTS).then(|| (slots.end, self.owner(slots.end).0));
         self.owners.retain(|first, _| !slots.contains(first));
         self.owners.extend(next.into_iter().chain([(slots.start, group.0)]));
+        self.children = self.children.max(group.0.saturating_sub(MAP_GROUP.0));
+    }
+
+    /// Raises the version, in a local copy.
+    pub fn pass(&mut self, version: u64) {
+        self.version = self.version.max(version);
+    }
+
+    /// A local copy without the unfinished operations.
+    #[must_use]
+    pub fn without_operations(self) -> Self {
+        Self { operations: BTreeMap::new(), ..self }
+    }
+
+    /// Whether this group owns all these slots.
+    pub fn gives(&self, group: GroupId, slots: &Range<u16>) -> bool {
+        self.owner(slots.start) == group && slots.end <= self.range_of(slots.start).end
     }
 
     /// The lowest ID that the child of the next split can have.
@@ -145,7 +184,8 @@ impl SlotMap {
         self.owners.is_empty()
     }
 
-    fn range_of(&self, slot: u16) -> Range<u16> {
+    /// The range that has this slot.
+    pub fn range_of(&self, slot: u16) -> Range<u16> {
         let first = self.owners.range(..=slot).next_back().map_or(0, |(first, _)| *first);
         first..self.owners.range(slot + 1..).next().map_or(SLOTS, |(next, _)| *next)
     }
@@ -155,7 +195,8 @@ impl SlotMap {
         at < SLOTS && !self.starts_range(at) && self.is_idle(at)
     }
 
-    fn is_idle(&self, slot: u16) -> bool {
+    /// Whether the range that has this slot takes part in no split or merge.
+    pub fn is_idle(&self, slot: u16) -> bool {
         let group = self.owner(slot);
         self.operations.values().all(|operation| !operation.involves(group))
     }
@@ -193,7 +234,11 @@ impl SlotMap {
                 self.operations.remove(&id);
                 None
             }
-            MapCommand::Initialize(_) | MapCommand::Merge(_) => None,
+            MapCommand::Adopt { replaces, map } if replaces + 1 == self.version => {
+                *self = Self { version: self.version.max(map.version), ..*map };
+                None
+            }
+            MapCommand::Initialize(_) | MapCommand::Merge(_) | MapCommand::Adopt { .. } => None,
         };
         self.operations.extend(begun.map(|operation| (self.version, operation)));
     }
@@ -240,7 +285,7 @@ mod tests {
     }
 
     fn run(map: &mut SlotMap, commands: &[MapCommand]) -> Vec<u64> {
-        commands.iter().for_each(|command| map.execute(*command));
+        commands.iter().for_each(|command| map.execute(command.clone()));
         map.operations.keys().copied().collect()
     }
 

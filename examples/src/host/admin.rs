@@ -5,7 +5,7 @@ use super::startup::Doubt;
 use super::{KvHost, changes};
 use crate::server::Shards;
 use crate::server::admin::{Admin, Answering, CursorAction, Kind, Said};
-use crate::slot_map::{MAP_GROUP, Operation, SlotMap};
+use crate::slot_map::{MAP_GROUP_MIN, Operation, SlotMap};
 use longboat::{
     ChangeError, Changed, ConfigChange, ConfigFile, GroupId, GroupState, HostId, Membership, Pending, PlacementError,
     Replica, ReplicaId, ReplicaKind, ReplicaStart, RequestError, SnapshotOptions, SnapshotOutcome, TransferError,
@@ -42,7 +42,7 @@ impl KvHost {
     fn begin(&self, admin: Admin, timeout: Duration) -> Result<Answering, String> {
         let changes = |group, change| changed(self.replica(group)?.change_membership(change, timeout));
         let deadline = Instant::now() + timeout;
-        if matches!(admin, Admin::Slots | Admin::Split(_) | Admin::Merge(_)) {
+        if matches!(admin, Admin::Slots | Admin::Split(_) | Admin::Merge(_) | Admin::Recreate(_)) {
             self.require_serving()?;
         }
         match admin {
@@ -58,6 +58,7 @@ impl KvHost {
                 self.require_upgraded()?;
                 self.in_thread(move |cluster| cluster.merge(at, deadline).map(|group| Said::Number(group.0)))
             }
+            Admin::Recreate(slot) => self.in_thread(move |cluster| cluster.recreate(slot).map(|to| Said::Number(to.0))),
             Admin::Move { group, replica, host } => {
                 let pending =
                     self.host.cluster().move_replica(GroupId(group), ReplicaId(replica), HostId(host), None, timeout);
@@ -184,7 +185,7 @@ impl KvHost {
     /// The state of a group that exists or has existed. Without a catalog, every ID that a group can have counts as live.
     fn state_of(&self, group: GroupId, timeout: Duration) -> impl Future<Output = Result<GroupState, String>> + use<> {
         let record = self.cluster.has_catalog().then(|| self.host.cluster().group_record(group, timeout));
-        let is_possible = (1..=self.layout.groups.into()).contains(&group.0) || group >= MAP_GROUP;
+        let is_possible = (1..=self.layout.groups.into()).contains(&group.0) || group >= MAP_GROUP_MIN;
         async move {
             let state = match record {
                 Some(record) => record.await.map_err(|error| format!("TRYAGAIN {error}"))?.map(|record| record.state),

@@ -7,7 +7,7 @@ use super::cluster::Survey;
 use super::layout::{Keyspace, Layout};
 use super::machines::{DISK, MEMORY};
 use super::startup::Doubt;
-use crate::slot_map::MAP_GROUP;
+use crate::slot_map::MAP_GROUP_MIN;
 use longboat::{GroupId, HostId, HostedReplica, KnownHost, PlacementError, ReplicaId};
 use std::collections::BTreeSet;
 
@@ -37,8 +37,8 @@ impl Peers<'_> {
         let (own, (mut same, mut others)) = (self.layout.keyspace(), (0, Vec::new()));
         let (mut stating, mut older) = (BTreeSet::from([self.own.0]), BTreeSet::new());
         let mut reason = "no host with replicas has answered, and no majority of --members has the same flags".into();
-        let highest = self.replicas().map(|(_, replica)| replica.group).filter(|group| *group < MAP_GROUP).max();
-        let is_resharded = self.replicas().any(|(_, replica)| replica.group >= MAP_GROUP);
+        let highest = self.replicas().map(|(_, replica)| replica.group).filter(|group| *group < MAP_GROUP_MIN).max();
+        let is_resharded = self.replicas().any(|(_, replica)| replica.group >= MAP_GROUP_MIN);
         for (host, answer) in self.survey {
             let page = match answer {
                 Ok(page) => page,
@@ -91,7 +91,7 @@ impl Peers<'_> {
     /// Whether the initial groups exist without this member, so that bootstrapping would create twins of them.
     pub(super) fn exist_without_this_host(&self) -> Result<bool, Doubt> {
         let (id, mut exist) = (ReplicaId(self.own.0), false);
-        for (host, replica) in self.replicas().filter(|(_, replica)| replica.group < MAP_GROUP) {
+        for (host, replica) in self.replicas().filter(|(_, replica)| replica.group < MAP_GROUP_MIN) {
             let (members, planned) = (&replica.membership, self.layout.initial_hosts(replica.group));
             let is_listed = members.host_of(id) == Some(self.own) || members.removed.contains(&id);
             let hosts: BTreeSet<_> = members.hosts.values().map(|member| member.host.0).collect();
@@ -123,7 +123,7 @@ impl Peers<'_> {
 
 fn contradiction(own: Keyspace, replica: &HostedReplica) -> Option<String> {
     match replica.machine.as_deref() {
-        _ if replica.group < MAP_GROUP && replica.group.0 > own.groups.into() => {
+        _ if replica.group < MAP_GROUP_MIN && replica.group.0 > own.groups.into() => {
             Some(format!("group {}", replica.group))
         }
         Some(MEMORY) if own.on_disk => Some("no --on-disk".to_owned()),

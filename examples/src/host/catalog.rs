@@ -6,22 +6,26 @@
 use super::Layout;
 use super::cluster::{Cluster, READ_TIMEOUT, Survey, TIMEOUT, left};
 use super::layout::was_resharded;
-use crate::slot_map::MAP_GROUP;
+use crate::slot_map::{MAP_GROUP, is_map};
 use longboat::{CatalogLock, ClusterError, GroupId, GroupRecord, GroupState, HostId, HostedReplica, InitOptions};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// The feature level of the catalog.
 pub(super) const LEVEL: u32 = 2;
 /// The time for the catalog's answer where the server can do without it.
 const ADVICE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of voters of a group that replaces a lost one, unless the others have more.
+const VOTERS: usize = 3;
 
 /// The groups that exist.
 pub(super) struct Inventory {
     pub(super) survey: Survey,
     /// The groups that a host lists, and those that the catalog places on a host that did not answer.
     pub(super) groups: BTreeSet<GroupId>,
-    /// Why there may be more.
+    /// The catalog's records.
+    records: BTreeMap<GroupId, GroupRecord>,
+    /// Why there may be more groups.
     doubt: Option<String>,
 }
 
@@ -31,7 +35,32 @@ impl Inventory {
     }
 
     pub(super) fn data_groups(&self) -> impl Iterator<Item = GroupId> {
-        self.groups.iter().copied().filter(|group| *group != MAP_GROUP)
+        self.groups.iter().copied().filter(|group| !is_map(*group))
+    }
+
+    pub(super) fn is_recorded(&self, group: GroupId) -> bool {
+        self.records.contains_key(&group)
+    }
+
+    /// Whether the catalog has recorded the group's deletion, and no host has it in a later epoch.
+    pub(super) fn is_deleted(&self, group: GroupId) -> bool {
+        self.records.get(&group).is_some_and(|record| {
+            record.is_deleted() && !self.replicas().any(|it| it.group == group && it.epoch > record.epoch)
+        })
+    }
+
+    /// Whether the catalog has recorded the end of the group's creation, and not its deletion.
+    pub(super) fn is_live(&self, group: GroupId) -> bool {
+        self.records.get(&group).is_some_and(|record| record.state == GroupState::Live)
+    }
+
+    /// Hosts that have answered, starting with those of the lowest group.
+    pub(super) fn hosts_for_new_group(&self) -> Vec<HostId> {
+        let lowest = self.replicas().map(|replica| replica.group).min();
+        let pages = self.survey.values().flatten();
+        let (first, others): (Vec<_>, Vec<_>) =
+            pages.partition(|page| page.replicas.iter().any(|replica| Some(replica.group) == lowest));
+        first.iter().chain(&others).map(|page| page.host).take(first.len().max(VOTERS)).collect()
     }
 
     /// Fails if there may be more groups.
@@ -83,10 +112,18 @@ impl Cluster {
         }
     }
 
-    /// Whether the catalog records the group as begun and not deleted, or `None` if no catalog answers.
+    /// Whether the catalog has a record of the group, or `None` if no catalog answers.
     pub(super) fn is_recorded(&self, group: GroupId) -> Option<bool> {
         let record = self.has_catalog().then(|| self.host().cluster().group_record(group, ADVICE_TIMEOUT))?.wait();
-        Some(record.ok()?.is_some_and(|record| !record.is_deleted()))
+        Some(record.ok()?.is_some())
+    }
+
+    /// Asks the catalog whether the slot map has been replaced. A restore can bring the earlier one back.
+    pub(super) fn follow_map(&self) {
+        let next = || GroupId(self.map_group().0 - 1);
+        while is_map(next()) && self.is_recorded(next()) == Some(true) {
+            self.learn_map_group(next());
+        }
     }
 
     /// Whether the catalog says that the slot map has yet to be created. It learns of imported groups only later.
@@ -109,6 +146,12 @@ impl Cluster {
         self.host().cluster().group_record(group, ADVICE_TIMEOUT).await == Ok(None)
     }
 
+    /// Whether a restore left this group out here, and no newer slot map can lead elsewhere.
+    fn is_unrestored(&self, group: GroupId) -> bool {
+        let host = self.host();
+        host.unrestored_groups().contains(&group) && (self.slot_map().version() > 0 || !was_resharded(host))
+    }
+
     /// Whether the catalog records one of these groups. If it has no quorum, that is assumed.
     pub(super) fn records_any(&self, mut groups: impl Iterator<Item = GroupId>) -> Result<bool, ClusterError> {
         match self.host().cluster().catalog(TIMEOUT).wait() {
@@ -119,22 +162,23 @@ impl Cluster {
         }
     }
 
-    /// Lists the groups. The catalog adds those whose hosts are down or not known yet.
+    /// Lists the groups. The catalog adds those whose hosts are down or not known yet. Also finds the slot map.
     pub(super) fn inventory(&self) -> Inventory {
         let catalog = self.has_catalog().then(|| self.host().cluster().catalog(READ_TIMEOUT));
         let survey = self.survey(READ_TIMEOUT);
         let is_silent = |host: &HostId| survey.get(host).is_none_or(Result::is_err);
         let is_hidden = |record: &GroupRecord| record.state == GroupState::Live && record.hosts.iter().any(is_silent);
-        let (groups, doubt) = match catalog.map(|pending| pending.wait()) {
-            Some(Ok(catalog)) => {
-                (catalog.groups.iter().filter(|(_, record)| is_hidden(record)).map(|(group, _)| *group).collect(), None)
-            }
-            Some(Err(error)) => (BTreeSet::new(), Some(error.to_string())),
-            None => (BTreeSet::new(), survey.values().find_map(|answer| Some(answer.as_ref().err()?.to_string()))),
+        let (records, doubt) = match catalog.map(|pending| pending.wait()) {
+            Some(Ok(catalog)) => (catalog.groups, None),
+            Some(Err(error)) => (BTreeMap::new(), Some(error.to_string())),
+            None => (BTreeMap::new(), survey.values().find_map(|answer| Some(answer.as_ref().err()?.to_string()))),
         };
-        let mut inventory = Inventory { survey, groups, doubt };
+        let groups = records.iter().filter(|(_, record)| is_hidden(record)).map(|(group, _)| *group).collect();
+        let mut inventory = Inventory { survey, groups, records, doubt };
         let hosted: Vec<_> = inventory.replicas().map(|replica| replica.group).collect();
         inventory.groups.extend(hosted);
+        let maps = inventory.groups.iter().chain(inventory.records.keys()).filter(|group| is_map(**group));
+        maps.for_each(|map| self.learn_map_group(*map));
         inventory
     }
 }

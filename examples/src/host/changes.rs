@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, described};
 use crate::kv::{Command, Query, Reshard, Shard, SplitPlan, Step, When};
 use crate::server::admin::{CursorAction, Said};
-use crate::slot_map::MAP_GROUP;
+use crate::slot_map::is_map;
 use bytes::Bytes;
 use longboat::{
     Change, ChangeKind, CursorInfo, CursorOptions, GroupEpoch, GroupId, Index, NodeHost, StreamError, StreamPosition,
@@ -44,7 +44,7 @@ pub(super) async fn run(
     action: CursorAction,
     timeout: Duration,
 ) -> Result<Said, String> {
-    if group == MAP_GROUP {
+    if is_map(group) {
         return Err(format!("ERR group {group} is the slot map, which has no keys"));
     }
     let (cursor, ok) = (cluster.host().cursor(group, &name).map_err(failed)?, Said::Line("OK".to_owned()));

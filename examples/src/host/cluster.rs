@@ -1,18 +1,21 @@
 //! This host's access to all groups, wherever their replicas are, and its copy of the slot map.
 
 use super::Layout;
+use super::catalog::Inventory;
+use super::lives::Lives;
 use super::machines::{DISK, MAP, MEMORY};
 use crate::kv::{Answer, Command, DiskShard, Kv, Output, Query, Shard};
-use crate::slot_map::{MAP_GROUP, MapCommand, SlotMap};
+use crate::slot_map::{MAP_GROUP, MapCommand, SlotMap, first_version};
+use crate::slots::SLOTS;
 use longboat::{
-    Client, ClientError, ConfigError, GroupId, HostId, NewGroup, NodeHost, OnDisk, PendingRequests, PlacementError,
-    Postcard, ReplicaPage,
+    Client, ClientError, ClientErrorKind, ConfigError, GroupEpoch, GroupId, HostId, NewGroup, NodeHost, OnDisk,
+    PendingRequests, PlacementError, Postcard, ReplicaPage,
 };
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -42,6 +45,11 @@ impl Described {
         self.slots.is_empty()
     }
 
+    /// Whether it was created to replace a lost group, and has yet to be given its slots.
+    pub(super) fn is_blank(&self) -> bool {
+        self.stored.is_empty() && self.shard.is_unassigned()
+    }
+
     pub(super) fn operation(&self) -> u64 {
         self.shard.ownership().operation()
     }
@@ -56,6 +64,9 @@ pub(super) struct Cluster {
     host: NodeHost,
     data: DataClient,
     map: Client<SlotMap>,
+    /// The group of the latest slot map that this host has heard of.
+    map_group: AtomicU64,
+    pub(super) lives: Lives,
     initial_groups: u16,
     initial: SlotMap,
     /// The newest map that this host has seen.
@@ -71,7 +82,7 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Also makes the host serve the clients of other hosts.
-    pub(super) fn new(host: NodeHost, layout: &Layout) -> Result<Self, ConfigError> {
+    pub(super) fn new(host: NodeHost, layout: &Layout, lives: Lives) -> Result<Self, ConfigError> {
         let data = match layout.on_disk {
             false => DataClient::Memory(host.client(MEMORY)?),
             true => DataClient::Disk(host.client(DISK)?),
@@ -79,6 +90,8 @@ impl Cluster {
         Ok(Self {
             data,
             map: host.client(MAP)?,
+            map_group: AtomicU64::new(MAP_GROUP.0),
+            lives,
             host,
             initial_groups: layout.groups,
             initial: SlotMap::initial(layout.groups),
@@ -171,7 +184,7 @@ impl Cluster {
     ) -> BTreeMap<GroupId, Result<Described>> {
         let ask = |group| (group, self.read(group, &[Query::Describe], timeout));
         let with_slots = |group, shard: Shard| {
-            let or_initial = |slots: Option<_>| slots.unwrap_or_else(|| self.initial.slots_of(group));
+            let or_initial = |slots: Option<_>| slots.unwrap_or_else(|| self.initial_slots(group));
             Described { slots: or_initial(shard.assigned()), stored: or_initial(shard.assigned_before_freeze()), shard }
         };
         let asked: Vec<_> = groups.into_iter().map(ask).collect();
@@ -183,37 +196,84 @@ impl Cluster {
         &self.initial
     }
 
+    /// The slots that a group had before any split or merge.
+    pub(super) fn initial_slots(&self, group: GroupId) -> Range<u16> {
+        let groups = u64::from(self.initial_groups);
+        let start = |n: u64| (n * u64::from(SLOTS)).div_ceil(groups) as u16;
+        if (1..=groups).contains(&group.0) { start(group.0 - 1)..start(group.0) } else { 0..0 }
+    }
+
     /// The newest slot map that this host has seen.
     pub(super) fn slot_map(&self) -> Arc<SlotMap> {
         Arc::clone(&self.latest.read())
     }
 
-    /// Routes by a map that this host has derived, until it sees a real one.
+    pub(super) fn map_group(&self) -> GroupId {
+        GroupId(self.map_group.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn learn_map_group(&self, map: GroupId) {
+        self.map_group.fetch_min(map.0, Ordering::Relaxed);
+    }
+
+    /// Whether a map that was read in this epoch has been compared with the groups.
+    pub(super) fn is_current(&self, map: &SlotMap, epoch: GroupEpoch) -> bool {
+        let group = self.map_group();
+        map.version() >= first_version(group, epoch) || group == MAP_GROUP && self.lives.is_settled(group, epoch)
+    }
+
+    /// Fails if the slot map was restored, recovered or replaced, and may disagree with the groups.
+    pub(super) fn require_current_map(&self, timeout: Duration) -> Result<()> {
+        self.follow_map();
+        let epoch = self.host.cluster().locate_group(self.map_group(), timeout).wait()?.epoch;
+        match self.is_current(&self.read_slot_map(timeout)?, epoch) {
+            true => Ok(()),
+            false => Err(self.lives.postpone(self.map_group()).into()),
+        }
+    }
+
+    /// Routes by a map that this host has derived from the groups, until it sees another version.
     pub(super) fn route_by(&self, derived: SlotMap) {
         let mut latest = self.latest.write();
-        if latest.version() == 0 {
+        if derived.version() == latest.version() {
             *latest = Arc::new(derived);
         }
     }
 
-    /// Returns the newer of a request's result and this host's map, and keeps it.
+    /// Keeps a request's result if it is newer than this host's map.
     fn observe(
         &self,
         request: impl FnOnce() -> Result<Postcard<SlotMap>, ClientError>,
-    ) -> Result<Arc<SlotMap>, ClientError> {
+    ) -> Result<SlotMap, ClientError> {
         let before = self.slot_map().version();
         let Postcard(map) = request()?;
         let mut latest = self.latest.write();
-        // Requests are linearizable, so the version falls only if a recovery has lost entries.
-        if !map.is_empty() && (map.version() >= latest.version() || map.version() < before) {
-            *latest = Arc::new(map);
+        // Requests are linearizable, so the version falls only in a restore or a recovery.
+        if !map.is_empty() && (map.version() > latest.version() || map.version() < before) {
+            *latest = Arc::new(map.clone());
         }
-        Ok(Arc::clone(&latest))
+        Ok(map)
     }
 
     /// Reads the slot map from its group, which exists from the first split or merge on.
     pub(super) fn fetch_slot_map(&self, timeout: Duration) -> Result<Arc<SlotMap>, ClientError> {
-        self.observe(|| self.map.read(MAP_GROUP, &(), timeout).wait())
+        self.read_slot_map(timeout).map(|_| self.slot_map())
+    }
+
+    /// Like [`Cluster::fetch_slot_map`], but returns the group's own answer.
+    pub(super) fn read_slot_map(&self, timeout: Duration) -> Result<SlotMap, ClientError> {
+        self.observe(|| self.map.read(self.map_group(), &(), timeout).wait())
+    }
+
+    /// Reads the slot map, if the inventory shows that there is one.
+    pub(super) fn slot_map_of(&self, inventory: &Inventory) -> Result<Arc<SlotMap>> {
+        let group = self.map_group();
+        // A restore of the cluster calls the groups of other hosts unrestored.
+        let may_be_elsewhere = || self.has_catalog() && self.host.unrestored_groups().contains(&group);
+        if inventory.groups.contains(&group) || inventory.require_complete().is_err() && may_be_elsewhere() {
+            return Ok(self.fetch_slot_map(READ_TIMEOUT)?);
+        }
+        Ok(self.slot_map())
     }
 
     /// Returns the current slot map, or the text of an error reply.
@@ -231,6 +291,7 @@ impl Cluster {
         if map.version() == 0 && self.confirm_initial_map(deadline).is_ok() {
             return Ok(map);
         }
+        self.lives.want();
         Err(format!("TRYAGAIN cannot read the slot map: {error}"))
     }
 
@@ -246,7 +307,8 @@ impl Cluster {
 
     /// Changes the slot map, and returns it as it is then or later.
     pub(super) fn change_slot_map(&self, command: MapCommand) -> Result<Arc<SlotMap>, ClientError> {
-        self.observe(|| self.map.propose(MAP_GROUP, &Postcard(command), TIMEOUT).wait())
+        self.observe(|| self.map.propose(self.map_group(), &Postcard(command), TIMEOUT).wait())?;
+        Ok(self.slot_map())
     }
 
     /// Checks that the slot map is available, or creates it if it is certain that there has never been one.
@@ -272,19 +334,24 @@ impl Cluster {
 
     /// Creates the slot map on the hosts of group 1, which a merge never deletes, or completes its creation. Without a
     /// catalog, every host must have answered the survey.
-    pub(super) fn create_slot_map(&self, survey: &Survey, deadline: Instant) -> Result<()> {
+    fn create_slot_map(&self, survey: &Survey, deadline: Instant) -> Result<()> {
         let mut replicas = survey.values().flatten().flat_map(|page| &page.replicas);
         let members = match replicas.find(|replica| replica.group == MAP_GROUP) {
             Some(replica) => replica.membership.clone(),
             None => self.host.cluster().locate_group(GroupId(1), left(deadline)).wait()?.membership,
         };
         let hosts = members.voters.iter().filter_map(|voter| members.host_of(*voter));
-        match self.host.cluster().create_group(NewGroup::new(MAP_GROUP, MAP, hosts), left(deadline)).wait() {
+        self.create_slot_map_on(MAP_GROUP, hosts.collect(), deadline)
+    }
+
+    pub(super) fn create_slot_map_on(&self, id: GroupId, hosts: Vec<HostId>, deadline: Instant) -> Result<()> {
+        match self.host.cluster().create_group(NewGroup::new(id, MAP, hosts), left(deadline)).wait() {
             Ok(_) | Err(PlacementError::GroupExists { .. }) => {}
             Err(error) => return Err(error.into()),
         }
+        self.learn_map_group(id);
         let initialize = Postcard(MapCommand::Initialize(self.initial_groups));
-        self.observe(|| self.map.propose(MAP_GROUP, &initialize, left(deadline)).wait())?;
+        self.observe(|| self.map.propose(id, &initialize, left(deadline)).wait())?;
         Ok(())
     }
 }
@@ -301,6 +368,11 @@ pub(super) fn list_all(
         all.next = page.next;
     }
     Ok(all)
+}
+
+/// Whether every host has answered that it lacks the group.
+pub(super) fn is_unknown(error: &(dyn Error + Send + Sync + 'static)) -> bool {
+    error.downcast_ref::<ClientError>().is_some_and(|error| error.kind == ClientErrorKind::UnknownGroup)
 }
 
 pub(super) fn left(deadline: Instant) -> Duration {

@@ -1,4 +1,4 @@
-//! The groups that have been restored, imported or recovered, and so may disagree with the slot map.
+//! The groups that have been restored, imported or recovered, and so may disagree with the others.
 
 use super::cluster::list_all;
 use super::layout::{read, write};
@@ -10,7 +10,7 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// The file with the epochs in which the groups agreed with the slot map: a line `GROUP EPOCH` for each.
+/// The file with the epochs in which the groups agreed with each other: a line `GROUP EPOCH` for each.
 const FILE: &str = "kv-epochs";
 /// The time to list this host's own replicas.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,12 +36,33 @@ impl Epochs {
     }
 
     /// Takes in the later epochs of `other`, durably.
-    pub(super) fn record(&mut self, dir: &Path, other: Self) -> Result<(), String> {
+    pub(super) fn record(&mut self, dir: &Path, other: &Self) -> Result<(), String> {
         let mut merged = self.clone();
-        merged.raise(other.0);
+        merged.include(other);
         write(dir, FILE, Some(&merged))?;
         *self = merged;
         Ok(())
+    }
+
+    /// Takes in the later epochs of `other`.
+    pub(super) fn include(&mut self, other: &Self) {
+        self.raise(other.0.clone());
+    }
+
+    pub(super) fn get(&self, group: GroupId) -> GroupEpoch {
+        self.0.get(&group).copied().unwrap_or(GroupEpoch(1))
+    }
+
+    pub(super) fn has(&self, group: GroupId) -> bool {
+        self.0.contains_key(&group)
+    }
+
+    pub(super) fn includes(&self, group: GroupId, epoch: GroupEpoch) -> bool {
+        self.get(group) >= epoch
+    }
+
+    pub(super) fn filter(&self, keep: impl Fn(GroupId) -> bool) -> Self {
+        Self(self.0.iter().map(|(group, epoch)| (*group, *epoch)).filter(|(group, _)| keep(*group)).collect())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -50,7 +71,7 @@ impl Epochs {
 
     /// Whether `other` has no later epoch of any group.
     pub(super) fn covers(&self, other: &Self) -> bool {
-        other.0.iter().all(|(group, epoch)| self.0.get(group) >= Some(epoch))
+        other.0.iter().all(|(group, epoch)| self.includes(*group, *epoch))
     }
 
     fn raise(&mut self, epochs: impl IntoIterator<Item = (GroupId, GroupEpoch)>) {

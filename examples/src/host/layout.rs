@@ -4,7 +4,7 @@
 
 use super::epochs::Epochs;
 use super::machines::{DATABASE, Machines};
-use crate::slot_map::MAP_GROUP;
+use crate::slot_map::{MAP_GROUP_MIN, is_map};
 use crate::slots::SLOTS;
 use longboat::{ConfigFile, GroupId, NodeHost, ReplicaId, ReplicaStart, StartError};
 use std::collections::{BTreeMap, BTreeSet};
@@ -184,7 +184,7 @@ impl Layout {
     /// Refuses `--on-disk` for a directory of release 0.1.0, before its replicas start.
     pub(super) fn check_storage(&self, file: &ConfigFile, host: &NodeHost) -> Result<(), Box<dyn Error>> {
         let dir = &file.host.data_dir;
-        let has_keys = host.replicas().iter().any(|replica| replica.group != MAP_GROUP);
+        let has_keys = host.replicas().iter().any(|replica| !is_map(replica.group));
         let is_in_memory = self.on_disk && has_keys && !dir.join(DATABASE).try_exists()?;
         if is_in_memory && Epochs::local(host, file.host.host_id)?.is_empty() {
             return Err(format!("{} was created without --on-disk; restart without it", dir.display()).into());
@@ -234,14 +234,18 @@ impl Layout {
 
 /// Whether this host has a replica of the slot map or of the child of a split, or its backup knew one.
 pub(super) fn was_resharded(host: &NodeHost) -> bool {
-    host.replicas().into_iter().map(|replica| replica.group).chain(host.unrestored_groups()).any(|id| id >= MAP_GROUP)
+    host.replicas()
+        .into_iter()
+        .map(|replica| replica.group)
+        .chain(host.unrestored_groups())
+        .any(|id| id >= MAP_GROUP_MIN)
 }
 
 /// The initial groups that have had a replica here, or that a restored backup knew.
 fn initial_groups(file: &ConfigFile, host: &NodeHost, machines: &Machines) -> BTreeSet<u64> {
     let groups = host.replicas().into_iter().map(|replica| replica.group).chain(host.stopped_groups());
     let groups = groups.chain(host.unrestored_groups());
-    let mut had: BTreeSet<_> = groups.filter(|group| *group < MAP_GROUP).map(|group| group.0).collect();
+    let mut had: BTreeSet<_> = groups.filter(|group| *group < MAP_GROUP_MIN).map(|group| group.0).collect();
     // These groups have no replica, so nothing starts.
     let was_deleted = |group: &u64| {
         let started = machines.start(host, ReplicaStart::Restart, GroupId(*group), ReplicaId(file.host.host_id.0));

@@ -1,7 +1,7 @@
 //! The factories through which the library starts replicas: after a restart, a move or a split.
 
 use crate::kv::{Database, Kv};
-use crate::slot_map::{MAP_GROUP, SlotMap};
+use crate::slot_map::{SlotMap, is_map};
 use longboat::{
     ConfigFile, Factory, GroupConfig, GroupId, MachineError, NodeHost, OnDisk, ReplicaId, ReplicaStart, StartError,
 };
@@ -44,7 +44,7 @@ impl Machines {
     pub(super) fn factories(self: &Arc<Self>) -> [Factory; 3] {
         let data_groups = |on_disk| {
             let machines = Arc::clone(self);
-            move |group| group != MAP_GROUP && machines.on_disk.get() == Some(&on_disk)
+            move |group| !is_map(group) && machines.on_disk.get() == Some(&on_disk)
         };
         let (builds, deletes) = (Arc::clone(self), Arc::clone(self));
         let factories = [
@@ -52,7 +52,7 @@ impl Machines {
             Factory::new(DISK, move |group, replica| builds.database.shard(group, replica).map(OnDisk))
                 .adopts(data_groups(true))
                 .on_delete(move |group, replica| deletes.database.delete(group, replica)),
-            Factory::new(MAP, |_, _| Ok(SlotMap::default())).adopts(|group| group == MAP_GROUP),
+            Factory::new(MAP, |_, _| Ok(SlotMap::default())).adopts(is_map),
         ];
         factories.map(|factory| {
             let template = self.template.clone();
@@ -78,7 +78,7 @@ impl Machines {
         replica: ReplicaId,
     ) -> Result<(), StartError> {
         let config = self.config(group, replica);
-        if group == MAP_GROUP {
+        if is_map(group) {
             host.start_replica(start, config, SlotMap::default).map(drop)
         } else if self.on_disk.get() == Some(&true) {
             let shard = self.database.shard(group, replica);

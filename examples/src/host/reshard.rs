@@ -4,11 +4,11 @@
 //! Invariant: the map is never proof of what a group owns. An operation is committed, and a group is deleted, only after
 //! the groups themselves have confirmed their slots.
 
-use super::cluster::{Cluster, READ_TIMEOUT, Result, TIMEOUT, only};
+use super::cluster::{Cluster, READ_TIMEOUT, Result, TIMEOUT, is_unknown, only};
 use crate::kv::{Answer, Command, Pair, Query, Reshard, SplitPlan};
-use crate::slot_map::{Boundary, MapCommand, Operation, SlotMap};
+use crate::slot_map::{Boundary, MapCommand, NO_GROUP, Operation, SlotMap};
 use crate::slots::slot;
-use longboat::{ClientError, ClientErrorKind, GroupId, PlacementError, RequestError, SplitError};
+use longboat::{GroupId, PlacementError, RequestError, SplitError};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,7 +39,7 @@ impl Cluster {
     }
 
     /// Proposes only once: a copy that arrived after the reply could undo a later operation.
-    pub(super) fn begin(&self, command: MapCommand) -> Result<Arc<SlotMap>, String> {
+    fn begin(&self, command: MapCommand) -> Result<Arc<SlotMap>, String> {
         self.change_slot_map(command).map_err(|error| match error.may_have_applied {
             true => unknown(error.to_string()),
             false => format!("TRYAGAIN cannot change the slot map: {error}"),
@@ -67,15 +67,16 @@ impl Cluster {
     }
 
     /// Has `begin` record a split or merge in the slot map, and carries it out.
-    pub(super) fn set_boundary(
+    fn set_boundary(
         &self,
         at: u16,
         wanted: bool,
         deadline: Instant,
         begin: impl FnOnce() -> Result<Arc<SlotMap>, String>,
     ) -> Result<GroupId, String> {
-        while let Err(error) = self.open_slot_map(deadline) {
+        while let Err(error) = self.open_slot_map(deadline).and_then(|()| self.require_current_map(READ_TIMEOUT)) {
             if Instant::now() + RETRY_DELAY >= deadline || self.is_stopped() {
+                self.lives.want();
                 return Err(format!("TRYAGAIN cannot read the slot map: {error}"));
             }
             std::thread::sleep(RETRY_DELAY);
@@ -120,6 +121,17 @@ impl Cluster {
     /// Carries out an operation of the slot map, and retries each step for `timeout`. Returns the text of an error
     /// reply if this call cancelled it.
     fn finish(&self, id: u64, operation: &Operation, timeout: Duration) -> Result<Option<String>> {
+        let error = match self.carry_out(id, operation, timeout) {
+            Err(error) => error,
+            outcome => return outcome,
+        };
+        let Some(group) = self.lost_party(operation) else { return Err(error) };
+        self.change_slot_map(MapCommand::Cancel(id))?;
+        self.lives.want();
+        Ok(Some(format!("ERR the slots of group {group} have no owner; restore it, or run LONGBOAT RECREATE")))
+    }
+
+    fn carry_out(&self, id: u64, operation: &Operation, timeout: Duration) -> Result<Option<String>> {
         match operation {
             Operation::Split(split) => self.retry(timeout, |is_last| {
                 self.finish_split(id, split, is_last).or_else(|e| self.is_finished(id).then_some(None).ok_or(e))
@@ -137,6 +149,13 @@ impl Cluster {
         }
     }
 
+    /// A deleted group without which the operation can never finish. The reconciliation sees to what it has left.
+    fn lost_party(&self, operation: &Operation) -> Option<GroupId> {
+        let (Operation::Split(boundary) | Operation::Merge(boundary)) = operation else { return None };
+        let is_lost = |group: &GroupId| *group == NO_GROUP || self.is_deleted(*group);
+        [boundary.left, boundary.right].map(GroupId).into_iter().find(is_lost)
+    }
+
     /// The groups of an operation that another host has finished may have changed again, or be gone.
     fn is_finished(&self, id: u64) -> bool {
         self.fetch_slot_map(READ_TIMEOUT).is_ok_and(|map| !map.operations().contains_key(&id))
@@ -147,7 +166,7 @@ impl Cluster {
         let copy = |_| self.copy_and_activate(id, merge).or_else(|e| self.is_finished(id).then_some(false).ok_or(e));
         let happened = self.retry(timeout, copy)?;
         let end = if happened { MapCommand::Commit(id) } else { MapCommand::Cancel(id) };
-        let map = self.retry(timeout, |_| Ok(self.change_slot_map(end)?))?;
+        let map = self.retry(timeout, |_| Ok(self.change_slot_map(end.clone())?))?;
         Ok(((!happened && map.starts_range(merge.at)).then(|| MISMATCH.to_owned()), map))
     }
 
@@ -246,7 +265,7 @@ impl Cluster {
     }
 
     /// Whether the groups to which `map` gives these slots confirm that they own them.
-    pub(super) fn are_owned(&self, map: &SlotMap, slots: &Range<u16>) -> Result<bool> {
+    fn are_owned(&self, map: &SlotMap, slots: &Range<u16>) -> Result<bool> {
         for (range, owner) in map.ranges() {
             let part = range.start.max(slots.start)..range.end.min(slots.end);
             if !part.is_empty() {
@@ -276,7 +295,7 @@ impl Cluster {
             }
             Ok(_) => return Err(format!("keeping group {group}, because no other group owns its slots yet").into()),
             // Every host has answered.
-            Err(e) if e.downcast_ref::<ClientError>().is_some_and(|e| e.kind == ClientErrorKind::UnknownGroup) => {}
+            Err(e) if is_unknown(&*e) => {}
             Err(_) if self.is_deleted(group) => {}
             Err(error) => return Err(error),
         }

@@ -1,20 +1,18 @@
-//! What a host establishes before it serves keys: that its [`Layout`] is the cluster's, and that restored groups agree
-//! with the slot map. A directory records both, so an ordinary restart waits for nothing.
+//! What a host establishes before it serves keys: that its [`Layout`] is the cluster's. A directory records that, so an
+//! ordinary restart waits for nothing.
 //!
 //! Invariant: a host bootstraps no group and sends no client's key to one under a layout that it has only been given.
 
 use super::agreement::{Peers, Support};
 use super::catalog::Inventory;
 use super::cluster::{Cluster, READ_TIMEOUT};
-use super::epochs::Epochs;
 use super::layout::{self, Layout, Record};
 use super::machines::Machines;
 use crate::kv::{Answer, Query};
-use crate::slot_map::{MAP_GROUP, SlotMap};
+use crate::slot_map::{MAP_GROUP, NO_GROUP, SlotMap};
 use crate::slots::slot;
 use longboat::{Address, ClientErrorKind, ConfigFile, GroupId, HostId, KnownHost, ReplicaId, ReplicaStart, StartError};
-use parking_lot::{Mutex, RwLock};
-use std::collections::BTreeSet;
+use parking_lot::Mutex;
 use std::error::Error;
 use std::net::ToSocketAddrs;
 use std::sync::{Arc, OnceLock};
@@ -43,8 +41,6 @@ pub(super) enum Doubt {
 pub(super) struct Gate {
     outcome: OnceLock<Result<Record, String>>,
     waiting_for: Mutex<String>,
-    /// The restored groups that were unavailable at the start, and have not been compared with the slot map since.
-    withheld: RwLock<BTreeSet<GroupId>>,
 }
 
 impl Gate {
@@ -53,22 +49,6 @@ impl Gate {
             Some(outcome) => outcome.clone().map(drop).map_err(Doubt::Refuse),
             None => Err(Doubt::Wait(format!("this host is starting: {}", self.waiting_for.lock()))),
         }
-    }
-
-    pub(super) fn check_group(&self, group: GroupId) -> Result<(), Doubt> {
-        self.check()?;
-        match self.withheld.read().contains(&group) {
-            true => Err(Doubt::Wait(format!("restored group {group} has yet to be compared with the slot map"))),
-            false => Ok(()),
-        }
-    }
-
-    pub(super) fn withholds_groups(&self) -> bool {
-        !self.withheld.read().is_empty()
-    }
-
-    pub(super) fn release_all_but(&self, unchecked: &BTreeSet<GroupId>) {
-        self.withheld.write().retain(|group| unchecked.contains(group));
     }
 
     pub(super) fn wait(&self) -> Result<(), String> {
@@ -94,8 +74,6 @@ pub(super) struct Startup {
     has_data: bool,
     /// Whether one of them has been restored, imported or recovered.
     is_restored: bool,
-    /// The epochs that have been compared with the slot map, unless they include those of all local replicas.
-    outdated: Option<Epochs>,
 }
 
 impl Startup {
@@ -108,8 +86,7 @@ impl Startup {
         record: Record,
     ) -> Result<Self, Box<dyn Error>> {
         let host = cluster.host();
-        let (epochs, compared) = (Epochs::local(host, file.host.host_id)?, Epochs::load(&file.host.data_dir)?);
-        let (is_restored, outdated) = (!epochs.is_empty(), Some(compared).filter(|compared| !compared.covers(&epochs)));
+        let is_restored = cluster.lives.is_restored();
         let has_data = !host.replicas().is_empty();
         let is_proven = match record.has_layout {
             true => has_data,
@@ -117,18 +94,7 @@ impl Startup {
         };
         let (cluster, machines, layout, file) = (cluster.clone(), machines.clone(), layout.clone(), file.clone());
         let support = is_proven.then_some(Support::Stated);
-        Ok(Self {
-            cluster,
-            machines,
-            layout,
-            file,
-            record,
-            begun: Instant::now(),
-            support,
-            has_data,
-            is_restored,
-            outdated,
-        })
+        Ok(Self { cluster, machines, layout, file, record, begun: Instant::now(), support, has_data, is_restored })
     }
 
     /// Continues on a thread if the outcome depends on hosts that have not answered.
@@ -157,7 +123,7 @@ impl Startup {
     fn attempt_for(&mut self, timeout: Option<Duration>, gate: &Gate) {
         let (mut delay, mut warned) = (DELAY_MIN, Instant::now());
         let outcome = loop {
-            match self.attempt(gate) {
+            match self.attempt() {
                 _ if self.cluster.is_stopped() => return,
                 Ok(()) => break Ok(self.record),
                 Err(Doubt::Refuse(error)) => break Err(error),
@@ -178,7 +144,7 @@ impl Startup {
         gate.outcome.get_or_init(|| outcome);
     }
 
-    fn attempt(&mut self, gate: &Gate) -> Result<(), Doubt> {
+    fn attempt(&mut self) -> Result<(), Doubt> {
         if self.support.is_none() {
             self.support = Some(self.ask_peers()?);
             // A directory with all the groups would pass as proof of the layout, so it is recorded first if possible.
@@ -189,7 +155,6 @@ impl Startup {
         }
         if self.must_read_groups() {
             self.check_groups()?;
-            self.repair(gate).map_err(|error| Doubt::Wait(error.to_string()))?;
             self.save()?;
         }
         self.layout.publish(&self.file, self.cluster.host());
@@ -197,7 +162,7 @@ impl Startup {
     }
 
     fn must_read_groups(&self) -> bool {
-        self.support != Some(Support::Stated) || self.outdated.is_some() || self.has_data && !self.record.has_layout
+        self.support != Some(Support::Stated) || self.has_data && !self.record.has_layout
     }
 
     fn save(&self) -> Result<(), Doubt> {
@@ -250,20 +215,15 @@ impl Startup {
         if map.version() > 0 { self.check_slot_map(&map) } else { self.check_keys(&inventory) }
     }
 
-    /// Repairs restored groups, and withholds those that are unavailable.
-    fn repair(&mut self, gate: &Gate) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let Some(compared) = &mut self.outdated else { return Ok(()) };
-        let repair = self.cluster.repair_restored()?;
-        *gate.withheld.write() = repair.unchecked;
-        Ok(repair.epochs.map_or(Ok(()), |epochs| compared.record(&self.file.host.data_dir, epochs))?)
-    }
-
     /// No split or merge changes the first slot of a group.
     fn check_slot_map(&self, map: &SlotMap) -> Result<(), Doubt> {
         let initial = self.cluster.initial_map();
-        let is_misplaced =
-            |first, group| group < MAP_GROUP && !(initial.starts_range(first) && initial.owner(first) == group);
-        match map.ranges().find(|(slots, group)| is_misplaced(slots.start, *group)) {
+        let is_misplaced = |first, group| {
+            group != NO_GROUP && group < MAP_GROUP && !(initial.starts_range(first) && initial.owner(first) == group)
+        };
+        // What is left of a deleted group's range can start anywhere.
+        let is_wrong = |first, group| is_misplaced(first, group) && !self.cluster.is_deleted(group);
+        match map.ranges().find(|(slots, group)| is_wrong(slots.start, *group)) {
             Some((slots, group)) => Err(self.wrong_count(&format!("group {group} starts at slot {}", slots.start))),
             None => Ok(()),
         }
@@ -331,6 +291,9 @@ impl Startup {
             }
             let start = ReplicaStart::bootstrap(hosts.iter().map(|id| (ReplicaId(*id), HostId(*id))));
             match self.machines.start(host, start, group, ReplicaId(own)) {
+                Err(StartError::Removed { .. }) if self.layout.recreate.contains(&group.0) => {
+                    tracing::warn!(%group, "--recreate skips a group that was deleted here; use LONGBOAT RECREATE");
+                }
                 // It has moved away, or an invitation came first.
                 Ok(())
                 | Err(StartError::Removed { .. } | StartError::BeingRemoved(_) | StartError::AlreadyStarted(_)) => {}

@@ -1,5 +1,5 @@
-//! A thread that creates the catalog of a new cluster, and compares the groups with the slot map when a local replica
-//! is in an epoch in which that has not been done: after a recovery, or if a group was unavailable at the start.
+//! A thread that creates the catalog of a new cluster, and [reconciles](super::reconcile) the groups: when a request
+//! waits for that, or a local replica is in an epoch in which it has not been done.
 
 use super::Layout;
 use super::cluster::{Cluster, Result};
@@ -9,7 +9,7 @@ use longboat::ConfigFile;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often the thread looks whether the host has closed, or the hosts of a new cluster have met.
+/// How often the thread looks whether the host has closed, a request waits, or the hosts of a new cluster have met.
 const TICK: Duration = Duration::from_millis(100);
 /// The time between two rounds. It doubles after each failure, up to the maximum.
 const DELAY_MIN: Duration = Duration::from_secs(1);
@@ -20,8 +20,8 @@ struct Upkeep {
     gate: Arc<Gate>,
     layout: Layout,
     file: ConfigFile,
-    /// `None` until it is read from the directory.
-    compared: Option<Epochs>,
+    /// Whether the last reconciliation has left something to do.
+    is_unfinished: bool,
 }
 
 /// Starts the thread, which ends when the host closes.
@@ -32,7 +32,7 @@ pub(super) fn start(
     file: &ConfigFile,
 ) -> std::io::Result<()> {
     let (cluster, gate, layout, file) = (cluster.clone(), gate.clone(), layout.clone(), file.clone());
-    let upkeep = Upkeep { cluster, gate, layout, file, compared: None };
+    let upkeep = Upkeep { cluster, gate, layout, file, is_unfinished: false };
     std::thread::Builder::new().name("upkeep".into()).spawn(move || upkeep.run()).map(drop)
 }
 
@@ -41,8 +41,10 @@ impl Upkeep {
         let begun = Instant::now();
         let (mut due, mut delay, mut reported) = (begun, DELAY_MIN, None);
         while !self.cluster.is_stopped() {
-            if self.gate.check().is_ok() && due <= Instant::now() {
-                let (initialized, compared) = (self.initialize(), self.compare());
+            let is_wanted = self.cluster.lives.take_wanted();
+            self.is_unfinished |= is_wanted;
+            if self.gate.check().is_ok() && (is_wanted || due <= Instant::now()) {
+                let (initialized, compared) = (self.initialize(), self.reconcile());
                 let failure = initialized.and(compared).err().map(|error| error.to_string());
                 if let Some(reason) = failure.as_ref().filter(|_| failure != reported && !self.cluster.is_stopped()) {
                     tracing::warn!("{reason}");
@@ -68,20 +70,13 @@ impl Upkeep {
         Ok(())
     }
 
-    fn compare(&mut self) -> Result<()> {
-        let dir = &self.file.host.data_dir;
-        let compared = match &mut self.compared {
-            Some(compared) => compared,
-            unread => unread.insert(Epochs::load(dir)?),
-        };
-        if compared.covers(&Epochs::local(self.cluster.host(), self.file.host.host_id)?)
-            && !self.gate.withholds_groups()
-        {
+    fn reconcile(&mut self) -> Result<()> {
+        let local = Epochs::local(self.cluster.host(), self.file.host.host_id)?;
+        if !self.is_unfinished && self.cluster.lives.settled().covers(&local) {
             return Ok(());
         }
-        let postponed = |reason| format!("cannot compare all groups with the slot map yet: {reason}");
-        let repair = self.cluster.repair_restored().map_err(|error| postponed(error.to_string()))?;
-        self.gate.release_all_but(&repair.unchecked);
-        Ok(compared.record(dir, repair.epochs.map_err(postponed)?)?)
+        let result = self.cluster.reconcile();
+        self.is_unfinished = result.is_err();
+        Ok(result.map_err(|error| format!("cannot reconcile all groups and the slot map yet: {error}"))?)
     }
 }

@@ -1,6 +1,7 @@
 //! A thread that keeps this host's slot map current and, on the map's leader, finishes abandoned splits and merges.
 
 use super::cluster::{Cluster, READ_TIMEOUT};
+use super::layout::was_resharded;
 use super::startup::Gate;
 use crate::slot_map::{MAP_GROUP, SlotMap};
 use std::collections::BTreeMap;
@@ -38,29 +39,38 @@ impl Watcher {
 }
 
 fn watch(cluster: &Arc<Cluster>, gate: &Gate, woken: &Receiver<()>, mut finalizes: bool) {
-    let (host, mut attempts, mut derived) = (cluster.host(), BTreeMap::new(), None);
+    let (host, mut attempts, mut reported) = (cluster.host(), BTreeMap::new(), None);
+    let mut has_followed = false;
     loop {
         finalizes = finalizes && (gate.check().is_err() || host.require_finalized().is_err());
-        let has_map = || cluster.slot_map().version() > 0 || host.has_replica(MAP_GROUP);
+        let has_map = || cluster.slot_map().version() > 0 || host.has_replica(cluster.map_group());
         let is_due = match woken.recv_timeout(INTERVAL_MAX) {
-            Ok(()) => {
-                let may_derive = derived.is_none_or(|at: Instant| at.elapsed() > INTERVAL_MAX) && gate.check().is_ok();
-                if may_derive && !has_map() && cluster.lacks_slot_map() {
-                    cluster.derive_slot_map();
-                    derived = Some(Instant::now());
-                }
-                has_map() || host.info().upgrade_finalized
-            }
-            // With the initial map, the host would find a merged group again that a restore has brought back.
+            Ok(()) => has_map() || host.info().upgrade_finalized,
             Err(RecvTimeoutError::Timeout) => has_map() || cluster.is_recorded(MAP_GROUP) == Some(true),
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        if is_due && let Ok(map) = cluster.fetch_slot_map(READ_TIMEOUT) {
-            if gate.check().is_ok() && host.replica(MAP_GROUP).is_ok_and(|replica| replica.is_leader()) {
-                resume(cluster, &map, &mut attempts);
-            } else {
-                attempts.clear();
+        match is_due.then(|| cluster.fetch_slot_map(READ_TIMEOUT)) {
+            Some(Ok(map)) => {
+                if !has_followed && cluster.is_recorded(MAP_GROUP).is_some() {
+                    cluster.follow_map();
+                    has_followed = true;
+                }
+                let leads = host.replica(cluster.map_group()).is_ok_and(|replica| replica.is_leader());
+                let has_work = leads && gate.check().is_ok() && !map.operations().is_empty();
+                if has_work && cluster.require_current_map(READ_TIMEOUT).is_ok() {
+                    resume(cluster, &map, &mut attempts);
+                } else {
+                    attempts.clear();
+                }
             }
+            // The groups tell which slots they own, and whether another map has replaced this one.
+            Some(Err(_)) if reported.is_none_or(|at: Instant| at.elapsed() > INTERVAL_MAX) => {
+                if has_map() || was_resharded(host) || cluster.is_recorded(MAP_GROUP) == Some(true) {
+                    cluster.lives.want();
+                }
+                reported = Some(Instant::now());
+            }
+            _ => {}
         }
         std::thread::sleep(INTERVAL_MIN);
     }

@@ -28,6 +28,8 @@ pub enum Admin {
     Split(u16),
     /// Merges the range that this slot starts into the preceding one.
     Merge(u16),
+    /// Gives the range that has this slot, and has lost its group, to a new one.
+    Recreate(u16),
     /// Moves a replica to another host.
     Move {
         /// The group.
@@ -191,9 +193,9 @@ impl Said {
 
 const USAGE: &str = "ERR LONGBOAT takes MEMBERS g, TRANSFER g to, ADD g id host [NONVOTING|WITNESS], \
                      JOIN g id [WITNESS], REMOVE g id, FORGET g, REPLACE g old new host, SNAPSHOT g, EXPORT g dir, \
-                     STORE host, FINALIZE, TLS [RELOAD], INFO [g], SLOTS, SPLIT slot, MERGE slot, MOVE g id host, \
-                     CURSOR CREATE g name, CURSOR ACK g name position, CURSOR DROP g name, CURSOR LIST g, \
-                     or CHANGES g name [AFTER position] [COUNT n]";
+                     STORE host, FINALIZE, TLS [RELOAD], INFO [g], SLOTS, SPLIT slot, MERGE slot, RECREATE slot, \
+                     MOVE g id host, CURSOR CREATE g name, CURSOR ACK g name position, CURSOR DROP g name, \
+                     CURSOR LIST g, or CHANGES g name [AFTER position] [COUNT n]";
 
 /// The default and the largest `COUNT` of `CHANGES`.
 const CHANGES_DEFAULT: usize = 1_000;
@@ -215,9 +217,9 @@ pub(crate) fn interpret(args: &[Bytes]) -> Result<Admin, String> {
         Some(b"WITNESS") => Ok(Kind::Witness),
         Some(_) => Err(USAGE.to_owned()),
     };
-    let slot = || {
-        let slot = u16::try_from(number(0)?).ok().filter(|slot| (1..SLOTS).contains(slot));
-        slot.ok_or_else(|| format!("ERR the slot must be from 1 to {}", SLOTS - 1))
+    let slot = |first: u16| {
+        let slot = u16::try_from(number(0)?).ok().filter(|slot| (first..SLOTS).contains(slot));
+        slot.ok_or_else(|| format!("ERR the slot must be from {first} to {}", SLOTS - 1))
     };
     let is = |at: usize, word: &str| rest[at].eq_ignore_ascii_case(word.as_bytes());
     let cursor = |at: usize, action| -> Result<Admin, String> {
@@ -225,8 +227,9 @@ pub(crate) fn interpret(args: &[Bytes]) -> Result<Admin, String> {
     };
     match (name.to_ascii_uppercase().as_slice(), rest.len()) {
         (b"SLOTS", 0) => Ok(Admin::Slots),
-        (b"SPLIT", 1) => Ok(Admin::Split(slot()?)),
-        (b"MERGE", 1) => Ok(Admin::Merge(slot()?)),
+        (b"SPLIT", 1) => Ok(Admin::Split(slot(1)?)),
+        (b"MERGE", 1) => Ok(Admin::Merge(slot(1)?)),
+        (b"RECREATE", 1) => Ok(Admin::Recreate(slot(0)?)),
         (b"MOVE", 3) => Ok(Admin::Move { group: number(0)?, replica: number(1)?, host: number(2)? }),
         (b"CURSOR", 2) if is(0, "LIST") => Ok(Admin::Cursors { group: number(1)? }),
         (b"CURSOR", 3) if is(0, "CREATE") => cursor(1, CursorAction::Create),

@@ -15,6 +15,7 @@ mod processes;
 mod range_kv;
 mod range_redis;
 mod ranges;
+mod reconciliation;
 mod resharding;
 mod restore;
 mod scale;

@@ -67,7 +67,7 @@ fn restore_across_a_merge(flags: &'static str) {
         restored.assert_has(1, &keys);
     }
     let restored = restore(&[target, merged_map], flags);
-    until("the slot map", || restored.slots(1), |slots| slots.len() == 1);
+    until("the slot map", || restored.slots(1), |slots| *slots == ["0 8191 1 stable", "8192 16383 0 stable"]);
     assert_serves_only(&restored, 1, &keys, |key| slot(key.as_bytes()) < 8192);
 }
 
@@ -89,15 +89,16 @@ fn a_backup_that_overlaps_a_split_loses_no_key() {
     let [other, parent, map] = &export(&cluster, "before", [1, 2, MAP]);
     cluster.done(1, "LONGBOAT SPLIT 12288");
     let [split, child, split_map] = &export(&cluster, "after", [2, CHILD, MAP]);
-    for exports in [
-        &[other, parent, split_map][..],
-        &[other, parent, child, split_map],
-        &[other, split, child, map],
-        &[other, split, child],
+    let (unsplit, slots) = (["0 8191 1 stable", "8192 16383 2 stable"].map(String::from), cluster.slots(1));
+    for (exports, expected) in [
+        (&[other, parent, split_map][..], &unsplit[..]),
+        (&[other, parent, child, split_map], &slots),
+        (&[other, split, child, map], &slots),
+        (&[other, split, child], &slots),
     ] {
         let restored = restore(exports, "");
         restored.assert_has(1, &keys);
-        assert_eq!(restored.slots(1), cluster.slots(1));
+        until("the slot map", || restored.slots(1), |now| now == expected);
     }
 }
 
@@ -113,7 +114,7 @@ fn a_backup_that_has_only_the_later_of_two_splits_loses_no_key() {
     let restored = restore(&[unsplit, map, parent, exported], "");
     restored.done(1, "LONGBOAT FINALIZE");
     restored.assert_has(1, &keys);
-    assert_eq!(restored.slots(1)[2], format!("12288 16383 {child} stable"));
+    until("the slot map", || restored.slots(1), |slots| slots.last() == Some(&format!("12288 16383 {child} stable")));
 }
 
 #[test]
