@@ -32,7 +32,7 @@ pub use types::{
 use crate::client::Client;
 use crate::{ClusterError, Node};
 use longboat_engine::PeerFile;
-use longboat_raft::stable_hash;
+use longboat_raft::{HostId, stable_hash};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -110,5 +110,13 @@ impl Node {
 /// Called once, when the host first has a record.
 fn start_tasks(node: &Arc<Node>) {
     record::spread(node);
+    let listener = Arc::downgrade(node);
+    node.host().calls.on_connect(move |host| listener.upgrade().into_iter().for_each(|node| greet(node, host)));
     (node.local().on_record)(node);
+}
+
+/// Tells a host of the record at once. A new one may get replicas within moments, and a restore or a recovery needs the
+/// record to tie them to the cluster.
+fn greet(node: Arc<Node>, host: HostId) {
+    Arc::clone(&node).spawn(async move { _ = node.compare_records([host].into(), REQUEST_TIMEOUT).await });
 }
