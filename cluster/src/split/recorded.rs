@@ -4,7 +4,7 @@ use super::forward::{find_parent, split_group};
 use super::propose::UnknownOnDrop;
 use super::protocol::SplitRequest;
 use super::service::splittable;
-use crate::catalog::{Command, GroupRecord, GroupState, Intent};
+use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
 use crate::{ClusterError, Node};
 use longboat_engine::Reply;
 use longboat_engine::config::FIRST_EPOCH;
@@ -48,9 +48,10 @@ async fn run(node: &Arc<Node>, request: &SplitRequest, deadline: Time) -> Result
     let Some(catalog) = node.catalog_among(node.hosts(), rpc.until(deadline) / 8).await.map_err(refusal)? else {
         return split.await;
     };
+    let regrows_to = unreported_regrowth(node, &catalog, parent, rpc.until(deadline) / 8).await;
     let (history, token, timeout) = (History::from(FIRST_EPOCH), node.token(), rpc.until(deadline));
     let mut record = GroupRecord::new(GroupState::Splitting, Some(request.machine_type.clone()), history);
-    record.parent = Some(parent);
+    (record.parent, record.voters, record.is_regrowing) = (Some(parent), regrows_to.unwrap_or(0), regrows_to.is_some());
     let intent = Intent::Split { token: Some(token), timeout };
     if let Some(existing) = catalog.begin(child, record, intent, timeout / 2).await.map_err(refusal)? {
         let host = existing.hosts.first().copied().unwrap_or(rpc.id());
@@ -63,6 +64,23 @@ async fn run(node: &Arc<Node>, request: &SplitRequest, deadline: Time) -> Result
         Err(_) => catalog.finish(Command::SplitRefused(child, token)).await,
     }
     result
+}
+
+/// The voters that the parent and so its child must regain, if the catalog has yet to hear of the parent's new epoch. It
+/// may hear of the child first.
+async fn unreported_regrowth(node: &Arc<Node>, catalog: &Catalog, parent: GroupId, timeout: Duration) -> Option<u8> {
+    let (epoch, voters) = match splittable(node.host(), parent) {
+        Some(own) => (own.epoch(), own.membership().voters.len()),
+        None => {
+            let found = node.placement().locate_group(parent, timeout).await.ok()?;
+            (found.epoch, found.membership.voters.len())
+        }
+    };
+    if epoch == FIRST_EPOCH {
+        return None;
+    }
+    let record = catalog.group(parent, timeout).await.ok()??;
+    record.former_voters().filter(|former| record.epoch < epoch && voters < usize::from(*former))
 }
 
 /// Learns of any catalog from a host of the parent. A new host may not even have heard the cluster's feature level, and
