@@ -1,16 +1,20 @@
 //! Finds a host that has a group, for the client, placement, splits and streams.
 //!
 //! Invariant: a group is absent only if every known host has denied having it, in several passes in a row. A host that
-//! gives no answer may have it, unless another one records its deletion.
+//! gives no answer may have it, unless another one records its deletion. A lost host is known again once any host has met
+//! its new store.
 
 use crate::Node;
 use crate::rpc::{FanOut, Method, Rpc};
 use longboat_raft::{GroupEpoch, GroupId, HostId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Hosts answer at different moments, so one pass can miss a replica that is moving.
 pub(crate) const ABSENT_PASSES: u32 = 3;
+/// The hosts that are asked have just answered twice.
+const KNOWN_HOSTS_TIMEOUT: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
@@ -30,8 +34,9 @@ pub(crate) async fn locate<F: Future, T>(
     mut ask: impl FnMut(HostId) -> F,
     mut judge: impl FnMut(HostId, F::Output) -> Located<T>,
 ) -> Located<T> {
-    for _ in 0..ABSENT_PASSES {
-        let (mut replies, mut is_absent) = (FanOut::new(rpc.hosts(), &mut ask), true);
+    for pass in 1..=ABSENT_PASSES {
+        let returned = if pass == ABSENT_PASSES { returned_hosts(rpc).await } else { BTreeSet::new() };
+        let (mut replies, mut is_absent) = (FanOut::new(&rpc.hosts() | &returned, &mut ask), true);
         while let Some((host, reply)) = replies.next().await {
             match judge(host, reply) {
                 Located::Found(found) => return Located::Found(found),
@@ -44,6 +49,23 @@ pub(crate) async fn locate<F: Future, T>(
         }
     }
     Located::Absent
+}
+
+/// The hosts that this one takes for lost, although another may have met them with a new store.
+async fn returned_hosts(rpc: &Rpc) -> BTreeSet<HostId> {
+    let (lost, mut returned) = (rpc.host().banned_hosts(), BTreeSet::new());
+    if lost.is_empty() {
+        return returned;
+    }
+    for known in rpc.call_all(rpc.hosts(), &KnownHosts, KNOWN_HOSTS_TIMEOUT).all().await.into_values() {
+        match known {
+            Ok(known) => returned.extend(known.intersection(&lost)),
+            Err(error) if error.is_transient() => return lost,
+            // An older release does not know the request.
+            Err(_) => {}
+        }
+    }
+    returned
 }
 
 /// The pause before the next search of an operation that has run for `age`.
@@ -60,7 +82,17 @@ impl Method for IsDeleted {
     type Reply = bool;
 }
 
+/// Asks a host for the hosts that may have replicas.
+#[derive(Serialize, Deserialize)]
+struct KnownHosts;
+
+impl Method for KnownHosts {
+    const ID: u8 = 95;
+    type Reply = BTreeSet<HostId>;
+}
+
 pub(crate) fn serve(node: &Node) {
+    node.serve(|node, KnownHosts, _| async move { node.rpc().hosts() });
     node.serve(|node, IsDeleted(group, epoch), call| async move {
         node.placement().is_deleted(group, epoch, node.rpc().until(call.deadline)).await
     });

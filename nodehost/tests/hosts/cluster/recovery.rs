@@ -663,6 +663,37 @@ fn a_child_regains_its_voters_if_the_catalog_hears_of_it_only_after_its_parent_h
     wait_for("three voters", || hosts[1].replica(OTHER).unwrap().membership().voters.len() == 3);
 }
 
+/// The catalog may hear of the child before it hears of the parent's new epoch.
+#[test]
+fn a_split_just_after_a_recovery_records_the_voters_that_the_child_must_regain() {
+    let mut hosts = start::<Counters>(2);
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.create(G, "m", &[1, 2]).unwrap();
+    hosts.abort(2);
+    recover(&hosts, 1, &[2]);
+    until("the split", || hosts[1].split_group(G, OTHER, "m", &[50], TIMEOUT).ok()?.wait().ok());
+    assert_eq!(hosts[1].cluster().catalog(TIMEOUT).wait().unwrap().groups[&OTHER].voters, 2);
+}
+
+#[test]
+fn a_group_on_a_lost_host_that_is_back_is_not_unknown_to_a_host_that_has_not_met_it() {
+    let mut hosts = Hosts::in_memory(3, |setup| setup.factory::<Sum>("m"));
+    hosts.connected();
+    hosts.finalized();
+    hosts.abort(3);
+    recover(&hosts, 1, &[3]);
+    let unknown = || hosts[2].locate_group(G, TIMEOUT).wait().err() == Some(PlacementError::UnknownGroup(G));
+    wait_for("the denial", unknown);
+    hosts.network().intercept(|from, to, _| [[2, 3], [3, 2]].contains(&[from, to]));
+    hosts.wipe(3);
+    hosts.open(3);
+    let new = NewGroup::new(G, "m", [HostId(3)]).unreachable_hosts_max(1);
+    until("the creation", || hosts[3].create_group(new.clone(), TIMEOUT).wait().ok());
+    until("the search", || hosts[1].locate_group(G, TIMEOUT).wait().ok());
+    let error = hosts[2].locate_group(G, std::time::Duration::from_secs(2)).wait().unwrap_err();
+    assert_ne!(error, PlacementError::UnknownGroup(G));
+}
+
 #[test]
 fn a_new_host_records_its_first_split_in_the_catalog() {
     let mut hosts = start::<Counters>(2);
