@@ -193,15 +193,10 @@ impl Core {
         }
         let at_least = match self.guard {
             Guard::LostLog { through } => through,
-            Guard::NeedsSnapshot { through } => through.max(self.log.start().index).max(self.reached()),
+            Guard::NeedsSnapshot { through } => through.max(self.log.start().index).max(self.apply.reached),
             Guard::None => self.log.start().index,
         };
         self.send_held(leader, Body::SnapshotNeeded { at_least });
-    }
-
-    /// The index that the state machine has reached since the start. No snapshot takes it back.
-    fn reached(&self) -> Index {
-        if self.recovers_first { Index::ZERO } else { self.apply.applied }
     }
 
     /// `bare` marks a witness snapshot, which has only a position and a membership.
@@ -219,7 +214,7 @@ impl Core {
                 self.dropped += 1;
                 return Ok(());
             }
-            Guard::NeedsSnapshot { .. } if pos.index < self.reached() => {
+            Guard::NeedsSnapshot { .. } if pos.index < self.apply.reached => {
                 self.dropped += 1;
                 return Ok(());
             }

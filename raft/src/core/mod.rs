@@ -214,8 +214,10 @@ impl Emptied for ColdOutput {
 struct ApplyCursor {
     /// The last index that was handed out.
     handed: Index,
-    /// The applied index reported by the state machine.
+    /// The applied index that this replica started with, or a later one that the state machine has reported.
     applied: Index,
+    /// The index that the state machine has reached since the start. No snapshot takes it back.
+    reached: Index,
     /// The last index that a replica without state has scanned for membership changes, or zero.
     scanned: Index,
     /// The first index of the last cold read.
@@ -253,8 +255,6 @@ pub struct Core {
     machine_stalled: bool,
     /// See [`Core::set_spilling`].
     spilling: bool,
-    /// See [`Core::recover_first`].
-    recovers_first: bool,
     willingness: Willingness,
     /// While not willing to lead, this replica has met a candidate with an older log, so the group may need it to.
     is_needed: bool,
@@ -329,7 +329,8 @@ impl Core {
         let given = if machine <= last.index { machine } else { Index::ZERO };
         let commit = hard_state.commit.max(start.index).max(applied).max(given).min(last.index);
         let applied = applied.max(start.index).min(last.index);
-        let apply = ApplyCursor { handed: applied, applied, ..ApplyCursor::default() };
+        let reached = if guard == Guard::None { applied } else { Index::ZERO };
+        let apply = ApplyCursor { handed: applied, applied, reached, ..ApplyCursor::default() };
         let ballot = Ballot { term: hard_state.term, vote: hard_state.vote };
         let mut core = Self {
             id: config.replica,
@@ -350,7 +351,6 @@ impl Core {
             overloaded: false,
             machine_stalled: false,
             spilling: false,
-            recovers_first: guard != Guard::None,
             willingness: Willingness::Willing,
             is_needed: false,
             membership,
@@ -521,13 +521,13 @@ impl Core {
     /// The state machine has applied everything through `index`.
     pub fn applied(&mut self, index: Index) {
         assert!(index <= self.apply.handed, "applied {index}, handed out {}", self.apply.handed);
-        self.recovers_first &= index < self.apply.applied;
+        self.apply.reached = self.apply.reached.max(index);
         self.apply.applied = self.apply.applied.max(index);
     }
 
     /// The state machine has yet to recover to the applied index that this replica started with.
     pub fn recover_first(&mut self) {
-        self.recovers_first = true;
+        self.apply.reached = Index::ZERO;
     }
 
     /// Whether entries that the state machine stored before the start have yet to be handed out again.

@@ -37,7 +37,6 @@ impl Core {
             overloaded,
             machine_stalled,
             spilling,
-            recovers_first,
             willingness,
             is_needed,
             pending_change,
@@ -82,7 +81,7 @@ impl Core {
         self.hash_lease(lease, state);
         peers.hash(state);
         (dirty, asked_to_help, helps_out, transferee).hash(state);
-        (reads, fences, witness_hold, spilling, recovers_first, last_ticket, announced).hash(state);
+        (reads, fences, witness_hold, spilling, last_ticket, announced).hash(state);
         (delegation.delegated, delegation.resting, campaign_due).hash(state);
         self.hash_quiesce(quiesce, state);
     }

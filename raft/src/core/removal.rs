@@ -191,7 +191,7 @@ impl Core {
     /// last change too: a first command can be deferred like a snapshot, and then turn out to be obsolete.
     pub fn has_state(&self) -> bool {
         let needed = self.log.start().index.max(self.membership.change_id).max(Index(1));
-        self.guard == Guard::None && !self.recovers_first && self.apply.applied >= needed
+        self.guard == Guard::None && self.apply.reached >= needed.max(self.apply.applied)
     }
 
     /// Appends an empty entry, which confirms the membership in effect if this replica is a member that has the state.

@@ -152,6 +152,26 @@ fn replica_without_a_snapshot_recovers_from_the_leaders() {
     c.elect(2);
 }
 
+/// It restarted with a snapshot at index 4 whose state is gone, recovered from one at index 2, and applied entry 3.
+#[test]
+fn no_snapshot_takes_a_restarted_replica_below_what_it_has_applied_since() {
+    let mut c = Cluster::elected();
+    c.write(1, &["a", "b", "c"]);
+    c.pass(2 * HEARTBEAT);
+    let guard = Guard::NeedsSnapshot { through: Index::ZERO };
+    let restored = Restored { guard, applied: Index(4), ..c.node(2).disk.restored() };
+    let mut core = Core::new(config(2), restored, c.now).unwrap();
+    let meta = SnapshotMeta { pos: pos(1, 2), membership: voters(&[1, 2, 3]) };
+    let snapshot = message(1, 2, 1, Body::Snapshot(Box::new(meta)));
+    core.step(c.now, snapshot.clone()).unwrap();
+    assert_eq!((core.guard(), core.handed()), (Guard::None, Index(2)));
+    core.take_output(c.now, &mut Output::default());
+    core.applied(Index(3));
+    core.lose_machine(c.now);
+    core.step(c.now, snapshot).unwrap();
+    assert_eq!((core.guard(), core.dropped()), (guard, 1));
+}
+
 /// Otherwise a crash could leave its state machine ahead of its log.
 #[test]
 fn recovering_replica_drops_a_snapshot_ahead_of_its_durable_log() {
