@@ -6,18 +6,20 @@
 const LINE_BYTES: usize = 64;
 
 /// Prefetches all of `value`, but nothing that it points to.
-#[inline]
+#[inline(always)]
 pub fn prefetch<T: ?Sized>(value: &T) {
     prefetch_range(std::ptr::from_ref(value).addr(), size_of_val(value));
 }
 
-/// Prefetches `bytes` from `address` on, which need not be valid.
-#[inline]
+/// Prefetches `bytes` from `address` on, which need not be valid. A constant length costs one instruction per line,
+/// because the loop does not depend on the address.
+#[inline(always)]
 pub fn prefetch_range(address: usize, bytes: usize) {
-    let (mut line, end) = (address & !(LINE_BYTES - 1), address.saturating_add(bytes));
-    while line < end {
-        prefetch_line(line);
-        line += LINE_BYTES;
+    for line in 0..bytes.div_ceil(LINE_BYTES) {
+        prefetch_line(address.wrapping_add(line * LINE_BYTES));
+    }
+    if bytes > 1 {
+        prefetch_line(address.wrapping_add(bytes - 1));
     }
 }
 
