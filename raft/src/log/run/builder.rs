@@ -167,6 +167,7 @@ impl RunBuilder {
     }
 
     /// Bytes that the run would take.
+    #[inline]
     pub fn encoded_len(&self) -> usize {
         let header = if self.is_empty() { 0 } else { RUN_HEADER_BYTES };
         header + self.descriptors.len() * DESCRIPTOR_BYTES + self.sessions.len() + self.payload_bytes()
@@ -326,6 +327,7 @@ impl RunBuilder {
     }
 
     /// Bytes of all payloads so far.
+    #[inline]
     pub fn payload_bytes(&self) -> usize {
         self.payloads.as_slice().len()
     }
@@ -376,8 +378,8 @@ impl RunBuilder {
             }
         };
         let apart = match std::mem::take(&mut self.payloads) {
-            Payloads::Many(payload) if payload_len > 0 && bytes.len() == head_len => payload.freeze(),
-            _ => Bytes::new(),
+            Payloads::Many(payload) if payload_len > 0 && bytes.len() == head_len => Some(payload.freeze()),
+            _ => None,
         };
         Run { memory: Memory::shared(head_len, has_config, bytes, apart) }
     }
@@ -445,7 +447,7 @@ pub(super) fn finish(mut head: BytesMut, sessions: &[u8], first: LogPos, origin:
     }
     head.put_slice(sessions);
     let has_config = fill_in(&mut head, sessions.len(), first, origin, &payload);
-    Run { memory: Memory::shared(head.len(), has_config, head.freeze(), payload) }
+    Run { memory: Memory::shared(head.len(), has_config, head.freeze(), Some(payload)) }
 }
 
 /// Fills in the header of `head`, which has room for it, the run's flags in place, all its descriptors and its session side

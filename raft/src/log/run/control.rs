@@ -38,7 +38,7 @@ impl Run {
     /// Whether this run is a control entry.
     #[inline]
     pub fn is_control(&self) -> bool {
-        self.count() == 1 && self.descriptor(0)[0] == KIND_CONTROL
+        self.memory.kinds().is_only(KIND_CONTROL)
     }
 
     /// The subtype and body of a control entry. `None` for other runs, and for stripped ones.

@@ -27,48 +27,84 @@ pub(super) enum Memory {
 pub(super) struct Small {
     bytes: [u8; SMALL_BYTES],
     len: u8,
-    has_config: bool,
+    kinds: Kinds,
 }
 
-/// The last field provides the niche for `Memory`'s discriminant, which leaves all earlier bytes to `Small`.
+/// `count`, `term`, `first` and `kinds` are where [`Small`] has them, so reading them needs no branch. The last field
+/// provides the niche for `Memory`'s discriminant, which leaves all earlier bytes to `Small`.
 #[derive(Clone)]
 #[repr(C)]
 pub(super) struct Shared {
+    head_len: u32,
+    count: u32,
     term: Term,
     first: Index,
     /// The head, followed by the payload area unless that is in `apart`.
     bytes: Bytes,
-    /// The payload area if that has memory of its own; else nothing.
-    apart: Bytes,
-    count: u32,
-    head_len: u32,
-    unused: [u8; 7],
-    has_config: bool,
+    /// The payload area, if that is not empty and has memory of its own.
+    apart: Option<Bytes>,
+    /// The bytes of both.
+    len: u32,
+    unused: [u8; 2],
+    kinds: Kinds,
+    niche: bool,
 }
+
+/// What every stage asks about a run's entries, kept here because its head has often left the CPU cache.
+#[derive(Clone, Copy)]
+pub(super) struct Kinds(u8);
+
+impl Kinds {
+    /// Set if an entry is a membership change. The other bits are the kind of the only entry, or `SEVERAL`.
+    const CONFIG: u8 = 0x80;
+    const SEVERAL: u8 = 0x7f;
+
+    /// Those of the run that begins with `head`, whose kinds are valid.
+    #[inline]
+    fn of(head: &[u8], has_config: bool) -> Self {
+        let sole = if le32(head, 4) == 1 { head[RUN_HEADER_BYTES] } else { Self::SEVERAL };
+        Self(sole | if has_config { Self::CONFIG } else { 0 })
+    }
+
+    #[inline]
+    pub(super) fn has_config(self) -> bool {
+        self.0 & Self::CONFIG != 0
+    }
+
+    /// Whether there is one entry, with this kind byte.
+    #[inline]
+    pub(super) fn is_only(self, kind: u8) -> bool {
+        self.0 & !Self::CONFIG == kind
+    }
+}
+
 const _: () = assert!(size_of::<Memory>() == 96 && size_of::<Small>() == 95);
 
 impl Memory {
     /// A whole run, if it is a small one.
     #[inline]
     pub(super) fn small(run: &[u8], has_config: bool) -> Option<Self> {
-        let mut bytes = [0; SMALL_BYTES];
-        bytes.get_mut(..run.len())?.copy_from_slice(run);
-        Some(Self::Small(Small { has_config, len: run.len() as u8, bytes }))
+        (run.len() <= SMALL_BYTES).then(|| {
+            let mut bytes = [0; SMALL_BYTES];
+            bytes[..run.len()].copy_from_slice(run);
+            Self::of_small(bytes, run.len(), has_config)
+        })
     }
 
     /// A small run of these bytes, of which the first `len` are the run's.
     #[inline]
     pub(super) fn of_small(bytes: [u8; SMALL_BYTES], len: usize, has_config: bool) -> Self {
         debug_assert!(len <= SMALL_BYTES, "{len} bytes");
-        Self::Small(Small { has_config, len: len as u8, bytes })
+        Self::Small(Small { kinds: Kinds::of(&bytes, has_config), len: len as u8, bytes })
     }
 
     /// A run whose head is the first `head_len` of `bytes`.
-    pub(super) fn shared(head_len: usize, has_config: bool, bytes: Bytes, apart: Bytes) -> Self {
-        let place = place(&bytes);
-        let (term, first, count) = (place.term, place.index, le32(&bytes, 4));
-        let (head_len, unused) = (head_len as u32, [0; 7]);
-        Self::Shared(Shared { term, first, bytes, apart, count, head_len, unused, has_config })
+    #[inline]
+    pub(super) fn shared(head_len: usize, has_config: bool, bytes: Bytes, apart: Option<Bytes>) -> Self {
+        let (LogPos { term, index: first }, count) = (place(&bytes), le32(&bytes, 4));
+        let (kinds, apart) = (Kinds::of(&bytes, has_config), apart.filter(|apart| !apart.is_empty()));
+        let (head_len, len) = (head_len as u32, (bytes.len() + apart.as_ref().map_or(0, Bytes::len)) as u32);
+        Self::Shared(Shared { head_len, count, term, first, bytes, apart, len, unused: [0; 2], kinds, niche: false })
     }
 
     /// The bytes of a small run.
@@ -98,10 +134,19 @@ impl Memory {
     }
 
     #[inline]
-    pub(super) fn has_config(&self) -> bool {
+    pub(super) fn kinds(&self) -> Kinds {
         match self {
-            Self::Small(small) => small.has_config,
-            Self::Shared(shared) => shared.has_config,
+            Self::Small(small) => small.kinds,
+            Self::Shared(shared) => shared.kinds,
+        }
+    }
+
+    /// The bytes of head and payload area.
+    #[inline]
+    pub(super) fn encoded_len(&self) -> usize {
+        match self {
+            Self::Small(small) => usize::from(small.len),
+            Self::Shared(shared) => shared.len as usize,
         }
     }
 
@@ -117,17 +162,18 @@ impl Memory {
     pub(super) fn payload(&self) -> &[u8] {
         match self {
             Self::Small(small) => &small.bytes[small.head_len()..usize::from(small.len)],
-            Self::Shared(shared) if shared.apart.is_empty() => &shared.bytes[shared.head_len as usize..],
-            Self::Shared(shared) => &shared.apart,
+            Self::Shared(Shared { apart: Some(apart), .. }) => apart,
+            Self::Shared(shared) => &shared.bytes[shared.head_len as usize..],
         }
     }
 
     /// Memory that has the payload area and may be shared, and where it begins there.
+    #[inline]
     pub(super) fn shared_payload(&self) -> Option<(&Bytes, usize)> {
         match self {
             Self::Small(_) => None,
-            Self::Shared(shared) if shared.apart.is_empty() => Some((&shared.bytes, shared.head_len as usize)),
-            Self::Shared(shared) => Some((&shared.apart, 0)),
+            Self::Shared(Shared { apart: Some(apart), .. }) => Some((apart, 0)),
+            Self::Shared(shared) => Some((&shared.bytes, shared.head_len as usize)),
         }
     }
 
@@ -136,7 +182,7 @@ impl Memory {
     pub(super) fn parts(&self) -> [&[u8]; 2] {
         match self {
             Self::Small(small) => [&small.bytes[..usize::from(small.len)], &[]],
-            Self::Shared(shared) => [&shared.bytes, &shared.apart],
+            Self::Shared(shared) => [&shared.bytes, shared.apart.as_deref().unwrap_or_default()],
         }
     }
 
@@ -144,7 +190,7 @@ impl Memory {
     pub(super) fn shared_parts(&self) -> [Bytes; 2] {
         match self {
             Self::Small(small) => [Bytes::copy_from_slice(&small.bytes[..usize::from(small.len)]), Bytes::new()],
-            Self::Shared(shared) => [shared.bytes.clone(), shared.apart.clone()],
+            Self::Shared(shared) => [shared.bytes.clone(), shared.apart.clone().unwrap_or_default()],
         }
     }
 }

@@ -189,13 +189,19 @@ impl Run {
     /// Whether one of the entries is a membership change. Known without looking at them again.
     #[inline]
     pub fn has_config(&self) -> bool {
-        self.memory.has_config()
+        self.memory.kinds().has_config()
     }
 
     /// Whether this is a check: it has no other entry.
     #[inline]
     pub fn is_check(&self) -> bool {
-        self.count() == 1 && self.descriptor(0)[0] == EntryKind::Check as u8
+        self.memory.kinds().is_only(EntryKind::Check as u8)
+    }
+
+    /// Whether this is one empty entry. A control entry is not.
+    #[inline]
+    pub(crate) fn is_empty_entry(&self) -> bool {
+        self.memory.kinds().is_only(EntryKind::Empty as u8)
     }
 
     /// Whether one of the entries belongs to a session. Known without looking at them.
@@ -214,6 +220,7 @@ impl Run {
     }
 
     /// Whether this is a witness's form of the run, without payloads but those of membership changes.
+    #[inline]
     pub fn is_stripped(&self) -> bool {
         self.head()[1] & STRIPPED != 0
     }
@@ -239,16 +246,19 @@ impl Run {
     }
 
     /// Header, descriptors and session side array.
+    #[inline]
     pub fn head(&self) -> &[u8] {
         self.memory.head()
     }
 
     /// The payload area.
+    #[inline]
     pub fn payload(&self) -> &[u8] {
         self.memory.payload()
     }
 
     /// The buffer that holds the payload area, and its offset there. `None` for a run stored inline.
+    #[inline]
     pub fn payload_memory(&self) -> Option<(&Bytes, usize)> {
         self.memory.shared_payload()
     }
@@ -277,8 +287,7 @@ impl Run {
     /// Bytes of this run on the wire and in the journal.
     #[inline]
     pub fn encoded_len(&self) -> usize {
-        let [bytes, apart] = self.parts();
-        bytes.len() + apart.len()
+        self.memory.encoded_len()
     }
 
     /// Prefetches the run's first bytes, and the reference count that may precede them.
@@ -286,9 +295,10 @@ impl Run {
     pub fn prefetch(&self) {
         const COUNT_BYTES: usize = 32;
         const PREFETCH_BYTES: usize = 256;
-        let [bytes, _] = self.parts();
-        let start = bytes.as_ptr().addr().saturating_sub(COUNT_BYTES);
-        crate::prefetch::prefetch_range(start, COUNT_BYTES + bytes.len().min(PREFETCH_BYTES));
+        if let Memory::Shared(_) = self.memory {
+            let [bytes, _] = self.parts();
+            crate::prefetch::prefetch_range(bytes.as_ptr().addr().wrapping_sub(COUNT_BYTES), PREFETCH_BYTES);
+        }
     }
 
     /// Appends the encoded run to `out`.
@@ -313,10 +323,11 @@ impl Run {
             return Ok(Self { memory });
         }
         let bytes = if needed == input.len() { std::mem::take(input) } else { input.split_to(needed) };
-        Ok(Self { memory: Memory::shared(head_len, has_config, bytes, Bytes::new()) })
+        Ok(Self { memory: Memory::shared(head_len, has_config, bytes, None) })
     }
 
     /// The lengths in bytes of head and payload area of the run at the front of `input`, bounds checked, nothing allocated.
+    #[inline]
     pub fn measure(input: &[u8]) -> Result<(usize, usize), RunError> {
         if input.len() < RUN_HEADER_BYTES {
             return Err(RunError::Truncated { needed: RUN_HEADER_BYTES, available: input.len() });
@@ -375,6 +386,7 @@ impl Run {
     }
 
     /// The entries in order.
+    #[inline]
     pub fn entries(&self) -> Entries<'_> {
         let (descriptors, sessions) = self.head()[RUN_HEADER_BYTES..].split_at(self.count() * DESCRIPTOR_BYTES);
         let (next, is_stripped) = (self.memory.place(), self.is_stripped());
@@ -384,12 +396,15 @@ impl Run {
     /// The part of this run whose indexes lie in `range`, sharing the payload's memory.
     ///
     /// Panics if the range is empty or reaches outside of the run: a caller's mistake.
+    #[inline]
     pub fn slice(&self, range: RangeInclusive<Index>) -> Self {
-        let (lo, hi) = (*range.start(), *range.end());
+        let (lo, hi) = range.into_inner();
+        if lo == self.first() && hi == self.last() { self.clone() } else { self.part(lo, hi) }
+    }
+
+    #[inline(never)]
+    fn part(&self, lo: Index, hi: Index) -> Self {
         assert!(self.first() <= lo && lo <= hi && hi <= self.last(), "{lo}..={hi} is not within {self:?}");
-        if lo == self.first() && hi == self.last() {
-            return self.clone();
-        }
         let (skip, take) = ((lo.0 - self.first().0) as usize, (hi.0 - lo.0 + 1) as usize);
         let lens = |r: Range<usize>| r.map(|i| self.payload_len(i)).sum::<usize>();
         let (from, len) = (lens(0..skip), lens(skip..skip + take));
@@ -425,7 +440,7 @@ impl Run {
             true => payload.slice(at..at + self.payload().len()),
             false => Bytes::copy_from_slice(self.payload()),
         };
-        Self { memory: Memory::shared(head_len, self.has_config(), head.freeze(), apart) }
+        Self { memory: Memory::shared(head_len, self.has_config(), head.freeze(), Some(apart)) }
     }
 }
 
@@ -472,6 +487,7 @@ pub struct Entries<'a> {
 impl<'a> Iterator for Entries<'a> {
     type Item = EntryRef<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<EntryRef<'a>> {
         let (d, descriptors) = self.descriptors.split_first_chunk::<DESCRIPTOR_BYTES>()?;
         let kind = control::public_kind(d[0]).expect("a run's kinds were checked when it was made");
@@ -498,6 +514,7 @@ impl<'a> Iterator for Entries<'a> {
         Some(entry)
     }
 
+    #[inline]
     fn size_hint(&self) -> (usize, Option<usize>) {
         let left = self.descriptors.len() / DESCRIPTOR_BYTES;
         (left, Some(left))
