@@ -20,11 +20,17 @@ pub struct LazyBox<T: Emptied>(Option<Box<T>>);
 
 impl<T: Emptied> LazyBox<T> {
     /// The value, if it is allocated.
+    pub fn get(&self) -> Option<&T> {
+        self.0.as_deref()
+    }
+
+    /// The value, if it is allocated.
     pub fn get_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
     /// Prefetches the value, if it is allocated.
+    #[inline]
     pub fn prefetch(&self) {
         self.0.as_deref().into_iter().for_each(crate::prefetch::prefetch);
     }
@@ -64,9 +70,13 @@ impl<T: Emptied> BoxPool<T> {
     }
 
     /// Takes the box's allocation if its value is empty.
+    #[inline]
     pub fn recycle(&mut self, lazy: &mut LazyBox<T>) {
-        let spare = lazy.0.take_if(|value| value.is_emptied());
-        self.0.extend(spare.filter(|_| self.0.len() < Self::SPARES_MAX));
+        if let Some(spare) = lazy.0.take_if(|value| value.is_emptied())
+            && self.0.len() < Self::SPARES_MAX
+        {
+            self.0.push(spare);
+        }
     }
 }
 

@@ -121,10 +121,15 @@ impl Core {
     }
 
     /// Stops or restarts a leader's timers. Follows every input that can change [`Core::may_rest`].
+    #[inline]
     pub(super) fn update_rest(&mut self) {
-        if self.role != Role::Leader || !self.config.delegates {
-            return;
+        if self.role == Role::Leader && self.config.delegates {
+            self.update_leader_rest();
         }
+    }
+
+    #[inline(never)]
+    fn update_leader_rest(&mut self) {
         let rests = self.may_rest();
         if rests {
             self.note_activity();

@@ -149,6 +149,7 @@ impl Durability {
     }
 
     /// Seals all changes so far into a new batch, which may be empty.
+    #[inline]
     pub(super) fn seal(&mut self, now: Time, last: Index, ballot: Ballot) -> (Unsealed, PersistToken) {
         assert!(last >= self.sealed_last, "log ends at {last}, before what was sealed, {}", self.sealed_last);
         let unsealed = Unsealed { cut_tail: self.cut, append_from: self.sealed_last.next() };
@@ -166,8 +167,8 @@ impl Durability {
 
     /// The oldest batch is durable. Returns the term and vote that it made durable.
     pub(super) fn complete(&mut self, token: &PersistToken) -> Ballot {
-        assert!(!self.batches.is_empty(), "got a persist token, but no batch is in flight");
-        let batch = self.batches.remove(0);
+        let batch = if self.batches.len() > 1 { Some(self.batches.remove(0)) } else { self.batches.pop() };
+        let batch = batch.expect("got a persist token, but no batch is in flight");
         assert_eq!(batch.sequence, token.sequence, "batches must complete in the order they were sealed");
         let pending = if self.reset { Some(Index(1)) } else { self.cut };
         let lowest_cut = self.batches.iter().filter_map(|b| b.cut).chain(pending).min();

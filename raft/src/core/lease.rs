@@ -52,6 +52,7 @@ impl Emptied for Lease {
 
 impl Run {
     /// The lease duration that this run sets, if it is such a control entry.
+    #[inline]
     pub fn lease_nanos(&self) -> Option<u64> {
         let (_, body) = self.control().filter(|(kind, _)| *kind == ControlKind::Lease)?;
         Some(body.try_into().map_or(0, u64::from_le_bytes).min(LEASE_NANOS_MAX))
@@ -71,8 +72,9 @@ impl Core {
     }
 
     /// When this leader's lease ends, unless it is renewed or given up.
+    #[inline]
     pub fn lease_end(&self) -> Option<Time> {
-        let Lease { nanos, confirmed_at, is_given_up, .. } = *self.lease;
+        let Lease { nanos, confirmed_at, is_given_up, .. } = *self.lease.get()?;
         let end = confirmed_at?.plus_nanos(nanos - nanos / 8);
         (nanos > 0 && !is_given_up && self.knows_lease_setting()).then_some(end)
     }
@@ -168,8 +170,15 @@ impl Core {
     }
 
     /// Shortens the wait if more settings are known, and commits if it is over.
+    #[inline]
     pub(super) fn review_lease_wait(&mut self) {
-        let Some((elected, _)) = self.lease.wait else { return };
+        if let Some((elected, _)) = self.lease.wait {
+            self.review_wait_since(elected);
+        }
+    }
+
+    #[inline(never)]
+    fn review_wait_since(&mut self, elected: Time) {
         let end = elected.plus_nanos(self.longest_lease());
         self.lease.wait = (self.now < end).then_some((elected, end));
         if self.lease.wait.is_none() {

@@ -58,6 +58,7 @@ use quiesce::QuiesceState;
 use read::Reads;
 use ready::ColdRead;
 use removal::Removal;
+use std::borrow::Borrow;
 use std::sync::Arc;
 use transfer::TransferState;
 use witness_hold::WitnessHold;
@@ -141,6 +142,7 @@ pub enum Willingness {
 const MEMBERS_USUAL: usize = 3;
 
 /// Message vectors are freed after each output, so each new one reserves only its likely size.
+#[inline]
 fn reserve_first(messages: &mut Vec<Message>, capacity: usize) {
     if messages.capacity() == 0 {
         messages.reserve_exact(capacity);
@@ -397,30 +399,34 @@ impl Core {
     ///
     /// # Errors
     /// If the message reveals an invariant violation. The core must not be used afterwards.
-    pub fn step(&mut self, now: Time, message: Message) -> Result<(), Violation> {
+    pub fn step(&mut self, now: Time, message: impl Borrow<Message>) -> Result<(), Violation> {
+        self.step_message(now, message.borrow())
+    }
+
+    fn step_message(&mut self, now: Time, message: &Message) -> Result<(), Violation> {
         self.set_time(now);
-        if !self.is_valid(&message) {
+        if !self.is_valid(message) {
             self.dropped += 1;
             return Ok(());
         }
-        let Message { from, term, body, .. } = message;
+        let Message { from, term, ref body, .. } = *message;
         if matches!(body, Body::RequestVote { .. }) && self.notify_if_removed(from) {
             return Ok(());
         }
-        self.heard(from, &body);
+        self.heard(from, body);
         self.note_contact(from);
         if !term.is_zero() {
-            if term > self.term && !self.on_higher_term(from, term, &body) {
+            if term > self.term && !self.on_higher_term(from, term, body) {
                 self.dropped += 1;
                 return Ok(());
             }
             if term < self.term {
-                self.on_lower_term(from, &body);
+                self.on_lower_term(from, body);
                 return Ok(());
             }
         }
-        match body {
-            Body::Append { prev, commit, runs } => self.on_append(from, prev, commit, &runs)?,
+        match *body {
+            Body::Append { prev, commit, ref runs } => self.on_append(from, prev, commit, runs)?,
             Body::AppendAccepted { matched } => self.on_accepted(from, matched),
             Body::AppendRejected { rejected, hint } => self.on_rejected(from, rejected, hint),
             Body::Heartbeat { commit, read_round, delegate } => {
@@ -436,12 +442,12 @@ impl Core {
             Body::Commit { commit } => self.on_commit(from, commit)?,
             Body::RequestVote { pre, last, .. } => self.on_request_vote(from, term, pre, last),
             Body::VoteResponse { pre, granted } => self.on_vote_response(from, term, pre, granted),
-            Body::Snapshot(meta) => self.on_snapshot(from, *meta, false)?,
-            Body::WitnessSnapshot(meta) => self.on_snapshot(from, *meta, true)?,
+            Body::Snapshot(ref meta) => self.on_snapshot(from, SnapshotMeta::clone(meta), false)?,
+            Body::WitnessSnapshot(ref meta) => self.on_snapshot(from, SnapshotMeta::clone(meta), true)?,
             Body::SnapshotNeeded { at_least } => self.on_snapshot_needed(from, at_least),
             Body::ReadIndex { context } => self.on_read_index(from, context),
             Body::ReadIndexResponse { context, index } => self.on_read_index_response(context, index),
-            Body::Forward(run) => self.on_forward(from, &run),
+            Body::Forward(ref run) => self.on_forward(from, run),
             Body::ForwardRefused { first_sequence, count, reason } => {
                 self.outbox.cold.refused.push(RefusedForward { first_sequence, count, reason });
             }
@@ -519,6 +525,7 @@ impl Core {
     }
 
     /// The state machine has applied everything through `index`.
+    #[inline]
     pub fn applied(&mut self, index: Index) {
         assert!(index <= self.apply.handed, "applied {index}, handed out {}", self.apply.handed);
         self.apply.reached = self.apply.reached.max(index);
@@ -544,7 +551,7 @@ impl Core {
     /// Prefetches the memory that a message or proposal needs, other than the core itself.
     #[inline]
     pub fn prefetch_heap(&self) {
-        crate::prefetch::prefetch(&self.peers[..]);
+        self.peers.iter().for_each(crate::prefetch::prefetch);
         self.log.prefetch();
         self.durability.prefetch();
     }
@@ -559,14 +566,20 @@ impl Core {
     /// Evicts durable, applied runs: those that every member has, and others beyond `log_cache_bytes_max`, which are
     /// fetched from disk later. Nothing is kept for absent members. A non-leader evicts them all: it does not need them,
     /// and each may pin a receive buffer that also holds other groups' entries.
+    #[inline]
     pub fn trim(&mut self) {
         let evictable = self.needed_after();
-        if self.log.cached_from() > evictable {
-            return;
+        if self.log.cached_from() <= evictable {
+            self.trim_through(evictable);
         }
+    }
+
+    fn trim_through(&mut self, evictable: Index) {
         let present = self.peers.iter().filter(|p| !self.is_absent(p.id));
         self.log.evict(present.map(|p| p.matched).fold(evictable, Index::min), 0);
-        self.log.evict(evictable, self.config.log_cache_bytes_max);
+        if self.log.cached_bytes() > 0 {
+            self.log.evict(evictable, self.config.log_cache_bytes_max);
+        }
     }
 
     /// Like [`Core::trim`], with an explicit limit.
@@ -576,6 +589,7 @@ impl Core {
 
     /// Entries after this index must stay cached, because they are not durable or not applied. A replica that lost its
     /// state applies nothing until it has a snapshot, and reads its log from disk then, as one that spills does.
+    #[inline]
     fn needed_after(&self) -> Index {
         let applied = if self.guard == Guard::None && !self.spills() { self.apply.applied } else { self.commit };
         applied.min(self.durability.durable())
@@ -596,6 +610,7 @@ impl Core {
         self.machine_stalled || self.spilling
     }
 
+    #[inline]
     fn spills(&self) -> bool {
         self.spilling && self.role != Role::Leader
     }
@@ -640,6 +655,7 @@ impl Core {
     }
 
     /// Whether the replica has work to do once its in-flight writes are durable. If not, it need not be woken for them.
+    #[inline]
     pub fn awaits_disk(&self) -> bool {
         let acts = || match self.role {
             Role::Follower => false,
@@ -664,6 +680,7 @@ impl Core {
         self.last_ticket
     }
 
+    #[inline(always)]
     fn send_early(&mut self, to: ReplicaId, term: Term, body: Body) {
         reserve_first(&mut self.outbox.early, MEMBERS_USUAL - 1);
         self.outbox.early.push(Message { from: self.id, to, term, body });

@@ -43,6 +43,7 @@ pub struct Output {
 
 impl Output {
     /// Empties it and keeps its memory.
+    #[inline]
     pub fn clear(&mut self) {
         let Self { early, held, persist, token, committed, reads, refused, closed, snapshots_wanted, fetches, .. } =
             self;

@@ -62,8 +62,11 @@ impl Inflights {
 
     fn free_through(&mut self, index: Index) {
         let acknowledged = self.sent.iter().take_while(|(last, _)| *last <= index).count();
-        let bytes: u64 = self.sent.drain(..acknowledged).map(|(_, bytes)| u64::from(bytes)).sum();
-        self.bytes -= bytes;
+        if acknowledged == self.sent.len() {
+            self.clear();
+        } else {
+            self.bytes -= self.sent.drain(..acknowledged).map(|(_, bytes)| u64::from(bytes)).sum::<u64>();
+        }
         // After a backlog, return to inline storage, which costs no cache miss.
         if self.sent.is_empty() && self.sent.capacity() > 2 * self.sent.inline_size() {
             self.sent.shrink_to_fit();

@@ -136,8 +136,9 @@ impl QuiesceState {
         !(self.lists.suspected.is_empty() && self.lists.gone.is_empty())
     }
 
+    #[inline]
     pub(super) fn is_absent(&self, replica: ReplicaId) -> bool {
-        self.lists.suspected.contains(&replica) || self.lists.gone.contains(&replica)
+        self.lists.get().is_some_and(|lists| lists.suspected.contains(&replica) || lists.gone.contains(&replica))
     }
 }
 
@@ -164,6 +165,7 @@ impl Core {
     }
 
     /// Whether this member has stopped or is on a suspected host.
+    #[inline]
     pub fn is_absent(&self, replica: ReplicaId) -> bool {
         self.quiesce.is_absent(replica)
     }
@@ -267,11 +269,16 @@ impl Core {
     }
 
     /// Wakes a replica that is quiesced or about to quiesce.
+    #[inline]
     pub(super) fn unquiesce(&mut self) {
-        let before = std::mem::take(&mut self.quiesce.phase);
-        if before == Phase::Awake {
-            return;
+        if self.quiesce.phase != Phase::Awake {
+            self.leave_quiescence();
         }
+    }
+
+    #[inline(never)]
+    fn leave_quiescence(&mut self) {
+        let before = std::mem::take(&mut self.quiesce.phase);
         sometimes!(before == Phase::Quiesced, "woken-while-quiesced");
         sometimes!(before != Phase::Quiesced, "woken-while-quiescing");
         self.delegation.changed = true;
@@ -527,7 +534,15 @@ impl Core {
     }
 
     /// Quiesces once all responses have arrived and the commit index is durable.
+    #[inline]
     pub(super) fn maybe_quiesce(&mut self) {
+        if self.is_quiescing() {
+            self.finish_quiescing();
+        }
+    }
+
+    #[inline(never)]
+    fn finish_quiescing(&mut self) {
         let ready = match self.quiesce.phase {
             Phase::Asking { .. } => self.quiesce.lists.asked.iter().all(|a| a.1) && self.is_idle(),
             Phase::Agreeing => !self.outbox.has_held(),

@@ -129,6 +129,7 @@ impl Core {
     }
 
     /// Before its first commit in its own term a leader may not know of what its predecessors committed.
+    #[inline]
     fn knows_commit(&self) -> bool {
         self.log.term_at(self.commit) == Some(self.term) || plant::is("read-before-own-commit")
     }

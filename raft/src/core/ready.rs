@@ -25,6 +25,7 @@ const FETCH_BYTES_MAX: usize = 1 << 20;
 
 /// Appends `from` to `to`, and frees its buffer. Otherwise thousands of cores would each keep one that is out of the CPU
 /// cache by its next use.
+#[inline]
 fn move_all(from: &mut Vec<Message>, to: &mut Vec<Message>) {
     if !from.is_empty() {
         to.append(&mut std::mem::take(from));
@@ -73,23 +74,33 @@ impl Core {
         self.resume_deferred_campaign();
         self.announce();
         let install = self.outbox.cold.get_mut().and_then(|cold| cold.install.take());
-        self.seal(install.as_deref().cloned(), out);
-        out.install = install.map(|b| *b).or(out.install.take());
-        out.early = std::mem::take(&mut self.outbox.early);
-        if let Some(cold) = self.outbox.cold.get_mut() {
-            out.recover = cold.recover.take().map(|b| *b).or(out.recover.take());
-            out.reads.append(&mut cold.reads);
-            out.refused.append(&mut cold.refused);
-            out.closed.append(&mut cold.closed);
-            out.snapshots_wanted.append(&mut cold.snapshots_wanted);
-            out.fetches.append(&mut cold.fetches);
-            out.events.append(&mut cold.events);
-            // Keep the allocation if there were reads, since more are likely.
-            if cold.reads.capacity() == 0 {
-                self.outbox.cold.shrink();
-            }
+        self.seal(install.as_deref(), out);
+        if let Some(meta) = install {
+            out.install = Some(*meta);
+        }
+        std::mem::swap(&mut self.outbox.early, &mut out.early);
+        if self.outbox.cold.get().is_some() {
+            self.take_cold_output(out);
         }
         self.maybe_quiesce();
+    }
+
+    #[inline(never)]
+    fn take_cold_output(&mut self, out: &mut Output) {
+        let cold = &mut *self.outbox.cold;
+        if let Some(meta) = cold.recover.take() {
+            out.recover = Some(*meta);
+        }
+        out.reads.append(&mut cold.reads);
+        out.refused.append(&mut cold.refused);
+        out.closed.append(&mut cold.closed);
+        out.snapshots_wanted.append(&mut cold.snapshots_wanted);
+        out.fetches.append(&mut cold.fetches);
+        out.events.append(&mut cold.events);
+        // Keep the allocation if there were reads, since more are likely.
+        if cold.reads.capacity() == 0 {
+            self.outbox.cold.shrink();
+        }
     }
 
     /// Whether [`Core::take_output`] would do anything.
@@ -111,6 +122,7 @@ impl Core {
 
     /// The last index that may be applied: committed, and on this disk too. Were it applied before, a crash could leave
     /// the state machine ahead of the log.
+    #[inline]
     fn may_hand_out(&self) -> Index {
         if plant::is("apply-before-durable") {
             return self.commit;
@@ -124,6 +136,7 @@ impl Core {
 
     /// The index that must be applied before the next cold read. This limits outstanding data to two reads, so that a
     /// slow state machine cannot pull a log larger than memory off the disk.
+    #[inline]
     pub fn reads_on_when_applied(&self) -> Option<Index> {
         let ApplyCursor { handed, applied, cold_from, .. } = self.apply;
         let is_cold = self.spills() || (handed < self.may_hand_out() && handed.next() < self.log.cached_from());
@@ -133,9 +146,14 @@ impl Core {
     fn hand_out(&mut self, committed: &mut Vec<Run>) {
         let mut left = self.config.handout_bytes_max;
         while left > 0 && self.apply.handed < self.may_hand_out() {
-            let Some(runs) = self.next_committed(self.apply.handed.next(), self.may_hand_out(), left) else {
-                break;
-            };
+            let (lo, hi) = (self.apply.handed.next(), self.may_hand_out());
+            let is_from_memory = self.apply.cold.get().is_none() && !self.spills();
+            if let Some(run) = self.log.whole_run(lo, hi, left).filter(|_| is_from_memory).cloned() {
+                left -= run.encoded_len();
+                self.hand_out_run(run, committed);
+                continue;
+            }
+            let Some(runs) = self.next_committed(lo, hi, left) else { break };
             for run in runs {
                 left = left.saturating_sub(run.encoded_len());
                 self.hand_out_run(run, committed);
@@ -171,22 +189,31 @@ impl Core {
         }
     }
 
+    #[inline(always)]
     fn hand_out_run(&mut self, run: Run, committed: &mut Vec<Run>) {
         assert_eq!(run.first(), self.apply.handed.next(), "entries are handed out in order, each once");
-        if run.has_config() {
-            for entry in run.entries().filter(|e| e.kind == EntryKind::Config) {
-                self.apply.handed = entry.index;
-                let change = ConfigChange::decode(entry.payload)
-                    .expect("config entries were decoded when they came into the log");
-                self.put_into_effect(&change, entry.index);
-            }
+        if run.has_config() || run.is_empty_entry() || run.is_control() {
+            self.interpret(&run);
+        }
+        self.apply.handed = run.last();
+        committed.push(run);
+    }
+
+    /// Acts on the entries of a committed run that concern the protocol.
+    #[cold]
+    #[inline(never)]
+    fn interpret(&mut self, run: &Run) {
+        for entry in run.entries().filter(|e| e.kind == EntryKind::Config) {
+            self.apply.handed = entry.index;
+            let change =
+                ConfigChange::decode(entry.payload).expect("config entries were decoded when they came into the log");
+            self.put_into_effect(&change, entry.index);
         }
         self.apply.handed = run.last();
         if run.count() == 1 {
-            self.learn_confirmed_change(&run);
+            self.learn_confirmed_change(run);
             run.lease_nanos().into_iter().for_each(|nanos| self.set_lease(nanos));
         }
-        committed.push(run);
     }
 
     /// Puts the committed change at `index` into effect. Single changes are safe only after commit, together with the
@@ -249,7 +276,7 @@ impl Core {
     }
 
     /// Seals what was accepted into a batch, with the messages that wait for it.
-    fn seal(&mut self, install: Option<crate::SnapshotMeta>, out: &mut Output) {
+    fn seal(&mut self, install: Option<&crate::SnapshotMeta>, out: &mut Output) {
         #[cfg(feature = "plant")]
         self.let_planted_messages_out();
         let (last, ballot) = (self.log.last().index, self.ballot());
@@ -257,7 +284,9 @@ impl Core {
         if !dirty && !self.durability.in_flight() {
             // Everything that was accepted is durable already: nothing to wait for.
             move_all(&mut self.outbox.held, &mut self.outbox.early);
-            self.outbox.early.extend(self.outbox.ack.take().map(|ack| ack.into_message(self.id)));
+            if let Some(ack) = self.outbox.ack.take() {
+                self.outbox.early.push(ack.into_message(self.id));
+            }
         }
         if !dirty && !self.outbox.has_held() {
             return;
@@ -267,11 +296,13 @@ impl Core {
             let runs = self.log.tail_from(unsealed.append_from).expect("entries stay cached until they are durable");
             let hard_state = self.hard_state();
             self.quiesce.sealed(hard_state.commit);
-            out.persist = Some(Persist { hard_state, cut_tail: unsealed.cut_tail, runs, install });
+            out.persist = Some(Persist { hard_state, cut_tail: unsealed.cut_tail, runs, install: install.cloned() });
         }
         out.token = Some(token);
         move_all(&mut self.outbox.held, &mut out.held);
-        out.held.extend(self.outbox.ack.take().map(|ack| ack.into_message(self.id)));
+        if let Some(ack) = self.outbox.ack.take() {
+            out.held.push(ack.into_message(self.id));
+        }
     }
 
     /// Planted bugs: releases messages before the state they depend on is durable.

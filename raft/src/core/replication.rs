@@ -24,14 +24,14 @@ use smallvec::SmallVec;
 impl Core {
     /// The leader's round ends: sends the appends and commit indexes that are due, and starts a round for the reads that
     /// gathered. [`Core::take_output`] does this by itself; a driver that wants one broadcast per input calls it too.
+    #[inline]
     pub fn end_round(&mut self) {
-        if !self.dirty {
-            return;
+        if std::mem::take(&mut self.dirty) && self.role == Role::Leader {
+            self.send_all_due();
         }
-        self.dirty = false;
-        if self.role != Role::Leader {
-            return;
-        }
+    }
+
+    fn send_all_due(&mut self) {
         self.start_read_round();
         let (members, first) = (self.peers.len(), self.first_peer);
         for i in 0..members {
@@ -141,6 +141,7 @@ impl Core {
             })
     }
 
+    #[inline]
     pub(super) fn peer(&self, id: ReplicaId) -> Option<usize> {
         self.peers.iter().position(|p| p.id == id)
     }
@@ -258,11 +259,14 @@ impl Core {
     /// The last index that can be sent to the member. A witness gets only entries that are durable on the leader.
     /// Otherwise a leader crash could leave it with entries whose payloads exist nowhere, and it would refuse its vote
     /// to every candidate. For the same reason it is held back for the other voters: see `witness_hold`.
+    #[inline]
     pub(super) fn last_for(&self, at: usize) -> Index {
         let last = self.log.last().index;
-        if !self.peers[at].witness {
-            return last;
-        }
+        if self.peers[at].witness { self.last_for_witness(last) } else { last }
+    }
+
+    #[inline(never)]
+    fn last_for_witness(&self, last: Index) -> Index {
         self.witnesses_held_at().unwrap_or(last).min(last).min(self.durability.durable())
     }
 

@@ -125,6 +125,7 @@ impl Core {
     }
 
     /// The leader's view of a member. `None` for non-members, or if this replica is not the leader.
+    #[inline]
     pub fn progress(&self, replica: ReplicaId) -> Option<&Progress> {
         self.peers.iter().find(|p| p.id == replica)
     }

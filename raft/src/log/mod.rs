@@ -14,6 +14,7 @@ pub mod session;
 
 use crate::error::Violation;
 use crate::ids::{Index, LogPos, Term};
+use crate::prefetch::prefetch_range;
 use run::{EntryKind, Run};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -106,20 +107,20 @@ impl Log {
     #[inline]
     pub(crate) fn prefetch(&self) {
         let (front, back) = self.runs.as_slices();
-        let prefetch = |runs: &[Run]| {
-            let count = (runs.len() + 1).min(NEAR_RUNS).min(self.runs.capacity());
-            crate::prefetch::prefetch_range(runs.as_ptr().addr(), count * size_of::<Run>());
-        };
-        prefetch(front);
         if self.runs.capacity() > 1 {
-            prefetch(back);
+            prefetch_range(front.as_ptr().addr(), 2 * size_of::<Run>());
+            prefetch_range(back.as_ptr().addr(), size_of::<Run>());
+        } else if self.runs.capacity() == 1 {
+            prefetch_range(front.as_ptr().addr(), size_of::<Run>());
         }
     }
 
-    /// Prefetches the bytes of the oldest cached runs, which are applied or evicted next.
+    /// Prefetches the bytes of the oldest cached run, which is applied or evicted next.
     #[inline]
     pub(crate) fn prefetch_entries(&self) {
-        self.runs.iter().take(NEAR_RUNS).for_each(Run::prefetch);
+        if let Some(run) = self.runs.front() {
+            run.prefetch();
+        }
     }
 
     /// Bytes of runs in memory.
@@ -133,11 +134,13 @@ impl Log {
     }
 
     /// The first index that is in memory; one after the last when none is.
+    #[inline]
     pub(crate) fn cached_from(&self) -> Index {
         self.runs.front().map_or(self.last.index.next(), Run::first)
     }
 
     /// The term of the entry at `index`; the start position counts as one. `None` outside of the log.
+    #[inline]
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         // Fast paths for the most common lookups.
         if index == self.last.index {
@@ -153,6 +156,9 @@ impl Log {
     pub(crate) fn term_end(&self, index: Index) -> Option<(Term, Index)> {
         if index <= self.start.index || index > self.last.index {
             return None;
+        }
+        if self.terms.last().is_some_and(|newest| newest.index <= index) {
+            return Some((self.last.term, self.last.index));
         }
         let after = self.terms.partition_point(|t| t.index <= index);
         let end = self.terms.get(after).map_or(self.last.index, |next| next.index.prev());
@@ -229,7 +235,7 @@ impl Log {
             return;
         }
         (self.start, self.terms) = self.without(to);
-        self.drop_front(|run| run.last() <= to);
+        self.drop_front(|run, _| run.last() <= to);
         if self.cold_config_to <= to {
             self.cold_config_to = Index::ZERO;
         }
@@ -255,12 +261,7 @@ impl Log {
 
     /// Drops the oldest runs that end at or before `limit` while more than `bytes_max` are held.
     pub(crate) fn evict(&mut self, limit: Index, bytes_max: usize) {
-        let mut held = self.bytes;
-        self.drop_front(|run| {
-            let drop = held > bytes_max && run.last() <= limit;
-            held -= if drop { run.encoded_len() } else { 0 };
-            drop
-        });
+        self.drop_front(|run, held| held > bytes_max && run.last() <= limit);
     }
 
     /// Releases unused capacity.
@@ -269,15 +270,16 @@ impl Log {
         self.terms.shrink_to_fit();
     }
 
-    fn drop_front(&mut self, mut drop: impl FnMut(&Run) -> bool) {
-        while self.runs.front().is_some_and(&mut drop) {
-            let run = self.runs.pop_front().expect("the queue is not empty");
+    /// Drops the oldest runs while `drops` holds for them and the bytes in memory.
+    fn drop_front(&mut self, drops: impl Fn(&Run, usize) -> bool) {
+        while let Some(run) = self.runs.front().filter(|run| drops(run, self.bytes)) {
             self.bytes -= run.encoded_len();
             if run.has_config() {
                 self.cold_config_to = self.cold_config_to.max(run.last());
             } else if run.lease_nanos().is_some() {
                 self.cold_lease_to = self.cold_lease_to.max(run.last());
             }
+            self.runs.pop_front();
         }
         if self.runs.is_empty() {
             // Rewinds the ring. One that a backlog has enlarged would otherwise use a new cache line for every run.
@@ -292,17 +294,40 @@ impl Log {
     }
 
     /// Which of the runs in memory is the first that does not end before `lo`. Nearly always it is one of the newest.
+    #[inline]
     fn run_of(&self, lo: Index) -> usize {
-        let oldest_near = self.runs.len().saturating_sub(NEAR_RUNS);
-        if let Some(back) = self.runs.iter().skip(oldest_near).rev().position(|r| r.first() <= lo) {
-            let at = self.runs.len() - 1 - back;
-            return if self.runs[at].last() < lo { at + 1 } else { at };
+        for at in (self.runs.len().saturating_sub(NEAR_RUNS)..self.runs.len()).rev() {
+            let run = &self.runs[at];
+            if run.first() <= lo {
+                return at + usize::from(run.last() < lo);
+            }
         }
+        self.search(lo)
+    }
+
+    #[inline(never)]
+    fn search(&self, lo: Index) -> usize {
         self.runs.partition_point(|r| r.last() < lo)
     }
 
+    /// The result of [`Log::entries`] if that is one whole run, as it is for a group with one request at a time.
+    #[inline]
+    pub(crate) fn whole_run(&self, lo: Index, hi: Index, bytes_max: usize) -> Option<&Run> {
+        let run = self.runs.get(self.run_of(lo)).filter(|_| lo > self.start.index)?;
+        (run.first() == lo && run.last() == hi && run.encoded_len() <= bytes_max).then_some(run)
+    }
+
     /// Contiguous runs from `lo` through `hi` at most, of `bytes_max` bytes but at least one entry.
+    #[inline(always)]
     pub(crate) fn entries(&self, lo: Index, hi: Index, bytes_max: usize) -> Slice {
+        match self.whole_run(lo, hi, bytes_max) {
+            Some(run) => Slice::Runs(SmallVec::from_buf([run.clone()])),
+            None => self.pieces(lo, hi, bytes_max),
+        }
+    }
+
+    #[inline(never)]
+    fn pieces(&self, lo: Index, hi: Index, bytes_max: usize) -> Slice {
         if lo <= self.start.index {
             return Slice::Compacted;
         }
@@ -330,6 +355,7 @@ impl Log {
     }
 
     /// All runs from `lo` on, or `None` when some are not in memory.
+    #[inline]
     pub(crate) fn tail_from(&self, lo: Index) -> Option<SmallVec<[Run; 1]>> {
         match self.entries(lo, self.last.index, usize::MAX) {
             Slice::Runs(runs) => Some(runs),

@@ -134,6 +134,7 @@ impl Membership {
     }
 
     /// The replica's host, if known.
+    #[inline]
     pub fn host_of(&self, replica: ReplicaId) -> Option<HostId> {
         self.hosts.get(&replica).map(|m| m.host)
     }

@@ -22,9 +22,12 @@ pub enum VoteResult {
 /// The highest index that a majority of the voters has reached, given what each voter has reached.
 ///
 /// `Index(u64::MAX)` for no voters at all.
+#[inline]
 pub fn majority_index(reached: impl IntoIterator<Item = Index>) -> Index {
     // Configurations are small, so just sort. An optimised scan in another implementation committed with two of five.
-    let mut reached: SmallVec<[Index; 8]> = reached.into_iter().collect();
+    let (voters, mut reached) = (reached, SmallVec::<[Index; 8]>::new());
+    // Cheaper than `collect`, which prepares for long iterators.
+    voters.into_iter().for_each(|index| reached.push(index));
     if reached.is_empty() {
         return Index(u64::MAX);
     }
@@ -49,6 +52,7 @@ pub fn is_blocked(members: &Membership, excluded: impl Fn(ReplicaId) -> bool) ->
 }
 
 /// Tallies the votes of one voter set. `None` is a voter that has not responded.
+#[inline]
 pub fn majority_vote(votes: impl IntoIterator<Item = Option<bool>>) -> VoteResult {
     let (mut voters, mut yes, mut missing) = (0usize, 0usize, 0usize);
     for vote in votes {
@@ -73,6 +77,7 @@ pub fn majority_vote(votes: impl IntoIterator<Item = Option<bool>>) -> VoteResul
 }
 
 /// Tallies a joint vote, which is won if both halves are won and lost if either is lost.
+#[inline]
 pub fn joint_vote(
     incoming: impl IntoIterator<Item = Option<bool>>,
     outgoing: impl IntoIterator<Item = Option<bool>>,
