@@ -30,6 +30,7 @@ pub struct Payload<'a> {
 
 impl<'a> Payload<'a> {
     /// Creates a payload for `area[range]` that can share the buffer. Panics if `range` is out of bounds.
+    #[inline]
     pub fn new(area: &'a Bytes, range: Range<usize>) -> Self {
         let at = range.start;
         Self { bytes: &area[range], memory: Some((area, at)) }

@@ -46,7 +46,9 @@ struct Slots<T> {
 
 impl<T> Slots<T> {
     fn range(&mut self, range: Range<u32>) -> &mut [Slot<T>] {
-        if self.slots.len() < range.end as usize {
+        if self.slots.len() + 1 == range.end as usize {
+            self.slots.push(Slot::Waiting(None));
+        } else if self.slots.len() < range.end as usize {
             // Not `resize_with`, which checks the capacity for each slot.
             self.slots.extend((self.slots.len()..range.end as usize).map(|_| Slot::Waiting(None)));
         }
@@ -107,7 +109,15 @@ impl<T: Send + 'static> Completion<T> {
 
     /// Takes a slot's result, or leaves `waker` there until the slot is resolved or the completion is dropped.
     pub fn poll_slot(&self, slot: u32, waker: &Waker) -> Poll<Result<T, RequestError>> {
-        if self.register(slot..slot + 1, waker) { Poll::Pending } else { Poll::Ready(self.take(slot)) }
+        let mut inner = self.inner.lock();
+        let replaced = match &mut inner.range(slot..slot + 1)[0] {
+            Slot::Waiting(Some(known)) if known.will_wake(waker) => None,
+            Slot::Waiting(known) => known.replace(waker.clone()),
+            resolved => return Poll::Ready(resolved.take()),
+        };
+        drop(inner);
+        drop(replaced);
+        Poll::Pending
     }
 
     fn wait_ready(&self, range: Range<u32>, deadline: Option<Instant>) -> bool {

@@ -67,6 +67,7 @@ impl<'a, C: Codec> Commands<'a, C> {
         }
     }
 
+    #[inline]
     fn decode(&mut self, entry: &EntryRef<'a>) -> Option<(Index, C)> {
         let decoded = match entry.codec {
             PayloadCodec::Plain => C::decode(match self.run.payload_memory() {
@@ -91,7 +92,12 @@ impl<'a, C: Codec> Commands<'a, C> {
         }
     }
 
+    #[inline]
     fn advance(&mut self) -> Option<(Index, C)> {
+        if self.entries_left() > 0 { self.decode_next() } else { None }
+    }
+
+    fn decode_next(&mut self) -> Option<(Index, C)> {
         while self.session.is_none() && self.error.is_none() && self.entries_left() > 0 && self.slice.admit() {
             let entry = self.entries.as_mut()?.next()?;
             if entry.session.is_some() {
