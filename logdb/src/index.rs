@@ -311,6 +311,7 @@ impl LogIndex {
     ///
     /// # Errors
     /// See [`LogIndex::apply`].
+    #[inline]
     pub(crate) fn append(&mut self, frame: &Append) -> Result<(), String> {
         let g = self.touch(frame.slot);
         if g.removed {

@@ -291,6 +291,8 @@ impl Summaries {
         }
     }
 
+    #[cold]
+    #[inline(never)]
     fn begin(&mut self, slot: u32, first: Effect) {
         self.bytes += first.encoded_len();
         self.all.push(Summary::new(first));

@@ -35,6 +35,7 @@ pub(crate) const fn padded(len: u64) -> u64 {
 }
 
 /// CRC-32C of `bytes`, continued from `seed`.
+#[inline]
 pub(crate) fn crc(seed: u32, bytes: &[u8]) -> u32 {
     crc32c(seed, bytes)
 }

@@ -67,17 +67,21 @@ pub(crate) fn runs_len(update: &Update) -> usize {
 }
 
 /// Bytes of an update's frame before the first run.
+#[inline]
 pub(crate) fn front_len(update: &Update) -> usize {
     let mut len = FRAME_HEADER_BYTES;
     len += if update.cut_tail.is_some() { 8 } else { 0 };
     len += if update.compact_to.is_some() { 16 } else { 0 };
-    if let Some(record) = &update.record {
-        // Rare, so encoding it twice costs less than keeping its bytes would.
-        let mut bytes = Vec::new();
-        put_record(&mut bytes, record);
-        len += bytes.len().next_multiple_of(8);
-    }
-    len
+    len + update.record.as_deref().map_or(0, record_len)
+}
+
+/// Records are rare, so encoding one twice costs less than keeping its bytes would.
+#[cold]
+#[inline(never)]
+fn record_len(record: &Record) -> usize {
+    let mut bytes = Vec::new();
+    put_record(&mut bytes, record);
+    bytes.len().next_multiple_of(8)
 }
 
 /// Encodes an update into a slice of exactly the frame's length. This is the only copy of a payload on its way to the
@@ -117,6 +121,8 @@ pub(crate) fn encode(update: &Update, seed: u32, out: &mut [u8]) {
 }
 
 /// Encodes the optional fields. Returns the offset of the first run.
+#[cold]
+#[inline(never)]
 fn encode_optional(update: &Update, out: &mut [u8]) -> usize {
     let mut at = FRAME_HEADER_BYTES;
     let mut put = |bytes: &[u8]| {

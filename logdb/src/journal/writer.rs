@@ -446,17 +446,17 @@ impl Writer {
     fn record_durable(&mut self) {
         let mut index = self.shared.index.write();
         index.prefetch(&self.gathered.frames);
-        let mut changes = self.gathered.changes.drain(..).peekable();
+        let mut changes = self.gathered.changes.iter().peekable();
         for (n, frame) in self.gathered.frames.iter().enumerate() {
             let done = match changes.next_if(|(at, _)| *at == n as u32) {
-                Some((_, change)) => index.apply(frame.slot, &change, frame.offset, frame.length),
+                Some((_, change)) => index.apply(frame.slot, change, frame.offset, frame.length),
                 None => index.append(frame),
             };
             done.expect("updates were checked before they were written");
             self.written.entries += u64::from(frame.entries);
         }
-        drop(changes);
         drop(index);
+        self.gathered.changes.clear();
         self.gathered.frames.clear();
         let bytes = self.buffer.bytes().len() as u64;
         self.shared.pool.note_record(bytes);
