@@ -180,6 +180,7 @@ const APPEND_FIXED_BYTES: usize = 24;
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
+    #[inline]
     fn take(&mut self, n: usize) -> Result<&'a [u8], WireError> {
         match self.0.split_at_checked(n) {
             Some((front, rest)) => {
@@ -190,22 +191,27 @@ impl<'a> Fields<'a> {
         }
     }
 
+    #[inline]
     fn u8(&mut self) -> Result<u8, WireError> {
         Ok(self.take(1)?[0])
     }
 
+    #[inline]
     fn u16(&mut self) -> Result<u16, WireError> {
         Ok(u16::from_le_bytes(self.take(2)?.try_into().expect("two bytes")))
     }
 
+    #[inline]
     fn u32(&mut self) -> Result<u32, WireError> {
         Ok(u32::from_le_bytes(self.take(4)?.try_into().expect("four bytes")))
     }
 
+    #[inline]
     fn u64(&mut self) -> Result<u64, WireError> {
         Ok(u64::from_le_bytes(self.take(8)?.try_into().expect("eight bytes")))
     }
 
+    #[inline]
     fn end(&self) -> Result<(), WireError> {
         if self.0.is_empty() { Ok(()) } else { Err(WireError::Malformed("trailing bytes in a record")) }
     }

@@ -13,7 +13,7 @@ impl ApplyWorker {
         &self,
         shared: &Arc<GroupShared>,
         machine: &mut dyn DynMachine,
-        (run, waiter): (Run, Option<Waiter>),
+        (run, waiter): (&Run, Option<&Waiter>),
         failed: Option<RequestError>,
     ) -> Option<ApplyItem> {
         let after = run.first().prev();

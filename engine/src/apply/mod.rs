@@ -30,6 +30,7 @@ use longboat_raft::{Index, Run, SnapshotMeta, Time};
 use longboat_rsm::measure::Measured;
 use longboat_rsm::snapshot::{Content, Prepared, SavedSnapshot, SnapshotHeader};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, TimeSlice, panic_text};
+use parking_lot::MutexGuard;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
@@ -60,6 +61,16 @@ impl Round {
     fn preempts(&self, start: Time) -> bool {
         self.is_over() && self.now.nanos_since(start) >= SLOW_TASK_NANOS
     }
+}
+
+/// A group's state machine, locked except while a job has it.
+type Locked<'a> = Option<MutexGuard<'a, Box<dyn DynMachine>>>;
+
+/// What an item has done.
+#[derive(Default)]
+struct Outcome {
+    starts_job: bool,
+    reads_answered: u64,
 }
 
 /// The current runner of an apply queue, or a replaced one.
@@ -103,117 +114,39 @@ impl ApplyWorker {
     }
 
     /// Runs one group's items. A panic affects only that group.
-    fn run(&self, shared: &Arc<GroupShared>, items: ApplyItems, round: &mut Round) {
-        if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| self.run_items(shared, items, round))) {
+    fn run(&self, shared: &Arc<GroupShared>, items: &mut ApplyItems, round: &mut Round) {
+        let run = || {
+            self.run_items(shared, items, round);
+            items.clear();
+        };
+        if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(run)) {
             shared.machine_failed(format!("invariant violation in an apply task: {}", panic_text(&*panic)));
         }
     }
 
-    fn run_items(&self, shared: &Arc<GroupShared>, mut items: ApplyItems, round: &mut Round) {
-        // A single item needs no queue.
-        let mut only = if items.spilled() { None } else { items.pop() };
-        let (mut items, start) = (VecDeque::from(items.into_vec()), round.now);
-        let machine = &shared.machine;
+    /// Leaves only a finished item in `task`.
+    fn run_items(&self, shared: &Arc<GroupShared>, task: &mut ApplyItems, round: &mut Round) {
+        // Items are large, and most tasks have one. So the current one stays in the task, and only later ones are queued.
+        let mut items = if task.len() > 1 { task.drain(1..).collect() } else { VecDeque::new() };
+        let Some(item) = task.first_mut() else { return };
+        let (machine, start) = (&shared.machine, round.now);
         let mut guard = Some(machine.lock());
-        while let Some(mut item) = only.take().or_else(|| items.pop_front()) {
-            let failed = shared.refusal().or_else(|| state_lost(shared, &item));
-            if needs_no_views(shared, &item, failed.is_none()) {
-                items.push_front(item);
+        loop {
+            let failed = shared.refusal().or_else(|| state_lost(shared, item));
+            if needs_no_views(shared, item, failed.is_none()) {
+                items.push_front(take_item(item));
                 let Some(back) = self.queue().wait_for_views(shared, items) else { return };
                 items = back;
-                item = items.pop_front().expect("the item was put back");
+                *item = items.pop_front().expect("the item was put back");
             }
-            let locked = &mut ***guard.as_mut().expect("the state machine is locked between jobs");
             let applied = shared.published.applied.load(Ordering::Relaxed);
             let applies = matches!(item, ApplyItem::Run(..) | ApplyItem::Resume(_));
-            let (mut rest, mut reads_answered) = (None, 0);
             let times = item.measurement().filter(|_| failed.is_none()).map(Measured::times);
             let has_clients = item.has_clients();
             if item.is_lookup() {
                 self.host.stalls.watch_lookups();
             }
-            let starts_job = match item {
-                ApplyItem::Run(run, waiter) if run.is_control() => {
-                    rest = self.apply_control(shared, locked, (run, waiter), failed);
-                    false
-                }
-                ApplyItem::Run(run, waiter) => {
-                    let after = run.first().prev();
-                    rest = self.apply(shared, locked, (run, waiter, after), failed);
-                    false
-                }
-                ApplyItem::Resume(part) => {
-                    rest = self.apply(shared, locked, *part, failed);
-                    if !matches!(rest, Some(ApplyItem::Defer(_))) {
-                        self.snapshots.end_deferral(shared);
-                    }
-                    false
-                }
-                ApplyItem::Defer(deferred) => {
-                    let (part, reason) = *deferred;
-                    (guard, rest) = (None, Some(ApplyItem::Resume(Box::new(part))));
-                    self.snapshots.defer_apply(shared, &reason);
-                    true
-                }
-                ApplyItem::Split(split) => {
-                    let (task, run) = *split;
-                    guard = None;
-                    // Without a runner the host has closed.
-                    let runner = self.host.splits.runner().filter(|_| failed.is_none());
-                    rest = runner.is_some().then_some(ApplyItem::Run(run, None));
-                    runner.map(|runner| runner.run(task)).is_some()
-                }
-                ApplyItem::Reads(needed, reads) => {
-                    let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS, u32::MAX);
-                    let count = reads.len() as u64;
-                    match failed {
-                        None => {
-                            let left = shared.lookup_slice(locked, needed, reads, slice);
-                            rest = left.map(|reads| ApplyItem::Reads(needed, reads));
-                        }
-                        Some(error) => reads.fail(&error),
-                    }
-                    if rest.is_none() {
-                        shared.published.reads_done.fetch_add(1, Ordering::Release);
-                        shared.published.count_reads(count);
-                        reads_answered = count;
-                    }
-                    false
-                }
-                ApplyItem::Save(task) => {
-                    let alone = self.save(shared, locked, *task, failed);
-                    if alone {
-                        guard = None;
-                    }
-                    alone
-                }
-                ApplyItem::Stream(ticket) => {
-                    self.stream(shared, locked, *ticket, failed);
-                    false
-                }
-                // Obsolete: recovering would roll the state machine back.
-                ApplyItem::Recover(meta) if self.is_behind(shared, &meta) => false,
-                ApplyItem::Recover(meta) if shared.witness => {
-                    // Only the log position needs recovering.
-                    let index = meta.pos.index;
-                    shared.published.applied.store(index.0, Ordering::Release);
-                    let command = Command::Recovered(Arc::clone(shared), index, Recovery::Done { used: index });
-                    shared.command(command);
-                    false
-                }
-                ApplyItem::Recover(meta) => {
-                    guard = None;
-                    failed.is_none() && {
-                        self.snapshots.recover(shared, *meta);
-                        true
-                    }
-                }
-                ApplyItem::Close => {
-                    guard = None;
-                    shared.close_machine();
-                    false
-                }
-            };
+            let outcome = self.run_item(shared, &mut guard, item, failed, &mut items);
             let began = std::mem::replace(&mut round.now, self.host.clock.now());
             let (operation, requests) = if applies {
                 let entries = shared.published.applied.load(Ordering::Relaxed) - applied;
@@ -221,7 +154,7 @@ impl ApplyWorker {
                 self.host.metrics.record_apply(self.index, round.now.nanos_since(began), entries);
                 (Operation::Proposal, entries)
             } else {
-                (Operation::Read, reads_answered)
+                (Operation::Read, outcome.reads_answered)
             };
             if let Some(times) = times {
                 shared.record_requests(operation, times, round.now, requests);
@@ -229,10 +162,7 @@ impl ApplyWorker {
             if has_clients {
                 shared.backlog.finish(requests);
             }
-            if let Some(rest) = rest {
-                items.push_front(rest);
-            }
-            if starts_job {
+            if outcome.starts_job {
                 let Some(back) = self.queue().wait_for_job(shared, items) else { return };
                 items = back;
             }
@@ -240,10 +170,130 @@ impl ApplyWorker {
                 let Some(back) = self.queue().preempt(self.runner, shared, items) else { return };
                 items = back;
             }
+            let Some(next) = items.pop_front() else { return };
+            *item = next;
             if guard.is_none() {
                 guard = Some(machine.lock());
             }
         }
+    }
+
+    /// Runs one item, or a slice of it. What is left of it goes to the front of `items`.
+    #[inline]
+    fn run_item(
+        &self,
+        shared: &Arc<GroupShared>,
+        guard: &mut Locked<'_>,
+        item: &mut ApplyItem,
+        failed: Option<RequestError>,
+        items: &mut VecDeque<ApplyItem>,
+    ) -> Outcome {
+        let locked = &mut ***guard.as_mut().expect("the state machine is locked between jobs");
+        let rest = match item {
+            ApplyItem::Run(run, waiter) if run.is_control() => {
+                self.apply_control(shared, locked, (run, waiter.as_ref()), failed)
+            }
+            ApplyItem::Run(run, waiter) => {
+                self.apply(shared, locked, (run, waiter.as_ref(), run.first().prev()), failed)
+            }
+            ApplyItem::Resume(part) => {
+                let rest = self.apply(shared, locked, (&part.0, part.1.as_ref(), part.2), failed);
+                if !matches!(rest, Some(ApplyItem::Defer(_))) {
+                    self.snapshots.end_deferral(shared);
+                }
+                rest
+            }
+            _ => return self.consume_item(shared, guard, take_item(item), failed, items),
+        };
+        if let Some(rest) = rest {
+            items.push_front(rest);
+        }
+        Outcome::default()
+    }
+
+    /// The part of [`Self::run_item`] for the items that are passed on.
+    #[inline(never)]
+    fn consume_item(
+        &self,
+        shared: &Arc<GroupShared>,
+        guard: &mut Locked<'_>,
+        item: ApplyItem,
+        failed: Option<RequestError>,
+        items: &mut VecDeque<ApplyItem>,
+    ) -> Outcome {
+        let locked = &mut ***guard.as_mut().expect("the state machine is locked between jobs");
+        let (mut rest, mut reads_answered) = (None, 0);
+        let starts_job = match item {
+            ApplyItem::Run(..) | ApplyItem::Resume(_) => unreachable!("runs are applied in place"),
+            ApplyItem::Defer(deferred) => {
+                let (part, reason) = *deferred;
+                (*guard, rest) = (None, Some(ApplyItem::Resume(Box::new(part))));
+                self.snapshots.defer_apply(shared, &reason);
+                true
+            }
+            ApplyItem::Split(split) => {
+                let (task, run) = *split;
+                *guard = None;
+                // Without a runner the host has closed.
+                let runner = self.host.splits.runner().filter(|_| failed.is_none());
+                rest = runner.is_some().then_some(ApplyItem::Run(run, None));
+                runner.map(|runner| runner.run(task)).is_some()
+            }
+            ApplyItem::Reads(needed, reads) => {
+                let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS, u32::MAX);
+                let count = reads.len() as u64;
+                match failed {
+                    None => {
+                        let left = shared.lookup_slice(locked, needed, reads, slice);
+                        rest = left.map(|reads| ApplyItem::Reads(needed, reads));
+                    }
+                    Some(error) => reads.fail(&error),
+                }
+                if rest.is_none() {
+                    shared.published.reads_done.fetch_add(1, Ordering::Release);
+                    shared.published.count_reads(count);
+                    reads_answered = count;
+                }
+                false
+            }
+            ApplyItem::Save(task) => {
+                let alone = self.save(shared, locked, *task, failed);
+                if alone {
+                    *guard = None;
+                }
+                alone
+            }
+            ApplyItem::Stream(ticket) => {
+                self.stream(shared, locked, *ticket, failed);
+                false
+            }
+            // Obsolete: recovering would roll the state machine back.
+            ApplyItem::Recover(meta) if self.is_behind(shared, &meta) => false,
+            ApplyItem::Recover(meta) if shared.witness => {
+                // Only the log position needs recovering.
+                let index = meta.pos.index;
+                shared.published.applied.store(index.0, Ordering::Release);
+                let command = Command::Recovered(Arc::clone(shared), index, Recovery::Done { used: index });
+                shared.command(command);
+                false
+            }
+            ApplyItem::Recover(meta) => {
+                *guard = None;
+                failed.is_none() && {
+                    self.snapshots.recover(shared, *meta);
+                    true
+                }
+            }
+            ApplyItem::Close => {
+                *guard = None;
+                shared.close_machine();
+                false
+            }
+        };
+        if let Some(rest) = rest {
+            items.push_front(rest);
+        }
+        Outcome { starts_job, reads_answered }
     }
 
     /// Whether the state machine has all that the snapshot has. One that has lost its state needs any snapshot.
@@ -353,7 +403,7 @@ impl ApplyWorker {
         &self,
         shared: &Arc<GroupShared>,
         machine: &mut dyn DynMachine,
-        (run, waiter, after): (Run, Option<Waiter>, Index),
+        (run, waiter, after): (&Run, Option<&Waiter>, Index),
         failed: Option<RequestError>,
     ) -> Option<ApplyItem> {
         if let Some(error) = failed {
@@ -363,7 +413,7 @@ impl ApplyWorker {
         let applied = shared.published.applied.load(Ordering::Relaxed);
         if after.0 != applied {
             let text = format!("entry {} does not follow the applied index {applied}", after.next());
-            self.apply_failed(shared, &text, waiter, &run);
+            self.apply_failed(shared, &text, waiter, run);
             return None;
         }
         // Amortises a large fixed cost, but stays below it in case it is really the cost of one command.
@@ -371,7 +421,7 @@ impl ApplyWorker {
         let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS.max(size.fixed_nanos() / 4 * 3), size.entries_max());
         let resolved = (after.next().0 - run.first().0) as u32;
         let apply = || {
-            let applied = machine.apply_slice(&run, after, slice);
+            let applied = machine.apply_slice(run, after, slice);
             if let Ok(last) = applied {
                 if run.is_check() {
                     shared.note_check(machine, last);
@@ -382,14 +432,16 @@ impl ApplyWorker {
                 }
                 shared.publish_applied(last, run.is_check());
             }
-            machine.deliver(waiter.as_ref().map(|w| (&*w.results, w.first_slot + resolved)));
+            machine.deliver(waiter.map(|w| (&*w.results, w.first_slot + resolved)));
             applied
         };
         match std::panic::catch_unwind(AssertUnwindSafe(apply)) {
-            Ok(Ok(last)) if last < run.last() => return Some(ApplyItem::Resume(Box::new((run, waiter, last)))),
+            Ok(Ok(last)) if last < run.last() => {
+                return Some(ApplyItem::Resume(Box::new((run.clone(), waiter.cloned(), last))));
+            }
             Ok(Ok(last)) => shared.check_snapshot_due(last),
             Ok(Err(MachineError::RecoveryDeferred(reason))) if shared.machine.kind() == MachineKind::OnDisk => {
-                return Some(ApplyItem::Defer(Box::new(((run, waiter, after), reason))));
+                return Some(ApplyItem::Defer(Box::new(((run.clone(), waiter.cloned(), after), reason))));
             }
             Ok(Err(MachineError::StateObsolete(reason))) if shared.machine.kind() == MachineKind::OnDisk => {
                 tracing::info!(group = %shared.group, replica = %shared.replica, reason, "obsolete state; requesting a snapshot");
@@ -397,13 +449,15 @@ impl ApplyWorker {
                 shared.machine.set_lost(true);
                 shared.command(Command::Recovered(Arc::clone(shared), after, Recovery::Lost));
             }
-            Ok(Err(error)) => self.apply_failed(shared, &error.to_string(), waiter, &run),
-            Err(panic) => self.apply_failed(shared, &panic_text(&*panic), waiter, &run),
+            Ok(Err(error)) => self.apply_failed(shared, &error.to_string(), waiter, run),
+            Err(panic) => self.apply_failed(shared, &panic_text(&*panic), waiter, run),
         }
         None
     }
 
-    fn apply_failed(&self, shared: &Arc<GroupShared>, text: &str, waiter: Option<Waiter>, run: &Run) {
+    #[cold]
+    #[inline(never)]
+    fn apply_failed(&self, shared: &Arc<GroupShared>, text: &str, waiter: Option<&Waiter>, run: &Run) {
         shared.log_machine_failure(text);
         self.host.counters.machine_failures.fetch_add(1, Ordering::Relaxed);
         let error = RequestError::MachineFailed { replica: shared.replica, reason: text.to_owned() };
@@ -412,6 +466,11 @@ impl ApplyWorker {
         fail_waiter(waiter, run.count() as u32, &error);
         shared.ready(reason::MACHINE_FAILED);
     }
+}
+
+/// Moves an item out of its place. What it leaves there is never run.
+fn take_item(item: &mut ApplyItem) -> ApplyItem {
+    std::mem::replace(item, ApplyItem::Close)
 }
 
 /// Whether the item would invalidate views of the state machine, and so must wait until none is left.
@@ -434,7 +493,7 @@ fn under_way(error: RequestError) -> RequestError {
     if error.may_have_applied() { error } else { RequestError::OutcomeUnknown }
 }
 
-fn fail_waiter(waiter: Option<Waiter>, count: u32, error: &RequestError) {
+fn fail_waiter(waiter: Option<&Waiter>, count: u32, error: &RequestError) {
     if let Some(waiter) = waiter {
         waiter.results.fail(waiter.first_slot, count, error);
     }
@@ -480,10 +539,10 @@ impl ApplyWorker {
     /// Runs the remaining tasks of the group in which this runner was replaced, since it may stall again, then returns
     /// the group to the successor.
     fn finish_group(&self, shared: &Arc<GroupShared>) {
-        while let Some(items) = self.queue().give_back(self.runner, shared) {
+        while let Some(mut items) = self.queue().give_back(self.runner, shared) {
             let now = self.host.clock.now();
             self.host.stalls.progressed(ReplicaKey::of(shared), now);
-            self.run(shared, items, &mut Round::begin(now));
+            self.run(shared, &mut items, &mut Round::begin(now));
         }
         shared.resume_close();
         self.host.stalls.returned(&self.host, ReplicaKey::of(shared));
@@ -502,15 +561,15 @@ impl Worker for ApplyWorker {
         let mut before: Option<Arc<GroupShared>> = None;
         // Bounded, because the thread may also have sockets to poll and groups to step.
         while !round.is_over()
-            && let Next::Task(task) = inbox.next(self.runner)
+            && let Next::Task(mut task) = inbox.next(self.runner)
         {
-            self.run(&task.shared, task.items, &mut round);
+            self.run(&task.shared, &mut task.items, &mut round);
             before = Some(task.shared);
         }
         match inbox.queue.next_preempted(self.runner) {
             Next::Nothing => return Work { did: any, again: round.is_over(), next: None },
-            Next::Task(task) => {
-                self.run(&task.shared, task.items, &mut Round::begin(round.now));
+            Next::Task(mut task) => {
+                self.run(&task.shared, &mut task.items, &mut Round::begin(round.now));
                 if inbox.rest(self.runner) {
                     return Work::again();
                 }

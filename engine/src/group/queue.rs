@@ -14,14 +14,22 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The deadlines of a chunk's slots. There are few, since slots that arrive together share one.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub struct Deadlines {
     /// Each deadline applies from its slot up to the next one listed.
     from: SmallVec<[(u32, Time); 2]>,
 }
 
+impl Clone for Deadlines {
+    /// The derived method would copy them one by one.
+    fn clone(&self) -> Self {
+        Self { from: SmallVec::from_slice(&self.from) }
+    }
+}
+
 impl Deadlines {
     /// Sets the deadline of the slots from `slot` on. Must be called in slot order.
+    #[inline]
     pub fn note(&mut self, slot: u32, at: Time) {
         if self.from.last().is_none_or(|d| d.1 != at) {
             self.from.push((slot, at));
@@ -36,6 +44,7 @@ impl Deadlines {
     }
 
     /// The earliest deadline that has not passed; `Time(u64::MAX)` when all have.
+    #[inline]
     pub fn earliest(&self) -> Time {
         self.from.iter().map(|d| d.1).min().unwrap_or(NEVER)
     }

@@ -191,14 +191,15 @@ impl HostOut {
 /// Batches messages by host and lane. Hosts are flushed in order of first use.
 pub struct Outbox {
     hosts: Vec<HostOut>,
-    index: AHashMap<HostId, usize>,
+    /// Their positions, sorted by host.
+    index: Vec<(HostId, usize)>,
     full: Vec<OutFrame>,
     commit_delay_nanos_max: u64,
 }
 
 impl Default for Outbox {
     fn default() -> Self {
-        Self { hosts: Vec::new(), index: AHashMap::new(), full: Vec::new(), commit_delay_nanos_max: DELAY_NANOS_MAX }
+        Self { hosts: Vec::new(), index: Vec::new(), full: Vec::new(), commit_delay_nanos_max: DELAY_NANOS_MAX }
     }
 }
 
@@ -214,13 +215,19 @@ impl Outbox {
         }
     }
 
+    #[inline]
     fn host(&mut self, host: HostId) -> &mut HostOut {
-        let hosts = &mut self.hosts;
-        let at = *self.index.entry(host).or_insert_with(|| {
-            hosts.push(HostOut::new(host));
-            hosts.len() - 1
-        });
-        &mut self.hosts[at]
+        let nth = self.index.binary_search_by_key(&host, |&(host, _)| host).unwrap_or_else(|nth| self.add(nth, host));
+        &mut self.hosts[self.index[nth].1]
+    }
+
+    /// Adds a host at `nth` in the index, and returns that.
+    #[cold]
+    #[inline(never)]
+    fn add(&mut self, nth: usize, host: HostId) -> usize {
+        self.index.insert(nth, (host, self.hosts.len()));
+        self.hosts.push(HostOut::new(host));
+        nth
     }
 
     /// Adds a message for `host`.
@@ -236,9 +243,12 @@ impl Outbox {
         let lane = Self::lane(message);
         out.needs_control |= lane == Lane::Control && !is_bare;
         out.builder(lane).push(group, history, message);
-        out.entries.extend(Unsent::of(message).map(|unsent| (group, unsent)));
-        if let Some(frame) = out.finish(lane, FRAME_FLUSH_BYTES) {
-            self.full.push(frame);
+        if let Some(unsent) = Unsent::of(message) {
+            out.entries.push((group, unsent));
+        }
+        if out.builder(lane).len_bytes() >= FRAME_FLUSH_BYTES {
+            let frame = out.finish(lane, FRAME_FLUSH_BYTES);
+            self.full.extend(frame);
         }
     }
 

@@ -8,7 +8,6 @@
 
 use crate::net::outbox::Outbox;
 use crate::util::SlotRef;
-use ahash::AHashMap;
 use longboat_raft::HostId;
 use longboat_transport::wire::{HostMessage, ReadCheck};
 use std::collections::VecDeque;
@@ -22,14 +21,14 @@ pub(crate) struct ReadChecks {
     open: ReadCheck,
     /// The hosts that it goes to.
     due: Vec<HostId>,
-    /// The replicas that wait for each host, by ascending exchange number.
-    waiting: AHashMap<HostId, VecDeque<(u64, SlotRef)>>,
+    /// The replicas that wait for each host, by ascending exchange number. Sorted by host.
+    waiting: Vec<(HostId, VecDeque<(u64, SlotRef)>)>,
 }
 
 impl ReadChecks {
     pub(crate) fn new(incarnation: u64, worker: usize) -> Self {
         let open = ReadCheck { incarnation, worker: worker as u64, number: 1 };
-        Self { open, due: Vec::new(), waiting: AHashMap::new() }
+        Self { open, due: Vec::new(), waiting: Vec::new() }
     }
 
     /// The number of the exchange that reads join now.
@@ -39,7 +38,11 @@ impl ReadChecks {
 
     /// Includes `host` in that exchange, for the replica.
     pub(crate) fn ask(&mut self, host: HostId, at: SlotRef) {
-        let waiting = self.waiting.entry(host).or_default();
+        let nth = self.find(host).unwrap_or_else(|nth| {
+            self.waiting.insert(nth, (host, VecDeque::new()));
+            nth
+        });
+        let (_, waiting) = &mut self.waiting[nth];
         if waiting.back().is_none_or(|&(number, _)| number != self.open.number) {
             self.due.push(host);
         }
@@ -58,13 +61,19 @@ impl ReadChecks {
     }
 
     /// The next replica for which `host`'s reply to exchange `number` counts. It also counts for earlier exchanges.
+    #[inline]
     pub(crate) fn next_answered(&mut self, host: HostId, number: u64) -> Option<SlotRef> {
-        let waiting = self.waiting.get_mut(&host).filter(|_| number < self.open.number)?;
+        let nth = self.find(host).ok().filter(|_| number < self.open.number)?;
+        let (_, waiting) = &mut self.waiting[nth];
         waiting.front().filter(|&&(asked, _)| asked <= number)?;
         waiting.pop_front().map(|(_, at)| at)
     }
 
+    fn find(&self, host: HostId) -> Result<usize, usize> {
+        self.waiting.binary_search_by_key(&host, |&(host, _)| host)
+    }
+
     pub(crate) fn shrink(&mut self) {
-        self.waiting.retain(|_, waiting| !waiting.is_empty());
+        self.waiting.retain(|(_, waiting)| !waiting.is_empty());
     }
 }

@@ -64,6 +64,7 @@ impl StepContext {
     }
 
     /// Queues work for the replica's state machine.
+    #[inline(always)]
     pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, items: ApplyItems) {
         if !items.is_empty() {
             self.apply[shared.apply_worker()].push(ApplyTask { shared: Arc::clone(shared), items });

@@ -70,11 +70,17 @@ impl Replica {
     }
 
     /// Tells the core which members are on suspected hosts.
+    #[inline]
     pub(crate) fn sync_suspicions(&mut self, now: Time, peers: &PeerTable) {
         let version = peers.version();
-        if std::mem::replace(&mut self.suspicions, version) == version {
-            return;
+        if self.suspicions != version {
+            self.suspicions = version;
+            self.report_suspicions(now, peers);
         }
+    }
+
+    #[inline(never)]
+    fn report_suspicions(&mut self, now: Time, peers: &PeerTable) {
         let members = Arc::clone(self.core.shared_membership());
         let members = members.hosts.iter().map(|(id, member)| (*id, member.host));
         for (id, host) in members.chain(self.cold.routes.iter().copied()) {

@@ -192,12 +192,24 @@ impl Replica {
     }
 
     /// Like [`Replica::deadline`], excluding the core.
+    #[inline]
     pub(crate) fn requests_deadline(&self) -> Time {
-        let pending = if self.waiting.is_empty() { NEVER } else { self.waiting.deadline(self.read_timeout_nanos()) };
-        let waiting = pending.min(self.queued_until).min(self.admin_deadline()).min(self.removal_deadline());
-        let waiting =
-            waiting.min(self.retention.deadline()).min(self.reads.retry_at()).min(self.comparisons_deadline());
-        self.tracker.deadline().min(waiting).min(self.splits_deadline()).min(self.turn_deadline())
+        let deadline = self.tracker.deadline().min(self.queued_until);
+        let mut deadline = deadline.min(self.retention.deadline()).min(self.reads.retry_at());
+        if !self.waiting.is_empty() {
+            deadline = deadline.min(self.waiting.deadline(self.read_timeout_nanos()));
+        }
+        if self.admin.is_some() || self.cold.get().is_some() || self.flow.awaits_turn {
+            deadline = deadline.min(self.cold_deadline());
+        }
+        deadline
+    }
+
+    /// The deadlines of admin requests, of the cold state, and of a turn to propose.
+    #[inline(never)]
+    fn cold_deadline(&self) -> Time {
+        let cold = self.removal_deadline().min(self.comparisons_deadline()).min(self.splits_deadline());
+        cold.min(self.admin_deadline()).min(self.turn_deadline())
     }
 
     /// Time between a leader's heartbeats.
@@ -284,6 +296,7 @@ impl Replica {
     }
 
     /// Prefetches what stepping a message needs, once the replica itself is in the cache.
+    #[inline]
     pub(crate) fn prefetch_heap(&self) {
         self.core.prefetch_heap();
         self.tracker.prefetch();
@@ -292,8 +305,9 @@ impl Replica {
     }
 
     /// Prefetches what ready handling needs besides, once that is in the cache.
+    #[inline]
     pub(crate) fn prefetch_requests(&self) {
-        self.tracker.prefetch_queues();
+        self.tracker.get().into_iter().for_each(Tracker::prefetch_queues);
         self.core.prefetch_entries();
     }
 

@@ -47,6 +47,11 @@ impl Replica {
     /// Sends the paced appends whose turn has come, and adds the reads for them to `out`. Returns whether more can be
     /// sent in another pass.
     pub(super) fn pace(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
+        (self.is_pacing() || self.core.demanding().next().is_some()) && self.pace_members(cx, now, out)
+    }
+
+    #[inline(never)]
+    fn pace_members(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
         let mut paced = self.paced.take();
         for (id, host) in self.core.demanding().filter_map(|id| Some((id, self.host_of(id)?))) {
             let members = paced.get_or_insert_default();

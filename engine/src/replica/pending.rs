@@ -97,12 +97,16 @@ impl PendingRequests {
 
     /// The earliest request deadline or read retry.
     pub(crate) fn deadline(&self, read_timeout_nanos: u64) -> Time {
-        let asked = self.asked.iter().map(|r| r.chunk.deadlines.earliest().min(r.since.plus_nanos(read_timeout_nanos)));
-        let unasked = self.unasked.iter().map(|r| r.deadlines.earliest());
-        let confirmed = self.confirmed.iter().map(|r| r.1.deadlines.earliest());
-        let parked = self.parked.iter().map(|c| c.deadlines.earliest());
-        let timeouts = self.timeouts.iter().map(|t| t.deadline);
-        asked.chain(unasked).chain(confirmed).chain(parked).chain(timeouts).fold(self.waits.deadline(), Time::min)
+        let mut earliest = self.waits.deadline();
+        for asked in &self.asked {
+            earliest = earliest.min(asked.chunk.deadlines.earliest()).min(asked.since.plus_nanos(read_timeout_nanos));
+        }
+        for chunk in &self.parked {
+            earliest = earliest.min(chunk.deadlines.earliest());
+        }
+        let earliest = self.unasked.iter().map(|r| r.deadlines.earliest()).fold(earliest, Time::min);
+        let earliest = self.confirmed.iter().map(|r| r.1.deadlines.earliest()).fold(earliest, Time::min);
+        self.timeouts.iter().map(|t| t.deadline).fold(earliest, Time::min)
     }
 
     /// Enforces the deadline of a request that runs elsewhere, and forgets the completed ones.

@@ -1,6 +1,6 @@
 //! Drains a replica's client queue into its core. Proposals are parked while there is no leader.
 
-use crate::group::queue::{Chunk, Inbox};
+use crate::group::queue::{Chunk, Extras, Inbox};
 use crate::group::reason;
 use crate::group::snapshot::SnapshotRequest;
 use crate::replica::Replica;
@@ -59,17 +59,19 @@ impl Replica {
         };
         cx.spares.trackers.fill(&mut self.tracker);
         let only_reads = inbox.chunks.is_empty() && inbox.snapshot.is_none() && inbox.extras.is_none();
-        let extras = inbox.extras.take().map(|e| *e).unwrap_or_default();
-        if !extras.waits.is_empty() {
-            self.waiting.waits.add(extras.waits);
-        }
-        for reads in inbox.reads.take().into_iter().chain(extras.index_reads).chain(extras.membership_reads) {
+        if let Some(reads) = inbox.reads.take() {
             self.start_reads(cx, now, reads);
+        }
+        if let Some(extras) = inbox.extras.take() {
+            self.start_extras(cx, now, *extras);
         }
         let snapshot = inbox.snapshot.take();
         self.queued_until = NEVER;
-        let bytes_max =
-            if inbox.chunks.is_empty() { DRAIN_BYTES_MAX } else { self.take_turn(now).min(DRAIN_BYTES_MAX) };
+        if inbox.chunks.is_empty() {
+            self.put_back(cx, inbox);
+            return Some((snapshot, only_reads));
+        }
+        let bytes_max = self.take_turn(now).min(DRAIN_BYTES_MAX);
         if !take_proposals || bytes_max == 0 || !self.waiting.parked.is_empty() {
             inbox.expire(now);
             self.put_back(cx, inbox);
@@ -96,6 +98,16 @@ impl Replica {
             self.shared.ready(reason::QUEUE);
         }
         Some((snapshot, only_reads))
+    }
+
+    #[inline(never)]
+    fn start_extras(&mut self, cx: &mut StepContext, now: Time, extras: Extras) {
+        for reads in extras.index_reads.into_iter().chain(extras.membership_reads) {
+            self.start_reads(cx, now, reads);
+        }
+        if !extras.waits.is_empty() {
+            self.waiting.waits.add(extras.waits);
+        }
     }
 
     /// Requeues chunks ahead of those that arrived meanwhile, or keeps the emptied buffer.

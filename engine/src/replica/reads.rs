@@ -77,13 +77,14 @@ impl Replica {
         }
         let is_delegated =
             |member| self.core.progress(member).is_some_and(Progress::is_delegated) && !self.core.is_absent(member);
-        let members: SmallVec<[_; 4]> = self.indexed_members().filter(|&(_, member)| is_delegated(member)).collect();
+        let mut members = SmallVec::<[_; 4]>::new();
+        self.indexed_members().filter(|&(_, member)| is_delegated(member)).for_each(|member| members.push(member));
         if self.core.confirmed_read_index(|id| members.iter().any(|&(_, member)| member == id)).is_none() {
             self.waiting.unasked.push(chunk);
             return self.ask_reads(now);
         }
         let checks = &mut cx.outbound.read_checks;
-        members.into_iter().for_each(|(host, _)| checks.ask(host, self.at));
+        members.iter().for_each(|&(host, _)| checks.ask(host, self.at));
         let via = Via::Hosts { number: checks.number(), term: self.core.term(), confirmed: SmallVec::new() };
         self.waiting.asked.push_back(Asked { via, since: now, is_early: false, chunk });
     }
@@ -138,7 +139,7 @@ impl Replica {
     /// The members that this host's sums count as following this leader in its current term, with their hosts.
     fn indexed_members(&self) -> impl Iterator<Item = (HostId, ReplicaId)> {
         let entry = self.liveness.as_deref().filter(|entry| entry.term == self.core.term());
-        entry.into_iter().flat_map(|entry| &entry.roles).filter_map(|&(host, role)| match role {
+        entry.map_or(&[][..], |entry| &entry.roles).iter().filter_map(|&(host, role)| match role {
             PeerRole::Leads { member, lagging: false } => Some((host, member)),
             _ => None,
         })
@@ -166,7 +167,9 @@ impl Replica {
                 break;
             }
             let member = member.filter(|_| *term == self.core.term());
-            confirmed.extend(member.filter(|member| !confirmed.contains(member)));
+            if let Some(member) = member.filter(|member| !confirmed.contains(member)) {
+                confirmed.push(member);
+            }
             let index = member.and_then(|_| self.core.confirmed_read_index(|id| confirmed.contains(&id)));
             if member.is_some() && index.is_none() {
                 at += 1;
@@ -276,7 +279,14 @@ impl Replica {
     }
 
     /// Queues the reads whose index has been handed to apply.
+    #[inline]
     pub(crate) fn hand_reads(&mut self, now: Time, items: &mut ApplyItems) {
+        if self.waiting.get().is_some_and(|waiting| !waiting.confirmed.is_empty() || !waiting.waits.is_empty()) {
+            self.hand_reached_reads(now, items);
+        }
+    }
+
+    fn hand_reached_reads(&mut self, now: Time, items: &mut ApplyItems) {
         // With the state lost, entries handed to apply earlier do not count as applied.
         let lost = self.core.guard() != Guard::None;
         if self.cold.installing.is_some() || lost {
@@ -284,14 +294,16 @@ impl Replica {
         }
         let Some(waiting) = self.waiting.get_mut() else { return };
         let handed = self.core.handed();
-        let reached = waiting.waits.reached(handed);
-        let confirmed = waiting.confirmed.extract_if(.., |(index, _)| *index <= handed);
-        for (index, chunk) in reached.into_iter().chain(confirmed) {
+        let mut hand = |(index, chunk): (Index, ReadChunk)| {
             let count = chunk.reads.len() as u32;
             self.reads.handed += 1;
             chunk.reads.measurement().inspect(|measured| measured.hand_over(now));
             self.tracker.handed_reads(chunk.reads.results(), count, (handed, self.reads.handed), chunk.deadlines);
             items.push(ApplyItem::Reads(index, chunk.reads));
+        };
+        if !waiting.waits.is_empty() {
+            waiting.waits.reached(handed).into_iter().for_each(&mut hand);
         }
+        waiting.confirmed.extract_if(.., |(index, _)| *index <= handed).for_each(hand);
     }
 }

@@ -12,7 +12,7 @@ use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::removal::RemovalNotice;
 use longboat_logdb::Update;
-use longboat_raft::{Body, Event, LogPos, Output, Persist, Time};
+use longboat_raft::{Body, Event, LogPos, Output, Persist, Run, Time};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -34,7 +34,7 @@ impl Replica {
         }
         let mut again = self.pace(cx, now, out);
         self.begin_turn(now);
-        let mut items = ApplyItems::with_capacity(out.committed.len());
+        let mut items = ApplyItems::new();
         again |= self.digest(now, out, &mut items);
         again |= self.drive_splits(cx, now);
         if self.admin.is_some() || !self.cold.comparisons.is_empty() {
@@ -44,7 +44,7 @@ impl Replica {
         }
         self.discard_uninstalled(&cx.io);
         self.serve_snapshots(cx, out, &mut items);
-        for fetch in out.fetches.drain(..) {
+        for &fetch in &out.fetches {
             self.fetch(&cx.io, fetch);
         }
         self.core.trim();
@@ -65,31 +65,32 @@ impl Replica {
     fn persist(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) {
         let group = self.config.group;
         cx.pipeline.wake_when_durable(self.core.awaits_disk());
-        if let Some(Persist { hard_state, cut_tail, runs, install }) = out.persist.take() {
+        if let Some(&mut Persist { hard_state, cut_tail, ref mut runs, ref install }) = out.persist.as_mut() {
             self.sending.logged(runs.iter().map(|r| r.encoded_len() as u64).sum());
-            let record = install.map(|meta| self.record_install(cx, meta, true));
+            let record = install.as_ref().map(|meta| self.record_install(cx, meta.clone(), true));
+            let runs = std::mem::take(runs);
             cx.pipeline.push(Update { group, hard_state, cut_tail, runs, compact_to: None, record });
         }
         if let Some(token) = out.token.take() {
             cx.pipeline.push_token(self.at, token);
         }
-        if let Some(meta) = out.recover.clone() {
+        if let Some(meta) = &out.recover {
             // The log is kept, so the entries after the snapshot are handed out at once.
-            let record = Some(self.record_install(cx, meta, false));
+            let record = Some(self.record_install(cx, meta.clone(), false));
             cx.pipeline.push(Update { record, ..self.empty_update() });
         }
-        for message in out.held.drain(..) {
+        for message in &out.held {
             let Some(host) = self.host_of(message.to) else { continue };
-            if message.body == Body::TimeoutNow {
+            if matches!(message.body, Body::TimeoutNow) {
                 // The target should know the latest commit index when it campaigns.
                 cx.outbound.expedite(now, host);
                 if !cx.io.host.vitals.judged().is_fit() {
                     // The target has the whole log, so it need not wait for the disk that the leader is leaving.
-                    cx.outbound.push(Some(host), group, self.history, &message);
+                    cx.outbound.push(Some(host), group, self.history, message);
                     continue;
                 }
             }
-            cx.pipeline.hold(host, group, self.history, &message);
+            cx.pipeline.hold(host, group, self.history, message);
         }
     }
 
@@ -98,18 +99,50 @@ impl Replica {
     fn digest(&mut self, now: Time, out: &mut Output, items: &mut ApplyItems) -> bool {
         let awaited_term = self.awaits_term();
         let retries_reads = !self.waiting.unasked.is_empty() && self.begins_term(&out.committed);
-        for refused in out.refused.drain(..) {
-            self.forward_refused(&refused);
+        for refused in &out.refused {
+            self.forward_refused(refused);
         }
-        if let Some(meta) = out.install.take() {
+        if let Some(meta) = &out.install {
             self.skipped(meta.pos);
             self.cold.installing = Some(meta.pos.index);
         }
-        if let Some(meta) = out.recover.take() {
+        if let Some(meta) = &out.recover {
             self.skipped(meta.pos);
-            items.push(ApplyItem::Recover(Box::new(meta)));
+            items.push(ApplyItem::Recover(Box::new(meta.clone())));
         }
-        for run in out.committed.drain(..) {
+        if !out.committed.is_empty() {
+            self.hand_runs(now, &mut out.committed, items);
+        }
+        for &closed in &out.closed {
+            self.forwards_closed(closed);
+        }
+        self.settle_closed();
+        for ready in &out.reads {
+            self.read_ready(now, ready.context, ready.index);
+        }
+        self.hand_reads(now, items);
+        let (moved, mut ended) = if out.events.is_empty() { (false, false) } else { self.handle_events(now, out) };
+        if (moved || retries_reads) && !self.waiting.unasked.is_empty() {
+            self.ask_reads(now);
+            self.has_new_input = true;
+        }
+        self.release_forwards(now);
+        ended |= awaited_term && !self.awaits_term();
+        // Retry the requests that waited for a leader or for the end of a transfer.
+        if moved || ended {
+            self.unpark(now);
+        }
+        self.admin_drive(now);
+        let has_new_input = std::mem::take(&mut self.has_new_input);
+        moved || ended || has_new_input
+    }
+
+    /// Moves committed runs to `items`, with their waiters.
+    fn hand_runs(&mut self, now: Time, committed: &mut Vec<Run>, items: &mut ApplyItems) {
+        if committed.len() > 1 {
+            items.reserve(committed.len());
+        }
+        for run in committed.drain(..) {
             self.park_outlived(run.term());
             let split = if run.is_control() || run.has_config() { self.split_committed(&run) } else { None };
             let waiter = if split.is_some() {
@@ -126,16 +159,17 @@ impl Replica {
             if self.admin.is_some() {
                 self.admin_committed(&run);
             }
-            items.push(split.unwrap_or(ApplyItem::Run(run, waiter)));
+            match split {
+                Some(split) => items.push(split),
+                None => items.push(ApplyItem::Run(run, waiter)),
+            }
         }
-        for closed in out.closed.drain(..) {
-            self.forwards_closed(closed);
-        }
-        self.settle_closed();
-        for ready in out.reads.drain(..) {
-            self.read_ready(now, ready.context, ready.index);
-        }
-        self.hand_reads(now, items);
+    }
+
+    /// Handles the core's events. Returns whether the leader has changed, and whether a transfer has ended.
+    #[cold]
+    #[inline(never)]
+    fn handle_events(&mut self, now: Time, out: &mut Output) -> (bool, bool) {
         let (mut moved, mut ended) = (false, false);
         for event in out.events.drain(..) {
             match event {
@@ -177,22 +211,12 @@ impl Replica {
             self.admin_leader_changed(now);
             self.withdraw_leader_reads();
         }
-        if (moved || retries_reads) && !self.waiting.unasked.is_empty() {
-            self.ask_reads(now);
-            self.has_new_input = true;
-        }
-        self.release_forwards(now);
-        ended |= awaited_term && !self.awaits_term();
-        // Retry the requests that waited for a leader or for the end of a transfer.
-        if moved || ended {
-            self.unpark(now);
-        }
-        self.admin_drive(now);
-        let has_new_input = std::mem::take(&mut self.has_new_input);
-        moved || ended || has_new_input
+        (moved, ended)
     }
 
     /// Handles a log reset to a snapshot at `through`. The proposals that it covers have an unknown outcome.
+    #[cold]
+    #[inline(never)]
     fn skipped(&mut self, through: LogPos) {
         if let Some(tracker) = self.tracker.get_mut() {
             tracker.skipped(through);

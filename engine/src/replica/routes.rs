@@ -19,6 +19,7 @@ impl Replica {
 
     /// Whether `from` may send from `host`. A sender with no known host may use any: this is how a joining replica
     /// learns its leader's host, whose ID the handshake has verified.
+    #[inline]
     pub fn accepts_from(&mut self, from: ReplicaId, host: HostId) -> bool {
         match self.host_of(from) {
             Some(known) => known == host,
@@ -30,28 +31,34 @@ impl Replica {
     }
 
     /// Whether the member's host has lost its store, so that the member may contradict its earlier promises.
+    #[inline]
     pub(crate) fn is_fenced(&mut self, stores: &PeerStores, from: ReplicaId) -> bool {
         let version = stores.version();
         if self.fences != version {
             self.fences = version;
-            let fenced = stores.fenced(self.config.group, self.history.epoch(), self.core.membership());
-            if fenced != self.cold.fenced {
-                self.cold.fenced = fenced;
-            }
+            self.find_fenced(stores);
         }
-        self.cold.fenced.contains(&from)
+        self.cold.get().is_some_and(|cold| cold.fenced.contains(&from))
+    }
+
+    #[inline(never)]
+    fn find_fenced(&mut self, stores: &PeerStores) {
+        let fenced = stores.fenced(self.config.group, self.history.epoch(), self.core.membership());
+        if fenced != self.cold.fenced {
+            self.cold.fenced = fenced;
+        }
     }
 
     /// A heartbeat commits what its addressee has acknowledged. A fenced member's host may run another replica under that
     /// ID, which lacks those entries and would take that for an invariant violation.
     pub(crate) fn withhold_commit_from_fenced(&mut self, stores: &PeerStores, out: &mut Output) {
-        for message in out.early.iter_mut().chain(&mut out.held) {
+        out.early.iter_mut().chain(&mut out.held).for_each(|message| {
             if let Body::Heartbeat { commit, .. } = &mut message.body
                 && self.is_fenced(stores, message.to)
             {
                 *commit = Index::ZERO;
             }
-        }
+        });
     }
 
     /// Keeps routes to removed members. Must run before `out` is sent, since that notifies them of their removal.
@@ -68,6 +75,8 @@ impl Replica {
         }
     }
 
+    #[cold]
+    #[inline(never)]
     fn set_route(routes: &mut Vec<(ReplicaId, HostId)>, id: ReplicaId, host: HostId) {
         match routes.iter_mut().find(|r| r.0 == id) {
             Some(route) => route.1 = host,

@@ -261,9 +261,11 @@ impl Replica {
 
     /// Advances the open splits. Returns whether the core got new input.
     pub(super) fn drive_splits(&mut self, cx: &mut StepContext, now: Time) -> bool {
-        if self.cold.splits.is_empty() {
-            return false;
-        }
+        !self.cold.splits.is_empty() && self.drive_open_splits(cx, now)
+    }
+
+    #[inline(never)]
+    fn drive_open_splits(&mut self, cx: &mut StepContext, now: Time) -> bool {
         let (mut splits, mut proposed) = (std::mem::take(&mut self.cold.splits), false);
         splits.retain_mut(|split| {
             if let Some(reply) = &mut split.reply {

@@ -158,10 +158,11 @@ impl Tracker {
         self.handed.shrink_to_fit();
     }
 
-    /// Prefetches the oldest chunks, and the place where they go next.
+    /// Prefetches the oldest chunk, and the place where it goes next.
+    #[inline]
     pub(super) fn prefetch_queues(&self) {
         if self.under_way() > 0 {
-            self.local.iter().take(2).for_each(prefetch);
+            self.local.front().into_iter().for_each(prefetch);
             prefetch_range(self.handed.as_slices().0.as_ptr().addr(), size_of::<Handed>());
         }
     }

@@ -53,6 +53,7 @@ impl Elections {
     }
 
     /// Queues the replica after its ready handling, if it wants to campaign.
+    #[inline]
     pub(super) fn note(&mut self, peers: &PeerTable, replica: &mut Replica) {
         if !replica.core.wants_campaign() {
             if replica.flow.campaigns() > 0 && replica.core.leader().is_some() {
@@ -60,6 +61,11 @@ impl Elections {
             }
             return;
         }
+        self.enqueue(peers, replica);
+    }
+
+    #[inline(never)]
+    fn enqueue(&mut self, peers: &PeerTable, replica: &mut Replica) {
         if replica.shared.host.registry.unchecked.contains(replica.config.group) {
             return;
         }

@@ -11,7 +11,7 @@ use crate::state::peers::counted_timeout;
 use crate::state::registry::Settled;
 use crate::step::StepWorker;
 use crate::step::teardown::Teardown;
-use longboat_raft::{Time, sometimes};
+use longboat_raft::{Index, Time, sometimes};
 use longboat_rsm::RequestError;
 use smallvec::smallvec;
 use std::sync::Arc;
@@ -142,10 +142,18 @@ impl StepWorker {
     }
 
     /// Stops a replica that has learned of its removal, and fails its requests accordingly.
+    #[inline]
     pub(super) fn stop_if_removed(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
-        let Some(change) = replica.removed_by().filter(|_| !replica.awaits_last_results(now)) else { return };
-        let shared = Arc::clone(&replica.shared);
+        if let Some(change) = replica.removed_by().filter(|_| !replica.awaits_last_results(now)) {
+            self.stop_removed(now, slot, change);
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn stop_removed(&mut self, now: Time, slot: u32, change: Index) {
+        let shared = Arc::clone(&self.table.replica(slot).shared);
         tracing::info!(group = %shared.group, replica = %shared.replica, %change, "replica was removed from its group; stopping it");
         shared.begin_stopping();
         self.stop(now, slot, &RequestError::Removed, &RequestError::Removed);

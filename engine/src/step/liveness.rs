@@ -156,17 +156,22 @@ impl StepWorker {
     fn on_read_reply(&mut self, now: Time, from: HostId, number: u64, followed: u64) {
         let agrees = self.host.peers.known(from).is_some_and(|peer| peer.led.total().sum == followed);
         loop {
-            let answered = std::iter::from_fn(|| self.cx.outbound.read_checks.next_answered(from, number));
-            // Another host's reply has usually completed the quorum already.
-            let answered = answered.filter(|at| self.table.get(at.slot).is_some_and(Replica::has_unconfirmed_reads));
-            let answered: SmallVec<[SlotRef; PREFETCH_AHEAD]> = answered.take(PREFETCH_AHEAD).collect();
+            let mut answered = SmallVec::<[SlotRef; PREFETCH_AHEAD]>::new();
+            while answered.len() < PREFETCH_AHEAD
+                && let Some(at) = self.cx.outbound.read_checks.next_answered(from, number)
+            {
+                // Another host's reply has usually completed the quorum already.
+                if self.table.get(at.slot).is_some_and(Replica::has_unconfirmed_reads) {
+                    answered.push(at);
+                }
+            }
             if answered.is_empty() {
                 return;
             }
             let slots = answered.iter().map(|at| at.slot);
             self.table.prefetch(slots.clone());
             self.table.each(slots, Replica::prefetch_reads);
-            for at in answered {
+            for &at in &answered {
                 if self.table.replica_at(at).is_some() {
                     self.guarded(at.slot, |w| w.decide_reads(now, at.slot, (from, number), agrees));
                 }
@@ -277,11 +282,16 @@ impl StepWorker {
     }
 
     /// Updates the index and the sums after ready handling, before the round's messages leave.
+    #[inline]
     pub(super) fn update_liveness_index(&mut self, now: Time, slot: u32) {
-        let replica = self.table.replica(slot);
-        if !replica.core.take_liveness_change() {
-            return;
+        if self.table.replica(slot).core.take_liveness_change() {
+            self.reindex(now, slot);
         }
+    }
+
+    #[inline(never)]
+    fn reindex(&mut self, now: Time, slot: u32) {
+        let replica = self.table.replica(slot);
         let leads = replica.core.role() == Role::Leader;
         self.handover.count_leader(&self.host, replica, leads);
         let fresh = match replica.liveness_entry(&self.host.peers) {

@@ -89,35 +89,35 @@ impl StepWorker {
         let mut ahead = std::mem::take(&mut self.inbound.ahead);
         let mut slots = [None; PREFETCH_AHEAD];
         loop {
-            for decoded in messages.by_ref().take(PREFETCH_AHEAD) {
-                match decoded {
-                    // Snapshot messages are valid only from the snapshot receiver, once the files are durable.
-                    Ok(incoming) if !matches!(incoming.message.body, Body::Snapshot(_)) => ahead.push(incoming),
-                    _ => {
-                        self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
-                    }
-                }
+            if messages.read(PREFETCH_AHEAD, |incoming| ahead.push(incoming)).is_err() {
+                self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             }
-            if ahead.is_empty() && messages.is_finished() {
+            if ahead.is_empty() {
                 break;
             }
             // A loop of its own lets the lookups' cache misses overlap.
             slots.iter_mut().zip(&ahead).for_each(|(slot, incoming)| *slot = self.table.find(incoming.group));
             self.table.prefetch(slots[..ahead.len()].iter().flatten().copied());
-            for (slot, incoming) in slots.into_iter().zip(ahead.drain(..)) {
+            for (&slot, incoming) in slots.iter().zip(&ahead) {
+                // Snapshot messages are valid only from the snapshot receiver, once the files are durable.
+                if matches!(incoming.message.body, Body::Snapshot(_)) {
+                    self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
+                    continue;
+                }
                 // An earlier message may have stopped the replica.
                 match slot.filter(|&slot| self.table.get(slot).is_some()) {
                     Some(slot) => {
-                        self.guarded(slot, |w| w.deliver(now, slot, incoming.history, frame.from, incoming.message))
+                        self.guarded(slot, |w| w.deliver(now, slot, incoming.history, frame.from, &incoming.message))
                     }
                     // With several workers the poller has done this.
                     None if slot.is_none() && workers == 1 => {
                         self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
-                        self.on_unknown_group(frame.from, &incoming);
+                        self.on_unknown_group(frame.from, incoming);
                     }
                     None => {}
                 }
             }
+            ahead.clear();
         }
         self.inbound.ahead = ahead;
     }
@@ -129,12 +129,12 @@ impl StepWorker {
         {
             return;
         }
-        self.deliver(now, slot, history, from, message);
+        self.deliver(now, slot, history, from, &message);
     }
 
-    fn deliver(&mut self, now: Time, slot: u32, history: History, from: HostId, message: Message) {
+    fn deliver(&mut self, now: Time, slot: u32, history: History, from: HostId, message: &Message) {
         let replica = self.table.replica(slot);
-        if history != replica.history && !self.on_other_history(now, slot, history, from, &message) {
+        if history != replica.history && !self.on_other_history(now, slot, history, from, message) {
             self.host.counters.dropped_epoch.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -167,7 +167,7 @@ impl StepWorker {
                     || replica.holds_forwards()
                     || replica.core.is_leaving(message.from) =>
             {
-                replica.take_forward(now, message);
+                replica.take_forward(now, message.clone());
                 return self.table.activate(slot);
             }
             Body::HeartbeatResponse { .. }

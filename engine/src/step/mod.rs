@@ -213,6 +213,7 @@ impl StepWorker {
     }
 
     /// Quarantines the replica on a violation; otherwise schedules its ready handling.
+    #[inline]
     fn after_step(&mut self, slot: u32, stepped: Result<(), Violation>) {
         match stepped {
             Ok(()) => self.table.activate(slot),

@@ -59,8 +59,15 @@ impl<I, E: Clone> ClientQueue<I, E> {
     }
 
     /// The close reason, if any.
+    #[inline]
     pub fn refusal(&self) -> Option<E> {
-        if self.is_closed() { self.error.lock().as_deref().cloned() } else { None }
+        if self.is_closed() { self.reason() } else { None }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn reason(&self) -> Option<E> {
+        self.error.lock().as_deref().cloned()
     }
 
     /// Takes the items left in a closed queue, with the close reason. The caller must resolve them.

@@ -108,16 +108,26 @@ impl FrameBuilder {
         let count = &mut self.head[at + 4..at + 8];
         let n = u32::from_le_bytes(count.try_into().expect("four bytes"));
         count.copy_from_slice(&(n + 1).to_le_bytes());
-        let mut record = [0u8; COMMIT_BYTES];
-        put_u64s(&mut record, [group.0, history.0, message.from.0, message.to.0, message.term.0, commit]);
-        self.head.put_slice(&record);
+        self.push_u64s::<{ COMMIT_BYTES / 8 }>([
+            group.0,
+            history.0,
+            message.from.0,
+            message.to.0,
+            message.term.0,
+            commit,
+        ]);
     }
 
     fn push_record(&mut self, group: GroupId, history: History, message: &Message) {
         let start = self.head.len();
-        let mut header = [0u8; RECORD_HEADER_BYTES];
-        put_u64s(&mut header[8..], [group.0, history.0, message.from.0, message.to.0, message.term.0]);
-        self.head.put_slice(&header);
+        self.push_u64s::<{ RECORD_HEADER_BYTES / 8 }>([
+            0,
+            group.0,
+            history.0,
+            message.from.0,
+            message.to.0,
+            message.term.0,
+        ]);
         let (kind, flags, count) = self.push_body(&message.body);
         let len = (self.head.len() - start - RECORD_HEADER_BYTES) as u32;
         let header = &mut self.head[start..start + 8];
@@ -248,7 +258,7 @@ impl FrameBuilder {
             let len = run.encoded_len();
             assert!(len <= MESSAGE_BYTES_MAX, "run of {len} bytes");
             let place = if len >= RUN_INLINE_BYTES_MAX { RUN_IN_TAIL } else { 0 };
-            self.head.put_u32_le(len as u32 | place);
+            self.head.extend_from_slice(&(len as u32 | place).to_le_bytes());
         }
         for run in runs {
             let len = run.encoded_len();
@@ -261,15 +271,9 @@ impl FrameBuilder {
         }
     }
 
+    /// Unlike the `put` methods, `extend_from_slice` is inlined, so a constant length needs no call.
+    #[inline]
     fn push_u64s<const N: usize>(&mut self, values: [u64; N]) {
-        for value in values {
-            self.head.put_u64_le(value);
-        }
-    }
-}
-
-fn put_u64s<const N: usize>(out: &mut [u8], values: [u64; N]) {
-    for (place, value) in out.chunks_exact_mut(8).zip(values) {
-        place.copy_from_slice(&value.to_le_bytes());
+        self.head.extend_from_slice(values.map(u64::to_le_bytes).as_flattened());
     }
 }

@@ -126,6 +126,7 @@ struct Header {
 }
 
 impl Header {
+    #[inline]
     fn read(fields: &mut Fields<'_>) -> Result<Self, WireError> {
         let mut fields = Fields(fields.take(RECORD_HEADER_BYTES)?);
         Ok(Self {
@@ -146,64 +147,64 @@ impl<F: FnMut(GroupId) -> bool> Iterator for Messages<F> {
     type Item = Result<Incoming, WireError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.state == State::Over {
-            return None;
-        }
-        let next = self.advance().transpose();
-        if !matches!(next, Some(Ok(_))) {
-            self.state = State::Over;
-        }
-        next
+        let mut next = None;
+        self.read(1, |incoming| next = Some(incoming)).map(|()| next).transpose()
     }
 }
 
 impl<F: FnMut(GroupId) -> bool> Messages<F> {
-    /// Whether the iterator has ended, at the end of the frame or after an error.
-    pub fn is_finished(&self) -> bool {
-        self.state == State::Over
+    /// Passes the next `count` messages to `emit`, or fewer at the end. They are large, and this moves each only once.
+    ///
+    /// # Errors
+    /// If the frame is malformed. It then has no further messages.
+    pub fn read(&mut self, count: usize, emit: impl FnMut(Incoming)) -> Result<(), WireError> {
+        self.advance(count, emit).inspect_err(|_| self.state = State::Over)
     }
 
-    /// The next wanted message, or `None` at a well-formed end.
-    fn advance(&mut self) -> Result<Option<Incoming>, WireError> {
+    fn advance(&mut self, mut count: usize, mut emit: impl FnMut(Incoming)) -> Result<(), WireError> {
         if self.state == State::Unopened {
             self.records_end = open(&self.frame)?;
             self.at = BODY_HEADER_BYTES;
             self.tail_at = self.records_end;
             self.state = State::Open;
         }
-        loop {
+        while count > 0 && self.state == State::Open {
             if self.commits_left > 0 {
                 self.commits_left -= 1;
-                if let Some(incoming) = self.commit()? {
-                    return Ok(Some(incoming));
-                }
+                count -= usize::from(self.commit(&mut emit)?);
             } else if self.at == self.records_end {
-                let whole = self.tail_at == self.frame.len();
-                return if whole { Ok(None) } else { Err(WireError::Malformed("bytes after the last run")) };
+                if self.tail_at != self.frame.len() {
+                    return Err(WireError::Malformed("bytes after the last run"));
+                }
+                self.state = State::Over;
             } else if self.frame[self.at] == kind::COMMITS {
                 self.commits_left = commits_header(&mut Fields(&self.frame[self.at..self.records_end]))?;
                 self.at += COMMITS_HEADER_BYTES;
-            } else if let Some(incoming) = self.record()? {
-                return Ok(Some(incoming));
+            } else {
+                count -= usize::from(self.record(&mut emit)?);
             }
         }
+        Ok(())
     }
 
-    fn commit(&mut self) -> Result<Option<Incoming>, WireError> {
+    /// Emits the next packed commit if it is wanted, and returns whether it is.
+    fn commit(&mut self, emit: &mut impl FnMut(Incoming)) -> Result<bool, WireError> {
         let mut fields = Fields(&self.frame[self.at..self.at + COMMIT_BYTES]);
         self.at += COMMIT_BYTES;
         let group = GroupId(fields.u64()?);
         if !(self.wanted)(group) {
-            return Ok(None);
+            return Ok(false);
         }
         let history = History(fields.u64()?);
         let (from, to) = (ReplicaId(fields.u64()?), ReplicaId(fields.u64()?));
         let term = Term(fields.u64()?);
         let body = Body::Commit { commit: Index(fields.u64()?) };
-        Ok(Some(Incoming { group, history, message: Message { from, to, term, body } }))
+        emit(Incoming { group, history, message: Message { from, to, term, body } });
+        Ok(true)
     }
 
-    fn record(&mut self) -> Result<Option<Incoming>, WireError> {
+    /// The same for the next record.
+    fn record(&mut self, emit: &mut impl FnMut(Incoming)) -> Result<bool, WireError> {
         let mut fields = Fields(&self.frame[self.at..self.records_end]);
         let header = Header::read(&mut fields)?;
         let start = self.at + RECORD_HEADER_BYTES;
@@ -211,11 +212,12 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
         self.at = start + header.len;
         if !(self.wanted)(header.group) {
             self.skip_tail(&header, start)?;
-            return Ok(None);
+            return Ok(false);
         }
         let body = self.body(&header, start)?;
         let message = Message { from: header.from, to: header.to, term: header.term, body };
-        Ok(Some(Incoming { group: header.group, history: header.history, message }))
+        emit(Incoming { group: header.group, history: header.history, message });
+        Ok(true)
     }
 
     fn body(&mut self, header: &Header, start: usize) -> Result<Body, WireError> {

@@ -125,10 +125,15 @@ impl Replica {
     }
 
     /// Advances every request, and fails the expired ones.
+    #[inline]
     pub(crate) fn admin_drive(&mut self, now: Time) {
-        if self.admin_count() == 0 {
-            return;
+        if self.admin_count() > 0 {
+            self.drive_requests(now);
         }
+    }
+
+    #[inline(never)]
+    fn drive_requests(&mut self, now: Time) {
         let mut state = self.admin.take().expect("admin requests are pending");
         for at in 0..state.transfers.len() {
             self.drive_transfer(now, &mut state, at);

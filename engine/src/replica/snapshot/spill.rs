@@ -29,6 +29,7 @@ pub(crate) struct Spill {
 
 impl Replica {
     /// The bytes of entries in memory. Begins or ends spilling first, since the core does not count what it has evicted.
+    #[inline]
     pub(crate) fn review_log_memory(&mut self, budgets: &Budgets) -> usize {
         if self.flow.spill.is_some() {
             self.continue_spill(budgets);
@@ -38,6 +39,8 @@ impl Replica {
         self.core.cached_bytes() + self.flow.spill.as_ref().map_or(0, |spill| spill.handed_bytes)
     }
 
+    #[cold]
+    #[inline(never)]
     fn begin_spill(&mut self, budgets: &Budgets) {
         let cached_bytes = self.core.cached_bytes();
         // Many groups may be loading snapshots at once.
@@ -61,6 +64,8 @@ impl Replica {
         self.shared.ready(reason::APPLIED);
     }
 
+    #[cold]
+    #[inline(never)]
     fn continue_spill(&mut self, budgets: &Budgets) {
         let (Some(spill), log_bytes) = (&mut self.flow.spill, self.sending.log_bytes()) else { return };
         let mut has_caught_up = false;

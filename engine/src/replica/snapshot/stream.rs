@@ -17,9 +17,24 @@ use std::sync::Arc;
 impl Replica {
     /// Starts the transfers that the core has asked for, and those that waited for a permit. An on-disk state machine
     /// is streamed after the applies in `items`.
+    #[inline]
     pub(crate) fn serve_snapshots(&mut self, cx: &mut StepContext, out: &mut Output, items: &mut ApplyItems) {
-        let mut missing = false;
         let turn = self.sending.take_turn();
+        if turn.is_some() || !out.snapshots_wanted.is_empty() {
+            self.start_transfers(cx, out, turn, items);
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn start_transfers(
+        &mut self,
+        cx: &mut StepContext,
+        out: &mut Output,
+        turn: Option<Vec<ReplicaId>>,
+        items: &mut ApplyItems,
+    ) {
+        let mut missing = false;
         for to in out.snapshots_wanted.drain(..).chain(turn.iter().flatten().copied()) {
             // A follower that waited for a permit may have been removed or become unreachable.
             let is_active = self.core.progress(to).is_some_and(Progress::is_active);
