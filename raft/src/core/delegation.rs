@@ -25,7 +25,6 @@ use super::progress::{Progress, ProgressState};
 use super::quiesce::Phase;
 use super::{Core, Guard, Role};
 use crate::ids::{ReplicaId, Time};
-use crate::membership::quorum::{self, VoteResult};
 use crate::message::Body;
 use crate::{plant, sometimes};
 
@@ -98,12 +97,7 @@ impl Core {
 
     /// Whether the members that are not absent form a quorum.
     pub(super) fn quorum_is_present(&self) -> bool {
-        let present = |p: &Progress| Some(!self.is_absent(p.id));
-        let result = quorum::joint_vote(
-            self.peers.iter().filter(|p| p.incoming).map(present),
-            self.peers.iter().filter(|p| p.outgoing).map(present),
-        );
-        result == VoteResult::Won
+        self.is_quorum(|p| !self.is_absent(p.id))
     }
 
     /// Whether this leader has nothing to do at its next heartbeat.

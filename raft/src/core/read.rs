@@ -15,7 +15,7 @@ use super::output::ReadReady;
 use super::{Core, Role};
 use crate::ids::{Index, ReplicaId, Term, Time};
 use crate::lazy_box::Emptied;
-use crate::membership::quorum::{self, VoteResult};
+use crate::membership::quorum;
 use crate::message::Body;
 use crate::plant;
 use crate::sometimes;
@@ -109,12 +109,8 @@ impl Core {
     /// its current term, at some time after those reads arrived. `None` if that is no quorum, or if this replica is not a
     /// leader that knows the commit index.
     pub fn confirmed_read_index(&self, confirmed: impl Fn(ReplicaId) -> bool) -> Option<Index> {
-        let vote = |p: &crate::Progress| Some(p.id == self.id || confirmed(p.id));
-        let result = quorum::joint_vote(
-            self.peers.iter().filter(|p| p.incoming).map(vote),
-            self.peers.iter().filter(|p| p.outgoing).map(vote),
-        );
-        (self.role == Role::Leader && self.knows_commit() && result == VoteResult::Won).then_some(self.commit)
+        let is_confirmed = self.role == Role::Leader && self.is_quorum(|p| p.id == self.id || confirmed(p.id));
+        (is_confirmed && self.knows_commit()).then_some(self.commit)
     }
 
     /// The answer to a [`Body::ReadIndex`] that has just come from `follower`, if it needs no round.

@@ -15,7 +15,7 @@ use super::{Core, Role};
 use crate::ids::{Index, LogPos, ReplicaId, Term};
 use crate::log::run::{ControlKind, Origin, Run, RunBuilder};
 use crate::log::{Slice, configs_decode};
-use crate::membership::quorum;
+use crate::membership::quorum::{self, Stance};
 use crate::message::{Body, SnapshotMeta};
 use crate::plant;
 use crate::sometimes;
@@ -179,11 +179,14 @@ impl Core {
     /// finishes before the first acknowledgement arrives, and then needs no wakeup.
     pub(super) fn own_log_decides(&self) -> bool {
         let reached = |p: &Progress| if p.id == self.id { self.log.last().index } else { p.matched };
-        let index = quorum::joint_index(
-            self.peers.iter().filter(|p| p.incoming).map(reached),
-            self.peers.iter().filter(|p| p.outgoing).map(reached),
-        );
-        index > self.commit || !self.membership.witnesses.is_empty()
+        self.is_quorum(|p| reached(p) > self.commit) || !self.membership.witnesses.is_empty()
+    }
+
+    /// Whether the members for which `agrees` holds are a quorum.
+    #[inline]
+    pub(super) fn is_quorum(&self, agrees: impl Fn(&Progress) -> bool) -> bool {
+        let stance = |p: &Progress| Stance { incoming: p.incoming, outgoing: p.outgoing, agrees: agrees(p) };
+        quorum::is_quorum(self.peers.iter().map(stance))
     }
 
     /// Advances the commit index to the quorum's matched index.

@@ -45,6 +45,31 @@ pub fn joint_index(incoming: impl IntoIterator<Item = Index>, outgoing: impl Int
     majority_index(incoming).min(majority_index(outgoing))
 }
 
+/// A member's part in a decision.
+#[derive(Clone, Copy, Debug)]
+pub struct Stance {
+    /// It is a voter of the incoming configuration.
+    pub incoming: bool,
+    /// It is a voter of the outgoing configuration.
+    pub outgoing: bool,
+    /// It is for the decision.
+    pub agrees: bool,
+}
+
+/// Whether those that agree are a quorum. This equals a won [`joint_vote`], and takes one pass.
+#[inline]
+pub fn is_quorum(members: impl IntoIterator<Item = Stance>) -> bool {
+    let (mut voters, mut agreeing) = ([0usize; 2], [0usize; 2]);
+    for Stance { incoming, outgoing, agrees } in members {
+        for (half, votes) in [incoming, outgoing].into_iter().enumerate() {
+            voters[half] += usize::from(votes);
+            agreeing[half] += usize::from(votes & agrees);
+        }
+    }
+    let wins = |half: usize| voters[half] == 0 || agreeing[half] > voters[half] / 2;
+    wins(0) && (wins(1) || plant::is("joint-by-one-half"))
+}
+
 /// Whether no quorum exists without the voters that are `excluded`.
 pub fn is_blocked(members: &Membership, excluded: impl Fn(ReplicaId) -> bool) -> bool {
     let mut halves = [&members.voters, &members.outgoing].into_iter();

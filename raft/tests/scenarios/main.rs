@@ -19,6 +19,7 @@ mod pacing;
 mod persistence;
 mod proposing;
 mod quiesce;
+mod quorums;
 mod random;
 mod reading;
 mod recovery;
