@@ -322,11 +322,12 @@ impl LogIndex {
         if frame.entries == 0 { Ok(()) } else { self.add(frame) }
     }
 
+    #[inline]
     fn add(&mut self, frame: &Append) -> Result<(), String> {
         let &Append { slot, offset, length, entries, first, .. } = frame;
         let g = &mut self.groups[slot as usize];
         if first != g.last.next() {
-            return Err(format!("group {}: entries from {first} do not follow {}", g.id, g.last));
+            return Err(gap(g, first));
         }
         g.last = Index(g.last.0.saturating_add(u64::from(entries)));
         if g.open.is_zero() {
@@ -547,6 +548,12 @@ impl LogIndex {
         }
         Ok(())
     }
+}
+
+#[cold]
+#[inline(never)]
+fn gap(g: &Group, first: Index) -> String {
+    format!("group {}: entries from {first} do not follow {}", g.id, g.last)
 }
 
 fn note(list: &mut Vec<GroupId>, g: &mut Group) {

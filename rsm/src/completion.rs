@@ -45,14 +45,21 @@ struct Slots<T> {
 }
 
 impl<T> Slots<T> {
+    #[inline(always)]
     fn range(&mut self, range: Range<u32>) -> &mut [Slot<T>] {
-        if self.slots.len() + 1 == range.end as usize {
-            self.slots.push(Slot::Waiting(None));
-        } else if self.slots.len() < range.end as usize {
-            // Not `resize_with`, which checks the capacity for each slot.
-            self.slots.extend((self.slots.len()..range.end as usize).map(|_| Slot::Waiting(None)));
+        if self.slots.len() < range.end as usize {
+            self.grow(range.end as usize);
         }
         &mut self.slots[range.start as usize..range.end as usize]
+    }
+
+    #[inline(never)]
+    fn grow(&mut self, len: usize) {
+        if self.slots.len() + 1 == len {
+            return self.slots.push(Slot::Waiting(None));
+        }
+        // Not `resize_with`, which checks the capacity for each slot.
+        self.slots.extend((self.slots.len()..len).map(|_| Slot::Waiting(None)));
     }
 }
 

@@ -138,6 +138,7 @@ impl HostOut {
     }
 
     /// Finishes the lane's frame if it is not empty and has reached `bytes`.
+    #[inline(never)]
     fn finish(&mut self, lane: Lane, bytes: usize) -> Option<OutFrame> {
         if self.builder(lane).len_bytes() < bytes.max(1) {
             return None;
@@ -149,6 +150,7 @@ impl HostOut {
         Some(OutFrame { to: self.host, lane, parts: self.builder(lane).finish(), first_entry })
     }
 
+    #[inline(never)]
     fn push_commit(&mut self, lane: Lane, commit: Commit) {
         self.builder(lane).push(commit.group, commit.history, &commit.message());
     }
@@ -272,6 +274,7 @@ impl Outbox {
     }
 
     /// Suspends it for one group, until its commit index has reached `through`.
+    #[inline(never)]
     pub(crate) fn expedite_group(&mut self, host: HostId, group: GroupId, through: Index) {
         let out = self.host(host);
         let awaited = out.awaited.entry(group).or_default();

@@ -37,11 +37,9 @@ impl ReadChecks {
     }
 
     /// Includes `host` in that exchange, for the replica.
+    #[inline]
     pub(crate) fn ask(&mut self, host: HostId, at: SlotRef) {
-        let nth = self.find(host).unwrap_or_else(|nth| {
-            self.waiting.insert(nth, (host, VecDeque::new()));
-            nth
-        });
+        let nth = self.find(host).unwrap_or_else(|nth| self.add(nth, host));
         let (_, waiting) = &mut self.waiting[nth];
         if waiting.back().is_none_or(|&(number, _)| number != self.open.number) {
             self.due.push(host);
@@ -69,6 +67,15 @@ impl ReadChecks {
         waiting.pop_front().map(|(_, at)| at)
     }
 
+    /// Adds a host at `nth`, and returns that.
+    #[cold]
+    #[inline(never)]
+    fn add(&mut self, nth: usize, host: HostId) -> usize {
+        self.waiting.insert(nth, (host, VecDeque::new()));
+        nth
+    }
+
+    #[inline]
     fn find(&self, host: HostId) -> Result<usize, usize> {
         self.waiting.binary_search_by_key(&host, |&(host, _)| host)
     }

@@ -285,10 +285,11 @@ impl Replica {
         self.publish_commit();
         update(&p.start, core.start().index.0);
         // Chunks whose clients have all timed out stay tracked until their fate is known, which needs a quorum.
-        let tracked = if self.tracker.deadline() == NEVER { 0 } else { self.tracker.under_way() };
-        let requests = tracked + self.waiting.count() + self.admin_count();
-        update(&p.under_way, (requests + self.cold.comparisons.len()) as u64);
-        update(&p.reads_taken, self.reads.handed() + self.waiting.reads() as u64);
+        let tracked = self.tracker.get().filter(|tracker| tracker.deadline() != NEVER).map_or(0, Tracker::under_way);
+        let (waiting, reads) = self.waiting.get().map_or((0, 0), |waiting| (waiting.count(), waiting.reads()));
+        let comparisons = self.cold.get().map_or(0, |cold| cold.comparisons.len());
+        update(&p.under_way, (tracked + waiting + self.admin_count() + comparisons) as u64);
+        update(&p.reads_taken, self.reads.handed() + reads as u64);
         let needs_snapshot = core.guard() != Guard::None;
         if p.needs_snapshot.load(Ordering::Relaxed) != needs_snapshot {
             p.needs_snapshot.store(needs_snapshot, Ordering::Relaxed);

@@ -1,6 +1,6 @@
 //! Drains a replica's client queue into its core. Proposals are parked while there is no leader.
 
-use crate::group::queue::{Chunk, Extras, Inbox};
+use crate::group::queue::{Chunk, Extras, Inbox, ReadChunk};
 use crate::group::reason;
 use crate::group::snapshot::SnapshotRequest;
 use crate::replica::Replica;
@@ -59,11 +59,10 @@ impl Replica {
         };
         cx.spares.trackers.fill(&mut self.tracker);
         let only_reads = inbox.chunks.is_empty() && inbox.snapshot.is_none() && inbox.extras.is_none();
-        if let Some(reads) = inbox.reads.take() {
-            self.start_reads(cx, now, reads);
-        }
         if let Some(extras) = inbox.extras.take() {
-            self.start_extras(cx, now, *extras);
+            self.start_with_extras(cx, now, inbox.reads.take(), *extras);
+        } else if let Some(reads) = inbox.reads.take() {
+            self.start_reads(cx, now, reads);
         }
         let snapshot = inbox.snapshot.take();
         self.queued_until = NEVER;
@@ -101,12 +100,12 @@ impl Replica {
     }
 
     #[inline(never)]
-    fn start_extras(&mut self, cx: &mut StepContext, now: Time, extras: Extras) {
-        for reads in extras.index_reads.into_iter().chain(extras.membership_reads) {
-            self.start_reads(cx, now, reads);
-        }
+    fn start_with_extras(&mut self, cx: &mut StepContext, now: Time, reads: Option<ReadChunk>, extras: Extras) {
         if !extras.waits.is_empty() {
             self.waiting.waits.add(extras.waits);
+        }
+        for reads in reads.into_iter().chain(extras.index_reads).chain(extras.membership_reads) {
+            self.start_reads(cx, now, reads);
         }
     }
 

@@ -12,7 +12,7 @@ use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::removal::RemovalNotice;
 use longboat_logdb::Update;
-use longboat_raft::{Body, Event, LogPos, Output, Persist, Run, Time};
+use longboat_raft::{Body, Event, LogPos, Output, Persist, Run, SnapshotMeta, Time};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -67,7 +67,7 @@ impl Replica {
         cx.pipeline.wake_when_durable(self.core.awaits_disk());
         if let Some(&mut Persist { hard_state, cut_tail, ref mut runs, ref install }) = out.persist.as_mut() {
             self.sending.logged(runs.iter().map(|r| r.encoded_len() as u64).sum());
-            let record = install.as_ref().map(|meta| self.record_install(cx, meta.clone(), true));
+            let record = install.as_ref().map(|meta| self.record_install(cx, SnapshotMeta::clone(meta), true));
             let runs = std::mem::take(runs);
             cx.pipeline.push(Update { group, hard_state, cut_tail, runs, compact_to: None, record });
         }

@@ -52,20 +52,27 @@ impl Replica {
     /// A heartbeat commits what its addressee has acknowledged. A fenced member's host may run another replica under that
     /// ID, which lacks those entries and would take that for an invariant violation.
     pub(crate) fn withhold_commit_from_fenced(&mut self, stores: &PeerStores, out: &mut Output) {
-        out.early.iter_mut().chain(&mut out.held).for_each(|message| {
-            if let Body::Heartbeat { commit, .. } = &mut message.body
-                && self.is_fenced(stores, message.to)
-            {
-                *commit = Index::ZERO;
+        for messages in [&mut out.early, &mut out.held] {
+            for message in messages {
+                if let Body::Heartbeat { commit, .. } = &mut message.body
+                    && self.is_fenced(stores, message.to)
+                {
+                    *commit = Index::ZERO;
+                }
             }
-        });
+        }
     }
 
     /// Keeps routes to removed members. Must run before `out` is sent, since that notifies them of their removal.
     pub(crate) fn keep_routes(&mut self, out: &Output) {
-        if !out.events.iter().any(|event| matches!(event, Event::MembershipChanged { .. })) {
-            return;
+        if out.events.iter().any(|event| matches!(event, Event::MembershipChanged { .. })) {
+            self.keep_removed_routes();
         }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn keep_removed_routes(&mut self) {
         // New members must be checked for fencing.
         self.fences = 0;
         let before = self.shared.membership();

@@ -81,6 +81,7 @@ impl Backpressure {
     }
 
     /// Charges the replica's cached entries, and decides whether it accepts appends.
+    #[inline(always)]
     pub(super) fn charge(&mut self, now: Time, budgets: &Budgets, replica: &mut Replica) {
         let bytes = replica.review_log_memory(budgets);
         self.delta_bytes += replica.flow.charge(bytes);

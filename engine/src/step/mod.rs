@@ -213,12 +213,18 @@ impl StepWorker {
     }
 
     /// Quarantines the replica on a violation; otherwise schedules its ready handling.
-    #[inline]
+    #[inline(always)]
     fn after_step(&mut self, slot: u32, stepped: Result<(), Violation>) {
         match stepped {
             Ok(()) => self.table.activate(slot),
-            Err(violation) => self.quarantine(slot, &violation.to_string()),
+            Err(violation) => self.on_violation(slot, &violation),
         }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn on_violation(&mut self, slot: u32, violation: &Violation) {
+        self.quarantine(slot, &violation.to_string());
     }
 
     /// Runs an operation of one group. A panic, such as a failed assertion, stops only that group.

@@ -161,6 +161,10 @@ impl ReplicaTable {
 
     /// Calls `visit` for the replicas in these slots.
     pub(super) fn each(&self, slots: impl Iterator<Item = u32>, visit: impl Fn(&Replica)) {
-        slots.filter_map(|slot| self.get(slot)).for_each(visit);
+        for slot in slots {
+            if let Some(replica) = self.get(slot) {
+                visit(replica);
+            }
+        }
     }
 }

@@ -65,20 +65,27 @@ impl TimingWheel {
     }
 
     /// Replaces the slot's deadline. `NEVER` cancels it.
+    #[inline]
     pub fn schedule(&mut self, slot: u32, at: Time) {
+        match self.slots.get_mut(slot as usize) {
+            Some(deadline) if deadline.earliest <= at => deadline.wanted = at,
+            _ => self.add_entry(slot, at),
+        }
+    }
+
+    /// Schedules a slot that is new, or has no entry early enough.
+    #[inline(never)]
+    fn add_entry(&mut self, slot: u32, at: Time) {
         let index = slot as usize;
         if self.slots.len() <= index {
             self.slots.resize(index + 1, Deadline::NONE);
         }
-        let deadline = &mut self.slots[index];
-        deadline.wanted = at;
-        if deadline.earliest <= at {
-            return;
+        self.slots[index] = Deadline { wanted: at, earliest: at };
+        if at != NEVER {
+            // A deadline inside the current tick waits for the next one: at most a tick late, never lost.
+            let tick = at.0.div_ceil(TICK_NANOS).max(self.tick + 1);
+            self.insert(tick, Entry { slot, at });
         }
-        deadline.earliest = at;
-        // A deadline inside the current tick waits for the next one: at most a tick late, never lost.
-        let tick = at.0.div_ceil(TICK_NANOS).max(self.tick + 1);
-        self.insert(tick, Entry { slot, at });
     }
 
     fn insert(&mut self, tick: u64, entry: Entry) {

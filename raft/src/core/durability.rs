@@ -171,7 +171,7 @@ impl Durability {
         let batch = batch.expect("got a persist token, but no batch is in flight");
         assert_eq!(batch.sequence, token.sequence, "batches must complete in the order they were sealed");
         let pending = if self.reset { Some(Index(1)) } else { self.cut };
-        let lowest_cut = self.batches.iter().filter_map(|b| b.cut).chain(pending).min();
+        let lowest_cut = if self.in_flight() { self.lowest_cut(pending) } else { pending };
         sometimes!(lowest_cut.is_some_and(|cut| cut <= batch.last), "written-entries-overwritten-since");
         let durable = match lowest_cut {
             Some(cut) if !plant::is("aba-token") => batch.last.min(cut.prev()),
@@ -181,6 +181,12 @@ impl Durability {
         assert!(durable >= self.durable, "durable index goes back from {} to {durable}", self.durable);
         self.durable = durable;
         batch.ballot
+    }
+
+    /// The lowest of `pending` and the cuts of the batches in flight.
+    #[inline(never)]
+    fn lowest_cut(&self, pending: Option<Index>) -> Option<Index> {
+        self.batches.iter().filter_map(|b| b.cut).chain(pending).min()
     }
 }
 

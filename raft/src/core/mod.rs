@@ -577,7 +577,7 @@ impl Core {
     fn trim_through(&mut self, evictable: Index) {
         let present = self.peers.iter().filter(|p| !self.is_absent(p.id));
         self.log.evict(present.map(|p| p.matched).fold(evictable, Index::min), 0);
-        if self.log.cached_bytes() > 0 {
+        if self.log.cached_bytes() > self.config.log_cache_bytes_max {
             self.log.evict(evictable, self.config.log_cache_bytes_max);
         }
     }

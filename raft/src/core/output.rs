@@ -76,8 +76,8 @@ pub struct Persist {
     pub cut_tail: Option<Index>,
     /// Appended right after the last entry.
     pub runs: SmallVec<[Run; 1]>,
-    /// First of all resets the log to this snapshot.
-    pub install: Option<SnapshotMeta>,
+    /// First of all resets the log to this snapshot. Boxed, because it is rare and large.
+    pub install: Option<Box<SnapshotMeta>>,
 }
 
 /// The answer to [`crate::Core::read_index`].

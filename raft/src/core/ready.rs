@@ -14,7 +14,7 @@ use crate::log::run::{EntryKind, Run};
 use crate::membership::changer::ConfigChange;
 #[cfg(feature = "plant")]
 use crate::message::Body;
-use crate::message::Message;
+use crate::message::{Message, SnapshotMeta};
 use crate::plant;
 use crate::sometimes;
 use smallvec::SmallVec;
@@ -74,10 +74,10 @@ impl Core {
         self.resume_deferred_campaign();
         self.announce();
         let install = self.outbox.cold.get_mut().and_then(|cold| cold.install.take());
-        self.seal(install.as_deref(), out);
-        if let Some(meta) = install {
-            out.install = Some(*meta);
+        if let Some(meta) = &install {
+            out.install = Some(SnapshotMeta::clone(meta));
         }
+        self.seal(install, out);
         std::mem::swap(&mut self.outbox.early, &mut out.early);
         if self.outbox.cold.get().is_some() {
             self.take_cold_output(out);
@@ -276,7 +276,7 @@ impl Core {
     }
 
     /// Seals what was accepted into a batch, with the messages that wait for it.
-    fn seal(&mut self, install: Option<&crate::SnapshotMeta>, out: &mut Output) {
+    fn seal(&mut self, install: Option<Box<SnapshotMeta>>, out: &mut Output) {
         #[cfg(feature = "plant")]
         self.let_planted_messages_out();
         let (last, ballot) = (self.log.last().index, self.ballot());
@@ -296,7 +296,7 @@ impl Core {
             let runs = self.log.tail_from(unsealed.append_from).expect("entries stay cached until they are durable");
             let hard_state = self.hard_state();
             self.quiesce.sealed(hard_state.commit);
-            out.persist = Some(Persist { hard_state, cut_tail: unsealed.cut_tail, runs, install: install.cloned() });
+            out.persist = Some(Persist { hard_state, cut_tail: unsealed.cut_tail, runs, install });
         }
         out.token = Some(token);
         move_all(&mut self.outbox.held, &mut out.held);

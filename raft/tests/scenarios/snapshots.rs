@@ -108,7 +108,7 @@ fn an_install_resets_the_log_and_takes_the_membership_from_the_snapshot() {
     assert_eq!(c.core(2).membership(), &meta.membership);
     assert_eq!(c.core(2).handed(), Index(20));
     assert!(c.net.is_empty(), "acknowledged before the log's reset is durable");
-    assert_eq!(c.node(2).batches[0].persist.as_ref().unwrap().install.as_ref(), Some(&meta));
+    assert_eq!(c.node(2).batches[0].persist.as_ref().unwrap().install.as_deref(), Some(&meta));
     c.complete_all(2);
     assert_eq!(accepted(&mut c), Some(20));
     c.restart(2);

@@ -67,7 +67,7 @@ impl<'a, C: Codec> Commands<'a, C> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn decode(&mut self, entry: &EntryRef<'a>) -> Option<(Index, C)> {
         let decoded = match entry.codec {
             PayloadCodec::Plain => C::decode(match self.run.payload_memory() {

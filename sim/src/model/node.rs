@@ -422,7 +422,7 @@ impl Node {
 impl Persisted {
     fn of(persist: Persist, history: &[Mark]) -> Self {
         let Persist { hard_state: hard, cut_tail, runs, install } = persist;
-        Self { hard, cut_tail, runs: runs.into_vec(), install, history: history.to_vec() }
+        Self { hard, cut_tail, runs: runs.into_vec(), install: install.map(|meta| *meta), history: history.to_vec() }
     }
 }
 

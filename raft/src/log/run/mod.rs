@@ -386,7 +386,7 @@ impl Run {
     }
 
     /// The entries in order.
-    #[inline]
+    #[inline(always)]
     pub fn entries(&self) -> Entries<'_> {
         let (descriptors, sessions) = self.head()[RUN_HEADER_BYTES..].split_at(self.count() * DESCRIPTOR_BYTES);
         let (next, is_stripped) = (self.memory.place(), self.is_stripped());
@@ -487,7 +487,7 @@ pub struct Entries<'a> {
 impl<'a> Iterator for Entries<'a> {
     type Item = EntryRef<'a>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<EntryRef<'a>> {
         let (d, descriptors) = self.descriptors.split_first_chunk::<DESCRIPTOR_BYTES>()?;
         let kind = control::public_kind(d[0]).expect("a run's kinds were checked when it was made");
