@@ -171,6 +171,8 @@ pub(crate) struct Records {
     stored: Mutex<Stored>,
     /// The hosts that have compared their record with this one since they connected.
     compared: Mutex<BTreeSet<HostId>>,
+    /// The hosts whose record, when last compared, was that of another cluster.
+    foreign: Mutex<BTreeSet<HostId>>,
     /// The catalogs that the record has stopped naming since the host opened.
     former: Mutex<BTreeSet<GroupId>>,
 }
@@ -178,7 +180,8 @@ pub(crate) struct Records {
 impl Records {
     pub(crate) fn open(file: PeerFile) -> io::Result<Self> {
         let stored = Mutex::new(Stored::read(&file)?);
-        Ok(Self { stored, file: Mutex::new(file), compared: Mutex::default(), former: Mutex::default() })
+        let (compared, foreign, former) = Default::default();
+        Ok(Self { stored, file: Mutex::new(file), compared, foreign, former })
     }
 
     pub(crate) fn stored(&self) -> Stored {
@@ -308,11 +311,28 @@ impl Node {
                 stored.established.filter(|theirs| own.is_some_and(|own| own.cluster != theirs.cluster))
             {
                 tracing::error!(%host, cluster = %theirs.cluster, "a peer belongs to another cluster");
+                records.foreign.lock().insert(host);
+            } else {
+                records.foreign.lock().remove(&host);
             }
             // Two hosts without a record may both have missed it, so only that answer is never kept.
             records.compared.lock().extend(own.map(|_| host));
         }
         Ok(is_complete)
+    }
+
+    /// The known hosts that belong to another cluster. Only a host that has connected since its last comparison is asked.
+    ///
+    /// Two clusters can have groups with the same ID, history and replica IDs, so what one says of a group may be taken
+    /// for news of the other's.
+    pub(crate) async fn foreign_hosts(self: &Arc<Self>, timeout: Duration) -> Result<BTreeSet<HostId>> {
+        let Some(_) = self.catalog_record() else { return Ok(BTreeSet::new()) };
+        let uncompared = self.uncompared_hosts();
+        if !uncompared.is_empty() {
+            self.compare_records(uncompared, timeout).await?;
+        }
+        let foreign = self.local().records.foreign.lock().clone();
+        Ok(if foreign.is_empty() { foreign } else { &foreign & &self.hosts() })
     }
 
     /// Whether no host's record names this catalog any more. An invitation can overtake the record of a later catalog, so

@@ -111,7 +111,7 @@ fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<Contr
     // A repair must not wait for a zone to return. Balancing while a host is down would fill the others twice.
     let options = PlanOptions { replicas: None, min_zones: Some(1), balance: policy.balance && overdue.is_empty() };
     overdue.sort_by_key(|host| std::cmp::Reverse(downtimes[host]));
-    // The next host's turn comes once nothing more can be done for the earlier ones.
+    // The next host's turn comes once every move that can begin for the earlier ones has. It waits for none to end.
     loop {
         let zone = overdue.first().map(|first| (*first, layout.hosts[first].zone.clone()));
         let is_next = |host: &mut HostId| {
@@ -121,7 +121,9 @@ fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<Contr
         let next: BTreeSet<_> = overdue.extract_if(.., is_next).collect();
         set_state(layout, &next, |_| MemberState::Lost);
         let plan = layout.plan_for(Goal::Maintain, &options)?;
-        if overdue.is_empty() || !being_replaced(layout, &plan).is_disjoint(&next) {
+        if overdue.is_empty()
+            || repairs(&plan).any(|(id, from)| next.contains(&from) && !layout.groups[&id].may_be_stuck())
+        {
             waiting.extend(overdue.into_iter().map(|host| ControllerWait::Queued { host }));
             return Ok(plan);
         }
@@ -151,12 +153,17 @@ pub(super) fn named(mut groups: Vec<GroupId>) -> Option<(usize, Vec<GroupId>)> {
     (count > 0).then_some((count, groups))
 }
 
+/// The groups and hosts of the lost members for which a step is planned.
+fn repairs(plan: &Plan) -> impl Iterator<Item = (GroupId, HostId)> + '_ {
+    plan.steps.iter().filter_map(|step| match step.action {
+        Action::Move { from, .. } if step.reason == Reason::Repair => Some((step.group, from)),
+        _ => None,
+    })
+}
+
 /// The hosts of the lost members for which a step is planned or under way.
 fn being_replaced(layout: &Layout, plan: &Plan) -> BTreeSet<HostId> {
-    let planned = plan.steps.iter().filter_map(|step| match step.action {
-        Action::Move { from, .. } if step.reason == Reason::Repair => Some(from),
-        _ => None,
-    });
+    let planned = repairs(plan).map(|(_, from)| from);
     let pending = plan.pending.iter().map(|group| &layout.groups[group]);
     let given_up = pending.flat_map(|group| group.members.iter().filter(|member| group.gives_up(member)));
     planned.chain(given_up.map(|member| member.host)).collect()

@@ -1,4 +1,4 @@
-//! Gives up the replicas that have failed on a live host, and those of a host that keeps crashing.
+//! Gives up the replicas that have failed or never started on a live host, and those of a host that keeps crashing.
 //!
 //! Invariants:
 //! - A group keeps them all if two of its replicas fail alike, or if one has found an invariant violation. The cause is
@@ -30,24 +30,29 @@ pub(super) fn give_up(
 ) -> Vec<(GroupId, HostId)> {
     let crashing: Vec<_> = layout.hosts.iter().filter(|(_, host)| host.record.is_crashing).map(|(id, _)| *id).collect();
     let (mut given_up, mut kept, mut delayed, mut shortest) = (Vec::new(), Vec::new(), Vec::new(), Duration::MAX);
+    let is_up = |host| layout.hosts.get(&host).is_some_and(|host| host.up);
     for (id, group) in layout.groups.iter_mut().filter(|(_, group)| group.machine_type.is_some()) {
         let is_due = |host: &HostId| failures.get(&(*id, *host)).is_some_and(|elapsed| is_overdue(policy, *elapsed));
         group.stalled = group.stalled.filter(is_due);
-        let faults =
-            Vec::from_iter(differences.get(id).into_iter().flatten().filter_map(|difference| difference.fault()));
+        let found = differences.get(id).map_or(&[][..], Vec::as_slice);
+        let faults = Vec::from_iter(found.iter().filter_map(|difference| difference.fault()));
+        // A member that is lost is repaired at once.
+        let unavailable = group.members.iter().filter(|it| it.state == MemberState::Unavailable && is_up(it.host));
+        let absent = unavailable.map(|member| member.host).filter(|host| found.contains(&Difference::Absent(*host)));
+        let failing = Vec::from_iter(faults.iter().map(|(host, _)| *host).chain(absent));
         let is_suspect = faults.iter().any(|(_, fault)| *fault == Fault::Violation)
             || BTreeSet::from_iter(faults.iter().map(|(_, fault)| fault)).len() < faults.len();
         if is_suspect || (policy.repair_after.is_none() && !faults.is_empty()) {
             kept.push(*id);
             continue;
         }
-        for (host, _) in faults {
+        for host in failing {
             let elapsed = failures.get(&(*id, host)).copied().unwrap_or_default();
             if is_overdue(policy, elapsed) {
                 evict(group, host, &crashing);
                 given_up.push((*id, host));
-            } else {
-                shortest = shortest.min(policy.repair_after.unwrap_or_default().saturating_sub(elapsed));
+            } else if let Some(delay) = policy.repair_after {
+                shortest = shortest.min(delay.saturating_sub(elapsed));
                 delayed.push(*id);
             }
         }
@@ -108,7 +113,8 @@ pub(super) fn to_discard(
             group.members.iter().all(|other| other.replica == replica || other.state == MemberState::Running);
         let is_safe = others_run && !group.is_leaderless && differences.get(&id)?.iter().all(is_harmless);
         let (own, machine) = (layout.hosts.get(&host)?, group.machine_type.as_ref()?);
-        let can_rebuild = own.up && !own.leaving && !own.record.is_crashing && !own.record.barred.contains(machine);
+        let accepts = own.up && !own.leaving && own.machine_types.contains(machine);
+        let can_rebuild = accepts && !own.record.is_crashing && !own.record.barred.contains(machine);
         let factory = (host, Some(machine));
         if !is_safe || !can_rebuild || rebuilding.contains(&factory) {
             return None;

@@ -108,6 +108,11 @@ impl History {
         now <= host.restarts[0] + delay.max(CRASH_WINDOW_MIN) && now >= host.crashing_since + delay
     }
 
+    /// The replicas that were failed or stalled in the last survey.
+    pub(super) fn failures(&self) -> impl Iterator<Item = (GroupId, HostId)> + '_ {
+        self.failed_since.keys().copied()
+    }
+
     /// Returns how long each of the failed or stalled replicas has been so.
     pub(super) fn note_failures(
         &mut self,

@@ -189,7 +189,7 @@ impl fmt::Display for ControllerWait {
             Self::Spread { count, groups } => write!(
                 f,
                 "spreads group {} over the zones again once a host there has been up for the repair delay; `longboat \
-                 rebalance` does it now",
+                 rebalance` does it now, unless that host has a non-voting or stray replica of the group",
                 list_first(groups, *count)
             ),
         }

@@ -25,8 +25,6 @@ const BUSY_SHARE: u32 = 10;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a read of all groups.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a host's step workers may take to examine its replicas.
-const EXAMINATION: Duration = Duration::from_millis(500);
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -122,7 +120,7 @@ impl Controller {
         }
         let (started, last_interval) = (self.now(), std::mem::take(&mut self.idle_interval));
         let scope = Scope::new(service::CALL_TIMEOUT, Consult::Always(CATALOG_TIMEOUT));
-        let scope = Scope { examination: Some(EXAMINATION), relays: true, ..scope };
+        let scope = Scope { relays: true, ..scope };
         let surveyed = self.surveyor.survey_among(probe.hosts.clone(), scope).await?;
         let cut_off = probe.hosts.iter().filter(|(id, host)| !host.up && surveyed.found.layout.hosts[id].up);
         self.cut_off = cut_off.map(|(id, _)| *id).collect();
@@ -242,9 +240,13 @@ impl Controller {
         let is_awaited = |host| downtimes.get(host).is_some_and(|downtime| *downtime < Duration::MAX);
         unseen.retain(|group, hosts| !layout.groups.contains_key(group) && hosts.iter().any(is_awaited));
         let differences = &found.differences;
-        let failed = differences.iter().flat_map(|(id, all)| all.iter().filter_map(|one| Some((*id, one.fault()?.0))));
+        let failed =
+            differences.iter().flat_map(|(id, all)| all.iter().filter_map(|one| Some((*id, one.failing_host()?))));
         let stalled = layout.groups.iter().filter_map(|(id, group)| Some((*id, group.stalled?)));
-        let failures = self.history.note_failures(failed.chain(stalled), time);
+        // A host that was too busy to examine its replicas has not shown that they work again.
+        let is_busy = |host| survey.report(host).is_some_and(|report| report.facts.unexamined > 0);
+        let unexamined = Vec::from_iter(self.history.failures().filter(|(_, host)| is_busy(*host)));
+        let failures = self.history.note_failures(failed.chain(stalled).chain(unexamined), time);
         let inputs = Inputs { policy, catalog: self.catalog.id(), differences, downtimes, failures, unseen };
         let decision = decide::decide(layout, &inputs)?;
         for (group, host) in &decision.failed {

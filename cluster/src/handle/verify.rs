@@ -154,6 +154,8 @@ async fn run(
 ) -> Result<VerifyReport, ClusterError> {
     if !(Duration::from_millis(1)..=TIMEOUT_MAX).contains(&timeout) {
         return Err(ClusterError::Invalid("the timeout must be from 1 ms to 1 h".to_owned()));
+    } else if selected.as_ref().is_some_and(BTreeSet::is_empty) {
+        return Err(ClusterError::Invalid("no group is selected".to_owned()));
     }
     let (survey, mut groups) = (examine(&cluster.node, Detail::Rows, CALL_TIMEOUT).await?, Vec::new());
     let listing = survey.each_group(|judged| {
@@ -241,7 +243,13 @@ fn judge(view: &GroupView, verdict: &Verdict, hosts: &BTreeMap<ReplicaId, HostId
     let name = |id: &ReplicaId| hosts.get(id).map_or_else(|| format!("replica {id}"), |host| format!("host {host}"));
     let missing: Vec<_> = verdict.not_compared.iter().filter(|(_, why)| **why != NotCompared::Witness).collect();
     let members = verdict.hashes.len() + missing.len();
-    let mut details: Vec<_> = missing.iter().map(|(id, why)| format!("{} {}", name(id), describe(**why))).collect();
+    let is_idle = |id| {
+        let member = view.members.iter().find(|member| member.replica == id);
+        member.is_some_and(|it| !matches!(it.condition, MemberCondition::Running | MemberCondition::Unanswered))
+    };
+    let explain = |id, why| if is_idle(id) { "does not run its replica".to_owned() } else { describe(why) };
+    let mut details: Vec<_> =
+        missing.iter().map(|(id, why)| format!("{} {}", name(id), explain(**id, **why))).collect();
     let mut differing = Vec::new();
     let outcome = if !verdict.is_equal() {
         let is_majority = |hash: &&u64| 2 * verdict.hashes.values().filter(|other| other == hash).count() > members;

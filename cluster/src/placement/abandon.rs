@@ -42,7 +42,7 @@ pub(super) enum IfDisplaced {
 impl Placement {
     /// Deletes a replica that has failed.
     pub(crate) async fn abandon_failed(self: &Arc<Self>, member: Abandoned, deadline: Time) -> Result<()> {
-        let _claim = self.claim(member.group, deadline).await?;
+        let _claim = self.claim_to_delete(member.group, deadline).await?;
         let own = self.confirm_stopped(member, Holders::All, IfDisplaced::Keep, deadline).await?;
         self.purge(member.group, Some(own)).await
     }
@@ -54,7 +54,7 @@ impl Placement {
         if_displaced: IfDisplaced,
         deadline: Time,
     ) -> Result<()> {
-        let (Abandoned { group, replica, .. }, _claim) = (member, self.claim(member.group, deadline).await?);
+        let (Abandoned { group, replica, .. }, _claim) = (member, self.claim_to_delete(member.group, deadline).await?);
         let Some(HostedReplica { state, machine: Some(machine), .. }) = self.managed(member) else {
             return Err(PlacementError::Busy(self.id()));
         };

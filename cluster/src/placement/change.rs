@@ -232,6 +232,11 @@ impl Changer {
             }
             Ok(_) => self.after = None,
         }
+        // A request that takes over a move must be able to roll it back.
+        if step.is_err() && matches!(wanted, Wanted::InPlaceOf(_) | Wanted::Additional(ReplicaKind::Voter)) {
+            let begun = steps::member_on(m, to, old).filter(|new| m.promotions.get(new) == Some(&old));
+            self.new = begun.map(|new| (new, target.store)).or(self.new);
+        }
         match step? {
             Step::Add(new, change) => {
                 self.check_quorum(group, &change, Some(new)).await?;

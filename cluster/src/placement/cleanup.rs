@@ -4,7 +4,9 @@
 //! members that it knows moved away while its host was down or partitioned. So a replica is watched from its start, or
 //! from a message to a former member, until it is a member with a leader, and its host searches the cluster for its group meanwhile.
 //!
-//! Invariant: the intent is durable before the tombstone, and the tombstone before the storage is deleted.
+//! Invariants:
+//! - The intent is durable before the tombstone, and the tombstone before the storage is deleted.
+//! - Nothing is deleted while a known host belongs to another cluster.
 
 use super::operation::{PendingPlacement, Search};
 use super::protocol::{Notice, Receipt, View};
@@ -97,7 +99,7 @@ impl Placement {
         while self.host.group(group).is_some_and(|own| !own.is_closed() && own.published.awaits_last_results()) {
             self.sleep(LOCAL_POLL).await?;
         }
-        let _claim = self.claim(group, deadline).await?;
+        let _claim = self.claim_to_delete(group, deadline).await?;
         let hosted = self.host.hosted_replica(group).filter(|hosted| hosted.replica == replica);
         let is_kept =
             |own: &HostedReplica| own.machine.is_none() || may_be_only_copy(replica, &own.membership, &own.fenced);
@@ -114,7 +116,7 @@ impl Placement {
         replica: ReplicaId,
         epoch: GroupEpoch,
     ) -> Result<()> {
-        let _claim = self.claim(group, self.rpc.after(SEARCH_TIMEOUT)).await?;
+        let _claim = self.claim_to_delete(group, self.rpc.after(SEARCH_TIMEOUT)).await?;
         let hosted = self.host.hosted_replica(group).filter(|own| (own.replica, own.epoch) == (replica, epoch));
         self.purge(group, hosted).await
     }
@@ -139,7 +141,7 @@ impl Placement {
     /// Records that a group is deleted, and deletes its replica.
     pub(super) async fn delete_here(self: &Arc<Self>, notice: Notice, deadline: Time) -> Result<Receipt> {
         let (group, history) = (notice.group, notice.deleted.history());
-        let _claim = self.claim(group, deadline).await?;
+        let _claim = self.claim_to_delete(group, deadline).await?;
         let hosted = self.host.hosted_replica(group);
         let is_spared = |r: &HostedReplica| r.epoch > history.epoch() || (notice.exact && !r.may_share(history));
         let known = self.hosts().into_iter().filter(|host| self.knows(*host)).collect();

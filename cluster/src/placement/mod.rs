@@ -31,7 +31,7 @@ pub use operation::{GroupLocation, PendingPlacement};
 pub(crate) use protocol::{Inspect, Inspection};
 
 use crate::Node;
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, REQUEST_TIMEOUT};
 use crate::rpc::Rpc;
 use crate::survey::Survey;
 use longboat_engine::calls::Service;
@@ -196,6 +196,18 @@ impl Placement {
             }
             self.sleep(LOCAL_POLL).await?;
         }
+    }
+
+    /// Claims a group in order to delete its replica. This fails while a known host belongs to another cluster, since
+    /// the reason for the deletion may be that cluster's.
+    async fn claim_to_delete(self: &Arc<Self>, group: GroupId, deadline: Time) -> Result<Claim> {
+        if let Some(node) = self.node() {
+            let foreign = node.foreign_hosts(REQUEST_TIMEOUT).await.map_err(|_| PlacementError::Busy(self.id()))?;
+            if let Some(host) = foreign.first() {
+                return Err(self.failed(format!("it deletes no replica while host {host} belongs to another cluster")));
+            }
+        }
+        self.claim(group, deadline).await
     }
 
     /// Runs `work` on the pool, while the host holds its data directory.

@@ -26,6 +26,7 @@ pub(super) struct Draft<'a> {
     machine_type: &'a str,
     size: Option<u64>,
     strays: &'a [HostId],
+    ailing: &'a [HostId],
     /// It needs more hosts than it can get.
     is_short: bool,
     /// Its further moves go only to hosts that have been stable.
@@ -77,6 +78,7 @@ impl<'a> Draft<'a> {
             machine_type,
             size,
             strays: &[],
+            ailing: &[],
             is_short: false,
             is_cautious: false,
             ignores_links: false,
@@ -94,7 +96,11 @@ impl<'a> Draft<'a> {
         hosts: &mut Hosts,
     ) -> Result<Outcome<'a>, SkipReason> {
         let machine_type = group.machine_type.as_deref();
-        let mut draft = Self { strays: &group.strays, ..Self::new(id, machine_type.unwrap_or(""), group.size) };
+        let mut draft = Self {
+            strays: &group.strays,
+            ailing: &group.ailing,
+            ..Self::new(id, machine_type.unwrap_or(""), group.size)
+        };
         let is_pending = draft.read(group, goal, options, hosts);
         let has_witness = draft.seats.iter().any(|seat| seat.kind == ReplicaKind::Witness);
         let voters = draft.voters().count();
@@ -152,7 +158,8 @@ impl<'a> Draft<'a> {
                 _ if host.leaving && goal != Goal::Maintain => Some(Reason::Decommission),
                 _ => group.gives_up(member).then_some(Reason::Repair),
             };
-            let is_stuck = !host.up || host.leaving || group.gives_up(member);
+            let cannot_start = member.state != MemberState::Running && host.record.barred.contains(self.machine_type);
+            let is_stuck = !host.up || host.leaving || group.gives_up(member) || cannot_start;
             let is_slow = host.is_impaired() || group.stalled == Some(member.host);
             let is_misplaced =
                 || is_slow && !matches!(goal, Goal::Repair(_)) && can_spare(group, member, options, hosts);
@@ -181,12 +188,13 @@ impl<'a> Draft<'a> {
             });
         }
         while self.voters().count() > wanted {
-            // A member that does not run goes first, so the quorum survives.
+            // A member that does not run goes first, so the quorum survives, and then one that does not serve.
             let excess = |at: &usize| {
                 let seat = &self.seats[*at];
                 let crowd = self.voters_in(hosts.zone(seat.host), None, hosts);
                 let is_last_resort = hosts.is_last_resort(seat.host, self.machine_type);
-                (!seat.is_running, seat.forced.is_some(), crowd, is_last_resort, hosts.load(seat.host))
+                let ails = self.ailing.contains(&hosts.id(seat.host));
+                (!seat.is_running, ails, seat.forced.is_some(), crowd, is_last_resort, hosts.load(seat.host))
             };
             let at = (0..self.seats.len()).filter(|at| self.seats[*at].votes()).max_by_key(excess);
             let seat = self.seats.remove(at.expect("there is a voter too many"));
@@ -205,10 +213,12 @@ impl<'a> Draft<'a> {
         );
     }
 
-    /// Finds a host for each forced seat that cannot stay where it is. Those that do not run have the first choice.
+    /// Finds a host for each forced seat that cannot stay where it is. Those that do not run have the first choice,
+    /// voters before others.
     fn evacuate(&mut self, hosts: &Hosts) -> Result<(), SkipReason> {
-        let (running, idle): (Vec<_>, Vec<_>) = (0..self.seats.len()).partition(|at| self.seats[*at].is_running);
-        for at in idle.into_iter().chain(running) {
+        let mut order = Vec::from_iter(0..self.seats.len());
+        order.sort_by_key(|at| (self.seats[*at].is_running, !self.seats[*at].votes()));
+        for at in order {
             if self.must_leave(&self.seats[at], hosts) {
                 self.seats[at].host = self.best(Some(at), hosts).ok_or_else(|| self.shortage(hosts))?;
             }
@@ -273,6 +283,10 @@ impl<'a> Draft<'a> {
 
     /// Returns the best other host for a seat, or for a new voter.
     fn best(&self, seat: Option<usize>, hosts: &Hosts) -> Option<HostIndex> {
+        self.best_among(seat, hosts, |_| true)
+    }
+
+    fn best_among(&self, seat: Option<usize>, hosts: &Hosts, is_fit: impl Fn(HostIndex) -> bool) -> Option<HostIndex> {
         let kind = seat.map_or(ReplicaKind::Voter, |at| self.seats[at].kind);
         // A host that a member of the same kind leaves is free, because `relocate` swaps the two seats.
         let blocks = |other: &Seat, host| other.host == host || (other.kind != kind && other.origin() == Some(host));
@@ -282,7 +296,8 @@ impl<'a> Draft<'a> {
             !self.ignores_links && !cut_off.is_empty() && peers.any(|peer| cut_off.contains(&hosts.id(peer)))
         };
         let is_free = |host| {
-            !self.strays.contains(&hosts.id(host))
+            is_fit(host)
+                && !self.strays.contains(&hosts.id(host))
                 && (!self.is_cautious || !hosts.layout(host).record.is_unsettled)
                 && !is_cut_off(host)
                 && !self.seats.iter().any(|other| blocks(other, host))
@@ -294,7 +309,7 @@ impl<'a> Draft<'a> {
 
     /// Like `best`, for a move that can wait until an impaired host has recovered.
     fn best_fit(&self, seat: usize, hosts: &Hosts) -> Option<HostIndex> {
-        self.best(Some(seat), hosts).filter(|to| !hosts.is_impaired(*to) && !hosts.layout(*to).record.is_crashing)
+        self.best_among(Some(seat), hosts, |to| !hosts.is_impaired(to) && !hosts.layout(to).record.is_crashing)
     }
 
     /// Returns the least loaded host that a seat can move to without crowding a zone.
@@ -391,9 +406,10 @@ fn can_spare(group: &GroupLayout, new: &MemberLayout, options: &PlanOptions, hos
     let Some(machine_type) = &group.machine_type else { return false };
     let old = group.members.iter().find(|old| new.change == Some(MemberChange::Promotion(Some(old.replica))));
     let has_stalled = group.stalled == Some(new.host);
+    let needs_repair = group.members.iter().any(|member| group.gives_up(member));
     match old {
-        // Nothing else records that the group is to grow.
-        None if options.replicas.or(group.wanted.voters).is_none() => return false,
+        // Nothing else records that the group is to grow. A repair comes first.
+        None if options.replicas.or(group.wanted.voters).is_none() && !(has_stalled && needs_repair) => return false,
         // A repair stays on its host.
         Some(old) if old.host == new.host && !has_stalled => return false,
         Some(old) if is_running(old, hosts) && !hosts.layout(hosts.index(old.host)).leaving => return true,

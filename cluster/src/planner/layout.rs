@@ -83,6 +83,10 @@ pub struct GroupLayout {
     pub(crate) evicted: Vec<HostId>,
     /// The host of a member that awaits its promotion, and whose state machine has stalled or whose link is broken.
     pub(crate) stalled: Option<HostId>,
+    /// The hosts whose member runs, but does not serve or lacks its state.
+    pub(crate) ailing: Vec<HostId>,
+    /// Its last step has failed.
+    pub(crate) is_failing: bool,
     /// The survey has found no leader with a quorum.
     pub(crate) is_leaderless: bool,
 }
@@ -186,6 +190,11 @@ impl GroupLayout {
     /// Whether a repair is to replace the member.
     pub(crate) fn gives_up(&self, member: &MemberLayout) -> bool {
         member.state == MemberState::Lost || self.evicted.contains(&member.host)
+    }
+
+    /// Whether its steps may never succeed, so that no other group should wait for them.
+    pub(crate) fn may_be_stuck(&self) -> bool {
+        self.is_failing || self.is_leaderless
     }
 
     /// Whether a change under way removes the member.

@@ -30,7 +30,7 @@ pub(crate) struct Steps {
     others: Vec<Option<HostId>>,
     /// The planned steps that have not started.
     remaining: usize,
-    /// Groups whose step failed. They queue last, so that they cannot starve the others.
+    /// Groups whose last step failed. They queue last, so that they cannot starve the others.
     failed: BTreeSet<GroupId>,
     /// For each group whose new member has not started although no step drives it, the plans in a row that found it so.
     abandoned: BTreeMap<GroupId, u32>,
@@ -85,10 +85,10 @@ pub(crate) fn is_conflict(error: &PlacementError) -> bool {
 
 /// Whether a step's failure is due to its target, so that another host may do.
 fn blames(error: &PlacementError, group: GroupId, target: HostId) -> bool {
-    use PlacementError::{Failed, GroupExists, HostOccupied, NoFactory, NoLeader, Quarantined, Timeout};
+    use PlacementError::{Failed, GroupExists, HostOccupied, NoFactory, NoLeader, OlderBuild, Quarantined, Timeout};
     match error {
         Failed { host, .. } | NoFactory { host, .. } => *host == target,
-        Quarantined(host) | HostOccupied { host, .. } | GroupExists { host, .. } => *host == target,
+        Quarantined(host) | OlderBuild(host) | HostOccupied { host, .. } | GroupExists { host, .. } => *host == target,
         Timeout(reason) => *reason != NoLeader(group).to_string(),
         _ => false,
     }
@@ -100,8 +100,11 @@ impl Steps {
         Self { repaired: if let Goal::Repair(host) = goal { Some(host) } else { None }, ..Self::default() }
     }
 
-    /// Adds the running steps that the survey does not show.
+    /// Adds the failed steps, and the running ones that the survey does not show.
     pub(crate) fn overlay(&self, layout: &mut Layout) {
+        for id in &self.failed {
+            layout.groups.entry(*id).and_modify(|group| group.is_failing = true);
+        }
         for Running { step, basis, .. } in &self.running {
             let Some(group) = layout.groups.get_mut(&step.group) else { continue };
             // A step that was taken over is in the membership from its start.
@@ -137,7 +140,7 @@ impl Steps {
         self.avoided = avoided;
         let busy: BTreeSet<_> = self.running.iter().map(|running| running.step.group).collect();
         let mut firsts: Vec<_> = plan.steps.chunk_by(|a, b| a.group == b.group).map(|steps| steps[0]).collect();
-        firsts.sort_by_key(|step| self.failed.contains(&step.group));
+        firsts.sort_by_key(|step| layout.groups[&step.group].may_be_stuck());
         let resumed = self.take_over(plan, layout, &busy);
         firsts.extend(resumed.values().copied());
         (self.queued, self.remaining) = (BTreeMap::new(), plan.steps.len() + resumed.len());
@@ -155,7 +158,8 @@ impl Steps {
             }
         }
         let target = |group: &GroupId| {
-            let mut members = layout.groups[group].members.iter();
+            // A move in a group without a leader transfers nothing, so it takes no other's place.
+            let mut members = layout.groups[group].members.iter().filter(|_| !layout.groups[group].is_leaderless);
             members.find(|member| matches!(member.change, Some(MemberChange::Promotion(_)))).map(|member| member.host)
         };
         let others = plan.pending.iter().filter(|group| !busy.contains(group) && !resumed.contains_key(group));
@@ -226,6 +230,7 @@ impl Steps {
                 Poll::Pending => return true,
                 Poll::Ready(Ok(_)) => {
                     self.done.push(*step);
+                    self.failed.remove(&step.group);
                     self.problem = None;
                     step.action.target().into_iter().for_each(|to| self.targets.note_success(to, machine.clone()));
                 }

@@ -23,6 +23,8 @@ const GRACE: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a disk counts as slow after its host has said so. Without the moves to it, it may have too few writes to tell.
 const SLOW_DISK_MEMORY: Duration = Duration::from_secs(300);
+/// How long a host's step workers may take to examine its replicas.
+const EXAMINATION: Duration = Duration::from_millis(500);
 /// How long an executor waits for the catalog's list of groups.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -114,8 +116,13 @@ impl Surveyor {
 
     /// Takes an executor's survey. With `spread`, also updates the hosts that have missed a decommission.
     pub(super) async fn survey(&mut self, spread: bool) -> Result<Surveyed, RebalanceError> {
-        let hosts = self.exchange(spread).await?;
-        self.survey_among(hosts, Scope::new(CALL_TIMEOUT, Consult::Always(CATALOG_TIMEOUT))).await
+        let (hosts, scope) = (self.exchange(spread).await?, Scope::new(CALL_TIMEOUT, Consult::Always(CATALOG_TIMEOUT)));
+        let mut surveyed = self.survey_among(hosts, scope).await?;
+        // Only the controller knows whether a state machine has stalled for the repair delay.
+        for group in surveyed.found.layout.groups.values_mut() {
+            group.stalled = group.stalled.filter(|host| !group.ailing.contains(host));
+        }
+        Ok(surveyed)
     }
 
     /// Surveys the hosts that an exchange has just found up, and any others that the `scope` asks through them.
@@ -124,10 +131,15 @@ impl Surveyor {
         mut hosts: BTreeMap<HostId, HostLayout>,
         scope: Scope,
     ) -> Result<Surveyed, RebalanceError> {
+        let foreign = self.node.foreign_hosts(CALL_TIMEOUT).await?;
+        if let Some(host) = foreign.into_iter().find(|id| hosts.get(id).is_some_and(|host| host.up)) {
+            let reason = "it belongs to another cluster, so nothing is moved; see `longboat cluster health`".to_owned();
+            return Err(RebalanceError::HostFailed { host, reason });
+        }
         let down = hosts.iter().filter(|(_, host)| !host.up).map(|(id, _)| *id).collect();
         let leaving = self.marks.leaving().collect();
-        let survey =
-            Survey::take(&self.node, &Scope { grace: GRACE, down, leaving, checks_links: true, ..scope }).await?;
+        let scope = Scope { grace: GRACE, examination: Some(EXAMINATION), down, leaving, checks_links: true, ..scope };
+        let survey = Survey::take(&self.node, &scope).await?;
         for (id, host) in &mut hosts {
             let HostLayout { up, leaving, machine_types, refuses_new_replicas, .. } = survey.host_layout(*id);
             if host.up && !up {

@@ -37,7 +37,16 @@ pub(crate) enum Difference {
         /// The failure of one zone would stop it.
         is_fatal: bool,
     },
+    /// One of three zones or more has half of its voters, and no other has a free host.
+    Lopsided,
     Electing,
+    /// The catalog records that it is being created, and it has not served yet.
+    Creating,
+    Deleting,
+    /// The member on this host awaits its promotion, and does not run or cannot catch up.
+    Joining(HostId),
+    /// It is in a joint configuration that only the application ends.
+    Joint,
     /// The host has another group with the same ID.
     Twin(HostId),
     /// The host has a replica that is not a member.
@@ -59,8 +68,18 @@ impl Difference {
     pub(crate) fn is_warning(self) -> bool {
         match self {
             Self::Crowded { is_lost, is_fatal } => !(is_lost && is_fatal),
-            other => matches!(other, Self::Resize { .. }),
+            other => matches!(other, Self::Resize { .. } | Self::Lopsided) || other.is_unfinished(),
         }
+    }
+
+    /// Whether it is a change that has begun. A survey cannot tell how long ago.
+    pub(crate) fn is_unfinished(self) -> bool {
+        matches!(self, Self::Creating | Self::Deleting | Self::Joining(_) | Self::Joint)
+    }
+
+    /// The host, if it answers and has failed to run its member. The controller gives that up after the repair delay.
+    pub(crate) fn failing_host(self) -> Option<HostId> {
+        if let Self::Failed(host, _) | Self::Absent(host) = self { Some(host) } else { None }
     }
 
     pub(crate) fn fault(self) -> Option<(HostId, Fault)> {
@@ -74,7 +93,7 @@ impl Difference {
     pub(crate) fn host(self) -> Option<HostId> {
         match self {
             Self::Unanswered(host) | Self::Lost(host) | Self::Absent(host) | Self::Stopped(host) => Some(host),
-            Self::DeclaredLost(host) | Self::Retired(host) | Self::Failed(host, _) => Some(host),
+            Self::DeclaredLost(host) | Self::Retired(host) | Self::Failed(host, _) | Self::Joining(host) => Some(host),
             Self::Reported(host, _) | Self::Twin(host) | Self::Outsider(host) | Self::Stray(host) => Some(host),
             Self::Dissenting(host) | Self::Cut(_, host) | Self::Reserve(host) | Self::OnlyCopy { host, .. } => {
                 Some(host)
@@ -82,6 +101,7 @@ impl Difference {
             Self::CatchingUp | Self::FewVoters { .. } | Self::Resize { .. } | Self::Crowded { .. } | Self::Electing => {
                 None
             }
+            Self::Lopsided | Self::Creating | Self::Deleting | Self::Joint => None,
         }
     }
 
@@ -105,15 +125,18 @@ impl Difference {
         match self {
             Self::Unanswered(host) => {
                 format!(
-                    "start or reconnect host {host}; if it is lost for good, run `longboat decommission {host}`, or \
-                     `longboat cluster replace {host}` if a new machine has its ID"
+                    "start or reconnect host {host}; if it is lost for good, run `longboat decommission {host}`, which \
+                     needs a spare host, or `longboat cluster replace {host}` if a new machine has its ID"
                 )
             }
             Self::DeclaredLost(host) | Self::Retired(host) => {
                 format!("wait for the controller, which needs a spare host, or run `longboat decommission {host}`")
             }
             Self::Lost(host) => format!("check `data_dir` on host {host}, and then run `longboat repair {host}`"),
-            Self::Absent(host) => format!("run `longboat repair {host}`"),
+            Self::Absent(host) => format!(
+                "run `longboat repair {host}`; if that leaves the group out, fix the factory on host {host} and restart it, \
+                 or wait for the controller, which needs a spare host"
+            ),
             Self::Dissenting(host) => format!(
                 "check `data_dir` on the other members' hosts; if they are back on their own directories, run `longboat \
                  repair {host}`, which rebuilds the replica on host {host}; if they have begun the group anew on empty \
@@ -123,6 +146,11 @@ impl Difference {
             Self::Reserve(host) => format!(
                 "keep the data on host {host} until the group has a leader and every member has its state; it may be the \
                  only copy"
+            ),
+            Self::OnlyCopy { host, is_contested: false } => format!(
+                "{}; once you have checked that it has them, {}",
+                Self::OnlyCopy { host, is_contested: true }.remedy(),
+                Self::Outsider(host).remedy()
             ),
             Self::OnlyCopy { host, .. } => format!(
                 "keep the data on host {host}, unless the group still has its earlier writes; if it has begun anew on \
@@ -135,7 +163,8 @@ impl Difference {
             Self::Resize { .. } => "wait for the controller, and remove what it says it waits for".to_owned(),
             Self::Crowded { is_lost: true, .. } => {
                 "wait for the controller, which needs a host in another zone that has been up for the repair delay, or run \
-                 `longboat rebalance`; if that zone is gone for good, run `longboat decommission` for its hosts"
+                 `longboat rebalance`; if the only host there has a non-voting member, add a host or remove that member; if \
+                 that zone is gone for good, run `longboat decommission` for its hosts"
                     .to_owned()
             }
             Self::Crowded { .. } => "run `longboat rebalance`, unless the groups are meant to stay where they are".to_owned(),
@@ -157,6 +186,16 @@ impl Difference {
             ),
             Self::Stray(_) => "run `longboat cluster cleanup --yes`, or leave out --yes to list them".to_owned(),
             Self::Electing => Problem::NoLeader.remedy().to_owned(),
+            Self::Lopsided => "add a host in another zone, and run `longboat rebalance`".to_owned(),
+            Self::Creating => "wait; if this stays, start the group's hosts and check their factories, or run `longboat \
+                               cluster delete-group GROUP`".to_owned(),
+            Self::Deleting => "wait; if this stays, run `longboat cluster delete-group GROUP`, which names the hosts that it \
+                               waits for, and start or decommission them".to_owned(),
+            Self::Joining(host) => format!(
+                "wait for the controller, or run `longboat rebalance`; if this stays, fix what the log of host {host} names, \
+                 or have the application remove that member"
+            ),
+            Self::Joint => "have the application leave the joint configuration".to_owned(),
         }
     }
 
@@ -197,6 +236,13 @@ impl Difference {
                  of most voters have run on other data directories"
             ),
             Self::Electing => "no election has succeeded yet".to_owned(),
+            Self::Lopsided => Self::Crowded { is_lost: false, is_fatal: true }.cause(survey),
+            Self::Creating => "the creation has not finished".to_owned(),
+            Self::Deleting => "the deletion has not finished".to_owned(),
+            Self::Joining(host) => {
+                format!("the new member on host {host} is not catching up, and holds up other changes")
+            }
+            Self::Joint => "a joint configuration holds up other changes".to_owned(),
         }
     }
 }

@@ -12,6 +12,10 @@ use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Member, Membership, Repl
 use serde::Serialize;
 use std::collections::BTreeSet;
 
+/// The problems of a running member that delay or refuse requests.
+const IMPAIRMENTS: &[Problem] =
+    &[Problem::WorkerStalled, Problem::MachineStalled, Problem::StateLost, Problem::DiskFull, Problem::SingleCopy];
+
 named_enum! {
     /// The condition of a group. The more serious of two compares as less.
     Condition {
@@ -179,8 +183,15 @@ impl<'a> Judged<'a> {
         };
         // A creation that is stuck can leave a group that serves.
         let has_begun = || sightings.iter().any(|sighting| !sighting.row.applied.is_zero() || !sighting.runs());
-        if expected.is_some_and(|record| record.is_changing && !(record.state == GroupState::Creating && has_begun())) {
-            (judged.condition, judged.differences) = (Condition::Changing, Vec::new());
+        if let Some(record) = expected.filter(|it| it.is_changing && !(it.state == GroupState::Creating && has_begun()))
+        {
+            let unfinished = match record.state {
+                GroupState::Creating => Some(Difference::Creating),
+                GroupState::Deleting => Some(Difference::Deleting),
+                // The catalog's leader ends a split's record by itself.
+                GroupState::Splitting | GroupState::Reserved | GroupState::Live | GroupState::Deleted => None,
+            };
+            (judged.condition, judged.differences) = (Condition::Changing, Vec::from_iter(unfinished));
         }
         judged.differences.sort_unstable();
         judged
@@ -195,7 +206,7 @@ impl<'a> Judged<'a> {
     }
 
     /// The factory that manages any of its replicas.
-    pub(super) fn machine(&self) -> Option<&'a str> {
+    pub(crate) fn machine(&self) -> Option<&'a str> {
         self.sightings.iter().find_map(|sighting| sighting.shape.machine.as_deref())
     }
 
@@ -213,6 +224,12 @@ impl<'a> Judged<'a> {
     pub(super) fn may_need(&self, sighting: &Sighting<'_>) -> bool {
         let is_displaced = || self.membership().is_some_and(|members| sighting.is_displaced(members));
         Some(sighting.row.epoch()) == self.epoch() && (sighting.may_be_only_copy() || is_displaced())
+    }
+
+    /// Whether it is a former member of the newest epoch.
+    pub(super) fn has_removed(&self, Sighting { row, .. }: &Sighting<'_>) -> bool {
+        Some(row.epoch()) == self.epoch()
+            && self.membership().is_some_and(|members| members.removed.contains(&row.replica))
     }
 
     /// What to make of a replica that is not a member.
@@ -291,8 +308,21 @@ impl<'a> Judged<'a> {
         running().filter(has_quorum).max_by_key(|s| (s.leads(), s.row.term)).copied()
     }
 
+    /// Whether it may need the state of a replica that is not a member.
+    pub(crate) fn is_fragile(&self) -> bool {
+        self.condition != Condition::Changing && !self.has_state_everywhere()
+    }
+
+    /// The hosts of the members that run, but do not serve or lack their state.
+    pub(super) fn ailing(&self) -> impl Iterator<Item = HostId> + '_ {
+        let is_impaired = |problem| problem != Problem::SingleCopy && IMPAIRMENTS.contains(&problem);
+        let ails =
+            move |s: &&Sighting<'_>| s.row.problem.is_some_and(is_impaired) || (!s.leads() && s.row.under_replicated);
+        self.held().filter(ails).map(|s| s.host)
+    }
+
     /// Whether it has a leader, and no member that runs lacks its state. Otherwise a former member may have the only copy.
-    pub(crate) fn has_state_everywhere(&self) -> bool {
+    fn has_state_everywhere(&self) -> bool {
         let lacks_state = |member: &MemberView| {
             matches!(member.problem, Some(Problem::StateLost | Problem::MachineStalled | Problem::SingleCopy))
         };
@@ -307,7 +337,7 @@ impl<'a> Judged<'a> {
     }
 
     /// A replica that is still joining has not learned its epoch.
-    fn is_member(&self, sighting: &Sighting<'_>) -> bool {
+    pub(super) fn is_member(&self, sighting: &Sighting<'_>) -> bool {
         self.membership().is_some_and(|members| members.host_of(sighting.row.replica) == Some(sighting.host))
             && (Some(sighting.row.epoch()) == self.epoch() || sighting.is_blank())
     }
@@ -376,12 +406,15 @@ impl<'a> Judged<'a> {
         let lost = self.members.iter().filter(|member| member.condition == MemberCondition::Lost);
         found.extend(lost.filter_map(|member| self.failure(member)).filter(|failure| failure.is_quarantine()));
         let condition = self.compare(survey, membership, expected, &mut found);
-        if condition == Condition::NoQuorum {
-            // A stopped replica knows only the members in its snapshot, and may have been promoted since.
-            let joining = self.members.iter().filter(|member| membership.promotions.contains_key(&member.replica));
-            let stopped = joining.filter(|member| member.condition == MemberCondition::Stopped);
-            found.extend(stopped.filter_map(|member| self.outage(survey, member)));
+        for new in self.members.iter().filter(|member| membership.promotions.contains_key(&member.replica)) {
+            found.extend(match new.condition {
+                // A stopped replica knows only the members in its snapshot, and may have been promoted since.
+                MemberCondition::Stopped if condition == Condition::NoQuorum => self.outage(survey, new),
+                MemberCondition::Running if self.ailing().all(|host| host != new.host) => None,
+                _ => Some(Difference::Joining(new.host)),
+            });
         }
+        found.extend((membership.is_joint() && !membership.auto_leave).then_some(Difference::Joint));
         self.differences = found;
         condition
     }
@@ -413,7 +446,7 @@ impl<'a> Judged<'a> {
         let Some(leader) = self.leader.filter(|leader| leader.row.problem != Some(Problem::NoQuorum)) else {
             let is_isolated = reporting(&[Problem::NoQuorum]).count() * 2 > running().count();
             found.extend(BTreeSet::from_iter(running().flat_map(|member| cuts(member.host))));
-            found.extend(reporting(&[Problem::NoQuorum]));
+            found.extend(reporting(&[Problem::NoQuorum]).chain(reporting(IMPAIRMENTS)));
             found.extend(found.is_empty().then_some(Difference::Electing));
             return if is_isolated { Condition::NoQuorum } else { Condition::NoLeader };
         };
@@ -427,14 +460,7 @@ impl<'a> Judged<'a> {
         found.extend((!found.contains(&Difference::CatchingUp) && lacks_state()).then_some(Difference::CatchingUp));
         found.extend(self.voter_difference(survey, expected));
         let lacks_member = found.iter().any(|difference| !difference.is_warning());
-        let impairments = &[
-            Problem::WorkerStalled,
-            Problem::MachineStalled,
-            Problem::StateLost,
-            Problem::DiskFull,
-            Problem::SingleCopy,
-        ];
-        for difference in reporting(impairments).chain(crowding) {
+        for difference in reporting(IMPAIRMENTS).chain(crowding) {
             found.extend((!found.contains(&difference)).then_some(difference));
         }
         match (lacks_member, found.iter().all(|difference| difference.is_warning())) {

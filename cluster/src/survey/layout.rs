@@ -25,6 +25,7 @@ pub(crate) struct Arrangement {
     pub(crate) missing: BTreeMap<GroupId, Vec<HostId>>,
     /// For each host that answers, a group with writes that only it may have, perhaps in another directory.
     pub(crate) only_copies: BTreeMap<HostId, GroupId>,
+
     /// The hosts that any running member's membership names, even if that is stale.
     pub(crate) named: BTreeSet<HostId>,
 }
@@ -65,6 +66,12 @@ impl Survey {
         }
         let arranging = self.each_group(|mut judged| {
             let id = judged.group;
+            let strays = strays.remove(&id).unwrap_or_default();
+            if !judged.is_catalog() && Some(id) != self.catalog {
+                let unaccounted = judged.sightings.iter().filter(|sighting| !is_accounted_for(&judged, sighting));
+                all.only_copies.extend(unaccounted.map(|sighting| (sighting.host, id)));
+                all.only_copies.extend(strays.iter().filter(|_| judged.is_fragile()).map(|host| (*host, id)));
+            }
             let Some(newest) = judged.newest else {
                 let Some(record) = self.listing.expected(id).filter(|record| !record.is_changing) else { return };
                 all.only_copies
@@ -75,7 +82,7 @@ impl Survey {
             if judged.is_catalog() && Some(id) != self.catalog {
                 return;
             }
-            let group = self.group_layout(&judged, newest, strays.remove(&id).unwrap_or_default());
+            let group = self.group_layout(&judged, newest, strays);
             let inherited = judged.members.iter().filter(|member| self.is_inherited(&judged, newest, member));
             all.inherited.extend(inherited.map(|member| (id, member.replica)));
             for member in &group.members {
@@ -90,7 +97,7 @@ impl Survey {
                     let Sighting { host, row, shape } = *sighting;
                     if judged.may_need(sighting) {
                         all.only_copies.insert(host, id);
-                    } else if newest.shape.members.removed.contains(&row.replica) {
+                    } else if judged.has_removed(sighting) {
                         all.leftovers.push((id, row.replica));
                         // It may have to supply its state, until a voter has applied the removal.
                         let has_state = |member: &MemberView| {
@@ -137,10 +144,12 @@ impl Survey {
         let has_stalled = |member: &&MemberView| {
             let is_cut = |cut: &Difference| matches!(*cut, Difference::Cut(a, b) if [a, b].contains(&member.host));
             membership.promotions.contains_key(&member.replica)
-                && (member.problem == Some(Problem::MachineStalled) || judged.differences.iter().any(is_cut))
+                && (matches!(member.problem, Some(Problem::MachineStalled | Problem::StateLost))
+                    || judged.differences.iter().any(is_cut))
         };
         GroupLayout {
             stalled: judged.members.iter().find(has_stalled).map(|member| member.host),
+            ailing: judged.ailing().collect(),
             is_leaderless: judged.condition <= Condition::NoLeader,
             dissenters: judged.members.iter().filter(|m| judged.dissents(m.replica)).map(|m| m.host).collect(),
             machine_type: judged.machine().map(str::to_owned),
@@ -207,6 +216,21 @@ impl Wanted {
         });
         let is_lost = |difference: &Difference| matches!(difference, Difference::Crowded { is_lost: true, .. });
         Self { voters, spread: differences.iter().any(is_lost) }
+    }
+}
+
+/// Whether a replica is accounted for: it is a member, or its group is known to do without it.
+fn is_accounted_for(judged: &Judged<'_>, sighting: &Sighting<'_>) -> bool {
+    if judged.is_member(sighting) {
+        return true;
+    }
+    match judged.outsider_difference(sighting) {
+        // One that runs has yet to join. Any other may be corrupt.
+        _ if sighting.is_blank() => sighting.runs() || !judged.is_fragile(),
+        Difference::Outsider(_) => true,
+        // The members decide when a removed one is deleted, and its host waits for that.
+        Difference::Reserve(_) => judged.has_removed(sighting) || !judged.is_fragile(),
+        _ => false,
     }
 }
 

@@ -288,6 +288,11 @@ impl Row {
     fn examine(&mut self, node: &Node, summary: &GroupSummary, shape: &Shape) {
         let (host, GroupSummary { group, role, term, applied, lag, problem, .. }) = (node.host(), *summary);
         (self.role, self.term, self.applied, self.lag, self.problem) = (role, term, applied, lag, problem);
+        // A replica without its state does not campaign, so that is the cause.
+        let lacks_state = |own: Arc<GroupShared>| own.machine.is_lost() || own.published.needs_snapshot();
+        if problem == Some(Problem::NoLeader) && host.group(group).is_some_and(lacks_state) {
+            self.problem = Some(Problem::StateLost);
+        }
         let is_loading = |own: Arc<GroupShared>| own.published.snapshot() > own.published.applied();
         let seems_sound =
             problem.is_none_or(|it| it == Problem::LogNotCompacted) && shape.members.is_voter(self.replica);

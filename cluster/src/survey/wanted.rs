@@ -58,7 +58,7 @@ impl Judged<'_> {
         odd(usable).max(odd(up.len().min(3))).max(kept)
     }
 
-    /// Whether a voter could move to a zone with fewer.
+    /// Whether a voter could move to a zone with fewer, or should and cannot.
     pub(super) fn zone_difference(&self, survey: &Survey) -> Option<Difference> {
         let counts = self.zone_counts(survey)?;
         let (machine, most) = (self.machine()?, counts.values().copied().max()?);
@@ -75,6 +75,7 @@ impl Judged<'_> {
             .map(|(host, _)| *host)
             .any(|host| is_free(host) && could_take(host))
             .then_some(Difference::Crowded { is_lost, is_fatal })
+            .or((is_fatal && counts.len() >= 3).then_some(Difference::Lopsided))
     }
 
     /// The former members of a crowded group, each with every host that would have its tombstone if it had been in one

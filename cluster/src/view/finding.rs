@@ -24,7 +24,7 @@ named_enum! {
         NoQuorum = "no_quorum",
         /// Groups have [no leader](super::Condition::NoLeader).
         NoLeader = "no_leader",
-        /// Two different groups have one ID.
+        /// Two different groups have one ID, or hosts belong to different clusters.
         Clash = "clash",
         /// The catalog did not answer.
         CatalogUnavailable = "catalog_unavailable",
@@ -81,6 +81,10 @@ named_enum! {
         /// Ranges have stayed [frozen](longboat_rsm::RangeState::Frozen) or [checking](longboat_rsm::RangeState::Checking),
         /// so no group serves their keys.
         RangePaused = "range_paused",
+        /// A creation, a deletion or a change of members has begun, and may be stuck.
+        Unfinished = "unfinished",
+        /// The failure of one of three zones or more would stop groups, and no other zone has a free host.
+        ZoneMajority = "zone_majority",
     }
 }
 

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const NAMED_GROUPS_MAX: usize = 100;
 /// The most findings about groups that have their own causes. Further groups share one per kind.
 const FINDINGS_MAX: usize = 200;
+const UNMANAGED: &str = "; in a group that no factory manages, only the application can replace a member";
 
 impl Finding {
     fn of_groups(survey: &Survey, kind: FindingKind, causes: &[Difference]) -> Self {
@@ -84,6 +85,16 @@ impl Finding {
                  else run `longboat cluster recover`"
                     .to_owned()
             }
+            FindingKind::NoLeader if !away.is_empty() => format!(
+                "wait for the election; if none succeeds, start or reconnect the missing hosts, which may have the only \
+                 copy of the last writes; if they are lost for good, run `longboat cluster recover --lost {away}`"
+            ),
+            FindingKind::NoLeader if causes.iter().any(|it| matches!(it, Difference::Reported(_, Problem::StateLost))) => {
+                "wait for the election; if none succeeds because every voter has lost its state, put their storage back and \
+                 restart them, or else run `longboat cluster delete-group GROUP` and `longboat cluster restore` with a \
+                 backup; if they have logged that their state is obsolete, delete the other group that has their keys and \
+                 restart one host".to_owned()
+            }
             FindingKind::NoLeader if needs_repair => {
                 format!("delete no data of these groups; {}", Difference::Electing.remedy())
             }
@@ -127,7 +138,7 @@ struct Tally<'a> {
 }
 
 impl Tally<'_> {
-    fn add(&mut self, kind: FindingKind, causes: Vec<Difference>, group: GroupId) {
+    fn add(&mut self, kind: FindingKind, causes: Vec<Difference>, group: GroupId) -> &mut Finding {
         let mut key = (kind, causes);
         if self.findings.len() >= FINDINGS_MAX && !self.findings.contains_key(&key) {
             key.1.clear();
@@ -138,12 +149,12 @@ impl Tally<'_> {
             .or_insert_with_key(|(kind, causes)| Finding::of_groups(self.survey, *kind, causes));
         finding.group_count += 1;
         finding.groups.extend((finding.groups.len() < NAMED_GROUPS_MAX).then_some(group));
+        finding
     }
 
     fn add_group(&mut self, judged: Judged<'_>) {
         let group = judged.group;
-        let is_fragile = judged.condition != Condition::Changing && !judged.has_state_everywhere();
-        self.fragile.extend(is_fragile.then_some(group));
+        self.fragile.extend(judged.is_fragile().then_some(group));
         for outsider in judged.outsiders().filter(|_| judged.condition != Condition::Changing) {
             let difference = judged.outsider_difference(outsider);
             let clashes = matches!(difference, Difference::Twin(_) | Difference::OnlyCopy { is_contested: true, .. });
@@ -156,31 +167,38 @@ impl Tally<'_> {
                 group,
             );
         }
-        let mut causes = Vec::new();
+        let (is_unmanaged, mut causes) = (judged.newest.is_some() && judged.machine().is_none(), Vec::new());
         for difference in judged.differences {
-            match difference {
-                Difference::Resize { .. } => self.add(FindingKind::VoterCount, vec![difference], group),
-                Difference::Crowded { .. } if difference.is_warning() => {
-                    self.add(FindingKind::ZoneCrowded, vec![difference], group)
+            let kind = match difference {
+                Difference::Resize { .. } => FindingKind::VoterCount,
+                Difference::Crowded { .. } if difference.is_warning() => FindingKind::ZoneCrowded,
+                Difference::Crowded { .. } => FindingKind::SpreadLost,
+                Difference::Lopsided => FindingKind::ZoneMajority,
+                _ if difference.is_unfinished() => FindingKind::Unfinished,
+                _ => {
+                    causes.push(difference);
+                    continue;
                 }
-                Difference::Crowded { .. } => self.add(FindingKind::SpreadLost, vec![difference], group),
-                _ => causes.push(difference),
-            }
+            };
+            self.add(kind, vec![difference], group);
         }
         let kind = match judged.condition {
             Condition::Missing => FindingKind::Missing,
             Condition::NoQuorum => FindingKind::NoQuorum,
             Condition::NoLeader => FindingKind::NoLeader,
             Condition::UnderReplicated => FindingKind::UnderReplicated,
-            Condition::Impaired if !causes.is_empty() => FindingKind::Impaired,
-            Condition::Impaired | Condition::Changing | Condition::Healthy => return,
+            _ if causes.is_empty() => return,
+            Condition::Impaired | Condition::Changing | Condition::Healthy => FindingKind::Impaired,
         };
-        self.add(kind, causes, group);
+        let remedy = &mut self.add(kind, causes, group).remedy;
+        if is_unmanaged && kind == FindingKind::UnderReplicated && !remedy.ends_with(UNMANAGED) {
+            remedy.push_str(UNMANAGED);
+        }
     }
 }
 
 impl Health {
-    pub(super) async fn of(survey: &Survey, controller: Option<ControllerStatus>) -> Self {
+    pub(super) async fn of(survey: &Survey, controller: Option<ControllerStatus>, foreign: BTreeSet<HostId>) -> Self {
         let mut groups: BTreeMap<_, _> = Condition::ALL.iter().map(|condition| (*condition, 0)).collect();
         let (mut tally, mut members) =
             (Tally { survey, findings: BTreeMap::new(), fragile: BTreeSet::new() }, BTreeMap::<HostId, u64>::new());
@@ -192,19 +210,19 @@ impl Health {
         counting.await;
         for (host, report) in survey.answers() {
             for &(group, reason) in &report.strays {
-                match reason {
-                    StrayReason::Clash => tally.add(FindingKind::Clash, vec![Difference::Twin(host)], group),
-                    _ if tally.fragile.contains(&group) => {
-                        tally.add(FindingKind::StaleReplica, vec![Difference::Reserve(host)], group)
-                    }
-                    _ => tally.add(FindingKind::StaleReplica, vec![Difference::Stray(host)], group),
-                }
+                let (kind, difference) = match reason {
+                    StrayReason::Clash => (FindingKind::Clash, Difference::Twin(host)),
+                    _ if tally.fragile.contains(&group) => (FindingKind::StaleReplica, Difference::Reserve(host)),
+                    _ => (FindingKind::StaleReplica, Difference::Stray(host)),
+                };
+                tally.add(kind, vec![difference], group);
             }
         }
         let view = |host| HostView::new(survey, host, members.get(&host).copied().unwrap_or(0));
         let hosts: Vec<_> = survey.hosts().into_iter().map(view).collect();
         let mut findings: Vec<_> = tally.findings.into_values().collect();
         findings.extend(host_findings::list(survey, &hosts));
+        findings.extend(Finding::of_foreign(foreign));
         findings.extend(repair_findings::list(survey, controller.as_ref()));
         findings.sort_by_key(|finding| (finding.severity, finding.kind, std::cmp::Reverse(finding.group_count)));
         let healthy = findings.iter().all(|finding| finding.severity != Severity::Error);

@@ -5,6 +5,7 @@ use super::host::{HostCondition, HostView};
 use crate::survey::{BrokenLink, CatalogAccess, Difference, Survey};
 use longboat_engine::{HealthCause, Problem};
 use longboat_raft::HostId;
+use std::collections::BTreeSet;
 
 /// The most broken links that are reported.
 const LINKS_MAX: usize = 100;
@@ -19,7 +20,13 @@ pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
     findings.extend(survey.mesh.broken().take(LINKS_MAX).map(of_link));
     if survey.listing.access == CatalogAccess::Unavailable {
         let cause = "the catalog does not answer, so no group can be created, split, deleted or repaired";
-        let remedy = "wait for its election, or bring back its quorum; `longboat cluster groups` shows its members";
+        let remedy = match survey.sightings().any(|it| it.shape.is_catalog()) {
+            true => "wait for its election, or bring back its quorum; `longboat cluster groups` shows its members",
+            false => {
+                "no host that answers has a replica of it; start its hosts, and check their `data_dir`; if its data is \
+                      lost for good, run `longboat cluster init --rebuild`"
+            }
+        };
         findings.push(Finding::new(FindingKind::CatalogUnavailable, [], cause.to_owned(), remedy.to_owned()));
     }
     if survey.listing.access == CatalogAccess::Absent {
@@ -56,6 +63,17 @@ impl Finding {
                 "runs an older release, so its replicas are unknown".to_owned(),
                 "upgrade it; until then, run `longboat status --check` there".to_owned(),
             ),
+            HostCondition::Leaving
+                if survey.listing.access == CatalogAccess::Available && survey.departures.stays(host) =>
+            {
+                (
+                    FindingKind::HostLeaving,
+                    "refuses new replicas, although the catalog records no decommission".to_owned(),
+                    format!(
+                        "run `longboat decommission {host}` to remove it, or add --undo; its application may also have asked for this"
+                    ),
+                )
+            }
             HostCondition::Leaving => (
                 FindingKind::HostLeaving,
                 "is being decommissioned".to_owned(),
@@ -74,6 +92,16 @@ impl Finding {
             HostCondition::Up | HostCondition::Retired => return None,
         };
         Some(Self::new(kind, [host], format!("host {host} {cause}"), remedy))
+    }
+
+    pub(super) fn of_foreign(hosts: BTreeSet<HostId>) -> Option<Self> {
+        let names = Vec::from_iter(hosts.iter().map(|host| format!("host {host}"))).join(" and ");
+        let cause =
+            format!("another cluster than this host's has {names}, so no replica is moved, repaired or deleted");
+        let remedy = "check `data_dir` on all hosts, and keep the directories of both sides; stop the hosts of the cluster \
+                      that is not wanted, and start them on their right directories or on empty ones; follow no other \
+                      remedy until then";
+        (!hosts.is_empty()).then(|| Self::new(FindingKind::Clash, hosts, cause, remedy.to_owned()))
     }
 
     fn of_slowness(host: HostId, unexamined: u64) -> Self {

@@ -94,6 +94,8 @@ impl Cluster {
         let node = Arc::clone(&self.node);
         let controller = node.catalog_record().map(|_| self.controller_status(timeout.min(TIMEOUT_MAX)));
         let warnings = host_warnings::findings(&node, timeout.min(TIMEOUT_MAX));
+        let asker = Arc::clone(&node);
+        let foreign = node.run(async move { asker.foreign_hosts(timeout.min(TIMEOUT_MAX)).await });
         self.node.run(async move {
             let survey = examine(&node, Detail::Ranges, timeout).await?;
             let faults = crate::ownership::faults(&node, &survey, timeout).await?;
@@ -101,7 +103,7 @@ impl Cluster {
                 Some(status) => status.await.ok(),
                 None => None,
             };
-            let health = Health::of(&survey, controller).await.with_ownership(faults);
+            let health = Health::of(&survey, controller, foreign.await?).await.with_ownership(faults);
             let mut health = health.with_timeline(node.host().timeline_status(), &survey);
             health.findings.extend(warnings.await?);
             Ok(health)

@@ -207,6 +207,13 @@ fn five_voters_regain_their_spread_although_they_have_kept_every_zone() {
 }
 
 #[test]
+fn a_majority_in_one_of_three_zones_is_reported_although_no_host_is_free() {
+    let hosts = start(5, in_zones("aaabc"));
+    hosts.create(GroupId(99), "list", &[1, 2, 3, 4, 5]).unwrap();
+    assert_eq!(finding(&hosts[1], "zone_majority").groups, [GroupId(99)]);
+}
+
+#[test]
 fn the_catalog_does_not_grow_into_one_zone() {
     let mut hosts = start(3, in_zones("abcaab"));
     (4..=5).for_each(|id| hosts.open(id));

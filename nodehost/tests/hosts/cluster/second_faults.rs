@@ -5,6 +5,8 @@ use longboat::view::{Finding, FindingKind};
 use longboat::*;
 use std::ops::ControlFlow;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::Duration;
 use testkit::*;
@@ -544,4 +546,198 @@ fn a_group_without_a_quorum_is_not_sent_to_a_repair() {
     assert!(found.remedy.contains("cluster recover") && !found.remedy.contains("repair"), "{found:?}");
     wait_for("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([])).wait().is_ok());
     hosts.put::<List>(1, GROUP, 42);
+}
+
+/// Leaves a move of the voter on `from` to the host `to` unfinished, with a new member that has failed.
+fn strand_move(hosts: &Hosts, from: u64, to: u64) {
+    let may_fail = Arc::new(AtomicBool::new(false));
+    let seen = Arc::clone(&may_fail);
+    hosts.probe(to).on(Call::Recover, move || {
+        wait_for("the end of the request", || seen.load(Ordering::SeqCst));
+        Err(MachineError::user("planned"))
+    });
+    wait_for("the new member", || {
+        hosts[1].move_replica(GROUP, ReplicaId(from), HostId(to), None, Duration::from_secs(1)).wait().unwrap_err();
+        hosts[to].has_replica(GROUP)
+    });
+    may_fail.store(true, Ordering::SeqCst);
+}
+
+#[test]
+fn a_new_member_that_fails_after_its_move_has_timed_out_is_reported_and_given_up() {
+    let mut hosts = start(5, plain);
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    strand_move(&hosts, 2, 4);
+    wait_for("a finding", || {
+        sleep(POLL);
+        let findings = hosts[1].cluster().health(Duration::from_secs(2)).wait().unwrap().findings;
+        // The controller may have ended the move already.
+        let is_about_it = |kind| matches!(kind, FindingKind::Unfinished | FindingKind::TargetFails);
+        findings.iter().any(|found| is_about_it(found.kind) && found.hosts == [HostId(4)])
+    });
+    hosts.abort(3);
+    repair(&hosts);
+    await_on(&hosts, GROUP, &[1, 2, 5]);
+}
+
+#[test]
+fn a_move_that_does_not_end_holds_up_no_other_hosts_repair() {
+    let mut hosts = start(7, |s| {
+        plain(s);
+        s.config.snapshot_stall_ms = 600_000;
+    });
+    hosts.create(GROUP, "list", &[1, 2, 5]).unwrap();
+    hosts.create(OTHER, "list", &[1, 3, 6]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    hosts.probe(7).hang(Call::Recover);
+    wait_for("the new member", || {
+        hosts[1].move_replica(GROUP, ReplicaId(3), HostId(7), None, Duration::from_secs(1)).wait().unwrap_err();
+        hosts[7].has_replica(GROUP)
+    });
+    hosts[7].refuse_new_replicas(true);
+    [5, 6].into_iter().for_each(|id| hosts.abort(id));
+    repair(&hosts);
+    wait_for("the repair", || voters(&hosts, OTHER).is_some_and(|on| !on.contains(&6)));
+    hosts.probe(7).release();
+}
+
+#[test]
+fn a_member_that_its_host_could_never_start_is_replaced() {
+    let hosts = start(4, |s| if s.id == 3 { broken(s) } else { plain(s) });
+    wait_for("two members", || {
+        hosts.create(GROUP, "list", &[1, 2, 3]).unwrap_err();
+        hosts[1].has_replica(GROUP) && hosts[2].has_replica(GROUP)
+    });
+    hosts.put::<List>(1, GROUP, 42);
+    assert_has(&finding(&hosts[1], FindingKind::UnderReplicated, "host 3 does not have").remedy, "factory");
+    repair(&hosts);
+    await_on(&hosts, GROUP, &[1, 2, 4]);
+}
+
+#[test]
+fn a_creation_and_a_deletion_that_cannot_finish_are_reported() {
+    let mut hosts = start(4, |s| if s.id == 3 { broken(s) } else { plain(s) });
+    hosts.create(GROUP, "list", &[3]).unwrap_err();
+    assert_eq!(finding(&hosts[1], FindingKind::Unfinished, "creation").groups, [GROUP]);
+    hosts.create(OTHER, "list", &[1, 4]).unwrap();
+    hosts.abort(4);
+    wait_for("the deletion's start", || {
+        hosts[1].cluster().delete_group(OTHER, Duration::from_secs(2)).wait().unwrap_err();
+        !hosts[1].has_replica(OTHER)
+    });
+    assert_eq!(finding(&hosts[1], FindingKind::Unfinished, "deletion").groups, [OTHER]);
+}
+
+#[test]
+fn a_host_with_a_stopped_twin_is_not_retired_without_a_catalog() {
+    let hosts = Hosts::start(4, plain);
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    // The twin must not be taken for the group with the newest members.
+    until("a change", || hosts[1].remove_replica(GROUP, ReplicaId(3), None, TIMEOUT).wait().ok());
+    let machine = hosts.machine::<List>(4, GROUP);
+    hosts[4].start_replica(bootstrap([4]), group_config(GROUP.0, 4), || machine).unwrap();
+    hosts.put::<List>(4, GROUP, 42);
+    drop(hosts[4].stop_replica(GROUP));
+    finding(&hosts[1], FindingKind::Clash, "host 4");
+    let refused = decommission(&hosts[1], 4);
+    assert!(matches!(refused, Err(RebalanceError::OnlyCopy { group: GROUP, .. })), "{refused:?}");
+}
+
+#[test]
+fn a_failed_replica_is_kept_on_a_host_that_would_refuse_its_replacement() {
+    let hosts = start(3, plain);
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(1, GROUP, 41);
+    hosts.read::<List>(3, GROUP);
+    hosts[3].refuse_new_replicas(true);
+    hosts.probe(3).fail(Call::Apply);
+    wait_for("the failure", || {
+        drop(hosts.group::<List>(1, GROUP).propose(42, Duration::from_secs(1)).map(|pending| pending.wait()));
+        hosts[3].replica(GROUP).is_err()
+    });
+    repair(&hosts);
+    wait_for("the controller's verdict", || {
+        sleep(POLL);
+        let status = hosts[1].cluster().controller_status(TIMEOUT).wait();
+        status.is_ok_and(|status| status.waiting.iter().any(|wait| wait.to_string().contains("too few hosts")))
+    });
+    finding(&hosts[1], FindingKind::HostLeaving, "refuses new replicas");
+    sleep(10 * POLL);
+    assert!(hosts[3].has_replica(GROUP));
+}
+
+#[test]
+fn a_group_that_shrinks_keeps_the_voters_that_work() {
+    let hosts = start(4, |s| {
+        plain(s);
+        s.config.snapshot_stall_ms = if s.id == 1 { 500 } else { 600_000 };
+    });
+    hosts.create(GROUP, "list", &[1, 2, 3, 4]).unwrap();
+    hosts.put::<List>(2, GROUP, 41);
+    (1..=4).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts.probe(1).hang(Call::Apply);
+    hosts.put::<List>(2, GROUP, 42);
+    finding(&hosts[2], FindingKind::Impaired, "host 1 reports");
+    let mut options = RebalanceOptions::default();
+    (options.plan.replicas, options.dry_run) = (Some(3), true);
+    wait_for("a plan without the stalled voter", || {
+        let report = hosts[2].rebalance(&options, |_| ControlFlow::Continue(())).unwrap();
+        report.steps.iter().any(|step| step.to_string() == "remove replica 1 of group 9 from host 1")
+    });
+    hosts.probe(1).release();
+}
+
+#[test]
+fn the_remedy_for_a_group_that_has_lost_its_single_copy_works() {
+    let mut hosts = Hosts::start(3, plain);
+    hosts.finalized();
+    create_with_witness(&hosts);
+    hosts.put::<List>(2, GROUP, 1);
+    hosts.close(2);
+    hosts.put::<List>(1, GROUP, 42);
+    hosts.abort(1);
+    hosts.open(2);
+    assert_has(&finding(&hosts[2], FindingKind::NoLeader, "host 1").remedy, "`longboat cluster recover --lost 1`");
+    let recover = || hosts[2].cluster().recover(RecoverOptions::new([HostId(1)])).wait();
+    wait_for("the recovery", || recover().is_ok() && hosts[2].locate_group(GROUP, POLL).wait().is_ok());
+    assert_eq!(hosts.read::<List>(2, GROUP).first(), Some(&1));
+}
+
+#[test]
+fn a_host_that_meets_another_cluster_keeps_its_data_and_health_fails() {
+    let (wrong, mut hosts) = (temp_dir(), Hosts::in_memory(0, adopting));
+    let begin_cluster = |hosts: &Hosts| {
+        hosts.connected();
+        hosts.finalized();
+        begin(hosts, true);
+        hosts[4].cluster().init(InitOptions::default()).wait().unwrap();
+    };
+    (4..=6).for_each(|id| hosts.open(id));
+    begin_cluster(&hosts);
+    hosts.put::<List>(4, GROUP, 42);
+    (4..=6).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts.close_all();
+    (4..=6).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string())));
+    begin_cluster(&hosts);
+    hosts.close(4);
+    hosts.open(4);
+    for (asked, named) in [(4, "host 5 and host 6"), (5, "host 4")] {
+        finding(&hosts[asked], FindingKind::Clash, &format!("another cluster than this host's has {named}"));
+    }
+    wait_for("the refusal", || {
+        let repair = hosts[5].cluster().repair(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+        repair.wait().unwrap_err().to_string().contains("another cluster")
+    });
+    assert_has(&hosts[5].cluster().delete_group(GROUP, TIMEOUT).wait().unwrap_err().to_string(), "another cluster");
+    assert!(hosts[4].has_replica(GROUP));
+
+    [5, 6].into_iter().for_each(|id| hosts.close(id));
+    [5, 6].into_iter().for_each(|id| hosts.open(id));
+    wait_for("one cluster", || {
+        let findings = hosts[4].cluster().health(Duration::from_secs(2)).wait().unwrap().findings;
+        findings.iter().all(|found| !found.cause.contains("another cluster"))
+    });
+    assert!(hosts.read::<List>(5, GROUP).contains(&42));
 }
