@@ -141,7 +141,8 @@ impl Cluster {
             Failure::Final(format!("ERR group {group} was not in the restored backup; restore it from another"))
         } else if self.has_catalog() {
             Failure::Transient(format!(
-                "{error}; see `longboat cluster health`, and restore the group, or delete it and run LONGBOAT RECREATE"
+                "{error}; it may have been merged. If LONGBOAT SLOTS still lists it, see `longboat cluster health`, and \
+                 restore the group, or delete it and run LONGBOAT RECREATE"
             ))
         } else {
             Failure::Transient(error.to_owned())

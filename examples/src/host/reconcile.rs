@@ -268,8 +268,13 @@ impl Cluster {
         }
         let (slots, former) = (claims.map().range_of(slot), claims.map().owner(slot));
         if former != NO_GROUP && self.is_recorded(former) == Some(true) && !self.is_deleted(former) {
+            // The frozen source of a merge owns no slots, but has the only complete copy of their keys.
+            if claims.available().any(|(id, _)| id == former) {
+                return Err(format!("TRYAGAIN group {former} runs, and its slots are moving; see LONGBOAT SLOTS"));
+            }
             return Err(format!(
-                "ERR group {former} has these slots; restore it, or run `longboat cluster delete-group`"
+                "ERR group {former} has these slots and does not answer; start its hosts, or recover or restore it. \
+                 `longboat cluster delete-group` gives up its keys"
             ));
         }
         claims.require_all().map_err(|error| format!("TRYAGAIN {error}"))?;

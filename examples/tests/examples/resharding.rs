@@ -180,6 +180,8 @@ fn finish_interrupted_operations(flags: &'static str) {
     cluster.assert_has(3, &keys);
 
     interrupt(&mut cluster, "LONGBOAT MERGE 8192");
+    let advice = format!("{:?}", cluster.ask(1, "LONGBOAT RECREATE 9000"));
+    assert!(!advice.contains("delete-group") || advice.contains("does not answer"), "{advice}");
     await_ranges(&cluster, 3);
     cluster.assert_has(1, &keys);
     cluster.start(3);
