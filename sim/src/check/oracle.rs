@@ -200,9 +200,9 @@ impl Group {
             if change.removes() {
                 self.graves.push(fold.clone());
             }
-            let before = (fold.replica, fold.hard);
+            let before = (fold.member(), fold.hard);
             let written = fold.apply(&change, |pos| self.base_at(host, pos)).map_err(|e| format!("host {host} {e}"))?;
-            if self.splits && fold.exists && fold.replica == before.0 && forgets_vote(before.1, fold.hard) {
+            if self.splits && fold.exists && fold.member() == before.0 && forgets_vote(before.1, fold.hard) {
                 return Err(format!("host {host} replaces {:?} by {:?}", before.1, fold.hard));
             }
             self.shadows.entry(host).or_default().durable = fold;

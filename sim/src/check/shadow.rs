@@ -6,7 +6,7 @@
 
 use crate::hash::{chain, entry_hash};
 use longboat_logdb::{Bootstrap, GroupState, Record, Seq, SnapshotRecord, Update};
-use longboat_raft::{HardState, Index, LogPos, ReplicaId, Term};
+use longboat_raft::{GroupEpoch, HardState, Index, LogPos, ReplicaId, Term};
 use std::collections::VecDeque;
 
 /// One entry of a shadowed log.
@@ -94,6 +94,11 @@ impl Change {
 }
 
 impl Fold {
+    /// The replica and its epoch. A term or a vote binds only within those.
+    pub fn member(&self) -> Option<(ReplicaId, GroupEpoch)> {
+        self.bootstrap_record.as_ref().map(|record| (record.replica, record.epoch))
+    }
+
     /// The last entry.
     pub fn last(&self) -> LogPos {
         match self.entries.back() {
@@ -298,7 +303,7 @@ impl Shadow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longboat_raft::{EntryKind, GroupEpoch, GroupId, Origin, RunBuilder, SnapshotMeta};
+    use longboat_raft::{EntryKind, GroupId, Origin, RunBuilder, SnapshotMeta};
 
     fn update(term: u64, first: u64, count: u64) -> Update {
         let mut builder = RunBuilder::new();
