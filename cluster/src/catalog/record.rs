@@ -8,6 +8,8 @@
 //! - A host that has a record stays on its timeline.
 //! - Below feature level 3 a restore starts no timeline. A host that has missed one forgets its deletions, which the
 //!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two have compared their records.
+//! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the cluster's
+//!   own, and another one may name a group that was created alike on other directories.
 
 use super::{Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result, TICK};
 use crate::rpc::Method;
@@ -197,12 +199,18 @@ impl Records {
         let file = self.file.lock();
         let before = self.stored();
         let merged = before.merged(offered);
-        if let Some((placement, (old, new))) = host.factories.catalog().zip(before.established.zip(merged.established))
-            && new.is_restored_from(old)
-            && host.timeline_status().id == Some(TimelineId::ZERO)
-        {
+        let missed = match (before.established, merged.established) {
+            (Some(old), Some(new)) if new.is_restored_from(old) => {
+                (host.timeline_status().id == Some(TimelineId::ZERO)).then_some("restored")
+            }
+            (None, Some(new)) if before.records().all(|own| own.cluster != new.cluster) => {
+                (!host.factories.deletions().is_empty()).then_some("initialized")
+            }
+            _ => None,
+        };
+        if let Some((placement, missed)) = host.factories.catalog().zip(missed) {
             tracing::warn!(
-                "the cluster was restored without this host, which forgets the deletions that it had recorded"
+                "the cluster was {missed} without this host, which forgets the deletions that it had recorded"
             );
             placement.retain_deletions(|_| false);
             placement.flush()?;
@@ -333,6 +341,20 @@ impl Node {
         }
         let foreign = self.local().records.foreign.lock().clone();
         Ok(if foreign.is_empty() { foreign } else { &foreign & &self.hosts() })
+    }
+
+    /// Fails if a known host that answers belongs to another cluster.
+    pub(crate) async fn check_one_cluster(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+        let timeout = timeout.min(REQUEST_TIMEOUT);
+        let (foreign, own) = (self.foreign_hosts(timeout).await?, self.catalog_record().map(|own| own.cluster));
+        for (other, answer) in self.rpc().call_all(foreign, &Exchange::default(), timeout).all().await {
+            if let Ok(Ok(Description { stored, .. })) = answer
+                && stored.established.is_some_and(|theirs| Some(theirs.cluster) != own)
+            {
+                return Err(ClusterError::ClusterMismatch { host: self.rpc().id(), other });
+            }
+        }
+        Ok(())
     }
 
     /// Whether no host's record names this catalog any more. An invitation can overtake the record of a later catalog, so

@@ -111,6 +111,8 @@ fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<Contr
     // A repair must not wait for a zone to return. Balancing while a host is down would fill the others twice.
     let options = PlanOptions { replicas: None, min_zones: Some(1), balance: policy.balance && overdue.is_empty() };
     overdue.sort_by_key(|host| std::cmp::Reverse(downtimes[host]));
+    // The moves that have stalled on a host may fill its places for good.
+    let stalled: BTreeSet<_> = layout.groups.values().filter_map(|group| group.stalled).collect();
     // The next host's turn comes once every move that can begin for the earlier ones has. It waits for none to end.
     loop {
         let zone = overdue.first().map(|first| (*first, layout.hosts[first].zone.clone()));
@@ -121,9 +123,8 @@ fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<Contr
         let next: BTreeSet<_> = overdue.extract_if(.., is_next).collect();
         set_state(layout, &next, |_| MemberState::Lost);
         let plan = layout.plan_for(Goal::Maintain, &options)?;
-        if overdue.is_empty()
-            || repairs(&plan).any(|(id, from)| next.contains(&from) && !layout.groups[&id].may_be_stuck())
-        {
+        let can_begin = |id, to| !layout.groups[&id].may_be_stuck() && !stalled.contains(&to);
+        if overdue.is_empty() || repairs(&plan).any(|(id, from, to)| next.contains(&from) && can_begin(id, to)) {
             waiting.extend(overdue.into_iter().map(|host| ControllerWait::Queued { host }));
             return Ok(plan);
         }
@@ -153,17 +154,17 @@ pub(super) fn named(mut groups: Vec<GroupId>) -> Option<(usize, Vec<GroupId>)> {
     (count > 0).then_some((count, groups))
 }
 
-/// The groups and hosts of the lost members for which a step is planned.
-fn repairs(plan: &Plan) -> impl Iterator<Item = (GroupId, HostId)> + '_ {
+/// The groups, hosts and targets of the lost members for which a step is planned.
+fn repairs(plan: &Plan) -> impl Iterator<Item = (GroupId, HostId, HostId)> + '_ {
     plan.steps.iter().filter_map(|step| match step.action {
-        Action::Move { from, .. } if step.reason == Reason::Repair => Some((step.group, from)),
+        Action::Move { from, to, .. } if step.reason == Reason::Repair => Some((step.group, from, to)),
         _ => None,
     })
 }
 
 /// The hosts of the lost members for which a step is planned or under way.
 fn being_replaced(layout: &Layout, plan: &Plan) -> BTreeSet<HostId> {
-    let planned = repairs(plan).map(|(_, from)| from);
+    let planned = repairs(plan).map(|(_, from, _)| from);
     let pending = plan.pending.iter().map(|group| &layout.groups[group]);
     let given_up = pending.flat_map(|group| group.members.iter().filter(|member| group.gives_up(member)));
     planned.chain(given_up.map(|member| member.host)).collect()

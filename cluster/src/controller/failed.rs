@@ -42,7 +42,7 @@ pub(super) fn give_up(
         let failing = Vec::from_iter(faults.iter().map(|(host, _)| *host).chain(absent));
         let is_suspect = faults.iter().any(|(_, fault)| *fault == Fault::Violation)
             || BTreeSet::from_iter(faults.iter().map(|(_, fault)| fault)).len() < faults.len();
-        if is_suspect || (policy.repair_after.is_none() && !faults.is_empty()) {
+        if is_suspect || (policy.repair_after.is_none() && !failing.is_empty()) {
             kept.push(*id);
             continue;
         }

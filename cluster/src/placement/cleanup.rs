@@ -7,11 +7,13 @@
 //! Invariants:
 //! - The intent is durable before the tombstone, and the tombstone before the storage is deleted.
 //! - Nothing is deleted while a known host belongs to another cluster.
+//! - A group that is created alike on other directories has the same history. So a replica is not deleted on the word of a
+//!   member's host that has finished a deletion on another store than the member's.
 
 use super::operation::{PendingPlacement, Search};
 use super::protocol::{Notice, Receipt, View};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
-use crate::survey::{is_displaced, may_be_only_copy};
+use crate::survey::{is_displaced, may_be_only_copy, recorded_store};
 use longboat_engine::calls::nanos;
 use longboat_engine::group::GroupShared;
 use longboat_engine::group::admin::Reply;
@@ -20,7 +22,7 @@ use longboat_engine::mailbox::deletion::{LastState, StoppedForDeletion};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile, Remains};
 use longboat_engine::util::NEVER;
-use longboat_raft::{GroupEpoch, GroupId, History, ReplicaId, Time};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, ReplicaId, Time};
 use longboat_rsm::RequestError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -138,8 +140,79 @@ impl Placement {
         })
     }
 
+    /// Acts on another host's notice, unless that passes on a deletion which may be that of another group.
+    pub(super) async fn delete_as_told(
+        self: &Arc<Self>,
+        by: HostId,
+        notice: Notice,
+        deadline: Time,
+    ) -> Result<Receipt> {
+        let Notice { group, deleted, exact, .. } = &notice;
+        let is_recorded = self.host.factories.deleted(*group).is_some_and(|own| own.history == deleted.history);
+        let is_doubted = |own: HostedReplica| self.may_be_of_twin(&own, by, deleted);
+        if *exact && !is_recorded && self.host.hosted_replica(*group).is_some_and(is_doubted) {
+            return Err(self.failed(format!("host {by} has deleted group {group} on another data directory")));
+        }
+        self.delete_here(notice, deadline).await
+    }
+
+    /// Whether the deletion that `teller` records may be that of another group than this replica's, with the same history.
+    ///
+    /// One that is not final has stopped no quorum of any group, so it is still meant for the group's members.
+    pub(super) fn may_be_of_twin(&self, replica: &HostedReplica, teller: HostId, deleted: &DeletedGroup) -> bool {
+        let has_other_store = |member: ReplicaId| {
+            let store = self.host.last_store_of(teller);
+            let recorded = recorded_store(&replica.membership, member);
+            replica.fenced.contains(&member) || recorded.is_some_and(|recorded| !store.is_zero() && recorded != store)
+        };
+        let is_same = !replica.is_blank() && replica.history() == deleted.history();
+        is_same && deleted.is_final() && member_on(replica, teller).is_some_and(has_other_store)
+    }
+
+    /// Forgets the deletions that may be of another group than one which a host still has, so that no catalog records them.
+    pub(crate) async fn forget_deletions_of_twins(self: &Arc<Self>) -> Result<()> {
+        let has_deletions = !self.host.factories.deletions().is_empty();
+        let Some(file) = self.host.factories.catalog().filter(|_| has_deletions) else { return Ok(()) };
+        for host in self.hosts() {
+            let mut after = None;
+            loop {
+                let page = match self.list_replicas(host, after, SEARCH_TIMEOUT).await {
+                    // A rebuild of the catalog goes on without the lost hosts.
+                    Err(PlacementError::Unreachable(_) | PlacementError::UnknownHost(_)) => break,
+                    page => page?,
+                };
+                for replica in &page.replicas {
+                    let group = replica.group;
+                    if file.deleted(group).is_some_and(|deleted| self.may_be_of_twin(replica, self.id(), &deleted)) {
+                        tracing::warn!(%group, %host, "forgetting a deletion, since the group began on another directory");
+                        file.forget_deletion(group);
+                    }
+                }
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
+            }
+        }
+        self.on_pool(|this, _| {
+            this.host.factories.catalog().map_or(Ok(()), |file| file.flush()).map_err(|error| this.failed(error))
+        })
+        .await
+    }
+
+    /// Whether other hosts record the deletion of this replica's group, and not just that of one with the same history.
+    async fn is_deleted_elsewhere(self: &Arc<Self>, own: &HostedReplica) -> bool {
+        let found = self.operation(SEARCH_TIMEOUT).survey(own.group, None, self.hosts()).await;
+        let records = found.inspections().filter_map(|(host, answer)| Some((host, answer.deleted.as_ref()?)));
+        let (doubted, trusted): (Vec<_>, Vec<_>) = records
+            .filter(|(_, deleted)| deleted.history() == own.history())
+            .partition(|(host, deleted)| self.may_be_of_twin(own, *host, deleted));
+        // Nothing tells whether a host without a member runs on its right directory.
+        trusted.iter().any(|(host, _)| doubted.is_empty() || member_on(own, *host).is_some())
+    }
+
     /// Records that a group is deleted, and deletes its replica.
-    pub(super) async fn delete_here(self: &Arc<Self>, notice: Notice, deadline: Time) -> Result<Receipt> {
+    async fn delete_here(self: &Arc<Self>, notice: Notice, deadline: Time) -> Result<Receipt> {
         let (group, history) = (notice.group, notice.deleted.history());
         let _claim = self.claim_to_delete(group, deadline).await?;
         let hosted = self.host.hosted_replica(group);
@@ -286,15 +359,22 @@ impl Placement {
         let Some(own) = self.host.hosted_replica(group) else { return };
         let is_abandoned = match search {
             Search::Found(_, view) => is_removed(&own, &view),
+            Search::NotFound { deleted: None, .. } => false,
+            Search::NotFound { .. } if own.is_blank() => true,
             // A catalog overrules another host's record, which may date from before a restore.
-            Search::NotFound { deleted, .. } => {
-                deleted.is_some_and(|history| own.is_blank() || (history == own.history() && !self.has_catalog()))
+            Search::NotFound { deleted: Some(history), .. } => {
+                history == own.history() && !self.has_catalog() && self.is_deleted_elsewhere(&own).await
             }
         };
         if is_abandoned {
             self.delete_removed(group, own.replica);
         }
     }
+}
+
+/// The newest member that a replica knows on `host`.
+fn member_on(replica: &HostedReplica, host: HostId) -> Option<ReplicaId> {
+    replica.membership.hosts.iter().rfind(|(_, member)| member.host == host).map(|(id, _)| *id)
 }
 
 fn is_removed(own: &HostedReplica, View { leader, removals_confirmed }: &View) -> bool {

@@ -187,6 +187,10 @@ impl Placement {
             if may_be_undone {
                 return Err(PlacementError::Busy(self.id()));
             }
+            // An older release would not refuse.
+            if self.may_be_of_twin(&sender, self.id(), &deleted) {
+                return Ok(());
+            }
             return op.ask(from, &Ask::Delete { group, deleted, exact: true }).await;
         }
         if self.of_unknown_kind.lock().contains(&group) {

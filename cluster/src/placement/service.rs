@@ -7,7 +7,7 @@ use bytes::Bytes;
 use longboat_engine::calls::Request;
 use longboat_engine::group::admin::AdminRequest;
 use longboat_engine::state::registry::placement_file::Remains;
-use longboat_raft::{ChangeError, ConfigChange, GroupId, History, Membership, ReplicaId, Time};
+use longboat_raft::{ChangeError, ConfigChange, GroupId, History, HostId, Membership, ReplicaId, Time};
 use longboat_rsm::RequestError;
 use serde::Serialize;
 use std::sync::Arc;
@@ -17,15 +17,16 @@ impl Placement {
     pub(super) fn serve(self: &Arc<Self>, request: Request) {
         let this = Arc::clone(self);
         self.host.calls.spawn(async move {
-            let reply = this.answer(request.payload(), request.deadline()).await.unwrap_or_else(|error| {
-                let error = if error == PlacementError::Closed { PlacementError::Busy(this.id()) } else { error };
-                encode(&Err::<(), _>(error))
-            });
+            let reply =
+                this.answer(request.from(), request.payload(), request.deadline()).await.unwrap_or_else(|error| {
+                    let error = if error == PlacementError::Closed { PlacementError::Busy(this.id()) } else { error };
+                    encode(&Err::<(), _>(error))
+                });
             request.reply(reply);
         });
     }
 
-    async fn answer(self: &Arc<Self>, request: &[u8], deadline: Time) -> Result<Bytes> {
+    async fn answer(self: &Arc<Self>, from: HostId, request: &[u8], deadline: Time) -> Result<Bytes> {
         if !self.is_serving() || !self.is_resumed.load(Ordering::SeqCst) {
             return Err(PlacementError::Busy(self.id()));
         }
@@ -47,12 +48,13 @@ impl Placement {
                 ok(())
             }
             Ask::Delete { group, deleted, exact } => {
-                match self.delete_here(Notice { group, deleted, remains: Remains::default(), exact }, deadline).await? {
+                let notice = Notice { group, deleted, remains: Remains::default(), exact };
+                match self.delete_as_told(from, notice, deadline).await? {
                     Receipt::Done { .. } => ok(()),
                     Receipt::Deferred => return Err(PlacementError::Busy(self.id())),
                 }
             }
-            Ask::Notify(notice) => self.delete_here(*notice, deadline).await.map(ok)?,
+            Ask::Notify(notice) => self.delete_as_told(from, *notice, deadline).await.map(ok)?,
             Ask::Settle { group, member } => ok(self.settle(group, member).await),
             Ask::Elect { group } => ok(self.elect(group, deadline).await?),
             Ask::FirstCommand { group } => ok(self

@@ -114,7 +114,14 @@ impl Method for Reconcile {
 }
 
 pub(super) fn serve(node: &Arc<Node>) {
-    node.serve(|node, Reconcile { record, remove }, _| async move {
+    node.serve(|node, Reconcile { record, remove }, call| async move {
+        // This host's groups and deletions would be taken for those of the caller's cluster.
+        if node.catalog_record().is_some_and(|own| own.cluster != record.cluster) {
+            return Err(ClusterError::ClusterMismatch { host: call.from, other: node.rpc().id() });
+        }
+        if node.catalog_record().is_none() {
+            node.placement().forget_deletions_of_twins().await?;
+        }
         let catalog = Catalog::new(&node, record);
         Reconciler::default().report_all(&catalog).await?;
         let mut report = StrayReport::default();
@@ -150,6 +157,7 @@ async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
 impl Catalog {
     /// Has the hosts that have joined since their last round report now. One that does not answer stays unknown.
     pub(crate) async fn take_in_new_hosts(&self, timeout: Duration) -> Result<()> {
+        self.node.check_one_cluster(timeout).await?;
         let known = self.summary(timeout).await?.hosts;
         let new = self.node.hosts().into_iter().filter(|host| !known.contains_key(host));
         self.node.rpc().call_all(new, &Reconcile::report(self.record()), timeout).all().await;
@@ -161,6 +169,7 @@ impl Catalog {
         let (rpc, mut all) = (self.node.rpc(), StrayReport::default());
         let deadline = rpc.after(timeout);
         self.summary(timeout).await?;
+        self.node.check_one_cluster(rpc.until(deadline) / 4).await?;
         let request = Reconcile { record: self.record(), remove };
         for (host, answer) in rpc.call_all(self.node.hosts(), &request, rpc.until(deadline)).all().await {
             match answer.map_err(|error| ClusterError::of_call(host, error)) {

@@ -85,6 +85,8 @@ named_enum! {
         Unfinished = "unfinished",
         /// The failure of one of three zones or more would stop groups, and no other zone has a free host.
         ZoneMajority = "zone_majority",
+        /// The files of running hosts were deleted or moved, so those would lose their data when they stop.
+        FilesMissing = "files_missing",
     }
 }
 
@@ -94,7 +96,12 @@ impl FindingKind {
         if self < Self::StaleReplica
             || matches!(
                 self,
-                Self::Timeline | Self::KeyOwnership | Self::SpreadLost | Self::LinkBroken | Self::RangePaused
+                Self::Timeline
+                    | Self::KeyOwnership
+                    | Self::SpreadLost
+                    | Self::LinkBroken
+                    | Self::RangePaused
+                    | Self::FilesMissing
             )
         {
             Severity::Error

@@ -222,9 +222,15 @@ impl Health {
         let hosts: Vec<_> = survey.hosts().into_iter().map(view).collect();
         let mut findings: Vec<_> = tally.findings.into_values().collect();
         findings.extend(host_findings::list(survey, &hosts));
-        findings.extend(Finding::of_foreign(foreign));
         findings.extend(repair_findings::list(survey, controller.as_ref()));
         findings.sort_by_key(|finding| (finding.severity, finding.kind, std::cmp::Reverse(finding.group_count)));
+        if let Some(clash) = Finding::of_foreign(foreign) {
+            // They mix the replicas of both clusters, so their remedies could destroy the wanted ones.
+            findings
+                .iter_mut()
+                .for_each(|finding| finding.remedy = "first resolve the clash of two clusters".to_owned());
+            findings.insert(0, clash);
+        }
         let healthy = findings.iter().all(|finding| finding.severity != Severity::Error);
         Self { healthy, coverage: survey.coverage(), findings, groups, hosts, controller }
     }

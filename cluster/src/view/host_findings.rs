@@ -48,7 +48,11 @@ pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
 impl Finding {
     fn of_host(survey: &Survey, view: &HostView) -> Option<Self> {
         let (host, error) = (view.host, view.error.as_deref().unwrap_or_default());
-        let (kind, cause, remedy) = match view.condition {
+        let is_leaving = !survey.departures.stays(host) && !survey.departures.has_left(host);
+        // A host that is back on an empty directory does not know of its decommission.
+        let condition =
+            if is_leaving && view.condition == HostCondition::Up { HostCondition::Leaving } else { view.condition };
+        let (kind, mut cause, remedy) = match condition {
             HostCondition::Down => match survey.link_faults.get(&host) {
                 Some(fault) => (FindingKind::HostDown, fault.to_string(), fault.remedy().to_owned()),
                 None => {
@@ -91,6 +95,9 @@ impl Finding {
             ),
             HostCondition::Up | HostCondition::Retired => return None,
         };
+        if is_leaving && kind != FindingKind::HostLeaving {
+            cause.push_str("; it is being decommissioned, and will be retired unless that is undone");
+        }
         Some(Self::new(kind, [host], format!("host {host} {cause}"), remedy))
     }
 
@@ -99,8 +106,8 @@ impl Finding {
         let cause =
             format!("another cluster than this host's has {names}, so no replica is moved, repaired or deleted");
         let remedy = "check `data_dir` on all hosts, and keep the directories of both sides; stop the hosts of the cluster \
-                      that is not wanted, and start them on their right directories or on empty ones; follow no other \
-                      remedy until then";
+                      that is not wanted, and start them on their right directories or on empty ones, or run \
+                      `longboat decommission HOST` for those that are to stay off; follow no other remedy until then";
         (!hosts.is_empty()).then(|| Self::new(FindingKind::Clash, hosts, cause, remedy.to_owned()))
     }
 

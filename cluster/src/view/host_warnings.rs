@@ -17,6 +17,8 @@ pub enum HostWarning {
     CertificateExpired(String),
     /// Its certificate expires soon, at this time.
     CertificateExpiring(String),
+    /// This part of its store is gone.
+    FilesMissing(String),
 }
 
 /// Asks a host for its warnings. An older release has no such method.
@@ -34,6 +36,7 @@ impl HostWarning {
         match self {
             Self::TlsFiles(_) => FindingKind::TlsFiles,
             Self::CertificateExpired(_) | Self::CertificateExpiring(_) => FindingKind::CertificateExpiry,
+            Self::FilesMissing(_) => FindingKind::FilesMissing,
         }
     }
 
@@ -43,6 +46,10 @@ impl HostWarning {
             Self::TlsFiles(_) => "repair the files, and run `longboat cert reload` on the host before it restarts",
             Self::CertificateExpired(_) | Self::CertificateExpiring(_) => {
                 "install a new certificate, and run `longboat cert reload` on the host"
+            }
+            Self::FilesMissing(_) => {
+                "if the files were moved, move them back; otherwise back up the cluster before any host stops, then start \
+                 one such host at a time on an empty directory, and repair it"
             }
         }
     }
@@ -54,6 +61,7 @@ impl fmt::Display for HostWarning {
             Self::TlsFiles(why) => write!(f, "its TLS files do not load, so it could not start again: {why}"),
             Self::CertificateExpired(at) => write!(f, "its TLS certificate or CA has expired at {at}"),
             Self::CertificateExpiring(at) => write!(f, "its TLS certificate or CA expires at {at}"),
+            Self::FilesMissing(path) => write!(f, "{path} is gone, so it loses its data when it stops"),
         }
     }
 }

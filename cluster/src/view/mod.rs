@@ -105,7 +105,12 @@ impl Cluster {
             };
             let health = Health::of(&survey, controller, foreign.await?).await.with_ownership(faults);
             let mut health = health.with_timeline(node.host().timeline_status(), &survey);
-            health.findings.extend(warnings.await?);
+            for finding in warnings.await? {
+                // The other remedies may restart a host, so an error of these comes first.
+                let is_error = finding.severity == Severity::Error;
+                health.healthy &= !is_error;
+                health.findings.insert(if is_error { 0 } else { health.findings.len() }, finding);
+            }
             Ok(health)
         })
     }

@@ -19,7 +19,9 @@ fn of_claim(survey: &Survey, host: HostId, address: &str) -> Finding {
         Some(_) => {
             format!("host {host} still runs; stop the machine that is not wanted, or give the new one another host ID")
         }
-        None => format!("if the old machine is gone for good, run `longboat cluster replace {host}`"),
+        None => format!(
+            "if the old machine is gone for good, run `longboat cluster replace {host}`; add `--address {address}` if it is a static peer"
+        ),
     };
     let cause = format!("a new machine at {address} claims host ID {host}, and awaits approval");
     Finding::new(FindingKind::ReplacementPending, [host], cause, remedy)

@@ -25,6 +25,7 @@ mod storage;
 mod stream;
 mod tls;
 mod upgrade;
+mod warnings;
 
 pub use backup::backup_on;
 pub use builder::NodeHostBuilder;
@@ -199,6 +200,7 @@ struct Inner {
     writer: Arc<WriterInbox>,
     transport: network::Network,
     tls: Arc<tls::Tls>,
+    checks: warnings::Checks,
     discovery: discovery::Discovery,
     store: StoreId,
     /// The pools for snapshots, housekeeping and cold reads.
@@ -273,6 +275,7 @@ impl NodeHost {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let disk = storage.disk(&config);
         let log_config = SharedLogConfig { rocks_limits: options.rocksdb.limits(), ..storage.log_config(&config) };
+        let checks = warnings::Checks::new(disk.clone(), &log_config);
         let log = SharedLog::open(disk.clone(), log_config)?;
         let marker = crate::ops::backup::find_restore_marker(&disk, &config.data_dir);
         if let Some(marker) = marker.map_err(longboat_logdb::OpenError::from)? {
@@ -359,6 +362,7 @@ impl NodeHost {
             writer,
             transport,
             tls,
+            checks,
             discovery,
             store,
             pools: [spawner, housekeeping, cold_reads],

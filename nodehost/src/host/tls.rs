@@ -60,8 +60,6 @@ pub(super) struct Tls {
     address: SocketAddr,
     /// Held during a change, so that it and the transport agree.
     state: Mutex<State>,
-    /// Each check of the files that is under way holds a reference.
-    checks: Arc<()>,
 }
 
 #[derive(Default)]
@@ -106,7 +104,7 @@ impl Tls {
         options: Option<TlsOptions>,
     ) -> Result<(Arc<Self>, Option<Credentials>), TlsError> {
         let (host, deployment_id, address) = (config.host_id, config.deployment_id, config.listen_address);
-        let tls = Self { host, deployment_id, address, state: Mutex::default(), checks: Arc::default() };
+        let tls = Self { host, deployment_id, address, state: Mutex::default() };
         let (state, credentials) = tls.load(options)?;
         *tls.state.lock() = state;
         Ok((Arc::new(tls), credentials))

@@ -741,3 +741,123 @@ fn a_host_that_meets_another_cluster_keeps_its_data_and_health_fails() {
     });
     assert!(hosts.read::<List>(5, GROUP).contains(&42));
 }
+
+/// Writes to a new group on hosts 1 to 3, and then has these hosts create and delete it on the directories in `wrong`.
+fn delete_on_wrong_directories(hosts: &mut Hosts, wrong: &Path, is_initialized: bool) {
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts.close_all();
+    (1..=3).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.join(id.to_string())));
+    hosts.connected();
+    hosts.finalized();
+    if is_initialized {
+        hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    }
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    let has_finished = |host: &NodeHost| {
+        let deleted = host.cluster().node().host().factories.deleted(GROUP);
+        deleted.is_some_and(|deleted| deleted.is_final())
+    };
+    wait_for("the deletion", || {
+        hosts[1].cluster().delete_group(GROUP, TIMEOUT).wait().is_ok() && hosts.iter().all(has_finished)
+    });
+    [1, 2].into_iter().for_each(|id| hosts.close(id));
+}
+
+#[test]
+fn no_backup_or_listing_of_strays_takes_in_the_deletions_of_another_cluster() {
+    let (wrong, backup, mut hosts) = (temp_dir(), temp_dir(), start(3, plain));
+    delete_on_wrong_directories(&mut hosts, wrong.path(), true);
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    assert_has(&finding(&hosts[1], FindingKind::Clash, "another cluster").remedy, "decommission");
+    let findings = hosts[1].cluster().health(Duration::from_secs(2)).wait().unwrap().findings;
+    assert!(findings.iter().all(|found| !found.remedy.contains("remove-data")), "{findings:?}");
+    wait_for("the listing's refusal", || {
+        let listed = hosts[1].cluster().stray_replicas(TIMEOUT).wait();
+        matches!(listed, Err(ClusterError::ClusterMismatch { other: HostId(3), .. }))
+    });
+    wait_for("the backup's refusal", || {
+        let options = BackupOptions::default();
+        let outcome = hosts[1].cluster().backup(backup.path(), options, |_| ControlFlow::Continue(())).wait();
+        outcome.is_err_and(|error| error.to_string().contains("different clusters"))
+    });
+    hosts.restart(3);
+    wait_for("a listing", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().is_ok());
+    assert_eq!(hosts.holders(GROUP), [1, 2, 3]);
+}
+
+#[test]
+fn a_host_that_joins_a_cluster_brings_no_deletion_into_its_catalog() {
+    let (wrong, mut hosts) = (temp_dir(), start(3, plain));
+    delete_on_wrong_directories(&mut hosts, wrong.path(), false);
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    wait_for("the reports of all hosts", || {
+        hosts[1].cluster().stray_replicas(TIMEOUT).wait().is_ok_and(|report| report.unreachable.is_empty())
+    });
+    let contents = until("the catalog", || hosts[1].cluster().catalog(TIMEOUT).wait().ok());
+    assert_eq!((contents.groups[&GROUP].state, hosts.holders(GROUP)), (GroupState::Live, vec![1, 2]));
+}
+
+#[test]
+fn a_deletion_on_wrong_directories_stays_there_without_a_catalog() {
+    let (wrong, mut hosts) = (temp_dir(), Hosts::start(3, plain));
+    hosts.finalized();
+    delete_on_wrong_directories(&mut hosts, wrong.path(), false);
+    hosts.open(1);
+    // Long enough for a replica without a leader to write to host 3, and to search for its group.
+    sleep(Duration::from_secs(5));
+    assert_eq!(hosts.holders(GROUP), [1]);
+    hosts.open(2);
+    assert_eq!(hosts.read::<List>(1, GROUP).first(), Some(&42));
+    hosts.connected();
+    assert_eq!(until("the catalog", || hosts[1].cluster().init(InitOptions::default()).wait().ok()).groups, 1);
+}
+
+#[test]
+fn moves_that_wait_for_a_hung_spare_hold_up_no_other_host() {
+    let (other, places) = (GroupId(100), RebalanceOptions::default().concurrent_moves_per_host as u64);
+    let mut hosts = start(6, |s| {
+        if [1, 2, 5, 6].contains(&s.id) {
+            plain(s);
+        }
+        if s.id <= 4 {
+            s.factory::<List>("other");
+        }
+        if s.id == 6 {
+            s.config.snapshot_stall_ms = 500;
+        }
+    });
+    hosts.create(other, "other", &[1, 2, 3]).unwrap();
+    // Most hosts with replicas must stay up.
+    hosts.create(GroupId(101), "other", &[1, 2, 4]).unwrap();
+    for group in (1..=places + 1).map(GroupId) {
+        hosts.create(group, "list", &[1, 2, 5]).unwrap();
+        hosts.put::<List>(1, group, 42);
+    }
+    hosts.probe(6).hang(Call::Recover);
+    hosts.abort(5);
+    let begin = |id| hosts[1].move_replica(GroupId(id), ReplicaId(3), HostId(6), None, Duration::from_secs(2));
+    wait_for("the moves", || {
+        Vec::from_iter((1..=places).map(begin)).into_iter().for_each(|moved| drop(moved.wait()));
+        (1..=places).any(|id| hosts[6].has_replica(GroupId(id)))
+    });
+    hosts.abort(3);
+    repair(&hosts);
+    wait_for("the other group's repair", || hosts[4].has_replica(other));
+    hosts.probe(6).release();
+}
+
+#[test]
+fn health_fails_while_the_files_of_a_running_host_are_gone() {
+    let (aside, hosts) = (temp_dir(), start(3, plain));
+    let (file, moved) = (hosts.dir(2).join("store"), aside.path().join("store"));
+    std::fs::rename(&file, &moved).unwrap();
+    let health = until("the finding", || {
+        let health = hosts[1].cluster().health(TIMEOUT).wait().unwrap();
+        Some(health).filter(|health| health.findings.iter().any(|found| found.kind == FindingKind::FilesMissing))
+    });
+    assert_eq!((health.healthy, &health.findings[0].hosts[..]), (false, &[HostId(2)][..]));
+    std::fs::rename(&moved, &file).unwrap();
+    wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
+}

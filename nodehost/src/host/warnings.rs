@@ -1,0 +1,107 @@
+//! Checks whether the host could start again with the files that are on disk now.
+//!
+//! Invariant: each check has a thread of its own, so a hung volume blocks no caller.
+
+use crate::NodeHost;
+use longboat_cluster::view::host_warnings::{HostWarning, ListWarnings};
+use longboat_engine::Reply;
+use longboat_engine::util::NEVER;
+use longboat_io::SharedDisk;
+use longboat_logdb::SharedLogConfig;
+use longboat_rsm::Pending;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The most checks of one kind that may wait for the files.
+const CHECKS_MAX: usize = 16;
+/// How long a local caller waits for the files.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Check = Pending<Vec<HostWarning>>;
+
+/// The checks of one host.
+pub(super) struct Checks {
+    /// Each running check of its kind holds a clone.
+    files: Arc<StoreFiles>,
+    tls: Arc<()>,
+}
+
+/// The parts of a store that exist for as long as it does. A host that has them open does not notice their deletion.
+struct StoreFiles {
+    disk: SharedDisk,
+    identity: PathBuf,
+    journal: PathBuf,
+}
+
+impl Checks {
+    pub(super) fn new(disk: SharedDisk, log: &SharedLogConfig) -> Self {
+        let journal = log.journal_dir.clone().unwrap_or_else(|| log.data_dir.join("journal"));
+        let files = StoreFiles { disk, identity: log.data_dir.join("store"), journal };
+        Self { files: Arc::new(files), tls: Arc::default() }
+    }
+}
+
+impl StoreFiles {
+    /// A disk that fails or hangs shows in the host's health instead.
+    fn check(&self) -> Vec<HostWarning> {
+        let is_gone = |path: &PathBuf| self.disk.exists(path).is_ok_and(|exists| !exists);
+        let is_emptied = |dir: &PathBuf| self.disk.list(dir).is_ok_and(|files| files.is_empty());
+        let missing = Some(&self.identity).filter(|file| is_gone(file));
+        let missing = missing.or_else(|| Some(&self.journal).filter(|dir| is_gone(dir) || is_emptied(dir)));
+        Vec::from_iter(missing.map(|path| HostWarning::FilesMissing(path.display().to_string())))
+    }
+}
+
+impl NodeHost {
+    /// What would keep this host from starting again, now or soon. Blocks while the files are read.
+    pub(crate) fn warnings(&self) -> Vec<HostWarning> {
+        let [files, tls] = self.start_checks().map(|check| check.wait_timeout(READ_TIMEOUT).ok().and_then(Result::ok));
+        joined(files, tls)
+    }
+
+    /// Answers the other hosts' health checks.
+    pub(super) fn serve_warnings(&self) {
+        let local = self.weak_handle();
+        self.inner.node.serve(move |_, ListWarnings, _| {
+            let checks = local().map(|host| host.start_checks());
+            async move {
+                let Some([files, tls]) = checks else { return Vec::new() };
+                joined(files.await.ok(), tls.await.ok())
+            }
+        });
+    }
+
+    fn start_checks(&self) -> [Check; 2] {
+        let (checks, tls) = (&self.inner.checks, Arc::clone(&self.inner.tls));
+        let tls = match self.tls_status() {
+            Some(status) => self.start_check(&checks.tls, move |_| tls.check(status.expires)),
+            None => {
+                let (warnings, mut reply) = Reply::new(NEVER);
+                reply.resolve(Ok(Vec::new()));
+                warnings
+            }
+        };
+        [self.start_check(&checks.files, StoreFiles::check), tls]
+    }
+
+    /// A check that cannot start drops its reply, and so fails.
+    fn start_check<T: Send + Sync + 'static>(
+        &self,
+        permit: &Arc<T>,
+        check: impl FnOnce(&T) -> Vec<HostWarning> + Send + 'static,
+    ) -> Check {
+        let (permit, (warnings, mut reply)) = (Arc::clone(permit), Reply::new(NEVER));
+        if Arc::strong_count(&permit) <= CHECKS_MAX + 1 {
+            let thread = std::thread::Builder::new().name(format!("lb{}-check", self.id()));
+            drop(thread.spawn(move || reply.resolve(Ok(check(&permit)))));
+        }
+        warnings
+    }
+}
+
+/// Each is `None` if its check has not finished.
+fn joined(files: Option<Vec<HostWarning>>, tls: Option<Vec<HostWarning>>) -> Vec<HostWarning> {
+    let tls = tls.unwrap_or_else(|| vec![HostWarning::TlsFiles("reading them does not finish".to_owned())]);
+    [files.unwrap_or_default(), tls].concat()
+}
