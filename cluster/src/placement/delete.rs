@@ -76,6 +76,22 @@ impl Placement {
         })
     }
 
+    /// Tells these hosts, once, that a life was deleted.
+    pub(crate) fn announce_deletion(
+        self: &Arc<Self>,
+        life: GroupIdentity,
+        hosts: BTreeSet<HostId>,
+        timeout: Duration,
+    ) -> PendingPlacement<()> {
+        let deleted = DeletedGroup::new(life.history);
+        let notice = Notice { group: life.group, deleted, remains: Remains::default(), exact: true };
+        self.run(timeout, move |op| async move {
+            let mut failures = send(&op, hosts, &notice).await.into_values().filter_map(|receipt| receipt.err());
+            // A replica that no factory manages is left to the application.
+            failures.find(|error| !matches!(error, PlacementError::NoFactory { .. })).map_or(Ok(()), Err)
+        })
+    }
+
     /// Whether a host records the deletion of `epoch` or a later one, and nothing shows that the group has come back.
     pub(crate) async fn is_deleted(self: &Arc<Self>, group: GroupId, epoch: GroupEpoch, timeout: Duration) -> bool {
         let op = self.operation(timeout);

@@ -101,6 +101,13 @@ pub(crate) struct Inspect {
     pub(super) machine: Option<String>,
 }
 
+impl Inspect {
+    /// Asks only what the host has.
+    pub(crate) fn of(group: GroupId) -> Self {
+        Self { group, machine: None }
+    }
+}
+
 impl crate::rpc::Call for Inspect {
     const SERVICE: Service = Service::Placement;
     type Reply = Result<Inspection>;

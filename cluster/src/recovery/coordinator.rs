@@ -7,7 +7,7 @@ use super::service::{
     Accept, Ban, Check, Checked, Date, Discard, Execute, Inspect, Inspected, LastStarts, PAGE_GROUPS, Peek,
 };
 use crate::catalog::record::Exchange;
-use crate::catalog::{GroupRecord, GroupState};
+use crate::catalog::{Command, GroupRecord, GroupState};
 use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
 use crate::{ClusterError, Node};
@@ -313,6 +313,9 @@ impl Coordinator {
             let deleted = self.deleted(listing, children.collect()).await?;
             for &(group, stopped) in page {
                 let found = found.remove(&group).unwrap_or_default();
+                if stopped.is_some() {
+                    self.share_deletions(listing, &found, &deleted).await?;
+                }
                 let deletions = self.deletions(group, listing.deletions_needed(group, &found)).await?;
                 steps.insert(group, self.planner(listing).step(group, found, stopped, &deletions, &deleted));
             }
@@ -341,6 +344,37 @@ impl Coordinator {
             }
         }
         Ok(deleted)
+    }
+
+    /// Tells the hosts of these logs which of their children are `deleted`. One that replays an uncommitted split without
+    /// knowing that would give the keys to a child that nobody creates.
+    async fn share_deletions(
+        &self,
+        listing: &Listing,
+        found: &[(HostId, Inspected)],
+        deleted: &BTreeSet<GroupId>,
+    ) -> Result<()> {
+        let logs = || found.iter().filter_map(|(_, found)| found.log.as_ref());
+        let children = BTreeSet::from_iter(logs().flat_map(|log| &log.splits).copied());
+        let children = Vec::from_iter(children.intersection(deleted).map(|child| (*child, None)));
+        for page in children.chunks(PAGE_GROUPS) {
+            for (child, answers) in self.inspect(page.to_vec()).await? {
+                let knowing = Vec::from_iter(answers.iter().filter(|(_, it)| it.is_deleted).map(|(host, _)| *host));
+                let hosts = logs().filter(|log| log.splits.contains(&child)).map(|log| log.host);
+                let unaware = BTreeSet::from_iter(hosts.filter(|host| !knowing.contains(host)));
+                if unaware.is_empty() {
+                    continue;
+                }
+                let mut lives = self.deletions(child, knowing).await?;
+                let record = listing.records().and_then(|all| all.get(&child)).filter(|record| record.is_deleted());
+                lives.extend(record.map(|record| record.identity(child)));
+                if let Some(life) = lives.into_iter().max_by_key(|life| life.epoch()) {
+                    let timeout = self.node.rpc().until(self.deadline);
+                    self.node.placement().announce_deletion(life, unaware, timeout).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Asks each of these hosts which life of the group was deleted.
@@ -436,6 +470,7 @@ impl Coordinator {
                     self.ask(host, &Discard { replicas: page.to_vec() }).await?;
                 }
             }
+            self.record_gone(listing, &steps).await?;
         }
         Ok(RecoveryReport {
             dry_run: self.options.dry_run,
@@ -449,6 +484,21 @@ impl Coordinator {
             catalog,
             groups: groups.into_values().collect(),
         })
+    }
+
+    /// Records the gone children that the catalog has missed, so that they are missing until they are restored or deleted.
+    async fn record_gone(&self, listing: &Listing, steps: &BTreeMap<GroupId, Step>) -> Result<()> {
+        let Ok(catalog) = self.node.catalog() else { return Ok(()) };
+        if steps.get(&catalog.id()).is_some_and(|step| !matches!(step, Step::Nothing)) {
+            return Ok(());
+        }
+        let gone = steps.iter().filter(|(_, step)| matches!(step, Step::Gone));
+        let records = Vec::from_iter(gone.filter_map(|(group, _)| Some((*group, listing.missing_record(*group)?))));
+        for page in records.chunks(PAGE_GROUPS) {
+            let timeout = self.node.rpc().until(self.deadline).min(CATALOG_TIMEOUT);
+            catalog.propose::<()>(&Command::Mirror(page.to_vec()), timeout).await?;
+        }
+        Ok(())
     }
 
     /// The groups that exist according to the catalog.

@@ -18,8 +18,9 @@
 //! - A superseded replica is deleted only after the new epoch has had a leader.
 //! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused.
 //!   So is one that lacks the split towards a later descendant, or may lack it because nothing records the groups between them.
-//!   So is one whose log has another split into the ID of a child. A gone child whose keys return to its parent is
-//!   recorded on all survivors, which then refuse to restore it alone.
+//!   So is one whose log has another split into the ID of a child, and a superseded child whose ancestor continues from
+//!   before their split. A gone child whose keys return to its parent is recorded on all survivors, which then refuse to
+//!   restore it alone.
 
 mod coordinator;
 #[doc(hidden)]

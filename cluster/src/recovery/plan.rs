@@ -2,10 +2,10 @@
 
 use super::decide::Survivors;
 use super::service::Inspected;
-use crate::catalog::{FACTORY, GroupRecord};
+use crate::catalog::{FACTORY, GroupRecord, GroupState};
 use crate::survey::Trace;
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_engine::{EPOCH_MAX, EpochOrder, HostedReplica, HostedState, ReplicaLog};
+use longboat_engine::{EPOCH_MAX, EpochOrder, HostedReplica, HostedState, ReplicaLog, STORE_NOT_KNOWN};
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Index, LogPos, Relation, ReplicaId,
@@ -85,7 +85,7 @@ impl Listing {
         for (&parent, orphans) in self.splits.iter().filter(|(parent, _)| !self.has_state(**parent)) {
             let gone = self.line(parent).take_while(|group| !self.has_state(*group)).last();
             // A group that merges checks its keys itself, and nothing records its merged ancestors.
-            let orphan = orphans.keys().find(|orphan| !self.groups[*orphan].values().any(|trace| trace.merges));
+            let orphan = orphans.keys().find(|orphan| !self.merges(**orphan));
             let (Some(gone), Some(&orphan)) = (gone, orphan) else { continue };
             if let Some(ancestor) = self.parents.get(&gone) {
                 bypassed.entry(*ancestor).or_default().insert(gone, orphan);
@@ -194,6 +194,54 @@ impl Listing {
         let (index, nonce) = created.unwrap_or_default();
         let links = self.trace(group, host).and_then(|trace| trace.links.as_ref());
         links.is_some_and(|links| links.has_split(child, index, nonce))
+    }
+
+    /// The nearest ancestor that a survivor has, if it has begun another life that lacks the split towards the group.
+    fn ancestor_without_split(&self, group: GroupId) -> Option<GroupId> {
+        let mut links = self.line(group).zip(self.line(group).skip(1));
+        let (child, ancestor) = links.find(|(_, parent)| self.has_state(*parent))?;
+        let epoch = self.newest(ancestor)?.epoch;
+        let mut latest = self.replicas(ancestor).filter(|(_, replica)| replica.epoch == epoch);
+        let has_split = latest.any(|(host, _)| self.has_split(ancestor, host, child));
+        (epoch > FIRST_EPOCH && !has_split && !self.merges(ancestor)).then_some(ancestor)
+    }
+
+    /// Whether the group checks its keys itself.
+    fn merges(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|all| all.values().any(|trace| trace.merges))
+    }
+
+    /// The record that the catalog lacks of a gone child. Without it, a backup would take the child for deleted.
+    pub(super) fn missing_record(&self, gone: GroupId) -> Option<GroupRecord> {
+        // Nothing records the children that were merged since.
+        let parent = self.parents.get(&gone).copied().filter(|parent| !self.merges(*parent))?;
+        let is_named = self.groups.get(&parent)?.values().any(|trace| trace.has_child(gone));
+        let is_open = |record: &GroupRecord| {
+            record.epoch == FIRST_EPOCH && matches!(record.state, GroupState::Splitting | GroupState::Reserved)
+        };
+        (is_named && self.records()?.get(&gone).is_none_or(is_open))
+            .then(|| GroupRecord::live(None, FIRST_EPOCH, Some(parent), Vec::new()))
+    }
+
+    /// The members that will never start, although their hosts answer. No invitation starts one whose store is not named:
+    /// it comes from the import that its host has missed, or from a local replica of its parent.
+    fn unborn_members(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<(HostId, ReplicaId)> {
+        let logs = || found.iter().filter_map(|(_, found)| found.log.as_ref());
+        let Some(epoch) = logs().filter(|log| !log.memberships.is_empty()).map(|log| log.epoch).max() else {
+            return Vec::new();
+        };
+        let may_split_off = |host: HostId, id: ReplicaId| {
+            let mut ancestors = self.line(group).skip(1).flat_map(|ancestor| self.replicas(ancestor));
+            !self.parents.contains_key(&group) || ancestors.any(|(at, own)| (at, own.replica) == (host, id))
+        };
+        let is_unborn = |&(host, id): &(HostId, ReplicaId)| {
+            let is_it = |log: &ReplicaLog| log.replica == id && (log.epoch == epoch || log.memberships.is_empty());
+            let lacks_it = found.iter().any(|(at, found)| *at == host && !found.log.as_ref().is_some_and(is_it));
+            lacks_it && (epoch > FIRST_EPOCH || !may_split_off(host, id))
+        };
+        let members = logs().filter(|log| log.epoch == epoch).flat_map(|log| &log.memberships).flat_map(|m| &m.hosts);
+        let unnamed = members.filter(|(_, member)| member.store == STORE_NOT_KNOWN);
+        unnamed.map(|(id, member)| (member.host, *id)).filter(is_unborn).collect()
     }
 
     /// The children of splits in these logs that no survivor has.
@@ -331,7 +379,8 @@ impl Planner<'_> {
             return Step::Nothing;
         }
         let order = found.iter().filter_map(|(_, found)| found.order.clone()).max_by_key(precedence);
-        let destroyed = found.iter().flat_map(|(host, found)| found.destroyed.iter().map(|id| (*host, *id))).collect();
+        let destroyed = found.iter().flat_map(|(host, found)| found.destroyed.iter().map(|id| (*host, *id)));
+        let destroyed = destroyed.chain(self.listing.unborn_members(group, &found)).collect();
         let logs: Vec<ReplicaLog> = found.into_iter().filter_map(|(_, found)| found.log).collect();
         let survivors = Survivors { logs: &logs, lost: self.lost, destroyed: &destroyed };
         let latest = survivors.latest().next().map(|log| log.epoch);
@@ -361,6 +410,16 @@ impl Planner<'_> {
         let refusal = refusal.or_else(|| self.other_split(group, choice.log));
         if let Some(reason) = refusal.or_else(|| self.missing_split(group, choice.log)) {
             return Step::Refuse(reason);
+        }
+        // The restore of an ancestor has not waited for a life that was superseded.
+        if !is_current
+            && !self.listing.merges(group)
+            && let Some(ancestor) = self.listing.ancestor_without_split(group)
+        {
+            return Step::Refuse(format!(
+                "group {ancestor} continues from before their split, so both would own its keys; run \
+                 `longboat cluster delete-group {group}`, or delete group {ancestor} and repeat the recovery"
+            ));
         }
         let was_whole = order.as_ref().is_none_or(|order| open.is_some() || order.is_whole || !self.is_own(order));
         let is_confirmed = survivors.latest().any(|log| self.would_know_of_a_later_epoch(group, log.host));

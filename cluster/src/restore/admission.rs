@@ -9,6 +9,8 @@
 //! - A life that any of its hosts has refused never supersedes one that may serve, since that has gone on taking writes.
 //!   So it does that only once all of them have it, and have not.
 //! - The life that it replaces stops for good before the last check of the keys, so that no split of it comes later.
+//!   On a silent host it cannot. So the last check follows the record of the new life, and a recorded split reads that
+//!   record after its intent: one of the two sees the other.
 //! - A life begins once. A replica that comes after that may be a copy on an emptied disk, so it waits for a leader.
 
 use super::census::{Census, Holder};
@@ -119,6 +121,8 @@ struct Findings {
     admitted: Vec<(GroupId, GroupRecord)>,
     /// What each host must stop first.
     replaced: BTreeMap<HostId, End>,
+    /// Some host has not answered.
+    is_partial: bool,
     /// What stands in the way of the others.
     obstacles: BTreeMap<GroupId, Obstacle>,
 }
@@ -141,6 +145,7 @@ struct Admission {
     /// Until when it waits for hosts that do not answer, and for a first peer.
     grace: Time,
     grace_alone: Time,
+    has_seeds: bool,
     /// What was last logged of each group, or of all.
     told: BTreeMap<Option<GroupId>, String>,
 }
@@ -168,7 +173,8 @@ pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()
     let expects_peers = has_seeds || !node.host().stores.hosts().is_empty();
     let naming = if needs_no_peer { Duration::ZERO } else { NAMING_GRACE };
     let grace_alone = if expects_peers { grace } else { node.rpc().after(naming) };
-    node.spawn(Admission { node: Arc::clone(node), file, provenance, grace, grace_alone, told: BTreeMap::new() }.run());
+    let told = BTreeMap::new();
+    node.spawn(Admission { node: Arc::clone(node), file, provenance, grace, grace_alone, has_seeds, told }.run());
     Ok(())
 }
 
@@ -218,7 +224,7 @@ impl Admission {
         let catalog = catalog.filter(|_| !is_lost);
         // The first check needs no turn, so that a refused group does not keep disturbing backups.
         let census = Census::take(&node, catalog.as_ref()).await?;
-        if catalog.is_none() && !is_lost && self.may_learn_more(&census) {
+        if catalog.is_none() && !is_lost && (self.may_learn_more(&census) || self.awaits_catalog(&census)) {
             return Ok(());
         }
         let census = if is_lost { census.complete()? } else { census };
@@ -262,9 +268,9 @@ impl Admission {
     async fn replace(
         &self,
         catalog: Option<&Catalog>,
-        Findings { mut admitted, replaced, .. }: Findings,
+        Findings { mut admitted, replaced, is_partial, .. }: Findings,
     ) -> Result<Vec<(GroupId, GroupRecord)>, ClusterError> {
-        if replaced.is_empty() {
+        if replaced.is_empty() && !(is_partial && catalog.is_some()) {
             return Ok(admitted);
         }
         for (&host, end) in &replaced {
@@ -299,6 +305,24 @@ impl Admission {
         census.has_catalog()
             || (!census.unreachable.is_empty() && now < self.grace)
             || (is_alone && now < self.grace_alone)
+    }
+
+    /// Whether a group came from a cluster backup, and the hosts that do not answer may have that cluster's catalog. Only
+    /// a minority that is part of this restore is excused, so that a separate copy can start without it.
+    fn awaits_catalog(&mut self, census: &Census) -> bool {
+        let (waiting, silent) = (self.node.host().registry.unchecked.groups(), &census.unreachable);
+        if !waiting.iter().any(|group| self.provenance.sources.contains_key(group)) {
+            return false;
+        }
+        let replicas = waiting.iter().flat_map(|group| census.replicas(*group)).filter(|own| own.trace.is_unchecked);
+        let members = replicas.flat_map(|own| own.replica.membership.hosts.values().map(|member| member.host));
+        let (members, answers) = (BTreeSet::from_iter(members), census.offers.len() + census.older.len());
+        let is_awaited = !silent.is_subset(&members) || silent.len() >= answers || (self.has_seeds && answers == 1);
+        if is_awaited && self.is_news(None, &format!("{silent:?}")) {
+            let remedy = "start or connect the other hosts, or restart this one without them among its peers and seeds";
+            tracing::warn!(?silent, remedy, "restored groups wait for hosts that may have the cluster's catalog");
+        }
+        is_awaited
     }
 
     async fn judge(&self, census: Census) -> Result<Findings, ClusterError> {
@@ -478,7 +502,8 @@ fn judge(node: &Node, census: &Census, Provenance { together, sources, recorded 
         }
         if blocked.is_empty() {
             let admitted = Vec::from_iter(records);
-            return Findings { replaced: replaced_by(census, &admitted), admitted, obstacles };
+            let is_partial = !census.unreachable.is_empty();
+            return Findings { replaced: replaced_by(census, &admitted), admitted, is_partial, obstacles };
         }
         for (group, obstacle) in blocked {
             restored.remove(&group);

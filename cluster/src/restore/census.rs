@@ -208,10 +208,13 @@ impl Census {
         }
     }
 
-    /// Whether the group has a holder, is being split off, or the catalog places it on a host that has not answered.
+    /// Whether the group has a holder, is being split off, or may be on a host that has not answered. A recorded child
+    /// that no host has reported may be on any.
     pub(super) fn exists(&self, group: GroupId) -> bool {
         let record = self.record(group).filter(|record| !record.is_deleted());
+        let is_unreported = |record: &GroupRecord| record.parent.is_some() && record.hosts.is_empty();
         !self.holders(group).is_empty()
+            || (record.is_some_and(is_unreported) && !self.unreachable.is_empty())
             || record.is_some_and(|record| record.state == GroupState::Splitting)
             || record.is_some_and(|record| record.hosts.iter().any(|host| self.unreachable.contains(host)))
     }

@@ -7,7 +7,7 @@ use crate::locate::{Located, backoff, locate};
 use crate::rpc::Rpc;
 use longboat_engine::Reply;
 use longboat_engine::calls::CallError;
-use longboat_raft::{GroupId, HostId};
+use longboat_raft::{GroupId, HostId, Time};
 use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
 use std::time::Duration;
 
@@ -27,23 +27,34 @@ pub fn split_group(
     if let Some(local) = splittable(rpc.host(), parent) {
         return split(&local, child, machine_type, argument, timeout);
     }
-    let call = Call::Split(SplitRequest::at(rpc.host(), (parent, child), (machine_type, argument))?);
+    let request = SplitRequest::at(rpc.host(), (parent, child), (machine_type, argument))?;
     let deadline = rpc.after(timeout);
     let (pending, reply) = Reply::new(deadline);
     let (mut outcome, host, rpc) = (UnknownOnDrop(reply), rpc.host(), rpc.clone());
     host.calls.spawn(async move {
         let result = async {
             let to = find_parent(&rpc, parent, timeout).await?;
-            let answer = rpc.call(to, &call, rpc.until(deadline)).await;
-            answer.unwrap_or_else(|error| match error.may_have_run() {
-                true => Err(RequestError::OutcomeUnknown),
-                false => Err(RequestError::SplitRefused(SplitError::Unreachable(to))),
-            })
+            forward(&rpc, to, request, deadline).await
         };
         let result = result.await;
-        outcome.0.resolve(result.map(|index| SplitDone::new(child, index)));
+        outcome.0.resolve(result);
     });
     Ok(pending)
+}
+
+/// Has the replica on another host split its group.
+pub(super) async fn forward(
+    rpc: &Rpc,
+    to: HostId,
+    request: SplitRequest,
+    deadline: Time,
+) -> Result<SplitDone, RequestError> {
+    let (child, call) = (request.child, Call::Split(request));
+    match rpc.call(to, &call, rpc.until(deadline)).await {
+        Ok(answer) => answer.map(|index| SplitDone::new(child, index)),
+        Err(error) if error.may_have_run() => Err(RequestError::OutcomeUnknown),
+        Err(_) => Err(RequestError::SplitRefused(SplitError::Unreachable(to))),
+    }
 }
 
 /// Finds a host with a replica of the parent, within a part of the split's `timeout`.

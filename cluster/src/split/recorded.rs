@@ -1,14 +1,18 @@
 //! Records a split in the catalog: its intent before, and its outcome after.
+//!
+//! Invariant: the parent's record is read after the intent is committed. A restore records its life before its last look
+//! at the intents, so either it waits for this split, or this split is refused.
 
-use super::forward::{find_parent, split_group};
-use super::propose::UnknownOnDrop;
+use super::forward::{find_parent, forward, split_group};
+use super::propose::{UnknownOnDrop, split};
 use super::protocol::SplitRequest;
 use super::service::splittable;
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
+use crate::placement::Inspect;
 use crate::{ClusterError, Node};
-use longboat_engine::Reply;
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_raft::{GroupId, History, Time};
+use longboat_engine::{GroupShared, Reply};
+use longboat_raft::{GroupId, History, HostId, Time};
 use longboat_rsm::lineage::LINEAGE_LEVEL;
 use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
 use std::sync::Arc;
@@ -41,12 +45,11 @@ pub fn split_recorded(
 async fn run(node: &Arc<Node>, request: &SplitRequest, deadline: Time) -> Result<SplitDone, RequestError> {
     let (rpc, parent, child) = (node.rpc(), request.parent, request.child);
     let arguments = (request.machine_type.as_str(), &request.argument[..]);
-    let split = async { split_group(rpc, (parent, child), arguments, rpc.until(deadline))?.await };
     if node.catalog.get().is_some() && node.catalog_record().is_none() && splittable(node.host(), parent).is_none() {
         ask_for_catalog(node, parent, deadline).await?;
     }
     let Some(catalog) = node.catalog_among(node.hosts(), rpc.until(deadline) / 8).await.map_err(refusal)? else {
-        return split.await;
+        return split_group(rpc, (parent, child), arguments, rpc.until(deadline))?.await;
     };
     let regrows_to = unreported_regrowth(node, &catalog, parent, rpc.until(deadline) / 8).await;
     let (history, token, timeout) = (History::from(FIRST_EPOCH), node.token(), rpc.until(deadline));
@@ -57,13 +60,55 @@ async fn run(node: &Arc<Node>, request: &SplitRequest, deadline: Time) -> Result
         let host = existing.hosts.first().copied().unwrap_or(rpc.id());
         return Err(RequestError::SplitRefused(SplitError::ChildExists { child, host }));
     }
-    let result = split.await;
+    let result = match current_parent(node, &catalog, parent, deadline).await {
+        Ok(Parent::Local(own)) => match split(&own, child, arguments.0, arguments.1, rpc.until(deadline)) {
+            Ok(pending) => pending.await,
+            Err(error) => Err(error),
+        },
+        Ok(Parent::Remote(host)) => forward(rpc, host, request.clone(), deadline).await,
+        Err(error) => {
+            catalog.finish(Command::SplitRefused(child, token)).await;
+            return Err(error);
+        }
+    };
     match &result {
         Ok(_) => catalog.finish(Command::Created(child, history.0)).await,
         Err(error) if error.may_have_applied() => {}
         Err(_) => catalog.finish(Command::SplitRefused(child, token)).await,
     }
     result
+}
+
+/// The replica that is to split.
+enum Parent {
+    Local(Arc<GroupShared>),
+    Remote(HostId),
+}
+
+/// Finds a replica of the parent, and refuses one whose life the catalog knows to be over. That may serve until its host
+/// has compared it with the catalog, and its child would share keys with the later life.
+async fn current_parent(
+    node: &Arc<Node>,
+    catalog: &Catalog,
+    parent: GroupId,
+    deadline: Time,
+) -> Result<Parent, RequestError> {
+    let rpc = node.rpc();
+    let record = catalog.group(parent, rpc.until(deadline) / 2).await.map_err(refusal)?;
+    let latest = record.map_or(FIRST_EPOCH, |record| record.epoch);
+    let (epoch, found) = match splittable(node.host(), parent) {
+        Some(own) => (own.epoch(), Parent::Local(own)),
+        None => {
+            let host = find_parent(rpc, parent, rpc.until(deadline)).await?;
+            if latest <= FIRST_EPOCH {
+                return Ok(Parent::Remote(host));
+            }
+            let answer = rpc.ask(host, &Inspect::of(parent), rpc.until(deadline) / 2).await;
+            let replica = answer.ok().and_then(|answer| answer.ok()?.replica);
+            (replica.ok_or(RequestError::SplitRefused(SplitError::Unreachable(host)))?.epoch, Parent::Remote(host))
+        }
+    };
+    if epoch < latest { Err(RequestError::Superseded) } else { Ok(found) }
 }
 
 /// The voters that the parent and so its child must regain, if the catalog has yet to hear of the parent's new epoch. It

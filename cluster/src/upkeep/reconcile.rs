@@ -12,7 +12,7 @@ use crate::rpc::Method;
 use crate::survey::may_be_only_copy;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_engine::{HostShared, HostedReplica, HostedState};
+use longboat_engine::{EpochOrder, HostShared, HostedReplica, HostedState};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -32,6 +32,8 @@ const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
 const LISTED_MAX: usize = 100_000;
 /// The feature level from which all hosts can read [`StrayReason::RestoreRefused`].
 const REFUSED_LEVEL: u32 = 3;
+/// The feature level from which all hosts can read an order that only ends a life.
+const ENDING_LEVEL: u32 = 3;
 
 /// Why a replica does not belong to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -340,7 +342,11 @@ impl Reconciler {
         self.replicas = self.compared.len() + scan.changed.len();
         for batch in scan.changed.chunks(BATCH_GROUPS) {
             let reports = batch.iter().map(|(hosted, record)| (hosted.group, record.clone())).collect();
-            for ((hosted, _), comparison) in batch.iter().zip(report(catalog, reports).await?) {
+            let comparisons = report(catalog, reports).await?;
+            let superseded = batch.iter().zip(&comparisons).filter(|(_, found)| **found == Comparison::Superseded);
+            let superseded = superseded.map(|((hosted, _), _)| hosted.group).collect();
+            end_lives(catalog, superseded).await?;
+            for ((hosted, _), comparison) in batch.iter().zip(comparisons) {
                 match comparison {
                     Comparison::Known => {
                         self.compared.insert(hosted.group, version(hosted));
@@ -408,6 +414,35 @@ async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Resu
     catalog.propose::<()>(&Command::Mirror(new), 2 * REQUEST_TIMEOUT).await?;
     // Another host may have come first.
     catalog.read(&query, 2 * REQUEST_TIMEOUT).await
+}
+
+/// Keeps the superseded replicas of these groups from serving after a restart. A host of the later life's members is left
+/// out: it may yet import that life, whose epoch must not count as used there.
+async fn end_lives(catalog: &Catalog, groups: Vec<GroupId>) -> Result<()> {
+    let (node, mut orders) = (&catalog.node, Vec::new());
+    for group in groups {
+        let is_listed = node.strays.lock().get(&group).is_some_and(|stray| stray.reason == StrayReason::Superseded);
+        let is_ended =
+            |own: HostedReplica| node.host().stores.recoveries.order(group).is_some_and(|it| it.epoch > own.epoch);
+        if is_listed
+            || node.host().finalized_level() < ENDING_LEVEL
+            || node.host().hosted_replica(group).is_none_or(is_ended)
+        {
+            continue;
+        }
+        let record = catalog.group(group, REQUEST_TIMEOUT).await?;
+        let elsewhere = record.filter(|record| !record.hosts.contains(&node.rpc().id()));
+        orders.extend(elsewhere.map(|record| EpochOrder::ending(group, record.epoch)));
+    }
+    if orders.is_empty() {
+        return Ok(());
+    }
+    let host = Arc::clone(node.host());
+    // They must stop also with a full disk.
+    if let Err(error) = node.on_pool(move || host.stores.recoveries.accept(orders)).await? {
+        tracing::warn!(%error, "cannot record that replicas have been superseded");
+    }
+    Ok(())
 }
 
 /// Lists a replica as a stray, and stops it unless it is a clash.

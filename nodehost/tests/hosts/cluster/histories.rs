@@ -323,9 +323,7 @@ fn open_without_the_catalog(hosts: &mut Hosts, dir: &TempDir) {
     restore_backup(&hosts.config(1), dir, with_members(G, &[1]), proceed).unwrap();
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
     hosts.open(1);
-    // This outlasts the time that hosts get to connect.
-    let read = hosts.group::<Counters>(1, G).read((), Duration::from_secs(5));
-    assert!(!read.is_ok_and(|read| read.wait().is_ok()), "the group serves");
+    assert_waits(hosts, 1);
     [2, 3].into_iter().for_each(|id| hosts.open(id));
     hosts.connected();
 }
@@ -621,9 +619,7 @@ fn a_repeat_on_emptied_disks_does_not_begin_a_life_again() {
     hosts.close(4);
     (5..=6).for_each(|id| hosts.wipe(id));
     run(&mut hosts, &[5, 6]);
-    // This outlasts the time that hosts get to connect.
-    let read = hosts.group::<Counters>(5, G).read((), Duration::from_secs(5));
-    assert!(!read.is_ok_and(|read| read.wait().is_ok()), "the group serves");
+    assert_waits(&hosts, 5);
     hosts.open(4);
     hosts.connected();
     (5..=6).for_each(|id| assert_refused(&hosts, id, G));
@@ -706,4 +702,131 @@ fn a_recovery_refuses_survivors_of_two_clusters() {
     hosts.connected();
     let refused = try_recover(&hosts, 1, &[]).unwrap_err();
     assert!(refused.to_string().contains("different clusters"), "{refused}");
+}
+
+/// Checks that a restored `G` does not serve for longer than hosts get to connect.
+#[track_caller]
+fn assert_waits(hosts: &Hosts, id: u64) {
+    let read = hosts.group::<Counters>(id, G).read((), Duration::from_secs(5));
+    assert!(!read.is_ok_and(|read| read.wait().is_ok()), "the group serves");
+}
+
+fn move_child(hosts: &Hosts, from: u64, to: u64) {
+    let replica = until("the child", || hosts[from].cluster().node().host().hosted_replica(CHILD)).replica;
+    until("the move", || hosts[from].move_replica(CHILD, replica, HostId(to), None, TIMEOUT).wait().ok());
+    wait_for("the old replica's deletion", || !hosts[from].has_replica(CHILD));
+}
+
+#[test]
+fn a_member_whose_host_has_missed_the_restore_counts_as_lost() {
+    let mut hosts = start(5, &[1]);
+    let dir = back_up(&hosts);
+    delete(&hosts, G);
+    (3..=5).for_each(|id| hosts.close(id));
+    for id in [3, 4] {
+        restore_backup(&hosts.config(id), &dir, with_members(G, &[3, 4, 5]), proceed).unwrap();
+        hosts.open(id);
+    }
+    hosts.put::<Counters>(3, G, 70);
+    hosts.abort(4);
+    hosts.open(5);
+    add_absent_peer(&hosts[5], 4);
+    hosts.connected();
+    assert_eq!(outcome(&recover(&hosts, 3, &[4]), G), Some(MayHaveLostWrites));
+    assert_eq!(hosts.put::<Counters>(3, G, 70), 3);
+}
+
+#[test]
+fn a_new_host_that_is_cut_off_does_not_conclude_that_there_is_no_catalog() {
+    let mut hosts = start(1, &[1]);
+    let dir = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    let new = hosts.add_closed();
+    restore_backup(&hosts.config(new), &dir, with_members(G, &[new]), proceed).unwrap();
+    hosts.partition(&[new]);
+    // The replica starts only once its host knows the peer.
+    hosts.probe(new).hold(Call::Recover);
+    hosts.open(new);
+    hosts.probe(new).release();
+    assert_waits(&hosts, new);
+    hosts.partition(&[]);
+    assert_refused(&hosts, new, G);
+    assert_eq!(hosts.read::<Counters>(1, G).to, 50);
+}
+
+#[test]
+fn a_restored_parent_waits_for_a_host_that_has_crashed_before_it_reported_the_child() {
+    let mut hosts = start(4, &[4]);
+    let dir = back_up(&hosts);
+    wait_for("the split", || {
+        let split = hosts[4].split_group(G, CHILD, "m", &[50], TIMEOUT);
+        split.is_ok_and(|split| split.wait().is_ok()) || hosts[4].has_replica(CHILD)
+    });
+    hosts.read::<Counters>(4, CHILD);
+    hosts.abort(4);
+    restore_offline(&mut hosts, 3, &dir, G);
+    add_absent_peer(&hosts[3], 4);
+    assert_waits(&hosts, 3);
+    hosts.open(4);
+    assert_refused(&hosts, 3, G);
+}
+
+#[test]
+fn an_old_life_whose_host_was_off_during_the_restore_does_not_split_and_stops_for_good() {
+    let mut hosts = start(4, &[4]);
+    let dir = back_up(&hosts);
+    wait_for("its record", || hosts[4].cluster().record().is_some());
+    hosts.close(4);
+    restore_offline(&mut hosts, 3, &dir, G);
+    hosts.put::<Counters>(3, G, 70);
+    hosts.open(4);
+    hosts.connected();
+    // Once the old life has stopped, this splits the new one.
+    drop(hosts[4].split_group(G, CHILD, "m", &[50], TIMEOUT).map(|split| split.wait()));
+    assert!(!hosts[4].has_replica(CHILD));
+    wait_for("the stray", || !hosts[4].cluster().node().stray_replicas().is_empty());
+    hosts.partition(&[4]);
+    hosts.restart(4);
+    let write = || hosts[4].group::<Counters>(G).ok()?.propose(9, TIMEOUT).ok()?.wait().ok();
+    assert_eq!(write(), None);
+}
+
+#[test]
+fn a_superseded_child_is_not_recovered_beside_a_parent_from_before_the_split() {
+    let mut hosts = start(5, &[2]);
+    let before = back_up(&hosts);
+    split_at(&hosts, 2, G, CHILD);
+    move_child(&hosts, 2, 5);
+    let after = back_up(&hosts);
+    hosts.close(5);
+    restore_offline(&mut hosts, 4, &after, CHILD);
+    hosts.put::<Counters>(4, CHILD, 70);
+    hosts.wipe(4);
+    restore_backup(&hosts.config(4), &before, with_members(G, &[4]), proceed).unwrap();
+    hosts.open(4);
+    assert_eq!(hosts.read::<Counters>(4, G).to, 100);
+    hosts.open(5);
+    hosts.connected();
+    let report = until("a recovery", || try_recover(&hosts, 1, &[]).ok());
+    assert_eq!(outcome(&report, CHILD), Some(RecoveryOutcome::NotRecovered));
+    delete(&hosts, CHILD);
+    assert!(recover(&hosts, 1, &[]).is_complete());
+}
+
+#[test]
+fn a_backup_is_incomplete_without_a_gone_child_that_the_recovered_catalog_had_missed() {
+    let mut hosts = start(4, &[4]);
+    reconcile(&hosts);
+    hosts.close(1);
+    split_at(&hosts, 4, G, CHILD);
+    move_child(&hosts, 4, 2);
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(1);
+    [2, 3].into_iter().for_each(|id| add_absent_peer(&hosts[1], id));
+    hosts.connected();
+    assert_eq!(outcome(&recover(&hosts, 1, &[2, 3]), CHILD), Some(RecoveryOutcome::Gone));
+    let manifest = until("a backup", || attempt(&hosts, &temp_dir()).ok());
+    assert!(manifest.skipped.iter().any(|skipped| skipped.group == CHILD), "{manifest:?}");
+    delete(&hosts, CHILD);
+    back_up(&hosts);
 }
