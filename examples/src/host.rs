@@ -175,11 +175,12 @@ impl KvHost {
                 error => return Err(error.into()),
             }
         }
-        let lives = Lives::load(&file.host.data_dir, !Epochs::local(&host, file.host.host_id)?.is_empty())?;
+        let is_restored = !Epochs::local(&host, file.host.host_id)?.is_empty();
+        let lives = Lives::load(&file.host.data_dir, host.info().timeline.id, is_restored)?;
         let cluster = Arc::new(Cluster::new(host.clone(), &layout, lives)?);
         let gate = Startup::new(&cluster, &machines, &layout, &file, record)?.run()?;
         let watcher = Watcher::start(&cluster, &gate, file.options.discovery.gossip && !layout.join)?;
-        upkeep::start(&cluster, &gate, &layout, &file)?;
+        upkeep::start(&cluster, &machines, &gate, &layout, &file)?;
         let (host_id, has_seeds) = (file.host.host_id, !file.options.discovery.seeds.is_empty());
         let upgraded = AtomicBool::new(false);
         Ok(Self { host, host_id, has_seeds, config_path: None, layout, machines, cluster, gate, watcher, upgraded })

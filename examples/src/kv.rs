@@ -5,12 +5,14 @@ mod disk;
 mod memory;
 mod shard;
 mod snapshot;
+mod stamp;
 #[cfg(test)]
 mod tests;
 
 pub use disk::{Database, DiskShard};
 pub use memory::Kv;
 pub use shard::{Ownership, Shard, SplitPlan};
+pub use stamp::{Stamp, Stamped};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -84,6 +86,8 @@ pub enum Reshard {
         /// The number of imported keys.
         keys: u64,
     },
+    /// Records that the group may serve in this epoch. It completes no operation. Needs feature level 3.
+    Confirm(u64),
 }
 
 /// The result of a command.
@@ -103,6 +107,8 @@ pub enum Output {
     Steps(Vec<Output>),
     /// The group does not own the slot of a key; nothing changed.
     Moved,
+    /// Another result, with the [`Stamp`] of its state machine.
+    Stamped(u64, Box<Output>),
 }
 
 /// A read-only query.
@@ -135,6 +141,8 @@ pub enum Answer {
     Shard(Box<Shard>),
     /// The answer to [`Query::Page`], which is empty after the last key.
     Page(Vec<Pair>),
+    /// Another answer, with the [`Stamp`] of its state machine.
+    Stamped(u64, Box<Answer>),
 }
 
 /// A part of a transaction.

@@ -111,7 +111,7 @@ fn push_command(command: Command, push: &mut impl FnMut(Vec<Bytes>)) {
         Command::Reshard { step: Reshard::Activate { source, slots, at, .. }, .. } => {
             push(transfer("MERGE", source, at, slots.end));
         }
-        Command::Reshard { step: Reshard::Assign(_), .. } => {}
+        Command::Reshard { step: Reshard::Assign(_) | Reshard::Confirm(_), .. } => {}
     }
 }
 

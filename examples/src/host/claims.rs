@@ -3,8 +3,9 @@
 use super::catalog::Inventory;
 use super::cluster::{Cluster, Described, READ_TIMEOUT, Result, is_unknown};
 use super::epochs::Epochs;
+use crate::kv::Shard;
 use crate::slot_map::{MAP_GROUP, NO_GROUP, SlotMap, first_version};
-use longboat::{ClientErrorKind, GroupId};
+use longboat::{ClientErrorKind, GroupEpoch, GroupId};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -169,6 +170,21 @@ impl Claims {
         self.settled.includes(id, self.epochs.get(id))
     }
 
+    pub(super) fn epoch(&self, id: GroupId) -> GroupEpoch {
+        self.epochs.get(id)
+    }
+
+    /// Whether any host may have sent keys to the group in its present life.
+    pub(super) fn has_served(&self, id: GroupId, group: &Described) -> bool {
+        group.shard.confirmed() >= self.epoch(id) || self.is_settled_life(id)
+    }
+
+    /// Of two groups with the same slot, the one with the higher rank keeps it.
+    pub(super) fn rank(&self, id: GroupId, group: &Described) -> (bool, u64) {
+        // A group that was merely bootstrapped again must not displace restored keys.
+        (self.has_served(id, group) && group.shard != Shard::default(), group.operation())
+    }
+
     /// Whether a split or merge of the current map accounts for any difference between the map and this group.
     pub(super) fn is_busy(&self, id: GroupId, group: &Described) -> bool {
         let is_pending = self.map.operations().values().any(|operation| operation.involves(id));
@@ -207,18 +223,18 @@ impl Claims {
         !slots.is_empty() && self.owning().fold(slots.start, extend) >= slots.end
     }
 
-    /// The groups that own some of this one's slots by a later operation.
-    pub(super) fn winners_over(&self, id: GroupId, group: &Described) -> impl Iterator<Item = &Described> {
-        let (rank, slots) = ((group.operation(), Reverse(id)), group.slots.clone());
+    /// The groups that own some of this one's slots and outrank it.
+    pub(super) fn winners_over(&self, id: GroupId, group: &Described) -> impl Iterator<Item = (GroupId, &Described)> {
+        let (rank, slots) = ((self.rank(id, group), Reverse(id)), group.slots.clone());
         let rivals = self.owning().take_while(|_| self.has_rivals).filter(move |(_, it)| overlaps(&it.slots, &slots));
-        rivals.filter(move |(other, it)| (it.operation(), Reverse(*other)) > rank).map(|(_, it)| it)
+        rivals.filter(move |(other, it)| (self.rank(*other, it), Reverse(*other)) > rank)
     }
 
     /// Whether no group that serves can own any of this one's slots.
     pub(super) fn is_undisputed(&self, id: GroupId, group: &Described) -> bool {
         let is_rival = |(other, it): (GroupId, &Described)| other != id && overlaps(&it.slots, &group.slots);
         // A group that has yet to be compared serves nothing.
-        let serves = |(other, _): &(GroupId, &Described)| self.is_settled_life(*other);
+        let serves = |(other, it): &(GroupId, &Described)| self.has_served(*other, it);
         let has_rival = self.has_rivals && self.owning().filter(serves).any(is_rival);
         if has_rival || self.winners_over(id, group).next().is_some() {
             return false;
@@ -257,7 +273,7 @@ impl Claims {
             self.map.owner(group.slots.start) != id || self.map.range_of(group.slots.start) != group.slots
         };
         for (id, group) in self.owning().filter(|(id, group)| is_idle(*id).is_some() && is_moved(*id, group)) {
-            let is_right = self.is_settled_life(id) && self.winners_over(id, group).next().is_none();
+            let is_right = self.has_served(id, group) && self.winners_over(id, group).next().is_none();
             if is_right || self.is_undisputed(id, group) {
                 routes.assign(group.slots.clone(), id);
             }

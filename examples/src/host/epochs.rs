@@ -2,7 +2,7 @@
 
 use super::cluster::list_all;
 use super::layout::{read, write};
-use longboat::{GroupEpoch, GroupId, HostId, HostedReplica, NodeHost, PlacementError};
+use longboat::{GroupEpoch, GroupId, HostId, HostedReplica, NodeHost, PlacementError, TimelineId};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::num::ParseIntError;
@@ -12,6 +12,8 @@ use std::time::Duration;
 
 /// The file with the epochs in which the groups agreed with each other: a line `GROUP EPOCH` for each.
 const FILE: &str = "kv-epochs";
+/// The file with the timeline of those epochs, which is zero without it. After a rollback, other lives get the same ones.
+const TIMELINE: &str = "kv-timeline";
 /// The time to list this host's own replicas.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -31,14 +33,19 @@ impl Epochs {
         Ok(Self::of(&list_all(host, first, LIST_TIMEOUT)?.replicas))
     }
 
-    pub(super) fn load(dir: &Path) -> Result<Self, String> {
+    /// Discards the epochs of another timeline.
+    pub(super) fn load(dir: &Path, timeline: Option<TimelineId>) -> Result<Self, String> {
+        if timeline.map(TimelineId::bits) != Some(read(dir, TIMELINE)?.unwrap_or(0)) {
+            write(dir, FILE, None::<Self>)?;
+        }
         Ok(read(dir, FILE)?.unwrap_or_default())
     }
 
     /// Takes in the later epochs of `other`, durably.
-    pub(super) fn record(&mut self, dir: &Path, other: &Self) -> Result<(), String> {
+    pub(super) fn record(&mut self, dir: &Path, timeline: TimelineId, other: &Self) -> Result<(), String> {
         let mut merged = self.clone();
         merged.include(other);
+        write(dir, TIMELINE, Some(timeline.bits()))?;
         write(dir, FILE, Some(&merged))?;
         *self = merged;
         Ok(())

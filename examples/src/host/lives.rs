@@ -1,23 +1,28 @@
 //! Keeps clients' keys from a group that has been restored or recovered, until it has been compared with the others.
 //!
-//! Invariant: a host sends keys to a group only in its first epoch, or in one that the host has
-//! [reconciled](super::reconcile). A new epoch follows an outage, so the host asks for a group's epoch whenever the group
-//! has failed or has not answered for a moment.
+//! Invariant: a client gets a result only from a group's first epoch, or from one that the host had
+//! [reconciled](super::reconcile) before it sent the request. The result's [stamp](crate::kv::Stamp) proves that.
+//!
+//! A write that reaches another epoch has an unknown outcome. To make that rare, the host also asks for a group's epoch
+//! before a request, if the group has failed or has not answered for a moment.
 
 use super::cluster::Cluster;
 use super::epochs::Epochs;
+use super::reconcile::LEVEL;
 use crate::server::Failure;
-use longboat::{GroupEpoch, GroupId, PlacementError};
+use longboat::{GroupEpoch, GroupId, PlacementError, TimelineId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long after a request that succeeded the group is taken to be in the same epoch.
+/// How long after a request that succeeded the next one is sent without asking for the epoch.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// The time to ask for a group's epoch.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of stamps that a host remembers for each group.
+const STAMPS_MAX: usize = 8;
 
 pub(super) struct Lives {
     dir: PathBuf,
@@ -26,6 +31,8 @@ pub(super) struct Lives {
     state: Mutex<State>,
     /// When the latest request began that a group has answered in an admitted epoch.
     seen: Mutex<BTreeMap<GroupId, Instant>>,
+    /// The latest stamps of each group, and the epoch that it was in afterwards.
+    stamps: Mutex<BTreeMap<GroupId, Vec<(u64, GroupEpoch)>>>,
     is_wanted: AtomicBool,
     /// Held during a reconciliation.
     pub(super) reconciling: Mutex<()>,
@@ -41,13 +48,14 @@ struct State {
 }
 
 impl Lives {
-    pub(super) fn load(dir: &Path, is_restored: bool) -> Result<Self, String> {
-        let settled = Epochs::load(dir)?;
+    pub(super) fn load(dir: &Path, timeline: Option<TimelineId>, is_restored: bool) -> Result<Self, String> {
+        let settled = Epochs::load(dir, timeline)?;
         Ok(Self {
             dir: dir.to_owned(),
             is_restored,
             state: Mutex::new(State { admitted: settled.clone(), settled, obstacle: None }),
             seen: Mutex::default(),
+            stamps: Mutex::default(),
             is_wanted: AtomicBool::new(false),
             reconciling: Mutex::default(),
         })
@@ -65,6 +73,24 @@ impl Lives {
         self.state.lock().settled.includes(group, epoch)
     }
 
+    /// The latest epoch in which the group may serve.
+    pub(super) fn admitted(&self, group: GroupId) -> GroupEpoch {
+        self.state.lock().admitted.get(group)
+    }
+
+    fn epoch_of(&self, group: GroupId, stamp: u64) -> Option<GroupEpoch> {
+        self.stamps.lock().get(&group)?.iter().find(|(known, _)| *known == stamp).map(|(_, epoch)| *epoch)
+    }
+
+    fn remember(&self, group: GroupId, stamp: u64, epoch: GroupEpoch) {
+        let mut all = self.stamps.lock();
+        let stamps = all.entry(group).or_default();
+        if stamps.iter().all(|(known, _)| *known != stamp) {
+            stamps.insert(0, (stamp, epoch));
+            stamps.truncate(STAMPS_MAX);
+        }
+    }
+
     /// Lets the groups serve in these epochs.
     pub(super) fn admit(&self, epochs: &Epochs, obstacle: Option<String>) {
         let mut state = self.state.lock();
@@ -73,10 +99,10 @@ impl Lives {
     }
 
     /// Records durably that nothing remains to be done for these epochs.
-    pub(super) fn settle(&self, epochs: &Epochs) -> Result<(), String> {
+    pub(super) fn settle(&self, timeline: TimelineId, epochs: &Epochs) -> Result<(), String> {
         let mut settled = self.settled();
         if !settled.covers(epochs) {
-            settled.record(&self.dir, epochs)?;
+            settled.record(&self.dir, timeline, epochs)?;
             self.state.lock().settled = settled;
         }
         Ok(())
@@ -133,6 +159,29 @@ impl Cluster {
         }
         self.lives.seen.lock().insert(group, begun);
         Ok(())
+    }
+
+    /// Fails unless a result with this stamp is from the epoch `admitted`, or an earlier one.
+    pub(super) async fn check_stamp(
+        &self,
+        group: GroupId,
+        stamp: Option<u64>,
+        admitted: GroupEpoch,
+        timeout: Duration,
+    ) -> Result<(), String> {
+        let epoch = match stamp.and_then(|stamp| self.lives.epoch_of(group, stamp)) {
+            Some(epoch) => epoch,
+            None if stamp.is_none() && self.host().finalized_level() < LEVEL => return Ok(()),
+            None => {
+                let found = Box::pin(self.host().cluster().locate_group(group, timeout)).await;
+                let epoch = found.map_err(|error| format!("group {group}: {error}"))?.epoch;
+                if let Some(stamp) = stamp {
+                    self.lives.remember(group, stamp, epoch);
+                }
+                epoch
+            }
+        };
+        if epoch <= admitted { Ok(()) } else { Err(self.lives.postpone(group)) }
     }
 
     /// The failure of a request to a group that no host has.

@@ -1,6 +1,7 @@
 //! The factories through which the library starts replicas: after a restart, a move or a split.
 
-use crate::kv::{Database, Kv};
+use super::reconcile::LEVEL;
+use crate::kv::{Database, DiskShard, Kv, Stamp};
 use crate::slot_map::{SlotMap, is_map};
 use longboat::{
     ConfigFile, Factory, GroupConfig, GroupId, MachineError, NodeHost, OnDisk, ReplicaId, ReplicaStart, StartError,
@@ -22,17 +23,34 @@ pub(super) struct Machines {
     database: Database,
     /// A joining host learns this only after it has opened.
     on_disk: OnceLock<bool>,
+    /// Set once all hosts understand results with a [`Stamp`].
+    stamping: Arc<OnceLock<()>>,
 }
 
 impl Machines {
     pub(super) fn new(file: &ConfigFile) -> Self {
         let database = Database::new(file.host.data_dir.join(DATABASE));
-        Self { template: file.group.clone(), database, on_disk: OnceLock::new() }
+        Self { template: file.group.clone(), database, on_disk: OnceLock::new(), stamping: Arc::default() }
     }
 
     /// Sets the kind of the data groups. Only the first call counts.
     pub(super) fn choose(&self, on_disk: bool) {
         self.on_disk.get_or_init(|| on_disk);
+    }
+
+    /// Makes the state machines stamp their results, if the upgrade is finalized.
+    pub(super) fn follow_level(&self, host: &NodeHost) {
+        if host.finalized_level() >= LEVEL {
+            self.stamping.get_or_init(|| ());
+        }
+    }
+
+    fn in_memory(&self) -> Kv {
+        Kv::with_stamp(Stamp::new(&self.stamping))
+    }
+
+    fn on_disk(&self, group: GroupId, replica: ReplicaId) -> Result<DiskShard, MachineError> {
+        Ok(self.database.shard(group, replica)?.with_stamp(Stamp::new(&self.stamping)))
     }
 
     /// Lets the database close with the host.
@@ -46,10 +64,10 @@ impl Machines {
             let machines = Arc::clone(self);
             move |group| !is_map(group) && machines.on_disk.get() == Some(&on_disk)
         };
-        let (builds, deletes) = (Arc::clone(self), Arc::clone(self));
+        let (memory, builds, deletes) = (Arc::clone(self), Arc::clone(self), Arc::clone(self));
         let factories = [
-            Factory::new(MEMORY, |_, _| Ok(Kv::default())).adopts(data_groups(false)),
-            Factory::new(DISK, move |group, replica| builds.database.shard(group, replica).map(OnDisk))
+            Factory::new(MEMORY, move |_, _| Ok(memory.in_memory())).adopts(data_groups(false)),
+            Factory::new(DISK, move |group, replica| builds.on_disk(group, replica).map(OnDisk))
                 .adopts(data_groups(true))
                 .on_delete(move |group, replica| deletes.database.delete(group, replica)),
             Factory::new(MAP, |_, _| Ok(SlotMap::default())).adopts(is_map),
@@ -81,11 +99,12 @@ impl Machines {
         if is_map(group) {
             host.start_replica(start, config, SlotMap::default).map(drop)
         } else if self.on_disk.get() == Some(&true) {
-            let shard = self.database.shard(group, replica);
+            let shard = self.on_disk(group, replica);
             let shard = shard.map_err(|error| StartError::Machine { group, reason: error.to_string() })?;
             host.start_replica(start, config, || OnDisk(shard)).map(drop)
         } else {
-            host.start_replica(start, config, Kv::default).map(drop)
+            let kv = self.in_memory();
+            host.start_replica(start, config, || kv).map(drop)
         }
     }
 }

@@ -2,11 +2,12 @@
 //!
 //! The groups' own state decides, in these steps. In a consistent cluster none of them changes anything.
 //!
-//! 1. Of two groups that own a slot, the one with the earlier operation gives it up.
+//! 1. Of two groups that own a slot, one that has not served in its present life gives it up to one that has, and
+//!    otherwise the one with the earlier operation.
 //! 2. A merge whose source is frozen is completed.
 //! 3. The map records what the groups own. If it is gone, a new one does.
-//! 4. A restored or recovered group takes the map's version as its operation, so that it wins against any group that
-//!    comes back later. Then it [serves](super::lives).
+//! 4. A restored or recovered group takes the map's version as its operation, and records its epoch, so that it wins
+//!    against any group that comes back later. Then it [serves](super::lives).
 //!
 //! Slots that no group owns stay unavailable until their group is restored, or [`Cluster::recreate`] gives up their keys.
 
@@ -17,11 +18,13 @@ use super::reshard::DELETE_SOON;
 use crate::kv::{Command, Pair, Reshard};
 use crate::slot_map::{Boundary, MAP_GROUP, MAP_GROUP_MIN, MapCommand, NO_GROUP, Operation, SlotMap, is_map};
 use longboat::{GroupId, NewGroup};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Instant;
 
-/// The feature level of [`MapCommand::Adopt`], and of a slot map with another ID than [`MAP_GROUP`].
-const LEVEL: u32 = 3;
+/// The feature level of [`MapCommand::Adopt`], [`Reshard::Confirm`], stamps, and a slot map with another ID than
+/// [`MAP_GROUP`].
+pub(super) const LEVEL: u32 = 3;
 /// The most deletions in a batch.
 const DELETIONS_MAX: usize = 1024;
 
@@ -46,13 +49,31 @@ impl Cluster {
                 }
             }
             self.route_by(claims.routes());
-            let epochs = claims.settled_epochs();
+            let mut unconfirmed = self.confirm_lives(&claims);
+            let epochs = claims.settled_epochs().filter(|id| !unconfirmed.contains_key(&id));
+            let obstacle = obstacle.or(unconfirmed.pop_first().map(|(_, error)| error));
             self.lives.admit(&epochs, obstacle.clone());
             obstacle.map_or(Ok(()), Err)?;
             self.delete_leftovers(&claims)?;
-            return Ok(self.lives.settle(&epochs)?);
+            let timeline =
+                self.host().info().timeline.id.ok_or("the restored hosts have yet to agree on a timeline")?;
+            return Ok(self.lives.settle(timeline, &epochs)?);
         }
         Err("the host is closing".into())
+    }
+
+    /// Has the groups that may serve record their epoch. Returns the errors of those that have not.
+    fn confirm_lives(&self, claims: &Claims) -> BTreeMap<GroupId, String> {
+        let is_due = |(id, group): &(GroupId, &Described)| {
+            group.shard.confirmed() < claims.epoch(*id) && claims.is_undisputed(*id, group)
+        };
+        let confirm = |(id, _): (GroupId, &Described)| {
+            let command = Command::Reshard { operation: u64::MAX, step: Reshard::Confirm(claims.epoch(id).0) };
+            (id, self.propose(id, &[command], TIMEOUT))
+        };
+        let due = claims.available().filter(is_due).filter(|_| self.require_level().is_ok());
+        let pending: Vec<_> = due.map(confirm).collect();
+        pending.into_iter().filter_map(|(id, it)| Some((id, only(it.wait()).err()?.to_string()))).collect()
     }
 
     fn settle_rivals(&self, claims: &Claims) -> Result<bool> {
@@ -70,22 +91,38 @@ impl Cluster {
     }
 
     /// Takes the last slots from a group: those that the winners own or, into a new group, those beyond them.
-    fn give_way(&self, claims: &Claims, id: GroupId, loser: &Described, winners: &[&Described]) -> Result<()> {
-        // The groups were read at different moments, so a merge may have come between.
-        if self.describe(id)?.operation() != loser.operation() {
-            return Ok(());
+    fn give_way(
+        &self,
+        claims: &Claims,
+        id: GroupId,
+        loser: &Described,
+        winners: &[(GroupId, &Described)],
+    ) -> Result<()> {
+        // The groups were read at different moments, so a merge, a confirmation or a restore may have come between.
+        for &(party, before) in winners.iter().chain(&[(id, loser)]) {
+            let now = self.describe(party)?;
+            if (now.operation(), now.shard.confirmed()) != (before.operation(), before.shard.confirmed()) {
+                return Ok(());
+            }
+            if self.host().cluster().locate_group(party, TIMEOUT).wait()?.epoch > claims.epoch(party) {
+                return Err(format!("group {party} has just been restored or recovered").into());
+            }
         }
         let (Range { start, end }, next) = (loser.slots.clone(), loser.operation() + 1);
         let mut kept = end;
-        while let Some(winner) = winners.iter().find(|winner| kept > start && winner.slots.contains(&(kept - 1))) {
+        while let Some((_, winner)) =
+            winners.iter().find(|(_, winner)| kept > start && winner.slots.contains(&(kept - 1)))
+        {
             kept = winner.slots.start.max(start);
         }
-        if winners.iter().any(|winner| overlaps(&winner.slots, &(start..kept)) && winner.operation() <= next) {
+        let next_rank = (claims.rank(id, loser).0, next);
+        if winners.iter().any(|(other, it)| overlaps(&it.slots, &(start..kept)) && claims.rank(*other, it) <= next_rank)
+        {
             return Err("delete it, and restore it from a later backup".into());
         }
         if kept == end {
             claims.require_all()?;
-            let at = winners.iter().map(|winner| winner.slots.end).max().expect("there is a winner");
+            let at = winners.iter().map(|(_, winner)| winner.slots.end).max().expect("there is a winner");
             let split = Boundary { left: id.0, right: self.new_group_id(claims)?.0, slots: start..end, at };
             return Ok(self.split_group(next, &split)?);
         }
@@ -104,7 +141,7 @@ impl Cluster {
         for (id, source) in claims.available().filter(|(_, source)| !source.stored.is_empty()) {
             let at = source.stored.start;
             let Some((left, target)) = claims.ending_at(at) else { continue };
-            if !source.is_frozen() && claims.is_importing(left, target) && !claims.is_settled_life(id) {
+            if !source.is_frozen() && claims.is_importing(left, target) && !claims.has_served(id, source) {
                 // The target may have copied keys already, and would miss later writes.
                 let pending = claims.map().operation_at(at).map(|(operation, _)| operation);
                 let operation = pending.filter(|_| claims.is_busy(id, source)).unwrap_or(0);
@@ -255,8 +292,8 @@ impl Cluster {
         }
         let postponed = |error: Box<dyn std::error::Error + Send + Sync>| format!("TRYAGAIN {error}");
         let mut claims = self.claims();
-        if claims.owner(slot).is_none() {
-            if claims.lacks_map() {
+        if claims.owner(slot) != Some(claims.map().owner(slot)) {
+            if claims.owner(slot).is_none() && claims.lacks_map() {
                 self.create_next_map(&claims).map_err(postponed)?;
             }
             // What it leaves undone matters only if the checks below fail.

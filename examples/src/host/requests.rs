@@ -1,17 +1,38 @@
 //! Sends the batches of clients to a group.
 
 use super::cluster::Cluster;
-use crate::kv::{Answer, Command, Output, Query, Reshard};
+use crate::kv::{Answer, Command, Output, Query, Reshard, Stamped};
 use crate::server::{Failure, Results};
 use crate::slot_map::MAP_GROUP;
 use crate::slots::SLOTS;
-use longboat::{ClientError, ClientErrorKind, GroupId};
+use longboat::{ClientError, ClientErrorKind, GroupEpoch, GroupId};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// This many values of the largest size fit in one reply from another host.
 const LARGE_READS: usize = 8;
+/// The least time to check where a result comes from.
+const CHECK_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+
+/// What held before a batch was sent.
+struct Sent {
+    group: GroupId,
+    begun: Instant,
+    timeout: Duration,
+    /// The latest epoch whose results count, or `None` if those of any do.
+    admitted: Option<GroupEpoch>,
+}
+
+impl Sent {
+    fn now(cluster: &Cluster, group: GroupId, timeout: Duration) -> Self {
+        Self { group, begun: Instant::now(), timeout, admitted: Some(cluster.lives.admitted(group)) }
+    }
+
+    fn left(&self) -> Duration {
+        self.timeout.saturating_sub(self.begun.elapsed())
+    }
+}
 
 pub(super) fn propose(
     cluster: Arc<Cluster>,
@@ -23,27 +44,58 @@ pub(super) fn propose(
     let fence =
         outgrown_slots(&cluster, group).map(|slots| Command::Reshard { operation: 1, step: Reshard::Assign(slots) });
     let fenced: Option<Vec<_>> = fence.map(|fence| [fence].into_iter().chain(commands.iter().cloned()).collect());
-    let (begun, added) = (Instant::now(), usize::from(fenced.is_some()));
+    let (sent, added) = (Sent::now(&cluster, group, timeout), usize::from(fenced.is_some()));
     let pending = cluster.propose(group, fenced.as_deref().unwrap_or(commands), timeout);
     Box::pin(async move {
         let mut results = pending.await;
         results.drain(..added);
-        classify(&cluster, group, begun, results).await
+        let results = classify(&cluster, group, sent.begun, results).await;
+        check_origin(&cluster, &sent, results, |reason| Failure::Final(format!("UNKNOWN {reason}"))).await
     })
 }
 
 pub(super) fn read(cluster: Arc<Cluster>, group: GroupId, queries: Vec<Query>, timeout: Duration) -> Results<Answer> {
-    let (begun, first) = (Instant::now(), read_fenced(&cluster, group, &queries, timeout));
+    let mut sent = Sent::now(&cluster, group, timeout);
+    // The groups of a count check each other.
+    sent.admitted = sent.admitted.filter(|_| !matches!(queries[..], [Query::CountIn(_)]));
+    let first = read_fenced(&cluster, group, &queries, timeout);
     Box::pin(async move {
         let mut results = first.await;
         if results.iter().any(|result| result.as_ref().is_err_and(|e| e.kind == ClientErrorKind::TooLarge)) {
             results.clear();
             for queries in queries.chunks(LARGE_READS) {
-                results.extend(read_fenced(&cluster, group, queries, timeout.saturating_sub(begun.elapsed())).await);
+                results.extend(read_fenced(&cluster, group, queries, sent.left()).await);
             }
         }
-        classify(&cluster, group, begun, results).await
+        let results = classify(&cluster, group, sent.begun, results).await;
+        check_origin(&cluster, &sent, results, Failure::Transient).await
     })
+}
+
+/// Removes the stamps, and replaces the results that may come from a life of the group that was not admitted.
+async fn check_origin<T: Stamped>(
+    cluster: &Cluster,
+    sent: &Sent,
+    results: Vec<Result<T, Failure>>,
+    failure: fn(String) -> Failure,
+) -> Vec<Result<T, Failure>> {
+    let (mut checked, mut last, mut verdict) = (Vec::with_capacity(results.len()), None, Ok(()));
+    for result in results {
+        let result = result.map(T::unstamp);
+        let origin = result.as_ref().ok().filter(|(_, value)| *value != T::MOVED).map(|(stamp, _)| *stamp);
+        let (Some(stamp), Some(admitted)) = (origin, sent.admitted) else {
+            checked.push(result.map(|(_, value)| value));
+            continue;
+        };
+        if last.replace(stamp) != Some(stamp) {
+            verdict = cluster.check_stamp(sent.group, stamp, admitted, sent.left().max(CHECK_TIMEOUT_MIN)).await;
+            if verdict.is_err() {
+                cluster.lives.note(sent.group, sent.begun, false);
+            }
+        }
+        checked.push(verdict.clone().map_err(failure).and(result).map(|(_, value)| value));
+    }
+    checked
 }
 
 /// Reads a batch, which has one index, and rejects the answers of a group that lacks the merge by which it has grown.

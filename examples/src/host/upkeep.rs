@@ -4,6 +4,7 @@
 use super::Layout;
 use super::cluster::{Cluster, Result};
 use super::epochs::Epochs;
+use super::machines::Machines;
 use super::startup::Gate;
 use longboat::ConfigFile;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ const DELAY_MAX: Duration = Duration::from_secs(8);
 
 struct Upkeep {
     cluster: Arc<Cluster>,
+    machines: Arc<Machines>,
     gate: Arc<Gate>,
     layout: Layout,
     file: ConfigFile,
@@ -27,12 +29,13 @@ struct Upkeep {
 /// Starts the thread, which ends when the host closes.
 pub(super) fn start(
     cluster: &Arc<Cluster>,
+    machines: &Arc<Machines>,
     gate: &Arc<Gate>,
     layout: &Layout,
     file: &ConfigFile,
 ) -> std::io::Result<()> {
     let (cluster, gate, layout, file) = (cluster.clone(), gate.clone(), layout.clone(), file.clone());
-    let upkeep = Upkeep { cluster, gate, layout, file, is_unfinished: false };
+    let upkeep = Upkeep { cluster, machines: machines.clone(), gate, layout, file, is_unfinished: false };
     std::thread::Builder::new().name("upkeep".into()).spawn(move || upkeep.run()).map(drop)
 }
 
@@ -41,6 +44,7 @@ impl Upkeep {
         let begun = Instant::now();
         let (mut due, mut delay, mut reported) = (begun, DELAY_MIN, None);
         while !self.cluster.is_stopped() {
+            self.machines.follow_level(self.cluster.host());
             let is_wanted = self.cluster.lives.take_wanted();
             self.is_unfinished |= is_wanted;
             if self.gate.check().is_ok() && (is_wanted || due <= Instant::now()) {

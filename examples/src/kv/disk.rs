@@ -5,7 +5,7 @@
 //! write switches to it.
 
 use super::shard::{Get, Put, Scan, Shard, SplitPlan};
-use super::{Answer, Command, Output, Query, snapshot};
+use super::{Answer, Command, Output, Query, Stamp, snapshot};
 use bytes::{Bytes, BytesMut};
 use longboat::{
     Codec, Commands, DiskMachine, GroupId, Index, MachineError, Payload, Postcard, ReplicaId, SavePart, Split,
@@ -70,7 +70,11 @@ impl Database {
                 Arc::clone(open.insert(Arc::new(DB::open(&options, &self.dir).map_err(MachineError::user)?)))
             }
         };
-        Ok(Space { db, prefix: (u128::from(group.0) << 64 | u128::from(replica.0)).to_be_bytes() })
+        Ok(Space {
+            db,
+            prefix: (u128::from(group.0) << 64 | u128::from(replica.0)).to_be_bytes(),
+            stamp: Stamp::default(),
+        })
     }
 }
 
@@ -80,6 +84,7 @@ pub struct Space {
     db: Arc<DB>,
     /// Also the key of the head.
     prefix: [u8; 16],
+    stamp: Stamp,
 }
 
 /// Written in the same batch as the keys that it describes.
@@ -197,6 +202,15 @@ pub struct DiskShard {
     head: Head,
 }
 
+impl DiskShard {
+    /// Makes it mark its results.
+    #[must_use]
+    pub fn with_stamp(mut self, stamp: Stamp) -> Self {
+        self.space.stamp = stamp;
+        self
+    }
+}
+
 impl DiskMachine for DiskShard {
     type Command = Command;
     type Output = Output;
@@ -218,7 +232,8 @@ impl DiskMachine for DiskShard {
     fn lookup(space: &Space, query: Query) -> Result<Answer, MachineError> {
         let snapshot = &space.db.snapshot();
         let head = space.head(snapshot)?;
-        head.shard.lookup(&Keys { space, snapshot, generation: head.generation }, query)
+        let answer = head.shard.lookup(&Keys { space, snapshot, generation: head.generation }, query)?;
+        Ok(space.stamp.answer(answer))
     }
 
     fn apply_batch(
@@ -232,7 +247,7 @@ impl DiskMachine for DiskShard {
         // No output before the write: a command that has one counts as applied.
         let mut results = Vec::new();
         for (index, command) in commands {
-            results.push(self.head.shard.apply(&mut overlay, index, command)?);
+            results.push(space.stamp.output(self.head.shard.apply(&mut overlay, index, command)?));
             self.head.applied = index.0;
         }
         let mut batch = WriteBatch::default();
@@ -295,6 +310,7 @@ impl DiskMachine for DiskShard {
         space.clear(&mut batch, self.head.generation);
         space.write(batch, &head)?;
         self.head = head;
+        self.space.stamp = self.space.stamp.renewed();
         self.sync()
     }
 

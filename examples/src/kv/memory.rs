@@ -1,7 +1,7 @@
 //! A data group in memory.
 
 use super::shard::{Get, Put, Scan, Shard, SplitPlan};
-use super::{Answer, Command, Output, Query, snapshot};
+use super::{Answer, Command, Output, Query, Stamp, snapshot};
 use bytes::Bytes;
 use longboat::{Index, MachineError, Split, SplitRefusal, StateMachine};
 use std::collections::BTreeMap;
@@ -13,6 +13,14 @@ use std::ops::{Bound, ControlFlow};
 pub struct Kv {
     shard: Shard,
     map: Map,
+    stamp: Stamp,
+}
+
+impl Kv {
+    /// An empty state machine that marks its results.
+    pub fn with_stamp(stamp: Stamp) -> Self {
+        Self { stamp, ..Self::default() }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,18 +65,18 @@ impl StateMachine for Kv {
     type Answer = Answer;
 
     fn apply(&mut self, index: Index, command: Command) -> Result<Output, MachineError> {
-        self.shard.apply(&mut self.map, index, command)
+        self.shard.apply(&mut self.map, index, command).map(|output| self.stamp.output(output))
     }
 
     fn lookup(&self, query: Query) -> Result<Answer, MachineError> {
-        self.shard.lookup(&self.map, query)
+        self.shard.lookup(&self.map, query).map(|answer| self.stamp.answer(answer))
     }
 
-    /// Keeps the format of release 0.1.0 until the first split or merge, which needs a finalized upgrade.
+    /// Keeps the format of release 0.1.0 until the first split, merge or confirmation, which need a finalized upgrade.
     fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
         let write_pairs =
             |out: &mut dyn Write| self.map.0.iter().try_for_each(|(key, value)| snapshot::write_pair(out, key, value));
-        if self.shard.is_unassigned() {
+        if self.shard == Shard::unassigned(self.shard.keys()) {
             out.write_all(&(self.map.0.len() as u64).to_le_bytes())?;
             return Ok(write_pairs(out)?);
         }
@@ -80,7 +88,7 @@ impl StateMachine for Kv {
     fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
         let mut map = Map::default();
         let (_, shard) = snapshot::read(input, |key, value| map.put(key, value).map(drop))?;
-        *self = Self { shard, map };
+        *self = Self { shard, map, stamp: self.stamp.renewed() };
         Ok(())
     }
 

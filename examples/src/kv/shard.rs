@@ -6,8 +6,8 @@
 use super::{Answer, Command, Output, Query, Reshard, Step, When};
 use crate::slots::{SLOTS, slot};
 use bytes::Bytes;
-use longboat::{Codec, Index, MachineError, Payload, Postcard, Split, SplitRefusal};
-use serde::{Deserialize, Serialize};
+use longboat::{Codec, GroupEpoch, Index, MachineError, Payload, Postcard, Split, SplitRefusal};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::ops::{ControlFlow, Range};
 
 /// The number of ownership changes that a group remembers.
@@ -46,6 +46,14 @@ pub struct Shard {
     /// The latest changes of ownership, oldest first. Before its first split or merge a group accepts every key, as in
     /// release 0.1.0: every slot map sends it the same ones.
     history: Vec<Ownership>,
+    /// The last epoch in which a reconciliation has let the group serve. Earlier releases lack the field, so it is left
+    /// out until it is set, and a `Shard` must come last in any encoding.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "unless_ended")]
+    confirmed: Option<u64>,
+}
+
+fn unless_ended<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    Ok(Option::deserialize(from).unwrap_or(None))
 }
 
 /// The slots of a group from a log index on.
@@ -132,6 +140,11 @@ impl Shard {
     /// Whether the group has never taken part in a split or merge.
     pub fn is_unassigned(&self) -> bool {
         self.history.is_empty() && self.imported.is_none()
+    }
+
+    /// The last epoch in which the group was allowed to serve. A restore or a recovery always begins a later one.
+    pub fn confirmed(&self) -> GroupEpoch {
+        GroupEpoch(self.confirmed.unwrap_or(1))
     }
 
     /// The number of keys.
@@ -224,6 +237,7 @@ impl Shard {
     ) -> Result<(), MachineError> {
         match step {
             Reshard::Assign(slots) => self.assign(index, operation, slots),
+            Reshard::Confirm(epoch) => self.confirmed = self.confirmed.max(Some(epoch)),
             Reshard::Import(pairs) => {
                 self.imported = self.imported.take().max(pairs.last().map(|(key, _)| key.clone()));
                 for (key, value) in pairs {

@@ -148,3 +148,61 @@ fn the_slots_of_groups_that_were_given_up_can_be_used_again() {
     merge(&cluster, 8192, second);
     cluster.assert_has(1, &keys);
 }
+
+fn roll_back(cluster: &mut Cluster, name: &str) {
+    cluster.kill(1);
+    cluster.run(&format!("restore --from {name} --data-dir 1 --host-id 1 --remove-unknown-groups"));
+    cluster.start(1);
+}
+
+#[test]
+fn a_group_that_has_served_since_a_rollback_keeps_its_slots_without_a_slot_map() {
+    let (mut cluster, _) = filled();
+    back_up(&cluster, "early");
+    merge(&cluster, 8192, 2);
+    let mut keys = cluster.fill(1, 4);
+    back_up(&cluster, "late");
+    roll_back(&mut cluster, "early");
+    keys.extend(cluster.fill(1, 5).into_iter().filter(|(key, _)| slot(key.as_bytes()) >= 8192));
+    delete(&cluster, 1);
+    // Like a host that has joined since, it then knows only what the groups have recorded.
+    cluster.kill(1);
+    let _ = std::fs::remove_file(cluster.dir.path().join("1/kv-epochs"));
+    cluster.start(1);
+    restore(&cluster, "late", "1");
+    cluster.assert_has(1, &keys);
+}
+
+#[test]
+fn a_restore_that_is_repeated_after_a_rollback_serves_again() {
+    let (mut cluster, keys) = filled();
+    let (key, value) = keys.iter().find(|(key, _)| slot(key.as_bytes()) >= 8192).unwrap();
+    back_up(&cluster, "early");
+    merge(&cluster, 8192, 2);
+    delete(&cluster, 1);
+    back_up(&cluster, "late");
+    for is_repeated in [false, true] {
+        if is_repeated {
+            roll_back(&mut cluster, "late");
+        }
+        restore(&cluster, "early", "2");
+        assert_eq!(cluster.done(1, &format!("GET {key}")), Reply::Bulk(Some(value.clone().into())));
+    }
+}
+
+#[test]
+fn a_source_that_is_restored_right_after_its_merge_answers_no_client() {
+    let (mut cluster, _) = filled();
+    back_up(&cluster, "backup");
+    cluster.start(2);
+    let mut keys = cluster.fill(1, 4);
+    cluster.assert_has(2, &keys);
+    merge(&cluster, 8192, 2);
+    restore(&cluster, "backup", "2");
+    let (key, value) = keys.iter_mut().find(|(key, _)| slot(key.as_bytes()) >= 8192).unwrap();
+    assert_eq!(cluster.done(2, &format!("GET {key}")), Reply::Bulk(Some(value.clone().into())));
+    assert_eq!(cluster.done(2, &format!("SET {key} new")), Reply::Simple("OK".into()));
+    *value = "new".to_owned();
+    await_deletion(&cluster, 2);
+    cluster.assert_has(1, &keys);
+}
