@@ -86,6 +86,8 @@ pub struct Incarnation {
     pub(crate) rounds: u64,
     /// The clean shutdown in progress, if any.
     pub(crate) closing: Option<Closing>,
+    /// Dropped when the process ends. Handles to its replicas can outlive that.
+    pub(crate) life: Arc<()>,
     /// The disk is stalled until this time.
     stalled_until: Time,
     /// Draws the durations of job steps.
@@ -380,6 +382,7 @@ impl SimHost {
             jobs,
             rounds: 0,
             closing: None,
+            life: Arc::default(),
             stalled_until: Time::ZERO,
             pace,
             queued_permille: 0,

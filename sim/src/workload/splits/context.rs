@@ -22,8 +22,8 @@ use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -55,6 +55,8 @@ pub(crate) struct Shared {
     /// The running hosts of the living timeline, and the others.
     hosts: RefCell<Vec<RunningHost>>,
     outsiders: RefCell<Vec<RunningHost>>,
+    /// The hosts that are shutting down. They are in neither list, but may still run replicas.
+    closing: RefCell<BTreeSet<HostId>>,
     /// Each host's disk and the seed of its store, whether it runs or not.
     disks: RefCell<Vec<(SimDisk, u64)>>,
     last_number: Cell<u64>,
@@ -69,6 +71,8 @@ pub(crate) struct Shared {
 pub(crate) struct RunningHost {
     pub(crate) shared: Arc<HostShared>,
     pub(crate) node: Arc<Node>,
+    /// Has no owner once the process has ended.
+    pub(super) life: Weak<()>,
 }
 
 /// Returns at the first poll at which `holds` does.
@@ -133,6 +137,7 @@ impl Context {
             rng: RefCell::new(plan.rng.clone()),
             hosts: RefCell::default(),
             outsiders: RefCell::default(),
+            closing: RefCell::default(),
             disks: RefCell::default(),
             last_number: Cell::new(ROOT.0),
             is_stopped: Cell::new(false),
@@ -143,13 +148,14 @@ impl Context {
 
     /// Notes which hosts run.
     pub(super) fn update(&self, hosts: &[SimHost]) {
-        let running = hosts
-            .iter()
-            .filter_map(|host| host.incarnation.as_ref())
-            .filter(|incarnation| incarnation.closing.is_none());
+        let incarnations = || hosts.iter().filter_map(|host| host.incarnation.as_ref());
+        let closing = incarnations().filter(|incarnation| incarnation.closing.is_some());
+        self.closing.replace(closing.map(|incarnation| incarnation.host.shared.config.host).collect());
+        let running = incarnations().filter(|incarnation| incarnation.closing.is_none());
         let handles = running.map(|incarnation| RunningHost {
             shared: Arc::clone(&incarnation.host.shared),
             node: Arc::clone(&incarnation.node),
+            life: Arc::downgrade(&incarnation.life),
         });
         let (outsiders, living) =
             handles.partition(|host| self.oracle.timelines().is_outsider(host.shared.config.host));
@@ -248,6 +254,10 @@ impl Context {
 
     pub(crate) fn host(&self, id: HostId) -> Option<RunningHost> {
         self.hosts.borrow().iter().find(|host| host.shared.config.host == id).cloned()
+    }
+
+    pub(super) fn closing_hosts(&self) -> BTreeSet<HostId> {
+        self.closing.borrow().clone()
     }
 
     /// A running host that is not on the living timeline. No client or operator uses it.

@@ -17,8 +17,8 @@ use std::time::Duration;
 const ZONES: u64 = 3;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A voter that does not run or has no state, and the membership that names it.
-type Flaw = (GroupId, GroupEpoch, Index, ReplicaId);
+/// A voter that does not run or has no state, with the membership that names it, and its host.
+type Flaw = (GroupId, GroupEpoch, Index, ReplicaId, Option<HostId>);
 
 /// The zone of a host in a run that has zones. Any three consecutive hosts are spread.
 pub(super) fn zone_of(host: HostId) -> String {
@@ -30,10 +30,12 @@ impl Context {
     pub(super) async fn check_flaws_are_reported(&self) -> Option<()> {
         self.pause(RETRY_NANOS).await;
         let before = Some(self.flaws()).filter(|flaws| !flaws.is_empty())?;
+        let closing = self.closing_hosts();
         let health = self.health(&self.pick(&self.hosts())?).await?;
         let is_reported =
             |group| errors(&health).any(|finding| finding.groups.contains(group)) || self.is_hidden(&health, *group);
-        let lasting = &before & &self.flaws();
+        let mut lasting = &before & &self.flaws();
+        lasting.retain(|(.., host)| host.is_none_or(|host| !closing.contains(&host)));
         let missed =
             lasting.iter().find(|(group, ..)| !is_reported(group) && health.groups[&Condition::Changing] == 0)?;
         self.oracle.violate(format!("health does not report {missed:?}: {:?}", health.findings));
@@ -112,7 +114,7 @@ impl Context {
             let members = newest.membership();
             let serves = |id| replicas.iter().any(|own| own.replica == id && !own.published.needs_snapshot());
             let failing = members.voters.iter().filter(|id| !serves(**id));
-            flaws.extend(failing.map(|id| (group, newest.epoch(), members.change_id, *id)));
+            flaws.extend(failing.map(|id| (group, newest.epoch(), members.change_id, *id, members.host_of(*id))));
         }
         flaws
     }

@@ -3,7 +3,7 @@
 //!
 //! Invariant: no read waits for an earlier one, so a replica meets new reads in every state that it passes through.
 
-use super::context::{next_poll, until};
+use super::context::{RunningHost, next_poll, until};
 use super::eager::when_woken;
 use super::{Context, MILLI};
 use crate::check::splits::Floor;
@@ -97,7 +97,7 @@ impl Context {
         let deadline = writer.deadline_after(timeout);
         let ((completion, slots), committed) =
             writer.enqueue_with_notice::<ShardMachine>(command, ProposeOptions::default(), deadline).ok()?;
-        let reader_host = Arc::clone(&reader.host);
+        let RunningHost { shared: reader_host, life, .. } = self.host(reader.host.config.host)?;
         let request = async move {
             let applied = async {
                 match Pending::new(completion, slots.start).await {
@@ -117,7 +117,10 @@ impl Context {
                 Some(applied) => applied.await?,
                 None => drop(committed.await.ok()?),
             }
-            if let Some(Length(Some(len))) = read(&reader, kind, command.key, reader.deadline_after(timeout)).await {
+            // The waker can run after the reader's host has lost power, and its storage has fallen back.
+            if life.strong_count() > 0
+                && let Some(Length(Some(len))) = read(&reader, kind, command.key, reader.deadline_after(timeout)).await
+            {
                 oracle.read_after(command, len, floor);
             }
             applied?.await
