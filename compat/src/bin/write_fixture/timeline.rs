@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `host-1`, `host-2` | hosts that were restored in place, and have served on a timeline |
 //! | `host-3` | the same restore into an empty directory, never started |
+//! | `host-4` | [`UNCHECKED`] alone, restored into an empty directory, with the file `sources`; from `level-3-sources` on |
 //! | `forgotten/host-3` | the store that missed the restore, and has learned of it |
 //! | `id` | the ID of the timeline |
 //! | `allocated` | the only group ID that was allocated since the restore |

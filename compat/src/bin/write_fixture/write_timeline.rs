@@ -3,7 +3,10 @@
 use crate::cluster::{FACTORY, increment};
 use crate::layout::{Result, TIMEOUT, connect, wait_for};
 use crate::timeline::*;
-use longboat::{BackupOptions, HostId, InitOptions, NewGroup, RestoreOptions, restore_backup};
+use longboat::{
+    BackupOptions, HostId, InitOptions, InitialMembers, NewGroup, ReplicaId, RestoreOptions, RestorePlacement,
+    restore_backup,
+};
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -19,7 +22,9 @@ pub(crate) fn write_timeline(root: &Path) -> Result {
 
     let mut options = RestoreOptions::default();
     (options.groups, options.epoch) = (Some([UNCHECKED].into()), Some(UNCHECKED_EPOCH));
-    restore(2, options)?;
+    restore(2, options.clone())?;
+    options.placement = RestorePlacement::Members(InitialMembers::voters([(ReplicaId(4), HostId(4))]));
+    restore(4, options)?;
     // The three lists have one format.
     for list in ["host-2/refused", "host-2/together"] {
         fs::copy(root.join("host-2/unchecked"), root.join(list))?;
