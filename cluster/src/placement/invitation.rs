@@ -146,7 +146,7 @@ impl Placement {
     }
 
     /// Follows up a message for a group that has no replica here, or one of unknown kind.
-    pub(crate) fn follow_up(self: Arc<Self>, from: HostId, group: GroupId) {
+    pub(crate) fn follow_up(self: Arc<Self>, mut from: HostId, group: GroupId) {
         if !self.host.factories.may_manage(group) {
             return;
         }
@@ -154,7 +154,7 @@ impl Placement {
         self.host.registry.inspect(group, |stored, running| is_stored = stored.is_some() || running.is_some());
         let is_settled = is_stored && !self.of_unknown_kind.lock().contains(&group);
         let mut strays = self.strays.lock();
-        if is_settled || strays.len() >= STRAYS_MAX || !strays.insert(group) {
+        if is_settled || strays.len() >= STRAYS_MAX || strays.insert(group, from).is_some() {
             return;
         }
         drop(strays);
@@ -165,7 +165,10 @@ impl Placement {
                     break;
                 }
                 match self.ask_sender(from, group).await {
-                    Err(PlacementError::Busy(_) | PlacementError::Unreachable(_)) => continue,
+                    Err(PlacementError::Busy(_) | PlacementError::Unreachable(_)) => {
+                        from = self.strays.lock().get(&group).copied().unwrap_or(from);
+                        continue;
+                    }
                     Err(error) => tracing::debug!(%group, %from, %error, "no replica started for a stray message"),
                     Ok(()) => {}
                 }

@@ -66,8 +66,8 @@ pub struct Placement {
     is_resumed: AtomicBool,
     /// The groups whose local replica is being started or deleted.
     claimed: Mutex<BTreeSet<GroupId>>,
-    /// The groups without a replica here whose messages are being followed up.
-    strays: Mutex<BTreeSet<GroupId>>,
+    /// The groups without a replica here whose messages are being followed up, and their latest senders.
+    strays: Mutex<BTreeMap<GroupId, HostId>>,
     /// The groups whose adopted replica has not been resumed, because only a member can tell whether it is a witness.
     of_unknown_kind: Mutex<BTreeSet<GroupId>>,
     unsettled: Mutex<cleanup::Unsettled>,
