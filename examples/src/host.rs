@@ -304,9 +304,7 @@ impl Shards for KvHost {
         }
         let queries = queries.to_vec();
         // A count of all keys succeeds only if every group confirms its range, so the groups check each other.
-        if matches!(queries[..], [Query::CountIn(_)]) {
-            return read(Arc::clone(&self.cluster), group, queries, timeout);
-        } else if self.cluster.is_admitted(group, Instant::now()) {
+        if matches!(queries[..], [Query::CountIn(_)]) || self.cluster.is_admitted(group, Instant::now()) {
             return read(Arc::clone(&self.cluster), group, queries, timeout);
         }
         self.after_check(group, queries.len(), timeout, move |cluster, left| read(cluster, group, queries, left))

@@ -33,7 +33,8 @@ pub enum RebalanceError {
     },
     /// The host is down, and a group may have all its replicas on it and on other leaving hosts that are down.
     #[error(
-        "cannot retire host {host}: a group may exist only on hosts {down:?}, which are down; start them, or repeat this with accept_data_loss (--accept-data-loss); the host keeps leaving unless you run this with --undo"
+        "cannot retire host {host}: a group may exist only on hosts {down:?}, which are down; start them, or repeat this with accept_data_loss (--accept-data-loss); \
+         the host keeps leaving unless you run this with --undo"
     )]
     #[non_exhaustive]
     MayLoseGroups {
