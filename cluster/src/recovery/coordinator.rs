@@ -456,7 +456,10 @@ impl Coordinator {
         steps.extend(unlisted);
         let gone = steps.iter().filter(|(_, step)| matches!(step, Step::Gone));
         let absorbed = Vec::from_iter(gone.filter_map(|(group, _)| self.planner(listing).absorption(*group, &steps)));
-        let groups = self.outcomes(listing, &steps, &absorbed);
+        let mut groups = self.outcomes(listing, &steps, &absorbed);
+        // The order of an earlier recovery may name a catalog that a rebuild has replaced.
+        let is_replaced = |group| Some(group) != catalog && self.node.host().factories.is_catalog(group);
+        groups.retain(|group, found| found.outcome != RecoveryOutcome::Gone || !is_replaced(*group));
         if !self.options.dry_run {
             for (host, page) in self.survivors.iter().flat_map(|host| repeat(*host).zip(absorbed.chunks(PAGE_GROUPS))) {
                 self.ask(host, &Accept { orders: page.to_vec() }).await?;
