@@ -141,6 +141,8 @@ struct Provenance {
 struct Admission {
     node: Arc<Node>,
     file: PeerFile,
+    /// The number of groups that the file lists as unchecked.
+    listed: usize,
     provenance: Provenance,
     /// Until when it waits for hosts that do not answer, and for a first peer.
     grace: Time,
@@ -157,7 +159,8 @@ struct Admission {
 /// If the list is unreadable or corrupt.
 pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()> {
     let (registry, mut groups) = (&node.host().registry, UNCHECKED.read(&file)?);
-    if groups.is_empty() {
+    let listed = groups.len();
+    if listed == 0 {
         return Ok(());
     }
     // One whose log has grown was led since, perhaps by a build that ignores the list.
@@ -174,15 +177,14 @@ pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()
     let naming = if needs_no_peer { Duration::ZERO } else { NAMING_GRACE };
     let grace_alone = if expects_peers { grace } else { node.rpc().after(naming) };
     let told = BTreeMap::new();
-    node.spawn(Admission { node: Arc::clone(node), file, provenance, grace, grace_alone, has_seeds, told }.run());
+    let admission = Admission { node: Arc::clone(node), file, listed, provenance, grace, grace_alone, has_seeds, told };
+    node.spawn(admission.run());
     Ok(())
 }
 
 /// Whether the group's replica is unchecked, and has not heard from a leader, who would have passed the checks.
 pub(crate) fn is_waiting(host: &HostShared, group: GroupId) -> bool {
-    let was_led =
-        || host.group(group).is_some_and(|own| own.leader().is_some() || own.published.catch_up_target().is_some());
-    host.registry.unchecked.contains(group) && !was_led()
+    host.registry.unchecked.contains(group)
 }
 
 impl Admission {
@@ -190,9 +192,8 @@ impl Admission {
         let (node, mut pause) = (Arc::clone(&self.node), PAUSE_MIN);
         let host = node.host();
         while node.sleep(pause).await.is_ok() {
-            let is_settled = |group: &GroupId| !is_waiting(host, *group) || host.hosted_replica(*group).is_none();
-            self.release(host.registry.unchecked.groups().into_iter().filter(is_settled).collect()).await;
-            let waiting = host.registry.unchecked.groups();
+            let is_gone = |group: &GroupId| host.hosted_replica(*group).is_none();
+            let waiting = self.release(host.registry.unchecked.groups().into_iter().filter(is_gone).collect()).await;
             if waiting.is_empty() {
                 return;
             }
@@ -354,8 +355,8 @@ impl Admission {
         self.told.insert(group, what.to_string()) != Some(what.to_string())
     }
 
-    /// Lets these groups campaign.
-    async fn release(&self, groups: BTreeSet<GroupId>) {
+    /// Lets these groups campaign. Records and returns those that still wait.
+    async fn release(&mut self, groups: BTreeSet<GroupId>) -> BTreeSet<GroupId> {
         let (host, file) = (self.node.host(), self.file.clone());
         for &group in &groups {
             host.registry.unchecked.remove(group);
@@ -365,12 +366,15 @@ impl Admission {
             }
         }
         let waiting = host.registry.unchecked.groups();
-        if groups.is_empty() && !waiting.is_empty() {
-            return;
+        // The set only shrinks.
+        if std::mem::replace(&mut self.listed, waiting.len()) != waiting.len() {
+            let groups = waiting.clone();
+            let written = self.node.placement().on_pool(move |_, _| Ok(UNCHECKED.write(&file, &groups)));
+            if let Ok(Err(error)) = written.await {
+                tracing::warn!(%error, "cannot record that restored groups have been checked");
+            }
         }
-        if let Ok(Err(error)) = self.node.placement().on_pool(move |_, _| Ok(UNCHECKED.write(&file, &waiting))).await {
-            tracing::warn!(%error, "cannot record that restored groups have been checked");
-        }
+        waiting
     }
 }
 

@@ -64,17 +64,19 @@ impl Published {
         }
     }
 
-    /// Called only by the step worker.
-    pub(crate) fn set_leader(&self, term: Term, leader: Option<ReplicaId>) {
+    /// Called only by the step worker. Returns whether the leader is news.
+    pub(crate) fn set_leader(&self, term: Term, leader: Option<ReplicaId>) -> bool {
         if self.term.load(Ordering::Relaxed) != term.0 {
             // A reader that sees the same term before and after reading the leader has that term's leader.
             self.leader.store(0, Ordering::Release);
             self.term.store(term.0, Ordering::Release);
         }
         let leader = leader.unwrap_or(ReplicaId::ZERO).0;
-        if self.leader.load(Ordering::Relaxed) != leader {
+        let is_news = self.leader.load(Ordering::Relaxed) != leader;
+        if is_news {
             self.leader.store(leader, Ordering::Release);
         }
+        is_news
     }
 
     /// An index that covers every write that completed before `now`, if a lease proves one.

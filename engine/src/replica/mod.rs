@@ -281,7 +281,9 @@ impl Replica {
     /// Publishes the replica's status to clients.
     pub fn publish(&self) {
         let (p, core) = (&self.shared.published, &self.core);
-        p.set_leader(core.term(), core.leader());
+        if p.set_leader(core.term(), core.leader()) && core.leader().is_some() {
+            self.shared.host.registry.unchecked.remove(self.config.group);
+        }
         self.publish_commit();
         update(&p.start, core.start().index.0);
         // Chunks whose clients have all timed out stay tracked until their fate is known, which needs a quorum.

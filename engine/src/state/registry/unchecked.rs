@@ -1,7 +1,7 @@
 //! The groups whose replicas were restored offline, and wait for the cluster layer to check them.
 //!
 //! Invariant: such a replica neither campaigns nor stops the replicas of an earlier epoch. It votes and follows, since a
-//! member that campaigns has passed the checks.
+//! member that campaigns has passed the checks. So it counts as checked from its first leader on, also once it has stopped.
 
 use longboat_raft::GroupId;
 use parking_lot::Mutex;
