@@ -411,9 +411,24 @@ async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Resu
     if new.is_empty() {
         return Ok(comparisons);
     }
+    for (group, record) in &mut new {
+        if !record.is_regrowing && is_behind_parent(catalog, record).await? {
+            tracing::debug!(%group, "reporting a child that has to regain its parent's voters");
+            record.is_regrowing = true;
+        }
+    }
     catalog.propose::<()>(&Command::Mirror(new), 2 * REQUEST_TIMEOUT).await?;
     // Another host may have come first.
     catalog.read(&query, 2 * REQUEST_TIMEOUT).await
+}
+
+/// Whether a child has fewer voters than its recovered or restored parent has, or is to regain. The parent's record has that
+/// number both while it regrows and afterwards, so the answer still holds when the report is committed.
+async fn is_behind_parent(catalog: &Catalog, child: &GroupRecord) -> Result<bool> {
+    let is_small = child.epoch == FIRST_EPOCH && child.voters < RECOVERED_VOTERS;
+    let Some(parent) = child.parent.filter(|_| is_small) else { return Ok(false) };
+    let parent = catalog.group(parent, REQUEST_TIMEOUT).await?;
+    Ok(parent.is_some_and(|it| it.voters >= RECOVERED_VOTERS && (it.is_regrowing || it.epoch > FIRST_EPOCH)))
 }
 
 /// Keeps the superseded replicas of these groups from serving after a restart. A host of the later life's members is left

@@ -663,6 +663,23 @@ fn a_child_regains_its_voters_if_the_catalog_hears_of_it_only_after_its_parent_h
     wait_for("three voters", || hosts[1].replica(OTHER).unwrap().membership().voters.len() == 3);
 }
 
+#[test]
+fn a_child_regains_its_voters_if_only_the_catalog_shows_that_its_parent_has() {
+    let mut hosts = start::<Counters>(5);
+    hosts.create(G, "m", &[1, 5]).unwrap();
+    hosts.abort(5);
+    recover(&hosts, 1, &[5]);
+    split(&hosts, G, OTHER, 50);
+    let first = hosts[1].replica(G).unwrap().info().replica;
+    [2, 3, 4].into_iter().for_each(|id| add_voter(&hosts, G, id));
+    hosts[2].remove_replica(G, first, None, TIMEOUT).wait().unwrap();
+    wait_for("the removal", || hosts[1].cluster().node().host().hosted_replica(G).is_none());
+    hosts.close(1);
+    until("the catalog", || hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)])).wait().ok());
+    hosts.open(1);
+    wait_for("three voters", || hosts[1].replica(OTHER).is_ok_and(|child| child.membership().voters.len() == 3));
+}
+
 /// The catalog may hear of the child before it hears of the parent's new epoch.
 #[test]
 fn a_split_just_after_a_recovery_records_the_voters_that_the_child_must_regain() {
