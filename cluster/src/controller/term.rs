@@ -3,7 +3,7 @@
 use super::decide::{self, Decision, Inputs};
 use super::history::{History, Incarnation};
 use super::interrupted::Interrupted;
-use super::{ControllerStatus, ControllerWait, Trouble, idle};
+use super::{ControllerStatus, ControllerWait, Trouble, pace};
 use crate::Node;
 use crate::catalog::{Catalog, Policy};
 use crate::planner::{GroupLayout, HostLayout, MemberLayout, MemberState, Reason, SkipReason};
@@ -19,8 +19,6 @@ use std::time::Duration;
 
 /// The time between two probes of the hosts and the policy, which cost a few small calls.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// While there is work, surveys take at most one part in this many of the time, unless the steps have run out.
-const BUSY_SHARE: u32 = 10;
 /// The timeout of a read of the policy, and of the deletion of a failed replica.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a read of all groups.
@@ -49,6 +47,8 @@ pub(super) struct Controller {
     survey_due: Duration,
     /// The wait after the last survey, if that has found nothing to do or await. Otherwise zero.
     idle_interval: Duration,
+    /// The wait that the last survey's duration calls for while there is work.
+    busy_interval: Duration,
     history: History,
     /// The hosts that answered the last survey only through others. They fail every probe, but are not down.
     cut_off: BTreeSet<HostId>,
@@ -73,6 +73,7 @@ impl Controller {
             surveyed: None,
             survey_due: Duration::ZERO,
             idle_interval: Duration::ZERO,
+            busy_interval: Duration::ZERO,
             history: History::default(),
             cut_off: BTreeSet::new(),
             departures: Departures::default(),
@@ -146,15 +147,16 @@ impl Controller {
             awaits_replica || !self.cut_off.is_empty() || plan.skipped.iter().any(|skipped| may_change(skipped.reason));
         (self.status.surveyed, self.status.replacing, self.status.waiting) = (true, replacing, waiting);
         let (elapsed, progress) = (self.now() - started, self.steps.progress());
+        self.busy_interval = pace::busy(self.busy_interval, elapsed);
         self.survey_due = match progress.running + progress.remaining + discards.len() {
             _ if is_outage => started,
             // No probe shows an election, a change of a replica, the removal of a stray or the death of a host that is cut off.
-            0 if awaits_group => self.now() + idle::INTERVAL_MIN.max(elapsed * BUSY_SHARE),
+            0 if awaits_group => self.now() + pace::INTERVAL_MIN.max(self.busy_interval),
             0 => {
-                self.idle_interval = idle::interval(if is_unchanged { last_interval } else { Duration::ZERO }, elapsed);
+                self.idle_interval = pace::idle(if is_unchanged { last_interval } else { Duration::ZERO }, elapsed);
                 self.now() + self.idle_interval
             }
-            _ => self.now() + elapsed * BUSY_SHARE,
+            _ => self.now() + self.busy_interval,
         };
         // A replica is deleted only when its replacement can begin.
         let room = RebalanceOptions::default().concurrent_moves_per_host.saturating_sub(progress.remaining);

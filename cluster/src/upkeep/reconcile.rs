@@ -411,11 +411,8 @@ async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Resu
     if new.is_empty() {
         return Ok(comparisons);
     }
-    for (group, record) in &mut new {
-        if !record.is_regrowing && is_behind_parent(catalog, record).await? {
-            tracing::debug!(%group, "reporting a child that has to regain its parent's voters");
-            record.is_regrowing = true;
-        }
+    for (_, record) in &mut new {
+        record.is_regrowing = record.is_regrowing || is_behind_parent(catalog, record).await?;
     }
     catalog.propose::<()>(&Command::Mirror(new), 2 * REQUEST_TIMEOUT).await?;
     // Another host may have come first.
