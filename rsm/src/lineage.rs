@@ -11,7 +11,7 @@ mod remains;
 #[cfg(test)]
 mod tests;
 
-pub use remains::Remains;
+pub use remains::{MemberStores, Remains};
 
 use crate::descriptor::RangeDescriptor;
 use crate::machine::MachineError;

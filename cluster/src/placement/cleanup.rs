@@ -7,23 +7,24 @@
 //! Invariants:
 //! - The intent is durable before the tombstone, and the tombstone before the storage is deleted.
 //! - Nothing is deleted while a known host belongs to another cluster.
-//! - A group that is created alike on other directories has the same history. So a replica is not deleted on the word of a
-//!   member's host that has finished a deletion on another store than the member's.
+//! - A group that is created alike on other directories has the same history. So a replica is not deleted by a record
+//!   that places one of its members on another store, nor on the word of a member's host that has finished a deletion
+//!   on another store than the member's.
 
 use super::operation::{PendingPlacement, Search};
-use super::protocol::{Notice, Receipt, View};
+use super::protocol::{Ask, Notice, Receipt, View};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
 use crate::survey::{is_displaced, may_be_only_copy, recorded_store};
 use longboat_engine::calls::nanos;
-use longboat_engine::group::GroupShared;
 use longboat_engine::group::admin::Reply;
 use longboat_engine::mailbox::Command;
 use longboat_engine::mailbox::deletion::{LastState, StoppedForDeletion};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile, Remains};
 use longboat_engine::util::NEVER;
-use longboat_raft::{GroupEpoch, GroupId, History, HostId, ReplicaId, Time};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, ReplicaId, Time};
 use longboat_rsm::RequestError;
+use longboat_rsm::lineage::MemberStores;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +38,8 @@ const SEARCHES_PER_INTERVAL: usize = 64;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a deleted group's replica may go on to finish a split or a membership change.
 const DEFERRAL_MAX: Duration = Duration::from_secs(10);
+/// The feature level from which a deletion records the stores of the group's members.
+const STORES_LEVEL: u32 = 3;
 
 /// A local replica of a deleted group, from the first notice until the group's final membership is known.
 pub(super) struct Deleting {
@@ -147,10 +150,13 @@ impl Placement {
         notice: Notice,
         deadline: Time,
     ) -> Result<Receipt> {
-        let Notice { group, deleted, exact, .. } = &notice;
+        let Notice { group, deleted, remains, exact } = &notice;
         let is_recorded = self.host.factories.deleted(*group).is_some_and(|own| own.history == deleted.history);
-        let is_doubted = |own: HostedReplica| self.may_be_of_twin(&own, by, deleted);
-        if *exact && !is_recorded && self.host.hosted_replica(*group).is_some_and(is_doubted) {
+        let is_doubted = |own: HostedReplica| match exact {
+            true => self.may_be_of_twin(&own, by, deleted, remains),
+            false => is_of_twin(&own, remains),
+        };
+        if !is_recorded && self.host.hosted_replica(*group).is_some_and(is_doubted) {
             return Err(self.failed(format!("host {by} has deleted group {group} on another data directory")));
         }
         self.delete_here(notice, deadline).await
@@ -158,15 +164,38 @@ impl Placement {
 
     /// Whether the deletion that `teller` records may be that of another group than this replica's, with the same history.
     ///
-    /// One that is not final has stopped no quorum of any group, so it is still meant for the group's members.
-    pub(super) fn may_be_of_twin(&self, replica: &HostedReplica, teller: HostId, deleted: &DeletedGroup) -> bool {
+    /// Unless its remains tell, one that is not final is still meant for the group's members: it has stopped no quorum.
+    pub(super) fn may_be_of_twin(
+        &self,
+        replica: &HostedReplica,
+        teller: HostId,
+        deleted: &DeletedGroup,
+        remains: &Remains,
+    ) -> bool {
         let has_other_store = |member: ReplicaId| {
             let store = self.host.last_store_of(teller);
             let recorded = recorded_store(&replica.membership, member);
             replica.fenced.contains(&member) || recorded.is_some_and(|recorded| !store.is_zero() && recorded != store)
         };
         let is_same = !replica.is_blank() && replica.history() == deleted.history();
-        is_same && deleted.is_final() && member_on(replica, teller).is_some_and(has_other_store)
+        is_of_twin(replica, remains)
+            || (is_same && deleted.is_final() && member_on(replica, teller).is_some_and(has_other_store))
+    }
+
+    /// What this host remembers of a deleted group.
+    pub(super) fn remains(&self, group: GroupId) -> Remains {
+        self.host.factories.catalog().map(|file| file.ranked_remains(group)).unwrap_or_default()
+    }
+
+    /// The remains of a replica that knew `known` at this progress. Without a catalog, whose cluster ID would tell the
+    /// group from a twin, they name the stores of its members.
+    pub(super) fn remains_of(&self, replica: &HostedReplica, progress: (Index, Index), mut known: Vec<u8>) -> Remains {
+        // The stores alone must not replace what another replica knew.
+        let progress = if known.is_empty() { Default::default() } else { progress };
+        if self.host.finalized_level() >= STORES_LEVEL && !self.has_catalog() {
+            known.extend(member_stores(replica).to_bytes());
+        }
+        Remains::new(progress, known)
     }
 
     /// Forgets the deletions that may be of another group than one which a host still has, so that no catalog records them.
@@ -183,7 +212,8 @@ impl Placement {
                 };
                 for replica in &page.replicas {
                     let group = replica.group;
-                    if file.deleted(group).is_some_and(|deleted| self.may_be_of_twin(replica, self.id(), &deleted)) {
+                    let is_doubted = |deleted| self.may_be_of_twin(replica, self.id(), &deleted, &self.remains(group));
+                    if file.deleted(group).is_some_and(is_doubted) {
                         tracing::warn!(%group, %host, "forgetting a deletion, since the group began on another directory");
                         file.forget_deletion(group);
                     }
@@ -204,9 +234,17 @@ impl Placement {
     async fn is_deleted_elsewhere(self: &Arc<Self>, own: &HostedReplica) -> bool {
         let found = self.operation(SEARCH_TIMEOUT).survey(own.group, None, self.hosts()).await;
         let records = found.inspections().filter_map(|(host, answer)| Some((host, answer.deleted.as_ref()?)));
-        let (doubted, trusted): (Vec<_>, Vec<_>) = records
-            .filter(|(_, deleted)| deleted.history() == own.history())
-            .partition(|(host, deleted)| self.may_be_of_twin(own, *host, deleted));
+        let records = BTreeMap::from_iter(records.filter(|(_, deleted)| deleted.history() == own.history()));
+        let has_stores = self.host.finalized_level() >= STORES_LEVEL;
+        let asked = Vec::from_iter(records.keys().copied().filter(|_| has_stores));
+        let (op, request) = (self.operation(SEARCH_TIMEOUT), Ask::Remains { group: own.group });
+        let remains = op.ask_all::<Remains>(asked, &request).await;
+        let (doubted, trusted): (Vec<_>, Vec<_>) =
+            records.into_iter().partition(|(host, deleted)| match remains.get(host) {
+                Some(Ok(remains)) => self.may_be_of_twin(own, *host, deleted, remains),
+                Some(Err(_)) => true,
+                None => self.may_be_of_twin(own, *host, deleted, &Remains::default()),
+            });
         // Nothing tells whether a host without a member runs on its right directory.
         trusted.iter().any(|(host, _)| doubted.is_empty() || member_on(own, *host).is_some())
     }
@@ -275,7 +313,8 @@ impl Placement {
         self.host.command(shared.worker(), Command::StopDeleted { shared: Arc::clone(&shared), may_defer, reply });
         match stopped.await {
             Ok(StoppedForDeletion { state, progress, is_splitting }) if hosted.may_share(History(history)) => {
-                let remains = Remains::new(progress, remains_of(&shared, !is_splitting && !state.may_change));
+                let known = shared.remains(!is_splitting && !state.may_change);
+                let remains = self.remains_of(hosted, progress, known.into());
                 self.record(catalog, &Notice { remains, ..notice.clone() });
                 self.deleting.lock().entry(hosted.group).and_modify(|deleting| deleting.last_state = Some(state));
                 true
@@ -372,6 +411,17 @@ impl Placement {
     }
 }
 
+/// Whether these are the remains of another group than the replica's, with the same history.
+pub(super) fn is_of_twin(replica: &HostedReplica, remains: &Remains) -> bool {
+    member_stores(replica).contradict(remains.bytes())
+}
+
+fn member_stores(replica: &HostedReplica) -> MemberStores {
+    let members = &replica.membership;
+    let stores = members.hosts.keys().filter_map(|id| Some((*id, recorded_store(members, *id)?)));
+    MemberStores::new(replica.history(), stores)
+}
+
 /// The newest member that a replica knows on `host`.
 fn member_on(replica: &HostedReplica, host: HostId) -> Option<ReplicaId> {
     replica.membership.hosts.iter().rfind(|(_, member)| member.host == host).map(|(id, _)| *id)
@@ -382,9 +432,4 @@ fn is_removed(own: &HostedReplica, View { leader, removals_confirmed }: &View) -
     let is_needed = may_be_only_copy(own.replica, &own.membership, &own.fenced)
         || is_displaced(own.replica, &own.membership, &own.fenced, &leader.membership);
     is_confirmed && own.may_share(leader.history()) && !is_needed
-}
-
-/// What must outlive a deleted group's replica, which has stopped.
-fn remains_of(shared: &GroupShared, is_final: bool) -> Vec<u8> {
-    shared.remains(is_final).into()
 }

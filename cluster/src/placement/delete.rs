@@ -10,6 +10,7 @@
 //! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have done their part.
 //! A host that none of them knows is retired.
 
+use super::cleanup::is_of_twin;
 use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Search};
 use super::protocol::{Ask, Inspection, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
@@ -46,7 +47,7 @@ impl Placement {
             if op.placement.host.factories.is_catalog(group) {
                 return Err(PlacementError::Invalid("the cluster's catalog cannot be deleted".to_owned()));
             }
-            let (mut deleted, catalog) = find(&op, group).await?;
+            let (mut deleted, remains, catalog) = find(&op, group).await?;
             if let Some(catalog) = &catalog {
                 let record = |deleted: &DeletedGroup| GroupRecord::new(GroupState::Deleting, None, deleted.history());
                 // The inspection may have reached only the replicas of an earlier epoch.
@@ -55,7 +56,7 @@ impl Placement {
                 }
             }
             let history = deleted.history;
-            Deletion::new(Notice { group, deleted, remains: Remains::default(), exact: false }).run(&op).await?;
+            Deletion::new(Notice { group, deleted, remains, exact: false }).run(&op).await?;
             if let Some(catalog) = catalog {
                 catalog.finish(Command::Deleted(group, history)).await;
             }
@@ -153,12 +154,13 @@ impl Placement {
 
 /// Finds the group to delete, on the hosts, or else in the catalog, an earlier recovery or restore, or its
 /// parent's lineage.
-async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Catalog>)> {
+async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Remains, Option<Catalog>)> {
     loop {
         let found = op.half().survey(group, None, op.placement.hosts()).await;
         let (planned, catalog) = (plan(&found)?, op.placement.catalog_after(&found, op.remaining() / 4).await?);
         if let Some(deleted) = planned {
-            return Ok((deleted, catalog));
+            let remains = first_remains(&op.placement, &found, deleted.history());
+            return Ok((deleted, remains, catalog));
         }
         // A host that has not answered may have the group, and must then have its factory.
         let failure = found.failures().next();
@@ -170,17 +172,27 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Ca
         };
         if let Some(record) = record {
             if record.state != GroupState::Splitting && (failure.is_none() || record.factory.is_some()) {
-                return Ok((DeletedGroup::new(record.history()), catalog));
+                return Ok((DeletedGroup::new(record.history()), Remains::default(), catalog));
             }
         } else if failure.is_none() {
             // A recovery reports a group as gone if an earlier one has continued it.
             let recovered = op.placement.host.stores.recoveries.order(group).map(|order| order.used_epoch());
             if recovered.is_some() || is_named_here(&op.placement, group, has_catalog).await? {
-                return Ok((DeletedGroup::new(recovered.unwrap_or(FIRST_EPOCH).into()), catalog));
+                let deleted = DeletedGroup::new(recovered.unwrap_or(FIRST_EPOCH).into());
+                return Ok((deleted, Remains::default(), catalog));
             }
         }
         op.retry(failure.ok_or(PlacementError::UnknownGroup(group))?).await?;
     }
+}
+
+/// The remains with which a deletion begins, so that no host records it without the members' stores. If the replicas
+/// that were found differ in those, it is meant for all of them.
+fn first_remains(placement: &Placement, found: &Survey, history: History) -> Remains {
+    let replicas = || found.replicas().map(|(_, replica)| replica).filter(|replica| replica.history() == history);
+    let newest = replicas().max_by_key(|replica| (!replica.is_blank(), replica.membership.change_id));
+    let remains = newest.map(|newest| placement.remains_of(newest, Default::default(), Vec::new()));
+    remains.filter(|remains| !replicas().any(|replica| is_of_twin(replica, remains))).unwrap_or_default()
 }
 
 /// Whether a replica on this host has split the group off, or has begun to. Nothing else may name a child that no host

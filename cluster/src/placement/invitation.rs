@@ -191,7 +191,7 @@ impl Placement {
                 return Err(PlacementError::Busy(self.id()));
             }
             // An older release would not refuse.
-            if self.may_be_of_twin(&sender, self.id(), &deleted) {
+            if self.may_be_of_twin(&sender, self.id(), &deleted, &self.remains(group)) {
                 return Ok(());
             }
             return op.ask(from, &Ask::Delete { group, deleted, exact: true }).await;

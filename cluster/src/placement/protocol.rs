@@ -48,6 +48,8 @@ pub(super) enum Ask {
     FirstCommand { group: GroupId },
     /// Stops a fenced voter, and deletes it if the others hold everything. `()`. Needs feature level 3.
     Abandon(Abandoned, IfDisplaced),
+    /// The [`Remains`] of a deleted group. Needs feature level 3.
+    Remains { group: GroupId },
 }
 
 /// Tells a host that a group is deleted. It never affects a replica of a later epoch.

@@ -55,6 +55,7 @@ impl Placement {
                 }
             }
             Ask::Notify(notice) => self.delete_as_told(from, *notice, deadline).await.map(ok)?,
+            Ask::Remains { group } => ok(self.remains(group)),
             Ask::Settle { group, member } => ok(self.settle(group, member).await),
             Ask::Elect { group } => ok(self.elect(group, deadline).await?),
             Ask::FirstCommand { group } => ok(self

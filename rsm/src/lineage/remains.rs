@@ -3,10 +3,10 @@
 use super::Lineage;
 use crate::cursor::Cursors;
 use bytes::Bytes;
-use longboat_raft::{GroupId, Index};
+use longboat_raft::{GroupId, History, Index, ReplicaId, StoreId, stable_hash};
 use prost::Message;
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most children that are remembered. With the cursors, they take less than 64 KiB.
 const CHILDREN_MAX: usize = 4096;
@@ -85,5 +85,39 @@ impl Remains {
             Ordering::Equal if other.consumed.is_empty() => {}
             _ => (self.consumed, self.last_index) = (other.consumed, other.last_index),
         }
+    }
+}
+
+/// The stores on which the members of a deleted group were placed. They tell it from a group that was created alike on
+/// other data directories, and so has the same history.
+///
+/// Its encoding may follow that of [`Remains`]. Each ignores the fields of the other.
+#[derive(Clone, PartialEq, Message)]
+pub struct MemberStores {
+    #[prost(fixed64, tag = "5")]
+    history: u64,
+    /// A hash of each replica's store ID.
+    #[prost(btree_map = "uint64, fixed64", tag = "6")]
+    stores: BTreeMap<u64, u64>,
+}
+
+impl MemberStores {
+    /// The stores of these members of the group with this history.
+    pub fn new(history: History, stores: impl IntoIterator<Item = (ReplicaId, StoreId)>) -> Self {
+        let hash = |store: StoreId| stable_hash([store.0 as u64, (store.0 >> 64) as u64]);
+        let stores = stores.into_iter().map(|(replica, store)| (replica.0, hash(store))).collect();
+        Self { history: history.0, stores }
+    }
+
+    /// The encoding, which is empty if no store is known.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        if self.stores.is_empty() { Vec::new() } else { self.encode_to_vec() }
+    }
+
+    /// Whether `remains` are those of another group with the same history. A member never changes its store.
+    pub fn contradict(&self, remains: &[u8]) -> bool {
+        let Ok(other) = Self::decode(remains) else { return false };
+        let differs = |(replica, store): (&u64, &u64)| other.stores.get(replica).is_some_and(|it| it != store);
+        self.history == other.history && self.stores.iter().any(differs)
     }
 }

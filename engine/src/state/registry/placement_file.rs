@@ -100,6 +100,11 @@ impl Remains {
         Self { progress, bytes }
     }
 
+    /// What the replica knew.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
     /// Keeps the newer of the two, or else the longer, and returns whether that is `other`.
     pub fn merge(&mut self, other: Self) -> bool {
         let is_newer = (1..=REMAINS_BYTES_MAX).contains(&other.bytes.len())
