@@ -10,6 +10,7 @@ use bytes::{Buf, BufMut, Bytes};
 use longboat_raft::run::RunError;
 use longboat_raft::{GroupId, Index, Run};
 use std::ops::Range;
+use std::path::PathBuf;
 
 #[cfg(feature = "rocksdb")]
 mod bindings;
@@ -148,6 +149,10 @@ pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
     /// Rewrites the files with these keys of [`Table::Log`] without their deleted rows. Blocks. A failure is handled
     /// like that of a background compaction.
     fn compact_log(&self, _keys: &Range<LogKey>) {}
+    /// See [`crate::LogReader::missing_file`].
+    fn missing_file(&self) -> Option<PathBuf> {
+        None
+    }
 }
 
 /// The store id, so that another host's key-value store is noticed.

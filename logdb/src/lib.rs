@@ -23,6 +23,7 @@ mod identity;
 mod index;
 mod journal;
 mod kv;
+mod missing;
 mod pairing;
 mod plants;
 mod reader;
@@ -50,6 +51,7 @@ use longboat_raft::{
 };
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// The number of a submitted batch. The first is 1; durability is reached in this order.
@@ -206,7 +208,7 @@ pub enum OpenError {
     Io(#[from] std::io::Error),
     /// Another host holds the directory lock.
     #[error("data directory {0} is in use by another host; stop that host or use a different directory")]
-    Locked(std::path::PathBuf),
+    Locked(PathBuf),
     /// The host ID stored in the directory does not match the configured one.
     #[error("data directory belongs to host {found}, this is host {expected}")]
     OtherHost {
@@ -225,7 +227,7 @@ pub enum OpenError {
     #[error(
         "data directory {0} is an older copy of this host's store; remove it and replace its replicas using new replica IDs"
     )]
-    RolledBack(std::path::PathBuf),
+    RolledBack(PathBuf),
     /// The key-value store failed.
     #[error("key-value store failed: {0}")]
     KeyValue(String),
@@ -234,7 +236,7 @@ pub enum OpenError {
     #[non_exhaustive]
     StorageMismatch {
         /// The data directory.
-        dir: std::path::PathBuf,
+        dir: PathBuf,
         /// What does not match.
         reason: &'static str,
     },
@@ -372,6 +374,11 @@ pub trait LogReader: Send + Sync + 'static {
     /// Returns a job that gives the space of all durably compacted entries back to the file system, or `None` if the
     /// store needs none.
     fn reclaim(&self) -> Option<Box<dyn Reclaim>> {
+        None
+    }
+
+    /// Returns a file that the store uses, and that was deleted or moved by someone else.
+    fn missing_file(&self) -> Option<PathBuf> {
         None
     }
 }

@@ -10,8 +10,9 @@ use crate::journal::frame::{self, Frame, FrameFault};
 use crate::journal::segment::Segment;
 use crate::kv::{Reference, Table, log_key, take_log_key, take_log_row};
 use crate::shared::Shared;
-use crate::{KeptLog, LogReader, ReadError, Reclaim};
+use crate::{KeptLog, LogReader, ReadError, Reclaim, missing};
 use longboat_raft::{GroupId, Index, Run};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Items of a footer's list that are read at once.
@@ -66,6 +67,11 @@ impl LogReader for SharedReader {
 
     fn reclaim(&self) -> Option<Box<dyn Reclaim>> {
         Some(Box::new(Reclaimer::new(Arc::clone(&self.shared))))
+    }
+
+    fn missing_file(&self) -> Option<PathBuf> {
+        let shared = &self.shared;
+        missing::find(&*shared.disk, || shared.segment_paths()).or_else(|| shared.kv.missing_file())
     }
 }
 

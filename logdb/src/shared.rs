@@ -14,6 +14,7 @@ use crate::space::{Space, Urgency};
 use longboat_io::{DiskLock, SharedDisk};
 use longboat_raft::GroupId;
 use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -118,6 +119,14 @@ impl Shared {
             None => s.file.capacity.min(self.segment_bytes),
         };
         index.segments.iter().map(bytes).sum()
+    }
+
+    /// The files of the segments in use and in the archive, and the free ones, which take later records.
+    pub(crate) fn segment_paths(&self) -> BTreeSet<PathBuf> {
+        let mut paths: BTreeSet<_> = self.index.read().segments.iter().map(|s| s.file.path.clone()).collect();
+        paths.extend(self.archive.paths());
+        paths.extend(self.pool.free_paths());
+        paths
     }
 
     /// How full the journal is, in percent of its bound.

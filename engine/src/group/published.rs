@@ -24,6 +24,8 @@ pub struct Published {
     catch_up_to: AtomicU64,
     /// The index of the newest snapshot.
     pub(crate) snapshot: AtomicU64,
+    /// The index of the snapshot whose file a restart would read; 0 if there is none, or it is being replaced.
+    pub(crate) snapshot_file: AtomicU64,
     /// Dequeued but unresolved requests, as of the last ready handling.
     pub(crate) under_way: AtomicU64,
     /// The replica cannot continue without a leader's snapshot.
@@ -107,6 +109,11 @@ impl Published {
     /// The index of the newest snapshot.
     pub fn snapshot(&self) -> Index {
         Index(self.snapshot.load(Ordering::Acquire))
+    }
+
+    /// The snapshot whose file a restart would read.
+    pub fn snapshot_file(&self) -> Option<Index> {
+        Some(Index(self.snapshot_file.load(Ordering::Acquire))).filter(|index| !index.is_zero())
     }
 
     /// The reads of any kind since the replica started.

@@ -31,6 +31,7 @@ use longboat_rsm::{DynMachine, Pending, RequestError, WitnessMachine};
 use parking_lot::Mutex;
 use std::any::TypeId;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -157,6 +158,11 @@ impl Starter {
             loaders,
             snapshots,
         })
+    }
+
+    /// Returns a file of the log store that was deleted or moved under this host. Blocks.
+    pub fn missing_log_file(&self) -> Option<PathBuf> {
+        self.reader.missing_file()
     }
 
     /// Refuses to bootstrap a new replica of these groups. Only the first call has an effect.

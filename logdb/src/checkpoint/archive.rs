@@ -19,6 +19,7 @@ use crate::{OpenError, shared::Shared};
 use longboat_raft::sometimes;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Archived files kept open. Many systems allow a process about a thousand descriptors in total, and a follower that is
@@ -73,6 +74,10 @@ impl Archive {
         {
             archived.segment.file.close_when_idle();
         }
+    }
+
+    pub(crate) fn paths(&self) -> Vec<PathBuf> {
+        self.segments.read().values().map(|archived| archived.segment.file.path.clone()).collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

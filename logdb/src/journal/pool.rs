@@ -119,6 +119,10 @@ impl FilePool {
         self.files.lock().free.len()
     }
 
+    pub(crate) fn free_paths(&self) -> Vec<PathBuf> {
+        self.files.lock().free.iter().map(|file| file.path.clone()).collect()
+    }
+
     /// Whether a file could not be created and is still needed. A small journal may reach its limit with one file free.
     pub(crate) fn is_starved(&self) -> bool {
         self.starved.load(Ordering::Relaxed) && self.wants_file()

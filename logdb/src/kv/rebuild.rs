@@ -8,7 +8,7 @@
 
 use super::rocks::{RocksKv, is_corrupt_file};
 use super::{KEY_CHECKPOINTING, Kv, KvBatch, KvError, KvErrorKind, KvResult, LogKey, Row, Table, salvage};
-use crate::{OpenError, RocksEnv, RocksLimits};
+use crate::{OpenError, RocksEnv, RocksLimits, missing};
 use longboat_io::{Disk, RealDisk};
 use longboat_raft::GroupId;
 use parking_lot::{Mutex, RwLock};
@@ -199,6 +199,13 @@ impl Kv for RebuildingKv {
 
     fn bytes(&self) -> u64 {
         self.db.read().as_ref().map_or(0, RocksKv::bytes)
+    }
+
+    fn missing_file(&self) -> Option<PathBuf> {
+        // The lock keeps a rebuild from replacing the files. Another environment may keep them anywhere.
+        let db = self.db.read();
+        let db = db.as_ref().ok().filter(|_| self.env.is_none())?;
+        missing::find(&RealDisk, || db.needed_files())
     }
 }
 

@@ -14,8 +14,9 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DBCompressionType, Direction,
     ErrorKind, FlushOptions, IteratorMode, Options, WriteBatch, WriteOptions,
 };
+use std::collections::BTreeSet;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -157,6 +158,15 @@ impl RocksKv {
             }
             std::thread::sleep(STALL_POLL);
         }
+    }
+
+    /// The files without which it would not open again: `CURRENT`, the manifest that it names, and the tables.
+    pub(super) fn needed_files(&self) -> BTreeSet<PathBuf> {
+        let (dir, tables) = (self.db.path(), self.db.live_files().unwrap_or_default());
+        let current = dir.join("CURRENT");
+        let manifest = std::fs::read_to_string(&current).ok().map(|name| dir.join(name.trim_end()));
+        let tables = tables.iter().map(|file| dir.join(file.name.trim_start_matches('/')));
+        tables.chain(manifest).chain([current]).collect()
     }
 
     /// Fails if writes are stalled by compactions that may be waiting for space.

@@ -4,11 +4,12 @@
 
 use crate::NodeHost;
 use longboat_cluster::view::host_warnings::{HostWarning, ListWarnings};
-use longboat_engine::Reply;
 use longboat_engine::util::NEVER;
+use longboat_engine::{GroupShared, HostShared, Reply};
 use longboat_io::SharedDisk;
 use longboat_logdb::SharedLogConfig;
 use longboat_rsm::Pending;
+use longboat_rsm::snapshot::SnapshotStore;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,13 +45,25 @@ impl Checks {
 
 impl StoreFiles {
     /// A disk that fails or hangs shows in the host's health instead.
-    fn check(&self) -> Vec<HostWarning> {
+    fn missing(&self) -> Option<PathBuf> {
         let is_gone = |path: &PathBuf| self.disk.exists(path).is_ok_and(|exists| !exists);
         let is_emptied = |dir: &PathBuf| self.disk.list(dir).is_ok_and(|files| files.is_empty());
         let missing = Some(&self.identity).filter(|file| is_gone(file));
-        let missing = missing.or_else(|| Some(&self.journal).filter(|dir| is_gone(dir) || is_emptied(dir)));
-        Vec::from_iter(missing.map(|path| HostWarning::FilesMissing(path.display().to_string())))
+        missing.or_else(|| Some(&self.journal).filter(|dir| is_gone(dir) || is_emptied(dir))).cloned()
     }
+}
+
+/// Returns the file of a snapshot that a running replica would restart from, if it is gone.
+fn missing_snapshot(host: &HostShared, snapshots: &SnapshotStore) -> Option<PathBuf> {
+    // One that has lost its state reports that itself.
+    let needed = |replica: &GroupShared| {
+        replica.published.snapshot_file().filter(|_| !replica.is_closed() && !replica.published.needs_snapshot())
+    };
+    host.registry.running().iter().find_map(|replica| {
+        let index = needed(replica)?;
+        // The replica may have replaced the snapshot meanwhile, or have been removed.
+        snapshots.missing_file(replica.group, replica.replica, index).filter(|_| needed(replica) == Some(index))
+    })
 }
 
 impl NodeHost {
@@ -82,7 +95,14 @@ impl NodeHost {
                 warnings
             }
         };
-        [self.start_check(&checks.files, StoreFiles::check), tls]
+        let (host, snapshots, starter) = (Arc::clone(&self.inner.shared), self.inner.snapshots.clone(), self.starter());
+        let files = self.start_check(&checks.files, move |files| {
+            // Closing waits for the starter, so that is released before the snapshots are checked.
+            let in_log = starter.and_then(|starter| starter.missing_log_file());
+            let missing = files.missing().or(in_log).or_else(|| missing_snapshot(&host, &snapshots));
+            Vec::from_iter(missing.map(|path| HostWarning::FilesMissing(path.display().to_string())))
+        });
+        [files, tls]
     }
 
     /// A check that cannot start drops its reply, and so fails.

@@ -263,6 +263,14 @@ impl SnapshotStore {
         self.disk.open(&self.snapshot_dir(group, replica, index).join(FILE_NAME)).map_err(SnapshotError::reading)
     }
 
+    /// Returns the path of a snapshot's file if that is gone, and was not [set aside](Self::set_aside).
+    pub fn missing_file(&self, group: GroupId, replica: ReplicaId, index: Index) -> Option<PathBuf> {
+        let is_gone = |path: &Path| self.disk.exists(path).is_ok_and(|exists| !exists);
+        let broken = || self.replica_dir(group, replica).join(format!("{NAME_START}{index}{BROKEN_END}"));
+        Some(self.snapshot_dir(group, replica, index).join(FILE_NAME))
+            .filter(|file| is_gone(file) && is_gone(&broken()))
+    }
+
     /// The indexes of the finished snapshots of a replica, ascending.
     ///
     /// # Errors

@@ -158,6 +158,8 @@ impl Replica {
 
     /// Deletes the snapshots that neither a restart, a recovery nor a fallback needs.
     pub(super) fn remove_obsolete_snapshots(&mut self, io: &SnapshotIo) {
+        // Published first, so that no file which is deleted here counts as missing.
+        self.shared.published.snapshot_file.store(self.snapshots.recorded_file().0, Ordering::Release);
         let keep = self.snapshots.oldest_needed();
         let keep = self.cold.older.first().map_or(keep, |&oldest| keep.min(oldest));
         if !keep.is_zero() && self.snapshots.release_files(keep) {

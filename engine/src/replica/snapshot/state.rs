@@ -55,6 +55,12 @@ impl SnapshotState {
         self.recorded
     }
 
+    /// That index, if the snapshot is still the newest and has an intact file. Otherwise zero.
+    pub(super) fn recorded_file(&self) -> Index {
+        let has_file = self.intact().is_some_and(|s| s.bytes > 0 && s.meta.pos.index == self.recorded);
+        if has_file { self.recorded } else { Index::ZERO }
+    }
+
     /// The applied index of the last snapshot request.
     pub fn last_request(&self) -> Index {
         self.last_request
