@@ -48,6 +48,9 @@ pub(crate) enum Command {
     Repair {
         /// The ID of the host to repair.
         host: u64,
+        /// Also rebuild a replica that may have the only copy of some writes.
+        #[arg(long)]
+        accept_data_loss: bool,
         #[command(flatten)]
         run: Run,
     },
@@ -99,12 +102,7 @@ pub(crate) fn run(command: Command) -> Outcome<bool> {
     match command {
         Command::Rebalance { aims, run } => run.moves(json!({ "command": "rebalance" }), &aims),
         Command::Decommission { host, undo: false, accept_data_loss, aims, run } => {
-            let mut request = json!({ "command": "decommission", "host": host });
-            // A host of release 0.1.1 refuses the field.
-            if accept_data_loss {
-                request["options"]["accept_data_loss"] = true.into();
-            }
-            run.moves(request, &aims)
+            run.moves(request_for("decommission", host, accept_data_loss), &aims)
         }
         Command::Decommission { host, undo: true, run, .. } => {
             let request = json!({ "command": "undo_decommission", "host": host });
@@ -112,8 +110,19 @@ pub(crate) fn run(command: Command) -> Outcome<bool> {
             let text = format!("host {host} is not being decommissioned; `longboat rebalance` gives it replicas");
             Out::with(|out| if run.json { out.json(&result) } else { out.line(text) }).map(|()| true)
         }
-        Command::Repair { host, run } => run.moves(json!({ "command": "repair", "host": host }), &Aims::default()),
+        Command::Repair { host, accept_data_loss, run } => {
+            run.moves(request_for("repair", host, accept_data_loss), &Aims::default())
+        }
     }
+}
+
+fn request_for(command: &str, host: u64, accept_data_loss: bool) -> Value {
+    let mut request = json!({ "command": command, "host": host });
+    // A host of release 0.1.1 refuses the field.
+    if accept_data_loss {
+        request["options"]["accept_data_loss"] = true.into();
+    }
+    request
 }
 
 impl Run {

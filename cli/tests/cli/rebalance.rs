@@ -79,6 +79,7 @@ fn a_wiped_host_is_repaired_and_groups_without_a_quorum_fail_the_command() {
     open_empty(&mut hosts, 3);
     assert_has(&text(hosts.dir(1), "repair 3 --dry-run"), "1      move    3        3     3   repair");
     assert_has(&text(hosts.dir(1), "repair 3"), "steps done: 4");
+    assert_eq!(report(hosts.dir(1), "repair 3 --accept-data-loss").0, Some(0));
     assert_eq!(replicas(&hosts), [4, 4, 4, 0]);
 
     open_empty(&mut hosts, 2);

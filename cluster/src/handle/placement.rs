@@ -52,6 +52,7 @@ impl Cluster {
     ///
     /// Use it once a host runs again on an empty data directory, or after `NodeHost::remove_data`. The new
     /// member is recorded with the store ID that the host itself reports. If the member is intact, nothing changes.
+    /// It fails if the host keeps a replica that may have the only copy of some writes: see [`repair`](Self::repair).
     pub fn repair_replica(&self, group: GroupId, host: HostId, timeout: Duration) -> PendingPlacement<ReplicaChange> {
         self.node.placement().repair_replica(group, host, timeout)
     }

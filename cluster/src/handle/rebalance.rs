@@ -66,6 +66,9 @@ impl Cluster {
     ///
     /// It reports, is cancelled and resumes like [`rebalance`](Self::rebalance). Groups without a quorum are
     /// [skipped](RebalanceReport::skipped). It fails without a change if `host` is unknown, down or being decommissioned.
+    ///
+    /// It keeps a replica whose group the other members may have begun anew, repairs the rest, and then fails with
+    /// [`RebalanceError::OnlyCopy`]. See [`RebalanceOptions::accept_data_loss`].
     pub fn repair(
         &self,
         host: HostId,

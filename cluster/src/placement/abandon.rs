@@ -2,7 +2,7 @@
 //!
 //! Invariant: the replica has stopped first. Then a leader has served a linearizable read, and so has applied all that
 //! was committed with the replica's help. Then the other voters have applied as much. Their indexes say nothing
-//! if they have begun the group anew, so a replica that suggests this is deleted only by an operator's repair.
+//! if they have begun the group anew, so a replica that suggests this is deleted only if an operator accepts the loss.
 
 use super::operation::Operation;
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
@@ -35,7 +35,7 @@ pub(super) enum Holders {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum IfDisplaced {
     Keep,
-    /// An operator has asked for the repair of its host.
+    /// An operator has asked for the repair of its host, and accepts the loss.
     Delete,
 }
 
@@ -112,7 +112,8 @@ impl Placement {
             && is_displaced(own.replica, &own.membership, &own.fenced, &leader.membership)
         {
             return Err(self.failed(
-                "its replica may have the only copy of the earlier writes; check `data_dir` on the other members' hosts",
+                "its replica may have the only copy of the earlier writes; check `data_dir` on the other members' \
+                 hosts, and see `longboat cluster health`",
             ));
         }
         Ok(own)

@@ -83,10 +83,10 @@ impl Placement {
         host: HostId,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaChange> {
-        self.run(timeout, move |op| Changer::repairing(op, group, None.into()).place(None, host))
+        self.run(timeout, move |op| Changer::new(op, group, None.into()).place(None, host))
     }
 
-    /// Like [`Self::move_replica`], as a step of the repair of `host` that an operator has asked for.
+    /// Like [`Self::move_replica`], for the repair of `host` by an operator who gives up any writes that only it has.
     pub(crate) fn rebuild_replica(
         self: &Arc<Self>,
         group: GroupId,
@@ -95,7 +95,10 @@ impl Placement {
         after: Basis,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaChange> {
-        self.run(timeout, move |op| Changer::repairing(op, group, after).place(Some(Wanted::InPlaceOf(old)), host))
+        self.run(timeout, move |op| {
+            let changer = Changer { if_displaced: IfDisplaced::Delete, ..Changer::new(op, group, after) };
+            changer.place(Some(Wanted::InPlaceOf(old)), host)
+        })
     }
 
     /// Adds a member on the host `to`.
@@ -157,10 +160,6 @@ impl Placement {
 impl Changer {
     fn new(op: Operation, group: GroupId, Basis { epoch, change_id }: Basis) -> Self {
         Self { op, group, epoch, after: change_id, new: None, old_host: None, if_displaced: IfDisplaced::Keep }
-    }
-
-    fn repairing(op: Operation, group: GroupId, after: Basis) -> Self {
-        Self { if_displaced: IfDisplaced::Delete, ..Self::new(op, group, after) }
     }
 
     /// Finds the leader, which must be in the request's epoch. A superseded one may still run beside its successor.

@@ -81,8 +81,8 @@ pub enum RebalanceError {
     /// The cluster's catalog, which decides decommissions, has no quorum or could not move off the host.
     #[error(transparent)]
     Catalog(ClusterError),
-    /// The host to decommission may have writes that no other has: their group is missing, has begun anew, shares its
-    /// ID with another, or lacks a leader or its state.
+    /// The host to decommission or repair may have writes that no other has: their group is missing, has begun anew,
+    /// shares its ID with another, or lacks a leader or its state.
     #[error(
         "host {host} may have the only copy of some writes of group {group}; see `longboat cluster health`, or repeat this with accept_data_loss (--accept-data-loss)"
     )]

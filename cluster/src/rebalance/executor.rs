@@ -60,9 +60,9 @@ impl Executor {
             host,
             surveyor,
             goal,
+            steps: Steps::towards(goal, &options),
             options,
             is_resuming: false,
-            steps: Steps::towards(goal),
             cleaned: BTreeSet::new(),
             least_work: usize::MAX,
             backoff: BACKOFF_MIN,
@@ -91,7 +91,7 @@ impl Executor {
         }
         let _entry =
             self.leaving().filter(|_| !self.options.dry_run).map(|host| self.surveyor.node.decommissions.enter(host));
-        let mut survey = self.surveyor.survey(false).await?;
+        let mut survey = self.survey(false).await?;
         self.check_policy().await?;
         if let Some(host) = self.leaving().filter(|_| !self.options.dry_run) {
             self.check_copies(host, &survey)?;
@@ -108,6 +108,25 @@ impl Executor {
             plan.steps = self.steps.take_done();
         }
         Ok(self.report(&before, &survey, plan))
+    }
+
+    /// Takes a survey whose layout leaves the [kept](Self::kept) replicas alone.
+    async fn survey(&mut self, spread: bool) -> Result<Surveyed, RebalanceError> {
+        let mut survey = self.surveyor.survey(spread).await?;
+        for (host, group) in self.kept(&survey) {
+            survey.found.layout.groups.entry(group).and_modify(|group| group.dissenters.retain(|it| *it != host));
+        }
+        Ok(survey)
+    }
+
+    /// The members on the repaired host that may have the only copy of some writes, unless their loss is accepted.
+    fn kept(&self, survey: &Surveyed) -> Vec<(HostId, GroupId)> {
+        let is_kept = |host| self.goal == Goal::Repair(host) && !self.options.accept_data_loss;
+        survey.found.outvoted.iter().copied().filter(|(host, _)| is_kept(*host)).collect()
+    }
+
+    fn check_none_kept(&self, survey: &Surveyed) -> Result<(), RebalanceError> {
+        self.kept(survey).first().map_or(Ok(()), |&(host, group)| Err(RebalanceError::OnlyCopy { host, group }))
     }
 
     /// Refuses what the controller would undo. It does not run while the catalog has no quorum.
@@ -196,7 +215,7 @@ impl Executor {
 
     /// Surveys and plans. Returns both once nothing is left to do.
     async fn replan(&mut self) -> Result<Option<(Surveyed, Plan)>, RebalanceError> {
-        let mut survey = self.surveyor.survey(true).await?;
+        let mut survey = self.survey(true).await?;
         if let Some(host) =
             self.leaving().filter(|id| !survey.found.layout.hosts.get(id).is_some_and(|host| host.leaving))
         {
@@ -242,6 +261,9 @@ impl Executor {
         plan: Plan,
         was_done: bool,
     ) -> Result<Option<(Surveyed, Plan)>, RebalanceError> {
+        if let Err(error) = self.check_none_kept(&survey) {
+            return self.blocked(error);
+        }
         let is_clean = plan.skipped.is_empty() && plan.unhealthy.is_empty() && survey.found.leftovers.is_empty();
         // A group that is deleted during a survey looks missing.
         let is_clean = is_clean && survey.skipped(self.goal).next().is_none();
@@ -355,10 +377,13 @@ impl Executor {
         let subject = self.leaving().map(|host| (host, if dry_run { HostState::Leaving } else { HostState::Retired }));
         let unsurveyed =
             Vec::from_iter(survey.unconfirmed(self.goal).chain(survey.unsurveyed(self.goal)).collect::<BTreeSet<_>>());
-        let obstacle = self.leaving().and_then(|host| self.check_retirement(host, survey).err());
+        let obstacle = match self.leaving() {
+            Some(host) => self.check_retirement(host, survey).err(),
+            None => self.check_none_kept(survey).err(),
+        };
         let complete = match subject {
             Some(_) => obstacle.is_none() && skipped.iter().all(|group| group.reason != SkipReason::NoQuorum),
-            None => skipped.is_empty() && unhealthy.is_empty() && unsurveyed.is_empty(),
+            None => obstacle.is_none() && skipped.is_empty() && unhealthy.is_empty() && unsurveyed.is_empty(),
         };
         let (retired, hosts) = (subject.is_some() && !dry_run, report::hosts(before, &survey.found.layout, subject));
         let obstacle = obstacle.map(|error| error.to_string());

@@ -25,8 +25,8 @@ pub struct RebalanceOptions {
     /// How long to wait for any step to finish. It must cover the transfer of the largest snapshot. Default: 10
     /// minutes; from 1 ms to a week.
     pub stall_timeout: Duration,
-    /// Whether a decommission retires a host even if a group may exist only there, or on other hosts that are down.
-    /// Default: false.
+    /// Whether a decommission retires a host even if a group may exist only there, or on other hosts that are down,
+    /// and whether a repair deletes a replica that may have the only copy of some writes. Default: false.
     pub accept_data_loss: bool,
 }
 

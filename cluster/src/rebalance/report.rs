@@ -43,7 +43,7 @@ pub struct RebalanceReport {
     /// The hosts that did not answer, if they are enough to hold all replicas of a group. While the catalog does not
     /// answer, also those that may have lost a whole group. Such a group is not listed.
     pub unsurveyed: Vec<HostId>,
-    /// In the dry run of a decommission, why the host could not be retired.
+    /// In the dry run of a decommission, why the host could not be retired. In that of a repair, why it would fail.
     pub obstacle: Option<String>,
 }
 

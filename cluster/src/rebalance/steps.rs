@@ -42,7 +42,7 @@ pub(crate) struct Steps {
     problem: Option<String>,
     /// Which hosts the plan avoids, and why.
     avoided: Option<String>,
-    /// The host whose repair an operator has asked for.
+    /// The host whose repair an operator has asked for, even if it has the only copy of some writes.
     repaired: Option<HostId>,
 }
 
@@ -96,8 +96,9 @@ fn blames(error: &PlacementError, group: GroupId, target: HostId) -> bool {
 
 impl Steps {
     /// The steps of an operator's request.
-    pub(crate) fn towards(goal: Goal) -> Self {
-        Self { repaired: if let Goal::Repair(host) = goal { Some(host) } else { None }, ..Self::default() }
+    pub(crate) fn towards(goal: Goal, options: &RebalanceOptions) -> Self {
+        let repaired = if let Goal::Repair(host) = goal { Some(host) } else { None };
+        Self { repaired: repaired.filter(|_| options.accept_data_loss), ..Self::default() }
     }
 
     /// Adds the failed steps, and the running ones that the survey does not show.

@@ -139,8 +139,8 @@ impl Difference {
             ),
             Self::Dissenting(host) => format!(
                 "check `data_dir` on the other members' hosts; if they are back on their own directories, run `longboat \
-                 repair {host}`, which rebuilds the replica on host {host}; if they have begun the group anew on empty \
-                 ones, stop them, because only host {host} has the earlier writes"
+                 repair {host} --accept-data-loss`, which rebuilds the replica on host {host}; if they have begun the \
+                 group anew on empty ones, stop them, because only host {host} has the earlier writes"
             ),
             Self::Cut(from, to) => format!("reconnect hosts {from} and {to}"),
             Self::Reserve(host) => format!(

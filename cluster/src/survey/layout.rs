@@ -25,7 +25,8 @@ pub(crate) struct Arrangement {
     pub(crate) missing: BTreeMap<GroupId, Vec<HostId>>,
     /// For each host that answers, a group with writes that only it may have, perhaps in another directory.
     pub(crate) only_copies: BTreeMap<HostId, GroupId>,
-
+    /// The members without which a quorum may have begun their group anew.
+    pub(crate) outvoted: BTreeSet<(HostId, GroupId)>,
     /// The hosts that any running member's membership names, even if that is stale.
     pub(crate) named: BTreeSet<HostId>,
 }
@@ -93,6 +94,8 @@ impl Survey {
                 all.catalog = Some((id, group));
             } else {
                 all.layout.groups.insert(id, group);
+                let outvoted = judged.members.iter().filter(|member| judged.is_outvoted(member.replica));
+                all.outvoted.extend(outvoted.map(|member| (member.host, id)));
                 for sighting in judged.sightings.iter().filter(|s| s.row.epoch() == newest.row.epoch()) {
                     let Sighting { host, row, shape } = *sighting;
                     if judged.may_need(sighting) {
