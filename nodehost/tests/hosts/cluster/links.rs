@@ -58,7 +58,7 @@ fn a_majority_that_returns_from_wrong_directories_is_kept_and_the_other_replica_
     [2, 3].into_iter().for_each(|id| hosts.open(id));
     hosts.put::<List>(2, GROUP, 2);
     for id in [1, 2] {
-        let found = finding(&hosts, id, FindingKind::UnderReplicated, "`longboat repair 1`");
+        let found = finding(&hosts, id, FindingKind::UnderReplicated, "`longboat repair 1 --accept-data-loss`");
         assert!(found.cause.contains("host 1 ignores") && !found.remedy.contains("recover"), "{found:?}");
     }
     wait_for("a recovery without work", || preview(&hosts, 1, &[]).is_ok_and(|report| report.groups.is_empty()));
@@ -66,8 +66,10 @@ fn a_majority_that_returns_from_wrong_directories_is_kept_and_the_other_replica_
     let plan = hosts[2].cluster().layout().wait().unwrap().plan(&PlanOptions::default()).unwrap();
     assert_eq!(plan.steps, []);
 
+    let mut options = RebalanceOptions::default();
+    options.accept_data_loss = true;
     wait_for("the repair", || {
-        drop(hosts[2].cluster().repair(HostId(1), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait());
+        drop(hosts[2].cluster().repair(HostId(1), &options, |_| ControlFlow::Continue(())).wait());
         health(&hosts, 1).healthy
     });
     hosts.abort(3);

@@ -394,16 +394,35 @@ fn the_only_copy_is_reported_and_kept_although_it_fails_to_start_and_is_removed(
 }
 
 #[test]
-fn a_repair_of_its_host_gives_up_the_only_copy() {
-    let wrong = temp_dir();
-    let (mut hosts, _) = begin_anew(wrong.path(), false);
-    hosts.open(4);
-    finding(&hosts[5], FindingKind::UnderReplicated, "host 4 ignores");
-    wait_for("the repair", || {
-        drop(hosts[5].cluster().repair(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait());
-        hosts[5].cluster().health(TIMEOUT).wait().is_ok_and(|health| health.healthy)
-    });
-    assert!(hosts.read::<List>(4, GROUP).is_empty());
+fn a_repair_of_its_host_gives_up_the_only_copy_only_if_the_loss_is_accepted() {
+    for is_bootstrapped in [true, false] {
+        let wrong = temp_dir();
+        let (mut hosts, _) = begin_anew(wrong.path(), is_bootstrapped);
+        hosts.open(4);
+        finding(&hosts[5], FindingKind::UnderReplicated, "host 4 ignores");
+        let repair = |change: fn(&mut RebalanceOptions)| {
+            let mut options = RebalanceOptions::default();
+            change(&mut options);
+            hosts[5].cluster().repair(HostId(4), &options, |_| ControlFlow::Continue(())).wait()
+        };
+        wait_for("the repair's refusal", || {
+            let outcome = repair(|options| options.stall_timeout = Duration::from_secs(1));
+            matches!(outcome, Err(RebalanceError::OnlyCopy { host: HostId(4), group: GROUP, .. }))
+        });
+        wait_for("the dry run's obstacle", || {
+            let report = repair(|options| options.dry_run = true);
+            report.is_ok_and(|report| !report.complete && report.obstacle.is_some_and(|it| it.contains("only copy")))
+        });
+        wait_for("the refusal for the group", || {
+            let outcome = hosts[5].cluster().repair_replica(GROUP, HostId(4), TIMEOUT).wait();
+            outcome.is_err_and(|error| error.to_string().contains("only copy"))
+        });
+        wait_for("the repair", || {
+            drop(repair(|options| options.accept_data_loss = true));
+            hosts[5].cluster().health(TIMEOUT).wait().is_ok_and(|health| health.healthy)
+        });
+        assert!(hosts.read::<List>(4, GROUP).is_empty());
+    }
 }
 
 #[test]
@@ -814,6 +833,54 @@ fn a_deletion_on_wrong_directories_stays_there_without_a_catalog() {
     assert_eq!(until("the catalog", || hosts[1].cluster().init(InitOptions::default()).wait().ok()).groups, 1);
 }
 
+/// Hosts without a catalog write to a new group on the first three. All then run on the directories in `wrong`, where
+/// the group is created again.
+fn create_twin(count: u64, wrong: &Path) -> Hosts {
+    let mut hosts = Hosts::start(count, plain);
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts.close_all();
+    (1..=count).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.join(id.to_string())));
+    hosts.connected();
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts
+}
+
+/// Has host `last` delete the twin, and returns hosts 1 and 2 to their directories while it runs on its wrong one.
+fn assert_outlives_twin(mut hosts: Hosts, last: u64) {
+    wait_for("the deletion", || {
+        drop(hosts[last].cluster().delete_group(GROUP, Duration::from_secs(1)).wait());
+        hosts[last].cluster().node().host().factories.deleted(GROUP).is_some() && !hosts[last].has_replica(GROUP)
+    });
+    hosts.ids().into_iter().filter(|id| *id != last).for_each(|id| hosts.close(id));
+    hosts.open(1);
+    // Long enough for the deletion to be repeated, and for a replica without a leader to search for its group.
+    sleep(Duration::from_secs(4));
+    assert_eq!(hosts.holders(GROUP), [1]);
+    (2..last).for_each(|id| hosts.open(id));
+    assert_eq!(hosts.read::<List>(1, GROUP).first(), Some(&42));
+    hosts.connected();
+    assert_eq!(until("the catalog", || hosts[1].cluster().init(InitOptions::default()).wait().ok()).groups, 1);
+}
+
+#[test]
+fn a_deletion_of_a_twin_that_has_reached_no_quorum_spares_the_real_group() {
+    let wrong = temp_dir();
+    let mut hosts = create_twin(3, wrong.path());
+    [1, 2].into_iter().for_each(|id| hosts.close(id));
+    assert_outlives_twin(hosts, 3);
+}
+
+#[test]
+fn a_deletion_of_a_twin_that_a_host_without_a_member_records_spares_the_real_group() {
+    let wrong = temp_dir();
+    assert_outlives_twin(create_twin(4, wrong.path()), 4);
+}
+
 #[test]
 fn moves_that_wait_for_a_hung_spare_hold_up_no_other_host() {
     let (other, places) = (GroupId(100), RebalanceOptions::default().concurrent_moves_per_host as u64);
@@ -860,4 +927,48 @@ fn health_fails_while_the_files_of_a_running_host_are_gone() {
     assert_eq!((health.healthy, &health.findings[0].hosts[..]), (false, &[HostId(2)][..]));
     std::fs::rename(&moved, &file).unwrap();
     wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
+}
+
+/// The cause of each finding of missing files.
+fn missing_files(host: &NodeHost) -> Vec<String> {
+    let findings = host.cluster().health(TIMEOUT).wait().unwrap().findings.into_iter();
+    findings.filter(|found| found.kind == FindingKind::FilesMissing).map(|found| found.cause).collect()
+}
+
+#[test]
+fn health_names_a_single_file_that_is_gone_from_the_snapshots_or_the_log_store() {
+    let (aside, hosts) = (temp_dir(), Hosts::start(1, plain));
+    hosts.create(GROUP, "list", &[1]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    let (dir, index) = (hosts.dir(1), snapshot(&hosts[1].replica(GROUP).unwrap()));
+    let in_kv = |part: &str| {
+        let mut files = std::fs::read_dir(dir.join("kv")).unwrap().map(|entry| entry.unwrap().path());
+        files.find(|file| file.file_name().unwrap().to_string_lossy().contains(part)).unwrap()
+    };
+    let snapshot = dir.join(format!("snapshots/{GROUP}/1/snapshot-{index}/snapshot.bin"));
+    for file in [snapshot, dir.join("journal/00000001.seg"), in_kv("CURRENT"), in_kv("MANIFEST"), in_kv(".sst")] {
+        let moved = aside.path().join("file");
+        std::fs::rename(&file, &moved).unwrap();
+        assert_has(&until("the finding", || missing_files(&hosts[1]).pop()), &file.display().to_string());
+        std::fs::rename(&moved, &file).unwrap();
+        assert_eq!(missing_files(&hosts[1]), [""; 0]);
+    }
+}
+
+#[test]
+fn the_files_that_a_host_deletes_itself_are_not_missing() {
+    let hosts = Hosts::start(1, plain);
+    hosts.create(GROUP, "list", &[1]).unwrap();
+    std::thread::scope(|scope| {
+        let saver = scope.spawn(|| {
+            for value in 0..20 {
+                hosts.put::<List>(1, GROUP, value);
+                snapshot(&hosts[1].replica(GROUP).unwrap());
+            }
+            hosts[1].cluster().delete_group(GROUP, TIMEOUT).wait().unwrap();
+        });
+        while !saver.is_finished() {
+            assert_eq!(missing_files(&hosts[1]), [""; 0]);
+        }
+    });
 }
