@@ -192,7 +192,7 @@ impl World {
     fn leading_host(&mut self) -> HostId {
         let swarm = Arc::clone(&self.around.swarm);
         if let Some(splits) = self.splits.as_ref().filter(|_| swarm.groups.is_empty()) {
-            let group = *self.plan.rng.pick(&splits.context.oracle.groups());
+            let group = *self.plan.rng.pick(&splits.context.groups());
             return self.leader_of(group).unwrap_or_else(|| self.any_host());
         }
         let group = self.plan.rng.pick(&swarm.groups).0;

@@ -10,6 +10,7 @@ use crate::check::changes::ReplicaSummary;
 use crate::check::oracle::Oracle;
 use crate::check::recorder::Recorder;
 use crate::env::clock::{HostClock, SimClock};
+use crate::env::extension::ExtensionSource;
 use crate::env::jobs::SimSpawner;
 use crate::env::network::{Network, ShippedTransport};
 use crate::env::placement::Placed;
@@ -114,7 +115,7 @@ pub struct SimHost {
     /// Its state machine factories, from its next start on.
     pub factories: Vec<Arc<dyn MachineFactory>>,
     /// A layer that adds factories and services, from its next start on.
-    pub(crate) extension: Option<Arc<dyn longboat::Extension>>,
+    pub(crate) extension: Option<ExtensionSource>,
     /// Whether it answers rebalancing executors, from its next start on.
     pub(crate) serves_planner: bool,
     /// Whether it runs the catalog and the controller, from its next start on.

@@ -125,7 +125,12 @@ impl fmt::Debug for Features {
 impl Swarm {
     /// Draws the configuration of a mixed run. It has no ordinary groups.
     pub(crate) fn draw_mixed(rng: &mut Rng) -> Self {
-        let features = Features::draw(rng);
+        Self::draw_mixed_with(Features::default(), rng)
+    }
+
+    /// The same, with these features beside the drawn ones.
+    pub(crate) fn draw_mixed_with(required: Features, rng: &mut Rng) -> Self {
+        let features = Features(Features::draw(rng).0 | required.0);
         let mut swarm = Self::draw(rng);
         swarm.large = (0, 0);
         swarm.hosts = match features.has(Feature::Recovery) {

@@ -13,6 +13,7 @@ mod convergence;
 mod deletion;
 mod eager;
 mod episodes;
+mod extension;
 mod health;
 mod online;
 mod operator;
@@ -21,9 +22,11 @@ mod reads;
 mod remote;
 mod restore;
 
+pub use backup::Backup;
 use catalog::Mishap;
 pub(crate) use client::Client;
-pub(crate) use context::Context;
+pub use context::{Context, RunningHost, all, both, next_poll, until};
+pub use episodes::Episode;
 
 use crate::check::splits::SplitOracle;
 use crate::env::host::{SimHost, Surroundings};
@@ -96,6 +99,8 @@ pub struct SplitPlan {
     pub(crate) features: Features,
     /// Whether the features were drawn freely, and the run consists of episodes.
     pub(crate) is_mixed: bool,
+    /// Whether an extension takes the place of the sharded store, with its own tasks.
+    pub(crate) is_extension: bool,
 }
 
 impl SplitPlan {
@@ -111,6 +116,7 @@ impl SplitPlan {
             mishap: None,
             features,
             is_mixed: false,
+            is_extension: false,
         }
     }
 }
@@ -227,6 +233,11 @@ impl Splits {
         let context = Context::new(plan, around, oracle);
         let mut splits =
             Self { context: context.clone(), factories, tasks: Vec::new(), next: Time::ZERO, wipe: plan.wipe };
+        if plan.is_extension {
+            context.facts.has_episodes.set(true);
+            splits.spawn(context.suffer(None));
+            return splits;
+        }
         // A mixed run has more kinds of tasks, and fewer of each.
         let share = |count: usize| if plan.is_mixed { count / 2 } else { count };
         for _ in 0..share(CLIENTS) {
@@ -374,7 +385,7 @@ impl World {
         let Some(context) = self.splits.as_ref().map(|splits| splits.context.clone()) else { return };
         let stuck = |world: &Self, what: String| {
             let describe = |group| format!("group {group}: {}", world.describe(group));
-            let groups: Vec<String> = context.oracle.groups().into_iter().map(describe).collect();
+            let groups: Vec<String> = context.groups().into_iter().map(describe).collect();
             context.oracle.violate(format!("no convergence after all faults healed: {what}; {}", groups.join("; ")));
         };
         let has_episodes = || context.facts.has_episodes.get();
@@ -383,12 +394,12 @@ impl World {
         }
         context.stop();
         let waiting_for = Rc::new(Cell::new(String::new()));
-        if self.run_task(context.clone().converge(Rc::clone(&waiting_for))).is_none() {
+        if !context.is_extension && self.run_task(context.clone().converge(Rc::clone(&waiting_for))).is_none() {
             return stuck(self, waiting_for.take());
         }
         let is_idle = |world: &Self| world.splits.as_ref().is_some_and(|splits| splits.tasks.is_empty());
         if !is_idle(self) && !self.run_until(self.now().plus_nanos(TASK_NANOS_MAX), is_idle) {
-            context.oracle.violate("a request never completes".to_owned());
+            return stuck(self, format!("a request never completes; last awaited: {}", context.facts.awaited.take()));
         }
         context.update(&[]);
         context.count_into(&mut self.clients.outcomes);

@@ -48,6 +48,11 @@ impl SplitOracle {
         state.hashes.retain(|(group, index), _| !backup.predates(*group, *index));
     }
 
+    /// Begins the checks of Raft's invariants anew, for a workload that has its own reference history.
+    pub(crate) fn restored(&self, stores: &BTreeMap<HostId, Vec<GroupState>>) {
+        self.oracle.restored(stores);
+    }
+
     /// Records the replicas of a host that gets the cluster's last restore after the others have started.
     pub(crate) fn restored_late(&self, host: HostId, replicas: &[GroupState]) {
         self.oracle.restored_host(host, replicas);

@@ -37,9 +37,10 @@ const IN_PLACE_EPOCH: GroupEpoch = GroupEpoch(9);
 const NEW_ID: u64 = 1 << 20;
 
 /// A finished backup, copied off its host.
-pub(super) struct Backup {
+pub struct Backup {
     pub(super) dir: PathBuf,
-    pub(super) manifest: BackupManifest,
+    /// What it holds.
+    pub manifest: BackupManifest,
     files: Vec<(PathBuf, Vec<u8>)>,
 }
 
@@ -52,9 +53,13 @@ impl Context {
             if let Err(error) = self.run_backup(&self.swarm, host, &dir).await {
                 self.oracle.violate(format!("the backup of host {host} in {}: {error}", dir.display()));
             }
-            // A fault may prevent this.
-            let _ = self.disk(host).0.process().remove_dir_all(&dir);
+            self.remove_backup(host, &dir);
         }
+    }
+
+    /// Deletes a backup from a host's disk, unless a fault prevents that.
+    pub fn remove_backup(&self, host: HostId, dir: &Path) {
+        let _ = self.disk(host).0.process().remove_dir_all(dir);
     }
 
     async fn run_backup(&self, swarm: &Swarm, id: HostId, dir: &Path) -> Result<(), Box<dyn Error>> {
@@ -85,7 +90,8 @@ impl Context {
         Ok(())
     }
 
-    pub(super) async fn attempt(&self, host: RunningHost, dir: &Path) -> Option<Backup> {
+    /// Begins or resumes a backup at `host`, and sometimes cancels it. Returns it if it has finished.
+    pub async fn attempt(&self, host: RunningHost, dir: &Path) -> Option<Backup> {
         let id = host.shared.config.host;
         let (disk, new_id) = (self.disk(id).0, self.rng().next());
         let source = BackupSource {
@@ -121,6 +127,16 @@ impl Context {
         backup: &Backup,
         oracle: &mut BackupOracle,
     ) -> Result<bool, Box<dyn Error>> {
+        let Some((disk, log)) = self.restore_on_new_disk(swarm, backup)? else { return Ok(false) };
+        oracle.restored(&backup.manifest, &disk.process(), log).map(|()| true)
+    }
+
+    /// Returns `None` if the backup is rightly refused.
+    pub(super) fn restore_on_new_disk(
+        &self,
+        swarm: &Swarm,
+        backup: &Backup,
+    ) -> Result<Option<(SimDisk, SharedLogConfig)>, Box<dyn Error>> {
         let seed = self.rng().next();
         let (disk, log) = (SimDisk::new(seed, swarm.disk()), swarm.store(HostId(NEW_ID), seed));
         let mut options = RestoreOptions::default();
@@ -132,10 +148,10 @@ impl Context {
         disk.power_loss();
         backup.copy_to(&disk)?;
         match backup.restore(&disk, &log, &options) {
-            Ok(()) => oracle.restored(&backup.manifest, &disk.process(), log).map(|()| true),
-            Err(BackupError::NothingToRestore(_)) if backup.manifest.groups.is_empty() => Ok(false),
+            Ok(()) => Ok(Some((disk, log))),
+            Err(BackupError::NothingToRestore(_)) if backup.manifest.groups.is_empty() => Ok(None),
             // A replica without a quorum may lag behind a split whose child has invited its host.
-            Err(BackupError::SplitSinceBackup(_)) if backup.manifest.groups.iter().any(|g| g.stale) => Ok(false),
+            Err(BackupError::SplitSinceBackup(_)) if backup.manifest.groups.iter().any(|g| g.stale) => Ok(None),
             Err(error) => Err(format!("its restore failed: {error}").into()),
         }
     }

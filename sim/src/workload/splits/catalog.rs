@@ -149,7 +149,8 @@ impl MachineFactory for Ledgers {
 }
 
 impl RunningHost {
-    pub(super) fn cluster(&self) -> Cluster {
+    /// The cluster as this host sees it.
+    pub fn cluster(&self) -> Cluster {
         Cluster::new(Arc::clone(&self.node))
     }
 
@@ -175,7 +176,8 @@ impl Context {
         tasks
     }
 
-    pub(super) fn any_host(&self) -> Option<RunningHost> {
+    /// Draws a running host.
+    pub fn any_host(&self) -> Option<RunningHost> {
         self.pick(&self.hosts())
     }
 
@@ -202,7 +204,7 @@ impl Context {
     }
 
     /// Makes a call at random hosts until it succeeds.
-    async fn insist<T, E: Debug, F: Future<Output = Result<T, E>>>(
+    pub async fn insist<T, E: Debug, F: Future<Output = Result<T, E>>>(
         &self,
         what: &str,
         call: impl Fn(&RunningHost) -> F,
@@ -221,7 +223,8 @@ impl Context {
         }
     }
 
-    pub(super) fn awaits(&self, what: String) {
+    /// Says what the run waits for. A run that is stuck reports the last such line.
+    pub fn awaits(&self, what: String) {
         self.say(what.clone());
         self.facts.awaited.replace(what);
     }
@@ -232,7 +235,7 @@ impl Context {
         self.insist("a change of the policy", |host| host.cluster().set_policy(change, LONG_TIMEOUT)).await;
     }
 
-    async fn suffer(self, mishap: Option<Mishap>) {
+    pub(super) async fn suffer(self, mishap: Option<Mishap>) {
         if mishap == Some(Mishap::WipedInitiator) {
             self.wait_until(|| self.host(VICTIM).is_some_and(|host| host.shared.finalized_level() >= 2)).await;
             drop(self.host(VICTIM).map(|host| host.cluster().init(InitOptions::default())));
@@ -356,7 +359,7 @@ impl Context {
     }
 
     /// Returns once the group is deleted, or is known not to exist.
-    pub(super) async fn delete_for_good(&self, group: GroupId) {
+    pub async fn delete_for_good(&self, group: GroupId) {
         let delete = |host: &RunningHost| {
             let deletion = host.node.placement().delete_group(group, LONG_TIMEOUT);
             async {

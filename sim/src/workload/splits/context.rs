@@ -29,9 +29,10 @@ use std::time::Duration;
 
 /// A handle that every task owns.
 #[derive(Clone)]
-pub(crate) struct Context(Rc<Shared>);
+pub struct Context(Rc<Shared>);
 
-pub(crate) struct Shared {
+/// The state behind a [`Context`].
+pub struct Shared {
     pub(crate) oracle: Arc<SplitOracle>,
     pub(super) swarm: Arc<Swarm>,
     pub(super) kind: MachineKind,
@@ -40,6 +41,7 @@ pub(crate) struct Shared {
     /// The host that may lose its directory.
     pub(super) wiped: Option<HostId>,
     pub(super) is_mixed: bool,
+    pub(super) is_extension: bool,
     pub(super) network: Arc<Network>,
     /// A client has acted from a waker, and may have notified any worker.
     pub(super) has_acted: Arc<AtomicBool>,
@@ -68,26 +70,28 @@ pub(crate) struct Shared {
 
 /// One incarnation of a host.
 #[derive(Clone)]
-pub(crate) struct RunningHost {
-    pub(crate) shared: Arc<HostShared>,
-    pub(crate) node: Arc<Node>,
+pub struct RunningHost {
+    /// Its engine.
+    pub shared: Arc<HostShared>,
+    /// Its cluster layer.
+    pub node: Arc<Node>,
     /// Has no owner once the process has ended.
     pub(super) life: Weak<()>,
 }
 
 /// Returns at the first poll at which `holds` does.
-pub(super) async fn until(holds: impl Fn() -> bool) {
+pub async fn until(holds: impl Fn() -> bool) {
     poll_fn(|_| if holds() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
 /// Returns when the tasks are polled again.
-pub(super) async fn next_poll() {
+pub async fn next_poll() {
     let is_next = Cell::new(false);
     until(|| is_next.replace(true)).await;
 }
 
 /// Runs two tasks at once.
-pub(super) async fn both(one: impl Future, other: impl Future) {
+pub async fn both(one: impl Future, other: impl Future) {
     let (mut one, mut other) = (Some(Box::pin(one)), Some(Box::pin(other)));
     poll_fn(|cx| {
         one.take_if(|task| task.as_mut().poll(cx).is_ready());
@@ -98,7 +102,7 @@ pub(super) async fn both(one: impl Future, other: impl Future) {
 }
 
 /// Runs tasks of one type at once.
-pub(super) async fn all(tasks: impl IntoIterator<Item: Future>) {
+pub async fn all(tasks: impl IntoIterator<Item: Future>) {
     let mut tasks = Vec::from_iter(tasks.into_iter().map(Box::pin));
     poll_fn(|cx| {
         tasks.retain_mut(|task| task.as_mut().poll(cx).is_pending());
@@ -125,6 +129,7 @@ impl Context {
             host_count: around.swarm.hosts,
             wiped: plan.wipe.map(|(host, _)| host),
             is_mixed: plan.is_mixed,
+            is_extension: plan.is_extension,
             network: Arc::clone(&around.network),
             has_acted: Arc::default(),
             features: plan.features,
@@ -164,11 +169,13 @@ impl Context {
         self.disks.replace(hosts.iter().map(|host| (host.disk.clone(), host.store_seed())).collect());
     }
 
-    pub(super) fn has(&self, feature: Feature) -> bool {
+    /// Whether the seed has drawn this feature.
+    pub fn has(&self, feature: Feature) -> bool {
         self.features.has(feature)
     }
 
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    /// Starts a task. The run ends only after it.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.spawned.borrow_mut().push_back(Box::pin(task));
     }
 
@@ -181,12 +188,13 @@ impl Context {
         self.is_stopped.set(true);
     }
 
-    pub(super) fn is_stopped(&self) -> bool {
+    /// Whether the episodes are over, and the faults have healed.
+    pub fn is_stopped(&self) -> bool {
         self.is_stopped.get()
     }
 
     /// Makes a request of an operator, once those are not paused. Clients never pause.
-    pub(super) async fn request<T>(&self, request: impl Future<Output = T>) -> T {
+    pub async fn request<T>(&self, request: impl Future<Output = T>) -> T {
         until(|| !self.is_paused.get()).await;
         self.requests.set(self.requests.get() + 1);
         let outcome = request.await;
@@ -218,15 +226,18 @@ impl Context {
         total.online_restores += own.online_restores;
     }
 
-    pub(super) fn say(&self, line: String) {
+    /// Adds a line to the timeline.
+    pub fn say(&self, line: String) {
         self.lines.borrow_mut().push(line);
     }
 
-    pub(super) fn rng(&self) -> RefMut<'_, Rng> {
+    /// The generator of all tasks.
+    pub fn rng(&self) -> RefMut<'_, Rng> {
         self.rng.borrow_mut()
     }
 
-    pub(super) fn pick<T: Clone>(&self, items: &[T]) -> Option<T> {
+    /// Draws one of `items`, unless there is none.
+    pub fn pick<T: Clone>(&self, items: &[T]) -> Option<T> {
         (!items.is_empty()).then(|| self.rng().pick(items).clone())
     }
 
@@ -235,12 +246,13 @@ impl Context {
     }
 
     /// An unused serial number or group ID.
-    pub(crate) fn fresh_number(&self) -> u64 {
+    pub fn fresh_number(&self) -> u64 {
         self.last_number.set(self.last_number.get() + 1);
         self.last_number.get()
     }
 
-    pub(super) fn now(&self) -> Time {
+    /// The global time.
+    pub fn now(&self) -> Time {
         self.clock.now()
     }
 
@@ -248,7 +260,8 @@ impl Context {
         Duration::from_nanos(self.timeout_nanos / 2 + self.rng().below(self.timeout_nanos))
     }
 
-    pub(super) fn hosts(&self) -> Vec<RunningHost> {
+    /// The running hosts of the living timeline.
+    pub fn hosts(&self) -> Vec<RunningHost> {
         self.hosts.borrow().clone()
     }
 
@@ -265,12 +278,13 @@ impl Context {
         self.outsiders.borrow().iter().find(|host| host.shared.config.host == id).cloned()
     }
 
-    pub(super) fn all_hosts(&self) -> impl Iterator<Item = HostId> + use<> {
+    /// The IDs of the hosts, whether they run or not.
+    pub fn all_hosts(&self) -> impl Iterator<Item = HostId> + use<> {
         (1..=self.host_count).map(HostId)
     }
 
     /// Draws `count` different hosts.
-    pub(super) fn draw_hosts(&self, count: u64) -> BTreeSet<HostId> {
+    pub fn draw_hosts(&self, count: u64) -> BTreeSet<HostId> {
         let mut hosts = Vec::from_iter(self.all_hosts());
         (0..count).map(|drawn| hosts.remove(self.rng().below(self.host_count - drawn) as usize)).collect()
     }
@@ -289,13 +303,13 @@ impl Context {
     }
 
     /// Sleeps for `mean_nanos` on average.
-    pub(crate) async fn pause(&self, mean_nanos: u64) {
+    pub async fn pause(&self, mean_nanos: u64) {
         let end = self.clock.now().plus_nanos(1 + self.rng().below(2 * mean_nanos));
         until(|| self.clock.now() >= end).await;
     }
 
     /// Waits for a request that was made on `host`. Returns `None` if the host stops first.
-    pub(crate) async fn on<T>(&self, host: &Arc<HostShared>, request: impl Future<Output = T>) -> Option<T> {
+    pub async fn on<T>(&self, host: &Arc<HostShared>, request: impl Future<Output = T>) -> Option<T> {
         let mut request = pin!(request);
         poll_fn(|waker| match self.hosts.borrow().iter().any(|running| Arc::ptr_eq(&running.shared, host)) {
             true => request.as_mut().poll(waker).map(Some),

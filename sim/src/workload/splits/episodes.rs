@@ -24,11 +24,16 @@ const ARRIVAL_NANOS: u64 = SECOND;
 const OUTCOME_NANOS: u64 = 4 * SECOND;
 const VOTERS: usize = 3;
 
-#[derive(Clone, Copy)]
-enum Episode {
+/// One part of a mixed run.
+#[derive(Clone, Copy, Debug)]
+pub enum Episode {
+    /// A host misses changes of groups, and returns.
     Lag,
+    /// The cluster is restored from a backup.
     Restore,
+    /// Hosts are lost, and the cluster is recovered.
     Recovery,
+    /// Groups are deleted, and restored into the running cluster.
     OnlineRestore,
 }
 
@@ -43,8 +48,22 @@ enum Flaw {
 
 impl Context {
     pub(super) async fn run_episodes(self) {
+        let run = async |episode| {
+            match episode {
+                Episode::Lag => _ = self.lag().await,
+                Episode::Restore => return self.restore_cluster().await,
+                Episode::OnlineRestore => _ = self.delete_and_restore().await,
+                Episode::Recovery => return self.lose_and_recover().await,
+            }
+            BTreeSet::new()
+        };
+        self.for_each_episode(run).await;
+    }
+
+    /// Draws the episodes. `run` performs one, and returns the hosts whose directories it has emptied.
+    pub async fn for_each_episode(&self, run: impl AsyncFn(Episode) -> BTreeSet<HostId>) {
         self.await_set_up().await;
-        let mut episodes = vec![Episode::Lag; 2];
+        let mut episodes = vec![Episode::Lag; if self.is_extension { 1 } else { 2 }];
         for _ in 0..=usize::from(self.has(Feature::Repeats)) {
             episodes.extend(self.has(Feature::Restore).then_some(Episode::Restore));
             episodes.extend(self.has(Feature::Recovery).then_some(Episode::Recovery));
@@ -57,21 +76,10 @@ impl Context {
                 Episode::Lag => {
                     // Random faults would often keep it from reaching its end.
                     self.facts.is_calm.set(self.rng().chance(500));
-                    self.lag().await;
+                    run(Episode::Lag).await;
                     self.facts.is_calm.set(false);
                 }
-                Episode::Restore => {
-                    let emptied = self.restore_cluster().await;
-                    self.regain_voters(&emptied).await;
-                }
-                Episode::OnlineRestore => {
-                    self.delete_and_restore().await;
-                    self.regain_voters(&BTreeSet::new()).await;
-                }
-                Episode::Recovery => {
-                    let lost = self.lose_and_recover().await;
-                    self.regain_voters(&lost).await;
-                }
+                episode => self.regain_voters(&run(episode).await).await,
             }
         }
         self.pause(PAUSE_NANOS).await;
@@ -96,6 +104,22 @@ impl Context {
     async fn lag(&self) -> Option<()> {
         let mut group = self.oracle.live_groups().into_iter().max_by_key(|group| self.oracle.keys_of(*group).len())?;
         let victim = self.pick(&self.voter_hosts(group))?;
+        self.keep_away(victim, async || group = self.halve(group).await).await;
+        self.spawn(self.clone().read_during_catch_up(victim));
+        self.facts.busy_pool.set(self.rng().chance(800).then_some((victim, 500)));
+        let arriving = self.await_arrival(victim).await;
+        if let Some(group) = arriving {
+            self.halve(group).await;
+        }
+        self.facts.busy_pool.set(None);
+        if self.has(Feature::Outages) {
+            self.outage(arriving.or_else(|| self.pick(&self.oracle.live_groups()))?, victim).await;
+        }
+        Some(())
+    }
+
+    /// Keeps a host down or cut off, while `change` alternates with compactions of the other hosts' logs.
+    pub async fn keep_away(&self, victim: HostId, mut change: impl AsyncFnMut()) {
         let stops = self.rng().chance(400);
         let set_away = |is_away: bool| {
             self.say(format!("host {victim}: {}", if is_away { "it begins to lag" } else { "it returns" }));
@@ -111,24 +135,13 @@ impl Context {
         let steps = self.rng().between(2, STEPS_MAX);
         for step in 0..steps {
             if step.is_multiple_of(2) {
-                group = self.halve(group).await
+                change().await
             } else {
                 self.compact_logs(victim).await
             }
             self.pause(STEP_NANOS).await;
         }
         set_away(false);
-        self.spawn(self.clone().read_during_catch_up(victim));
-        self.facts.busy_pool.set(self.rng().chance(800).then_some((victim, 500)));
-        let arriving = self.await_arrival(victim).await;
-        if let Some(group) = arriving {
-            self.halve(group).await;
-        }
-        self.facts.busy_pool.set(None);
-        if self.has(Feature::Outages) {
-            self.outage(arriving.or_else(|| self.pick(&self.oracle.live_groups()))?, victim).await;
-        }
-        Some(())
     }
 
     /// Returns a group whose first snapshot is on its way to the host's state machine.
@@ -159,7 +172,7 @@ impl Context {
     }
 
     async fn compact_logs(&self, except: HostId) {
-        let replicas = self.oracle.live_groups().into_iter().flat_map(|group| self.replicas(group));
+        let replicas = self.live_groups().into_iter().flat_map(|group| self.replicas(group));
         let replicas = replicas.filter(|replica| self.has(Feature::Snapshots) && replica.host.config.host != except);
         all(replicas.map(|replica| async move { self.snapshot(&replica).await })).await;
     }
@@ -226,7 +239,7 @@ impl Context {
     async fn regain_voters(&self, lost: &BTreeSet<HostId>) {
         loop {
             let ledgers = CONTESTED.into_iter().filter(|group| !self.replicas(*group).is_empty());
-            let groups = self.oracle.live_groups().into_iter().chain(ledgers);
+            let groups = self.live_groups().into_iter().chain(ledgers);
             let flaws = Vec::from_iter(groups.filter_map(|group| Some((group, self.flaw(group, lost)?))));
             if flaws.is_empty() {
                 return;
@@ -273,7 +286,8 @@ impl Context {
             .map(|(_, members)| members)
     }
 
-    pub(super) fn voter_hosts(&self, group: GroupId) -> Vec<HostId> {
+    /// The hosts of a group's voters, as its most advanced replica knows them.
+    pub fn voter_hosts(&self, group: GroupId) -> Vec<HostId> {
         let members = self.newest_members(group);
         members.iter().flat_map(|members| members.voters.iter().filter_map(|id| members.host_of(*id))).collect()
     }

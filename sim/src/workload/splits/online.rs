@@ -3,12 +3,12 @@
 //! Checked: a group is refused while it or a later child of it owns its keys. Otherwise a repeated restore succeeds, and the
 //! reference history of those keys continues from the backup.
 
-use super::Context;
 use super::catalog::{LONG_TIMEOUT, RETRY_NANOS};
 use super::context::both;
 use super::restore::{SavedBackup, UNDONE_NANOS};
+use super::{Backup, Context};
 use crate::check::splits::Deletion;
-use longboat::{OnlineRestoreError, OnlineRestoreOptions, RestoreOutcome};
+use longboat::{OnlineRestoreError, OnlineRestoreOptions, OnlineRestoreReport, RestoreOutcome};
 use longboat_raft::GroupId;
 use std::rc::Rc;
 
@@ -84,17 +84,27 @@ impl Context {
         }
     }
 
+    /// Copies the backup to a host, and makes one attempt there. Returns `None` if a fault prevents an outcome.
+    pub async fn restore_at_any_host(
+        &self,
+        backup: &Backup,
+        options: OnlineRestoreOptions,
+    ) -> Option<Result<OnlineRestoreReport, OnlineRestoreError>> {
+        let host = self.any_host()?;
+        let (id, options) = (host.shared.config.host, options.timeout(LONG_TIMEOUT));
+        backup.write_to(&self.disk(id).0).ok()?;
+        let outcome = self.on(&host.shared, host.cluster().restore(&backup.dir, options.clone())).await?;
+        self.awaits(format!("host {id}: the restore with {options:?} gave {outcome:?}"));
+        Some(outcome)
+    }
+
     /// Makes one attempt at any host.
     async fn restore_online(
         &self,
         SavedBackup { backup, .. }: &SavedBackup,
         group: GroupId,
     ) -> Option<Result<RestoreOutcome, OnlineRestoreError>> {
-        let host = self.any_host()?;
-        let (id, options) = (host.shared.config.host, OnlineRestoreOptions::default().groups([group]));
-        backup.write_to(&self.disk(id).0).ok()?;
-        let outcome = self.on(&host.shared, host.cluster().restore(&backup.dir, options.timeout(LONG_TIMEOUT))).await?;
-        self.awaits(format!("group {group}: its restore at host {id} gave {outcome:?}"));
+        let outcome = self.restore_at_any_host(backup, OnlineRestoreOptions::default().groups([group])).await?;
         match outcome.as_ref().map(|report| &report.groups[..]) {
             Ok([restored]) if restored.group == group => Some(Ok(restored.outcome)),
             Ok(others) => {

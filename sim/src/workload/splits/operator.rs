@@ -111,7 +111,8 @@ impl Context {
         self.outcome(replica, request).await.map(drop)
     }
 
-    pub(super) fn free_host(&self, members: &Membership) -> Option<HostId> {
+    /// Draws a host without a member.
+    pub fn free_host(&self, members: &Membership) -> Option<HostId> {
         let is_free = |id: &HostId| members.hosts.values().all(|member| member.host != *id);
         self.pick(&(1..=self.host_count).map(HostId).filter(is_free).collect::<Vec<_>>())
     }

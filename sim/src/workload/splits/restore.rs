@@ -26,6 +26,9 @@ pub(super) const UNDONE_NANOS: u64 = 400 * MILLI;
 /// Each restore in place of an earlier backup names an epoch that is this much higher. Recoveries use fewer.
 const EPOCH_STEP: u64 = 50;
 
+/// The replicas that each host has after a restore.
+type Stores = BTreeMap<HostId, Vec<GroupState>>;
+
 /// A complete backup, and the reference history that it has.
 pub(crate) struct SavedBackup {
     pub(super) backup: Backup,
@@ -41,7 +44,23 @@ impl Context {
         let Some(saved) = (if is_earlier { earlier } else { self.take_complete_backup().await }) else {
             return BTreeSet::new();
         };
-        let (backup, outsiders) = (&saved.backup, self.draw_outsiders(&saved.backup));
+        let roll_back = |stores: &Stores| {
+            self.oracle.roll_back(&saved.history, stores);
+            self.note_crowded(stores);
+            let at = self.facts.backups.borrow().iter().position(|other| Rc::ptr_eq(other, &saved));
+            self.facts.backups.borrow_mut().truncate(at.map_or(0, |at| at + 1));
+        };
+        self.restore_hosts(&saved.backup, is_earlier, roll_back).await
+    }
+
+    /// Calls `roll_back` while all hosts are down. `is_earlier` says that groups may have begun epochs since the backup.
+    pub(super) async fn restore_hosts(
+        &self,
+        backup: &Backup,
+        is_earlier: bool,
+        roll_back: impl FnOnce(&Stores),
+    ) -> BTreeSet<HostId> {
+        let outsiders = self.draw_outsiders(backup);
         let absent = BTreeSet::from_iter(outsiders.keys().copied().filter(|host| outsiders[host] == Outsider::Absent));
         if !absent.is_empty() {
             self.create_and_delete_subject().await;
@@ -61,11 +80,8 @@ impl Context {
                 stores.insert(host, self.restore_host(host, backup, &options).await);
             }
         }
-        self.oracle.roll_back(&saved.history, &stores);
-        self.note_crowded(&stores);
+        roll_back(&stores);
         self.oracle.timelines().begin(outsiders.clone());
-        let at = self.facts.backups.borrow().iter().position(|other| Rc::ptr_eq(other, &saved));
-        self.facts.backups.borrow_mut().truncate(at.map_or(0, |at| at + 1));
         // A restore takes no simulated time, but no frame outlasts a real one.
         self.all_hosts().for_each(|one| (1..one.0).for_each(|other| self.network.reset(one, HostId(other))));
         self.facts.held.replace(absent);

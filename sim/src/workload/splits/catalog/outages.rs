@@ -18,7 +18,7 @@ const IMPORTER: (ReplicaId, HostId) = (ReplicaId(99), HostId(4));
 
 impl Context {
     /// Returns once these hosts are down.
-    pub(crate) async fn hold(&self, hosts: impl IntoIterator<Item = HostId>) {
+    pub async fn hold(&self, hosts: impl IntoIterator<Item = HostId>) {
         self.facts.held.borrow_mut().extend(hosts);
         // A host that is closing is not listed, and still has its disk until the driver's next turn.
         self.pause(MILLI).await;

@@ -7,7 +7,6 @@ use crate::machines::shard::KEYS;
 use crate::workload::mixed::Feature;
 use crate::workload::splits::Client;
 use crate::workload::splits::context::both;
-use crate::workload::splits::restore::SavedBackup;
 use longboat::{RecoverOptions, RecoveryOutcome, RecoveryReport};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, HostId};
@@ -20,10 +19,39 @@ type Impaired = RefCell<BTreeSet<GroupId>>;
 impl Context {
     /// Returns the lost hosts. Operators pause meanwhile, and clients do not.
     pub(crate) async fn lose_and_recover(&self) -> BTreeSet<HostId> {
+        self.await_catalog_voters().await;
+        let backup = if self.features.restores_online() { self.back_up_before_a_split().await } else { None };
+        let lost = self.lose_hosts().await;
+        self.oracle.begin_recovery(lost.clone());
+        let catalog = self.facts.record.get().map(|record| record.group);
+        let is_saved = |group| backup.as_ref().is_some_and(|backup| backup.history.has(group));
+        let restore = async |group| self.restore_or_delete(backup.as_ref().expect("it has the group"), group).await;
+        let impaired = self.recover_from(&lost, &is_saved, &restore).await;
+        let is_complete = catalog.is_some_and(|catalog| !impaired.contains(&catalog));
+        while let Err(what) = self.check_recovered((&impaired, is_complete)).await {
+            self.awaits(format!("after the recovery: {what}"));
+            self.pause(RETRY_NANOS).await;
+        }
+        self.facts.created.borrow_mut().retain(|group, _| is_complete && !impaired.contains(group));
+        self.facts.deleted.borrow_mut().retain(|_, _| is_complete);
+        self.resume_after_recovery().await;
+        if self.has(Feature::Catalog) && self.has(Feature::Restore) {
+            // Its groups have yet to regain their voters.
+            self.take_complete_backup().await;
+        }
+        self.restart_empty(&lost).await;
+        lost
+    }
+
+    /// Returns once hosts may be lost.
+    pub async fn await_catalog_voters(&self) {
         self.awaits("the catalog does not get its voters".to_owned());
         self.wait_until(|| self.can_lose_victim()).await;
         self.await_initializations().await;
-        let backup = if self.features.restores_online() { self.back_up_before_a_split().await } else { None };
+    }
+
+    /// Stops two or three hosts for good, pauses the operators, and returns those hosts.
+    pub async fn lose_hosts(&self) -> BTreeSet<HostId> {
         let lost = self.draw_lost_hosts();
         // Hosts that have all just begun on empty directories could not tell that the cluster has had a catalog.
         self.awaits(format!("only the hosts {lost:?} know of the catalog"));
@@ -36,45 +64,51 @@ impl Context {
         self.wait_until(|| !self.has(Feature::Catalog) || self.hosts().iter().any(knows_catalog)).await;
         self.hold(lost.clone()).await;
         self.pause_requests().await;
-        self.oracle.begin_recovery(lost.clone());
-        let (catalog, impaired) = (self.facts.record.get().map(|record| record.group), Impaired::default());
-        let recover = || self.recover(&lost, backup.as_deref(), &impaired);
+        lost
+    }
+
+    /// Recovers at two hosts at once, and lets a lost host return. Gone groups are deleted, except that those which a backup
+    /// has are passed to `restore`. Returns the groups that were reported as not whole, or had to be deleted.
+    pub async fn recover_from(
+        &self,
+        lost: &BTreeSet<HostId>,
+        is_saved: &impl Fn(GroupId) -> bool,
+        restore: &impl AsyncFn(GroupId),
+    ) -> BTreeSet<GroupId> {
+        let impaired = Impaired::default();
+        let recover = || self.recover(lost, is_saved, restore, &impaired);
         both(recover(), recover()).await;
         if let Some(host) = self.pick(&Vec::from_iter(lost.clone())) {
             self.awaits(format!("host {host} returns, and is to learn that it is lost"));
             self.facts.held.borrow_mut().remove(&host);
-            self.wait_until(|| self.facts.refused.borrow().contains(&host) || self.is_like_new(host, &lost)).await;
+            self.wait_until(|| self.facts.refused.borrow().contains(&host) || self.is_like_new(host, lost)).await;
             // Its groups have no quorum, and are to be given up like those of the other lost hosts.
             if self.host(host).is_some_and(|host| !host.shared.registry.groups().is_empty()) {
                 self.hold(lost.clone()).await;
             }
         }
-        let impaired = impaired.into_inner();
-        let is_complete = catalog.is_some_and(|catalog| !impaired.contains(&catalog));
-        while let Err(what) = self.check_recovered((&impaired, is_complete)).await {
-            self.awaits(format!("after the recovery: {what}"));
-            self.pause(RETRY_NANOS).await;
-        }
-        self.facts.created.borrow_mut().retain(|group, _| is_complete && !impaired.contains(group));
-        self.facts.deleted.borrow_mut().retain(|_, _| is_complete);
+        impaired.into_inner()
+    }
+
+    /// Sets the policy, which a recovered catalog may have lost, and lets the operators go on.
+    pub async fn resume_after_recovery(&self) {
         if self.has(Feature::Catalog) {
             self.set_policy().await;
         }
         self.resume_requests();
-        if self.has(Feature::Catalog) && self.has(Feature::Restore) {
-            // Its groups have yet to regain their voters.
-            self.take_complete_backup().await;
-        }
+    }
+
+    /// Brings the lost hosts back with empty directories.
+    pub async fn restart_empty(&self, lost: &BTreeSet<HostId>) {
         self.facts.to_wipe.replace(lost.clone());
         self.facts.held.take();
         self.wait_until(|| self.facts.to_wipe.borrow().is_empty()).await;
-        lost
     }
 
     /// A cluster with ordinary groups loses none of their hosts. One that can restore a group often loses all of its.
     fn draw_lost_hosts(&self) -> BTreeSet<HostId> {
         if self.features.restores_online() && self.rng().chance(500) {
-            let voters = self.voter_hosts(self.oracle.owner(self.any_key()));
+            let voters = self.voter_hosts(self.any_group());
             if (2..=MAJORITY.len()).contains(&voters.len()) {
                 return voters.into_iter().collect();
             }
@@ -102,7 +136,13 @@ impl Context {
     }
 
     /// Repeats the recovery, and follows its remedies, until every group serves.
-    async fn recover(&self, lost: &BTreeSet<HostId>, backup: Option<&SavedBackup>, impaired: &Impaired) {
+    async fn recover(
+        &self,
+        lost: &BTreeSet<HostId>,
+        is_saved: &impl Fn(GroupId) -> bool,
+        restore: &impl AsyncFn(GroupId),
+        impaired: &Impaired,
+    ) {
         let options = RecoverOptions::new(lost.clone()).timeout(LONG_TIMEOUT);
         loop {
             let report = self.insist("the recovery", |host| host.cluster().recover(options.clone())).await;
@@ -114,11 +154,17 @@ impl Context {
                 *recoveries = (*recoveries).max(report.groups.len() as u64);
                 return;
             }
-            self.follow_remedies(&report, backup, impaired).await;
+            self.follow_remedies(&report, is_saved, restore, impaired).await;
         }
     }
 
-    async fn follow_remedies(&self, report: &RecoveryReport, backup: Option<&SavedBackup>, impaired: &Impaired) {
+    async fn follow_remedies(
+        &self,
+        report: &RecoveryReport,
+        is_saved: &impl Fn(GroupId) -> bool,
+        restore: &impl AsyncFn(GroupId),
+        impaired: &Impaired,
+    ) {
         let reasons = || report.groups.iter().filter_map(|group| group.reason.as_deref());
         if reasons().any(|reason| reason.contains("init --rebuild")) {
             return self.rebuild(report.lost.iter().copied().collect()).await;
@@ -128,19 +174,19 @@ impl Context {
             return;
         }
         let named = |reason: &str| reason.split_once("delete-group ")?.1.split_once('`')?.0.parse().ok().map(GroupId);
-        let backup_of = |group| {
+        let is_restorable = |group| {
             let is_gone = report.groups.iter().any(|it| it.group == group && it.outcome == RecoveryOutcome::Gone);
-            backup.filter(|backup| is_gone && backup.history.has(group))
+            is_gone && is_saved(group)
         };
         // The groups that the backup lacks go first: their parents will own their keys again.
         let mut groups = Vec::from_iter(reasons().filter_map(named));
-        groups.sort_by_key(|group| backup_of(*group).is_some());
+        groups.sort_by_key(|group| is_restorable(*group));
         for group in groups {
             impaired.borrow_mut().insert(group);
             self.oracle.forfeit(group);
-            match backup_of(group) {
-                Some(backup) => self.restore_or_delete(backup, group).await,
-                None => self.delete_for_good(group).await,
+            match is_restorable(group) {
+                true => restore(group).await,
+                false => self.delete_for_good(group).await,
             }
         }
     }

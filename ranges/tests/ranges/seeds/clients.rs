@@ -1,0 +1,105 @@
+//! The clients: they write, read and scan at random hosts, and never pause.
+
+use super::checker::{Contents, KEYS, Outcome};
+use super::workload::{Host, MILLI, RETRY_NANOS, Workload};
+use crate::support::{items, key};
+use longboat_ranges::{Error, Row};
+use longboat_sim::workload::mixed::Feature;
+use longboat_sim::workload::splits::all;
+use std::time::Duration;
+
+/// The mean time between two requests of a client.
+const PAUSE_NANOS: u64 = 50 * MILLI;
+const STALENESS_NANOS: u64 = 200 * MILLI;
+/// The same on the global clock, since that of a host may run slow.
+const GLOBAL_STALENESS_NANOS: u64 = STALENESS_NANOS + STALENESS_NANOS / 8;
+
+impl Workload {
+    pub(super) async fn run_client(&self) {
+        while !self.sim.is_stopped() {
+            let choice = self.sim.rng().below(20);
+            match choice {
+                0..5 if self.sim.has(Feature::Reads) => self.read(self.any_key(), false).await,
+                5..10 if self.sim.has(Feature::BoundedReads) => self.read(self.any_key(), true).await,
+                10 if self.sim.has(Feature::Reads) => self.scan().await.map(drop),
+                _ => self.write(self.any_key()).await,
+            };
+            self.rest(PAUSE_NANOS).await;
+        }
+    }
+
+    /// Returns `None` unless the write is acknowledged.
+    async fn write(&self, number: usize) -> Option<()> {
+        let (host, item, began) = (self.any_host()?, self.sim.fresh_number(), self.now());
+        let result = self.on(&host, host.lists.write((key(number), item))).await?;
+        self.sim
+            .say(format!("host {}: writing {item} to key {number} gave {result:?}", host.running.shared.config.host));
+        let outcome = match result {
+            Ok(length) => Outcome::Written { item, length },
+            Err(Error { may_have_applied: true, .. }) => return None,
+            Err(_) => Outcome::Denied { item },
+        };
+        self.checker.borrow_mut().record(number, (began, self.now()), outcome);
+        result.ok().map(|_| self.count("writes", 1))
+    }
+
+    async fn read(&self, number: usize, is_bounded: bool) -> Option<()> {
+        let host = self.any_host()?;
+        let (lists, began) = match is_bounded {
+            true => {
+                let lists = host.lists.with_staleness(Duration::from_nanos(STALENESS_NANOS));
+                (lists, self.now().saturating_sub(GLOBAL_STALENESS_NANOS))
+            }
+            false => (host.lists.clone(), self.now()),
+        };
+        let list = self.on(&host, lists.read(key(number))).await?.ok()?;
+        self.checker.borrow_mut().record(number, (began, self.now()), Outcome::Read(list));
+        self.count("reads", 1);
+        Some(())
+    }
+
+    async fn scan(&self) -> Option<Contents> {
+        let scan = async |host: &Host| {
+            let (mut scan, mut rows) = (host.lists.scan(..), Vec::new());
+            while let Some(page) = scan.next_page().await? {
+                rows.extend(page);
+            }
+            Ok::<_, Error>(rows)
+        };
+        let began = self.now();
+        let rows = self.attempt("a scan", scan).await?;
+        Some(self.record_rows(began, &rows))
+    }
+
+    /// Records a read of all keys that ends now, and returns their lists.
+    pub(super) fn record_rows(&self, began: u64, rows: &[Row]) -> Contents {
+        assert!(rows.is_sorted_by(|one, next| one.0 < next.0), "rows are repeated or out of order: {rows:?}");
+        std::array::from_fn(|number| {
+            let name = key(number).into_bytes();
+            let list = rows.iter().find(|row| row.0 == name).map_or(Vec::new(), |row| items(&row.1));
+            self.checker.borrow_mut().record(number, (began, self.now()), Outcome::Read(list.clone()));
+            list
+        })
+    }
+
+    /// Repeats a scan until it succeeds.
+    pub(super) async fn read_all_keys(&self) -> Contents {
+        loop {
+            if let Some(contents) = self.scan().await {
+                return contents;
+            }
+            self.sim.pause(RETRY_NANOS).await;
+        }
+    }
+
+    /// Returns once every key has acknowledged a write.
+    pub(super) async fn write_all_keys(&self) {
+        all((0..KEYS).map(async |number| {
+            while self.write(number).await.is_none() {
+                self.sim.awaits(format!("key {number} acknowledges no write"));
+                self.sim.pause(RETRY_NANOS).await;
+            }
+        }))
+        .await;
+    }
+}

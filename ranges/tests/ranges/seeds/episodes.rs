@@ -1,0 +1,163 @@
+//! The episodes of a run, in which an operator follows the runbooks while the clients go on.
+
+use super::backups::Saved;
+use super::checker::{KEYS, Start};
+use super::losses::Losses;
+use super::owners::Owners;
+use super::workload::{MILLI, RETRY_NANOS, VOTERS, Workload};
+use longboat::{GroupId, HostId, OnlineRestoreError, OnlineRestoreOptions, RangeState};
+use longboat_sim::workload::mixed::Feature;
+use longboat_sim::workload::splits::{Episode, both};
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// The mean length of the history that a restore undoes.
+const UNDONE_NANOS: u64 = 400 * MILLI;
+
+impl Workload {
+    /// Returns the hosts whose directories it has emptied.
+    pub(super) async fn run_episode(&self, episode: Episode) -> BTreeSet<HostId> {
+        self.sim.say(format!("-- {episode:?} --"));
+        self.busy_since.set(self.now());
+        match episode {
+            Episode::Lag => _ = self.lag().await,
+            Episode::OnlineRestore => self.delete_and_restore().await,
+            Episode::Restore => return self.restore_cluster().await,
+            Episode::Recovery => return self.lose_and_recover().await,
+        }
+        BTreeSet::new()
+    }
+
+    /// A host misses splits, merges and compactions. An outage of another then makes it part of the only majority.
+    async fn lag(&self) -> Option<()> {
+        let mut hosts = self.sim.voter_hosts(self.sim.any_group());
+        let victim = self.sim.pick(&hosts)?;
+        self.sim.keep_away(victim, async || self.change_boundary().await).await;
+        hosts.retain(|host| *host != victim && self.sim.has(Feature::Outages));
+        let down = self.sim.pick(&hosts)?;
+        self.sim.pause(RETRY_NANOS).await;
+        self.sim.without_host(down, self.write_all_keys()).await;
+        Some(())
+    }
+
+    /// Returns a backup, some of whose ranges may have split or merged since.
+    async fn outdated_backup(&self) -> Rc<Saved> {
+        let saved = self.draw_backup().await;
+        both(self.change_boundary(), self.sim.pause(UNDONE_NANOS)).await;
+        saved
+    }
+
+    async fn restore_cluster(&self) -> BTreeSet<HostId> {
+        let saved = self.outdated_backup().await;
+        let roll_back = || {
+            let now = self.begin_disturbance();
+            for key in 0..KEYS {
+                self.checker
+                    .borrow_mut()
+                    .restart(key, (now, now), Start::Exactly(saved.contents[key].clone()))
+                    .unwrap();
+            }
+            self.owners.replace(Owners::default());
+            let mut backups = self.backups.borrow_mut();
+            let at = backups.iter().position(|other| Rc::ptr_eq(other, &saved)).unwrap();
+            backups.truncate(at + 1);
+        };
+        let emptied = self.sim.restore_cluster_from(&saved.backup, roll_back).await;
+        self.end_disturbance("restores").await;
+        emptied
+    }
+
+    /// Deletes a range, and any that are in the way, and restores at two hosts at once.
+    async fn delete_and_restore(&self) {
+        let saved = self.outdated_backup().await;
+        let losses = Losses::begin(self, Some(&saved));
+        let mut groups = self.sim.live_groups();
+        groups.retain(|group| saved.spans.contains_key(group) || self.chance(200));
+        let mut obstacle = self.sim.pick(&groups).or_else(|| Some(self.sim.any_group()));
+        while let Some(group) = obstacle {
+            losses.delete(group).await;
+            let found = Cell::new(None);
+            let restore = async || found.set(self.restore_all(&saved, &losses).await.or(found.get()));
+            both(restore(), restore()).await;
+            obstacle = found.get();
+        }
+        self.fill_gaps().await;
+        losses.end();
+        self.end_disturbance("online restores").await;
+    }
+
+    /// Restores the ranges that are deleted. Returns a range that has some of their keys, if that prevents it.
+    async fn restore_all(&self, saved: &Saved, losses: &Losses<'_>) -> Option<GroupId> {
+        loop {
+            let live = self.sim.live_groups();
+            saved.spans.keys().filter(|group| !live.contains(group)).for_each(|group| losses.expect_restore(*group));
+            match self.sim.restore_at_any_host(&saved.backup, OnlineRestoreOptions::default()).await {
+                Some(Ok(_) | Err(OnlineRestoreError::NothingToRestore)) => return None,
+                Some(Err(OnlineRestoreError::KeysOwned { owner, .. })) => return Some(owner),
+                _ => self.sim.pause(4 * RETRY_NANOS).await,
+            }
+        }
+    }
+
+    async fn lose_and_recover(&self) -> BTreeSet<HostId> {
+        self.sim.await_catalog_voters().await;
+        let saved = if self.sim.has(Feature::OnlineRestores) { Some(self.outdated_backup().await) } else { None };
+        let losses = Losses::begin(self, saved.as_deref());
+        let lost = self.sim.lose_hosts().await;
+        let at_risk = losses.lose_hosts(&lost);
+        let is_saved = |group| saved.as_ref().is_some_and(|saved| saved.spans.contains_key(&group));
+        let restore = async |group| {
+            losses.expect_restore(group);
+            let (backup, options) = (&saved.as_ref().unwrap().backup, OnlineRestoreOptions::default().groups([group]));
+            if let Some(Err(OnlineRestoreError::KeysOwned { .. })) = self.sim.restore_at_any_host(backup, options).await
+            {
+                losses.delete(group).await;
+            }
+        };
+        let impaired = self.sim.recover_from(&lost, &is_saved, &restore).await;
+        losses.accept_report(at_risk, &impaired);
+        self.sim.resume_after_recovery().await;
+        self.sim.restart_empty(&lost).await;
+        self.owners.borrow_mut().set_lost(BTreeSet::new());
+        self.fill_gaps().await;
+        losses.end();
+        self.end_disturbance("recoveries").await;
+        lost
+    }
+
+    async fn fill_gaps(&self) {
+        self.insist("filling the gaps", async |host| host.lists.fill_gaps(self.sim.draw_hosts(VOTERS)).await).await;
+    }
+
+    /// Checks what has happened so far, and returns the time.
+    pub(super) fn begin_disturbance(&self) -> u64 {
+        let contents = self.checker.borrow().check().unwrap();
+        self.subscription.take().map(|subscription| subscription.lacks(&contents));
+        self.undisturbed_since.set(None);
+        self.busy_since.set(self.now());
+        self.now()
+    }
+
+    /// Returns once every key is served again, and checks them.
+    async fn end_disturbance(&self, event: &'static str) {
+        self.look_at_owners();
+        let before = self.owners.borrow().ranges.clone();
+        let listed = self.insist("the list of ranges", async |host| host.lists.list(..).await).await;
+        self.look_at_owners();
+        for (group, range) in before.iter().filter(|(_, range)| range.state != RangeState::Retired) {
+            let mut owners = self.owners.borrow_mut();
+            let now = &owners.ranges[group];
+            let is_unchanged = (now.epoch, now.generation) == (range.epoch, range.generation);
+            if is_unchanged && !owners.is_stored(*group) && listed.iter().all(|it| it.group != *group) {
+                owners.end(*group);
+            }
+        }
+        self.read_all_keys().await;
+        self.checker.borrow().check().unwrap();
+        self.look_at_owners();
+        self.owners.borrow().assert_disjoint();
+        self.undisturbed_since.set(Some(self.now()));
+        self.count(event, 1);
+    }
+}

@@ -1,0 +1,116 @@
+//! Decides what deletions, recoveries and online restores may take from each key. All other keys keep their histories.
+//!
+//! - A key may lose writes only if its range was deleted, had no survivor, or was not reported as whole.
+//! - It keeps those that began after that deletion, or after the loss of the hosts.
+//! - If its range in the backup is then restored, it continues from the backup. A retired range may bring back later writes.
+
+use super::backups::Saved;
+use super::checker::{KEYS, Start};
+use super::workload::Workload;
+use longboat::{GroupEpoch, GroupId, HostId, RangeState};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The end of a key's history.
+#[derive(Clone, Copy)]
+pub(super) struct Loss {
+    at: u64,
+    /// That of the key's range in the backup, at that time.
+    epoch: Option<GroupEpoch>,
+}
+
+/// What a key would lose with the hosts, and the ranges with a survivor that have claimed it. None, if one had no survivor.
+pub(super) type Risks = [(Loss, Vec<GroupId>); KEYS];
+
+/// The losses of one episode.
+pub(super) struct Losses<'a> {
+    workload: &'a Workload,
+    saved: Option<&'a Saved>,
+    began: u64,
+    /// Whether the backup belongs to the histories that the episode ends.
+    is_recent: bool,
+    by_key: RefCell<BTreeMap<usize, Loss>>,
+    /// The groups that a restore may have brought back.
+    restorable: RefCell<BTreeSet<GroupId>>,
+    /// The keys that a retired range has had during a restore.
+    revivable: RefCell<BTreeSet<usize>>,
+}
+
+impl<'a> Losses<'a> {
+    pub(super) fn begin(workload: &'a Workload, saved: Option<&'a Saved>) -> Self {
+        let is_recent = saved.is_some_and(|saved| Some(saved.began) > workload.undisturbed_since.get());
+        let (by_key, restorable, revivable) = Default::default();
+        Self { workload, saved, began: workload.begin_disturbance(), is_recent, by_key, restorable, revivable }
+    }
+
+    /// Deletes a range. It may split or merge meanwhile.
+    pub(super) async fn delete(&self, group: GroupId) {
+        let claimed = || {
+            self.workload.look_at_owners();
+            let owners = self.workload.owners.borrow();
+            let range = owners.ranges.get(&group).filter(|range| range.state != RangeState::Retired);
+            Vec::from_iter(range.iter().flat_map(|range| range.keys()))
+        };
+        let before = claimed();
+        self.workload.sim.say(format!("group {group}: it is to be deleted"));
+        self.workload.sim.delete_for_good(group).await;
+        for key in before.into_iter().chain(claimed()) {
+            self.by_key.borrow_mut().insert(key, self.loss_of(key));
+        }
+        self.workload.owners.borrow_mut().end(group);
+    }
+
+    /// Call this once the hosts are down.
+    pub(super) fn lose_hosts(&self, lost: &BTreeSet<HostId>) -> Risks {
+        self.workload.look_at_owners();
+        self.workload.owners.borrow_mut().set_lost(lost.clone());
+        let owners = self.workload.owners.borrow();
+        std::array::from_fn(|key| {
+            let ranges = owners.ranges.iter().filter(|(_, range)| range.state != RangeState::Retired);
+            let groups = Vec::from_iter(ranges.filter(|(_, it)| it.keys().any(|own| own == key)).map(|(id, _)| *id));
+            (self.loss_of(key), if groups.iter().all(|group| owners.is_stored(*group)) { groups } else { Vec::new() })
+        })
+    }
+
+    /// `impaired` are the groups that the recovery has not reported as whole.
+    pub(super) fn accept_report(&self, risks: Risks, impaired: &BTreeSet<GroupId>) {
+        for (key, (loss, groups)) in risks.into_iter().enumerate() {
+            if groups.is_empty() || groups.iter().any(|group| impaired.contains(group)) {
+                self.by_key.borrow_mut().entry(key).or_insert(loss);
+            }
+        }
+    }
+
+    /// Call this before each attempt that may restore the group.
+    pub(super) fn expect_restore(&self, group: GroupId) {
+        self.workload.sim.exempt(group);
+        self.restorable.borrow_mut().insert(group);
+        self.workload.look_at_owners();
+        let owners = self.workload.owners.borrow();
+        let retired = owners.ranges.iter().filter(|(id, it)| it.state == RangeState::Retired && owners.is_stored(**id));
+        self.revivable.borrow_mut().extend(retired.flat_map(|(_, range)| range.keys()));
+    }
+
+    /// Begins the new histories.
+    pub(super) fn end(self) {
+        self.workload.look_at_owners();
+        for (key, loss) in self.by_key.take() {
+            let is_restored = |saved: &&Saved| {
+                self.restorable.borrow().contains(&saved.owner(key)) && self.loss_of(key).epoch > loss.epoch
+            };
+            let start = match self.saved.filter(is_restored).map(|saved| saved.contents[key].clone()) {
+                Some(list) if !self.revivable.borrow().contains(&key) => Start::Exactly(list),
+                Some(list) if self.is_recent => Start::AtLeast(list),
+                _ => Start::Anything,
+            };
+            self.workload.count(if matches!(start, Start::Anything) { "keys at risk" } else { "keys restored" }, 1);
+            self.workload.checker.borrow_mut().restart(key, (self.began, loss.at), start).unwrap();
+        }
+    }
+
+    fn loss_of(&self, key: usize) -> Loss {
+        let owners = self.workload.owners.borrow();
+        let range = self.saved.and_then(|saved| owners.ranges.get(&saved.owner(key)));
+        Loss { at: self.workload.now(), epoch: range.map(|range| range.epoch) }
+    }
+}

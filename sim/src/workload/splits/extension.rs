@@ -1,0 +1,83 @@
+//! What a mixed run needs if an extension takes the place of the sharded store.
+//!
+//! The extension's tasks keep the reference history. Its groups are those whose state machines have a range descriptor.
+
+use super::{Backup, Context};
+use longboat_logdb::SharedLog;
+use longboat_raft::{GroupId, HostId};
+use longboat_rsm::RangeState;
+use longboat_rsm::snapshot::SnapshotStore;
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::io::Read;
+
+impl Context {
+    /// The groups that have or have had keys. There is always one.
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
+        Some(self.ranges()).filter(|ranges| !ranges.is_empty()).unwrap_or_else(|| self.oracle.groups())
+    }
+
+    /// The groups that have keys.
+    pub fn live_groups(&self) -> Vec<GroupId> {
+        if self.is_extension { self.ranges() } else { self.oracle.live_groups() }
+    }
+
+    /// Draws a group that has keys.
+    pub fn any_group(&self) -> GroupId {
+        let range = self.pick(&self.ranges());
+        range.unwrap_or_else(|| self.oracle.owner(self.any_key()))
+    }
+
+    /// The extension's groups of which a replica runs that is not retired.
+    fn ranges(&self) -> Vec<GroupId> {
+        let hosts = if self.is_extension { self.hosts() } else { Vec::new() };
+        let replicas = hosts.iter().flat_map(|host| host.shared.registry.running());
+        let claiming =
+            replicas.filter(|replica| replica.descriptor().is_some_and(|it| it.state != RangeState::Retired));
+        Vec::from_iter(BTreeSet::from_iter(claiming.map(|replica| replica.group)))
+    }
+
+    /// Lets the episodes and the faults begin, once the catalog is initialized too.
+    pub fn finish_set_up(&self) {
+        self.facts.has_root.set(true);
+    }
+
+    /// Keeps a host down until `meanwhile` has ended.
+    pub async fn without_host(&self, host: HostId, meanwhile: impl Future<Output = ()>) {
+        self.hold([host]).await;
+        meanwhile.await;
+        self.outcomes.borrow_mut().outages += 1;
+        self.facts.held.take();
+    }
+
+    /// Ends the checks of Raft's invariants for a group that an online restore may give another history.
+    pub fn exempt(&self, group: GroupId) {
+        self.oracle.unchecked_group(group);
+    }
+
+    /// Restores the cluster, and calls `roll_back` while all hosts are down. Returns the hosts that were emptied later.
+    pub async fn restore_cluster_from(&self, backup: &Backup, roll_back: impl FnOnce()) -> BTreeSet<HostId> {
+        self.restore_hosts(backup, true, |stores| {
+            self.oracle.restored(stores);
+            roll_back();
+        })
+        .await
+    }
+
+    /// Restores a complete backup into a new directory, and returns the saved state of each range there.
+    pub fn saved_states(&self, backup: &Backup) -> Result<BTreeMap<GroupId, Vec<u8>>, Box<dyn Error>> {
+        let (disk, log) = self.restore_on_new_disk(&self.swarm, backup)?.ok_or("its restore is refused")?;
+        let (store, mut states) = (SnapshotStore::new(disk.process(), log.data_dir.join("snapshots")), BTreeMap::new());
+        let described = Vec::from_iter(backup.manifest.cluster.iter().flat_map(|cluster| &cluster.groups));
+        let is_range = |group| {
+            described.iter().any(|it| it.group == group && it.factory.as_deref() != Some(super::catalog::LEDGER))
+        };
+        for state in SharedLog::open(disk.process(), log)?.groups.into_iter().filter(|state| is_range(state.group)) {
+            let snapshot = state.snapshot.ok_or("a restored group has no snapshot")?;
+            let mut reader = store.open(state.group, state.bootstrap.replica, snapshot.meta.pos.index)?;
+            reader.sessions()?;
+            reader.read_to_end(states.entry(state.group).or_default())?;
+        }
+        Ok(states)
+    }
+}
