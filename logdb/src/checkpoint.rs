@@ -4,7 +4,8 @@
 //! A checkpoint pass has five steps:
 //! 1. Choose the segments and read their footers (`plan`).
 //! 2. Merge the footers by group. Write rows or references for the live committed entries, in any number of batches.
-//! 3. Write, in one batch, the affected groups' rows, the archived segments' rows and the new checkpoint.
+//! 3. Write, in one batch, the affected groups' rows, the archived segments' rows and the new checkpoint. It also deletes
+//!    the rows of forgotten groups.
 //! 4. Flush.
 //! 5. Free the files that were not archived.
 //!
@@ -419,6 +420,10 @@ impl CheckpointJob {
         let mut batch = std::mem::take(&mut self.states);
         for source in self.segments.iter().filter(|s| s.referred > 0) {
             archive::put_row(&source.segment, source.referred, &mut batch);
+        }
+        let forgotten = self.shared.index.write().take_forgotten(self.segments[0].segment.use_number);
+        for group in forgotten {
+            batch.delete(Table::State, group_key(group));
         }
         let row = Checkpoint { seq: footer.last_seq, next_use_id: footer.next_use_id };
         batch.put(Table::State, KEY_CHECKPOINT, row.encode());

@@ -3,7 +3,8 @@
 //! It has one item per group for each sealed segment, whose footer lists the frames, and one item per frame for the
 //! active segment. It tracks only durable records, so readers never see entries that are merely submitted.
 //!
-//! A removed group keeps its slot until the end of the segment, whose footer lists it. Then only its replica ID remains.
+//! A removed group keeps its slot until the end of the segment, whose footer lists it. Then only its replica ID remains,
+//! until the host lets the store forget it.
 
 use crate::codec::Rows;
 use crate::fold::is_stale_removal;
@@ -182,6 +183,8 @@ pub(crate) struct LogIndex {
     by_id: AHashMap<GroupId, u32>,
     /// The last replica of each removed group that has no slot.
     tombstones: AHashMap<GroupId, ReplicaId>,
+    /// The removed groups that the host has no more use for, each with the last segment that may have a frame of it.
+    forgotten: AHashMap<GroupId, u64>,
     /// The highest [`Group::cuts`] of any released slot. New slots start here, so that a group's count never repeats.
     released_cuts: u32,
     /// Oldest first; the last one is being written.
@@ -254,6 +257,7 @@ impl LogIndex {
         assert!(self.touched.is_empty(), "slots are renumbered only at the start of a segment");
         for g in self.groups.extract_if(.., |g| g.removed) {
             self.tombstones.insert(g.id, g.replica);
+            self.forgotten.entry(g.id).and_modify(|last| *last = g.touched.max(*last));
             self.released_cuts = self.released_cuts.max(g.cuts);
         }
         if self.groups.len() == self.by_id.len() {
@@ -263,6 +267,27 @@ impl LogIndex {
         self.groups.shrink_to_fit();
         (self.frames, self.touched) = (Vec::new(), Vec::new());
         true
+    }
+
+    /// See [`LogReader::forget`](crate::LogReader::forget).
+    pub(crate) fn forget(&mut self, id: GroupId, replica: ReplicaId) {
+        let slotted = self.group(id).filter(|g| g.removed).map(|g| g.replica);
+        if slotted.or_else(|| self.tombstones.get(&id).copied()) == Some(replica) {
+            self.forgotten.insert(id, self.writing);
+        }
+    }
+
+    /// Drops the forgotten groups that have no frame in `segment` or a later one, so that no replay needs their rows.
+    /// Returns them, sorted.
+    pub(crate) fn take_forgotten(&mut self, segment: u64) -> Vec<GroupId> {
+        let due = self.forgotten.iter().filter(|(id, last)| **last < segment && !self.by_id.contains_key(*id));
+        let mut due = Vec::from_iter(due.map(|(id, _)| *id));
+        due.sort_unstable();
+        for id in &due {
+            self.forgotten.remove(id);
+            self.tombstones.remove(id);
+        }
+        due
     }
 
     /// Loads a group's checkpointed state.
@@ -346,6 +371,9 @@ impl LogIndex {
     pub(crate) fn apply(&mut self, slot: u32, effect: &Change, offset: u32, length: u32) -> Result<(), String> {
         self.touch(slot);
         let g = &mut self.groups[slot as usize];
+        if effect.reset.as_ref().is_some_and(|reset| reset.bootstrap.is_some()) {
+            self.forgotten.remove(&g.id);
+        }
         if let Some(reset) = &effect.reset
             && !apply_reset(&mut self.dead_rows, g, reset)
         {

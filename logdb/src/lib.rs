@@ -371,6 +371,10 @@ pub trait LogReader: Send + Sync + 'static {
         None
     }
 
+    /// Lets a later checkpoint drop the group's tombstone, if the removal of `replica` is its last durable record. The group
+    /// must get no more updates, except from a bootstrap on. The request is not durable, and a bootstrap cancels it.
+    fn forget(&self, _group: GroupId, _replica: ReplicaId) {}
+
     /// Returns a job that gives the space of all durably compacted entries back to the file system, or `None` if the
     /// store needs none.
     fn reclaim(&self) -> Option<Box<dyn Reclaim>> {

@@ -11,7 +11,7 @@ use crate::journal::segment::Segment;
 use crate::kv::{Reference, Table, log_key, take_log_key, take_log_row};
 use crate::shared::Shared;
 use crate::{KeptLog, LogReader, ReadError, Reclaim, missing};
-use longboat_raft::{GroupId, Index, Run};
+use longboat_raft::{GroupId, Index, ReplicaId, Run};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -63,6 +63,10 @@ impl LogReader for SharedReader {
         let index = self.shared.index.read();
         let of = index.group(group).filter(|of| !of.removed)?;
         Some(KeptLog { replica: of.replica, start: of.start, last: of.last, commit: of.commit })
+    }
+
+    fn forget(&self, group: GroupId, replica: ReplicaId) {
+        self.shared.index.write().forget(group, replica);
     }
 
     fn reclaim(&self) -> Option<Box<dyn Reclaim>> {

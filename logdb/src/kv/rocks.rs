@@ -137,6 +137,7 @@ impl RocksKv {
         options.set_max_background_jobs(2);
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
+        options.set_max_manifest_file_size(16 << 20);
         options.set_bytes_per_sync(1 << 20);
         options.set_stats_dump_period_sec(0);
         Ok(options)

@@ -7,7 +7,7 @@ use crate::workload::{reseal, seeded_steps};
 use longboat_io::JobState;
 use longboat_io::sim::SimOp;
 use longboat_logdb::{LogStats, ReadError, Update};
-use longboat_raft::{GroupId, Index};
+use longboat_raft::{GroupId, Index, ReplicaId};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -26,6 +26,29 @@ fn votes_survive_any_number_of_recyclings() {
     let (_log, groups) = host.reopen_after_power_loss(log);
     assert_eq!(groups[0].hard_state, hard(42, 7, 0));
     assert_eq!(groups[0].bootstrap.replica.0, 11);
+}
+
+#[test]
+fn only_a_tombstone_is_forgotten_and_a_crash_at_any_time_leaves_it_or_nothing() {
+    for records in (0..200).step_by(10).chain([400]) {
+        let (mut host, mut log) = SimHost::new(records).start();
+        let next = &mut 1;
+        for group in 1..=5 {
+            write(&mut host, &mut *log, vec![bootstrap(group, 11), append(group, hard(1, 0, 1), 1, &[b"one"])]);
+        }
+        churn(&mut host, &mut *log, next, 100);
+        write(&mut host, &mut *log, vec![append(1, hard(1, 0, 2), 2, &[b"two"])]);
+        write(&mut host, &mut *log, (1..=4).map(|group| removal(group, 11)).collect());
+        for (group, replica) in [(1, 11), (2, 11), (3, 12), (5, 11)] {
+            log.reader().forget(GroupId(group), ReplicaId(replica));
+        }
+        write(&mut host, &mut *log, vec![bootstrap(2, 12), removal(2, 12)]);
+        churn(&mut host, &mut *log, next, records);
+        let (_log, groups) = host.reopen_after_power_loss(log);
+        let mut found = Vec::from_iter(groups.iter().map(|state| (state.group.0, state.removed)));
+        found.retain(|group| *group != (1, true) || records == 400);
+        assert_eq!(found[..4], [(2, true), (3, true), (4, true), (5, false)], "{records} records");
+    }
 }
 
 /// Entries of one segment are overwritten in it by another term's, and the journal goes round many times.
