@@ -2,12 +2,12 @@
 //!
 //! Entries, queries and snapshots are a version byte and then postcard.
 
-use super::merged::Merged;
 use super::state::{Command, Query, State};
 use super::{ClusterRecord, FACTORY, GroupRecord, Policy};
 use crate::rpc::encode;
 use bytes::Bytes;
 use longboat_engine::config::CATALOG_GROUPS;
+use longboat_engine::state::registry::merged::MergedGroups;
 use longboat_engine::{BuiltReplica, MachineFactory, ReplicaConfig};
 use longboat_raft::{GroupId, Index, ReplicaId, crc::crc32c};
 use longboat_rsm::snapshot::Compression;
@@ -71,7 +71,7 @@ impl StateMachine for CatalogMachine {
         input.read_to_end(&mut bytes)?;
         let (state, merged) = match bytes.first() {
             Some(&MERGED_VERSION) => decode_version(MERGED_VERSION, &bytes)?,
-            _ => (decode(&bytes)?, Merged::default()),
+            _ => (decode(&bytes)?, MergedGroups::default()),
         };
         self.0 = state;
         self.0.merged = merged;

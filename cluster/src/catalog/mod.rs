@@ -1,6 +1,6 @@
 //! The catalog: one replicated group that records the cluster's groups, hosts and policy. See `docs/internals/catalog.md`.
 //!
-//! - `types`, `state`, `merged`, `machine`: its contents, the rules for changing them, and the state machine.
+//! - `types`, `state`, `machine`: its contents, the rules for changing them, and the state machine.
 //! - `record`: how a host knows which group is the catalog. `access` and `lock` send requests to it.
 //!
 //! Whatever also needs placement is in [`upkeep`](crate::upkeep).
@@ -13,7 +13,6 @@ mod access;
 mod api;
 pub(crate) mod lock;
 mod machine;
-mod merged;
 pub(crate) mod record;
 pub(crate) mod state;
 mod types;

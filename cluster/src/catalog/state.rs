@@ -3,7 +3,6 @@
 //! Invariants: a group has an intent exactly while it is creating, splitting or deleting. Its epoch never falls. A
 //! command may be applied twice, or late, so each names the state that it expects.
 
-use super::merged::Merged;
 use super::types::leaving;
 use super::{
     ClusterRecord, GroupPage, GroupRecord, GroupState, HostRecord, HostState, LockInfo, LockKind, Policy, PolicyChange,
@@ -12,6 +11,7 @@ use super::{
 use crate::rpc::encode;
 use bytes::Bytes;
 use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::state::registry::merged::MergedGroups;
 use longboat_raft::{GroupId, History, HostId, Index, Relation, ReplicaKind, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +28,19 @@ pub(crate) const SEQUENTIAL_IDS_MAX: u64 = 1 << 48;
 const GENERATION_IDS: u64 = 1 << 32;
 /// The voters that a recovered group regains if the catalog never knew how many it had.
 pub(crate) const RECOVERED_VOTERS: u8 = 3;
+
+/// What is known of each merged group.
+static MERGED: GroupRecord = GroupRecord {
+    state: GroupState::Deleted,
+    factory: None,
+    epoch: FIRST_EPOCH,
+    origin: 0,
+    parent: None,
+    hosts: Vec::new(),
+    change_id: Index::ZERO,
+    voters: 0,
+    is_regrowing: false,
+};
 
 /// An operation that has begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +88,8 @@ pub(crate) enum Command {
     Renew(u64),
     /// Leaves the queue, unless the token was renewed after this index.
     Unlock(u64, Index),
+    /// Takes in the merged groups that a host knows, since a rebuild or a recovery may have lost them. Needs feature level 3.
+    MirrorMerged(MergedGroups),
 }
 
 /// A read. Its answer is the type named here.
@@ -90,6 +105,8 @@ pub(crate) enum Query {
     Intents(Option<GroupId>),
     /// A `Vec<Comparison>`, in the same order.
     Compare(Vec<(GroupId, GroupRecord)>),
+    /// A [`MergedGroups`]: those of these groups of which only the ID is kept. Needs feature level 3.
+    Merged(Vec<GroupId>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -131,7 +148,7 @@ pub(crate) struct State {
     retractions: u64,
     /// A record in `groups` overrides it. Snapshots have it after the other fields.
     #[serde(skip)]
-    pub(super) merged: Merged,
+    pub(super) merged: MergedGroups,
 }
 
 fn output(value: impl Serialize) -> Bytes {
@@ -207,6 +224,7 @@ impl State {
                 self.locks.retain(|lock| lock.token != token || lock.renewed > seen);
                 self.grant();
             }
+            Command::MirrorMerged(merged) => self.mirror_merged(&merged),
         }
         Bytes::new()
     }
@@ -244,17 +262,22 @@ impl State {
                 let compare = |(group, report): &(_, _)| self.compare(*group, report);
                 output(Vec::from_iter(reports.iter().map(|report| compare(report).err().unwrap_or(Comparison::New))))
             }
+            Query::Merged(groups) => {
+                output(self.merged.among(groups.into_iter().filter(|group| !self.groups.contains_key(group))))
+            }
         }
     }
 
     fn known(&self, group: GroupId) -> Option<&GroupRecord> {
-        self.groups.get(&group).or(self.merged.record(group))
+        self.groups.get(&group).or_else(|| self.merged.contains(group).then_some(&MERGED))
     }
 
     fn compare(&self, group: GroupId, report: &GroupRecord) -> Result<GroupRecord, Comparison> {
         match merge(self.known(group), report) {
             // Its host would delete it.
-            Err(Comparison::Deleted) if !(self.groups.contains_key(&group) || self.merged.may_own(report)) => {
+            Err(Comparison::Deleted)
+                if !(self.groups.contains_key(&group) || self.merged.has_factory(report.factory.as_deref())) =>
+            {
                 Err(Comparison::Clash)
             }
             compared => compared,
@@ -344,6 +367,22 @@ impl State {
             (merged.voters, merged.is_regrowing) = (parent.voters, true);
         }
         self.set(group, Some(merged));
+    }
+
+    fn mirror_merged(&mut self, merged: &MergedGroups) {
+        let is_over =
+            |record: &GroupRecord| record.epoch == FIRST_EPOCH && merged.has_factory(record.factory.as_deref());
+        for ids in merged.intervals() {
+            let over = self.groups.range(ids.clone()).filter(|(_, record)| is_over(record));
+            for group in Vec::from_iter(over.map(|(group, _)| *group)) {
+                self.set(group, None);
+                self.retractions += 1;
+            }
+            if ids.end().0 < SEQUENTIAL_IDS_MAX {
+                self.last_id = self.last_id.max(ids.end().0);
+            }
+        }
+        self.merged.union(merged);
     }
 
     fn allocate(&mut self) -> GroupId {
@@ -470,6 +509,20 @@ mod tests {
         assert_eq!(after(state, mirror(record(Deleted, 1, 5))), Some(Live));
         assert!(!begin(state, 3, record(Deleting, 1, 5), Intent::Delete));
         assert_eq!((state.intents.len(), state.retractions), (0, 2));
+    }
+
+    #[test]
+    fn merged_groups_that_a_host_reports_end_only_first_lives_of_their_factory() {
+        let (state, mut merged) = (&mut State::default(), MergedGroups::default());
+        for (group, factory, epoch) in [(1, "ranges", 1), (2, "ranges", 2), (3, "other", 1), (4, "ranges", 1)] {
+            state.mirror(GroupId(group), &GroupRecord { factory: Some(factory.to_owned()), ..record(Live, epoch, 5) });
+        }
+        [1, 2, 3, 5].into_iter().for_each(|group| merged.insert(GroupId(group), Some("ranges".to_owned())));
+        state.apply(Index(1), Command::MirrorMerged(merged.clone()));
+        assert!(state.groups.keys().eq(&[2, 3, 4].map(GroupId)));
+        assert_eq!((state.live, state.retractions, state.allocate()), (3, 1, GroupId(6)));
+        let asked = Query::Merged((1..=6).map(GroupId).collect());
+        assert_eq!(state.lookup(asked), output(merged.among([1, 5].map(GroupId))));
     }
 
     #[test]

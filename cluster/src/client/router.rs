@@ -17,11 +17,14 @@ use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 /// The most cached routes. When there are more, those without a request in flight are dropped.
 const ROUTES_MAX: usize = 256 << 10;
+/// The number of routes at which those of deleted groups are first dropped. It is then twice what remains.
+const SWEEP_ROUTES_MIN: usize = 128;
 /// The bounds of the timeout of a search or registration, whatever that of the request which starts it.
 const SHARED_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const SHARED_TIMEOUT_MAX: Duration = Duration::from_secs(16);
@@ -32,6 +35,8 @@ pub(super) struct Router {
     server: Arc<Server>,
     rpc: Rpc,
     routes: Mutex<AHashMap<GroupId, SharedRoute>>,
+    /// The number of routes at which the next new one sweeps. Changed only with `routes` locked.
+    sweep_at: AtomicUsize,
 }
 
 /// The way to one group.
@@ -44,7 +49,7 @@ pub(super) struct Path {
 
 impl Router {
     pub(super) fn new(name: &str, server: Arc<Server>, rpc: Rpc) -> Self {
-        Self { name: name.to_owned(), server, rpc, routes: Mutex::default() }
+        Self { name: name.to_owned(), server, rpc, routes: Mutex::default(), sweep_at: SWEEP_ROUTES_MIN.into() }
     }
 
     pub(super) fn host(&self) -> &Arc<HostShared> {
@@ -58,8 +63,10 @@ impl Router {
     /// Gets or creates a route.
     pub(super) fn route(&self, group: GroupId) -> SharedRoute {
         let mut routes = self.routes.lock();
-        if routes.len() >= ROUTES_MAX && !routes.contains_key(&group) {
-            routes.retain(|_, route| Arc::strong_count(route) > 1);
+        if routes.len() >= self.sweep_at.load(Ordering::Relaxed) && !routes.contains_key(&group) {
+            let (is_full, factories) = (routes.len() >= ROUTES_MAX, &self.host().factories);
+            routes.retain(|group, route| Arc::strong_count(route) > 1 || !(is_full || factories.is_deleted(*group)));
+            self.sweep_at.store((2 * routes.len()).clamp(SWEEP_ROUTES_MIN, ROUTES_MAX), Ordering::Relaxed);
         }
         Arc::clone(routes.entry(group).or_default())
     }

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The feature level from which the catalog knows [`Intent::DeleteMerged`].
-const MERGED_LEVEL: u32 = 3;
+pub(crate) const MERGED_LEVEL: u32 = 3;
 
 impl Node {
     /// Deletes this life of a group, and spares any later one. The catalog's leader finishes the deletion on the hosts that
-    /// are not reached within `timeout`.
+    /// take longer than `timeout`. A host that is down learns of it from the catalog.
     ///
     /// # Errors
     /// If the deletion may not have begun.
@@ -26,7 +26,7 @@ impl Node {
         if catalog.begin(group, record, Intent::DeleteMerged, timeout).await?.is_some() {
             return Ok(());
         }
-        match self.placement().finish_deletion(group, history, timeout).await {
+        match self.placement().finish_deletion(life, &Intent::DeleteMerged, timeout).await {
             Ok(()) => catalog.finish(Command::Deleted(group, history.0)).await,
             Err(PlacementError::Closed) => return Err(ClusterError::Closed),
             Err(error) => {

@@ -9,6 +9,7 @@ mod faults;
 mod merged;
 
 pub use faults::{OwnershipFault, ownership_faults};
+pub(crate) use merged::MERGED_LEVEL;
 
 use crate::survey::{Consult, Copies, Detail, Range, Scope, Sighting, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};

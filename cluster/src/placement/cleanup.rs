@@ -14,12 +14,14 @@
 use super::operation::{PendingPlacement, Search};
 use super::protocol::{Ask, Notice, Receipt, View};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
+use crate::catalog::ClusterId;
 use crate::survey::{is_displaced, may_be_only_copy, recorded_store};
 use longboat_engine::calls::nanos;
 use longboat_engine::group::admin::Reply;
 use longboat_engine::mailbox::Command;
 use longboat_engine::mailbox::deletion::{LastState, StoppedForDeletion};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
+use longboat_engine::state::registry::merged::MergedGroups;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile, Remains};
 use longboat_engine::util::NEVER;
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, ReplicaId, Time};
@@ -226,6 +228,19 @@ impl Placement {
         }
         self.on_pool(|this, _| {
             this.host.factories.catalog().map_or(Ok(()), |file| file.flush()).map_err(|error| this.failed(error))
+        })
+        .await
+    }
+
+    /// Drops all but the IDs of the deleted groups that the catalog of `cluster` knows as `merged`.
+    pub(crate) async fn keep_only_ids(self: &Arc<Self>, merged: MergedGroups, cluster: ClusterId) -> Result<()> {
+        self.on_pool(move |this, starter| {
+            let Some(file) = this.host.factories.catalog() else { return Ok(()) };
+            file.keep_only_ids(&merged, cluster.0);
+            file.flush().map_err(|error| this.failed(error))?;
+            starter.drop_merged_tombstones();
+            this.deleting.lock().retain(|group, _| !file.is_only_merged(*group));
+            Ok(())
         })
         .await
     }

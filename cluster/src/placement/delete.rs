@@ -8,7 +8,8 @@
 //! later change can then have been committed, and nothing more will be. This needs neither a leader nor a log entry.
 //!
 //! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have done their part.
-//! A host that none of them knows is retired.
+//! A host that none of them knows is retired. That of a merged group does not wait for unreachable hosts: no quorum of it
+//! can serve again, and the catalog has them delete their replicas when they return.
 
 use super::cleanup::is_of_twin;
 use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Search};
@@ -38,6 +39,7 @@ struct Deletion {
     /// The hosts that the answering ones know.
     known: BTreeSet<HostId>,
     last_states: BTreeMap<ReplicaId, LastState>,
+    is_merged: bool,
 }
 
 impl Placement {
@@ -111,12 +113,13 @@ impl Placement {
     /// Repeats a deletion that the catalog has recorded.
     pub(crate) fn finish_deletion(
         self: &Arc<Self>,
-        group: GroupId,
-        history: History,
+        GroupIdentity { group, history }: GroupIdentity,
+        intent: &Intent,
         timeout: Duration,
     ) -> PendingPlacement<()> {
         let notice = Notice { group, deleted: DeletedGroup::new(history), remains: Remains::default(), exact: true };
-        self.run(timeout, move |op| async move { Deletion::new(notice).run(&op).await })
+        let deletion = Deletion { is_merged: *intent == Intent::DeleteMerged, ..Deletion::new(notice) };
+        self.run(timeout, move |op| async move { deletion.run(&op).await })
     }
 
     /// Keeps telling the hosts that may have missed a recorded deletion. Their replicas may be idle, and send nothing.
@@ -238,7 +241,7 @@ fn plan(found: &Survey) -> Result<Option<DeletedGroup>> {
 impl Deletion {
     fn new(notice: Notice) -> Self {
         let (done, deferring, known) = Default::default();
-        Self { notice, done, deferring, known, last_states: BTreeMap::new() }
+        Self { notice, done, deferring, known, last_states: BTreeMap::new(), is_merged: false }
     }
 
     async fn run(mut self, op: &Operation) -> Result<()> {
@@ -257,6 +260,9 @@ impl Deletion {
                 |error: &&_| matches!(error, PlacementError::Failed { .. } | PlacementError::NoFactory { .. });
             if let Some(error) = failures.values().find(is_fatal) {
                 return Err(error.clone());
+            }
+            if self.is_merged {
+                hosts.retain(|host| !matches!(failures.get(host), Some(PlacementError::Unreachable(_))));
             }
             let errors = hosts.iter().map(|host| failures.remove(host).unwrap_or(PlacementError::Busy(*host)));
             let Some(error) = errors.max_by_key(|error| matches!(error, PlacementError::Busy(_))) else {

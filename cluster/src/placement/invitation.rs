@@ -121,7 +121,9 @@ impl Placement {
             return Err(PlacementError::StoreChanged(host));
         }
         // An import may bring a deleted group back in a later epoch.
-        if here.deleted.is_some_and(|deleted| History(deleted.history).epoch() >= history.epoch()) {
+        if here.deleted.is_some_and(|deleted| History(deleted.history).epoch() >= history.epoch())
+            || (history.epoch() == FIRST_EPOCH && self.host.factories.is_merged(group))
+        {
             return Err(PlacementError::GroupDeleted(group));
         }
         if let Some(existing) = here.replica {
@@ -248,6 +250,7 @@ impl Placement {
                 let deleted = self.host.delete_leftover_storage(group);
                 failures.extend(deleted.err().map(|reason| (group, StartError::Machine { group, reason })));
             }
+            starter.drop_merged_tombstones();
             if !catalog.unfinished_deletions().is_empty() {
                 self.spread_deletions();
             }

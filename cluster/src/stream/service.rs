@@ -43,7 +43,9 @@ fn absence(host: &HostShared, group: GroupId) -> Response {
     if host.hosted_replica(group).is_some() {
         return Response::Inactive;
     }
-    host.factories.remains(group).and_then(|bytes| Remains::decode(&bytes)).map_or(Response::NotHere, Response::Deleted)
+    let merged = || host.factories.catalog()?.is_only_merged(group).then(Remains::default);
+    let remains = host.factories.remains(group).and_then(|bytes| Remains::decode(&bytes));
+    remains.or_else(merged).map_or(Response::NotHere, Response::Deleted)
 }
 
 async fn respond(shared: &GroupShared, request: Request, deadline: Time) -> Result<Response, RequestError> {

@@ -2,11 +2,12 @@
 //!
 //! - `init` creates it, `voters` places its replicas, and `ids` allocates from it.
 //! - `reconcile` compares a host's replicas with it, and `registration` tells it whether it has them all.
-//! - `leader` finishes what dead callers have left.
+//! - `leader` finishes what dead callers have left, and `merged` drops a host's records of merged groups.
 
 mod ids;
 mod init;
 mod leader;
+mod merged;
 mod reconcile;
 mod registration;
 mod voters;

@@ -5,6 +5,7 @@
 //! Invariant: without an operator, data is deleted only if a factory manages it, and its epoch and origin match a
 //! recorded deletion or its group's leader confirms its removal. The exception is a catalog that has been replaced.
 
+use super::merged::{self, Pruner};
 use crate::catalog::state::{Command, Comparison, Query, RECOVERED_VOTERS};
 use crate::catalog::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, TICK};
 use crate::placement::GroupLocation;
@@ -237,6 +238,7 @@ struct Reconciler {
     /// The number of replicas in the last scan.
     replicas: usize,
     has_reported_deletions: bool,
+    pruner: Pruner,
     /// When to search for the group of each replica without a leader, and the pause before that.
     searches: BTreeMap<GroupId, (longboat_raft::Time, Duration)>,
 }
@@ -310,6 +312,7 @@ impl Reconciler {
                 node.placement().remove_obsolete(own.group, own.replica, own.epoch).await?;
             }
         }
+        self.pruner.round(catalog).await?;
         self.find_removed(node, scan.leaderless).await
     }
 
@@ -327,6 +330,7 @@ impl Reconciler {
     async fn pass(&mut self, catalog: &Catalog) -> Result<Scan> {
         let (node, compared) = (&catalog.node, std::mem::take(&mut self.compared));
         if !self.has_reported_deletions {
+            merged::report(catalog).await?;
             if !node.host().factories.deletions().is_empty() {
                 catalog.compare_records().await?;
             }

@@ -252,7 +252,11 @@ impl Seeder {
                 (None, None) => None,
             };
         });
-        let is_gone = || registry.is_quarantined(child) || self.starter.is_gone(child, own);
+        let is_gone = || {
+            registry.is_quarantined(child)
+                || self.starter.is_gone(child, own)
+                || self.starter.host.factories.is_merged(child)
+        };
         found.unwrap_or_else(|| if is_gone() { LocalChild::Gone } else { LocalChild::Absent })
     }
 

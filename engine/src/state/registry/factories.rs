@@ -231,7 +231,7 @@ impl Factories {
         self.catalog()?.deleted(group)
     }
 
-    /// The groups that were deleted, sorted, each with its last history.
+    /// The groups that have a record of their deletion, sorted, each with its last history.
     pub fn deletions(&self) -> Vec<(GroupId, History)> {
         self.catalog().map(PlacementFile::deletions).unwrap_or_default()
     }
@@ -239,6 +239,11 @@ impl Factories {
     /// Whether the group was deleted, so that its ID cannot be used again.
     pub fn is_deleted(&self, group: GroupId) -> bool {
         self.deleted(group).is_some()
+    }
+
+    /// See [`PlacementFile::is_merged`].
+    pub fn is_merged(&self, group: GroupId) -> bool {
+        self.catalog().is_some_and(|file| file.is_merged(group))
     }
 
     /// See [`PlacementFile::remains`].

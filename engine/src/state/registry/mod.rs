@@ -13,6 +13,7 @@ pub(crate) mod deferrals;
 pub mod factories;
 pub mod hosted;
 pub(crate) mod machine_closes;
+pub mod merged;
 pub mod placement_file;
 pub mod splits;
 mod tombstones;
@@ -381,6 +382,15 @@ impl ReplicaRegistry {
             self.removing.lock().insert(group, Vec::new());
         }
         is_free
+    }
+
+    /// Drops the tombstones of finished removals that `is_obsolete` selects. Returns their groups and last replicas.
+    pub(crate) fn drop_tombstones(&self, is_obsolete: impl Fn(GroupId) -> bool) -> Vec<(GroupId, ReplicaId)> {
+        let _no_transitions = self.stopped.lock();
+        let mut obsolete = self.tombstones.lock().groups();
+        obsolete.retain(|group| !self.is_removing(*group) && is_obsolete(*group));
+        let mut tombstones = self.tombstones.lock();
+        obsolete.into_iter().filter_map(|group| Some((group, tombstones.forget(group)?))).collect()
     }
 
     /// Lets the group start under a new replica ID. Returns the requests that joined the removal.

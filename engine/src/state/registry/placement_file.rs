@@ -2,10 +2,14 @@
 //!
 //! Invariants: a replica is recorded before its first journal record, and stays recorded until its state machine's
 //! storage is deleted. A change counts only once [`PlacementFile::flush`] has returned.
+//!
+//! Of a merged group only the ID is kept. It stands for both the record of the deletion and the tombstones of the first epoch.
 
 mod format;
 
+use crate::config::FIRST_EPOCH;
 use crate::state::peers::fencing::PeerFile;
+use crate::state::registry::merged::MergedGroups;
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, ReplicaId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -124,6 +128,24 @@ struct Records {
     /// Follows the other fields in version 2.
     #[serde(skip)]
     remains: BTreeMap<GroupId, Remains>,
+    /// Only version 4 has it. A record in `deleted` overrides it.
+    #[serde(skip)]
+    merged: Merged,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Merged {
+    /// The cluster whose catalog has named them.
+    cluster: u128,
+    groups: MergedGroups,
+    /// Those that an import has brought back. Their first epoch is still over.
+    revived: BTreeSet<GroupId>,
+}
+
+impl Merged {
+    fn is_deleted(&self, group: GroupId) -> bool {
+        self.groups.contains(group) && !self.revived.contains(&group)
+    }
 }
 
 #[derive(Default)]
@@ -133,9 +155,16 @@ struct State {
     /// The groups that have changed since the last write began.
     changed: BTreeSet<GroupId>,
     may_append: bool,
+    /// The merged groups have changed, which only the first record has.
+    must_replace: bool,
 }
 
 impl State {
+    fn note_merged(&mut self, has_changed: bool) {
+        self.version += u64::from(has_changed);
+        self.must_replace |= has_changed;
+    }
+
     fn note(&mut self, group: GroupId, has_changed: bool) {
         if has_changed {
             self.version += 1;
@@ -191,9 +220,11 @@ impl PlacementFile {
         self.state.lock().records.replicas.keys().copied().collect()
     }
 
-    /// The record of a deleted group.
+    /// The record of a deleted group. That of a merged one may have no origin.
     pub fn deleted(&self, group: GroupId) -> Option<DeletedGroup> {
-        self.state.lock().records.deleted.get(&group).cloned()
+        let state = self.state.lock();
+        let merged = || DeletedGroup { history: History::from(FIRST_EPOCH).0, hosts: BTreeSet::new() };
+        state.records.deleted.get(&group).cloned().or_else(|| state.records.merged.is_deleted(group).then(merged))
     }
 
     /// Sets or clears the record of a group's replica, in memory.
@@ -205,7 +236,59 @@ impl PlacementFile {
 
     /// Whether some life of the group was deleted.
     pub fn is_deleted(&self, group: GroupId) -> bool {
-        self.state.lock().records.deleted.contains_key(&group)
+        let state = self.state.lock();
+        state.records.deleted.contains_key(&group) || state.records.merged.is_deleted(group)
+    }
+
+    /// Whether the group's first epoch has ended in a merge, of which only the ID is kept. A later epoch may exist.
+    pub fn is_merged(&self, group: GroupId) -> bool {
+        self.state.lock().records.merged.groups.contains(group)
+    }
+
+    /// Whether that ID is all that this host has of the group.
+    pub fn is_only_merged(&self, group: GroupId) -> bool {
+        let state = self.state.lock();
+        let Records { replicas, deleted, merged, .. } = &state.records;
+        merged.is_deleted(group) && !deleted.contains_key(&group) && !replicas.contains_key(&group)
+    }
+
+    /// The merged groups, and the ID of their cluster.
+    pub fn merged(&self) -> (MergedGroups, u128) {
+        let state = self.state.lock();
+        (state.records.merged.groups.clone(), state.records.merged.cluster)
+    }
+
+    /// The numbers of managed replicas and of records of deletions.
+    pub fn record_counts(&self) -> (usize, usize) {
+        let state = self.state.lock();
+        (state.records.replicas.len(), state.records.deleted.len())
+    }
+
+    /// Replaces by their IDs the records of the groups that the catalog of `cluster` knows as `merged`, unless a replica
+    /// is still to be deleted. Needs feature level 3.
+    pub fn keep_only_ids(&self, merged: &MergedGroups, cluster: u128) {
+        let mut state = self.state.lock();
+        let Records { replicas, deleted, remains, merged: own } = &mut state.records;
+        if own.cluster != cluster && !own.groups.is_empty() {
+            return;
+        }
+        let first = deleted.iter().filter(|(_, deleted)| deleted.history().epoch() == FIRST_EPOCH);
+        let done = merged.among(first.map(|(group, _)| *group).filter(|group| !replicas.contains_key(group)));
+        if done.is_empty() {
+            return;
+        }
+        deleted.retain(|group, _| !done.contains(*group));
+        remains.retain(|group, _| !done.contains(*group));
+        own.groups.union(&done);
+        own.cluster = cluster;
+        state.note_merged(true);
+    }
+
+    /// Forgets the merged groups, because a restore has undone their merges or they are those of another cluster.
+    pub fn forget_merged(&self) {
+        let mut state = self.state.lock();
+        let had_any = !std::mem::take(&mut state.records.merged).groups.is_empty();
+        state.note_merged(had_any);
     }
 
     /// What is left of a deleted group, which is empty if that is nothing or unknown. `None` if it was not deleted.
@@ -248,6 +331,15 @@ impl PlacementFile {
     /// Drops the record of a deleted group, because an import has brought it back.
     pub fn forget_deletion(&self, group: GroupId) {
         let mut state = self.state.lock();
+        let merged = &mut state.records.merged;
+        let is_revived = merged.groups.contains(group) && merged.revived.insert(group);
+        state.note_merged(is_revived);
+        drop(state);
+        self.drop_record(group);
+    }
+
+    fn drop_record(&self, group: GroupId) {
+        let mut state = self.state.lock();
         state.records.remains.remove(&group);
         let has_changed = set(&mut state.records.deleted, group, None);
         state.note(group, has_changed);
@@ -268,7 +360,7 @@ impl PlacementFile {
     /// Forgets the deletions that a restore undoes.
     pub fn retain_deletions(&self, keep: impl Fn(GroupId) -> bool) {
         let groups: Vec<_> = self.state.lock().records.deleted.keys().copied().collect();
-        groups.into_iter().filter(|group| !keep(*group)).for_each(|group| self.forget_deletion(group));
+        groups.into_iter().filter(|group| !keep(*group)).for_each(|group| self.drop_record(group));
     }
 
     /// Lets later flushes use version 3, which older builds cannot read.
@@ -300,9 +392,10 @@ impl PlacementFile {
     /// Appends the changed groups if they fit in `room`, and otherwise replaces the file.
     fn write(&self, room: Option<std::ops::Range<u64>>) -> io::Result<Written> {
         let mut state = self.state.lock();
-        let (version, may_append, changed) = (state.version, state.may_append, std::mem::take(&mut state.changed));
-        let records = &state.records;
-        if let Some(room) = room {
+        let (changed, must_replace) = (std::mem::take(&mut state.changed), std::mem::take(&mut state.must_replace));
+        let (version, records) = (state.version, &state.records);
+        let may_append = state.may_append || !records.merged.groups.is_empty();
+        if let Some(room) = room.filter(|_| !must_replace) {
             let record = format::encode_record(records, changed)?;
             let end = room.start + record.len() as u64;
             if end <= room.end {
@@ -311,8 +404,7 @@ impl PlacementFile {
                 return Ok(Written { version, room: Some(end..room.end) });
             }
         }
-        let groups = || records.replicas.keys().chain(records.deleted.keys()).copied().collect::<BTreeSet<_>>();
-        let bytes = if may_append { format::encode_record(records, groups()) } else { format::encode(records) }?;
+        let bytes = if may_append { format::encode_first_record(records) } else { format::encode(records) }?;
         drop(state);
         self.file.write(FILE, &bytes)?;
         let first = bytes.len() as u64;

@@ -99,7 +99,9 @@ impl Splits {
 impl HostShared {
     /// Whether the group's replica was removed from this host.
     pub fn has_tombstone(&self, group: GroupId) -> bool {
-        self.registry.stored(group).is_some_and(|stored| stored.removed) || self.factories.is_deleted(group)
+        self.registry.stored(group).is_some_and(|stored| stored.removed)
+            || self.factories.is_deleted(group)
+            || self.factories.is_merged(group)
     }
 
     /// Whether a local replica is likely to create this group by a split, so that an invitation would only cost a
@@ -118,7 +120,10 @@ impl HostShared {
     pub fn has_used(&self, parent: GroupId, group: GroupId) -> bool {
         // In the order of a child's transitions, so that none is missed.
         let is_seeded_by_other = self.splits.seeding.lock().iter().any(|task| task.0 != parent && task.1 == group);
-        is_seeded_by_other || !matches!(self.registry.find(group), (None, None)) || self.registry.is_quarantined(group)
+        is_seeded_by_other
+            || !matches!(self.registry.find(group), (None, None))
+            || self.registry.is_quarantined(group)
+            || self.factories.is_merged(group)
     }
 }
 

@@ -1,4 +1,5 @@
-//! The replica IDs of removed groups, which must never be reused. They are kept for good, so they are kept compactly.
+//! The replica IDs of removed groups, which must never be reused. Only those of merged groups are ever dropped, so
+//! they are kept compactly.
 
 use ahash::AHashMap;
 use longboat_logdb::{Bootstrap, GroupState};
@@ -23,6 +24,19 @@ impl Tombstones {
     /// Removes the tombstone of a group that has a replica again.
     pub(super) fn remove(&mut self, group: GroupId) {
         self.last.remove(&group);
+    }
+
+    /// Drops all that is known of a group. Returns its last replica.
+    pub(super) fn forget(&mut self, group: GroupId) -> Option<ReplicaId> {
+        for id in self.state(group)?.bootstrap.gone {
+            self.earlier.remove(&(group, id));
+        }
+        self.last.remove(&group)
+    }
+
+    /// In no particular order.
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        self.last.keys().copied().collect()
     }
 
     pub(super) fn contains(&self, group: GroupId) -> bool {

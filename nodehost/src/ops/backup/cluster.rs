@@ -201,6 +201,7 @@ pub(super) fn record_factories<'a>(
     if is_whole {
         let deleted: BTreeSet<_> = cluster.deleted_groups().collect();
         placement.retain_deletions(|group| deleted.contains(&group));
+        placement.forget_merged();
     }
     for plan in planned {
         let done = plan.done();

@@ -2,10 +2,11 @@
 //!
 //! Versions 1 and 2 are replaced whole. Version 3 is a sequence of records: all groups, and then the changed ones of each
 //! flush. A record starts at a block boundary and only after the previous one is durable, so only the last can be torn.
+//! Version 4 differs only in that its first record also has the merged groups.
 
-use super::{DeletedGroup, Managed, Records, Remains};
+use super::{DeletedGroup, Managed, Merged, Records, Remains};
 use longboat_raft::{GroupId, crc};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 const MAGIC_1: [u8; 8] = *b"LBPLACE1";
@@ -13,6 +14,8 @@ const MAGIC_1: [u8; 8] = *b"LBPLACE1";
 const MAGIC_2: [u8; 8] = *b"LBPLACE2";
 /// Begins each record of version 3.
 const MAGIC_3: [u8; 8] = *b"LBPLACE3";
+/// Begins the first record while there are merged groups, which need feature level 3.
+const MAGIC_4: [u8; 8] = *b"LBPLACE4";
 const BLOCK_BYTES: usize = 4096;
 /// The limit of one record. Enough for more than half a million groups with the longest names.
 pub(super) const RECORD_BYTES_MAX: u64 = 64 << 20;
@@ -45,13 +48,32 @@ fn decode_whole(bytes: &[u8]) -> Option<Records> {
     rest.is_empty().then_some(Records { remains, ..records })
 }
 
-/// Encodes a record of version 3 with these groups, padded to whole blocks.
+/// Encodes a record with everything.
+pub(super) fn encode_first_record(records: &Records) -> io::Result<Vec<u8>> {
+    let groups = BTreeSet::from_iter(records.replicas.keys().chain(records.deleted.keys()).copied());
+    encode_rows(records, groups, Some(&records.merged).filter(|merged| !merged.groups.is_empty()))
+}
+
+/// Encodes a record with these groups.
 pub(super) fn encode_record(records: &Records, groups: impl IntoIterator<Item = GroupId>) -> io::Result<Vec<u8>> {
+    encode_rows(records, groups, None)
+}
+
+/// The record is padded to whole blocks.
+fn encode_rows(
+    records: &Records,
+    groups: impl IntoIterator<Item = GroupId>,
+    merged: Option<&Merged>,
+) -> io::Result<Vec<u8>> {
     let row = |group| (group, records.replicas.get(&group), records.deleted.get(&group), records.remains.get(&group));
-    let body = postcard::to_extend(&groups.into_iter().map(row).collect::<Vec<_>>(), Vec::new());
+    let rows = Vec::from_iter(groups.into_iter().map(row));
+    let (magic, body) = match merged {
+        None => (MAGIC_3, postcard::to_extend(&rows, Vec::new())),
+        Some(merged) => (MAGIC_4, postcard::to_extend(&(rows, merged), Vec::new())),
+    };
     let body = body.map_err(|error| io::Error::other(error.to_string()))?;
     let (sum, length) = (crc::crc32c(0, &body).to_le_bytes(), (body.len() as u32).to_le_bytes());
-    let mut bytes = checked([&MAGIC_3[..], &sum, &length, &body].concat())?;
+    let mut bytes = checked([&magic[..], &sum, &length, &body].concat())?;
     bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
     Ok(bytes)
 }
@@ -65,13 +87,14 @@ fn checked(bytes: Vec<u8>) -> io::Result<Vec<u8>> {
 
 /// Decodes a file of any version.
 pub(super) fn decode(mut bytes: &[u8]) -> Option<Records> {
-    if !bytes.starts_with(&MAGIC_3) {
+    if !bytes.starts_with(&MAGIC_3) && !bytes.starts_with(&MAGIC_4) {
         return decode_whole(bytes);
     }
     // The first record was complete before the file got its name.
     let mut records = None;
-    while let Some((rows, length)) = decode_record(bytes) {
-        let Records { replicas, deleted: deletions, remains: all_remains } = records.get_or_insert_default();
+    while let Some((rows, merged, length)) = decode_record(bytes) {
+        let Records { replicas, deleted: deletions, remains: all_remains, .. } =
+            records.get_or_insert_with(|| Records { merged, ..Records::default() });
         for (group, replica, deleted, remains) in rows {
             super::set(replicas, group, replica);
             super::set(deletions, group, deleted);
@@ -83,13 +106,19 @@ pub(super) fn decode(mut bytes: &[u8]) -> Option<Records> {
     records.filter(|_| !is_corrupt)
 }
 
-/// The rows of the record that `bytes` start with, and its length with the padding.
-fn decode_record(bytes: &[u8]) -> Option<(Vec<Row>, usize)> {
-    let (sum, rest) = bytes.strip_prefix(&MAGIC_3)?.split_first_chunk()?;
+/// The contents of the record that `bytes` start with, and its length with the padding.
+fn decode_record(bytes: &[u8]) -> Option<(Vec<Row>, Merged, usize)> {
+    let (magic, rest) = bytes.split_first_chunk()?;
+    let (sum, rest) = rest.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk()?;
     let (body, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    let rows = (crc::crc32c(0, body) == u32::from_le_bytes(*sum)).then(|| postcard::from_bytes(body).ok())??;
-    Some((rows, (bytes.len() - rest.len()).next_multiple_of(BLOCK_BYTES)))
+    let (rows, merged) = match *magic {
+        _ if crc::crc32c(0, body) != u32::from_le_bytes(*sum) => return None,
+        MAGIC_3 => (postcard::from_bytes(body).ok()?, Merged::default()),
+        MAGIC_4 => postcard::from_bytes(body).ok()?,
+        _ => return None,
+    };
+    Some((rows, merged, (bytes.len() - rest.len()).next_multiple_of(BLOCK_BYTES)))
 }
 
 #[cfg(test)]
@@ -113,7 +142,7 @@ mod tests {
             replicas: [(GroupId(1), managed(4, false, None)), (GroupId(300), managed(3, true, Some(GroupEpoch(1))))]
                 .into(),
             deleted: [(GroupId(7), DeletedGroup { history: 1, hosts: [HostId(1), HostId(2)].into() })].into(),
-            remains: BTreeMap::new(),
+            ..Records::default()
         };
         assert_eq!(encode(&records).expect("encodes"), FIXTURE);
         assert_eq!(decode(FIXTURE), Some(records));
@@ -125,6 +154,7 @@ mod tests {
             replicas: BTreeMap::new(),
             deleted: [(GroupId(7), DeletedGroup { history: 1, hosts: [ANY_HOST, HostId(2)].into() })].into(),
             remains: [(GroupId(7), Remains::new((Index(9), Index(10)), b"abc".to_vec()))].into(),
+            merged: Merged::default(),
         };
         assert_eq!(encode(&records).expect("encodes"), FIXTURE_2);
         assert_eq!(decode(FIXTURE_2), Some(records));
@@ -161,6 +191,21 @@ mod tests {
         let (file, states) = three_records();
         assert_eq!(file, FIXTURE_3);
         assert_eq!(decode(FIXTURE_3).as_ref(), states.last());
+    }
+
+    #[test]
+    fn the_fourth_version_has_the_merged_groups_in_its_first_record() {
+        let mut records = Records::default();
+        (records.merged.cluster, records.merged.revived) = (5, [GroupId(8)].into());
+        [7, 8].into_iter().for_each(|group| records.merged.groups.insert(GroupId(group), Some("r".to_owned())));
+        let mut file = encode_first_record(&records).expect("encodes");
+        assert_eq!(
+            (&file[..8], &file[12..27]),
+            (&b"LBPLACE4"[..], &[10, 0, 0, 0, 0, 5, 1, 7, 8, 1, 1, b'r', 1, 8, 0][..])
+        );
+        records.deleted.insert(GroupId(9), DeletedGroup { history: 1, hosts: BTreeSet::new() });
+        file.extend(encode_record(&records, [GroupId(9)]).expect("encodes"));
+        assert_eq!(decode(&file), Some(records));
     }
 
     #[test]
