@@ -31,11 +31,16 @@ pub(crate) enum Step {
 pub(crate) enum Verdict {
     /// Its target has forgotten the merge.
     Doubt,
+    /// The same as `ResumeAbove(0)`.
     Resume,
     /// It gives up the keys from this one on.
     Yield(Vec<u8>),
     Revive,
     Seal,
+    /// It serves, with a higher tenure than this.
+    ResumeAbove(u64),
+    /// Its target is lost, and may have had newer rows of its keys.
+    Retire,
 }
 
 impl Descriptor {
@@ -57,12 +62,8 @@ impl Descriptor {
                 State::Committed(own.clone())
             }
             (Step::Abort(merge), State::Reserved(own)) if **own == *merge => State::Aborted(own.clone()),
-            (Step::Retire(merge), State::Frozen(own)) if **own == *merge => {
-                // As after Commit. So a left neighbour that has had these keys and given them up has a higher one.
-                next.generation = self.generation.max(merge.target_version.generation + 1);
-                State::Retired
-            }
-            (Step::Thaw(merge), State::Frozen(own)) if **own == *merge => next.resume(),
+            (Step::Retire(merge), State::Frozen(own)) if **own == *merge => next.retire(merge.target_version),
+            (Step::Thaw(merge), State::Frozen(own)) if **own == *merge => next.resume(0),
             // The new generation stops a late Freeze.
             (Step::Thaw(merge), State::Serving) if merge.source_version == version => State::Serving,
             (Step::FinishCommit(merge), State::Committed(own)) | (Step::FinishAbort(merge), State::Aborted(own))
@@ -81,7 +82,12 @@ impl Descriptor {
     fn obey(&mut self, verdict: &Verdict) -> Option<State> {
         Some(match (verdict, self.state()) {
             (Verdict::Doubt, State::Frozen(_)) | (Verdict::Revive, State::Retired) => State::Checking,
-            (Verdict::Resume, State::Checking) => self.resume(),
+            (Verdict::Resume, State::Checking) => self.resume(0),
+            (Verdict::ResumeAbove(tenure), State::Checking) => self.resume(*tenure),
+            (Verdict::Retire, State::Frozen(merge)) => {
+                let target = merge.target_version;
+                self.retire(target)
+            }
             (Verdict::Yield(key), State::Checking) if key == self.span.start() => State::Retired,
             (Verdict::Yield(key), State::Checking) => {
                 self.span = self.span.before(key);
@@ -93,16 +99,26 @@ impl Descriptor {
         })
     }
 
-    /// The new tenure exceeds that of any Commit that has lost, and that a recovery might still replay.
-    fn resume(&mut self) -> State {
+    /// The generation is as after Commit. So a left neighbour that has had these keys and given them up has a higher one.
+    fn retire(&mut self, target: Version) -> State {
+        self.generation = self.generation.max(target.generation + 1);
+        State::Retired
+    }
+
+    /// The new tenure also exceeds that of any Commit that has lost, and that a recovery might still replay.
+    fn resume(&mut self, above: u64) -> State {
         self.join_annex();
-        self.standing.tenure += 2;
+        self.standing.tenure = self.standing.tenure.max(above) + 2;
         State::Serving
     }
 
     fn join_annex(&mut self) {
         let annexed = self.standing.annex.take().map_or(0, |(_, tenure)| tenure);
         self.standing.tenure = self.standing.tenure.max(annexed);
+    }
+
+    pub(crate) fn highest_tenure(&self) -> u64 {
+        self.standing.annex.as_ref().map_or(0, |(_, tenure)| *tenure).max(self.standing.tenure)
     }
 
     pub(crate) fn tenure_of(&self, key: &[u8]) -> u64 {

@@ -82,9 +82,11 @@ impl<M: RangeMachine> Settler<M> {
         match state {
             State::Frozen(merge) => {
                 // A check needs every range, and a target that remembers the merge needs only the source.
-                let target = self.status(merge.target).await?;
-                let is_forgotten = target.is_none_or(|target| target.state().merge() != Some(merge));
-                if is_forgotten { self.obey(group, &range, Verdict::Doubt).await } else { Ok(()) }
+                match self.status(merge.target).await? {
+                    Some(target) if target.state().merge() == Some(merge) => Ok(()),
+                    Some(_) => self.obey(group, &range, Verdict::Doubt).await,
+                    None => self.check().await,
+                }
             }
             State::Retired if self.space.is_held() => Ok(()),
             State::Retired => {

@@ -1,8 +1,9 @@
-//! The check: what becomes of the ranges that are checking or retired, given all descriptors of one moment. Makes no calls.
+//! The check: what becomes of the ranges that do not serve, given all descriptors of one moment. Makes no calls.
 //!
 //! Invariant: a range announces its claim before it looks for others, and serves only once they have withdrawn theirs.
 
 use crate::descriptor::{Descriptor, State};
+use crate::machine::message::Target;
 use crate::machine::step::Verdict;
 use crate::span::Span;
 use longboat::GroupId;
@@ -30,8 +31,11 @@ struct View<'a>(Vec<Member<'a>>);
 /// The ranges that need not wait, except those that are only to be sealed.
 pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>) -> Vec<(GroupId, Verdict)> {
     let view = View::of(ranges);
+    // A stale replica of any range may claim keys whose owner was lost, so no rival in the view shows whom to outrank.
+    let tenure = ranges.values().map(Descriptor::highest_tenure).max().unwrap_or(0);
     let verdict = |own: &Member<'_>| match own.range.state() {
-        State::Checking => view.of_checking(own),
+        State::Checking => view.of_checking(own, Verdict::ResumeAbove(tenure)),
+        State::Frozen(merge) if !ranges.contains_key(&merge.target) => Some(view.without_target(own)),
         State::Retired => view.can_revive(own).then_some(Verdict::Revive),
         _ => None,
     };
@@ -67,7 +71,7 @@ impl<'a> View<'a> {
         own.rivals.iter().map(|at| &self.0[*at])
     }
 
-    fn of_checking(&self, own: &Member<'_>) -> Option<Verdict> {
+    fn of_checking(&self, own: &Member<'_>, resume: Verdict) -> Option<Verdict> {
         let span = &own.range.span;
         let overlaps = |other: &Span| !span.intersection(other).is_empty();
         // A Commit or a Thaw may be on its way.
@@ -93,7 +97,15 @@ impl<'a> View<'a> {
             State::Retired => self.can_revive(other),
             _ => false,
         });
-        (!is_contested).then_some(Verdict::Resume)
+        (!is_contested).then_some(resume)
+    }
+
+    /// A target that is lost may have committed, and served newer rows. One whose keys another range serves had forgotten the
+    /// merge.
+    fn without_target(&self, own: &Member<'_>) -> Verdict {
+        let before = Target::Before(Some(own.range.span.start().to_vec()));
+        let succeeds = |other: &Member<'_>| other.range.state().published().serves() && before.is_in(&other.range.span);
+        if self.0.iter().any(succeeds) { Verdict::Doubt } else { Verdict::Retire }
     }
 
     fn can_revive(&self, own: &Member<'_>) -> bool {

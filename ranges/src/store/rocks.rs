@@ -51,7 +51,10 @@ pub(crate) fn options(cache_bytes: usize, overrides: &str) -> Result<Options, St
     options.set_block_based_table_factory(&blocks);
     options.create_if_missing(true);
     options.set_max_open_files(OPEN_FILES_MAX);
+    // Both files grow with every flush and compaction, by default without a limit and to a gigabyte.
     options.set_keep_log_file_num(4);
+    options.set_max_log_file_size(1 << 20);
+    options.set_max_manifest_file_size(16 << 20);
     // The default depends on the features of `rocksdb`, and a build with fewer could not read the files.
     options.set_compression_type(DBCompressionType::None);
     // Otherwise the journal's syncs wait behind that of a whole SST file.

@@ -3,6 +3,7 @@
 use crate::support::*;
 use longboat::view::FindingKind;
 use longboat::{BackupOptions, HostId, OnlineRestoreOptions, RangeState, RestoreOptions, restore_backup};
+use longboat_ranges::testing::MergeStep::{Commit, Freeze, Reserve};
 use longboat_ranges::{ErrorKind, Kv, Ranges};
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -120,4 +121,35 @@ fn a_watch_has_a_gap_where_a_range_was_filled() {
     kv.fill_gaps([HostId(1)]).wait().unwrap();
     assert_eq!(watch.next_timeout(TIMEOUT).unwrap().unwrap_err().kind, ErrorKind::Gap);
     assert_eq!(kv.watch("w", ..).wait().unwrap_err().kind, ErrorKind::Gap);
+}
+
+#[test]
+fn a_frozen_source_whose_target_is_deleted_serves_no_old_rows_until_a_remedy() {
+    for has_backup in [false, true] {
+        let ((hosts, _stores), dir) = (start_in_memory(1, manual_store(NEVER)), temp_dir());
+        let kv = create::<Kv>(&hosts, "kv", 1);
+        divide(&kv, "m");
+        kv.put("a", "1").wait().unwrap();
+        back_up_whole(&hosts, dir.path());
+        kv.put("x", "frozen").wait().unwrap();
+        let merge = plan(&kv, "m");
+        send(&merge, &kv, &[Reserve, Freeze, Commit]);
+        kv.put("x", "newer").wait().unwrap();
+        hosts[1].cluster().delete_group(merge.target, TIMEOUT).wait().unwrap();
+
+        let finding = until("a finding", || {
+            assert_eq!(kv.with_timeout(BRIEF).get("x").wait().unwrap_err().kind, ErrorKind::Timeout);
+            let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
+            findings.into_iter().find(|it| it.kind == FindingKind::RangePaused && it.cause.contains("retired"))
+        });
+        assert_has(&finding.remedy, "fill_gaps");
+        if has_backup {
+            let target = OnlineRestoreOptions::default().groups([merge.target]);
+            hosts[1].cluster().restore(dir.path(), target).wait().unwrap();
+        } else {
+            kv.fill_gaps([HostId(1)]).wait().unwrap();
+        }
+        let rows = has_backup.then_some(("a", "1")).into_iter().chain([("x", "frozen")]);
+        assert_eq!(collect(kv.scan(..)), Vec::from_iter(rows.map(|(key, value)| (key.into(), value.into()))));
+    }
 }

@@ -27,12 +27,12 @@ fn catch_up(hosts: &Hosts, group: GroupId) {
     wait_for("the survivor", || applied(1) >= latest);
 }
 
-fn lose_hosts_2_and_3(hosts: &mut Hosts) {
+pub(crate) fn lose_hosts_2_and_3(hosts: &mut Hosts) {
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
     hosts.restart(1);
 }
 
-fn recover(hosts: &Hosts) {
+pub(crate) fn recover(hosts: &Hosts) {
     hosts.connected();
     let report = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
     assert!(report.is_complete(), "{report:?}");
@@ -195,7 +195,7 @@ fn a_target_that_loses_its_commit_after_the_source_was_deleted_leaves_a_gap_and_
 }
 
 /// Merges the range at `key`, and waits until the catalog keeps only its ID.
-fn merge_and_forget(hosts: &Hosts, via: u64, key: &str) {
+pub(crate) fn merge_and_forget(hosts: &Hosts, via: u64, key: &str) {
     let source = range_of(&kv(&hosts[via]), key).group;
     kv(&hosts[via]).merge_at(key).wait().unwrap();
     wait_for("the deletion", || !hosts[via].cluster().catalog(TIMEOUT).wait().unwrap().groups.contains_key(&source));
@@ -258,4 +258,31 @@ fn a_survivor_that_has_missed_a_split_yields_to_its_child() {
     hosts[1].cluster().delete_group(range_of(&kv(&hosts[1]), "n").group, TIMEOUT).wait().unwrap();
     hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
+}
+
+#[test]
+fn a_stale_survivor_takes_no_keys_from_the_range_that_has_filled_their_gap() {
+    for is_revived in [false, true] {
+        let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER));
+        let first = create::<Kv>(&hosts, "kv", 3);
+        ["a", "x"].into_iter().for_each(|key| first.put(key, "old").wait().unwrap());
+        // Each merge raises the tenure of the first range.
+        for boundary in is_revived.then_some("m").into_iter().chain(["f"; 4]) {
+            divide(&first, boundary);
+            first.merge_at(boundary).wait().unwrap();
+        }
+        verify(&hosts, &first);
+        stop(&hosts, range_of(&first, "").group);
+        let via = kv(&hosts[2]);
+        divide(&via, "m");
+        hosts[2].cluster().delete_group(range_of(&via, "x").group, TIMEOUT).wait().unwrap();
+        via.fill_gaps([1, 2, 3].map(HostId)).wait().unwrap();
+        let via = kv(&hosts[2]);
+        via.put("x", "new").wait().unwrap();
+        catch_up(&hosts, range_of(&via, "x").group);
+        lose_hosts_2_and_3(&mut hosts);
+        recover(&hosts);
+        let rows = [("a", "old"), ("x", "new")].map(|(key, value)| (key.into(), value.into()));
+        assert_eq!(collect(kv(&hosts[1]).scan(..)), rows, "{is_revived}");
+    }
 }

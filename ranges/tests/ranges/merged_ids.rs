@@ -1,0 +1,114 @@
+//! What remains of merged ranges: only their IDs, which must do all that their records and tombstones did.
+
+use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget, recover};
+use crate::support::*;
+use longboat::{GroupId, GroupState, NodeHost, OnlineRestoreOptions, RestoreOptions, restore_backup};
+use longboat_ranges::Kv;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::time::Duration;
+use testkit::{Hosts, TIMEOUT, temp_dir, wait_for};
+
+const SOON: Duration = Duration::from_millis(10);
+/// Many times the records that a host drops at once.
+const MERGES_MAX: usize = 1_000;
+
+fn has_only_id(host: &NodeHost, group: GroupId) -> bool {
+    let cluster = host.cluster();
+    let shared = cluster.node().host();
+    shared.factories.catalog().unwrap().is_only_merged(group) && shared.registry.stored(group).is_none()
+}
+
+/// Merges the range at "m" and then others, until host 1 has only its ID. Returns that.
+fn merge_until_dropped(hosts: &Hosts) -> GroupId {
+    let kv = kv(&hosts[1]);
+    let source = range_of(&kv, "m").group;
+    merge_and_forget(hosts, 1, "m");
+    for _ in (0..MERGES_MAX).take_while(|_| !has_only_id(&hosts[1], source)) {
+        divide(&kv, "z");
+        kv.merge_at("z").wait().unwrap();
+    }
+    assert!(has_only_id(&hosts[1], source));
+    source
+}
+
+/// The groups that the catalog does not take for deleted. A split that has failed may keep its ID reserved.
+fn recorded(host: &NodeHost) -> BTreeSet<GroupId> {
+    let groups = host.cluster().catalog(TIMEOUT).wait().unwrap().groups.into_iter();
+    let open = groups.filter(|(_, record)| !matches!(record.state, GroupState::Reserved | GroupState::Deleted));
+    open.map(|(group, _)| group).collect()
+}
+
+#[test]
+fn nothing_waits_for_a_host_that_is_down_and_it_deletes_its_merged_ranges_when_it_returns() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(SOON));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    divide(&first, "m");
+    first.put("x", "old").wait().unwrap();
+    verify(&hosts, &first);
+    let live = BTreeSet::from([range_of(&first, "").group]);
+    hosts.abort(3);
+    let source = merge_until_dropped(&hosts);
+    first.put("x", "new").wait().unwrap();
+    wait_for("the deletions", || recorded(&hosts[1]) == live);
+
+    hosts.restart(1);
+    assert!(has_only_id(&hosts[1], source));
+    hosts.open(3);
+    assert_eq!(kv(&hosts[3]).get("x").wait().unwrap(), Some("new".into()));
+    verify(&hosts, &kv(&hosts[3]));
+    wait_for("the live ranges", || {
+        hosts.iter().all(|host| BTreeSet::from_iter(host.replicas().iter().map(|it| it.group)) == live)
+    });
+}
+
+#[test]
+fn a_catalog_that_has_lost_the_merges_learns_of_them_from_the_hosts() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(SOON));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    divide(&first, "m");
+    let (catalog, target) = (hosts[1].cluster().record().unwrap().group, range_of(&first, "").group);
+    wait_for("three voters", || {
+        hosts.iter().all(|host| host.replica(catalog).is_ok_and(|it| it.membership().voters.len() == 3))
+    });
+    testkit::snapshot(&hosts[1].replica(catalog).unwrap());
+    stop(&hosts, catalog);
+    let source = merge_until_dropped(&hosts);
+    lose_hosts_2_and_3(&mut hosts);
+    recover(&hosts);
+    wait_for("the report", || {
+        let record = hosts[1].cluster().group_record(source, TIMEOUT).wait().unwrap();
+        record.is_some_and(|record| record.is_deleted())
+    });
+    assert!(recorded(&hosts[1]).contains(&target));
+}
+
+#[test]
+fn a_restore_brings_back_a_range_of_which_only_the_id_was_left() {
+    let (mut hosts, dir) = (start(1, |_| manual_store(SOON)), temp_dir());
+    let first = create::<Kv>(&hosts, "kv", 1);
+    divide(&first, "m");
+    first.put("x", "1").wait().unwrap();
+    back_up_whole(&hosts, dir.path());
+    let source = merge_until_dropped(&hosts);
+    back_up_whole(&hosts, temp_dir().path());
+    let check = |hosts: &Hosts| {
+        let kv = kv(&hosts[1]);
+        assert_eq!((kv.get("x").wait().unwrap(), range_of(&kv, "x").group), (Some("1".into()), source));
+        back_up_whole(hosts, temp_dir().path());
+    };
+
+    hosts[1].cluster().delete_group(range_of(&first, "").group, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    check(&hosts);
+    hosts.restart(1);
+    check(&hosts);
+
+    hosts.close(1);
+    let mut options = RestoreOptions::default();
+    options.remove_unknown_groups = true;
+    restore_backup(&hosts.config(1), dir.path(), options, |_| ControlFlow::Continue(())).unwrap();
+    hosts.open(1);
+    check(&hosts);
+    assert!(!hosts[1].cluster().node().host().factories.is_merged(source));
+}
