@@ -2,6 +2,7 @@
 //! merges.
 
 mod merges;
+mod queue;
 
 use crate::harness::cluster::BoxError;
 use crate::harness::process;
@@ -83,15 +84,25 @@ pub enum Load {
     QueueWithoutHost,
 }
 
-/// The results of the benchmark, by name. A name ends with its unit.
+impl Load {
+    fn is_queue(self) -> bool {
+        matches!(self, Self::Queue | Self::QueueWithoutHost)
+    }
+}
+
+/// The results of the benchmark, by name. A name has its unit.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct RangeStoreReport(BTreeMap<&'static str, f64>);
+pub struct RangeStoreReport(BTreeMap<String, f64>);
 
 impl RangeStoreReport {
     /// The report as a table.
     pub fn table(&self) -> String {
-        let table = Vec::from_iter(self.0.iter().map(|(name, value)| (*name, format!("{value:.2}"))));
+        let table = Vec::from_iter(self.0.iter().map(|(name, value)| (name.as_str(), format!("{value:.2}"))));
         "range store: hosts in this process, fsync on\n".to_owned() + &rows(&table)
+    }
+
+    fn extend<const N: usize>(&mut self, results: [(&str, f64); N]) {
+        self.0.extend(results.map(|(name, value)| (name.to_owned(), value)));
     }
 }
 
@@ -110,7 +121,7 @@ struct Bench<'a> {
 pub fn run(options: &Options, dir: &Path) -> Result<RangeStoreReport, BoxError> {
     let dir = tempfile::tempdir_in(dir)?;
     let mut bench = Bench::start(options, dir.path())?;
-    if !matches!(options.load, Load::Queue | Load::QueueWithoutHost) {
+    if !options.load.is_queue() {
         bench.split_all()?;
     }
     match options.load {
@@ -149,16 +160,20 @@ impl<'a> Bench<'a> {
         let store = RangeStore::new().space::<Kv>(SPACE).rocksdb_options(&options.rocksdb_options);
         let store = store.merge_delay(Duration::from_secs_f64(options.merge_delay));
         let store = match options.load {
-            Load::Shrink | Load::Queue | Load::QueueWithoutHost => store.split_bytes(merges::SPLIT_BYTES),
+            Load::Shrink => store.split_bytes(merges::SPLIT_BYTES),
+            Load::Queue | Load::QueueWithoutHost => queue::store(store),
             _ => store.split_bytes(u64::MAX / 2).merge_bytes(0),
         };
-        let root = dir.to_owned();
+        let (root, is_queue) = (dir.to_owned(), options.load.is_queue());
         let mut hosts = Hosts::start(0, move |setup| {
             let (data_dir, store) = (root.join(format!("host-{}", setup.id)), store.clone());
-            setup.config = NodeHostConfig { data_dir, host_id: HostId(setup.id), ..Default::default() };
+            let config = NodeHostConfig { data_dir, host_id: HostId(setup.id), ..Default::default() };
+            setup.config = if is_queue { queue::config(config) } else { config };
             setup.builder(|builder| builder.extension(store));
         });
-        (1..=4).try_for_each(|id| hosts.try_open_with(id, |_| {}))?;
+        // A spare host would replace one that is down.
+        let last_host = if options.load == Load::QueueWithoutHost { 3 } else { 4 };
+        (1..=last_host).try_for_each(|id| hosts.try_open_with(id, |_| {}))?;
         let handles = (1..=3).map(|id| Ok(Ranges::new(&hosts[id], SPACE)?.with_timeout(TIMEOUT)));
         let handles = handles.collect::<Result<Vec<_>, BoxError>>()?;
         handles[0].create([1, 2, 3].map(HostId)).wait()?;
@@ -174,8 +189,8 @@ impl<'a> Bench<'a> {
             wait_all(boundaries.map(|range| self.handles[0].split_at(range.to_be_bytes())))?;
         }
         let grown_kb = process::memory().resident_kb.saturating_sub(before) as f64;
-        self.report.0.insert("setup_per_range_ms", millis(begun) / f64::from(ranges));
-        self.report.0.insert("rss_per_replica_kb", grown_kb / f64::from(3 * ranges));
+        self.report.extend([("setup_per_range_ms", millis(begun) / f64::from(ranges))]);
+        self.report.extend([("rss_per_replica_kb", grown_kb / f64::from(3 * ranges))]);
         Ok(())
     }
 
@@ -183,7 +198,7 @@ impl<'a> Bench<'a> {
         self.under_load(0, || pause(self.options.warmup))?;
         let (begun, cpu) = (Instant::now(), process::cpu_time());
         let (puts, latencies) = self.under_load(0, || pause(self.options.duration))?;
-        self.report.0.extend([
+        self.report.extend([
             ("puts_per_s", puts as f64 / begun.elapsed().as_secs_f64()),
             ("cpu_per_put_us", (process::cpu_time() - cpu).as_secs_f64() * 1e6 / puts as f64),
             ("p50_us", latencies.micros(0.5)),
@@ -203,8 +218,8 @@ impl<'a> Bench<'a> {
                 latencies.record(begun.elapsed().as_nanos() as u64, 1);
             }
         }
-        self.report.0.extend([("cold_p50_us", cold.micros(0.5)), ("cold_p99_us", cold.micros(0.99))]);
-        self.report.0.insert("warm_p50_us", warm.micros(0.5));
+        self.report.extend([("cold_p50_us", cold.micros(0.5)), ("cold_p99_us", cold.micros(0.99))]);
+        self.report.extend([("warm_p50_us", warm.micros(0.5))]);
         Ok(())
     }
 
@@ -227,7 +242,7 @@ impl<'a> Bench<'a> {
 
         let begun = Instant::now();
         kv.split_at(key(0, rows / 2)).wait()?;
-        self.report.0.extend([
+        self.report.extend([
             ("split_ms", millis(begun)),
             ("move_ms", move_ms),
             ("move_peak_growth_mb", grown_kb as f64 / 1024.0),

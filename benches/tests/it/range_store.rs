@@ -11,7 +11,7 @@ fn each_load_reports_its_figures() {
         ("move", "move_ms"),
         ("merge", "pause_max_us"),
         ("shrink", "merged_ms"),
-        ("queue", "end_catalog"),
+        ("queue", "catalog_records_end"),
         ("queue-without-host", "catch_up_ms"),
     ] {
         let report = report(&format!("range-store {sizes} --load {load}"));
