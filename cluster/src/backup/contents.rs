@@ -98,6 +98,20 @@ impl Contents {
         self.exports.retain(|_, export| !is_retired(export));
     }
 
+    /// Leaves out the ranges without an export whose whole key space the others hold, such as a retired one that has no
+    /// quorum. `factory` names the factory of a range that merges, which has one key space.
+    pub(super) fn remove_covered(&mut self, factory: impl Fn(GroupId) -> Option<String>) {
+        let faulty = BTreeSet::from_iter(self.ownership_faults().into_iter().map(|fault| fault.space));
+        let mut is_covered = BTreeMap::new();
+        for (group, export) in &self.exports {
+            let Some((factory, range)) = factory(*group).zip(export.descriptor.as_ref()) else { continue };
+            let is_sound = range.state == RangeState::Serving && !export.entry.stale && !faulty.contains(&range.space);
+            *is_covered.entry(factory).or_insert(true) &= is_sound;
+        }
+        let is_needless = |group| factory(group).is_some_and(|factory| is_covered.get(&factory) == Some(&true));
+        self.known.retain(|group| self.exports.contains_key(group) || !is_needless(*group));
+    }
+
     /// The known groups that have no export.
     pub(super) fn lacking(&self) -> impl Iterator<Item = GroupId> {
         self.known().filter(|group| !self.exports.contains_key(group))

@@ -292,7 +292,7 @@ struct Attempt<'a, 'w> {
     contents: Contents,
     /// The last failure of each group's barrier or export.
     failures: BTreeMap<GroupId, SkippedGroup>,
-    /// The factories that other hosts have named with their barriers.
+    /// The factories that other hosts have named, in a survey or with their barriers.
     factories: BTreeMap<GroupId, String>,
 }
 
@@ -434,6 +434,7 @@ impl Attempt<'_, '_> {
     /// Brings the exports of `groups` up to a new barrier. Returns whether that succeeded for all.
     async fn export(&mut self, survey: &Inventory, groups: &[GroupId]) -> Result<bool, BackupError> {
         let (source, options, cluster) = (self.source, self.options, self.cluster.as_ref());
+        self.factories.extend(groups.iter().filter_map(|group| Some((*group, survey.factory(*group)?))));
         let barriers = groups.iter().filter_map(|&group| {
             let site = match cluster {
                 Some(cluster) => Site::Cluster(&cluster.remote, survey.holders(group, source.host.config.host, false)),
@@ -543,10 +544,15 @@ impl Attempt<'_, '_> {
     fn finish(mut self, survey: &Inventory, added: Vec<GroupId>) -> Result<BackupManifest, BackupError> {
         let reason = "it appeared during the backup, and the earlier exports could not be renewed; repeat the backup";
         let added = added.into_iter().map(|group| SkippedGroup::new(group, SkipCause::Added, reason));
+        if let Some(cluster) = &self.cluster {
+            let (named, factories) = (&self.factories, &self.source.host.factories);
+            let factory = |group| named.get(&group).cloned().or_else(|| cluster.record(group)?.factory.clone());
+            self.contents.remove_retired();
+            self.contents.remove_covered(|group| factory(group).filter(|name| factories.merges(name)));
+        }
         let mut skipped: Vec<_> = self.contents.lacking().map(|g| self.explain(survey, g)).chain(added).collect();
         // A host's backup keeps both, and its restore takes either. That of a cluster must be restorable as a whole.
         if let Some(cluster) = &self.cluster {
-            self.contents.remove_retired();
             let recorded_parent = |group| cluster.record(group)?.parent;
             for (group, ancestor) in self.contents.remove_overlapping(recorded_parent, |group| survey.has(group)) {
                 let reason = format!("the export of group {ancestor} predates its split, and still holds its keys");

@@ -142,6 +142,13 @@ impl<S: RemoteMachine> Client<S> {
         Self { uses_sessions: false, ..self.clone() }
     }
 
+    /// Has a command in a session time out after `limit` already, if no attempt can have been applied. Its caller
+    /// can then try another group. This holds for all clients of this name on the host, and only the first call counts.
+    #[doc(hidden)]
+    pub fn limit_unapplied_retries(&self, limit: Duration) {
+        self.router.patience.get_or_init(|| limit);
+    }
+
     fn submit(&self, request: Request, in_session: bool, timeout: Duration) -> (Pending<Outcome>, Submitted) {
         let (group, (pending, caller)) = (request.group, Caller::new());
         let submitted = Submitted { group, items: request.items.len(), writes: request.action == Action::Propose };

@@ -9,6 +9,7 @@ use super::pending::{Caller, Outcome, Results};
 use super::route::HeldLease;
 use super::router::Path;
 use bytes::Bytes;
+use longboat_engine::calls::nanos;
 use longboat_raft::Time;
 use longboat_rsm::retry::{BACKOFF_MS_MAX, BACKOFF_MS_MIN};
 use std::sync::Arc;
@@ -60,6 +61,8 @@ impl Operation {
     /// Makes attempts until all items are final. `failed` is the outcome of one that has been made.
     async fn run(mut self, mut failed: Option<Failure>) {
         let mut backoff_ms = BACKOFF_MS_MIN;
+        let patience = self.path.patience().filter(|_| self.in_session);
+        let unapplied_deadline = patience.map_or(self.deadline, |limit| self.path.now().plus_nanos(nanos(limit)));
         while !self.request.items.is_empty() {
             let attempt = match failed.take() {
                 Some(failure) => Err(failure),
@@ -79,7 +82,9 @@ impl Operation {
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MS_MAX);
             if self.path.host().calls.sleep(backoff).await.is_err() {
                 self.settle(outcomes.iter().map(|_| Err(Failure::closed())), false);
-            } else if self.path.now() >= self.deadline {
+            } else if self.path.now() >= self.deadline
+                || (!self.may_have_applied && self.path.now() >= unapplied_deadline)
+            {
                 self.settle(outcomes.into_iter(), true);
             }
         }

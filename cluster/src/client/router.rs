@@ -16,8 +16,8 @@ use longboat_rsm::Pending;
 use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -37,6 +37,8 @@ pub(super) struct Router {
     routes: Mutex<AHashMap<GroupId, SharedRoute>>,
     /// The number of routes at which the next new one sweeps. Changed only with `routes` locked.
     sweep_at: AtomicUsize,
+    /// See [`Client::limit_unapplied_retries`](super::Client::limit_unapplied_retries).
+    pub(super) patience: OnceLock<Duration>,
 }
 
 /// The way to one group.
@@ -49,7 +51,14 @@ pub(super) struct Path {
 
 impl Router {
     pub(super) fn new(name: &str, server: Arc<Server>, rpc: Rpc) -> Self {
-        Self { name: name.to_owned(), server, rpc, routes: Mutex::default(), sweep_at: SWEEP_ROUTES_MIN.into() }
+        Self {
+            name: name.to_owned(),
+            server,
+            rpc,
+            routes: Mutex::default(),
+            sweep_at: SWEEP_ROUTES_MIN.into(),
+            patience: OnceLock::new(),
+        }
     }
 
     pub(super) fn host(&self) -> &Arc<HostShared> {
@@ -106,6 +115,10 @@ fn is_being_replaced(replica: &GroupShared) -> bool {
 impl Path {
     pub(super) fn host(&self) -> &Arc<HostShared> {
         self.router.host()
+    }
+
+    pub(super) fn patience(&self) -> Option<Duration> {
+        self.router.patience.get().copied()
     }
 
     pub(super) fn now(&self) -> Time {

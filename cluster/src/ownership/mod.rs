@@ -77,7 +77,10 @@ impl Cluster {
             ranges.sort_by(|one, other| {
                 (&one.descriptor.space, &one.descriptor.start).cmp(&(&other.descriptor.space, &other.descriptor.start))
             });
-            let faults = confirmed_faults(&node, &survey, timeout).await?;
+            let mut retired = Ranges::of(&survey).paused();
+            retired.retain(|_, range| range.state == RangeState::Retired);
+            let stranded = lasting(&node, retired, timeout).await?.into_keys().collect();
+            let faults = confirmed_faults(&node, &survey, &stranded, timeout).await?;
             Ok(RangeMap { ranges, faults, unreachable: survey.coverage().unanswered })
         })
     }
@@ -85,26 +88,38 @@ impl Cluster {
 
 /// The problems in a survey of ranges that later ones confirm.
 pub(crate) async fn faults(node: &Arc<Node>, first: &Survey, timeout: Duration) -> Result<Problems, ClusterError> {
-    let (until, mut wait, mut paused) = (node.rpc().after(PAUSE_MAX), PAUSE_MIN, Ranges::of(first).paused());
-    let mut is_last = false;
+    let paused = lasting(node, Ranges::of(first).paused(), timeout).await?;
+    let paused = paused.into_iter().map(|(group, descriptor)| (group, descriptor.state)).collect();
+    // A gap at a retired range is among the pauses.
+    Ok(Problems { faults: confirmed_faults(node, first, &BTreeSet::new(), timeout).await?, paused })
+}
+
+/// Those of the `paused` ranges that stay so for [`PAUSE_MAX`].
+async fn lasting(
+    node: &Arc<Node>,
+    mut paused: BTreeMap<GroupId, RangeDescriptor>,
+    timeout: Duration,
+) -> Result<BTreeMap<GroupId, RangeDescriptor>, ClusterError> {
+    let (until, mut wait, mut is_last) = (node.rpc().after(PAUSE_MAX), PAUSE_MIN, false);
     while !paused.is_empty() && !is_last {
         node.sleep(wait.min(node.rpc().until(until))).await?;
         let again = Ranges::of(&survey(node, timeout).await?).paused();
         paused.retain(|group, descriptor| again.get(group) == Some(descriptor));
         (wait, is_last) = (4 * wait, node.rpc().now() >= until);
     }
-    let paused = paused.into_iter().map(|(group, descriptor)| (group, descriptor.state)).collect();
-    Ok(Problems { faults: confirmed_faults(node, first, timeout).await?, paused })
+    Ok(paused)
 }
 
+/// The `stranded` ranges are retired, and explain no gap.
 async fn confirmed_faults(
     node: &Arc<Node>,
     first: &Survey,
+    stranded: &BTreeSet<GroupId>,
     timeout: Duration,
 ) -> Result<Vec<OwnershipFault>, ClusterError> {
-    let mut faults = faults_in(first);
+    let mut faults = faults_in(first, stranded);
     if !faults.is_empty() {
-        let again = faults_in(&survey(node, timeout).await?);
+        let again = faults_in(&survey(node, timeout).await?, stranded);
         faults.retain(|fault| again.contains(fault));
     }
     Ok(faults)
@@ -114,7 +129,7 @@ async fn survey(node: &Arc<Node>, timeout: Duration) -> Result<Survey, ClusterEr
     Survey::take(node, &Scope { detail: Detail::Ranges, ..Scope::new(timeout, Consult::IfSilent(timeout)) }).await
 }
 
-fn faults_in(survey: &Survey) -> Vec<OwnershipFault> {
+fn faults_in(survey: &Survey, stranded: &BTreeSet<GroupId>) -> Vec<OwnershipFault> {
     let ranges = Ranges::of(survey);
     let mut faults = ownership_faults(ranges.descriptors());
     if faults.is_empty() || !survey.has_all_groups(Copies::Quorum) {
@@ -131,7 +146,7 @@ fn faults_in(survey: &Survey) -> Vec<OwnershipFault> {
             let is_merge = ranges.may_be_merging(one, other, has_silent);
             !is_merge && ranges.is_current(one, other) && ranges.is_current(other, one)
         }
-        _ => !has_unknown && !ranges.may_be_merged(fault, has_silent),
+        _ => !has_unknown && !ranges.may_be_merged(fault, stranded, has_silent),
     });
     faults.truncate(FAULTS_MAX);
     faults
@@ -154,15 +169,21 @@ impl<'a> Ranges<'a> {
         self.0.iter().map(|(group, owners)| (*group, &newest(owners).descriptor))
     }
 
-    /// The ranges whose first key no range serves.
+    /// The ranges whose first key no range serves. A retired one is left out if a frozen or checking one has that key.
     fn paused(&self) -> BTreeMap<GroupId, RangeDescriptor> {
-        let (serving, others): (Vec<_>, Vec<_>) = self.descriptors().partition(|(_, range)| range.state.serves());
-        let ends = BTreeMap::from_iter(serving.iter().map(|(_, range)| ((&range.space, &range.start), &range.end)));
-        let is_served = |RangeDescriptor { space, start, .. }: &RangeDescriptor| {
-            let nearest = ends.range(..=(space, start)).next_back();
-            nearest.is_some_and(|((found, _), end)| *found == space && end.as_ref().is_none_or(|end| end > start))
+        let ends = |is_included: fn(RangeState) -> bool| {
+            let included = self.descriptors().filter(|(_, range)| is_included(range.state));
+            BTreeMap::from_iter(included.map(|(_, range)| ((&range.space, &range.start), &range.end)))
         };
-        others.into_iter().filter(|(_, range)| !is_served(range)).map(|(group, range)| (group, range.clone())).collect()
+        let (serving, claiming) = (ends(|state| state.serves()), ends(|state| state != RangeState::Retired));
+        let has_successor = |RangeDescriptor { space, start, state, .. }: &RangeDescriptor| {
+            [Some(&serving), (*state == RangeState::Retired).then_some(&claiming)].into_iter().flatten().any(|ends| {
+                let nearest = ends.range(..=(space, start)).next_back();
+                nearest.is_some_and(|((found, _), end)| *found == space && end.as_ref().is_none_or(|end| end > start))
+            })
+        };
+        let paused = self.descriptors().filter(|(_, range)| !range.state.serves() && !has_successor(range));
+        paused.map(|(group, range)| (group, range.clone())).collect()
     }
 
     /// Whether a merge or a check explains that two ranges overlap. Only silent hosts may know that `right` is frozen.
@@ -172,9 +193,9 @@ impl<'a> Ranges<'a> {
     }
 
     /// Whether a merge explains a gap: a retired range has its keys, or only silent hosts know that its neighbour has grown.
-    fn may_be_merged(&self, gap: &OwnershipFault, has_silent: bool) -> bool {
+    fn may_be_merged(&self, gap: &OwnershipFault, stranded: &BTreeSet<GroupId>, has_silent: bool) -> bool {
         self.descriptors().filter(|(_, range)| range.space == gap.space).any(|(group, range)| match range.state {
-            RangeState::Retired => range.start == gap.start,
+            RangeState::Retired => range.start == gap.start && !stranded.contains(&group),
             _ => has_silent && range.end.as_ref() == Some(&gap.start) && leader(&self.0[&group]).is_none(),
         })
     }

@@ -10,7 +10,6 @@ use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Index, LogPos, Relation, ReplicaId,
 };
-use longboat_rsm::lineage::MERGING_CHILDREN_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -485,12 +484,15 @@ impl Planner<'_> {
         // A group that is created again from its parent's log has none of its own splits.
         let recreated = |group| order_of(*listing.parents.get(&group)?)?.children.get(&group).copied();
         let (child, owner) = links.find(|(_, parent)| listing.has_state(*parent) || recreated(*parent).is_some())?;
+        // Its check may make it yield those keys.
+        if listing.merges(owner) {
+            return None;
+        }
         let (epoch, has_split) = match order_of(owner) {
             Some(order) => (order.epoch, order.is_whole || order.children.contains_key(&child)),
             None => (recreated(owner)?, false),
         };
-        let may_have_forgotten = |listed: &Trace| listed.merges && listed.children().count() >= MERGING_CHILDREN_MAX;
-        let has_split = has_split || listed(owner).any(|listed| listed.has_child(child) || may_have_forgotten(listed));
+        let has_split = has_split || listed(owner).any(|listed| listed.has_child(child));
         (!has_split).then(|| EpochOrder::absorbed(gone, listing.next_epoch(gone), GroupIdentity::new(owner, epoch)))
     }
 

@@ -22,6 +22,8 @@ pub(super) struct Census {
     traces: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
     /// The last epoch that a recovery has chosen for each group, also as the child of another.
     ordered: BTreeMap<GroupId, GroupEpoch>,
+    /// This host's factories whose groups merge.
+    merging: Vec<String>,
 }
 
 /// A replica with the state of a life that nothing has ended.
@@ -69,7 +71,9 @@ impl Census {
         let only = only.cloned().map_or(Selection::All, Selection::Groups);
         let scope =
             Scope { only, detail: Detail::Lives, hosts: Some(hosts), ..Scope::new(REQUEST_TIMEOUT, Consult::Never) };
-        let mut census = Self::default();
+        let factories = &node.host().factories;
+        let merging = factories.names().into_iter().filter(|name| factories.merges(name)).collect();
+        let mut census = Self { merging, ..Self::default() };
         for (host, report) in Survey::take(node, &scope).await?.reports {
             match report {
                 Ok(mut report) => {
@@ -243,6 +247,11 @@ impl Census {
     pub(super) fn factory(&self, group: GroupId) -> Option<&str> {
         let own = self.traces(group).find_map(|(_, trace)| trace.replica.as_ref()?.machine.as_deref());
         own.or_else(|| self.record(group)?.factory.as_deref())
+    }
+
+    /// Whether the group is a range that merges, and so checks its keys in each new epoch.
+    pub(super) fn merges(&self, group: GroupId) -> bool {
+        self.factory(group).is_some_and(|factory| self.merging.iter().any(|name| name == factory))
     }
 
     /// The last epoch that the group may have used.

@@ -4,7 +4,7 @@ use super::census::Census;
 use super::grow::grow;
 use super::plan::{Header, Planned, Planner, Selected};
 use super::service::{Clear, Revive};
-use super::spans::Spans;
+use super::spans::{Overlaps, Spans};
 use super::{
     OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
     REQUEST_TIMEOUT, RETRY_PAUSE, RestoredGroup, turn,
@@ -304,18 +304,19 @@ fn read_header(disk: &SharedDisk, dir: &BackupDir, export: &BackupGroup) -> Resu
     Ok(Header { links: Links::new(&lineage, keys), members })
 }
 
-/// Leaves out the deleted ranges all of whose keys existing ones have taken over.
+/// Leaves out the deleted and the gone ranges all of whose keys existing ones have taken over.
 fn without_merged(
     census: &Census,
     selected: Vec<Selected>,
     headers: Vec<Header>,
 ) -> Result<(Vec<Selected>, Vec<Header>)> {
     let mut all = Vec::from_iter(selected.into_iter().zip(headers));
-    let is_deleted = |group| census.record(group).is_none_or(GroupRecord::is_deleted) && !census.exists(group);
-    let deleted = all.iter().filter(|(one, _)| is_deleted(one.export.group));
-    let deleted = BTreeMap::from_iter(deleted.map(|(one, header)| (one.export.group, header.links.clone())));
-    let spans = Spans::new(census, &deleted);
-    all.retain(|(one, _)| !(deleted.contains_key(&one.export.group) && spans.is_taken_over(one.export.group)));
+    let is_deleted = |group| census.record(group).is_none_or(GroupRecord::is_deleted);
+    let may_be_merged = |group| !census.exists(group) && (is_deleted(group) || census.merges(group));
+    let absent = all.iter().filter(|(one, _)| may_be_merged(one.export.group));
+    let absent = BTreeMap::from_iter(absent.map(|(one, header)| (one.export.group, header.links.clone())));
+    let spans = Spans::new(census, &absent, Overlaps::Refused);
+    all.retain(|(one, _)| !spans.is_taken_over(one.export.group));
     if all.is_empty() { Err(OnlineRestoreError::NothingToRestore) } else { Ok(all.into_iter().unzip()) }
 }
 

@@ -24,10 +24,11 @@ pub enum OnlineRestoreError {
         "this is the backup of a host; use one of `longboat cluster backup`, or `longboat restore` on stopped hosts"
     )]
     NotClusterBackup,
-    /// No groups were named, and all of the backup's exist.
+    /// No groups were named, and all of the backup's exist, or are ranges whose keys others own.
     #[error(
-        "every group of the backup exists, so there is nothing to restore; if some have lost their quorum, run `longboat \
-         cluster recover`, and to check whether the backup can replace one, name it with --groups"
+        "every group of the backup exists, or other ranges own its keys, so there is nothing to restore; if some have \
+         lost their quorum, run `longboat cluster recover`; if a merged range is gone, delete it; and to check \
+         whether the backup can replace a group, name it with --groups"
     )]
     NothingToRestore,
     /// A named group still has a replica with its state. Every other check has passed, as if the named groups were deleted.
@@ -43,8 +44,10 @@ pub enum OnlineRestoreError {
     },
     /// Some keys of a group to restore belong, or may belong, to another group.
     #[error(
-        "group {group} may own keys that group {owner} owns too, by their descriptors or for lack of a split between them; use a \
-         backup that has both as they are now, or delete group {owner} and restore both from one backup"
+        "group {group} may own keys that group {owner} owns too, by their descriptors or for lack of a split between \
+         them; use a backup that has both as they are now, or leave group {group} out with --groups; if it was merged \
+         into another, nothing is missing; otherwise you can delete group {owner}, which loses its writes since the \
+         backup, and restore both from one backup"
     )]
     KeysOwned {
         /// The group to restore.

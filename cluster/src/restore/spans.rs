@@ -21,8 +21,16 @@ pub(super) struct Spans {
     taken_over: BTreeSet<GroupId>,
 }
 
+/// Whether a restored range may share keys with existing ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Overlaps {
+    Refused,
+    /// One that checks its keys may, if it loses only keys that have owners: it yields all from the first of those on.
+    MayYield,
+}
+
 impl Spans {
-    pub(super) fn new(census: &Census, restored: &BTreeMap<GroupId, Links>) -> Self {
+    pub(super) fn new(census: &Census, restored: &BTreeMap<GroupId, Links>, overlaps: Overlaps) -> Self {
         let mut spans = Self::default();
         let mut all = Vec::from_iter(restored.iter().filter_map(|(group, links)| Some((*group, links.keys.as_ref()?))));
         if all.is_empty() {
@@ -44,8 +52,21 @@ impl Spans {
         gaps.retain(|fault| fault.owners.is_empty());
         let is_owned =
             |keys: &RangeDescriptor| spaces.contains(&keys.space) && !gaps.iter().any(|gap| meets(gap, keys));
-        spans.taken_over = new.into_iter().filter(|(_, keys)| is_owned(keys)).map(|(group, _)| group).collect();
-        for fault in ownership_faults(all) {
+        spans.taken_over = new.iter().filter(|(_, keys)| is_owned(keys)).map(|(group, _)| *group).collect();
+        let yielding = existing.iter().filter(|(group, _)| overlaps == Overlaps::MayYield && census.merges(*group));
+        let yielding = BTreeSet::from_iter(yielding.map(|(_, keys)| &keys.space));
+        let kept = |keys: &RangeDescriptor| {
+            let (mut kept, met) = (keys.clone(), Vec::from_iter(gaps.iter().filter(|gap| meets(gap, keys)).take(2)));
+            if let [gap] = met[..]
+                && gap.start <= keys.start
+                && yielding.contains(&keys.space)
+            {
+                kept.end = keys.end.iter().chain(&gap.end).min().cloned();
+            }
+            kept
+        };
+        let new = Vec::from_iter(new.into_iter().map(|(group, keys)| (group, kept(keys))));
+        for fault in ownership_faults(new.iter().map(|(group, keys)| (*group, keys)).chain(existing.iter().copied())) {
             if let [one, other] = fault.owners[..] {
                 spans.overlaps.extend([(one, other), (other, one)]);
             }

@@ -55,7 +55,7 @@ impl Overlap<'_> {
                 lineage.is_some_and(|lineage| !lineage.children().iter().any(is_it))
             };
             let link = self.exported_lineage(export)?.parent().filter(|link| predates(link) || is_undone(link));
-            splits.extend(link.map(|link| (link.parent, group)));
+            splits.extend(link.filter(|link| !self.are_ranges([link.parent, group])).map(|link| (link.parent, group)));
         }
         for state in kept.values() {
             let link = self.lineage(state).and_then(|lineage| lineage.parent());
@@ -95,6 +95,13 @@ impl Overlap<'_> {
         if groups.is_empty() { Ok(()) } else { Err(BackupError::ForeignDirectory(groups)) }
     }
 
+    /// Whether both are restored with descriptors, which then decide. A range may continue from before a split, and yet
+    /// lack the child's keys.
+    fn are_ranges(&self, groups: [GroupId; 2]) -> bool {
+        let has_descriptor = |export: &&BackupGroup| matches!(self.dir.descriptor(export.name()), Ok(Some(_)));
+        groups.iter().all(|group| self.exports.get(group).is_some_and(has_descriptor))
+    }
+
     /// Refuses exports that hold the same keys.
     fn check_descriptors(&self) -> Result<(), BackupError> {
         let mut ranges = Vec::new();
@@ -116,6 +123,7 @@ impl Overlap<'_> {
         for (&group, export) in &self.exports {
             let exported = self.exported_lineage(export)?;
             let parent = exported.parent().filter(|link| self.precedes(link.parent, link.index));
+            let parent = parent.filter(|link| !self.are_ranges([link.parent, group]));
             splits.extend(parent.map(|link| (link.parent, group)));
             let owner = self.stored_owner(group, exported.parent()).or_else(|| self.recorded_owner(group));
             splits.extend(owner.map(|owner| (owner, group)));
