@@ -6,14 +6,10 @@ use crate::descriptor::RangeInfo;
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Description, Operation, Query, Target};
 use crate::machine::{MERGE_BYTES_MAX, RangeMachine, check_boundary};
-use crate::merge::{Obstacle, STEP_TIMEOUT, Terms};
+use crate::merge::{STEP_TIMEOUT, Terms};
 use crate::route::Deadline;
 use crate::span::Span;
 use longboat::GroupId;
-use std::time::Duration;
-
-/// The time for a step doubles after each failure, up to this. The source stays frozen that long if its driver dies.
-const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 impl<M: RangeMachine> Ranges<M> {
     /// Makes `key` a *fixed boundary*: a range starts there, whatever its size. Repeating the call is harmless.
@@ -54,18 +50,16 @@ impl<M: RangeMachine> Ranges<M> {
     ///
     /// It fails with [`ErrorKind::TooLarge`] if together they exceed [`MERGE_BYTES_MAX`], and with [`ErrorKind::Invalid`] at a
     /// [fixed](Ranges::release_boundary) boundary or the end of a watch. It waits for a backup, and until every watch has
-    /// acknowledged the right one's changes.
+    /// acknowledged the right one's changes, which takes a pause in that one's writes.
     pub fn merge_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
         self.call(Access::Write, async move {
             check_inner(&key)?;
-            let (deadline, mut step_timeout) = (&mut this.deadline(), STEP_TIMEOUT);
+            let deadline = &mut this.deadline();
+            let mut terms = Terms { bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout: STEP_TIMEOUT };
             loop {
-                let terms = Terms { bytes_max: MERGE_BYTES_MAX, needs_calm: false, step_timeout };
                 let Err(obstacle) = this.try_merge(&key, terms, deadline).await else { return Ok(()) };
-                if matches!(obstacle, Obstacle::Failed(_)) {
-                    step_timeout = STEP_TIMEOUT_MAX.min(2 * step_timeout);
-                }
+                terms = terms.after(&obstacle);
                 let error = obstacle.at(&key);
                 let is_open = error.kind == ErrorKind::Timeout;
                 deadline.retry(error.after_effects(is_open)).await?;

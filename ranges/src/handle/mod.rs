@@ -50,7 +50,10 @@ impl<M: RangeMachine> Ranges<M> {
         let client = check_name(name).and_then(|()| node.clients().client_with_alias(&engine_name(name)));
         let invalid = |limit| Error::new(ErrorKind::Invalid, format_args!("the key space's name {name:?} {limit}"));
         let router = Arc::new(Router::new(Arc::clone(node), name));
-        Ok(Self { router, client: client.map_err(invalid)?, timeout: DEFAULT_TIMEOUT, staleness_max: None })
+        let client: Client<_> = client.map_err(invalid)?;
+        // A group that takes no command may have given its keys away.
+        client.limit_unapplied_retries(crate::route::ATTEMPT_TIMEOUT);
+        Ok(Self { router, client, timeout: DEFAULT_TIMEOUT, staleness_max: None })
     }
 
     /// Returns a handle whose calls time out after `timeout`. The default is 10 seconds. A call that visits several ranges

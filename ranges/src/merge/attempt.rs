@@ -18,6 +18,8 @@ use std::time::Duration;
 
 /// How long a driver waits for a step at first. It also aborts a merge whose source was frozen for longer before Commit.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for a step doubles after each failure, up to this. The source stays frozen that long if its driver dies.
+const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The feature level from which backups have the descriptors that show a merge.
 const LEVEL: u32 = 3;
 
@@ -43,6 +45,14 @@ pub(crate) enum Obstacle {
     Failed(Error),
 }
 
+impl Terms {
+    /// The terms of the next attempt.
+    pub(crate) fn after(self, obstacle: &Obstacle) -> Self {
+        let factor = if matches!(obstacle, Obstacle::Failed(_)) { 2 } else { 1 };
+        Self { step_timeout: STEP_TIMEOUT_MAX.min(factor * self.step_timeout), ..self }
+    }
+}
+
 impl Obstacle {
     /// The error of a merge at `key`. It is a timeout if another attempt may succeed.
     pub(crate) fn at(self, key: &[u8]) -> Error {
@@ -50,7 +60,10 @@ impl Obstacle {
             Self::Failed(error) => return error,
             Self::Fixed => (ErrorKind::Invalid, "the boundary is fixed; call release_boundary first".to_owned()),
             Self::TooLarge => (ErrorKind::TooLarge, "together they exceed MERGE_BYTES_MAX".to_owned()),
-            Self::WatchEnds(name) => (ErrorKind::Invalid, format!("the watch with the cursor {name} ends there")),
+            Self::WatchEnds(name) => (
+                ErrorKind::Invalid,
+                format!("the watch with the cursor {name} ends there; the part before the last dot is its name"),
+            ),
             Self::WatchLags(name) => {
                 (ErrorKind::Timeout, format!("the watch with the cursor {name} must catch up and ack"))
             }
@@ -142,7 +155,13 @@ impl<M: RangeMachine> Ranges<M> {
         self.check_watches(merge, deadline.remaining()).await?;
         let rows: Option<Option<Vec<(Blob, Blob)>>> = rows.await?;
         let commit = Step::Commit(merge.clone(), rows.flatten().ok_or(Obstacle::Conflict)?);
-        self.step(merge.target, commit, merge.timeout).await?.ok_or(Obstacle::Conflict)
+        match self.step(merge.target, commit, merge.timeout).await {
+            Err(error) if error.kind == ErrorKind::TooLarge => {
+                let detail = "cannot merge: the right range's rows must fit into a command; raise `payload_bytes_max`";
+                Err(Error::new(ErrorKind::TooLarge, detail).into())
+            }
+            committed => committed?.ok_or(Obstacle::Conflict),
+        }
     }
 
     /// The source's backlog of changes ends with it, and the target's cursors take over. A cursor that has expired on the

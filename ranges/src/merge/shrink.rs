@@ -40,6 +40,8 @@ impl<M: RangeMachine> Shrinker<M> {
     async fn tend(self: Arc<Self>, group: GroupId) -> Option<()> {
         let (space, delay) = (&self.space, self.space.limits.merge_delay);
         let (mut pause, mut has_deferred) = (delay, false);
+        let mut terms =
+            Terms { bytes_max: space.limits.merged_bytes_max(), needs_calm: true, step_timeout: STEP_TIMEOUT };
         loop {
             self.ranges.router.node.sleep(pause).await.ok()?;
             let local = space.local(group).filter(|local| local.state.claims())?;
@@ -59,12 +61,12 @@ impl<M: RangeMachine> Shrinker<M> {
             }
             let _permit = self.permits.acquire().await;
             // Boxed, since many tasks sleep and few work.
-            pause = Box::pin(self.try_boundaries(group)).await?;
+            pause = Box::pin(self.try_boundaries(group, &mut terms)).await?;
         }
     }
 
     /// Returns the pause before another attempt, unless none can succeed until a range changes.
-    async fn try_boundaries(&self, group: GroupId) -> Option<Duration> {
+    async fn try_boundaries(&self, group: GroupId, terms: &mut Terms) -> Option<Duration> {
         let (node, space, limits) = (&self.ranges.router.node, Arc::clone(&self.space), self.space.limits);
         let weighed = node.on_pool(move || weigh(&space, group)).await.ok()?;
         let Some(range) = weighed.inspect_err(|error| tracing::warn!(%group, %error, "cannot measure a range")).ok()?
@@ -72,16 +74,19 @@ impl<M: RangeMachine> Shrinker<M> {
             node.sleep(Duration::from_secs_f64(limits.merged_bytes_max() as f64 / BYTES_PER_SECOND)).await.ok()?;
             return None;
         };
-        let terms = Terms { bytes_max: limits.merged_bytes_max(), needs_calm: true, step_timeout: STEP_TIMEOUT };
         let (start, mut pause) = (Some(range.span.start()).filter(|_| !range.is_fixed), None::<Duration>);
         for key in start.into_iter().chain(range.span.end()) {
-            let next = match self.ranges.try_merge(key, terms, &mut Deadline::after(node, ATTEMPT_TIMEOUT)).await {
+            let next = match self.ranges.try_merge(key, *terms, &mut Deadline::after(node, ATTEMPT_TIMEOUT)).await {
                 // The replica may have yet to apply that.
-                Ok(()) => return Some(CONFLICT_PAUSE / 4),
+                Ok(()) => {
+                    terms.step_timeout = STEP_TIMEOUT;
+                    return Some(CONFLICT_PAUSE / 4);
+                }
                 Err(Obstacle::Fixed | Obstacle::TooLarge) => continue,
                 Err(Obstacle::Failed(error)) if error.kind == ErrorKind::TooLarge => continue,
                 Err(Obstacle::Conflict) => CONFLICT_PAUSE,
                 Err(obstacle) => {
+                    *terms = terms.after(&obstacle);
                     tracing::debug!(%group, error = %obstacle.at(key), "cannot merge a small range yet");
                     CONFLICT_PAUSE.max(limits.merge_delay / 2)
                 }

@@ -18,7 +18,7 @@ use crate::machine::KEY_BYTES_MAX;
 use crate::machine::message::{Reply, Target};
 use crate::span::Shown;
 use cache::Cache;
-use longboat::{ClientErrorKind, GroupId, PendingRequest, Postcard};
+use longboat::{ClientErrorKind, GroupId, PendingRequest, Postcard, RangeState};
 use longboat_cluster::Node;
 use lookup::{FindRanges, Hint};
 use parking_lot::RwLock;
@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a lookup waits for the hosts, and a read for a group, before either starts over. It doubles each time.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
@@ -97,13 +97,15 @@ impl Router {
         let (mut refuted, mut paused) = (Vec::new(), None);
         loop {
             let cached = self.cache.read().find(target).map(|route| route.group);
-            let group = match cached.filter(|group| !refuted.contains(group)) {
+            let is_usable =
+                |group: &GroupId| !refuted.contains(group) && !(access == Access::Write && self.has_retired(*group));
+            let group = match cached.filter(is_usable) {
                 Some(group) => group,
                 None => {
                     self.search(target, &mut refuted, deadline).await.map_err(|error| explain(error, paused))?.group
                 }
             };
-            // A write that timed out could not go elsewhere, so it gets all the time.
+            // Once a write may have been applied it cannot go elsewhere, so it gets all the time.
             let timeout = if access == Access::Write { deadline.remaining() } else { deadline.attempt_timeout() };
             match attempt(group, timeout).await.map(|Postcard(reply)| reply) {
                 Ok(Reply::Changed(Blob(result)) | Reply::Unchanged(Blob(result))) => return Ok((group, result)),
@@ -131,6 +133,12 @@ impl Router {
                 Err(error) => return Err(Error::of_client(error)),
             }
         }
+    }
+
+    /// Whether the local replica has retired. A write that met its deletion would end with an unknown outcome.
+    fn has_retired(&self, group: GroupId) -> bool {
+        let descriptor = self.node.host().group(group).and_then(|replica| replica.descriptor());
+        descriptor.is_some_and(|descriptor| descriptor.state == RangeState::Retired)
     }
 
     /// Takes a group's own word for its keys. Fails if it has the target, and so only a part of the request's span.

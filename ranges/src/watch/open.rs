@@ -50,18 +50,40 @@ impl<M: RangeMachine> Ranges<M> {
         let (span, this) = (span.into(), self.clone());
         let name = cursor_name::<M>(name, &span);
         self.call(Access::Write, async move {
-            let (name, timeout) = (name?, this.timeout);
-            let delete = |cursor: Cursor| async move {
-                match cursor.delete(timeout).await {
-                    Err(StreamError::UnknownCursor { .. }) => Ok(()),
-                    deleted => deleted,
-                }
-            };
-            this.each_cursor(&name, &span, Ends::Keep, delete)
-                .await
-                .map(drop)
-                .map_err(|error| error.after_effects(true))
+            let name = name?;
+            this.remove_watch(&name, &span).await.map_err(|error| error.after_effects(true))
         })
+    }
+
+    async fn remove_watch(&self, name: &str, span: &Span) -> Result<()> {
+        let timeout = self.timeout;
+        let delete = |cursor: Cursor| async move {
+            match cursor.delete(timeout).await {
+                Err(StreamError::UnknownCursor { .. }) => Ok(()),
+                deleted => deleted,
+            }
+        };
+        let last = self.each_cursor(name, span, Ends::Keep, delete).await?.pop();
+        // From the right, so that a repeated call finds the rest.
+        for cursor in self.cursors_beyond(name, last.map(|(_, range, ())| range.span)).await.into_iter().rev() {
+            delete(cursor).await.map_err(Error::of_stream)?;
+        }
+        Ok(())
+    }
+
+    /// The cursors that the ranges after `last` have inherited, because a merge raced with the watch's creation.
+    /// Those ranges are outside its span, so one that does not answer only ends the search.
+    async fn cursors_beyond(&self, name: &str, mut last: Option<Span>) -> Vec<Cursor> {
+        let mut cursors = Vec::new();
+        while let Some(start) = last.as_ref().and_then(Span::end)
+            && let Ok((group, range)) = self.describe(start).await
+            && let Ok(cursor) = Cursor::at(self.router.node.rpc(), group, name)
+            && cursor.info(self.timeout).await.is_ok()
+        {
+            cursors.push(cursor);
+            last = Some(range.descriptor.span);
+        }
+        cursors
     }
 
     async fn open_watch(&self, name: &str, span: Span) -> Result<Watch<M>> {

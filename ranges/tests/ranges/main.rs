@@ -9,6 +9,7 @@ mod kv;
 mod machines;
 mod merge_races;
 mod merge_recovery;
+mod merge_remedies;
 mod merged_ids;
 mod merges;
 mod operations;

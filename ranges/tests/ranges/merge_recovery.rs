@@ -14,14 +14,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
 
-fn back_up(hosts: &Hosts, dir: &Path, barrier_timeout: Duration) -> BackupManifest {
+pub(crate) fn back_up(hosts: &Hosts, dir: &Path, barrier_timeout: Duration) -> BackupManifest {
     let mut options = BackupOptions::default();
     options.barrier_timeout = barrier_timeout;
     hosts[1].cluster().backup(dir, options, |_| ControlFlow::Continue(())).wait().unwrap().manifest
 }
 
 /// Waits until host 1 has applied all that any host has of the group.
-fn catch_up(hosts: &Hosts, group: GroupId) {
+pub(crate) fn catch_up(hosts: &Hosts, group: GroupId) {
     let applied = |id: u64| hosts[id].replicas().iter().find(|it| it.group == group).map(|it| it.applied);
     let latest = hosts.ids().into_iter().map(applied).max().unwrap();
     wait_for("the survivor", || applied(1) >= latest);
@@ -126,7 +126,7 @@ fn a_recovery_that_loses_any_step_leaves_each_key_with_one_owner() {
 }
 
 /// Four hosts, of which only the last has the ranges from each of `boundaries` to the next letter.
-fn with_sources_apart(boundaries: &[&str]) -> Hosts {
+pub(crate) fn with_sources_apart(boundaries: &[&str]) -> Hosts {
     let hosts = Hosts::in_memory(4, |setup| install(setup, manual_store(NEVER)));
     hosts.connected();
     let kv = create::<Kv>(&hosts, "kv", 3);

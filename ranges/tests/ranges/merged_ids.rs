@@ -1,13 +1,16 @@
 //! What remains of merged ranges: only their IDs, which must do all that their records and tombstones did.
 
-use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget, recover};
+use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget};
 use crate::support::*;
-use longboat::{GroupId, GroupState, NodeHost, OnlineRestoreOptions, RestoreOptions, restore_backup};
+use longboat::{
+    GroupEpoch, GroupId, GroupState, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RestoreOptions,
+    restore_backup,
+};
 use longboat_ranges::Kv;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, temp_dir, wait_for};
+use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
 
 const SOON: Duration = Duration::from_millis(10);
 /// Many times the records that a host drops at once.
@@ -63,24 +66,16 @@ fn nothing_waits_for_a_host_that_is_down_and_it_deletes_its_merged_ranges_when_i
 }
 
 #[test]
-fn a_catalog_that_has_lost_the_merges_learns_of_them_from_the_hosts() {
+fn a_rebuilt_catalog_learns_of_the_merges_from_the_hosts() {
     let (mut hosts, _stores) = start_in_memory(3, manual_store(SOON));
-    let first = create::<Kv>(&hosts, "kv", 3);
-    divide(&first, "m");
-    let (catalog, target) = (hosts[1].cluster().record().unwrap().group, range_of(&first, "").group);
-    wait_for("three voters", || {
-        hosts.iter().all(|host| host.replica(catalog).is_ok_and(|it| it.membership().voters.len() == 3))
-    });
-    testkit::snapshot(&hosts[1].replica(catalog).unwrap());
-    stop(&hosts, catalog);
+    divide(&create::<Kv>(&hosts, "kv", 1), "m");
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    wait_for("three voters", || hosts[1].replica(catalog).is_ok_and(|it| it.membership().voters.len() == 3));
     let source = merge_until_dropped(&hosts);
     lose_hosts_2_and_3(&mut hosts);
-    recover(&hosts);
-    wait_for("the report", || {
-        let record = hosts[1].cluster().group_record(source, TIMEOUT).wait().unwrap();
-        record.is_some_and(|record| record.is_deleted())
-    });
-    assert!(recorded(&hosts[1]).contains(&target));
+    let rebuild = InitOptions::default().rebuild([2, 3].map(HostId));
+    until("the rebuild", || hosts[1].cluster().init(rebuild.clone()).wait().ok());
+    assert!(hosts[1].cluster().group_record(source, TIMEOUT).wait().unwrap().unwrap().is_deleted());
 }
 
 #[test]
@@ -106,7 +101,7 @@ fn a_restore_brings_back_a_range_of_which_only_the_id_was_left() {
 
     hosts.close(1);
     let mut options = RestoreOptions::default();
-    options.remove_unknown_groups = true;
+    (options.remove_unknown_groups, options.epoch) = (true, Some(GroupEpoch(3)));
     restore_backup(&hosts.config(1), dir.path(), options, |_| ControlFlow::Continue(())).unwrap();
     hosts.open(1);
     check(&hosts);

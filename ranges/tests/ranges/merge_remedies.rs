@@ -1,0 +1,182 @@
+//! What backups, restores, reports and clients make of ranges that are lost, or that lag, after a merge.
+
+use crate::merge_recovery::{back_up, catch_up, lose_hosts_2_and_3, merge_and_forget, recover, with_sources_apart};
+use crate::support::*;
+use longboat::view::FindingKind;
+use longboat::{HostId, OnlineRestoreError, OnlineRestoreOptions, RecoverOptions, ReplicaId};
+use longboat::{RestoreOptions, RestorePlacement, restore_backup};
+use longboat_ranges::testing::MergeStep::*;
+use longboat_ranges::{Kv, Ranges, Row};
+use std::ops::ControlFlow;
+use std::time::Duration;
+use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
+
+const SOON: Duration = Duration::from_millis(50);
+const BRIEF: Duration = Duration::from_millis(300);
+
+fn delete_range(hosts: &Hosts, kv: &Ranges<Kv>, key: &str) {
+    hosts[1].cluster().delete_group(range_of(kv, key).group, TIMEOUT).wait().unwrap();
+}
+
+fn rows<const N: usize>(rows: [(&str, &str); N]) -> Vec<Row> {
+    rows.map(|(key, value)| (key.into(), value.into())).into()
+}
+
+/// Backs the cluster up, gives up all hosts, and returns the rows of a restore on a new one.
+fn move_to_a_new_host(hosts: &mut Hosts) -> Vec<Row> {
+    let dir = temp_dir();
+    back_up_whole(hosts, dir.path());
+    hosts.close_all();
+    let (id, mut options) = (hosts.add_closed(), RestoreOptions::default());
+    options.placement = RestorePlacement::Onto([HostId(id)].into());
+    restore_backup(&hosts.config(id), dir.path(), options, |_| ControlFlow::Continue(())).unwrap();
+    hosts.open(id);
+    collect(kv(&hosts[id]).scan(..))
+}
+
+#[test]
+fn a_backup_after_an_online_restore_across_a_merge_can_be_restored() {
+    let (mut hosts, dir) = (start(1, |_| manual_store(SOON)), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    kv.put("a", "1").wait().unwrap();
+    back_up_whole(&hosts, dir.path());
+    merge_and_forget(&hosts, 1, "m");
+    // The split gets a higher index than the restored parent has.
+    (0..30).for_each(|_| kv.put("x", "2").wait().unwrap());
+    divide(&kv, "m");
+    delete_range(&hosts, &kv, "a");
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    kv.put("a", "3").wait().unwrap();
+    assert_eq!(move_to_a_new_host(&mut hosts), rows([("a", "3"), ("x", "2")]));
+}
+
+#[test]
+fn a_backup_after_a_survivor_has_yielded_can_be_restored() {
+    let mut hosts = start(3, |_| manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    first.put("a", "old").wait().unwrap();
+    verify(&hosts, &first);
+    stop(&hosts, range_of(&first, "").group);
+    let via = kv(&hosts[2]);
+    (0..30).for_each(|_| via.put("x", "new").wait().unwrap());
+    divide(&via, "m");
+    catch_up(&hosts, range_of(&via, "x").group);
+    lose_hosts_2_and_3(&mut hosts);
+    recover(&hosts);
+    kv(&hosts[1]).get("a").wait().unwrap();
+    assert_eq!(move_to_a_new_host(&mut hosts), rows([("a", "old"), ("x", "new")]));
+}
+
+#[test]
+fn a_restored_range_yields_to_one_that_has_split_off_since_unless_that_would_leave_a_gap() {
+    let (hosts, dir) = (start(1, |_| manual_store(SOON)), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    ["a", "p", "x"].into_iter().for_each(|key| kv.put(key, "old").wait().unwrap());
+    back_up_whole(&hosts, dir.path());
+    merge_and_forget(&hosts, 1, "m");
+    ["t", "y"].into_iter().for_each(|boundary| divide(&kv, boundary));
+    kv.put("x", "new").wait().unwrap();
+    let restore = |options: OnlineRestoreOptions| hosts[1].cluster().restore(dir.path(), options).wait();
+    delete_range(&hosts, &kv, "a");
+    restore(OnlineRestoreOptions::default()).unwrap();
+    assert_eq!(collect(kv.scan(..)), rows([("a", "old"), ("p", "old"), ("x", "new")]));
+
+    ["p", "z"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
+    let refused = restore(OnlineRestoreOptions::default());
+    assert!(matches!(refused, Err(OnlineRestoreError::KeysOwned { .. })), "{refused:?}");
+}
+
+#[test]
+fn a_retired_range_without_a_quorum_stops_neither_a_write_nor_a_backup_nor_a_restore() {
+    let (mut hosts, dir) = (with_sources_apart(&["m"]), temp_dir());
+    let (first, stale) = (kv(&hosts[1]), kv(&hosts[2]));
+    first.put("x", "1").wait().unwrap();
+    back_up_whole(&hosts, dir.path());
+    stale.put("m", "in the source").wait().unwrap();
+    first.merge_at("m").wait().unwrap();
+    let source = hosts[4].replicas()[0].group;
+    hosts[4].stop_replica(source).unwrap();
+    wait_for("the stop", || hosts[4].replica(source).is_err());
+    stale.put("m", "new").wait().unwrap();
+    wait_for("a complete backup", || back_up(&hosts, temp_dir().path(), BRIEF).is_complete());
+
+    hosts.abort(4);
+    hosts[1].cluster().recover(RecoverOptions::new([HostId(4)])).wait().unwrap();
+    delete_range(&hosts, &first, "x");
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    assert_eq!(collect(first.scan(..)), rows([("m", "new"), ("x", "1")]));
+}
+
+#[test]
+fn a_backup_is_complete_while_a_returning_host_has_merged_ranges() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(SOON));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    ["m", "t"].into_iter().for_each(|boundary| divide(&first, boundary));
+    verify(&hosts, &first);
+    hosts.abort(3);
+    ["m", "t"].into_iter().for_each(|boundary| merge_and_forget(&hosts, 1, boundary));
+    hosts.open(3);
+    let skipped = back_up(&hosts, temp_dir().path(), TIMEOUT / 8).skipped;
+    assert!(skipped.iter().all(|it| it.group == range_of(&first, "").group), "{skipped:?}");
+}
+
+#[test]
+fn keys_that_only_a_retired_range_has_are_a_fault_of_the_range_map() {
+    let hosts = start(1, |_| manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    kv.merge_at("m").wait().unwrap();
+    divide(&kv, "m");
+    delete_range(&hosts, &kv, "x");
+    wait_for("the fault", || hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().faults.len() == 1);
+}
+
+#[test]
+fn a_retired_range_is_no_finding_while_a_frozen_one_has_its_keys() {
+    let hosts = start(1, |_| manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    kv.merge_at("m").wait().unwrap();
+    divide(&kv, "m");
+    let merge = plan(&kv, "m");
+    send(&merge, &kv, &[Reserve, Freeze]);
+    let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings.into_iter();
+    let paused = findings.filter(|it| it.kind == FindingKind::RangePaused).flat_map(|it| it.groups);
+    assert_eq!(Vec::from_iter(paused), [merge.source]);
+}
+
+#[test]
+fn unwatch_removes_a_watch_that_began_during_a_merge() {
+    let hosts = start(1, |_| manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    let merge = plan(&kv, "m");
+    send(&merge, &kv, &[Reserve, Freeze]);
+    drop(kv.watch("w", .."m").wait().unwrap());
+    send(&merge, &kv, &[Commit, Retire, FinishCommit]);
+    drop(kv.watch("w", .."m").wait().unwrap());
+    divide(&kv, "t");
+    kv.unwatch("w", .."m").wait().unwrap();
+    ["m", "t"].into_iter().for_each(|boundary| kv.merge_at(boundary).wait().unwrap());
+}
+
+#[test]
+fn a_recovery_names_no_owner_for_the_keys_of_a_gone_range() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    verify(&hosts, &first);
+    stop(&hosts, range_of(&first, "").group);
+    let via = kv(&hosts[2]);
+    ["m", "f"].into_iter().for_each(|boundary| divide(&via, boundary));
+    let (kept, gone) = (range_of(&via, "g").group, range_of(&via, "x").group);
+    catch_up(&hosts, gone);
+    until("a removal", || hosts[2].cluster().remove_replica(gone, ReplicaId(1), None, TIMEOUT).wait().ok());
+    wait_for("the removal", || !hosts[1].has_replica(gone));
+    [kept, hosts[1].cluster().record().unwrap().group].into_iter().for_each(|group| catch_up(&hosts, group));
+    lose_hosts_2_and_3(&mut hosts);
+    let report = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
+    let mut reasons = report.groups.iter().flat_map(|it| &it.reason);
+    assert!(reasons.all(|reason| !reason.contains("owns its keys again")), "{report:?}");
+}
