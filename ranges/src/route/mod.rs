@@ -97,9 +97,8 @@ impl Router {
         let (mut refuted, mut paused) = (Vec::new(), None);
         loop {
             let cached = self.cache.read().find(target).map(|route| route.group);
-            let is_usable =
-                |group: &GroupId| !refuted.contains(group) && !(access == Access::Write && self.has_retired(*group));
-            let group = match cached.filter(is_usable) {
+            let cached = cached.filter(|group| access != Access::Write || !self.has_retired(*group));
+            let group = match cached.filter(|group| !refuted.contains(group)) {
                 Some(group) => group,
                 None => {
                     self.search(target, &mut refuted, deadline).await.map_err(|error| explain(error, paused))?.group
