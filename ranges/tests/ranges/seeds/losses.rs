@@ -34,13 +34,15 @@ pub(super) struct Losses<'a> {
     restorable: RefCell<BTreeSet<GroupId>>,
     /// The keys that a retired range has had during a restore.
     revivable: RefCell<BTreeSet<usize>>,
+    /// The keys that another range had when theirs was to be restored. The restored one yields them.
+    owned: RefCell<BTreeSet<usize>>,
 }
 
 impl<'a> Losses<'a> {
     pub(super) fn begin(workload: &'a Workload, saved: Option<&'a Saved>) -> Self {
         let is_recent = saved.is_some_and(|saved| Some(saved.began) > workload.undisturbed_since.get());
-        let (by_key, restorable, revivable) = Default::default();
-        Self { workload, saved, began: workload.begin_disturbance(), is_recent, by_key, restorable, revivable }
+        let (by_key, restorable, revivable, owned) = Default::default();
+        Self { workload, saved, began: workload.begin_disturbance(), is_recent, by_key, restorable, revivable, owned }
     }
 
     /// Deletes a range. It may split or merge meanwhile.
@@ -87,8 +89,15 @@ impl<'a> Losses<'a> {
         self.restorable.borrow_mut().insert(group);
         self.workload.look_at_owners();
         let owners = self.workload.owners.borrow();
-        let retired = owners.ranges.iter().filter(|(id, it)| it.state == RangeState::Retired && owners.is_stored(**id));
-        self.revivable.borrow_mut().extend(retired.flat_map(|(_, range)| range.keys()));
+        let stored = owners.ranges.iter().filter(|(id, _)| owners.is_stored(**id));
+        let (retired, claiming): (Vec<_>, Vec<_>) = stored.partition(|(_, range)| range.state == RangeState::Retired);
+        self.revivable.borrow_mut().extend(retired.iter().flat_map(|(_, range)| range.keys()));
+        if claiming.iter().all(|(id, _)| **id != group) {
+            let is_own = |key: &usize| self.saved.is_some_and(|saved| saved.owner(*key) == group);
+            let mut owned = self.owned.borrow_mut();
+            owned.retain(|key| !is_own(key));
+            owned.extend(claiming.iter().flat_map(|(_, range)| range.keys()).filter(is_own));
+        }
     }
 
     /// Begins the new histories.
@@ -96,7 +105,9 @@ impl<'a> Losses<'a> {
         self.workload.look_at_owners();
         for (key, loss) in self.by_key.take() {
             let is_restored = |saved: &&Saved| {
-                self.restorable.borrow().contains(&saved.owner(key)) && self.loss_of(key).epoch > loss.epoch
+                self.restorable.borrow().contains(&saved.owner(key))
+                    && !self.owned.borrow().contains(&key)
+                    && self.loss_of(key).epoch > loss.epoch
             };
             let start = match self.saved.filter(is_restored).map(|saved| saved.contents[key].clone()) {
                 Some(list) if !self.revivable.borrow().contains(&key) => Start::Exactly(list),
