@@ -71,6 +71,10 @@ impl Spans {
                 spans.overlaps.extend([(one, other), (other, one)]);
             }
         }
+        for (group, keys) in &new {
+            let cutting = existing.iter().find(|(_, other)| would_cut_short(other, keys, &gaps));
+            spans.overlaps.extend(cutting.map(|(other, _)| (*group, *other)));
+        }
         spans
     }
 
@@ -87,6 +91,20 @@ impl Spans {
         let unknown = factory.and_then(|factory| self.unknown.get(factory));
         unknown.map_or(Ok(()), |&relative| Err(OnlineRestoreError::RelativeUnavailable { group, relative }))
     }
+}
+
+/// Whether a retired range would leave keys of a restored one without an owner. It revives if it is the later one and its first
+/// key is free. The restored one then yields all keys from there on, also those beyond the other's end.
+fn would_cut_short(other: &RangeDescriptor, restored: &RangeDescriptor, gaps: &[OwnershipFault]) -> bool {
+    let is_before = |key: &Vec<u8>, end: &Option<Vec<u8>>| end.as_ref().is_none_or(|end| key < end);
+    let has_start = |gap: &OwnershipFault| {
+        gap.space == other.space && gap.start <= other.start && is_before(&other.start, &gap.end)
+    };
+    other.state == RangeState::Retired
+        && other.space == restored.space
+        && other.generation > restored.generation
+        && other.end.as_ref().is_some_and(|end| *end > restored.start && is_before(end, &restored.end))
+        && gaps.iter().any(has_start)
 }
 
 fn meets(gap: &OwnershipFault, keys: &RangeDescriptor) -> bool {

@@ -2,7 +2,9 @@
 
 use crate::support::*;
 use longboat::view::FindingKind;
-use longboat::{BackupOptions, HostId, OnlineRestoreOptions, RangeState, RestoreOptions, restore_backup};
+use longboat::{
+    BackupOptions, HostId, OnlineRestoreError, OnlineRestoreOptions, RangeState, RestoreOptions, restore_backup,
+};
 use longboat_ranges::testing::MergeStep::{Commit, Freeze, Reserve};
 use longboat_ranges::{ErrorKind, Kv, Ranges};
 use std::ops::ControlFlow;
@@ -76,6 +78,26 @@ fn a_retired_range_does_not_serve_old_rows_once_the_owner_of_its_keys_is_deleted
         hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
         assert_eq!(kv.get("p").wait().unwrap(), Some("new".into()));
     }
+}
+
+#[test]
+fn a_restore_refuses_a_range_that_a_retired_one_would_cut_short() {
+    let (hosts, dir) = (start(1, |_| manual_store(NEVER)), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    kv.split_at("c").wait().unwrap();
+    ["d", "n", "x"].into_iter().for_each(|key| kv.put(key, "old").wait().unwrap());
+    back_up_whole(&hosts, dir.path());
+    ["t", "m"].into_iter().for_each(|boundary| divide(&kv, boundary));
+    let retired = range_of(&kv, "m").group;
+    kv.merge_at("m").wait().unwrap();
+    ["x", "d"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
+
+    let restore = || hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
+    let outcome = restore();
+    assert!(matches!(outcome, Err(OnlineRestoreError::KeysOwned { owner, .. }) if owner == retired), "{outcome:?}");
+    hosts[1].cluster().delete_group(retired, TIMEOUT).wait().unwrap();
+    restore().unwrap();
+    assert_eq!(collect(kv.scan(..)), ["d", "n", "x"].map(|key| (key.into(), "old".into())));
 }
 
 #[test]
