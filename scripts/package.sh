@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # package.sh: builds the library and CLI packages into target/package, and uses the working tree as a user would: the
-# README's example from the unpacked packages and from a git URL, the tutorial's program, and `cargo install`.
+# README's example from the unpacked packages and from a git URL, the tutorial on three hosts, and `cargo install`.
 # CARGO names another cargo, and PROFILE another profile than release.
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh git
@@ -78,7 +78,8 @@ step "the tutorial's program, from the packages"
 mkdir src/bin
 awk '/^```$/ && inside { exit } inside; /^```rust,no_run$/ { inside = 1 }' "$root/docs/guide/tutorial.md" >src/bin/tutorial.rs
 sed -i "/^longboat = \"/a longboat-ranges = \"$version\"\nserde = { version = \"1\", features = [\"derive\"] }" Cargo.toml
-with_progress "$cargo" build --profile "$profile" --bin tutorial
+# `cargo run` knows where the program is, whatever the profile.
+run --bin tutorial --config "target.'cfg(all())'.runner = ['$root/scripts/tutorial.sh']"
 
 step "the README's example, from a git URL"
 mkdir "$scratch/repository"
