@@ -6,7 +6,7 @@ use clap::Parser;
 use longboat::{ConfigFile, GroupId, HostEvent, HostId, Listeners, NodeHost, ReplicaId, SystemEventListener};
 use longboat_examples::resp::{self, ProtocolError};
 use longboat_examples::server::is_reserved;
-use longboat_ranges::{Kv, RangeStore, Ranges, Span};
+use longboat_ranges::{ErrorKind, Kv, RangeStore, Ranges, Span};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::io::{self, Read, Write};
@@ -28,6 +28,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECTIONS_MAX: usize = 512;
 /// The most keys in a reply to `KEYS`.
 const KEYS_MAX: usize = 10_000;
+/// The reads of one `MGET` in progress, and the most bytes in its reply.
+const READS_AT_ONCE: usize = 32;
+const REPLY_BYTES_MAX: usize = 64 << 20;
 /// The backoff after a failed `accept` or creation.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -46,6 +49,12 @@ struct Options {
     /// The size at which a range splits.
     #[arg(long, default_value_t = 256 << 20)]
     split_bytes: u64,
+    /// How long a small range must be calm before it merges. Choose more than the timeout.
+    #[arg(long, default_value_t = 30_000)]
+    merge_delay_ms: u64,
+    /// How long a command waits for a range.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
+    timeout_ms: u64,
     /// Exit when the parent process does (Linux only).
     #[arg(long)]
     die_with_parent: bool,
@@ -57,12 +66,25 @@ struct Server {
 }
 
 impl Server {
-    /// Appends the reply to one command, unless it fails.
+    /// Appends the reply to one command. If it fails, `out` may have a part of it.
     fn execute(&self, name: &[u8], arguments: &[&[u8]], out: &mut Vec<u8>) -> Result {
         let kv = &self.kv;
         match (&name.to_ascii_uppercase()[..], arguments) {
             (b"PING", []) => resp::write_simple(out, "PONG"),
             (b"GET", &[key]) => resp::write_bulk(out, kv.get(key).wait()?.as_deref()),
+            (b"MGET", keys @ [_, ..]) => {
+                resp::write_array(out, keys.len());
+                for keys in keys.chunks(READS_AT_ONCE) {
+                    // A call runs without being polled, so these reads overlap.
+                    let reads: Vec<_> = keys.iter().map(|&key| kv.get(key)).collect();
+                    for read in reads {
+                        resp::write_bulk(out, read.wait()?.as_deref());
+                    }
+                    if out.len() > REPLY_BYTES_MAX {
+                        return Err(format!("the values exceed {REPLY_BYTES_MAX} bytes; ask for fewer keys").into());
+                    }
+                }
+            }
             (b"SET", &[key, value]) => {
                 kv.put(key, value).wait()?;
                 resp::write_simple(out, "OK");
@@ -145,7 +167,8 @@ impl Server {
                 Ok(Some(command)) => {
                     let words: Vec<&[u8]> = command.iter().map(Bytes::as_ref).collect();
                     if let Err(error) = self.execute(words[0], &words[1..], &mut out) {
-                        resp::write_error(&mut out, &format!("ERR {error}"));
+                        out.clear();
+                        resp::write_error(&mut out, &format!("{} {error}", error_code(&error)));
                     }
                     stream.write_all(&out)?;
                 }
@@ -176,6 +199,15 @@ impl Server {
                 thread::sleep(RETRY_DELAY);
             }
         }
+    }
+}
+
+/// Returns the first word of an error reply, which tells a client whether to send the command again.
+fn error_code(error: &Error) -> &'static str {
+    match error.downcast_ref::<longboat_ranges::Error>() {
+        Some(error) if error.may_have_applied => "UNKNOWN",
+        Some(error) if matches!(error.kind, ErrorKind::Timeout | ErrorKind::Closed) => "TRYAGAIN",
+        _ => "ERR",
     }
 }
 
@@ -211,8 +243,9 @@ fn run(options: Options) -> Result {
 
     let file = ConfigFile::load(&options.config)?;
     let store = RangeStore::new().space::<Kv>(SPACE).split_bytes(options.split_bytes);
+    let store = store.merge_delay(Duration::from_millis(options.merge_delay_ms));
     let host = NodeHost::builder(file.host).options(file.options).listeners(listeners).extension(store).open()?;
-    let kv = Ranges::new(&host, SPACE)?;
+    let kv = Ranges::new(&host, SPACE)?.with_timeout(Duration::from_millis(options.timeout_ms));
     let listener = TcpListener::bind(options.listen);
     let listener = listener.map_err(|error| format!("cannot listen on {}: {error}", options.listen))?;
     let server = Arc::new(Server { host: host.clone(), kv: kv.clone() });

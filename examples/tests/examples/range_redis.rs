@@ -5,6 +5,9 @@ use longboat_examples::drivers::process::{Process, check_log, free_addresses};
 use std::process::Command;
 use testkit::{TIMEOUT, temp_dir, until, wait_for};
 
+const CONFIG: &str =
+    "[host]\nhost_id = 1\ndata_dir = 'data'\njournal_segment_bytes = '16MiB'\npayload_bytes_max = '1MiB'\n";
+
 fn ask(client: &mut Client, command: &str) -> Reply {
     client.ask(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>()).unwrap()
 }
@@ -16,9 +19,7 @@ fn bulk(text: &str) -> Reply {
 #[test]
 fn it_serves_redis_commands_across_ranges_and_a_restart() {
     let (dir, address) = (temp_dir(), free_addresses(1).unwrap()[0]);
-    let config =
-        "[host]\nhost_id = 1\ndata_dir = 'data'\njournal_segment_bytes = '16MiB'\npayload_bytes_max = '1MiB'\n";
-    std::fs::write(dir.path().join("host.toml"), config).unwrap();
+    std::fs::write(dir.path().join("host.toml"), CONFIG).unwrap();
     let start = || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
         let arguments = format!("--config host.toml --listen {address} --create 1 --split-bytes 2000");
@@ -33,6 +34,7 @@ fn it_serves_redis_commands_across_ranges_and_a_restart() {
     for (command, reply) in [
         ("set boat long", Reply::Simple("OK".into())),
         ("SETNX boat short", Reply::Integer(0)),
+        ("MGET boat missing", Reply::Array(vec![bulk("long"), Reply::Bulk(None)])),
         ("INCR count", Reply::Integer(1)),
         ("INCR count", Reply::Integer(2)),
         ("INCR boat", Reply::Error("ERR value is not an integer or out of range".into())),
@@ -52,4 +54,19 @@ fn it_serves_redis_commands_across_ranges_and_a_restart() {
     assert_eq!(ask(&mut client, "KEYS k*"), Reply::Array(["k1", "k2", "k3"].map(bulk).into()));
     assert_eq!(ask(&mut client, "DBSIZE"), Reply::Integer(4));
     check_log(&dir.path().join("log")).unwrap();
+}
+
+#[test]
+fn a_read_that_times_out_gets_one_error_that_asks_for_a_retry() {
+    let (dir, address) = (temp_dir(), free_addresses(1).unwrap()[0]);
+    std::fs::write(dir.path().join("host.toml"), CONFIG).unwrap();
+    // The store is never created.
+    let arguments = format!("--config host.toml --listen {address} --timeout-ms 10");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
+    command.args(arguments.split(' ')).current_dir(&dir);
+    let _process = Process::spawn(&mut command, Some(&dir.path().join("log"))).unwrap();
+    let mut client = until("the server", || Client::connect(address, TIMEOUT).ok());
+    let reply = ask(&mut client, "MGET a b");
+    assert!(matches!(&reply, Reply::Error(error) if error.starts_with("TRYAGAIN timed out")), "{reply:?}");
+    assert_eq!(ask(&mut client, "PING"), Reply::Simple("PONG".into()));
 }
