@@ -9,6 +9,7 @@ export RUST_TEST_THREADS ?= $(shell expr 2 \* $$(nproc))
 MINUTES = 10
 SECONDS = 60
 STATES = 3000000
+SERVERS = range_redis sharded_kv
 BIN := "$(or $(CARGO_TARGET_DIR),target)/release"
 
 help: ## list the targets
@@ -23,9 +24,9 @@ demo-repair: setup ## lose two of three hosts and restore their groups from expo
 	@scripts/cargo.sh build --bin demo --bin sharded_kv
 	@$(BIN)/demo --repair --groups 16
 
-demo-scale: setup ## under load, grow 3 hosts to 5, split 16 groups to 64, replace a dead host, back up, restore, and recover from a lost quorum
-	@scripts/cargo.sh build --bin demo_scale --bin sharded_kv --bin longboat
-	@$(BIN)/demo_scale $(ARGS)
+demo-scale: setup ## under load, grow 3 hosts to 5, split and merge, replace a dead host, back up, restore, and recover from a lost quorum; on each of SERVERS (default range_redis sharded_kv)
+	@scripts/cargo.sh build --bin demo_scale --bin range_redis --bin sharded_kv --bin longboat
+	@for server in $(SERVERS); do echo "== $$server"; $(BIN)/demo_scale --server $$server $(ARGS) || exit; done
 
 check: ## the short loop: format, clippy, tests of the crates changed since BASE, 20 simulator seeds
 	@scripts/check.sh $(BASE)
@@ -57,7 +58,7 @@ chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (
 fuzz: setup ## run each fuzz target for SECONDS (default 60)
 	@scripts/fuzz.sh all $(SECONDS)
 
-package: ## build the packages, then run the README's example from them and from a git URL, and install the CLI
+package: ## build the packages, run the tutorial and the README's example from them, run that example from a git URL, and install the CLI
 	@scripts/package.sh
 
 minimal: ## check that the code compiles with the lowest version of each direct dependency

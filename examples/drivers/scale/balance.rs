@@ -2,21 +2,26 @@
 
 use crate::cluster::Cluster;
 use crate::connection::Connection;
-use crate::slot_map;
+use crate::server::Server;
+use crate::{ranges, slot_map};
 use longboat_examples::drivers::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of replicas of every group.
-const REPLICAS: usize = 3;
+pub(crate) const REPLICAS: usize = 3;
 /// How far a host's replica count may be from the mean, as a fraction of the mean.
 const TOLERANCE: f64 = 0.1;
 
 /// The role of each replica, by host and group.
 pub(crate) type Layout = BTreeMap<u64, BTreeMap<u64, String>>;
 
-/// Waits until the layout passes [`check`], because hosts delete removed replicas in the background. Returns the
-/// replica count of each host as text.
+/// Waits until the layout passes [`check`] or [`ranges::check_spread`], because replicas move and are deleted in the
+/// background. Returns the replica count of each host as text.
 pub(crate) fn await_even(cluster: &mut Cluster) -> Result<String> {
+    if cluster.server() == Server::RangeRedis {
+        let hosts = cluster.running();
+        return ranges::wait(cluster, "an even layout", |ranges| ranges::check_spread(ranges, &hosts)).map(describe);
+    }
     let groups = slot_map::groups(&mut Connection::new(&cluster.running_addresses()))?;
     cluster.wait("an even layout", |cluster| {
         let layout = cluster.running().into_iter().map(|id| Ok((id, cluster.replicas(id)?))).collect::<Result<_>>()?;
@@ -24,7 +29,8 @@ pub(crate) fn await_even(cluster: &mut Cluster) -> Result<String> {
     })
 }
 
-/// Fails unless exactly `groups` and the slot map exist, each with all its voters running, and the hosts have even shares.
+/// Fails unless exactly `groups` and the slot map exist, each with all its voters running, and the hosts have even
+/// shares.
 pub(crate) fn check(layout: &Layout, groups: &BTreeSet<u64>) -> Result {
     let mut replicas: BTreeMap<u64, usize> = groups.iter().map(|&group| (group, 0)).collect();
     for (&group, role) in layout.values().flatten() {
@@ -52,5 +58,9 @@ pub(crate) fn check(layout: &Layout, groups: &BTreeSet<u64>) -> Result {
 }
 
 fn counts(layout: &Layout) -> String {
-    layout.iter().map(|(host, groups)| format!("{host}={}", groups.len())).collect::<Vec<_>>().join(" ")
+    describe(layout.iter().map(|(&host, groups)| (host, groups.len())))
+}
+
+fn describe(counts: impl IntoIterator<Item = (u64, usize)>) -> String {
+    counts.into_iter().map(|(host, count)| format!("{host}={count}")).collect::<Vec<_>>().join(" ")
 }

@@ -1,6 +1,8 @@
-//! The `sharded_kv` processes of one cluster on loopback, with their data and logs in one directory.
+//! The server processes of one cluster on loopback, with their data and logs in one directory.
 
 use crate::connection::{Connection, integer};
+use crate::server::Server;
+use crate::{Options, ranges};
 use longboat::AdminClient;
 use longboat_examples::drivers::process::{Process, check_log, free_addresses};
 use longboat_examples::drivers::programs::{longboat, sibling};
@@ -14,6 +16,18 @@ use std::process::Command;
 
 /// Frequent snapshots, so that moves and the change stream meet compacted logs.
 const SNAPSHOT_FLAGS: &str = "--snapshot-entries 100 --compaction-overhead 10";
+/// Short, so that the run waits little for merges and for ranges without a quorum.
+const RANGE_TIMEOUT_MS: u64 = 2_000;
+const MERGE_DELAY_MS: u64 = 3_000;
+/// Longer than any run.
+const NO_MERGES_MS: u64 = 24 * 3_600_000;
+
+/// What the founders start from.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin {
+    Empty,
+    Backup,
+}
 
 struct Host {
     raft: SocketAddr,
@@ -24,6 +38,8 @@ struct Host {
 /// The processes. Dropping it kills them.
 pub(crate) struct Cluster {
     dir: PathBuf,
+    server: Server,
+    origin: Origin,
     /// The hosts that know each other's addresses. Others join through the first, at which `longboat` commands run.
     founders: Vec<u64>,
     initial_groups: u16,
@@ -33,24 +49,30 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Assigns addresses, and starts no host.
-    pub(crate) fn new(
-        dir: &Path,
-        founders: &[u64],
-        others: &[u64],
-        initial_groups: u16,
-        on_disk: bool,
-    ) -> Result<Self> {
+    pub(crate) fn new(dir: &Path, options: &Options, origin: Origin, founders: &[u64], others: &[u64]) -> Result<Self> {
         let addresses = free_addresses(2 * (founders.len() + others.len()))?;
         let hosts = addresses.chunks(2).map(|at| Host { raft: at[0], resp: at[1], process: None });
         let hosts = founders.iter().chain(others).copied().zip(hosts).collect();
-        Ok(Self { dir: dir.to_owned(), founders: founders.to_vec(), initial_groups, on_disk, hosts })
+        let Options { server, groups: initial_groups, on_disk, .. } = *options;
+        Ok(Self { dir: dir.to_owned(), server, origin, founders: founders.to_vec(), initial_groups, on_disk, hosts })
+    }
+
+    pub(crate) fn server(&self) -> Server {
+        self.server
     }
 
     /// Starts or restarts hosts, and waits until each serves every group.
     pub(crate) fn start(&mut self, ids: &[u64]) -> Result {
         for &id in ids {
-            let mut command = Command::new(sibling("sharded_kv")?);
-            command.args(self.flags(id).split(' ')).current_dir(&self.dir);
+            let (program, flags) = match self.server {
+                Server::ShardedKv => ("sharded_kv", self.sharded_kv_flags(id)),
+                Server::RangeRedis => {
+                    std::fs::write(self.dir.join(format!("host-{id}.toml")), self.config_file(id))?;
+                    ("range_redis", self.range_redis_flags(id))
+                }
+            };
+            let mut command = Command::new(sibling(program)?);
+            command.args(flags.split(' ')).current_dir(&self.dir);
             command.env("RUST_LOG", std::env::var_os("RUST_LOG").unwrap_or_else(|| "info".into()));
             self.host(id).process = Some(Process::spawn(&mut command, Some(&self.log(id)))?);
         }
@@ -60,7 +82,7 @@ impl Cluster {
         })
     }
 
-    fn flags(&self, id: u64) -> String {
+    fn sharded_kv_flags(&self, id: u64) -> String {
         let Host { raft, resp, .. } = &self.hosts[&id];
         let common = format!("--host-id {id} --data data-{id} --resp {resp} --insecure {SNAPSHOT_FLAGS}");
         if !self.founders.contains(&id) {
@@ -70,6 +92,32 @@ impl Cluster {
             self.founders.iter().map(|peer| format!("{peer}={}", self.hosts[peer].raft)).collect::<Vec<_>>().join(",");
         let storage = if self.on_disk { " --on-disk" } else { "" };
         format!("{common} --peers {peers} --gossip --groups {}{storage}", self.initial_groups)
+    }
+
+    fn range_redis_flags(&self, id: u64) -> String {
+        let common = format!("--config host-{id}.toml --listen {} --timeout-ms {RANGE_TIMEOUT_MS}", self.address(id));
+        let limits = match self.origin {
+            Origin::Empty => format!("--split-bytes {} --merge-delay-ms {MERGE_DELAY_MS}", ranges::SPLIT_BYTES),
+            // The boundaries stay, so that the check of the recovery knows the keys of each group that it reports.
+            Origin::Backup => format!("--merge-delay-ms {NO_MERGES_MS}"),
+        };
+        if !self.founders.contains(&id) {
+            return format!("{common} {limits}");
+        }
+        format!("{common} {limits} --create {}", crate::list(&self.founders))
+    }
+
+    fn config_file(&self, id: u64) -> String {
+        let (raft, seed) = (self.hosts[&id].raft, self.hosts[&self.founders[0]].raft);
+        let mut lines = vec![
+            "[admin]\nenabled = true".to_owned(),
+            format!("[discovery]\ngossip = true\ninsecure = true\nseeds = ['{seed}']"),
+            format!("[host]\nhost_id = {id}\ndata_dir = 'data-{id}'\nlisten_address = '{raft}'"),
+        ];
+        if self.founders.contains(&id) {
+            lines.extend(self.founders.iter().map(|peer| format!("peers.{peer} = '{}'", self.hosts[peer].raft)));
+        }
+        lines.join("\n")
     }
 
     /// Kills hosts with SIGKILL, all before any is waited for. Fails if a host had already exited.

@@ -2,6 +2,7 @@
 
 use longboat_examples::client::{Client, Reply};
 use longboat_examples::drivers::{Result, retry};
+use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -31,17 +32,13 @@ pub(crate) struct Connection {
     /// The current host comes first.
     addresses: Vec<SocketAddr>,
     client: Option<Client>,
+    /// The number of requests whose connection broke before the reply.
     replies_lost: usize,
 }
 
 impl Connection {
     pub(crate) fn new(addresses: &[SocketAddr]) -> Self {
         Self { addresses: addresses.to_vec(), client: None, replies_lost: 0 }
-    }
-
-    /// Returns the number of requests whose connection broke before the reply.
-    pub(crate) fn replies_lost(&self) -> usize {
-        self.replies_lost
     }
 
     /// Sends later requests to the next host.
@@ -89,6 +86,21 @@ impl Connection {
             _ => unexpected(&reply),
         }
     }
+}
+
+/// Sends idempotent commands from the end of a queue, trying the first address first. Returns how many requests lost
+/// their connection.
+pub(crate) fn send_each(commands: &Mutex<Vec<String>>, addresses: &[SocketAddr]) -> Result<usize> {
+    // A closure, so that the lock is released before the loop's body.
+    let pop = || commands.lock().pop();
+    let mut connection = Connection::new(addresses);
+    while let Some(command) = pop() {
+        while connection.addresses[0] != addresses[0] {
+            connection.switch_host();
+        }
+        connection.call(&command)?;
+    }
+    Ok(connection.replies_lost)
 }
 
 pub(crate) fn integer(reply: &Reply) -> Result<u64> {

@@ -1,13 +1,12 @@
 //! Loses the majority of some groups under load, recovers them, and checks that only the reported groups lost writes.
 
+use crate::balance;
 use crate::cluster::Cluster;
-use crate::connection::Connection;
+use crate::server::Owners;
 use crate::workload::Clients;
-use crate::{balance, slot_map};
 use longboat::{RecoveryOutcome, RecoveryReport};
 use longboat_examples::drivers::history::{self, ABSENT, OPEN, Operation};
 use longboat_examples::drivers::{DEADLINE, Result, registers, writes};
-use longboat_examples::slots::slot;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -19,7 +18,7 @@ pub(crate) fn lose_and_recover(
     (clients, requests): (u64, u64),
     say: &dyn Fn(&str),
 ) -> Result {
-    let ranges = slot_map::ranges(&mut Connection::new(&cluster.running_addresses()))?;
+    let owners = Owners::read(cluster)?;
     // The histories begin with a write of each key that every replica has, so that none can lose it.
     let epoch = Instant::now();
     let first = registers::ask_everything(&cluster.running_addresses()[..1], 1, epoch, DEADLINE)?;
@@ -63,10 +62,7 @@ pub(crate) fn lose_and_recover(
     say("longboat cluster health passes; reading everything back\n");
     registers::note(&mut histories, first);
     registers::note(&mut histories, registers::read_everything(&addresses, epoch, DEADLINE)?);
-    let may_lose = |key: &str| {
-        let slot = u64::from(slot(key.as_bytes()));
-        ranges.iter().any(|range| (range.first..=range.last).contains(&slot) && lossy.contains(&range.group))
-    };
+    let may_lose = |key: &str| owners.group_of(key).is_some_and(|group| lossy.contains(&group));
     for (key, history) in histories.iter_mut().enumerate().filter(|(key, _)| may_lose(&registers::key(*key))) {
         *history = after_loss(history, recovery_start).map_err(|why| format!("{}: {why}", registers::key(key)))?;
     }

@@ -1,11 +1,10 @@
 //! Splits every group in rounds, and kills a host in the middle of a split.
 
 use crate::cluster::Cluster;
-use crate::connection::Connection;
+use crate::connection::{Connection, send_each};
 use crate::slot_map::{self, SlotRange};
 use longboat_examples::drivers::Result;
 use parking_lot::Mutex;
-use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
 
@@ -29,9 +28,9 @@ pub(crate) fn split_and_kill(cluster: &mut Cluster, target: usize, victim: u64, 
         if before >= GROUPS_MAX {
             return Err(format!("host {victim} was never killed in mid-split").into());
         }
-        let slots = Mutex::new(midpoints(&ranges));
+        let commands = Mutex::new(at_midpoints(&ranges));
         let (child, unanswered) = thread::scope(|scope| -> Result<_> {
-            let split = || split_each(&slots, &addresses).map_err(|error| error.to_string());
+            let split = || send_each(&commands, &addresses).map_err(|error| error.to_string());
             let splitters: Vec<_> = (0..CONCURRENT_SPLITS).map(|_| scope.spawn(split)).collect();
             let mut child = None;
             while !interrupted && child.is_none() && !splitters.iter().all(|splitter| splitter.is_finished()) {
@@ -61,8 +60,9 @@ pub(crate) fn split_and_kill(cluster: &mut Cluster, target: usize, victim: u64, 
     Ok(())
 }
 
-pub(crate) fn midpoints(ranges: &[SlotRange]) -> Vec<u64> {
-    ranges.iter().map(|range| (range.first + range.last).div_ceil(2)).collect()
+/// Returns the commands that split each range in half.
+pub(crate) fn at_midpoints(ranges: &[SlotRange]) -> Vec<String> {
+    ranges.iter().map(|range| format!("LONGBOAT SPLIT {}", (range.first + range.last).div_ceil(2))).collect()
 }
 
 /// Returns a child group that has a replica on `host`, but is not yet in the slot map.
@@ -70,20 +70,4 @@ fn unfinished_child(cluster: &Cluster, host: u64, observer: &mut Connection) -> 
     let replicas = cluster.replicas(host)?;
     let owners = slot_map::groups(observer)?;
     Ok(replicas.into_keys().find(|group| !owners.contains(group) && *group != slot_map::GROUP))
-}
-
-/// Splits at slots from the queue, trying the first address first. Returns how many requests lost their connection.
-pub(crate) fn split_each(slots: &Mutex<Vec<u64>>, addresses: &[SocketAddr]) -> Result<usize> {
-    let mut lost = 0;
-    while let Some(slot) = pop(slots) {
-        let mut connection = Connection::new(addresses);
-        connection.call(&format!("LONGBOAT SPLIT {slot}"))?;
-        lost += connection.replies_lost();
-    }
-    Ok(lost)
-}
-
-/// A function of its own, so that the lock is released before the caller's loop body.
-fn pop(slots: &Mutex<Vec<u64>>) -> Option<u64> {
-    slots.lock().pop()
 }

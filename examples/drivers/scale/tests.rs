@@ -5,7 +5,9 @@
 use crate::balance::{self, Layout};
 use crate::connection::Connection;
 use crate::consumer::Mirror;
+use crate::ranges::{self, Range};
 use crate::recovery::after_loss;
+use crate::rows::Rows;
 use crate::slot_map;
 use crate::workload::Workload;
 use longboat_examples::client::Reply;
@@ -48,7 +50,7 @@ fn data_changed_behind_the_clients_fails_every_data_check() {
     let dir = tempfile::tempdir().unwrap();
     let server = server(dir.path());
     let addresses = [server.address()];
-    let workload = Workload::start(&addresses, 2).unwrap();
+    let workload = Workload::start(crate::server::Server::ShardedKv, &addresses, 2).unwrap();
     retry("requests", || {
         if workload.clients.completed().iter().all(|&n| n > 100) { Ok(()) } else { Err("too few".into()) }
     })
@@ -136,6 +138,52 @@ fn an_uneven_or_incomplete_layout_is_detected() {
     assert_fails(with(4, Some("follower")), &["group 4 has 4 replicas instead of 3"]);
     assert_fails(with(41, Some("leader")), &["group 41 has 1 replicas instead of 0"]);
     assert_fails(with(slot_map::GROUP, Some("leader")), &["has 1 replicas instead of 3"]);
+}
+
+fn range(start: &str, end: Option<&str>, hosts: &[u64]) -> Range {
+    let (start, end, state) = (start.to_owned(), end.map(str::to_owned), "serving".to_owned());
+    Range { group: 1, start, end, state, size: Some(100), hosts: hosts.to_vec() }
+}
+
+#[test]
+fn a_key_without_exactly_one_owner_is_detected() {
+    let check = |spans: &[(&str, Option<&str>)]| {
+        ranges::check_owners(&spans.iter().map(|&(start, end)| range(start, end, &[])).collect::<Vec<_>>())
+    };
+    check(&[("", Some("m")), ("m", None)]).unwrap();
+    assert_fails(check(&[]), &["no owner"]);
+    assert_fails(check(&[("", Some("m"))]), &["from \"m\" have no owner"]);
+    assert_fails(check(&[("a", None)]), &["starts at \"a\""]);
+    assert_fails(check(&[("", Some("k")), ("m", None)]), &["starts at \"m\""]);
+    assert_fails(check(&[("", None), ("m", None)]), &["starts at \"m\""]);
+    assert_fails(ranges::check_owners(&[Range { state: "frozen".into(), ..range("", None, &[]) }]), &["is frozen"]);
+}
+
+#[test]
+fn ranges_that_are_not_spread_are_detected() {
+    let check = |places: &[&[u64]]| {
+        let ranges: Vec<_> = places.iter().map(|hosts| range("", None, hosts)).collect();
+        ranges::check_spread(&ranges, &[1, 2, 3, 4]).map(drop)
+    };
+    check(&[&[1, 2, 3], &[2, 3, 4]]).unwrap();
+    assert_fails(check(&[&[1, 2, 3], &[1, 2, 3]]), &["uneven"]);
+    assert_fails(check(&[&[1, 2, 3], &[3, 4]]), &["is on the hosts [3, 4]"]);
+    assert_fails(check(&[&[1, 2, 3], &[3, 4, 5]]), &["is on the hosts [3, 4, 5]"]);
+}
+
+#[test]
+fn a_row_that_is_lost_changed_or_back_is_detected() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = server(dir.path());
+    let (addresses, keys) = ([server.address()], ["a", "b"].map(str::to_owned));
+    let mut rows = Rows::default();
+    rows.write(&keys, &addresses).unwrap();
+    rows.delete(&keys[1..], &addresses).unwrap();
+    assert_eq!(rows.check(&addresses).unwrap(), 2);
+    for (command, reason) in [("SET b x", "b was deleted"), ("SET a x", "a is x"), ("DEL a", "a was written")] {
+        Connection::new(&addresses).call(command).unwrap();
+        assert_fails(rows.check(&addresses).map(drop), &[reason]);
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use crate::cluster::Cluster;
 use crate::consumer::Consumer;
 use crate::counters::Counters;
+use crate::server::Server;
 use crate::task::Task;
 use longboat_examples::drivers::history::Operation;
 use longboat_examples::drivers::writes::{self, Acknowledged};
@@ -27,7 +28,10 @@ pub(crate) struct Workload {
     epoch: Instant,
     pub(crate) clients: Clients,
     counters: Task<Counters>,
-    consumer: Task<Consumer>,
+    /// Only `sharded_kv` has commands for change streams.
+    consumer: Option<Task<Consumer>>,
+    /// What the writers that were replaced wrote.
+    written: Vec<Acknowledged>,
     backup: Backup,
 }
 
@@ -47,7 +51,7 @@ pub(crate) struct Record {
     histories: Vec<Vec<Operation>>,
     writes: Vec<Acknowledged>,
     counters: Counters,
-    consumer: Consumer,
+    consumer: Option<Consumer>,
     backup: Backup,
 }
 
@@ -88,21 +92,31 @@ impl Clients {
 
 impl Workload {
     /// Starts on a server that has no keys.
-    pub(crate) fn start(addresses: &[SocketAddr], clients: u64) -> Result<Self> {
-        let consumer = Consumer::subscribe(addresses)?;
+    pub(crate) fn start(server: Server, addresses: &[SocketAddr], clients: u64) -> Result<Self> {
+        let consumer = (server == Server::ShardedKv).then(|| Consumer::subscribe(addresses)).transpose()?;
+        let poll =
+            |consumer| Task::spawn(consumer, CONSUMER_INTERVAL, |consumer: &mut Consumer| consumer.poll().map(drop));
         let epoch = Instant::now();
         Ok(Self {
             epoch,
             clients: Clients::start("w", addresses, clients, epoch)?,
             counters: Task::spawn(Counters::new(addresses), INCREMENT_INTERVAL, Counters::increment),
-            consumer: Task::spawn(consumer, CONSUMER_INTERVAL, |consumer| consumer.poll().map(drop)),
+            consumer: consumer.map(poll),
+            written: Vec::new(),
             backup: Backup::default(),
         })
     }
 
+    /// Replaces the writers of unique keys, and returns all that was written before the new ones began.
+    pub(crate) fn renew_writers(&mut self, addresses: &[SocketAddr]) -> Result<&[Acknowledged]> {
+        let name = format!("x{}-", self.written.len());
+        self.written.extend(self.clients.renew_writers(&name, addresses)?);
+        Ok(&self.written)
+    }
+
     /// Runs `back_up`, and notes what its backup must hold.
     pub(crate) fn back_up(mut self, addresses: &[SocketAddr], back_up: impl FnOnce() -> Result) -> Result<Self> {
-        let (writes, counters) = (self.clients.renew_writers("x", addresses)?, self.counters.stop()?);
+        let (writes, counters) = (self.renew_writers(addresses)?.to_vec(), self.counters.stop()?);
         let increments = counters.acknowledged();
         self.counters = Task::spawn(counters, INCREMENT_INTERVAL, Counters::increment);
         let start = registers::nanos(self.epoch);
@@ -114,8 +128,8 @@ impl Workload {
     /// Stops the clients. The hosts must be running.
     pub(crate) fn stop(self) -> Result<Record> {
         let (histories, mut writes) = self.clients.finish();
-        writes.extend(self.backup.writes.iter().cloned());
-        let (counters, consumer) = (self.counters.stop()?, self.consumer.stop()?);
+        writes.extend(self.written);
+        let (counters, consumer) = (self.counters.stop()?, self.consumer.map(Task::stop).transpose()?);
         Ok(Record { epoch: self.epoch, histories, writes, counters, consumer, backup: self.backup })
     }
 }
@@ -127,13 +141,13 @@ impl Record {
             self.check_histories(addresses),
             check_writes("acknowledged writes lost", &self.writes, addresses),
             self.counters.check().map(|count| println!("{:28} {count}", "increments applied once")),
-            self.consumer.check().map(|summary| println!("{:28} {summary}", "rebuilt from the stream")),
+            self.check_stream(),
         ];
         all_failures(results)
     }
 
     /// Like [`Record::check`], for a cluster that was restored from the backup.
-    pub(crate) fn check_restored(mut self, addresses: &[SocketAddr]) -> Result {
+    pub(crate) fn check_restored(&mut self, addresses: &[SocketAddr]) -> Result {
         // The backup is correct if each of its values could have been read while it was taken.
         let Range { start, end } = self.backup.period;
         for (key, read) in registers::read_everything(addresses, self.epoch, DEADLINE)? {
@@ -145,6 +159,16 @@ impl Record {
             check_writes("writes before backup lost", &self.backup.writes, addresses),
             self.counters.check().map(|count| println!("{:28} {count}", "increments before backup")),
         ])
+    }
+
+    /// Returns the writes that the backup must hold.
+    pub(crate) fn backed_up(&self) -> &[Acknowledged] {
+        &self.backup.writes
+    }
+
+    fn check_stream(&mut self) -> Result {
+        let Some(consumer) = &mut self.consumer else { return Ok(()) };
+        consumer.check().map(|summary| println!("{:28} {summary}", "rebuilt from the stream"))
     }
 
     fn check_histories(&mut self, addresses: &[SocketAddr]) -> Result {
