@@ -78,6 +78,8 @@ step "the tutorial's program, from the packages"
 mkdir src/bin
 awk '/^```$/ && inside { exit } inside; /^```rust,no_run$/ { inside = 1 }' "$root/docs/guide/tutorial.md" >src/bin/tutorial.rs
 sed -i "/^longboat = \"/a longboat-ranges = \"$version\"\nserde = { version = \"1\", features = [\"derive\"] }" Cargo.toml
+# Cargo has pruned the lock file. Resolving the new dependencies would change those of RocksDB, and compile it again.
+cp "$root/Cargo.lock" .
 # `cargo run` knows where the program is, whatever the profile.
 run --bin tutorial --config "target.'cfg(all())'.runner = ['$root/scripts/tutorial.sh']"
 
