@@ -207,6 +207,16 @@ impl<'a> Ranges<'a> {
     }
 }
 
+/// The surveyed ranges of the key spaces in which each key has exactly one owner.
+pub(crate) fn in_whole_spaces(survey: &Survey) -> BTreeSet<GroupId> {
+    let ranges = Ranges::of(survey);
+    let faulty = BTreeSet::from_iter(ownership_faults(ranges.descriptors()).into_iter().map(|fault| fault.space));
+    // A key space of which only retired ranges are left has no fault either.
+    let owners = ranges.descriptors().filter(|(_, range)| range.state != RangeState::Retired);
+    let whole = BTreeSet::from_iter(owners.map(|(_, range)| &range.space).filter(|space| !faulty.contains(*space)));
+    ranges.descriptors().filter(|(_, range)| whole.contains(&range.space)).map(|(group, _)| group).collect()
+}
+
 fn newest<'a>(owners: &[Owner<'a>]) -> &'a Range {
     owners.iter().max_by_key(|(_, range)| range.descriptor.generation).expect("a listed group has a replica").1
 }

@@ -10,7 +10,7 @@ use crate::catalog::record::Exchange;
 use crate::catalog::{Command, GroupRecord, GroupState};
 use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
-use crate::{ClusterError, Node};
+use crate::{ClusterError, Node, ownership};
 use longboat_engine::EpochOrder;
 use longboat_engine::calls::CallError;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Time};
@@ -25,6 +25,8 @@ type Result<T> = std::result::Result<T, ClusterError>;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a survivor that is busy or starting is asked again for its groups.
 const LIST_GRACE: Duration = Duration::from_secs(3);
+/// The pause between two surveys of the ranges.
+const RANGES_PAUSE: Duration = Duration::from_millis(250);
 /// How long the catalog may take to list the groups. The report does without it after that.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most rounds of orders. A later round replaces a replica whose state was lost, or recovers a late child.
@@ -454,6 +456,7 @@ impl Coordinator {
         let unlisted = expected.filter(|group| !listed.contains(group) && !steps.contains_key(group));
         let unlisted = self.plan(listing, unlisted.map(|group| (*group, None)).collect()).await?;
         steps.extend(unlisted);
+        self.omit_merged(listing, &mut steps).await?;
         let gone = steps.iter().filter(|(_, step)| matches!(step, Step::Gone));
         let absorbed = Vec::from_iter(gone.filter_map(|(group, _)| self.planner(listing).absorption(*group, &steps)));
         let mut groups = self.outcomes(listing, &steps, &absorbed);
@@ -487,6 +490,29 @@ impl Coordinator {
             catalog,
             groups: groups.into_values().collect(),
         })
+    }
+
+    /// Removes the children that seem gone, but were merged. After a restore nothing records that, and only the keys tell:
+    /// a range that is lost leaves some without an owner.
+    async fn omit_merged(&self, listing: &Listing, steps: &mut BTreeMap<GroupId, Step>) -> Result<()> {
+        let gone = steps.iter().filter(|(_, step)| matches!(step, Step::Gone));
+        let mut doubtful =
+            Vec::from_iter(gone.filter_map(|(child, _)| Some((*child, listing.parent_if_maybe_merged(*child)?))));
+        // A replica that is starting reports no keys yet.
+        let until = self.node.rpc().after(LIST_GRACE).min(self.deadline);
+        while !doubtful.is_empty() {
+            let (timeout, hosts) = (self.node.rpc().until(self.deadline), Some(self.survivors.clone()));
+            let scope = Scope { detail: Detail::Ranges, hosts, ..Scope::new(timeout, Consult::Never) };
+            let whole = ownership::in_whole_spaces(&Survey::take(&self.node, &scope).await?);
+            for (child, _) in doubtful.extract_if(.., |(_, parent)| whole.contains(parent)) {
+                steps.remove(&child);
+            }
+            if doubtful.is_empty() || self.node.rpc().now() >= until {
+                break;
+            }
+            self.node.sleep(RANGES_PAUSE).await?;
+        }
+        Ok(())
     }
 
     /// Records the gone children that the catalog has missed, so that they are missing until they are restored or deleted.

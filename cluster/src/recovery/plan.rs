@@ -210,6 +210,12 @@ impl Listing {
         self.groups.get(&group).is_some_and(|all| all.values().any(|trace| trace.merges))
     }
 
+    /// The parent of a group that may have been merged: only the lineage of that parent names it, and the parent merges.
+    pub(super) fn parent_if_maybe_merged(&self, group: GroupId) -> Option<GroupId> {
+        let is_known = self.groups.contains_key(&group) || self.record(group).is_some();
+        self.parents.get(&group).copied().filter(|parent| !is_known && self.merges(*parent))
+    }
+
     /// The record that the catalog lacks of a gone child. Without it, a backup would take the child for deleted.
     pub(super) fn missing_record(&self, gone: GroupId) -> Option<GroupRecord> {
         // Nothing records the children that were merged since.
