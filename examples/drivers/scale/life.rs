@@ -192,7 +192,7 @@ impl Life<'_> {
             after if after <= before / 2 => Ok(after),
             after => Err(format!("{after} of {before} are left").into()),
         })?;
-        (self.say)(&format!("deleted {} rows; their {before} ranges merged to {after} by themselves", keys.len()));
+        (self.say)(&format!("deleted {} rows; their ranges merge, and {after} of {before} are left", keys.len()));
 
         let mut connection = Connection::new(&addresses);
         let is_busy = |range: &&Range| (0..registers::KEYS).any(|n| range.start.starts_with(&registers::key(n)));
