@@ -1,11 +1,12 @@
 //! Backup, restore and recovery of a cluster of ranges.
 
 use crate::support::*;
-use longboat::{HostId, RecoverOptions, RestoreOptions, RestorePlacement, restore_backup};
+use longboat::{ClusterError, HostId, RecoverOptions, RestoreOptions, RestorePlacement, restore_backup};
 use longboat_ranges::{Kv, KvCommand};
 use std::ops::ControlFlow;
 use std::path::Path;
-use testkit::{Hosts, TIMEOUT, temp_dir};
+use std::time::Duration;
+use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
 
 fn restore(hosts: &mut Hosts, ids: &[u64], dir: &Path, options: &RestoreOptions) {
     for id in ids {
@@ -80,4 +81,37 @@ fn one_survivor_recovers_every_range() {
     survivor.split_at(key(30)).wait().unwrap();
     hosts.restart(1);
     assert_eq!(collect(kv(&hosts[1]).scan(..)), rows);
+}
+
+#[test]
+fn a_recovery_after_a_restore_does_not_take_a_merged_range_for_gone() {
+    let (mut hosts, dir) = (start(3, |_| manual_store(Duration::from_millis(10))), temp_dir());
+    let first = create::<Kv>(&hosts, "kv", 3);
+    let rows = fill(&first, 0..10, 100);
+    divide(&first, &key(5));
+    let merged = range_of(&first, &key(5)).group;
+    first.merge_at(key(5)).wait().unwrap();
+    wait_for("the deletion", || {
+        let catalog = hosts[1].cluster().catalog(TIMEOUT).wait().unwrap();
+        catalog.groups.iter().all(|(group, _)| *group != merged)
+    });
+    back_up_whole(&hosts, dir.path());
+    hosts.close_all();
+
+    let ids = [(); 3].map(|()| hosts.add_closed());
+    let mut options = RestoreOptions::default();
+    options.placement = RestorePlacement::Onto(ids.map(HostId).into());
+    restore(&mut hosts, &ids, dir.path(), &options);
+    let [survivor, lost @ ..] = ids;
+    let restored = kv(&hosts[survivor]);
+    assert_eq!(collect(restored.scan(..)), rows);
+    verify(&hosts, &restored);
+    lost.into_iter().for_each(|id| hosts.abort(id));
+
+    let recover = || hosts[survivor].cluster().recover(RecoverOptions::new(lost.map(HostId))).wait();
+    // A host that has just responded is refused for some seconds.
+    let is_final = |outcome: &Result<_, _>| !matches!(outcome, Err(ClusterError::LostHostAnswers(_)));
+    let report = until("the recovery", || Some(recover()).filter(is_final)).unwrap();
+    assert!(report.is_complete(), "{report:?}");
+    assert_eq!(collect(restored.scan(..)), rows);
 }
