@@ -4,8 +4,9 @@ use super::backups::Saved;
 use super::checker::{KEYS, Start};
 use super::losses::Losses;
 use super::owners::Owners;
-use super::workload::{MILLI, RETRY_NANOS, VOTERS, Workload};
+use super::workload::{Host, MILLI, RETRY_NANOS, VOTERS, Workload};
 use longboat::{GroupId, HostId, OnlineRestoreError, OnlineRestoreOptions, RangeState};
+use longboat_ranges::ErrorKind;
 use longboat_sim::workload::mixed::Feature;
 use longboat_sim::workload::splits::{Episode, both};
 use std::cell::Cell;
@@ -126,8 +127,20 @@ impl Workload {
         lost
     }
 
+    /// Creates the key space anew if all its ranges were lost, and the catalog too. Its first group then has a second history.
     async fn fill_gaps(&self) {
-        self.insist("filling the gaps", async |host| host.lists.fill_gaps(self.sim.draw_hosts(VOTERS)).await).await;
+        let fill = async |host: &Host| {
+            let hosts = self.sim.draw_hosts(VOTERS);
+            match host.lists.fill_gaps(hosts.clone()).await {
+                Err(error) if error.kind == ErrorKind::Invalid => {
+                    let lost = std::mem::take(&mut self.owners.borrow_mut().ranges);
+                    lost.into_keys().for_each(|group| self.sim.exempt(group));
+                    host.lists.create(hosts).await
+                }
+                filled => filled,
+            }
+        };
+        self.insist("filling the gaps", fill).await;
     }
 
     /// Checks what has happened so far, and returns the time.
