@@ -162,7 +162,8 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Remains, 
         let found = op.half().survey(group, None, op.placement.hosts()).await;
         let (planned, catalog) = (plan(&found)?, op.placement.catalog_after(&found, op.remaining() / 4).await?);
         if let Some(deleted) = planned {
-            let remains = first_remains(&op.placement, &found, deleted.history());
+            let remains = unfinished_remains(&op.placement, group, deleted.history())
+                .unwrap_or_else(|| first_remains(&op.placement, &found, deleted.history()));
             return Ok((deleted, remains, catalog));
         }
         // A host that has not answered may have the group, and must then have its factory.
@@ -187,6 +188,13 @@ async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Remains, 
         }
         op.retry(failure.ok_or(PlacementError::UnknownGroup(group))?).await?;
     }
+}
+
+/// The remains of a deletion that this host has begun. A repeated call is meant for the same group, even if it finds a twin.
+fn unfinished_remains(placement: &Placement, group: GroupId, history: History) -> Option<Remains> {
+    let own = placement.host.factories.deleted(group).filter(|own| own.history() == history)?;
+    let is_unfinished = !own.is_final() || !own.hosts.is_empty();
+    Some(placement.remains(group)).filter(|remains| is_unfinished && !remains.bytes().is_empty())
 }
 
 /// The remains with which a deletion begins, so that no host records it without the members' stores. If the replicas

@@ -876,6 +876,19 @@ fn a_deletion_of_a_twin_that_has_reached_no_quorum_spares_the_real_group() {
 }
 
 #[test]
+fn a_repeated_deletion_of_a_twin_spares_the_real_group() {
+    let wrong = temp_dir();
+    let mut hosts = create_twin(3, wrong.path());
+    [1, 2].into_iter().for_each(|id| hosts.close(id));
+    let delete = |hosts: &Hosts| hosts[3].cluster().delete_group(GROUP, Duration::from_secs(2)).wait();
+    wait_for("the deletion", || delete(&hosts).is_err() && !hosts[3].has_replica(GROUP));
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    assert_eq!(hosts.read::<List>(1, GROUP).first(), Some(&42));
+    delete(&hosts).unwrap_err();
+    assert_eq!(hosts.holders(GROUP), [1, 2]);
+}
+
+#[test]
 fn a_deletion_of_a_twin_that_a_host_without_a_member_records_spares_the_real_group() {
     let wrong = temp_dir();
     assert_outlives_twin(create_twin(4, wrong.path()), 4);
