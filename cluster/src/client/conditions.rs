@@ -2,7 +2,7 @@
 //!
 //! Invariant: a condition is sent only to a host whose build can read it.
 
-use super::message::{CONDITION_LEVEL, Cause, Condition, DELETION_LEVEL, Failure};
+use super::message::{CONDITION_LEVEL, Cause, Condition, Failure, MARKS_LEVEL};
 use super::router::Path;
 use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, HostId};
@@ -12,7 +12,7 @@ impl Condition {
     pub(super) fn local_target(self, path: &Path, group: GroupId) -> Result<Option<HostId>, Failure> {
         let (own, replica) = (path.host().config.host, path.host().group(group));
         match self {
-            Self::Deletion => Ok(None),
+            Self::Deletion | Self::UnlessRetired => Ok(None),
             Self::Options(options) if options.forward => Ok(None),
             Self::Options(_) => {
                 let leads = replica.is_some_and(|r| r.leader().is_some_and(|(_, leader)| leader == r.replica));
@@ -35,7 +35,9 @@ impl Condition {
     fn at_level(self, level: Option<u32>) -> Result<Option<Self>, Failure> {
         match (self, level) {
             // An older host takes it as any other command, if it has the space.
-            (Self::Deletion, _) => Ok((level >= Some(DELETION_LEVEL)).then_some(self)),
+            (Self::Deletion, _) => Ok((level >= Some(MARKS_LEVEL)).then_some(self)),
+            // No older build runs a range that retires, so a host that has yet to connect gets the mark too.
+            (Self::UnlessRetired, _) => Ok(level.is_none_or(|level| level >= MARKS_LEVEL).then_some(self)),
             (_, Some(CONDITION_LEVEL..)) => Ok(Some(self)),
             // A linearizable read is within any bound.
             (Self::Staleness(_), _) => Ok(None),

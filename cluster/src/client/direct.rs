@@ -4,7 +4,7 @@
 //! Invariant: the attempt's completion owns the call, and not the reverse. So a replica that is dropped with the attempt
 //! unresolved ends the call too, which releases the host.
 
-use super::message::{Action, Failure, Items, Request};
+use super::message::{Action, Condition, Failure, Items, Request};
 use super::operation::{Operation, first_timeout};
 use super::pending::{Caller, Outcome};
 use super::route::HeldLease;
@@ -41,7 +41,8 @@ pub(super) fn start<T: Codec>(
     {
         Ok(Ok(parts)) => {
             let (router, action, item) = (Arc::clone(router), request.action, request.items.swap_remove(0));
-            let call = Call { group, action, deadline, lease: lease.map(Box::new), caller };
+            let is_unless_retired = request.condition == Some(Condition::UnlessRetired);
+            let call = Call { group, action, is_unless_retired, deadline, lease: lease.map(Box::new), caller };
             let state = Mutex::new(State::Waiting(call));
             let (attempt, slot) = (Arc::downgrade(&parts[0].0), parts[0].1.start);
             return Arc::new(Continuation { state, router, item, attempt, slot }).wake();
@@ -60,7 +61,8 @@ fn prepare(
     in_session: bool,
     now: Time,
 ) -> Option<(Arc<GroupShared>, Option<HeldLease>)> {
-    if request.items.len() != 1 || request.condition.is_some() || request.check_size().is_err() {
+    let is_conditional = request.condition.is_some_and(|condition| condition != Condition::UnlessRetired);
+    if request.items.len() != 1 || is_conditional || request.check_size().is_err() {
         return None;
     }
     let (replica, leader) = router.local_replica(request.group)?;
@@ -86,6 +88,7 @@ fn prepare(
 struct Call {
     group: GroupId,
     action: Action,
+    is_unless_retired: bool,
     deadline: Time,
     lease: Option<Box<HeldLease>>,
     caller: Caller,
@@ -112,7 +115,7 @@ impl<T: Codec> Wake for Continuation<T> {
         let Poll::Ready(result) = attempt.poll_slot(self.slot, &Waker::from(Arc::clone(&self))) else { return };
         let (next, error) = result.map_or_else(|e| (State::Ended, Some(e)), |value| (State::Succeeded(value), None));
         let previous = std::mem::replace(&mut *self.state.lock(), next);
-        let State::Waiting(Call { group, action, deadline, lease, caller }) = previous else {
+        let State::Waiting(Call { group, action, is_unless_retired, deadline, lease, caller }) = previous else {
             unreachable!("a slot is resolved once")
         };
         let Some(error) = error else {
@@ -120,7 +123,8 @@ impl<T: Codec> Wake for Continuation<T> {
             return caller.deliver(Outcome::Local(LocalResult(self)));
         };
         let items = Items::from_buf([self.item.clone()]);
-        let request = Request { items, ..Request::new(action, group, GroupEpoch::default()) };
+        let condition = is_unless_retired.then_some(Condition::UnlessRetired);
+        let request = Request { items, condition, ..Request::new(action, group, GroupEpoch::default()) };
         Operation::new(self.router.path(group), request, lease.is_some(), lease.map(|lease| *lease), deadline, caller)
             .spawn(Some(Failure::failed(error)));
     }

@@ -105,6 +105,8 @@ pub enum Cause {
     OutputUnavailable = 12,
     /// An on-disk state machine refused an earlier attempt. Sent only to hosts of feature level 3.
     CommandRefused = 13,
+    /// The replica's range has retired. Sent only for a request that asks for this refusal.
+    Retired = 14,
     /// The client's host does not lead. Never sent.
     NotLeader,
     /// No known host has a replica. Never sent.
@@ -115,7 +117,7 @@ pub enum Cause {
 
 impl Cause {
     /// The causes that a reply may carry.
-    pub(super) const SENT: [Self; 13] = [
+    pub(super) const SENT: [Self; 14] = [
         Self::NoReplica,
         Self::Unavailable,
         Self::Timeout,
@@ -129,16 +131,17 @@ impl Cause {
         Self::TermChanged,
         Self::OutputUnavailable,
         Self::CommandRefused,
+        Self::Retired,
     ];
 
     /// Whether the next attempt should go to another host.
     pub(super) fn blames_host(self) -> bool {
-        matches!(self, Self::NoReplica | Self::Unavailable | Self::Timeout | Self::NotServed)
+        matches!(self, Self::NoReplica | Self::Unavailable | Self::Timeout | Self::NotServed | Self::Retired)
     }
 
     /// Whether another attempt may succeed.
     pub(super) fn is_transient(self) -> bool {
-        self.blames_host() || self == Self::Busy
+        (self.blames_host() && self != Self::Retired) || self == Self::Busy
     }
 
     /// The kind of error for a request that ends with this cause.
@@ -156,7 +159,7 @@ impl Cause {
             Self::OutputUnavailable => ClientErrorKind::OutputUnavailable,
             Self::CommandRefused => ClientErrorKind::CommandRefused,
             Self::NotLeader => ClientErrorKind::NotLeader,
-            Self::UnknownGroup => ClientErrorKind::UnknownGroup,
+            Self::UnknownGroup | Self::Retired => ClientErrorKind::UnknownGroup,
             Self::Closed => ClientErrorKind::Closed,
         }
     }

@@ -24,8 +24,11 @@ const CONDITION_BYTES: usize = 8;
 const CONDITIONAL: u8 = 0x10;
 /// Added to the action of a proposal that frees space.
 const DELETION: u8 = 0x20;
-/// The feature level from which a host reads that mark.
-pub(super) const DELETION_LEVEL: u32 = 3;
+/// Added to the action of a proposal that a retired range must refuse.
+const UNLESS_RETIRED: u8 = 0x40;
+const MARKS: u8 = DELETION | UNLESS_RETIRED;
+/// The feature level from which a host reads those marks.
+pub(super) const MARKS_LEVEL: u32 = 3;
 /// The feature level from which a host reads conditions.
 pub(super) const CONDITION_LEVEL: u32 = 2;
 
@@ -65,6 +68,8 @@ pub enum Condition {
     Staleness(Duration),
     /// A proposal without a session frees space, and may use the upper half of the disk reserve.
     Deletion,
+    /// A replica that reports a retired range refuses the proposal before it reaches the log.
+    UnlessRetired,
 }
 
 /// A request to a host.
@@ -132,9 +137,13 @@ impl Request {
         let condition = self.condition.and_then(|condition| match condition {
             Condition::Options(options) => options.expected_term.map(|term| term.0),
             Condition::Staleness(bound) => Some(nanos(bound)),
-            Condition::Deletion => None,
+            Condition::Deletion | Condition::UnlessRetired => None,
         });
-        let mark = if self.condition == Some(Condition::Deletion) { DELETION } else { 0 };
+        let mark = match self.condition {
+            Some(Condition::Deletion) => DELETION,
+            Some(Condition::UnlessRetired) => UNLESS_RETIRED,
+            _ => 0,
+        };
         let mut out = BytesMut::with_capacity(REQUEST_BYTES + CONDITION_BYTES + name.len() + self.items_len());
         out.put_slice(&[self.action as u8 | condition.map_or(mark, |_| CONDITIONAL), name.len() as u8]);
         out.put_slice(name.as_bytes());
@@ -158,7 +167,7 @@ impl Request {
     pub fn decode(input: &Bytes) -> Option<(&str, Self)> {
         let (&[code, name_bytes], rest) = input.split_first_chunk()?;
         let actions = [Action::Locate, Action::Register, Action::Propose, Action::Read];
-        let action = actions.into_iter().find(|known| *known as u8 == code & !(CONDITIONAL | DELETION))?;
+        let action = actions.into_iter().find(|known| *known as u8 == code & !(CONDITIONAL | MARKS))?;
         let (name, mut rest) = rest.split_at_checked(name_bytes.into())?;
         let name = str::from_utf8(name).ok().filter(|name| name.len() <= NAME_BYTES_MAX)?;
         let mut word = || rest.try_get_u64_le().ok();
@@ -168,7 +177,8 @@ impl Request {
             Action::Propose if code == Action::Propose as u8 | DELETION && session.is_zero() => {
                 Some(Condition::Deletion)
             }
-            _ if code & DELETION != 0 => return None,
+            Action::Propose if code == Action::Propose as u8 | UNLESS_RETIRED => Some(Condition::UnlessRetired),
+            _ if code & MARKS != 0 => return None,
             _ if code & CONDITIONAL == 0 => None,
             Action::Propose => {
                 Some(Condition::Options(ProposeOptions { forward: true, expected_term: Some(Term(word()?)) }))

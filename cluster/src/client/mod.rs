@@ -79,6 +79,21 @@ impl<S: RemoteMachine> Client<S> {
         PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
     }
 
+    /// Like [`Client::propose`], for a range that may be deleted once it has retired: a command in its log would then end
+    /// with an unknown outcome. Fails with [`ClientErrorKind::UnknownGroup`] at such a range, unless an earlier attempt may
+    /// have been applied. The caller must check the local replica itself.
+    #[doc(hidden)]
+    pub fn propose_unless_retired(
+        &self,
+        group: GroupId,
+        command: &S::Command,
+        timeout: Duration,
+    ) -> PendingRequest<S::Output> {
+        let condition = Some(Condition::UnlessRetired);
+        let request = Request { condition, ..request(Action::Propose, group, [command]) };
+        PendingRequest::new(self.submit(request, self.uses_sessions, timeout))
+    }
+
     /// Proposes a command that frees space, such as a deletion.
     ///
     /// Unlike [`Client::propose`], it may use the upper half of the hosts' `disk_reserve_bytes`, so that an application can

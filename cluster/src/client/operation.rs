@@ -4,7 +4,7 @@
 //! only to the same group. A retry never overtakes an earlier command of its batch.
 
 use super::error::ClientError;
-use super::message::{Action, Cause, Failure, Outcomes, Request};
+use super::message::{Action, Cause, Condition, Failure, Outcomes, Request};
 use super::pending::{Caller, Outcome, Results};
 use super::route::HeldLease;
 use super::router::Path;
@@ -99,6 +99,10 @@ impl Operation {
     /// Sends the remaining items once. An error means that nothing was sent.
     async fn attempt(&mut self) -> Result<Outcomes, Failure> {
         self.request.check_size()?;
+        // Only the group's log can tell what became of an earlier attempt.
+        if self.may_have_applied && self.request.condition == Some(Condition::UnlessRetired) {
+            self.request.condition = None;
+        }
         let mut has_searched = false;
         loop {
             if self.path.host().lifecycle.is_closing() {

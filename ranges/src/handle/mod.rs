@@ -156,7 +156,7 @@ impl<M: RangeMachine> Ranges<M> {
         deadline: &mut Deadline<'_>,
     ) -> Result<Vec<u8>> {
         let entry = Entry::new(&operation)?;
-        let attempt = move |group, timeout| self.client.propose(group, &entry, timeout);
+        let attempt = move |group, timeout| self.client.propose_unless_retired(group, &entry, timeout);
         Ok(self.router.send(&Target::Key(key.to_vec()), Access::Write, deadline, attempt).await?.1)
     }
 
