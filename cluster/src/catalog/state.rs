@@ -605,6 +605,16 @@ mod tests {
     }
 
     #[test]
+    fn the_entry_with_merged_groups_is_read_and_written_unchanged() {
+        const ENTRY: &[u8] = &[15, 1, 7, 8, 1, 1, b'r'];
+        let (mut state, mut merged) = (State::default(), MergedGroups::default());
+        [7, 8].into_iter().for_each(|group| merged.insert(GroupId(group), Some("r".to_owned())));
+        state.apply(Index(1), postcard::from_bytes(ENTRY).expect("decodes"));
+        assert_eq!(state.merged, merged);
+        assert_eq!(&output(Command::MirrorMerged(merged))[..], ENTRY);
+    }
+
+    #[test]
     fn the_first_version_of_entries_and_snapshots_is_unchanged() {
         let (host, child) = (HostId(2), GroupId(8));
         let lock = LockInfo {

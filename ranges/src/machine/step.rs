@@ -126,3 +126,29 @@ impl Descriptor {
         annex.map_or(self.standing.tenure, |(_, tenure)| *tenure)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::encode;
+    use longboat::GroupEpoch;
+
+    #[test]
+    fn verdicts_are_read_and_written_unchanged() {
+        let version = Version { epoch: GroupEpoch(2), generation: 3 };
+        for (verdict, tail) in [
+            (Verdict::Doubt, vec![0]),
+            (Verdict::Resume, vec![1]),
+            (Verdict::Yield(b"m".to_vec()), vec![2, 1, b'm']),
+            (Verdict::Revive, vec![3]),
+            (Verdict::Seal, vec![4]),
+            (Verdict::ResumeAbove(9), vec![5, 9]),
+            (Verdict::Retire, vec![6]),
+        ] {
+            let entry = [vec![8, 2, 3], tail].concat();
+            let read: Step = postcard::from_bytes(&entry).expect("decodes");
+            assert!(matches!(read, Step::Obey(at, own) if at == version && own == verdict), "{verdict:?}");
+            assert_eq!(encode(&Step::Obey(version, verdict)), entry);
+        }
+    }
+}

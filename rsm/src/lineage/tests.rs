@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::cursor::check_tables;
+use longboat_raft::{History, ReplicaId, StoreId};
 
 /// The child of group 7, with two children of its own and an empty session table. Never regenerate it.
 const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-3");
@@ -66,4 +67,14 @@ fn the_remains_fixture_is_read_and_written_unchanged() {
     assert_eq!(Vec::from_iter(remains.children()), [GroupId(8), GroupId(300)]);
     assert!(remains.is_consumed("a") && !remains.is_consumed("b"));
     assert_eq!(remains.to_bytes(), REMAINS);
+}
+
+#[test]
+fn the_stores_of_the_members_are_read_and_written_unchanged() {
+    const STORES: &[u8] = b"\x29\x01\x00\x00\x00\x00\x00\x00\x00\x32\x0b\x08\x02\x11\xb1\x07\xa2\x3f\x50\xc8\xd8\xb5";
+    let on = |store| MemberStores::new(History(1), [(ReplicaId(2), StoreId(store))]);
+    assert_eq!(on(6).to_bytes(), STORES);
+    let stored = [REMAINS, STORES].concat();
+    assert!(!on(6).contradict(&stored) && on(7).contradict(&stored));
+    assert!(Remains::decode(&stored) == Remains::decode(REMAINS));
 }

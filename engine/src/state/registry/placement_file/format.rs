@@ -194,18 +194,16 @@ mod tests {
     }
 
     #[test]
-    fn the_fourth_version_has_the_merged_groups_in_its_first_record() {
+    fn the_fourth_version_is_read_and_written_unchanged() {
+        const FIXTURE_4: &[u8] = include_bytes!("../../../../tests/fixtures/placement-4");
         let mut records = Records::default();
         (records.merged.cluster, records.merged.revived) = (5, [GroupId(8)].into());
         [7, 8].into_iter().for_each(|group| records.merged.groups.insert(GroupId(group), Some("r".to_owned())));
         let mut file = encode_first_record(&records).expect("encodes");
-        assert_eq!(
-            (&file[..8], &file[12..27]),
-            (&b"LBPLACE4"[..], &[10, 0, 0, 0, 0, 5, 1, 7, 8, 1, 1, b'r', 1, 8, 0][..])
-        );
         records.deleted.insert(GroupId(9), DeletedGroup { history: 1, hosts: BTreeSet::new() });
         file.extend(encode_record(&records, [GroupId(9)]).expect("encodes"));
-        assert_eq!(decode(&file), Some(records));
+        assert_eq!(file, FIXTURE_4);
+        assert_eq!(decode(FIXTURE_4), Some(records));
     }
 
     #[test]
