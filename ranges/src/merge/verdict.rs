@@ -2,7 +2,7 @@
 //!
 //! Invariant: a range announces its claim before it looks for others, and serves only once they have withdrawn theirs.
 
-use crate::descriptor::{Descriptor, State};
+use crate::descriptor::{Descriptor, Merge, State};
 use crate::machine::message::Target;
 use crate::machine::step::Verdict;
 use crate::span::Span;
@@ -35,7 +35,7 @@ pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>) -> Vec<(GroupId, 
     let tenure = ranges.values().map(Descriptor::highest_tenure).max().unwrap_or(0);
     let verdict = |own: &Member<'_>| match own.range.state() {
         State::Checking => view.of_checking(own, Verdict::ResumeAbove(tenure)),
-        State::Frozen(merge) if !ranges.contains_key(&merge.target) => Some(view.without_target(own)),
+        State::Frozen(merge) if !ranges.contains_key(&merge.target) => Some(view.without_target(own, merge)),
         State::Retired => view.can_revive(own).then_some(Verdict::Revive),
         _ => None,
     };
@@ -102,9 +102,14 @@ impl<'a> View<'a> {
 
     /// A target that is lost may have committed, and served newer rows. One whose keys another range serves had forgotten the
     /// merge.
-    fn without_target(&self, own: &Member<'_>) -> Verdict {
+    fn without_target(&self, own: &Member<'_>, merge: &Merge) -> Verdict {
         let before = Target::Before(Some(own.range.span.start().to_vec()));
-        let succeeds = |other: &Member<'_>| other.range.state().published().serves() && before.is_in(&other.range.span);
+        let succeeds = |other: &Member<'_>| {
+            let (range, state) = (other.range, other.range.state());
+            // One that has absorbed the target is past its Reserve and its decision, whether or not it serves now.
+            let is_later = state.claims() && range.generation > merge.target_version.generation + 2;
+            (is_later || state.published().serves()) && before.is_in(&range.span)
+        };
         if self.0.iter().any(succeeds) { Verdict::Doubt } else { Verdict::Retire }
     }
 
