@@ -1,15 +1,21 @@
-//! Deletes a group whose keys a merge has given to another.
+//! Deletes a group whose keys a merge has given to another, and looks such groups up.
 
 use crate::Node;
-use crate::catalog::{Command, GroupRecord, GroupState, Intent};
+use crate::catalog::state::Query;
+use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
 use crate::error::ClusterError;
 use crate::placement::PlacementError;
-use longboat_raft::GroupIdentity;
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::state::registry::merged::MergedGroups;
+use longboat_raft::{GroupId, GroupIdentity};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The feature level from which the catalog knows [`Intent::DeleteMerged`].
 pub(crate) const MERGED_LEVEL: u32 = 3;
+/// The most IDs in a query.
+const QUERY_GROUPS_MAX: usize = 1024;
 
 impl Node {
     /// Deletes this life of a group, and spares any later one. The catalog's leader finishes the deletion on the hosts that
@@ -32,6 +38,28 @@ impl Node {
             Err(error) => {
                 tracing::debug!(%group, %error, "leaving the deletion of a merged group to the catalog's leader")
             }
+        }
+        Ok(())
+    }
+}
+
+impl Catalog {
+    /// Adds to its listed `records` the deletions of those `ranges` of which it keeps only the ID. A host that has missed
+    /// such a deletion still has a replica, with old rows.
+    pub(crate) async fn add_merged(
+        &self,
+        records: &mut BTreeMap<GroupId, GroupRecord>,
+        mut ranges: Vec<GroupId>,
+        timeout: Duration,
+    ) -> Result<(), ClusterError> {
+        if self.node.host().finalized_level() < MERGED_LEVEL {
+            return Ok(());
+        }
+        ranges.retain(|group| !records.contains_key(group));
+        for batch in ranges.chunks(QUERY_GROUPS_MAX) {
+            let merged: MergedGroups = self.read(&Query::Merged(batch.to_vec()), timeout).await?;
+            let found = batch.iter().filter(|group| merged.contains(**group));
+            records.extend(found.map(|group| (*group, GroupRecord::deleted(FIRST_EPOCH, 0))));
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use super::service::{
     Accept, Ban, Check, Checked, Date, Discard, Execute, Inspect, Inspected, LastStarts, PAGE_GROUPS, Peek,
 };
 use crate::catalog::record::Exchange;
-use crate::catalog::{Command, GroupRecord, GroupState};
+use crate::catalog::{Command, GroupRecord, GroupState, TICK};
 use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
 use crate::{ClusterError, Node, ownership};
@@ -75,6 +75,11 @@ pub(crate) async fn declare_lost(node: Arc<Node>, host: HostId, survivors: BTree
     coordinator.ban(&Ban { stores: stores.into_iter().collect() }).await
 }
 
+/// Whether the catalog serves, given the step of its group.
+fn has_quorum(catalog: &BTreeMap<GroupId, Step>) -> bool {
+    catalog.values().all(|step| matches!(step, Step::Nothing))
+}
+
 impl Coordinator {
     fn new(node: Arc<Node>, options: RecoverOptions, progress: Reporter) -> Self {
         let lost = &options.lost | &node.host().banned_hosts();
@@ -104,6 +109,9 @@ impl Coordinator {
                     self.carry_out_in_batches(&orders).await?;
                     continue;
                 }
+                if listing.records().is_some() && has_quorum(&catalog) {
+                    self.complete_catalog(&listing).await?;
+                }
             }
             let suspects = listing.suspects().into_iter().map(|group| (group, None));
             let mut steps = self.plan(&listing, suspects.collect()).await?;
@@ -117,6 +125,22 @@ impl Coordinator {
             self.carry_out_in_batches(&orders).await?;
         }
         unreachable!("the last round has no orders")
+    }
+
+    /// Has the survivors report the ranges that the catalog lacks. A recovered range looks there for its rivals on the hosts
+    /// that are silent by then, and would otherwise serve their keys too.
+    async fn complete_catalog(&self, listing: &Listing) -> Result<()> {
+        let (catalog, rpc) = (self.node.catalog()?, self.node.rpc());
+        for host in listing.hosts_of_unlisted_ranges() {
+            while let Err(error) = catalog.take_in(host, rpc.until(self.deadline)).await {
+                let is_transient = matches!(error, ClusterError::CatalogUnavailable { .. } | ClusterError::Timeout(_));
+                if !is_transient || rpc.now() >= self.deadline {
+                    return Err(error);
+                }
+                self.node.sleep(TICK).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn ban(&self, ban: &Ban) -> Result<()> {
@@ -252,7 +276,12 @@ impl Coordinator {
     async fn list_with_catalog(&self) -> Result<(Listing, BTreeMap<GroupId, Step>)> {
         let (mut listing, record) = (self.list().await?, self.node.catalog_record());
         let catalog = self.plan(&listing, Vec::from_iter(record.map(|record| (record.group, None)))).await?;
-        listing.complete(self.records(&catalog).await);
+        let mut records = self.records(&catalog).await;
+        if let Some(records) = records.as_mut().filter(|_| has_quorum(&catalog)) {
+            let timeout = self.node.rpc().until(self.deadline).min(CATALOG_TIMEOUT);
+            self.node.catalog()?.add_merged(records, listing.ranges(), timeout).await?;
+        }
+        listing.complete(records);
         listing.is_catalog_behind = record.is_some_and(|record| {
             let done = listing.orders().find(|order| order.group == record.group);
             let mut orders = catalog.values().filter_map(Step::order).chain(done);

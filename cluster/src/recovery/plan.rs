@@ -301,6 +301,18 @@ impl Listing {
         self.groups().chain(children).filter(|group| !serves(*group)).collect()
     }
 
+    /// The groups that merge.
+    pub(super) fn ranges(&self) -> Vec<GroupId> {
+        self.groups().filter(|group| self.merges(*group)).collect()
+    }
+
+    /// The survivors with a replica of a group that merges, and that the catalog does not list as live or deleted.
+    pub(super) fn hosts_of_unlisted_ranges(&self) -> BTreeSet<HostId> {
+        let is_listed = |record: &GroupRecord| record.state == GroupState::Live || record.is_deleted();
+        let unlisted = self.ranges().into_iter().filter(|group| !self.record(*group).is_some_and(is_listed));
+        unlisted.flat_map(|group| self.replicas(group)).map(|(host, _)| host).collect()
+    }
+
     /// The replicas that a recovered group has left behind, if it has a leader.
     pub(super) fn superseded(&self, group: GroupId) -> Vec<(HostId, (GroupId, ReplicaId, GroupEpoch))> {
         let Some(newest) = self.newest(group).filter(|newest| self.has_leader(group, newest.epoch)) else {

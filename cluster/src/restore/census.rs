@@ -45,7 +45,7 @@ impl Holder<'_> {
 impl Census {
     /// Asks the catalog, and every host that is neither retired nor lost.
     pub(super) async fn take(node: &Arc<Node>, catalog: Option<&Catalog>) -> Result<Self, ClusterError> {
-        let contents = match catalog {
+        let mut contents = match catalog {
             Some(catalog) => Some(catalog.contents(REQUEST_TIMEOUT).await?),
             None => None,
         };
@@ -59,7 +59,12 @@ impl Census {
             departures.add_recorded(&contents.summary.hosts);
         }
         hosts.retain(|host| *host == node.rpc().id() || !departures.has_left(*host));
-        Ok(Self { catalog: contents, ..Self::of_hosts(node, hosts, None).await? })
+        let census = Self::of_hosts(node, hosts, None).await?;
+        if let (Some(catalog), Some(contents)) = (catalog, &mut contents) {
+            let ranges = Vec::from_iter(census.traces.keys().copied().filter(|group| census.merges(*group)));
+            catalog.add_merged(&mut contents.groups, ranges, REQUEST_TIMEOUT).await?;
+        }
+        Ok(Self { catalog: contents, ..census })
     }
 
     /// Asks these hosts, about all groups or `only` some.

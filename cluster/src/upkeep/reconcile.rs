@@ -167,6 +167,12 @@ impl Catalog {
         Ok(())
     }
 
+    /// Has a host report its replicas now.
+    pub(crate) async fn take_in(&self, host: HostId, timeout: Duration) -> Result<()> {
+        let answer = self.node.rpc().call(host, &Reconcile::report(self.record()), timeout).await;
+        answer.map_err(|error| ClusterError::of_call(host, error))?.map(drop)
+    }
+
     /// Has every host compare its replicas with the catalog and, with `remove`, delete the strays.
     pub(super) async fn strays(&self, remove: bool, timeout: Duration) -> Result<StrayReport> {
         let (rpc, mut all) = (self.node.rpc(), StrayReport::default());

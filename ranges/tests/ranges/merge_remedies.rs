@@ -3,7 +3,7 @@
 use crate::merge_recovery::{back_up, catch_up, lose_hosts_2_and_3, merge_and_forget, recover, with_sources_apart};
 use crate::support::*;
 use longboat::view::FindingKind;
-use longboat::{HostId, OnlineRestoreError, OnlineRestoreOptions, RecoverOptions, ReplicaId};
+use longboat::{GroupState, HostId, OnlineRestoreError, OnlineRestoreOptions, RangeState, RecoverOptions, ReplicaId};
 use longboat::{RestoreOptions, RestorePlacement, restore_backup};
 use longboat_ranges::testing::MergeStep::*;
 use longboat_ranges::{Kv, Ranges, Row};
@@ -179,4 +179,69 @@ fn a_recovery_names_no_owner_for_the_keys_of_a_gone_range() {
     let report = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
     let mut reasons = report.groups.iter().flat_map(|it| &it.reason);
     assert!(reasons.all(|reason| !reason.contains("owns its keys again")), "{report:?}");
+}
+
+/// In that log, it could meet the deletion of the group.
+#[test]
+fn a_write_through_an_old_route_stays_out_of_the_log_of_a_retired_range_on_another_host() {
+    let hosts = with_sources_apart(&["m"]);
+    let stale = [(); 3].map(|()| kv(&hosts[2]));
+    stale.iter().for_each(|kv| kv.put("m", "in the source").wait().unwrap());
+    let source = range_of(&stale[0], "m").group;
+    kv(&hosts[1]).merge_at("m").wait().unwrap();
+    let applied = || hosts[4].replicas().iter().find(|it| it.group == source).unwrap().applied;
+    let stays_out = |kv: &Ranges<Kv>| {
+        let before = applied();
+        kv.put("m", "new").wait().unwrap();
+        applied() == before
+    };
+    // A repeated step of the merge may still arrive.
+    assert!(stale.iter().any(stays_out));
+    assert_eq!(kv(&hosts[1]).get("m").wait().unwrap(), Some("new".into()));
+}
+
+/// Otherwise the check of the stale survivor would overlook the child while that one's hosts are silent.
+#[test]
+fn a_recovered_catalog_lists_the_ranges_of_all_survivors_before_any_is_recovered() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    let (parent, catalog) = (range_of(&first, "").group, hosts[1].cluster().record().unwrap().group);
+    wait_for("three voters", || hosts[1].replica(catalog).is_ok_and(|it| it.membership().voters.len() == 3));
+    verify(&hosts, &first);
+    catch_up(&hosts, catalog);
+    stop(&hosts, parent);
+    drop(hosts[1].stop_replica(catalog));
+    let via = kv(&hosts[2]);
+    divide(&via, "m");
+    via.put("x", "new").wait().unwrap();
+    let child = range_of(&via, "x").group;
+    catch_up(&hosts, child);
+    lose_hosts_2_and_3(&mut hosts);
+    recover(&hosts);
+    let record = hosts[1].cluster().group_record(child, TIMEOUT).wait().unwrap();
+    assert_eq!(record.map(|record| record.state), Some(GroupState::Live));
+    assert_eq!(collect(kv(&hosts[1]).scan(..)), rows([("x", "new")]));
+}
+
+#[test]
+fn the_source_of_an_aborted_merge_serves_although_its_new_neighbour_was_frozen() {
+    let (mut hosts, _stores) = start_in_memory(1, manual_store(SOON));
+    let first = create::<Kv>(&hosts, "kv", 1);
+    ["t", "m", "f"].into_iter().for_each(|boundary| divide(&first, boundary));
+    first.put("x", "1").wait().unwrap();
+    let aborted = plan(&first, "t");
+    send(&aborted, &first, &[Reserve, Freeze]);
+    stop(&hosts, aborted.source);
+    send(&aborted, &first, &[Abort, FinishAbort]);
+    merge_and_forget(&hosts, 1, "m");
+    let next = plan(&first, "f");
+    send(&next, &first, &[Reserve, Freeze]);
+    hosts.restart(1);
+    wait_for("the source's verdict", || {
+        let ranges = hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().ranges;
+        ranges.iter().any(|it| it.group == aborted.source && it.descriptor.state != RangeState::Frozen)
+    });
+    let kv = kv(&hosts[1]);
+    send(&next, &kv, &[Abort, Thaw, FinishAbort]);
+    assert_eq!(kv.get("x").wait().unwrap(), Some("1".into()));
 }

@@ -1,11 +1,12 @@
 //! What remains of merged ranges: only their IDs, which must do all that their records and tombstones did.
 
-use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget};
+use crate::merge_recovery::{catch_up, lose_hosts_2_and_3, merge_and_forget};
 use crate::support::*;
 use longboat::{
     GroupEpoch, GroupId, GroupState, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RestoreOptions,
     restore_backup,
 };
+use longboat::{PolicyChange, RecoverOptions, ReplicaKind};
 use longboat_ranges::Kv;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -106,4 +107,56 @@ fn a_restore_brings_back_a_range_of_which_only_the_id_was_left() {
     hosts.open(1);
     check(&hosts);
     assert!(!hosts[1].cluster().node().host().factories.is_merged(source));
+}
+
+/// Hosts 1 to 3 have the catalog. The range at "m" is on hosts 2, 3 and 4, and the one before it on 2 and 3.
+fn with_the_source_on_host_4() -> Hosts {
+    let mut hosts = Hosts::in_memory(3, |setup| install(setup, manual_store(SOON)));
+    hosts.connected();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    wait_for("three voters", || hosts[1].replica(catalog).is_ok_and(|it| it.membership().voters.len() == 3));
+    hosts.add_host();
+    hosts.connected();
+    let (kv, cluster) = (kv(&hosts[1]), hosts[1].cluster());
+    kv.create([2, 3].map(HostId)).wait().unwrap();
+    cluster.set_policy(PolicyChange::default().balance(false), TIMEOUT).wait().unwrap();
+    divide(&kv, "m");
+    let source = range_of(&kv, "x").group;
+    until("a replica", || cluster.add_replica(source, HostId(4), ReplicaKind::Voter, None, TIMEOUT).wait().ok());
+    ["a", "x"].into_iter().for_each(|key| kv.put(key, "old").wait().unwrap());
+    verify(&hosts, &kv);
+    hosts
+}
+
+#[test]
+fn a_recovery_does_not_bring_back_a_range_that_only_the_catalog_knows_as_merged() {
+    let (mut hosts, dir) = (with_the_source_on_host_4(), temp_dir());
+    [4, 1].into_iter().for_each(|id| hosts.close(id));
+    merge_and_forget(&hosts, 2, "m");
+    hosts.open(1);
+    hosts.connected();
+    kv(&hosts[1]).put("x", "new").wait().unwrap();
+    back_up_whole(&hosts, dir.path());
+    catch_up(&hosts, hosts[1].cluster().record().unwrap().group);
+
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(4);
+    hosts.connected();
+    hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("new".into()));
+}
+
+#[test]
+fn a_restore_does_not_take_the_stale_replica_of_a_merged_range_for_that_range() {
+    let (mut hosts, dir) = (with_the_source_on_host_4(), temp_dir());
+    back_up_whole(&hosts, dir.path());
+    hosts.close(4);
+    merge_and_forget(&hosts, 1, "m");
+    hosts[1].cluster().delete_group(range_of(&kv(&hosts[1]), "a").group, TIMEOUT).wait().unwrap();
+    hosts.open(4);
+    hosts.connected();
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("old".into()));
 }
