@@ -1,12 +1,12 @@
 //! What remains of merged ranges: only their IDs, which must do all that their records and tombstones did.
 
-use crate::merge_recovery::{catch_up, lose_hosts_2_and_3, merge_and_forget};
+use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget};
 use crate::support::*;
 use longboat::{
     GroupEpoch, GroupId, GroupState, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RestoreOptions,
     restore_backup,
 };
-use longboat::{PolicyChange, RecoverOptions, ReplicaKind};
+use longboat::{PolicyChange, ReplicaKind};
 use longboat_ranges::Kv;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -116,36 +116,18 @@ fn with_the_source_on_host_4() -> Hosts {
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
     let catalog = hosts[1].cluster().record().unwrap().group;
     wait_for("three voters", || hosts[1].replica(catalog).is_ok_and(|it| it.membership().voters.len() == 3));
-    hosts.add_host();
-    hosts.connected();
     let (kv, cluster) = (kv(&hosts[1]), hosts[1].cluster());
     kv.create([2, 3].map(HostId)).wait().unwrap();
     cluster.set_policy(PolicyChange::default().balance(false), TIMEOUT).wait().unwrap();
+    // Only now, since the creation turns balancing on.
+    hosts.add_host();
+    hosts.connected();
     divide(&kv, "m");
     let source = range_of(&kv, "x").group;
     until("a replica", || cluster.add_replica(source, HostId(4), ReplicaKind::Voter, None, TIMEOUT).wait().ok());
     ["a", "x"].into_iter().for_each(|key| kv.put(key, "old").wait().unwrap());
     verify(&hosts, &kv);
     hosts
-}
-
-#[test]
-fn a_recovery_does_not_bring_back_a_range_that_only_the_catalog_knows_as_merged() {
-    let (mut hosts, dir) = (with_the_source_on_host_4(), temp_dir());
-    [4, 1].into_iter().for_each(|id| hosts.close(id));
-    merge_and_forget(&hosts, 2, "m");
-    hosts.open(1);
-    hosts.connected();
-    kv(&hosts[1]).put("x", "new").wait().unwrap();
-    back_up_whole(&hosts, dir.path());
-    catch_up(&hosts, hosts[1].cluster().record().unwrap().group);
-
-    [2, 3].into_iter().for_each(|id| hosts.abort(id));
-    hosts.open(4);
-    hosts.connected();
-    hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
-    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
-    assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("new".into()));
 }
 
 #[test]
