@@ -6,7 +6,7 @@ use longboat::{
     GroupEpoch, GroupId, GroupState, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RestoreOptions,
     restore_backup,
 };
-use longboat::{PolicyChange, ReplicaKind};
+use longboat::{PolicyChange, RecoverOptions, ReplicaKind};
 use longboat_ranges::Kv;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -128,6 +128,29 @@ fn with_the_source_on_host_4() -> Hosts {
     ["a", "x"].into_iter().for_each(|key| kv.put(key, "old").wait().unwrap());
     verify(&hosts, &kv);
     hosts
+}
+
+#[test]
+fn a_recovery_does_not_bring_back_a_range_that_only_the_catalog_knows_as_merged() {
+    let (mut hosts, dir) = (with_the_source_on_host_4(), temp_dir());
+    [4, 1].into_iter().for_each(|id| hosts.close(id));
+    merge_and_forget(&hosts, 2, "m");
+    hosts.open(1);
+    hosts.connected();
+    kv(&hosts[1]).put("x", "new").wait().unwrap();
+    back_up_whole(&hosts, dir.path());
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    let applied = |id: u64| hosts[id].replica(catalog).ok().map(|replica| replica.info().applied);
+    let latest = applied(2).max(applied(3));
+    assert!(latest.is_some());
+    wait_for("host 1's copy of the catalog", || applied(1) >= latest);
+
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(4);
+    hosts.connected();
+    let recovered = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
+    let restored = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("new".into()), "{recovered:?} {restored:?}");
 }
 
 #[test]
