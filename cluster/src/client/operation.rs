@@ -3,7 +3,7 @@
 //! Invariants: a command that may have been applied is sent again only with the same session and sequence number, and
 //! only to the same group. A retry never overtakes an earlier command of its batch.
 
-use super::error::ClientError;
+use super::error::{ClientError, ClientErrorKind};
 use super::message::{Action, Cause, Condition, Failure, Outcomes, Request};
 use super::pending::{Caller, Outcome, Results};
 use super::route::HeldLease;
@@ -83,7 +83,7 @@ impl Operation {
             if self.path.host().calls.sleep(backoff).await.is_err() {
                 self.settle(outcomes.iter().map(|_| Err(Failure::closed())), false);
             } else if self.path.now() >= self.deadline
-                || (!self.may_have_applied && self.path.now() >= unapplied_deadline)
+                || (!self.may_have_applied && self.path.now() >= unapplied_deadline && is_unanswered(&outcomes))
             {
                 self.settle(outcomes.into_iter(), true);
             }
@@ -199,6 +199,12 @@ fn settled_without_session(outcomes: &Outcomes) -> usize {
     }
     let is_final = |outcome: &Result<_, Failure>| !outcome.as_ref().is_err_and(|failure| failure.cause.is_transient());
     outcomes.iter().rposition(is_final).map_or(0, |last| last + 1)
+}
+
+/// Whether the group has not served the request, so that its caller may look for another.
+fn is_unanswered(outcomes: &Outcomes) -> bool {
+    let kind = outcomes.first().and_then(|outcome| Some(outcome.as_ref().err()?.cause.kind(true)));
+    matches!(kind, Some(ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup))
 }
 
 #[cfg(test)]

@@ -74,7 +74,11 @@ impl Router {
         let mut routes = self.routes.lock();
         if routes.len() >= self.sweep_at.load(Ordering::Relaxed) && !routes.contains_key(&group) {
             let (is_full, factories) = (routes.len() >= ROUTES_MAX, &self.host().factories);
-            routes.retain(|group, route| Arc::strong_count(route) > 1 || !(is_full || factories.is_deleted(*group)));
+            // The route of a later life keeps its clients away from superseded replicas.
+            let is_over = |group, route: &SharedRoute| {
+                factories.deleted(group).is_some_and(|deleted| deleted.history().epoch() >= route.lock().epoch())
+            };
+            routes.retain(|group, route| Arc::strong_count(route) > 1 || !(is_full || is_over(*group, route)));
             self.sweep_at.store((2 * routes.len()).clamp(SWEEP_ROUTES_MIN, ROUTES_MAX), Ordering::Relaxed);
         }
         Arc::clone(routes.entry(group).or_default())
