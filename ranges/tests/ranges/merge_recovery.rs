@@ -22,7 +22,7 @@ pub(crate) fn back_up(hosts: &Hosts, dir: &Path, barrier_timeout: Duration) -> B
 
 /// Waits until host 1 has applied all that any host has of the group.
 pub(crate) fn catch_up(hosts: &Hosts, group: GroupId) {
-    let applied = |id: u64| hosts[id].replicas().iter().find(|it| it.group == group).map(|it| it.applied);
+    let applied = |id: u64| hosts[id].replica(group).ok().map(|it| it.info().applied);
     let latest = hosts.ids().into_iter().map(applied).max().unwrap();
     wait_for("the survivor", || applied(1) >= latest);
 }

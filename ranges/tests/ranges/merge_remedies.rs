@@ -210,7 +210,7 @@ fn a_recovered_catalog_lists_the_ranges_of_all_survivors_before_any_is_recovered
     verify(&hosts, &first);
     catch_up(&hosts, catalog);
     stop(&hosts, parent);
-    drop(hosts[1].stop_replica(catalog));
+    hosts[1].close_replica(catalog).unwrap().wait().unwrap();
     let via = kv(&hosts[2]);
     divide(&via, "m");
     via.put("x", "new").wait().unwrap();

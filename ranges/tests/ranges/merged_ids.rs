@@ -32,7 +32,7 @@ fn merge_until_dropped(hosts: &Hosts) -> GroupId {
         divide(&kv, "z");
         kv.merge_at("z").wait().unwrap();
     }
-    assert!(has_only_id(&hosts[1], source));
+    wait_for("the pruning", || has_only_id(&hosts[1], source));
     source
 }
 
@@ -87,6 +87,9 @@ fn a_restore_brings_back_a_range_of_which_only_the_id_was_left() {
     first.put("x", "1").wait().unwrap();
     back_up_whole(&hosts, dir.path());
     let source = merge_until_dropped(&hosts);
+    // A restore is refused if it meets a range that is being deleted.
+    let live = BTreeSet::from([range_of(&first, "").group]);
+    wait_for("the deletions", || recorded(&hosts[1]) == live);
     back_up_whole(&hosts, temp_dir().path());
     let check = |hosts: &Hosts| {
         let kv = kv(&hosts[1]);

@@ -958,6 +958,7 @@ fn health_names_a_single_file_that_is_gone_from_the_snapshots_or_the_log_store()
         let mut files = std::fs::read_dir(dir.join("kv")).unwrap().map(|entry| entry.unwrap().path());
         files.find(|file| file.file_name().unwrap().to_string_lossy().contains(part)).unwrap()
     };
+    wait_for("a spare segment", || std::fs::read_dir(dir.join("journal")).unwrap().count() > 1);
     let snapshot = dir.join(format!("snapshots/{GROUP}/1/snapshot-{index}/snapshot.bin"));
     for file in [snapshot, dir.join("journal/00000001.seg"), in_kv("CURRENT"), in_kv("MANIFEST"), in_kv(".sst")] {
         let moved = aside.path().join("file");
