@@ -141,7 +141,7 @@ impl Placement {
     pub(crate) fn find_if_removed(self: &Arc<Self>, group: GroupId) -> PendingPlacement<Option<HostedReplica>> {
         self.run(SEARCH_TIMEOUT, move |mut op| async move {
             let Search::Found(_, view) = op.search(group).await else { return Ok(None) };
-            Ok(op.placement.host.hosted_replica(group).filter(|own| is_removed(own, &view)))
+            Ok(op.placement.host.hosted_replica(group).filter(|own| is_removed(op.placement.id(), own, &view)))
         })
     }
 
@@ -412,7 +412,7 @@ impl Placement {
         let search = self.operation(SEARCH_TIMEOUT).search(group).await;
         let Some(own) = self.host.hosted_replica(group) else { return };
         let is_abandoned = match search {
-            Search::Found(_, view) => is_removed(&own, &view),
+            Search::Found(_, view) => is_removed(self.id(), &own, &view),
             Search::NotFound { deleted: None, .. } => false,
             Search::NotFound { .. } if own.is_blank() => true,
             // A catalog overrules another host's record, which may date from before a restore.
@@ -442,8 +442,13 @@ fn member_on(replica: &HostedReplica, host: HostId) -> Option<ReplicaId> {
     replica.membership.hosts.iter().rfind(|(_, member)| member.host == host).map(|(id, _)| *id)
 }
 
-fn is_removed(own: &HostedReplica, View { leader, removals_confirmed }: &View) -> bool {
-    let is_confirmed = *removals_confirmed && leader.membership.removed.contains(&own.replica);
+/// Whether the group has no more use for the replica on `host`.
+fn is_removed(host: HostId, own: &HostedReplica, View { leader, removals_confirmed }: &View) -> bool {
+    // A recovery can lose the entry that added a replica, and the group then gives its ID to another.
+    let is_forgotten = own.is_blank()
+        && leader.epoch > own.epoch
+        && leader.membership.host_of(own.replica).is_some_and(|other| other != host);
+    let is_confirmed = *removals_confirmed && (is_forgotten || leader.membership.removed.contains(&own.replica));
     let is_needed = may_be_only_copy(own.replica, &own.membership, &own.fenced)
         || is_displaced(own.replica, &own.membership, &own.fenced, &leader.membership);
     is_confirmed && own.may_share(leader.history()) && !is_needed

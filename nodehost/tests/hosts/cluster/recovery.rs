@@ -680,6 +680,23 @@ fn a_child_regains_its_voters_if_only_the_catalog_shows_that_its_parent_has() {
     wait_for("three voters", || hosts[1].replica(OTHER).is_ok_and(|child| child.membership().voters.len() == 3));
 }
 
+#[test]
+fn an_empty_replica_is_deleted_once_its_recovered_group_has_given_its_id_to_another() {
+    let mut hosts = Hosts::start(4, |s| s.factory_with::<Counters>("m", |factory| factory.adopts(|_| true)));
+    hosts.connected();
+    hosts.finalized();
+    hosts.create(G, "m", &[1, 2]).unwrap();
+    hosts.abort(2);
+    recover(&hosts, 1, &[2]);
+    add_voter(&hosts, G, 3);
+    let id = hosts[3].replica(G).unwrap().info().replica;
+    hosts[4].start_replica(ReplicaStart::Join, group_config(G.0, id.0), Counters::default).unwrap();
+    until("the catalog", || hosts[1].cluster().init(InitOptions::default()).wait().ok());
+    let own = || hosts[4].cluster().node().host().hosted_replica(G).map(|own| own.replica);
+    wait_for("the deletion", || own() != Some(id));
+    assert_eq!(hosts[3].replica(G).unwrap().info().replica, id);
+}
+
 /// The catalog may hear of the child before it hears of the parent's new epoch.
 #[test]
 fn a_split_just_after_a_recovery_records_the_voters_that_the_child_must_regain() {
