@@ -1,0 +1,65 @@
+//! Health reports the files that are deleted under a running host.
+
+use super::second_faults::{GROUP, plain, start};
+use longboat::view::FindingKind;
+use longboat::*;
+use testkit::*;
+
+#[test]
+fn health_fails_while_the_files_of_a_running_host_are_gone() {
+    let (aside, hosts) = (temp_dir(), start(3, plain));
+    let (file, moved) = (hosts.dir(2).join("store"), aside.path().join("store"));
+    std::fs::rename(&file, &moved).unwrap();
+    let health = until("the finding", || {
+        let health = hosts[1].cluster().health(TIMEOUT).wait().unwrap();
+        Some(health).filter(|health| health.findings.iter().any(|found| found.kind == FindingKind::FilesMissing))
+    });
+    assert_eq!((health.healthy, &health.findings[0].hosts[..]), (false, &[HostId(2)][..]));
+    std::fs::rename(&moved, &file).unwrap();
+    wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
+}
+
+/// The cause of each finding of missing files.
+fn missing_files(host: &NodeHost) -> Vec<String> {
+    let findings = host.cluster().health(TIMEOUT).wait().unwrap().findings.into_iter();
+    findings.filter(|found| found.kind == FindingKind::FilesMissing).map(|found| found.cause).collect()
+}
+
+#[test]
+fn health_names_a_single_file_that_is_gone_from_the_snapshots_or_the_log_store() {
+    let (aside, hosts) = (temp_dir(), Hosts::start(1, plain));
+    hosts.create(GROUP, "list", &[1]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    let (dir, index) = (hosts.dir(1), snapshot(&hosts[1].replica(GROUP).unwrap()));
+    let in_kv = |part: &str| {
+        let mut files = std::fs::read_dir(dir.join("kv")).unwrap().map(|entry| entry.unwrap().path());
+        files.find(|file| file.file_name().unwrap().to_string_lossy().contains(part)).unwrap()
+    };
+    wait_for("a spare segment", || std::fs::read_dir(dir.join("journal")).unwrap().count() > 1);
+    let snapshot = dir.join(format!("snapshots/{GROUP}/1/snapshot-{index}/snapshot.bin"));
+    for file in [snapshot, dir.join("journal/00000001.seg"), in_kv("CURRENT"), in_kv("MANIFEST"), in_kv(".sst")] {
+        let moved = aside.path().join("file");
+        std::fs::rename(&file, &moved).unwrap();
+        assert_has(&until("the finding", || missing_files(&hosts[1]).pop()), &file.display().to_string());
+        std::fs::rename(&moved, &file).unwrap();
+        assert_eq!(missing_files(&hosts[1]), [""; 0]);
+    }
+}
+
+#[test]
+fn the_files_that_a_host_deletes_itself_are_not_missing() {
+    let hosts = Hosts::start(1, plain);
+    hosts.create(GROUP, "list", &[1]).unwrap();
+    std::thread::scope(|scope| {
+        let saver = scope.spawn(|| {
+            for value in 0..20 {
+                hosts.put::<List>(1, GROUP, value);
+                snapshot(&hosts[1].replica(GROUP).unwrap());
+            }
+            hosts[1].cluster().delete_group(GROUP, TIMEOUT).wait().unwrap();
+        });
+        while !saver.is_finished() {
+            assert_eq!(missing_files(&hosts[1]), [""; 0]);
+        }
+    });
+}

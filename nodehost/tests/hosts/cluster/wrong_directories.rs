@@ -1,0 +1,180 @@
+//! What hosts do on wrong directories, or in another cluster, deletes no real group.
+
+use super::second_faults::{GROUP, adopting, begin, finding, plain, start};
+use longboat::view::FindingKind;
+use longboat::*;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::Duration;
+use testkit::*;
+
+#[test]
+fn a_host_that_meets_another_cluster_keeps_its_data_and_health_fails() {
+    let (wrong, mut hosts) = (temp_dir(), Hosts::in_memory(0, adopting));
+    let begin_cluster = |hosts: &Hosts| {
+        hosts.connected();
+        hosts.finalized();
+        begin(hosts, true);
+        hosts[4].cluster().init(InitOptions::default()).wait().unwrap();
+    };
+    (4..=6).for_each(|id| hosts.open(id));
+    begin_cluster(&hosts);
+    hosts.put::<List>(4, GROUP, 42);
+    (4..=6).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts.close_all();
+    (4..=6).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string())));
+    begin_cluster(&hosts);
+    hosts.close(4);
+    hosts.open(4);
+    for (asked, named) in [(4, "host 5 and host 6"), (5, "host 4")] {
+        finding(&hosts[asked], FindingKind::Clash, &format!("another cluster than this host's has {named}"));
+    }
+    wait_for("the refusal", || {
+        let repair = hosts[5].cluster().repair(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+        repair.wait().unwrap_err().to_string().contains("another cluster")
+    });
+    assert_has(&hosts[5].cluster().delete_group(GROUP, TIMEOUT).wait().unwrap_err().to_string(), "another cluster");
+    assert!(hosts[4].has_replica(GROUP));
+
+    [5, 6].into_iter().for_each(|id| hosts.close(id));
+    [5, 6].into_iter().for_each(|id| hosts.open(id));
+    wait_for("one cluster", || {
+        let findings = hosts[4].cluster().health(Duration::from_secs(2)).wait().unwrap().findings;
+        findings.iter().all(|found| !found.cause.contains("another cluster"))
+    });
+    assert!(hosts.read::<List>(5, GROUP).contains(&42));
+}
+
+/// Writes to a new group on hosts 1 to 3, and then has these hosts create and delete it on the directories in `wrong`.
+fn delete_on_wrong_directories(hosts: &mut Hosts, wrong: &Path, is_initialized: bool) {
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts.close_all();
+    (1..=3).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.join(id.to_string())));
+    hosts.connected();
+    hosts.finalized();
+    if is_initialized {
+        hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    }
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    let has_finished = |host: &NodeHost| {
+        let deleted = host.cluster().node().host().factories.deleted(GROUP);
+        deleted.is_some_and(|deleted| deleted.is_final())
+    };
+    wait_for("the deletion", || {
+        hosts[1].cluster().delete_group(GROUP, TIMEOUT).wait().is_ok() && hosts.iter().all(has_finished)
+    });
+    [1, 2].into_iter().for_each(|id| hosts.close(id));
+}
+
+#[test]
+fn no_backup_or_listing_of_strays_takes_in_the_deletions_of_another_cluster() {
+    let (wrong, backup, mut hosts) = (temp_dir(), temp_dir(), start(3, plain));
+    delete_on_wrong_directories(&mut hosts, wrong.path(), true);
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    assert_has(&finding(&hosts[1], FindingKind::Clash, "another cluster").remedy, "decommission");
+    let findings = hosts[1].cluster().health(Duration::from_secs(2)).wait().unwrap().findings;
+    assert!(findings.iter().all(|found| !found.remedy.contains("remove-data")), "{findings:?}");
+    wait_for("the listing's refusal", || {
+        let listed = hosts[1].cluster().stray_replicas(TIMEOUT).wait();
+        matches!(listed, Err(ClusterError::ClusterMismatch { other: HostId(3), .. }))
+    });
+    wait_for("the backup's refusal", || {
+        let options = BackupOptions::default();
+        let outcome = hosts[1].cluster().backup(backup.path(), options, |_| ControlFlow::Continue(())).wait();
+        outcome.is_err_and(|error| error.to_string().contains("different clusters"))
+    });
+    hosts.restart(3);
+    wait_for("a listing", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().is_ok());
+    assert_eq!(hosts.holders(GROUP), [1, 2, 3]);
+}
+
+#[test]
+fn a_host_that_joins_a_cluster_brings_no_deletion_into_its_catalog() {
+    let (wrong, mut hosts) = (temp_dir(), start(3, plain));
+    delete_on_wrong_directories(&mut hosts, wrong.path(), false);
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    wait_for("the reports of all hosts", || {
+        hosts[1].cluster().stray_replicas(TIMEOUT).wait().is_ok_and(|report| report.unreachable.is_empty())
+    });
+    let contents = until("the catalog", || hosts[1].cluster().catalog(TIMEOUT).wait().ok());
+    assert_eq!((contents.groups[&GROUP].state, hosts.holders(GROUP)), (GroupState::Live, vec![1, 2]));
+}
+
+#[test]
+fn a_deletion_on_wrong_directories_stays_there_without_a_catalog() {
+    let (wrong, mut hosts) = (temp_dir(), Hosts::start(3, plain));
+    hosts.finalized();
+    delete_on_wrong_directories(&mut hosts, wrong.path(), false);
+    hosts.open(1);
+    // Long enough for a replica without a leader to write to host 3, and to search for its group.
+    sleep(Duration::from_secs(5));
+    assert_eq!(hosts.holders(GROUP), [1]);
+    hosts.open(2);
+    assert_eq!(hosts.read::<List>(1, GROUP).first(), Some(&42));
+    hosts.connected();
+    assert_eq!(until("the catalog", || hosts[1].cluster().init(InitOptions::default()).wait().ok()).groups, 1);
+}
+
+/// Hosts without a catalog write to a new group on the first three. All then run on the directories in `wrong`, where
+/// the group is created again.
+fn create_twin(count: u64, wrong: &Path) -> Hosts {
+    let mut hosts = Hosts::start(count, plain);
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts.close_all();
+    (1..=count).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.join(id.to_string())));
+    hosts.connected();
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts
+}
+
+/// Has host `last` delete the twin, and returns hosts 1 and 2 to their directories while it runs on its wrong one.
+fn assert_outlives_twin(mut hosts: Hosts, last: u64) {
+    wait_for("the deletion", || {
+        drop(hosts[last].cluster().delete_group(GROUP, Duration::from_secs(1)).wait());
+        hosts[last].cluster().node().host().factories.deleted(GROUP).is_some() && !hosts[last].has_replica(GROUP)
+    });
+    hosts.ids().into_iter().filter(|id| *id != last).for_each(|id| hosts.close(id));
+    hosts.open(1);
+    // Long enough for the deletion to be repeated, and for a replica without a leader to search for its group.
+    sleep(Duration::from_secs(4));
+    assert_eq!(hosts.holders(GROUP), [1]);
+    (2..last).for_each(|id| hosts.open(id));
+    assert_eq!(hosts.read::<List>(1, GROUP).first(), Some(&42));
+    hosts.connected();
+    assert_eq!(until("the catalog", || hosts[1].cluster().init(InitOptions::default()).wait().ok()).groups, 1);
+}
+
+#[test]
+fn a_deletion_of_a_twin_that_has_reached_no_quorum_spares_the_real_group() {
+    let wrong = temp_dir();
+    let mut hosts = create_twin(3, wrong.path());
+    [1, 2].into_iter().for_each(|id| hosts.close(id));
+    assert_outlives_twin(hosts, 3);
+}
+
+#[test]
+fn a_repeated_deletion_of_a_twin_spares_the_real_group() {
+    let wrong = temp_dir();
+    let mut hosts = create_twin(3, wrong.path());
+    [1, 2].into_iter().for_each(|id| hosts.close(id));
+    let delete = |hosts: &Hosts| hosts[3].cluster().delete_group(GROUP, Duration::from_secs(2)).wait();
+    wait_for("the deletion", || delete(&hosts).is_err() && !hosts[3].has_replica(GROUP));
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    assert_eq!(hosts.read::<List>(1, GROUP).first(), Some(&42));
+    delete(&hosts).unwrap_err();
+    assert_eq!(hosts.holders(GROUP), [1, 2]);
+}
+
+#[test]
+fn a_deletion_of_a_twin_that_a_host_without_a_member_records_spares_the_real_group() {
+    let wrong = temp_dir();
+    assert_outlives_twin(create_twin(4, wrong.path()), 4);
+}
