@@ -7,6 +7,7 @@ mod conditions;
 mod direct;
 mod epochs;
 mod error;
+mod hint;
 pub mod message;
 mod operation;
 mod pending;

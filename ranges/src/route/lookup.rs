@@ -3,7 +3,7 @@
 use super::Route;
 use crate::machine::message::Target;
 use crate::store::Storage;
-use longboat::GroupId;
+use longboat::{GroupId, HostId};
 use longboat_cluster::Node;
 use longboat_cluster::rpc::Method;
 use longboat_engine::HostShared;
@@ -27,8 +27,8 @@ pub(super) struct FindRanges {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Hint {
     pub(super) route: Route,
-    /// Otherwise the replica may be far behind.
-    pub(super) has_leader: bool,
+    /// A replica that knows none may be far behind.
+    pub(super) leader: Option<HostId>,
 }
 
 impl Method for FindRanges {
@@ -58,7 +58,8 @@ fn answer(host: &HostShared, storage: &Storage, FindRanges { space, target }: &F
         let running =
             ranges.filter(|(_, descriptor)| descriptor.state().claims()).filter_map(|((_, _, group), descriptor)| {
                 let replica = host.group(*group).filter(|replica| replica.descriptor().is_some())?;
-                Some(Hint { route: Route::new(*group, descriptor), has_leader: replica.leader().is_some() })
+                let leader = replica.leader().and_then(|(_, leader)| replica.membership().host_of(leader));
+                Some(Hint { route: Route::new(*group, descriptor), leader })
             });
         Vec::from_iter(running.take(count))
     };

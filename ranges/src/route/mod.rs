@@ -196,15 +196,17 @@ impl Router {
         let request = FindRanges { space: self.space.clone(), target: target.clone() };
         let (mut answers, mut latest) = (self.node.rpc().call_all(self.node.hosts(), &request, timeout), None::<Route>);
         while let Some((_, answer)) = answers.next().await {
-            let (mut cache, mut is_settled) = (self.cache.write(), false);
-            for Hint { route, has_leader } in answer.unwrap_or_default() {
+            let (mut cache, mut settled) = (self.cache.write(), None);
+            for Hint { route, leader } in answer.unwrap_or_default() {
                 if accepts(&route) && latest.as_ref().is_none_or(|latest| latest.generation <= route.generation) {
-                    (latest, is_settled) = (Some(route), has_leader);
-                } else if has_leader && !target.is_in(&route.span) {
+                    (settled, latest) = (leader.map(|leader| (route.group, leader)), Some(route));
+                } else if leader.is_some() && !target.is_in(&route.span) {
                     cache.suggest(route);
                 }
             }
-            if is_settled {
+            drop(cache);
+            if let Some((group, leader)) = settled {
+                self.node.clients().suggest_leader(&crate::machine::engine_name(&self.space), group, leader);
                 break;
             }
         }

@@ -3,8 +3,10 @@
 use crate::support::*;
 use longboat::HostId;
 use longboat_ranges::{ErrorKind, KEY_BYTES_MAX, Kv, KvCommand, Ranges, Span};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use testkit::{Hosts, assert_has};
+use testkit::{Hosts, assert_has, wait_for};
 
 #[test]
 fn any_host_reads_and_writes_even_without_a_store() {
@@ -158,4 +160,30 @@ fn a_cold_lookup_reads_only_the_range_of_its_key() {
     ranges[..69].iter().for_each(|range| hosts[1].stop_replica(range.group).unwrap());
     kv(&hosts[1]).put(key(69), "last").wait().unwrap();
     assert_eq!(kv(&hosts[1]).scan(..).reverse().next().unwrap().unwrap().1, b"last");
+}
+
+#[test]
+fn a_cold_read_from_a_host_without_a_replica_asks_the_hosts_only_once() {
+    // The start of a client's request that searches for a group.
+    const LOCATE: &[u8] = b"\x01\x09ranges.kv";
+    let mut hosts = Hosts::in_memory(2, |setup| {
+        if setup.id == 1 {
+            install(setup, store());
+        }
+    });
+    hosts.connected();
+    create::<Kv>(&hosts, "kv", 1).put("a", "1").wait().unwrap();
+    // A slow attempt causes a search too.
+    wait_for("a read without a search", || {
+        hosts.restart(2);
+        let has_searched = Arc::new(AtomicBool::new(false));
+        let seen = Arc::clone(&has_searched);
+        hosts.network().intercept(move |_, _, frame| {
+            seen.fetch_or(frame.windows(LOCATE.len()).any(|bytes| bytes == LOCATE), Ordering::SeqCst);
+            false
+        });
+        hosts.connected();
+        assert_eq!(kv(&hosts[2]).get("a").wait().unwrap().unwrap(), b"1");
+        !has_searched.load(Ordering::SeqCst)
+    });
 }

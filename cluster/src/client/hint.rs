@@ -1,0 +1,21 @@
+//! Takes a leader's host from a caller that has asked the hosts itself, which saves its first request a search.
+
+use super::Clients;
+use longboat_raft::{GroupId, History, HostId};
+
+impl Clients {
+    /// Sends the next request of the clients of `name` for `group` to `leader`, if they know nothing about the group.
+    /// A wrong host costs an attempt.
+    #[doc(hidden)]
+    pub fn suggest_leader(&self, name: &str, group: GroupId, leader: HostId) {
+        // Only a search considers the epoch of a local replica.
+        if self.rpc.is_unreachable(leader) || self.rpc.host().hosted_replica(group).is_some() {
+            return;
+        }
+        let routers = self.routers.lock();
+        let router = routers.iter().map(|(_, router)| router).find(|router| router.name == name);
+        if let Some(router) = router.filter(|router| router.known_route(group).is_none()) {
+            router.route(group).lock().succeeded(leader, None, History::default(), self.rpc.now());
+        }
+    }
+}
