@@ -5,9 +5,8 @@
 
 use crate::error::{Error, ErrorKind};
 use crate::span::{Shown, Span};
-use crate::store::{Mutation, Order, Prefix, ReadStore, Row};
+use crate::store::{Mutation, Order, Prefix, ReadStore, Row, Writes, overlay};
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::{fmt, io};
 
 /// The longest key.
@@ -56,7 +55,7 @@ pub struct Rows<'a> {
     span: Span,
     /// They hide stored rows, but none of `writes`.
     deleted: Vec<Span>,
-    writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    writes: Writes,
     written: usize,
     fault: OnceCell<Fault>,
 }
@@ -85,7 +84,7 @@ impl Effects {
 
 impl<'a> Rows<'a> {
     pub(super) fn new(store: &'a dyn ReadStore, prefix: Prefix, span: Span) -> Self {
-        Self { store, prefix, span, deleted: Vec::new(), writes: BTreeMap::new(), written: 0, fault: OnceCell::new() }
+        Self { store, prefix, span, deleted: Vec::new(), writes: Writes::new(), written: 0, fault: OnceCell::new() }
     }
 
     /// The span that the machine has named for the request.
@@ -154,28 +153,9 @@ impl<'a> Rows<'a> {
             return Box::new(std::iter::once(Err(self.outside(&span))));
         }
         let stored = self.prefix.scan(self.store, &span, order);
-        let mut stored = stored.filter(|row| !row.as_ref().is_ok_and(|(key, _)| self.is_deleted(key))).peekable();
-        let writes = self.writes.range::<[u8], _>(span.bounds());
-        let writes: Box<dyn Iterator<Item = _>> =
-            if order == Order::Descending { Box::new(writes.rev()) } else { Box::new(writes) };
-        let mut writes = writes.peekable();
-        let precedes =
-            move |one: &[u8], other: &[u8]| if order == Order::Descending { one > other } else { one < other };
-        Box::new(std::iter::from_fn(move || {
-            loop {
-                let is_next = |(key, _): &(&Vec<u8>, _)| match stored.peek() {
-                    Some(Ok((stored, _))) => !precedes(stored, key),
-                    failed => failed.is_none(),
-                };
-                let Some((key, value)) = writes.next_if(is_next) else {
-                    return Some(stored.next()?.map_err(|error| self.store_failed(error)));
-                };
-                stored.next_if(|row| row.as_ref().is_ok_and(|(stored, _)| stored == key));
-                if let Some(value) = value {
-                    return Some(Ok((key.clone(), value.clone())));
-                }
-            }
-        }))
+        let stored = stored.filter(|row| !row.as_ref().is_ok_and(|(key, _)| self.is_deleted(key)));
+        let rows = overlay(&self.writes, Box::new(stored), &span, order);
+        Box::new(rows.map(|row| row.map_err(|error| self.store_failed(error))))
     }
 
     fn is_deleted(&self, key: &[u8]) -> bool {

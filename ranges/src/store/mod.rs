@@ -2,6 +2,7 @@
 //!
 //! This file has what the crate needs of such a store. Nothing in this directory knows commands or other hosts.
 
+mod combined;
 mod keys;
 #[cfg(feature = "testing")]
 pub(crate) mod logged;
@@ -10,6 +11,7 @@ pub(crate) mod pairing;
 mod replicas;
 pub(crate) mod rocks;
 
+pub(crate) use combined::{Writes, overlay};
 pub(crate) use keys::Prefix;
 pub(crate) use replicas::{Progress, Size, Storage, StoredRange};
 

@@ -1,5 +1,6 @@
 //! The store on RocksDB. It uses only calls that every supported version of `rocksdb` has.
 
+use super::combined::Combined;
 use super::{Mutation, Order, ReadStore, Row, RowIter, Store};
 use crate::span::Span;
 use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, DBWithThreadMode, FlushOptions, IngestExternalFileOptions};
@@ -85,12 +86,12 @@ impl Rocks {
         dir.join("CURRENT").try_exists()
     }
 
-    pub(crate) fn open(dir: &Path, options: Options) -> io::Result<Self> {
+    pub(crate) fn open(dir: &Path, options: Options) -> io::Result<Combined<Self>> {
         let db = Db::open(&options, dir).map_err(io::Error::other)?;
         let incoming = dir.join("incoming");
         fs::create_dir_all(&incoming)?;
         fs::read_dir(&incoming)?.try_for_each(|leftover| fs::remove_file(leftover?.path()))?;
-        Ok(Self { db, options, incoming, files: AtomicU64::new(0), span_deletions: AtomicU64::new(0) })
+        Ok(Combined::new(Self { db, options, incoming, files: AtomicU64::new(0), span_deletions: AtomicU64::new(0) }))
     }
 
     fn ingest_through(&self, path: &Path, rows: Vec<Row>) -> Result<(), rocksdb::Error> {
