@@ -1,9 +1,9 @@
 //! The protocol that merges two neighbouring ranges, and its exhaustive check. `longboat-ranges` implements it.
 //!
-//! `groups` models a key space with merges, splits, recoveries and backups, on the commands of `range` and the check of
-//! `verdict`. `clients` models retries, lease reads and a watch, and `storage` one host's lagging replicas. As in
-//! [`split`](super::split), every [`Rule`] can be switched off, and the search must then find a counterexample. These
-//! models contain no production code and use only `std`.
+//! `groups` models a key space with merges, splits, recoveries, backups and lost ranges, on the commands of `range`, the
+//! check of `verdict` and the online restore of `admission`. `clients` models retries, lease reads and a watch, and `storage`
+//! one host's lagging replicas. As in [`split`](super::split), every [`Rule`] can be switched off, and the search must then
+//! find a counterexample. These models contain no production code and use only `std`.
 //!
 //! The *target* T absorbs its right neighbour, the *source* S. At most one group serves a key, and it has every
 //! acknowledged write that no recovery has destroyed.
@@ -46,8 +46,9 @@
 //! | Thaw | S | `Frozen` for this ID | `Serving`, tenure + 2 |
 //! | | | `Serving`, at the reserved version | Only the generation rises, which stops a late Freeze. |
 //! | Finish, with the decision | T | that decision, for this ID | `Serving`. Joins the annex. |
-//! | Doubt | S | `Frozen` | `Checking` |
-//! | Resume | any | the version that was checked | `Serving`. Joins the annex, then tenure + 2. |
+//! | Doubt | S | the version that was checked | `Checking` |
+//! | Retire, as a verdict | S | the same | As Retire above |
+//! | Resume, with the view's highest tenure | any | the same | `Serving`. Joins the annex. Takes the highest of that tenure, its own and a fixed floor, + 2. |
 //! | Yield, at the first key | any | the same | `Retired` |
 //! | Yield, at a later key | any | the same | Drops the span, rows and annex from that key on. Still `Checking`. |
 //! | Revive | any | the same | `Checking` |
@@ -64,8 +65,9 @@
 //! | `Serving` | May read its right neighbour, and send Reserve if that is `Serving`, adjacent, small and not fixed. |
 //! | `Reserved` | Sends Freeze. Reads S's rows, in a lookup that requires `Frozen` for this ID. Then checks the cursors, and sends Commit. Sends Abort if any of this fails or takes too long. |
 //! | `Committed`, `Aborted` | Sends Retire or Thaw until S has applied it, with or without effect, or is known to be deleted or gone. Then sends Finish. |
-//! | `Frozen` | Sends Doubt after a long time. It never thaws by itself. |
-//! | `Checking`, `Retired` | Repeats the check, and sends its verdict. It delays Seal for as long as clients retry. |
+//! | `Frozen` | Sends Doubt if T has forgotten the merge, and makes the check if T is missing. It never thaws by itself. |
+//! | `Checking` | Repeats the check, and sends its verdict. |
+//! | `Retired` | Waits for as long as clients retry. Sends Seal once it has seen each of its keys in service, not necessarily at one moment. Makes the check otherwise. |
 //! | `Sealed` | Deletes the group, conditional on the life in which it read that state. |
 //!
 //! # Recovery and restore
@@ -74,8 +76,9 @@
 //! merge, but keeps its annex. So is every child that the recovery's replay splits off.
 //!
 //! The *check* needs the descriptors of the key space at one moment, which may be long before its verdict is applied. Read
-//! every group, and every child that those name, until two passes are equal. One such view serves any number of checks. Only
-//! a group that is deleted, or that a recovery has found gone, may be left out.
+//! every group that the catalog or a host lists, and the last child of each, until two passes are equal. One such view serves
+//! any number of checks. Only a group that is sealed, deleted or gone may be left out. Hosts may be silent, so a recovery has
+//! the catalog list the survivors' ranges first.
 //!
 //! A range *loses* a key to another that serves it, or that is `Checking` with a higher tenure for it. The later first key
 //! breaks a tie, and then the higher group ID, so a range outranks its ancestors. A retired range *can revive* if it does not
@@ -89,13 +92,23 @@
 //! | | It loses a key. | Yield, at the first such key |
 //! | | It overlaps a range that is `Checking` or can revive. | wait |
 //! | | none of these | Resume |
+//! | `Frozen` | T is in the view. | wait |
+//! | | T has a *successor*: a range with the key before S that serves, or that is not retired and has a higher generation than T's decision would have. | Doubt |
+//! | | neither, so T may have committed and served newer rows | Retire |
 //! | `Retired` | It can revive. | Revive |
-//! | | Other ranges serve all its keys. | Seal |
-//! | | neither | wait |
+//! | | It cannot. | wait |
 //!
 //! So a range announces its claim before it looks for others, and serves only once they have withdrawn theirs. Keys stay
-//! without a range only if their group is gone, or if T loses a Commit and S is sealed or cannot revive. That *gap* needs an
-//! operator, whom the models leave out. A range that fills it must begin as `Checking`.
+//! without a range only if a group is gone or has gone back, and no retired range can revive. That *gap* needs an operator.
+//!
+//! # Gaps
+//!
+//! An online restore admits an export that begins in a gap and meets no other. It skips one whose keys all have owners. It
+//! refuses if such an owner or its ancestor has begun a new epoch, and has no higher generation, had merged by the time of the
+//! backup, or is another range of the backup although the exported one is lost and not merged.
+//!
+//! `fill_gaps` waits until no range is `Checking`. It sends Revive to the retired ranges that begin in the first gap. If there
+//! are none, it creates an empty range from there to the last key, which is `Checking` with tenure 0.
 //!
 //! # Backups
 //!
@@ -113,6 +126,7 @@
 //! - A watch confirms each cursor that it creates with `Describe`. It skips commands outside its span, whose ends a merge
 //!   may have removed meanwhile. The stream of a merged range ends without an error.
 
+mod admission;
 mod clients;
 mod configs;
 mod groups;
@@ -147,6 +161,12 @@ pub enum Rule {
     NoThawOnTimeout,
     /// It begins to check instead.
     FrozenRangeChecks,
+    /// A frozen range whose target is lost retires: the target may have served newer rows.
+    SourceOfLostTargetRetires,
+    /// It checks instead if another range has taken the target's place.
+    SucceededTargetIsNotLost,
+    /// That range may be frozen or checking.
+    SuccessorNeedNotServe,
     /// A range checks in each new epoch.
     NewEpochChecks,
     /// A target forgets its reservation in a new epoch.
@@ -155,6 +175,10 @@ pub enum Rule {
     ReplayedChildChecks,
     /// A check uses the descriptors of one moment.
     ConsistentView,
+    /// A recovery has the catalog list the survivors' ranges before any of them checks.
+    RecoveryListsRanges,
+    /// A check reads the last child of each range, which the catalog may not list yet.
+    ViewHasLastChild,
     /// A verdict is conditional on the version that was checked.
     VerdictChecksVersion,
     /// A check waits while its keys are reserved: a Commit may be on its way.
@@ -171,6 +195,10 @@ pub enum Rule {
     ThawRaisesTenure,
     /// So does Resume.
     ResumeRaisesTenure,
+    /// Resume exceeds every tenure in the view: a range that fills a gap cannot know that of the lost one.
+    ResumeAboveView,
+    /// A range that fills a gap checks before it serves.
+    FillerChecks,
     /// Commit leaves the tenure of the target's own keys as it is.
     AnnexHasOwnTenure,
     /// A retired range revives if its target has lost the Commit.
@@ -187,6 +215,14 @@ pub enum Rule {
     SealBeforeDeletion,
     /// The deletion is conditional on the epoch of the Seal.
     DeletionChecksEpoch,
+    /// An online restore admits a range only if it begins in a gap, and meets no other.
+    RestoreNeedsGap,
+    /// It refuses if an owner of the export's keys has begun a new epoch, and has no higher generation.
+    RestoreRefusesOlderOwner,
+    /// Or if that owner, or an ancestor, has begun a new epoch and had merged by the time of the backup.
+    RestoreRefusesMergedOwner,
+    /// Or if the range is lost, and that owner is or descends from another export, with a new epoch since the backup.
+    RestoreRefusesOtherExport,
     /// The exports of a complete backup cover the key space exactly once.
     BackupChecksCover,
     /// None of them is in a merge or a check.

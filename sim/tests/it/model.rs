@@ -51,7 +51,8 @@ fn every_rule_of_the_split_protocol_is_needed() {
 /// `longboat-sim model` checks the larger configurations too.
 #[test]
 fn the_merge_protocol_is_safe_and_settles() {
-    for name in ["neighbours", "old-boundary", "recovery", "recover-both", "late-backup", "clients", "storage"] {
+    let faults = ["recovery", "recover-both", "forgotten", "silent-hosts", "restore-child", "fill-ancestor"];
+    for name in ["neighbours", "old-boundary", "late-backup", "clients", "storage"].into_iter().chain(faults) {
         let config = merge::named(&format!("merge-{name}")).expect("it is one of them");
         if let Some(found) = config.check(None).counterexample {
             panic!("{name}: {found}");

@@ -1,9 +1,9 @@
 //! The configurations of the merge models, and the rules that each shows to be needed.
 
 use super::clients::Clients;
-use super::groups::Action::{self, Apply, Lag, Plan};
-use super::groups::{Groups, Setting};
-use super::range::Step::{Abort, Commit, FinishAbort, Freeze, Reserve, Thaw};
+use super::groups::Action::{self, Apply, Check, Confirm, Delete, Lag, Lose, Obey, Plan, Recover, Split};
+use super::groups::{Groups, Setting, Tail};
+use super::range::Step::{Abort, Commit, FinishAbort, FinishCommit, Freeze, Reserve, Retire, Thaw};
 use super::storage::Storage;
 use super::{Rule, Rules};
 use crate::model::search::{Outcome, exhaust};
@@ -44,7 +44,10 @@ const PAIR: Setting = Setting {
     merges: 1,
     splits: 0,
     recoveries: 0,
+    fillers: 0,
     has_timeouts: false,
+    has_silent_hosts: false,
+    has_admission: false,
     has_backup: false,
     history: &[],
 };
@@ -52,6 +55,8 @@ const PAIR: Setting = Setting {
 const ROW: Setting = Setting { starts: &[0, 1, 2], merges: 2, ..PAIR };
 /// Two ranges, two attempts and a split.
 const RESPLIT: Setting = Setting { merges: 2, splits: 1, ..PAIR };
+/// Two ranges, an attempt, a split, and three losses, recoveries or online restores.
+const RESTORE: Setting = Setting { splits: 1, recoveries: 3, has_admission: true, ..PAIR };
 
 /// The middle range has aborted a merge, and its survivor has not seen that.
 const LOST_ABORT: &[Action] =
@@ -60,6 +65,31 @@ const LOST_ABORT: &[Action] =
 const LOST_DECISION: &[Action] = &[Plan(0), Apply(0, Reserve), Apply(0, Freeze), Lag(0)];
 /// The source's survivor has not seen Freeze.
 const LOST_FREEZE: &[Action] = &[Plan(0), Apply(0, Reserve), Lag(1), Apply(0, Freeze)];
+/// The source has passed a check.
+const RECOVERED: &[Action] = &[Lag(1), Recover(1, Tail::Empty), Check(1), Obey(1)];
+/// The middle range has forgotten a merge, whose source is frozen.
+const FORGOTTEN: &[Action] = &[Plan(1), Apply(0, Reserve), Apply(0, Freeze), Lag(1), Recover(1, Tail::Empty)];
+/// One range is left, whose tenure a recovery and a merge have raised.
+const HIGH_TENURE: &[Action] = &[
+    Lag(1),
+    Recover(1, Tail::Empty),
+    Check(1),
+    Obey(1),
+    Plan(0),
+    Apply(0, Reserve),
+    Apply(0, Freeze),
+    Apply(0, Commit),
+    Apply(0, Retire),
+    Apply(0, FinishCommit),
+    Confirm(1),
+    Obey(1),
+    Delete(1),
+];
+/// A backup has the child, whose parent's survivor has missed their split.
+const LOST_CHILD: &[Action] = &[Lag(0), Split(0, 1), Lag(1), Lose(1)];
+/// The source's survivor has missed a whole merge.
+const MISSED_MERGE: &[Action] =
+    &[Lag(1), Plan(0), Apply(0, Reserve), Apply(0, Freeze), Apply(0, Commit), Apply(0, Retire), Apply(0, FinishCommit)];
 const COMMITTED: &[Action] = &[Plan(0), Apply(0, Reserve), Apply(0, Freeze), Apply(0, Commit)];
 
 /// Every configuration.
@@ -80,6 +110,11 @@ pub fn all() -> Vec<Config> {
             Setting { splits: 1, recoveries: 2, ..PAIR },
         ),
         groups("merge-recover-thrice", "a merge and three recoveries", Setting { recoveries: 3, ..PAIR }),
+        groups(
+            "merge-recover-again",
+            "the same, after an earlier recovery",
+            Setting { recoveries: 4, history: RECOVERED, ..PAIR },
+        ),
         groups("merge-recover-retry", "two attempts and two recoveries", Setting { merges: 2, recoveries: 2, ..PAIR }),
         groups("merge-recover-resplit", "two merges, a split and a recovery", Setting { recoveries: 1, ..RESPLIT }),
         groups("merge-recover-row", "three neighbours and a recovery", Setting { recoveries: 1, ..ROW }),
@@ -97,6 +132,56 @@ pub fn all() -> Vec<Config> {
             "merge-lost-abort",
             "three neighbours and two recoveries, after an abort",
             Setting { recoveries: 2, history: LOST_ABORT, ..ROW },
+        ),
+        groups(
+            "merge-forgotten",
+            "three neighbours, of which a target forgets its merge and may merge away",
+            Setting { recoveries: 2, history: FORGOTTEN, ..ROW },
+        ),
+        groups(
+            "merge-silent-hosts",
+            "a merge, a split and a recovery, while hosts list no ranges",
+            Setting { splits: 1, recoveries: 1, has_silent_hosts: true, ..PAIR },
+        ),
+        groups(
+            "merge-restore",
+            "a merge, and three losses, recoveries or online restores",
+            Setting { splits: 0, ..RESTORE },
+        ),
+        groups(
+            "merge-restore-target",
+            "a split, and online restores after a survivor has missed a merge",
+            Setting { history: MISSED_MERGE, ..RESTORE },
+        ),
+        groups(
+            "merge-restore-merged",
+            "a split, a merge, and two losses, recoveries or online restores",
+            Setting { starts: &[0], recoveries: 2, ..RESTORE },
+        ),
+        groups(
+            "merge-restore-child",
+            "a lost child is restored, and its parent is recovered from before their split",
+            Setting { starts: &[0], merges: 0, splits: 2, history: LOST_CHILD, ..RESTORE },
+        ),
+        groups(
+            "merge-fill",
+            "a merge, two losses or recoveries, and two empty ranges",
+            Setting { recoveries: 2, fillers: 2, ..PAIR },
+        ),
+        groups(
+            "merge-fill-row",
+            "three neighbours, a loss and an empty range",
+            Setting { recoveries: 1, fillers: 1, ..ROW },
+        ),
+        groups(
+            "merge-fill-split",
+            "a merge, a split, two losses or recoveries, and an empty range",
+            Setting { splits: 1, recoveries: 2, fillers: 1, ..PAIR },
+        ),
+        groups(
+            "merge-fill-ancestor",
+            "an empty range meets a stale ancestor with a high tenure",
+            Setting { recoveries: 4, fillers: 1, history: HIGH_TENURE, ..RESTORE },
         ),
         groups(
             "merge-backup",
@@ -132,7 +217,7 @@ pub fn named(name: &str) -> Option<Config> {
 }
 
 /// Every rule, with a configuration that fails without it.
-pub const RULES: [(Rule, &str); 49] = [
+pub const RULES: [(Rule, &str); 60] = [
     (Rule::ReserveChecksGeneration, "merge-neighbours"),
     (Rule::FreezeChecksGeneration, "merge-neighbours"),
     (Rule::CommitChecksId, "merge-neighbours"),
@@ -152,6 +237,7 @@ pub const RULES: [(Rule, &str); 49] = [
     (Rule::RevivalNeedsRollback, "merge-recovery"),
     (Rule::RevivalChecksGeneration, "merge-recovery"),
     (Rule::SealBeforeDeletion, "merge-recovery"),
+    (Rule::SourceOfLostTargetRetires, "merge-recovery"),
     (Rule::CommandsCheckEpoch, "merge-recover-both"),
     (Rule::VerdictChecksVersion, "merge-recover-both"),
     (Rule::WaitForLoser, "merge-recover-both"),
@@ -159,11 +245,21 @@ pub const RULES: [(Rule, &str); 49] = [
     (Rule::SealOnlyIfServed, "merge-recover-both"),
     (Rule::DeletionChecksEpoch, "merge-recover-both"),
     (Rule::SplitKeepsTenure, "merge-recover-split"),
-    (Rule::ResumeRaisesTenure, "merge-recover-thrice"),
+    (Rule::ResumeRaisesTenure, "merge-recover-again"),
     (Rule::RevivedRangeChecks, "merge-recover-row"),
     (Rule::FinishNamesDecision, "merge-lost-abort"),
     (Rule::AnnexHasOwnTenure, "merge-lost-abort"),
     (Rule::WaitForRevival, "merge-recover-resplit"),
+    (Rule::SucceededTargetIsNotLost, "merge-forgotten"),
+    (Rule::SuccessorNeedNotServe, "merge-forgotten"),
+    (Rule::RecoveryListsRanges, "merge-silent-hosts"),
+    (Rule::ViewHasLastChild, "merge-silent-hosts"),
+    (Rule::RestoreRefusesMergedOwner, "merge-restore-target"),
+    (Rule::RestoreRefusesOlderOwner, "merge-restore-merged"),
+    (Rule::RestoreRefusesOtherExport, "merge-restore"),
+    (Rule::FillerChecks, "merge-fill"),
+    (Rule::ResumeAboveView, "merge-fill-ancestor"),
+    (Rule::RestoreNeedsGap, "merge-fill-ancestor"),
     (Rule::BackupChecksCover, "merge-late-backup"),
     (Rule::BackupHasOnlyIdleRanges, "merge-late-backup"),
     (Rule::FrozenRefusesWrites, "merge-clients"),

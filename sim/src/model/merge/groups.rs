@@ -4,14 +4,22 @@
 //! sent may arrive at any later time, any number of times. That stands for any number of drivers. The catalog's lock
 //! excludes nothing, as if it always lapsed.
 //!
-//! A recovery returns a group to any earlier state, and may replay commands that never committed. A range acknowledges a
-//! write to a key whenever it begins to serve it.
+//! A recovery returns a group to any earlier state, and may replay commands that never committed. A group may also be lost,
+//! and then be restored with any earlier state, or replaced by `fill_gaps`. A range acknowledges a write to a key whenever it
+//! begins to serve it.
 //!
-//! Invariants: at most one group serves a key. It has the last acknowledged write or, if a recovery has destroyed that,
-//! the newest copy that was left. The mere loss of a group revives no retired range. A complete backup has every key, with
-//! the writes from before it began.
+//! Invariants:
+//! - At most one group serves a key. It has the last acknowledged write or, if a recovery has destroyed that, the newest copy
+//!   that was left or has been restored since.
+//! - The mere loss of a group brings no older rows into service.
+//! - An online restore that succeeds leaves no older rows in service than its export has.
+//! - A complete backup has every key, with the writes from before it began.
 
-use super::range::{KEYS, Merge, Range, Rows, State as RangeState, Step, Verdict, Version};
+mod operator;
+mod writes;
+
+use super::admission::{Admission, Manifest};
+use super::range::{KEYS, Merge, Range, Rows, State as RangeState, Step, Target, Verdict, Version};
 use super::verdict::View;
 use super::{Rule, Rules};
 use crate::model::search::Model;
@@ -21,6 +29,8 @@ const MERGES: usize = 2;
 /// No run within the budgets gets here, unless commands undo each other for ever.
 const GENERATION_MAX: u8 = 32;
 
+type Ranges = [Option<Range>; GROUPS];
+
 /// The first ranges, and how often each event may happen.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setting {
@@ -29,8 +39,14 @@ pub(super) struct Setting {
     pub(super) merges: u8,
     pub(super) splits: u8,
     pub(super) recoveries: u8,
-    /// A frozen range may time out even though nothing was recovered.
+    /// The empty ranges that an operator may create. Without any, gaps remain.
+    pub(super) fillers: u8,
+    /// A frozen range may doubt even though its target remembers the merge.
     pub(super) has_timeouts: bool,
+    /// The catalog learns of a child late, and a check may get no answer from its hosts.
+    pub(super) has_silent_hosts: bool,
+    /// A lost group returns only by an online restore, which may refuse it.
+    pub(super) has_admission: bool,
     pub(super) has_backup: bool,
     /// The search begins after these actions, which count against the budgets.
     pub(super) history: &'static [Action],
@@ -38,11 +54,13 @@ pub(super) struct Setting {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct State {
-    ranges: [Option<Range>; GROUPS],
+    ranges: Ranges,
     /// Group IDs that have been used.
     groups: u8,
     /// For each group, a bit for each of its children.
     children: [u8; GROUPS],
+    /// A bit for each child that the catalog does not list.
+    unlisted: u8,
     attempts: [Option<Attempt>; MERGES],
     /// Each group's verdict, on its way to the log.
     verdicts: [Option<Proposal>; GROUPS],
@@ -50,15 +68,31 @@ pub(super) struct State {
     deletions: [u8; GROUPS],
     /// For each group, the replica that a recovery will choose.
     survivors: [Option<Range>; GROUPS],
+    /// For each survivor, the manifest of a backup of that moment. It is kept only for `has_admission`.
+    manifests: [Option<Manifest>; GROUPS],
+    /// For each group, the epoch of its last recovery or restore. It is kept only for `has_admission`.
+    epochs: [u8; GROUPS],
+    /// A bit for each group that is lost. It is kept only for `has_admission`.
+    lost: u8,
     /// Recoveries and restores so far.
     epoch: u8,
-    /// Those of them that found a group gone.
-    losses: u8,
+    /// A group was lost or a split replayed, so even the only owner of some keys may stay retired.
+    may_need_revival: bool,
+    /// A group has gone back to an earlier state, or an operator has given up rows.
+    may_serve_old_rows: bool,
+    /// The first key of an empty range that an operator has asked for.
+    filler: Option<u8>,
+    /// A bit for each key in the gap that it was asked for.
+    given_up: u8,
+    /// Empty ranges so far.
+    fillers: u8,
     /// A descriptor that a check has read before the others.
     early_read: Option<(u8, Range)>,
     backup: Option<Backup>,
     /// The last write of each key.
     written: Rows,
+    /// For each key, bit n is set if a range has served it without write n. It is kept only for `has_admission`.
+    undone: [u16; KEYS],
     /// The oldest copy of each key that may be served.
     required: Rows,
 }
@@ -66,7 +100,6 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Attempt {
     merge: Merge,
-    target: u8,
     source: u8,
     /// A bit for each step that a driver may have sent.
     sent: u8,
@@ -76,6 +109,8 @@ struct Attempt {
 struct Proposal {
     verdict: Verdict,
     version: Version,
+    /// How many of its last keys have yet to be seen in service, before a Seal is sent.
+    unconfirmed: u8,
     /// What it discards counts as lost by that recovery, which could as well have come after it.
     predates_recovery: bool,
 }
@@ -97,9 +132,16 @@ pub(super) enum Action {
     Plan(usize),
     Apply(usize, Step),
     Split(usize, u8),
+    /// The catalog learns of a child.
+    Report(usize),
+    /// A frozen range reads its target.
     Doubt(usize),
+    /// A retired range reads the owner of its next key.
+    Confirm(usize),
     ReadEarly(usize),
     Check(usize),
+    /// Only the catalog and the parents name groups.
+    CheckInSilence(usize),
     Obey(usize),
     Delete(usize),
     /// The later survivor receives no more entries.
@@ -107,6 +149,9 @@ pub(super) enum Action {
     Recover(usize, Tail),
     /// A recovery finds no survivor, or an operator deletes the group.
     Lose(usize),
+    /// One round of `fill_gaps`.
+    Fill,
+    CreateFiller,
     BeginBackup,
     Export(usize),
     Restore,
@@ -140,9 +185,12 @@ impl Groups {
         }
         let boundaries = (1..KEYS as u8).filter(|_| setting.splits > 0);
         tails.extend(boundaries.clone().map(Tail::Split));
-        for group in 0..setting.starts.len() + usize::from(setting.splits) {
+        for group in 0..setting.starts.len() + usize::from(setting.splits + setting.fillers) {
             actions.extend([Action::Plan, Action::Doubt, Action::Check, Action::Obey].map(|action| action(group)));
-            actions.push(Action::Delete(group));
+            actions.extend([Action::Confirm(group), Action::Delete(group)]);
+            if setting.has_silent_hosts {
+                actions.extend([Action::Report(group), Action::CheckInSilence(group)]);
+            }
             actions.extend(boundaries.clone().map(|key| Action::Split(group, key)));
             actions.extend((!rules.has(Rule::ConsistentView)).then_some(Action::ReadEarly(group)));
             actions.extend(setting.has_backup.then_some(Action::Export(group)));
@@ -150,6 +198,9 @@ impl Groups {
                 actions.extend([Action::Lag(group), Action::Lose(group)]);
                 actions.extend(tails.iter().map(|tail| Action::Recover(group, *tail)));
             }
+        }
+        if setting.fillers > 0 {
+            actions.extend([Action::Fill, Action::CreateFiller]);
         }
         if setting.has_backup {
             actions.extend([Action::BeginBackup, Action::Restore]);
@@ -164,15 +215,20 @@ impl Groups {
             Action::Apply(id, step) => self.apply(state, id, step)?,
             Action::Split(group, key) if self.may_split(state) => {
                 let child = state.ranges[group].as_mut()?.split(key, self.rules)?;
-                state.add_child(group, child);
+                let child = state.add_child(group, child);
+                if self.setting.has_silent_hosts {
+                    state.ranges[group].as_mut()?.last_child = Some(child);
+                    state.unlisted |= 1 << child;
+                }
             }
-            Action::Doubt(group) if self.setting.has_timeouts || state.epoch > 0 => {
-                state.ranges[group].as_mut()?.doubt(self.rules);
-            }
+            Action::Report(group) => state.unlisted &= !(1 << group),
+            Action::Doubt(group) => self.doubt(state, group)?,
+            Action::Confirm(group) => self.confirm(state, group)?,
             Action::ReadEarly(group) if state.early_read.is_none() && state.any(RangeState::Checking) => {
                 state.early_read = Some((group as u8, state.ranges[group]?));
             }
-            Action::Check(group) => self.propose_verdict(state, group)?,
+            Action::Check(group) => self.propose_verdict(state, group, state.ranges)?,
+            Action::CheckInSilence(group) => self.propose_verdict(state, group, self.listed(state))?,
             Action::Obey(group) => self.obey(state, group)?,
             Action::Delete(group) => {
                 let epochs = if self.rules.has(Rule::DeletionChecksEpoch) {
@@ -185,10 +241,18 @@ impl Groups {
             }
             Action::Lag(group) if state.survivors[group].is_none() && self.may_recover(state) => {
                 state.survivors[group] = Some(state.ranges[group]?);
+                state.manifests[group] =
+                    Manifest::of(&state.ranges, state.groups, state.epoch).filter(|_| self.setting.has_admission);
             }
             Action::Lose(group) if state.ranges[group].is_some() && self.may_recover(state) => {
-                state.losses += 1;
-                state.replace(group, None);
+                self.replace(state, group, None);
+                state.may_need_revival = true;
+            }
+            Action::Fill => self.fill(state)?,
+            Action::CreateFiller => {
+                let filler = Range::for_gap(state.filler.take()?, self.rules);
+                state.add(filler);
+                state.fillers += 1;
             }
             Action::Recover(group, tail) => self.recover(state, group, tail)?,
             Action::BeginBackup if state.backup.is_none() && state.epoch == 0 => {
@@ -207,9 +271,9 @@ impl Groups {
         let idle = |group: usize| state.ranges[group].filter(|range| range.state == RangeState::Serving);
         let left = idle(target)?;
         let source = (0..GROUPS).find(|group| idle(*group).is_some_and(|right| right.start == left.end))?;
-        let merge = Merge { id: id as u8, target: left.version, source: idle(source)? };
-        state.attempts[id] =
-            Some(Attempt { merge, target: target as u8, source: source as u8, sent: bit(Step::Reserve) });
+        let target = Target { group: target as u8, version: left.version };
+        let merge = Merge { id: id as u8, target, source: idle(source)? };
+        state.attempts[id] = Some(Attempt { merge, source: source as u8, sent: bit(Step::Reserve) });
         Some(())
     }
 
@@ -225,7 +289,7 @@ impl Groups {
             (Step::Thaw, _) => bit(Step::FinishAbort),
             (_, Some(range)) => match range.state {
                 RangeState::Reserved { id, .. } if id == own => bit(Step::Freeze) | bit(Step::Abort),
-                RangeState::Frozen(id) if id == own && attempt.sent & bit(Step::Commit) == 0 => {
+                RangeState::Frozen { id, .. } if id == own && attempt.sent & bit(Step::Commit) == 0 => {
                     attempt.merge.source.rows = range.rows;
                     bit(Step::Commit)
                 }
@@ -238,70 +302,59 @@ impl Groups {
         Some(())
     }
 
-    fn propose_verdict(&self, state: &mut State, group: usize) -> Option<()> {
-        let (mut ranges, own) = (state.ranges, state.ranges[group]?);
+    fn doubt(&self, state: &mut State, group: usize) -> Option<()> {
+        let RangeState::Frozen { id, target } = state.ranges[group]?.state else { return None };
+        let is_forgotten = !state.ranges[usize::from(target.group)]?.is_target_of(id);
+        if (is_forgotten || self.setting.has_timeouts) && self.rules.has(Rule::FrozenRangeChecks) {
+            state.propose(group, Verdict::Doubt)?;
+        }
+        Some(())
+    }
+
+    fn confirm(&self, state: &mut State, group: usize) -> Option<()> {
+        let own = state.ranges[group].filter(|range| range.state == RangeState::Retired)?;
+        let begun = state.verdicts[group].filter(|proposal| proposal.unconfirmed > 0);
+        let key = begun.map_or(own.start, |proposal| own.end - proposal.unconfirmed);
+        let owner = state.ranges.iter().flatten().find(|range| range.serves(key));
+        let end = if self.rules.has(Rule::SealOnlyIfServed) { owner?.end } else { own.end };
+        let proposal = begun.unwrap_or(Proposal::new(Verdict::Seal, own.version));
+        state.verdicts[group] = Some(Proposal { unconfirmed: own.end.saturating_sub(end), ..proposal });
+        Some(())
+    }
+
+    /// The ranges that a check finds if no host lists any.
+    fn listed(&self, state: &State) -> Ranges {
+        let mut ranges = [None; GROUPS];
+        for (group, range) in state.ranges.into_iter().enumerate() {
+            let names = |parent: &Range| parent.state != RangeState::Sealed && parent.last_child == Some(group as u8);
+            let is_named = ranges.iter().flatten().any(names) && self.rules.has(Rule::ViewHasLastChild);
+            ranges[group] = range.filter(|_| is_named || state.unlisted & (1 << group) == 0);
+        }
+        ranges
+    }
+
+    fn propose_verdict(&self, state: &mut State, group: usize, mut ranges: Ranges) -> Option<()> {
+        let own = state.ranges[group]?;
         let early_read = state.early_read.take_if(|_| own.state == RangeState::Checking);
         if let Some((early, range)) = early_read.filter(|(early, _)| usize::from(*early) != group) {
             ranges[usize::from(early)] = Some(range);
         }
         let verdict = View { ranges: &ranges, rules: self.rules }.verdict(group)?;
-        state.verdicts[group] = Some(Proposal { verdict, version: own.version, predates_recovery: false });
-        Some(())
+        state.propose(group, verdict)
     }
 
     fn obey(&self, state: &mut State, group: usize) -> Option<()> {
-        let (range, proposal) = (state.ranges[group].as_mut()?, state.verdicts[group].take()?);
+        let range = state.ranges[group].as_mut()?;
+        let proposal = state.verdicts[group].take_if(|proposal| proposal.unconfirmed == 0)?;
         range.obey(proposal.verdict, self.rules);
         if proposal.verdict == Verdict::Seal {
             state.deletions[group] |= 1 << range.version.epoch;
         }
-        if proposal.predates_recovery && matches!(proposal.verdict, Verdict::Seal | Verdict::Yield(_)) {
+        if proposal.predates_recovery {
+            let range = *range;
+            state.accept_rows(&range, range.keys().filter(|key| range.serves(*key)));
             state.accept_losses();
         }
-        Some(())
-    }
-
-    /// For a group that is deleted or gone, this is a restore from an export.
-    fn recover(&self, state: &mut State, group: usize, tail: Tail) -> Option<()> {
-        let mut range = state.survivors[group]?;
-        let mut replay = |id: usize, step| {
-            let attempt = state.attempts[id].filter(|attempt| attempt.receiver(step) == Some(group))?;
-            range.apply(step, &attempt.merge, self.rules);
-            Some(())
-        };
-        match tail {
-            Tail::Empty => {}
-            _ if state.ranges[group].is_none() => return None,
-            Tail::Step(id, step) => replay(id, step)?,
-            Tail::CommitAnd(id, step) => replay(id, Step::Commit).and_then(|()| replay(id, step))?,
-            Tail::Split(key) => {
-                let mut child = range.split(key, self.rules).filter(|_| self.may_split(state))?;
-                if self.rules.has(Rule::ReplayedChildChecks) {
-                    child.begin_epoch(state.epoch + 1, self.rules);
-                }
-                state.add_child(group, child);
-            }
-        }
-        range.begin_epoch(state.epoch + 1, self.rules);
-        state.replace(group, Some(range));
-        state.survivors[group] = None;
-        state.deletions[group] |= u8::from(range.state == RangeState::Sealed) << state.epoch;
-        Some(())
-    }
-
-    /// Restores the whole cluster, if the backup is complete. No message passes into the new timeline.
-    fn restore(&self, state: &mut State) -> Option<()> {
-        let Backup { mut exports, required, .. } = state.backup.filter(|backup| backup.visited == backup.wanted)?;
-        let owners = |key| exports.iter().flatten().filter(|range| range.has(key)).count();
-        let is_cover = (0..KEYS as u8).all(|key| owners(key) == 1) || !self.rules.has(Rule::BackupChecksCover);
-        let is_busy = exports.iter().flatten().any(|range| range.state != RangeState::Serving);
-        if !is_cover || (is_busy && self.rules.has(Rule::BackupHasOnlyIdleRanges)) {
-            return None;
-        }
-        exports.iter_mut().flatten().for_each(|range| range.begin_epoch(1, self.rules));
-        let attempts = state.attempts.map(|attempt| attempt.map(|attempt| Attempt { sent: 0, ..attempt }));
-        let (groups, written) = (state.groups, state.written);
-        *state = State { ranges: exports, groups, attempts, epoch: 1, written, required, ..State::default() };
         Some(())
     }
 
@@ -310,14 +363,25 @@ impl Groups {
     }
 
     fn may_split(&self, state: &State) -> bool {
-        state.groups < self.setting.starts.len() as u8 + self.setting.splits
+        state.groups < self.setting.starts.len() as u8 + self.setting.splits + state.fillers
+    }
+
+    fn may_fill(&self, state: &State) -> bool {
+        state.fillers < self.setting.fillers
+    }
+}
+
+impl Proposal {
+    fn new(verdict: Verdict, version: Version) -> Self {
+        Self { verdict, version, unconfirmed: 0, predates_recovery: false }
     }
 }
 
 impl Attempt {
     /// The group that a step goes to, if it was sent.
     fn receiver(&self, step: Step) -> Option<usize> {
-        let group = if matches!(step, Step::Freeze | Step::Retire | Step::Thaw) { self.source } else { self.target };
+        let is_for_source = matches!(step, Step::Freeze | Step::Retire | Step::Thaw);
+        let group = if is_for_source { self.source } else { self.merge.target.group };
         (self.sent & bit(step) != 0).then_some(usize::from(group))
     }
 }
@@ -336,10 +400,25 @@ impl State {
         self.ranges.iter().flatten().filter(|range| range.serves(key)).count()
     }
 
-    fn add_child(&mut self, parent: usize, child: Range) {
-        self.children[parent] |= 1 << self.groups;
-        self.ranges[usize::from(self.groups)] = Some(child);
+    fn is_filling(&self) -> bool {
+        self.filler.is_some() || self.ranges.iter().flatten().any(Range::is_new_filler)
+    }
+
+    /// Returns the new group.
+    fn add(&mut self, range: Range) -> u8 {
+        self.ranges[usize::from(self.groups)] = Some(range);
         self.groups += 1;
+        self.groups - 1
+    }
+
+    fn add_child(&mut self, parent: usize, child: Range) -> u8 {
+        self.children[parent] |= 1 << self.groups;
+        self.add(child)
+    }
+
+    fn propose(&mut self, group: usize, verdict: Verdict) -> Option<()> {
+        self.verdicts[group] = Some(Proposal::new(verdict, self.ranges[group]?.version));
+        Some(())
     }
 
     fn export(&mut self, group: usize) -> Option<()> {
@@ -348,47 +427,6 @@ impl State {
         backup.wanted |= self.children[group];
         backup.visited |= 1 << group;
         Some(())
-    }
-
-    /// A recovery gives a group this state, or finds it gone.
-    fn replace(&mut self, group: usize, range: Option<Range>) {
-        self.ranges[group] = range;
-        self.epoch += 1;
-        self.verdicts.iter_mut().flatten().for_each(|proposal| proposal.predates_recovery = true);
-        self.accept_losses();
-    }
-
-    /// Requires no more than the newest copy that is left. A range that must yield a key cannot keep later ones.
-    fn accept_losses(&mut self) {
-        let is_active = |range: &Range| range.claims() && range.state != RangeState::Checking;
-        let must_yield = |range: &Range, key| {
-            let mut rivals = self.ranges.iter().flatten().filter(|it| it.state != RangeState::Sealed && it.has(key));
-            !is_active(range) && rivals.any(|other| is_active(other) || other.tenure_of(key) > range.tenure_of(key))
-        };
-        for key in 0..KEYS {
-            let is_cut_off = |range: &Range| (range.start..key as u8).any(|earlier| must_yield(range, earlier));
-            let copies = self.ranges.iter().flatten().filter(|it| it.state != RangeState::Sealed && !is_cut_off(it));
-            self.required[key] = copies.map(|range| range.rows[key]).max().unwrap_or(0).min(self.required[key]);
-        }
-    }
-
-    /// Each range reads and then writes the keys that it did not serve `before`.
-    fn use_new_keys(&mut self, before: &[Option<Range>; GROUPS]) -> Result<(), &'static str> {
-        for (range, before) in self.ranges.iter_mut().zip(before) {
-            let Some(range) = range else { continue };
-            for key in range.keys() {
-                if !range.serves(key) || before.is_some_and(|before| before.serves(key)) {
-                    continue;
-                }
-                let key = usize::from(key);
-                if range.rows[key] < self.required[key] {
-                    return Err("an acknowledged write is lost");
-                }
-                self.written[key] += 1;
-                (range.rows[key], self.required[key]) = (self.written[key], self.written[key]);
-            }
-        }
-        Ok(())
     }
 }
 
@@ -425,6 +463,12 @@ impl Model for Groups {
     }
 
     fn step(&self, state: &mut State, action: Action) -> Result<(), &'static str> {
+        if let Action::Recover(group, _) = action
+            && self.admission(state, group).is_some_and(|admission| admission != Admission::Refused)
+            && state.survivors[group].is_some_and(|export| state.has_older_owner(&export))
+        {
+            return Err("a restore succeeds, and leaves older rows in service");
+        }
         let before = state.ranges;
         if self.act(state, action).is_none() || state.ranges == before {
             return Ok(());
@@ -440,7 +484,7 @@ impl Model for Groups {
             state.early_read = None;
         }
         self.check(state)?;
-        state.use_new_keys(&before)
+        state.use_new_keys(&before, self.setting.has_admission)
     }
 
     fn check(&self, state: &State) -> Result<(), &'static str> {
@@ -450,28 +494,30 @@ impl Model for Groups {
         if state.ranges.iter().flatten().any(|range| range.version.generation > GENERATION_MAX) {
             return Err("a range changes for ever");
         }
-        if state.epoch == state.losses && state.verdicts.iter().flatten().any(|it| it.verdict == Verdict::Revive) {
-            return Err("old rows return, although no group has gone back");
-        }
         Ok(())
     }
 
-    /// A recovery may leave a gap, if the keys have no copy, or only one in a retired range that cannot revive.
+    /// A gap that no operator fills may remain if its keys have no copy, or only one in a retired range that may be outdated.
     fn is_settled(&self, state: &State) -> bool {
         let (ranges, is_gap) = (state.ranges.iter().flatten(), |key| state.servers(key) == 0);
         let view = View { ranges: &state.ranges, rules: Rules { without: None } };
-        let stays = |range: &Range| range.state == RangeState::Retired && state.epoch > 0;
+        let is_in_doubt = |range: &Range| {
+            state.may_need_revival || !state.has_last_writes(range) || range.start.checked_sub(1).is_some_and(is_gap)
+        };
+        let stays =
+            |range: &Range| range.state == RangeState::Retired && range.keys().any(is_gap) && is_in_doubt(range);
         let is_lost = |key| state.required[usize::from(key)] == 0 || ranges.clone().any(|it| stays(it) && it.has(key));
         ranges.clone().all(|range| range.state == RangeState::Serving || stays(range))
             && (0..GROUPS).all(|group| view.verdict(group).is_none())
-            && (0..KEYS as u8).filter(|key| is_gap(*key)).all(is_lost)
+            && (0..KEYS as u8).filter(|key| is_gap(*key)).all(|key| is_lost(key) && !self.may_fill(state))
     }
 
     /// A new leader of the target knows only its state. It has no lock, and may be unable to read the source's rows.
     fn is_progress(&self, state: &State, action: Action) -> bool {
         match action {
             Action::Apply(id, step) => {
-                let target = state.attempts[id].and_then(|attempt| state.ranges[usize::from(attempt.target)]);
+                let target =
+                    state.attempts[id].and_then(|attempt| state.ranges[usize::from(attempt.merge.target.group)]);
                 match (step, target.map(|range| range.state)) {
                     (Step::Abort, Some(RangeState::Reserved { id: own, .. }))
                     | (Step::Retire | Step::FinishCommit, Some(RangeState::Committed(own)))
@@ -482,7 +528,7 @@ impl Model for Groups {
             // Without a recovery, merges must end without a check.
             Action::Doubt(_) => state.epoch > 0,
             Action::Obey(group) => state.verdicts[group].is_some_and(|proposal| !proposal.predates_recovery),
-            Action::Check(_) | Action::Delete(_) => true,
+            Action::Check(_) | Action::Confirm(_) | Action::Delete(_) | Action::Fill | Action::CreateFiller => true,
             _ => false,
         }
     }

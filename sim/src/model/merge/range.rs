@@ -15,6 +15,7 @@ pub(super) struct Range {
     pub(super) version: Version,
     pub(super) state: State,
     pub(super) rows: Rows,
+    pub(super) last_child: Option<u8>,
     tenure: u8,
     annex: Option<Annex>,
 }
@@ -38,17 +39,24 @@ pub(super) enum State {
     Reserved { id: u8, end: u8 },
     Committed(u8),
     Aborted(u8),
-    Frozen(u8),
+    Frozen { id: u8, target: Target },
     Checking,
     Retired,
     Sealed,
+}
+
+/// The target of a merge, as its driver first read it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Target {
+    pub(super) group: u8,
+    pub(super) version: Version,
 }
 
 /// What the commands of one merge carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Merge {
     pub(super) id: u8,
-    pub(super) target: Version,
+    pub(super) target: Target,
     /// The source as its driver first read it. The rows are those that were read after Freeze.
     pub(super) source: Range,
 }
@@ -68,7 +76,10 @@ pub(super) enum Step {
 /// The outcome of a check, which is a command too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Verdict {
-    Resume,
+    Doubt,
+    Retire,
+    /// Serves, with a higher tenure than this.
+    Resume(u8),
     /// Gives up the keys from this one on.
     Yield(u8),
     Revive,
@@ -78,7 +89,13 @@ pub(super) enum Verdict {
 impl Range {
     pub(super) fn new(start: u8, end: u8) -> Self {
         let (version, state) = (Version::default(), State::Serving);
-        Self { start, end, version, state, rows: [1; KEYS], tenure: 0, annex: None }.trimmed()
+        Self { start, end, version, state, rows: [1; KEYS], last_child: None, tenure: 0, annex: None }.trimmed()
+    }
+
+    /// An empty range for the gap at `start`.
+    pub(super) fn for_gap(start: u8, rules: Rules) -> Self {
+        let state = if rules.has(Rule::FillerChecks) { State::Checking } else { State::Serving };
+        Self { state, rows: [0; KEYS], ..Self::new(start, KEYS as u8) }
     }
 
     pub(super) fn keys(&self) -> ops::Range<u8> {
@@ -90,7 +107,7 @@ impl Range {
     }
 
     pub(super) fn serves(&self, key: u8) -> bool {
-        self.has(key) && self.claims() && !matches!(self.state, State::Frozen(_) | State::Checking)
+        self.has(key) && self.claims() && !matches!(self.state, State::Frozen { .. } | State::Checking)
     }
 
     /// Whether it serves its keys or may come to without announcing it.
@@ -102,6 +119,18 @@ impl Range {
         self.annex.filter(|annex| key >= annex.start).map_or(self.tenure, |annex| annex.tenure)
     }
 
+    pub(super) fn highest_tenure(&self) -> u8 {
+        self.annex.map_or(self.tenure, |annex| annex.tenure.max(self.tenure))
+    }
+
+    pub(super) fn is_new_filler(&self) -> bool {
+        self.rows == [0; KEYS] && self.state != State::Sealed
+    }
+
+    pub(super) fn is_target_of(&self, merge: u8) -> bool {
+        matches!(self.state, State::Reserved { id, .. } | State::Committed(id) | State::Aborted(id) if id == merge)
+    }
+
     pub(super) fn apply(&mut self, step: Step, merge: &Merge, rules: Rules) {
         let Merge { id, target, source } = *merge;
         let is_at = |version: Version| {
@@ -109,11 +138,11 @@ impl Range {
                 && (self.version.epoch == version.epoch || !rules.has(Rule::CommandsCheckEpoch))
         };
         match (step, self.state) {
-            (Step::Reserve, State::Serving) if is_at(target) || !rules.has(Rule::ReserveChecksGeneration) => {
+            (Step::Reserve, State::Serving) if is_at(target.version) || !rules.has(Rule::ReserveChecksGeneration) => {
                 self.enter(State::Reserved { id, end: source.end });
             }
             (Step::Freeze, State::Serving) if is_at(source.version) || !rules.has(Rule::FreezeChecksGeneration) => {
-                self.enter(State::Frozen(id));
+                self.enter(State::Frozen { id, target });
             }
             (Step::Commit, State::Reserved { id: own, .. }) if own == id || !rules.has(Rule::CommitChecksId) => {
                 self.commit(merge, rules);
@@ -122,11 +151,8 @@ impl Range {
                 self.commit(merge, rules);
             }
             (Step::Abort, State::Reserved { id: own, .. }) if own == id => self.enter(State::Aborted(id)),
-            (Step::Retire, State::Frozen(own)) if own == id => {
-                self.version.generation = self.version.generation.max(target.generation + 1);
-                self.enter(State::Retired);
-            }
-            (Step::Thaw, State::Frozen(own)) if own == id || !rules.has(Rule::ThawChecksId) => {
+            (Step::Retire, State::Frozen { id: own, .. }) if own == id => self.retire(),
+            (Step::Thaw, State::Frozen { id: own, .. }) if own == id || !rules.has(Rule::ThawChecksId) => {
                 self.tenure += if rules.has(Rule::ThawRaisesTenure) { 2 } else { 0 };
                 self.enter(State::Serving);
             }
@@ -164,7 +190,7 @@ impl Range {
         }
         self.tenure += if rules.has(Rule::SplitKeepsTenure) { 0 } else { 2 };
         self.enter(self.state);
-        let child = Self { start: key, state: State::Serving, ..*self }.trimmed();
+        let child = Self { start: key, state: State::Serving, last_child: None, ..*self }.trimmed();
         *self = Self { end: key, ..*self }.trimmed();
         Some(child)
     }
@@ -178,17 +204,14 @@ impl Range {
         }
     }
 
-    /// It has been frozen for too long.
-    pub(super) fn doubt(&mut self, rules: Rules) {
-        if matches!(self.state, State::Frozen(_)) && rules.has(Rule::FrozenRangeChecks) {
-            self.enter(if rules.has(Rule::NoThawOnTimeout) { State::Checking } else { State::Serving });
-        }
-    }
-
     pub(super) fn obey(&mut self, verdict: Verdict, rules: Rules) {
         match verdict {
-            Verdict::Resume => {
+            Verdict::Doubt if rules.has(Rule::NoThawOnTimeout) => self.enter(State::Checking),
+            Verdict::Doubt => self.enter(State::Serving),
+            Verdict::Retire => self.retire(),
+            Verdict::Resume(above) => {
                 self.settle();
+                self.tenure = self.tenure.max(above);
                 self.tenure += if rules.has(Rule::ResumeRaisesTenure) { 2 } else { 0 };
             }
             Verdict::Yield(key) if key == self.start => self.enter(State::Retired),
@@ -200,6 +223,14 @@ impl Range {
             Verdict::Revive => self.settle(),
             Verdict::Seal if rules.has(Rule::SealBeforeDeletion) => self.enter(State::Sealed),
             Verdict::Seal => {}
+        }
+    }
+
+    /// The generation is as after Commit.
+    fn retire(&mut self) {
+        if let State::Frozen { target, .. } = self.state {
+            self.version.generation = self.version.generation.max(target.version.generation + 1);
+            self.enter(State::Retired);
         }
     }
 

@@ -1,7 +1,11 @@
-//! The check: what becomes of a range that is checking or retired, given the descriptors of its key space.
+//! The check: what becomes of a range that does not serve, given the descriptors of its key space.
 
-use super::range::{Range, State, Verdict};
+use super::range::{KEYS, Range, State, Target, Verdict};
 use super::{Rule, Rules};
+use std::ops;
+
+/// Only a check raises a tenure above this.
+const CHECKED_TENURE: u8 = 32;
 
 /// The descriptors at one moment, by group.
 pub(super) struct View<'a> {
@@ -18,20 +22,36 @@ impl View<'_> {
         let own = (group, self.ranges[group].as_ref()?);
         match own.1.state {
             State::Checking => self.of_checking(own),
-            State::Retired if self.can_revive(own) => Some(Verdict::Revive),
-            State::Retired => {
-                let is_served = own.1.keys().all(|key| self.others(own).any(|(_, other)| other.serves(key)));
-                (is_served || !self.rules.has(Rule::SealOnlyIfServed)).then_some(Verdict::Seal)
+            State::Frozen { target, .. } if self.others(own).all(|(group, _)| group != usize::from(target.group)) => {
+                Some(self.without_target(own, target))
             }
+            State::Retired => self.can_revive(own).then_some(Verdict::Revive),
             _ => None,
         }
+    }
+
+    /// The first keys that no range claims.
+    pub(super) fn first_gap(&self) -> Option<ops::Range<u8>> {
+        let is_claimed = |key: &u8| self.ranges.iter().flatten().any(|range| range.claims() && range.has(*key));
+        let start = (0..KEYS as u8).find(|key| !is_claimed(key))?;
+        Some(start..(start..KEYS as u8).find(is_claimed).unwrap_or(KEYS as u8))
+    }
+
+    fn without_target(&self, own: Member<'_>, target: Target) -> Verdict {
+        let before = own.1.start - 1;
+        let succeeds = |(_, other): Member<'_>| {
+            let is_later = other.claims() && other.version.generation > target.version.generation + 2;
+            other.serves(before) || (other.has(before) && is_later && self.rules.has(Rule::SuccessorNeedNotServe))
+        };
+        let is_lost = !(self.others(own).any(succeeds) && self.rules.has(Rule::SucceededTargetIsNotLost));
+        if is_lost && self.rules.has(Rule::SourceOfLostTargetRetires) { Verdict::Retire } else { Verdict::Doubt }
     }
 
     fn of_checking(&self, own: Member<'_>) -> Option<Verdict> {
         let overlaps = |start, end| start < own.1.end && own.1.start < end;
         let is_in_merge = self.others(own).any(|(_, other)| match other.state {
             State::Reserved { end, .. } => overlaps(other.end, end) && self.rules.has(Rule::WaitForReservation),
-            State::Frozen(_) => overlaps(other.start, other.end) && self.rules.has(Rule::WaitForFrozen),
+            State::Frozen { .. } => overlaps(other.start, other.end) && self.rules.has(Rule::WaitForFrozen),
             _ => false,
         });
         if is_in_merge {
@@ -46,12 +66,15 @@ impl View<'_> {
             State::Retired => self.can_revive(rival) && self.rules.has(Rule::WaitForRevival),
             _ => false,
         });
-        (!is_contested).then_some(Verdict::Resume)
+        let tenures = self.others(own).map(|(_, other)| other.highest_tenure());
+        let above = tenures.max().filter(|_| self.rules.has(Rule::ResumeAboveView));
+        (!is_contested).then_some(Verdict::Resume(above.unwrap_or(0).max(CHECKED_TENURE)))
     }
 
     fn can_revive(&self, own: Member<'_>) -> bool {
         let start = own.1.start;
-        let is_frozen = self.others(own).any(|(_, other)| other.has(start) && matches!(other.state, State::Frozen(_)));
+        let is_frozen =
+            self.others(own).any(|(_, other)| other.has(start) && matches!(other.state, State::Frozen { .. }));
         let is_missed = self.is_missed(own) || !self.rules.has(Rule::RevivalNeedsRollback);
         is_missed && !is_frozen && !self.loses(own, start) && self.rules.has(Rule::RetiredRangeRevives)
     }
@@ -73,9 +96,10 @@ impl View<'_> {
         self.others(own).any(|other| other.1.serves(key) || (other.1.has(key) && outranks(other)))
     }
 
+    /// A view omits sealed ranges.
     fn others(&self, (own, _): Member<'_>) -> impl Iterator<Item = Member<'_>> {
         let ranges = self.ranges.iter().enumerate().filter(move |(group, _)| *group != own);
-        ranges.filter_map(|(group, range)| Some((group, range.as_ref()?)))
+        ranges.filter_map(|(group, range)| Some((group, range.as_ref().filter(|it| it.state != State::Sealed)?)))
     }
 }
 
