@@ -6,12 +6,12 @@
 
 use super::operation::Operation;
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
-use crate::survey::is_displaced;
+use crate::survey::{is_displaced, may_be_only_copy};
 use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::Managed;
-use longboat_raft::{GroupEpoch, GroupId, ReplicaId, Time};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId, Time};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -37,6 +37,24 @@ pub(super) enum IfDisplaced {
     Keep,
     /// An operator has asked for the repair of its host, and accepts the loss.
     Delete,
+}
+
+impl IfDisplaced {
+    /// Checks that the replica on `host` may be deleted, in a group that has the members `serving`.
+    pub(super) fn check(self, host: HostId, own: &HostedReplica, serving: &Membership) -> Result<()> {
+        if self == Self::Keep && may_be_needed(own, serving) {
+            let reason = "its replica may have the only copy of the earlier writes; check `data_dir` on the other \
+                          members' hosts, and see `longboat cluster health`";
+            return Err(PlacementError::Failed { host, reason: reason.to_owned() });
+        }
+        Ok(())
+    }
+}
+
+/// Whether a replica may have writes that the members `serving` lack, because those have begun its group anew.
+pub(super) fn may_be_needed(own: &HostedReplica, serving: &Membership) -> bool {
+    may_be_only_copy(own.replica, &own.membership, &own.fenced)
+        || is_displaced(own.replica, &own.membership, &own.fenced, serving)
 }
 
 impl Placement {
@@ -108,15 +126,7 @@ impl Placement {
         let is_placed_here = leader.membership.host_of(member.replica) == Some(self.id());
         let own = stopped().filter(|own| is_placed_here && own.may_share(leader.history())).ok_or_else(busy)?;
         // This host has just heard from the others, so it has met their stores, which a survey may have preceded.
-        if if_displaced == IfDisplaced::Keep
-            && is_displaced(own.replica, &own.membership, &own.fenced, &leader.membership)
-        {
-            return Err(self.failed(
-                "its replica may have the only copy of the earlier writes; check `data_dir` on the other members' \
-                 hosts, and see `longboat cluster health`",
-            ));
-        }
-        Ok(own)
+        if_displaced.check(self.id(), &own, &leader.membership).map(|()| own)
     }
 
     fn managed(&self, Abandoned { group, epoch, replica }: Abandoned) -> Option<HostedReplica> {

@@ -290,7 +290,9 @@ impl Changer {
         match self.op.ask::<()>(host, &Ask::Abandon(member, self.if_displaced)).await {
             // An older release does not know the request, and deletes what it is told to.
             Err(PlacementError::Invalid(_)) => {
-                self.op.confirm_unneeded(member, Holders::Quorum).await?;
+                let leader = self.op.confirm_unneeded(member, Holders::Quorum).await?;
+                let there: Inspection = self.op.ask(host, &Ask::Inspect { group: self.group, machine: None }).await?;
+                there.replica.map_or(Ok(()), |own| self.if_displaced.check(host, &own, &leader.membership))?;
                 let discard = Ask::Discard { group: self.group, history: group.history().0, replica };
                 self.op.ask::<bool>(host, &discard).await.map(drop)
             }

@@ -9,13 +9,14 @@
 //! - Nothing is deleted while a known host belongs to another cluster.
 //! - A group that is created alike on other directories has the same history. So a replica is not deleted by a record
 //!   that places one of its members on another store, nor on the word of a member's host that has finished a deletion
-//!   on another store than the member's.
+//!   on another store than the member's. Nor are two records merged that place a member on different stores.
 
+use super::abandon::may_be_needed;
 use super::operation::{PendingPlacement, Search};
 use super::protocol::{Ask, Notice, Receipt, View};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
 use crate::catalog::ClusterId;
-use crate::survey::{is_displaced, may_be_only_copy, recorded_store};
+use crate::survey::{may_be_only_copy, recorded_store};
 use longboat_engine::calls::nanos;
 use longboat_engine::group::admin::Reply;
 use longboat_engine::mailbox::Command;
@@ -24,7 +25,7 @@ use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::merged::MergedGroups;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile, Remains};
 use longboat_engine::util::NEVER;
-use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, ReplicaId, Time};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, Membership, ReplicaId, Time};
 use longboat_rsm::RequestError;
 use longboat_rsm::lineage::MemberStores;
 use std::collections::BTreeMap;
@@ -41,7 +42,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a deleted group's replica may go on to finish a split or a membership change.
 const DEFERRAL_MAX: Duration = Duration::from_secs(10);
 /// The feature level from which a deletion records the stores of the group's members.
-const STORES_LEVEL: u32 = 3;
+pub(super) const STORES_LEVEL: u32 = 3;
 
 /// A local replica of a deleted group, from the first notice until the group's final membership is known.
 pub(super) struct Deleting {
@@ -153,13 +154,20 @@ impl Placement {
         deadline: Time,
     ) -> Result<Receipt> {
         let Notice { group, deleted, remains, exact } = &notice;
+        let records_twin = are_of_twins(&self.remains(*group), remains);
         let is_recorded = self.host.factories.deleted(*group).is_some_and(|own| own.history == deleted.history);
         let is_doubted = |own: HostedReplica| match exact {
             true => self.may_be_of_twin(&own, by, deleted, remains),
             false => is_of_twin(&own, remains),
         };
-        if !is_recorded && self.host.hosted_replica(*group).is_some_and(is_doubted) {
+        if (!is_recorded || records_twin) && self.host.hosted_replica(*group).is_some_and(is_doubted) {
             return Err(self.failed(format!("host {by} has deleted group {group} on another data directory")));
+        }
+        // Only an operator's call replaces the record of the other group.
+        if records_twin && *exact {
+            return Ok(Receipt::Done { last_state: None, remains: Remains::default(), known: Default::default() });
+        } else if records_twin {
+            self.host.factories.catalog().into_iter().for_each(|file| file.forget_deletion(*group));
         }
         self.delete_here(notice, deadline).await
     }
@@ -195,7 +203,7 @@ impl Placement {
         // The stores alone must not replace what another replica knew.
         let progress = if known.is_empty() { Default::default() } else { progress };
         if self.host.finalized_level() >= STORES_LEVEL && !self.has_catalog() {
-            known.extend(member_stores(replica).to_bytes());
+            known.extend(member_stores(replica.history(), &replica.membership).to_bytes());
         }
         Remains::new(progress, known)
     }
@@ -428,13 +436,17 @@ impl Placement {
 
 /// Whether these are the remains of another group than the replica's, with the same history.
 pub(super) fn is_of_twin(replica: &HostedReplica, remains: &Remains) -> bool {
-    member_stores(replica).contradict(remains.bytes())
+    member_stores(replica.history(), &replica.membership).contradict(remains.bytes())
 }
 
-fn member_stores(replica: &HostedReplica) -> MemberStores {
-    let members = &replica.membership;
+/// Whether these are the remains of two groups with the same history.
+pub(super) fn are_of_twins(one: &Remains, other: &Remains) -> bool {
+    MemberStores::in_remains(one.bytes()).contradict(other.bytes())
+}
+
+pub(super) fn member_stores(history: History, members: &Membership) -> MemberStores {
     let stores = members.hosts.keys().filter_map(|id| Some((*id, recorded_store(members, *id)?)));
-    MemberStores::new(replica.history(), stores)
+    MemberStores::new(history, stores)
 }
 
 /// The newest member that a replica knows on `host`.
@@ -449,7 +461,5 @@ fn is_removed(host: HostId, own: &HostedReplica, View { leader, removals_confirm
         && leader.epoch > own.epoch
         && leader.membership.host_of(own.replica).is_some_and(|other| other != host);
     let is_confirmed = *removals_confirmed && (is_forgotten || leader.membership.removed.contains(&own.replica));
-    let is_needed = may_be_only_copy(own.replica, &own.membership, &own.fenced)
-        || is_displaced(own.replica, &own.membership, &own.fenced, &leader.membership);
-    is_confirmed && own.may_share(leader.history()) && !is_needed
+    is_confirmed && own.may_share(leader.history()) && !may_be_needed(own, &leader.membership)
 }

@@ -11,9 +11,9 @@
 //! A host that none of them knows is retired. That of a merged group does not wait for unreachable hosts: no quorum of it
 //! can serve again, and the catalog has them delete their replicas when they return.
 
-use super::cleanup::is_of_twin;
+use super::cleanup::{STORES_LEVEL, are_of_twins, is_of_twin};
 use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Search};
-use super::protocol::{Ask, Inspection, Notice, Receipt};
+use super::protocol::{Ask, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
 use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent};
 use crate::survey::Survey;
@@ -66,7 +66,7 @@ impl Placement {
         })
     }
 
-    /// Asks a host, once, which life of the group it records as deleted.
+    /// Asks a host, once, which life of the group it records as deleted. That of a twin of any replica does not count.
     pub(crate) fn deleted_life(
         self: &Arc<Self>,
         host: HostId,
@@ -74,8 +74,10 @@ impl Placement {
         timeout: Duration,
     ) -> PendingPlacement<Option<GroupIdentity>> {
         self.run(timeout, move |op| async move {
-            let inspection: Inspection = op.ask(host, &Ask::Inspect { group, machine: None }).await?;
-            Ok(inspection.deleted.map(|deleted| GroupIdentity::new(group, deleted.history())))
+            let found = op.half().survey(group, None, op.placement.hosts()).await;
+            found.inspection(host)?;
+            let deleted = op.deletions(group, &found).await?.remove(&host);
+            Ok(deleted.map(|deleted| GroupIdentity::new(group, deleted.history())))
         })
     }
 
@@ -155,12 +157,38 @@ impl Placement {
     }
 }
 
+impl Operation {
+    /// The records of the group's deletion in a survey, without those of a twin of a replica that it has found.
+    pub(super) async fn deletions(&self, group: GroupId, found: &Survey) -> Result<BTreeMap<HostId, DeletedGroup>> {
+        let records = found.inspections().filter_map(|(host, answer)| Some((host, answer.deleted.clone()?)));
+        let mut records = BTreeMap::from_iter(records);
+        if found.replicas().next().is_some() && self.placement.host.finalized_level() >= STORES_LEVEL {
+            let hosts = Vec::from_iter(records.keys().copied());
+            for (host, remains) in self.ask_all::<Remains>(hosts, &Ask::Remains { group }).await {
+                let remains = remains?;
+                if found.replicas().any(|(_, replica)| is_of_twin(replica, &remains)) {
+                    records.remove(&host);
+                }
+            }
+        }
+        Ok(records)
+    }
+}
+
 /// Finds the group to delete, on the hosts, or else in the catalog, an earlier recovery or restore, or its
 /// parent's lineage.
 async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Remains, Option<Catalog>)> {
     loop {
         let found = op.half().survey(group, None, op.placement.hosts()).await;
-        let (planned, catalog) = (plan(&found)?, op.placement.catalog_after(&found, op.remaining() / 4).await?);
+        let earlier = match op.half().deletions(group, &found).await {
+            Ok(records) => records.into_values().reduce(DeletedGroup::merge),
+            Err(error) => {
+                op.retry(error).await?;
+                continue;
+            }
+        };
+        let (planned, catalog) =
+            (plan(&found, earlier)?, op.placement.catalog_after(&found, op.remaining() / 4).await?);
         if let Some(deleted) = planned {
             let remains = unfinished_remains(&op.placement, group, deleted.history())
                 .unwrap_or_else(|| first_remains(&op.placement, &found, deleted.history()));
@@ -220,11 +248,10 @@ async fn is_named_here(placement: &Arc<Placement>, group: GroupId, has_catalog: 
 }
 
 /// Finds the group's history and hosts, and checks that all its replicas are managed. `None` if no answer knows it.
-fn plan(found: &Survey) -> Result<Option<DeletedGroup>> {
+fn plan(found: &Survey, earlier: Option<DeletedGroup>) -> Result<Option<DeletedGroup>> {
     if let Some((host, _)) = found.replicas().find(|(_, replica)| replica.machine.is_none()) {
         return Err(PlacementError::NoFactory { host, machine: None });
     }
-    let earlier = found.inspections().filter_map(|(_, answer)| answer.deleted.clone()).reduce(DeletedGroup::merge);
     let newest = found.replicas().max_by_key(|(_, r)| (!r.is_blank(), r.epoch, r.membership.change_id));
     let mut deleted = match (earlier, newest) {
         (Some(earlier), Some((_, r)))
@@ -329,7 +356,9 @@ impl Deletion {
                     self.done.insert(host);
                     self.known.extend(known);
                     self.last_states.extend(last_state.map(|state| (state.replica, *state)));
-                    self.notice.remains.merge(remains);
+                    if !are_of_twins(&self.notice.remains, &remains) {
+                        self.notice.remains.merge(remains);
+                    }
                 }
                 Ok(Receipt::Deferred) => {
                     self.deferring.insert(host);

@@ -7,6 +7,7 @@
 //! replica of its parent. That store has either never had the replica, or has it or its tombstone. So a stale or
 //! repeated invitation cannot make a replica forget a vote.
 
+use super::cleanup::{is_of_twin, member_stores};
 use super::protocol::{Ask, Inspection, Invitation};
 use super::{Placement, PlacementError, Result};
 use longboat_engine::config::FIRST_EPOCH;
@@ -120,8 +121,9 @@ impl Placement {
         if !membership.hosts.get(&replica).is_some_and(|member| self.is_own((group, history), replica, *member)) {
             return Err(PlacementError::StoreChanged(host));
         }
+        let records_twin = member_stores(history, &membership).contradict(self.remains(group).bytes());
         // An import may bring a deleted group back in a later epoch.
-        if here.deleted.is_some_and(|deleted| History(deleted.history).epoch() >= history.epoch())
+        if here.deleted.is_some_and(|deleted| deleted.history().epoch() >= history.epoch() && !records_twin)
             || (history.epoch() == FIRST_EPOCH && self.host.factories.is_merged(group))
         {
             return Err(PlacementError::GroupDeleted(group));
@@ -186,14 +188,13 @@ impl Placement {
         let inspection: Inspection = op.ask(from, &Ask::Inspect { group, machine: None }).await?;
         let Some(sender) = inspection.replica else { return Ok(()) };
         let may_be_undone = self.uncompared_hosts().contains(&from);
-        if let Some(deleted) =
-            self.host.factories.deleted(group).filter(|deleted| deleted.history == sender.history().0)
-        {
+        let (deleted, remains) = (self.host.factories.deleted(group), self.remains(group));
+        if let Some(deleted) = deleted.filter(|it| it.history() == sender.history() && !is_of_twin(&sender, &remains)) {
             if may_be_undone {
                 return Err(PlacementError::Busy(self.id()));
             }
             // An older release would not refuse.
-            if self.may_be_of_twin(&sender, self.id(), &deleted, &self.remains(group)) {
+            if self.may_be_of_twin(&sender, self.id(), &deleted, &remains) {
                 return Ok(());
             }
             return op.ask(from, &Ask::Delete { group, deleted, exact: true }).await;

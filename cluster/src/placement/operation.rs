@@ -230,7 +230,9 @@ impl Operation {
             return Search::Found(host, view);
         }
         let (mut epoch, mut deleted, mut failure) = (None, None, None);
-        let judge = |host, reply| {
+        let mut knowing = BTreeSet::new();
+        let judge = |host, reply: Result<Role>| {
+            knowing.extend(matches!(reply, Ok(Role::Member(_) | Role::Deleted(_))).then_some(host));
             match reply {
                 Ok(Role::Leader(view)) => return Located::Found((host, view)),
                 Ok(Role::Absent) => return Located::Absent,
@@ -245,7 +247,13 @@ impl Operation {
             Located::Unavailable | Located::Absent => None,
         };
         // An import may bring a deleted group back in a later epoch.
-        let (has_member, deleted) = (epoch.is_some(), deleted.filter(|history| Some(history.epoch()) >= epoch));
+        let (has_member, mut deleted) = (epoch.is_some(), deleted.filter(|history| Some(history.epoch()) >= epoch));
+        // Without a catalog, the records may all be those of a twin.
+        if found.is_none() && has_member && deleted.is_some() && !self.placement.has_catalog() {
+            let survey = self.survey(group, None, knowing).await;
+            let is_confirmed = self.deletions(group, &survey).await.is_ok_and(|records| !records.is_empty());
+            deleted = deleted.filter(|_| is_confirmed);
+        }
         self.leader = found.as_ref().map(|(host, _)| *host);
         found.map_or(Search::NotFound { has_member, deleted, failure }, |(host, view)| Search::Found(host, view))
     }

@@ -282,7 +282,9 @@ impl<'a> Judged<'a> {
     pub(super) fn is_outvoted(&self, replica: ReplicaId) -> bool {
         let Some(members) = self.membership() else { return false };
         let runs = |id| self.members.iter().any(|m| m.replica == id && m.condition == MemberCondition::Running);
-        self.sightings.iter().any(|s| s.row.replica == replica && self.is_member(s) && s.is_displaced(members))
+        // They may all have moved since. A member that merely lags behind those moves still takes part.
+        let is_apart = |s: &Sighting<'_>| s.is_displaced(members) || (s.may_be_only_copy() && !runs(replica));
+        self.held().any(|s| s.row.replica == replica && is_apart(s))
             && !is_blocked(members, |id| id == replica || !runs(id))
     }
 
@@ -428,11 +430,7 @@ impl<'a> Judged<'a> {
         found: &mut Vec<Difference>,
     ) -> Condition {
         let running = || self.members.iter().filter(|member| member.condition == MemberCondition::Running);
-        let lacks_majority = |voters: &BTreeSet<ReplicaId>| {
-            !voters.is_empty()
-                && running().filter(|member| voters.contains(&member.replica)).count() <= voters.len() / 2
-        };
-        if lacks_majority(&membership.voters) || lacks_majority(&membership.outgoing) {
+        if is_blocked(membership, |id| running().all(|member| member.replica != id)) {
             return Condition::NoQuorum;
         }
         let reporting = |problems: &'static [Problem]| {

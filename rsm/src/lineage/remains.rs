@@ -114,9 +114,14 @@ impl MemberStores {
         if self.stores.is_empty() { Vec::new() } else { self.encode_to_vec() }
     }
 
+    /// The stores that `remains` name, if any.
+    pub fn in_remains(remains: &[u8]) -> Self {
+        Self::decode(remains).unwrap_or_default()
+    }
+
     /// Whether `remains` are those of another group with the same history. A member never changes its store.
     pub fn contradict(&self, remains: &[u8]) -> bool {
-        let Ok(other) = Self::decode(remains) else { return false };
+        let other = Self::in_remains(remains);
         let differs = |(replica, store): (&u64, &u64)| other.stores.get(replica).is_some_and(|it| it != store);
         self.history == other.history && self.stores.iter().any(differs)
     }

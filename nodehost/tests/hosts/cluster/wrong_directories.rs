@@ -178,3 +178,97 @@ fn a_deletion_of_a_twin_that_a_host_without_a_member_records_spares_the_real_gro
     let wrong = temp_dir();
     assert_outlives_twin(create_twin(4, wrong.path()), 4);
 }
+
+/// Hosts without a catalog, all on their own directories. Host 4 has stayed on its own while the others deleted a twin
+/// with a cursor, whose remains outrank those of a group without one.
+fn with_record_of_twin() -> Hosts {
+    let (wrong, mut hosts) = (temp_dir(), Hosts::start(4, plain));
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(1, GROUP, 42);
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    (1..=3).for_each(|id| hosts.close(id));
+    (1..=3).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string())));
+    hosts.connected();
+    hosts.finalized();
+    until("the twin", || hosts.create(GROUP, "list", &[1, 2, 3]).ok());
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    until("a cursor", || hosts[1].cursor(GROUP, "audit").ok()?.create(CursorOptions::default(), TIMEOUT).wait().ok());
+    wait_for("the record", || {
+        let is_deleted = hosts[1].cluster().delete_group(GROUP, TIMEOUT).wait().is_ok();
+        let record = hosts[4].cluster().node().host().factories.deleted(GROUP);
+        is_deleted && record.is_some_and(|deleted| deleted.hosts.is_empty())
+    });
+    (1..=3).for_each(|id| hosts.close(id));
+    (1..=3).for_each(|id| hosts.open(id));
+    hosts.connected();
+    assert_eq!(hosts.read::<List>(1, GROUP).first(), Some(&42));
+    hosts
+}
+
+#[test]
+fn the_record_of_a_twin_does_not_hide_that_the_real_group_needs_a_recovery() {
+    let mut hosts = with_record_of_twin();
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    wait_for("a search without a leader", || {
+        let located = hosts[4].cluster().locate_group(GROUP, Duration::from_secs(1)).wait();
+        matches!(located, Err(PlacementError::NoLeader(_) | PlacementError::Timeout(_)))
+    });
+    let options = RecoverOptions::new([2, 3].map(HostId)).timeout(TIMEOUT);
+    until("the recovery", || hosts[1].cluster().recover(options.clone()).wait().ok());
+    assert_eq!(hosts.read::<List>(1, GROUP).first(), Some(&42));
+}
+
+#[test]
+fn the_record_of_a_twin_does_not_keep_the_real_group_off_its_host() {
+    let hosts = with_record_of_twin();
+    until("the move", || hosts[1].move_replica(GROUP, ReplicaId(3), HostId(4), None, TIMEOUT).wait().ok());
+    assert_eq!(hosts.read::<List>(4, GROUP).first(), Some(&42));
+}
+
+#[test]
+fn the_record_of_a_twin_does_not_stall_the_deletion_of_the_real_group() {
+    let mut hosts = with_record_of_twin();
+    hosts.close(3);
+    wait_for("the deletion's start", || {
+        hosts[1].cluster().delete_group(GROUP, Duration::from_secs(2)).wait().unwrap_err();
+        hosts.holders(GROUP).is_empty()
+    });
+    hosts.open(3);
+    wait_for("the deletion's end", || hosts.holders(GROUP).is_empty());
+}
+
+#[test]
+fn a_repair_keeps_the_only_copy_after_the_other_members_of_its_twin_have_moved() {
+    let (wrong, mut hosts) = (temp_dir(), Hosts::start(3, adopting));
+    let bootstrap_all = |hosts: &Hosts| {
+        hosts.connected();
+        hosts.finalized();
+        for id in 1..=3 {
+            hosts[id].start_replica(bootstrap(1..=3), group_config(GROUP.0, id), List::default).unwrap();
+        }
+        (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    };
+    bootstrap_all(&hosts);
+    hosts.put::<List>(1, GROUP, 42);
+    hosts.close_all();
+    (1..=3).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string())));
+    bootstrap_all(&hosts);
+    for old in [2, 3] {
+        let new = HostId(hosts.add_host());
+        hosts.connected();
+        until("the move", || hosts[2].move_replica(GROUP, ReplicaId(old), new, None, TIMEOUT).wait().ok());
+    }
+    hosts.restart(1);
+    hosts.connected();
+    finding(&hosts[4], FindingKind::UnderReplicated, "host 1 ignores a majority");
+    wait_for("the refusal of a repair", || {
+        let repair = hosts[4].cluster().repair(HostId(1), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+        matches!(repair.wait(), Err(RebalanceError::OnlyCopy { group: GROUP, .. }))
+    });
+    wait_for("the refusal of its step", || {
+        let error = hosts[4].cluster().repair_replica(GROUP, HostId(1), TIMEOUT).wait().unwrap_err();
+        error.to_string().contains("only copy")
+    });
+    assert_eq!(hosts[1].cluster().node().host().hosted_replica(GROUP).unwrap().replica, ReplicaId(1));
+}
