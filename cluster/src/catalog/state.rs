@@ -90,6 +90,8 @@ pub(crate) enum Command {
     Unlock(u64, Index),
     /// Takes in the merged groups that a host knows, since a rebuild or a recovery may have lost them. Needs feature level 3.
     MirrorMerged(MergedGroups),
+    /// Like `Mirror`, and has the small descendants of recovered groups regrow. Needs feature level 3.
+    MirrorLines(Vec<(GroupId, GroupRecord)>),
 }
 
 /// A read. Its answer is the type named here.
@@ -225,6 +227,7 @@ impl State {
                 self.grant();
             }
             Command::MirrorMerged(merged) => self.mirror_merged(&merged),
+            Command::MirrorLines(reports) => self.mirror_lines(&reports),
         }
         Bytes::new()
     }
@@ -367,6 +370,32 @@ impl State {
             (merged.voters, merged.is_regrowing) = (parent.voters, true);
         }
         self.set(group, Some(merged));
+    }
+
+    /// A parent and its child are compared when the later of their first records arrives.
+    fn mirror_lines(&mut self, reports: &[(GroupId, GroupRecord)]) {
+        let mut fresh = BTreeSet::from_iter(reports.iter().map(|(group, _)| *group));
+        fresh.retain(|group| self.known(*group).is_none());
+        reports.iter().for_each(|(group, report)| self.mirror(*group, report));
+        while !fresh.is_empty() {
+            let is_fresh = |group: &GroupId, child: &GroupRecord| {
+                child.parent.is_some_and(|parent| fresh.contains(group) || fresh.contains(&parent))
+            };
+            let behind = self.groups.iter().filter(|(group, it)| self.is_behind_parent(it) && is_fresh(group, it));
+            fresh = behind.map(|(group, _)| *group).collect();
+            for group in &fresh {
+                let child = self.groups.get_mut(group).expect("it was just listed");
+                (child.voters, child.is_regrowing) = (RECOVERED_VOTERS, true);
+            }
+        }
+    }
+
+    /// Whether a child has fewer voters than its recovered or restored parent has, or is to regain.
+    fn is_behind_parent(&self, child: &GroupRecord) -> bool {
+        let is_ahead = |it: &GroupRecord| it.voters >= RECOVERED_VOTERS && (it.is_regrowing || it.epoch > FIRST_EPOCH);
+        (1..RECOVERED_VOTERS).contains(&child.voters)
+            && (child.state, child.epoch) == (GroupState::Live, FIRST_EPOCH)
+            && child.parent.and_then(|parent| self.groups.get(&parent)).is_some_and(is_ahead)
     }
 
     fn mirror_merged(&mut self, merged: &MergedGroups) {

@@ -35,6 +35,8 @@ const LISTED_MAX: usize = 100_000;
 const REFUSED_LEVEL: u32 = 3;
 /// The feature level from which all hosts can read an order that only ends a life.
 const ENDING_LEVEL: u32 = 3;
+/// The feature level from which all hosts can apply [`Command::MirrorLines`].
+const LINES_LEVEL: u32 = 3;
 
 /// Why a replica does not belong to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -421,21 +423,11 @@ async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Resu
     if new.is_empty() {
         return Ok(comparisons);
     }
-    for (_, record) in &mut new {
-        record.is_regrowing = record.is_regrowing || is_behind_parent(catalog, record).await?;
-    }
-    catalog.propose::<()>(&Command::Mirror(new), 2 * REQUEST_TIMEOUT).await?;
+    let has_lines = catalog.node.host().finalized_level() >= LINES_LEVEL;
+    let command = if has_lines { Command::MirrorLines(new) } else { Command::Mirror(new) };
+    catalog.propose::<()>(&command, 2 * REQUEST_TIMEOUT).await?;
     // Another host may have come first.
     catalog.read(&query, 2 * REQUEST_TIMEOUT).await
-}
-
-/// Whether a child has fewer voters than its recovered or restored parent has, or is to regain. The parent's record has that
-/// number both while it regrows and afterwards, so the answer still holds when the report is committed.
-async fn is_behind_parent(catalog: &Catalog, child: &GroupRecord) -> Result<bool> {
-    let is_small = child.epoch == FIRST_EPOCH && child.voters < RECOVERED_VOTERS;
-    let Some(parent) = child.parent.filter(|_| is_small) else { return Ok(false) };
-    let parent = catalog.group(parent, REQUEST_TIMEOUT).await?;
-    Ok(parent.is_some_and(|it| it.voters >= RECOVERED_VOTERS && (it.is_regrowing || it.epoch > FIRST_EPOCH)))
 }
 
 /// Keeps the superseded replicas of these groups from serving after a restart. A host of the later life's members is left

@@ -9,6 +9,7 @@ mod links;
 mod missing_files;
 mod operations;
 mod recovery;
+mod regrowth;
 mod repair;
 mod replacement;
 mod restore;
