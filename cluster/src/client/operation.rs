@@ -10,8 +10,9 @@ use super::route::HeldLease;
 use super::router::Path;
 use bytes::Bytes;
 use longboat_engine::calls::nanos;
-use longboat_raft::Time;
+use longboat_raft::{HostId, Time};
 use longboat_rsm::retry::{BACKOFF_MS_MAX, BACKOFF_MS_MIN};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ pub(super) struct Operation {
     in_session: bool,
     lease: Option<HeldLease>,
     deadline: Time,
+    trace: Trace,
     attempt_timeout: Duration,
     /// Whether an earlier attempt in the session may have been applied.
     may_have_applied: bool,
@@ -33,24 +35,58 @@ pub(super) struct Operation {
     caller: Caller,
 }
 
+/// Where the time of a call went.
+struct Trace {
+    began: Time,
+    /// The attempts that were sent.
+    attempts: u32,
+    /// The host of the last of them.
+    target: Option<HostId>,
+    /// The wait for their replies.
+    sent_nanos: u64,
+    /// The pauses before retries.
+    backoff_nanos: u64,
+}
+
+impl Trace {
+    fn note_attempt(&mut self, target: HostId, nanos: u64) {
+        (self.attempts, self.target) = (self.attempts.saturating_add(1), Some(target));
+        self.sent_nanos += nanos;
+    }
+}
+
 impl Operation {
+    /// The call lasts from its submission to its deadline.
     pub(super) fn new(
         path: Path,
         request: Request,
         in_session: bool,
         lease: Option<HeldLease>,
-        deadline: Time,
+        Range { start: began, end: deadline }: Range<Time>,
         caller: Caller,
     ) -> Self {
+        let trace = Trace { began, attempts: 0, target: None, sent_nanos: 0, backoff_nanos: 0 };
         let (attempt_timeout, results) = (ATTEMPT_TIMEOUT, Results::new());
-        Self { path, request, in_session, lease, deadline, attempt_timeout, may_have_applied: false, results, caller }
+        Self {
+            path,
+            request,
+            in_session,
+            lease,
+            deadline,
+            trace,
+            attempt_timeout,
+            may_have_applied: false,
+            results,
+            caller,
+        }
     }
 
     /// Runs as a task. `failed` is the outcome of a first attempt at the local replica.
-    pub(super) fn spawn(self, mut failed: Option<Failure>) {
+    pub(super) fn spawn(mut self, mut failed: Option<Failure>) {
         if let Some(failure) = &mut failed {
             let own = self.path.host().config.host;
             failure.at(own);
+            self.trace.note_attempt(own, self.path.now().nanos_since(self.trace.began));
             if failure.cause.blames_host() {
                 self.path.route.lock().failed(own, self.path.now());
             }
@@ -79,6 +115,7 @@ impl Operation {
             }
             self.settle(outcomes.drain(..settled), false);
             let backoff = Duration::from_millis(backoff_ms).min(self.remaining(self.path.now()));
+            self.trace.backoff_nanos += nanos(backoff);
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MS_MAX);
             if self.path.host().calls.sleep(backoff).await.is_err() {
                 self.settle(outcomes.iter().map(|_| Err(Failure::closed())), false);
@@ -88,8 +125,29 @@ impl Operation {
                 self.settle(outcomes.into_iter(), true);
             }
         }
+        self.log_if_slow();
         drop(self.lease);
         self.caller.deliver(Outcome::Encoded(Box::new(self.results)));
+    }
+
+    /// A replica logs only its own part of one attempt.
+    fn log_if_slow(&self) {
+        let Trace { began, attempts, target, sent_nanos, backoff_nanos } = self.trace;
+        let total_nanos = self.path.now().nanos_since(began);
+        if self.path.host().metrics.is_slow(total_nanos) {
+            let millis = |nanos: u64| nanos / 1_000_000;
+            tracing::warn!(
+                group = %self.request.group,
+                total_ms = millis(total_nanos),
+                routing_ms = millis(total_nanos.saturating_sub(sent_nanos + backoff_nanos)),
+                sent_ms = millis(sent_nanos),
+                backoff_ms = millis(backoff_nanos),
+                attempts = attempts,
+                to = target.map(|host| host.0),
+                failed = self.results.iter().any(Result::is_err),
+                "slow client request"
+            );
+        }
     }
 
     fn remaining(&self, now: Time) -> Duration {
@@ -140,7 +198,9 @@ impl Operation {
             let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(HeldLease::session));
             let request = Request { epoch, session, condition, ..self.request.clone() };
             let timeout = timeout_of(&request, self.remaining(now), self.attempt_timeout);
-            return Ok(self.path.send(target, request, timeout, self.remaining(now)).await.outcomes);
+            let reply = self.path.send(target, request, timeout, self.remaining(now)).await;
+            self.trace.note_attempt(target, self.path.now().nanos_since(now));
+            return Ok(reply.outcomes);
         }
     }
 

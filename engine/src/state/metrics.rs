@@ -109,6 +109,11 @@ impl Metrics {
         self.slow_nanos.store(u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
+    /// Whether requests are recorded, and one of this latency is slow.
+    pub fn is_slow(&self, nanos: u64) -> bool {
+        nanos >= self.slow_nanos.load(Ordering::Relaxed) && self.is_recording()
+    }
+
     /// The slow requests so far.
     pub fn slow_requests(&self, operation: Operation) -> u64 {
         self.slow[operation as usize].total()

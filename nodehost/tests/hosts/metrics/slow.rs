@@ -45,6 +45,24 @@ fn slow_applies_and_lookups_are_logged_at_a_limited_rate_and_counted() {
 }
 
 #[test]
+fn a_client_logs_the_time_that_it_has_waited_for_another_host() {
+    let (ids, dirs, probe) = ([unique_id(), unique_id()], [temp_dir(), temp_dir()], Probe::default());
+    let hosts = [0, 1].map(|at| NodeHost::open(host_config(&dirs[at], ids[at].0)).unwrap());
+    connect(&hosts);
+    hosts[1].serve_clients::<Sum>("sum").unwrap();
+    put(&start_alone(&hosts[1], 1, Sum::probed(&probe)), 1);
+    probe.delay(Call::Apply, DELAY);
+    let client = hosts[0].client::<Sum>("sum").unwrap();
+    let line = until("the line", || {
+        drop(client.propose(GroupId(1), &1, TIMEOUT).wait());
+        logged(ids[0], "slow client request").into_iter().find(|line| field(line, "sent_ms") >= DELAY_MS)
+    });
+    assert_eq!(field(&line, "to"), ids[1].0);
+    let sum: u64 = ["routing_ms", "sent_ms", "backoff_ms"].map(|name| field(&line, name)).iter().sum();
+    assert!((sum..sum + 3).contains(&field(&line, "total_ms")), "{line}");
+}
+
+#[test]
 fn a_slow_disk_counts_as_replicating() {
     let (id, dir, disk) = (unique_id(), temp_dir(), SlowDisk::default());
     let host = NodeHost::builder(host_config(&dir, id.0)).file_system(Arc::new(disk.clone())).open().unwrap();
