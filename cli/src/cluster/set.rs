@@ -1,13 +1,15 @@
 //! `longboat cluster set`: shows or changes the policy that the controller follows.
 
 use super::Session;
-use crate::text::{cell, note};
+use crate::text::{cell, items, note};
 use crate::{Outcome, confirm, time_within};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use std::time::Duration;
 
 /// The longest repair delay, in milliseconds: 30 days.
 const REPAIR_AFTER_MS_MAX: u64 = 2_592_000_000;
+/// The most groups whose voters are counted before a change of `--replicas`.
+const GROUPS_MAX: usize = 100_000;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Set {
@@ -47,9 +49,7 @@ fn replicas(text: &str) -> Result<Value, String> {
 
 impl Set {
     pub(super) fn run(self, host: &Session) -> Outcome<bool> {
-        if let Some(risk) = self.risk(host)? {
-            confirm::or_warn(&risk, !self.yes && !host.is_json())?;
-        }
+        self.warn_of_replicas(host)?;
         if self.repair_after.as_ref().is_some_and(|delay| delay == "off") {
             note("warning: with --repair-after off, the replicas of a host that dies are not rebuilt");
         }
@@ -71,12 +71,36 @@ impl Set {
         Ok(true)
     }
 
-    /// The redundancy that a change of `--replicas` would cost.
-    fn risk(&self, host: &Session) -> Outcome<Option<String>> {
-        let Some(count) = self.replicas.as_ref().and_then(Value::as_u64) else { return Ok(None) };
+    /// Names the redundancy that a change of `--replicas` would cost, or would not bring back.
+    fn warn_of_replicas(&self, host: &Session) -> Outcome<()> {
+        let Some(wanted) = &self.replicas else { return Ok(()) };
         let current = host.request("set", Map::new().into())?["replicas"].as_u64();
-        let lowering =
-            |before| format!("each group shrinks from {before} voters to {count}, and survives fewer failures");
-        Ok(confirm::risk_of_replicas(count).or(current.filter(|before| count < *before).map(lowering)))
+        let Some(count) = wanted.as_u64() else {
+            if let Some(before @ 1..3) = current {
+                note(format_args!(
+                    "warning: `keep` restores no voter that --replicas {before} has removed; set --replicas 3 for that"
+                ));
+            }
+            return Ok(());
+        };
+        let risk = match (confirm::risk_of_replicas(count), current) {
+            (Some(risk), _) => Some(risk),
+            (None, Some(before)) => (count < before)
+                .then(|| format!("each group shrinks from {before} voters to {count}, and survives fewer failures")),
+            (None, None) => may_shrink(host, count)?
+                .then(|| format!("each group with more than {count} voters shrinks, and survives fewer failures")),
+        };
+        risk.map_or(Ok(()), |risk| confirm::or_warn(&risk, !self.yes && !host.is_json()))
     }
+}
+
+/// Whether a group that the policy resizes has more than `count` voters, or its members are not known.
+fn may_shrink(host: &Session, count: u64) -> Outcome<bool> {
+    let (groups, listing) = host.request_rows("groups", json!({ "limit": GROUPS_MAX }))?;
+    let is_larger = |group: &Value| {
+        let members = items(&group["members"]);
+        let of_kind = |kind: &str| members.iter().filter(|member| member["kind"] == kind).count() as u64;
+        group["is_catalog"] != true && of_kind("witness") == 0 && (members.is_empty() || of_kind("voter") > count)
+    };
+    Ok(!listing["next"].is_null() || groups.iter().any(is_larger))
 }

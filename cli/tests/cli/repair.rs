@@ -65,5 +65,18 @@ fn fewer_replicas_need_a_yes_at_a_terminal_and_are_warned_of_elsewhere() {
     answer("cluster set --replicas 3", "y\n", "replicas:     3");
     assert_has(&text(dir, "cluster set --replicas 1"), "warning: with --replicas 1");
     assert_eq!(json(dir, "cluster set")["replicas"], 1);
+    assert_has(&text(dir, "cluster set --replicas keep"), "restores no voter");
     assert_has(&text(dir, "cluster set --repair-after off"), "are not rebuilt");
+}
+
+#[test]
+fn a_first_setting_of_replicas_warns_if_a_group_has_more() {
+    let hosts = Hosts::start(4, |setup| {
+        setup.options.admin.enabled = true;
+        setup.factory::<Sum>("sum");
+    });
+    hosts.finalized();
+    hosts.create(GroupId(1), "sum", &[1, 2, 3, 4]).unwrap();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    assert_has(&text(hosts.dir(1), "cluster set --replicas 3"), "more than 3 voters shrinks");
 }
