@@ -74,11 +74,13 @@ pub struct HostEntry {
     pub retired: bool,
     /// The address of another machine that claims its ID.
     pub claimed_at: Option<String>,
+    /// The seeds of the local host, while none has answered. Any number of hosts may then be unknown.
+    pub awaited_seeds: Vec<String>,
 }
 
 impl From<HostId> for HostEntry {
     fn from(host: HostId) -> Self {
-        Self { host, zone: None, retired: false, claimed_at: None }
+        Self { host, zone: None, retired: false, claimed_at: None, awaited_seeds: Vec::new() }
     }
 }
 
@@ -107,6 +109,12 @@ impl Rpc {
     /// The hosts that discovery knows, including this one and retired ones.
     pub fn directory(&self) -> Vec<HostEntry> {
         (self.directory)()
+    }
+
+    /// The seeds of this host, as a list for a message, while it has reached none.
+    pub(crate) fn awaited_seeds(&self) -> Option<String> {
+        let own = self.directory().into_iter().find(|entry| !entry.awaited_seeds.is_empty());
+        own.map(|entry| entry.awaited_seeds.join(", "))
     }
 
     /// The hosts that may have replicas: those that discovery knows or that share a group with this one, unless they

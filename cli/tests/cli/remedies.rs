@@ -140,8 +140,8 @@ fn tls_files_that_do_not_load_are_a_warning_of_health_status_and_drain() {
     let found = finding(hosts.dir(1), "tls_files", "host 2: its TLS files do not load");
     assert_eq!(found["severity"], "warning");
     assert_has(&text(hosts.dir(2), "status"), "could not start again");
-    let drained = until("the drain", || Some(on(hosts.dir(2), "drain")).filter(|output| output.status.success()));
-    assert!(said(&drained).contains("host-2.key") && !said(&drained).contains("safe to stop"), "{}", said(&drained));
+    let drained = on(hosts.dir(2), "drain");
+    assert!(!drained.status.success() && said(&drained).contains("host-2.key"), "{}", said(&drained));
 
     fs::write(&key, intact).unwrap();
     follow(hosts.dir(2), &found, "");

@@ -4,7 +4,7 @@ use crate::ClusterError;
 use crate::planner::PlanError;
 use longboat_raft::{GroupId, HostId};
 
-/// The error returned by `NodeHost::rebalance` and the related calls.
+/// The error returned by [`Cluster::rebalance`](crate::Cluster::rebalance) and the related calls.
 ///
 /// If the first plan fails, nothing has changed. After any other error, repeat the call to resume.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

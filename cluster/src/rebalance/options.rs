@@ -8,7 +8,7 @@ const MOVES_MAX: usize = 1024;
 /// The limit of the stall timeout, in milliseconds: a week.
 const STALL_MS_MAX: usize = 604_800_000;
 
-/// Options for `NodeHost::rebalance` and the related calls.
+/// Options for [`Cluster::rebalance`](crate::Cluster::rebalance) and the related calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RebalanceOptions {

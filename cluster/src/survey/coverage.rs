@@ -69,7 +69,8 @@ impl Survey {
 
     /// Whether it would be complete even if the hosts that have no address were merely silent.
     pub(crate) fn has_all_groups(&self, copies: Copies) -> bool {
-        self.hiding_among(&self.silent().into_iter().chain(self.coverage().unanswered).collect(), copies).is_empty()
+        let unheard = self.silent().into_iter().chain(self.coverage().unanswered);
+        self.awaited_seeds.is_none() && self.hiding_among(&unheard.collect(), copies).is_empty()
     }
 
     /// Whether it would be complete even if the members' hosts that have left, or have no address, were merely silent.

@@ -49,12 +49,12 @@ impl Expected {
         self.former_voters.filter(|_| self.is_regrowing || epoch > self.age.0).map(usize::from)
     }
 
-    /// Whether one of these replicas is the recorded group, and not just what a move or an earlier epoch has left behind.
+    /// Whether one of these replicas is the recorded group, and neither blank nor left behind by a move or an epoch.
     pub(super) fn is_among(&self, sightings: &[Sighting<'_>]) -> bool {
         let is_current = |Sighting { host, row, .. }: &Sighting<'_>| {
             (row.epoch(), row.change_id) >= self.age || (row.epoch() == self.age.0 && self.hosts.contains(host))
         };
-        sightings.iter().any(is_current)
+        sightings.iter().any(|sighting| !sighting.is_blank() && is_current(sighting))
     }
 }
 

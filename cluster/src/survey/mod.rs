@@ -107,12 +107,14 @@ impl Scope {
 
 /// The answers of the hosts and the catalog.
 pub(crate) struct Survey {
-    local: HostId,
+    pub(crate) local: HostId,
     /// The finalized feature level.
     level: u32,
     /// The catalog's own group.
     catalog: Option<GroupId>,
     pub(crate) directory: Vec<HostEntry>,
+    /// See [`Rpc::awaited_seeds`].
+    pub(crate) awaited_seeds: Option<String>,
     pub(crate) departures: Departures,
     pub(crate) reports: BTreeMap<HostId, Result<Report, CallError>>,
     pub(crate) listing: Listing,
@@ -148,6 +150,8 @@ impl Survey {
             local: rpc.id(),
             level: rpc.host().finalized_level(),
             catalog: None,
+            // First, so that the directory has the hosts that a seed has named.
+            awaited_seeds: rpc.awaited_seeds(),
             directory: rpc.directory(),
             departures: Departures::known_to(rpc),
             reports: BTreeMap::new(),
@@ -228,7 +232,9 @@ impl Survey {
         let (mut unseen, mut absent, mut questions) = (BTreeSet::new(), Vec::new(), BTreeMap::<_, Vec<_>>::new());
         let mut smallest = None;
         let listing = self.each_group(|judged| {
-            let members = Some(judged.members.len()).filter(|count| *count > 0 && !judged.is_catalog());
+            // A group of which only blank replicas are found may have a single member.
+            let is_found = !judged.sightings.is_empty() && !judged.is_catalog();
+            let members = is_found.then(|| judged.members.len().max(1));
             smallest = smallest.into_iter().chain(members).min();
             if self.listing.expected(judged.group).is_some_and(|expected| !expected.is_among(judged.sightings)) {
                 unseen.insert(judged.group);

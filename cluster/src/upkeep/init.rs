@@ -11,6 +11,7 @@ use crate::catalog::state::Command;
 use crate::catalog::{Catalog, ClusterId, ClusterRecord, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::placement::PlacementError;
 use crate::rpc::Method;
+use crate::survey::Departures;
 use crate::{ClusterError, Node};
 use longboat_engine::config::CATALOG_GROUPS;
 use longboat_raft::{GroupId, HostId, Time};
@@ -101,6 +102,14 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
         return Err(PlacementError::UnknownHost(*host).into());
     }
     let (grace, deadline) = (rpc.after(GRACE.min(options.timeout / 2)), rpc.after(options.timeout));
+    // The cluster of the seeds may have a catalog.
+    while let Some(seeds) = rpc.awaited_seeds().filter(|_| node.catalog_record().is_none()) {
+        if rpc.now() >= grace {
+            let reason = format!("it has reached none of its seeds, {seeds}, so it would found a second cluster");
+            return Err(ClusterError::Failed { host: rpc.id(), reason });
+        }
+        node.sleep(RETRY_PAUSE).await?;
+    }
     let mut init = Init { node: Arc::clone(&node), options, grace, deadline, has_begun: false };
     loop {
         let error = match init.attempt().await {
@@ -175,9 +184,9 @@ impl Init {
                 Err(error) => return Err(error),
             }
         }
-        let retired = BTreeSet::from_iter(rpc.directory().iter().filter(|entry| entry.retired).map(|entry| entry.host));
+        let departures = Departures::known_to(rpc);
         silent.extend(hosts.values().flat_map(|host| &host.known).filter(|known| !hosts.contains_key(known)));
-        silent.retain(|host| !lost.contains(host) && !retired.contains(host));
+        silent.retain(|host| !lost.contains(host) && !departures.has_left(*host));
         let is_initialized = !self.options.rebuild && hosts.values().any(|host| host.stored.established.is_some());
         if silent.is_empty() || is_initialized {
             Ok(hosts)

@@ -29,7 +29,11 @@ pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
         };
         findings.push(Finding::new(FindingKind::CatalogUnavailable, [], cause.to_owned(), remedy.to_owned()));
     }
-    if survey.listing.access == CatalogAccess::Absent {
+    if let Some(seeds) = &survey.awaited_seeds {
+        let cause = format!("this host has reached none of its seeds, {seeds}, so it does not see its cluster");
+        let remedy = "start the seeds, or check their addresses, and this host's `data_dir` and TLS files";
+        findings.push(Finding::new(FindingKind::HostDown, [], cause, remedy.to_owned()));
+    } else if survey.listing.access == CatalogAccess::Absent {
         let (cause, remedy) = match survey.coverage().unanswered.is_empty() {
             true => (
                 "there is no catalog, so nothing is repaired, and a group whose hosts are all down is not seen",

@@ -1,12 +1,13 @@
 //! What a host that serves well knows about trouble ahead: it could not start again, or will soon be refused.
 
 use super::finding::{Finding, FindingKind};
-use crate::{Node, PendingCluster, rpc};
+use crate::rpc;
+use crate::survey::Survey;
+use longboat_engine::calls::CallError;
 use longboat_raft::HostId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Duration;
 
 /// A warning of a host about itself. The more urgent of two of a kind compares as less.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -19,6 +20,8 @@ pub enum HostWarning {
     CertificateExpiring(String),
     /// This part of its store is gone.
     FilesMissing(String),
+    /// A check of its files has not finished in time.
+    Unchecked,
 }
 
 /// Asks a host for its warnings. An older release has no such method.
@@ -37,7 +40,13 @@ impl HostWarning {
             Self::TlsFiles(_) => FindingKind::TlsFiles,
             Self::CertificateExpired(_) | Self::CertificateExpiring(_) => FindingKind::CertificateExpiry,
             Self::FilesMissing(_) => FindingKind::FilesMissing,
+            Self::Unchecked => FindingKind::HostSlow,
         }
+    }
+
+    /// Whether a restart would lose the host or its data.
+    pub fn forbids_restart(&self) -> bool {
+        matches!(self, Self::TlsFiles(_) | Self::FilesMissing(_))
     }
 
     /// What to do on the host.
@@ -51,6 +60,9 @@ impl HostWarning {
                 "if the files were moved, move them back; otherwise back up the cluster before any host stops, then start \
                  one such host at a time on an empty directory, and repair it"
             }
+            Self::Unchecked => {
+                "run `longboat cluster health` with a longer --timeout; if this stays, check the host's volumes"
+            }
         }
     }
 }
@@ -62,22 +74,28 @@ impl fmt::Display for HostWarning {
             Self::CertificateExpired(at) => write!(f, "its TLS certificate or CA has expired at {at}"),
             Self::CertificateExpiring(at) => write!(f, "its TLS certificate or CA expires at {at}"),
             Self::FilesMissing(path) => write!(f, "{path} is gone, so it loses its data when it stops"),
+            Self::Unchecked => f.write_str("the check of its data and TLS files has not finished in time"),
         }
     }
 }
 
-/// Asks all hosts. Those with the same kind of warning share a finding, which quotes the most urgent.
-pub(super) fn findings(node: &Node, timeout: Duration) -> PendingCluster<Vec<Finding>> {
-    let replies = node.rpc().call_all(node.hosts(), &ListWarnings, timeout);
-    node.run(async move {
-        let mut kinds = BTreeMap::<FindingKind, Vec<(HostWarning, HostId)>>::new();
-        for (host, warnings) in replies.all().await {
-            for warning in warnings.into_iter().flatten() {
-                kinds.entry(warning.kind()).or_default().push((warning, host));
-            }
-        }
-        Ok(kinds.values().filter_map(|warnings| summarize(warnings)).collect())
-    })
+/// The hosts with the same kind of warning share a finding, which quotes the most urgent.
+pub(super) fn findings(
+    survey: &Survey,
+    replies: BTreeMap<HostId, Result<Vec<HostWarning>, CallError>>,
+) -> Vec<Finding> {
+    let (mut kinds, own) = (BTreeMap::<FindingKind, Vec<(HostWarning, HostId)>>::new(), survey.local);
+    for (host, reply) in replies {
+        let warnings = match reply {
+            Ok(warnings) => warnings,
+            Err(CallError::NoService | CallError::OlderBuild) => continue,
+            // Another finding names it.
+            Err(_) if survey.ready(host).is_none() || survey.mesh.broken_between(own, host).is_some() => continue,
+            Err(_) => vec![HostWarning::Unchecked],
+        };
+        warnings.into_iter().for_each(|warning| kinds.entry(warning.kind()).or_default().push((warning, host)));
+    }
+    kinds.values().filter_map(|warnings| summarize(warnings)).collect()
 }
 
 fn summarize(warnings: &[(HostWarning, HostId)]) -> Option<Finding> {

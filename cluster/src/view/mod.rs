@@ -93,7 +93,8 @@ impl Cluster {
     pub fn health(&self, timeout: Duration) -> PendingCluster<Health> {
         let node = Arc::clone(&self.node);
         let controller = node.catalog_record().map(|_| self.controller_status(timeout.min(TIMEOUT_MAX)));
-        let warnings = host_warnings::findings(&node, timeout.min(TIMEOUT_MAX));
+        let warnings = node.rpc().call_all(node.hosts(), &host_warnings::ListWarnings, timeout.min(TIMEOUT_MAX));
+        let warnings = node.run(async move { Ok(warnings.all().await) });
         let asker = Arc::clone(&node);
         let foreign = node.run(async move { asker.foreign_hosts(timeout.min(TIMEOUT_MAX)).await });
         self.node.run(async move {
@@ -105,7 +106,7 @@ impl Cluster {
             };
             let health = Health::of(&survey, controller, foreign.await?).await.with_ownership(faults);
             let mut health = health.with_timeline(node.host().timeline_status(), &survey);
-            for finding in warnings.await? {
+            for finding in host_warnings::findings(&survey, warnings.await?) {
                 // The other remedies may restart a host, so an error of these comes first.
                 let is_error = finding.severity == Severity::Error;
                 health.healthy &= !is_error;

@@ -5,6 +5,7 @@ use super::{Inner, NodeHost};
 use crate::after;
 use crate::config::options::LeadershipOptions;
 use longboat_cluster::restart::groups_at_risk;
+use longboat_cluster::view::host_warnings::HostWarning;
 use longboat_engine::{Balancing, DrainProgress};
 use longboat_raft::GroupId;
 use longboat_rsm::{RequestError, Stage};
@@ -37,16 +38,22 @@ pub struct DrainReport {
     /// the other voters.
     #[serde(serialize_with = "group_ids")]
     pub quorum_at_risk: Vec<GroupId>,
-    /// What would keep the host from starting again, now or soon, with the remedies: TLS files that do not load, or a
-    /// certificate that expires within 14 days. The texts are for people.
+    /// What would keep the host from starting again, now or soon, with the remedies: files that are gone, TLS files that
+    /// do not load, or a certificate that expires within 14 days. The texts are for people.
     pub warnings: Vec<String>,
+    /// Whether a restart would lose the host or its data, because of one of the `warnings`.
+    pub restart_at_risk: bool,
 }
 
 impl DrainReport {
-    /// Whether the host can stop without interrupting any group. Before a restart, also check `warnings`.
+    /// Whether the host can stop without interrupting any group, and can start again with its data.
     pub fn is_safe(&self) -> bool {
-        self.remaining.is_empty() && self.quorum_at_risk.is_empty()
+        self.remaining.is_empty() && self.quorum_at_risk.is_empty() && !self.restart_at_risk
     }
+}
+
+fn with_remedy(warning: &HostWarning) -> String {
+    format!("{warning}; {}", warning.remedy())
 }
 
 fn group_ids<S: Serializer>(groups: &[GroupId], serializer: S) -> Result<S::Ok, S::Error> {
@@ -88,13 +95,15 @@ impl NodeHost {
         report.remaining.sort_unstable();
         report.quorum_at_risk.sort_unstable();
         report.moved = leadership.moved() - moved_before;
-        report.warnings = self.warning_texts();
+        let warnings = self.warnings();
+        report.restart_at_risk = warnings.iter().any(HostWarning::forbids_restart);
+        report.warnings = warnings.iter().map(with_remedy).collect();
         Ok(report)
     }
 
     /// The host's warnings, each with its remedy.
     pub(crate) fn warning_texts(&self) -> Vec<String> {
-        self.warnings().iter().map(|warning| format!("{warning}; {}", warning.remedy())).collect()
+        self.warnings().iter().map(with_remedy).collect()
     }
 
     /// Ends a drain, so that the host takes leaders again. They return only through balancing, preferred leaders,

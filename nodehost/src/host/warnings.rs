@@ -3,6 +3,7 @@
 //! Invariant: each check has a thread of its own, so a hung volume blocks no caller.
 
 use crate::NodeHost;
+use longboat_cluster::Node;
 use longboat_cluster::view::host_warnings::{HostWarning, ListWarnings};
 use longboat_engine::util::NEVER;
 use longboat_engine::{GroupShared, HostShared, Reply};
@@ -10,8 +11,11 @@ use longboat_io::SharedDisk;
 use longboat_logdb::SharedLogConfig;
 use longboat_rsm::Pending;
 use longboat_rsm::snapshot::SnapshotStore;
+use std::future::poll_fn;
 use std::path::PathBuf;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 /// The most checks of one kind that may wait for the files.
@@ -45,11 +49,15 @@ impl Checks {
 
 impl StoreFiles {
     /// A disk that fails or hangs shows in the host's health instead.
-    fn missing(&self) -> Option<PathBuf> {
+    fn missing(&self, host: &HostShared) -> Option<PathBuf> {
         let is_gone = |path: &PathBuf| self.disk.exists(path).is_ok_and(|exists| !exists);
         let is_emptied = |dir: &PathBuf| self.disk.list(dir).is_ok_and(|files| files.is_empty());
+        let placement = || host.factories.catalog()?.written_path().filter(is_gone);
         let missing = Some(&self.identity).filter(|file| is_gone(file));
-        missing.or_else(|| Some(&self.journal).filter(|dir| is_gone(dir) || is_emptied(dir))).cloned()
+        missing
+            .or_else(|| Some(&self.journal).filter(|dir| is_gone(dir) || is_emptied(dir)))
+            .cloned()
+            .or_else(placement)
     }
 }
 
@@ -69,18 +77,20 @@ fn missing_snapshot(host: &HostShared, snapshots: &SnapshotStore) -> Option<Path
 impl NodeHost {
     /// What would keep this host from starting again, now or soon. Blocks while the files are read.
     pub(crate) fn warnings(&self) -> Vec<HostWarning> {
-        let [files, tls] = self.start_checks().map(|check| check.wait_timeout(READ_TIMEOUT).ok().and_then(Result::ok));
-        joined(files, tls)
+        joined(self.start_checks().map(|check| check.wait_timeout(READ_TIMEOUT).ok().and_then(Result::ok)))
     }
 
     /// Answers the other hosts' health checks.
     pub(super) fn serve_warnings(&self) {
         let local = self.weak_handle();
-        self.inner.node.serve(move |_, ListWarnings, _| {
+        self.inner.node.serve(move |node, ListWarnings, call| {
             let checks = local().map(|host| host.start_checks());
             async move {
                 let Some([files, tls]) = checks else { return Vec::new() };
-                joined(files.await.ok(), tls.await.ok())
+                // The rest of the time is for the reply, so that a check which hangs does not hide the other.
+                let end = node.rpc().after(node.rpc().until(call.deadline) * 3 / 4);
+                let left = || node.rpc().until(end);
+                joined([within(&node, files, left()).await, within(&node, tls, left()).await])
             }
         });
     }
@@ -99,7 +109,7 @@ impl NodeHost {
         let files = self.start_check(&checks.files, move |files| {
             // Closing waits for the starter, so that is released before the snapshots are checked.
             let in_log = starter.and_then(|starter| starter.missing_log_file());
-            let missing = files.missing().or(in_log).or_else(|| missing_snapshot(&host, &snapshots));
+            let missing = files.missing(&host).or(in_log).or_else(|| missing_snapshot(&host, &snapshots));
             Vec::from_iter(missing.map(|path| HostWarning::FilesMissing(path.display().to_string())))
         });
         [files, tls]
@@ -120,8 +130,17 @@ impl NodeHost {
     }
 }
 
+async fn within(node: &Node, mut check: Check, timeout: Duration) -> Option<Vec<HostWarning>> {
+    let mut timer = pin!(node.sleep(timeout));
+    poll_fn(|cx| match Pin::new(&mut check).poll(cx) {
+        Poll::Ready(warnings) => Poll::Ready(warnings.ok()),
+        Poll::Pending => timer.as_mut().poll(cx).map(|_| None),
+    })
+    .await
+}
+
 /// Each is `None` if its check has not finished.
-fn joined(files: Option<Vec<HostWarning>>, tls: Option<Vec<HostWarning>>) -> Vec<HostWarning> {
-    let tls = tls.unwrap_or_else(|| vec![HostWarning::TlsFiles("reading them does not finish".to_owned())]);
-    [files.unwrap_or_default(), tls].concat()
+fn joined(checks: [Option<Vec<HostWarning>>; 2]) -> Vec<HostWarning> {
+    let unchecked = checks.contains(&None).then_some(HostWarning::Unchecked);
+    checks.into_iter().flatten().flatten().chain(unchecked).collect()
 }

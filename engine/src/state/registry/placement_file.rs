@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::PathBuf;
 
 const FILE: &str = "placement";
 /// The feature level from which changes may be appended to the file.
@@ -174,8 +175,8 @@ impl State {
 }
 
 /// What is durable.
-#[derive(Default)]
 struct Written {
+    /// Zero while there is no file.
     version: u64,
     /// Where the next record goes and the file must end, if this process has written the file and no write has failed.
     room: Option<std::ops::Range<u64>>,
@@ -195,14 +196,21 @@ impl PlacementFile {
     /// # Errors
     /// If the file is unreadable, is corrupt or has an unknown version.
     pub fn open(file: PeerFile) -> io::Result<Self> {
-        let records = match file.read_bytes(FILE, FILE_BYTES_MAX) {
-            Ok(bytes) => bytes.map_or_else(|| Some(Records::default()), |bytes| format::decode(&bytes)),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+        let (version, records) = match file.read_bytes(FILE, FILE_BYTES_MAX) {
+            Ok(Some(bytes)) => (1, format::decode(&bytes)),
+            Ok(None) => (0, Some(Records::default())),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => (1, None),
             Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", file.path(FILE).display()))),
         };
         let corrupt = || format!("{} is corrupt or has an unknown version", file.path(FILE).display());
         let records = records.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, corrupt()))?;
-        Ok(Self { file, state: Mutex::new(State { records, ..State::default() }), written: Mutex::default() })
+        let (state, written) = (State { records, version, ..State::default() }, Written { version, room: None });
+        Ok(Self { file, state: Mutex::new(state), written: Mutex::new(written) })
+    }
+
+    /// The file's path, once it exists. Waits for a write that is under way.
+    pub fn written_path(&self) -> Option<PathBuf> {
+        (self.written.lock().version > 0).then(|| self.file.path(FILE))
     }
 
     /// The record of the group's managed replica, which may not have started yet.

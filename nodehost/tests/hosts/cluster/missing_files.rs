@@ -1,8 +1,9 @@
 //! Health reports the files that are deleted under a running host.
 
-use super::second_faults::{GROUP, plain, start};
+use super::second_faults::{GROUP, finding, plain, start};
 use longboat::view::FindingKind;
 use longboat::*;
+use std::time::Duration;
 use testkit::*;
 
 #[test]
@@ -17,6 +18,44 @@ fn health_fails_while_the_files_of_a_running_host_are_gone() {
     assert_eq!((health.healthy, &health.findings[0].hosts[..]), (false, &[HostId(2)][..]));
     std::fs::rename(&moved, &file).unwrap();
     wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
+}
+
+#[test]
+fn a_host_without_its_placement_file_is_reported_and_not_safe_to_stop() {
+    let (aside, mut hosts) = (temp_dir(), Hosts::start(3, plain));
+    assert_eq!(missing_files(&hosts[1]), [""; 0]);
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    let (file, moved) = (hosts.dir(2).join("placement"), aside.path().join("placement"));
+    // First the host has written the file, and then it has only read it.
+    for _ in 0..2 {
+        hosts.read::<List>(2, GROUP);
+        std::fs::rename(&file, &moved).unwrap();
+        finding(&hosts[1], FindingKind::FilesMissing, &file.display().to_string());
+        let report = until("the risk", || hosts[2].drain(TIMEOUT).ok().filter(|report| report.restart_at_risk));
+        assert!(!report.is_safe());
+        std::fs::rename(&moved, &file).unwrap();
+        wait_for("a safe drain", || hosts[2].drain(TIMEOUT).unwrap().is_safe());
+        hosts.restart(2);
+    }
+}
+
+#[test]
+fn a_check_of_files_that_hangs_is_reported() {
+    let (dir, disk) = (temp_dir(), SlowDisk::default());
+    let factory = Factory::new("list", |_, _| Ok(List::default()));
+    let builder = NodeHost::builder(host_config(&dir, 1)).file_system(std::sync::Arc::new(disk.clone()));
+    let host = builder.factory(factory).open().unwrap();
+    let create = |group| host.cluster().create_group(NewGroup::new(group, "list", [HostId(1)]), TIMEOUT);
+    create(GROUP).wait().unwrap();
+    disk.hang();
+    // The check waits for this write of the placement file.
+    let creation = create(GroupId(10));
+    wait_for("the finding", || {
+        let findings = host.cluster().health(Duration::from_millis(500)).wait().unwrap().findings;
+        findings.iter().any(|found| found.kind == FindingKind::HostSlow && found.cause.contains("has not finished"))
+    });
+    disk.recover();
+    drop(creation.wait());
 }
 
 /// The cause of each finding of missing files.

@@ -635,10 +635,12 @@ fn a_member_that_its_host_could_never_start_is_replaced() {
 }
 
 #[test]
-fn a_creation_and_a_deletion_that_cannot_finish_are_reported() {
+fn a_creation_and_a_deletion_that_cannot_finish_are_reported_until_their_remedies_are_followed() {
     let mut hosts = start(4, |s| if s.id == 3 { broken(s) } else { plain(s) });
     hosts.create(GROUP, "list", &[3]).unwrap_err();
     assert_eq!(finding(&hosts[1], FindingKind::Unfinished, "creation").groups, [GROUP]);
+    until("the creation's end", || hosts[1].cluster().delete_group(GROUP, TIMEOUT).wait().ok());
+    await_finished(&hosts[1]);
     hosts.create(OTHER, "list", &[1, 4]).unwrap();
     hosts.abort(4);
     wait_for("the deletion's start", || {
@@ -646,6 +648,62 @@ fn a_creation_and_a_deletion_that_cannot_finish_are_reported() {
         !hosts[1].has_replica(OTHER)
     });
     assert_eq!(finding(&hosts[1], FindingKind::Unfinished, "deletion").groups, [OTHER]);
+    wait_for("the awaited host", || {
+        let repeated = hosts[1].cluster().delete_group(OTHER, Duration::from_secs(2)).wait();
+        repeated == Err(PlacementError::Incomplete(vec![HostId(4)]))
+    });
+    hosts.open(4);
+    await_finished(&hosts[1]);
+}
+
+#[track_caller]
+fn await_finished(host: &NodeHost) {
+    wait_for("nothing unfinished", || {
+        sleep(POLL);
+        let health = host.cluster().health(Duration::from_secs(2)).wait().unwrap();
+        health.healthy && health.findings.iter().all(|found| found.kind != FindingKind::Unfinished)
+    });
+}
+
+#[test]
+fn a_joint_configuration_is_reported_until_the_application_leaves_it() {
+    let hosts = start(3, plain);
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    let change_until = |is_joint: bool, change: &dyn Fn() -> ConfigChange| {
+        let replica = hosts[1].replica(GROUP).unwrap();
+        wait_for("the change", || {
+            drop(replica.change_membership(change(), TIMEOUT).map(|pending| pending.wait()));
+            replica.membership().is_joint() == is_joint
+        });
+    };
+    change_until(true, &|| ConfigChange::new().remove(ReplicaId(3)).explicit());
+    assert_eq!(finding(&hosts[1], FindingKind::Unfinished, "joint configuration").groups, [GROUP]);
+    change_until(false, &ConfigChange::leave_joint);
+    await_finished(&hosts[1]);
+}
+
+#[test]
+fn a_dead_host_is_not_retired_with_a_group_of_which_only_a_blank_replica_is_left() {
+    for has_catalog in [true, false] {
+        let mut hosts = if has_catalog { start(4, plain) } else { Hosts::start(4, plain) };
+        hosts.finalized();
+        hosts.create(OTHER, "list", &[1, 2, 4]).unwrap();
+        hosts.create(GROUP, "list", &[3]).unwrap();
+        hosts.put::<List>(3, GROUP, 42);
+        hosts.probe(3).hang(Call::Save);
+        wait_for("the new member", || {
+            hosts[1].move_replica(GROUP, ReplicaId(1), HostId(4), None, Duration::from_secs(1)).wait().unwrap_err();
+            hosts[4].has_replica(GROUP)
+        });
+        // The snapshot must not get through before the host is down.
+        hosts.close(4);
+        hosts.probe(3).release();
+        hosts.abort(3);
+        hosts.open(4);
+        wait_for("the refusal", || {
+            matches!(decommission(&hosts[1], 3).unwrap_err(), RebalanceError::MayLoseGroups { .. })
+        });
+    }
 }
 
 #[test]

@@ -201,6 +201,18 @@ fn a_host_is_not_ready_before_it_reaches_a_seed_or_after_it_is_retired() {
 }
 
 #[test]
+fn a_host_that_has_reached_no_seed_is_unhealthy_and_founds_no_cluster() {
+    let (dir, mute) = (temp_dir(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let (seed, host) = (mute.local_addr().unwrap().to_string(), gossiping(dir.path(), 3, mute.local_addr().ok()));
+    let health = health(&host, &[FindingKind::HostDown]);
+    assert!(!health.healthy && health.findings.len() == 1, "{health:?}");
+    assert_has(&health.findings[0].cause, &seed);
+    let refused = host.cluster().init(InitOptions::default().timeout(Duration::from_millis(200))).wait();
+    assert_has(&refused.unwrap_err().to_string(), &seed);
+    assert!(!host.cluster().verify(VerifyOptions::default()).wait().unwrap().verified);
+}
+
+#[test]
 fn a_new_machine_is_not_ready_until_it_may_take_over_its_host_id() {
     let dirs = [(); 3].map(|()| temp_dir());
     let first = gossiping(dirs[0].path(), 1, None);
