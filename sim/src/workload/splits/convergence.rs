@@ -23,6 +23,9 @@ impl Context {
         self.spawn(async move {
             while watcher.is_mixed && watch.strong_count() > 0 {
                 watcher.check_flaws_are_reported().await;
+                if watcher.has(Feature::Catalog) {
+                    watcher.check_shortfalls_are_reported().await;
+                }
             }
         });
         if self.has(Feature::Catalog) {

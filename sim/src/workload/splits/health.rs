@@ -6,7 +6,7 @@ use super::catalog::RETRY_NANOS;
 use super::context::RunningHost;
 use crate::workload::mixed::Feature;
 use longboat::Cluster;
-use longboat::view::{Condition, Finding, FindingKind, Health, HostCondition, HostView, Severity};
+use longboat::view::{CatalogAccess, Condition, Finding, FindingKind, Health, HostCondition, HostView, Severity};
 use longboat_cluster::planner::Goal;
 use longboat_logdb::GroupState;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId};
@@ -42,6 +42,61 @@ impl Context {
         Some(())
     }
 
+    /// Takes one look while the cluster repairs itself. A group that lacks voters or has lost its spread must be an error.
+    pub(super) async fn check_shortfalls_are_reported(&self) -> Option<()> {
+        self.pause(RETRY_NANOS).await;
+        let (before, host) = (self.settled_members(), self.pick(&self.hosts())?);
+        let is_spread = |members: &Membership| {
+            BTreeSet::from_iter(members.hosts.values().map(|member| zone_of(member.host))).len() as u64 == ZONES
+        };
+        if before.values().all(|(_, members)| is_spread(members)) {
+            return None;
+        }
+        let recorded = self.on(&host.shared, host.cluster().catalog(TIMEOUT)).await?.ok()?.groups;
+        let health = self.health(&host).await?;
+        if health.coverage.catalog != CatalogAccess::Available || health.groups[&Condition::Changing] > 0 {
+            return None;
+        }
+        let lasting = self.settled_members().into_iter().filter(|(group, now)| before.get(group) == Some(now));
+        for (group, (epoch, members)) in lasting {
+            // The policy is what the catalog has recorded, which follows a recovery or a split only after a moment.
+            let lacks_voters = recorded.get(&group).is_some_and(|record| {
+                (record.epoch, record.change_id) == (epoch, members.change_id)
+                    && usize::from(record.voters) > members.voters.len()
+            });
+            let has_lost_spread = members.voters.len() as u64 == ZONES
+                && !members.removed.is_empty()
+                && !self.is_misplaced(group)
+                && self.is_crowded(&host, &health, group);
+            if !lacks_voters && !has_lost_spread {
+                continue;
+            }
+            let flaw = format!("group {group} {}", if lacks_voters { "lacks voters" } else { "has lost its spread" });
+            match errors(&health).any(|finding| finding.groups.contains(&group)) {
+                true => self.say(format!("health reports that {flaw}")),
+                false => self.oracle.violate(format!("health hides that {flaw}: {members:?}, {:?}", health.findings)),
+            }
+        }
+        Some(())
+    }
+
+    /// The epoch and members of each group of the store whose running replicas are exactly its voters, with no witness.
+    fn settled_members(&self) -> BTreeMap<GroupId, (GroupEpoch, Membership)> {
+        let settled = |group| {
+            let replicas = self.replicas(group);
+            let newest = replicas.iter().max_by_key(|own| (own.epoch(), own.membership().change_id))?;
+            let (members, ids) = (newest.membership(), BTreeSet::from_iter(replicas.iter().map(|own| own.replica)));
+            let is_settled = ids == members.voters && ids.len() == members.hosts.len() && members.witnesses.is_empty();
+            is_settled.then(|| (group, (newest.epoch(), Membership::clone(&members))))
+        };
+        self.oracle.live_groups().into_iter().filter_map(settled).collect()
+    }
+
+    /// Whether the restore of a cluster has put the group's keys in too few zones.
+    fn is_misplaced(&self, group: GroupId) -> bool {
+        self.oracle.keys_of(group).iter().any(|key| self.facts.crowded.borrow().contains(key))
+    }
+
     /// Whether health says that it lacks the catalog, and that none of the group's hosts is up.
     fn is_hidden(&self, health: &Health, group: GroupId) -> bool {
         let kinds = [FindingKind::NoCatalog, FindingKind::CatalogUnavailable];
@@ -72,9 +127,7 @@ impl Context {
             return Ok(());
         }
         // The controller must spread a group again, unless a restore has crowded it. That takes the finding's remedy.
-        let is_misplaced =
-            |group: &&GroupId| self.oracle.keys_of(**group).iter().any(|key| self.facts.crowded.borrow().contains(key));
-        if !crowded.iter().all(is_misplaced) {
+        if !crowded.iter().all(|group| self.is_misplaced(**group)) {
             return Err(format!("groups {crowded:?} have not regained their spread"));
         }
         let outcome = self.on(&host.shared, host.execute(Goal::Rebalance)).await;
