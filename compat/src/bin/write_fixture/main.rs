@@ -1,5 +1,5 @@
 //! `write_fixture DIR` writes the stores and exports that `layout.rs`, `cluster.rs`, `catalog.rs`, `fileless.rs`,
-//! `ranges.rs`, `refusal.rs`, `key_space.rs`, `write_merged.rs` and `timeline.rs` describe.
+//! `ranges.rs`, `refusal.rs`, `key_space.rs`, `write_merged.rs`, `pruned.rs` and `timeline.rs` describe.
 //!
 //! `scripts/compat.sh fixture COMMIT` compiles this directory inside a checkout of that commit, so it may use only
 //! `std` and the public APIs of `longboat`, `longboat_ranges` and `longboat_examples::range`.
@@ -11,6 +11,7 @@ mod fileless;
 mod key_space;
 mod layout;
 mod machines;
+mod pruned;
 mod ranges;
 mod refusal;
 mod timeline;
@@ -18,6 +19,7 @@ mod write_catalog;
 mod write_cluster;
 mod write_key_space;
 mod write_merged;
+mod write_pruned;
 mod write_ranges;
 mod write_refusal;
 mod write_timeline;
@@ -51,6 +53,7 @@ fn main() -> Result {
     write_refusal::write_refusal(&root.join(refusal::DIR))?;
     write_key_space::write_key_space(&root.join(key_space::DIR))?;
     write_merged::write_merged(&root.join("merged"))?;
+    write_pruned::write_pruned(&root.join(pruned::DIR))?;
     write_timeline::write_timeline(&root.join(timeline::DIR))
 }
 
