@@ -62,7 +62,8 @@ impl Bench<'_> {
             pauses.record(pause.as_nanos() as u64, 1);
             longest = longest.max(pause);
         }
-        self.report.extend([("pause_p50_us", pauses.micros(0.5)), ("pause_max_us", longest.as_secs_f64() * 1e6)]);
+        self.report.extend([("pause_p50_us", pauses.micros(0.5)), ("pause_p99_us", pauses.micros(0.99))]);
+        self.report.extend([("pause_max_us", longest.as_secs_f64() * 1e6)]);
         Ok(())
     }
 
