@@ -58,6 +58,14 @@ impl RangeMachine for Kv {
     /// Its value.
     type Answer = Option<Vec<u8>>;
 
+    fn frees_space(command: &KvCommand) -> bool {
+        match command {
+            KvCommand::Put { .. } => false,
+            KvCommand::CompareAndSet { value, .. } => value.is_none(),
+            KvCommand::Delete { .. } | KvCommand::DeleteSpan(_) => true,
+        }
+    }
+
     fn command_span(command: &KvCommand) -> Span {
         match command {
             KvCommand::Put { key, .. } | KvCommand::Delete { key } | KvCommand::CompareAndSet { key, .. } => {

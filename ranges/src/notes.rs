@@ -15,6 +15,10 @@ impl<T: Ord> Notes<T> {
         waker.into_iter().for_each(Waker::wake);
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.0.lock().0.len()
+    }
+
     /// Waits until there are some.
     pub(crate) async fn wait(&self) {
         std::future::poll_fn(|cx| {

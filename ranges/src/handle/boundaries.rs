@@ -49,8 +49,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// starts there. Requests for the right one's keys wait for a few round trips.
     ///
     /// It fails with [`ErrorKind::TooLarge`] if together they exceed [`MERGE_BYTES_MAX`], and with [`ErrorKind::Invalid`] at a
-    /// [fixed](Ranges::release_boundary) boundary or the end of a watch. It waits for a backup, and until every watch has
-    /// acknowledged the right one's changes, which takes a pause in that one's writes.
+    /// [fixed](Ranges::release_boundary) boundary, at the end of a watch, or if the left one has fewer replicas.
+    /// It waits for a backup, and until every watch has acknowledged the right one's changes, which takes a pause in
+    /// that one's writes.
     pub fn merge_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
         let (key, this) = (key.into(), self.clone());
         self.call(Access::Write, async move {

@@ -12,9 +12,9 @@ use crate::codec::{Blob, decode_output, try_encode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Entry, Operation, Query, Target};
 use crate::machine::{RangeMachine, Replica, check_name, engine_name};
-use crate::route::{Deadline, Router};
+use crate::route::{ATTEMPT_TIMEOUT, Deadline, Router};
 use crate::span::Span;
-use longboat::{Client, GroupId, NodeHost, OnDisk, Postcard};
+use longboat::{Client, ClientErrorKind, GroupId, NodeHost, OnDisk, Postcard};
 use longboat_cluster::Node;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ impl<M: RangeMachine> Ranges<M> {
         let router = Arc::new(Router::new(Arc::clone(node), name));
         let client: Client<_> = client.map_err(invalid)?;
         // A group that takes no command may have given its keys away.
-        client.limit_unapplied_retries(crate::route::ATTEMPT_TIMEOUT);
+        client.limit_unapplied_retries(ATTEMPT_TIMEOUT);
         Ok(Self { router, client, timeout: DEFAULT_TIMEOUT, staleness_max: None })
     }
 
@@ -156,8 +156,33 @@ impl<M: RangeMachine> Ranges<M> {
         deadline: &mut Deadline<'_>,
     ) -> Result<Vec<u8>> {
         let entry = Entry::new(&operation)?;
-        let attempt = move |group, timeout| self.client.propose_unless_retired(group, &entry, timeout);
+        let frees_space = matches!(&operation, Operation::Write(command) if M::frees_space(command));
+        let attempt = move |group, timeout| {
+            let pending = if frees_space && self.router.may_lack_space(group) {
+                self.client.propose_deletion(group, &entry, timeout)
+            } else {
+                self.client.propose_unless_retired(group, &entry, timeout)
+            };
+            async move {
+                let result = pending.await;
+                if frees_space && result.as_ref().is_err_and(|error| error.kind == ClientErrorKind::Timeout) {
+                    self.check_space(group);
+                }
+                result
+            }
+        };
         Ok(self.router.send(&Target::Key(key.to_vec()), Access::Write, deadline, attempt).await?.1)
+    }
+
+    /// Finds out, for later attempts, whether the group's host is below its disk reserve.
+    fn check_space(&self, group: GroupId) {
+        let (answer, router) =
+            (self.query::<bool>(group, Query::LacksSpace, ATTEMPT_TIMEOUT), Arc::clone(&self.router));
+        self.router.node.spawn(async move {
+            if answer.await == Ok(Some(true)) {
+                router.note_lack_of_space();
+            }
+        });
     }
 
     async fn lookup(&self, span: &Span, query: Vec<u8>) -> Result<M::Answer> {

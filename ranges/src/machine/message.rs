@@ -7,7 +7,7 @@ use crate::descriptor::{Descriptor, Merge};
 use crate::error::{Error, ErrorKind, Result};
 use crate::span::Span;
 use longboat::bytes::{Bytes, BytesMut};
-use longboat::{Codec, CodecError, Payload};
+use longboat::{Codec, CodecError, Membership, Payload};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -64,10 +64,55 @@ pub(crate) enum Query {
     Scan { span: Span, is_reverse: bool, rows_max: u32 },
     /// Asks for the descriptor, in any state.
     Status,
-    /// Asks for the size of the rows, unless it exceeds this.
+    /// Asks for the [`Weight`], unless the keys and values exceed this size.
     Weigh(u64),
     /// Asks for the rows, unless they are too large to merge, or the range is not frozen for this merge.
     FrozenRows(Box<Merge>),
+    /// Asks for the [`Redundancy`].
+    Redundancy,
+    /// Asks whether the replica's host is below its disk reserve.
+    LacksSpace,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Weight {
+    /// The size of the keys and values.
+    pub(crate) bytes: u64,
+    /// What the rows add to the size of a command.
+    pub(crate) encoded_bytes: usize,
+    /// The limit of the host that has answered.
+    pub(crate) payload_bytes_max: usize,
+}
+
+/// How many members a group has. One that is to replace another does not count yet.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Redundancy {
+    /// Without the witnesses.
+    voters: usize,
+    witnesses: usize,
+    non_voting: usize,
+}
+
+impl Redundancy {
+    pub(super) fn of(members: &Membership) -> Self {
+        let witnesses = members.voters.intersection(&members.witnesses).count();
+        let is_replacement = |learner: &&_| matches!(members.promotions.get(*learner), Some(Some(_)));
+        let non_voting = members.learners.union(&members.learners_next).filter(|it| !is_replacement(it)).count();
+        Self { voters: members.voters.len() - witnesses, witnesses, non_voting }
+    }
+
+    /// Whether it has at least as many votes and copies as `other`. A voter can stand in for any member.
+    pub(crate) fn covers(self, other: Self) -> bool {
+        self.voters >= other.voters
+            && self.voters + self.witnesses >= other.voters + other.witnesses
+            && self.voters + self.non_voting >= other.voters + other.non_voting
+    }
+}
+
+impl std::fmt::Display for Redundancy {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} voting, {} witness and {} non-voting replicas", self.voters, self.witnesses, self.non_voting)
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]

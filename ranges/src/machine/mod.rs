@@ -10,7 +10,7 @@ pub(crate) mod step;
 
 pub(crate) use replica::{Replica, check_boundary};
 pub use rows::{Abort, KEY_BYTES_MAX, Rows, VALUE_BYTES_MAX};
-pub(crate) use space::{Limits, Local, Space, check_name, engine_name};
+pub(crate) use space::{Limits, Local, Space, check_name, engine_name, lacks_space};
 pub use step::MERGE_BYTES_MAX;
 
 use crate::span::Span;
@@ -41,6 +41,12 @@ pub trait RangeMachine: 'static {
     /// `longboat upgrade finalize` has run. See [`Factory::version`](longboat::Factory::version).
     fn command_version(_command: &Self::Command) -> u32 {
         1
+    }
+
+    /// Whether a command deletes more than it writes. Only such commands are accepted while the hosts are below their
+    /// `disk_reserve_bytes`. They then have no session, so they are not retried once they may have been applied.
+    fn frees_space(_command: &Self::Command) -> bool {
+        false
     }
 
     /// The keys that a command may read and write. It goes to the range that has all of them.

@@ -1,11 +1,11 @@
 //! Answers the queries of a range, from one view of the store.
 
-use super::message::{Description, Page, Query, Reply, Target};
+use super::message::{Description, Page, Query, Redundancy, Reply, Target, Weight};
 use super::{MERGE_BYTES_MAX, RangeMachine, Rows, Space};
-use crate::codec::{Blob, decode, encode_output};
+use crate::codec::{Blob, decode, encode, encode_output};
 use crate::descriptor::State;
 use crate::span::Span;
-use crate::store::{Order, ReadStore, StoredRange, size_of_rows};
+use crate::store::{Order, ReadStore, Row, StoredRange, size_of_rows};
 use longboat::GroupId;
 use std::io;
 
@@ -18,13 +18,19 @@ pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, query: Quer
     let descriptor = &range.descriptor;
     let answer = match (query, Reply::unless_serving(descriptor)) {
         (Query::Status, _) => encode_output(descriptor),
-        (Query::Weigh(bytes_max), _) => encode_output(&range.rows(store, bytes_max)?.as_deref().map(size_of_rows)),
+        (Query::Weigh(bytes_max), _) => {
+            let payload_bytes_max = space.host()?.config.payload_bytes_max;
+            encode_output(&range.rows(store, bytes_max)?.map(|rows| weigh(rows, payload_bytes_max)))
+        }
+        (Query::LacksSpace, _) => encode_output(&space.lacks_space()),
+        (Query::Redundancy, _) => match space.host()?.group(group) {
+            Some(replica) => encode_output(&Redundancy::of(&replica.membership())),
+            None => return Ok(Reply::NotOwner(None)),
+        },
         (Query::FrozenRows(merge), _) => {
             let rows =
                 if *descriptor.state() == State::Frozen(merge) { range.rows(store, MERGE_BYTES_MAX)? } else { None };
-            encode_output(
-                &rows.map(|rows| Vec::from_iter(rows.into_iter().map(|(key, value)| (Blob(key), Blob(value))))),
-            )
+            encode_output(&rows.map(blobs))
         }
         (_, Some(refusal)) => return Ok(refusal),
         (Query::Lookup(Blob(query)), None) => {
@@ -48,6 +54,15 @@ pub(super) fn answer<M: RangeMachine>(space: &Space, group: GroupId, query: Quer
         (Query::Describe(_) | Query::Scan { .. }, None) => return Ok(Reply::NotOwner(Some(range.descriptor))),
     };
     Ok(answer.map_or_else(Reply::refused, |answer| Reply::Unchanged(Blob(answer))))
+}
+
+fn blobs(rows: Vec<Row>) -> Vec<(Blob, Blob)> {
+    rows.into_iter().map(|(key, value)| (Blob(key), Blob(value))).collect()
+}
+
+fn weigh(rows: Vec<Row>, payload_bytes_max: usize) -> Weight {
+    let bytes = size_of_rows(&rows);
+    Weight { bytes, encoded_bytes: encode(&blobs(rows)).len() - encode(&blobs(Vec::new())).len(), payload_bytes_max }
 }
 
 fn page(

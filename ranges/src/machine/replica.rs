@@ -12,7 +12,7 @@ use crate::codec::{Blob, decode, encode, encode_output};
 use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind};
 use crate::span::{Shown, Span};
-use crate::store::{Order, Progress, ReadStore, Row, Size, StoredRange, size_of_rows};
+use crate::store::{Order, Progress, ReadStore, Row, Size, StoredRange, deleted_spans, size_of_rows};
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RangeDescriptor, SavePart};
 use longboat::{GroupEpoch, Split, SplitMethod, SplitRefusal, StopSignal};
 use siphasher::sip::SipHasher13;
@@ -105,7 +105,10 @@ impl<M: RangeMachine> Replica<M> {
         let deleted = effects.deleted.iter().map(|span| if is_whole(span) { step * SIZE_STEPS } else { step });
         self.progress.written = deleted.chain([effects.bytes]).fold(self.progress.written, u64::wrapping_add);
         let stored = (reply != Reply::DEFAULT).then(|| encode(&reply));
+        // Otherwise later writes free the space, at a fraction of the cost.
+        let freed = if has_deletions && space.lacks_space() { deleted_spans(&effects.batch) } else { Vec::new() };
         space.storage.apply(self.group, effects.batch, self.progress, stored)?;
+        freed.iter().for_each(|span| space.storage.note_freed(span));
         if self.progress.written.wrapping_sub(self.noted) >= step {
             self.noted = self.progress.written;
             space.note_busy(self.group);
@@ -119,7 +122,14 @@ impl<M: RangeMachine> Replica<M> {
     fn step(&mut self, range: StoredRange, step: Step) -> io::Result<Reply> {
         let reply = |descriptor: &Descriptor| Reply::Unchanged(Blob(encode(descriptor)));
         let Some(next) = range.descriptor.after(&step) else { return self.refuse(reply(&range.descriptor)) };
-        let reply = reply(&next);
+        let (reply, group) = (reply(&next), self.group);
+        match &step {
+            Step::FinishCommit(merge) => {
+                tracing::info!(%group, source = %merge.source, span = %next.span, "a merge has finished");
+            }
+            Step::FinishAbort(merge) => tracing::info!(%group, source = %merge.source, "a merge was aborted"),
+            _ => {}
+        }
         let Step::Commit(merge, added) = step else { return self.amend(next, None, reply) };
         let added = Vec::from_iter(added.into_iter().map(|(Blob(key), Blob(value))| (key, value)));
         let room = MERGE_BYTES_MAX.checked_sub(size_of_rows(&added));

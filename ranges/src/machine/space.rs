@@ -3,10 +3,11 @@
 use crate::descriptor::{Descriptor, State, Version};
 use crate::notes::Notes;
 use crate::store::Storage;
-use longboat::{GroupId, Index, SnapshotOptions};
+use longboat::{GroupId, HealthCause, HostId, Index, SnapshotOptions};
 use longboat_engine::HostShared;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -69,10 +70,23 @@ pub(crate) fn engine_name(space: &str) -> String {
     format!("ranges.{space}")
 }
 
+/// Whether `other` is known to be below its disk reserve, where it takes only deletions.
+pub(crate) fn lacks_space(host: &HostShared, other: HostId) -> bool {
+    host.health_of(other).cause() == Some(HealthCause::LowDiskSpace)
+}
+
 impl Space {
     pub(crate) fn new(name: &str, limits: Limits, storage: Arc<Storage>, host: Weak<HostShared>) -> Self {
         let (open, held_until, resized, shrunk, unsettled) = Default::default();
         Self { name: name.to_owned(), limits, storage, host, open, held_until, resized, shrunk, unsettled }
+    }
+
+    pub(super) fn host(&self) -> io::Result<Arc<HostShared>> {
+        self.host.upgrade().ok_or_else(|| io::Error::other("the host is closed"))
+    }
+
+    pub(super) fn lacks_space(&self) -> bool {
+        self.host.upgrade().is_some_and(|host| lacks_space(&host, host.config.host))
     }
 
     /// The time on the host's clock.

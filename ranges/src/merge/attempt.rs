@@ -2,12 +2,12 @@
 //!
 //! Invariant: only the target's log decides. The source is told of a decision only after the target has applied it.
 
-use crate::codec::{Blob, decode_output};
+use crate::codec::{Blob, decode_output, encode};
 use crate::descriptor::{Descriptor, Merge, State};
 use crate::error::{Error, ErrorKind, Result};
 use crate::handle::Ranges;
 use crate::machine::RangeMachine;
-use crate::machine::message::{Description, Entry, Operation, Query, Reply};
+use crate::machine::message::{Description, Entry, Operation, Query, Redundancy, Reply, Weight};
 use crate::machine::step::Step;
 use crate::route::Deadline;
 use crate::span::Shown;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// How long a driver waits for a step at first. It also aborts a merge whose source was frozen for longer before Commit.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time for a step doubles after each failure, up to this. The source stays frozen that long if its driver dies.
+/// The time for a step doubles whenever one was too slow, up to this. The source stays frozen that long if its driver dies.
 const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The feature level from which backups have the descriptors that show a merge.
 const LEVEL: u32 = 3;
@@ -35,6 +35,13 @@ pub(crate) struct Terms {
 pub(crate) enum Obstacle {
     Fixed,
     TooLarge,
+    /// The source's rows do not fit into a command.
+    ExceedsPayload,
+    /// The target would keep the source's rows less safely.
+    LessRedundant {
+        target: Redundancy,
+        source: Redundancy,
+    },
     /// Only one of them has this cursor.
     WatchEnds(String),
     /// This cursor has not acknowledged all changes of the source.
@@ -42,13 +49,16 @@ pub(crate) enum Obstacle {
     Busy,
     /// One of them has changed meanwhile, or is in another merge.
     Conflict,
+    /// A request has failed within the time for a step.
+    Step(Error),
+    /// Any other request has failed. More time for the steps would not help.
     Failed(Error),
 }
 
 impl Terms {
     /// The terms of the next attempt.
     pub(crate) fn after(self, obstacle: &Obstacle) -> Self {
-        let factor = if matches!(obstacle, Obstacle::Failed(_)) { 2 } else { 1 };
+        let factor = if matches!(obstacle, Obstacle::Step(_)) { 2 } else { 1 };
         Self { step_timeout: STEP_TIMEOUT_MAX.min(factor * self.step_timeout), ..self }
     }
 }
@@ -57,9 +67,17 @@ impl Obstacle {
     /// The error of a merge at `key`. It is a timeout if another attempt may succeed.
     pub(crate) fn at(self, key: &[u8]) -> Error {
         let (kind, reason) = match self {
-            Self::Failed(error) => return error,
+            Self::Step(error) | Self::Failed(error) => return error,
             Self::Fixed => (ErrorKind::Invalid, "the boundary is fixed; call release_boundary first".to_owned()),
             Self::TooLarge => (ErrorKind::TooLarge, "together they exceed MERGE_BYTES_MAX".to_owned()),
+            Self::ExceedsPayload => (
+                ErrorKind::TooLarge,
+                "the right one's rows must fit into a command; raise `payload_bytes_max`".to_owned(),
+            ),
+            Self::LessRedundant { target, source } => (
+                ErrorKind::Invalid,
+                format!("the right one has {source}, but the left one {target}; add replicas to the left one"),
+            ),
             Self::WatchEnds(name) => (
                 ErrorKind::Invalid,
                 format!("the watch with the cursor {name} ends there; the part before the last dot is its name"),
@@ -73,12 +91,6 @@ impl Obstacle {
     }
 }
 
-impl From<Error> for Obstacle {
-    fn from(error: Error) -> Self {
-        Self::Failed(error)
-    }
-}
-
 impl<M: RangeMachine> Ranges<M> {
     /// Succeeds if no range starts at `key` afterwards.
     pub(crate) async fn try_merge(
@@ -88,16 +100,16 @@ impl<M: RangeMachine> Ranges<M> {
         deadline: &mut Deadline<'_>,
     ) -> Result<(), Obstacle> {
         let Some(merge) = self.plan(key, terms, deadline).await? else { return Ok(()) };
-        let _lock = self.exclude_backups(deadline.attempt_timeout()).await?;
-        let reserved = self.step(merge.target, Step::Reserve(merge.clone()), merge.timeout).await?;
-        let Some(reserved) = reserved.filter(|target| target.state().merge() == Some(&merge)) else {
+        let _lock = self.exclude_backups(deadline.remaining()).await.map_err(Obstacle::Failed)?;
+        let reserved = answered(self.step(merge.target, Step::Reserve(merge.clone()), merge.timeout).await)?;
+        if reserved.state().merge() != Some(&merge) {
             return Err(Obstacle::Conflict);
-        };
+        }
         let decided = self.freeze_and_commit(&merge).await;
-        let concluded = self.conclude(decided.as_ref().unwrap_or(&reserved)).await;
+        let concluded = self.conclude(decided.as_ref().unwrap_or(&reserved), merge.timeout).await;
         match decided?.state() {
             State::Committed(own) if **own == merge => Ok(()),
-            _ => Err(concluded.map_or_else(Obstacle::Failed, |()| Obstacle::Conflict)),
+            _ => Err(concluded.map_or_else(Obstacle::Step, |()| Obstacle::Conflict)),
         }
     }
 
@@ -108,7 +120,8 @@ impl<M: RangeMachine> Ranges<M> {
         terms: Terms,
         deadline: &mut Deadline<'_>,
     ) -> Result<Option<Merge>, Obstacle> {
-        let (source, Description { descriptor: right, is_calm, .. }) = self.describe_until(key, deadline).await?;
+        let (source, Description { descriptor: right, is_calm, .. }) =
+            self.describe_until(key, deadline).await.map_err(Obstacle::Failed)?;
         if right.span.start() != key {
             return Ok(None);
         }
@@ -117,19 +130,14 @@ impl<M: RangeMachine> Ranges<M> {
         }
         if self.router.node.host().finalized_level() < LEVEL {
             let detail = "merges need a finalized upgrade; run `longboat upgrade finalize`";
-            return Err(Error::new(ErrorKind::Failed, detail).into());
+            return Err(Obstacle::Failed(Error::new(ErrorKind::Failed, detail)));
         }
-        let (target, left) = self.describe_before(key, deadline).await?;
+        let (target, left) = self.describe_before(key, deadline).await.map_err(Obstacle::Failed)?;
         if left.descriptor.span.end() != Some(key) || !left.descriptor.is_idle() || !right.is_idle() {
             return Err(Obstacle::Conflict);
         }
         if terms.needs_calm && !(is_calm && left.is_calm) {
             return Err(Obstacle::Busy);
-        }
-        let mut room = terms.bytes_max;
-        for group in [source, target] {
-            let bytes: Option<Option<u64>> = self.query(group, Query::Weigh(room), terms.step_timeout).await?;
-            room = room.saturating_sub(bytes.ok_or(Obstacle::Conflict)?.ok_or(Obstacle::TooLarge)?);
         }
         let merge = Merge {
             target,
@@ -140,35 +148,54 @@ impl<M: RangeMachine> Ranges<M> {
             source_span: right.span,
             timeout: terms.step_timeout,
         };
-        self.check_watches(&merge, merge.timeout).await?;
+        self.check_size(&merge, terms.bytes_max).await?;
+        self.check_handover(&merge, merge.timeout).await?;
         Ok(Some(merge))
+    }
+
+    async fn check_size(&self, merge: &Merge, bytes_max: u64) -> Result<(), Obstacle> {
+        let weigh = |group, room| self.query::<Option<Weight>>(group, Query::Weigh(room), merge.timeout);
+        let source = answered(weigh(merge.source, bytes_max).await)?.ok_or(Obstacle::TooLarge)?;
+        let room = bytes_max.saturating_sub(source.bytes);
+        let target = answered(weigh(merge.target, room).await)?.ok_or(Obstacle::TooLarge)?;
+        let without_rows = encode(&Operation::<()>::Step(Step::Commit(merge.clone(), Vec::new()).into())).len();
+        if without_rows + source.encoded_bytes > target.payload_bytes_max {
+            return Err(Obstacle::ExceedsPayload);
+        }
+        Ok(())
     }
 
     /// Returns the target's descriptor after Commit.
     async fn freeze_and_commit(&self, merge: &Merge) -> Result<Descriptor, Obstacle> {
         let deadline = Deadline::after(&self.router.node, merge.timeout);
-        let frozen = self.step(merge.source, Step::Freeze(merge.clone()), deadline.remaining()).await?;
-        if frozen.is_none_or(|source| source.state().merge() != Some(merge)) {
+        let frozen = answered(self.step(merge.source, Step::Freeze(merge.clone()), deadline.remaining()).await)?;
+        if frozen.state().merge() != Some(merge) {
             return Err(Obstacle::Conflict);
         }
         let rows = self.query(merge.source, Query::FrozenRows(merge.clone().into()), deadline.remaining());
-        self.check_watches(merge, deadline.remaining()).await?;
-        let rows: Option<Option<Vec<(Blob, Blob)>>> = rows.await?;
-        let commit = Step::Commit(merge.clone(), rows.flatten().ok_or(Obstacle::Conflict)?);
+        self.check_handover(merge, deadline.remaining()).await?;
+        let rows: Option<Vec<(Blob, Blob)>> = answered(rows.await)?;
+        let commit = Step::Commit(merge.clone(), rows.ok_or(Obstacle::Conflict)?);
         match self.step(merge.target, commit, merge.timeout).await {
-            Err(error) if error.kind == ErrorKind::TooLarge => {
-                let detail = "cannot merge: the right range's rows must fit into a command; raise `payload_bytes_max`";
-                Err(Error::new(ErrorKind::TooLarge, detail).into())
-            }
-            committed => committed?.ok_or(Obstacle::Conflict),
+            Err(error) if error.kind == ErrorKind::TooLarge => Err(Obstacle::ExceedsPayload),
+            committed => answered(committed),
         }
+    }
+
+    /// Checks that the source's keys lose neither replicas nor watches. No version covers those.
+    async fn check_handover(&self, merge: &Merge, timeout: Duration) -> Result<(), Obstacle> {
+        let [target, source] =
+            [merge.target, merge.source].map(|group| self.query::<Redundancy>(group, Query::Redundancy, timeout));
+        self.check_watches(merge, timeout).await?;
+        let (target, source) = (answered(target.await)?, answered(source.await)?);
+        if target.covers(source) { Ok(()) } else { Err(Obstacle::LessRedundant { target, source }) }
     }
 
     /// The source's backlog of changes ends with it, and the target's cursors take over. A cursor that has expired on the
     /// source alone must stay, to report its gap.
     async fn check_watches(&self, merge: &Merge, timeout: Duration) -> Result<(), Obstacle> {
         let list = |group| longboat_cluster::stream::cursors(self.router.node.rpc(), group, timeout);
-        let failed = |error| Error { kind: ErrorKind::Timeout, ..Error::of_stream(error) };
+        let failed = |error| Obstacle::Step(Error { kind: ErrorKind::Timeout, ..Error::of_stream(error) });
         let (left, right) = (list(merge.target), list(merge.source));
         let (left, right) = (left.await.map_err(failed)?, right.await.map_err(failed)?);
         let is_on = |cursors: &[CursorInfo], name: &str| cursors.iter().any(|cursor| cursor.name == name);
@@ -181,9 +208,9 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     /// Ends the merge of a target that has had this descriptor. It is aborted unless it was decided.
-    pub(super) async fn conclude(&self, target: &Descriptor) -> Result<()> {
+    pub(super) async fn conclude(&self, target: &Descriptor, timeout: Duration) -> Result<()> {
         let decided = match target.state() {
-            State::Reserved(merge) => self.step(merge.target, Step::Abort((**merge).clone()), merge.timeout).await?,
+            State::Reserved(merge) => self.step(merge.target, Step::Abort((**merge).clone()), timeout).await?,
             _ => Some(target.clone()),
         };
         let (tell, finish, merge) = match decided.map(|target| target.standing.state) {
@@ -191,8 +218,8 @@ impl<M: RangeMachine> Ranges<M> {
             Some(State::Aborted(it)) => (Step::Thaw((*it).clone()), Step::FinishAbort((*it).clone()), it),
             _ => return Ok(()),
         };
-        self.step(merge.source, tell, merge.timeout).await?;
-        self.step(merge.target, finish, merge.timeout).await.map(drop)
+        self.step(merge.source, tell, timeout).await?;
+        self.step(merge.target, finish, timeout).await.map(drop)
     }
 
     /// Safety does not depend on the lock. It only lets backups succeed.
@@ -209,12 +236,18 @@ impl<M: RangeMachine> Ranges<M> {
         step: Step,
         timeout: Duration,
     ) -> impl Future<Output = Result<Option<Descriptor>>> + Send + use<M> {
+        // A host below its disk reserve takes no merge further, but must let ranges return to service.
+        let may_use_reserve = !matches!(step, Step::Reserve(_) | Step::Freeze(_) | Step::Commit(..));
         let entry = Entry::<M>::new(&Operation::Step(step.into())).expect("a step can be encoded and decoded");
-        result_of(self.client.without_sessions().propose(group, &entry, timeout))
+        result_of(if may_use_reserve {
+            self.client.propose_deletion(group, &entry, timeout)
+        } else {
+            self.client.without_sessions().propose(group, &entry, timeout)
+        })
     }
 
     /// Like [`Ranges::step`], for a linearizable read.
-    pub(super) fn query<T: DeserializeOwned>(
+    pub(crate) fn query<T: DeserializeOwned>(
         &self,
         group: GroupId,
         query: Query,
@@ -222,6 +255,11 @@ impl<M: RangeMachine> Ranges<M> {
     ) -> impl Future<Output = Result<Option<T>>> + Send + use<M, T> {
         result_of(self.client.read(group, &Postcard(query), timeout))
     }
+}
+
+/// The result of a step, or of a query that had the time of one. A deleted group was in another merge.
+fn answered<T>(result: Result<Option<T>>) -> Result<T, Obstacle> {
+    result.map_err(Obstacle::Step)?.ok_or(Obstacle::Conflict)
 }
 
 async fn result_of<T: DeserializeOwned>(request: PendingRequest<Postcard<Reply>>) -> Result<Option<T>> {

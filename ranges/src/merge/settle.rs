@@ -17,6 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// A request also gets as long as its range is overdue, so that a slow group answers in the end. This bounds the sum.
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// The bounds of the interval at which a task looks at its replica. It grows with the age of the replica's state.
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(500);
@@ -60,8 +62,9 @@ impl<M: RangeMachine> Settler<M> {
             let age = space.now().saturating_sub(changed_at);
             let is_due = age >= patience && retry.is_none_or(|(failed, at)| failed != version || space.now() >= at);
             if is_due && space.leads(group) {
+                let timeout = REQUEST_TIMEOUT_MAX.min(REQUEST_TIMEOUT + (age - patience));
                 // Boxed, since many tasks sleep and few work.
-                match Box::pin(self.advance(group, &state)).await {
+                match Box::pin(self.advance(group, &state, timeout)).await {
                     Err(error) if error.kind != ErrorKind::Closed && age > patience + BACKOFF_MAX => {
                         tracing::warn!(%group, state = ?state.published(), %error, "a range cannot leave its state");
                     }
@@ -73,16 +76,18 @@ impl<M: RangeMachine> Settler<M> {
         }
     }
 
-    async fn advance(&self, group: GroupId, state: &State) -> Result<()> {
+    async fn advance(&self, group: GroupId, state: &State, timeout: Duration) -> Result<()> {
         if *state == State::Checking {
             return self.check().await;
         }
         let permit = if state.claims() { None } else { Some(self.deletions.acquire().await) };
-        let Some(range) = self.status(group).await?.filter(|range| range.state() == state) else { return Ok(()) };
+        let Some(range) = self.status(group, timeout).await?.filter(|range| range.state() == state) else {
+            return Ok(());
+        };
         match state {
             State::Frozen(merge) => {
                 // A check needs every range, and a target that remembers the merge needs only the source.
-                match self.status(merge.target).await? {
+                match self.status(merge.target, timeout).await? {
                     Some(target) if target.state().merge() == Some(merge) => Ok(()),
                     Some(_) => self.obey(group, &range, Verdict::Doubt).await,
                     None => self.check().await,
@@ -96,13 +101,13 @@ impl<M: RangeMachine> Settler<M> {
                 drop(permit);
                 self.check().await
             }
-            State::Sealed => self.delete(group, &range).await,
-            _ => self.ranges.conclude(&range).await,
+            State::Sealed => self.delete(group, &range, timeout).await,
+            _ => self.ranges.conclude(&range, timeout).await,
         }
     }
 
-    async fn status(&self, group: GroupId) -> Result<Option<Descriptor>> {
-        self.ranges.query(group, Query::Status, REQUEST_TIMEOUT).await
+    async fn status(&self, group: GroupId, timeout: Duration) -> Result<Option<Descriptor>> {
+        self.ranges.query(group, Query::Status, timeout).await
     }
 
     async fn obey(&self, group: GroupId, range: &Descriptor, verdict: Verdict) -> Result<()> {
@@ -121,12 +126,12 @@ impl<M: RangeMachine> Settler<M> {
     }
 
     /// Deletes the life in which the group was read to be sealed.
-    async fn delete(&self, group: GroupId, sealed: &Descriptor) -> Result<()> {
+    async fn delete(&self, group: GroupId, sealed: &Descriptor, lock_timeout: Duration) -> Result<()> {
         let node = &self.ranges.router.node;
         let Some(own) = node.host().hosted_replica(group).filter(|own| own.epoch == sealed.standing.epoch) else {
             return Ok(());
         };
-        let _lock = self.ranges.exclude_backups(REQUEST_TIMEOUT).await?;
+        let _lock = self.ranges.exclude_backups(lock_timeout).await?;
         node.delete_merged(own.identity(), REQUEST_TIMEOUT).await.map_err(Error::of_cluster)
     }
 

@@ -6,7 +6,6 @@
 use super::tasks::{Permits, for_each_noted};
 use super::{Obstacle, STEP_TIMEOUT, Terms};
 use crate::descriptor::{Descriptor, State};
-use crate::error::ErrorKind;
 use crate::handle::Ranges;
 use crate::machine::{RangeMachine, Space};
 use crate::route::Deadline;
@@ -82,8 +81,7 @@ impl<M: RangeMachine> Shrinker<M> {
                     terms.step_timeout = STEP_TIMEOUT;
                     return Some(CONFLICT_PAUSE / 4);
                 }
-                Err(Obstacle::Fixed | Obstacle::TooLarge) => continue,
-                Err(Obstacle::Failed(error)) if error.kind == ErrorKind::TooLarge => continue,
+                Err(Obstacle::Fixed | Obstacle::TooLarge | Obstacle::ExceedsPayload) => continue,
                 Err(Obstacle::Conflict) => CONFLICT_PAUSE,
                 Err(obstacle) => {
                     *terms = terms.after(&obstacle);

@@ -14,27 +14,37 @@ use crate::call::Access;
 use crate::codec::Blob;
 use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind, Result};
-use crate::machine::KEY_BYTES_MAX;
 use crate::machine::message::{Reply, Target};
+use crate::machine::{KEY_BYTES_MAX, lacks_space};
 use crate::span::Shown;
 use cache::Cache;
-use longboat::{ClientErrorKind, GroupId, PendingRequest, Postcard, RangeState};
+use longboat::{ClientError, ClientErrorKind, GroupId, Postcard, RangeState};
 use longboat_cluster::Node;
 use lookup::{FindRanges, Hint};
 use parking_lot::RwLock;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// How long a lookup waits for the hosts, and a read for a group, before either starts over. It doubles each time.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between attempts grows by a quarter, so a call waits at most about a quarter longer than its obstacle lasts.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// The least time for which a paused request asks the hosts for a new owner.
+const NEW_OWNER_TIMEOUT_MIN: Duration = Duration::from_millis(20);
+/// An attempt that has less than this, and less than half of the call's time, may fail only for lack of time.
+const BRIEF_ATTEMPT: Duration = Duration::from_secs(1);
+/// How long a handle assumes that other hosts still lack space.
+const LACK_OF_SPACE: Duration = Duration::from_secs(30);
 
 /// The routes of one key space.
 pub(crate) struct Router {
     pub(crate) node: Arc<Node>,
     pub(crate) space: String,
     cache: RwLock<Cache>,
+    /// On the host's clock.
+    lacks_space_until_nanos: AtomicU64,
 }
 
 /// The time that a call has left, and the pauses between its attempts.
@@ -44,6 +54,10 @@ pub(crate) struct Deadline<'a> {
     at_nanos: u64,
     backoff: Duration,
     attempt_timeout: Duration,
+    /// See [`BRIEF_ATTEMPT`].
+    brief: Duration,
+    /// The error of the last attempt that was not brief, once only brief ones remain.
+    reason: Option<Error>,
 }
 
 impl Route {
@@ -54,22 +68,33 @@ impl Route {
 
 impl<'a> Deadline<'a> {
     pub(crate) fn after(node: &'a Node, timeout: Duration) -> Self {
-        Self { node, at_nanos: node.rpc().after(timeout).0, backoff: BACKOFF_MIN, attempt_timeout: ATTEMPT_TIMEOUT }
+        let (at_nanos, brief) = (node.rpc().after(timeout).0, BRIEF_ATTEMPT.min(timeout / 2));
+        Self { node, at_nanos, backoff: BACKOFF_MIN, attempt_timeout: ATTEMPT_TIMEOUT, brief, reason: None }
     }
 
     pub(crate) fn remaining(&self) -> Duration {
         Duration::from_nanos(self.at_nanos.saturating_sub(self.node.rpc().now().0))
     }
 
-    /// Pauses before another attempt. Returns `error` instead unless it is a timeout, and the deadline has not passed.
+    /// Pauses before another attempt. Returns `error` instead unless it is a timeout, and the deadline has not passed. The
+    /// timeout of a brief attempt does not hide why the earlier ones have failed.
     pub(crate) async fn retry(&mut self, error: Error) -> Result<()> {
         if error.kind != ErrorKind::Timeout {
             return Err(error);
         }
+        let error = match self.reason.take() {
+            Some(reason) => reason.after_effects(error.may_have_applied),
+            None => error,
+        };
         let slept = self.node.sleep(self.backoff.min(self.remaining())).await;
         slept.map_err(|_| Error::closed().after_effects(error.may_have_applied))?;
-        self.backoff = BACKOFF_MAX.min(2 * self.backoff);
-        if self.remaining().is_zero() { Err(error) } else { Ok(()) }
+        self.backoff = BACKOFF_MAX.min(self.backoff + self.backoff / 4);
+        let remaining = self.remaining();
+        if remaining.is_zero() {
+            return Err(error);
+        }
+        self.reason = (remaining < self.brief).then_some(error);
+        Ok(())
     }
 
     pub(crate) fn attempt_timeout(&self) -> Duration {
@@ -83,26 +108,24 @@ impl<'a> Deadline<'a> {
 
 impl Router {
     pub(crate) fn new(node: Arc<Node>, space: &str) -> Self {
-        Self { node, space: space.to_owned(), cache: RwLock::default() }
+        Self { node, space: space.to_owned(), cache: RwLock::default(), lacks_space_until_nanos: AtomicU64::new(0) }
     }
 
     /// Calls `attempt` for the owner of `target`, until a group accepts. Returns that group, and its encoded result.
-    pub(crate) async fn send(
+    pub(crate) async fn send<F: Future<Output = Result<Postcard<Reply>, ClientError>>>(
         &self,
         target: &Target,
         access: Access,
         deadline: &mut Deadline<'_>,
-        mut attempt: impl FnMut(GroupId, Duration) -> PendingRequest<Postcard<Reply>>,
+        mut attempt: impl FnMut(GroupId, Duration) -> F,
     ) -> Result<(GroupId, Vec<u8>)> {
-        let (mut refuted, mut paused) = (Vec::new(), None);
+        let mut refuted = Vec::new();
         loop {
             let cached = self.cache.read().find(target).map(|route| route.group);
             let cached = cached.filter(|group| access != Access::Write || !self.has_retired(*group));
             let group = match cached.filter(|group| !refuted.contains(group)) {
                 Some(group) => group,
-                None => {
-                    self.search(target, &mut refuted, deadline).await.map_err(|error| explain(error, paused))?.group
-                }
+                None => self.search(target, &mut refuted, deadline).await?.group,
             };
             // Once a write may have been applied it cannot go elsewhere, so it gets all the time.
             let timeout = if access == Access::Write { deadline.remaining() } else { deadline.attempt_timeout() };
@@ -113,10 +136,9 @@ impl Router {
                     self.correct(target, group, descriptor)?;
                     refuted.push(group);
                 }
-                // Its target may serve the key already. If no host reports that, the search pauses and finds this group again.
                 Ok(Reply::Paused) => {
-                    self.cache.write().evict(target, group);
-                    refuted.push(*paused.insert(group));
+                    self.wait_for_paused(target, group, deadline).await?;
+                    refuted.clear();
                 }
                 Err(error) if matches!(error.kind, ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup) => {
                     // A group that does not answer may have given the key away long ago.
@@ -132,6 +154,34 @@ impl Router {
                 Err(error) => return Err(Error::of_client(error)),
             }
         }
+    }
+
+    /// Pauses, and then learns whether another group has taken over from a frozen or checking one. A silent host delays that
+    /// only briefly, since the group itself will tell in the end.
+    async fn wait_for_paused(&self, target: &Target, group: GroupId, deadline: &mut Deadline<'_>) -> Result<()> {
+        let detail = format!("group {group} is merging, or checking its keys; see `longboat cluster health`");
+        deadline.retry(Error::new(ErrorKind::Timeout, detail)).await?;
+        let accepts = |route: &Route| target.is_in(&route.span) && route.group != group;
+        let timeout = deadline.backoff.max(NEW_OWNER_TIMEOUT_MIN).min(deadline.remaining());
+        match self.ask_hosts(target, accepts, timeout).await {
+            Some(route) => self.cache.write().replace(route),
+            None => self.cache.write().evict(target, group),
+        }
+        Ok(())
+    }
+
+    /// Whether the group may take only deletions. Its leader would have moved to a member with space.
+    pub(crate) fn may_lack_space(&self, group: GroupId) -> bool {
+        let host = self.node.host();
+        match host.group(group).and_then(|replica| replica.membership().host_of(replica.leader()?.1)) {
+            Some(leader) => lacks_space(host, leader),
+            None => self.node.rpc().now().0 < self.lacks_space_until_nanos.load(Ordering::Relaxed),
+        }
+    }
+
+    /// A group has reported it. Only hosts that share a group know each other's health.
+    pub(crate) fn note_lack_of_space(&self) {
+        self.lacks_space_until_nanos.store(self.node.rpc().after(LACK_OF_SPACE).0, Ordering::Relaxed);
     }
 
     /// Whether the local replica has retired. A write that met its deletion would end with an unknown outcome.
@@ -212,11 +262,4 @@ impl Router {
         }
         latest
     }
-}
-
-/// Names the group that has refused a request, if no other was found in time.
-fn explain(error: Error, paused: Option<GroupId>) -> Error {
-    let Some(group) = paused.filter(|_| error.kind == ErrorKind::Timeout) else { return error };
-    let detail = format!("group {group} is merging, or checking its keys; see `longboat cluster health`");
-    Error { detail, ..error }
 }

@@ -46,6 +46,16 @@ pub(crate) enum Mutation {
     DeleteSpan(Span),
 }
 
+/// The keys that a batch deletes.
+pub(crate) fn deleted_spans(batch: &[Mutation]) -> Vec<Span> {
+    let deleted = |mutation: &Mutation| match mutation {
+        Mutation::Put(..) => None,
+        Mutation::Delete(key) => Some(Span::key(key)),
+        Mutation::DeleteSpan(span) => Some(span.clone()),
+    };
+    batch.iter().filter_map(deleted).collect()
+}
+
 /// The latest state of a store, or a view of it.
 pub(crate) trait ReadStore: Send {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;

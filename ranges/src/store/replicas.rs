@@ -3,7 +3,7 @@
 //! Invariants: claims never overlap, even if spans do. A claim changes only in a *switch*, which holds one lock, rereads
 //! the stored row, and deletes the rows that it gives up in the same batch. Rows outside all claims are deleted at open.
 
-use super::{Mutation, Order, Prefix, ReadStore, Row, Store, keys, size_of_rows};
+use super::{Mutation, Order, Prefix, ReadStore, Row, Store, deleted_spans, keys, size_of_rows};
 use crate::codec::{decode, encode};
 use crate::descriptor::Descriptor;
 use crate::notes::Notes;
@@ -53,8 +53,8 @@ pub(crate) struct Storage {
     switching: Mutex<()>,
     /// Never locked during I/O, because the poller reads it.
     directory: RwLock<Directory>,
-    /// The start and end of each claim that a merge has ended, until its space is reclaimed.
-    pub(crate) merged: Notes<(Vec<u8>, Vec<u8>)>,
+    /// The start and end of each span of deleted rows whose space is to be reclaimed.
+    pub(crate) freed: Notes<(Vec<u8>, Vec<u8>)>,
 }
 
 /// One batch that changes claims.
@@ -63,8 +63,6 @@ struct Switch {
     batch: Vec<Mutation>,
     removed: Vec<(GroupId, StoredRange)>,
     added: Vec<(GroupId, StoredRange)>,
-    /// A claim that ends because of a merge.
-    merged: Option<Span>,
 }
 
 impl StoredRange {
@@ -110,7 +108,6 @@ impl Switch {
     fn remove(&mut self, group: GroupId, old: StoredRange) {
         self.batch.extend([old.claim(), keys::replies(group)].map(Mutation::DeleteSpan));
         self.batch.extend([keys::range(group), keys::progress(group)].map(Mutation::Delete));
-        self.merged = (!old.descriptor.state().claims()).then(|| old.claim());
         self.removed.push((group, old));
     }
 
@@ -124,8 +121,8 @@ impl Storage {
     /// Opens the `opening`th time. Deletes the replicas that `is_known` denies, as a restore leaves them behind.
     pub(crate) fn open(store: Arc<dyn Store>, opening: u32, is_known: impl Fn(GroupId) -> bool) -> io::Result<Self> {
         let next_prefix = AtomicU64::new(u64::from(opening) << 32);
-        let (switching, directory, merged) = Default::default();
-        let storage = Self { store, next_prefix, switching, directory, merged };
+        let (switching, directory, freed) = Default::default();
+        let storage = Self { store, next_prefix, switching, directory, freed };
         let (mut switch, mut claims) = (Switch::default(), Vec::new());
         for row in storage.store.scan(&keys::ranges(), Order::Bulk) {
             let (key, value) = row?;
@@ -184,6 +181,11 @@ impl Storage {
         self.store.sync()
     }
 
+    /// Asks for the space of rows that have been deleted.
+    pub(crate) fn note_freed(&self, span: &Span) {
+        self.freed.add((span.start().to_vec(), span.end().expect("a deleted span has an end").to_vec()));
+    }
+
     /// See [`Store::reclaim`].
     pub(crate) fn reclaim(&self, span: &Span) {
         self.store.reclaim(span);
@@ -224,7 +226,7 @@ impl Storage {
 
     /// Deletes what was loaded under a prefix that no replica will claim.
     pub(crate) fn discard(&self, prefix: Prefix) -> io::Result<()> {
-        self.store.write(vec![Mutation::DeleteSpan(prefix.span(&Span::ALL))])
+        self.commit(Switch { batch: vec![Mutation::DeleteSpan(prefix.span(&Span::ALL))], ..Switch::default() })
     }
 
     /// Replaces a replica's state, or deletes it. A new state has a new prefix.
@@ -257,7 +259,6 @@ impl Storage {
             (range.prefix, range.size) = (self.new_prefix(), Some(size));
             switch.batch.push(Mutation::DeleteSpan(old.claim()));
             switch.batch.extend(rows.into_iter().map(|(key, value)| Mutation::Put(range.prefix.key(&key), value)));
-            switch.merged = Some(old.claim());
         } else if let Some(given_up) = old.claim().beyond(&range.claim()) {
             range.size = None;
             switch.batch.push(Mutation::DeleteSpan(given_up));
@@ -308,10 +309,9 @@ impl Storage {
     }
 
     fn commit(&self, switch: Switch) -> io::Result<()> {
+        let deleted = deleted_spans(&switch.batch);
         self.store.write(switch.batch)?;
-        if let Some(claim) = switch.merged {
-            self.merged.add((claim.start().to_vec(), claim.end().expect("a prefix bounds it").to_vec()));
-        }
+        deleted.iter().filter(|span| keys::data().covers(span)).for_each(|span| self.note_freed(span));
         let mut directory = self.directory.write();
         for (group, range) in switch.removed {
             directory.remove(&range.place(group));

@@ -7,11 +7,14 @@ mod growth;
 mod history;
 mod kv;
 mod machines;
+mod merge_limits;
 mod merge_races;
 mod merge_recovery;
 mod merge_remedies;
 mod merged_ids;
 mod merges;
+#[path = "../../../nodehost/tests/hosts/older_store.rs"]
+mod older_store;
 mod operations;
 mod ownership;
 mod random;

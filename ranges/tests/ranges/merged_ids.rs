@@ -112,7 +112,7 @@ fn a_restore_brings_back_a_range_of_which_only_the_id_was_left() {
     assert!(!hosts[1].cluster().node().host().factories.is_merged(source));
 }
 
-/// Hosts 1 to 3 have the catalog. The range at "m" is on hosts 2, 3 and 4, and the one before it on 2 and 3.
+/// Hosts 1 to 3 have the catalog. The range at "m" is on hosts 2, 3 and 4, and the one before it on 2, 3 and 5.
 fn with_the_source_on_host_4() -> Hosts {
     let mut hosts = Hosts::in_memory(3, |setup| install(setup, manual_store(SOON)));
     hosts.connected();
@@ -123,11 +123,13 @@ fn with_the_source_on_host_4() -> Hosts {
     kv.create([2, 3].map(HostId)).wait().unwrap();
     cluster.set_policy(PolicyChange::default().balance(false), TIMEOUT).wait().unwrap();
     // Only now, since the creation turns balancing on.
-    hosts.add_host();
+    let added = [("x", hosts.add_host()), ("a", hosts.add_host())];
     hosts.connected();
     divide(&kv, "m");
-    let source = range_of(&kv, "x").group;
-    until("a replica", || cluster.add_replica(source, HostId(4), ReplicaKind::Voter, None, TIMEOUT).wait().ok());
+    for (key, host) in added {
+        let group = range_of(&kv, key).group;
+        until("a replica", || cluster.add_replica(group, HostId(host), ReplicaKind::Voter, None, TIMEOUT).wait().ok());
+    }
     ["a", "x"].into_iter().for_each(|key| kv.put(key, "old").wait().unwrap());
     verify(&hosts, &kv);
     hosts
@@ -148,10 +150,10 @@ fn a_recovery_does_not_bring_back_a_range_that_only_the_catalog_knows_as_merged(
     assert!(latest.is_some());
     wait_for("host 1's copy of the catalog", || applied(1) >= latest);
 
-    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    [2, 3, 5].into_iter().for_each(|id| hosts.abort(id));
     hosts.open(4);
     hosts.connected();
-    let recovered = hosts[1].cluster().recover(RecoverOptions::new([2, 3].map(HostId))).wait().unwrap();
+    let recovered = hosts[1].cluster().recover(RecoverOptions::new([2, 3, 5].map(HostId))).wait().unwrap();
     let restored = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("new".into()), "{recovered:?} {restored:?}");
 }
