@@ -102,6 +102,10 @@ impl<S: Store> Store for Combined<S> {
     }
 
     fn reclaim(&self, span: &Span) {
+        // The deletions may be among the held rows.
+        if let Err(error) = self.write_held(&mut self.held_bytes.lock()) {
+            return tracing::warn!(%error, "cannot free the space of deleted rows");
+        }
         self.store.reclaim(span);
     }
 }
