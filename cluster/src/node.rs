@@ -102,7 +102,7 @@ impl Node {
 
     /// The client service, which the first call starts.
     pub fn clients(&self) -> &Clients {
-        self.clients.get_or_init(|| Clients::start(&self.rpc))
+        self.clients.get_or_init(|| Clients::of_node(&self.rpc, Arc::downgrade(&self.placement)))
     }
 
     /// Sets the handler of a method. Its future runs on the poller, and must not block.

@@ -18,6 +18,7 @@ mod server;
 pub use error::{ClientError, ClientErrorKind};
 pub use pending::{PendingRequest, PendingRequests};
 
+use crate::placement::Placement;
 use crate::rpc::Rpc;
 use bytes::BytesMut;
 use longboat_raft::{GroupEpoch, GroupId, ProposeOptions};
@@ -31,7 +32,7 @@ use smallvec::SmallVec;
 use std::any::TypeId;
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// A state machine whose outputs, queries and answers can travel between hosts.
@@ -213,14 +214,21 @@ fn encode<'a, T: Codec>(values: impl IntoIterator<Item = &'a T>) -> Items {
 pub struct Clients {
     server: Arc<Server>,
     rpc: Rpc,
+    /// The way to the node, which owns this.
+    placement: Weak<Placement>,
     routers: Mutex<Vec<(TypeId, Arc<Router>)>>,
 }
 
 impl Clients {
     /// Starts the service.
     pub fn start(rpc: &Rpc) -> Self {
+        Self::of_node(rpc, Weak::new())
+    }
+
+    /// The same, with clients that notice a rebuild of the node's catalog.
+    pub(crate) fn of_node(rpc: &Rpc, placement: Weak<Placement>) -> Self {
         epochs::announce_imports(rpc.host(), rpc.hosts().into_iter().collect());
-        Self { server: Server::start(rpc.host()), rpc: rpc.clone(), routers: Mutex::default() }
+        Self { server: Server::start(rpc.host()), rpc: rpc.clone(), placement, routers: Mutex::default() }
     }
 
     /// Serves the replicas that are started as `Started` under `name`, and returns a client for them. `Started` is `S`,
@@ -251,7 +259,8 @@ impl Clients {
             Some((_, router)) => Arc::clone(router),
             None => {
                 self.server.add(name, MachineType::of::<S, Started>());
-                let router = Arc::new(Router::new(name, Arc::clone(&self.server), self.rpc.clone()));
+                let (server, placement) = (Arc::clone(&self.server), Weak::clone(&self.placement));
+                let router = Arc::new(Router::new(name, server, self.rpc.clone(), placement));
                 routers.push((id, Arc::clone(&router)));
                 router
             }

@@ -19,8 +19,9 @@ pub(super) type SharedRoute = Arc<Mutex<Route>>;
 
 #[derive(Default)]
 pub(super) struct Route {
-    /// The highest epoch in any reply, or of the local replica.
+    /// The highest epoch in any reply, or of the local replica, since the last of `losses`.
     epoch: GroupEpoch,
+    losses: Losses,
     target: Option<HostId>,
     /// Hosts, and until when they are avoided.
     avoided: Vec<(HostId, Time)>,
@@ -29,6 +30,15 @@ pub(super) struct Route {
     added: u64,
     pub(super) search: Flight,
     pub(super) registration: Flight,
+}
+
+/// The events after which a group can be gone without a record, so that its ID begins again in the first epoch.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Losses {
+    /// The stores that recoveries have declared lost.
+    pub(super) stores: usize,
+    /// The rebuilds and restores of the catalog.
+    pub(super) catalogs: u64,
 }
 
 struct Session {
@@ -84,6 +94,14 @@ impl Route {
 
     pub(super) fn learn_epoch(&mut self, epoch: GroupEpoch) {
         self.epoch = self.epoch.max(epoch);
+    }
+
+    /// Forgets an epoch from before a loss. A search with it would make the hosts of a new life refuse all their clients.
+    /// The recovery or the rebuild has asked every host, and so has found the replicas that the epoch guarded against.
+    pub(super) fn note_losses(&mut self, losses: Losses) {
+        if std::mem::replace(&mut self.losses, losses) != losses {
+            self.epoch = GroupEpoch::default();
+        }
     }
 
     pub(super) fn target(&self) -> Option<HostId> {
@@ -192,6 +210,17 @@ mod tests {
         assert_eq!(route.target(), Some(A));
         route.succeeded(A, Some(B), History(1), Time(AVOID_NANOS));
         assert_eq!(route.target(), Some(B));
+    }
+
+    #[test]
+    fn an_epoch_is_kept_until_the_next_loss() {
+        let (mut route, losses) = (Route::default(), Losses { stores: 2, catalogs: 0 });
+        route.note_losses(losses);
+        route.learn_epoch(GroupEpoch(2));
+        route.note_losses(losses);
+        assert!(!route.accepts(A, GroupEpoch(1), Time(0)));
+        route.note_losses(Losses { catalogs: 1, ..losses });
+        assert!(route.accepts(A, GroupEpoch(1), Time(0)));
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! Chooses the host for each attempt, and searches for groups and registers sessions on behalf of all requests.
 
 use super::message::{Action, Cause, Failure, Reply, Request};
-use super::route::{HeldLease, SharedRoute};
+use super::route::{HeldLease, Losses, Route, SharedRoute};
 use super::server::{Server, decode, leader_host};
 use crate::locate::{IsDeleted, Located, locate};
+use crate::placement::Placement;
 use crate::rpc::{Call, Rpc};
 use ahash::AHashMap;
 use bytes::Bytes;
@@ -13,11 +14,11 @@ use longboat_engine::group::GroupShared;
 use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
 use longboat_rsm::Pending;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ pub(super) struct Router {
     pub(super) name: String,
     server: Arc<Server>,
     rpc: Rpc,
+    placement: Weak<Placement>,
     routes: Mutex<AHashMap<GroupId, SharedRoute>>,
     /// The number of routes at which the next new one sweeps. Changed only with `routes` locked.
     sweep_at: AtomicUsize,
@@ -50,11 +52,12 @@ pub(super) struct Path {
 }
 
 impl Router {
-    pub(super) fn new(name: &str, server: Arc<Server>, rpc: Rpc) -> Self {
+    pub(super) fn new(name: &str, server: Arc<Server>, rpc: Rpc, placement: Weak<Placement>) -> Self {
         Self {
             name: name.to_owned(),
             server,
             rpc,
+            placement,
             routes: Mutex::default(),
             sweep_at: SWEEP_ROUTES_MIN.into(),
             patience: OnceLock::new(),
@@ -86,6 +89,12 @@ impl Router {
 
     pub(super) fn known_route(&self, group: GroupId) -> Option<SharedRoute> {
         self.routes.lock().get(&group).cloned()
+    }
+
+    fn losses(&self) -> Losses {
+        let catalog = self.placement.upgrade().and_then(|placement| placement.node()?.catalog_record());
+        let catalogs = catalog.map_or(0, |record| record.generation.saturating_sub(1));
+        Losses { stores: self.host().stores.recoveries.bans().len(), catalogs }
     }
 
     /// Whether a request through `host` is likely to reach the leader on `leader`, and to be answered without delay.
@@ -215,6 +224,10 @@ impl Path {
         let reply = self.ask(target, request, timeout, limit).await;
         let blames_host = reply.outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|f| f.cause.blames_host()));
         let (now, mut route) = (self.now(), self.route.lock());
+        if reply.history.epoch() > route.epoch() {
+            drop(route);
+            route = self.route_after_losses();
+        }
         if blames_host {
             route.failed(target, now);
         } else if reply.history != History::default() {
@@ -224,6 +237,13 @@ impl Path {
             route.succeeded(target, leader, reply.history, now);
         }
         reply
+    }
+
+    /// Locks the route, to tell its epoch to the hosts or to raise it.
+    fn route_after_losses(&self) -> MutexGuard<'_, Route> {
+        let (losses, mut route) = (self.router.losses(), self.route.lock());
+        route.note_losses(losses);
+        route
     }
 
     /// Returns a reply with one outcome per result, or with one failure.
@@ -246,9 +266,8 @@ impl Path {
 
     async fn search(&self, timeout: Duration) -> Result<(), Failure> {
         // An imported replica here supersedes the others, which may not have heard of it yet.
-        if let Some(local) = self.host().hosted_replica(self.group).filter(|replica| !replica.is_blank()) {
-            self.route.lock().learn_epoch(local.epoch);
-        }
+        let local = self.host().hosted_replica(self.group).filter(|replica| !replica.is_blank());
+        self.route_after_losses().learn_epoch(local.map(|local| local.epoch).unwrap_or_default());
         let found = self.choose_host(timeout).await;
         let mut route = self.route.lock();
         match &found {
