@@ -1,6 +1,6 @@
 //! `RangeStore`: the settings of a host's ranges, and what they add to its opening.
 
-use crate::handle::Ranges;
+use crate::handle::{Ranges, first_group};
 use crate::machine::message::{Entry, Operation};
 use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_name, engine_name};
 use crate::split::Splitter;
@@ -13,6 +13,7 @@ use longboat::{
     Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHostConfig, OnDisk,
 };
 use longboat_cluster::Node;
+use longboat_cluster::ownership::KeySpace;
 use std::error::Error;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -246,6 +247,12 @@ impl Extension for RangeStore {
                 spaces.push(Arc::downgrade(space));
                 start(&node, Arc::clone(space))?;
             }
+            let expected = this.spaces.iter().map(|Registered { name, .. }| KeySpace {
+                name: name.clone(),
+                factory: engine_name(name),
+                first: first_group(name),
+            });
+            KeySpace::announce(&node, expected.collect());
             crate::merge::start_host(&node, storage, spaces);
             StartResult::Ok(())
         };

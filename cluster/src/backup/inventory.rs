@@ -1,9 +1,12 @@
 //! The groups that a backup must account for, and where each can be exported.
 
 use super::error::list;
+use super::manifest::ClusterGroup;
 use super::scope::ClusterScope;
 use super::wait::{TICK, Waiter, deadline};
 use super::{BackupError, BackupSource, SkipCause, SkippedGroup};
+use crate::catalog::GroupRecord;
+use crate::ownership::{KeySpace, OwnershipFault};
 use crate::survey::{Consult, Copies, Scope, Sighting, Survey};
 use longboat_engine::ReplicaRole;
 use longboat_engine::calls::CallError;
@@ -30,6 +33,8 @@ pub(super) struct Inventory {
     /// The silent hosts whose groups no catalog lists.
     unlisted: BTreeSet<HostId>,
     is_conclusive: bool,
+    /// The key spaces whose first group is deleted, so that no record calls for an export of them.
+    spaces: BTreeSet<KeySpace>,
 }
 
 /// What the replicas of one group have reported.
@@ -130,7 +135,18 @@ impl Inventory {
         waiter.one(locating).await?;
         let (silent, is_conclusive) = (survey.silent(), survey.is_conclusive(Copies::Quorum));
         let unseen = survey.unseen().into_keys().filter(|_| cluster.is_none()).collect();
-        Ok(Self { groups, unseen, unlisted: survey.unlisted(&silent), silent, hiding, is_conclusive })
+        let mut spaces = BTreeSet::new();
+        if let Some(cluster) = cluster {
+            spaces = waiter.one(KeySpace::list(&node, &survey, CALL_TIMEOUT)).await?;
+            spaces.retain(|space| cluster.record(space.first).is_some_and(GroupRecord::is_deleted));
+        }
+        Ok(Self { groups, unseen, unlisted: survey.unlisted(&silent), silent, hiding, is_conclusive, spaces })
+    }
+
+    /// The faults of the key spaces of which no range is among the `exported` groups.
+    pub(super) fn lacking_spaces(&self, exported: &[ClusterGroup]) -> Vec<OwnershipFault> {
+        let factories = BTreeSet::from_iter(exported.iter().filter_map(|group| group.factory.as_ref()));
+        self.spaces.iter().filter(|space| !factories.contains(&space.factory)).map(KeySpace::unowned).collect()
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {

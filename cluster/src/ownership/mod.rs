@@ -7,9 +7,11 @@
 
 mod faults;
 mod merged;
+mod spaces;
 
 pub use faults::{OwnershipFault, ownership_faults};
 pub(crate) use merged::MERGED_LEVEL;
+pub use spaces::KeySpace;
 
 use crate::survey::{Consult, Copies, Detail, Range, Scope, Sighting, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
@@ -117,25 +119,43 @@ async fn confirmed_faults(
     stranded: &BTreeSet<GroupId>,
     timeout: Duration,
 ) -> Result<Vec<OwnershipFault>, ClusterError> {
-    let mut faults = faults_in(first, stranded);
+    let emptied = emptied_spaces(node, first, timeout / 2).await;
+    let mut faults = faults_in(first, stranded, &emptied);
     if !faults.is_empty() {
-        let again = faults_in(&survey(node, timeout).await?, stranded);
+        let again = faults_in(&survey(node, timeout).await?, stranded, &emptied);
         faults.retain(|fault| again.contains(fault));
     }
     Ok(faults)
+}
+
+/// The key spaces whose first group is deleted, and of which the survey has no range that owns keys.
+async fn emptied_spaces(node: &Arc<Node>, survey: &Survey, timeout: Duration) -> Vec<KeySpace> {
+    let (Ok(catalog), deadline) = (node.catalog(), node.rpc().after(timeout)) else { return Vec::new() };
+    let (owned, mut emptied) = (Ranges::of(survey).spaces(), Vec::new());
+    for space in KeySpace::list(node, survey, timeout).await {
+        if !owned.contains(&space.name)
+            && let Ok(Some(first)) = catalog.group(space.first, node.rpc().until(deadline)).await
+            && first.is_deleted()
+        {
+            emptied.push(space);
+        }
+    }
+    emptied
 }
 
 async fn survey(node: &Arc<Node>, timeout: Duration) -> Result<Survey, ClusterError> {
     Survey::take(node, &Scope { detail: Detail::Ranges, ..Scope::new(timeout, Consult::IfSilent(timeout)) }).await
 }
 
-fn faults_in(survey: &Survey, stranded: &BTreeSet<GroupId>) -> Vec<OwnershipFault> {
+fn faults_in(survey: &Survey, stranded: &BTreeSet<GroupId>, emptied: &[KeySpace]) -> Vec<OwnershipFault> {
     let ranges = Ranges::of(survey);
-    let mut faults = ownership_faults(ranges.descriptors());
+    let (mut faults, owned) = (ownership_faults(ranges.descriptors()), ranges.spaces());
+    faults.extend(emptied.iter().filter(|space| !owned.contains(&space.name)).map(KeySpace::unowned));
     if faults.is_empty() || !survey.has_all_groups(Copies::Quorum) {
         return Vec::new();
     }
-    let factories = BTreeSet::from_iter(ranges.0.values().flatten().filter_map(|(own, _)| own.shape.machine.as_ref()));
+    let factories = ranges.0.values().flatten().filter_map(|(own, _)| own.shape.machine.as_ref());
+    let factories = BTreeSet::from_iter(factories.chain(emptied.iter().map(|space| &space.factory)));
     let has_unknown = survey.sightings().any(|Sighting { row, shape, .. }| {
         let may_be_range = shape.machine.as_ref().is_some_and(|machine| factories.contains(machine));
         may_be_range && !row.is_loaded && !ranges.0.contains_key(&row.group)
@@ -167,6 +187,12 @@ impl<'a> Ranges<'a> {
 
     fn descriptors(&self) -> impl Iterator<Item = (GroupId, &'a RangeDescriptor)> {
         self.0.iter().map(|(group, owners)| (*group, &newest(owners).descriptor))
+    }
+
+    /// The key spaces in which some range owns keys.
+    fn spaces(&self) -> BTreeSet<&'a String> {
+        let owners = self.descriptors().filter(|(_, range)| range.state != RangeState::Retired);
+        owners.map(|(_, range)| &range.space).collect()
     }
 
     /// The ranges whose first key no range serves. A retired one is left out if a frozen or checking one has that key.
@@ -212,8 +238,7 @@ pub(crate) fn in_whole_spaces(survey: &Survey) -> BTreeSet<GroupId> {
     let ranges = Ranges::of(survey);
     let faulty = BTreeSet::from_iter(ownership_faults(ranges.descriptors()).into_iter().map(|fault| fault.space));
     // A key space of which only retired ranges are left has no fault either.
-    let owners = ranges.descriptors().filter(|(_, range)| range.state != RangeState::Retired);
-    let whole = BTreeSet::from_iter(owners.map(|(_, range)| &range.space).filter(|space| !faulty.contains(*space)));
+    let whole = BTreeSet::from_iter(ranges.spaces().into_iter().filter(|space| !faulty.contains(*space)));
     ranges.descriptors().filter(|(_, range)| whole.contains(&range.space)).map(|(group, _)| group).collect()
 }
 

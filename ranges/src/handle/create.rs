@@ -4,11 +4,12 @@
 
 use super::Ranges;
 use crate::call::{Access, Call};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Entry, Operation, Target};
 use crate::machine::{RangeMachine, Replica, engine_name};
 use crate::route::Deadline;
 use longboat::{Cluster, ClusterError, GroupId, HostId, InitOptions, NewGroup, OnDisk, PlacementError, PolicyChange};
+use longboat_cluster::catalog::GroupRecord;
 use siphasher::sip::SipHasher13;
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ impl<M: RangeMachine> Ranges<M> {
     ///
     /// It succeeds without a change if the key space exists, so every host may call it at each start. It also creates the
     /// cluster's catalog, and turns on balancing if the cluster has no group yet. The first time, all known hosts must answer.
+    /// It fails if all ranges of the key space were deleted.
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         self.call(Access::Write, async move {
@@ -45,6 +47,11 @@ impl<M: RangeMachine> Ranges<M> {
         let catalog = cluster.catalog(deadline.remaining()).await.map_err(Error::of_cluster)?;
         if catalog.groups.iter().any(|(group, it)| *group != first && it.factory == machine && !it.is_deleted()) {
             return Ok(());
+        }
+        if catalog.groups.get(&first).is_some_and(GroupRecord::is_deleted) {
+            let (space, remedy) = (&router.space, "restore them from a backup, or call `fill_gaps` for an empty one");
+            let detail = format!("all ranges of the key space {space:?} were deleted; {remedy}");
+            return Err(Error::new(ErrorKind::Failed, detail));
         }
         if report.groups == 0 {
             let change = PolicyChange::default().balance(true);

@@ -4,7 +4,7 @@ use crate::support::*;
 use longboat::view::FindingKind;
 use longboat::{BackupError, BackupOptions, HostId, RangeDescriptor, RestoreOptions, restore_backup};
 use longboat::{Factory, GroupId, Index, MachineError, NewGroup, StateMachine};
-use longboat_ranges::Kv;
+use longboat_ranges::{ErrorKind, Kv};
 use std::ops::ControlFlow;
 use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
 
@@ -73,6 +73,30 @@ fn a_deleted_range_is_a_gap_in_health_and_in_backups() {
     let [plain, partial] = restores(&mut hosts, fault);
     assert_has(&plain.unwrap_err().to_string(), fault);
     partial.unwrap();
+}
+
+#[test]
+fn a_key_space_without_any_range_is_a_gap_until_it_is_filled() {
+    let mut hosts = start(1, |_| store().space::<Kv>("other").space::<Kv>("never-created"));
+    let (first, _other) = (create::<Kv>(&hosts, "kv", 1), create::<Kv>(&hosts, "other", 1));
+    hosts[1].cluster().delete_group(range_of(&first, "").group, TIMEOUT).wait().unwrap();
+    let fault = r#"no group owns the keys "".. of "kv""#;
+    assert_eq!(findings(&hosts), [fault]);
+    assert_eq!(hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().faults[0].to_string(), fault);
+    let refused = first.create([HostId(1)]).wait().unwrap_err();
+    assert_eq!(refused.kind, ErrorKind::Failed);
+    assert_has(&refused.detail, "fill_gaps");
+    let [plain, partial] = restores(&mut hosts, fault);
+    assert_has(&plain.unwrap_err().to_string(), fault);
+    partial.unwrap();
+
+    hosts.open(1);
+    assert_eq!(findings(&hosts), [fault]);
+    kv(&hosts[1]).fill_gaps([HostId(1)]).wait().unwrap();
+    back_up_whole(&hosts, temp_dir().path());
+    // A stopped range may have all keys.
+    stop(&hosts, range_of(&kv(&hosts[1]), "").group);
+    assert_eq!(hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().faults, []);
 }
 
 /// An in-memory state machine that claims some keys of `kv`.

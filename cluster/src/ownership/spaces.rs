@@ -1,0 +1,49 @@
+//! The key spaces that the hosts expect. Descriptors cannot show one that has lost all its ranges.
+
+use super::OwnershipFault;
+use crate::Node;
+use crate::rpc::Method;
+use crate::survey::Survey;
+use longboat_raft::GroupId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A key space for which a host has a factory.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct KeySpace {
+    /// Its name in descriptors.
+    pub name: String,
+    /// The factory of its ranges, and of no other groups.
+    pub factory: String,
+    /// The group with which it begins. The catalog's record of that one outlives all ranges.
+    pub first: GroupId,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ListSpaces;
+
+impl Method for ListSpaces {
+    const ID: u8 = 170;
+    type Reply = Vec<KeySpace>;
+}
+
+impl KeySpace {
+    /// Tells other hosts that each of `spaces` must have ranges, once it has been created.
+    pub fn announce(node: &Node, spaces: Vec<Self>) {
+        node.serve(move |_, ListSpaces, _| std::future::ready(spaces.clone()));
+    }
+
+    /// Asks the hosts that have answered the survey.
+    pub(crate) async fn list(node: &Node, survey: &Survey, timeout: Duration) -> BTreeSet<Self> {
+        let has_factory = |names: &[String]| names.iter().any(|name| name != crate::catalog::FACTORY);
+        let hosts = survey.answers().filter(|(_, report)| has_factory(&report.setup.machines));
+        let hosts = Vec::from_iter(hosts.map(|(host, _)| host));
+        node.rpc().call_all(hosts, &ListSpaces, timeout).all().await.into_values().flatten().flatten().collect()
+    }
+
+    /// Its fault if it has no range.
+    pub(crate) fn unowned(&self) -> OwnershipFault {
+        OwnershipFault { space: self.name.clone(), start: Vec::new(), end: None, owners: Vec::new() }
+    }
+}
