@@ -4,7 +4,7 @@ use super::census::Census;
 use super::grow::grow;
 use super::plan::{Header, Planned, Planner, Selected};
 use super::service::{Clear, Revive};
-use super::spans::{Overlaps, Spans};
+use super::spans::Spans;
 use super::{
     OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
     REQUEST_TIMEOUT, RETRY_PAUSE, RestoredGroup, turn,
@@ -141,7 +141,7 @@ impl Coordinator {
                 .map(|one| read_header(starter.export_disk(), dir, &one.export))
                 .collect::<Result<Vec<_>>>()?;
             let (selected, headers) =
-                if named.is_none() { without_merged(&census, selected, headers)? } else { (selected, headers) };
+                if named.is_none() { without_merged(&planner, selected, headers)? } else { (selected, headers) };
             // The backup need not be intact in what is not restored.
             let nonce = |export: &BackupGroup| Some((export.group, dir.lineage(export.name()).ok()?.parent()?.nonce));
             let nonces = planner.orphans().filter_map(nonce).collect();
@@ -306,7 +306,7 @@ fn read_header(disk: &SharedDisk, dir: &BackupDir, export: &BackupGroup) -> Resu
 
 /// Leaves out the deleted and the gone ranges all of whose keys existing ones have taken over.
 fn without_merged(
-    census: &Census,
+    &Planner { census, manifest, .. }: &Planner<'_>,
     selected: Vec<Selected>,
     headers: Vec<Header>,
 ) -> Result<(Vec<Selected>, Vec<Header>)> {
@@ -315,7 +315,7 @@ fn without_merged(
     let may_be_merged = |group| !census.exists(group) && (is_deleted(group) || census.merges(group));
     let absent = all.iter().filter(|(one, _)| may_be_merged(one.export.group));
     let absent = BTreeMap::from_iter(absent.map(|(one, header)| (one.export.group, header.links.clone())));
-    let spans = Spans::new(census, &absent, Overlaps::Refused);
+    let spans = Spans::new(census, &absent, Some(manifest));
     all.retain(|(one, _)| !spans.is_taken_over(one.export.group));
     if all.is_empty() { Err(OnlineRestoreError::NothingToRestore) } else { Ok(all.into_iter().unzip()) }
 }

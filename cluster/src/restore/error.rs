@@ -45,9 +45,9 @@ pub enum OnlineRestoreError {
     /// Some keys of a group to restore belong, or may belong, to another group.
     #[error(
         "group {group} may own keys that group {owner} owns too, by their descriptors or for lack of a split between \
-         them; use a backup that has both as they are now, or leave group {group} out with --groups; if it was merged \
-         into another, nothing is missing; otherwise you can delete group {owner}, which loses its writes since the \
-         backup, and restore both from one backup"
+         them; use a backup that has both as they are now, or leave group {group} out with --groups, which loses \
+         nothing if it was merged into another; otherwise, as when group {owner} was recovered with older rows than \
+         the backup has, copy what you need of its writes since the backup, delete it, and repeat the restore"
     )]
     KeysOwned {
         /// The group to restore.

@@ -8,7 +8,7 @@
 
 use super::OnlineRestoreError;
 use super::census::{Census, Holder};
-use super::spans::{Overlaps, Spans};
+use super::spans::Spans;
 use crate::backup::BackupManifest;
 use crate::survey::Links;
 use longboat_engine::config::FIRST_EPOCH;
@@ -49,7 +49,7 @@ pub(super) struct Family<'a> {
 impl<'a> Family<'a> {
     pub(super) fn new(census: &'a Census, backup: Option<Backup<'a>>, restored: &'a BTreeMap<GroupId, Links>) -> Self {
         let (parents, nonces, branches, inhabited, backed_up, roots, untraced) = Default::default();
-        let spans = Spans::new(census, restored, if backup.is_some() { Overlaps::MayYield } else { Overlaps::Refused });
+        let spans = Spans::new(census, restored, backup.map(|backup| backup.manifest));
         let mut family =
             Self { census, backup, restored, parents, nonces, branches, inhabited, backed_up, roots, untraced, spans };
         let groups = census.groups();

@@ -4,11 +4,17 @@
 
 use super::OnlineRestoreError;
 use super::census::Census;
+use crate::backup::BackupManifest;
+use crate::catalog::GroupRecord;
 use crate::ownership::{OwnershipFault, ownership_faults};
 use crate::survey::Links;
-use longboat_raft::GroupId;
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_raft::{GroupId, Index};
 use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A group's parent and the index of their split, if they are known.
+type Split = Option<(GroupId, Index)>;
 
 /// How the spans of the existing and the restored groups meet.
 #[derive(Default)]
@@ -21,16 +27,10 @@ pub(super) struct Spans {
     taken_over: BTreeSet<GroupId>,
 }
 
-/// Whether a restored range may share keys with existing ones.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Overlaps {
-    Refused,
-    /// One that checks its keys may, if it loses only keys that have owners: it yields all from the first of those on.
-    MayYield,
-}
-
 impl Spans {
-    pub(super) fn new(census: &Census, restored: &BTreeMap<GroupId, Links>, overlaps: Overlaps) -> Self {
+    /// A range from a `backup` that checks its keys may share some with existing ones, if it loses only keys that have
+    /// owners: it yields all from the first of those on. Their rows must be the newer ones.
+    pub(super) fn new(census: &Census, restored: &BTreeMap<GroupId, Links>, backup: Option<&BackupManifest>) -> Self {
         let mut spans = Self::default();
         let mut all = Vec::from_iter(restored.iter().filter_map(|(group, links)| Some((*group, links.keys.as_ref()?))));
         if all.is_empty() {
@@ -53,7 +53,7 @@ impl Spans {
         let is_owned =
             |keys: &RangeDescriptor| spaces.contains(&keys.space) && !gaps.iter().any(|gap| meets(gap, keys));
         spans.taken_over = new.iter().filter(|(_, keys)| is_owned(keys)).map(|(group, _)| *group).collect();
-        let yielding = existing.iter().filter(|(group, _)| overlaps == Overlaps::MayYield && census.merges(*group));
+        let yielding = existing.iter().filter(|(group, _)| backup.is_some() && census.merges(*group));
         let yielding = BTreeSet::from_iter(yielding.map(|(_, keys)| &keys.space));
         let kept = |keys: &RangeDescriptor| {
             let (mut kept, met) = (keys.clone(), Vec::from_iter(gaps.iter().filter(|gap| meets(gap, keys)).take(2)));
@@ -75,7 +75,30 @@ impl Spans {
             let cutting = existing.iter().find(|(_, other)| would_cut_short(other, keys, &gaps));
             spans.overlaps.extend(cutting.map(|(other, _)| (*group, *other)));
         }
+        backup.into_iter().for_each(|backup| spans.refuse_outdated(census, backup, restored, &existing));
         spans
+    }
+
+    /// Finds the existing ranges that have keys of a restored one only because a recovery or a restore has taken them back
+    /// to before the backup. Each may have rows that are newer than the other's, so an operator must choose.
+    fn refuse_outdated(
+        &mut self,
+        census: &Census,
+        backup: &BackupManifest,
+        restored: &BTreeMap<GroupId, Links>,
+        existing: &[(GroupId, &RangeDescriptor)],
+    ) {
+        for (&group, keys) in restored.iter().filter_map(|(group, links)| Some((group, links.keys.as_ref()?))) {
+            let is_outdated = |(other, range): &&(GroupId, &RangeDescriptor)| {
+                let is_behind = range.generation <= keys.generation && census.last_epoch(*other) > FIRST_EPOCH;
+                is_behind || has_gone_back(census, backup, *other, group)
+            };
+            let mut rivals = existing.iter().filter(|(_, range)| claims_any(range, keys));
+            if let Some((owner, _)) = rivals.find(is_outdated) {
+                self.overlaps.insert(group, *owner);
+                self.taken_over.remove(&group);
+            }
+        }
     }
 
     /// Whether existing groups own all keys of this one.
@@ -91,6 +114,52 @@ impl Spans {
         let unknown = factory.and_then(|factory| self.unknown.get(factory));
         unknown.map_or(Ok(()), |&relative| Err(OnlineRestoreError::RelativeUnavailable { group, relative }))
     }
+}
+
+/// Whether `owner` has keys of the `restored` range by a line that has begun a new epoch, and that the backup rules out.
+fn has_gone_back(census: &Census, backup: &BackupManifest, owner: GroupId, restored: GroupId) -> bool {
+    let export = |group| backup.groups.binary_search_by_key(&group, |it| it.group).ok().map(|at| backup.groups[at]);
+    let is_renewed = |group| census.last_epoch(group) > export(group).map_or(FIRST_EPOCH, |export| export.epoch);
+    let is_listed = |group| export(group).is_some() || backup.skipped.iter().any(|skipped| skipped.group == group);
+    let existed = |group: GroupId, split: Split| {
+        let was_allocated = backup.cluster.as_ref().is_some_and(|cluster| group < cluster.next_id);
+        match split.and_then(|(parent, index)| Some((export(parent)?, index))) {
+            // A later epoch repeats the indexes of an earlier one.
+            Some((parent, index)) => index <= parent.index || (parent.epoch > FIRST_EPOCH && was_allocated),
+            None => was_allocated,
+        }
+    };
+    // A merge leaves no record of a first life.
+    let is_lost =
+        |record: &GroupRecord| !record.is_deleted() || (record.epoch == FIRST_EPOCH && record.factory.is_some());
+    let mut has_new_epoch = false;
+    for (group, split) in line_of(census, owner) {
+        has_new_epoch |= is_renewed(group);
+        if is_listed(group) {
+            // Only a merge takes keys from one range of the backup to another.
+            return has_new_epoch && group != restored && census.record(restored).is_some_and(is_lost);
+        } else if is_renewed(group) && existed(group, split) {
+            // It had merged into another by the time of the backup.
+            return true;
+        }
+    }
+    false
+}
+
+/// The group and its known ancestors, nearest first.
+fn line_of(census: &Census, group: GroupId) -> Vec<(GroupId, Split)> {
+    let links = census.holders(group).into_iter().find_map(|holder| holder.trace.links.as_ref());
+    let mut line = vec![(group, links.and_then(|links| links.parent))];
+    line.extend(links.iter().flat_map(|links| links.ancestry()).map(|(group, split, _)| (group, Some(split))));
+    line.extend(line.last().and_then(|(_, split)| *split).map(|(eldest, _)| (eldest, None)));
+    line
+}
+
+fn claims_any(range: &RangeDescriptor, keys: &RangeDescriptor) -> bool {
+    range.state != RangeState::Retired
+        && range.space == keys.space
+        && range.end.as_ref().is_none_or(|end| *end > keys.start)
+        && keys.end.as_ref().is_none_or(|end| *end > range.start)
 }
 
 /// Whether a retired range would leave keys of a restored one without an owner. It revives if it is the later one and its first

@@ -3,11 +3,12 @@
 use crate::merge_recovery::{back_up, catch_up, lose_hosts_2_and_3, merge_and_forget, recover, with_sources_apart};
 use crate::support::*;
 use longboat::view::FindingKind;
+use longboat::{BackupOptions, GroupId, RestoreOptions, RestorePlacement, restore_backup};
 use longboat::{GroupState, HostId, OnlineRestoreError, OnlineRestoreOptions, RangeState, RecoverOptions, ReplicaId};
-use longboat::{RestoreOptions, RestorePlacement, restore_backup};
 use longboat_ranges::testing::MergeStep::*;
 use longboat_ranges::{Kv, Ranges, Row};
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
 
@@ -20,6 +21,13 @@ fn delete_range(hosts: &Hosts, kv: &Ranges<Kv>, key: &str) {
 
 fn rows<const N: usize>(rows: [(&str, &str); N]) -> Vec<Row> {
     rows.map(|(key, value)| (key.into(), value.into())).into()
+}
+
+/// Waits until the catalog outlives the loss of any host, and returns its group.
+pub(crate) fn await_catalog_voters(hosts: &Hosts) -> GroupId {
+    let catalog = hosts[1].cluster().record().unwrap().group;
+    wait_for("three voters", || hosts[1].replica(catalog).is_ok_and(|it| it.membership().voters.len() >= 3));
+    catalog
 }
 
 /// Backs the cluster up, gives up all hosts, and returns the rows of a restore on a new one.
@@ -244,4 +252,93 @@ fn the_source_of_an_aborted_merge_serves_although_its_new_neighbour_was_frozen()
     let kv = kv(&hosts[1]);
     send(&next, &kv, &[Abort, Thaw, FinishAbort]);
     assert_eq!(kv.get("x").wait().unwrap(), Some("1".into()));
+}
+
+/// Makes a cluster whose host 1 has missed the merge at "m", and backs it up with a newer row and a split at
+/// `boundary`. Recovers it on that host, and deletes the merge's target.
+fn recover_before_a_merge(dir: &Path, boundary: Option<&str>) -> Hosts {
+    let mut hosts = start(3, |_| manual_store(SOON));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    divide(&first, "m");
+    ["a", "x"].into_iter().for_each(|key| first.put(key, "old").wait().unwrap());
+    verify(&hosts, &first);
+    let [target, source] = ["a", "x"].map(|key| range_of(&first, key).group);
+    let catalog = await_catalog_voters(&hosts);
+    catch_up(&hosts, catalog);
+    catch_up(&hosts, source);
+    hosts.abort(1);
+
+    let via = kv(&hosts[2]);
+    via.merge_at("m").wait().unwrap();
+    via.put("x", "new").wait().unwrap();
+    boundary.into_iter().for_each(|boundary| divide(&via, boundary));
+    let backup = || hosts[2].cluster().backup(dir, BackupOptions::default(), |_| ControlFlow::Continue(())).wait();
+    let manifest = backup().unwrap().manifest;
+    assert!(manifest.is_complete(), "{manifest:?}");
+    [2, 3].into_iter().for_each(|id| hosts.abort(id));
+    hosts.open(1);
+    recover(&hosts);
+    hosts[1].cluster().delete_group(target, TIMEOUT).wait().unwrap();
+    assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("old".into()));
+    hosts
+}
+
+#[test]
+fn a_restore_does_not_yield_newer_rows_to_a_range_that_has_missed_its_merge_or_to_its_children() {
+    for boundary in [None, Some("m")] {
+        let dir = temp_dir();
+        let hosts = recover_before_a_merge(dir.path(), boundary);
+        let survivor = kv(&hosts[1]);
+        // The child's generation passes that of the backup.
+        ('n'..='t').for_each(|boundary| survivor.split_at(boundary.to_string()).wait().unwrap());
+        let restore = || hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
+        for outdated in survivor.list("m"..).wait().unwrap() {
+            let outcome = restore();
+            assert!(matches!(outcome, Err(OnlineRestoreError::KeysOwned { .. })), "{outcome:?}");
+            hosts[1].cluster().delete_group(outdated.group, TIMEOUT).wait().unwrap();
+        }
+        restore().unwrap();
+        assert_eq!(collect(survivor.scan(..)), rows([("a", "old"), ("x", "new")]));
+    }
+}
+
+#[test]
+fn a_restored_range_yields_to_a_recovered_one_that_has_split_off_since_the_backup() {
+    let (mut hosts, dir) = (start(3, |_| manual_store(NEVER)), temp_dir());
+    let first = create::<Kv>(&hosts, "kv", 3);
+    ["a", "x"].into_iter().for_each(|key| first.put(key, "old").wait().unwrap());
+    back_up_whole(&hosts, dir.path());
+    ["m", "t"].into_iter().for_each(|boundary| divide(&first, boundary));
+    first.put("x", "new").wait().unwrap();
+    verify(&hosts, &first);
+    lose_hosts_2_and_3(&mut hosts);
+    recover(&hosts);
+    let survivor = kv(&hosts[1]);
+    delete_range(&hosts, &survivor, "a");
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    assert_eq!(collect(survivor.scan(..)), rows([("a", "old"), ("x", "new")]));
+}
+
+#[test]
+fn a_restore_does_not_skip_a_lost_range_whose_keys_a_survivor_has_from_before_their_split() {
+    let (mut hosts, dir) = (start(3, |_| manual_store(NEVER)), temp_dir());
+    let first = create::<Kv>(&hosts, "kv", 3);
+    first.put("x", "old").wait().unwrap();
+    verify(&hosts, &first);
+    let catalog = await_catalog_voters(&hosts);
+    stop(&hosts, range_of(&first, "").group);
+    let via = kv(&hosts[2]);
+    divide(&via, "m");
+    via.put("x", "new").wait().unwrap();
+    let lost = range_of(&via, "x").group;
+    back_up_whole(&hosts, dir.path());
+    until("the deletion", || hosts[2].cluster().delete_group(lost, TIMEOUT).wait().ok());
+    catch_up(&hosts, catalog);
+    lose_hosts_2_and_3(&mut hosts);
+    recover(&hosts);
+
+    // Its generation passes that of the backup.
+    ["v", "t", "r", "p"].into_iter().for_each(|boundary| divide(&kv(&hosts[1]), boundary));
+    let outcome = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
+    assert!(matches!(outcome, Err(OnlineRestoreError::KeysOwned { group, .. }) if group == lost), "{outcome:?}");
 }
