@@ -51,7 +51,8 @@ impl<M: RangeMachine> Ranges<M> {
             let ids = cluster.allocate_group_ids(1, deadline.remaining()).await.map_err(Error::of_cluster)?;
             let first = Entry::new(&Operation::FixStart(gap.start().to_vec()))?;
             let new = NewGroup::new(ids[0], &engine_name(&self.router.space), hosts.iter().copied());
-            let new = new.first_command::<OnDisk<Replica<M>>>(&first);
+            // No silent host can have a group with a new ID.
+            let new = new.first_command::<OnDisk<Replica<M>>>(&first).unreachable_hosts_max(usize::MAX);
             cluster.create_group(new, deadline.remaining()).await.map_err(Error::of_placement)?;
         }
         Err(Error::new(ErrorKind::Timeout, format_args!("the keys {gap} have no owner yet")))

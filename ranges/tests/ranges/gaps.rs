@@ -1,9 +1,11 @@
 //! Keys whose range is lost: what must not take them over, and how they get an owner again.
 
+use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
 use longboat::view::FindingKind;
 use longboat::{
-    BackupOptions, HostId, OnlineRestoreError, OnlineRestoreOptions, RangeState, RestoreOptions, restore_backup,
+    BackupOptions, HostId, InitOptions, OnlineRestoreError, OnlineRestoreOptions, RangeState, RecoverOptions,
+    RestoreOptions, restore_backup,
 };
 use longboat_ranges::testing::MergeStep::{Commit, Freeze, Reserve};
 use longboat_ranges::{ErrorKind, Kv, Ranges};
@@ -122,6 +124,18 @@ fn gaps_are_filled_with_retired_and_empty_ranges_and_the_others_keep_their_rows(
 }
 
 #[test]
+fn a_gap_is_filled_while_a_host_is_down() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 3);
+    kv.split_at("m").wait().unwrap();
+    delete_range(&hosts, &kv, "x");
+    await_catalog_voters(&hosts);
+    hosts.abort(3);
+    kv.fill_gaps([HostId(1)]).wait().unwrap();
+    kv.put("x", "1").wait().unwrap();
+}
+
+#[test]
 fn a_range_that_is_stopped_is_no_gap() {
     let mut hosts = start(1, |_| manual_store(NEVER));
     let first = create::<Kv>(&hosts, "kv", 1);
@@ -174,4 +188,27 @@ fn a_frozen_source_whose_target_is_deleted_serves_no_old_rows_until_a_remedy() {
         let rows = has_backup.then_some(("a", "1")).into_iter().chain([("x", "frozen")]);
         assert_eq!(collect(kv.scan(..)), Vec::from_iter(rows.map(|(key, value)| (key.into(), value.into()))));
     }
+}
+
+#[test]
+fn a_key_space_that_is_created_again_serves_a_host_that_knew_a_later_epoch() {
+    let (mut hosts, dir) = (start(1, |_| manual_store(NEVER)), temp_dir());
+    let first = create::<Kv>(&hosts, "kv", 1);
+    back_up_whole(&hosts, dir.path());
+    delete_range(&hosts, &first, "");
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    let id = hosts.add_closed();
+    hosts.open(id);
+    hosts.connected();
+    let (bystander, catalog) = (kv(&hosts[id]), hosts[1].cluster().record().unwrap());
+    bystander.put("a", "lost").wait().unwrap();
+    wait_for("the catalog's record", || hosts[id].cluster().record() == Some(catalog));
+
+    hosts.abort(1);
+    let cluster = hosts[id].cluster();
+    until("the recovery", || cluster.recover(RecoverOptions::new([HostId(1)])).wait().ok());
+    until("the catalog", || cluster.init(InitOptions::default().rebuild([HostId(1)])).wait().ok());
+    bystander.create([HostId(id)]).wait().unwrap();
+    bystander.put("b", "new").wait().unwrap();
+    assert_eq!(collect(bystander.scan(..)), [("b".into(), "new".into())]);
 }
