@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
+/// A range that passes a check gets a higher tenure than this. Merges alone would take billions to reach it.
+pub(crate) const CHECKED_TENURE: u64 = 1 << 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Descriptor {
@@ -123,9 +125,10 @@ impl Descriptor {
         Self { span: Span::new(start, None), standing, ..Self::FIRST }
     }
 
-    /// Whether it, or its parent before their split, was restored or recovered.
-    pub(crate) fn is_restored(&self) -> bool {
-        self.standing.epoch.max(self.standing.parent_epoch) > FIRST_EPOCH
+    /// Whether some of its keys have returned to service through a check, as after a restore, a recovery or a gap. The
+    /// tenure shows that, because splits and merges pass it on.
+    pub(crate) fn has_checked_keys(&self) -> bool {
+        self.highest_tenure() > CHECKED_TENURE
     }
 
     pub(crate) fn state(&self) -> &State {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a range announces its claim before it looks for others, and serves only once they have withdrawn theirs.
 
-use crate::descriptor::{Descriptor, Merge, State};
+use crate::descriptor::{CHECKED_TENURE, Descriptor, Merge, State};
 use crate::machine::message::Target;
 use crate::machine::step::Verdict;
 use crate::span::Span;
@@ -32,7 +32,7 @@ struct View<'a>(Vec<Member<'a>>);
 pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>) -> Vec<(GroupId, Verdict)> {
     let view = View::of(ranges);
     // A stale replica of any range may claim keys whose owner was lost, so no rival in the view shows whom to outrank.
-    let tenure = ranges.values().map(Descriptor::highest_tenure).max().unwrap_or(0);
+    let tenure = ranges.values().map(Descriptor::highest_tenure).fold(CHECKED_TENURE, u64::max);
     let verdict = |own: &Member<'_>| match own.range.state() {
         State::Checking => view.of_checking(own, Verdict::ResumeAbove(tenure)),
         State::Frozen(merge) if !ranges.contains_key(&merge.target) => Some(view.without_target(own, merge)),

@@ -50,7 +50,8 @@ pub struct Change<C> {
     /// The position in that group's stream. It rises, and is the same in every delivery.
     pub position: StreamPosition,
     /// The command, which has written rows. `None` says that the range was restored or recovered, which may have undone
-    /// commands that were delivered before, and merges. Acknowledge it, and open the watch again.
+    /// commands that were delivered before, and merges. Each such range has one. Acknowledge them, and open the watch
+    /// again.
     pub command: Option<C>,
 }
 

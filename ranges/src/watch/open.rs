@@ -10,7 +10,7 @@ use crate::call::{Access, Call};
 use crate::codec::encode;
 use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind, Result};
-use crate::handle::{Ranges, first_group};
+use crate::handle::Ranges;
 use crate::machine::{RangeMachine, check_boundary, check_name};
 use crate::span::Span;
 use longboat::{Cursor, CursorInfo, CursorOptions, GroupId, StreamError};
@@ -31,8 +31,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// [removed](Ranges::unwatch), each range keeps up to 32 MiB of unacknowledged commands. Beyond that, the watch fails with
     /// [`ErrorKind::Gap`]. Run one consumer at a time.
     ///
-    /// A restore, a recovery or [`Ranges::fill_gaps`] can leave ranges without the watch. The call fails with
-    /// [`ErrorKind::Gap`] if others still have it. If none has, it creates the watch, whose first change has no command.
+    /// A restore, a recovery, [`Ranges::fill_gaps`] or a failed removal can leave ranges without the watch. The call fails
+    /// with [`ErrorKind::Gap`] if others still have it. If none has, it creates the watch. Its first change has no command
+    /// if keys of the span may have been restored, recovered or given up at any time.
     ///
     /// Both ends of the span become boundaries of ranges, so they must not be inside a [partition](RangeMachine::partition).
     /// A range inside merges into its neighbour only once its changes are acknowledged.
@@ -97,7 +98,7 @@ impl<M: RangeMachine> Ranges<M> {
                 }
             };
             visited = self.each_cursor(name, &span, Ends::Divide, open).await?;
-            let restored = visited.iter().find(|(cursor, range, _)| self.may_have_lost_cursors(cursor.group(), range));
+            let restored = visited.iter().find(|(_, range, _)| range.has_checked_keys());
             watch.notice = restored.map(|(cursor, _, info)| (cursor.group(), info.position));
         }
         let mut positions = BTreeMap::<GroupId, _>::new();
@@ -122,25 +123,24 @@ impl<M: RangeMachine> Ranges<M> {
                 found => found.map(Some),
             }
         };
-        let (mut found, mut missing) = (Vec::new(), Vec::new());
-        for (cursor, range, info) in self.each_cursor(name, span, Ends::Divide, find).await? {
-            match info {
-                Some(info) => found.push((cursor, range, info)),
-                None => missing.push((cursor.group(), range)),
+        loop {
+            let visited = self.each_cursor(name, span, Ends::Divide, find).await?;
+            let Some(last_found) = visited.iter().rposition(|(.., info)| info.is_some()) else { return Ok(Vec::new()) };
+            // An interrupted creation leaves the cursor in the first ranges. So can a loss, but a check follows that.
+            let mut missing = visited.iter().enumerate().filter(|(_, (.., info))| info.is_none());
+            let Some((_, (_, lost, _))) =
+                missing.find(|(at, (_, range, _))| *at < last_found || range.has_checked_keys())
+            else {
+                let found = visited.into_iter().map(|(cursor, range, info)| Some((cursor, range, info?)));
+                return Ok(found.collect::<Option<_>>().unwrap_or_default());
+            };
+            // A concurrent creation may have overtaken the walk.
+            let again = self.each_cursor(name, &lost.span.intersection(span), Ends::Keep, find).await?;
+            if let Some((cursor, ..)) = again.iter().find(|(.., info)| info.is_none()) {
+                let (group, name) = (cursor.group(), name.to_owned());
+                return Err(Error::of_stream(StreamError::UnknownCursor { group, name }));
             }
         }
-        match missing.iter().find(|(group, range)| self.may_have_lost_cursors(*group, range)) {
-            Some((group, _)) if !found.is_empty() => {
-                let name = name.to_owned();
-                Err(Error::of_stream(StreamError::UnknownCursor { group: *group, name }))
-            }
-            _ => Ok(if missing.is_empty() { found } else { Vec::new() }),
-        }
-    }
-
-    /// Whether the range was restored or recovered, or has filled a gap. Any other lacks a cursor only until it is created.
-    fn may_have_lost_cursors(&self, group: GroupId, range: &Descriptor) -> bool {
-        range.is_restored() || (range.parent.is_none() && group != first_group(&self.router.space))
     }
 
     /// Visits the cursor of each range in `span`, in order. Ranges that split or merge meanwhile are visited again.

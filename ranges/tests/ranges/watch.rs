@@ -1,10 +1,14 @@
 //! Watches of a span.
 
 use crate::support::*;
-use longboat::{CursorOptions, OnlineRestoreOptions, StreamError};
-use longboat_ranges::{ErrorKind, Kv, KvCommand, Span, Watch};
+use futures_core::Stream;
+use longboat::{CursorOptions, HostId, OnlineRestoreOptions, StreamError};
+use longboat_ranges::{ErrorKind, Kv, KvCommand, Ranges, Span, Watch};
+use std::pin::Pin;
 use std::time::Duration;
-use testkit::{TIMEOUT, temp_dir, until, wait_for};
+use testkit::{Hosts, TIMEOUT, temp_dir, until, wait_for};
+
+const BRIEF: Duration = Duration::from_millis(300);
 
 /// The next `count` commands, as `key=value` for a put.
 fn take(watch: &mut Watch<Kv>, count: usize) -> Vec<String> {
@@ -73,7 +77,6 @@ fn one_name_with_two_spans_is_two_watches() {
 
 #[test]
 fn an_ack_fails_while_a_parent_with_unacknowledged_changes_is_stopped() {
-    const BRIEF: Duration = Duration::from_millis(300);
     let mut hosts = start(1, |_| manual_store(NEVER));
     let first = create::<Kv>(&hosts, "kv", 1);
     let parent = range_of(&first, "").group;
@@ -117,4 +120,140 @@ fn a_watch_reports_a_range_that_was_restored_without_it() {
         assert_eq!(watch.next_timeout(TIMEOUT).unwrap().unwrap().command, None);
         assert_eq!(take(&mut watch, 1), ["x=later"]);
     }
+}
+
+/// Backs the cluster up, creates the watch "w" of the keys from "m" on, and restores the range of "p" without it.
+fn restore_without_watch(hosts: &Hosts, kv: &Ranges<Kv>) {
+    let dir = temp_dir();
+    back_up_whole(hosts, dir.path());
+    drop(kv.watch("w", "m"..).wait().unwrap());
+    hosts[1].cluster().delete_group(range_of(kv, "p").group, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    kv.put("p", "missed").wait().unwrap();
+}
+
+#[test]
+fn a_watch_reports_a_restored_range_that_has_merged_since() {
+    for has_other_range in [true, false] {
+        let (hosts, _stores) = start_in_memory(1, manual_store(NEVER));
+        let kv = create::<Kv>(&hosts, "kv", 1);
+        has_other_range.then_some("t").into_iter().chain(["m"]).for_each(|boundary| divide(&kv, boundary));
+        restore_without_watch(&hosts, &kv);
+        kv.merge_at("m").wait().unwrap();
+        divide(&kv, "f");
+        let opened = kv.watch("w", "m"..).wait();
+        if has_other_range {
+            assert_eq!(opened.unwrap_err().kind, ErrorKind::Gap);
+        } else {
+            kv.put("p", "later").wait().unwrap();
+            assert_eq!(opened.unwrap().next_timeout(TIMEOUT).unwrap().unwrap().command, None);
+        }
+    }
+}
+
+#[test]
+fn a_watch_has_a_gap_in_the_child_of_a_filled_range_and_in_a_revived_one() {
+    let (hosts, _stores) = start_in_memory(1, manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    ["x", "t", "m", "f"].into_iter().for_each(|boundary| divide(&kv, boundary));
+    kv.merge_at("x").wait().unwrap();
+    divide(&kv, "x");
+    let spans = [Span::from("m".."x"), Span::from("t"..)];
+    spans.iter().for_each(|span| drop(kv.watch("w", span.clone()).wait().unwrap()));
+    for key in ["g", "p", "z"] {
+        hosts[1].cluster().delete_group(range_of(&kv, key).group, TIMEOUT).wait().unwrap();
+    }
+    kv.fill_gaps([HostId(1)]).wait().unwrap();
+    assert_eq!(spans.map(|span| kv.watch("w", span).wait().err().map(|error| error.kind)), [Some(ErrorKind::Gap); 2]);
+}
+
+#[test]
+fn a_watch_is_completed_after_an_interrupted_creation_and_has_a_gap_after_an_interrupted_removal() {
+    let (hosts, _stores) = start_in_memory(1, manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    drop(kv.watch("w", ..).wait().unwrap());
+    let remove_at = |key| {
+        let group = range_of(&kv, key).group;
+        let name = hosts[1].cursors(group, TIMEOUT).wait().unwrap().remove(0).name;
+        hosts[1].cursor(group, &name).unwrap().delete(TIMEOUT).wait().unwrap();
+    };
+    remove_at("x");
+    let mut watch = kv.watch("w", ..).wait().unwrap();
+    kv.put("x", "1").wait().unwrap();
+    assert_eq!(take(&mut watch, 1), ["x=1"]);
+    remove_at("a");
+    assert_eq!(kv.watch("w", ..).wait().unwrap_err().kind, ErrorKind::Gap);
+}
+
+/// The guide's index relies on this, to scan its table once.
+#[test]
+fn one_ack_covers_the_notices_of_all_restored_ranges() {
+    let ((hosts, _stores), dir) = (start_in_memory(1, manual_store(NEVER)), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    ["t", "m"].into_iter().for_each(|boundary| divide(&kv, boundary));
+    drop(kv.watch("w", ..).wait().unwrap());
+    back_up_whole(&hosts, dir.path());
+    for range in kv.list(..).wait().unwrap() {
+        hosts[1].cluster().delete_group(range.group, TIMEOUT).wait().unwrap();
+    }
+    hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+
+    let mut watch = kv.watch("w", ..).wait().unwrap();
+    (0..3).for_each(|_| assert_eq!(watch.next_timeout(TIMEOUT).unwrap().unwrap().command, None));
+    watch.ack().wait().unwrap();
+    let mut watch = kv.watch("w", ..).wait().unwrap();
+    for key in ["a", "p", "x"] {
+        kv.put(key, "1").wait().unwrap();
+        assert_eq!(take(&mut watch, 1), [format!("{key}=1")]);
+    }
+}
+
+#[test]
+fn a_watch_that_lags_too_far_has_a_gap_which_keeps_its_range_from_merging() {
+    let (hosts, _stores) = start_in_memory(1, manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    drop(kv.watch("w", ..).wait().unwrap());
+    (0..65).for_each(|_| kv.put("x", vec![0; 512 << 10]).wait().unwrap());
+    kv.put("x", "small").wait().unwrap();
+    let first_item = || kv.watch("w", ..).wait()?.next_timeout(TIMEOUT).unwrap();
+    assert_eq!(first_item().unwrap_err().kind, ErrorKind::Gap);
+
+    // The left range's cursor would hide the gap.
+    wait_for("the obstacle", || kv.with_timeout(BRIEF).merge_at("m").wait().unwrap_err().detail.contains("the watch"));
+    assert_eq!(first_item().unwrap_err().kind, ErrorKind::Gap);
+    kv.unwatch("w", ..).wait().unwrap();
+    let mut watch = kv.watch("w", ..).wait().unwrap();
+    kv.merge_at("m").wait().unwrap();
+    kv.put("x", "later").wait().unwrap();
+    assert_eq!(take(&mut watch, 1), ["x=later"]);
+}
+
+#[test]
+fn recv_and_the_stream_are_woken_by_changes_and_lose_none_when_they_are_dropped() {
+    let (hosts, _stores) = start_in_memory(1, manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    let consume = async {
+        let mut watch = kv.watch("w", ..).await.unwrap();
+        for round in 0..4 {
+            assert!(tokio::time::timeout(Duration::from_millis(1), watch.recv()).await.is_err());
+            let (writer, written) = (kv.clone(), key(round));
+            // It runs only once the consumer waits.
+            let write = tokio::spawn(async move {
+                writer.split_at(written.clone()).await.unwrap();
+                writer.put(written, "1").await.unwrap();
+            });
+            let item = match round % 2 {
+                0 => watch.recv().await,
+                _ => std::future::poll_fn(|cx| Pin::new(&mut watch).poll_next(cx)).await,
+            };
+            let put = KvCommand::Put { key: key(round).into(), value: "1".into() };
+            assert_eq!(item.unwrap().unwrap().command, Some(put));
+            write.await.unwrap();
+            watch.ack().await.unwrap();
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    runtime.block_on(async { tokio::time::timeout(TIMEOUT, consume).await }).unwrap();
 }
