@@ -1,9 +1,11 @@
 //! Splits by size, the spreading of ranges, and the size of their logs.
 
+use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
-use longboat::HostId;
+use longboat::{HostId, PolicyChange};
 use longboat_ranges::{Kv, Ranges};
-use testkit::{until, wait_for};
+use std::time::Duration;
+use testkit::{TIMEOUT, until, wait_for};
 
 /// Waits until every range is known to have at most `bytes_max`, and returns their number.
 fn settled(kv: &Ranges<Kv>, bytes_max: u64) -> usize {
@@ -51,8 +53,46 @@ fn overwrites_grow_neither_a_range_nor_its_log_nor_its_store() {
     }
     wait_for("a short log", || {
         kv.put("a", vec![0; 1_000]).wait().unwrap();
-        let info = replica.log_info(testkit::TIMEOUT).unwrap().wait().unwrap();
+        let info = replica.log_info(TIMEOUT).unwrap().wait().unwrap();
         info.last.0 - info.first.0 < 60 && stores[1].bytes() < 2_000
     });
     assert_eq!(kv.list(..).wait().unwrap().len(), 1);
+}
+
+#[test]
+fn the_leaders_of_ranges_spread_over_the_hosts() {
+    let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER).balance_leaders(true));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    (1..9).for_each(|boundary| first.split_at(key(boundary)).wait().unwrap());
+    verify(&hosts, &first);
+    // It returns as a follower of every range.
+    hosts.close(3);
+    fill(&first, 0..9, 1);
+    hosts.open(3);
+    wait_for("two ranges that each host leads", || {
+        let ranges = hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().ranges;
+        (1..=3).all(|id| ranges.iter().filter(|range| range.leader == Some(HostId(id))).count() >= 2)
+    });
+}
+
+#[test]
+fn the_ranges_of_a_dead_host_are_repaired_on_another() {
+    let (mut hosts, _stores) = start_in_memory(4, manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    let rows = fill(&first, 0..30, 100);
+    [10, 20].into_iter().for_each(|boundary| first.split_at(key(boundary)).wait().unwrap());
+    verify(&hosts, &first);
+    await_catalog_voters(&hosts);
+    let policy = PolicyChange::default().repair_after(Some(Duration::from_secs(1)));
+    hosts[1].cluster().set_policy(policy, TIMEOUT).wait().unwrap();
+    hosts.abort(3);
+
+    for range in first.list(..).wait().unwrap() {
+        wait_for("three voters on the other hosts", || {
+            let Ok(members) = hosts[4].replica(range.group).map(|replica| replica.membership()) else { return false };
+            members.voters.len() == 3 && members.hosts.values().all(|member| member.host != HostId(3))
+        });
+    }
+    verify(&hosts, &first);
+    assert_eq!(collect(kv(&hosts[4]).scan(..)), rows);
 }
