@@ -29,6 +29,12 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     if number(&status["unhealthy"]) > 0.0 {
         out.field("", "`longboat cluster health` names the causes")?;
     }
+    let counts = ["serving", "merging", "frozen", "checking", "retired"].map(|state| (state, &status["ranges"][state]));
+    let counts = counts.iter().filter(|(_, count)| number(count) > 0.0);
+    let counts = Vec::from_iter(counts.map(|(state, count)| format!("{count} {state}")));
+    if !counts.is_empty() {
+        out.field("ranges", counts.join(", "))?;
+    }
     let (stored, cached) = (size(number(&log["bytes"])), size(number(&log["memory_bytes"])));
     out.field("log", format!("{stored} on disk, {cached} in memory, journal {}% full", log["journal_percent"]))?;
     tls(out, &status["tls"])?;
@@ -44,7 +50,16 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
         out.field("stalled", format!("state machine of group {}, for {elapsed}", stall["group"]))?;
     }
     section(out, PEER_COLUMNS, &status["peers"], peer)?;
-    section(out, TRANSFER_COLUMNS, &status["transfers"], transfer)
+    section(out, TRANSFER_COLUMNS, &status["transfers"], transfer)?;
+    section(out, ["GROUP", "SPACE", "START", "END", "STATE"], &status["ranges"]["unsettled"], |range| {
+        let [group, space, state] = ["group", "space", "state"].map(|name| cell(&range[name]));
+        [group, space, key(&range["start"]), key(&range["end"]), state]
+    })
+}
+
+/// A bound of a range, in quotes.
+pub(crate) fn key(key: &Value) -> String {
+    if key.is_string() { format!("\"{}\"", cell(key)) } else { cell(&Value::Null) }
 }
 
 /// Prints nothing for a cluster that was never restored, or an older host.
@@ -88,6 +103,11 @@ pub(crate) fn group(out: &mut Out, group: &Value) -> Outcome<()> {
         if is_empty { "empty".to_owned() } else { format!("{} to {}", field("first_index"), field("last_index")) };
     out.field("log", format!("{log}, commit {}, applied {}", field("commit"), field("applied")))?;
     out.field("snapshot index", field("snapshot_index"))?;
+    if let range @ Value::Object(_) = &group["range"] {
+        let [space, state] = ["space", "state"].map(|name| cell(&range[name]));
+        let end = if range["end"].is_null() { String::new() } else { key(&range["end"]) };
+        out.field("range", format!("{}..{end} of {space}, {state}", key(&range["start"])))?;
+    }
     let header = ["REPLICA", "HOST", "KIND", "STATE", "MATCH", "LAG", "LAST CONTACT"];
     section(out, header, &group["members"], |member| {
         let follower = items(&group["followers"]).iter().find(|follower| follower["replica"] == member["replica"]);

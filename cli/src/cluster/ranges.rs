@@ -3,6 +3,7 @@
 use super::Session;
 use super::health::Wait;
 use crate::Outcome;
+use crate::report::key;
 use crate::text::{cell, items, note};
 use clap::Args;
 use serde_json::{Value, json};
@@ -41,9 +42,8 @@ impl Ranges {
 }
 
 fn row(range: &Value) -> [String; 8] {
-    let key = |name| range[name].as_str().map_or_else(|| cell(&Value::Null), |_| format!("\"{}\"", cell(&range[name])));
     let hosts = items(&range["hosts"]).iter().map(cell).collect::<Vec<_>>().join(",");
     let [space, group, size, leader, state] =
         ["space", "group", "size", "leader", "state"].map(|name| cell(&range[name]));
-    [space, key("start"), key("end"), group, size, leader, hosts, state]
+    [space, key(&range["start"]), key(&range["end"]), group, size, leader, hosts, state]
 }

@@ -81,3 +81,35 @@ fn cluster_ranges_lists_spans_and_fails_at_a_gap() {
     assert_eq!((&listed["ranges"][0]["end"], &listed["ranges"][0]["leader"]), (&json!("\\x00"), &json!(1)));
     assert!(ranges("--space=other").status.success());
 }
+
+#[test]
+fn status_group_and_cluster_ranges_show_a_frozen_range() {
+    let hosts = Hosts::start(1, |setup| {
+        let build = |group, _| {
+            let left = RangeDescriptor::new("keys", Vec::new(), Some("m".into()), 2).with_state(RangeState::Merging);
+            let right = RangeDescriptor::new("keys", "m".into(), None, 2).with_state(RangeState::Frozen);
+            Ok(FirstRange(if group == GroupId(5) { left } else { right }))
+        };
+        setup.factories.push(Factory::new("range", build));
+        setup.options.admin.enabled = true;
+    });
+    for group in [5, 6].map(GroupId) {
+        hosts.create(group, "range", &[1]).unwrap();
+        hosts.group::<FirstRange>(1, group).propose((), TIMEOUT).unwrap().wait().unwrap();
+    }
+    let ask = |command: &str| {
+        let flags = ["--timeout=30s", "--data-dir", hosts.dir(1).to_str().unwrap()];
+        run(&Vec::from_iter(command.split(' ').chain(flags)))
+    };
+    let text = |command| said(&ask(command)).split_whitespace().collect::<Vec<_>>().join(" ");
+    let json = |command| serde_json::from_slice::<Value>(&ask(command).stdout).unwrap();
+
+    let frozen = json!({ "group": 6, "space": "keys", "start": "m", "end": null, "generation": 2, "state": "frozen" });
+    let ranges = &json("status --json")["ranges"];
+    assert_eq!([&ranges["serving"], &ranges["frozen"], &ranges["unsettled"][1]], [&json!(0), &json!(1), &frozen]);
+    assert_eq!(json("group 6 --json")["range"], frozen);
+    assert_has(&text("status"), "ranges 1 merging, 1 frozen");
+    assert_has(&text("status"), r#"5 keys "" "m" merging 6 keys "m" - frozen"#);
+    assert_has(&text("group 6"), r#"range "m".. of keys, frozen"#);
+    assert_has(&text("cluster ranges"), r#"keys "m" - 6 - 1 1 frozen"#);
+}

@@ -113,6 +113,8 @@ fn describe_group(host: &NodeHost, group: GroupId, timeout: Duration) -> Outcome
     };
     let mut result = serde_json::to_value(status)?;
     result["members"] = members.iter().map(member).collect();
+    let range = host.cluster().node().host().group(group).and_then(|replica| replica.descriptor());
+    result["range"] = range.map(|range| cluster::describe_range(group, &range)).into();
     Ok(result)
 }
 

@@ -1,8 +1,12 @@
 //! The result of the `status` request. Its fields are a stable interface: add, but never rename or remove.
 
-use crate::{Direction, GroupSummary, HostInfo, NodeHost, ReplicaRole, StalledMachine, TransferInfo};
+use super::cluster::describe_range;
+use crate::{Direction, GroupSummary, HostInfo, NodeHost, RangeState, ReplicaRole, StalledMachine, TransferInfo};
 use longboat_transport::LinkFault;
 use serde_json::{Value, json};
+
+/// The most ranges that are listed.
+const RANGES_MAX: usize = 20;
 
 pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> Value {
     let log = json!({
@@ -46,12 +50,31 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "has_catalog": host.cluster().record().is_some(),
         "fenced": host.cluster().fenced().map(|fenced| json!({ "count": fenced.count, "groups": fenced.groups, "message": fenced.to_string() })),
         "quarantined": info.quarantined.len(),
+        "ranges": ranges(host),
         "log": log,
         "transport": transport,
         "peers": peers(host),
         "transfers": host.snapshot_transfers().iter().map(transfer).collect::<Value>(),
         "stalled": info.stalled.iter().map(stall).collect::<Value>(),
     })
+}
+
+/// Counts the running replicas that have a descriptor by state, and lists those in a merge or a check.
+fn ranges(host: &NodeHost) -> Value {
+    let running = host.cluster().node().host().registry.running();
+    let mut ranges = Vec::from_iter(running.iter().filter_map(|replica| Some((replica.group, replica.descriptor()?))));
+    let count = |state| ranges.iter().filter(|(_, range)| range.state == state).count();
+    let mut result = json!({
+        "serving": count(RangeState::Serving),
+        "merging": count(RangeState::Merging),
+        "frozen": count(RangeState::Frozen),
+        "checking": count(RangeState::Checking),
+        "retired": count(RangeState::Retired),
+    });
+    ranges.retain(|(_, range)| !matches!(range.state, RangeState::Serving | RangeState::Retired));
+    ranges.sort_by(|(_, one), (_, other)| (&one.space, &one.start).cmp(&(&other.space, &other.start)));
+    result["unsettled"] = ranges.iter().take(RANGES_MAX).map(|(group, range)| describe_range(*group, range)).collect();
+    result
 }
 
 pub(super) fn tls(host: &NodeHost) -> Option<Value> {

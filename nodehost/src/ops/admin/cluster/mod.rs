@@ -15,6 +15,7 @@ mod view;
 
 pub(super) use failure::Failure;
 pub(super) use progress::Progress;
+pub(super) use ranges::describe_range;
 
 use super::server::Reply;
 use crate::NodeHost;

@@ -3,7 +3,7 @@
 use super::super::request::Timeout;
 use super::{Failure, Reply};
 use crate::view::DEFAULT_TIMEOUT;
-use crate::{NodeHost, RangeMap, RangeView};
+use crate::{GroupId, NodeHost, RangeDescriptor, RangeMap, RangeView};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -14,20 +14,25 @@ pub(super) struct Selection {
     timeout_ms: Option<Timeout>,
 }
 
-/// Keys are ASCII with escapes, such as `\x00`.
 pub(super) fn ranges(host: &NodeHost, args: Selection, reply: &mut Reply) -> Result<Value, Failure> {
     let timeout = args.timeout_ms.map_or(DEFAULT_TIMEOUT, Timeout::millis);
     let RangeMap { ranges, faults, unreachable, .. } = reply.wait(host.cluster().ranges(timeout))?;
     let is_selected = |space: &String| args.space.as_ref().is_none_or(|selected| selected == space);
-    let text = |key: &Vec<u8>| key.escape_ascii().to_string();
     let row = |RangeView { group, descriptor, leader, hosts, size, .. }: &RangeView| {
-        json!({
-            "space": descriptor.space, "start": text(&descriptor.start), "end": descriptor.end.as_ref().map(text),
-            "generation": descriptor.generation, "state": descriptor.state, "group": group, "size": size,
-            "leader": leader, "hosts": hosts,
-        })
+        let mut row = describe_range(*group, descriptor);
+        (row["size"], row["leader"], row["hosts"]) = (json!(size), json!(leader), json!(hosts));
+        row
     };
     reply.rows(&Vec::from_iter(ranges.iter().filter(|range| is_selected(&range.descriptor.space)).map(row)))?;
     let faults = Vec::from_iter(faults.iter().filter(|fault| is_selected(&fault.space)).map(ToString::to_string));
     Ok(json!({ "faults": faults, "unreachable": unreachable }))
+}
+
+/// Keys are ASCII with escapes, such as `\x00`.
+pub(in super::super) fn describe_range(group: GroupId, range: &RangeDescriptor) -> Value {
+    let text = |key: &Vec<u8>| key.escape_ascii().to_string();
+    json!({
+        "space": range.space, "start": text(&range.start), "end": range.end.as_ref().map(text),
+        "generation": range.generation, "state": range.state, "group": group,
+    })
 }
