@@ -1,10 +1,13 @@
 //! Kills, pauses and isolates hosts while their ranges split, merge and move, and checks every key afterwards.
 
+mod fillers;
+mod owners;
 mod server;
 
 pub(crate) use server::Server;
 
 use crate::proxy::{LinkFaults, Proxy};
+use fillers::Fillers;
 use longboat::driven::Rng;
 use longboat_examples::drivers::history::{self, ABSENT, OPEN, Operation};
 use longboat_examples::drivers::process::{Process, check_log, free_addresses};
@@ -21,9 +24,12 @@ use std::time::{Duration, Instant};
 
 const HOSTS: usize = 4;
 const REGISTERS: u64 = 32;
-/// A range splits after this many keys with a value of [`FILLER_BYTES`].
+/// A range splits after this many fillers.
 const KEYS_PER_RANGE: usize = 100;
-const FILLER_BYTES: usize = 1 << 10;
+/// The prefix of the queue's keys. They follow all registers, so no merge is requested among them.
+const QUEUE: &str = "q";
+/// The queue fills two ranges.
+const QUEUE_KEYS: usize = 2 * KEYS_PER_RANGE * fillers::VALUE_BYTES / fillers::QUEUE_VALUE_BYTES;
 
 fn register(number: u64) -> String {
     format!("k{number:02}")
@@ -38,13 +44,34 @@ struct Load {
     /// The last value that was written. It also names the keys that make the ranges grow.
     serial: AtomicU64,
     histories: Mutex<BTreeMap<u64, Vec<Operation>>>,
-    /// The numbers of such keys that were sent and that were acknowledged.
-    fillers: [AtomicU64; 2],
+    fillers: Fillers,
     moves: AtomicU64,
+    /// The merges on request.
     merges: AtomicU64,
+    /// The ranges that were seen to begin in the queue, and how many of them have since merged by themselves.
+    queue_ranges: Mutex<BTreeSet<u64>>,
+    automatic_merges: AtomicU64,
 }
 
 impl Load {
+    fn new(server: Server, addresses: Vec<SocketAddr>, epoch: Instant) -> Self {
+        let (stop, serial, histories, moves, merges, queue_ranges, automatic_merges) = Default::default();
+        let fillers = Fillers::new(server);
+        Self {
+            server,
+            addresses,
+            epoch,
+            stop,
+            serial,
+            histories,
+            fillers,
+            moves,
+            merges,
+            queue_ranges,
+            automatic_merges,
+        }
+    }
+
     fn now(&self) -> u64 {
         self.epoch.elapsed().as_nanos() as u64
     }
@@ -66,11 +93,7 @@ impl Load {
             let (address, number, start) = (*rng.pick(&self.addresses), rng.below(REGISTERS), self.now());
             let (key, value) = (register(number), self.serial.fetch_add(1, Ordering::Relaxed) + 1);
             match rng.below(8) {
-                0 => {
-                    self.fillers[0].fetch_add(1, Ordering::Relaxed);
-                    let put = self.server.put(address, &format!("{key}-{value}"), &"v".repeat(FILLER_BYTES));
-                    self.fillers[1].fetch_add(u64::from(put.is_ok()), Ordering::Relaxed);
-                }
+                0 => self.fillers.put(address, &format!("{key}-{value}")),
                 1..=3 => {
                     let end = self.server.put(address, &key, &value.to_string()).map_or(OPEN, |()| self.now());
                     self.histories.lock().entry(number).or_default().push(Operation { start, end, value, write: true });
@@ -81,11 +104,29 @@ impl Load {
         }
     }
 
-    /// Merges random ranges. The result is mostly too large, and splits again.
+    /// Appends keys and deletes the oldest, which leaves calm, empty ranges behind.
+    fn queue(&self, mut rng: Rng) -> Result {
+        let key = |number: usize| format!("{QUEUE}{number:08}");
+        for number in (0..).take_while(|_| self.server.merges() && !self.stop.load(Ordering::Relaxed)) {
+            self.fillers.put(*rng.pick(&self.addresses), &key(number));
+            if let Some(oldest) = number.checked_sub(QUEUE_KEYS) {
+                self.fillers.delete(*rng.pick(&self.addresses), &key(oldest))?;
+            }
+            std::thread::sleep(Duration::from_millis(30));
+        }
+        Ok(())
+    }
+
+    /// Merges random ranges. The result is mostly too large, and splits again. Also counts the merges in the queue.
     fn merger(&self, mut rng: Rng) {
         while self.server.merges() && !self.stop.load(Ordering::Relaxed) {
             let merged = self.server.merge(*rng.pick(&self.addresses), &register(rng.below(REGISTERS)));
             self.merges.fetch_add(u64::from(merged.is_ok()), Ordering::Relaxed);
+            if let Ok(listed) = self.server.groups_from(*rng.pick(&self.addresses), QUEUE) {
+                let mut seen = self.queue_ranges.lock();
+                seen.extend(&listed);
+                self.automatic_merges.store((seen.len() - listed.len()) as u64, Ordering::Relaxed);
+            }
             std::thread::sleep(Duration::from_millis(500));
         }
     }
@@ -123,7 +164,8 @@ impl<'a> Hosts<'a> {
         for host in 0..HOSTS {
             let (id, address) = (host + 1, listen[host]);
             let mut config = format!("[host]\nhost_id = {id}\ndata_dir = 'host-{id}'\nlisten_address = '{address}'\n");
-            config += "journal_segment_bytes = '16MiB'\npayload_bytes_max = '1MiB'\n[host.peers]\n";
+            config += "journal_segment_bytes = '16MiB'\npayload_bytes_max = '1MiB'\n[admin]\nenabled = true\n";
+            config += "[host.peers]\n";
             for peer in (0..HOSTS).filter(|peer| *peer != host) {
                 let proxy = Proxy::start(Ipv4Addr::LOCALHOST.into(), listen[peer])?;
                 config += &format!("{} = '{}'\n", peer + 1, proxy.address());
@@ -138,7 +180,7 @@ impl<'a> Hosts<'a> {
     /// Kills the host if it runs, and starts it.
     fn restart(&mut self, host: usize) -> Result {
         self.processes[host] = None;
-        let (id, address, bytes) = (host + 1, self.addresses[host], KEYS_PER_RANGE * FILLER_BYTES);
+        let (id, address, bytes) = (host + 1, self.addresses[host], KEYS_PER_RANGE * fillers::VALUE_BYTES);
         let flags = self.server.flags(id);
         let arguments = format!("--config host-{id}.toml {flags} --listen {address} --split-bytes {bytes}");
         let (mut command, log) =
@@ -187,19 +229,20 @@ impl<'a> Hosts<'a> {
     }
 }
 
-/// Runs for `lasts`, and in any case until a range has split, a replica has moved and, if the server can, two ranges have
-/// merged.
+/// Runs for `lasts`, and in any case until a range has split, a replica has moved and, if the server can, ranges have
+/// merged on request and by themselves.
 pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, seed: u64) -> Result {
     println!("seed {seed}, {} for {lasts:?}, {HOSTS} hosts in {}", server.program(), dir.display());
     std::fs::create_dir_all(dir)?;
     let (addresses, epoch, mut rng) = (free_addresses(HOSTS)?, Instant::now(), Rng::new(seed));
-    let (stop, serial, histories, fillers, moves, merges) = Default::default();
-    let load = &Load { server, addresses, epoch, stop, serial, histories, fillers, moves, merges };
+    let load = &Load::new(server, addresses, epoch);
     let mut hosts = Hosts::start(server, dir, &load.addresses)?;
     retry("the first range", || server.init(load.addresses[0]))?;
     let faults = std::thread::scope(|scope| {
         let forked = rng.fork();
         scope.spawn(move || load.merger(forked));
+        let forked = rng.fork();
+        let queue = scope.spawn(move || load.queue(forked).map_err(|error| error.to_string()));
         for (client, rng) in (0..=clients).map(|client| (client, rng.fork())) {
             scope.spawn(move || if client == 0 { load.mover(rng) } else { load.client(rng) });
         }
@@ -209,18 +252,21 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
                 std::thread::sleep(Duration::from_millis(rng.between(500, 3_000)));
                 faults += hosts.fault(&mut rng).map(|()| 1)?;
             }
-            let has_merged = || load.merges.load(Ordering::Relaxed) > 0;
+            let has_merged = || [&load.merges, &load.automatic_merges].iter().all(|it| it.load(Ordering::Relaxed) > 0);
             let has_split =
                 || Result::Ok(if server.merges() { has_merged() } else { server.count(load.addresses[0])?.1 > 1 });
             let has_both = || has_split().map(|has| has && load.moves.load(Ordering::Relaxed) > 0);
-            retry("a split and a move", || has_both().and_then(|has| has.then_some(faults).ok_or("none yet".into())))
+            retry("a split, a move and any merges", || {
+                has_both().and_then(|has| has.then_some(faults).ok_or("none yet".into()))
+            })
         };
         let faults = inject();
         load.stop.store(true, Ordering::Relaxed);
+        queue.join().map_err(|_| "the queue's client has panicked")??;
         faults
     })?;
-    let [sent, acknowledged] = load.fillers.each_ref().map(|count| count.load(Ordering::Relaxed));
-    let mut ranges = 0;
+    let (confirmed, (least, most), mut ranges) =
+        (load.fillers.check(&load.addresses)?, load.fillers.count().into_inner(), 0);
     // A host's client prefers its own replica, so this reads all of them.
     for (id, &address) in (1..).zip(&load.addresses) {
         (0..REGISTERS).try_for_each(|number| retry("a read", || load.read(address, number)))?;
@@ -228,11 +274,11 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
         (keys, ranges) = retry("the count", || server.count(address))?;
         let is_set = |history: &&Vec<Operation>| history.last().is_some_and(|read| read.value != ABSENT);
         let registers = load.histories.lock().values().filter(is_set).count() as u64;
-        if !(acknowledged + registers..=sent + REGISTERS).contains(&keys) {
-            return Err(format!(
-                "host {id} has {keys} keys; {acknowledged} of {sent} and {registers} more were written"
-            )
-            .into());
+        if !(least + registers..=most + REGISTERS).contains(&keys) {
+            return Err(format!("host {id} has {keys} keys, not {least} to {most} and {registers} registers").into());
+        }
+        if server.merges() {
+            owners::check(dir, id)?;
         }
         check_log(&dir.join(format!("host-{id}.log")))?;
     }
@@ -241,9 +287,10 @@ pub(crate) fn run(server: Server, dir: &Path, lasts: Duration, clients: u64, see
         .iter()
         .try_for_each(|(key, history)| history::check(history).map_err(|error| format!("key {key}: {error}")))?;
     let (operations, moves) = (histories.values().map(Vec::len).sum::<usize>(), load.moves.load(Ordering::Relaxed));
-    let merges = load.merges.load(Ordering::Relaxed);
+    let [merges, automatic] = [&load.merges, &load.automatic_merges].map(|count| count.load(Ordering::Relaxed));
     println!(
-        "{faults} faults, {moves} moves, {merges} merges, {ranges} ranges, {operations} operations: every key is linearizable"
+        "{faults} faults, {moves} moves, {merges} requested and {automatic} automatic merges, {ranges} ranges, \
+         {confirmed} writes and deletions confirmed, {operations} operations: every key is linearizable"
     );
     Ok(())
 }

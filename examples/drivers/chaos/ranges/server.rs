@@ -3,6 +3,7 @@
 use longboat_examples::client::{Client, Reply as RespReply};
 use longboat_examples::drivers::Result;
 use longboat_examples::range::{END, Reply};
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -30,7 +31,7 @@ impl Server {
     pub(super) fn flags(self, host: usize) -> String {
         match self {
             Self::RangeKv => format!("--store store-{host}"),
-            Self::RangeRedis => "--create 1,2,3".to_owned(),
+            Self::RangeRedis => "--create 1,2,3 --merge-delay-ms 1000".to_owned(),
         }
     }
 
@@ -60,6 +61,27 @@ impl Server {
                 other => unexpected(other),
             },
         }
+    }
+
+    /// Returns whether the key existed. Only a server that [merges](Self::merges) has this request.
+    pub(super) fn delete(self, address: SocketAddr, key: &str) -> Result<bool> {
+        match ask_resp(address, &format!("DEL {key}"))? {
+            RespReply::Integer(count) => Ok(count > 0),
+            other => unexpected(other),
+        }
+    }
+
+    /// The groups of the ranges whose first key begins with `prefix`. Only a server that merges has this request.
+    pub(super) fn groups_from(self, address: SocketAddr, prefix: &str) -> Result<BTreeSet<u64>> {
+        let (reply, mut groups) = (ask_resp(address, "RANGES")?, BTreeSet::new());
+        let RespReply::Array(ranges) = &reply else { return unexpected(reply) };
+        for range in ranges {
+            let RespReply::Simple(text) = range else { return unexpected(range) };
+            if let Some((group, _)) = text.split_once(&format!(" \"{prefix}")) {
+                groups.insert(group.parse()?);
+            }
+        }
+        Ok(groups)
     }
 
     /// The numbers of keys and of ranges.
