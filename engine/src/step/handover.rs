@@ -133,7 +133,10 @@ impl Handover {
         };
         if !self.sheds() {
             let give = |to| successors.iter().any(|&(id, host)| host == to && start(id));
-            return preferred.is_none() && replica.shared.host.leadership.spend_quota(give);
+            // The catalog is no load, and each new leader starts the controller's delays again.
+            let host = &replica.shared.host;
+            let stays = preferred.is_some() || host.factories.is_catalog(replica.shared.group);
+            return !stays && host.leadership.spend_quota(give);
         }
         successors.sort_by_key(|(id, host)| (Some(*id) != preferred, self.offered.get(host).copied()));
         let Some(&(_, host)) = successors.iter().find(|(id, _)| start(*id)) else {
