@@ -1,4 +1,4 @@
-//! A real file system whose syncs can be slowed or hung.
+//! A real file system whose syncs can be slowed or hung, and that can seem full.
 
 use crate::TIMEOUT;
 use longboat::{FileHandle, FileSystem, OsFileSystem};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Delays the syncs of the host that is opened with it. Clones share the delay.
 #[derive(Clone, Debug, Default)]
-pub struct SlowDisk(Arc<(Mutex<Duration>, Condvar)>);
+pub struct SlowDisk(Arc<(Mutex<Duration>, Condvar)>, Arc<Mutex<Option<u64>>>);
 
 impl SlowDisk {
     /// Sets the delay of each sync. A sync in progress ends if the delay changes.
@@ -27,6 +27,11 @@ impl SlowDisk {
     /// Ends the delay.
     pub fn recover(&self) {
         self.delay(Duration::ZERO);
+    }
+
+    /// Reports this much free space from now on.
+    pub fn set_free_bytes(&self, bytes: u64) {
+        *self.1.lock().unwrap() = Some(bytes);
     }
 
     fn wait(&self) {
@@ -83,7 +88,8 @@ impl FileSystem for SlowDisk {
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
-        OsFileSystem::default().free_bytes(dir)
+        let set = *self.1.lock().unwrap();
+        Ok(set.or(OsFileSystem::default().free_bytes(dir)?))
     }
 }
 

@@ -1,16 +1,19 @@
-//! Gives up the replicas that have failed or never started on a live host, and those of a host that keeps crashing.
+//! Gives up the replicas that have failed, are stuck or never started on a live host, and those of a host that keeps
+//! crashing.
 //!
 //! Invariants:
 //! - A group keeps them all if two of its replicas fail alike, or if one has found an invariant violation. The cause is
 //!   then likely to be in its commands or its state, and would strike a new replica too.
+//! - A replica that is stuck may recover, so it is only ever moved, and only to a sound host.
 //! - A survey only nominates a replica for deletion. Its host decides, after asking the group (`placement/abandon.rs`).
 
 use super::ControllerWait;
-use super::decide::{is_overdue, named};
+use super::decide::named;
 use crate::Node;
-use crate::catalog::Policy;
+use crate::catalog::{FACTORY, Policy};
 use crate::placement::Abandoned;
-use crate::planner::{GroupLayout, Layout, MemberState, Plan, SkipReason};
+use crate::planner::{GroupLayout, HostLayout, Layout, MemberState, Plan, SkipReason};
+use crate::rebalance::PATIENCE_MIN;
 use crate::rpc::Method;
 use crate::survey::{Difference, Fault, fault_here};
 use longboat_raft::{GroupId, HostId};
@@ -18,8 +21,20 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long each failed replica, and each new member that has stalled, has been so.
+/// How long each failed or stuck replica has been so.
 pub(super) type Failures = BTreeMap<(GroupId, HostId), Duration>;
+
+/// The members that run, but whose state machine hangs, or whose host is unfit or out of space.
+pub(super) fn stuck(layout: &Layout, differences: &BTreeMap<GroupId, Vec<Difference>>) -> BTreeSet<(GroupId, HostId)> {
+    let is_unfit = |host| layout.hosts.get(&host).is_some_and(|host| host.health.is_unfit());
+    let mut stuck = BTreeSet::new();
+    for (id, group) in &layout.groups {
+        let reports = |host| differences.get(id).into_iter().flatten().any(|it| it.stuck_host() == Some(host));
+        let running = group.members.iter().filter(|it| it.state == MemberState::Running && it.change.is_none());
+        stuck.extend(running.filter(|it| is_unfit(it.host) || reports(it.host)).map(|it| (*id, it.host)));
+    }
+    stuck
+}
 
 /// Evicts the replicas whose delay is over, so that they move to another host. Returns the failed ones among them.
 pub(super) fn give_up(
@@ -28,12 +43,14 @@ pub(super) fn give_up(
     (policy, failures): (&Policy, &Failures),
     waiting: &mut Vec<ControllerWait>,
 ) -> Vec<(GroupId, HostId)> {
-    let crashing: Vec<_> = layout.hosts.iter().filter(|(_, host)| host.record.is_crashing).map(|(id, _)| *id).collect();
+    let hosts = |is_it: fn(&HostLayout) -> bool| {
+        Vec::from_iter(layout.hosts.iter().filter(|(_, host)| is_it(host)).map(|(id, _)| *id))
+    };
+    let (crashing, unsound) = (hosts(|host| host.record.is_crashing), hosts(HostLayout::is_unsound));
+    let all_stuck = stuck(layout, differences);
     let (mut given_up, mut kept, mut delayed, mut shortest) = (Vec::new(), Vec::new(), Vec::new(), Duration::MAX);
     let is_up = |host| layout.hosts.get(&host).is_some_and(|host| host.up);
     for (id, group) in layout.groups.iter_mut().filter(|(_, group)| group.machine_type.is_some()) {
-        let is_due = |host: &HostId| failures.get(&(*id, *host)).is_some_and(|elapsed| is_overdue(policy, *elapsed));
-        group.stalled = group.stalled.filter(is_due);
         let found = differences.get(id).map_or(&[][..], Vec::as_slice);
         let faults = Vec::from_iter(found.iter().filter_map(|difference| difference.fault()));
         // A member that is lost is repaired at once.
@@ -42,19 +59,33 @@ pub(super) fn give_up(
         let failing = Vec::from_iter(faults.iter().map(|(host, _)| *host).chain(absent));
         let is_suspect = faults.iter().any(|(_, fault)| *fault == Fault::Violation)
             || BTreeSet::from_iter(faults.iter().map(|(_, fault)| fault)).len() < faults.len();
+        let stuck = Vec::from_iter(group.members.iter().map(|it| it.host).filter(|on| all_stuck.contains(&(*id, *on))));
+        // A member that does not run is replaced first, on any host. A move needs another member to copy from.
+        let settled = || group.members.iter().filter(|member| member.change.is_none());
+        let others_serve = !group.is_leaderless
+            && settled().count() > 1
+            && settled().all(|member| member.state == MemberState::Running && is_up(member.host));
+        let stuck = if others_serve { stuck } else { Vec::new() };
         if is_suspect || (policy.repair_after.is_none() && !failing.is_empty()) {
             kept.push(*id);
             continue;
         }
-        for host in failing {
-            let elapsed = failures.get(&(*id, host)).copied().unwrap_or_default();
-            if is_overdue(policy, elapsed) {
-                evict(group, host, &crashing);
-                given_up.push((*id, host));
-            } else if let Some(delay) = policy.repair_after {
-                shortest = shortest.min(delay.saturating_sub(elapsed));
+        let mut is_due = |host, delay: Duration| {
+            let remaining = delay.saturating_sub(failures.get(&(*id, host)).copied().unwrap_or_default());
+            if !remaining.is_zero() {
+                shortest = shortest.min(remaining);
                 delayed.push(*id);
             }
+            remaining.is_zero()
+        };
+        for host in failing.into_iter().filter(|host| policy.repair_after.is_some_and(|delay| is_due(*host, delay))) {
+            evict(group, host, &crashing);
+            given_up.push((*id, host));
+        }
+        match (&stuck[..], policy.repair_after) {
+            (&[host], Some(delay)) if is_due(host, delay.max(PATIENCE_MIN)) => evict(group, host, &unsound),
+            ([], _) | ([_], Some(_)) => {}
+            _ => kept.push(*id),
         }
         let mut on_crashing = group.members.iter().filter(|member| crashing.contains(&member.host));
         if let (Some(only), None) = (on_crashing.next().copied(), on_crashing.next()) {
@@ -71,10 +102,10 @@ pub(super) fn give_up(
     given_up
 }
 
-/// Has the member on `host` replaced on another host that is not `crashing`.
-fn evict(group: &mut GroupLayout, host: HostId, crashing: &[HostId]) {
+/// Has the member on `host` replaced on another host that is not `excluded`.
+fn evict(group: &mut GroupLayout, host: HostId, excluded: &[HostId]) {
     group.evicted.push(host);
-    group.strays.extend(crashing.iter().chain([&host]));
+    group.strays.extend(excluded.iter().chain([&host]));
 }
 
 /// The failed replicas that no other host can replace, in groups whose other members all seem to have the state. Once such a
@@ -113,13 +144,12 @@ pub(super) fn to_discard(
             group.members.iter().all(|other| other.replica == replica || other.state == MemberState::Running);
         let is_safe = others_run && !group.is_leaderless && differences.get(&id)?.iter().all(is_harmless);
         let (own, machine) = (layout.hosts.get(&host)?, group.machine_type.as_ref()?);
-        let accepts = own.up && !own.leaving && own.machine_types.contains(machine);
-        let can_rebuild = accepts && !own.record.is_crashing && !own.record.barred.contains(machine);
+        let can_rebuild = own.takes(machine) && !own.record.is_crashing;
         let factory = (host, Some(machine));
         if !is_safe || !can_rebuild || rebuilding.contains(&factory) {
             return None;
         }
-        let may_be_broken = differences[&id].contains(&Difference::Failed(host, Fault::Start));
+        let may_be_broken = machine != FACTORY && differences[&id].contains(&Difference::Failed(host, Fault::Start));
         (!may_be_broken || (working.contains(&factory) && rebuilding.insert(factory)))
             .then_some((host, Discard(Abandoned { group: id, epoch: group.epoch, replica })))
     };

@@ -1,5 +1,11 @@
-//! What one controller has seen over time: how long each host has been down or stable, and each replica has been failed.
+//! What one host's controller has seen over time: how long each host has been down or stable, and each replica has been
+//! failed.
+//!
+//! Its clock runs only while the controller can act. So hosts that go down with an outage get the whole delay after it,
+//! and outages that recur put off no repair for ever.
 
+use crate::planner::{Hindrance, Layout};
+use crate::rebalance::Joiners;
 use crate::survey::Departures;
 use longboat_raft::{GroupId, HostId, StoreId};
 use std::collections::{BTreeMap, VecDeque};
@@ -18,6 +24,12 @@ pub(super) type Downtimes = BTreeMap<HostId, Duration>;
 
 #[derive(Default)]
 pub(super) struct History {
+    now: Duration,
+    /// The host's time when `now` was last set.
+    ticked_at: Duration,
+    /// This host leads the catalog, and its last survey has found no outage.
+    pub(super) is_running: bool,
+    joiners: Joiners,
     hosts: BTreeMap<HostId, Host>,
     /// When each failed replica was first found.
     failed_since: BTreeMap<(GroupId, HostId), Duration>,
@@ -41,7 +53,19 @@ struct Host {
 }
 
 impl History {
-    pub(super) fn note_host(&mut self, id: HostId, is_up: bool, delay: Duration, now: Duration) {
+    /// Advances the clock. Forgets everything if the hosts have not been watched for long.
+    pub(super) fn tick(&mut self, time: Duration, delay: Duration) {
+        let elapsed = time.saturating_sub(self.ticked_at);
+        if self.is_running {
+            self.now += elapsed;
+        } else if elapsed > delay.max(CRASH_WINDOW_MIN) {
+            *self = Self::default();
+        }
+        self.ticked_at = time;
+    }
+
+    pub(super) fn note_host(&mut self, id: HostId, is_up: bool, delay: Duration) {
+        let now = self.now;
         let host = self.hosts.entry(id).or_insert_with(|| Host { stable_since: now, ..Host::default() });
         if !is_up || host.down_since.is_some() {
             host.stable_since = now;
@@ -55,13 +79,8 @@ impl History {
     }
 
     /// Returns whether the host has restarted.
-    pub(super) fn note_incarnation(
-        &mut self,
-        id: HostId,
-        current: Incarnation,
-        delay: Duration,
-        now: Duration,
-    ) -> bool {
+    pub(super) fn note_incarnation(&mut self, id: HostId, current: Incarnation, delay: Duration) -> bool {
+        let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return false };
         if host.incarnation.replace(current).is_none_or(|earlier| earlier == current) {
             return false;
@@ -80,45 +99,45 @@ impl History {
         self.hosts.retain(|host, _| is_kept(*host));
     }
 
-    /// Starts every delay again.
-    pub(super) fn restart_delays(&mut self, now: Duration) {
-        self.failed_since.clear();
-        for host in self.hosts.values_mut() {
-            (host.down_since, host.restarts) = (host.down_since.map(|_| now), VecDeque::new());
-            host.missed = Duration::ZERO;
-        }
+    /// See [`Joiners::mark`].
+    pub(super) fn note_joiners(
+        &mut self,
+        layout: &mut Layout,
+        patience: impl Fn(Option<Hindrance>) -> Option<Duration>,
+    ) {
+        self.joiners.mark(layout, self.now, patience);
     }
 
-    pub(super) fn downtimes(&self, departures: &Departures, now: Duration) -> Downtimes {
+    pub(super) fn downtimes(&self, departures: &Departures) -> Downtimes {
         let downtime = |(id, host): (&HostId, &Host)| {
-            let missed = host.missed + now.saturating_sub(host.down_since?);
+            let missed = host.missed + self.now.saturating_sub(host.down_since?);
             Some((*id, if departures.has_left(*id) { Duration::MAX } else { missed }))
         };
         self.hosts.iter().filter_map(downtime).collect()
     }
 
     /// Whether the host has been up, without a restart, for `delay`.
-    pub(super) fn is_stable(&self, id: HostId, delay: Duration, now: Duration) -> bool {
-        self.hosts.get(&id).is_some_and(|host| host.down_since.is_none() && now >= host.stable_since + delay)
+    pub(super) fn is_stable(&self, id: HostId, delay: Duration) -> bool {
+        self.hosts.get(&id).is_some_and(|host| host.down_since.is_none() && self.now >= host.stable_since + delay)
     }
 
-    /// Whether the host has kept crashing for `delay`.
-    pub(super) fn is_crashing(&self, id: HostId, delay: Duration, now: Duration) -> bool {
-        let Some(host) = self.hosts.get(&id).filter(|host| host.restarts.len() == CRASHES) else { return false };
-        now <= host.restarts[0] + delay.max(CRASH_WINDOW_MIN) && now >= host.crashing_since + delay
+    /// For how long the host has kept crashing, if it does.
+    pub(super) fn crashing_for(&self, id: HostId, delay: Duration) -> Option<Duration> {
+        let host = self.hosts.get(&id).filter(|host| host.restarts.len() == CRASHES)?;
+        (self.now <= host.restarts[0] + delay.max(CRASH_WINDOW_MIN)).then(|| self.now - host.crashing_since)
     }
 
-    /// The replicas that were failed or stalled in the last survey.
+    /// The replicas that were failed or stuck in the last survey.
     pub(super) fn failures(&self) -> impl Iterator<Item = (GroupId, HostId)> + '_ {
         self.failed_since.keys().copied()
     }
 
-    /// Returns how long each of the failed or stalled replicas has been so.
+    /// Returns how long each of the failed or stuck replicas has been so.
     pub(super) fn note_failures(
         &mut self,
         failed: impl Iterator<Item = (GroupId, HostId)>,
-        now: Duration,
     ) -> BTreeMap<(GroupId, HostId), Duration> {
+        let now = self.now;
         self.failed_since = failed.map(|key| (key, self.failed_since.get(&key).copied().unwrap_or(now))).collect();
         self.failed_since.iter().map(|(key, since)| (*key, now.saturating_sub(*since))).collect()
     }
@@ -128,15 +147,19 @@ impl History {
 mod tests {
     use super::*;
 
-    /// The downtime at the end of each of three absences, with a delay of 600 s.
+    const HOST: HostId = HostId(1);
+    const DELAY: Duration = Duration::from_secs(600);
+
+    /// The downtime at the end of each of three absences.
     fn downtimes_s(down_s: u64, up_s: u64) -> [u64; 3] {
-        let (mut history, host, delay) = (History::default(), HostId(1), Duration::from_secs(600));
+        let mut history = History { is_running: true, ..History::default() };
         [0, 1, 2].map(|round| {
             let left = Duration::from_secs(round * (down_s + up_s));
-            let returned = left + Duration::from_secs(down_s);
-            history.note_host(host, false, delay, left);
-            let downtime = history.downtimes(&Departures::default(), returned)[&host];
-            history.note_host(host, true, delay, returned);
+            history.tick(left, DELAY);
+            history.note_host(HOST, false, DELAY);
+            history.tick(left + Duration::from_secs(down_s), DELAY);
+            let downtime = history.downtimes(&Departures::default())[&HOST];
+            history.note_host(HOST, true, DELAY);
             downtime.as_secs()
         })
     }
@@ -146,5 +169,17 @@ mod tests {
         assert_eq!(downtimes_s(500, 10), [500, 990, 1090]);
         assert_eq!(downtimes_s(300, 300), [300; 3]);
         assert_eq!(downtimes_s(9000, 600), [9000; 3]);
+    }
+
+    #[test]
+    fn a_pause_does_not_count_and_a_long_gap_is_forgotten() {
+        let mut history = History::default();
+        history.note_host(HOST, false, DELAY);
+        let downtimes = [(true, 100), (false, 500), (true, 550), (false, 1151)].map(|(is_running, time_s)| {
+            history.is_running = is_running;
+            history.tick(Duration::from_secs(time_s), DELAY);
+            history.downtimes(&Departures::default()).get(&HOST).map(Duration::as_secs)
+        });
+        assert_eq!(downtimes, [Some(100), Some(100), Some(150), None]);
     }
 }

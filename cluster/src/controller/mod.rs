@@ -5,9 +5,9 @@
 //! Invariants:
 //! - Each step is conditional on an epoch and a change ID, so a controller that has lost the leadership does no harm.
 //! - It acts only while most of the hosts that have replicas answer, and gives up one host or zone at a time.
-//! - A host or a failed replica is given up only after one controller has missed it for the whole repair delay. A host's
-//!   absences add up, less the time for which it was back.
-//! - It removes no voter without a replacement, unless an operator has asked for that.
+//! - A host or a failed replica is given up only after one host's controller has missed it for the whole repair delay.
+//!   A host's absences add up, less the time for which it was back. The time of an outage does not count.
+//! - It removes no voter of an application's group without a replacement, unless an operator has asked for that.
 //! - It retires a host only to finish an operator's decommission.
 
 mod decide;
@@ -40,6 +40,8 @@ const LEADER_POLL: Duration = Duration::from_millis(500);
 pub(crate) struct Published {
     fenced: fenced::Latest,
     status: Mutex<ControllerStatus>,
+    /// That of this host's last term.
+    history: Mutex<history::History>,
 }
 
 pub(crate) fn serve(node: &Arc<Node>) {

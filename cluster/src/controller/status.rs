@@ -97,7 +97,7 @@ pub enum ControllerWait {
         /// The seconds until the controller finishes or undoes it, unless the policy forbids repairs.
         remaining_s: Option<u64>,
     },
-    /// Replicas have failed on hosts that are up.
+    /// Replicas have failed or are stuck on hosts that are up.
     #[non_exhaustive]
     FailedReplicas {
         /// The number of their groups.
@@ -157,8 +157,8 @@ impl fmt::Display for ControllerWait {
         match self {
             Self::MostHostsDown { down } => write!(
                 f,
-                "nothing is repaired while half of the hosts or more are down ({}); start them, or run `longboat \
-                 decommission` for those that are gone",
+                "nothing is repaired while half of the hosts or more are down ({}); `longboat cluster health` has the \
+                 remedy",
                 list(down)
             ),
             Self::RepairDelay { host, remaining_s } => {

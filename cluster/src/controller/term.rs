@@ -3,11 +3,11 @@
 use super::decide::{self, Decision, Inputs};
 use super::history::{History, Incarnation};
 use super::interrupted::Interrupted;
-use super::{ControllerStatus, ControllerWait, Trouble, pace};
+use super::{ControllerStatus, ControllerWait, Trouble, failed, pace};
 use crate::Node;
 use crate::catalog::{Catalog, Policy};
-use crate::planner::{GroupLayout, HostLayout, MemberLayout, MemberState, Reason, SkipReason};
-use crate::rebalance::{RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
+use crate::planner::{Hindrance, HostLayout, MemberLayout, MemberState, SkipReason};
+use crate::rebalance::{PATIENCE_MIN, RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
 use crate::survey::{Arrangement, CatalogAccess, Consult, Departures, Scope, service};
 use longboat_engine::group::admin::AdminRequest;
 use longboat_io::Spawner;
@@ -62,6 +62,7 @@ pub(super) struct Controller {
 
 impl Controller {
     pub(super) fn new(node: Arc<Node>, catalog: Catalog, pool: Arc<dyn Spawner>) -> Self {
+        let history = std::mem::take(&mut *node.controller.history.lock());
         Self {
             surveyor: Surveyor::new(&node),
             interrupted: Interrupted::new(Arc::clone(&node), pool),
@@ -74,7 +75,7 @@ impl Controller {
             survey_due: Duration::ZERO,
             idle_interval: Duration::ZERO,
             busy_interval: Duration::ZERO,
-            history: History::default(),
+            history,
             cut_off: BTreeSet::new(),
             departures: Departures::default(),
             status: ControllerStatus::default(),
@@ -85,7 +86,7 @@ impl Controller {
     pub(super) async fn run(mut self, term: Term) {
         let (options, mut probe_due, mut failure) = (RebalanceOptions::default(), Duration::ZERO, None);
         loop {
-            let has_progressed = self.steps.collect(now(self.node.host()));
+            let has_progressed = !self.steps.collect(now(self.node.host())).is_empty();
             self.status.done += self.steps.take_done().len();
             if has_progressed && self.steps.is_idle() {
                 (probe_due, self.survey_due) = (Duration::ZERO, Duration::ZERO);
@@ -109,6 +110,8 @@ impl Controller {
             }
         }
         *self.node.controller.status.lock() = ControllerStatus::default();
+        self.history.is_running = false;
+        *self.node.controller.history.lock() = self.history;
     }
 
     /// Probes, and then surveys and plans if that is due.
@@ -135,14 +138,12 @@ impl Controller {
         let awaits_replica =
             surveyed.found.differences.values().flatten().filter_map(|one| one.host()).any(on_live_host);
         let Decision { plan, replacing, discards, waiting, is_outage, .. } = self.plan(surveyed, &probe.policy)?;
-        if is_outage {
-            // After an outage the hosts return one by one, and each gets the whole delay.
-            self.history.restart_delays(now(self.node.host()));
-        }
+        self.history.is_running = !is_outage;
         if replacing != self.status.replacing && !replacing.is_empty() {
             tracing::warn!(hosts = ?replacing, "rebuilding the replicas that these hosts have lost or cannot run");
         }
         let may_change = |reason| matches!(reason, SkipReason::StrayReplica | SkipReason::NoQuorum);
+        let awaits_replica = awaits_replica || self.history.failures().next().is_some();
         let awaits_group =
             awaits_replica || !self.cut_off.is_empty() || plan.skipped.iter().any(|skipped| may_change(skipped.reason));
         (self.status.surveyed, self.status.replacing, self.status.waiting) = (true, replacing, waiting);
@@ -191,28 +192,32 @@ impl Controller {
         self.departures = Departures::known_to(self.node.rpc());
         self.departures.add_recorded(&summary.hosts);
         let (policy, time, mut incarnations) = (summary.policy, self.now(), BTreeMap::new());
-        let delay = policy.repair_after.unwrap_or_default();
+        let delay = delay_of(&policy);
+        self.history.tick(time, delay);
+        self.status.troubles.clear();
         for (&id, host) in &mut hosts {
             // Only a survey can tell that a host which answers this also serves.
             let has_served = self.surveyed.as_ref().is_none_or(|last| last.hosts.get(&id).is_none_or(|host| host.up));
             let is_certain = if host.up { has_served } else { !self.cut_off.contains(&id) };
             if is_certain {
-                self.history.note_host(id, host.up, delay, time);
+                self.history.note_host(id, host.up, delay);
             }
             if let Some(known) = self.node.host().stores.standing(id) {
                 incarnations.insert(id, (known.store, known.incarnation));
-                if self.history.note_incarnation(id, incarnations[&id], delay, time) {
+                if self.history.note_incarnation(id, incarnations[&id], delay) {
                     self.steps.targets.retain(|other| other != id);
                 }
             }
-            host.record.is_unsettled = policy.repair_after.is_none() || !self.history.is_stable(id, delay, time);
-            host.record.is_crashing = policy.repair_after.is_some() && self.history.is_crashing(id, delay, time);
+            let (crashing, is_off) = (self.history.crashing_for(id, delay), policy.repair_after.is_none());
+            host.record.is_unsettled = if is_off { !policy.balance } else { !self.history.is_stable(id, delay) };
+            host.record.is_crashing = crashing.is_some_and(|elapsed| decide::is_overdue(&policy, elapsed));
+            if (host.record.is_crashing || (is_off && crashing.is_some())) && self.departures.stays(id) {
+                self.status.troubles.push(Trouble::Crashing(id));
+            }
         }
         self.steps.targets.retain(|id| self.departures.stays(id));
-        self.steps.targets.mark(&mut hosts, true, time);
-        let crashing = hosts.iter().filter(|(id, host)| host.record.is_crashing && self.departures.stays(**id));
-        self.status.troubles = crashing.map(|(id, _)| Trouble::Crashing(*id)).collect();
-        let downtimes = self.history.downtimes(&self.departures, time).into_iter();
+        self.steps.targets.mark(&mut hosts, time);
+        let downtimes = self.history.downtimes(&self.departures).into_iter();
         let overdue = downtimes.filter(|(_, time)| decide::is_overdue(&policy, *time)).map(|(id, _)| id).collect();
         Ok(Probe { policy, hosts, incarnations, overdue })
     }
@@ -223,10 +228,11 @@ impl Controller {
         let (Surveyed { survey, found }, time) = (&mut surveyed, self.now());
         let layout = &mut found.layout;
         layout.groups.extend(found.catalog.take());
+        self.history.tick(time, delay_of(policy));
         // A survey also finds the hosts that only a membership names.
         self.history.retain(|host| layout.hosts.contains_key(&host));
         for (id, host) in &mut layout.hosts {
-            self.history.note_host(*id, host.up, policy.repair_after.unwrap_or_default(), time);
+            self.history.note_host(*id, host.up, delay_of(policy));
             let is_unprobed = !host.up || self.cut_off.contains(id);
             host.zone = host.zone.take().or_else(|| survey.zone(*id).filter(|_| is_unprobed).map(str::to_owned));
         }
@@ -237,18 +243,22 @@ impl Controller {
                 .filter(|member| member.replica == *replica)
                 .for_each(|member| member.state = MemberState::Unavailable);
         }
+        self.history.note_joiners(layout, |hindrance| match hindrance {
+            Some(Hindrance::Machine | Hindrance::Link) => policy.repair_after,
+            Some(Hindrance::Waiting) | None => policy.repair_after.map(|delay| delay.max(PATIENCE_MIN)),
+        });
         self.steps.overlay(layout);
-        let (downtimes, mut unseen) = (self.history.downtimes(&self.departures, time), survey.unseen());
+        let (downtimes, mut unseen) = (self.history.downtimes(&self.departures), survey.unseen());
         let is_awaited = |host| downtimes.get(host).is_some_and(|downtime| *downtime < Duration::MAX);
         unseen.retain(|group, hosts| !layout.groups.contains_key(group) && hosts.iter().any(is_awaited));
         let differences = &found.differences;
         let failed =
             differences.iter().flat_map(|(id, all)| all.iter().filter_map(|one| Some((*id, one.failing_host()?))));
-        let stalled = layout.groups.iter().filter_map(|(id, group)| Some((*id, group.stalled?)));
+        let stuck = failed::stuck(layout, differences);
         // A host that was too busy to examine its replicas has not shown that they work again.
         let is_busy = |host| survey.report(host).is_some_and(|report| report.facts.unexamined > 0);
         let unexamined = Vec::from_iter(self.history.failures().filter(|(_, host)| is_busy(*host)));
-        let failures = self.history.note_failures(failed.chain(stalled).chain(unexamined), time);
+        let failures = self.history.note_failures(failed.chain(stuck).chain(unexamined));
         let inputs = Inputs { policy, catalog: self.catalog.id(), differences, downtimes, failures, unseen };
         let decision = decide::decide(layout, &inputs)?;
         for (group, host) in &decision.failed {
@@ -258,20 +268,14 @@ impl Controller {
                 time,
             );
         }
-        for step in decision.plan.steps.iter().filter(|step| step.reason == Reason::Abort) {
-            if let GroupLayout { stalled: Some(host), machine_type: Some(machine), .. } = &layout.groups[&step.group] {
-                let error = format!("its new replica of group {} has stalled, or is cut off", step.group);
-                self.steps.targets.note_failed_move(*host, machine.clone(), error, time);
-            }
-        }
-        self.steps.follow(&decision.plan, layout);
+        self.steps.follow(&decision.plan, layout, time);
         self.has_work = !decision.plan.steps.is_empty() || !decision.plan.pending.is_empty();
         Ok(decision)
     }
 
     /// Updates the delays in the status.
     fn count_down(&mut self, policy: &Policy) {
-        let downtimes = self.history.downtimes(&self.departures, self.now());
+        let downtimes = self.history.downtimes(&self.departures);
         for wait in &mut self.status.waiting {
             if let ControllerWait::RepairDelay { host, remaining_s } = wait
                 && let Some((delay, downtime)) = policy.repair_after.zip(downtimes.get(host))
@@ -298,4 +302,9 @@ impl Controller {
     fn now(&self) -> Duration {
         now(self.node.host())
     }
+}
+
+/// The repair delay, or else the default one: a host that keeps crashing is reported also while repair is off.
+fn delay_of(policy: &Policy) -> Duration {
+    policy.repair_after.or(Policy::default().repair_after).unwrap_or_default()
 }

@@ -130,7 +130,7 @@ impl<'a> Draft<'a> {
             Goal::Maintain => options.balance || group.wanted.spread,
         };
         if draft.is_healthy() && spreads {
-            draft.is_cautious = goal == Goal::Maintain && !options.balance;
+            draft.is_cautious = goal == Goal::Maintain && group.wanted.spread;
             draft.spread(hosts);
         }
         if draft.zones(hosts) < zones.min(wanted) {
@@ -256,7 +256,7 @@ impl<'a> Draft<'a> {
 
     /// Why no host is free.
     pub(super) fn shortage(&self, hosts: &Hosts) -> SkipReason {
-        let is_free = |at| self.hosts().all(|own| own != at) && !hosts.layout(at).record.is_crashing;
+        let is_free = |at| self.hosts().all(|own| own != at) && !hosts.layout(at).is_unsound();
         let is_blocked =
             |at| self.strays.contains(&hosts.id(at)) && hosts.accepts(at, self.machine_type) && is_free(at);
         if hosts.targets().any(is_blocked) { SkipReason::StrayReplica } else { SkipReason::TooFewHosts }
@@ -412,6 +412,7 @@ fn can_spare(group: &GroupLayout, new: &MemberLayout, options: &PlanOptions, hos
         None if options.replicas.or(group.wanted.voters).is_none() && !(has_stalled && needs_repair) => return false,
         // A repair stays on its host.
         Some(old) if old.host == new.host && !has_stalled => return false,
+        Some(old) if group.gives_up(old) => {}
         Some(old) if is_running(old, hosts) && !hosts.layout(hosts.index(old.host)).leaving => return true,
         _ => {}
     }

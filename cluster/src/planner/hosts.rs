@@ -3,7 +3,8 @@
 //! Invariant: `zones` holds exactly the hosts that can take replicas, each under its current load.
 
 use super::weights::Weights;
-use super::{HostLayout, Layout, PlanError};
+use super::{Goal, HostLayout, Layout, PlanError};
+use longboat_engine::config::CATALOG_FACTORY;
 use longboat_raft::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,12 +26,12 @@ struct Host {
 }
 
 impl Hosts {
-    /// `leaving` leaves in addition to the hosts that the layout marks.
-    pub(super) fn new(layout: &Layout, leaving: Option<HostId>) -> Self {
+    /// The host that `goal` decommissions leaves, besides those that the layout marks.
+    pub(super) fn new(layout: &Layout, goal: Goal) -> Self {
         let mut zones = BTreeMap::new();
         let host = |(id, load)| {
             let mut layout = layout.hosts.get(&id).cloned().unwrap_or_default();
-            layout.leaving |= leaving == Some(id);
+            layout.leaving |= goal == Goal::Decommission(id);
             let next = zones.len();
             Host { id, zone: *zones.entry(layout.zone.clone()).or_insert(next), layout, load }
         };
@@ -38,7 +39,11 @@ impl Hosts {
         let hosts: Vec<_> = weights.loads(layout).into_iter().map(host).collect();
         let mut zones = vec![BTreeSet::new(); zones.len()];
         for (at, host) in hosts.iter().enumerate() {
-            if host.layout.up && !host.layout.leaving && !host.layout.machine_types.is_empty() {
+            let is_target = match goal {
+                Goal::Catalog => host.layout.takes(CATALOG_FACTORY),
+                _ => host.layout.up && !host.layout.leaving && !host.layout.machine_types.is_empty(),
+            };
+            if is_target {
                 zones[host.zone].insert((host.load, at));
             }
         }
@@ -88,11 +93,7 @@ impl Hosts {
     }
 
     pub(super) fn accepts(&self, at: HostIndex, machine_type: &str) -> bool {
-        let host = self.layout(at);
-        host.up
-            && !host.leaving
-            && host.machine_types.contains(machine_type)
-            && !host.record.barred.contains(machine_type)
+        self.layout(at).takes(machine_type)
     }
 
     /// Checks that enough hosts and zones can take replicas, of `machine_type` if given.

@@ -1,11 +1,12 @@
 //! The planner's input: hosts, groups and members as plain data.
 
 use super::{Action, Step};
+use longboat_engine::config::CATALOG_FACTORY;
 use longboat_engine::{HealthCause, HostHealth};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The hosts and groups of a cluster. `NodeHost::cluster_layout` returns the live one.
+/// The hosts and groups of a cluster. [`Cluster::layout`](crate::Cluster::layout) returns the live one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Layout {
@@ -81,7 +82,9 @@ pub struct GroupLayout {
     pub(crate) dissenters: Vec<HostId>,
     /// The hosts whose member is to be replaced although it is not lost. It counts for the quorum while it runs.
     pub(crate) evicted: Vec<HostId>,
-    /// The host of a member that awaits its promotion, and whose state machine has stalled or whose link is broken.
+    /// The members that await their promotion.
+    pub(crate) joiners: Vec<Joiner>,
+    /// The host of one that has made no progress for too long.
     pub(crate) stalled: Option<HostId>,
     /// The hosts whose member runs, but does not serve or lacks its state.
     pub(crate) ailing: Vec<HostId>,
@@ -89,6 +92,28 @@ pub struct GroupLayout {
     pub(crate) is_failing: bool,
     /// The survey has found no leader with a quorum.
     pub(crate) is_leaderless: bool,
+}
+
+/// How far a member that awaits its promotion has got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Joiner {
+    pub(crate) replica: ReplicaId,
+    pub(crate) host: HostId,
+    pub(crate) applied: Index,
+    /// Of the snapshot that it is receiving.
+    pub(crate) received_bytes: u64,
+    pub(crate) hindrance: Option<Hindrance>,
+}
+
+/// A known reason why a [`Joiner`] may make no progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hindrance {
+    /// It waits for a leader, for a snapshot to be saved or loaded, or for other transfers. Another host would too.
+    Waiting,
+    /// Its state machine has stalled, or has lost its state.
+    Machine,
+    /// Its link to the leader is broken.
+    Link,
 }
 
 /// A member in a [`GroupLayout`].
@@ -168,9 +193,23 @@ impl HostLayout {
         Self { up: true, machine_types: machine_types.into_iter().map(Into::into).collect(), ..Self::default() }
     }
 
+    /// Whether it can be given a replica of this machine type. The catalog's factory is built in.
+    pub(crate) fn takes(&self, machine_type: &str) -> bool {
+        let can_build = match machine_type {
+            CATALOG_FACTORY => !self.refuses_new_replicas,
+            _ => self.machine_types.contains(machine_type),
+        };
+        self.up && !self.leaving && can_build && !self.record.barred.contains(machine_type)
+    }
+
     /// Whether its health makes it a last resort for new replicas.
     pub(crate) fn is_impaired(&self) -> bool {
         self.health.cause().is_some_and(|cause| cause != HealthCause::Draining)
+    }
+
+    /// Whether the controller would move a replica off it again.
+    pub(crate) fn is_unsound(&self) -> bool {
+        self.health.is_unfit() || self.health.cause() == Some(HealthCause::LowDiskSpace) || self.record.is_crashing
     }
 
     /// Sets the zone.

@@ -7,8 +7,8 @@ mod layout;
 mod plan;
 mod weights;
 
-pub(crate) use layout::Wanted;
 pub use layout::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState};
+pub(crate) use layout::{Hindrance, Joiner, Wanted};
 pub use plan::Goal;
 pub use plan::{Action, Plan, PlanError, PlanOptions, Reason, SkipReason, Skipped, Step};
 
@@ -72,7 +72,7 @@ impl Layout {
         options: &PlanOptions,
     ) -> Result<Vec<Vec<HostId>>, PlanError> {
         PlanOptions { replicas: Some(replicas), ..options.clone() }.validate()?;
-        let mut hosts = Hosts::new(self, None);
+        let mut hosts = Hosts::new(self, Goal::Rebalance);
         let place = |group| {
             if let Some(existing) = self.groups.get(&group) {
                 return Ok(existing.members.iter().map(|member| member.host).collect());
@@ -86,10 +86,7 @@ impl Layout {
 
     /// Plans the catalog's group alone. Every host can run it.
     pub(crate) fn plan_catalog(&self, id: GroupId) -> Plan {
-        let mut own = Self { hosts: self.hosts.clone(), groups: [(id, self.groups[&id].clone())].into() };
-        for host in own.hosts.values_mut().filter(|host| !host.refuses_new_replicas) {
-            host.machine_types = self.groups[&id].machine_type.iter().cloned().collect();
-        }
+        let own = Self { hosts: self.hosts.clone(), groups: [(id, self.groups[&id].clone())].into() };
         let options = PlanOptions { replicas: None, min_zones: Some(1), balance: false };
         own.plan_for(Goal::Catalog, &options).expect("this goal requires nothing")
     }
@@ -145,7 +142,7 @@ impl Layout {
                 _ => {}
             }
         }
-        let hosts = Hosts::new(self, if let Goal::Decommission(host) = goal { Some(host) } else { None });
+        let hosts = Hosts::new(self, goal);
         if !matches!(goal, Goal::Maintain | Goal::Catalog) {
             hosts.check_room(options.replicas.unwrap_or(0), options.min_zones.unwrap_or(0), None)?;
         }

@@ -99,7 +99,8 @@ pub enum Action {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Reason {
-    /// An earlier move cannot finish, because its target is down, leaving, unhealthy or has lost its data.
+    /// An earlier move cannot finish, because its target is down, leaving or unhealthy, has lost its data or makes
+    /// no progress.
     Abort,
     /// The member is lost.
     Repair,
@@ -129,14 +130,12 @@ pub struct Skipped {
 #[non_exhaustive]
 pub enum SkipReason {
     /// A membership change needs a quorum.
-    #[error(
-        "no quorum of its voters is running; start their hosts; if their data is lost, run `longboat cluster recover`"
-    )]
+    #[error("no quorum of its voters is running and can be reached; `longboat cluster health` has the remedy")]
     NoQuorum,
     /// Every host that could take a replica already has one.
     #[error(
-        "too few hosts are up, have its machine type and reach its members; bring back or add a host, run `longboat \
-         decommission` for one that is lost for good, or ask for fewer replicas"
+        "too few hosts are up, have its machine type and reach its members; add a host, ask for fewer replicas, or \
+         resolve what `longboat cluster health` finds"
     )]
     TooFewHosts,
     /// The group would span fewer zones than [`PlanOptions::min_zones`].

@@ -3,10 +3,10 @@
 use super::report::{self, HostState};
 use super::steps::{Steps, TICK};
 use super::surveyor::{Surveyed, Surveyor};
-use super::{RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport, now};
+use super::{Joiners, PATIENCE_MIN, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport, now};
 use crate::ClusterError;
 use crate::catalog::{self, Catalog};
-use crate::planner::{Goal, Layout, Plan, PlanError, PlanOptions, SkipReason};
+use crate::planner::{Goal, Hindrance, Layout, Plan, PlanError, PlanOptions, Reason, SkipReason};
 use crate::survey::CatalogAccess;
 use crate::survey::service::{CALL_TIMEOUT, Call, call};
 use longboat_engine::HostShared;
@@ -27,6 +27,8 @@ const SURVEY_SHARE: u32 = 10;
 const SETTLE: Duration = Duration::from_secs(5);
 /// The longest time between two progress reports, and so the delay of a cancellation outside a survey.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// A new member may make no progress for one part in this many of the stall timeout. That leaves time for another host.
+const PATIENCE_SHARE: u32 = 3;
 
 /// One rebalance, decommission or repair.
 pub struct Executor {
@@ -37,6 +39,7 @@ pub struct Executor {
     /// Whether it only continues a decommission that the catalog records.
     is_resuming: bool,
     steps: Steps,
+    joiners: Joiners,
     /// The leftover replicas whose deletion was requested.
     cleaned: BTreeSet<(GroupId, ReplicaId)>,
     /// The least work that any survey has found. Less is progress, even if another executor made it.
@@ -62,6 +65,7 @@ impl Executor {
             goal,
             steps: Steps::towards(goal, &options),
             options,
+            joiners: Joiners::default(),
             is_resuming: false,
             cleaned: BTreeSet::new(),
             least_work: usize::MAX,
@@ -113,6 +117,12 @@ impl Executor {
     /// Takes a survey whose layout leaves the [kept](Self::kept) replicas alone.
     async fn survey(&mut self, spread: bool) -> Result<Surveyed, RebalanceError> {
         let mut survey = self.surveyor.survey(spread).await?;
+        self.joiners.mark(&mut survey.found.layout, now(&self.host), |hindrance| match hindrance {
+            Some(Hindrance::Link) => Some(Duration::ZERO),
+            // A recovery may take the whole timeout.
+            Some(Hindrance::Machine) => None,
+            Some(Hindrance::Waiting) | None => Some(PATIENCE_MIN.max(self.options.stall_timeout / PATIENCE_SHARE)),
+        });
         for (host, group) in self.kept(&survey) {
             survey.found.layout.groups.entry(group).and_modify(|group| group.dissenters.retain(|it| *it != host));
         }
@@ -183,7 +193,8 @@ impl Executor {
         let (mut idle_survey, mut busy_survey) = (Duration::ZERO, Duration::ZERO);
         let (mut reported, mut report_due) = (RebalanceProgress::default(), Duration::ZERO);
         loop {
-            if self.steps.collect(now(&self.host)) {
+            // Moves that are only ever aborted must end in a stall.
+            if self.steps.collect(now(&self.host)).iter().any(|step| step.reason != Reason::Abort) {
                 self.note_progress();
             }
             let started = now(&self.host);
@@ -225,18 +236,20 @@ impl Executor {
         let is_new = |group, replica| self.cleaned.insert((group, replica));
         survey.delete_leftovers(&self.surveyor.node, self.options.concurrent_moves, is_new);
         self.steps.overlay(&mut survey.found.layout);
-        if self.leaving().is_some() {
-            self.steps.avoid_given_up(&mut survey.found.layout);
-            self.steps.targets.mark(&mut survey.found.layout.hosts, false, now(&self.host));
-        }
-        let plan = match survey.found.layout.plan_for(self.goal, &self.options.plan) {
+        let time = now(&self.host);
+        let plan = match self.plan(&mut survey.found.layout, time) {
             Ok(plan) => plan,
             Err(error) => {
                 self.steps.clear();
-                return self.blocked(error.into());
+                // A host that is barred may be all that the plan lacks.
+                return if self.steps.targets.bars_any(time) { Ok(None) } else { self.blocked(error.into()) };
             }
         };
-        self.steps.follow(&plan, &survey.found.layout);
+        let retry = self.retry(&plan, &mut survey.found.layout);
+        self.steps.follow(retry.as_ref().unwrap_or(&plan), &survey.found.layout, time);
+        if retry.is_some() && self.steps.targets.bars_any(time) {
+            self.steps.clear();
+        }
         let progress = self.steps.progress();
         let work = progress.running + progress.remaining;
         if work < self.least_work {
@@ -253,6 +266,26 @@ impl Executor {
         }
         self.was_done = true;
         self.finish(survey, plan, was_done).await
+    }
+
+    /// Does without the hosts to which moves have failed. A repair has no other host.
+    fn plan(&mut self, layout: &mut Layout, time: Duration) -> Result<Plan, PlanError> {
+        if !matches!(self.goal, Goal::Repair(_)) {
+            self.steps.targets.mark(&mut layout.hosts, time);
+        }
+        layout.plan_for(self.goal, &self.options.plan)
+    }
+
+    /// The steps to those hosts, once a rebalance has no others. It is not finished without them.
+    fn retry(&self, plan: &Plan, layout: &mut Layout) -> Option<Plan> {
+        let failing = BTreeSet::from_iter(self.steps.targets.failing().map(|(host, ..)| host));
+        if self.goal != Goal::Rebalance || failing.is_empty() || !plan.steps.is_empty() {
+            return None;
+        }
+        layout.hosts.values_mut().for_each(|host| host.record = Default::default());
+        let mut retry = layout.plan_for(self.goal, &self.options.plan).ok()?;
+        retry.steps.retain(|step| step.action.target().is_some_and(|to| failing.contains(&to)));
+        Some(retry)
     }
 
     async fn finish(

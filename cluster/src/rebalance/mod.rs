@@ -10,6 +10,7 @@
 
 mod error;
 mod executor;
+mod joiners;
 mod options;
 mod report;
 mod running;
@@ -21,6 +22,7 @@ mod targets;
 pub use crate::survey::service::{PlannerService, verify_marks};
 pub use error::RebalanceError;
 pub use executor::Executor;
+pub(crate) use joiners::{Joiners, PATIENCE_MIN};
 pub use options::RebalanceOptions;
 pub use report::{HostReport, HostState, RebalanceProgress, RebalanceReport};
 pub(crate) use running::{Decommissions, running_decommissions};

@@ -7,7 +7,6 @@ use super::targets::Targets;
 use super::{RebalanceOptions, RebalanceProgress};
 use crate::placement::{Basis, PendingPlacement, Placement, PlacementError, ReplicaChange};
 use crate::planner::{Action, Goal, GroupLayout, Layout, MemberChange, MemberState, Plan, Reason, Step};
-use longboat_engine::{HealthCause, HostHealth};
 use longboat_raft::{GroupId, HostId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -34,8 +33,6 @@ pub(crate) struct Steps {
     failed: BTreeSet<GroupId>,
     /// For each group whose new member has not started although no step drives it, the plans in a row that found it so.
     abandoned: BTreeMap<GroupId, u32>,
-    /// The targets of aborted moves.
-    given_up: BTreeSet<HostId>,
     pub(crate) targets: Targets,
     next_start: Duration,
     done: Vec<Step>,
@@ -98,7 +95,11 @@ impl Steps {
     /// The steps of an operator's request.
     pub(crate) fn towards(goal: Goal, options: &RebalanceOptions) -> Self {
         let repaired = if let Goal::Repair(host) = goal { Some(host) } else { None };
-        Self { repaired: repaired.filter(|_| options.accept_data_loss), ..Self::default() }
+        Self {
+            repaired: repaired.filter(|_| options.accept_data_loss),
+            targets: Targets::of_command(),
+            ..Self::default()
+        }
     }
 
     /// Adds the failed steps, and the running ones that the survey does not show.
@@ -124,16 +125,8 @@ impl Steps {
         }
     }
 
-    /// Makes the target of an aborted move a last resort. A host that is too slow to answer every survey may not know it.
-    pub(crate) fn avoid_given_up(&self, layout: &mut Layout) {
-        for (_, host) in layout.hosts.iter_mut().filter(|(id, host)| self.given_up.contains(id) && host.health.is_fit())
-        {
-            host.health = HostHealth::Degraded(HealthCause::Unreachable);
-        }
-    }
-
     /// Replaces the queue.
-    pub(crate) fn follow(&mut self, plan: &Plan, layout: &Layout) {
+    pub(crate) fn follow(&mut self, plan: &Plan, layout: &Layout, now: Duration) {
         let avoided = describe_impaired(layout);
         if let Some(text) = avoided.as_ref().filter(|_| avoided != self.avoided) {
             tracing::warn!("{text}");
@@ -147,6 +140,9 @@ impl Steps {
         (self.queued, self.remaining) = (BTreeMap::new(), plan.steps.len() + resumed.len());
         for (rank, step) in firsts.into_iter().enumerate() {
             let group = &layout.groups[&step.group];
+            if let (Action::Remove { from, .. }, Reason::Abort) = (step.action, step.reason) {
+                self.targets.note_abort(from, step.group, group, now);
+            }
             let planned =
                 Planned { step, basis: basis_of(group), machine: group.machine_type.clone().unwrap_or_default() };
             // An abort overtakes the move that it ends.
@@ -199,9 +195,6 @@ impl Steps {
                 }
                 _ => begin_step(placement, &step, basis, options.stall_timeout),
             };
-            if let (Action::Remove { from, .. }, Reason::Abort) = (step.action, step.reason) {
-                self.given_up.insert(from);
-            }
             self.running.push(Running { step, basis, machine, result });
             self.remaining -= 1;
             self.next_start += Duration::from_secs(1) / options.moves_per_second;
@@ -223,8 +216,8 @@ impl Steps {
         self.queued.get_mut(&target)?.pop_front()
     }
 
-    /// Collects the results, and returns whether a step succeeded.
-    pub(crate) fn collect(&mut self, now: Duration) -> bool {
+    /// Collects the results, and returns the steps that have succeeded.
+    pub(crate) fn collect(&mut self, now: Duration) -> &[Step] {
         let before = self.done.len();
         self.running.retain_mut(|Running { step, machine, result, .. }| {
             match Pin::new(result).poll(&mut Context::from_waker(Waker::noop())) {
@@ -249,7 +242,7 @@ impl Steps {
             }
             false
         });
-        self.done.len() > before
+        &self.done[before..]
     }
 
     /// Whether only a new survey can bring news.
@@ -266,7 +259,8 @@ impl Steps {
     /// Explains a lack of progress by the last failure, the oldest running step or else `awaited`, and by the hosts' health.
     pub(crate) fn explain_stall(&self, awaited: &str) -> String {
         let oldest = || self.running.first().map(|running| format!("still trying to {}", running.step));
-        let cause = self.problem.clone().or_else(oldest).unwrap_or_else(|| awaited.to_owned());
+        let failing = || self.targets.failing().next().map(|(host, _, error)| format!("host {host} failed: {error}"));
+        let cause = self.problem.clone().or_else(oldest).or_else(failing).unwrap_or_else(|| awaited.to_owned());
         self.avoided.iter().fold(cause, |cause, avoided| format!("{cause}; {avoided}"))
     }
 

@@ -117,12 +117,7 @@ impl Surveyor {
     /// Takes an executor's survey. With `spread`, also updates the hosts that have missed a decommission.
     pub(super) async fn survey(&mut self, spread: bool) -> Result<Surveyed, RebalanceError> {
         let (hosts, scope) = (self.exchange(spread).await?, Scope::new(CALL_TIMEOUT, Consult::Always(CATALOG_TIMEOUT)));
-        let mut surveyed = self.survey_among(hosts, scope).await?;
-        // Only the controller knows whether a state machine has stalled for the repair delay.
-        for group in surveyed.found.layout.groups.values_mut() {
-            group.stalled = group.stalled.filter(|host| !group.ailing.contains(host));
-        }
-        Ok(surveyed)
+        self.survey_among(hosts, scope).await
     }
 
     /// Surveys the hosts that an exchange has just found up, and any others that the `scope` asks through them.
@@ -141,13 +136,14 @@ impl Surveyor {
         let scope = Scope { grace: GRACE, examination: Some(EXAMINATION), down, leaving, checks_links: true, ..scope };
         let survey = Survey::take(&self.node, &scope).await?;
         for (id, host) in &mut hosts {
-            let HostLayout { up, leaving, machine_types, refuses_new_replicas, .. } = survey.host_layout(*id);
+            let HostLayout { up, leaving, machine_types, refuses_new_replicas, health, .. } = survey.host_layout(*id);
             if host.up && !up {
                 self.give_up(*id)?;
             }
             // A host that answers only through others keeps its replicas, but no step from here could give it one.
             host.refuses_new_replicas = refuses_new_replicas || (up && !host.up);
-            host.machine_types = if host.up { machine_types } else { BTreeSet::new() };
+            (host.machine_types, host.health) =
+                if host.up { (machine_types, host.health) } else { (BTreeSet::new(), health) };
             (host.up, host.leaving) = (up, host.leaving || leaving);
         }
         let up = hosts.iter().filter(|(_, host)| host.up).map(|(id, _)| *id).collect();

@@ -1,19 +1,24 @@
 //! Remembers the hosts on which a factory's replicas have failed, so that the next attempt goes elsewhere.
 
-use crate::planner::HostLayout;
-use longboat_raft::HostId;
+use crate::planner::{GroupLayout, HostLayout};
+use longboat_raft::{GroupId, HostId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long a host gets no replica after a failed move. It doubles with each further failure, up to the maximum.
-const BACKOFF_MIN: Duration = Duration::from_secs(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// How long a host gets no replica after a failed move: from the controller, and from a command, whose operator waits.
+const BACKOFF: Duration = Duration::from_secs(10);
+const COMMAND_BACKOFF: Duration = Duration::from_secs(1);
+/// That time doubles with each further failure, up to this many times its first length.
+const BACKOFF_GROWTH_MAX: u32 = 60;
 /// How long a host stays a last resort, unless a move to it succeeds or it restarts.
 const MEMORY: Duration = Duration::from_secs(3600);
 
-/// By host and factory.
 #[derive(Default)]
-pub(crate) struct Targets(BTreeMap<(HostId, String), Record>);
+pub(crate) struct Targets {
+    /// By host and factory.
+    records: BTreeMap<(HostId, String), Record>,
+    is_commanded: bool,
+}
 
 #[derive(Default)]
 struct Record {
@@ -24,41 +29,66 @@ struct Record {
 }
 
 impl Targets {
+    pub(super) fn of_command() -> Self {
+        Self { is_commanded: true, ..Self::default() }
+    }
+
+    /// The controller blames only a target that has stalled. A command avoids any, so that it ends.
+    pub(super) fn note_abort(&mut self, host: HostId, id: GroupId, group: &GroupLayout, now: Duration) {
+        if self.is_commanded || group.stalled == Some(host) {
+            let error = format!("its new replica of group {id} did not catch up");
+            self.note_failed_move(host, group.machine_type.clone().unwrap_or_default(), error, now);
+        }
+    }
+
     /// Moves that fail together count once.
-    pub(crate) fn note_failed_move(&mut self, host: HostId, machine: String, error: String, now: Duration) {
-        let record = self.0.entry((host, machine)).or_default();
-        if now >= record.failed_at + record.backoff {
-            let backoff = (2 * record.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
+    pub(super) fn note_failed_move(&mut self, host: HostId, machine: String, error: String, now: Duration) {
+        let record = self.records.entry((host, machine)).or_default();
+        if !record.bars(now) {
+            let first = if self.is_commanded { COMMAND_BACKOFF } else { BACKOFF };
+            let backoff = (2 * record.backoff).clamp(first, first * BACKOFF_GROWTH_MAX);
             *record = Record { failed_at: now, backoff, error: Some(error) };
         }
     }
 
     /// There is no backoff, since each replacement has waited for the repair delay.
     pub(crate) fn note_failed_replica(&mut self, host: HostId, machine: String, now: Duration) {
-        self.0.entry((host, machine)).or_insert(Record { failed_at: now, ..Record::default() });
+        self.records.entry((host, machine)).or_insert(Record { failed_at: now, ..Record::default() });
     }
 
     pub(super) fn note_success(&mut self, host: HostId, machine: String) {
-        self.0.remove(&(host, machine));
+        self.records.remove(&(host, machine));
     }
 
     /// Keeps only the records of these hosts.
     pub(crate) fn retain(&mut self, is_kept: impl Fn(HostId) -> bool) {
-        self.0.retain(|(host, _), _| is_kept(*host));
+        self.records.retain(|(host, _), _| is_kept(*host));
     }
 
-    /// Makes the hosts a last resort. With `bars`, they get no replica at all during their backoff.
-    pub(crate) fn mark(&mut self, hosts: &mut BTreeMap<HostId, HostLayout>, bars: bool, now: Duration) {
-        self.0.retain(|_, record| now < record.failed_at + MEMORY);
-        for ((host, machine), record) in &self.0 {
+    /// Makes the hosts a last resort. During their backoff they get no replica at all.
+    pub(crate) fn mark(&mut self, hosts: &mut BTreeMap<HostId, HostLayout>, now: Duration) {
+        self.records.retain(|_, record| now < record.failed_at + MEMORY);
+        for ((host, machine), record) in &self.records {
             let Some(host) = hosts.get_mut(host) else { continue };
             host.record.avoided.insert(machine.clone());
-            host.record.barred.extend((bars && now < record.failed_at + record.backoff).then(|| machine.clone()));
+            host.record.barred.extend(record.bars(now).then(|| machine.clone()));
         }
+    }
+
+    pub(super) fn bars_any(&self, now: Duration) -> bool {
+        self.records.values().any(|record| record.bars(now))
     }
 
     /// The hosts and factories whose last move has failed, with its error.
     pub(crate) fn failing(&self) -> impl Iterator<Item = (HostId, &str, &str)> {
-        self.0.iter().filter_map(|((host, machine), record)| Some((*host, machine.as_str(), record.error.as_deref()?)))
+        self.records
+            .iter()
+            .filter_map(|((host, machine), record)| Some((*host, machine.as_str(), record.error.as_deref()?)))
+    }
+}
+
+impl Record {
+    fn bars(&self, now: Duration) -> bool {
+        now < self.failed_at + self.backoff
     }
 }

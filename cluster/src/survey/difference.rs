@@ -37,13 +37,14 @@ pub(crate) enum Difference {
         /// The failure of one zone would stop it.
         is_fatal: bool,
     },
-    /// One of three zones or more has half of its voters, and no other has a free host.
-    Lopsided,
+    /// One zone has half of its voters, although it spans three or has lost one. No other zone has a free host, except
+    /// one that does not take it.
+    Lopsided(Option<HostId>),
     Electing,
     /// The catalog records that it is being created, and it has not served yet.
     Creating,
     Deleting,
-    /// The member on this host awaits its promotion, and does not run or cannot catch up.
+    /// The member on this host awaits its promotion.
     Joining(HostId),
     /// It is in a joint configuration that only the application ends.
     Joint,
@@ -68,7 +69,7 @@ impl Difference {
     pub(crate) fn is_warning(self) -> bool {
         match self {
             Self::Crowded { is_lost, is_fatal } => !(is_lost && is_fatal),
-            other => matches!(other, Self::Resize { .. } | Self::Lopsided) || other.is_unfinished(),
+            other => matches!(other, Self::Resize { .. } | Self::Lopsided(_)) || other.is_unfinished(),
         }
     }
 
@@ -80,6 +81,12 @@ impl Difference {
     /// The host, if it answers and has failed to run its member. The controller gives that up after the repair delay.
     pub(crate) fn failing_host(self) -> Option<HostId> {
         if let Self::Failed(host, _) | Self::Absent(host) = self { Some(host) } else { None }
+    }
+
+    /// The host, if its member runs but does not serve.
+    pub(crate) fn stuck_host(self) -> Option<HostId> {
+        use Problem::{DiskFull, MachineStalled, WorkerStalled};
+        if let Self::Reported(host, MachineStalled | WorkerStalled | DiskFull) = self { Some(host) } else { None }
     }
 
     pub(crate) fn fault(self) -> Option<(HostId, Fault)> {
@@ -101,7 +108,8 @@ impl Difference {
             Self::CatchingUp | Self::FewVoters { .. } | Self::Resize { .. } | Self::Crowded { .. } | Self::Electing => {
                 None
             }
-            Self::Lopsided | Self::Creating | Self::Deleting | Self::Joint => None,
+            Self::Lopsided(refusing) => refusing,
+            Self::Creating | Self::Deleting | Self::Joint => None,
         }
     }
 
@@ -186,7 +194,11 @@ impl Difference {
             ),
             Self::Stray(_) => "run `longboat cluster cleanup --yes`, or leave out --yes to list them".to_owned(),
             Self::Electing => Problem::NoLeader.remedy().to_owned(),
-            Self::Lopsided => "add a host in another zone, and run `longboat rebalance`".to_owned(),
+            Self::Lopsided(None) => "add a host in another zone, and run `longboat rebalance`".to_owned(),
+            Self::Lopsided(Some(host)) => format!(
+                "give host {host} the group's factory and have it accept new replicas, or {}",
+                Self::Lopsided(None).remedy()
+            ),
             Self::Creating => "wait; if this stays, start the group's hosts and check their factories, or run `longboat \
                                cluster delete-group GROUP`".to_owned(),
             Self::Deleting => "wait; if this stays, run `longboat cluster delete-group GROUP`, which names the hosts that it \
@@ -236,11 +248,15 @@ impl Difference {
                  of most voters have run on other data directories"
             ),
             Self::Electing => "no election has succeeded yet".to_owned(),
-            Self::Lopsided => Self::Crowded { is_lost: false, is_fatal: true }.cause(survey),
+            Self::Lopsided(None) => Self::Crowded { is_lost: false, is_fatal: true }.cause(survey),
+            Self::Lopsided(Some(host)) => format!(
+                "{}, and host {host} in another zone lacks its factory or refuses new replicas",
+                Self::Lopsided(None).cause(survey)
+            ),
             Self::Creating => "the creation has not finished".to_owned(),
             Self::Deleting => "the deletion has not finished".to_owned(),
             Self::Joining(host) => {
-                format!("the new member on host {host} is not catching up, and holds up other changes")
+                format!("the new member on host {host} has not caught up, and holds up other changes")
             }
             Self::Joint => "a joint configuration holds up other changes".to_owned(),
         }

@@ -412,7 +412,6 @@ impl<'a> Judged<'a> {
             found.extend(match new.condition {
                 // A stopped replica knows only the members in its snapshot, and may have been promoted since.
                 MemberCondition::Stopped if condition == Condition::NoQuorum => self.outage(survey, new),
-                MemberCondition::Running if self.ailing().all(|host| host != new.host) => None,
                 _ => Some(Difference::Joining(new.host)),
             });
         }

@@ -1,7 +1,9 @@
 //! Derives the planner's input from a survey.
 
 use super::{Condition, Difference, Judged, MemberCondition, MemberView, Report, Sighting, Survey, recorded_store};
-use crate::planner::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, Wanted};
+use crate::planner::{
+    GroupLayout, Hindrance, HostLayout, Joiner, Layout, MemberChange, MemberLayout, MemberState, Wanted,
+};
 use crate::upkeep::StrayReason;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{Problem, ReplicaRole, STORE_NOT_KNOWN};
@@ -144,14 +146,9 @@ impl Survey {
         };
         strays.extend(judged.outsiders().filter(|outsider| !is_leftover(outsider)).map(|outsider| outsider.host));
         strays.retain(|host| members.iter().all(|member| member.host != *host));
-        let has_stalled = |member: &&MemberView| {
-            let is_cut = |cut: &Difference| matches!(*cut, Difference::Cut(a, b) if [a, b].contains(&member.host));
-            membership.promotions.contains_key(&member.replica)
-                && (matches!(member.problem, Some(Problem::MachineStalled | Problem::StateLost))
-                    || judged.differences.iter().any(is_cut))
-        };
+        let joining = judged.members.iter().filter(|member| membership.promotions.contains_key(&member.replica));
         GroupLayout {
-            stalled: judged.members.iter().find(has_stalled).map(|member| member.host),
+            joiners: joining.map(|member| self.joiner(judged, member)).collect(),
             ailing: judged.ailing().collect(),
             is_leaderless: judged.condition <= Condition::NoLeader,
             dissenters: judged.members.iter().filter(|m| judged.dissents(m.replica)).map(|m| m.host).collect(),
@@ -162,6 +159,30 @@ impl Survey {
             strays,
             ..GroupLayout::default()
         }
+    }
+
+    fn joiner(&self, judged: &Judged<'_>, &MemberView { replica, host, applied, problem, .. }: &MemberView) -> Joiner {
+        let transfers = |host| self.report(host)?.setup.transfers.as_ref();
+        let own = transfers(host).into_iter().flatten().find(|(group, ..)| *group == judged.group);
+        let is_other = |(_, peer, bytes): &(GroupId, HostId, u64)| *peer != host && *bytes > 0;
+        let is_busy = |host| transfers(host).is_none_or(|all| all.iter().any(is_other));
+        let is_queued = |leader: &Sighting<'_>| {
+            own.is_none()
+                && (leader.row.problem == Some(Problem::MachineStalled) || is_busy(leader.host) || is_busy(host))
+        };
+        let leader = judged.sightings.iter().find(|it| it.leads() && judged.is_member(it));
+        // It learns the members from its snapshot. A recovery that takes too long is reported as stalled.
+        let is_loading = |it: &Sighting<'_>| it.host == host && !it.is_blank() && it.row.applied.is_zero();
+        let is_cut = |cut: &Difference| matches!(*cut, Difference::Cut(a, b) if [a, b].contains(&host));
+        let hindrance = if matches!(problem, Some(Problem::MachineStalled | Problem::StateLost)) {
+            Some(Hindrance::Machine)
+        } else if judged.differences.iter().any(is_cut) {
+            Some(Hindrance::Link)
+        } else {
+            (leader.is_none_or(is_queued) || judged.sightings.iter().any(is_loading)).then_some(Hindrance::Waiting)
+        };
+        let received_bytes = own.map_or(0, |(.., bytes)| *bytes);
+        Joiner { replica, host, applied: applied.unwrap_or_default(), received_bytes, hindrance }
     }
 
     /// Whether an absent member, whose store a split could not name, is on a host that runs the same replica of an ancestor.

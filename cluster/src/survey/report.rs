@@ -128,6 +128,9 @@ pub(crate) struct Setup {
     pub(crate) refused: Vec<TimelineProblem>,
     /// The peers whose withdrawal it passes on to the catalog.
     pub(super) withdrawn: Vec<HostId>,
+    /// The snapshots that it sends or receives, each with the other host and the bytes so far. An older release does
+    /// not say.
+    pub(super) transfers: Option<Vec<(GroupId, HostId, u64)>>,
 }
 
 /// What many replicas have in common.
@@ -334,6 +337,7 @@ impl Report {
             claims: directory.into_iter().filter_map(|entry| Some((entry.host, entry.claimed_at?))).collect(),
             refused: host.timeline_status().refused,
             withdrawn: node.registration.withdrawn_peers(),
+            transfers: Some(host.transfers.list().iter().map(|it| (it.group, it.host, it.bytes)).collect()),
         };
         Self { facts, setup, ..Self::default() }
     }

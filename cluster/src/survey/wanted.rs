@@ -34,7 +34,7 @@ impl Judged<'_> {
         (has > needs && policy.is_some()).then_some(Difference::Resize { has, needs })
     }
 
-    /// The catalog grows to 1, 3 or 5 voters as hosts answer, and shrinks only as they leave.
+    /// The catalog grows to 1, 3 or 5 voters as hosts answer, and shrinks only as they leave, or to outlast a zone.
     fn catalog_voters(&self, survey: &Survey) -> usize {
         let odd = |hosts: usize| match hosts {
             0..3 => 1,
@@ -51,11 +51,13 @@ impl Judged<'_> {
         // Four voters tolerate no more failures than three. Two are kept, since they are a second copy.
         let most = staying.len().min(voters);
         let kept = odd(most).max(most.min(2));
-        // It does not grow so far that one of three zones would have the majority.
+        // None of three zones is to have the majority. No voter is given up for that while a host is away.
         let zones = BTreeSet::from_iter(survey.zones.values());
         let room = |zone| up.iter().filter(|host| survey.zones.get(host) == Some(zone)).count().min(2);
+        let may_shrink = zones.len() >= 3 && staying.iter().chain(survey.zones.keys()).all(|host| up.contains(host));
         let usable = if zones.len() < 3 { up.len() } else { zones.into_iter().map(room).sum() };
-        odd(usable).max(odd(up.len().min(3))).max(kept)
+        let fitting = odd(usable).max(odd(up.len().min(3)));
+        if may_shrink { fitting } else { fitting.max(kept) }
     }
 
     /// Whether a voter could move to a zone with fewer, or should and cannot.
@@ -64,24 +66,23 @@ impl Judged<'_> {
         let (machine, most) = (self.machine()?, counts.values().copied().max()?);
         let is_lost = Some(self.group) == survey.catalog || self.has_lost_zone(survey, &counts);
         let is_free = |host: HostId| self.voter_hosts().all(|own| own != host);
-        let could_take = |host: HostId| match survey.ready(host) {
-            Some(report) if report.facts.is_leaving => false,
-            Some(report) => self.is_catalog() || report.setup.machines.iter().any(|name| name == machine),
-            None => is_lost,
-        };
+        let could_take = |host| survey.ready(host).map_or(is_lost, |_| survey.host_layout(host).takes(machine));
         let emptier = survey.zones.iter().filter(|(_, zone)| counts.get(zone).copied().unwrap_or(0) + 1 < most);
+        let mut free = emptier.map(|(host, _)| *host).filter(|host| is_free(*host));
         let is_fatal = 2 * most >= self.voter_hosts().count();
-        emptier
-            .map(|(host, _)| *host)
-            .any(|host| is_free(host) && could_take(host))
-            .then_some(Difference::Crowded { is_lost, is_fatal })
-            .or((is_fatal && counts.len() >= 3).then_some(Difference::Lopsided))
+        if free.clone().any(could_take) {
+            return Some(Difference::Crowded { is_lost, is_fatal });
+        }
+        let refusing = free.find(|host| survey.ready(*host).is_some());
+        (is_fatal && (counts.len() >= 3 || (is_lost && refusing.is_some()))).then_some(Difference::Lopsided(refusing))
     }
 
     /// The former members of a crowded group, each with every host that would have its tombstone if it had been in one
     /// of the group's fullest zones.
     pub(super) fn former_members(&self, survey: &Survey) -> Vec<(HostId, ReplicaId)> {
-        let may_be_lost = |difference: &Difference| matches!(difference, Difference::Crowded { is_lost: true, .. });
+        let may_be_lost = |difference: &Difference| {
+            matches!(difference, Difference::Crowded { is_lost: true, .. } | Difference::Lopsided(Some(_)))
+        };
         let counts = self.differences.iter().any(may_be_lost).then(|| self.zone_counts(survey)).flatten();
         let Some((counts, members)) = counts.zip(self.membership()).filter(|_| !self.is_catalog()) else {
             return Vec::new();

@@ -173,7 +173,7 @@ impl Tally<'_> {
                 Difference::Resize { .. } => FindingKind::VoterCount,
                 Difference::Crowded { .. } if difference.is_warning() => FindingKind::ZoneCrowded,
                 Difference::Crowded { .. } => FindingKind::SpreadLost,
-                Difference::Lopsided => FindingKind::ZoneMajority,
+                Difference::Lopsided(_) => FindingKind::ZoneMajority,
                 _ if difference.is_unfinished() => FindingKind::Unfinished,
                 _ => {
                     causes.push(difference);

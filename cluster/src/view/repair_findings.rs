@@ -32,7 +32,7 @@ fn of_trouble(trouble: &Trouble) -> Finding {
         Trouble::Crashing(host) => Finding::new(
             FindingKind::HostCrashing,
             [*host],
-            format!("host {host} keeps restarting, so the controller moves its replicas away"),
+            format!("host {host} keeps restarting; unless repair is off, the controller moves its replicas away"),
             format!("fix what the log of host {host} names; this ends once it stays up"),
         ),
         Trouble::Failing(host, machine, error) => Finding::new(

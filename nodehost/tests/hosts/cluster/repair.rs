@@ -57,6 +57,17 @@ fn broken_on(id: u64, broken: &Arc<Broken>) -> impl Fn(&mut Setup) + Send + Sync
     }
 }
 
+fn on_disk(id: u64, disk: &SlowDisk) -> impl Fn(&mut Setup) + Send + Sync + use<> {
+    let disk = disk.clone();
+    move |s| {
+        plain(s);
+        let disk = Arc::new(disk.clone());
+        if s.id == id {
+            s.builder(|builder| builder.file_system(disk));
+        }
+    }
+}
+
 fn repair_after(hosts: &Hosts, seconds: Option<u64>) {
     let change = PolicyChange::default().repair_after(seconds.map(Duration::from_secs));
     hosts[1].cluster().set_policy(change, TIMEOUT).wait().unwrap();
@@ -146,6 +157,71 @@ fn a_decommission_passes_over_a_spare_whose_factory_fails() {
 }
 
 #[test]
+fn a_decommission_gives_up_a_zone_whose_only_spare_fails_if_it_may() {
+    let broken = broken_on(4, &Arc::default());
+    let hosts = start(5, move |s| {
+        in_zones("abcca")(s);
+        s.factories.clear();
+        broken(s);
+    });
+    let mut options = RebalanceOptions::default();
+    (options.plan.balance, options.plan.min_zones, options.stall_timeout) = (false, Some(2), TIMEOUT);
+    assert!(decommission(&hosts, 3, &options).unwrap().retired);
+    await_on(&hosts, &GROUPS, &[1, 2, 5]);
+}
+
+#[test]
+fn a_rebalance_passes_over_a_spare_whose_factory_fails() {
+    let broken = broken_on(4, &Arc::default());
+    let hosts = start(5, move |s| {
+        in_zones("aaabb")(s);
+        s.factories.clear();
+        broken(s);
+    });
+    let _running = hosts[1].cluster().rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    wait_for("the spread", || GROUPS.iter().all(|group| voters(&hosts, *group).is_some_and(|on| on.contains(&5))));
+}
+
+/// Five hosts. Host 4 is fit, but has no room for any snapshot.
+fn start_with_small_spare() -> Hosts {
+    let disk = SlowDisk::default();
+    let hosts = start(5, on_disk(4, &disk));
+    await_on(&hosts, &[catalog(&hosts)], &[1, 2, 3, 4, 5]);
+    disk.set_free_bytes(hosts.config(4).disk_reserve_bytes);
+    hosts
+}
+
+#[test]
+fn moves_that_make_no_progress_are_reported_and_go_to_another_spare() {
+    let mut hosts = start_with_small_spare();
+    wait_for("the new member", || {
+        hosts[1].move_replica(GROUPS[0], ReplicaId(2), HostId(4), None, Duration::from_secs(1)).wait().unwrap_err();
+        hosts[4].has_replica(GROUPS[0])
+    });
+    let found = finding(&hosts[1], "unfinished");
+    assert_eq!((found.groups, found.hosts), (vec![GROUPS[0]], vec![HostId(4)]));
+    hosts.abort(3);
+    repair_after(&hosts, Some(1));
+    await_on(&hosts, &GROUPS, &[1, 2, 5]);
+}
+
+#[test]
+fn a_decommission_passes_over_a_spare_that_makes_no_progress() {
+    let (hosts, mut options) = (start_with_small_spare(), RebalanceOptions::default());
+    (options.plan.balance, options.stall_timeout) = (false, TIMEOUT);
+    assert!(decommission(&hosts, 3, &options).unwrap().retired);
+    await_on(&hosts, &GROUPS, &[1, 2, 5]);
+}
+
+#[test]
+fn the_catalog_shrinks_if_that_lets_it_outlast_any_zone() {
+    let mut hosts = start(5, in_zones("aaaabc"));
+    await_on(&hosts, &[catalog(&hosts)], &[1, 2, 3, 4, 5]);
+    hosts.open(6);
+    wait_for("one voter per zone", || voters(&hosts, catalog(&hosts)).is_some_and(|on| on[1..] == [5, 6]));
+}
+
+#[test]
 fn growth_zone_by_zone_spreads_the_catalog_and_only_reports_the_other_groups() {
     let mut hosts = start(3, in_zones("aaabbc"));
     (4..=5).for_each(|id| hosts.open(id));
@@ -195,6 +271,47 @@ fn groups_regain_a_zone_once_it_has_been_back_for_the_repair_delay() {
     }
 }
 
+/// Zone c has been away for the repair delay, and its host is still down. The delay is now an hour.
+fn start_without_zone() -> Hosts {
+    let mut hosts = start(4, in_zones("abca"));
+    repair_after(&hosts, Some(1));
+    hosts.abort(3);
+    await_on(&hosts, &[&GROUPS[..], &[catalog(&hosts)]].concat(), &[1, 2, 4]);
+    repair_after(&hosts, Some(3600));
+    hosts
+}
+
+fn rebalance_until_clean(hosts: &Hosts) {
+    wait_for("no finding", || {
+        drop(hosts[1].rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())));
+        health(&hosts[1]).findings.is_empty()
+    });
+}
+
+#[test]
+fn balancing_waits_for_a_zone_that_has_returned_and_a_rebalance_does_not() {
+    let mut hosts = start_without_zone();
+    hosts[1].cluster().set_policy(PolicyChange::default().balance(true), TIMEOUT).wait().unwrap();
+    hosts.open(3);
+    wait_for("the removed replicas' deletion", || GROUPS.iter().all(|group| !hosts[3].has_replica(*group)));
+    wait_for("the catalog's spread", || voters(&hosts, catalog(&hosts)).is_some_and(|on| on.contains(&3)));
+    waits(&hosts, "group 1, 2, 3, 4 over the zones");
+    assert_has(&finding(&hosts[1], "spread_lost").remedy, "`longboat rebalance`");
+    await_on(&hosts, &GROUPS, &[1, 2, 4]);
+    rebalance_until_clean(&hosts);
+}
+
+#[test]
+fn a_zone_that_returns_without_the_factory_is_reported() {
+    let mut hosts = start_without_zone();
+    hosts.open_with(3, |s| s.factories.clear());
+    let found = finding(&hosts[1], "zone_majority");
+    assert_eq!(found.hosts, [HostId(3)]);
+    assert_has(&found.remedy, "give host 3 the group's factory");
+    hosts.restart(3);
+    rebalance_until_clean(&hosts);
+}
+
 #[test]
 fn five_voters_regain_their_spread_although_they_have_kept_every_zone() {
     let (mut hosts, group) = (start(6, in_zones("aabbca")), GroupId(9));
@@ -208,9 +325,14 @@ fn five_voters_regain_their_spread_although_they_have_kept_every_zone() {
 
 #[test]
 fn a_majority_in_one_of_three_zones_is_reported_although_no_host_is_free() {
-    let hosts = start(5, in_zones("aaabc"));
+    let mut hosts = start(5, in_zones("aaabcb"));
     hosts.create(GroupId(99), "list", &[1, 2, 3, 4, 5]).unwrap();
-    assert_eq!(finding(&hosts[1], "zone_majority").groups, [GroupId(99)]);
+    let found = finding(&hosts[1], "zone_majority");
+    assert_eq!(found.groups, [GroupId(99)]);
+    assert_has(&found.remedy, "add a host in another zone, and run `longboat rebalance`");
+    hosts.open(6);
+    rebalance_until_clean(&hosts);
+    assert!(hosts[6].has_replica(GroupId(99)));
 }
 
 #[test]
@@ -387,6 +509,62 @@ fn a_corrupt_replica_is_rebuilt_in_place() {
 }
 
 #[test]
+fn a_corrupt_replica_of_the_catalog_is_rebuilt_in_place() {
+    let mut hosts = start(3, plain);
+    let group = catalog(&hosts);
+    let own = |hosts: &Hosts| hosts[3].cluster().node().host().hosted_replica(group);
+    let first = until("the replica", || own(&hosts));
+    (100..120).for_each(|seconds| repair_after(&hosts, Some(seconds)));
+    wait_for("the entries", || own(&hosts).is_some_and(|now| now.applied.0 >= first.applied.0 + 20));
+    hosts.close(3);
+    crate::journal::damage(&hosts.dir(3).join("journal"), group.0);
+    hosts.open(3);
+    waits(&hosts, &format!("a replica of group {group} has failed"));
+    repair_after(&hosts, Some(1));
+    await_clean(&hosts);
+    assert_ne!(own(&hosts).unwrap().replica, first.replica);
+}
+
+/// Writes to the first group until its replica on host 3 has been replaced.
+fn await_replacement_under_writes(hosts: &Hosts) {
+    repair_after(hosts, Some(1));
+    wait_for("the replacement", || {
+        drop(hosts.group::<List>(1, GROUPS[0]).propose(7, Duration::from_secs(1)).map(|pending| pending.wait()));
+        std::thread::sleep(10 * POLL);
+        voters(hosts, GROUPS[0]).is_some_and(|on| on == [1, 2, 4])
+    });
+}
+
+#[test]
+fn a_voter_whose_state_machine_hangs_is_replaced() {
+    let hosts = start(4, plain);
+    hosts.probe(3).hang(Call::Apply);
+    await_replacement_under_writes(&hosts);
+    hosts.probe(3).release();
+}
+
+#[test]
+fn the_voters_on_a_hung_disk_are_replaced() {
+    let disk = SlowDisk::default();
+    let hosts = start(4, on_disk(3, &disk));
+    repair_after(&hosts, Some(1));
+    disk.hang();
+    await_replacement_under_writes(&hosts);
+    await_on(&hosts, &GROUPS, &[1, 2, 4]);
+    disk.recover();
+}
+
+#[test]
+fn the_voters_on_a_full_disk_are_replaced() {
+    let disk = SlowDisk::default();
+    let hosts = start(4, on_disk(3, &disk));
+    repair_after(&hosts, Some(1));
+    disk.set_free_bytes(hosts.config(3).disk_reserve_bytes - 1);
+    await_replacement_under_writes(&hosts);
+    await_on(&hosts, &GROUPS, &[1, 2, 4]);
+}
+
+#[test]
 fn a_replica_that_its_host_cannot_restart_is_rebuilt_and_one_that_was_stopped_is_not() {
     let mut hosts = start(4, plain);
     hosts.abort(3);
@@ -424,6 +602,62 @@ fn the_replicas_of_a_host_that_keeps_crashing_are_moved_away() {
     });
     assert_eq!(found.hosts, [HostId(3)]);
     await_no(&hosts[1], "host_crashing");
+}
+
+#[test]
+fn a_host_that_keeps_crashing_is_reported_although_repair_is_off() {
+    let mut hosts = start(4, plain);
+    repair_after(&hosts, None);
+    wait_for("the finding", || {
+        hosts.restart(3);
+        std::thread::sleep(Duration::from_secs(1));
+        health(&hosts[1]).findings.iter().any(|found| found.kind.name() == "host_crashing")
+    });
+    await_on(&hosts, &GROUPS, &[1, 2, 3]);
+}
+
+#[test]
+fn outages_that_recur_within_the_delay_do_not_put_off_a_repair_for_ever() {
+    let mut hosts = start(5, plain);
+    await_on(&hosts, &[catalog(&hosts)], &[1, 2, 3, 4, 5]);
+    repair_after(&hosts, Some(9));
+    hosts.abort(3);
+    let is_repaired = (0..20).any(|_| {
+        hosts.abort(2);
+        let wait = until("the outage", || {
+            let mut waiting = health(&hosts[1]).controller?.waiting.into_iter();
+            let is_over = GROUPS.iter().any(|group| hosts[4].has_replica(*group) || hosts[5].has_replica(*group));
+            waiting
+                .find(|wait| matches!(wait, ControllerWait::MostHostsDown { .. }))
+                .map(Some)
+                .or(is_over.then_some(None))
+        });
+        // The controller cannot tell whether those hosts respond.
+        assert!(wait.is_none_or(|wait| !wait.to_string().contains("decommission")));
+        hosts.open(2);
+        std::thread::sleep(Duration::from_secs(3));
+        GROUPS.iter().any(|group| hosts[4].has_replica(*group) || hosts[5].has_replica(*group))
+    });
+    assert!(is_repaired);
+    wait_for("the moves", || GROUPS.iter().all(|group| voters(&hosts, *group).is_some_and(|on| !on.contains(&3))));
+}
+
+#[test]
+fn balancing_leaves_the_catalogs_leader_where_it_is() {
+    let hosts = start(3, |s| {
+        plain(s);
+        (s.options.leadership.balance, s.options.leadership.balance_interval_ms) = (true, 100);
+    });
+    let leader = || until("the controller", || hosts[1].cluster().controller_status(TIMEOUT).wait().ok()).host.0;
+    let (mut ids, mut count) = ((100..).map(GroupId), 0);
+    // An election may move it too.
+    wait_for("a leader that stays", || {
+        let first = leader();
+        count += 6;
+        ids.by_ref().take(count).for_each(|group| drop(hosts.create(group, "list", &[first]).unwrap()));
+        std::thread::sleep(Duration::from_secs(2));
+        leader() == first
+    });
 }
 
 #[test]

@@ -1,0 +1,63 @@
+//! Times the new members of moves, to find those that make no progress, whatever the cause.
+
+use crate::planner::{Hindrance, Joiner, Layout};
+use longboat_raft::{GroupId, Index, ReplicaId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The least time for which a replica that runs may show no progress, because a busy host looks the same.
+pub(crate) const PATIENCE_MIN: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub(crate) struct Joiners {
+    surveyed_at: Duration,
+    all: BTreeMap<(GroupId, ReplicaId), Record>,
+}
+
+#[derive(Default)]
+struct Record {
+    applied: Index,
+    received_bytes: u64,
+    received_bytes_max: u64,
+    /// The time without progress since it last got further than ever.
+    idle: Duration,
+}
+
+impl Joiners {
+    /// Takes note of a survey, and marks the groups whose new member has been idle for its `patience`.
+    pub(crate) fn mark(
+        &mut self,
+        layout: &mut Layout,
+        now: Duration,
+        patience: impl Fn(Option<Hindrance>) -> Option<Duration>,
+    ) {
+        let elapsed = now.saturating_sub(std::mem::replace(&mut self.surveyed_at, now));
+        let mut earlier = std::mem::take(&mut self.all);
+        for (id, group) in &mut layout.groups {
+            for joiner in &group.joiners {
+                let key = (*id, joiner.replica);
+                let (record, elapsed) = earlier.remove(&key).map_or_else(Default::default, |known| (known, elapsed));
+                let record = record.after(joiner, elapsed);
+                if patience(joiner.hindrance).is_some_and(|limit| record.idle >= limit) {
+                    group.stalled = Some(joiner.host);
+                }
+                self.all.insert(key, record);
+            }
+        }
+    }
+}
+
+impl Record {
+    fn after(self, &Joiner { applied, received_bytes, hindrance, .. }: &Joiner, elapsed: Duration) -> Self {
+        let idle = if applied > self.applied || received_bytes > self.received_bytes_max {
+            Duration::ZERO
+        } else if received_bytes > self.received_bytes || hindrance == Some(Hindrance::Waiting) {
+            // A transfer that has begun again may fail at the same point, so it only stops the clock.
+            self.idle
+        } else {
+            self.idle + elapsed
+        };
+        let received_bytes_max = self.received_bytes_max.max(received_bytes);
+        Self { applied: self.applied.max(applied), received_bytes, received_bytes_max, idle }
+    }
+}
