@@ -13,6 +13,9 @@ use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+/// What to do about a backup whose only fault is in the keys of its exports. It cannot be resumed.
+const OWNERSHIP_REMEDY: &str = "back up into a new directory once `longboat cluster health` exits with 0";
+
 /// How long the host may send nothing. It reports several times per second, except while it checks one large export.
 const SILENCE_MAX: Duration = Duration::from_secs(3600);
 
@@ -161,6 +164,8 @@ pub(crate) fn report(
         text::note(format_args!(
             "longboat: this backup is usable; back up the skipped groups on other hosts. With --allow-partial, the next one exits with 0"
         ));
+    } else if !ok {
+        text::note(format_args!("longboat: the backup is incomplete; {OWNERSHIP_REMEDY}"));
     }
     Ok(ok)
 }
@@ -174,9 +179,10 @@ fn verify(Verify { target: Target { dir, json }, allow_partial }: &Verify) -> Ou
         && !(manifest.skipped.is_empty() && manifest.unreachable.is_empty() && manifest.ownership_faults.is_empty());
     let ok = corrupt.is_empty() && (*allow_partial || !lacks_groups);
     if lacks_groups && !allow_partial {
-        text::note(format_args!(
-            "longboat: the backup is incomplete; resume it with `longboat cluster backup`, or accept it with --allow-partial"
-        ));
+        let is_stale = manifest.groups.iter().any(|export| export.stale);
+        let can_resume = is_stale || !manifest.skipped.is_empty() || !manifest.unreachable.is_empty();
+        let remedy = if can_resume { "resume it with `longboat cluster backup`" } else { OWNERSHIP_REMEDY };
+        text::note(format_args!("longboat: the backup is incomplete; {remedy}, or accept it with --allow-partial"));
     }
     Out::with(|out| {
         if *json {

@@ -88,7 +88,8 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
     if !report.hosts.is_empty() && !report.starts_timeline {
         text::note(format_args!(
             "warning: the upgrade is not finalized, so a host that misses this restore is not refused and can bring back \
-             later groups, deletions and writes; restore or empty every host before you start any"
+             later groups, deletions and writes; restore or empty every host before you start any, and use the same \
+             flags on each, or two copies of a group can serve"
         ));
     }
     let (restored, earlier) = (report.restored.len(), report.restored.iter().filter(|group| group.was_done).count());

@@ -59,7 +59,14 @@ fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
     let earlier = report.groups.iter().filter(|group| group.outcome == RestoreOutcome::Resumed).count();
     let (new, existing) = (report.groups.len() - earlier, report.existing);
     out.line(format_args!("groups: {new} {verb}, {earlier} restored earlier, {existing} exist and are left alone"))?;
-    if !report.is_complete() {
+    if !report.unavailable.is_empty() {
+        let groups = Vec::from_iter(report.unavailable.iter().map(ToString::to_string)).join(",");
+        out.line(format_args!(
+            "these groups are left alone, but do not serve: {groups}; start their replicas or run \
+             `longboat cluster recover`, or else delete them and repeat the restore"
+        ))?;
+    }
+    if report.groups.iter().any(|group| group.voters.len() < group.voters_wanted) {
         out.line("too few hosts take replicas, so some groups lack voters; add hosts, and the controller adds them")?;
     }
     if report.dry_run { out.line("dry run: nothing was changed") } else { Ok(()) }

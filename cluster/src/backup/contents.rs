@@ -112,6 +112,16 @@ impl Contents {
         self.known.retain(|group| self.exports.contains_key(group) || !is_needless(*group));
     }
 
+    /// The children of ranges that were merged into others: no export is theirs, and yet each key is in one.
+    pub(super) fn merged(&self, merges: impl Fn(GroupId) -> bool) -> BTreeSet<GroupId> {
+        if !self.ownership_faults().is_empty() || self.exports().any(|export| export.entry.stale) {
+            return BTreeSet::new();
+        }
+        let parents = self.exports().filter(|export| export.state().is_some() && merges(export.entry.group));
+        let children = parents.flat_map(|export| export.lineage.children()).map(|split| split.child);
+        children.filter(|child| !self.is_known(*child)).collect()
+    }
+
     /// The known groups that have no export.
     pub(super) fn lacking(&self) -> impl Iterator<Item = GroupId> {
         self.known().filter(|group| !self.exports.contains_key(group))

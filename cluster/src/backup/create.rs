@@ -167,7 +167,7 @@ impl BackupSource {
             unreachable: Vec::new(),
             ownership_faults: Vec::new(),
             lineage: self.host.finalized_level() >= LINEAGE_LEVEL,
-            cluster: cluster.map(|cluster| cluster.manifest(Vec::new())),
+            cluster: cluster.map(|cluster| cluster.manifest(Vec::new(), BTreeSet::new())),
         };
         if !dir.has_manifest()? {
             dir.write_manifest(&new)?;
@@ -220,7 +220,9 @@ impl BackupSource {
             let read = Export::read(dir, name);
             let bytes = read.as_ref().map_or(0, |export| export.entry.bytes);
             let is_superseded = |epoch| match cluster {
-                Some(cluster) => cluster.record(name.group).is_some_and(|record| record.epoch > epoch),
+                Some(cluster) => {
+                    cluster.record(name.group).is_some_and(|record| record.epoch > epoch && !record.is_displaced())
+                }
                 None => self.host.group(name.group).is_some_and(|here| here.epoch() != epoch),
             };
             match read {
@@ -538,7 +540,10 @@ impl Attempt<'_, '_> {
                 regrows_to: cluster.voters_to_regain(export),
             }
         };
-        cluster.manifest(self.contents.exports().map(describe).collect())
+        let merges = |group| factory(group).is_some_and(|name| self.source.host.factories.merges(&name));
+        let mut merged = self.contents.merged(merges);
+        merged.retain(|group| !survey.has(*group));
+        cluster.manifest(self.contents.exports().map(describe).collect(), merged)
     }
 
     fn finish(mut self, survey: &Inventory, added: Vec<GroupId>) -> Result<BackupManifest, BackupError> {

@@ -105,7 +105,8 @@ pub struct ClusterGroup {
     pub parent: Option<GroupId>,
     /// The hosts of its members in the export.
     pub hosts: Vec<HostId>,
-    /// The number of voters that it is to regain, if the export has fewer, as after a recovery.
+    /// The number of voters that it is to regain, if the export has fewer, as after a recovery. If the export has a
+    /// member that awaits its promotion, this is at least the number of its voters, and a restore drops that member.
     #[serde(skip)]
     pub regrows_to: Option<usize>,
 }

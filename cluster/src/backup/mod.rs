@@ -17,6 +17,7 @@ mod exports;
 mod handle;
 mod import_error;
 mod inventory;
+pub(crate) mod left_out;
 mod manifest;
 mod progress;
 mod remote;

@@ -5,8 +5,7 @@
 use super::contents::Export;
 use super::manifest::{ClusterGroup, ClusterManifest, DeletedGroup};
 use super::remote::Remote;
-use super::service::Unrestored;
-use super::{BackupError, BackupManifest};
+use super::{BackupError, BackupManifest, left_out};
 use crate::catalog::{self, Catalog, CatalogLock, ClusterId, ClusterRecord, GroupRecord, GroupState, LockKind, Policy};
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
@@ -18,6 +17,10 @@ use std::time::Duration;
 /// The least time for a request to the catalog, however short the barriers' timeout is.
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
+/// The origin that is recorded for a merged range, whose own is forgotten. Unlike zero it matches no replica, so the
+/// record deletes none.
+const MERGED_ORIGIN: u64 = 1;
+
 /// The cluster, during one attempt at its backup.
 pub(super) struct ClusterScope {
     pub(super) remote: Remote,
@@ -28,7 +31,7 @@ pub(super) struct ClusterScope {
     /// The catalog as it was last read.
     contents: catalog::Contents,
     epoch: GroupEpoch,
-    /// The groups that a restore has left out, and of which the catalog has no record.
+    /// The groups that a restore has left out, and that have not existed since.
     pub(super) left_out: BTreeSet<GroupId>,
 }
 
@@ -40,7 +43,9 @@ impl ClusterScope {
         let lock = catalog.lock(LockKind::Backup, &format!("a backup at host {}", node.rpc().id()), timeout).await?;
         catalog.take_in_new_hosts(timeout).await?;
         let (contents, epoch) = read(node, &catalog, timeout).await?;
-        let left_out = left_out(node, &catalog, &contents, timeout).await?;
+        let hosts = Vec::from_iter(node.hosts().into_iter().filter(|host| !node.rpc().is_unreachable(*host)));
+        let listed = left_out::listed(node, hosts, TIMEOUT_MIN).await;
+        let left_out = left_out::unrecorded(&catalog, &contents, listed, timeout).await?;
         let remote = Remote::new(Arc::clone(node), seed);
         Ok(Self { remote, node: Arc::clone(node), catalog, timeout, _lock: lock, contents, epoch, left_out })
     }
@@ -59,7 +64,10 @@ impl ClusterScope {
     }
 
     pub(super) fn is_live(&self, group: GroupId) -> bool {
-        self.record(group).map_or(self.left_out.contains(&group), |record| record.state == GroupState::Live)
+        match self.record(group).map(|record| record.state) {
+            None | Some(GroupState::Reserved) => self.left_out.contains(&group),
+            Some(state) => state == GroupState::Live,
+        }
     }
 
     pub(super) fn live(&self) -> impl Iterator<Item = GroupId> {
@@ -73,6 +81,8 @@ impl ClusterScope {
     }
 
     /// The voters that an exported group is to regain, or has regained since, if they are more than the export has.
+    /// An export with a member that awaits its promotion always has a number, which tells a restore to drop that
+    /// member.
     pub(super) fn voters_to_regain(&self, export: &Export) -> Option<usize> {
         let (epoch, members) = (export.entry.epoch, &export.members);
         // The catalog may not have heard of a new child yet, which begins like its parent.
@@ -85,7 +95,8 @@ impl ClusterScope {
             None => (epoch > FIRST_EPOCH && members.hosts.len() == 1 && !members.removed.is_empty())
                 .then_some(catalog::RECOVERED_VOTERS),
         };
-        wanted.map(usize::from).filter(|wanted| *wanted > members.voters.len())
+        let more = wanted.map(usize::from).filter(|wanted| *wanted > members.voters.len());
+        more.or((!members.promotions.is_empty()).then_some(members.voters.len()))
     }
 
     /// A restore in place can raise the hosts' generation above the one in the catalog's state.
@@ -105,12 +116,15 @@ impl ClusterScope {
         self.contents.summary.operations.wrapping_add(timeline.bits())
     }
 
-    /// Describes the cluster of which `groups` were exported. They are sorted.
-    pub(super) fn manifest(&self, groups: Vec<ClusterGroup>) -> ClusterManifest {
+    /// Describes the cluster of which `groups` were exported. They are sorted. The `merged` ranges count as deleted,
+    /// since a restored catalog could not otherwise tell them from lost ones.
+    pub(super) fn manifest(&self, groups: Vec<ClusterGroup>, merged: BTreeSet<GroupId>) -> ClusterManifest {
         let catalog::Summary { record, policy, hosts, next_id, .. } = &self.contents.summary;
         let is_exported = |group: &GroupId| groups.binary_search_by_key(group, |exported| exported.group).is_ok();
         let deleted = self.contents.groups.iter().filter(|(id, r)| r.is_deleted() && !is_exported(id));
         let deleted = deleted.map(|(group, r)| DeletedGroup { group: *group, epoch: r.epoch, origin: r.origin });
+        let merged = merged.into_iter().filter(|group| self.record(*group).is_none());
+        let merged = merged.map(|group| DeletedGroup { group, epoch: FIRST_EPOCH, origin: MERGED_ORIGIN });
         let active = hosts
             .iter()
             .filter(|(id, host)| host.state != catalog::HostState::Retired && !self.node.host().is_banned(**id));
@@ -126,28 +140,10 @@ impl ClusterScope {
             replicas: policy.replicas,
             repair_after_ms: policy.repair_after.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
             balance: policy.balance,
-            deleted: deleted.collect(),
+            deleted: deleted.chain(merged).collect(),
             groups,
         }
     }
-}
-
-/// Every host of the restore lists these groups, so one that answers is enough.
-async fn left_out(
-    node: &Node,
-    catalog: &Catalog,
-    contents: &catalog::Contents,
-    timeout: Duration,
-) -> Result<BTreeSet<GroupId>, ClusterError> {
-    let hosts = node.hosts().into_iter().filter(|host| !node.rpc().is_unreachable(*host));
-    let lists = node.rpc().call_all(hosts, &Unrestored, TIMEOUT_MIN).all().await;
-    let listed = lists.into_values().flatten().flatten().filter(|group| !contents.groups.contains_key(group));
-    let (listed, mut left_out) = (BTreeSet::from_iter(listed), BTreeSet::new());
-    for group in listed {
-        // The contents omit the ranges that were merged into others.
-        left_out.extend(catalog.group(group, timeout).await?.is_none().then_some(group));
-    }
-    Ok(left_out)
 }
 
 async fn read(

@@ -77,7 +77,7 @@ impl Catalog {
         self.read_locally(&Query::Summary).await
     }
 
-    async fn read_locally<T: DeserializeOwned>(&self, query: &Query) -> Result<T> {
+    pub(crate) async fn read_locally<T: DeserializeOwned>(&self, query: &Query) -> Result<T> {
         let unavailable = |reason: String| ClusterError::CatalogUnavailable { reason };
         let replica = self.node.host().group(self.id()).ok_or_else(|| unavailable("its replica is stopped".into()))?;
         let mut reads = Reads::<CatalogMachine>::new();

@@ -1,6 +1,7 @@
 //! What the catalog records. These types are stored as postcard, so their fields and variants keep their order.
 
 use super::ClusterRecord;
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Index, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,6 +63,17 @@ impl GroupRecord {
     #[doc(hidden)]
     pub fn deleted(epoch: GroupEpoch, origin: u64) -> Self {
         Self { state: GroupState::Deleted, origin, ..Self::live(None, epoch, None, Vec::new()) }
+    }
+
+    /// A gone group whose keys have returned to an ancestor. No life begins in `epoch`, so the group stays missing, and
+    /// a replica that returns is superseded.
+    pub(crate) fn displaced(epoch: GroupEpoch, parent: Option<GroupId>) -> Self {
+        Self::live(None, epoch, parent, Vec::new())
+    }
+
+    /// Whether it is the record of a [displaced](Self::displaced) group.
+    pub(crate) fn is_displaced(&self) -> bool {
+        self.state == GroupState::Live && self.epoch > FIRST_EPOCH && self.origin == 0 && self.hosts.is_empty()
     }
 
     pub(crate) fn new(state: GroupState, factory: Option<String>, history: History) -> Self {

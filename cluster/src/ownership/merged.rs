@@ -49,15 +49,26 @@ impl Catalog {
     pub(crate) async fn add_merged(
         &self,
         records: &mut BTreeMap<GroupId, GroupRecord>,
-        mut ranges: Vec<GroupId>,
+        ranges: Vec<GroupId>,
         timeout: Duration,
+    ) -> Result<(), ClusterError> {
+        let read = |batch| async move { self.read(&Query::Merged(batch), timeout).await };
+        self.add_merged_from(records, ranges, read).await
+    }
+
+    /// Like [`Self::add_merged`], with the answers of `read` to [`Query::Merged`].
+    pub(crate) async fn add_merged_from<F: Future<Output = Result<MergedGroups, ClusterError>>>(
+        &self,
+        records: &mut BTreeMap<GroupId, GroupRecord>,
+        mut ranges: Vec<GroupId>,
+        read: impl Fn(Vec<GroupId>) -> F,
     ) -> Result<(), ClusterError> {
         if self.node.host().finalized_level() < MERGED_LEVEL {
             return Ok(());
         }
         ranges.retain(|group| !records.contains_key(group));
         for batch in ranges.chunks(QUERY_GROUPS_MAX) {
-            let merged: MergedGroups = self.read(&Query::Merged(batch.to_vec()), timeout).await?;
+            let merged = read(batch.to_vec()).await?;
             let found = batch.iter().filter(|group| merged.contains(**group));
             records.extend(found.map(|group| (*group, GroupRecord::deleted(FIRST_EPOCH, 0))));
         }

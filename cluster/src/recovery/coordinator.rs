@@ -4,10 +4,11 @@ use super::RecoverOptions;
 use super::plan::{Listing, Planner, Step};
 use super::report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
 use super::service::{
-    Accept, Ban, Check, Checked, Date, Discard, Execute, Inspect, Inspected, LastStarts, PAGE_GROUPS, Peek,
+    Accept, Ban, Check, Checked, Date, Discard, Execute, Inspect, Inspected, LastStarts, Minorities, PAGE_GROUPS, Peek,
+    PeekMerged,
 };
 use crate::catalog::record::Exchange;
-use crate::catalog::{Command, GroupRecord, GroupState, TICK};
+use crate::catalog::{Catalog, Command, GroupRecord, GroupState, TICK};
 use crate::rpc::{FanOut, Method};
 use crate::survey::{Consult, Detail, Scope, Survey};
 use crate::{ClusterError, Node, ownership};
@@ -20,14 +21,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 type Result<T> = std::result::Result<T, ClusterError>;
+type Records = BTreeMap<GroupId, GroupRecord>;
 
 /// How long a survivor may take for the first request, which includes its wait for the lost hosts.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a survivor that is busy or starting is asked again for its groups.
 const LIST_GRACE: Duration = Duration::from_secs(3);
-/// The pause between two surveys of the ranges.
-const RANGES_PAUSE: Duration = Duration::from_millis(250);
-/// How long the catalog may take to list the groups. The report does without it after that.
+/// The pause between two surveys of the ranges, or of the restored groups that wait.
+const SURVEY_PAUSE: Duration = Duration::from_millis(250);
+/// How long those groups may take to be admitted, which is two pauses of their hosts' checks.
+const ADMISSION_GRACE: Duration = Duration::from_secs(10);
+/// How long a catalog with a quorum may take to list the groups.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most rounds of orders. A later round replaces a replica whose state was lost, or recovers a late child.
 const ROUNDS_MAX: usize = 8;
@@ -46,6 +50,8 @@ struct Coordinator {
     survivors: BTreeSet<HostId>,
     /// See [`Listing::cut_off`].
     cut_off: BTreeSet<HostId>,
+    /// The groups that were restored offline on too few hosts, and had not been admitted at the start. Each has a host.
+    minorities: BTreeMap<GroupId, HostId>,
     deadline: Time,
     /// The orders that this call has tried to carry out.
     tried: BTreeSet<(GroupId, GroupEpoch)>,
@@ -75,6 +81,15 @@ pub(crate) async fn declare_lost(node: Arc<Node>, host: HostId, survivors: BTree
     coordinator.ban(&Ban { stores: stores.into_iter().collect() }).await
 }
 
+/// Records the children that none of these hosts has, and that a rebuilt catalog therefore lacks. They are then missing
+/// until they return, or are restored or deleted.
+pub(crate) async fn record_absent_children(node: Arc<Node>, survivors: BTreeSet<HostId>) -> Result<()> {
+    let coordinator = Coordinator { survivors, ..Coordinator::new(node, RecoverOptions::new([]), Box::new(drop)) };
+    let (mut listing, catalog) = (coordinator.list().await?, coordinator.node.catalog()?);
+    listing.complete(Some(catalog.contents(CATALOG_TIMEOUT).await?.groups));
+    coordinator.mirror(&catalog, &listing.missing_records()).await
+}
+
 /// Whether the catalog serves, given the step of its group.
 fn has_quorum(catalog: &BTreeMap<GroupId, Step>) -> bool {
     catalog.values().all(|step| matches!(step, Step::Nothing))
@@ -85,8 +100,8 @@ impl Coordinator {
         let lost = &options.lost | &node.host().banned_hosts();
         let survivors = &node.hosts() - &options.lost;
         let deadline = node.rpc().after(options.timeout);
-        let (cut_off, tried, failures) = Default::default();
-        Self { progress, node, options, lost, survivors, cut_off, deadline, tried, failures }
+        let (cut_off, minorities, tried, failures) = Default::default();
+        Self { progress, node, options, lost, survivors, cut_off, minorities, deadline, tried, failures }
     }
 
     async fn run(mut self) -> Result<RecoveryReport> {
@@ -96,9 +111,11 @@ impl Coordinator {
         self.check_one_cluster().await?;
         self.check_names().await?;
         self.cut_off = self.find_cut_off().await?;
+        self.minorities = self.find_minorities().await?;
         if !self.options.dry_run {
             self.ban(&ban).await?;
         }
+        let mut has_waited = false;
         for round in 0.. {
             let (listing, mut catalog) = self.list_with_catalog().await?;
             let is_over = self.options.dry_run || round == ROUNDS_MAX;
@@ -111,6 +128,11 @@ impl Coordinator {
                 }
                 if listing.records().is_some() && has_quorum(&catalog) {
                     self.complete_catalog(&listing).await?;
+                }
+                if !has_waited && self.unadmitted(&listing).next().is_some() {
+                    self.await_admissions(&listing).await?;
+                    has_waited = true;
+                    continue;
                 }
             }
             let suspects = listing.suspects().into_iter().map(|group| (group, None));
@@ -139,6 +161,29 @@ impl Coordinator {
                 }
                 self.node.sleep(TICK).await?;
             }
+        }
+        Ok(())
+    }
+
+    async fn find_minorities(&self) -> Result<BTreeMap<GroupId, HostId>> {
+        let (request, mut minorities) = (Minorities, BTreeMap::new());
+        let replies = FanOut::new(self.survivors.clone(), |host| self.ask_unless_older(host, &request)).all().await;
+        for (host, groups) in replies {
+            minorities.extend(groups?.into_iter().map(|group| (group, host)));
+        }
+        Ok(minorities)
+    }
+
+    /// Those of the minorities that are all that is left of their groups.
+    fn unadmitted<'a>(&'a self, listing: &'a Listing) -> impl Iterator<Item = (GroupId, HostId)> + 'a {
+        self.minorities.iter().map(|(group, host)| (*group, *host)).filter(|(group, _)| !listing.has_state(*group))
+    }
+
+    /// Gives their hosts time to admit them, now that the hosts for which they wait are declared lost.
+    async fn await_admissions(&self, listing: &Listing) -> Result<()> {
+        let until = self.node.rpc().after(ADMISSION_GRACE).min(self.deadline);
+        while self.node.rpc().now() < until && self.find_minorities().await?.keys().any(|it| !listing.has_state(*it)) {
+            self.node.sleep(SURVEY_PAUSE).await?;
         }
         Ok(())
     }
@@ -243,8 +288,20 @@ impl Coordinator {
 
     /// Checks that every named host is one of the cluster, and that no group depends on one that is not asked.
     async fn check_names(&self) -> Result<()> {
-        let ((listing, _), directory) = (self.list_with_catalog().await?, self.node.rpc().directory());
+        let listing = match self.list_with_catalog().await {
+            Ok((listing, _)) => listing,
+            // The catalog may be silent because it depends on such a host.
+            Err(error) => {
+                let overlooked = self.list().await.ok().and_then(|listing| self.check_asked(&listing).err());
+                return Err(overlooked.unwrap_or(error));
+            }
+        };
         self.check_known(|named| listing.names_host(named))?;
+        self.check_asked(&listing)
+    }
+
+    fn check_asked(&self, listing: &Listing) -> Result<()> {
+        let directory = self.node.rpc().directory();
         let retired = directory.iter().filter(|entry| entry.retired).map(|entry| entry.host).collect();
         match listing.overlooked_host(&self.survivors, &self.lost, &retired) {
             Some((other, group)) => Err(ClusterError::Invalid(format!(
@@ -262,6 +319,7 @@ impl Coordinator {
                 || host.is_banned(named)
                 || !host.last_store_of(named).is_zero()
                 || directory.iter().any(|entry| entry.host == named)
+                || crate::restore::has_waiting_member(host, named)
                 || is_listed(named)
         };
         match self.options.lost.iter().find(|named| !is_known(**named)) {
@@ -276,18 +334,14 @@ impl Coordinator {
     async fn list_with_catalog(&self) -> Result<(Listing, BTreeMap<GroupId, Step>)> {
         let (mut listing, record) = (self.list().await?, self.node.catalog_record());
         let catalog = self.plan(&listing, Vec::from_iter(record.map(|record| (record.group, None)))).await?;
-        let mut records = self.records(&catalog).await;
-        if let Some(records) = records.as_mut().filter(|_| has_quorum(&catalog)) {
-            let timeout = self.node.rpc().until(self.deadline).min(CATALOG_TIMEOUT);
-            self.node.catalog()?.add_merged(records, listing.ranges(), timeout).await?;
-        }
-        listing.complete(records);
         listing.is_catalog_behind = record.is_some_and(|record| {
             let done = listing.orders().find(|order| order.group == record.group);
             let mut orders = catalog.values().filter_map(Step::order).chain(done);
             // A rebuilt catalog knows only what the hosts that it found had.
             record.generation > 1 || orders.any(|order| !order.is_whole)
         });
+        let records = self.records(&catalog, listing.maybe_merged()).await?;
+        listing.complete(records);
         Ok((listing, catalog))
     }
 
@@ -505,7 +559,7 @@ impl Coordinator {
                     self.ask(host, &Discard { replicas: page.to_vec() }).await?;
                 }
             }
-            self.record_gone(listing, &steps).await?;
+            self.record_gone(listing, &steps, &absorbed).await?;
         }
         Ok(RecoveryReport {
             dry_run: self.options.dry_run,
@@ -539,19 +593,31 @@ impl Coordinator {
             if doubtful.is_empty() || self.node.rpc().now() >= until {
                 break;
             }
-            self.node.sleep(RANGES_PAUSE).await?;
+            self.node.sleep(SURVEY_PAUSE).await?;
         }
         Ok(())
     }
 
     /// Records the gone children that the catalog has missed, so that they are missing until they are restored or deleted.
-    async fn record_gone(&self, listing: &Listing, steps: &BTreeMap<GroupId, Step>) -> Result<()> {
+    /// Ends the lives of the `absorbed` ones, whose directories may still return.
+    async fn record_gone(
+        &self,
+        listing: &Listing,
+        steps: &BTreeMap<GroupId, Step>,
+        absorbed: &[EpochOrder],
+    ) -> Result<()> {
         let Ok(catalog) = self.node.catalog() else { return Ok(()) };
         if steps.get(&catalog.id()).is_some_and(|step| !matches!(step, Step::Nothing)) {
             return Ok(());
         }
         let gone = steps.iter().filter(|(_, step)| matches!(step, Step::Gone));
-        let records = Vec::from_iter(gone.filter_map(|(group, _)| Some((*group, listing.missing_record(*group)?))));
+        let missing = gone.filter_map(|(group, _)| Some((*group, listing.missing_record(*group)?)));
+        let displaced = absorbed.iter().map(|order| (order.group, listing.displaced_record(order)));
+        let records = Vec::from_iter(missing.chain(displaced));
+        self.mirror(&catalog, &records).await
+    }
+
+    async fn mirror(&self, catalog: &Catalog, records: &[(GroupId, GroupRecord)]) -> Result<()> {
         for page in records.chunks(PAGE_GROUPS) {
             let timeout = self.node.rpc().until(self.deadline).min(CATALOG_TIMEOUT);
             catalog.propose::<()>(&Command::Mirror(page.to_vec()), timeout).await?;
@@ -570,22 +636,54 @@ impl Coordinator {
         Some(records.iter().filter(|(_, record)| exists(record)).map(|(group, _)| *group).collect())
     }
 
-    /// The records of the catalog, or of the replica that would continue it.
-    async fn records(&self, steps: &BTreeMap<GroupId, Step>) -> Option<BTreeMap<GroupId, GroupRecord>> {
-        let (catalog, mut groups, mut after) = (self.node.catalog().ok()?, BTreeMap::new(), None);
-        loop {
-            let page = match steps.get(&catalog.id()) {
-                None | Some(Step::Nothing) => {
-                    catalog.groups(after, self.node.rpc().until(self.deadline).min(CATALOG_TIMEOUT)).await
+    /// The records of the catalog, or of the replica that would continue it, with those of the `ranges` that were
+    /// merged. `None` if there is neither, or that replica is stopped.
+    async fn records(&self, steps: &BTreeMap<GroupId, Step>, ranges: Vec<GroupId>) -> Result<Option<Records>> {
+        let Ok(catalog) = self.node.catalog() else { return Ok(None) };
+        match steps.get(&catalog.id()) {
+            None | Some(Step::Nothing) => self.read_records(&catalog, ranges).await.map(Some),
+            Some(Step::Propose(order) | Step::Finish(order)) => {
+                match self.peek_records(&catalog, order.host, ranges).await {
+                    Err(ClusterError::CatalogUnavailable { .. } | ClusterError::NoCatalog) => Ok(None),
+                    records => records.map(Some),
                 }
-                Some(Step::Propose(order) | Step::Finish(order)) => self.ask(order.host, &Peek { after }).await,
-                Some(Step::Gone | Step::Refuse(_)) => return None,
+            }
+            Some(Step::Gone | Step::Refuse(_)) => Ok(None),
+        }
+    }
+
+    /// Reads a catalog that has a quorum. Without its records, deleted and superseded groups would pass for current.
+    async fn read_records(&self, catalog: &Catalog, ranges: Vec<GroupId>) -> Result<Records> {
+        let rpc = self.node.rpc();
+        let until = rpc.after(CATALOG_TIMEOUT).min(self.deadline);
+        loop {
+            let read = async {
+                let mut records = catalog.contents(rpc.until(until)).await?.groups;
+                catalog.add_merged(&mut records, ranges.clone(), rpc.until(until)).await.map(|()| records)
             };
-            let page = page.ok()?;
-            groups.extend(page.groups);
+            match read.await {
+                Err(ClusterError::CatalogUnavailable { .. }) if rpc.now() < until => self.node.sleep(TICK).await?,
+                Err(ClusterError::CatalogUnavailable { reason }) => {
+                    return Err(ClusterError::Timeout(format!(
+                        "the catalog has a quorum, but does not answer ({reason}); repeat the recovery, after a \
+                         restart of the catalog's hosts or, if that does not help, `longboat cluster init --rebuild`"
+                    )));
+                }
+                records => return records,
+            }
+        }
+    }
+
+    /// Reads the catalog's replica on `host`.
+    async fn peek_records(&self, catalog: &Catalog, host: HostId, ranges: Vec<GroupId>) -> Result<Records> {
+        let (mut records, mut after) = (Records::new(), None);
+        loop {
+            let page = self.ask(host, &Peek { after }).await?;
+            records.extend(page.groups);
             after = page.next;
             if after.is_none() {
-                return Some(groups);
+                let peek = |groups| async move { self.ask_unless_older(host, &PeekMerged { groups }).await };
+                return catalog.add_merged_from(&mut records, ranges, peek).await.map(|()| records);
             }
         }
     }
@@ -619,7 +717,7 @@ impl Coordinator {
                     let delete = format!("`longboat cluster delete-group {group}`{place}");
                     let restore = if place.is_empty() { "`longboat cluster restore`" } else { "`longboat restore`" };
                     let remedy = match owners.get(&group) {
-                        _ if is_catalog => "run `longboat cluster init --rebuild`".to_owned(),
+                        _ if is_catalog => "run `longboat cluster init --rebuild`, and repeat the recovery".to_owned(),
                         Some(owner) => format!(
                             "group {owner} owns its keys again, as before their split; run {delete}, or delete group \
                              {owner} and restore both with {restore}"
@@ -639,6 +737,16 @@ impl Coordinator {
         }
         for (&group, reason) in &self.failures {
             groups.insert(group, without(group, RecoveryOutcome::NotRecovered, Some(reason.clone())));
+        }
+        for (group, host) in self.unadmitted(listing) {
+            if self.options.dry_run {
+                let outcome = without(group, RecoveryOutcome::MayHaveLostWrites, None);
+                groups.insert(group, GroupRecovery { host: Some(host), ..outcome });
+            } else {
+                let reason =
+                    format!("its offline restore still waits; see the log of host {host}, and repeat the recovery");
+                groups.entry(group).or_insert(without(group, RecoveryOutcome::NotRecovered, Some(reason)));
+            }
         }
         if self.options.dry_run {
             groups.extend(steps.values().filter_map(Step::order).flat_map(recovered));

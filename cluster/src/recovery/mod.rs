@@ -20,7 +20,7 @@
 //!   So is one that lacks the split towards a later descendant, or may lack it because nothing records the groups between them.
 //!   So is one whose log has another split into the ID of a child, and a superseded child whose ancestor continues from
 //!   before their split. A gone child whose keys return to its parent is recorded on all survivors, which then refuse to
-//!   restore it alone.
+//!   restore it alone, and in the catalog, which supersedes a replica of it that returns.
 
 mod coordinator;
 #[doc(hidden)]
@@ -30,7 +30,7 @@ mod report;
 mod service;
 mod stores;
 
-pub(crate) use coordinator::declare_lost;
+pub(crate) use coordinator::{declare_lost, record_absent_children};
 pub use report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
 pub(crate) use service::{accept_orders, serve};
 

@@ -228,6 +228,17 @@ impl Listing {
             .then(|| GroupRecord::live(None, FIRST_EPOCH, Some(parent), Vec::new()))
     }
 
+    /// The records that the catalog lacks of the children that no survivor has.
+    pub(super) fn missing_records(&self) -> Vec<(GroupId, GroupRecord)> {
+        let absent = self.parents.keys().filter(|child| !self.has_state(**child) && self.record(**child).is_none());
+        absent.filter_map(|child| Some((*child, self.missing_record(*child)?))).collect()
+    }
+
+    /// The record that ends the life of the gone group which this order calls absorbed.
+    pub(super) fn displaced_record(&self, order: &EpochOrder) -> GroupRecord {
+        GroupRecord::displaced(order.epoch, self.parents.get(&order.group).copied())
+    }
+
     /// The members that will never start, although their hosts answer. No invitation starts one whose store is not named:
     /// it comes from the import that its host has missed, or from a local replica of its parent.
     fn unborn_members(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<(HostId, ReplicaId)> {
@@ -289,7 +300,12 @@ impl Listing {
     pub(super) fn suspects(&self) -> BTreeSet<GroupId> {
         let serves = |group| {
             let Some(newest) = self.newest(group) else { return false };
-            let is_absent = |id| self.replicas(group).all(|(_, replica)| replica.replica != id);
+            let is_member = |id, host, replica: &HostedReplica| {
+                (replica.replica, Some(host)) == (id, newest.membership.host_of(id))
+                    && replica.state != HostedState::Quarantined
+                    && replica.identity().relation_to(newest.identity()) == Relation::Same
+            };
+            let is_absent = |id| !self.replicas(group).any(|(host, replica)| is_member(id, host, replica));
             self.has_leader(group, newest.epoch)
                 && self.recorded_life(group).is_none_or(|recorded| recorded.epoch() <= newest.epoch)
                 && !is_blocked(&newest.membership, |id| is_absent(id) || newest.fenced.contains(&id))
@@ -302,8 +318,14 @@ impl Listing {
     }
 
     /// The groups that merge.
-    pub(super) fn ranges(&self) -> Vec<GroupId> {
+    fn ranges(&self) -> Vec<GroupId> {
         self.groups().filter(|group| self.merges(*group)).collect()
+    }
+
+    /// The groups that merge and, if a catalog that is behind may not list them, their children.
+    pub(super) fn maybe_merged(&self) -> Vec<GroupId> {
+        let parents = self.groups.values().flat_map(BTreeMap::values).filter(|it| it.merges && self.is_catalog_behind);
+        Vec::from_iter(BTreeSet::from_iter(parents.flat_map(Trace::children).chain(self.ranges())))
     }
 
     /// The survivors with a replica of a group that merges, and that the catalog does not list as live or deleted.
@@ -326,7 +348,7 @@ impl Listing {
     }
 
     /// Whether a survivor has the group's state.
-    fn has_state(&self, group: GroupId) -> bool {
+    pub(super) fn has_state(&self, group: GroupId) -> bool {
         self.replicas(group).any(|(_, HostedReplica { replica, state, membership, .. })| {
             *state != HostedState::Quarantined && !membership.hosts.is_empty() && !membership.is_witness(*replica)
         })
@@ -511,7 +533,10 @@ impl Planner<'_> {
             None => (recreated(owner)?, false),
         };
         let has_split = has_split || listed(owner).any(|listed| listed.has_child(child));
-        (!has_split).then(|| EpochOrder::absorbed(gone, listing.next_epoch(gone), GroupIdentity::new(owner, epoch)))
+        // A repeat uses up no further epoch.
+        let displaced = listing.record(gone).filter(|it| it.is_displaced() && it.epoch > listing.epochs(gone).1);
+        let unused = displaced.map_or_else(|| listing.next_epoch(gone).min(EPOCH_MAX), |record| record.epoch);
+        (!has_split).then(|| EpochOrder::absorbed(gone, unused, GroupIdentity::new(owner, epoch)))
     }
 
     fn refusal(log: &ReplicaLog, survivors: Survivors<'_>, epoch: GroupEpoch) -> Option<String> {

@@ -4,10 +4,12 @@
 //! be admitted at any moment, so a recovery of its group takes a later epoch.
 
 use crate::catalog::GroupPage;
+use crate::catalog::state::Query;
 use crate::placement::PlacementError;
 use crate::rpc::{Context, FanOut, Method};
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
+use longboat_engine::state::registry::merged::MergedGroups;
 use longboat_engine::{AdminRequest, EpochOrder, LogRequest, ReplicaLog, StartError, Starter};
 use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, StoreId, Time};
 use serde::{Deserialize, Serialize};
@@ -51,6 +53,8 @@ methods! {
     108: Peek -> GroupPage = peek;
     109: Date -> () = date;
     110: LastStarts -> Vec<(HostId, u64)> = last_starts;
+    111: Minorities -> Vec<GroupId> = minorities;
+    112: PeekMerged -> MergedGroups = peek_merged;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -129,6 +133,16 @@ pub(super) struct Discard {
 pub(super) struct Peek {
     pub(super) after: Option<GroupId>,
 }
+
+/// Like [`Peek`], for those of these groups that were merged.
+#[derive(Serialize, Deserialize)]
+pub(super) struct PeekMerged {
+    pub(super) groups: Vec<GroupId>,
+}
+
+/// Asks for the groups that were restored offline, and that wait because too few of their members have the restore.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Minorities;
 
 /// Answers recoveries, and tells the hosts that connect of the bans and their date: a banned one must stop, and a new
 /// one lacks them.
@@ -345,6 +359,14 @@ async fn discard(node: Arc<Node>, Discard { replicas }: Discard, call: Context) 
 
 async fn peek(node: Arc<Node>, Peek { after }: Peek, _: Context) -> Result<GroupPage> {
     node.catalog()?.local_groups(after).await
+}
+
+async fn peek_merged(node: Arc<Node>, PeekMerged { groups }: PeekMerged, _: Context) -> Result<MergedGroups> {
+    node.catalog()?.read_locally(&Query::Merged(groups)).await
+}
+
+async fn minorities(node: Arc<Node>, _: Minorities, _: Context) -> Result<Vec<GroupId>> {
+    Ok(node.refusals.in_minority(node.host()))
 }
 
 /// Stops the replicas that are in an earlier epoch than the given one, and waits until their logs are durable.

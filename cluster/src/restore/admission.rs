@@ -8,6 +8,7 @@
 //! - The catalog learns of an unchecked life only here, so a refused one supersedes nothing in it.
 //! - A life that any of its hosts has refused never supersedes one that may serve, since that has gone on taking writes.
 //!   So it does that only once all of them have it, and have not.
+//! - A life that cannot elect a leader ends no other. It waits while any host has, or may have, the state of one.
 //! - The life that it replaces stops for good before the last check of the keys, so that no split of it comes later.
 //!   On a silent host it cannot. So the last check follows the record of the new life, and a recorded split reads that
 //!   record after its intent: one of the two sees the other.
@@ -23,6 +24,7 @@ use crate::survey::{Condition, Consult, Scope, Selection, Survey, loaded};
 use crate::upkeep::StrayReason;
 use crate::{ClusterError, Node};
 use longboat_engine::{AdminRequest, HostShared, HostedReplica, PeerFile};
+use longboat_raft::quorum::is_blocked;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Relation, Time};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +50,8 @@ pub(crate) struct Refusals {
     refused: Mutex<BTreeSet<GroupId>>,
     /// The last check has found that they must leave their group to another life for now.
     held: Mutex<BTreeSet<GroupId>>,
+    /// Their last obstacle was that too few members have the restore.
+    in_minority: Mutex<BTreeSet<GroupId>>,
 }
 
 impl Refusals {
@@ -55,6 +59,13 @@ impl Refusals {
     pub(crate) fn is_refused(&self, host: &HostShared, group: GroupId) -> bool {
         let is_listed = self.refused.lock().contains(&group);
         is_listed && is_waiting(host, group)
+    }
+
+    /// The groups that wait because too few of their members have the restore. A recovery may end that wait.
+    pub(crate) fn in_minority(&self, host: &HostShared) -> Vec<GroupId> {
+        let mut groups = Vec::from_iter(self.in_minority.lock().iter().copied());
+        groups.retain(|group| is_waiting(host, *group));
+        groups
     }
 
     /// Those that still wait.
@@ -93,6 +104,12 @@ enum Obstacle {
     )]
     Awaited { live: HostId, member: HostId },
     #[error(
+        "too few members run with this restore to elect a leader, and host {0} may have later writes; start the other \
+         hosts, with this restore if they are to have it, or run `longboat cluster recover` with the lost ones; if \
+         only this host has lost its disk, start it on an empty directory instead"
+    )]
+    Minority(HostId),
+    #[error(
         "this restore has begun on host {0}, and the replica waits for a leader; start that host and its replica, or run \
          `longboat cluster recover`"
     )]
@@ -110,7 +127,10 @@ impl Obstacle {
     fn is_refusal(&self) -> bool {
         !matches!(
             self,
-            Self::Awaited { .. } | Self::Begun(_) | Self::Keys(OnlineRestoreError::RelativeUnavailable { .. })
+            Self::Awaited { .. }
+                | Self::Minority(_)
+                | Self::Begun(_)
+                | Self::Keys(OnlineRestoreError::RelativeUnavailable { .. })
         )
     }
 }
@@ -119,6 +139,8 @@ impl Obstacle {
 struct Findings {
     /// The groups that may serve, with their records.
     admitted: Vec<(GroupId, GroupRecord)>,
+    /// The records that end the gone descendants whose keys they take back.
+    displaced: Vec<(GroupId, GroupRecord)>,
     /// What each host must stop first.
     replaced: BTreeMap<HostId, End>,
     /// Some host has not answered.
@@ -185,6 +207,12 @@ pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()
 /// Whether the group's replica is unchecked, and has not heard from a leader, who would have passed the checks.
 pub(crate) fn is_waiting(host: &HostShared, group: GroupId) -> bool {
     host.registry.unchecked.contains(group)
+}
+
+/// Whether an unchecked replica has a member on that host.
+pub(crate) fn has_waiting_member(host: &HostShared, on: HostId) -> bool {
+    let mut memberships = host.registry.unchecked.groups().into_iter().filter_map(|it| host.registry.membership(it));
+    memberships.any(|(_, members)| members.hosts.values().any(|member| member.host == on))
 }
 
 impl Admission {
@@ -257,7 +285,7 @@ impl Admission {
         let found = self.judge(Census::take(&self.node, Some(catalog)).await?).await?;
         lock.check(REQUEST_TIMEOUT).await?;
         self.provenance.recorded.extend(found.admitted.iter().map(|(group, _)| *group));
-        for batch in found.admitted.chunks(BATCH_GROUPS) {
+        for batch in found.displaced.chunks(BATCH_GROUPS).chain(found.admitted.chunks(BATCH_GROUPS)) {
             catalog.propose::<()>(&Command::Mirror(batch.to_vec()), REQUEST_TIMEOUT).await?;
         }
         let admitted = self.replace(Some(catalog), found).await?;
@@ -349,6 +377,11 @@ impl Admission {
         }
         *self.node.refusals.refused.lock() = refused;
         *self.node.refusals.held.lock() = held;
+        // One that has passed stays listed until it is released.
+        let minorities = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Minority(_)));
+        let mut in_minority = self.node.refusals.in_minority.lock();
+        in_minority.retain(|group| !obstacles.contains_key(group));
+        in_minority.extend(minorities.map(|(group, _)| *group));
     }
 
     fn is_news(&mut self, group: Option<GroupId>, what: &impl ToString) -> bool {
@@ -411,6 +444,22 @@ fn awaited_member(census: &Census, replica: &HostedReplica) -> Option<HostId> {
     replica.membership.hosts.values().map(|member| member.host).find(|host| !agrees(host))
 }
 
+/// A host that may have later writes, if the replica's life has not begun and cannot elect a leader. To admit it would
+/// only stop the earlier life, and make a recovery prefer the backup.
+fn minority(census: &Census, replica: &HostedReplica) -> Option<Obstacle> {
+    let (life, members) = (replica.identity(), &replica.membership);
+    let has_begun = census.record_of(life).is_some() || census.fellows(life).any(|fellow| !fellow.trace.is_unchecked);
+    let has_it = |host: HostId| census.older.contains(&host) || census.fellows(life).any(|fellow| fellow.host == host);
+    if has_begun || !is_blocked(members, |id| !members.host_of(id).is_some_and(has_it)) {
+        return None;
+    }
+    // The members' hosts may not be among the peers yet.
+    let is_silent = |host: &HostId| !census.offers.contains_key(host) && !census.departures.has_left(*host);
+    let hosts = members.hosts.values().map(|member| member.host).chain(census.unreachable.iter().copied());
+    let silent = hosts.filter(|host| !census.older.contains(host)).find(is_silent);
+    census.predecessor(life).or(silent).map(Obstacle::Minority)
+}
+
 /// What keeps a replica from campaigning if its life may have had a leader. Unless this host `has_recorded` the life, the
 /// replica may come from a repeat of the restore, in place of one that has acknowledged writes.
 fn earlier_start(census: &Census, own: Holder<'_>, has_recorded: bool) -> Option<Obstacle> {
@@ -438,12 +487,12 @@ fn has_other_life(census: &Census, life: GroupIdentity) -> bool {
     is_recorded || !census.rivals(life).is_empty()
 }
 
-/// An epoch that rules out this life: by a recovery, by the catalog or, if that is lost, by the records of the hosts.
+/// An epoch that rules out this life: by a recovery, by the catalog or, without one, by the records of the hosts.
 fn used_epoch(census: &Census, life: GroupIdentity) -> Option<GroupEpoch> {
     if let Some(ordered) = census.ordered_epoch(life.group).filter(|ordered| *ordered >= life.epoch()) {
         return Some(ordered.max(census.last_epoch(life.group)));
     }
-    if census.catalog.is_none() && census.has_catalog() {
+    if census.catalog.is_none() {
         let deleted =
             census.traces(life.group).filter_map(|(_, trace)| Some(History(trace.deleted.as_ref()?.history).epoch()));
         return deleted.max().filter(|deleted| *deleted >= life.epoch());
@@ -467,10 +516,11 @@ fn judge(node: &Node, census: &Census, Provenance { together, sources, recorded 
         let obstacle = (foreign.filter(|_| has_other_life(census, replica.identity())).map(Obstacle::OtherCluster))
             .or_else(|| used_epoch(census, replica.identity()).map(Obstacle::EpochUsed))
             .or_else(|| earlier_start(census, own, recorded.contains(&group)))
-            .or_else(|| rivalry(census, replica, trace.is_refused));
+            .or_else(|| rivalry(census, replica, trace.is_refused))
+            .or_else(|| minority(census, replica));
         match obstacle {
             // It is better refused now, if its keys are not free.
-            Some(obstacle @ Obstacle::Awaited { .. }) => awaiting.push((group, obstacle)),
+            Some(obstacle @ (Obstacle::Awaited { .. } | Obstacle::Minority(_))) => awaiting.push((group, obstacle)),
             Some(obstacle) => {
                 obstacles.insert(group, obstacle);
                 continue;
@@ -507,7 +557,8 @@ fn judge(node: &Node, census: &Census, Provenance { together, sources, recorded 
         if blocked.is_empty() {
             let admitted = Vec::from_iter(records);
             let is_partial = !census.unreachable.is_empty();
-            return Findings { replaced: replaced_by(census, &admitted), admitted, is_partial, obstacles };
+            let displaced = family.displaced().into_values().flatten().collect();
+            return Findings { replaced: replaced_by(census, &admitted), admitted, displaced, is_partial, obstacles };
         }
         for (group, obstacle) in blocked {
             restored.remove(&group);

@@ -19,6 +19,7 @@ pub(super) struct Census {
     /// The hosts that have not, and those whose build lacks the request.
     pub(super) unreachable: BTreeSet<HostId>,
     pub(super) older: BTreeSet<HostId>,
+    pub(super) departures: Departures,
     traces: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
     /// The last epoch that a recovery has chosen for each group, also as the child of another.
     ordered: BTreeMap<GroupId, GroupEpoch>,
@@ -64,7 +65,7 @@ impl Census {
             let ranges = Vec::from_iter(census.traces.keys().copied().filter(|group| census.merges(*group)));
             catalog.add_merged(&mut contents.groups, ranges, REQUEST_TIMEOUT).await?;
         }
-        Ok(Self { catalog: contents, ..census })
+        Ok(Self { catalog: contents, departures, ..census })
     }
 
     /// Asks these hosts, about all groups or `only` some.
@@ -146,7 +147,8 @@ impl Census {
 
     /// The group's record, if it is that of this life.
     pub(super) fn record_of(&self, life: GroupIdentity) -> Option<&GroupRecord> {
-        self.record(life.group).filter(|record| life.relation_to(record.identity(life.group)) == Relation::Same)
+        let record = self.record(life.group).filter(|record| !record.is_displaced());
+        record.filter(|record| life.relation_to(record.identity(life.group)) == Relation::Same)
     }
 
     pub(super) fn traces(&self, group: GroupId) -> impl Iterator<Item = (HostId, &Trace)> {
@@ -196,6 +198,14 @@ impl Census {
         others.iter().copied().filter(may_serve).collect()
     }
 
+    /// A host with the state of an earlier life that nothing has ended, whether or not that has a quorum.
+    pub(super) fn predecessor(&self, life: GroupIdentity) -> Option<HostId> {
+        let earlier = self.replicas(life.group).filter(|holder| holder.replica.epoch < life.epoch());
+        let mut kept =
+            earlier.filter(|holder| has_state(holder.replica) && !holder.has_ended() && self.counts(*holder));
+        kept.find(|holder| !holder.trace.is_unchecked).map(|holder| holder.host)
+    }
+
     /// A host that has not answered, and on which the catalog places another life of the group.
     pub(super) fn silent_rival(&self, life: GroupIdentity) -> Option<HostId> {
         let record = self.record(life.group).filter(|record| !record.is_deleted())?;
@@ -212,15 +222,14 @@ impl Census {
         }
         match self.record(group) {
             Some(record) if record.is_deleted() && life.ends_with(record.identity(group)) => false,
-            Some(record) if life.relation_to(record.identity(group)) == Relation::Same => true,
-            _ => !trace.is_unchecked,
+            _ => !trace.is_unchecked || self.record_of(life).is_some(),
         }
     }
 
     /// Whether the group has a holder, is being split off, or may be on a host that has not answered. A recorded child
     /// that no host has reported may be on any.
     pub(super) fn exists(&self, group: GroupId) -> bool {
-        let record = self.record(group).filter(|record| !record.is_deleted());
+        let record = self.record(group).filter(|record| !record.is_deleted() && !record.is_displaced());
         let is_unreported = |record: &GroupRecord| record.parent.is_some() && record.hosts.is_empty();
         !self.holders(group).is_empty()
             || (record.is_some_and(is_unreported) && !self.unreachable.is_empty())

@@ -56,6 +56,15 @@ struct Turn {
     hosts: BTreeSet<HostId>,
 }
 
+/// What a restore is to do, and what it leaves alone.
+struct Work {
+    plans: Vec<Planned>,
+    /// The named groups that exist, each with a host that has it.
+    existing: BTreeMap<GroupId, HostId>,
+    /// See [`OnlineRestoreReport::unavailable`].
+    unavailable: Vec<GroupId>,
+}
+
 pub(super) async fn restore(
     node: Arc<Node>,
     dir: PathBuf,
@@ -96,7 +105,7 @@ impl Coordinator {
         };
         let census = self.census(&catalog).await?;
         let hosts = census.offers.keys().copied().collect();
-        let (plans, mut existing) = self.plan(Arc::clone(&manifest), census).await?;
+        let Work { plans, mut existing, unavailable } = self.plan(Arc::clone(&manifest), census).await?;
         self.verify(&plans).await?;
         // Last, since its remedy deletes the group.
         if let Some((group, host)) = existing.pop_first() {
@@ -107,7 +116,7 @@ impl Coordinator {
             None => plans.iter().map(|plan| plan.report(plan.hosts.iter().copied())).collect(),
         };
         let existing = if self.options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
-        Ok(OnlineRestoreReport { dry_run, groups, existing })
+        Ok(OnlineRestoreReport { dry_run, groups, existing: existing - unavailable.len(), unavailable })
     }
 
     async fn census(&self, catalog: &Catalog) -> Result<Census> {
@@ -122,12 +131,8 @@ impl Coordinator {
         }
     }
 
-    /// Plans as if the named groups that exist were deleted. Also returns those, each with a host that has it.
-    async fn plan(
-        &self,
-        manifest: Arc<BackupManifest>,
-        mut census: Census,
-    ) -> Result<(Vec<Planned>, BTreeMap<GroupId, HostId>)> {
+    /// Plans as if the named groups that exist were deleted.
+    async fn plan(&self, manifest: Arc<BackupManifest>, mut census: Census) -> Result<Work> {
         let (own, named) = (self.node.rpc().id(), self.options.groups.clone());
         self.on_pool(move |dir, starter| {
             let existing =
@@ -145,7 +150,9 @@ impl Coordinator {
             // The backup need not be intact in what is not restored.
             let nonce = |export: &BackupGroup| Some((export.group, dir.lineage(export.name()).ok()?.parent()?.nonce));
             let nonces = planner.orphans().filter_map(nonce).collect();
-            Ok((planner.plan(&selected, &headers, &nonces)?, existing))
+            let plans = planner.plan(&selected, &headers, &nonces)?;
+            let unavailable = if named.is_none() { planner.unavailable(&plans) } else { Vec::new() };
+            Ok(Work { plans, existing, unavailable })
         })
         .await
     }
@@ -232,7 +239,8 @@ impl Coordinator {
                 self.ask(host, &clear).await?;
             }
         }
-        let records = plans.iter().filter_map(|plan| Some((plan.life.group, plan.record.clone()?))).collect();
+        let records = plans.iter().filter_map(|plan| Some((plan.life.group, plan.record.clone()?)));
+        let records = records.chain(plans.iter().flat_map(|plan| plan.displaced.clone())).collect();
         turn.catalog.propose::<()>(&Command::Mirror(records), REQUEST_TIMEOUT).await?;
         for (plan, staged) in plans.iter().zip(staged) {
             self.start(&turn.catalog, plan, staged).await?;

@@ -30,7 +30,7 @@ mod turn;
 pub mod unchecked;
 
 pub use admission::start;
-pub(crate) use admission::{Refusals, is_waiting};
+pub(crate) use admission::{Refusals, has_waiting_member, is_waiting};
 pub use error::OnlineRestoreError;
 pub use report::{OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport, RestoreOutcome, RestoredGroup};
 pub(crate) use service::serve;

@@ -5,14 +5,17 @@
 //! - they descend from different children of one group, and one life of that group has made both splits.
 //!
 //! The existing groups satisfy this among themselves, so a restored one is compared only with its nearest relatives.
+//! A gone group is no owner, but its directory may return. So a restore that takes its keys also ends its life.
 
 use super::OnlineRestoreError;
 use super::census::{Census, Holder};
 use super::spans::Spans;
 use crate::backup::BackupManifest;
+use crate::catalog::{GroupRecord, GroupState};
 use crate::survey::Links;
+use longboat_engine::EPOCH_MAX;
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_raft::{GroupId, Index};
+use longboat_raft::{GroupEpoch, GroupId, Index};
 use longboat_rsm::lineage::nonces_agree;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -163,6 +166,29 @@ impl<'a> Family<'a> {
             Some(owner) => Err(OnlineRestoreError::KeysOwned { group, owner }),
             None => Ok(None),
         }
+    }
+
+    /// For each restored group, the records that end the gone descendants whose keys it takes back. Ranges that merge
+    /// need none: they do not serve while the catalog lists a gone one.
+    pub(super) fn displaced(&self) -> BTreeMap<GroupId, Vec<(GroupId, GroupRecord)>> {
+        let (census, mut displaced) = (self.census, BTreeMap::<_, Vec<_>>::new());
+        let is_owner = |group: GroupId| self.restored.contains_key(&group) || census.exists(group);
+        let parent = |group: &GroupId| self.parents.get(group).map(|(parent, _)| *parent);
+        for (&gone, record) in census.catalog.iter().flat_map(|catalog| &catalog.groups) {
+            if record.state != GroupState::Live || record.is_displaced() || is_owner(gone) || census.merges(gone) {
+                continue;
+            }
+            // Imports can make the ancestors form a cycle.
+            let line = std::iter::successors(Some(gone), parent).take(self.parents.len());
+            let nearest = line.filter_map(|child| Some((child, parent(&child)?))).find(|(_, above)| is_owner(*above));
+            if let Some((child, owner)) = nearest
+                && self.restored.get(&owner).is_some_and(|links| !self.has_split(links, child))
+            {
+                let epoch = GroupEpoch(census.last_epoch(gone).0 + 1).min(EPOCH_MAX);
+                displaced.entry(owner).or_default().push((gone, GroupRecord::displaced(epoch, parent(&gone))));
+            }
+        }
+        displaced
     }
 
     /// An existing group that may have split off `last` in an earlier life, if this timeline has never heard of that.

@@ -31,6 +31,8 @@ pub(super) struct Planned {
     pub(super) leftovers: Vec<(HostId, ReplicaId, GroupEpoch)>,
     /// The ancestor that has given up the group's keys, and the last epoch that it has used.
     pub(super) ancestor: Option<(GroupId, GroupEpoch)>,
+    /// The records that end the gone descendants whose keys it takes back.
+    pub(super) displaced: Vec<(GroupId, GroupRecord)>,
 }
 
 impl Planned {
@@ -99,6 +101,17 @@ impl Planner<'_> {
         if selected.is_empty() { Err(OnlineRestoreError::NothingToRestore) } else { Ok(selected) }
     }
 
+    /// The groups of the backup that are not `planned`, although no replica of their present life runs with its state.
+    pub(super) fn unavailable(&self, planned: &[Planned]) -> Vec<GroupId> {
+        let is_planned = |group: &GroupId| planned.binary_search_by_key(group, |plan| plan.life.group).is_ok();
+        let is_unavailable = |group: &GroupId| {
+            !self.census.holders(*group).is_empty()
+                && self.census.current_holders(*group).iter().all(|holder| !holder.trace.is_loaded)
+        };
+        let groups = self.manifest.groups.iter().map(|export| export.group);
+        groups.filter(|group| !is_planned(group) && is_unavailable(group)).collect()
+    }
+
     /// The exports whose parents do not exist, so that only they can say which life of it has split them off.
     pub(super) fn orphans(&self) -> impl Iterator<Item = &BackupGroup> {
         let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
@@ -136,7 +149,7 @@ impl Planner<'_> {
         let new = selected.iter().zip(headers).filter(|(one, _)| one.imported.is_none());
         let restored = new.map(|(one, header)| (one.export.group, header.links.clone())).collect();
         let family = Family::new(self.census, Some(Backup { manifest: self.manifest, nonces }), &restored);
-        let mut loads = BTreeMap::new();
+        let (mut loads, mut displaced) = (BTreeMap::new(), family.displaced());
         for group in self.census.groups() {
             self.census.holders(group).iter().for_each(|holder| *loads.entry(holder.host).or_default() += 1);
         }
@@ -160,6 +173,7 @@ impl Planner<'_> {
                 voters_wanted,
                 leftovers,
                 ancestor,
+                displaced: displaced.remove(&group).unwrap_or_default(),
             };
             if imported.is_none() {
                 plan.ancestor = family

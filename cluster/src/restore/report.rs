@@ -13,12 +13,17 @@ pub struct OnlineRestoreReport {
     pub groups: Vec<RestoredGroup>,
     /// The number of the backup's groups that were left alone because they exist. Zero if the groups were named.
     pub existing: usize,
+    /// The other groups that were left alone, sorted. They do not serve: their replicas are superseded, stopped or
+    /// without their state. Start or [recover](crate::Cluster::recover) them, or delete them and repeat the restore.
+    #[serde(default)]
+    pub unavailable: Vec<GroupId>,
 }
 
 impl OnlineRestoreReport {
-    /// Whether every group has its voters. If not, the controller adds them once there are more hosts.
+    /// Whether no group is [unavailable](Self::unavailable), and each has its voters. The controller adds those that
+    /// are lacking once there are more hosts.
     pub fn is_complete(&self) -> bool {
-        self.groups.iter().all(|group| group.voters.len() >= group.voters_wanted)
+        self.unavailable.is_empty() && self.groups.iter().all(|group| group.voters.len() >= group.voters_wanted)
     }
 }
 

@@ -153,7 +153,11 @@ fn a_recovery_does_not_bring_back_a_range_that_only_the_catalog_knows_as_merged(
     [2, 3, 5].into_iter().for_each(|id| hosts.abort(id));
     hosts.open(4);
     hosts.connected();
-    let recovered = hosts[1].cluster().recover(RecoverOptions::new([2, 3, 5].map(HostId))).wait().unwrap();
+    let options = RecoverOptions::new([2, 3, 5].map(HostId));
+    let [preview, recovered] =
+        [true, false].map(|dry_run| hosts[1].cluster().recover(options.clone().dry_run(dry_run)).wait().unwrap());
+    let listed = [&preview, &recovered].map(|report| Vec::from_iter(report.groups.iter().map(|it| it.group)));
+    assert_eq!(listed[0], listed[1]);
     let restored = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("new".into()), "{recovered:?} {restored:?}");
 }

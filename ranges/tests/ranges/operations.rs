@@ -89,6 +89,7 @@ fn a_recovery_after_a_restore_does_not_take_a_merged_range_for_gone() {
     let first = create::<Kv>(&hosts, "kv", 3);
     let rows = fill(&first, 0..10, 100);
     divide(&first, &key(5));
+    divide(&first, &key(20));
     let merged = range_of(&first, &key(5)).group;
     first.merge_at(key(5)).wait().unwrap();
     wait_for("the deletion", || {
@@ -106,12 +107,18 @@ fn a_recovery_after_a_restore_does_not_take_a_merged_range_for_gone() {
     let restored = kv(&hosts[survivor]);
     assert_eq!(collect(restored.scan(..)), rows);
     verify(&hosts, &restored);
+    // With a gap, the keys no longer tell that nothing else is missing.
+    let last = range_of(&restored, &key(20)).group;
+    until("the deletion", || hosts[survivor].cluster().delete_group(last, TIMEOUT).wait().ok());
     lost.into_iter().for_each(|id| hosts.abort(id));
 
-    let recover = || hosts[survivor].cluster().recover(RecoverOptions::new(lost.map(HostId))).wait();
-    // A host that has just responded is refused for some seconds.
-    let is_final = |outcome: &Result<_, _>| !matches!(outcome, Err(ClusterError::LostHostAnswers(_)));
-    let report = until("the recovery", || Some(recover()).filter(is_final)).unwrap();
-    assert!(report.is_complete(), "{report:?}");
-    assert_eq!(collect(restored.scan(..)), rows);
+    for dry_run in [true, false] {
+        let options = RecoverOptions::new(lost.map(HostId)).dry_run(dry_run);
+        let recover = || hosts[survivor].cluster().recover(options.clone()).wait();
+        // A host that has just responded is refused for some seconds.
+        let is_final = |outcome: &Result<_, _>| !matches!(outcome, Err(ClusterError::LostHostAnswers(_)));
+        let report = until("the recovery", || Some(recover()).filter(is_final)).unwrap();
+        assert!(report.is_complete(), "{report:?}");
+    }
+    assert!(restored.get(key(5)).wait().unwrap().is_some());
 }

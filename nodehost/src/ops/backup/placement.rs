@@ -116,6 +116,17 @@ impl RestorePlacement {
     }
 }
 
+/// Removes the members that await their promotion. A restore would leave them non-voting for good.
+pub(super) fn without_newcomers(old: &Membership) -> Membership {
+    let mut members = old.clone();
+    for id in std::mem::take(&mut members.promotions).into_keys() {
+        members.learners.remove(&id);
+        members.learners_next.remove(&id);
+        members.removed.insert(id);
+    }
+    members
+}
+
 /// The member on each host, once a joint configuration has been left. A host has two while a fenced replica is being
 /// replaced; the voter, or else the newer one, stays.
 fn settled_members(old: &Membership) -> BTreeMap<HostId, ReplicaId> {

@@ -7,7 +7,7 @@ use super::BackupDir;
 use super::Reporter;
 use super::cluster::{Layout, WholeCluster, read_intact_record, record_factories, take_led};
 use super::overlap::{Overlap, record_unchecked};
-use super::placement::Placer;
+use super::placement::{Placer, without_newcomers};
 use super::{
     BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, RestorePlacement, SkipCause, unrestored,
 };
@@ -210,10 +210,16 @@ fn select(
     let memberships = exports.iter().map(membership).collect::<Result<Vec<_>, BackupError>>()?;
     let own = memberships.iter().flat_map(|members| members.hosts.values()).filter(|member| member.host == host);
     selection.stores = (!is_in_cluster).then(|| own.map(|member| member.store).collect());
-    let mut placer = Placer::new(&options.placement, zones(manifest, options)?, &memberships);
+    // Other backups keep the members that earlier releases give them, so that all hosts of a restore agree.
+    let described = manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
+    let regrowing = BTreeSet::from_iter(described.filter(|one| one.regrows_to.is_some()).map(|one| one.group));
+    let settled = Vec::from_iter(exports.iter().zip(&memberships).map(|(export, members)| {
+        if regrowing.contains(&export.group) { without_newcomers(members) } else { members.clone() }
+    }));
+    let mut placer = Placer::new(&options.placement, zones(manifest, options)?, &settled);
     let (mut layout, mut members_digest) = (Layout::new(), 0);
-    for (export, exported) in exports.into_iter().zip(&memberships) {
-        let (group, members) = (export.group, placer.members(export.group, exported)?);
+    for ((export, exported), settled) in exports.into_iter().zip(&memberships).zip(&settled) {
+        let (group, members) = (export.group, placer.members(export.group, settled)?);
         if manifest.cluster.is_some() {
             // Every host refuses a placement that fails on any.
             let hosts = check_members(config, group, &members.membership, exported)?;
@@ -459,7 +465,13 @@ impl Restore<'_> {
             (groups, catalog) = plan_all(&found).map_err(|error| self.failed(error))?;
         }
         catalog.retain(|plan| !plan.done().was_done);
-        unrestored.extend(manifest.known_groups());
+        // The catalog of a running cluster knows its other groups better than a backup, which may be of another
+        // timeline.
+        if self.options.groups.is_some() && stores.is_none() {
+            unrestored.extend(elsewhere.iter().map(|export| export.group));
+        } else {
+            unrestored.extend(manifest.known_groups());
+        }
         unrestored.retain(|group| found.get(group).is_none_or(|state| state.removed));
         unrestored.retain(|group| exports.binary_search_by_key(group, |export| export.group).is_err());
         Ok(Plan {

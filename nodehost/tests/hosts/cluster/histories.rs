@@ -1,7 +1,8 @@
 //! Rollbacks, restores and recoveries follow each other, and still no key has two owners and no loss goes unreported.
 
 use longboat::OnlineRestoreError as Refusal;
-use longboat::RecoveryOutcome::MayHaveLostWrites;
+use longboat::RecoveryOutcome::{MayHaveLostWrites, NotRecovered};
+use longboat::view::{Finding, FindingKind};
 use longboat::*;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Barrier};
@@ -537,7 +538,7 @@ fn a_superseded_parent_whose_log_is_past_the_split_is_not_recovered_beside_the_c
         hosts.open(1);
         [2, 3].into_iter().for_each(|id| add_absent_peer(&hosts[1], id));
         hosts.connected();
-        assert_eq!(outcome(&recover(&hosts, 1, &[2, 3]), G), Some(RecoveryOutcome::NotRecovered));
+        assert_eq!(outcome(&recover(&hosts, 1, &[2, 3]), G), Some(NotRecovered));
     }
 }
 
@@ -808,7 +809,7 @@ fn a_superseded_child_is_not_recovered_beside_a_parent_from_before_the_split() {
     hosts.open(5);
     hosts.connected();
     let report = until("a recovery", || try_recover(&hosts, 1, &[]).ok());
-    assert_eq!(outcome(&report, CHILD), Some(RecoveryOutcome::NotRecovered));
+    assert_eq!(outcome(&report, CHILD), Some(NotRecovered));
     delete(&hosts, CHILD);
     assert!(recover(&hosts, 1, &[]).is_complete());
 }
@@ -829,4 +830,273 @@ fn a_backup_is_incomplete_without_a_gone_child_that_the_recovered_catalog_had_mi
     assert!(manifest.skipped.iter().any(|skipped| skipped.group == CHILD), "{manifest:?}");
     delete(&hosts, CHILD);
     back_up(&hosts);
+}
+
+/// Restores the backup of host 3 there, and starts it while the other members are off.
+fn start_a_lone_restored_member(has_catalog: bool, is_emptied: bool) -> Hosts {
+    let (mut hosts, dir) = (prepare(Hosts::in_memory(3, setup), has_catalog, &[1, 2, 3]), temp_dir());
+    hosts.read::<Counters>(3, G);
+    drop(hosts[3].backup(&dir, BackupOptions::default(), proceed).unwrap());
+    assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+    hosts.close_all();
+    if is_emptied {
+        hosts.wipe(3);
+    }
+    restore_backup(&hosts.config(3), &dir, RestoreOptions::default(), proceed).unwrap();
+    hosts.open(3);
+    hosts
+}
+
+#[test]
+fn a_lone_restored_member_does_not_end_a_group_whose_other_hosts_start_later() {
+    for has_catalog in [false, true] {
+        let mut hosts = start_a_lone_restored_member(has_catalog, true);
+        [1, 2].into_iter().for_each(|id| add_absent_peer(&hosts[3], id));
+        assert_waits(&hosts, 3);
+        [1, 2].into_iter().for_each(|id| hosts.open(id));
+        hosts.connected();
+        assert_eq!(hosts.put::<Counters>(1, G, 70), 3);
+        assert_refused(&hosts, 3, G);
+    }
+}
+
+#[test]
+fn a_lone_restored_member_does_not_end_the_only_replica_with_later_writes() {
+    let mut hosts = start_a_lone_restored_member(false, true);
+    hosts.wipe(2);
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    hosts.connected();
+    assert_waits(&hosts, 3);
+    assert_eq!(outcome(&recover(&hosts, 1, &[]), G), Some(MayHaveLostWrites));
+    // Host 1 has acknowledged the second write, so it has it.
+    assert_eq!(hosts.put::<Counters>(1, G, 70), 3);
+}
+
+#[test]
+fn a_lone_restored_member_is_recovered_once_the_other_hosts_are_declared_lost() {
+    let hosts = start_a_lone_restored_member(false, false);
+    let options = RecoverOptions::new([1, 2].map(HostId)).dry_run(true);
+    let preview = || outcome(&hosts[3].cluster().recover(options.clone()).wait().unwrap(), G);
+    assert_eq!(until("the check", preview), MayHaveLostWrites);
+    // A busy host may need longer for its check than a recovery waits.
+    let decided = || Some(outcome(&recover(&hosts, 3, &[1, 2]), G)).filter(|it| *it != Some(NotRecovered));
+    assert_eq!(until("the recovery", decided), Some(MayHaveLostWrites));
+    assert_eq!(hosts.put::<Counters>(3, G, 70), 2);
+}
+
+/// Starts a host on an empty directory, as if its volume were not mounted.
+fn reopen_on(hosts: &mut Hosts, id: u64, wrong: &TempDir) {
+    hosts.close(id);
+    hosts.open_with(id, |s| s.config.data_dir = wrong.path().into());
+    hosts.connected();
+}
+
+/// Starts a host on its own directory, and waits until its replica of `CHILD` has stopped as a superseded one.
+#[track_caller]
+fn assert_child_returns_superseded(hosts: &mut Hosts, id: u64) {
+    hosts.close(id);
+    hosts.open(id);
+    hosts.connected();
+    let is_it = |stray: &StrayReplica| (stray.group, stray.reason) == (CHILD, StrayReason::Superseded);
+    wait_for("the stray", || hosts[id].cluster().node().stray_replicas().iter().any(is_it));
+    wait_for("the stop", || hosts[id].stopped_groups().contains(&CHILD));
+}
+
+#[test]
+fn a_gone_child_does_not_return_beside_a_restored_parent_that_has_its_keys() {
+    for is_online in [true, false] {
+        let (mut hosts, wrong) = (start(4, &[4]), temp_dir());
+        let before = back_up(&hosts);
+        split_at(&hosts, 4, G, CHILD);
+        hosts.read::<Counters>(4, CHILD);
+        reconcile(&hosts);
+        reopen_on(&mut hosts, 4, &wrong);
+        if is_online {
+            restore(&hosts, 1, &before, &[G]).unwrap();
+        } else {
+            restore_offline(&mut hosts, 1, &before, G);
+        }
+        assert_eq!(hosts.read::<Counters>(1, G).to, 100);
+        assert_child_returns_superseded(&mut hosts, 4);
+        assert_eq!(outcome(&recover(&hosts, 1, &[]), CHILD), Some(NotRecovered));
+        delete(&hosts, CHILD);
+        assert!(recover(&hosts, 1, &[]).is_complete());
+    }
+}
+
+#[test]
+fn a_gone_child_does_not_return_beside_a_recovered_parent_that_has_its_keys() {
+    let (mut hosts, wrong) = (start(5, &[1, 4, 5]), [temp_dir(), temp_dir()]);
+    hosts.read::<Counters>(1, G);
+    stop(&hosts, 1, G);
+    split_at(&hosts, 4, G, CHILD);
+    hosts.read::<Counters>(1, CHILD);
+    until("the removal", || hosts[4].remove_replica(CHILD, ReplicaId(1), None, TIMEOUT).wait().ok());
+    wait_for("the child's data to go", || !hosts[1].has_replica(CHILD));
+    reconcile(&hosts);
+    hosts[1].cluster().set_policy(PolicyChange::default().replicas(Some(1)), TIMEOUT).wait().unwrap();
+    hosts.close(5);
+    reopen_on(&mut hosts, 4, &wrong[0]);
+    hosts.open_with(5, |s| s.config.data_dir = wrong[1].path().into());
+    hosts.connected();
+    for _ in 0..2 {
+        assert_eq!(outcome(&recover(&hosts, 1, &[]), CHILD), Some(RecoveryOutcome::Gone));
+        let record = until("the record", || hosts[1].cluster().group_record(CHILD, TIMEOUT).wait().ok()?);
+        assert_eq!(record.epoch, GroupEpoch(2));
+    }
+    assert_eq!(hosts.read::<Counters>(1, G).to, 100);
+    [4, 5].into_iter().for_each(|id| assert_child_returns_superseded(&mut hosts, id));
+}
+
+#[test]
+fn without_a_catalog_a_group_is_not_restored_in_the_epoch_in_which_it_was_deleted() {
+    let (mut hosts, dir) = (prepare(Hosts::in_memory(2, setup), false, &[1]), temp_dir());
+    drop(hosts[1].backup(&dir, BackupOptions::default(), proceed).unwrap());
+    let run = |hosts: &mut Hosts, id: u64, options: RestoreOptions| {
+        hosts.wipe(id);
+        restore_backup(&hosts.config(id), &dir, options, proceed).unwrap();
+        // The replica starts only once its host has met the other.
+        hosts.probe(id).hold(Call::Recover);
+        hosts.open(id);
+        hosts.connected();
+        hosts.probe(id).release();
+    };
+    run(&mut hosts, 1, with_members(G, &[1]));
+    hosts.put::<Counters>(1, G, 70);
+    delete(&hosts, G);
+    let mut options = with_members(G, &[2]);
+    run(&mut hosts, 2, options.clone());
+    assert_refused(&hosts, 2, G);
+    options.epoch = Some(GroupEpoch(3));
+    run(&mut hosts, 2, options);
+    assert_eq!(hosts.put::<Counters>(2, G, 70), 2);
+}
+
+#[test]
+fn a_member_that_awaited_its_promotion_is_not_restored() {
+    let mut hosts = start(2, &[1]);
+    hosts.probe(2).hold(Call::Recover);
+    hosts.group::<Counters>(1, G).request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().unwrap();
+    hosts[1].cluster().set_policy(PolicyChange::default().replicas(Some(3)), TIMEOUT).wait().unwrap();
+    let members = |hosts: &Hosts| hosts[1].cluster().node().host().hosted_replica(G).unwrap().membership;
+    wait_for("the new member", || !members(&hosts).promotions.is_empty());
+    let dir = back_up(&hosts);
+    hosts.probe(2).release();
+    let mut options = RestoreOptions::default();
+    options.placement = RestorePlacement::Onto([1, 2, 3].map(HostId).into());
+    (1..=3).for_each(|id| hosts.wipe(id));
+    (1..=3).for_each(|id| drop(restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap()));
+    (1..=3).for_each(|id| hosts.open(id));
+    let voters = || Some(hosts[1].locate_group(G, TIMEOUT).wait().ok()?.membership.voters.len());
+    wait_for("three voters", || voters() == Some(3));
+}
+
+/// Whether health calls the group missing.
+fn is_missing(hosts: &Hosts, at: u64, group: GroupId) -> bool {
+    let health = hosts[at].cluster().health(TIMEOUT).wait().unwrap();
+    let is_it = |finding: &Finding| finding.kind == FindingKind::Missing && finding.groups.contains(&group);
+    !health.healthy && health.findings.iter().any(is_it)
+}
+
+#[test]
+fn a_child_that_is_gone_with_the_catalog_is_missing_after_the_rebuild() {
+    let mut hosts = start(2, &[2]);
+    split_at(&hosts, 2, G, CHILD);
+    move_child(&hosts, 2, 1);
+    wait_for("its record", || hosts[2].cluster().record().is_some());
+    hosts.abort(1);
+    assert_eq!(outcome(&recover(&hosts, 2, &[1]), CHILD), Some(RecoveryOutcome::Gone));
+    hosts[2].cluster().init(InitOptions::default().rebuild([HostId(1)]).timeout(TIMEOUT)).wait().unwrap();
+    wait_for("the finding", || is_missing(&hosts, 2, CHILD));
+    until("the deletion", || hosts[2].delete_group(CHILD, TIMEOUT).wait().ok());
+    wait_for("the finding to go", || !is_missing(&hosts, 2, CHILD));
+}
+
+#[test]
+fn a_group_that_a_restore_left_out_stays_missing_if_its_online_restore_is_interrupted() {
+    let (mut hosts, partial, mut options) = (start(1, &[1]), temp_dir(), in_place());
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    let (complete, hidden) = (back_up(&hosts), temp_dir());
+    stop(&hosts, 1, OTHER);
+    until("a partial backup", || attempt(&hosts, &partial).ok());
+    hosts.wipe(1);
+    options.allow_partial = true;
+    restore_backup(&hosts.config(1), &partial, options, proceed).unwrap();
+    hosts.open(1);
+    wait_for("the finding", || is_missing(&hosts, 1, OTHER));
+
+    // The backup vanishes once the ID is reserved.
+    let (path, moved) = (complete.path().to_owned(), hidden.path().join("backup"));
+    wait_for("the interruption", || {
+        let (path, moved) = (path.clone(), moved.clone());
+        let restoring = hosts[1].cluster().restore_with_progress(&complete, only(&[OTHER]), move |at| {
+            if at.phase == OnlineRestorePhase::Restore {
+                std::fs::rename(&path, &moved).unwrap();
+            }
+        });
+        matches!(restoring.wait(), Err(Refusal::Interrupted(_)))
+    });
+    wait_for("the finding", || is_missing(&hosts, 1, OTHER));
+    let manifest = until("a backup", || attempt(&hosts, &temp_dir()).ok());
+    assert!(manifest.skipped.iter().any(|skipped| skipped.group == OTHER), "{manifest:?}");
+    std::fs::rename(moved, path).unwrap();
+    until("the restore", || restore(&hosts, 1, &complete, &[OTHER]).ok());
+    wait_for("the finding to go", || !is_missing(&hosts, 1, OTHER));
+}
+
+#[test]
+fn the_other_groups_of_an_abandoned_timelines_backup_do_not_count_as_left_out() {
+    let mut hosts = start(1, &[1]);
+    let before = back_up(&hosts);
+    [THIRD, OTHER].into_iter().for_each(|group| drop(hosts.create(group, "m", &[1]).unwrap()));
+    let abandoned = back_up(&hosts);
+    roll_back(&mut hosts, &before, true);
+    restore_offline(&mut hosts, 1, &abandoned, THIRD);
+    assert!(hosts[1].unrestored_groups().is_empty());
+}
+
+#[test]
+fn a_replica_of_an_earlier_life_does_not_count_towards_the_quorum() {
+    let mut hosts = start(5, &[3, 4, 5]);
+    hosts.read::<Counters>(5, G);
+    let (dir, mut options) = (back_up(&hosts), RestoreOptions::default());
+    options.groups = Some([G].into());
+    [3, 4].into_iter().for_each(|id| hosts.close(id));
+    [3, 4].into_iter().for_each(|id| drop(restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap()));
+    [3, 4].into_iter().for_each(|id| hosts.open(id));
+    hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
+    hosts.put::<Counters>(3, G, 70);
+    let leads = |id: &u64| hosts[*id].replica(G).is_ok_and(|replica| replica.is_leader());
+    let leader = until("a leader", || [3, 4].into_iter().find(leads));
+    hosts.abort(7 - leader);
+    assert_eq!(outcome(&recover(&hosts, leader, &[7 - leader]), G), Some(MayHaveLostWrites));
+}
+
+#[test]
+fn a_restore_of_all_groups_names_one_whose_only_replica_is_superseded() {
+    let mut hosts = start(4, &[1]);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    hosts[1].cluster().set_policy(PolicyChange::default().replicas(Some(1)), TIMEOUT).wait().unwrap();
+    let dir = back_up(&hosts);
+    restore_offline(&mut hosts, 4, &dir, G);
+    hosts.put::<Counters>(4, G, 70);
+    hosts.wipe(4);
+    hosts.open(4);
+    hosts.connected();
+    delete(&hosts, OTHER);
+    let report = until("the restore", || hosts[1].cluster().restore(&dir, OnlineRestoreOptions::default()).wait().ok());
+    assert_eq!((report.is_complete(), report.existing, report.unavailable), (false, 0, vec![G]));
+}
+
+#[test]
+fn a_recovery_does_not_go_on_without_a_catalog_that_has_a_quorum() {
+    let hosts = start(4, &[4]);
+    wait_for("its record", || hosts[4].cluster().record().is_some());
+    // Only the catalog's voters are cut off from each other.
+    hosts.network().intercept(|from, to, _| from.max(to) < 4);
+    let options = RecoverOptions::new([]).timeout(Duration::from_secs(3));
+    wait_for("the refusal", || {
+        let error = hosts[4].cluster().recover(options.clone()).wait().unwrap_err();
+        error.to_string().contains("the catalog has a quorum, but does not answer")
+    });
 }

@@ -599,7 +599,7 @@ fn a_gone_child_does_not_serve_on_a_new_host_beside_a_parent_from_before_its_spl
         assert_refused(&hosts, new, CHILD);
         if has_catalog {
             assert_eq!(outcomes(&recover(&hosts, 3, &[1, 2])), [(G, MayHaveLostWrites), (CHILD, Gone)]);
-            assert_eq!(record(&hosts, 3, CHILD).unwrap().epoch, GroupEpoch(1));
+            assert_eq!(record(&hosts, 3, CHILD).map(|it| (it.epoch, it.origin)), Some((GroupEpoch(2), 0)));
             assert_owned(restore(&hosts, 3, &dir, only(&[CHILD])), CHILD, G);
         }
         delete(&hosts, 3, G);
