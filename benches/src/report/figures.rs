@@ -45,7 +45,8 @@ const FIGURES: &[Figure] = &[
         axis: ("clients", "Independent clients"),
         shows: |run| {
             let is_plain = run["groups"] == 1000 && run["hosts"] == 3 && run["reads"] == 0;
-            is_plain && run["variant"].as_str().is_none_or(str::is_empty) && run["clients"].as_u64() > Some(0)
+            let is_counter = ["variant", "range_store"].iter().all(|name| run[name].as_str().is_none_or(str::is_empty));
+            is_plain && is_counter && run["clients"].as_u64() > Some(0)
         },
     },
 ];

@@ -1,8 +1,9 @@
-//! The loads of `longboat-ranges`: writes to many ranges, cold lookups among them, the move and split of a large one, and
-//! merges.
+//! The loads of `longboat-ranges`: writes to many ranges, cold lookups among them, the move and split of a large one,
+//! many snapshots, and merges.
 
 mod merges;
 mod queue;
+mod snapshots;
 
 use crate::harness::cluster::BoxError;
 use crate::harness::process;
@@ -74,6 +75,8 @@ pub enum Load {
     Lookup,
     /// The move of a large range under puts to the others, and then its split.
     Move,
+    /// The move of every range, each with a small snapshot.
+    Snapshots,
     /// Merges on request, of ranges with 256 KiB, under puts to each of them.
     Merge,
     /// The deletion of all keys, after which the ranges merge.
@@ -128,6 +131,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangeStoreReport, BoxError> 
         Load::Writes => bench.writes(),
         Load::Lookup => bench.lookups(),
         Load::Move => bench.move_and_split(),
+        Load::Snapshots => bench.snapshots(),
         Load::Merge => bench.merge_under_writes(),
         Load::Shrink => bench.shrink(),
         Load::Queue => bench.queue(),
@@ -184,17 +188,38 @@ impl<'a> Bench<'a> {
     /// Halves all ranges in each pass. Compare two sizes to see that time and memory are linear.
     fn split_all(&mut self) -> Result<(), BoxError> {
         let (ranges, begun, before) = (self.options.ranges, Instant::now(), process::memory().resident_kb);
+        let cpu = process::cpu_time();
         for width in (0..=ranges.ilog2()).rev().map(|bit| 1 << bit) {
             let boundaries = (width..ranges).step_by(2 * width as usize);
             wait_all(boundaries.map(|range| self.handles[0].split_at(range.to_be_bytes())))?;
         }
         let grown_kb = process::memory().resident_kb.saturating_sub(before) as f64;
-        self.report.extend([("setup_per_range_ms", millis(begun) / f64::from(ranges))]);
-        self.report.extend([("rss_per_replica_kb", grown_kb / f64::from(3 * ranges))]);
+        self.report.extend([
+            ("setup_per_range_ms", millis(begun) / f64::from(ranges)),
+            ("setup_cpu_per_range_ms", (process::cpu_time() - cpu).as_secs_f64() * 1e3 / f64::from(ranges)),
+            ("rss_per_replica_kb", grown_kb / f64::from(3 * ranges)),
+        ]);
         Ok(())
     }
 
+    /// The splits leave all leaders on one host. Clients that call the leaders need them to stay where they are.
+    fn await_balanced_leaders(&self) -> Result<(), BoxError> {
+        let mut last = Vec::new();
+        merges::until("balanced leaders", || {
+            let leaders = self.leaders()?;
+            let counts = [1, 2, 3].map(|id| leaders.iter().filter(|leader| **leader == Some(HostId(id))).count());
+            // The hosts tolerate a difference of 5 %.
+            let is_even = counts.iter().all(|count| count.abs_diff(leaders.len() / 3) <= 2 + leaders.len() / 60);
+            Ok(std::mem::replace(&mut last, leaders) == last && is_even)
+        })
+    }
+
+    fn leaders(&self) -> Result<Vec<Option<HostId>>, BoxError> {
+        Ok(self.hosts[1].cluster().ranges(TIMEOUT).wait()?.ranges.into_iter().map(|range| range.leader).collect())
+    }
+
     fn writes(&mut self) -> Result<(), BoxError> {
+        self.await_balanced_leaders()?;
         self.under_load(0, || pause(self.options.warmup))?;
         let (begun, cpu) = (Instant::now(), process::cpu_time());
         let (puts, latencies) = self.under_load(0, || pause(self.options.duration))?;
@@ -203,6 +228,7 @@ impl<'a> Bench<'a> {
             ("cpu_per_put_us", (process::cpu_time() - cpu).as_secs_f64() * 1e6 / puts as f64),
             ("p50_us", latencies.micros(0.5)),
             ("p99_us", latencies.micros(0.99)),
+            ("peak_rss_mb", process::memory().peak_kb as f64 / 1024.0),
         ]);
         Ok(())
     }
@@ -228,6 +254,7 @@ impl<'a> Bench<'a> {
         let (kv, rows) = (&self.handles[0], u64::from(self.options.mib) * (1 << 20) / LARGE_VALUE_BYTES as u64);
         let value = Vec::from_iter(std::iter::repeat_with(|| fastrand::u8(..)).take(LARGE_VALUE_BYTES));
         wait_all((0..rows).map(|row| kv.put(key(0, row), value.clone())))?;
+        self.await_balanced_leaders()?;
         let group = kv.list(..key(0, 0)).wait()?[0].group;
         self.under_load(1, || pause(self.options.warmup))?;
         let (_, before) = self.under_load(1, || pause(self.options.duration))?;
@@ -241,9 +268,10 @@ impl<'a> Bench<'a> {
         let (move_ms, grown_kb) = (millis(begun), process::memory().peak_kb.saturating_sub(resident_kb));
 
         let begun = Instant::now();
-        kv.split_at(key(0, rows / 2)).wait()?;
+        let pause = self.longest_put_during(&key(0, rows - 1), || kv.split_at(key(0, rows / 2)))?;
         self.report.extend([
             ("split_ms", millis(begun)),
+            ("split_pause_ms", pause.as_secs_f64() * 1e3),
             ("move_ms", move_ms),
             ("move_peak_growth_mb", grown_kb as f64 / 1024.0),
             ("others_p99_before_us", before.micros(0.99)),
@@ -252,13 +280,32 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
+    /// Puts to `key` until a call has ended, and once more. The longest put is the pause that the call causes.
+    fn longest_put_during(&self, key: &[u8], call: impl FnOnce() -> Call<()>) -> Result<Duration, BoxError> {
+        let put = || self.handles[1].put(key, vec![7; self.options.payload as usize]).wait();
+        put()?;
+        std::thread::scope(|scope| {
+            let call = call();
+            let call = scope.spawn(|| call.wait());
+            let (mut pause, mut is_last) = (Duration::ZERO, false);
+            while !is_last {
+                let begun = Instant::now();
+                is_last = call.is_finished();
+                put()?;
+                pause = pause.max(begun.elapsed());
+            }
+            call.join().expect("a call does not panic")?;
+            Ok(pause)
+        })
+    }
+
     /// Runs `operation` while clients write to the ranges from `first` on. Returns their puts and latencies.
     fn under_load(
         &self,
         first: u32,
         operation: impl FnOnce() -> Result<(), BoxError>,
     ) -> Result<(u64, Latencies), BoxError> {
-        let leaders = self.hosts[1].cluster().ranges(TIMEOUT).wait()?.ranges.into_iter().map(|range| range.leader);
+        let leaders = self.leaders()?.into_iter();
         let leaders = leaders.map(|leader| leader.filter(|_| self.options.at_leader).map(|host| host.0 as usize - 1));
         let (handles, value) = (self.handles.clone(), vec![7; self.options.payload as usize]);
         let clients = Arc::new(Clients { handles, leaders: leaders.collect(), first, value, stop: false.into() });

@@ -46,19 +46,7 @@ impl Bench<'_> {
         self.fill_and_release()?;
         let (mut pauses, mut longest) = (Latencies::default(), Duration::ZERO);
         for source in (1..self.options.ranges).step_by(2) {
-            let put = || self.handles[1].put(key(source, 0), vec![7; self.options.payload as usize]).wait();
-            put()?;
-            let pause = std::thread::scope(|scope| {
-                let merge = scope.spawn(|| self.handles[0].merge_at(source.to_be_bytes()).wait());
-                let (mut pause, mut is_last) = (Duration::ZERO, false);
-                while !is_last {
-                    let begun = Instant::now();
-                    is_last = merge.is_finished();
-                    put()?;
-                    pause = pause.max(begun.elapsed());
-                }
-                merge.join().expect("a merge does not panic").map(|()| pause)
-            })?;
+            let pause = self.longest_put_during(&key(source, 0), || self.handles[0].merge_at(source.to_be_bytes()))?;
             pauses.record(pause.as_nanos() as u64, 1);
             longest = longest.max(pause);
         }
