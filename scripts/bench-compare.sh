@@ -13,6 +13,7 @@ unformatted=$(gofmt -l "$source")
 go -C "$source" vet .
 go -C "$source" build -buildvcs=false -o "$peer" .
 
+# The raft-rs host compiles a RocksDB of its own. With ROCKSDB_LIB_DIR, all builds link the library there instead.
 for name in raft-rs openraft; do
     step "$name's load generator"
     options=(--locked --release --manifest-path "benches/compare/$name/Cargo.toml" --target-dir "$cache/peers")

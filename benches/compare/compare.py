@@ -3,6 +3,9 @@
 The systems take turns, so that a drift of the machine affects all of them. Each figure is the median of the runs. All
 systems run their hosts in one process over loopback TCP, with fsync on, no snapshots, and Longboat's default heartbeat
 interval and election timeout. Dragonboat's figures are those of its faster log store in each run.
+
+The range store's puts use sessions and new keys. At random hosts it is compared with the baseline's plain `DiskMachine`
+on RocksDB, which has no sessions. At leaders it is compared with the raft-rs host on RocksDB, with equal options.
 """
 
 import argparse
@@ -19,6 +22,8 @@ from pathlib import Path
 
 RUN_TIMEOUT_S = 300  # beyond the warm-up and the measurement
 WARMUP_S = 3
+SECONDS = 6
+RANGE_STORE_SECONDS = 60  # so that RocksDB flushes and compacts
 TAN_GROUPS_MAX = 100  # dragonboat's tan store preallocates 64 MB per replica
 PEER_GROUPS_MAX = 1_000  # dragonboat's and openraft's settings were tuned up to here
 RAFT_RS_GROUPS_MAX = 10_000
@@ -39,6 +44,11 @@ VARIANTS = {
     "RocksDB": ["--on-disk=rocksdb", "--snapshot-entries=1000"],
     "RocksDB through Client": ["--on-disk=rocksdb", "--at=client", "--snapshot-entries=1000"],
 }
+# Where the range store is called, and the flags for that.
+RANGE_STORE = {"random hosts": [], "leaders": ["--at-leader"]}
+PLAIN_ROCKSDB = ["--on-disk=rocksdb", "--at=client"]
+# Like the range store in a run of this length, the peer keeps its log, and so never syncs RocksDB.
+RAFT_RS_ROCKSDB = ["rocksdb=1", "compact_ms=0"]
 
 
 @dataclass(frozen=True)
@@ -54,6 +64,7 @@ class Case:
     leases: bool = False
     inline: bool = False  # Longboat's reads use `read_inline`
     variant: str = ""  # a key of VARIANTS
+    range_store: str = ""  # a key of RANGE_STORE
 
     @property
     def name(self) -> str:
@@ -61,6 +72,7 @@ class Case:
         parts = [f"{self.groups:,} group{'s' * (self.groups > 1)}", load, f"{self.payload:,} B"]
         parts += [f"{self.reads} % reads"] * (self.reads > 0) + [f"{self.hosts} hosts"] * (self.hosts > 3)
         parts += ["leases"] * self.leases + ["inline"] * self.inline
+        parts += [f"range store at {self.range_store}"] * bool(self.range_store)
         return ", ".join(parts + [self.variant] * bool(self.variant))
 
     def flags(self, dash: str) -> list[str]:
@@ -86,6 +98,7 @@ SECTIONS = {
     "A database's calls, against a counter in memory at its leader": [
         Case(1_000, clients=256, reads=95 * (variant == "at any replica"), variant=variant) for variant in VARIANTS
     ],
+    "The range store": [Case(1_000, clients=256, range_store=at) for at in RANGE_STORE],
     "Deep queues: Longboat makes batch calls, dragonboat single calls": [
         Case(1, 16, inflight=1),
         Case(1, 16, inflight=2_048),
@@ -116,6 +129,8 @@ class Figures:
     @staticmethod
     def parse(line: str) -> "Figures":
         report = json.loads(line)
+        if "puts_per_s" in report:  # a failed put fails the range store's run
+            report |= {"ops_per_s": report["puts_per_s"], "cpu_us_per_op": report["cpu_per_put_us"], "errors": 0}
         per_s = report["ops_per_s"] if "ops_per_s" in report else report["proposals_per_s"] + report["reads_per_s"]
         costs = [report["cpu_us_per_op"], report["p50_us"] / 1e3, report["p99_us"] / 1e3] if per_s else [math.inf] * 3
         return Figures(per_s, costs[0], costs[1], costs[2], report["peak_rss_mb"], report["errors"])
@@ -145,7 +160,12 @@ class Runner:
     def longboat(self, binary: Path, case: Case) -> Figures:
         command = [str(binary), "clients" if case.clients else "throughput", *case.flags("--"), "--json"]
         command += [f"--lease-ms={LEASE_MS}"] * case.leases + VARIANTS.get(case.variant, [])
-        command += ["--at=leader-inline"] * case.inline
+        command += ["--at=leader-inline"] * case.inline + PLAIN_ROCKSDB * bool(case.range_store)
+        return self.run([*command, f"--warmup={WARMUP_S}", f"--duration={self.seconds}", "--dir"], {})
+
+    def range_store(self, binary: Path, case: Case) -> Figures:
+        command = [str(binary), "range-store", f"--ranges={case.groups}", f"--clients={case.clients}"]
+        command += [f"--payload={case.payload}", *RANGE_STORE[case.range_store], "--json"]
         return self.run([*command, f"--warmup={WARMUP_S}", f"--duration={self.seconds}", "--dir"], {})
 
     def dragonboat(self, binary: Path, case: Case) -> Figures:
@@ -156,7 +176,7 @@ class Runner:
 
     def rust_peer(self, name: str, binary: Path, case: Case) -> Figures:
         command = [str(binary), *case.flags(""), f"seconds={self.seconds}", *["lease=1"] * case.leases]
-        return self.run([*command, *peer_settings(name)], {})
+        return self.run([*command, *peer_settings(name), *RAFT_RS_ROCKSDB * bool(case.range_store)], {})
 
     def run(self, command: list[str], environment: dict[str, str]) -> Figures:
         """Runs in a new directory, which is the TMPDIR, and the value of a final flag."""
@@ -211,6 +231,13 @@ def compare(case: Case, systems: dict[str, Callable[[Case], Figures]], runs: int
 def systems_for(case: Case, runner: Runner, args: argparse.Namespace) -> dict[str, Callable[[Case], Figures]]:
     """Longboat, and then the given systems that can run `case`."""
     systems: dict[str, Callable[[Case], Figures]] = {"Longboat": lambda case: runner.longboat(args.ours, case)}
+    if case.range_store:
+        systems["Longboat"] = lambda case: runner.range_store(args.ours, case)
+        if args.baseline and case.range_store == "random hosts":
+            systems["baseline on RocksDB"] = lambda case: runner.longboat(args.baseline, case)
+        if args.raft_rs and case.range_store == "leaders":
+            systems["raft-rs on RocksDB"] = lambda case: runner.rust_peer("raft-rs", args.raft_rs, case)
+        return systems
     if case.variant:
         return systems | {"counter at leader": lambda case: runner.longboat(args.ours, replace(case, variant=""))}
     if args.baseline and not case.leases:
@@ -246,7 +273,8 @@ def main() -> None:
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the medians there, for `longboat-bench plot`")
     parser.add_argument("--baseline", type=executable, help="another longboat-bench")
     parser.add_argument("--runs", type=count, default=3, help="runs of each system in each case (default: 3)")
-    parser.add_argument("--seconds", type=count, default=6, help="measured seconds of a run (default: 6)")
+    default = f"{SECONDS}, and {RANGE_STORE_SECONDS} for the range store"
+    parser.add_argument("--seconds", type=count, help=f"measured seconds of a run (default: {default})")
     parser.add_argument("--only", action="append", metavar="TEXT", help="cases with TEXT in their name; $ is its end")
     parser.add_argument("--dir", type=Path, default=Path(), help="parent of the data directories (default: .)")
     args = parser.parse_args()
@@ -265,7 +293,7 @@ def main() -> None:
         if binary:
             print(f"- {name} runs with `{' '.join(peer_settings(name))}`")
 
-    runner, complete = Runner(args.seconds, args.dir), True
+    complete = True
     records: list[dict[str, object]] = []
     header = ["Case", "System", "Requests/s (range)", "Core-us", "p50, ms", "p99, ms", "Peak MB", "Errors"]
     header += ["Longboat's rate over this", "This CPU over Longboat's"]
@@ -274,6 +302,7 @@ def main() -> None:
         row(*header)
         row(*["---"] * len(header))
         for case in cases:
+            runner = Runner(args.seconds or (RANGE_STORE_SECONDS if case.range_store else SECONDS), args.dir)
             medians = compare(case, systems_for(case, runner, args), args.runs)
             complete &= bool(medians)
             for system, median in medians.items():
