@@ -26,12 +26,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects with a one-second timeout. Later reads and writes use `timeout`.
+    /// Connects within `timeout`, which also bounds each later read and write.
     ///
     /// # Errors
     /// Fails on a socket error.
     pub fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
-        let stream = TcpStream::connect_timeout(&address, Duration::from_secs(1))?;
+        let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;

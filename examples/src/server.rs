@@ -72,6 +72,20 @@ pub fn is_reserved(descriptor: RawFd) -> bool {
     getrlimit(Resource::Nofile).current.is_some_and(|limit| descriptor as u64 >= limit - limit / 8)
 }
 
+/// Listens at `address`, with room for a burst of connections.
+///
+/// The standard library's backlog is 128, and a client that finds it full tries again only after a second.
+///
+/// # Errors
+/// When the address can't be bound.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address)?;
+    rustix::net::listen(&listener, BACKLOG)?;
+    Ok(listener)
+}
+
+/// Most connections that wait to be accepted. The system may lower it.
+const BACKLOG: i32 = 4096;
 /// Most connections of one thread; further ones are closed at once.
 const CONNECTIONS_MAX: usize = 10_000;
 /// The backoff after a failed `accept`.
@@ -106,7 +120,7 @@ impl Server {
     /// # Errors
     /// When the address can't be bound, or threads can't be started.
     pub fn start<S: Shards>(address: SocketAddr, threads: usize, shards: Arc<S>) -> io::Result<Self> {
-        let listener = TcpListener::bind(address)?;
+        let listener = listen(address)?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
         let (stop, counters) = (Arc::new(AtomicBool::new(false)), Arc::new(Counters::default()));

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use clap::Parser;
 use longboat::{ConfigFile, GroupId, HostEvent, HostId, Listeners, NodeHost, ReplicaId, SystemEventListener};
 use longboat_examples::resp::{self, ProtocolError};
-use longboat_examples::server::is_reserved;
+use longboat_examples::server::{is_reserved, listen};
 use longboat_ranges::{ErrorKind, Kv, RangeStore, Ranges, Span};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -246,7 +246,7 @@ fn run(options: Options) -> Result {
     let store = store.merge_delay(Duration::from_millis(options.merge_delay_ms));
     let host = NodeHost::builder(file.host).options(file.options).listeners(listeners).extension(store).open()?;
     let kv = Ranges::new(&host, SPACE)?.with_timeout(Duration::from_millis(options.timeout_ms));
-    let listener = TcpListener::bind(options.listen);
+    let listener = listen(options.listen);
     let listener = listener.map_err(|error| format!("cannot listen on {}: {error}", options.listen))?;
     let server = Arc::new(Server { host: host.clone(), kv: kv.clone() });
     thread::spawn(move || server.accept(&listener));
