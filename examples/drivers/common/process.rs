@@ -1,19 +1,21 @@
 //! Server processes, their ports and their logs.
 
 use super::{Result, retry};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Below the ephemeral ports, so that no outgoing connection takes the port of a host that is down.
 const PORTS: Range<u16> = 12_000..28_384;
-/// The distance between the first ports of processes with consecutive IDs.
-const PORTS_PER_PROCESS: usize = 64;
+/// How many ports a process claims at a time.
+const BLOCK_PORTS: u16 = 64;
+/// A process gives up its oldest block beyond this many, so that a long series of runs does not use up the ports.
+const BLOCKS_MAX: usize = 64;
 
 /// A `sharded_kv` process. Dropping it kills the process and waits for it.
 #[derive(Debug)]
@@ -62,15 +64,41 @@ impl Drop for Process {
     }
 }
 
-/// Returns unused loopback addresses, which differ from those of earlier calls.
+/// The blocks of [`PORTS`] that this process has claimed.
+///
+/// A port is unbound until its host starts and while that host is down, so binding it does not show that it is free.
+/// A process therefore claims a block by keeping a UDP socket bound to the block's first port.
+struct Blocks {
+    claims: Vec<UdpSocket>,
+    /// The rest of the latest block.
+    unused: Range<u16>,
+}
+
+impl Blocks {
+    fn next_port(&mut self) -> Option<u16> {
+        if self.unused.is_empty() {
+            let starts = PORTS.step_by(BLOCK_PORTS.into());
+            // Start at a block that depends on the process, to avoid the hosts of one that has just exited.
+            let count = starts.len();
+            let mut starts = starts.cycle().skip(std::process::id() as usize % count).take(count);
+            let (start, claim) =
+                starts.find_map(|start| Some((start, UdpSocket::bind((Ipv4Addr::LOCALHOST, start)).ok()?)))?;
+            if self.claims.len() == BLOCKS_MAX {
+                self.claims.remove(0);
+            }
+            self.claims.push(claim);
+            self.unused = start..start + BLOCK_PORTS;
+        }
+        self.unused.next()
+    }
+}
+
+/// Returns unused loopback addresses, which differ from those of recent calls in any running process.
 pub fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
-    static TRIED: AtomicUsize = AtomicUsize::new(0);
-    let first = std::process::id() as usize * PORTS_PER_PROCESS;
-    let next = |_| {
-        let offset = (first + TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len();
-        SocketAddr::from((Ipv4Addr::LOCALHOST, PORTS.start + offset as u16))
-    };
-    let free: Vec<_> = PORTS.map(next).filter(|address| TcpListener::bind(address).is_ok()).take(count).collect();
+    static BLOCKS: Mutex<Blocks> = Mutex::new(Blocks { claims: Vec::new(), unused: 0..0 });
+    let mut blocks = BLOCKS.lock();
+    let addresses = std::iter::from_fn(|| blocks.next_port()).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+    let free: Vec<_> = addresses.filter(|address| TcpListener::bind(address).is_ok()).take(count).collect();
     if free.len() < count {
         return Err(io::Error::other(format!("cannot find {count} free loopback ports in {PORTS:?}")));
     }
