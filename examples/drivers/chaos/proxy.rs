@@ -113,6 +113,8 @@ fn accept(listener: &TcpListener, target: SocketAddr, shared: &Arc<Shared>) {
 
 /// Two threads, one for each direction.
 fn connect(near: TcpStream, target: SocketAddr, shared: &Arc<Shared>) -> io::Result<Vec<JoinHandle<()>>> {
+    // Read before connecting, so that a cut ends every connection that the target has accepted.
+    let cuts = shared.cuts.load(Ordering::Relaxed);
     let far = TcpStream::connect_timeout(&target, Duration::from_secs(1))?;
     for stream in [&near, &far] {
         stream.set_nonblocking(false)?;
@@ -122,7 +124,6 @@ fn connect(near: TcpStream, target: SocketAddr, shared: &Arc<Shared>) -> io::Res
         stream.set_write_timeout(Some(Duration::from_secs(1)))?;
     }
     let pipes = [(near.try_clone()?, far.try_clone()?), (far, near)];
-    let cuts = shared.cuts.load(Ordering::Relaxed);
     let pumps = pipes.into_iter().enumerate().map(|(direction, (from, to))| {
         let shared = Arc::clone(shared);
         thread::Builder::new().name("pump".into()).spawn(move || {
@@ -227,9 +228,11 @@ mod tests {
 
     #[test]
     fn a_cut_ends_both_sides() {
-        let (proxy, mut client, mut server) = pair();
+        let (proxy, client, server) = pair();
         proxy.cut();
-        assert!(matches!(client.read(&mut [0]), Ok(0) | Err(_)));
-        assert!(matches!(server.read(&mut [0]), Ok(0) | Err(_)));
+        for mut stream in [&client, &server] {
+            let read = stream.read(&mut [0]).map_err(|error| error.kind());
+            assert!(matches!(read, Ok(0) | Err(io::ErrorKind::ConnectionReset)), "{read:?}");
+        }
     }
 }

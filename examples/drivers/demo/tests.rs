@@ -7,7 +7,7 @@ use longboat_examples::drivers::writes::{self, Load};
 use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
 use std::sync::Arc;
-use std::time::Duration;
+use testkit::{TIMEOUT, wait_for};
 
 #[test]
 fn missing_or_changed_write_counts_as_lost() {
@@ -24,16 +24,16 @@ fn missing_or_changed_write_counts_as_lost() {
     });
     let server = Server::start("127.0.0.1:0".parse().unwrap(), 1, Arc::new(host.unwrap())).unwrap();
     let addresses = [server.address()];
-    let load = Load::start("x", 2, &addresses).unwrap();
-    while load.acknowledged() < 600 {
-        std::thread::yield_now();
-    }
-    let written = load.finish();
+    // Each client has its own count, because one may do all the writing while the other is paused.
+    let loads = ["x", "y"].map(|name| Load::start(name, 1, &addresses).unwrap());
+    wait_for("writes of both clients", || loads.iter().all(|load| load.acknowledged() >= 300));
+    loads.iter().for_each(Load::stop);
+    let written: Vec<_> = loads.into_iter().flat_map(Load::finish).collect();
     assert!(writes::count(&written) >= 600);
     assert_eq!(writes::count_lost(&written, &addresses), Ok(0));
 
-    let mut client = Client::connect(server.address(), Duration::from_secs(15)).unwrap();
+    let mut client = Client::connect(server.address(), TIMEOUT).unwrap();
     assert_eq!(client.ask(&[b"DEL", b"x0:0"]).unwrap(), Reply::Integer(1));
-    assert_eq!(client.ask(&[b"SET", b"x1:1", b"other", b"XX"]).unwrap(), Reply::Simple("OK".to_owned()));
+    assert_eq!(client.ask(&[b"SET", b"y0:1", b"other", b"XX"]).unwrap(), Reply::Simple("OK".to_owned()));
     assert_eq!(writes::count_lost(&written, &addresses), Ok(2));
 }

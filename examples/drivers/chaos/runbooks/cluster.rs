@@ -114,7 +114,9 @@ impl Cluster {
             let mut response = String::new();
             stream.read_to_string(&mut response)?;
             if response.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(response.into()) }
-        })
+        })?;
+        // A host can be ready before it handles SIGTERM. It listens for clients only after that.
+        retry(&format!("host {id} to answer clients"), || self.ask(id, "PING").map(drop))
     }
 
     /// Stops all hosts, and fails if one of them has logged an error.
