@@ -31,10 +31,6 @@ fn ok(reply: Reply) -> Option<Reply> {
     Some(reply).filter(|reply| !is_error(reply, ""))
 }
 
-fn assert_postponed(reply: &Reply, cause: &str) {
-    assert!(is_error(reply, "TRYAGAIN") && format!("{reply:?}").contains(cause), "{reply:?}");
-}
-
 #[test]
 fn a_host_that_joins_before_the_members_have_agreed_does_not_prevent_the_catalog() {
     let mut cluster = Cluster::stopped(3, "");
@@ -75,8 +71,8 @@ fn keys_are_served_while_the_catalog_has_no_quorum_but_splits_and_merges_wait() 
     cluster.kill_all();
     cluster.start(2);
     let (keys, slots) = (cluster.fill(2, 1), cluster.slots(2));
-    assert_postponed(&cluster.ask(2, "LONGBOAT SPLIT 12288"), "catalog is unavailable");
-    assert_postponed(&cluster.ask(2, "LONGBOAT MERGE 4096"), "catalog is unavailable");
+    cluster.assert_postponed(2, "LONGBOAT SPLIT 12288", "catalog is unavailable");
+    cluster.assert_postponed(2, "LONGBOAT MERGE 4096", "catalog is unavailable");
     assert_eq!(cluster.slots(2), slots);
     cluster.assert_has(2, &keys);
 
@@ -109,9 +105,7 @@ fn a_merge_waits_for_a_cluster_backup() {
     cluster.kill(2);
     let mut backup = Process::spawn(&mut cluster.longboat("cluster backup --data-dir 1 --to backup --timeout 5m"));
     until("the backup to begin", || cluster.dir.path().join("backup/manifest").exists(), |exists| *exists);
-    let merge = || cluster.ask(3, "LONGBOAT MERGE 4096");
-    let is_unavailable = |reply: &Reply| format!("{reply:?}").contains("catalog is unavailable");
-    assert_postponed(&until("the catalog", merge, |reply| !is_unavailable(reply)), "a backup at host 1");
+    cluster.assert_postponed(3, "LONGBOAT MERGE 4096", "a backup at host 1");
     assert_eq!(cluster.slots(1).len(), 3);
 
     cluster.start(2);
@@ -180,7 +174,7 @@ fn a_restored_host_serves_its_keys_while_other_groups_are_down() {
     cluster.start_with(1, &format!("{} --gossip --groups 2 --members 1,2 --replicas 1", cluster.flags(1, 1)));
     assert_serves_only(&cluster, 1, &keys, |key| slot(key.as_bytes()) < 8192);
     // `a` is in slot 15495.
-    assert_postponed(&cluster.ask(1, "GET a"), "");
+    cluster.assert_postponed(1, "GET a", "");
     cluster.start(2);
     (1..=2).for_each(|id| cluster.assert_has(id, &keys));
 

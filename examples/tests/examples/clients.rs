@@ -104,11 +104,13 @@ fn the_attempts_of_a_command_end_before_a_client_times_out() {
 fn a_closed_connection_leaves_no_work_behind() {
     for (commands, applies) in [(&["INCR n"][..], false), (&["INCR n", "GET n", "INCR n"], true)] {
         let (server, attempts) = serve_by_hand();
-        let (mut client, mut other) = (connect(&server), connect(&server));
-        send(&mut client, &commands.iter().map(|command| command.to_string()).collect::<Vec<_>>());
+        let (mut client, mut other) = (TcpStream::connect(server.address()).unwrap(), connect(&server));
+        client.write_all((commands.join("\r\n") + "\r\n").as_bytes()).unwrap();
         let (_, decide) = attempts.recv().unwrap();
         // The client's timeout.
         std::thread::sleep(Duration::from_millis(300));
+        // Dropping alone sends nothing while a process that another test is starting has a copy of the socket.
+        client.shutdown(Shutdown::Both).unwrap();
         drop(client);
         ask(&mut other, "PING");
         decide.send(applies).unwrap();

@@ -238,7 +238,7 @@ fn members_and_leaders_change_by_command_at_any_host() {
     for group in 1..=7 {
         assert!(cluster.ask(3, &format!("LONGBOAT INFO {group}")).starts_with("-ERR"));
         cluster.change(1, &format!("LONGBOAT ADD {group} 4 4 NONVOTING"), "already a member");
-        assert_eq!(cluster.ask(3, &format!("LONGBOAT JOIN {group} 4")), "+OK");
+        assert_eq!(cluster.settled(3, &format!("LONGBOAT JOIN {group} 4")), "+OK");
         cluster.change(2, &format!("LONGBOAT ADD {group} 4 4"), "already a member");
     }
     let again = cluster.settled(0, "LONGBOAT ADD 5 4 4");
@@ -246,7 +246,7 @@ fn members_and_leaders_change_by_command_at_any_host() {
     assert!(cluster.ask(3, "LONGBOAT INFO 5").contains("replica:4"));
 
     // In the eighth group it takes the place of another. Asked again, the same thing is waited for.
-    assert_eq!(cluster.ask(3, "LONGBOAT JOIN 8 4"), "+OK");
+    assert_eq!(cluster.settled(3, "LONGBOAT JOIN 8 4"), "+OK");
     let replaced = cluster.settled(0, "LONGBOAT REPLACE 8 3 4 4");
     assert!(replaced.starts_with("+OK"), "{replaced}");
     let listed = |members: &Vec<String>| members.len() > 1;

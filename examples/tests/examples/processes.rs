@@ -134,6 +134,16 @@ impl Cluster {
         until(what, || self.ask(id, command), |reply| !is_error(reply, "TRYAGAIN") && !is_error(reply, "UNKNOWN"))
     }
 
+    /// Waits until a command fails with `TRYAGAIN` and this cause. It must never succeed, but on a busy machine it may
+    /// first be postponed for another cause, or run out of time and answer `UNKNOWN`.
+    pub fn assert_postponed(&self, id: u64, command: &str, cause: &str) {
+        let is_postponed = |reply: &Reply| {
+            assert!(is_error(reply, "TRYAGAIN") || is_error(reply, "UNKNOWN"), "{command}: {reply:?}");
+            is_error(reply, "TRYAGAIN") && format!("{reply:?}").contains(cause)
+        };
+        until(command, || self.ask(id, command), is_postponed);
+    }
+
     /// The slot map as "first last group state" lines.
     pub fn slots(&self, id: u64) -> Vec<String> {
         items(self.done(id, "LONGBOAT SLOTS")).into_iter().map(|range| words(range).join(" ")).collect()

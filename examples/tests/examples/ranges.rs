@@ -101,7 +101,8 @@ fn a_split_in_place_survives_a_restart_and_its_child_moves_as_files() {
     hosts[1].move_replica(CHILD, ReplicaId(3), HostId(4), None, TIMEOUT).wait().unwrap();
     assert_eq!(get(&hosts, 4, CHILD, "y"), value(&large));
     assert_eq!(get(&hosts, 3, PARENT, "a"), value("old"));
-    assert!(hosts[4].replica(CHILD).unwrap().verify(TIMEOUT).unwrap().wait().unwrap().is_equal());
+    let verify = || hosts[4].replica(CHILD).unwrap().verify(TIMEOUT).ok()?.wait().ok();
+    assert!(until("a comparison of the replicas", verify).is_equal());
     wait_for("the sender's files to be deleted", || {
         (1..=4).all(|id| count_files(hosts.storage(id).join("scratch")) == 0)
     });

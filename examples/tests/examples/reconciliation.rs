@@ -72,8 +72,7 @@ fn a_target_from_before_its_merge_serves_none_of_the_merged_slots() {
     delete(&cluster, 1);
     restore(&cluster, "backup", "1");
     let key = keys.keys().find(|key| slot(key.as_bytes()) >= 8192).unwrap();
-    let reply = cluster.ask(1, &format!("SET {key} new NX"));
-    assert!(is_error(&reply, "TRYAGAIN"), "{reply:?}");
+    cluster.assert_postponed(1, &format!("SET {key} new NX"), "");
     restore(&cluster, "backup", "2");
     cluster.assert_has(1, &keys);
 }

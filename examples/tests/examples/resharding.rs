@@ -283,8 +283,7 @@ fn a_merge_is_refused_while_the_hosts_of_the_slot_map_are_down() {
     // First with a cached map, then without one.
     for _ in 0..2 {
         for command in ["LONGBOAT MERGE 8192", "LONGBOAT SPLIT 12288"] {
-            let reply = cluster.ask(2, command);
-            assert!(is_error(&reply, "TRYAGAIN"), "{command}: {reply:?}");
+            cluster.assert_postponed(2, command, "");
         }
         cluster.kill(2);
         cluster.start(2);

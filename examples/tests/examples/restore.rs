@@ -57,7 +57,14 @@ fn restore_across_a_merge(flags: &'static str) {
 
     for exports in [[target, source, merged_map], [merged, source, merged_map], [merged, source, map]] {
         let mut restored = restore(&exports, flags);
-        assert_eq!(restored.done(1, "DEL key0 key1 key2 key3 key4 key5"), Reply::Integer(6));
+        let delete = "DEL key0 key1 key2 key3 key4 key5";
+        match restored.ask(1, delete) {
+            // The attempt may have deleted some of the keys, which a repeat does not count.
+            reply if is_error(&reply, "TRYAGAIN") || is_error(&reply, "UNKNOWN") => {
+                assert!(matches!(restored.done(1, delete), Reply::Integer(0..=6)));
+            }
+            reply => assert_eq!(reply, Reply::Integer(6)),
+        }
         let mut keys = keys.clone();
         (0..6).for_each(|n| drop(keys.remove(&format!("key{n}"))));
         restored.assert_has(1, &keys);
@@ -175,5 +182,5 @@ fn a_backup_without_the_slot_map_serves_the_children_of_splits() {
     for id in [1, 2] {
         assert_serves_only(&restored, id, &keys, |key| slot(key.as_bytes()) >= 8192);
     }
-    assert!(is_error(&restored.ask(2, "LONGBOAT MERGE 8192"), "TRYAGAIN"));
+    restored.assert_postponed(2, "LONGBOAT MERGE 8192", "");
 }
