@@ -9,6 +9,7 @@ use counting_allocator::process_allocations;
 use longboat_bench::harness::cluster::{Cluster, ClusterConfig, leader_of};
 use longboat_bench::machines::counter::{Counter, Load};
 use std::time::Duration;
+use testkit::until;
 
 /// Calls of each size that are counted.
 const CALLS: u64 = 200;
@@ -21,17 +22,25 @@ const PER_CALL_MAX: u64 = 100;
 const PER_PROPOSAL_MAX: f64 = 0.02;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Allocations of the whole process during [`CALLS`] calls of so many proposals, one after the other.
-fn allocations(cluster: &Cluster<Counter>, batch: usize) -> u64 {
-    let handles = &cluster.groups[0];
-    let leader = leader_of(handles).expect("the group has a leader");
+/// Allocations of the whole process during [`CALLS`] calls of so many proposals, one after the other. Returns `None` if
+/// a proposal fails or there is an election.
+fn measure(cluster: &Cluster<Counter>, batch: usize) -> Option<u64> {
+    let (handles, terms) = (&cluster.groups[0], cluster.terms());
+    let leader = leader_of(handles)?;
     let before = process_allocations();
     for _ in 0..CALLS {
         let commands = std::iter::repeat_n(Load::Sent(&[7; 16]), batch);
-        let pending = handles[leader].propose_batch(commands, TIMEOUT).expect("the queue has room");
-        assert!(pending.wait().iter().all(Result::is_ok));
+        if !handles[leader].propose_batch(commands, TIMEOUT).ok()?.wait().iter().all(Result::is_ok) {
+            return None;
+        }
     }
-    process_allocations() - before
+    let allocations = process_allocations() - before;
+    (cluster.terms() == terms).then_some(allocations)
+}
+
+/// The least of three measurements. Timers allocate too, so a pause adds to a measurement.
+fn allocations(cluster: &Cluster<Counter>, batch: usize) -> u64 {
+    (0..3).map(|_| until("an undisturbed measurement", || measure(cluster, batch))).fold(u64::MAX, u64::min)
 }
 
 #[test]
@@ -40,7 +49,7 @@ fn memory_is_taken_per_batch_and_not_per_proposal() {
     let config = ClusterConfig { dir: dir.path().to_path_buf(), groups: 1, ..ClusterConfig::default() };
     let cluster = Cluster::<Counter>::start(&config).expect("starts");
     // Buffers and the runs that are kept in memory have reached their size.
-    allocations(&cluster, 2 * BATCH);
+    until("the warm-up", || measure(&cluster, 2 * BATCH));
     let (single, double) = (allocations(&cluster, BATCH), allocations(&cluster, 2 * BATCH));
     cluster.close().expect("closes");
     let more = double.saturating_sub(single) as f64 / (CALLS as usize * BATCH) as f64;

@@ -17,12 +17,14 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The timeout of ordinary requests, and of closing the host.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of draining and of catching up.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time between two drains.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// Events handled between two flushes of standard output.
 const BATCH_MAX: usize = 1024;
 
@@ -82,10 +84,7 @@ pub(crate) fn serve_with<S: StateMachine + Default>(
             groups.extend(resumed.groups.into_iter().map(|group| (group.id().0, group)));
             Ok(ready(String::new()))
         }
-        "drain" => match host.drain(RESTART_TIMEOUT)? {
-            report if report.is_safe() => Ok(ready(String::new())),
-            report => Err(format!("host {id} cannot stop safely: {report:?}").into()),
-        },
+        "drain" => drain(&host, id).map(|()| ready(String::new())),
         "catch-up" => match host.wait_caught_up(RESTART_TIMEOUT) {
             Ok(()) => Ok(ready(String::new())),
             Err(behind) => Err(format!("{} groups have not caught up on host {id}", behind.len()).into()),
@@ -93,6 +92,21 @@ pub(crate) fn serve_with<S: StateMachine + Default>(
         _ => handle(&groups, command),
     })?;
     Ok(host.close(TIMEOUT)?)
+}
+
+/// Drains the host until it can stop safely. While another host is paused, it cannot.
+fn drain(host: &NodeHost, id: u64) -> Result<(), BoxError> {
+    let deadline = Instant::now() + RESTART_TIMEOUT;
+    loop {
+        let report = host.drain(deadline.saturating_duration_since(Instant::now()))?;
+        if report.is_safe() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(format!("host {id} cannot stop safely: {report:?}").into());
+        }
+        std::thread::sleep(DRAIN_INTERVAL);
+    }
 }
 
 /// An immediate reply.

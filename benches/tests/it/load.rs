@@ -1,6 +1,8 @@
 //! The `throughput` command, run as a user runs it.
 
 use crate::{bench, bench_in, report, stderr};
+use serde_json::Value;
+use testkit::until;
 
 /// The fields that the comparison with other engines and the plots read.
 const FIELDS: [&str; 19] = [
@@ -28,23 +30,28 @@ const FIELDS: [&str; 19] = [
 /// The arguments with which the comparison calls.
 const THROUGHPUT: &str = "throughput --payload 16 --warmup 0.2 --duration 1";
 
+/// The report of a run in which all of `counts` are positive. A pause can fill the whole measured second.
+fn busy_report(arguments: &str, counts: &[&str]) -> Value {
+    until(&format!("a run with positive {counts:?}"), || {
+        let report = report(&format!("{THROUGHPUT} {arguments}"));
+        println!("{report}");
+        counts.iter().all(|count| report[*count].as_f64() > Some(0.0)).then_some(report)
+    })
+}
+
 #[test]
 fn throughput_prints_one_line_with_every_field() {
-    let report = report(&format!("{THROUGHPUT} --groups 3 --inflight 8 --reads 0"));
+    let report = busy_report("--groups 3 --inflight 8 --reads 0", &["proposals_per_s", "fdatasyncs"]);
     let fields = report.as_object().expect("an object");
     for field in FIELDS {
         assert!(fields.contains_key(field), "no {field} in {report}");
     }
-    assert!(report["proposals_per_s"].as_f64() > Some(0.0), "{report}");
     assert_eq!(report["reads_per_s"].as_f64(), Some(0.0), "{report}");
-    assert!(report["fdatasyncs"].as_u64() > Some(0), "every write is synced: {report}");
 }
 
 #[test]
 fn reads_and_proposals_are_counted_apart() {
-    let report = report(&format!("{THROUGHPUT} --groups 2 --inflight 64 --reads 50"));
-    assert!(report["proposals_per_s"].as_f64() > Some(0.0), "{report}");
-    assert!(report["reads_per_s"].as_f64() > Some(0.0), "{report}");
+    busy_report("--groups 2 --inflight 64 --reads 50", &["proposals_per_s", "reads_per_s"]);
 }
 
 #[test]

@@ -29,8 +29,11 @@ fn stderr(output: &Output) -> String {
 
 /// The JSON report of a run that must succeed and leave `dir` empty.
 fn report_in(dir: &Path, arguments: &str) -> Value {
-    let output = bench_in(dir, &format!("{arguments} --json"));
-    assert!(output.status.success(), "{}: {}", output.status, stderr(&output));
+    report_of(dir, &bench_in(dir, &format!("{arguments} --json")))
+}
+
+fn report_of(dir: &Path, output: &Output) -> Value {
+    assert!(output.status.success(), "{}: {}", output.status, stderr(output));
     let left: Vec<_> = std::fs::read_dir(dir).expect("it stays").collect();
     assert!(left.is_empty(), "the hosts' directories stay behind: {left:?}");
     serde_json::from_slice(&output.stdout).expect("one line of JSON")
