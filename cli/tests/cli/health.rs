@@ -56,7 +56,8 @@ fn a_hung_disk_loses_its_leader_and_is_named_until_it_recovers() {
 
     disk.recover();
     wait_for("recovery", || hosts.iter().all(|host| host.health_of(HostId(1)).is_fit()));
-    assert_eq!(json(hosts.dir(1), "status")["health"]["state"], "fit");
+    // A pause can make the host unfit again for a moment.
+    wait_for("the status", || json(hosts.dir(1), "status")["health"]["state"] == "fit");
 }
 
 #[test]

@@ -49,7 +49,9 @@ fn report(dir: &Path, command: &str) -> (Option<i32>, Value) {
 fn a_cluster_is_rebalanced_and_a_host_decommissioned() {
     let hosts = start();
     let dir = hosts.dir(1);
-    let planned = text(dir, "rebalance --dry-run");
+    // A dry run fails if it skips a group, as it may during an election.
+    let plan = || Some(on(dir, "rebalance --dry-run")).filter(|output| output.status.success());
+    let planned = crate::said(&until("a complete plan", plan));
     assert_has(&planned, "GROUP  ACTION  REPLICA  FROM  TO  REASON");
     assert_has(&planned, "4     -     up     0       3");
     assert_has(&planned, "steps planned: 3; nothing was changed");

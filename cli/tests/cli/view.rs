@@ -27,7 +27,7 @@ fn longboat(words: &str) -> Command {
 fn the_views_and_status_tell_of_a_lost_quorum() {
     let mut hosts = start();
     let dir = hosts.dir(1).to_owned();
-    assert_has(&text(&dir, "cluster hosts"), &hosts[3].local_address().to_string());
+    assert_has(&text(&dir, "cluster hosts --timeout 30s"), &hosts[3].local_address().to_string());
     assert_has(&text(&dir, "cluster groups --limit 1 --timeout 30s"), "1 more; add --after 1");
     assert_eq!(json(&dir, "cluster groups --after 1 --timeout 30s")["groups"][0]["members"][2]["host"], 3);
     wait_for("a serving host", || on(&dir, "status --check").status.success());

@@ -27,6 +27,10 @@ pub(crate) fn catch_up(hosts: &Hosts, group: GroupId) {
     wait_for("the survivor", || applied(1) >= latest);
 }
 
+fn catch_up_with_the_catalog(hosts: &Hosts) {
+    catch_up(hosts, hosts[1].cluster().record().unwrap().group);
+}
+
 pub(crate) fn lose_hosts_2_and_3(hosts: &mut Hosts) {
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
     hosts.restart(1);
@@ -185,6 +189,7 @@ fn a_target_that_loses_its_commit_after_the_source_was_deleted_leaves_a_gap_and_
     stop(&hosts, merge.target);
     kv(&hosts[2]).merge_at("m").wait().unwrap();
     wait_for("the deletion", || hosts.holders(merge.source).is_empty());
+    catch_up_with_the_catalog(&hosts);
     lose_hosts_2_and_3(&mut hosts);
     recover(&hosts);
 
@@ -212,6 +217,7 @@ fn a_survivor_that_has_missed_a_merged_child_yields_to_its_descendant() {
     ["f", "m"].into_iter().for_each(|boundary| divide(&via, boundary));
     via.put("x", "new").wait().unwrap();
     merge_and_forget(&hosts, 2, "f");
+    catch_up_with_the_catalog(&hosts);
     catch_up(&hosts, range_of(&via, "x").group);
     lose_hosts_2_and_3(&mut hosts);
     recover(&hosts);
@@ -280,6 +286,7 @@ fn a_stale_survivor_takes_no_keys_from_the_range_that_has_filled_their_gap() {
         let via = kv(&hosts[2]);
         via.put("x", "new").wait().unwrap();
         catch_up(&hosts, range_of(&via, "x").group);
+        catch_up_with_the_catalog(&hosts);
         lose_hosts_2_and_3(&mut hosts);
         recover(&hosts);
         let rows = [("a", "old"), ("x", "new")].map(|(key, value)| (key.into(), value.into()));
