@@ -1,8 +1,8 @@
 //! The cluster layer: everything that involves groups on other hosts. The engine runs without it.
 //!
 //! A [`Node`] is this layer on one host. Its operations are tasks on the host's poller that use only the host's clock
-//! and calls, so the simulator can drive them. The exceptions block: a host's backup runs on the caller's thread, and a
-//! rebalance or a cluster backup on a thread of its own.
+//! and calls, so the simulator can drive them. The exceptions are backups, rebalances, decommissions and repairs, which
+//! block and therefore run on threads of their own.
 //!
 //! - [`rpc`]: the known hosts, and typed calls to them.
 //! - [`catalog`]: the record of the cluster's groups, hosts and policy.

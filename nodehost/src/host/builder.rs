@@ -91,7 +91,8 @@ impl NodeHostBuilder {
     }
 
     /// Lets the leaders of the groups for which `covers` is true serve linearizable reads without asking a quorum, for
-    /// `duration` after a quorum has confirmed one. Pass the same on all hosts. Range: 1 ms to 2 s; 500 ms is typical.
+    /// seven eighths of `duration` after a quorum has confirmed a read. Pass the same arguments on all hosts.
+    /// Range: 1 ms to 2 s; 500 ms is typical.
     ///
     /// Such reads rely on the hosts' clocks: their rates must differ by less than an eighth, and none may stop, as that of a
     /// paused virtual machine can. After a failure, a new leader waits for `duration` before it serves any request.

@@ -381,6 +381,7 @@ impl NodeHost {
     }
 
     /// Starts a replica with the empty state machine that `machine` returns. Blocks while the replica's log is read.
+    /// In a cluster with a catalog, the start of a new group also waits up to 5 seconds to tell the catalog or a peer.
     ///
     /// If the group's replica is stopping, this and the other calls that start replicas first wait up to 30 seconds for
     /// it. A call from a state machine's `apply` cannot wait, and returns [`StartError::AlreadyStarted`] instead.
