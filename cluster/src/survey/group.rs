@@ -6,7 +6,7 @@ use super::listing::Expected;
 use super::report::{Report, Row, Shape};
 use super::{Difference, Survey};
 use crate::catalog::GroupState;
-use longboat_engine::{Problem, ReplicaRole, STORE_NOT_KNOWN, named_enum};
+use longboat_engine::{HealthCause, HostHealth, Problem, ReplicaRole, STORE_NOT_KNOWN, named_enum};
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Member, Membership, ReplicaId, ReplicaKind, StoreId, Term};
 use serde::Serialize;
@@ -441,9 +441,13 @@ impl<'a> Judged<'a> {
             broken.map(|link| Difference::Cut(link.from, link.to))
         };
         let Some(leader) = self.leader.filter(|leader| leader.row.problem != Some(Problem::NoQuorum)) else {
-            let is_isolated = reporting(&[Problem::NoQuorum]).count() * 2 > running().count();
+            // A member whose disk hangs cannot vote, and the others take it for unreachable. Its host has a finding.
+            let mut reports = running().filter_map(|member| survey.report(member.host));
+            let awaits_disk = reports.any(|it| it.facts.health == HostHealth::Unfit(HealthCause::DiskStalled));
+            let isolated = || reporting(&[Problem::NoQuorum]).filter(|_| !awaits_disk);
+            let is_isolated = isolated().count() * 2 > running().count();
             found.extend(BTreeSet::from_iter(running().flat_map(|member| cuts(member.host))));
-            found.extend(reporting(&[Problem::NoQuorum]).chain(reporting(IMPAIRMENTS)));
+            found.extend(isolated().chain(reporting(IMPAIRMENTS)));
             found.extend(found.is_empty().then_some(Difference::Electing));
             return if is_isolated { Condition::NoQuorum } else { Condition::NoLeader };
         };
