@@ -7,16 +7,18 @@
 //! Invariants:
 //! - The intent is durable before the tombstone, and the tombstone before the storage is deleted.
 //! - Nothing is deleted while a known host belongs to another cluster.
-//! - A group that is created alike on other directories has the same history. So a replica is not deleted by a record
-//!   that places one of its members on another store, nor on the word of a member's host that has finished a deletion
-//!   on another store than the member's. Nor are two records merged that place a member on different stores.
+//! - A *twin*, which is created or restored alike on other directories, has the same history. So a replica is not
+//!   deleted by a record that places it or one of its members on another store, nor on the word of a member's host that
+//!   has finished a deletion on another store than the member's. Nor are two records merged that place a member on
+//!   different stores.
 
 use super::abandon::may_be_needed;
 use super::operation::{PendingPlacement, Search};
-use super::protocol::{Ask, Notice, Receipt, View};
+use super::protocol::{Notice, Receipt, View};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
 use crate::catalog::ClusterId;
-use crate::survey::{may_be_only_copy, recorded_store};
+use crate::survey::{Survey, may_be_only_copy, recorded_store};
+use longboat_engine::STORE_NOT_KNOWN;
 use longboat_engine::calls::nanos;
 use longboat_engine::group::admin::Reply;
 use longboat_engine::mailbox::Command;
@@ -25,7 +27,7 @@ use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::merged::MergedGroups;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile, Remains};
 use longboat_engine::util::NEVER;
-use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, Membership, ReplicaId, Time};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, Member, ReplicaId, StoreId, Time};
 use longboat_rsm::RequestError;
 use longboat_rsm::lineage::MemberStores;
 use std::collections::BTreeMap;
@@ -42,7 +44,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a deleted group's replica may go on to finish a split or a membership change.
 const DEFERRAL_MAX: Duration = Duration::from_secs(10);
 /// The feature level from which a deletion records the stores of the group's members.
-pub(super) const STORES_LEVEL: u32 = 3;
+const STORES_LEVEL: u32 = 3;
 
 /// A local replica of a deleted group, from the first notice until the group's final membership is known.
 pub(super) struct Deleting {
@@ -157,11 +159,12 @@ impl Placement {
         let records_twin = are_of_twins(&self.remains(*group), remains);
         let is_recorded = self.host.factories.deleted(*group).is_some_and(|own| own.history == deleted.history);
         let is_doubted = |own: HostedReplica| match exact {
-            true => self.may_be_of_twin(&own, by, deleted, remains),
-            false => is_of_twin(&own, remains),
+            true => self.may_be_of_twin(&own, self.store(), by, deleted, remains),
+            false => self.is_of_twin(&own, self.store(), remains),
         };
         if (!is_recorded || records_twin) && self.host.hosted_replica(*group).is_some_and(is_doubted) {
-            return Err(self.failed(format!("host {by} has deleted group {group} on another data directory")));
+            let remedy = format!("to delete this one too, repeat the call at host {}", self.id());
+            return Err(self.failed(format!("host {by} has deleted group {group} on another data directory; {remedy}")));
         }
         // Only an operator's call replaces the record of the other group.
         if records_twin && *exact {
@@ -178,6 +181,7 @@ impl Placement {
     pub(super) fn may_be_of_twin(
         &self,
         replica: &HostedReplica,
+        store: StoreId,
         teller: HostId,
         deleted: &DeletedGroup,
         remains: &Remains,
@@ -188,8 +192,40 @@ impl Placement {
             replica.fenced.contains(&member) || recorded.is_some_and(|recorded| !store.is_zero() && recorded != store)
         };
         let is_same = !replica.is_blank() && replica.history() == deleted.history();
-        is_of_twin(replica, remains)
+        self.is_of_twin(replica, store, remains)
             || (is_same && deleted.is_final() && member_on(replica, teller).is_some_and(has_other_store))
+    }
+
+    /// Whether these are the remains of another group, with the same history, than that of the replica on `store`.
+    pub(super) fn is_of_twin(&self, replica: &HostedReplica, store: StoreId, remains: &Remains) -> bool {
+        self.member_stores(replica, store).contradict(remains.bytes())
+    }
+
+    /// Whether a survey has found a replica of a twin of the group that left these remains.
+    pub(super) fn has_found_twin(&self, found: &Survey, remains: &Remains) -> bool {
+        replicas_with_stores(found).any(|(replica, store)| self.is_of_twin(replica, store, remains))
+    }
+
+    /// The known stores of the members of the replica on `store`. The membership records none for a restored or
+    /// bootstrapped member. Only a host with a replica holds such a member to a store, and fences it if that changes.
+    pub(super) fn member_stores(&self, replica: &HostedReplica, store: StoreId) -> MemberStores {
+        let held = |id: ReplicaId, member: Member| {
+            if id == replica.replica {
+                return Some(store);
+            }
+            let is_held = store == self.store() && !replica.fenced.contains(&id);
+            let held = is_held.then(|| self.host.stores.store_of(replica.group, replica.epoch, id, member));
+            held.filter(|held| *held != STORE_NOT_KNOWN)
+        };
+        let members = &replica.membership;
+        let known = |(id, member): (&ReplicaId, &Member)| {
+            Some((*id, recorded_store(members, *id).or_else(|| held(*id, *member))?))
+        };
+        MemberStores::new(replica.history(), members.hosts.iter().filter_map(known))
+    }
+
+    fn store(&self) -> StoreId {
+        self.host.incarnations.store()
     }
 
     /// What this host remembers of a deleted group.
@@ -198,12 +234,19 @@ impl Placement {
     }
 
     /// The remains of a replica that knew `known` at this progress. Without a catalog, whose cluster ID would tell the
-    /// group from a twin, they name the stores of its members.
-    pub(super) fn remains_of(&self, replica: &HostedReplica, progress: (Index, Index), mut known: Vec<u8>) -> Remains {
+    /// group from a twin, they name all these stores of its members.
+    pub(super) fn remains_of(
+        &self,
+        stores: impl IntoIterator<Item = MemberStores>,
+        progress: (Index, Index),
+        mut known: Vec<u8>,
+    ) -> Remains {
         // The stores alone must not replace what another replica knew.
         let progress = if known.is_empty() { Default::default() } else { progress };
         if self.host.finalized_level() >= STORES_LEVEL && !self.has_catalog() {
-            known.extend(member_stores(replica.history(), &replica.membership).to_bytes());
+            // Concatenated messages decode as their union, in which a later entry replaces an earlier one.
+            let all = Vec::from_iter(stores.into_iter().flat_map(|stores| stores.to_bytes()));
+            known.extend(MemberStores::in_remains(&all).to_bytes());
         }
         Remains::new(progress, known)
     }
@@ -221,8 +264,8 @@ impl Placement {
                     page => page?,
                 };
                 for replica in &page.replicas {
-                    let group = replica.group;
-                    let is_doubted = |deleted| self.may_be_of_twin(replica, self.id(), &deleted, &self.remains(group));
+                    let (group, remains) = (replica.group, self.remains(replica.group));
+                    let is_doubted = |deleted| self.may_be_of_twin(replica, page.store, self.id(), &deleted, &remains);
                     if file.deleted(group).is_some_and(is_doubted) {
                         tracing::warn!(%group, %host, "forgetting a deletion, since the group began on another directory");
                         file.forget_deletion(group);
@@ -258,15 +301,11 @@ impl Placement {
         let found = self.operation(SEARCH_TIMEOUT).survey(own.group, None, self.hosts()).await;
         let records = found.inspections().filter_map(|(host, answer)| Some((host, answer.deleted.as_ref()?)));
         let records = BTreeMap::from_iter(records.filter(|(_, deleted)| deleted.history() == own.history()));
-        let has_stores = self.host.finalized_level() >= STORES_LEVEL;
-        let asked = Vec::from_iter(records.keys().copied().filter(|_| has_stores));
-        let (op, request) = (self.operation(SEARCH_TIMEOUT), Ask::Remains { group: own.group });
-        let remains = op.ask_all::<Remains>(asked, &request).await;
+        let remains = self.operation(SEARCH_TIMEOUT).remains_at(records.keys().copied().collect(), own.group).await;
         let (doubted, trusted): (Vec<_>, Vec<_>) =
             records.into_iter().partition(|(host, deleted)| match remains.get(host) {
-                Some(Ok(remains)) => self.may_be_of_twin(own, *host, deleted, remains),
-                Some(Err(_)) => true,
-                None => self.may_be_of_twin(own, *host, deleted, &Remains::default()),
+                Some(Ok(remains)) => self.may_be_of_twin(own, self.store(), *host, deleted, remains),
+                Some(Err(_)) | None => true,
             });
         // Nothing tells whether a host without a member runs on its right directory.
         trusted.iter().any(|(host, _)| doubted.is_empty() || member_on(own, *host).is_some())
@@ -337,7 +376,8 @@ impl Placement {
         match stopped.await {
             Ok(StoppedForDeletion { state, progress, is_splitting }) if hosted.may_share(History(history)) => {
                 let known = shared.remains(!is_splitting && !state.may_change);
-                let remains = self.remains_of(hosted, progress, known.into());
+                let told = MemberStores::in_remains(notice.remains.bytes());
+                let remains = self.remains_of([self.member_stores(hosted, self.store()), told], progress, known.into());
                 self.record(catalog, &Notice { remains, ..notice.clone() });
                 self.deleting.lock().entry(hosted.group).and_modify(|deleting| deleting.last_state = Some(state));
                 true
@@ -434,19 +474,14 @@ impl Placement {
     }
 }
 
-/// Whether these are the remains of another group than the replica's, with the same history.
-pub(super) fn is_of_twin(replica: &HostedReplica, remains: &Remains) -> bool {
-    member_stores(replica.history(), &replica.membership).contradict(remains.bytes())
-}
-
 /// Whether these are the remains of two groups with the same history.
 pub(super) fn are_of_twins(one: &Remains, other: &Remains) -> bool {
     MemberStores::in_remains(one.bytes()).contradict(other.bytes())
 }
 
-pub(super) fn member_stores(history: History, members: &Membership) -> MemberStores {
-    let stores = members.hosts.keys().filter_map(|id| Some((*id, recorded_store(members, *id)?)));
-    MemberStores::new(history, stores)
+/// The replicas that a survey has found, each with the store that it is on.
+pub(super) fn replicas_with_stores(found: &Survey) -> impl Iterator<Item = (&HostedReplica, StoreId)> {
+    found.inspections().filter_map(|(_, answer)| Some((answer.replica.as_ref()?, answer.store)))
 }
 
 /// The newest member that a replica knows on `host`.

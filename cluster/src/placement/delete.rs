@@ -11,7 +11,7 @@
 //! A host that none of them knows is retired. That of a merged group does not wait for unreachable hosts: no quorum of it
 //! can serve again, and the catalog has them delete their replicas when they return.
 
-use super::cleanup::{STORES_LEVEL, are_of_twins, is_of_twin};
+use super::cleanup::{are_of_twins, replicas_with_stores};
 use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Search};
 use super::protocol::{Ask, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
@@ -162,16 +162,25 @@ impl Operation {
     pub(super) async fn deletions(&self, group: GroupId, found: &Survey) -> Result<BTreeMap<HostId, DeletedGroup>> {
         let records = found.inspections().filter_map(|(host, answer)| Some((host, answer.deleted.clone()?)));
         let mut records = BTreeMap::from_iter(records);
-        if found.replicas().next().is_some() && self.placement.host.finalized_level() >= STORES_LEVEL {
-            let hosts = Vec::from_iter(records.keys().copied());
-            for (host, remains) in self.ask_all::<Remains>(hosts, &Ask::Remains { group }).await {
-                let remains = remains?;
-                if found.replicas().any(|(_, replica)| is_of_twin(replica, &remains)) {
+        if found.replicas().next().is_some() {
+            for (host, remains) in self.remains_at(records.keys().copied().collect(), group).await {
+                if self.placement.has_found_twin(found, &remains?) {
                     records.remove(&host);
                 }
             }
         }
         Ok(records)
+    }
+
+    /// What these hosts remember of a deleted group. This host's feature level says nothing of their records, since it
+    /// may have been emptied after they made them.
+    pub(super) async fn remains_at(&self, hosts: Vec<HostId>, group: GroupId) -> BTreeMap<HostId, Result<Remains>> {
+        let known = |(host, answer)| match answer {
+            // A release that records no stores does not know the request.
+            Err(PlacementError::Invalid(_)) => (host, Ok(Remains::default())),
+            answer => (host, answer),
+        };
+        self.ask_all::<Remains>(hosts, &Ask::Remains { group }).await.into_iter().map(known).collect()
     }
 }
 
@@ -228,10 +237,10 @@ fn unfinished_remains(placement: &Placement, group: GroupId, history: History) -
 /// The remains with which a deletion begins, so that no host records it without the members' stores. If the replicas
 /// that were found differ in those, it is meant for all of them.
 fn first_remains(placement: &Placement, found: &Survey, history: History) -> Remains {
-    let replicas = || found.replicas().map(|(_, replica)| replica).filter(|replica| replica.history() == history);
-    let newest = replicas().max_by_key(|replica| (!replica.is_blank(), replica.membership.change_id));
-    let remains = newest.map(|newest| placement.remains_of(newest, Default::default(), Vec::new()));
-    remains.filter(|remains| !replicas().any(|replica| is_of_twin(replica, remains))).unwrap_or_default()
+    let replicas = replicas_with_stores(found).filter(|(replica, _)| replica.history() == history);
+    let stores = replicas.map(|(replica, store)| placement.member_stores(replica, store));
+    let remains = placement.remains_of(stores, Default::default(), Vec::new());
+    if placement.has_found_twin(found, &remains) { Remains::default() } else { remains }
 }
 
 /// Whether a replica on this host has split the group off, or has begun to. Nothing else may name a child that no host
@@ -384,7 +393,11 @@ impl Deletion {
     }
 }
 
-async fn send(op: &Operation, hosts: BTreeSet<HostId>, notice: &Notice) -> BTreeMap<HostId, Result<Receipt>> {
+pub(super) async fn send(
+    op: &Operation,
+    hosts: BTreeSet<HostId>,
+    notice: &Notice,
+) -> BTreeMap<HostId, Result<Receipt>> {
     let mut receipts = op.ask_all(hosts, &Ask::Notify(Box::new(notice.clone()))).await;
     // Release 0.1.1 refuses that request as malformed.
     let older = receipts.iter().filter(|(_, receipt)| matches!(receipt, Err(PlacementError::Invalid(_))));

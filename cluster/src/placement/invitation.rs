@@ -7,9 +7,11 @@
 //! replica of its parent. That store has either never had the replica, or has it or its tombstone. So a stale or
 //! repeated invitation cannot make a replica forget a vote.
 
-use super::cleanup::{is_of_twin, member_stores};
-use super::protocol::{Ask, Inspection, Invitation};
+use super::delete::send;
+use super::operation::CALL_TIMEOUT;
+use super::protocol::{Ask, Inspection, Invitation, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
+use crate::survey::recorded_store;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::error::StartError;
 use longboat_engine::host::start::{Start, StartSpec, Starter};
@@ -18,7 +20,8 @@ use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::Managed;
 use longboat_engine::{GroupShared, STORE_NOT_KNOWN};
 use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, Time};
-use std::collections::BTreeMap;
+use longboat_rsm::lineage::MemberStores;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -76,7 +79,9 @@ impl Placement {
     ) -> Result<()> {
         let _claim = self.claim(invitation.group, deadline).await?;
         let (group, replica) = (invitation.group, invitation.replica);
-        let recorded = self.on_pool(move |this, _| this.record_invited(invitation, first_command)).await?;
+        let records_twin = self.records_twin_of(&invitation).await;
+        let recorded =
+            self.on_pool(move |this, _| this.record_invited(invitation, first_command, records_twin)).await?;
         let Some((start, recorded)) = recorded else { return Ok(()) };
         // A second job lets the invitations that are queued meanwhile share the sync.
         self.on_pool(move |this, starter| {
@@ -87,6 +92,22 @@ impl Placement {
         tracing::info!(%group, %replica, "started an invited replica");
         self.watch(group);
         Ok(())
+    }
+
+    /// Whether this host records the deletion of a twin of the inviting group. If the membership does not show that,
+    /// the stores on which its members run may.
+    async fn records_twin_of(self: &Arc<Self>, Invitation { group, history, membership, .. }: &Invitation) -> bool {
+        if self.host.factories.deleted(*group).is_none_or(|deleted| deleted.history != *history) {
+            return false;
+        }
+        let remains = self.remains(*group);
+        let recorded = membership.hosts.keys().filter_map(|id| Some((*id, recorded_store(membership, *id)?)));
+        if MemberStores::new(History(*history), recorded).contradict(remains.bytes()) {
+            return true;
+        }
+        let hosts = BTreeSet::from_iter(membership.hosts.values().map(|member| member.host));
+        let found = self.operation(CALL_TIMEOUT).half().survey(*group, None, hosts).await;
+        self.has_found_twin(&found, &remains)
     }
 
     fn not_started(&self, error: StartError) -> PlacementError {
@@ -115,13 +136,13 @@ impl Placement {
         &self,
         invitation: Invitation,
         first_command: Option<Vec<u8>>,
+        records_twin: bool,
     ) -> Result<Option<(Start, RecordedReplica)>> {
         let Invitation { group, history, replica, membership, machine } = invitation;
         let (host, history, here) = (self.id(), History(history), self.inspect(group, None));
         if !membership.hosts.get(&replica).is_some_and(|member| self.is_own((group, history), replica, *member)) {
             return Err(PlacementError::StoreChanged(host));
         }
-        let records_twin = member_stores(history, &membership).contradict(self.remains(group).bytes());
         // An import may bring a deleted group back in a later epoch.
         if here.deleted.is_some_and(|deleted| deleted.history().epoch() >= history.epoch() && !records_twin)
             || (history.epoch() == FIRST_EPOCH && self.host.factories.is_merged(group))
@@ -189,15 +210,21 @@ impl Placement {
         let Some(sender) = inspection.replica else { return Ok(()) };
         let may_be_undone = self.uncompared_hosts().contains(&from);
         let (deleted, remains) = (self.host.factories.deleted(group), self.remains(group));
-        if let Some(deleted) = deleted.filter(|it| it.history() == sender.history() && !is_of_twin(&sender, &remains)) {
+        let is_twin = self.is_of_twin(&sender, inspection.store, &remains);
+        if let Some(deleted) = deleted.filter(|deleted| deleted.history() == sender.history() && !is_twin) {
             if may_be_undone {
                 return Err(PlacementError::Busy(self.id()));
             }
             // An older release would not refuse.
-            if self.may_be_of_twin(&sender, self.id(), &deleted, &remains) {
+            if self.may_be_of_twin(&sender, inspection.store, self.id(), &deleted, &remains) {
                 return Ok(());
             }
-            return op.ask(from, &Ask::Delete { group, deleted, exact: true }).await;
+            // The sender's host compares the remains with the stores to which it holds the other members.
+            let notice = Notice { group, deleted, remains, exact: true };
+            return match send(&op, [from].into(), &notice).await.remove(&from).transpose()? {
+                Some(Receipt::Done { .. }) => Ok(()),
+                Some(Receipt::Deferred) | None => Err(PlacementError::Busy(from)),
+            };
         }
         if self.of_unknown_kind.lock().contains(&group) {
             self.resume_as_known_to(&sender).await?;

@@ -48,7 +48,7 @@ pub(super) enum Ask {
     FirstCommand { group: GroupId },
     /// Stops a fenced voter, and deletes it if the others hold everything. `()`. Needs feature level 3.
     Abandon(Abandoned, IfDisplaced),
-    /// The [`Remains`] of a deleted group. Needs feature level 3.
+    /// The [`Remains`] of a deleted group. Releases up to 0.1.2 refuse it as malformed.
     Remains { group: GroupId },
 }
 

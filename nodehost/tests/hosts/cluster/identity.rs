@@ -1,9 +1,12 @@
 //! What is recorded of one life of a group says nothing about another, in backups, restores and recoveries.
 
+use super::second_faults::finding;
 use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, NotRecovered};
+use longboat::view::FindingKind;
 use longboat::*;
 use std::ops::ControlFlow;
 use std::path::Path;
+use std::thread::sleep;
 use std::time::Duration;
 use tempfile::TempDir;
 use testkit::*;
@@ -536,4 +539,126 @@ fn without_a_catalog_a_gone_child_is_deleted_at_its_parents_host() {
     hosts[1].delete_group(OTHER, TIMEOUT).wait().unwrap();
     assert_eq!(outcomes(&recover(&hosts, 1, &[2])), []);
     assert_eq!(hosts[1].delete_group(GroupId(9), TIMEOUT).wait(), Err(PlacementError::UnknownGroup(GroupId(9))));
+}
+
+/// Empties these hosts, and restores a host's backup on them. Leaves them closed.
+fn restore_on_empty(hosts: &mut Hosts, dir: &TempDir, on: &[u64]) {
+    on.iter().for_each(|id| hosts.wipe(*id));
+    on.iter().for_each(|id| drop(restore(hosts, *id, dir, RestoreOptions::default()).unwrap()));
+}
+
+/// Hosts without a catalog, on the first three of which `G` was restored.
+fn restored(count: u64) -> (Hosts, TempDir) {
+    let mut hosts = start(count, false, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    restore_on_empty(&mut hosts, &dir, &[1, 2, 3]);
+    (1..=3).for_each(|id| hosts.open(id));
+    hosts.connected();
+    hosts.finalized();
+    (1..=3).for_each(|id| assert_eq!(count_of(&hosts, id, G), 1));
+    (hosts, dir)
+}
+
+/// Like [`restored`], after all hosts have recorded the deletion of `G`.
+fn restored_and_deleted(count: u64) -> (Hosts, TempDir) {
+    let (hosts, dir) = restored(count);
+    wait_for("every host's record", || {
+        delete(&hosts, G);
+        hosts.iter().all(|host| host.cluster().node().host().factories.deleted(G).is_some())
+    });
+    (hosts, dir)
+}
+
+/// `G` was deleted, and then restored in the same epoch on hosts 1 and 2, which alone run. It has counted twice.
+fn restored_again(count: u64) -> Hosts {
+    let (mut hosts, dir) = restored_and_deleted(count);
+    hosts.close_all();
+    restore_on_empty(&mut hosts, &dir, &[1, 2]);
+    (1..=2).for_each(|id| hosts.open(id));
+    hosts.put::<Counters>(1, G, 70);
+    (1..=2).for_each(|id| assert_eq!(count_of(&hosts, id, G), 2));
+    hosts
+}
+
+/// Long enough for a replica without a leader to write to its members, and to search for its group.
+const SEARCH: Duration = Duration::from_secs(4);
+
+#[test]
+fn a_member_that_returns_with_an_earlier_deletion_spares_the_restored_group_and_is_repaired() {
+    let mut hosts = restored_again(3);
+    hosts.open(3);
+    hosts.connected();
+    hosts.put::<Counters>(1, G, 70);
+    sleep(SEARCH);
+    assert_eq!(hosts.holders(G), [1, 2]);
+    wait_for("the advice", || finding(&hosts[1], FindingKind::UnderReplicated, "host 3").remedy.contains("repair"));
+    let repair =
+        || hosts[1].cluster().repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait();
+    wait_for("the repair", || repair().is_ok() && hosts[3].has_replica(G));
+    assert_eq!(count_of(&hosts, 3, G), 3);
+    delete(&hosts, G);
+    wait_for("the end of the second life", || hosts.holders(G).is_empty());
+}
+
+#[test]
+fn a_restored_replica_without_a_leader_ignores_an_earlier_deletion_on_a_host_without_a_member() {
+    let mut hosts = restored_again(4);
+    hosts.close_all();
+    [4, 1].into_iter().for_each(|id| hosts.open(id));
+    hosts.connected();
+    sleep(SEARCH);
+    assert_eq!(hosts.holders(G), [1]);
+    hosts.open(2);
+    assert_eq!(count_of(&hosts, 1, G), 2);
+    hosts.open(3);
+    delete(&hosts, G);
+    assert!(hosts.holders(G).is_empty());
+}
+
+#[test]
+fn a_member_that_was_added_after_the_second_restore_ignores_the_earlier_deletion() {
+    let mut hosts = restored_again(3);
+    let new = hosts.add_host();
+    hosts.connected();
+    until("the new member", || hosts[1].add_replica(G, HostId(new), ReplicaKind::Voter, None, TIMEOUT).wait().ok());
+    assert_eq!(count_of(&hosts, new, G), 2);
+    hosts.close_all();
+    [3, new].into_iter().for_each(|id| hosts.open(id));
+    hosts.connected();
+    sleep(SEARCH);
+    assert_eq!(hosts.holders(G), [new]);
+    (1..=2).for_each(|id| hosts.open(id));
+    assert_eq!(count_of(&hosts, new, G), 2);
+}
+
+#[test]
+fn a_second_restore_in_the_same_epoch_is_refused_while_a_member_records_the_deletion() {
+    let (mut hosts, dir) = restored_and_deleted(3);
+    restore_on_empty(&mut hosts, &dir, &[1, 2]);
+    // The replicas start only once their hosts have met host 3.
+    (1..=2).for_each(|id| hosts.probe(id).hold(Call::Recover));
+    (1..=2).for_each(|id| hosts.open(id));
+    hosts.connected();
+    (1..=2).for_each(|id| hosts.probe(id).release());
+    let is_refused = |id: u64| hosts[id].cluster().node().stray_replicas().iter().any(|stray| stray.group == G);
+    wait_for("the refusals", || (1..=2).all(is_refused));
+    assert_eq!(hosts.holders(G), [1, 2]);
+}
+
+#[test]
+fn the_deletion_of_a_restored_group_reaches_a_member_that_was_off_after_a_repair() {
+    let (mut hosts, _dir) = restored(3);
+    hosts.wipe(2);
+    hosts.open(2);
+    hosts.connected();
+    until("the repair", || hosts[1].cluster().repair_replica(G, HostId(2), TIMEOUT).wait().ok());
+    (1..=3).for_each(|id| assert_eq!(count_of(&hosts, id, G), 1));
+    hosts.close(3);
+    wait_for("the deletion's start", || {
+        hosts[1].delete_group(G, Duration::from_secs(2)).wait().unwrap_err();
+        hosts.holders(G).is_empty()
+    });
+    hosts.open(3);
+    wait_for("the deletion's end", || hosts[3].cluster().node().host().hosted_replica(G).is_none());
+    delete(&hosts, G);
 }

@@ -179,6 +179,27 @@ fn a_deletion_of_a_twin_that_a_host_without_a_member_records_spares_the_real_gro
     assert_outlives_twin(create_twin(4, wrong.path()), 4);
 }
 
+#[test]
+fn a_deletion_of_a_bootstrapped_twin_spares_the_real_group() {
+    let (wrong, mut hosts) = (temp_dir(), Hosts::start(4, adopting));
+    bootstrap_on_three(&hosts);
+    hosts.put::<List>(1, GROUP, 42);
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+    hosts.close_all();
+    (1..=4).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string())));
+    bootstrap_on_three(&hosts);
+    assert_outlives_twin(hosts, 4);
+}
+
+fn bootstrap_on_three(hosts: &Hosts) {
+    hosts.connected();
+    hosts.finalized();
+    for id in 1..=3 {
+        hosts[id].start_replica(bootstrap(1..=3), group_config(GROUP.0, id), List::default).unwrap();
+    }
+    (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
+}
+
 /// Hosts without a catalog, all on their own directories. Host 4 has stayed on its own while the others deleted a twin
 /// with a cursor, whose remains outrank those of a group without one.
 fn with_record_of_twin() -> Hosts {
@@ -241,19 +262,11 @@ fn the_record_of_a_twin_does_not_stall_the_deletion_of_the_real_group() {
 #[test]
 fn a_repair_keeps_the_only_copy_after_the_other_members_of_its_twin_have_moved() {
     let (wrong, mut hosts) = (temp_dir(), Hosts::start(3, adopting));
-    let bootstrap_all = |hosts: &Hosts| {
-        hosts.connected();
-        hosts.finalized();
-        for id in 1..=3 {
-            hosts[id].start_replica(bootstrap(1..=3), group_config(GROUP.0, id), List::default).unwrap();
-        }
-        (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
-    };
-    bootstrap_all(&hosts);
+    bootstrap_on_three(&hosts);
     hosts.put::<List>(1, GROUP, 42);
     hosts.close_all();
     (1..=3).for_each(|id| hosts.open_with(id, |s| s.config.data_dir = wrong.path().join(id.to_string())));
-    bootstrap_all(&hosts);
+    bootstrap_on_three(&hosts);
     for old in [2, 3] {
         let new = HostId(hosts.add_host());
         hosts.connected();
