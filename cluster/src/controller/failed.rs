@@ -87,7 +87,8 @@ pub(super) fn give_up(
             ([], _) | ([_], Some(_)) => {}
             _ => kept.push(*id),
         }
-        let mut on_crashing = group.members.iter().filter(|member| crashing.contains(&member.host));
+        // A new member is there because no better host was free.
+        let mut on_crashing = group.members.iter().filter(|it| it.change.is_none() && crashing.contains(&it.host));
         if let (Some(only), None) = (on_crashing.next().copied(), on_crashing.next()) {
             evict(group, only.host, &crashing);
         }

@@ -29,11 +29,12 @@ impl Interrupted {
         Self { node, pool, since: BTreeMap::new(), task: Arc::default() }
     }
 
-    /// Takes over one decommission that is overdue, and returns the waits for the others.
+    /// Takes over one decommission that is overdue if it `may_act`, and returns the waits for the others.
     pub(super) async fn review(
         &mut self,
         summary: &Summary,
         hosts: &BTreeMap<HostId, HostLayout>,
+        may_act: bool,
     ) -> Vec<ControllerWait> {
         let is_marked = |id| hosts.get(id).is_some_and(|host: &HostLayout| host.up && host.leaving);
         let unfinished = summary.hosts.iter().filter(|(id, host)| match host.state {
@@ -52,7 +53,7 @@ impl Interrupted {
         for (host, state) in unfinished {
             let idle = time.saturating_sub(*self.since.entry(host).or_insert(time));
             // A host cannot decommission itself. The catalog moves off it, and the controller with it.
-            let is_possible = state == HostState::Active || host != self.node.rpc().id();
+            let is_possible = may_act && (state == HostState::Active || host != self.node.rpc().id());
             if decide::is_overdue(&summary.policy, idle) && is_possible && Arc::strong_count(&self.task) == 1 {
                 self.since.remove(&host);
                 self.take_over(host, state);

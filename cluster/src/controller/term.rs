@@ -7,8 +7,9 @@ use super::{ControllerStatus, ControllerWait, Trouble, failed, pace};
 use crate::Node;
 use crate::catalog::{Catalog, Policy};
 use crate::planner::{Hindrance, HostLayout, MemberLayout, MemberState, SkipReason};
-use crate::rebalance::{PATIENCE_MIN, RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
-use crate::survey::{Arrangement, CatalogAccess, Consult, Departures, Scope, service};
+use crate::rebalance::{Handovers, PATIENCE_MIN, RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
+use crate::survey::{Arrangement, CatalogAccess, Consult, Departures, Difference, Scope, service};
+use longboat_engine::Problem;
 use longboat_engine::group::admin::AdminRequest;
 use longboat_io::Spawner;
 use longboat_raft::{HostId, ReplicaKind, Term};
@@ -40,6 +41,7 @@ pub(super) struct Controller {
     catalog: Catalog,
     surveyor: Surveyor,
     steps: Steps,
+    handovers: Handovers,
     /// The last plan had work, so a step that has failed will be tried again.
     has_work: bool,
     /// The probe before the last survey.
@@ -70,6 +72,7 @@ impl Controller {
             node,
             catalog,
             steps: Steps::default(),
+            handovers: Handovers::default(),
             has_work: false,
             surveyed: None,
             survey_due: Duration::ZERO,
@@ -188,7 +191,7 @@ impl Controller {
     async fn probe(&mut self) -> Outcome<Probe> {
         let summary = self.catalog.summary(CALL_TIMEOUT).await?;
         let mut hosts = self.surveyor.exchange(false).await?;
-        self.decommissions = self.interrupted.review(&summary, &hosts).await;
+        self.decommissions = self.interrupted.review(&summary, &hosts, self.history.is_running).await;
         self.departures = Departures::known_to(self.node.rpc());
         self.departures.add_recorded(&summary.hosts);
         let (policy, time, mut incarnations) = (summary.policy, self.now(), BTreeMap::new());
@@ -248,6 +251,7 @@ impl Controller {
             Some(Hindrance::Waiting) | None => policy.repair_after.map(|delay| delay.max(PATIENCE_MIN)),
         });
         self.steps.overlay(layout);
+        self.steps.targets.mark_hung(layout, time);
         let (downtimes, mut unseen) = (self.history.downtimes(&self.departures), survey.unseen());
         let is_awaited = |host| downtimes.get(host).is_some_and(|downtime| *downtime < Duration::MAX);
         unseen.retain(|group, hosts| !layout.groups.contains_key(group) && hosts.iter().any(is_awaited));
@@ -267,6 +271,15 @@ impl Controller {
                 layout.groups[group].machine_type.clone().unwrap_or_default(),
                 time,
             );
+        }
+        for (id, all) in differences {
+            let evicted = layout.groups.get(id).into_iter().flat_map(|group| &group.evicted);
+            for host in evicted.filter(|host| all.contains(&Difference::Reported(**host, Problem::MachineStalled))) {
+                self.steps.targets.note_hung_replica(*id, *host, time);
+            }
+        }
+        if !decision.is_outage {
+            self.handovers.review(&self.node, layout, time);
         }
         self.steps.follow(&decision.plan, layout, time);
         self.has_work = !decision.plan.steps.is_empty() || !decision.plan.pending.is_empty();

@@ -27,6 +27,7 @@ pub(super) struct Draft<'a> {
     size: Option<u64>,
     strays: &'a [HostId],
     ailing: &'a [HostId],
+    hung_on: &'a [HostId],
     /// It needs more hosts than it can get.
     is_short: bool,
     /// Its further moves go only to hosts that have been stable.
@@ -79,6 +80,7 @@ impl<'a> Draft<'a> {
             size,
             strays: &[],
             ailing: &[],
+            hung_on: &[],
             is_short: false,
             is_cautious: false,
             ignores_links: false,
@@ -99,6 +101,7 @@ impl<'a> Draft<'a> {
         let mut draft = Self {
             strays: &group.strays,
             ailing: &group.ailing,
+            hung_on: &group.hung_on,
             ..Self::new(id, machine_type.unwrap_or(""), group.size)
         };
         let is_pending = draft.read(group, goal, options, hosts);
@@ -161,8 +164,10 @@ impl<'a> Draft<'a> {
             let cannot_start = member.state != MemberState::Running && host.record.barred.contains(self.machine_type);
             let is_stuck = !host.up || host.leaving || group.gives_up(member) || cannot_start;
             let is_slow = host.is_impaired() || group.stalled == Some(member.host);
-            let is_misplaced =
-                || is_slow && !matches!(goal, Goal::Repair(_)) && can_spare(group, member, options, hosts);
+            let is_misplaced = || {
+                blocks_refill(group, member, goal, hosts)
+                    || (is_slow && !matches!(goal, Goal::Repair(_)) && can_spare(group, member, options, hosts))
+            };
             if matches!(member.change, Some(MemberChange::Promotion(_))) && (is_stuck || is_misplaced()) {
                 self.removals.push((member.replica, at, Reason::Abort));
                 continue;
@@ -309,7 +314,9 @@ impl<'a> Draft<'a> {
 
     /// Like `best`, for a move that can wait until an impaired host has recovered.
     fn best_fit(&self, seat: usize, hosts: &Hosts) -> Option<HostIndex> {
-        self.best_among(Some(seat), hosts, |to| !hosts.is_impaired(to) && !hosts.layout(to).record.is_crashing)
+        self.best_among(Some(seat), hosts, |to| {
+            !hosts.is_impaired(to) && !hosts.layout(to).record.is_crashing && !self.hung_on.contains(&hosts.id(to))
+        })
     }
 
     /// Returns the least loaded host that a seat can move to without crowding a zone.
@@ -398,6 +405,18 @@ impl Seat {
     fn reason(&self) -> Option<Reason> {
         self.forced.or(self.moved.filter(|_| self.origin() != Some(self.host)))
     }
+}
+
+/// Whether `new`, a member that awaits its promotion, has stalled and holds up a repair that needs no free host.
+fn blocks_refill(group: &GroupLayout, new: &MemberLayout, goal: Goal, hosts: &Hosts) -> bool {
+    let Some(machine_type) = &group.machine_type else { return false };
+    let awaits_refill = |lost: &MemberLayout| {
+        lost.state == MemberState::Lost
+            && lost.host != new.host
+            && !matches!(goal, Goal::Repair(repaired) if repaired != lost.host)
+            && hosts.accepts(hosts.index(lost.host), machine_type)
+    };
+    group.stalled == Some(new.host) && group.members.iter().any(awaits_refill)
 }
 
 /// Whether the next plan would do without the host of `new`, a member that awaits its promotion. The host is impaired, or

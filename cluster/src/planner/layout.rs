@@ -88,6 +88,8 @@ pub struct GroupLayout {
     pub(crate) stalled: Option<HostId>,
     /// The hosts whose member runs, but does not serve or lacks its state.
     pub(crate) ailing: Vec<HostId>,
+    /// The hosts on which its state machine has hung. It returns there only if it must.
+    pub(crate) hung_on: Vec<HostId>,
     /// Its last step has failed.
     pub(crate) is_failing: bool,
     /// The survey has found no leader with a quorum.
@@ -103,6 +105,18 @@ pub(crate) struct Joiner {
     /// Of the snapshot that it is receiving.
     pub(crate) received_bytes: u64,
     pub(crate) hindrance: Option<Hindrance>,
+    /// Set while it is ready for its first snapshot, and has received none of it.
+    pub(crate) source: Option<Source>,
+}
+
+/// The leader from which a [`Joiner`] awaits a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Source {
+    pub(crate) host: HostId,
+    /// Its state machine has stalled.
+    pub(crate) is_stalled: bool,
+    /// While it has yet to save that snapshot, the number of saves that have failed on its host.
+    pub(crate) failed_saves: Option<u64>,
 }
 
 /// A known reason why a [`Joiner`] may make no progress.

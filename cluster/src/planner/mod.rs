@@ -8,7 +8,7 @@ mod plan;
 mod weights;
 
 pub use layout::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState};
-pub(crate) use layout::{Hindrance, Joiner, Wanted};
+pub(crate) use layout::{Hindrance, Joiner, Source, Wanted};
 pub use plan::Goal;
 pub use plan::{Action, Plan, PlanError, PlanOptions, Reason, SkipReason, Skipped, Step};
 

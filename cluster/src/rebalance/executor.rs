@@ -3,7 +3,8 @@
 use super::report::{self, HostState};
 use super::steps::{Steps, TICK};
 use super::surveyor::{Surveyed, Surveyor};
-use super::{Joiners, PATIENCE_MIN, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport, now};
+use super::{Handovers, Joiners, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
+use super::{now, patience_within};
 use crate::ClusterError;
 use crate::catalog::{self, Catalog};
 use crate::planner::{Goal, Hindrance, Layout, Plan, PlanError, PlanOptions, Reason, SkipReason};
@@ -27,8 +28,6 @@ const SURVEY_SHARE: u32 = 10;
 const SETTLE: Duration = Duration::from_secs(5);
 /// The longest time between two progress reports, and so the delay of a cancellation outside a survey.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// A new member may make no progress for one part in this many of the stall timeout. That leaves time for another host.
-const PATIENCE_SHARE: u32 = 3;
 
 /// One rebalance, decommission or repair.
 pub struct Executor {
@@ -38,8 +37,11 @@ pub struct Executor {
     options: RebalanceOptions,
     /// Whether it only continues a decommission that the catalog records.
     is_resuming: bool,
+    /// Whether a catalog has admitted its decommission.
+    is_recorded: bool,
     steps: Steps,
     joiners: Joiners,
+    handovers: Handovers,
     /// The leftover replicas whose deletion was requested.
     cleaned: BTreeSet<(GroupId, ReplicaId)>,
     /// The least work that any survey has found. Less is progress, even if another executor made it.
@@ -66,7 +68,9 @@ impl Executor {
             steps: Steps::towards(goal, &options),
             options,
             joiners: Joiners::default(),
+            handovers: Handovers::default(),
             is_resuming: false,
+            is_recorded: false,
             cleaned: BTreeSet::new(),
             least_work: usize::MAX,
             backoff: BACKOFF_MIN,
@@ -121,7 +125,7 @@ impl Executor {
             Some(Hindrance::Link) => Some(Duration::ZERO),
             // A recovery may take the whole timeout.
             Some(Hindrance::Machine) => None,
-            Some(Hindrance::Waiting) | None => Some(PATIENCE_MIN.max(self.options.stall_timeout / PATIENCE_SHARE)),
+            Some(Hindrance::Waiting) | None => Some(patience_within(self.options.stall_timeout)),
         });
         for (host, group) in self.kept(&survey) {
             survey.found.layout.groups.entry(group).and_modify(|group| group.dissenters.retain(|it| *it != host));
@@ -152,10 +156,11 @@ impl Executor {
     }
 
     /// Makes the first plan. A decommission begins only if the catalog confirms that it allows for all others.
-    async fn admit(&self, layout: &mut Layout) -> Result<Plan, RebalanceError> {
+    async fn admit(&mut self, layout: &mut Layout) -> Result<Plan, RebalanceError> {
         if let Some(host) = self.leaving()
             && let Some(catalog) = self.surveyor.catalog().await?
         {
+            self.is_recorded = true;
             loop {
                 let leaving = catalog.summary(CALL_TIMEOUT).await?.leaving();
                 layout.hosts.iter_mut().for_each(|(id, other)| other.leaving |= leaving.contains(id));
@@ -237,6 +242,7 @@ impl Executor {
         survey.delete_leftovers(&self.surveyor.node, self.options.concurrent_moves, is_new);
         self.steps.overlay(&mut survey.found.layout);
         let time = now(&self.host);
+        self.handovers.review(&self.surveyor.node, &survey.found.layout, time);
         let plan = match self.plan(&mut survey.found.layout, time) {
             Ok(plan) => plan,
             Err(error) => {
@@ -350,6 +356,7 @@ impl Executor {
         if let Some(catalog) = &catalog {
             self.check_recorded(host, catalog).await?;
             catalog.vacate(host, timeout).await?;
+            self.check_recorded(host, catalog).await?;
         }
         // Its groups may have been given up, and may be restored or replaced.
         if self.options.accept_data_loss && layout.hosts.get(&host).is_none_or(|own| !own.up) {
@@ -373,9 +380,12 @@ impl Executor {
         Ok(())
     }
 
-    /// An operator may have undone a decommission before its resumption marked the host on the others.
+    /// An operator may have undone a decommission since the last survey, or before its resumption marked the host.
     async fn check_recorded(&self, host: HostId, catalog: &Catalog) -> Result<(), RebalanceError> {
-        match self.is_resuming && !catalog.summary(CALL_TIMEOUT).await?.leaving().contains(&host) {
+        let stays = |summary: catalog::Summary| {
+            summary.hosts.get(&host).is_some_and(|record| record.state == catalog::HostState::Active)
+        };
+        match self.is_recorded && stays(catalog.summary(CALL_TIMEOUT).await?) {
             true => Err(RebalanceError::Undone(host)),
             false => Ok(()),
         }

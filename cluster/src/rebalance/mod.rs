@@ -10,6 +10,7 @@
 
 mod error;
 mod executor;
+mod handovers;
 mod joiners;
 mod options;
 mod report;
@@ -22,7 +23,8 @@ mod targets;
 pub use crate::survey::service::{PlannerService, verify_marks};
 pub use error::RebalanceError;
 pub use executor::Executor;
-pub(crate) use joiners::{Joiners, PATIENCE_MIN};
+pub(crate) use handovers::Handovers;
+pub(crate) use joiners::{Joiners, PATIENCE_MIN, patience_within};
 pub use options::RebalanceOptions;
 pub use report::{HostReport, HostState, RebalanceProgress, RebalanceReport};
 pub(crate) use running::{Decommissions, running_decommissions};
@@ -30,12 +32,14 @@ pub(crate) use sizes::Sizes;
 pub(crate) use steps::{Steps, TICK, basis_of, begin_step, is_conflict, unstarted_step};
 pub(crate) use surveyor::Surveyed;
 pub use surveyor::Surveyor;
+pub(crate) use targets::Targets;
 
 use crate::Node;
 use longboat_engine::HostShared;
 use std::time::Duration;
 
 pub(crate) fn serve(node: &Node) {
+    handovers::serve(node);
     running::serve(node);
     sizes::serve(node);
 }

@@ -1,6 +1,6 @@
 //! Remembers the hosts on which a factory's replicas have failed, so that the next attempt goes elsewhere.
 
-use crate::planner::{GroupLayout, HostLayout};
+use crate::planner::{GroupLayout, HostLayout, Layout};
 use longboat_raft::{GroupId, HostId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,6 +17,8 @@ const MEMORY: Duration = Duration::from_secs(3600);
 pub(crate) struct Targets {
     /// By host and factory.
     records: BTreeMap<(HostId, String), Record>,
+    /// When each replica whose state machine hangs was last evicted.
+    hung: BTreeMap<(GroupId, HostId), Duration>,
     is_commanded: bool,
 }
 
@@ -29,12 +31,12 @@ struct Record {
 }
 
 impl Targets {
-    pub(super) fn of_command() -> Self {
+    pub(crate) fn of_command() -> Self {
         Self { is_commanded: true, ..Self::default() }
     }
 
     /// The controller blames only a target that has stalled. A command avoids any, so that it ends.
-    pub(super) fn note_abort(&mut self, host: HostId, id: GroupId, group: &GroupLayout, now: Duration) {
+    pub(crate) fn note_abort(&mut self, host: HostId, id: GroupId, group: &GroupLayout, now: Duration) {
         if self.is_commanded || group.stalled == Some(host) {
             let error = format!("its new replica of group {id} did not catch up");
             self.note_failed_move(host, group.machine_type.clone().unwrap_or_default(), error, now);
@@ -56,6 +58,10 @@ impl Targets {
         self.records.entry((host, machine)).or_insert(Record { failed_at: now, ..Record::default() });
     }
 
+    pub(crate) fn note_hung_replica(&mut self, group: GroupId, host: HostId, now: Duration) {
+        self.hung.insert((group, host), now);
+    }
+
     pub(super) fn note_success(&mut self, host: HostId, machine: String) {
         self.records.remove(&(host, machine));
     }
@@ -63,6 +69,15 @@ impl Targets {
     /// Keeps only the records of these hosts.
     pub(crate) fn retain(&mut self, is_kept: impl Fn(HostId) -> bool) {
         self.records.retain(|(host, _), _| is_kept(*host));
+        self.hung.retain(|(_, host), _| is_kept(*host));
+    }
+
+    /// Tells each group where its replicas have hung.
+    pub(crate) fn mark_hung(&mut self, layout: &mut Layout, now: Duration) {
+        self.hung.retain(|_, evicted_at| now < *evicted_at + MEMORY);
+        for (id, host) in self.hung.keys() {
+            layout.groups.entry(*id).and_modify(|group| group.hung_on.push(*host));
+        }
     }
 
     /// Makes the hosts a last resort. During their backoff they get no replica at all.

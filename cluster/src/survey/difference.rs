@@ -204,8 +204,8 @@ impl Difference {
             Self::Deleting => "wait; if this stays, run `longboat cluster delete-group GROUP`, which names the hosts that it \
                                waits for, and start or decommission them".to_owned(),
             Self::Joining(host) => format!(
-                "wait for the controller, or run `longboat rebalance`; if this stays, fix what the log of host {host} names, \
-                 or have the application remove that member"
+                "wait for the controller, or run `longboat rebalance`; if this stays, fix what the log of host {host} \
+                 or of the group's leader names, or have the application remove that member"
             ),
             Self::Joint => "have the application leave the joint configuration".to_owned(),
         }
@@ -256,7 +256,7 @@ impl Difference {
             Self::Creating => "the creation has not finished".to_owned(),
             Self::Deleting => "the deletion has not finished".to_owned(),
             Self::Joining(host) => {
-                format!("the new member on host {host} has not caught up, and holds up other changes")
+                format!("the new member on host {host} has not caught up, and may hold up other changes")
             }
             Self::Joint => "a joint configuration holds up other changes".to_owned(),
         }

@@ -415,6 +415,13 @@ impl<'a> Judged<'a> {
                 _ => Some(Difference::Joining(new.host)),
             });
         }
+        let is_empty = |member: &&MemberView| {
+            (member.kind, member.condition) == (ReplicaKind::NonVoting, MemberCondition::Running)
+                && member.applied == Some(Index::ZERO)
+                && !membership.promotions.contains_key(&member.replica)
+                && self.leader.is_some_and(|leader| !leader.row.applied.is_zero())
+        };
+        found.extend(self.members.iter().filter(is_empty).map(|member| Difference::Joining(member.host)));
         found.extend((membership.is_joint() && !membership.auto_leave).then_some(Difference::Joint));
         self.differences = found;
         condition

@@ -2,7 +2,7 @@
 
 use super::{Condition, Difference, Judged, MemberCondition, MemberView, Report, Sighting, Survey, recorded_store};
 use crate::planner::{
-    GroupLayout, Hindrance, HostLayout, Joiner, Layout, MemberChange, MemberLayout, MemberState, Wanted,
+    GroupLayout, Hindrance, HostLayout, Joiner, Layout, MemberChange, MemberLayout, MemberState, Source, Wanted,
 };
 use crate::upkeep::StrayReason;
 use longboat_engine::config::FIRST_EPOCH;
@@ -161,7 +161,8 @@ impl Survey {
         }
     }
 
-    fn joiner(&self, judged: &Judged<'_>, &MemberView { replica, host, applied, problem, .. }: &MemberView) -> Joiner {
+    fn joiner(&self, judged: &Judged<'_>, member: &MemberView) -> Joiner {
+        let MemberView { replica, host, condition, applied, problem, .. } = *member;
         let transfers = |host| self.report(host)?.setup.transfers.as_ref();
         let own = transfers(host).into_iter().flatten().find(|(group, ..)| *group == judged.group);
         let is_other = |(_, peer, bytes): &(GroupId, HostId, u64)| *peer != host && *bytes > 0;
@@ -174,15 +175,27 @@ impl Survey {
         // It learns the members from its snapshot. A recovery that takes too long is reported as stalled.
         let is_loading = |it: &Sighting<'_>| it.host == host && !it.is_blank() && it.row.applied.is_zero();
         let is_cut = |cut: &Difference| matches!(*cut, Difference::Cut(a, b) if [a, b].contains(&host));
+        let received_bytes = own.map_or(0, |(.., bytes)| *bytes);
+        // A leader saves only for a member that answers it, and whose disk works.
+        let asks = condition == MemberCondition::Running
+            && problem != Some(Problem::WorkerStalled)
+            && self.ready(host).is_some_and(|report| !report.facts.health.is_unfit())
+            && judged.sightings.iter().any(|it| it.host == host && it.row.replica == replica && it.is_blank());
+        let source = leader.filter(|_| asks && received_bytes == 0).map(|leader| Source {
+            host: leader.host,
+            is_stalled: leader.row.problem == Some(Problem::MachineStalled),
+            failed_saves: leader.row.failed_saves,
+        });
+        let awaits_save = source.is_some_and(|source| source.failed_saves.is_some());
         let hindrance = if matches!(problem, Some(Problem::MachineStalled | Problem::StateLost)) {
             Some(Hindrance::Machine)
         } else if judged.differences.iter().any(is_cut) {
             Some(Hindrance::Link)
         } else {
-            (leader.is_none_or(is_queued) || judged.sightings.iter().any(is_loading)).then_some(Hindrance::Waiting)
+            let waits = awaits_save || leader.is_none_or(is_queued) || judged.sightings.iter().any(is_loading);
+            waits.then_some(Hindrance::Waiting)
         };
-        let received_bytes = own.map_or(0, |(.., bytes)| *bytes);
-        Joiner { replica, host, applied: applied.unwrap_or_default(), received_bytes, hindrance }
+        Joiner { replica, host, applied: applied.unwrap_or_default(), received_bytes, hindrance, source }
     }
 
     /// Whether an absent member, whose store a split could not name, is on a host that runs the same replica of an ancestor.

@@ -9,11 +9,11 @@ use crate::upkeep::StrayReason;
 use crate::{Node, rpc};
 use ahash::AHashMap;
 use longboat_engine::{
-    GroupShared, GroupSummary, HostHealth, HostShared, HostedReplica, HostedState, Problem, ReplicaRole,
+    Counted, GroupShared, GroupSummary, HostHealth, HostShared, HostedReplica, HostedState, Problem, ReplicaRole,
     TimelineProblem,
 };
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, Membership, ReplicaId, StoreId, Term};
-use longboat_rsm::RangeDescriptor;
+use longboat_rsm::{MachineKind, RangeDescriptor};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -164,6 +164,9 @@ pub(crate) struct Row {
     pub(super) lag: u64,
     /// As in the summary, or it votes and its state machine has yet to reach its snapshot.
     pub(super) under_replicated: bool,
+    /// Set while it leads, and has yet to save a snapshot that names a member which awaits its promotion. The number of
+    /// saves that have failed on its host.
+    pub(super) failed_saves: Option<u64>,
     pub(super) problem: Option<Problem>,
     pub(super) fault: Option<Fault>,
 }
@@ -264,6 +267,7 @@ impl Row {
             term: Term::default(),
             lag: 0,
             under_replicated: false,
+            failed_saves: None,
             problem: None,
             fault: None,
         }
@@ -300,6 +304,13 @@ impl Row {
         let seems_sound =
             problem.is_none_or(|it| it == Problem::LogNotCompacted) && shape.members.is_voter(self.replica);
         self.under_replicated = summary.under_replicated || (seems_sound && host.group(group).is_some_and(is_loading));
+        // An on-disk state machine is streamed without a save.
+        let must_save = |own: Arc<GroupShared>| {
+            own.machine.kind() != MachineKind::OnDisk && own.published.snapshot() < self.change_id
+        };
+        let has_joiner = role == ReplicaRole::Leader && !shape.members.promotions.is_empty();
+        let owes_snapshot = has_joiner && host.group(group).is_some_and(must_save);
+        self.failed_saves = owes_snapshot.then(|| host.metrics.events(Counted::SnapshotSaveFailed));
         if role != ReplicaRole::Stopped {
             node.unstarted.lock().remove(&(group, self.replica));
         }

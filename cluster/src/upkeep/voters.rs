@@ -4,7 +4,9 @@
 
 use crate::ClusterError;
 use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
-use crate::planner::{Layout, SkipReason, Wanted};
+use crate::placement::PlacementError;
+use crate::planner::{Action, Layout, Reason, SkipReason, Wanted};
+use crate::rebalance::{Joiners, PATIENCE_MIN, Targets, now, patience_within};
 use crate::rebalance::{basis_of, begin_step, is_conflict, unstarted_step};
 use crate::survey::{Condition, Consult, Scope, Selection, Survey};
 use longboat_raft::HostId;
@@ -15,16 +17,27 @@ impl Catalog {
     /// Replaces members that are lost, or whose hosts are leaving or `absent`, and grows the catalog over the zones.
     pub(crate) async fn place_voters(&self, absent: &BTreeSet<HostId>, timeout: Duration) -> Result<()> {
         let (rpc, deadline) = (self.node.rpc(), self.node.rpc().after(timeout));
+        let (mut joiners, mut targets) = (Joiners::default(), Targets::of_command());
         loop {
-            if let Some(layout) = self.survey_voters(absent, rpc.until(deadline)).await? {
+            if let Some(mut layout) = self.survey_voters(absent, rpc.until(deadline)).await? {
+                let time = now(self.node.host());
+                joiners.mark(&mut layout, time, |_| Some(patience_within(timeout)));
+                targets.mark(&mut layout.hosts, time);
                 let plan = layout.plan_catalog(self.id());
                 let lacks_quorum = plan.skipped.iter().any(|skipped| skipped.reason == SkipReason::NoQuorum);
                 if let Some(step) =
                     plan.steps.first().copied().or_else(|| unstarted_step(*plan.pending.first()?, &layout))
                 {
-                    let basis = basis_of(&layout.groups[&self.id()]);
-                    let outcome = begin_step(self.node.placement(), &step, basis, rpc.until(deadline)).await;
-                    outcome.err().filter(|error| !is_conflict(error)).map_or(Ok(()), Err)?;
+                    let group = &layout.groups[&self.id()];
+                    if let (Action::Remove { from, .. }, Reason::Abort) = (step.action, step.reason) {
+                        targets.note_abort(from, self.id(), group, time);
+                    }
+                    // A move outlasts its call, and only surveys can tell whether it makes progress.
+                    let wait = rpc.until(deadline).min(PATIENCE_MIN);
+                    match begin_step(self.node.placement(), &step, basis_of(group), wait).await {
+                        Err(PlacementError::Timeout(_)) if rpc.until(deadline) > RETRY_PAUSE => {}
+                        outcome => outcome.err().filter(|error| !is_conflict(error)).map_or(Ok(()), Err)?,
+                    }
                 } else if plan.pending.is_empty() && !lacks_quorum {
                     return Ok(());
                 }

@@ -44,9 +44,9 @@ impl HostWarning {
         }
     }
 
-    /// Whether a restart would lose the host or its data.
+    /// Whether a restart may lose the host or its data.
     pub fn forbids_restart(&self) -> bool {
-        matches!(self, Self::TlsFiles(_) | Self::FilesMissing(_))
+        matches!(self, Self::TlsFiles(_) | Self::FilesMissing(_) | Self::Unchecked)
     }
 
     /// What to do on the host.

@@ -1,5 +1,7 @@
 //! Repairs that must stay right after a second fault, and the findings that report what is left to do.
 
+mod stalled_moves;
+
 use longboat::view::{CatalogAccess, Finding, Health, Severity};
 use longboat::*;
 use std::ops::ControlFlow;
