@@ -19,6 +19,7 @@
 //! - `survey`: asks all hosts and the catalog, and lists how the groups differ from the policy.
 //! - [`view`]: the health, hosts and groups of the whole cluster.
 //! - [`ownership`]: which group owns which keys.
+//! - `claims`: which recorded groups may own the keys of one that is restored or recovered.
 //! - [`recovery`]: brings back groups that have lost their quorum.
 //! - [`restore`]: brings back groups from a backup, and checks those that were restored offline.
 #![forbid(unsafe_code)]
@@ -26,6 +27,7 @@
 pub mod backup;
 pub mod blocking;
 pub mod catalog;
+mod claims;
 pub mod client;
 pub mod controller;
 mod error;

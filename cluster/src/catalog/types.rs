@@ -71,9 +71,27 @@ impl GroupRecord {
         Self::live(None, epoch, parent, Vec::new())
     }
 
+    /// The record that displaces this one. A child that may never have been split off is still not missing.
+    pub(crate) fn to_displaced(&self, epoch: GroupEpoch, parent: Option<GroupId>) -> Self {
+        Self { state: self.state, ..Self::displaced(epoch, parent) }
+    }
+
     /// Whether it is the record of a [displaced](Self::displaced) group.
     pub(crate) fn is_displaced(&self) -> bool {
-        self.state == GroupState::Live && self.epoch > FIRST_EPOCH && self.origin == 0 && self.hosts.is_empty()
+        matches!(self.state, GroupState::Live | GroupState::Reserved)
+            && self.epoch > FIRST_EPOCH
+            && self.origin == 0
+            && self.hosts.is_empty()
+    }
+
+    /// Whether the life that it records may exist, and would serve. A split whose outcome is unknown may have happened.
+    pub(crate) fn claims_keys(&self) -> bool {
+        let may_exist = match self.state {
+            GroupState::Live => true,
+            GroupState::Splitting | GroupState::Reserved => self.parent.is_some(),
+            GroupState::Creating | GroupState::Deleting | GroupState::Deleted => false,
+        };
+        may_exist && !self.is_displaced()
     }
 
     pub(crate) fn new(state: GroupState, factory: Option<String>, history: History) -> Self {

@@ -50,8 +50,8 @@ struct Coordinator {
     survivors: BTreeSet<HostId>,
     /// See [`Listing::cut_off`].
     cut_off: BTreeSet<HostId>,
-    /// The groups that were restored offline on too few hosts, and had not been admitted at the start. Each has a host.
-    minorities: BTreeMap<GroupId, HostId>,
+    /// The groups that were restored offline on too few hosts, and had not been admitted at the start, with those hosts.
+    minorities: BTreeSet<(GroupId, HostId)>,
     deadline: Time,
     /// The orders that this call has tried to carry out.
     tried: BTreeSet<(GroupId, GroupEpoch)>,
@@ -81,13 +81,18 @@ pub(crate) async fn declare_lost(node: Arc<Node>, host: HostId, survivors: BTree
     coordinator.ban(&Ban { stores: stores.into_iter().collect() }).await
 }
 
-/// Records the children that none of these hosts has, and that a rebuilt catalog therefore lacks. They are then missing
-/// until they return, or are restored or deleted.
-pub(crate) async fn record_absent_children(node: Arc<Node>, survivors: BTreeSet<HostId>) -> Result<()> {
-    let coordinator = Coordinator { survivors, ..Coordinator::new(node, RecoverOptions::new([]), Box::new(drop)) };
-    let (mut listing, catalog) = (coordinator.list().await?, coordinator.node.catalog()?);
-    listing.complete(Some(catalog.contents(CATALOG_TIMEOUT).await?.groups));
-    coordinator.mirror(&catalog, &listing.missing_records()).await
+/// Records the children and ancestors that none of these hosts has, and that a rebuilt catalog therefore lacks. They are
+/// then missing until they return, or are restored or deleted.
+pub(crate) async fn record_absent_relatives(
+    catalog: &Catalog,
+    survivors: BTreeSet<HostId>,
+    timeout: Duration,
+) -> Result<()> {
+    let (node, options) = (Arc::clone(&catalog.node), RecoverOptions::new([]).timeout(timeout));
+    let coordinator = Coordinator { survivors, ..Coordinator::new(node, options, Box::new(drop)) };
+    let mut listing = coordinator.list().await?;
+    listing.complete(Some(catalog.contents(catalog.node.rpc().until(coordinator.deadline)).await?.groups));
+    coordinator.mirror(catalog, &listing.missing_records()).await
 }
 
 /// Whether the catalog serves, given the step of its group.
@@ -118,6 +123,7 @@ impl Coordinator {
         let mut has_waited = false;
         for round in 0.. {
             let (listing, mut catalog) = self.list_with_catalog().await?;
+            let is_recorded = listing.records().is_some() && has_quorum(&catalog);
             let is_over = self.options.dry_run || round == ROUNDS_MAX;
             // The other groups are decided by its records, and a survivor may not have applied the last of them.
             if !is_over {
@@ -126,7 +132,7 @@ impl Coordinator {
                     self.carry_out_in_batches(&orders).await?;
                     continue;
                 }
-                if listing.records().is_some() && has_quorum(&catalog) {
+                if is_recorded {
                     self.complete_catalog(&listing).await?;
                 }
                 if !has_waited && self.unadmitted(&listing).next().is_some() {
@@ -143,6 +149,11 @@ impl Coordinator {
                     continue;
                 }
                 return self.finish(&listing, steps).await;
+            }
+            // Before their parents serve, and can repeat those splits.
+            if is_recorded {
+                let records = self.planner(&listing).reserved_absorptions(&orders, &steps);
+                self.mirror(&self.node.catalog()?, &records).await?;
             }
             self.carry_out_in_batches(&orders).await?;
         }
@@ -165,8 +176,8 @@ impl Coordinator {
         Ok(())
     }
 
-    async fn find_minorities(&self) -> Result<BTreeMap<GroupId, HostId>> {
-        let (request, mut minorities) = (Minorities, BTreeMap::new());
+    async fn find_minorities(&self) -> Result<BTreeSet<(GroupId, HostId)>> {
+        let (request, mut minorities) = (Minorities, BTreeSet::new());
         let replies = FanOut::new(self.survivors.clone(), |host| self.ask_unless_older(host, &request)).all().await;
         for (host, groups) in replies {
             minorities.extend(groups?.into_iter().map(|group| (group, host)));
@@ -176,13 +187,14 @@ impl Coordinator {
 
     /// Those of the minorities that are all that is left of their groups.
     fn unadmitted<'a>(&'a self, listing: &'a Listing) -> impl Iterator<Item = (GroupId, HostId)> + 'a {
-        self.minorities.iter().map(|(group, host)| (*group, *host)).filter(|(group, _)| !listing.has_state(*group))
+        self.minorities.iter().copied().filter(|(group, _)| !listing.has_state(*group))
     }
 
     /// Gives their hosts time to admit them, now that the hosts for which they wait are declared lost.
     async fn await_admissions(&self, listing: &Listing) -> Result<()> {
         let until = self.node.rpc().after(ADMISSION_GRACE).min(self.deadline);
-        while self.node.rpc().now() < until && self.find_minorities().await?.keys().any(|it| !listing.has_state(*it)) {
+        let is_needed = |(group, _): &(GroupId, HostId)| !listing.has_state(*group);
+        while self.node.rpc().now() < until && self.find_minorities().await?.iter().any(is_needed) {
             self.node.sleep(SURVEY_PAUSE).await?;
         }
         Ok(())
@@ -402,7 +414,12 @@ impl Coordinator {
                     self.share_deletions(listing, &found, &deleted).await?;
                 }
                 let deletions = self.deletions(group, listing.deletions_needed(group, &found)).await?;
-                steps.insert(group, self.planner(listing).step(group, found, stopped, &deletions, &deleted));
+                let mut step = self.planner(listing).step(group, found, stopped, &deletions, &deleted);
+                // Its life has begun only for this recovery, and lacks the writes after its backup.
+                if let Step::Propose(order) = &mut step {
+                    order.is_whole &= !self.minorities.contains(&(group, order.host));
+                }
+                steps.insert(group, step);
             }
         }
         Ok(steps)
@@ -598,7 +615,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Records the gone children that the catalog has missed, so that they are missing until they are restored or deleted.
+    /// Records the gone groups that the catalog has missed, so that they are missing until they are restored or deleted.
     /// Ends the lives of the `absorbed` ones, whose directories may still return.
     async fn record_gone(
         &self,
@@ -745,7 +762,7 @@ impl Coordinator {
             } else {
                 let reason =
                     format!("its offline restore still waits; see the log of host {host}, and repeat the recovery");
-                groups.entry(group).or_insert(without(group, RecoveryOutcome::NotRecovered, Some(reason)));
+                groups.insert(group, without(group, RecoveryOutcome::NotRecovered, Some(reason)));
             }
         }
         if self.options.dry_run {

@@ -30,7 +30,7 @@ mod report;
 mod service;
 mod stores;
 
-pub(crate) use coordinator::{declare_lost, record_absent_children};
+pub(crate) use coordinator::{declare_lost, record_absent_relatives};
 pub use report::{GroupRecovery, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport};
 pub(crate) use service::{accept_orders, serve};
 
@@ -68,7 +68,8 @@ impl RecoverOptions {
     }
 
     /// Also recovers a group that may be the ancestor of a surviving one, which is refused by default if neither the
-    /// catalog nor a survivor knows the groups between them. **If it is, both will own the same keys.**
+    /// catalog nor a survivor knows the groups between them. Likewise a group whose keys have returned to an ancestor
+    /// that is deleted or gone since, and may be a relative's now. **If so, both will own the same keys.**
     #[must_use]
     pub fn accept_overlap(self, accepts_overlap: bool) -> Self {
         Self { accepts_overlap, ..self }

@@ -3,6 +3,7 @@
 use super::decide::Survivors;
 use super::service::Inspected;
 use crate::catalog::{FACTORY, GroupRecord, GroupState};
+use crate::claims::{Branches, Claims};
 use crate::survey::Trace;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EPOCH_MAX, EpochOrder, HostedReplica, HostedState, ReplicaLog, STORE_NOT_KNOWN};
@@ -46,6 +47,11 @@ pub(super) struct Listing {
     parents: BTreeMap<GroupId, GroupId>,
     /// The catalog's records, if it has answered.
     records: Option<BTreeMap<GroupId, GroupRecord>>,
+    claims: Claims,
+    /// Those of the displaced groups that a survivor has.
+    returned: Branches,
+    /// The ancestors that the survivors' lineages name, each with its own parent. Nothing records those of ranges.
+    ancestors: BTreeMap<GroupId, Option<GroupId>>,
     /// The catalog may have lost writes in a recovery or a rebuild, such as the record of a later epoch.
     pub(super) is_catalog_behind: bool,
     /// The survivors that have missed a start of a lost host, which another has seen.
@@ -58,6 +64,12 @@ impl Listing {
     pub(super) fn add(&mut self, host: HostId, group: GroupId, trace: Trace) {
         if let Some((parent, index)) = trace.parent() {
             self.splits.entry(parent).or_default().insert(group, index);
+        }
+        if let Some(links) = trace.links.as_ref().filter(|_| !trace.merges) {
+            self.ancestors.extend(links.ancestry().map(|(ancestor, (parent, _), _)| (ancestor, Some(parent))));
+            if let Some(last) = links.earlier.last().map(|last| last.0).or(links.parent.map(|parent| parent.0)) {
+                self.ancestors.entry(last).or_default();
+            }
         }
         self.groups.entry(group).or_default().insert(host, trace);
     }
@@ -92,7 +104,11 @@ impl Listing {
                 untraced.insert(gone, orphan);
             }
         }
-        (self.bypassed, self.untraced) = (bypassed, untraced);
+        let parent = |group: GroupId| self.parents.get(&group).copied();
+        let claims = self.records.as_ref().map(|records| Claims::new(records, parent)).unwrap_or_default();
+        let returned = records().filter(|(group, record)| record.is_displaced() && self.has_state(**group));
+        let returned = Branches::new(returned.map(|(group, _)| *group), parent);
+        (self.bypassed, self.untraced, self.claims, self.returned) = (bypassed, untraced, claims, returned);
     }
 
     /// Whether fewer hosts have replicas than are lost or have lost theirs. The survivors may then have been the ones that
@@ -195,14 +211,39 @@ impl Listing {
         links.is_some_and(|links| links.has_split(child, index, nonce))
     }
 
-    /// The nearest ancestor that a survivor has, if it has begun another life that lacks the split towards the group.
+    /// Each ancestor of the group, nearest first, after its child on the way there.
+    fn descent(&self, group: GroupId) -> impl Iterator<Item = (GroupId, GroupId)> + '_ {
+        self.line(group).zip(self.line(group).skip(1))
+    }
+
+    /// An ancestor that a survivor has, and that has begun another life which lacks the split towards the group. A nearer
+    /// one proves nothing, since it may be superseded too.
     fn ancestor_without_split(&self, group: GroupId) -> Option<GroupId> {
-        let mut links = self.line(group).zip(self.line(group).skip(1));
-        let (child, ancestor) = links.find(|(_, parent)| self.has_state(*parent))?;
-        let epoch = self.newest(ancestor)?.epoch;
-        let mut latest = self.replicas(ancestor).filter(|(_, replica)| replica.epoch == epoch);
-        let has_split = latest.any(|(host, _)| self.has_split(ancestor, host, child));
-        (epoch > FIRST_EPOCH && !has_split && !self.merges(ancestor)).then_some(ancestor)
+        self.descent(group).filter(|(_, ancestor)| self.has_state(*ancestor)).find_map(|(child, ancestor)| {
+            let epoch = self.newest(ancestor)?.epoch;
+            let mut latest = self.replicas(ancestor).filter(|(_, replica)| replica.epoch == epoch);
+            let has_split = latest.any(|(host, _)| self.has_split(ancestor, host, child));
+            (epoch > FIRST_EPOCH && !has_split && !self.merges(ancestor)).then_some(ancestor)
+        })
+    }
+
+    /// A relative that may have got the keys of a displaced group, by a life of an ancestor that no survivor has.
+    fn possible_heir(&self, group: GroupId) -> Option<GroupId> {
+        let is_present = |ancestor: GroupId| {
+            let epoch = self.newest(ancestor).filter(|_| self.has_state(ancestor)).map(|newest| newest.epoch);
+            epoch.is_some_and(|epoch| self.record(ancestor).is_none_or(|it| !it.is_deleted() && it.epoch <= epoch))
+        };
+        self.record(group).filter(|record| record.is_displaced())?;
+        self.descent(group).take_while(|(_, ancestor)| !is_present(*ancestor)).find_map(|(child, ancestor)| {
+            let is_of_same_life = |sibling: GroupId| {
+                let has_both = |host| [child, sibling].into_iter().all(|it| self.has_split(ancestor, host, it));
+                self.replicas(ancestor).any(|(host, _)| has_both(host))
+            };
+            // Two of them would be recovered together. The life that has displaced the later one is a third.
+            let has_third_life = self.record(ancestor).is_some_and(|record| record.epoch.0 > FIRST_EPOCH.0 + 1);
+            let returned = || self.returned.beside(ancestor, child, is_of_same_life).filter(|_| has_third_life);
+            self.claims.rival(ancestor, child, None, is_of_same_life).or_else(returned)
+        })
     }
 
     /// Whether the group checks its keys itself.
@@ -216,22 +257,26 @@ impl Listing {
         self.parents.get(&group).copied().filter(|parent| !is_known && self.merges(*parent))
     }
 
-    /// The record that the catalog lacks of a gone child. Without it, a backup would take the child for deleted.
+    /// The record that the catalog lacks of a gone group that a survivor's lineage names. Without it, a backup would take
+    /// the group for deleted.
     pub(super) fn missing_record(&self, gone: GroupId) -> Option<GroupRecord> {
+        let parent = self.parents.get(&gone).copied().or_else(|| *self.ancestors.get(&gone)?);
         // Nothing records the children that were merged since.
-        let parent = self.parents.get(&gone).copied().filter(|parent| !self.merges(*parent))?;
-        let is_named = self.groups.get(&parent)?.values().any(|trace| trace.has_child(gone));
+        let listed = parent.filter(|parent| !self.merges(*parent)).and_then(|parent| self.groups.get(&parent));
+        let is_named = self.ancestors.contains_key(&gone)
+            || listed.is_some_and(|traces| traces.values().any(|trace| trace.has_child(gone)));
         let is_open = |record: &GroupRecord| {
             record.epoch == FIRST_EPOCH && matches!(record.state, GroupState::Splitting | GroupState::Reserved)
         };
         (is_named && self.records()?.get(&gone).is_none_or(is_open))
-            .then(|| GroupRecord::live(None, FIRST_EPOCH, Some(parent), Vec::new()))
+            .then(|| GroupRecord::live(None, FIRST_EPOCH, parent, Vec::new()))
     }
 
-    /// The records that the catalog lacks of the children that no survivor has.
+    /// The records that the catalog lacks of the children and ancestors that no survivor has.
     pub(super) fn missing_records(&self) -> Vec<(GroupId, GroupRecord)> {
-        let absent = self.parents.keys().filter(|child| !self.has_state(**child) && self.record(**child).is_none());
-        absent.filter_map(|child| Some((*child, self.missing_record(*child)?))).collect()
+        let named = BTreeSet::from_iter(self.parents.keys().chain(self.ancestors.keys()).copied());
+        let absent = named.into_iter().filter(|group| !self.has_state(*group) && self.record(*group).is_none());
+        absent.filter_map(|group| Some((group, self.missing_record(group)?))).collect()
     }
 
     /// The record that ends the life of the gone group which this order calls absorbed.
@@ -296,7 +341,8 @@ impl Listing {
         self.groups.get(&group)?.iter().find(|(_, listed)| listed.order.is_some()).map(|(host, _)| *host)
     }
 
-    /// The groups that may lack a quorum, and the children of splits that no survivor lists.
+    /// The groups that may lack a quorum, the children of splits that no survivor lists, and the ancestors that the catalog
+    /// may have forgotten.
     pub(super) fn suspects(&self) -> BTreeSet<GroupId> {
         let serves = |group| {
             let Some(newest) = self.newest(group) else { return false };
@@ -314,7 +360,10 @@ impl Listing {
             let lists_all = listed.merges && self.records.is_some() && !self.is_catalog_behind;
             listed.children().filter(move |child| !lists_all || self.record(*child).is_some())
         });
-        self.groups().chain(children).filter(|group| !serves(*group)).collect()
+        let is_forgotten =
+            |group: &GroupId| self.is_catalog_behind && self.records().is_some_and(|all| !all.contains_key(group));
+        let ancestors = self.ancestors.keys().copied().filter(is_forgotten);
+        self.groups().chain(children).chain(ancestors).filter(|group| !serves(*group)).collect()
     }
 
     /// The groups that merge.
@@ -460,6 +509,16 @@ impl Planner<'_> {
                  `longboat cluster delete-group {group}`, or delete group {ancestor} and repeat the recovery"
             ));
         }
+        if !is_current
+            && !self.accepts_overlap
+            && let Some(heir) = self.listing.possible_heir(group)
+        {
+            return Step::Refuse(format!(
+                "its keys have returned to an ancestor, so group {heir} may own them too; run \
+                 `longboat cluster delete-group {group}`, or delete group {heir} and repeat the recovery; if the two \
+                 have no key in common, repeat it with --accept-overlap"
+            ));
+        }
         let was_whole = order.as_ref().is_none_or(|order| open.is_some() || order.is_whole || !self.is_own(order));
         let is_confirmed = survivors.latest().any(|log| self.would_know_of_a_later_epoch(group, log.host));
         let is_whole = choice.is_whole && was_whole && is_current;
@@ -513,7 +572,7 @@ impl Planner<'_> {
     /// The order that records a gone group as absorbed, if its nearest ancestor continues from before their split.
     pub(super) fn absorption(&self, gone: GroupId, steps: &BTreeMap<GroupId, Step>) -> Option<EpochOrder> {
         let listing = self.listing;
-        let mut links = listing.line(gone).zip(listing.line(gone).skip(1));
+        let mut links = listing.descent(gone);
         let listed = |group| listing.groups.get(&group).into_iter().flatten().map(|(_, listed)| listed);
         let order_of = |group| {
             // Only a replica that runs lists the splits in its log.
@@ -537,6 +596,25 @@ impl Planner<'_> {
         let displaced = listing.record(gone).filter(|it| it.is_displaced() && it.epoch > listing.epochs(gone).1);
         let unused = displaced.map_or_else(|| listing.next_epoch(gone).min(EPOCH_MAX), |record| record.epoch);
         (!has_split).then(|| EpochOrder::absorbed(gone, unused, GroupIdentity::new(owner, epoch)))
+    }
+
+    /// The records that displace the children which the catalog only reserves, if these orders continue an ancestor from
+    /// before their splits. They get no order: they may never have existed, and a split into their IDs can be repeated.
+    pub(super) fn reserved_absorptions(
+        &self,
+        orders: &[EpochOrder],
+        steps: &BTreeMap<GroupId, Step>,
+    ) -> Vec<(GroupId, GroupRecord)> {
+        let continued = orders.iter().flat_map(|order| order.children.keys().copied().chain([order.group]));
+        let continued = BTreeSet::from_iter(continued);
+        let records = self.listing.records().into_iter().flatten();
+        let reserved = records.filter(|(_, record)| record.state == GroupState::Reserved && record.claims_keys());
+        let displace = |(&group, record): (&GroupId, &GroupRecord)| {
+            let order = self.absorption(group, steps)?;
+            let is_now = continued.contains(&order.absorbed_by()?.group);
+            is_now.then(|| (group, record.to_displaced(order.epoch, record.parent)))
+        };
+        reserved.filter(|(group, _)| !self.listing.has_state(**group)).filter_map(displace).collect()
     }
 
     fn refusal(log: &ReplicaLog, survivors: Survivors<'_>, epoch: GroupEpoch) -> Option<String> {

@@ -50,8 +50,8 @@ pub(crate) struct Refusals {
     refused: Mutex<BTreeSet<GroupId>>,
     /// The last check has found that they must leave their group to another life for now.
     held: Mutex<BTreeSet<GroupId>>,
-    /// Their last obstacle was that too few members have the restore.
-    in_minority: Mutex<BTreeSet<GroupId>>,
+    /// Their last obstacle was another than that too few members have the restore.
+    obstructed: Mutex<BTreeSet<GroupId>>,
 }
 
 impl Refusals {
@@ -61,11 +61,13 @@ impl Refusals {
         is_listed && is_waiting(host, group)
     }
 
-    /// The groups that wait because too few of their members have the restore. A recovery may end that wait.
+    /// The groups that wait because too few of their members have the restore, or may: no check runs while the catalog
+    /// has lost its quorum. A recovery may end that wait.
     pub(crate) fn in_minority(&self, host: &HostShared) -> Vec<GroupId> {
-        let mut groups = Vec::from_iter(self.in_minority.lock().iter().copied());
-        groups.retain(|group| is_waiting(host, *group));
-        groups
+        let (waiting, obstructed) = (host.registry.unchecked.groups(), self.obstructed.lock().clone());
+        let has_state =
+            |group: &GroupId| host.hosted_replica(*group).is_some_and(|own| !own.membership.is_witness(own.replica));
+        waiting.difference(&obstructed).copied().filter(has_state).collect()
     }
 
     /// Those that still wait.
@@ -377,11 +379,8 @@ impl Admission {
         }
         *self.node.refusals.refused.lock() = refused;
         *self.node.refusals.held.lock() = held;
-        // One that has passed stays listed until it is released.
-        let minorities = obstacles.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::Minority(_)));
-        let mut in_minority = self.node.refusals.in_minority.lock();
-        in_minority.retain(|group| !obstacles.contains_key(group));
-        in_minority.extend(minorities.map(|(group, _)| *group));
+        let obstructed = obstacles.iter().filter(|(_, obstacle)| !matches!(obstacle, Obstacle::Minority(_)));
+        *self.node.refusals.obstructed.lock() = obstructed.map(|(group, _)| *group).collect();
     }
 
     fn is_news(&mut self, group: Option<GroupId>, what: &impl ToString) -> bool {

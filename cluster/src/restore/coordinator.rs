@@ -17,7 +17,7 @@ use crate::{ClusterError, Node};
 use longboat_engine::Starter;
 use longboat_engine::host::recovery::StagedReplica;
 use longboat_io::SharedDisk;
-use longboat_raft::{GroupEpoch, GroupId, History, HostId, Time};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, StoreId, Time};
 use longboat_rsm::snapshot::export_descriptor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -54,6 +54,8 @@ struct Turn {
     catalog: Catalog,
     lock: CatalogLock,
     hosts: BTreeSet<HostId>,
+    /// The stores on which they ran during the checks.
+    stores: BTreeMap<HostId, StoreId>,
 }
 
 /// What a restore is to do, and what it leaves alone.
@@ -105,6 +107,7 @@ impl Coordinator {
         };
         let census = self.census(&catalog).await?;
         let hosts = census.offers.keys().copied().collect();
+        let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
         let Work { plans, mut existing, unavailable } = self.plan(Arc::clone(&manifest), census).await?;
         self.verify(&plans).await?;
         // Last, since its remedy deletes the group.
@@ -112,7 +115,7 @@ impl Coordinator {
             return Err(OnlineRestoreError::GroupExists { group, host });
         }
         let groups = match lock {
-            Some(lock) => self.carry_out(Turn { catalog, lock, hosts }, &plans).await?,
+            Some(lock) => self.carry_out(Turn { catalog, lock, hosts, stores }, &plans).await?,
             None => plans.iter().map(|plan| plan.report(plan.hosts.iter().copied())).collect(),
         };
         let existing = if self.options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
@@ -250,11 +253,21 @@ impl Coordinator {
 
     /// Fails if a recovery has touched these groups or their ancestors since the plan. A recovery takes no lock, since the
     /// catalog may be down. One that begins later finds the restored groups.
+    ///
+    /// Also fails if a host is on another directory now, which may have any of the groups that seemed gone.
     async fn check_unchanged(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
         let own = plans.iter().map(|plan| (plan.life.group, GroupEpoch(plan.life.epoch().0 - 1)));
         let expected = Vec::from_iter(own.chain(plans.iter().filter_map(|plan| plan.ancestor)));
         let groups = expected.iter().map(|(group, _)| *group).collect();
         let census = Census::of_hosts(&self.node, turn.hosts.clone(), Some(&groups)).await?.complete()?;
+        let has_moved = |host: &&HostId| turn.stores.get(*host) != Some(&census.offers[*host].facts.store);
+        if let Some(host) = census.offers.keys().find(has_moved) {
+            return Err(ClusterError::Invalid(format!(
+                "host {host} has changed its data directory during the restore; repeat the restore if groups are \
+                 still gone"
+            ))
+            .into());
+        }
         let advanced = expected.into_iter().find(|(group, epoch)| census.last_epoch(*group) > *epoch);
         // A group that is started by hand asks the catalog for nothing.
         let is_started = |plan: &&&Planned| plan.is_unrecorded && !census.holders(plan.life.group).is_empty();

@@ -58,12 +58,12 @@ pub enum OnlineRestoreError {
     /// Whether a group's keys are free depends on a group that does not serve.
     #[error(
         "group {relative} may own keys of group {group}, and cannot tell while it does not serve; start or recover it \
-         first, wait if it is being split off, or delete it"
+         first, restore it too if it is gone, wait if it is being split off, or delete it"
     )]
     RelativeUnavailable {
         /// The group to restore.
         group: GroupId,
-        /// Its ancestor or descendant, or another range.
+        /// A group of its family, or another range.
         relative: GroupId,
     },
     /// No factory managed the group when it was backed up.

@@ -5,13 +5,15 @@
 //! - they descend from different children of one group, and one life of that group has made both splits.
 //!
 //! The existing groups satisfy this among themselves, so a restored one is compared only with its nearest relatives.
-//! A gone group is no owner, but its directory may return. So a restore that takes its keys also ends its life.
+//! A gone group is no owner, but it keeps its [claim](crate::claims). A restore ends that of a descendant whose keys it
+//! takes, and is refused by any other.
 
 use super::OnlineRestoreError;
 use super::census::{Census, Holder};
 use super::spans::Spans;
 use crate::backup::BackupManifest;
-use crate::catalog::{GroupRecord, GroupState};
+use crate::catalog::GroupRecord;
+use crate::claims::{Branches, Claims};
 use crate::survey::Links;
 use longboat_engine::EPOCH_MAX;
 use longboat_engine::config::FIRST_EPOCH;
@@ -36,8 +38,9 @@ pub(super) struct Family<'a> {
     parents: BTreeMap<GroupId, (GroupId, Option<Index>)>,
     /// The nonce of that split, by the group's own state.
     nonces: BTreeMap<GroupId, u32>,
-    /// For each group, the children through which an owner descends from it, each with such an owner.
-    branches: BTreeMap<GroupId, BTreeMap<GroupId, GroupId>>,
+    /// Those of the owners.
+    branches: Branches,
+    claims: Claims,
     /// The groups that exist, and their ancestors.
     inhabited: BTreeSet<GroupId>,
     /// The groups of the backup, and their ancestors.
@@ -51,25 +54,32 @@ pub(super) struct Family<'a> {
 
 impl<'a> Family<'a> {
     pub(super) fn new(census: &'a Census, backup: Option<Backup<'a>>, restored: &'a BTreeMap<GroupId, Links>) -> Self {
-        let (parents, nonces, branches, inhabited, backed_up, roots, untraced) = Default::default();
+        let (parents, nonces, branches, claims, inhabited, backed_up, roots, untraced) = Default::default();
         let spans = Spans::new(census, restored, backup.map(|backup| backup.manifest));
-        let mut family =
-            Self { census, backup, restored, parents, nonces, branches, inhabited, backed_up, roots, untraced, spans };
+        let mut family = Self {
+            census,
+            backup,
+            restored,
+            parents,
+            nonces,
+            branches,
+            claims,
+            inhabited,
+            backed_up,
+            roots,
+            untraced,
+            spans,
+        };
         let groups = census.groups();
         family.link(&groups);
         let existing = Vec::from_iter(groups.into_iter().filter(|group| census.exists(*group)));
         family.inhabited = family.with_ancestors(existing.iter().copied());
         family.backed_up =
             family.with_ancestors(backup.iter().flat_map(|backup| &backup.manifest.groups).map(|e| e.group));
-        for owner in existing.into_iter().chain(restored.keys().copied()) {
-            let mut child = owner;
-            while let Some(&(parent, _)) = family.parents.get(&child)
-                && !family.branches.entry(parent).or_default().contains_key(&child)
-            {
-                family.branches.entry(parent).or_default().insert(child, owner);
-                child = parent;
-            }
-        }
+        let parent = |group: GroupId| family.parents.get(&group).map(|(parent, _)| *parent);
+        let branches = Branches::new(existing.into_iter().chain(restored.keys().copied()), parent);
+        let claims = census.catalog.as_ref().map(|catalog| Claims::new(&catalog.groups, parent)).unwrap_or_default();
+        (family.branches, family.claims) = (branches, claims);
         if backup.is_some() {
             family.untraced = family.find_untraced();
         }
@@ -87,8 +97,8 @@ impl<'a> Family<'a> {
                 || is_root(group)
                 || self.census.exists(group))
         };
-        let owners = self.branches.iter().filter(|(group, _)| is_untraced(**group)).flat_map(|(_, all)| all.values());
-        owners.map(|owner| (self.census.factory(*owner), *owner)).collect()
+        let owners = self.branches.parents().filter(|group| is_untraced(*group)).flat_map(|it| self.branches.of(it));
+        owners.map(|(_, owner)| (self.census.factory(owner), owner)).collect()
     }
 
     /// Finds the parents. A later source overrides an earlier one.
@@ -141,8 +151,7 @@ impl<'a> Family<'a> {
         if own.keys.is_some() {
             return self.spans.check(group, factory).map(|()| None);
         }
-        let mut branches = self.branches.get(&group).into_iter().flatten();
-        if let Some((_, &owner)) = branches.find(|(child, _)| !self.has_split(own, **child)) {
+        if let Some((_, owner)) = self.branches.of(group).find(|(child, _)| !self.has_split(own, *child)) {
             let is_certain = self.restored.contains_key(&owner) || !self.census.holders(owner).is_empty();
             return Err(conflict(group, owner, is_certain));
         }
@@ -160,6 +169,10 @@ impl<'a> Family<'a> {
             } else if let Some(owner) = self.rival(parent, child) {
                 return Err(OnlineRestoreError::KeysOwned { group, owner });
             }
+            let is_of_same_life = |sibling| self.are_of_one_life(parent, [child, sibling]);
+            if let Some(other) = self.claims.rival(parent, child, self.exported_epoch(parent), is_of_same_life) {
+                return Err(conflict(group, other, !self.census.current_holders(other).is_empty()));
+            }
             child = parent;
         }
         match self.possible_ancestor(child, factory).filter(|_| child != group) {
@@ -175,7 +188,7 @@ impl<'a> Family<'a> {
         let is_owner = |group: GroupId| self.restored.contains_key(&group) || census.exists(group);
         let parent = |group: &GroupId| self.parents.get(group).map(|(parent, _)| *parent);
         for (&gone, record) in census.catalog.iter().flat_map(|catalog| &catalog.groups) {
-            if record.state != GroupState::Live || record.is_displaced() || is_owner(gone) || census.merges(gone) {
+            if !record.claims_keys() || is_owner(gone) || census.merges(gone) {
                 continue;
             }
             // Imports can make the ancestors form a cycle.
@@ -185,7 +198,7 @@ impl<'a> Family<'a> {
                 && self.restored.get(&owner).is_some_and(|links| !self.has_split(links, child))
             {
                 let epoch = GroupEpoch(census.last_epoch(gone).0 + 1).min(EPOCH_MAX);
-                displaced.entry(owner).or_default().push((gone, GroupRecord::displaced(epoch, parent(&gone))));
+                displaced.entry(owner).or_default().push((gone, record.to_displaced(epoch, parent(&gone))));
             }
         }
         displaced
@@ -221,10 +234,14 @@ impl<'a> Family<'a> {
         Err(conflict(group, ancestor, holders.iter().any(is_current)))
     }
 
+    fn exported_epoch(&self, group: GroupId) -> Option<GroupEpoch> {
+        let exports = &self.backup?.manifest.groups;
+        exports.binary_search_by_key(&group, |export| export.group).ok().map(|at| exports[at].epoch)
+    }
+
     /// An owner below a sibling of `child`, if their absent `parent` may have split them off in different lives.
     fn rival(&self, parent: GroupId, child: GroupId) -> Option<GroupId> {
-        let exports = self.backup.map_or(&[][..], |backup| &backup.manifest.groups);
-        let exported = exports.binary_search_by_key(&parent, |export| export.group).ok().map(|at| exports[at].epoch);
+        let exported = self.exported_epoch(parent);
         // A sibling may come from a life before that of the export, as well as from a later one.
         let is_first = self.census.last_epoch(parent).max(exported.unwrap_or(FIRST_EPOCH)) == FIRST_EPOCH;
         // Each timeline can have a first life with this ID, and nonces tell them apart.
@@ -233,8 +250,7 @@ impl<'a> Family<'a> {
         if self.inhabited.contains(&child) || has_one_life {
             return None;
         }
-        let is_rival = |sibling: &GroupId| *sibling != child && !self.are_of_one_life(parent, [child, *sibling]);
-        self.branches.get(&parent)?.iter().find(|(sibling, _)| is_rival(sibling)).map(|(_, owner)| *owner)
+        self.branches.beside(parent, child, |sibling| self.are_of_one_life(parent, [child, sibling]))
     }
 
     /// Whether the backup, or a deleted life of `parent` that a host remembers, has both children.

@@ -163,6 +163,11 @@ impl Init {
                 return Err(overtaken());
             }
         }
+        // An earlier rebuild may have ended before this step.
+        if record.generation > 1 && (created || self.options.rebuild) {
+            crate::recovery::record_absent_relatives(&catalog, hosts.keys().copied().collect(), self.remaining())
+                .await?;
+        }
         let members = self.node.placement().locate_group(record.group, self.remaining()).await?.membership;
         let voters = BTreeSet::from_iter(members.voters.iter().filter_map(|voter| members.host_of(*voter)));
         let groups = catalog.summary(self.remaining()).await?.groups;

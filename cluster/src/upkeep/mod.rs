@@ -54,14 +54,7 @@ impl Cluster {
     ///
     /// The first call needs a finalized upgrade and an answer from every known host, and otherwise changes nothing.
     pub fn init(&self, options: InitOptions) -> PendingCluster<InitReport> {
-        let node = Arc::clone(&self.node);
-        self.node.run(async move {
-            let report = init::run(Arc::clone(&node), options).await?;
-            if report.created && report.record.generation > 1 {
-                crate::recovery::record_absent_children(node, report.hosts.iter().copied().collect()).await?;
-            }
-            Ok(report)
-        })
+        self.node.run(init::run(Arc::clone(&self.node), options))
     }
 
     /// Returns 1 to 65,536 group IDs that no recorded group has had, and that no other call returns.

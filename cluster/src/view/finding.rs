@@ -62,7 +62,8 @@ named_enum! {
         TlsFiles = "tls_files",
         /// The TLS certificates of hosts expire within 14 days.
         CertificateExpiry = "certificate_expiry",
-        /// Keys of a key space have no owner, or two. See [`Cluster::ranges`](crate::Cluster::ranges).
+        /// Keys of a key space have no owner, or two. See [`Cluster::ranges`](crate::Cluster::ranges). Or a group
+        /// serves beside an ancestor that continues from before their split.
         KeyOwnership = "key_ownership",
         /// Groups have lost their spread over the zones, so that the failure of one zone would stop them.
         SpreadLost = "spread_lost",

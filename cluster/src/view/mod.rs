@@ -12,6 +12,7 @@ mod host;
 mod host_findings;
 #[doc(hidden)]
 pub mod host_warnings;
+mod lineage;
 mod ownership;
 mod repair_findings;
 mod timeline;
@@ -100,12 +101,13 @@ impl Cluster {
         self.node.run(async move {
             let survey = examine(&node, Detail::Ranges, timeout).await?;
             let faults = crate::ownership::faults(&node, &survey, timeout).await?;
+            let overlaps = lineage::overlaps(&node, &survey, timeout).await?;
             let controller = match controller {
                 Some(status) => status.await.ok(),
                 None => None,
             };
             let health = Health::of(&survey, controller, foreign.await?).await.with_ownership(faults);
-            let mut health = health.with_timeline(node.host().timeline_status(), &survey);
+            let mut health = health.with_overlaps(overlaps).with_timeline(node.host().timeline_status(), &survey);
             for finding in host_warnings::findings(&survey, warnings.await?) {
                 // The other remedies may restart a host, so an error of these comes first.
                 let is_error = finding.severity == Severity::Error;

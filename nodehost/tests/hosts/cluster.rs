@@ -10,6 +10,7 @@ mod missing_files;
 mod operations;
 mod recovery;
 mod regrowth;
+mod relatives;
 mod repair;
 mod replacement;
 mod restore;

@@ -10,22 +10,22 @@ use std::time::Duration;
 use tempfile::TempDir;
 use testkit::*;
 
-const G: GroupId = GroupId(1);
-const CHILD: GroupId = GroupId(2);
-const THIRD: GroupId = GroupId(3);
+pub(super) const G: GroupId = GroupId(1);
+pub(super) const CHILD: GroupId = GroupId(2);
+pub(super) const THIRD: GroupId = GroupId(3);
 const OTHER: GroupId = GroupId(4);
 
-fn proceed(_: BackupProgress) -> ControlFlow<()> {
+pub(super) fn proceed(_: BackupProgress) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
-fn setup(s: &mut Setup) {
+pub(super) fn setup(s: &mut Setup) {
     let config = |group: GroupId| GroupConfig { check_quorum: false, ..group_config(group.0, 0) };
     s.factory_with::<Counters>("m", |new| new.config(config).adopts(|_| true));
 }
 
 /// Hosts with `G`, which has counted the key 70 once.
-fn prepare(hosts: Hosts, has_catalog: bool, on: &[u64]) -> Hosts {
+pub(super) fn prepare(hosts: Hosts, has_catalog: bool, on: &[u64]) -> Hosts {
     hosts.connected();
     hosts.finalized();
     if has_catalog {
@@ -36,7 +36,7 @@ fn prepare(hosts: Hosts, has_catalog: bool, on: &[u64]) -> Hosts {
     hosts
 }
 
-fn start(count: u64, on: &[u64]) -> Hosts {
+pub(super) fn start(count: u64, on: &[u64]) -> Hosts {
     prepare(Hosts::in_memory(count, setup), true, on)
 }
 
@@ -46,18 +46,23 @@ fn attempt(hosts: &Hosts, dir: &TempDir) -> Result<BackupManifest, BackupError> 
     Ok(hosts[1].cluster().backup(dir, options, proceed).wait()?.manifest)
 }
 
-fn back_up(hosts: &Hosts) -> TempDir {
+pub(super) fn back_up(hosts: &Hosts) -> TempDir {
     until("a complete backup", || {
         let dir = temp_dir();
         attempt(hosts, &dir).ok()?.is_complete().then_some(dir)
     })
 }
 
-fn only(groups: &[GroupId]) -> OnlineRestoreOptions {
+pub(super) fn only(groups: &[GroupId]) -> OnlineRestoreOptions {
     OnlineRestoreOptions::default().groups(groups.iter().copied()).timeout(TIMEOUT)
 }
 
-fn restore(hosts: &Hosts, at: u64, dir: &TempDir, groups: &[GroupId]) -> Result<OnlineRestoreReport, Refusal> {
+pub(super) fn restore(
+    hosts: &Hosts,
+    at: u64,
+    dir: &TempDir,
+    groups: &[GroupId],
+) -> Result<OnlineRestoreReport, Refusal> {
     until("a decision", || match hosts[at].cluster().restore(dir, only(groups)).wait() {
         Err(Refusal::RelativeUnavailable { .. }) => None,
         outcome => Some(outcome),
@@ -77,7 +82,7 @@ fn in_place() -> RestoreOptions {
     options
 }
 
-fn delete(hosts: &Hosts, group: GroupId) {
+pub(super) fn delete(hosts: &Hosts, group: GroupId) {
     until("the deletion", || hosts[1].delete_group(group, TIMEOUT).wait().ok());
 }
 
@@ -89,17 +94,17 @@ fn split(hosts: &Hosts, parent: GroupId, child: GroupId, key: u8) {
     assert_eq!(hosts.read::<Counters>(1, child).from, u64::from(key));
 }
 
-fn outcome(report: &RecoveryReport, group: GroupId) -> Option<RecoveryOutcome> {
+pub(super) fn outcome(report: &RecoveryReport, group: GroupId) -> Option<RecoveryOutcome> {
     report.groups.iter().find(|one| one.group == group).map(|one| one.outcome)
 }
 
-fn stop(hosts: &Hosts, id: u64, group: GroupId) {
+pub(super) fn stop(hosts: &Hosts, id: u64, group: GroupId) {
     hosts[id].stop_replica(group).unwrap();
     wait_for("the stop", || hosts[id].stopped_groups().contains(&group));
 }
 
 /// Restores the whole cluster on the running hosts, in place or on empty disks.
-fn roll_back(hosts: &mut Hosts, dir: &TempDir, is_empty: bool) {
+pub(super) fn roll_back(hosts: &mut Hosts, dir: &TempDir, is_empty: bool) {
     let ids = hosts.ids();
     ids.iter().for_each(|id| if is_empty { hosts.wipe(*id) } else { hosts.abort(*id) });
     ids.iter().for_each(|id| drop(restore_backup(&hosts.config(*id), dir, in_place(), proceed).unwrap()));
@@ -109,7 +114,7 @@ fn roll_back(hosts: &mut Hosts, dir: &TempDir, is_empty: bool) {
 }
 
 /// Has every host report its groups, and every replica of the catalog apply that.
-fn reconcile(hosts: &Hosts) {
+pub(super) fn reconcile(hosts: &Hosts) {
     until("the reports", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().ok());
     let catalog = hosts[1].cluster().record().unwrap().group;
     let applied =
@@ -127,7 +132,7 @@ fn try_recover(hosts: &Hosts, at: u64, lost: &[u64]) -> Result<RecoveryReport, C
 }
 
 #[track_caller]
-fn recover(hosts: &Hosts, at: u64, lost: &[u64]) -> RecoveryReport {
+pub(super) fn recover(hosts: &Hosts, at: u64, lost: &[u64]) -> RecoveryReport {
     try_recover(hosts, at, lost).unwrap()
 }
 
@@ -142,7 +147,7 @@ fn restore_offline(hosts: &mut Hosts, id: u64, dir: &TempDir, group: GroupId) {
 }
 
 #[track_caller]
-fn assert_owned(outcome: Result<OnlineRestoreReport, Refusal>, by: GroupId) {
+pub(super) fn assert_owned(outcome: Result<OnlineRestoreReport, Refusal>, by: GroupId) {
     assert!(matches!(outcome, Err(Refusal::KeysOwned { owner, .. }) if owner == by), "{outcome:?}");
 }
 
@@ -515,7 +520,7 @@ fn a_new_host_does_not_take_a_host_with_a_reused_id_for_lost() {
 }
 
 /// Splits a group that host 1 may lack.
-fn split_at(hosts: &Hosts, id: u64, parent: GroupId, child: GroupId) {
+pub(super) fn split_at(hosts: &Hosts, id: u64, parent: GroupId, child: GroupId) {
     until("the split", || {
         let split = || hosts.group::<Counters>(id, parent).split(child, "m", &[50], TIMEOUT).ok()?.wait().ok();
         split().map(drop).or(hosts[id].has_replica(child).then_some(()))
@@ -712,7 +717,7 @@ fn assert_waits(hosts: &Hosts, id: u64) {
     assert!(!read.is_ok_and(|read| read.wait().is_ok()), "the group serves");
 }
 
-fn move_child(hosts: &Hosts, from: u64, to: u64) {
+pub(super) fn move_child(hosts: &Hosts, from: u64, to: u64) {
     let replica = until("the child", || hosts[from].cluster().node().host().hosted_replica(CHILD)).replica;
     until("the move", || hosts[from].move_replica(CHILD, replica, HostId(to), None, TIMEOUT).wait().ok());
     wait_for("the old replica's deletion", || !hosts[from].has_replica(CHILD));
@@ -885,7 +890,7 @@ fn a_lone_restored_member_is_recovered_once_the_other_hosts_are_declared_lost() 
 }
 
 /// Starts a host on an empty directory, as if its volume were not mounted.
-fn reopen_on(hosts: &mut Hosts, id: u64, wrong: &TempDir) {
+pub(super) fn reopen_on(hosts: &mut Hosts, id: u64, wrong: &TempDir) {
     hosts.close(id);
     hosts.open_with(id, |s| s.config.data_dir = wrong.path().into());
     hosts.connected();
@@ -893,7 +898,7 @@ fn reopen_on(hosts: &mut Hosts, id: u64, wrong: &TempDir) {
 
 /// Starts a host on its own directory, and waits until its replica of `CHILD` has stopped as a superseded one.
 #[track_caller]
-fn assert_child_returns_superseded(hosts: &mut Hosts, id: u64) {
+pub(super) fn assert_child_returns_superseded(hosts: &mut Hosts, id: u64) {
     hosts.close(id);
     hosts.open(id);
     hosts.connected();
@@ -992,7 +997,7 @@ fn a_member_that_awaited_its_promotion_is_not_restored() {
 }
 
 /// Whether health calls the group missing.
-fn is_missing(hosts: &Hosts, at: u64, group: GroupId) -> bool {
+pub(super) fn is_missing(hosts: &Hosts, at: u64, group: GroupId) -> bool {
     let health = hosts[at].cluster().health(TIMEOUT).wait().unwrap();
     let is_it = |finding: &Finding| finding.kind == FindingKind::Missing && finding.groups.contains(&group);
     !health.healthy && health.findings.iter().any(is_it)

@@ -1,0 +1,99 @@
+//! Which recorded groups may own the keys of one that is restored or recovered, by their lineage. Makes no calls.
+//!
+//! A group *claims* its keys while the catalog would let its recorded life serve, whether or not a host has it: a
+//! directory that is gone may return. Restores and recoveries keep this invariant: no two claims share a key. They
+//! displace the gone descendants whose keys they take back, and compare a group with each of its ancestors in turn:
+//! - If a host has the ancestor's present life, its lineage decides.
+//! - Otherwise [`Claims::rival`] does.
+
+use crate::catalog::{GroupRecord, GroupState};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_raft::{GroupEpoch, GroupId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// For each group, the children through which one of some groups descends from it, each with such a descendant.
+#[derive(Default)]
+pub(crate) struct Branches(BTreeMap<GroupId, BTreeMap<GroupId, GroupId>>);
+
+impl Branches {
+    pub(crate) fn new(groups: impl Iterator<Item = GroupId>, parent: impl Fn(GroupId) -> Option<GroupId>) -> Self {
+        let mut branches = Self::default();
+        for group in groups {
+            let mut child = group;
+            while let Some(parent) = parent(child).filter(|parent| !branches.has(*parent, child)) {
+                branches.0.entry(parent).or_default().insert(child, group);
+                child = parent;
+            }
+        }
+        branches
+    }
+
+    fn has(&self, parent: GroupId, child: GroupId) -> bool {
+        self.0.get(&parent).is_some_and(|children| children.contains_key(&child))
+    }
+
+    /// The groups that have a branch.
+    pub(crate) fn parents(&self) -> impl Iterator<Item = GroupId> + '_ {
+        self.0.keys().copied()
+    }
+
+    /// The children of `parent`, each with its descendant.
+    pub(crate) fn of(&self, parent: GroupId) -> impl Iterator<Item = (GroupId, GroupId)> + '_ {
+        self.0.get(&parent).into_iter().flatten().map(|(child, descendant)| (*child, *descendant))
+    }
+
+    /// A descendant of another child of `parent`, unless that sibling `is_of_same_life` of it as `child`.
+    pub(crate) fn beside(
+        &self,
+        parent: GroupId,
+        child: GroupId,
+        is_of_same_life: impl Fn(GroupId) -> bool,
+    ) -> Option<GroupId> {
+        let mut others = self.of(parent).filter(|(sibling, _)| *sibling != child && !is_of_same_life(*sibling));
+        others.next().map(|(_, descendant)| descendant)
+    }
+}
+
+/// The claims in a catalog.
+#[derive(Default)]
+pub(crate) struct Claims {
+    /// The epochs of the groups that have one.
+    epochs: BTreeMap<GroupId, GroupEpoch>,
+    /// The groups that have had more than one life, with or without a claim.
+    renewed: BTreeSet<GroupId>,
+    all: Branches,
+    /// Without those of the children that may never have been split off.
+    certain: Branches,
+}
+
+impl Claims {
+    pub(crate) fn new(records: &BTreeMap<GroupId, GroupRecord>, parent: impl Fn(GroupId) -> Option<GroupId>) -> Self {
+        let claims = || records.iter().filter(|(_, record)| record.claims_keys());
+        let live = claims().filter(|(_, record)| record.state == GroupState::Live);
+        Self {
+            epochs: claims().map(|(group, record)| (*group, record.epoch)).collect(),
+            renewed: records.iter().filter(|(_, record)| record.epoch > FIRST_EPOCH).map(|(group, _)| *group).collect(),
+            all: Branches::new(claims().map(|(group, _)| *group), &parent),
+            certain: Branches::new(live.map(|(group, _)| *group), &parent),
+        }
+    }
+
+    /// A group that may claim keys which `parent` has given to `child`, if no host has the present life of `parent`.
+    /// That is `parent` itself, unless it is in the epoch `with_split`, or a group below a sibling from another life.
+    pub(crate) fn rival(
+        &self,
+        parent: GroupId,
+        child: GroupId,
+        with_split: Option<GroupEpoch>,
+        is_of_same_life: impl Fn(GroupId) -> bool,
+    ) -> Option<GroupId> {
+        // Whatever took the keys back would have ended the claims below `child`.
+        if !self.renewed.contains(&parent) || self.certain.has(parent, child) {
+            None
+        } else if self.epochs.get(&parent).is_some_and(|epoch| Some(*epoch) != with_split) {
+            Some(parent)
+        } else {
+            self.all.beside(parent, child, is_of_same_life)
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The findings about groups without descriptors that serve the same keys, which only their lineages show.
+
+use super::finding::{Finding, FindingKind};
+use super::health::Health;
+use crate::ownership::FAULTS_MAX;
+use crate::survey::{Consult, Detail, Scope, Selection, Survey, Trace};
+use crate::{ClusterError, Node};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::{HostedReplica, ReplicaRole};
+use longboat_raft::GroupId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Groups that serve, each with an ancestor that serves and has continued from before their split.
+type Overlaps = BTreeSet<(GroupId, GroupId)>;
+
+/// Asks for the lineages, unless the survey shows that every group without a descriptor is in its first life.
+pub(super) async fn overlaps(node: &Arc<Node>, survey: &Survey, timeout: Duration) -> Result<Overlaps, ClusterError> {
+    let rows = survey.answers().flat_map(|(_, report)| &report.rows);
+    let mut leaders = rows.filter(|row| row.role == ReplicaRole::Leader && row.range.is_none());
+    if !leaders.any(|row| row.epoch() > FIRST_EPOCH && !node.host().factories.is_catalog(row.group)) {
+        return Ok(Overlaps::new());
+    }
+    let hosts = Some(survey.answers().map(|(host, _)| host).collect());
+    let scope = Scope { detail: Detail::Lives, hosts, ..Scope::new(timeout / 2, Consult::Never) };
+    let first = find(&Survey::take(node, &scope).await?);
+    if first.is_empty() {
+        return Ok(first);
+    }
+    // An ancestor may have been described before a split, and its child after it.
+    let only = Selection::Groups(first.iter().flat_map(|(group, ancestor)| [*group, *ancestor]).collect());
+    Ok(&first & &find(&Survey::take(node, &Scope { only, ..scope }).await?))
+}
+
+fn find(survey: &Survey) -> Overlaps {
+    let mut traces = BTreeMap::<GroupId, Vec<(&Trace, &HostedReplica)>>::new();
+    for (group, trace) in survey.answers().flat_map(|(_, report)| &report.traces) {
+        if let Some(replica) = trace.replica.as_ref().filter(|_| !trace.is_unchecked) {
+            traces.entry(*group).or_default().push((trace, replica));
+        }
+    }
+    let serving = |group: GroupId| {
+        let leaders = traces.get(&group)?.iter().filter(|(_, replica)| replica.leader == Some(replica.replica));
+        let &(trace, replica) = leaders.max_by_key(|(_, replica)| replica.epoch)?;
+        Some((trace.links.as_ref().filter(|links| trace.is_loaded && links.keys.is_none())?, replica))
+    };
+    let overlap = |group: GroupId| {
+        let (links, own) = serving(group)?;
+        let mut splits = [(group, links.parent?, links.nonce)].into_iter().chain(links.ancestry());
+        splits.find_map(|(child, (ancestor, index), nonce)| {
+            let (_, leader) = serving(ancestor)?;
+            // The leader may be the last to apply the split.
+            let has_split = |(trace, replica): &(&Trace, &HostedReplica)| {
+                let has_applied = trace.links.as_ref().is_some_and(|links| links.has_split(child, index, nonce));
+                replica.epoch >= leader.epoch && (has_applied || trace.seeding.contains(&child))
+            };
+            let is_renewed = leader.epoch > FIRST_EPOCH && leader.machine == own.machine;
+            (is_renewed && !traces[&ancestor].iter().any(has_split)).then_some((group, ancestor))
+        })
+    };
+    traces.keys().copied().filter_map(overlap).collect()
+}
+
+impl Health {
+    pub(super) fn with_overlaps(mut self, overlaps: Overlaps) -> Self {
+        self.healthy &= overlaps.is_empty();
+        let findings = overlaps.into_iter().take(FAULTS_MAX).map(|(group, ancestor)| {
+            let cause =
+                format!("group {ancestor} continues from before its split towards group {group}, and both serve");
+            let remedy = format!(
+                "stop writing to the keys of group {group}, since either may answer; copy what you need, then delete \
+                 group {group}, or delete both and restore them from one backup"
+            );
+            let finding = Finding::new(FindingKind::KeyOwnership, [], cause, remedy);
+            Finding { group_count: 2, groups: vec![ancestor, group], ..finding }
+        });
+        self.findings.splice(..0, findings);
+        self
+    }
+}
