@@ -112,7 +112,7 @@ fn a_restore_brings_back_a_range_of_which_only_the_id_was_left() {
     assert!(!hosts[1].cluster().node().host().factories.is_merged(source));
 }
 
-/// Hosts 1 to 3 have the catalog. The range at "m" is on hosts 2, 3 and 4, and the one before it on 2, 3 and 5.
+/// All five hosts have the catalog. The range at "m" is on hosts 2, 3 and 4, and the one before it on 2, 3 and 5.
 fn with_the_source_on_host_4() -> Hosts {
     let mut hosts = Hosts::in_memory(3, |setup| install(setup, manual_store(SOON)));
     hosts.connected();
@@ -132,6 +132,9 @@ fn with_the_source_on_host_4() -> Hosts {
     }
     ["a", "x"].into_iter().for_each(|key| kv.put(key, "old").wait().unwrap());
     verify(&hosts, &kv);
+    // While it grows, two hosts can take its quorum.
+    let has_grown = |id: u64| hosts[id].replica(catalog).is_ok_and(|it| it.membership().voters.len() == 5);
+    wait_for("five voters", || (1..=5).all(has_grown));
     hosts
 }
 
