@@ -6,7 +6,7 @@ use crate::handle::Ranges;
 use crate::machine::RangeMachine;
 use crate::machine::message::Entry;
 use futures_core::Stream;
-use longboat::{Change, ChangeStream, Cursor, GroupId, StreamError, StreamPosition};
+use longboat::{Change, ChangeStream, Cursor, GroupEpoch, GroupId, StreamError, StreamPosition};
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -117,7 +117,11 @@ impl<M: RangeMachine> Feed<M> {
 impl Source {
     /// Fails with a gap if the keys have gone to a range without the cursor, which no merge allows.
     async fn is_merged<M: RangeMachine>(&self, ranges: &Ranges<M>) -> Result<bool> {
-        let mut owner = ranges.describe(&self.start).await?.0;
+        let (mut owner, range) = ranges.describe(&self.start).await?;
+        // A restore has brought back an earlier range of these keys. No split leads the watch to it, so it must be reopened.
+        if range.descriptor.span.start() == self.start && range.descriptor.version().epoch > GroupEpoch(1) {
+            return Ok(false);
+        }
         while owner != self.cursor.group() {
             let cursor = Cursor::at(ranges.router.node.rpc(), owner, self.cursor.name()).map_err(Error::of_stream)?;
             let Err(error) = cursor.info(ranges.timeout).await else { return Ok(true) };

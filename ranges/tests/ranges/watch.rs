@@ -1,5 +1,6 @@
 //! Watches of a span.
 
+use crate::merge_recovery::merge_and_forget;
 use crate::support::*;
 use futures_core::Stream;
 use longboat::{CursorOptions, HostId, OnlineRestoreOptions, StreamError};
@@ -256,4 +257,27 @@ fn recv_and_the_stream_are_woken_by_changes_and_lose_none_when_they_are_dropped(
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     runtime.block_on(async { tokio::time::timeout(TIMEOUT, consume).await }).unwrap();
+}
+
+#[test]
+fn an_open_watch_fails_when_an_earlier_range_of_its_keys_is_restored() {
+    let ((hosts, _stores), dir) = (start_in_memory(1, manual_store(Duration::from_millis(10))), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    let mut watch = kv.watch("w", ..).wait().unwrap();
+    back_up_whole(&hosts, dir.path());
+    merge_and_forget(&hosts, 1, "m");
+    divide(&kv, "m");
+    kv.put("x", "undone").wait().unwrap();
+    assert_eq!(take(&mut watch, 1), ["x=undone"]);
+
+    hosts[1].cluster().delete_group(range_of(&kv, "x").group, TIMEOUT).wait().unwrap();
+    let report = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    assert!(report.is_complete(), "{report:?}");
+    kv.put("x", "later").wait().unwrap();
+    until("the failure", || watch.next_timeout(BRIEF)?.err().filter(|error| error.kind != ErrorKind::Timeout));
+
+    let mut watch = kv.watch("w", ..).wait().unwrap();
+    assert!(watch.next_timeout(TIMEOUT).unwrap().unwrap().command.is_none(), "the notice of the restore");
+    assert_eq!(take(&mut watch, 1), ["x=later"]);
 }
