@@ -14,7 +14,7 @@ use std::sync::Arc;
 const HINTS_MAX: usize = 64;
 /// The ranges in an answer that start at or before a key. The nearest may be the source of a merge that has taken place.
 const PRECEDING_MAX: usize = 4;
-/// The most stored ranges that an answer looks at, in each direction. Retired and stopped ones are skipped.
+/// The most stopped ranges that an answer skips, in each direction. Any number of retired ones may lie inside the owner.
 const EXAMINED_MAX: usize = 4_096;
 
 /// Asks for the range at the target, and for the next ones in its direction.
@@ -54,13 +54,13 @@ fn answer(host: &HostShared, storage: &Storage, FindRanges { space, target }: &F
     let directory = storage.directory();
     let hints = |ranges: &mut dyn Iterator<Item = (&(String, Vec<u8>, GroupId), &crate::descriptor::Descriptor)>,
                  count| {
-        let ranges = ranges.take_while(|((name, ..), _)| name == space).take(EXAMINED_MAX);
-        let running =
-            ranges.filter(|(_, descriptor)| descriptor.state().claims()).filter_map(|((_, _, group), descriptor)| {
-                let replica = host.group(*group).filter(|replica| replica.descriptor().is_some())?;
-                let leader = replica.leader().and_then(|(_, leader)| replica.membership().host_of(leader));
-                Some(Hint { route: Route::new(*group, descriptor), leader })
-            });
+        let ranges = ranges.take_while(|((name, ..), _)| name == space);
+        let claiming = ranges.filter(|(_, descriptor)| descriptor.state().claims()).take(EXAMINED_MAX);
+        let running = claiming.filter_map(|((_, _, group), descriptor)| {
+            let replica = host.group(*group).filter(|replica| replica.descriptor().is_some())?;
+            let leader = replica.leader().and_then(|(_, leader)| replica.membership().host_of(leader));
+            Some(Hint { route: Route::new(*group, descriptor), leader })
+        });
         Vec::from_iter(running.take(count))
     };
     let preceding = if matches!(target, Target::Key(_)) { PRECEDING_MAX } else { HINTS_MAX };

@@ -210,3 +210,21 @@ fn lineage_cursors_and_the_catalog_level_off() {
     assert_has(&reused.to_string(), "is already used");
     assert!(hosts[1].cluster().group_record(child, TIMEOUT).wait().unwrap().unwrap().is_deleted());
 }
+
+#[test]
+#[ignore = "splits and merges 4,110 times"]
+fn a_key_is_found_behind_thousands_of_retired_ranges() {
+    const RETIRED: usize = 4_110;
+    let hosts = start(1, |_| manual_store(NEVER));
+    let first = create::<Kv>(&hosts, "kv", 1);
+    first.put(key(RETIRED), "kept").wait().unwrap();
+    let for_level = |power: u32, call: &dyn Fn(String) -> longboat_ranges::Call<()>| {
+        for keys in Vec::from_iter((1 << power..=RETIRED).step_by(2 << power).map(key)).chunks(32) {
+            Vec::from_iter(keys.iter().cloned().map(call)).into_iter().for_each(|call| call.wait().unwrap());
+        }
+    };
+    (0..13).rev().for_each(|power| for_level(power, &|key| first.split_at(key)));
+    (0..13).for_each(|power| for_level(power, &|key| first.release_boundary(key)));
+    (0..13).for_each(|power| for_level(power, &|key| first.merge_at(key)));
+    assert_eq!(kv(&hosts[1]).get(key(RETIRED)).wait().unwrap(), Some("kept".into()));
+}
