@@ -64,10 +64,7 @@ impl Workload {
             self.sim.pause(RETRY_NANOS).await;
         }
         self.sim.remove_backup(id, &dir);
-        // Once an episode has deleted every range, the cluster has no keys that a backup could lack.
-        let is_disturbed = self.undisturbed_since.get().is_none_or(|since| since > began);
-        let complete = complete.filter(|backup| !(is_disturbed && backup.manifest.groups.is_empty()))?;
-        let saved = Rc::new(self.check_backup(complete, began));
+        let saved = Rc::new(self.check_backup(complete?, began));
         self.count("backups", 1);
         self.backups.borrow_mut().push(Rc::clone(&saved));
         Some(saved)
