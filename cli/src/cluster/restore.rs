@@ -66,6 +66,12 @@ fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
              `longboat cluster recover`, or else delete them and repeat the restore"
         ))?;
     }
+    for gap in &report.gaps {
+        out.line(format_args!("after this restore {gap}"))?;
+    }
+    if !report.gaps.is_empty() {
+        out.line("repeat the restore without --groups, and with other backups, before you give up those keys")?;
+    }
     if report.groups.iter().any(|group| group.voters.len() < group.voters_wanted) {
         out.line("too few hosts take replicas, so some groups lack voters; add hosts, and the controller adds them")?;
     }

@@ -2,14 +2,14 @@
 
 use longboat_raft::GroupId;
 use longboat_rsm::{RangeDescriptor, RangeState};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The most bytes of a key that a message shows.
 const SHOWN_BYTES_MAX: usize = 64;
 
 /// A span of a key space that does not have exactly one owner.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct OwnershipFault {
     /// The name of the key space.

@@ -8,6 +8,7 @@ use longboat_engine::calls::CallError;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EpochOrder, HostedReplica, HostedState};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Relation};
+use longboat_rsm::RangeDescriptor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -166,6 +167,12 @@ impl Census {
         let latest = holders.iter().map(|holder| holder.replica.epoch).max();
         holders.retain(|holder| Some(holder.replica.epoch) == latest);
         holders
+    }
+
+    /// The latest descriptor that a holder has.
+    pub(super) fn descriptor(&self, group: GroupId) -> Option<&RangeDescriptor> {
+        let described = self.holders(group).into_iter().filter_map(|holder| holder.trace.links.as_ref()?.keys.as_ref());
+        described.max_by_key(|keys| keys.generation)
     }
 
     /// The holders that can speak for the group: none if the catalog records a life that has replaced theirs.

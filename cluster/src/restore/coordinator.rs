@@ -1,6 +1,7 @@
 //! The calling host's side of an online restore.
 
 use super::census::Census;
+use super::gaps::Owners;
 use super::grow::grow;
 use super::plan::{Header, Planned, Planner, Selected};
 use super::service::{Clear, Revive};
@@ -11,6 +12,7 @@ use super::{
 };
 use crate::backup::{BackupDir, BackupGroup, BackupManifest, check_cluster};
 use crate::catalog::{Catalog, CatalogLock, Command, GroupRecord, GroupState};
+use crate::ownership::OwnershipFault;
 use crate::rpc::{FanOut, Method};
 use crate::survey::Links;
 use crate::{ClusterError, Node};
@@ -65,6 +67,7 @@ struct Work {
     existing: BTreeMap<GroupId, HostId>,
     /// See [`OnlineRestoreReport::unavailable`].
     unavailable: Vec<GroupId>,
+    gaps: Vec<OwnershipFault>,
 }
 
 pub(super) async fn restore(
@@ -108,7 +111,7 @@ impl Coordinator {
         let census = self.census(&catalog).await?;
         let hosts = census.offers.keys().copied().collect();
         let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
-        let Work { plans, mut existing, unavailable } = self.plan(Arc::clone(&manifest), census).await?;
+        let Work { plans, mut existing, unavailable, gaps } = self.plan(Arc::clone(&manifest), census).await?;
         self.verify(&plans).await?;
         // Last, since its remedy deletes the group.
         if let Some((group, host)) = existing.pop_first() {
@@ -119,7 +122,7 @@ impl Coordinator {
             None => plans.iter().map(|plan| plan.report(plan.hosts.iter().copied())).collect(),
         };
         let existing = if self.options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
-        Ok(OnlineRestoreReport { dry_run, groups, existing: existing - unavailable.len(), unavailable })
+        Ok(OnlineRestoreReport { dry_run, groups, existing: existing - unavailable.len(), unavailable, gaps })
     }
 
     async fn census(&self, catalog: &Catalog) -> Result<Census> {
@@ -141,21 +144,28 @@ impl Coordinator {
             let existing =
                 named.as_ref().map(|named| Planner { manifest: &manifest, census: &census, own }.existing(named));
             let existing = existing.unwrap_or_default();
+            let before = Owners::of(&census);
             existing.keys().for_each(|group| census.assume_deleted(*group));
             let planner = Planner { manifest: &manifest, census: &census, own };
-            let selected = planner.select(named.as_ref())?;
-            let headers = selected
-                .iter()
-                .map(|one| read_header(starter.export_disk(), dir, &one.export))
-                .collect::<Result<Vec<_>>>()?;
-            let (selected, headers) =
-                if named.is_none() { without_merged(&planner, selected, headers)? } else { (selected, headers) };
+            let read = |export: &BackupGroup| read_header(starter.export_disk(), dir, export);
+            let (selected, headers) = match select(&planner, named.as_ref(), read) {
+                Err(OnlineRestoreError::NothingToRestore) => {
+                    let keys = |export: &BackupGroup| Some((export.group, read(export).ok()?.links.keys?));
+                    return Err(before.refusal(manifest.groups.iter().filter_map(keys)));
+                }
+                selection => selection?,
+            };
             // The backup need not be intact in what is not restored.
             let nonce = |export: &BackupGroup| Some((export.group, dir.lineage(export.name()).ok()?.parent()?.nonce));
             let nonces = planner.orphans().filter_map(nonce).collect();
             let plans = planner.plan(&selected, &headers, &nonces)?;
             let unavailable = if named.is_none() { planner.unavailable(&plans) } else { Vec::new() };
-            Ok(Work { plans, existing, unavailable })
+            let imported = plans.iter().zip(headers).filter(|(plan, _)| plan.record.is_some());
+            let keys = imported.filter_map(|(plan, header)| Some((plan.life.group, header.links.keys?)));
+            let after = before.clone().with(keys);
+            before.check_kept(existing.keys().copied(), &after)?;
+            let gaps = after.lasting_gaps(plans.iter().map(|plan| plan.life.group));
+            Ok(Work { plans, existing, unavailable, gaps })
         })
         .await
     }
@@ -323,6 +333,17 @@ fn read_header(disk: &SharedDisk, dir: &BackupDir, export: &BackupGroup) -> Resu
     let lineage = dir.lineage(name).map_err(|error| dir.unusable(name, error))?;
     let keys = export_descriptor(disk, &export.export_dir(dir.path())).map_err(|error| dir.unusable(name, error))?;
     Ok(Header { links: Links::new(&lineage, keys), members })
+}
+
+/// The groups to restore, and their headers.
+fn select(
+    planner: &Planner<'_>,
+    named: Option<&BTreeSet<GroupId>>,
+    read: impl Fn(&BackupGroup) -> Result<Header>,
+) -> Result<(Vec<Selected>, Vec<Header>)> {
+    let selected = planner.select(named)?;
+    let headers = selected.iter().map(|one| read(&one.export)).collect::<Result<Vec<_>>>()?;
+    if named.is_none() { without_merged(planner, selected, headers) } else { Ok((selected, headers)) }
 }
 
 /// Leaves out the deleted and the gone ranges all of whose keys existing ones have taken over.

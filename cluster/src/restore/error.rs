@@ -2,6 +2,7 @@
 
 use crate::ClusterError;
 use crate::backup::BackupError;
+use crate::ownership::OwnershipFault;
 use crate::placement::PlacementError;
 use longboat_raft::{GroupId, HostId};
 
@@ -42,12 +43,35 @@ pub enum OnlineRestoreError {
         /// A host that has it.
         host: HostId,
     },
+    /// A named range still exists, and has keys that neither its export nor that of another named range has.
+    #[error(
+        "range {group} has taken over keys since the backup, so after its deletion and this restore {gap}; to roll \
+         those back too, also name the ranges that had them, or leave out --groups"
+    )]
+    RangeHasGrown {
+        /// The range.
+        group: GroupId,
+        /// The first span that would have no owner.
+        gap: Box<OwnershipFault>,
+    },
+    /// No groups were named, and the backup has keys without an owner only in a range that still exists.
+    #[error(
+        "{gap}, and the backup has them in range {group}, which still exists without them; to get them back, copy what \
+         you need of its writes since the backup, run `longboat cluster delete-group {group}`, and repeat the restore"
+    )]
+    RangeHasShrunk {
+        /// The range.
+        group: GroupId,
+        /// The first span without an owner that its export meets.
+        gap: Box<OwnershipFault>,
+    },
     /// Some keys of a group to restore belong, or may belong, to another group.
     #[error(
         "group {group} may own keys that group {owner} owns too, by their descriptors or for lack of a split between \
          them; use a backup that has both as they are now, or leave group {group} out with --groups, which loses \
          nothing if it was merged into another; otherwise, as when group {owner} was recovered with older rows than \
-         the backup has, copy what you need of its writes since the backup, delete it, and repeat the restore"
+         the backup has, copy what you need of its writes since the backup and all its keys outside group {group}, \
+         delete it, and repeat the restore"
     )]
     KeysOwned {
         /// The group to restore.

@@ -20,6 +20,7 @@ mod admission;
 mod census;
 mod coordinator;
 mod error;
+mod gaps;
 mod grow;
 mod ownership;
 mod plan;

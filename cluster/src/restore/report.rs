@@ -1,5 +1,6 @@
 //! The progress and the result of an online restore.
 
+use crate::ownership::OwnershipFault;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
 use serde::{Deserialize, Serialize};
 
@@ -17,13 +18,18 @@ pub struct OnlineRestoreReport {
     /// without their state. Start or [recover](crate::Cluster::recover) them, or delete them and repeat the restore.
     #[serde(default)]
     pub unavailable: Vec<GroupId>,
+    /// The first 100 spans that still have no owner, in the key spaces of the restored ranges.
+    #[serde(default)]
+    pub gaps: Vec<OwnershipFault>,
 }
 
 impl OnlineRestoreReport {
-    /// Whether no group is [unavailable](Self::unavailable), and each has its voters. The controller adds those that
-    /// are lacking once there are more hosts.
+    /// Whether no group is [unavailable](Self::unavailable), no [gap](Self::gaps) remains, and each group has its voters.
+    /// The controller adds those that are lacking once there are more hosts.
     pub fn is_complete(&self) -> bool {
-        self.unavailable.is_empty() && self.groups.iter().all(|group| group.voters.len() >= group.voters_wanted)
+        self.unavailable.is_empty()
+            && self.gaps.is_empty()
+            && self.groups.iter().all(|group| group.voters.len() >= group.voters_wanted)
     }
 }
 

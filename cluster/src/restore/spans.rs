@@ -37,9 +37,7 @@ impl Spans {
             return spans;
         }
         for group in census.groups().into_iter().filter(|group| !restored.contains_key(group)) {
-            let holders = census.holders(group);
-            let keys = holders.iter().filter_map(|holder| holder.trace.links.as_ref()?.keys.as_ref());
-            all.extend(keys.max_by_key(|keys| keys.generation).map(|keys| (group, keys)));
+            all.extend(census.descriptor(group).map(|keys| (group, keys)));
             if census.exists(group) && !census.current_holders(group).iter().any(|holder| holder.trace.is_loaded) {
                 spans.unknown.extend(census.factory(group).map(|factory| (factory.to_owned(), group)));
             }
@@ -176,7 +174,7 @@ fn would_cut_short(other: &RangeDescriptor, restored: &RangeDescriptor, gaps: &[
         && gaps.iter().any(has_start)
 }
 
-fn meets(gap: &OwnershipFault, keys: &RangeDescriptor) -> bool {
+pub(super) fn meets(gap: &OwnershipFault, keys: &RangeDescriptor) -> bool {
     gap.space == keys.space
         && gap.end.as_ref().is_none_or(|end| *end > keys.start)
         && keys.end.as_ref().is_none_or(|end| *end > gap.start)

@@ -1,5 +1,6 @@
 //! Keys whose range is lost: what must not take them over, and how they get an owner again.
 
+use crate::merge_recovery::merge_and_forget;
 use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
 use longboat::view::FindingKind;
@@ -211,4 +212,36 @@ fn a_key_space_that_is_created_again_serves_a_host_that_knew_a_later_epoch() {
     bystander.create([HostId(id)]).wait().unwrap();
     bystander.put("b", "new").wait().unwrap();
     assert_eq!(collect(bystander.scan(..)), [("b".into(), "new".into())]);
+}
+
+#[test]
+fn a_restore_names_the_keys_that_a_range_has_gained_or_lost_since_the_backup() {
+    let (hosts, [apart, merged]) = (start(1, |_| manual_store(Duration::from_millis(10))), [temp_dir(), temp_dir()]);
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    let [target, source] = ["a", "x"].map(|key| range_of(&kv, key).group);
+    back_up_whole(&hosts, apart.path());
+    merge_and_forget(&hosts, 1, "m");
+    kv.put("x", "new").wait().unwrap();
+    back_up_whole(&hosts, merged.path());
+    let restore = |dir: &std::path::Path, options| hosts[1].cluster().restore(dir, options).wait();
+    let (all, gap) = (OnlineRestoreOptions::default, r#"no group owns the keys "m".. of "kv""#);
+
+    let alone = restore(apart.path(), all().groups([target]).dry_run(true)).unwrap_err();
+    assert!(matches!(alone, OnlineRestoreError::RangeHasGrown { group, .. } if group == target), "{alone}");
+    assert_has(&alone.to_string(), gap);
+    let both = restore(apart.path(), all().groups([target, source]).dry_run(true)).unwrap_err();
+    assert!(matches!(both, OnlineRestoreError::GroupExists { .. }), "{both}");
+
+    hosts[1].cluster().delete_group(target, TIMEOUT).wait().unwrap();
+    let report = restore(apart.path(), all().groups([target])).unwrap();
+    assert!(!report.is_complete());
+    assert_eq!(Vec::from_iter(report.gaps.iter().map(ToString::to_string)), [gap]);
+
+    assert_eq!(kv.get("a").wait().unwrap(), None);
+    let later = restore(merged.path(), all()).unwrap_err();
+    assert!(matches!(later, OnlineRestoreError::RangeHasShrunk { group, .. } if group == target), "{later}");
+    hosts[1].cluster().delete_group(target, TIMEOUT).wait().unwrap();
+    assert!(restore(merged.path(), all()).unwrap().is_complete());
+    assert_eq!(kv.get("x").wait().unwrap(), Some("new".into()));
 }

@@ -94,7 +94,9 @@ impl Workload {
             let live = self.sim.live_groups();
             saved.spans.keys().filter(|group| !live.contains(group)).for_each(|group| losses.expect_restore(*group));
             match self.sim.restore_at_any_host(&saved.backup, OnlineRestoreOptions::default()).await {
-                Some(Ok(_) | Err(OnlineRestoreError::NothingToRestore)) => return None,
+                Some(Ok(_) | Err(OnlineRestoreError::NothingToRestore | OnlineRestoreError::RangeHasShrunk { .. })) => {
+                    return None;
+                }
                 Some(Err(OnlineRestoreError::KeysOwned { owner, .. })) => return Some(owner),
                 _ => self.sim.pause(4 * RETRY_NANOS).await,
             }

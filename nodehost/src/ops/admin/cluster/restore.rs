@@ -65,6 +65,8 @@ impl From<OnlineRestoreError> for Failure {
             E::NotClusterBackup => ("not_cluster_backup", Value::Null),
             E::NothingToRestore => ("nothing_to_restore", Value::Null),
             E::GroupExists { group, host } => ("group_exists", json!({ "group": group, "host": host })),
+            E::RangeHasGrown { group, gap } => ("range_has_grown", json!({ "group": group, "gap": gap })),
+            E::RangeHasShrunk { group, gap } => ("range_has_shrunk", json!({ "group": group, "gap": gap })),
             E::KeysOwned { group, owner } => ("keys_owned", json!({ "group": group, "owner": owner })),
             E::RelativeUnavailable { group, relative } => {
                 ("relative_unavailable", json!({ "group": group, "relative": relative }))
