@@ -135,6 +135,11 @@ fn with_the_source_on_host_4() -> Hosts {
     // While it grows, two hosts can take its quorum.
     let has_grown = |id: u64| hosts[id].replica(catalog).is_ok_and(|it| it.membership().voters.len() == 5);
     wait_for("five voters", || (1..=5).all(has_grown));
+    // Until then, a host that is down could hide a group from a backup.
+    wait_for("the registrations", || {
+        let known = cluster.catalog(TIMEOUT).wait().unwrap().summary.hosts;
+        known.len() == 5 && known.values().all(|host| !host.store.is_zero())
+    });
     hosts
 }
 
