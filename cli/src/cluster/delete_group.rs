@@ -7,7 +7,7 @@ use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct DeleteGroup {
-    /// The group's ID, which cannot be used again.
+    /// The group's ID, which only a restore can use again.
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     group: u64,
     /// Do not ask for confirmation.

@@ -70,7 +70,10 @@ fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
         out.line(format_args!("after this restore {gap}"))?;
     }
     if !report.gaps.is_empty() {
-        out.line("repeat the restore without --groups, and with other backups, before you give up those keys")?;
+        out.line(
+            "if `longboat cluster ranges` keeps showing them, repeat the restore without --groups, newest backup \
+             first; keys that have split off since a backup return only with a rollback of their ancestor",
+        )?;
     }
     if report.groups.iter().any(|group| group.voters.len() < group.voters_wanted) {
         out.line("too few hosts take replicas, so some groups lack voters; add hosts, and the controller adds them")?;

@@ -169,6 +169,11 @@ impl Census {
         holders
     }
 
+    /// Whether the group exists, but no replica of its present life runs with its state.
+    pub(super) fn is_silent(&self, group: GroupId) -> bool {
+        self.exists(group) && !self.current_holders(group).iter().any(|holder| holder.trace.is_loaded)
+    }
+
     /// The latest descriptor that a holder has.
     pub(super) fn descriptor(&self, group: GroupId) -> Option<&RangeDescriptor> {
         let described = self.holders(group).into_iter().filter_map(|holder| holder.trace.links.as_ref()?.keys.as_ref());

@@ -164,7 +164,7 @@ impl Coordinator {
             let keys = imported.filter_map(|(plan, header)| Some((plan.life.group, header.links.keys?)));
             let after = before.clone().with(keys);
             before.check_kept(existing.keys().copied(), &after)?;
-            let gaps = after.lasting_gaps(plans.iter().map(|plan| plan.life.group));
+            let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group));
             Ok(Work { plans, existing, unavailable, gaps })
         })
         .await

@@ -46,7 +46,7 @@ pub enum OnlineRestoreError {
     /// A named range still exists, and has keys that neither its export nor that of another named range has.
     #[error(
         "range {group} has taken over keys since the backup, so after its deletion and this restore {gap}; to roll \
-         those back too, also name the ranges that had them, or leave out --groups"
+         those back too, also name the ranges that had them"
     )]
     RangeHasGrown {
         /// The range.
@@ -56,8 +56,9 @@ pub enum OnlineRestoreError {
     },
     /// No groups were named, and the backup has keys without an owner only in a range that still exists.
     #[error(
-        "{gap}, and the backup has them in range {group}, which still exists without them; to get them back, copy what \
-         you need of its writes since the backup, run `longboat cluster delete-group {group}`, and repeat the restore"
+        "{gap}, and the backup has them in range {group}, which still exists without them; if `longboat cluster ranges` \
+         keeps showing that gap, only a rollback of that range brings them back, and its later writes are then lost; \
+         check it first with `--groups {group} --dry-run`"
     )]
     RangeHasShrunk {
         /// The range.

@@ -1,6 +1,7 @@
 //! Finds the keys that a restore leaves without an owner. Makes no calls.
 //!
-//! A range's span may have grown or shrunk since the backup, so having every group does not mean having every key.
+//! A range's span may have grown or shrunk since the backup, so having every group does not mean having every key. A
+//! retired range owns nothing here, although it may yet take its keys back.
 
 use super::OnlineRestoreError;
 use super::census::Census;
@@ -12,33 +13,39 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The descriptors of a cluster's ranges.
 #[derive(Clone)]
-pub(super) struct Owners(BTreeMap<GroupId, RangeDescriptor>);
+pub(super) struct Owners {
+    ranges: BTreeMap<GroupId, RangeDescriptor>,
+    /// The key spaces in which an existing range cannot tell its keys now, so that a gap may be none.
+    uncertain: BTreeSet<String>,
+}
 
 impl Owners {
     pub(super) fn of(census: &Census) -> Self {
         let described = |group| Some((group, census.descriptor(group)?.clone()));
-        Self(census.groups().into_iter().filter_map(described).collect())
+        let ranges = BTreeMap::from_iter(census.groups().into_iter().filter_map(described));
+        let silent = census.groups().into_iter().filter(|group| census.is_silent(*group));
+        let factories = BTreeSet::from_iter(silent.map(|group| census.factory(group)));
+        let uncertain = ranges.iter().filter(|(group, _)| factories.contains(&census.factory(**group)));
+        let uncertain = uncertain.map(|(_, keys)| keys.space.clone()).collect();
+        Self { ranges, uncertain }
     }
 
     /// Becomes what it would be after these ranges have replaced any with their IDs.
     pub(super) fn with(mut self, restored: impl IntoIterator<Item = (GroupId, RangeDescriptor)>) -> Self {
-        self.0.extend(restored);
+        self.ranges.extend(restored);
         self
     }
 
-    pub(super) fn gaps(&self) -> Vec<OwnershipFault> {
-        let mut faults = ownership_faults(self.0.iter().map(|(group, keys)| (*group, keys)));
+    fn gaps(&self) -> Vec<OwnershipFault> {
+        let mut faults = ownership_faults(self.ranges.iter().map(|(group, keys)| (*group, keys)));
         faults.retain(|fault| fault.owners.is_empty());
         faults
     }
 
-    /// The first gaps in the key spaces of these groups. A retired range may yet take back one that starts where it does.
-    pub(super) fn lasting_gaps(&self, groups: impl Iterator<Item = GroupId>) -> Vec<OwnershipFault> {
-        let spaces = BTreeSet::from_iter(groups.filter_map(|group| Some(&self.0.get(&group)?.space)));
-        let retired = self.0.values().filter(|keys| keys.state == RangeState::Retired);
-        let retired = BTreeSet::from_iter(retired.map(|keys| (&keys.space, &keys.start)));
-        let lasts = |gap: &OwnershipFault| spaces.contains(&gap.space) && !retired.contains(&(&gap.space, &gap.start));
-        self.gaps().into_iter().filter(lasts).take(FAULTS_MAX).collect()
+    /// The first gaps in the key spaces of these groups.
+    pub(super) fn gaps_beside(&self, groups: impl Iterator<Item = GroupId>) -> Vec<OwnershipFault> {
+        let spaces = BTreeSet::from_iter(groups.filter_map(|group| Some(&self.ranges.get(&group)?.space)));
+        self.gaps().into_iter().filter(|gap| spaces.contains(&gap.space)).take(FAULTS_MAX).collect()
     }
 
     /// Fails if one of the `replaced` ranges has keys that nothing owns `after` the restore.
@@ -48,9 +55,9 @@ impl Owners {
         after: &Self,
     ) -> Result<(), OnlineRestoreError> {
         let gaps = after.gaps();
-        for (group, keys) in replaced.filter_map(|group| Some((group, self.0.get(&group)?))) {
-            if let Some(gap) = gaps.iter().find(|gap| keys.state != RangeState::Retired && meets(gap, keys)) {
-                return Err(OnlineRestoreError::RangeHasGrown { group, gap: Box::new(gap.clone()) });
+        for (group, keys) in replaced.filter_map(|group| Some((group, self.ranges.get(&group)?))) {
+            if let Some(gap) = first_met(&gaps, keys) {
+                return Err(OnlineRestoreError::RangeHasGrown { group, gap });
             }
         }
         Ok(())
@@ -58,12 +65,17 @@ impl Owners {
 
     /// The error of a restore that has no group to restore. It reads the `exports` only if keys lack an owner.
     pub(super) fn refusal(&self, mut exports: impl Iterator<Item = (GroupId, RangeDescriptor)>) -> OnlineRestoreError {
-        let gaps = self.lasting_gaps(self.0.keys().copied());
+        let mut gaps = self.gaps();
+        gaps.retain(|gap| !self.uncertain.contains(&gap.space));
         let has_gap = |(group, keys): (GroupId, RangeDescriptor)| {
-            let gap = gaps.iter().find(|gap| keys.state != RangeState::Retired && meets(gap, &keys))?;
-            Some(OnlineRestoreError::RangeHasShrunk { group, gap: Box::new(gap.clone()) })
+            Some(OnlineRestoreError::RangeHasShrunk { group, gap: first_met(&gaps, &keys)? })
         };
         let found = if gaps.is_empty() { None } else { exports.find_map(has_gap) };
         found.unwrap_or(OnlineRestoreError::NothingToRestore)
     }
+}
+
+/// The first of the `gaps` of which this range claims keys.
+fn first_met(gaps: &[OwnershipFault], keys: &RangeDescriptor) -> Option<Box<OwnershipFault>> {
+    gaps.iter().find(|gap| keys.state != RangeState::Retired && meets(gap, keys)).cloned().map(Box::new)
 }

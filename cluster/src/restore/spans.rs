@@ -38,7 +38,7 @@ impl Spans {
         }
         for group in census.groups().into_iter().filter(|group| !restored.contains_key(group)) {
             all.extend(census.descriptor(group).map(|keys| (group, keys)));
-            if census.exists(group) && !census.current_holders(group).iter().any(|holder| holder.trace.is_loaded) {
+            if census.is_silent(group) {
                 spans.unknown.extend(census.factory(group).map(|factory| (factory.to_owned(), group)));
             }
         }

@@ -245,3 +245,27 @@ fn a_restore_names_the_keys_that_a_range_has_gained_or_lost_since_the_backup() {
     assert!(restore(merged.path(), all()).unwrap().is_complete());
     assert_eq!(kv.get("x").wait().unwrap(), Some("new".into()));
 }
+
+#[test]
+fn a_restore_does_not_take_a_stopped_range_for_a_gap() {
+    let (hosts, dir) = (start(1, |_| manual_store(NEVER)), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    back_up_whole(&hosts, dir.path());
+    stop(&hosts, range_of(&kv, "x").group);
+    let outcome = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
+    assert!(matches!(outcome, Err(OnlineRestoreError::NothingToRestore)), "{outcome:?}");
+}
+
+#[test]
+fn a_restore_does_not_overlook_a_gap_that_starts_at_a_retired_range() {
+    let (hosts, dir) = (start(1, |_| manual_store(NEVER)), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    kv.merge_at("m").wait().unwrap();
+    back_up_whole(&hosts, dir.path());
+    divide(&kv, "m");
+    delete_range(&hosts, &kv, "x");
+    let outcome = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
+    assert!(matches!(outcome, Err(OnlineRestoreError::RangeHasShrunk { .. })), "{outcome:?}");
+}
