@@ -62,7 +62,7 @@ fn merge_and_prune(root: &Path) -> Result<GroupId> {
         merge(&ranges, "c")?;
     }
     wait_for("the pruning", || has_placement_4(root));
-    wait_for("the last deletions", || [&host, &peer].iter().all(|host| host.replicas().len() == 3));
+    wait_for("the last deletions", || [&host, &peer].iter().all(|host| host.replicas().len() == 2));
     [&peer, &host].iter().try_for_each(|host| host.close(TIMEOUT))?;
     Ok(listed[2])
 }
