@@ -23,10 +23,15 @@ fn rows<const N: usize>(rows: [(&str, &str); N]) -> Vec<Row> {
     rows.map(|(key, value)| (key.into(), value.into())).into()
 }
 
-/// Waits until the catalog outlives the loss of any host, and returns its group.
+/// Waits until the catalog knows every host and outlives the loss of any, and returns its group.
 pub(crate) fn await_catalog_voters(hosts: &Hosts) -> GroupId {
     let catalog = hosts[1].cluster().record().unwrap().group;
     wait_for("three voters", || hosts[1].replica(catalog).is_ok_and(|it| it.membership().voters.len() >= 3));
+    // Until then, a host that is down could hide a group from a backup.
+    wait_for("the registrations", || {
+        let known = hosts[1].cluster().catalog(TIMEOUT).wait().unwrap().summary.hosts;
+        known.len() == hosts.ids().len() && known.values().all(|host| !host.store.is_zero())
+    });
     catalog
 }
 
@@ -311,6 +316,7 @@ fn a_restored_range_yields_to_a_recovered_one_that_has_split_off_since_the_backu
     ["m", "t"].into_iter().for_each(|boundary| divide(&first, boundary));
     first.put("x", "new").wait().unwrap();
     verify(&hosts, &first);
+    catch_up(&hosts, await_catalog_voters(&hosts));
     lose_hosts_2_and_3(&mut hosts);
     recover(&hosts);
     let survivor = kv(&hosts[1]);

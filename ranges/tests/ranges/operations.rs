@@ -110,6 +110,11 @@ fn a_recovery_after_a_restore_does_not_take_a_merged_range_for_gone() {
     // With a gap, the keys no longer tell that nothing else is missing.
     let last = range_of(&restored, &key(20)).group;
     until("the deletion", || hosts[survivor].cluster().delete_group(last, TIMEOUT).wait().ok());
+    // The other two can commit the deletion without the survivor.
+    let catalog = until("the catalog's record", || hosts[survivor].cluster().record()).group;
+    let applied = |id: u64| hosts[id].replica(catalog).ok().map(|replica| replica.info().applied);
+    let latest = ids.into_iter().filter_map(applied).max();
+    wait_for("the survivor's copy of the catalog", || applied(survivor) >= latest);
     lost.into_iter().for_each(|id| hosts.abort(id));
 
     for dry_run in [true, false] {
