@@ -939,11 +939,12 @@ fn a_gone_child_does_not_return_beside_a_recovered_parent_that_has_its_keys() {
     until("the removal", || hosts[4].remove_replica(CHILD, ReplicaId(1), None, TIMEOUT).wait().ok());
     wait_for("the child's data to go", || !hosts[1].has_replica(CHILD));
     reconcile(&hosts);
-    hosts[1].cluster().set_policy(PolicyChange::default().replicas(Some(1)), TIMEOUT).wait().unwrap();
     hosts.close(5);
     reopen_on(&mut hosts, 4, &wrong[0]);
     hosts.open_with(5, |s| s.config.data_dir = wrong[1].path().into());
     hosts.connected();
+    // Not earlier, because the controller would shrink both groups while they have a quorum.
+    hosts[1].cluster().set_policy(PolicyChange::default().replicas(Some(1)), TIMEOUT).wait().unwrap();
     for _ in 0..2 {
         assert_eq!(outcome(&recover(&hosts, 1, &[]), CHILD), Some(RecoveryOutcome::Gone));
         let record = until("the record", || hosts[1].cluster().group_record(CHILD, TIMEOUT).wait().ok()?);
@@ -1066,10 +1067,11 @@ fn a_replica_of_an_earlier_life_does_not_count_towards_the_quorum() {
     hosts.read::<Counters>(5, G);
     let (dir, mut options) = (back_up(&hosts), RestoreOptions::default());
     options.groups = Some([G].into());
+    // The controller would replace the member on host 5 as soon as the restored group has a leader.
+    hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
     [3, 4].into_iter().for_each(|id| hosts.close(id));
     [3, 4].into_iter().for_each(|id| drop(restore_backup(&hosts.config(id), &dir, options.clone(), proceed).unwrap()));
     [3, 4].into_iter().for_each(|id| hosts.open(id));
-    hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
     hosts.put::<Counters>(3, G, 70);
     let leads = |id: &u64| hosts[*id].replica(G).is_ok_and(|replica| replica.is_leader());
     let leader = until("a leader", || [3, 4].into_iter().find(leads));
