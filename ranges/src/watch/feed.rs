@@ -31,6 +31,8 @@ struct Source {
     start: Vec<u8>,
     /// A position that the cursor is known to have reached.
     acked: Mutex<StreamPosition>,
+    /// Another range that a restore has given its first key.
+    replaced_by: Mutex<Option<GroupId>>,
 }
 
 pub(super) enum Event<M: RangeMachine> {
@@ -45,7 +47,8 @@ pub(super) enum Event<M: RangeMachine> {
 impl<M: RangeMachine> Feed<M> {
     pub(super) fn new(cursor: Cursor, start: &[u8], acked: StreamPosition, timeout: Duration) -> Self {
         let stream = cursor.changes(timeout);
-        let source = Arc::new(Source { cursor, start: start.to_vec(), acked: Mutex::new(acked) });
+        let (acked, replaced_by) = (Mutex::new(acked), Mutex::new(None));
+        let source = Arc::new(Source { cursor, start: start.to_vec(), acked, replaced_by });
         Self { source, stream, doubt: None, reached: None, last_split: StreamPosition::default() }
     }
 
@@ -60,6 +63,11 @@ impl<M: RangeMachine> Feed<M> {
     /// The position through which it has yielded all changes.
     pub(super) fn position(&self) -> Option<StreamPosition> {
         self.stream.position(self.group()).or(self.reached)
+    }
+
+    /// Whether it follows the restored range that has replaced the one of `other`.
+    pub(super) fn replaces(&self, other: &Self) -> bool {
+        self.doubt.is_none() && *other.source.replaced_by.lock() == Some(self.group())
     }
 
     pub(super) fn has_unacked_split(&self) -> bool {
@@ -120,6 +128,7 @@ impl Source {
         let (mut owner, range) = ranges.describe(&self.start).await?;
         // A restore has brought back an earlier range of these keys. No split leads the watch to it, so it must be reopened.
         if range.descriptor.span.start() == self.start && range.descriptor.version().epoch > GroupEpoch(1) {
+            *self.replaced_by.lock() = Some(owner).filter(|owner| *owner != self.cursor.group());
             return Ok(false);
         }
         while owner != self.cursor.group() {

@@ -106,7 +106,10 @@ impl<M: RangeMachine> Watch<M> {
         let (mut idle, mut has_ended) = (0, true);
         while idle < self.feeds.len() {
             let (at, count) = (self.turn % self.feeds.len(), self.feeds.len());
-            let polled = self.feeds[at].poll(cx, &self.ranges);
+            let polled = match self.feeds[at].poll(cx, &self.ranges) {
+                Poll::Ready(Event::Failed(_)) if self.is_replaced(at) => Poll::Ready(Event::Merged),
+                polled => polled,
+            };
             self.turn = at + 1;
             self.release_children(at, matches!(polled, Poll::Ready(Event::Merged)));
             match polled {
@@ -126,6 +129,12 @@ impl<M: RangeMachine> Watch<M> {
             (idle, has_ended) = (0, true);
         }
         if has_ended { Poll::Ready(None) } else { Poll::Pending }
+    }
+
+    /// Whether the watch follows a restored range in place of the one at `at`, to which a repeated split has led it.
+    fn is_replaced(&self, at: usize) -> bool {
+        let waiting = self.waiting.values().flatten().map(|(_, feed)| feed);
+        self.feeds.iter().chain(waiting).any(|feed| feed.replaces(&self.feeds[at]))
     }
 
     /// Begins the feeds that have waited for the one at `at`. It need not yield their splits, which may be acknowledged late.

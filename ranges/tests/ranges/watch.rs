@@ -260,7 +260,7 @@ fn recv_and_the_stream_are_woken_by_changes_and_lose_none_when_they_are_dropped(
 }
 
 #[test]
-fn an_open_watch_fails_when_an_earlier_range_of_its_keys_is_restored() {
+fn an_open_watch_notices_when_an_earlier_range_of_its_keys_is_restored() {
     let ((hosts, _stores), dir) = (start_in_memory(1, manual_store(Duration::from_millis(10))), temp_dir());
     let kv = create::<Kv>(&hosts, "kv", 1);
     divide(&kv, "m");
@@ -275,9 +275,15 @@ fn an_open_watch_fails_when_an_earlier_range_of_its_keys_is_restored() {
     let report = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert!(report.is_complete(), "{report:?}");
     kv.put("x", "later").wait().unwrap();
-    until("the failure", || watch.next_timeout(BRIEF)?.err().filter(|error| error.kind != ErrorKind::Timeout));
+    // It yields the notice if it has not yet seen the merge, and so still follows the restored range.
+    wait_for("an error or the notice", || match watch.next_timeout(BRIEF) {
+        Some(Ok(change)) => change.command.is_none(),
+        Some(Err(error)) => error.kind != ErrorKind::Timeout,
+        None => false,
+    });
 
     let mut watch = kv.watch("w", ..).wait().unwrap();
     assert!(watch.next_timeout(TIMEOUT).unwrap().unwrap().command.is_none(), "the notice of the restore");
     assert_eq!(take(&mut watch, 1), ["x=later"]);
+    assert!(watch.next_timeout(5 * BRIEF).is_none(), "the unacknowledged split leads to a range that is gone");
 }
