@@ -52,6 +52,8 @@ struct Coordinator {
     cut_off: BTreeSet<HostId>,
     /// The groups that were restored offline on too few hosts, and had not been admitted at the start, with those hosts.
     minorities: BTreeSet<(GroupId, HostId)>,
+    /// Those that no check has admitted or refused since.
+    undecided: BTreeSet<(GroupId, HostId)>,
     deadline: Time,
     /// The orders that this call has tried to carry out.
     tried: BTreeSet<(GroupId, GroupEpoch)>,
@@ -105,8 +107,8 @@ impl Coordinator {
         let lost = &options.lost | &node.host().banned_hosts();
         let survivors = &node.hosts() - &options.lost;
         let deadline = node.rpc().after(options.timeout);
-        let (cut_off, minorities, tried, failures) = Default::default();
-        Self { progress, node, options, lost, survivors, cut_off, minorities, deadline, tried, failures }
+        let (cut_off, minorities, undecided, tried, failures) = Default::default();
+        Self { progress, node, options, lost, survivors, cut_off, minorities, undecided, deadline, tried, failures }
     }
 
     async fn run(mut self) -> Result<RecoveryReport> {
@@ -117,6 +119,7 @@ impl Coordinator {
         self.check_names().await?;
         self.cut_off = self.find_cut_off().await?;
         self.minorities = self.find_minorities().await?;
+        self.undecided = self.minorities.clone();
         if !self.options.dry_run {
             self.ban(&ban).await?;
         }
@@ -185,19 +188,21 @@ impl Coordinator {
         Ok(minorities)
     }
 
-    /// Those of the minorities that are all that is left of their groups.
+    /// Those of the undecided minorities that are all that is left of their groups.
     fn unadmitted<'a>(&'a self, listing: &'a Listing) -> impl Iterator<Item = (GroupId, HostId)> + 'a {
-        self.minorities.iter().copied().filter(|(group, _)| !listing.has_state(*group))
+        self.undecided.iter().copied().filter(|(group, _)| !listing.has_state(*group))
     }
 
-    /// Gives their hosts time to admit them, now that the hosts for which they wait are declared lost.
-    async fn await_admissions(&self, listing: &Listing) -> Result<()> {
+    /// Gives their hosts time to check them, now that the hosts for which they wait are declared lost.
+    async fn await_admissions(&mut self, listing: &Listing) -> Result<()> {
         let until = self.node.rpc().after(ADMISSION_GRACE).min(self.deadline);
-        let is_needed = |(group, _): &(GroupId, HostId)| !listing.has_state(*group);
-        while self.node.rpc().now() < until && self.find_minorities().await?.iter().any(is_needed) {
+        loop {
+            self.undecided = &self.minorities & &self.find_minorities().await?;
+            if self.unadmitted(listing).next().is_none() || self.node.rpc().now() >= until {
+                return Ok(());
+            }
             self.node.sleep(SURVEY_PAUSE).await?;
         }
-        Ok(())
     }
 
     async fn ban(&self, ban: &Ban) -> Result<()> {

@@ -598,7 +598,13 @@ fn a_gone_child_does_not_serve_on_a_new_host_beside_a_parent_from_before_its_spl
         hosts.restart(new);
         assert_refused(&hosts, new, CHILD);
         if has_catalog {
-            assert_eq!(outcomes(&recover(&hosts, 3, &[1, 2])), [(G, MayHaveLostWrites), (CHILD, Gone)]);
+            // The first check after the restart may end during the recovery or, on a busy machine, after it.
+            let is_undecided = |group: &GroupRecovery| {
+                group.reason.as_ref().is_some_and(|reason| reason.contains("its offline restore still waits"))
+            };
+            let report =
+                until("the check", || Some(recover(&hosts, 3, &[1, 2])).filter(|all| !all.iter().any(is_undecided)));
+            assert_eq!(outcomes(&report), [(G, MayHaveLostWrites), (CHILD, Gone)]);
             assert_eq!(record(&hosts, 3, CHILD).map(|it| (it.epoch, it.origin)), Some((GroupEpoch(2), 0)));
             assert_owned(restore(&hosts, 3, &dir, only(&[CHILD])), CHILD, G);
         }
@@ -880,4 +886,37 @@ fn a_partial_rollback_does_not_put_a_child_beside_a_kept_parent_from_before_its_
     (options.remove_unknown_groups, options.allow_partial) = (true, true);
     let refused = restore_backup(&hosts.config(1), &partial, options, proceed);
     assert!(matches!(refused, Err(BackupError::SplitSinceBackup(_))), "{refused:?}");
+}
+
+#[test]
+fn a_group_whose_restore_is_refused_during_a_recovery_is_gone() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    hosts.read::<Counters>(3, G);
+    stop(&hosts, 3, G);
+    split(&hosts, 1, G, CHILD, 50);
+    hosts.read::<Counters>(3, CHILD);
+    keep_off_host_3(&hosts, CHILD);
+    let dir = back_up(&hosts);
+    reconcile(&hosts, 1);
+    [1, 2].into_iter().for_each(|id| hosts.abort(id));
+    assert_eq!(outcomes(&recover(&hosts, 3, &[1, 2]))[0], (G, MayHaveLostWrites));
+    let new = hosts.add_host();
+    hosts.connected();
+    restore_offline(&mut hosts, &dir, CHILD, &[new]);
+    assert_refused(&hosts, new, CHILD);
+
+    // No check runs before the replica has loaded, and the recovery lists the waiting ones before its second inspection.
+    hosts.probe(new).hold(Call::Recover);
+    hosts.restart(new);
+    hosts.connected();
+    let (progress, reports) = std::sync::mpsc::channel();
+    let options = RecoverOptions::new([1, 2].map(HostId)).timeout(TIMEOUT);
+    let recovery = hosts[3].cluster().recover_with_progress(options, move |report| _ = progress.send(report));
+    reports.iter().filter(|report| report.phase == RecoveryPhase::Inspect).nth(1);
+    let released = std::time::Instant::now();
+    hosts.probe(new).release();
+    let report = recovery.wait().unwrap();
+    let child = report.groups.iter().find(|group| group.group == CHILD).unwrap();
+    // The recovery waits only that long for the check.
+    assert!(child.outcome == Gone || released.elapsed() >= Duration::from_secs(10), "{child:?}");
 }
