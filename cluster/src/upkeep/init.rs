@@ -5,12 +5,11 @@
 //! 3. The first voter starts, every host reports its groups, and the catalog grows.
 //! 4. The record is established. Until then nothing uses the catalog, so a later proposal may replace it.
 
-use super::reconcile::Reconcile;
 use crate::catalog::record::{Description, Exchange, LEVEL, Proposal, Stored};
 use crate::catalog::state::Command;
 use crate::catalog::{Catalog, ClusterId, ClusterRecord, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::placement::PlacementError;
-use crate::rpc::Method;
+use crate::rpc::{FanOut, Method};
 use crate::survey::Departures;
 use crate::{ClusterError, Node};
 use longboat_engine::config::CATALOG_GROUPS;
@@ -151,10 +150,8 @@ impl Init {
             None => (self.propose(&hosts, established).await?, true),
         };
         let catalog = Catalog::new(&self.node, record);
-        let reports = self.node.rpc().call_all(hosts.keys().copied(), &Reconcile::report(record), self.remaining());
-        for (host, report) in reports.all().await {
-            report.map_err(|error| ClusterError::of_call(host, error))??;
-        }
+        let reports = FanOut::new(hosts.keys().copied(), |host| catalog.take_in(host, self.remaining()));
+        reports.all().await.into_values().collect::<Result<()>>()?;
         catalog.place_voters(&self.options.lost, self.remaining()).await?;
         for host in hosts.keys() {
             if self.offer(*host, Stored { established: Some(record), proposed: None }).await?.established

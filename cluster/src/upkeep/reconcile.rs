@@ -12,6 +12,7 @@ use crate::placement::GroupLocation;
 use crate::rpc::Method;
 use crate::survey::may_be_only_copy;
 use crate::{ClusterError, Node};
+use longboat_engine::calls::CallError;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EpochOrder, HostShared, HostedReplica, HostedState};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId};
@@ -102,13 +103,13 @@ pub(crate) type Strays = BTreeMap<GroupId, StrayReplica>;
 
 /// Has a host register and make a full pass.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Reconcile {
+struct Reconcile {
     record: ClusterRecord,
     remove: bool,
 }
 
 impl Reconcile {
-    pub(super) fn report(record: ClusterRecord) -> Self {
+    fn report(record: ClusterRecord) -> Self {
         Self { record, remove: false }
     }
 }
@@ -169,10 +170,16 @@ impl Catalog {
         Ok(())
     }
 
-    /// Has a host report its replicas now.
+    /// Has a host report its replicas now. It is asked again with twice the time, in case a message was lost.
     pub(crate) async fn take_in(&self, host: HostId, timeout: Duration) -> Result<()> {
-        let answer = self.node.rpc().call(host, &Reconcile::report(self.record()), timeout).await;
-        answer.map_err(|error| ClusterError::of_call(host, error))?.map(drop)
+        let (rpc, request) = (self.node.rpc(), Reconcile::report(self.record()));
+        let (deadline, mut turn) = (rpc.after(timeout), 2 * REQUEST_TIMEOUT);
+        loop {
+            match rpc.ask(host, &request, turn.min(rpc.until(deadline))).await {
+                Err(CallError::Timeout) if rpc.now() < deadline => turn = turn.saturating_mul(2),
+                answer => return answer.map_err(|error| ClusterError::of_call(host, error))?.map(drop),
+            }
+        }
     }
 
     /// Has every host compare its replicas with the catalog and, with `remove`, delete the strays.
