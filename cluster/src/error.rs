@@ -2,7 +2,7 @@
 
 use crate::placement::PlacementError;
 use longboat_engine::calls::CallError;
-use longboat_raft::HostId;
+use longboat_raft::{GroupId, HostId};
 use serde::{Deserialize, Serialize};
 
 /// The error of an operation on a [`Cluster`](crate::Cluster).
@@ -78,6 +78,12 @@ pub enum ClusterError {
     /// A host that a recovery was told is lost still runs.
     #[error("host {0} is named as lost but still answers; stop it, or leave it out of `--lost`")]
     LostHostAnswers(HostId),
+    /// A range no longer has the version that its deletion was given.
+    #[error(
+        "range {0} has changed since that version, or is merging or deleted, so this call has deleted nothing; repeat \
+         the check that named the version"
+    )]
+    RangeChanged(GroupId),
 }
 
 impl ClusterError {

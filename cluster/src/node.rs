@@ -70,6 +70,7 @@ impl Node {
         crate::handle::verify::serve(&node);
         crate::survey::serve(&node);
         crate::locate::serve(&node);
+        crate::ownership::serve(&node);
         crate::recovery::serve(&node);
         crate::restore::serve(&node);
         node

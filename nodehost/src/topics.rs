@@ -72,7 +72,7 @@ pub mod clusters {
         HostState as HostStanding, LockInfo, LockKind, Policy, PolicyChange, Summary as CatalogSummary,
     };
     pub use longboat_cluster::controller::{ControllerStatus, ControllerWait, Fenced};
-    pub use longboat_cluster::ownership::{OwnershipFault, RangeMap, RangeView};
+    pub use longboat_cluster::ownership::{OwnershipFault, RangeMap, RangeVersion, RangeView};
     pub use longboat_cluster::recovery::{
         GroupRecovery, RecoverOptions, RecoveryOutcome, RecoveryPhase, RecoveryProgress, RecoveryReport,
     };

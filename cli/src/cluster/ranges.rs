@@ -25,7 +25,7 @@ impl Ranges {
         result["ranges"] = ranges.into();
         host.print(&result, |out| {
             let rows: Vec<_> = items(&result["ranges"]).iter().map(row).collect();
-            out.table(["SPACE", "START", "END", "GROUP", "SIZE", "LEADER", "HOSTS", "STATE"], &rows)
+            out.table(["SPACE", "START", "END", "GROUP", "SIZE", "LEADER", "HOSTS", "STATE", "VERSION"], &rows)
         })?;
         let faults = items(&result["faults"]);
         if !host.is_json() {
@@ -41,9 +41,9 @@ impl Ranges {
     }
 }
 
-fn row(range: &Value) -> [String; 8] {
+fn row(range: &Value) -> [String; 9] {
     let hosts = items(&range["hosts"]).iter().map(cell).collect::<Vec<_>>().join(",");
-    let [space, group, size, leader, state] =
-        ["space", "group", "size", "leader", "state"].map(|name| cell(&range[name]));
-    [space, key(&range["start"]), key(&range["end"]), group, size, leader, hosts, state]
+    let [space, group, size, leader, state, version] =
+        ["space", "group", "size", "leader", "state", "version"].map(|name| cell(&range[name]));
+    [space, key(&range["start"]), key(&range["end"]), group, size, leader, hosts, state, version]
 }

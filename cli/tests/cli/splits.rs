@@ -113,3 +113,33 @@ fn status_group_and_cluster_ranges_show_a_frozen_range() {
     assert_has(&text("group 6"), r#"range "m".. of keys, frozen"#);
     assert_has(&text("cluster ranges"), r#"keys "m" - 6 - 1 1 frozen"#);
 }
+
+#[test]
+fn a_range_is_deleted_only_with_its_version() {
+    let hosts = Hosts::start(1, |setup| {
+        let build = |_, _| Ok(FirstRange(RangeDescriptor::new("keys", Vec::new(), Some("m".into()), 7)));
+        setup.factories.push(Factory::new("first", build));
+        setup.options.admin.enabled = true;
+    });
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    for group in [5, 6].map(GroupId) {
+        hosts.create(group, "first", &[1]).unwrap();
+        hosts.group::<FirstRange>(1, group).propose((), TIMEOUT).unwrap().wait().unwrap();
+    }
+    let ask = |command: &str| {
+        let flags = ["--json", "--timeout=2m", "--data-dir", hosts.dir(1).to_str().unwrap()];
+        let output = run(&Vec::from_iter(["cluster"].into_iter().chain(command.split(' ')).chain(flags)));
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()
+    };
+    assert_eq!(ask("ranges")["ranges"][0]["version"], "1.7");
+    let unversioned = &ask("delete-group 5 --yes")["error"];
+    assert_eq!([&unversioned["kind"], &unversioned["details"]["version"]], ["needs_version", "1.7"]);
+    assert_has(unversioned["message"].as_str().unwrap(), r#"has "".."m" of "keys" now"#);
+    assert_eq!(ask("delete-group 5 --yes --if-version 7")["error"]["kind"], "usage");
+    assert_eq!(ask("delete-group 5 --yes --if-version 1.6")["error"]["kind"], "range_changed");
+    assert!(hosts[1].has_replica(GroupId(5)));
+
+    assert_eq!(ask("delete-group 5 --yes --if-version 1.7"), json!({ "group": 5 }));
+    assert_eq!(ask("delete-group 6 --yes --if-version any"), json!({ "group": 6 }));
+    assert!(!hosts[1].has_replica(GroupId(5)) && !hosts[1].has_replica(GroupId(6)));
+}

@@ -29,7 +29,7 @@ pub(super) async fn run<F: Future>(barriers: Vec<F>, waiter: &mut Waiter<'_>) ->
 }
 
 /// The host's running replica of the group, if it has state and is in `epoch` or a later one.
-pub(super) fn full_replica(
+pub(crate) fn full_replica(
     host: &HostShared,
     group: GroupId,
     epoch: GroupEpoch,
@@ -43,7 +43,7 @@ pub(super) fn full_replica(
 }
 
 /// Returns the read index, once the replica has applied it.
-pub(super) async fn pass(replica: &Arc<GroupShared>, timeout: Duration) -> Result<Index, SkippedGroup> {
+pub(crate) async fn pass(replica: &Arc<GroupShared>, timeout: Duration) -> Result<Index, SkippedGroup> {
     use RequestError::{Busy, Dropped, NoLeader, OutcomeUnknown};
     let (host, deadline) = (&replica.host, replica.deadline_after(timeout));
     loop {

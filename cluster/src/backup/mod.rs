@@ -7,7 +7,7 @@
 //! - A backup never holds a split's child beside its parent from before the split.
 //! - The number of open files does not depend on the number of groups.
 
-mod barrier;
+pub(crate) mod barrier;
 mod contents;
 mod create;
 mod directory;

@@ -90,6 +90,8 @@ impl Cluster {
     /// It needs no quorum but the catalog's, and is refused if a reachable host has an unmanaged replica. Resolves to
     /// [`Incomplete`](crate::placement::PlacementError::Incomplete) if an unreachable host may have a member. Such hosts can serve
     /// requests until they are reachable again, and then delete their replicas. Repeating the call is harmless.
+    ///
+    /// A range is deleted with any keys that it has taken over since you saw it, so prefer [`delete_range`](Self::delete_range).
     pub fn delete_group(&self, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
         self.node.placement().delete_group(group, timeout)
     }

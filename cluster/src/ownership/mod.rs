@@ -5,10 +5,13 @@
 //! Invariant: a fault is reported only if two surveys have it, and neither a silent host nor a replica that lags or is
 //! stopped can explain it.
 
+mod deletion;
 mod faults;
 mod merged;
 mod spaces;
 
+pub use deletion::RangeVersion;
+pub(crate) use deletion::serve;
 pub use faults::{OwnershipFault, ownership_faults};
 pub(crate) use merged::MERGED_LEVEL;
 pub use spaces::KeySpace;
@@ -57,6 +60,8 @@ pub struct RangeView {
     pub group: GroupId,
     /// Its keys.
     pub descriptor: RangeDescriptor,
+    /// What [`Cluster::delete_range`] takes to delete these keys and no others.
+    pub version: RangeVersion,
     /// The host of its leader, if one answered.
     pub leader: Option<HostId>,
     /// The hosts that run a replica with state.
@@ -258,5 +263,6 @@ fn view(group: GroupId, owners: &[Owner<'_>]) -> RangeView {
     let current = owners.iter().filter(|(_, range)| range.descriptor.generation == descriptor.generation);
     let size = current.filter_map(|(_, range)| range.size).max();
     let (leader, hosts) = (leader(owners).map(|(own, _)| own.host), owners.iter().map(|(own, _)| own.host).collect());
-    RangeView { group, descriptor, leader, hosts, size }
+    let version = RangeVersion { epoch: owners[0].0.row.epoch(), generation: descriptor.generation };
+    RangeView { group, descriptor, version, leader, hosts, size }
 }

@@ -2,6 +2,7 @@
 
 use super::REQUEST_TIMEOUT;
 use crate::catalog::{Catalog, Contents, GroupRecord, GroupState};
+use crate::ownership::RangeVersion;
 use crate::survey::{Consult, Departures, Detail, Report, Scope, Selection, Survey, Trace};
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
@@ -178,6 +179,12 @@ impl Census {
     pub(super) fn descriptor(&self, group: GroupId) -> Option<&RangeDescriptor> {
         let described = self.holders(group).into_iter().filter_map(|holder| holder.trace.links.as_ref()?.keys.as_ref());
         described.max_by_key(|keys| keys.generation)
+    }
+
+    /// The version of that descriptor.
+    pub(super) fn version(&self, group: GroupId) -> Option<RangeVersion> {
+        let epoch = self.holders(group).first()?.replica.epoch;
+        Some(RangeVersion { epoch, generation: self.descriptor(group)?.generation })
     }
 
     /// The holders that can speak for the group: none if the catalog records a life that has replaced theirs.

@@ -63,8 +63,8 @@ struct Turn {
 /// What a restore is to do, and what it leaves alone.
 struct Work {
     plans: Vec<Planned>,
-    /// The named groups that exist, each with a host that has it.
-    existing: BTreeMap<GroupId, HostId>,
+    /// The refusal of the first named group that exists.
+    existing: Option<OnlineRestoreError>,
     /// See [`OnlineRestoreReport::unavailable`].
     unavailable: Vec<GroupId>,
     gaps: Vec<OwnershipFault>,
@@ -111,11 +111,11 @@ impl Coordinator {
         let census = self.census(&catalog).await?;
         let hosts = census.offers.keys().copied().collect();
         let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
-        let Work { plans, mut existing, unavailable, gaps } = self.plan(Arc::clone(&manifest), census).await?;
+        let Work { plans, existing, unavailable, gaps } = self.plan(Arc::clone(&manifest), census).await?;
         self.verify(&plans).await?;
         // Last, since its remedy deletes the group.
-        if let Some((group, host)) = existing.pop_first() {
-            return Err(OnlineRestoreError::GroupExists { group, host });
+        if let Some(refusal) = existing {
+            return Err(refusal);
         }
         let groups = match lock {
             Some(lock) => self.carry_out(Turn { catalog, lock, hosts, stores }, &plans).await?,
@@ -141,9 +141,9 @@ impl Coordinator {
     async fn plan(&self, manifest: Arc<BackupManifest>, mut census: Census) -> Result<Work> {
         let (own, named) = (self.node.rpc().id(), self.options.groups.clone());
         self.on_pool(move |dir, starter| {
-            let existing =
-                named.as_ref().map(|named| Planner { manifest: &manifest, census: &census, own }.existing(named));
-            let existing = existing.unwrap_or_default();
+            let planner = Planner { manifest: &manifest, census: &census, own };
+            let existing = named.as_ref().map(|named| planner.existing(named)).unwrap_or_default();
+            let refusal = existing.first_key_value().map(|(group, host)| planner.exists(*group, *host));
             let before = Owners::of(&census);
             existing.keys().for_each(|group| census.assume_deleted(*group));
             let planner = Planner { manifest: &manifest, census: &census, own };
@@ -165,7 +165,7 @@ impl Coordinator {
             let after = before.clone().with(keys);
             before.check_kept(existing.keys().copied(), &after)?;
             let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group));
-            Ok(Work { plans, existing, unavailable, gaps })
+            Ok(Work { plans, existing: refusal, unavailable, gaps })
         })
         .await
     }

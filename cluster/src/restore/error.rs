@@ -2,7 +2,7 @@
 
 use crate::ClusterError;
 use crate::backup::BackupError;
-use crate::ownership::OwnershipFault;
+use crate::ownership::{OwnershipFault, RangeVersion};
 use crate::placement::PlacementError;
 use longboat_raft::{GroupId, HostId};
 
@@ -35,13 +35,17 @@ pub enum OnlineRestoreError {
     /// A named group still has a replica with its state. Every other check has passed, as if the named groups were deleted.
     #[error(
         "group {group} still exists, on host {host}, and every other check has passed; if it has lost its quorum, run \
-         `longboat cluster recover`, and to replace it by the backup, first run `longboat cluster delete-group {group}`"
+         `longboat cluster recover`, and to replace it by the backup, first run `longboat cluster delete-group \
+         {group}{}`",
+        version.map(|version| format!(" --if-version {version}")).unwrap_or_default()
     )]
     GroupExists {
         /// The group.
         group: GroupId,
         /// A host that has it.
         host: HostId,
+        /// If it is a range, the version that was checked. See [`Cluster::delete_range`](crate::Cluster::delete_range).
+        version: Option<RangeVersion>,
     },
     /// A named range still exists, and has keys that neither its export nor that of another named range has.
     #[error(

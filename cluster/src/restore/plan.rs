@@ -73,6 +73,11 @@ impl Planner<'_> {
         exports.filter_map(|export| Some((export.group, self.earlier_import(export).err()?))).collect()
     }
 
+    /// The refusal to restore a group that this host has.
+    pub(super) fn exists(&self, group: GroupId, host: HostId) -> OnlineRestoreError {
+        OnlineRestoreError::GroupExists { group, host, version: self.census.version(group) }
+    }
+
     /// The `named` groups, or else those of the backup that do not exist.
     pub(super) fn select(&self, named: Option<&BTreeSet<GroupId>>) -> Result<Vec<Selected>> {
         let lacks = |group: &&GroupId| self.manifest.groups.binary_search_by_key(*group, |e| e.group).is_err();
@@ -91,9 +96,7 @@ impl Planner<'_> {
             if named.is_none_or(|named| named.contains(&export.group)) {
                 match self.earlier_import(export) {
                     Ok(imported) => selected.push(Selected { export: *export, described: described.clone(), imported }),
-                    Err(host) if named.is_some() => {
-                        return Err(OnlineRestoreError::GroupExists { group: export.group, host });
-                    }
+                    Err(host) if named.is_some() => return Err(self.exists(export.group, host)),
                     Err(_) => {}
                 }
             }

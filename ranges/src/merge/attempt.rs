@@ -100,12 +100,15 @@ impl<M: RangeMachine> Ranges<M> {
         deadline: &mut Deadline<'_>,
     ) -> Result<(), Obstacle> {
         let Some(merge) = self.plan(key, terms, deadline).await? else { return Ok(()) };
-        let _lock = self.exclude_backups(deadline.remaining()).await.map_err(Obstacle::Failed)?;
+        let lock = self.exclude_backups(deadline.remaining()).await.map_err(Obstacle::Failed)?;
         let reserved = answered(self.step(merge.target, Step::Reserve(merge.clone()), merge.timeout).await)?;
         if reserved.state().merge() != Some(&merge) {
             return Err(Obstacle::Conflict);
         }
-        let decided = self.freeze_and_commit(&merge).await;
+        let decided = match self.check_target_stays(&lock, &merge).await {
+            Ok(()) => self.freeze_and_commit(&merge).await,
+            Err(obstacle) => Err(obstacle),
+        };
         let concluded = self.conclude(decided.as_ref().unwrap_or(&reserved), merge.timeout).await;
         match decided?.state() {
             State::Committed(own) if **own == merge => Ok(()),
@@ -165,6 +168,17 @@ impl<M: RangeMachine> Ranges<M> {
         Ok(())
     }
 
+    /// Checks that no deletion of the target has overlooked its Reserve. See [`Cluster::delete_range`].
+    async fn check_target_stays(&self, lock: &CatalogLock, merge: &Merge) -> Result<(), Obstacle> {
+        let failed = |error| Obstacle::Step(Error { kind: ErrorKind::Timeout, ..Error::of_cluster(error) });
+        let record = Cluster::new(Arc::clone(&self.router.node)).group_record(merge.target, merge.timeout);
+        lock.check(merge.timeout).await.map_err(failed)?;
+        match record.await.map_err(failed)? {
+            Some(record) if record.is_deleted() => Err(Obstacle::Conflict),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the target's descriptor after Commit.
     async fn freeze_and_commit(&self, merge: &Merge) -> Result<Descriptor, Obstacle> {
         let deadline = Deadline::after(&self.router.node, merge.timeout);
@@ -222,7 +236,7 @@ impl<M: RangeMachine> Ranges<M> {
         self.step(merge.target, finish, timeout).await.map(drop)
     }
 
-    /// Safety does not depend on the lock. It only lets backups succeed.
+    /// No key's ownership depends on the lock. It lets backups succeed, and keeps a range as it is for its deletion.
     pub(super) async fn exclude_backups(&self, timeout: Duration) -> Result<CatalogLock> {
         let (cluster, holder) =
             (Cluster::new(Arc::clone(&self.router.node)), format!("a merge in {}", self.router.space));

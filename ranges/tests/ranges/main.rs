@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod applications;
+mod deletion;
 mod gaps;
 mod growth;
 mod history;

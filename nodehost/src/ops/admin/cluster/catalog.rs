@@ -1,10 +1,9 @@
-//! The requests that initialize the catalog, remove stray replicas and delete groups.
+//! The requests that initialize the catalog and remove stray replicas.
 
 use super::super::request::Within;
 use super::{Failure, Progress, Reply};
-use crate::{GroupId, HostId, InitOptions, InitReport, NodeHost, StrayReport};
+use crate::{HostId, InitOptions, InitReport, NodeHost, StrayReport};
 use serde::Deserialize;
-use serde_json::{Value, json};
 use std::time::Duration;
 
 /// How long the hosts have to compare, and delete, their replicas.
@@ -46,18 +45,4 @@ pub(super) fn cleanup(host: &NodeHost, args: Cleanup, reply: &mut Reply) -> Resu
         true => cluster.remove_stray_replicas(CLEANUP_TIMEOUT),
         false => cluster.stray_replicas(CLEANUP_TIMEOUT),
     })
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct DeleteGroup {
-    group: GroupId,
-    timeout_ms: Within<1, 3_600_000>,
-}
-
-pub(super) fn delete_group(host: &NodeHost, args: DeleteGroup, reply: &mut Reply) -> Result<Value, Failure> {
-    tracing::info!(group = %args.group, "admin request: delete a group");
-    let deletion = host.cluster().delete_group(args.group, args.timeout_ms.millis());
-    reply.wait(async { deletion.await.map_err(|error| Failure::of(&error)) })?;
-    Ok(json!({ "group": args.group }))
 }

@@ -4,6 +4,7 @@
 
 mod backup;
 mod catalog;
+mod deletion;
 mod failure;
 mod progress;
 mod ranges;
@@ -30,7 +31,7 @@ pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Repl
         "backup" => call.run(backup::backup),
         "cleanup" => call.run(catalog::cleanup),
         "debug_bundle" => call.run(view::debug_bundle),
-        "delete_group" => call.run(catalog::delete_group),
+        "delete_group" => call.run(deletion::delete_group),
         "groups" => call.run(view::groups),
         "health" => call.run(view::health),
         "hosts" => call.run(view::hosts),

@@ -18,9 +18,10 @@ pub(super) fn ranges(host: &NodeHost, args: Selection, reply: &mut Reply) -> Res
     let timeout = args.timeout_ms.map_or(DEFAULT_TIMEOUT, Timeout::millis);
     let RangeMap { ranges, faults, unreachable, .. } = reply.wait(host.cluster().ranges(timeout))?;
     let is_selected = |space: &String| args.space.as_ref().is_none_or(|selected| selected == space);
-    let row = |RangeView { group, descriptor, leader, hosts, size, .. }: &RangeView| {
+    let row = |RangeView { group, descriptor, version, leader, hosts, size, .. }: &RangeView| {
         let mut row = describe_range(*group, descriptor);
         (row["size"], row["leader"], row["hosts"]) = (json!(size), json!(leader), json!(hosts));
+        row["version"] = json!(version.to_string());
         row
     };
     reply.rows(&Vec::from_iter(ranges.iter().filter(|range| is_selected(&range.descriptor.space)).map(row)))?;

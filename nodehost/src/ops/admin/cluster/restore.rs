@@ -64,7 +64,10 @@ impl From<OnlineRestoreError> for Failure {
             E::Closed => ("closed", Value::Null),
             E::NotClusterBackup => ("not_cluster_backup", Value::Null),
             E::NothingToRestore => ("nothing_to_restore", Value::Null),
-            E::GroupExists { group, host } => ("group_exists", json!({ "group": group, "host": host })),
+            E::GroupExists { group, host, version } => {
+                let version = version.map(|version| version.to_string());
+                ("group_exists", json!({ "group": group, "host": host, "version": version }))
+            }
             E::RangeHasGrown { group, gap } => ("range_has_grown", json!({ "group": group, "gap": gap })),
             E::RangeHasShrunk { group, gap } => ("range_has_shrunk", json!({ "group": group, "gap": gap })),
             E::KeysOwned { group, owner } => ("keys_owned", json!({ "group": group, "owner": owner })),
