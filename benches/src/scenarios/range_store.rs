@@ -268,7 +268,7 @@ impl<'a> Bench<'a> {
         let (move_ms, grown_kb) = (millis(begun), process::memory().peak_kb.saturating_sub(resident_kb));
 
         let begun = Instant::now();
-        let pause = self.longest_put_during(&key(0, rows - 1), || kv.split_at(key(0, rows / 2)))?;
+        let [pause] = self.longest_puts_during([key(0, rows - 1)], || kv.split_at(key(0, rows / 2)))?;
         self.report.extend([
             ("split_ms", millis(begun)),
             ("split_pause_ms", pause.as_secs_f64() * 1e3),
@@ -280,22 +280,35 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
-    /// Puts to `key` until a call has ended, and once more. The longest put is the pause that the call causes.
-    fn longest_put_during(&self, key: &[u8], call: impl FnOnce() -> Call<()>) -> Result<Duration, BoxError> {
-        let put = || self.handles[1].put(key, vec![7; self.options.payload as usize]).wait();
-        put()?;
-        std::thread::scope(|scope| {
-            let call = call();
-            let call = scope.spawn(|| call.wait());
-            let (mut pause, mut is_last) = (Duration::ZERO, false);
+    /// Puts to each key until a call has ended, and once more. The longest put is the pause that the call causes there.
+    fn longest_puts_during<const N: usize>(
+        &self,
+        keys: [Vec<u8>; N],
+        call: impl FnOnce() -> Call<()>,
+    ) -> Result<[Duration; N], BoxError> {
+        let put = |key: &[u8]| self.handles[1].put(key, vec![7; self.options.payload as usize]).wait();
+        keys.iter().try_for_each(|key| put(key))?;
+        let is_over = AtomicBool::new(false);
+        let longest_put = |key: &[u8]| {
+            let (mut longest, mut is_last) = (Duration::ZERO, false);
             while !is_last {
                 let begun = Instant::now();
-                is_last = call.is_finished();
-                put()?;
-                pause = pause.max(begun.elapsed());
+                is_last = is_over.load(Ordering::Relaxed);
+                put(key)?;
+                longest = longest.max(begun.elapsed());
             }
-            call.join().expect("a call does not panic")?;
-            Ok(pause)
+            Ok::<_, BoxError>(longest)
+        };
+        std::thread::scope(|scope| {
+            let writers = keys.each_ref().map(|key| scope.spawn(|| longest_put(key)));
+            let outcome = call().wait();
+            is_over.store(true, Ordering::Relaxed);
+            outcome?;
+            let mut longest = [Duration::ZERO; N];
+            for (longest, writer) in longest.iter_mut().zip(writers) {
+                *longest = writer.join().expect("a put does not panic")?;
+            }
+            Ok(longest)
         })
     }
 

@@ -41,17 +41,23 @@ impl Bench<'_> {
         wait_all((1..ranges).map(|range| kv.release_boundary(range.to_be_bytes())))
     }
 
-    /// Merges pairs of ranges. The longest put to the source during a merge is its pause.
+    /// Merges pairs of ranges. The longest put to the source during a merge is its pause. Puts to the next range show how
+    /// much of that any write would have waited, as for the disk.
     pub(super) fn merge_under_writes(&mut self) -> Result<(), BoxError> {
         self.fill_and_release()?;
-        let (mut pauses, mut longest) = (Latencies::default(), Duration::ZERO);
+        let (mut pauses, mut longest, mut longest_beside) = (Latencies::default(), Duration::ZERO, Duration::ZERO);
         for source in (1..self.options.ranges).step_by(2) {
-            let pause = self.longest_put_during(&key(source, 0), || self.handles[0].merge_at(source.to_be_bytes()))?;
+            let keys = [source, (source + 1) % self.options.ranges].map(|range| key(range, 0));
+            let [pause, beside] = self.longest_puts_during(keys, || self.handles[0].merge_at(source.to_be_bytes()))?;
             pauses.record(pause.as_nanos() as u64, 1);
-            longest = longest.max(pause);
+            (longest, longest_beside) = (longest.max(pause), longest_beside.max(beside));
         }
-        self.report.extend([("pause_p50_us", pauses.micros(0.5)), ("pause_p99_us", pauses.micros(0.99))]);
-        self.report.extend([("pause_max_us", longest.as_secs_f64() * 1e6)]);
+        self.report.extend([
+            ("pause_p50_us", pauses.micros(0.5)),
+            ("pause_p99_us", pauses.micros(0.99)),
+            ("pause_max_us", longest.as_secs_f64() * 1e6),
+            ("other_range_max_us", longest_beside.as_secs_f64() * 1e6),
+        ]);
         Ok(())
     }
 
