@@ -113,8 +113,8 @@
 //! # Backups
 //!
 //! A backup omits retired and sealed ranges. It is complete only if all other exports are `Serving`, and cover the key space
-//! exactly once. The driver holds the catalog's lock from before Reserve, and for a deletion, only so that backups succeed:
-//! no invariant depends on it.
+//! exactly once. The driver holds the catalog's lock from before Reserve, and for a deletion, so that backups succeed and an
+//! operator's deletion sees the merge. No invariant here depends on it.
 //!
 //! # Clients
 //!

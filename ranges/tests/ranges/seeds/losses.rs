@@ -6,9 +6,10 @@
 
 use super::backups::Saved;
 use super::checker::{KEYS, Start};
-use super::workload::Workload;
+use super::workload::{Host, RETRY_NANOS, TIMEOUT, Workload};
 use longboat::{GroupEpoch, GroupId, HostId, RangeState};
-use std::cell::RefCell;
+use longboat_sim::workload::splits::both;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The end of a key's history.
@@ -55,11 +56,36 @@ impl<'a> Losses<'a> {
         };
         let before = claimed();
         self.workload.sim.say(format!("group {group}: it is to be deleted"));
+        if self.workload.chance(500) {
+            self.delete_as_seen(group).await;
+        }
         self.workload.sim.delete_for_good(group).await;
         for key in before.into_iter().chain(claimed()) {
             self.by_key.borrow_mut().insert(key, self.loss_of(key));
         }
         self.workload.owners.borrow_mut().end(group);
+    }
+
+    /// Tries the deletion with a version, while the range is asked to take over its neighbour. It must not do both.
+    async fn delete_as_seen(&self, group: GroupId) -> Option<()> {
+        let workload = self.workload;
+        let seen = workload.owners.borrow().ranges.get(&group)?.clone();
+        let (version, end) = (format!("{}.{}", seen.epoch, seen.generation).parse().unwrap(), seen.span.end()?);
+        let is_deleted = Cell::new(false);
+        let delete = async {
+            workload.sim.pause(RETRY_NANOS / 5).await;
+            let delete = async |host: &Host| host.running.cluster().delete_range(group, version, TIMEOUT).await;
+            is_deleted.set(workload.attempt("the deletion of a range", delete).await.is_some());
+        };
+        both(delete, async { _ = workload.attempt("a merge", async |host| host.lists.merge_at(end).await).await })
+            .await;
+        if is_deleted.get() {
+            workload.look_at_owners();
+            let last = workload.owners.borrow().ranges[&group].span.clone();
+            assert!(seen.span.covers(&last), "group {group} was deleted as {}, but had {last}", seen.span);
+            workload.count("deletions by version", 1);
+        }
+        Some(())
     }
 
     /// Call this once the hosts are down.
