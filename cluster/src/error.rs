@@ -80,8 +80,8 @@ pub enum ClusterError {
     LostHostAnswers(HostId),
     /// A range no longer has the version that its deletion was given.
     #[error(
-        "range {0} has changed since that version, or is merging or deleted, so this call has deleted nothing; repeat \
-         the check that named the version"
+        "range {0} has changed since that version or is deleted already, so this call has changed nothing; see \
+         `longboat cluster ranges`, or repeat the check that named the version"
     )]
     RangeChanged(GroupId),
 }

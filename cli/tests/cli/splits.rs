@@ -122,6 +122,7 @@ fn a_range_is_deleted_only_with_its_version() {
         setup.options.admin.enabled = true;
     });
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    hosts.finalized();
     for group in [5, 6].map(GroupId) {
         hosts.create(group, "first", &[1]).unwrap();
         hosts.group::<FirstRange>(1, group).propose((), TIMEOUT).unwrap().wait().unwrap();
@@ -134,7 +135,7 @@ fn a_range_is_deleted_only_with_its_version() {
     assert_eq!(ask("ranges")["ranges"][0]["version"], "1.7");
     let unversioned = &ask("delete-group 5 --yes")["error"];
     assert_eq!([&unversioned["kind"], &unversioned["details"]["version"]], ["needs_version", "1.7"]);
-    assert_has(unversioned["message"].as_str().unwrap(), r#"has "".."m" of "keys" now"#);
+    assert_has(unversioned["message"].as_str().unwrap(), r#"was last seen with "".."m" of "keys""#);
     assert_eq!(ask("delete-group 5 --yes --if-version 7")["error"]["kind"], "usage");
     assert_eq!(ask("delete-group 5 --yes --if-version 1.6")["error"]["kind"], "range_changed");
     assert!(hosts[1].has_replica(GroupId(5)));

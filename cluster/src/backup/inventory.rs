@@ -146,7 +146,8 @@ impl Inventory {
     /// The faults of the key spaces of which no range is among the `exported` groups.
     pub(super) fn lacking_spaces(&self, exported: &[ClusterGroup]) -> Vec<OwnershipFault> {
         let factories = BTreeSet::from_iter(exported.iter().filter_map(|group| group.factory.as_ref()));
-        self.spaces.iter().filter(|space| !factories.contains(&space.factory)).map(KeySpace::unowned).collect()
+        let lacking = self.spaces.iter().filter(|space| !factories.contains(&space.factory));
+        lacking.map(|space| OwnershipFault::whole_gap(&space.name)).collect()
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {

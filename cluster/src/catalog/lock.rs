@@ -5,7 +5,7 @@
 use super::state::Command;
 use super::{Catalog, LockInfo, LockKind, REQUEST_TIMEOUT, Result};
 use crate::{ClusterError, PendingCluster};
-use longboat_raft::Index;
+use longboat_raft::{GroupIdentity, Index};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,6 +81,13 @@ impl CatalogLock {
             self.catalog.finish(self.unlock()).await;
             Ok(())
         })
+    }
+
+    /// Records the intent to delete this life, if the lock has been held without a gap, and releases it. Returns whether
+    /// the deletion has begun. Needs feature level 3.
+    pub(crate) async fn begin_deletion(self, life: GroupIdentity, timeout: Duration) -> Result<bool> {
+        let command = Command::DeleteLocked { group: life.group, history: life.history.0, token: *self.token };
+        self.catalog.change(&command, timeout).await
     }
 
     fn unlock(&self) -> Command {

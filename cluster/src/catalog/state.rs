@@ -92,6 +92,13 @@ pub(crate) enum Command {
     MirrorMerged(MergedGroups),
     /// Like `Mirror`, and has the small descendants of recovered groups regrow. Needs feature level 3.
     MirrorLines(Vec<(GroupId, GroupRecord)>),
+    /// Begins the deletion of the group with this history, if `token` holds the lock. A `bool`: whether it has begun, now
+    /// or before. Needs feature level 3.
+    DeleteLocked {
+        group: GroupId,
+        history: u64,
+        token: u64,
+    },
 }
 
 /// A read. Its answer is the type named here.
@@ -228,6 +235,14 @@ impl State {
             }
             Command::MirrorMerged(merged) => self.mirror_merged(&merged),
             Command::MirrorLines(reports) => self.mirror_lines(&reports),
+            Command::DeleteLocked { group, history, token } => {
+                let record = GroupRecord::new(GroupState::Deleting, None, History(history));
+                let epoch = record.epoch;
+                if self.locks.iter().any(|lock| lock.token == token && lock.granted) {
+                    self.begin(index, group, record, Intent::Delete);
+                }
+                return output(self.known(group).is_some_and(|known| known.is_deleted() && known.epoch == epoch));
+            }
         }
         Bytes::new()
     }
@@ -502,6 +517,11 @@ mod tests {
         begin(state, token, child, Intent::Split { token: Some(token), timeout: Duration::ZERO })
     }
 
+    fn join(state: &mut State, kind: LockKind, token: u64) -> bool {
+        let (holder, host) = (String::new(), HostId(1));
+        state.lock(Index(token), LockInfo { kind, holder, host, granted: false, token, renewed: Index::ZERO }).is_none()
+    }
+
     fn after(state: &mut State, command: Command) -> Option<GroupState> {
         state.apply(Index(100), command);
         state.groups.get(&GROUP).map(|record| record.state)
@@ -602,12 +622,6 @@ mod tests {
     #[test]
     fn a_waiting_backup_is_not_overtaken_and_a_renewal_cancels_an_expiry() {
         let mut state = State::default();
-        let join = |state: &mut State, kind, token| {
-            let (holder, host) = (String::new(), HostId(1));
-            state
-                .lock(Index(token), LockInfo { kind, holder, host, granted: false, token, renewed: Index::ZERO })
-                .is_none()
-        };
         assert!(join(&mut state, LockKind::Operation, 1));
         assert!(!join(&mut state, LockKind::Backup, 2) && !join(&mut state, LockKind::Operation, 3));
         assert_eq!(state.apply(Index(4), Command::Renew(1)), output(true));
@@ -641,6 +655,31 @@ mod tests {
         state.apply(Index(1), postcard::from_bytes(ENTRY).expect("decodes"));
         assert_eq!(state.merged, merged);
         assert_eq!(&output(Command::MirrorMerged(merged))[..], ENTRY);
+    }
+
+    #[test]
+    fn a_locked_deletion_begins_only_while_its_token_has_the_lock() {
+        const ENTRY: &[u8] = &[17, 7, 1, 2];
+        assert_eq!(&output(Command::DeleteLocked { group: GroupId(7), history: 1, token: 2 })[..], ENTRY);
+        let delete = |state: &mut State| state.apply(Index(9), postcard::from_bytes(ENTRY).expect("decodes"));
+        let state = &mut State::default();
+        assert_eq!(delete(state), output(false), "its lock has expired");
+        assert!(join(state, LockKind::Operation, 1) && !join(state, LockKind::Backup, 2));
+        assert_eq!(delete(state), output(false), "it waits for the lock");
+        assert!(state.groups.is_empty());
+        state.apply(Index(9), Command::Unlock(1, Index(u64::MAX)));
+        assert_eq!(delete(state), output(true));
+        state.apply(Index(9), Command::Unlock(2, Index(u64::MAX)));
+        assert_eq!((delete(state), state.groups[&GroupId(7)].state), (output(true), Deleting));
+    }
+
+    #[test]
+    fn the_entry_with_lines_is_read_and_written_unchanged() {
+        const ENTRY: &[u8] = &[16, 1, 7, 3, 0, 2, 0, 0, 0, 0, 0, 0];
+        let (mut state, record) = (State::default(), GroupRecord::live(None, GroupEpoch(2), None, Vec::new()));
+        state.apply(Index(1), postcard::from_bytes(ENTRY).expect("decodes"));
+        assert_eq!(state.groups[&GroupId(7)], record);
+        assert_eq!(&output(Command::MirrorLines(vec![(GroupId(7), record)]))[..], ENTRY);
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! Deletes a range only if it still has the keys that its caller saw. A small one can take over its neighbour at any time.
 //!
-//! The deletion holds the catalog's lock as a backup does, while it reads the range and records its intent. The driver of a
-//! merge holds it as an operation, and goes on only if it has kept it until its target was reserved, and no deletion of
-//! that is recorded. So one of the two sees the other.
+//! The deletion holds the catalog's lock as a backup does, while it reads the range, and the catalog takes its intent only
+//! under that lock. The driver of a merge holds it as an operation, and goes on only if it has kept it until its target was
+//! reserved, and no deletion of that is recorded. So one of the two sees the other, however slow either is.
 
-use super::{RangeView, Ranges, view};
+use super::{KeySpace, MERGED_LEVEL, RangeView, Ranges, view};
 use crate::backup::barrier;
-use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent, LockKind, TICK};
+use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent, LockKind, REQUEST_TIMEOUT, TICK};
 use crate::rpc::Method;
 use crate::survey::{Consult, Detail, Scope, Selection, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
@@ -59,7 +59,7 @@ struct ReadRange {
 #[derive(Serialize, Deserialize)]
 struct Reading {
     history: u64,
-    /// Its descriptor's generation and state.
+    /// Its descriptor's generation and state, if a factory manages it.
     keys: Option<(u64, RangeState)>,
 }
 
@@ -72,7 +72,8 @@ pub(crate) fn serve(node: &Node) {
     node.serve(|node, ReadRange { group, epoch }, call| async move {
         let replica = barrier::full_replica(node.host(), group, epoch).ok()?;
         barrier::pass(&replica, node.rpc().until(call.deadline)).await.ok()?;
-        let keys = replica.descriptor().map(|keys| (keys.generation, keys.state));
+        let is_managed = node.host().factories.machine_of(group, replica.replica).is_some();
+        let keys = replica.descriptor().filter(|_| is_managed).map(|keys| (keys.generation, keys.state));
         Some(Reading { history: replica.history().0, keys })
     });
 }
@@ -81,22 +82,55 @@ impl Cluster {
     /// Deletes a range like [`delete_group`](Self::delete_group), but only if it still has the [version](RangeView::version)
     /// that the caller saw. So it deletes no keys that the range has taken over in a merge since.
     ///
-    /// It needs the quorums of the catalog and of the range, and waits for merges that are under way. It resolves to
-    /// [`ClusterError::RangeChanged`] if the version differs, or if the range is merging or deleted already.
+    /// It needs a finalized upgrade and the quorums of the catalog and of the range, and is refused while the range takes
+    /// over its neighbour. It resolves to [`ClusterError::RangeChanged`] if the version differs, or if the range is
+    /// deleted already. A repeat waits for a deletion that has begun.
     pub fn delete_range(&self, group: GroupId, version: RangeVersion, timeout: Duration) -> PendingCluster<()> {
         self.with_catalog(timeout, move |catalog, left| async move { delete(&catalog, group, version, left).await })
     }
 
-    /// The range as the hosts that answer within `timeout` know it. `None` does not prove that the group is no range.
+    /// Finds out whether the group's deletion needs a version. It waits a part of `timeout` for each host.
     #[doc(hidden)]
-    pub fn find_range(&self, group: GroupId, timeout: Duration) -> PendingCluster<Option<RangeView>> {
-        let (node, only) = (Arc::clone(&self.node), Selection::Groups([group].into()));
-        self.node.run(async move {
-            let scope = Scope { detail: Detail::Ranges, only, ..Scope::new(timeout, Consult::Never) };
-            let survey = Survey::take(&node, &scope).await?;
-            Ok(Ranges::of(&survey).0.get(&group).map(|owners| view(group, owners)))
-        })
+    pub fn find_range(&self, group: GroupId, timeout: Duration) -> PendingCluster<FoundRange> {
+        self.node.run(find(Arc::clone(&self.node), group, timeout))
     }
+}
+
+/// The result of [`Cluster::find_range`].
+#[doc(hidden)]
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum FoundRange {
+    /// The group has no keys that could change: it is no range, or it is gone or deleted.
+    None,
+    /// A replica has reported its keys.
+    Seen(RangeView),
+    /// It may have replicas that are stopped or do not answer.
+    Hidden,
+}
+
+async fn find(node: Arc<Node>, group: GroupId, timeout: Duration) -> Result<FoundRange, ClusterError> {
+    let (deadline, per_host) = (node.rpc().after(timeout), REQUEST_TIMEOUT.min(timeout / 8));
+    // Ranges merge only with a catalog.
+    let Some(catalog) = node.catalog_among(node.hosts(), per_host).await? else { return Ok(FoundRange::None) };
+    let scope = Scope { detail: Detail::Ranges, ..Scope::new(per_host, Consult::Never) };
+    let survey = Survey::take(&node, &Scope { only: Selection::Groups([group].into()), ..scope }).await?;
+    let record = catalog.group(group, node.rpc().until(deadline)).await?;
+    if record.as_ref().is_some_and(GroupRecord::is_deleted) {
+        return Ok(FoundRange::None);
+    }
+    let sighting = survey.sightings().find(|sighting| sighting.row.group == group);
+    let recorded = record.as_ref().and_then(|record| record.factory.as_ref());
+    let Some(factory) = sighting.and_then(|own| own.shape.machine.as_ref()).or(recorded) else {
+        return Ok(FoundRange::None);
+    };
+    if let Some(owners) = Ranges::of(&survey).0.get(&group) {
+        return Ok(FoundRange::Seen(view(group, owners)));
+    }
+    let may_exist = sighting.is_some() || !survey.silent().is_empty() || !survey.coverage().unanswered.is_empty();
+    let is_range = node.host().factories.merges(factory)
+        || (may_exist && KeySpace::list(&node, &survey, per_host).await.iter().any(|space| space.factory == *factory));
+    Ok(if may_exist && is_range { FoundRange::Hidden } else { FoundRange::None })
 }
 
 async fn delete(
@@ -107,27 +141,50 @@ async fn delete(
 ) -> Result<(), ClusterError> {
     let (node, deadline) = (&catalog.node, catalog.node.rpc().after(timeout));
     let left = || node.rpc().until(deadline);
-    let lock = catalog.lock(LockKind::Backup, &format!("the deletion of range {group}"), timeout).await?;
-    let record = catalog.group(group, left()).await?;
-    if record.is_some_and(|record| record.is_deleted() || record.epoch > expected.epoch) {
-        return Err(ClusterError::RangeChanged(group));
+    if node.host().finalized_level() < MERGED_LEVEL {
+        return Err(ClusterError::NotFinalized);
     }
-    let Reading { history, keys } = read(node, ReadRange { group, epoch: expected.epoch }, deadline).await?;
-    let history = History(history);
-    let (generation, state) = keys.ok_or_else(|| ClusterError::Invalid(format!("group {group} is not a range")))?;
-    // The Commit of a merge may be on its way.
-    if (RangeVersion { epoch: history.epoch(), generation }) != expected || state == RangeState::Merging {
-        return Err(ClusterError::RangeChanged(group));
-    }
-    lock.check(left()).await?;
-    let record = GroupRecord::new(GroupState::Deleting, None, history);
-    if catalog.begin(group, record, Intent::Delete, left()).await?.is_some() {
-        return Err(ClusterError::RangeChanged(group));
-    }
-    drop(lock);
-    node.placement().finish_deletion(GroupIdentity::new(group, history), &Intent::Delete, left()).await?;
-    catalog.finish(Command::Deleted(group, history.0)).await;
+    // The first check needs no lock, so that a range which does not answer holds up nothing else.
+    let life = match catalog.group(group, left()).await? {
+        Some(record) if (record.state, record.epoch) == (GroupState::Deleting, expected.epoch) => {
+            record.identity(group)
+        }
+        Some(record) if record.is_deleted() || record.epoch > expected.epoch => {
+            return Err(ClusterError::RangeChanged(group));
+        }
+        _ => {
+            check(node, group, expected, deadline).await?;
+            let lock = catalog.lock(LockKind::Backup, &format!("the deletion of range {group}"), left()).await?;
+            let life = check(node, group, expected, deadline).await?;
+            lock.begin_deletion(life, left()).await?.then_some(life).ok_or(ClusterError::LockLost)?
+        }
+    };
+    node.placement().finish_deletion(life, &Intent::Delete, left()).await?;
+    catalog.finish(Command::Deleted(group, life.history.0)).await;
     Ok(())
+}
+
+/// Returns the range's life, if it has the `expected` version.
+async fn check(
+    node: &Arc<Node>,
+    group: GroupId,
+    expected: RangeVersion,
+    deadline: Time,
+) -> Result<GroupIdentity, ClusterError> {
+    let Reading { history, keys } = read(node, ReadRange { group, epoch: expected.epoch }, deadline).await?;
+    let life = GroupIdentity::new(group, History(history));
+    match keys {
+        None => Err(ClusterError::Invalid(format!("group {group} is not a range that a factory manages"))),
+        Some((generation, _)) if (life.epoch(), generation) != (expected.epoch, expected.generation) => {
+            Err(ClusterError::RangeChanged(group))
+        }
+        // Its Commit may be on the way.
+        Some((_, RangeState::Merging)) => Err(ClusterError::Invalid(format!(
+            "range {group} is taking over its right neighbour, so nothing was deleted; that ends once both have a \
+             quorum, and gives it another version"
+        ))),
+        Some(_) => Ok(life),
+    }
 }
 
 async fn read(node: &Arc<Node>, request: ReadRange, deadline: Time) -> Result<Reading, ClusterError> {
@@ -143,7 +200,7 @@ async fn read(node: &Arc<Node>, request: ReadRange, deadline: Time) -> Result<Re
         node.sleep(TICK.min(rpc.until(deadline))).await?;
     }
     Err(ClusterError::Timeout(format!(
-        "no quorum of group {} answers in epoch {}, so nothing was deleted; see `longboat cluster health`",
+        "no quorum of group {} answers in epoch {}, so nothing was deleted; see `longboat cluster ranges`",
         request.group, request.epoch
     )))
 }

@@ -3,6 +3,7 @@
 use longboat_raft::GroupId;
 use longboat_rsm::{RangeDescriptor, RangeState};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt;
 
 /// The most bytes of a key that a message shows.
@@ -50,6 +51,23 @@ pub fn ownership_faults<'a>(ranges: impl IntoIterator<Item = (GroupId, &'a Range
         covered.into_iter().for_each(|covered| add(covered, None, Vec::new()));
     }
     faults
+}
+
+/// The spans without an owner. A key space that has only retired ranges is one.
+pub(crate) fn gaps<'a>(ranges: impl Iterator<Item = (GroupId, &'a RangeDescriptor)> + Clone) -> Vec<OwnershipFault> {
+    let mut gaps = ownership_faults(ranges.clone());
+    gaps.retain(|fault| fault.owners.is_empty());
+    let mut has_owner = BTreeMap::<_, bool>::new();
+    ranges.for_each(|(_, range)| *has_owner.entry(&range.space).or_default() |= range.state != RangeState::Retired);
+    gaps.extend(has_owner.into_iter().filter(|(_, has)| !has).map(|(space, _)| OwnershipFault::whole_gap(space)));
+    gaps
+}
+
+impl OwnershipFault {
+    /// The fault of a key space in which no range owns keys.
+    pub(crate) fn whole_gap(space: &str) -> Self {
+        Self { space: space.to_owned(), start: Vec::new(), end: None, owners: Vec::new() }
+    }
 }
 
 impl fmt::Display for OwnershipFault {

@@ -10,8 +10,9 @@ mod faults;
 mod merged;
 mod spaces;
 
-pub use deletion::RangeVersion;
 pub(crate) use deletion::serve;
+pub use deletion::{FoundRange, RangeVersion};
+pub(crate) use faults::gaps;
 pub use faults::{OwnershipFault, ownership_faults};
 pub(crate) use merged::MERGED_LEVEL;
 pub use spaces::KeySpace;
@@ -158,7 +159,9 @@ async fn survey(node: &Arc<Node>, timeout: Duration) -> Result<Survey, ClusterEr
 fn faults_in(survey: &Survey, stranded: &BTreeSet<GroupId>, emptied: &[KeySpace]) -> Vec<OwnershipFault> {
     let ranges = Ranges::of(survey);
     let (mut faults, owned) = (ownership_faults(ranges.descriptors()), ranges.spaces());
-    faults.extend(emptied.iter().filter(|space| !owned.contains(&space.name)).map(KeySpace::unowned));
+    faults.extend(
+        emptied.iter().filter(|space| !owned.contains(&space.name)).map(|space| OwnershipFault::whole_gap(&space.name)),
+    );
     if faults.is_empty() || !survey.has_all_groups(Copies::Quorum) {
         return Vec::new();
     }

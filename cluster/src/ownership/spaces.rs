@@ -1,6 +1,5 @@
 //! The key spaces that the hosts expect. Descriptors cannot show one that has lost all its ranges.
 
-use super::OwnershipFault;
 use crate::Node;
 use crate::rpc::Method;
 use crate::survey::Survey;
@@ -40,10 +39,5 @@ impl KeySpace {
         let hosts = survey.answers().filter(|(_, report)| has_factory(&report.setup.machines));
         let hosts = Vec::from_iter(hosts.map(|(host, _)| host));
         node.rpc().call_all(hosts, &ListSpaces, timeout).all().await.into_values().flatten().flatten().collect()
-    }
-
-    /// Its fault if it has no range.
-    pub(crate) fn unowned(&self) -> OwnershipFault {
-        OwnershipFault { space: self.name.clone(), start: Vec::new(), end: None, owners: Vec::new() }
     }
 }

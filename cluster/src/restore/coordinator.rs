@@ -63,7 +63,7 @@ struct Turn {
 /// What a restore is to do, and what it leaves alone.
 struct Work {
     plans: Vec<Planned>,
-    /// The refusal of the first named group that exists.
+    /// The refusal of a named group that exists.
     existing: Option<OnlineRestoreError>,
     /// See [`OnlineRestoreReport::unavailable`].
     unavailable: Vec<GroupId>,
@@ -143,7 +143,9 @@ impl Coordinator {
         self.on_pool(move |dir, starter| {
             let planner = Planner { manifest: &manifest, census: &census, own };
             let existing = named.as_ref().map(|named| planner.existing(named)).unwrap_or_default();
-            let refusal = existing.first_key_value().map(|(group, host)| planner.exists(*group, *host));
+            // No deletion is advised while the checks cannot cover all of them.
+            let refusals = existing.iter().map(|(group, host)| planner.exists(*group, *host));
+            let refusal = refusals.min_by_key(|error| !matches!(error, OnlineRestoreError::KeysUnknown(_)));
             let before = Owners::of(&census);
             existing.keys().for_each(|group| census.assume_deleted(*group));
             let planner = Planner { manifest: &manifest, census: &census, own };
@@ -163,8 +165,9 @@ impl Coordinator {
             let imported = plans.iter().zip(headers).filter(|(plan, _)| plan.record.is_some());
             let keys = imported.filter_map(|(plan, header)| Some((plan.life.group, header.links.keys?)));
             let after = before.clone().with(keys);
-            before.check_kept(existing.keys().copied(), &after)?;
-            let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group));
+            before.check_kept(&existing.into_keys().collect(), &after)?;
+            let others = manifest.groups.iter().map(|export| export.group).filter(|_| named.is_none());
+            let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group), others);
             Ok(Work { plans, existing: refusal, unavailable, gaps })
         })
         .await

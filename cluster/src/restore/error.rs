@@ -47,6 +47,25 @@ pub enum OnlineRestoreError {
         /// If it is a range, the version that was checked. See [`Cluster::delete_range`](crate::Cluster::delete_range).
         version: Option<RangeVersion>,
     },
+    /// A named range still exists, but no replica can tell its keys.
+    #[error(
+        "range {0} still exists and may have taken over other keys since the backup, but cannot tell while it does not \
+         run; start it, and repeat this; if it cannot start, `longboat cluster delete-group {0} --if-version any` \
+         deletes it with whatever keys it has"
+    )]
+    KeysUnknown(GroupId),
+    /// A named range still exists, and so does a retired one whose keys it has taken over.
+    #[error(
+        "range {group} has taken over range {retired}, which is still retired and would serve its later rows again \
+         after a rollback; repeat this once `longboat cluster ranges` no longer lists it, which takes the store's merge \
+         delay"
+    )]
+    MergeIsRecent {
+        /// The named range.
+        group: GroupId,
+        /// The retired one.
+        retired: GroupId,
+    },
     /// A named range still exists, and has keys that neither its export nor that of another named range has.
     #[error(
         "range {group} has taken over keys since the backup, so after its deletion and this restore {gap}; to roll \

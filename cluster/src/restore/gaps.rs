@@ -5,8 +5,8 @@
 
 use super::OnlineRestoreError;
 use super::census::Census;
-use super::spans::meets;
-use crate::ownership::{FAULTS_MAX, OwnershipFault, ownership_faults};
+use super::spans::{claims_any, meets};
+use crate::ownership::{FAULTS_MAX, OwnershipFault, gaps};
 use longboat_raft::GroupId;
 use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,27 +37,34 @@ impl Owners {
     }
 
     fn gaps(&self) -> Vec<OwnershipFault> {
-        let mut faults = ownership_faults(self.ranges.iter().map(|(group, keys)| (*group, keys)));
-        faults.retain(|fault| fault.owners.is_empty());
-        faults
+        gaps(self.ranges.iter().map(|(group, keys)| (*group, keys)))
     }
 
-    /// The first gaps in the key spaces of these groups.
-    pub(super) fn gaps_beside(&self, groups: impl Iterator<Item = GroupId>) -> Vec<OwnershipFault> {
-        let spaces = BTreeSet::from_iter(groups.filter_map(|group| Some(&self.ranges.get(&group)?.space)));
+    /// The first gaps in the key spaces of the `restored` groups, and the certain ones in those of the `others`.
+    pub(super) fn gaps_beside(
+        &self,
+        restored: impl Iterator<Item = GroupId>,
+        others: impl Iterator<Item = GroupId>,
+    ) -> Vec<OwnershipFault> {
+        let space = |group| Some(&self.ranges.get(&group)?.space);
+        let certain = others.filter_map(space).filter(|space| !self.uncertain.contains(*space));
+        let spaces = BTreeSet::from_iter(restored.filter_map(space).chain(certain));
         self.gaps().into_iter().filter(|gap| spaces.contains(&gap.space)).take(FAULTS_MAX).collect()
     }
 
-    /// Fails if one of the `replaced` ranges has keys that nothing owns `after` the restore.
-    pub(super) fn check_kept(
-        &self,
-        replaced: impl Iterator<Item = GroupId>,
-        after: &Self,
-    ) -> Result<(), OnlineRestoreError> {
-        let gaps = after.gaps();
-        for (group, keys) in replaced.filter_map(|group| Some((group, self.ranges.get(&group)?))) {
-            if let Some(gap) = first_met(&gaps, keys) {
-                return Err(OnlineRestoreError::RangeHasGrown { group, gap });
+    /// Fails if one of the `replaced` ranges has keys that nothing owns `after` the restore, or that a retired range would
+    /// take back.
+    pub(super) fn check_kept(&self, replaced: &BTreeSet<GroupId>, after: &Self) -> Result<(), OnlineRestoreError> {
+        let (gaps, named) = (after.gaps(), || self.ranges.iter().filter(|(group, _)| replaced.contains(group)));
+        if let Some((&group, gap)) = named().find_map(|(group, keys)| Some((group, first_met(&gaps, keys)?))) {
+            return Err(OnlineRestoreError::RangeHasGrown { group, gap });
+        }
+        let stays = |(group, keys): &(&GroupId, &RangeDescriptor)| {
+            keys.state == RangeState::Retired && !replaced.contains(group)
+        };
+        for (&retired, former) in self.ranges.iter().filter(stays) {
+            if let Some((&group, _)) = named().find(|(_, keys)| claims_any(keys, former)) {
+                return Err(OnlineRestoreError::MergeIsRecent { group, retired });
             }
         }
         Ok(())

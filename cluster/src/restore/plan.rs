@@ -75,7 +75,10 @@ impl Planner<'_> {
 
     /// The refusal to restore a group that this host has.
     pub(super) fn exists(&self, group: GroupId, host: HostId) -> OnlineRestoreError {
-        OnlineRestoreError::GroupExists { group, host, version: self.census.version(group) }
+        match self.census.version(group) {
+            None if self.census.merges(group) => OnlineRestoreError::KeysUnknown(group),
+            version => OnlineRestoreError::GroupExists { group, host, version },
+        }
     }
 
     /// The `named` groups, or else those of the backup that do not exist.

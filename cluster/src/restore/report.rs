@@ -18,8 +18,8 @@ pub struct OnlineRestoreReport {
     /// without their state. Start or [recover](crate::Cluster::recover) them, or delete them and repeat the restore.
     #[serde(default)]
     pub unavailable: Vec<GroupId>,
-    /// The first 100 spans that still have no owner, in the key spaces of the restored ranges. A retired range may yet take
-    /// one back, so compare them with [`Cluster::ranges`](crate::Cluster::ranges).
+    /// The first 100 spans that still have no owner, in the key spaces of the restored ranges, or of the whole backup if no
+    /// groups were named. A retired range may yet take one back, so compare them with [`Cluster::ranges`](crate::Cluster::ranges).
     #[serde(default)]
     pub gaps: Vec<OwnershipFault>,
 }

@@ -6,7 +6,7 @@ use super::OnlineRestoreError;
 use super::census::Census;
 use crate::backup::BackupManifest;
 use crate::catalog::GroupRecord;
-use crate::ownership::{OwnershipFault, ownership_faults};
+use crate::ownership::{OwnershipFault, gaps, ownership_faults};
 use crate::survey::Links;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Index};
@@ -46,8 +46,7 @@ impl Spans {
             all.iter().copied().partition(|(group, _)| restored.contains_key(group));
         let owning = existing.iter().filter(|(_, keys)| keys.state != RangeState::Retired);
         let spaces = BTreeSet::from_iter(owning.map(|(_, keys)| &keys.space));
-        let mut gaps = ownership_faults(existing.iter().copied());
-        gaps.retain(|fault| fault.owners.is_empty());
+        let gaps = gaps(existing.iter().copied());
         let is_owned =
             |keys: &RangeDescriptor| spaces.contains(&keys.space) && !gaps.iter().any(|gap| meets(gap, keys));
         spans.taken_over = new.iter().filter(|(_, keys)| is_owned(keys)).map(|(group, _)| *group).collect();
@@ -153,7 +152,7 @@ fn line_of(census: &Census, group: GroupId) -> Vec<(GroupId, Split)> {
     line
 }
 
-fn claims_any(range: &RangeDescriptor, keys: &RangeDescriptor) -> bool {
+pub(super) fn claims_any(range: &RangeDescriptor, keys: &RangeDescriptor) -> bool {
     range.state != RangeState::Retired
         && range.space == keys.space
         && range.end.as_ref().is_none_or(|end| *end > keys.start)

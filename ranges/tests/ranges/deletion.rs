@@ -1,13 +1,16 @@
 //! The deletion of a range takes no keys with it that its caller has not seen.
 
+use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
-use longboat::{ClusterError, GroupId, OnlineRestoreError, OnlineRestoreOptions, RangeVersion};
+use longboat::{ClusterError, GroupId, HostId, InitOptions, OnlineRestoreError, OnlineRestoreOptions, PolicyChange};
+use longboat::{PlacementError, RangeState, RangeVersion, RecoverOptions};
+use longboat_cluster::ownership::FoundRange;
 use longboat_ranges::Kv;
 use longboat_ranges::testing::MergeStep::{Commit, FinishCommit, Freeze, Reserve, Retire};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until};
-
-const HOUR: Duration = Duration::from_secs(3_600);
+use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
 
 fn version(hosts: &Hosts, group: GroupId) -> RangeVersion {
     let ranges = hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().ranges;
@@ -20,7 +23,7 @@ fn delete(hosts: &Hosts, group: GroupId, version: RangeVersion) -> Result<(), Cl
 
 #[test]
 fn a_range_that_merges_after_the_dry_run_of_its_rollback_is_not_deleted() {
-    let (hosts, backup) = (start(1, |_| manual_store(HOUR)), temp_dir());
+    let (hosts, backup) = (start(1, |_| manual_store(NEVER)), temp_dir());
     let kv = create::<Kv>(&hosts, "kv", 1);
     divide(&kv, "m");
     let [target, source] = ["a", "x"].map(|key| range_of(&kv, key).group);
@@ -45,7 +48,6 @@ fn a_range_that_merges_after_the_dry_run_of_its_rollback_is_not_deleted() {
     divide(&kv, "m");
     let after = checked();
     assert_eq!(delete(&hosts, target, after), Ok(()));
-    assert_eq!(delete(&hosts, target, after), Err(ClusterError::RangeChanged(target)));
     assert!(restore(only_target).unwrap().is_complete());
     assert_eq!(delete(&hosts, target, after), Err(ClusterError::RangeChanged(target)));
     assert_eq!(collect(kv.scan(..)), [("a".into(), "old".into()), ("x".into(), "new".into())]);
@@ -53,21 +55,21 @@ fn a_range_that_merges_after_the_dry_run_of_its_rollback_is_not_deleted() {
 
 #[test]
 fn a_range_that_is_reserved_for_a_merge_is_not_deleted() {
-    let hosts = start(1, |_| manual_store(HOUR));
+    let hosts = start(1, |_| manual_store(NEVER));
     let kv = create::<Kv>(&hosts, "kv", 1);
     divide(&kv, "m");
     kv.put("x", "kept").wait().unwrap();
     let merge = plan(&kv, "m");
     send(&merge, &kv, &[Reserve, Freeze]);
     let refusal = delete(&hosts, merge.target, version(&hosts, merge.target));
-    assert_eq!(refusal, Err(ClusterError::RangeChanged(merge.target)));
+    assert_has(&refusal.unwrap_err().to_string(), "is taking over its right neighbour");
     send(&merge, &kv, &[Commit, Retire, FinishCommit]);
     assert_eq!(kv.get("x").wait().unwrap(), Some("kept".into()));
 }
 
 #[test]
 fn a_range_that_does_not_answer_is_not_deleted() {
-    let hosts = start(1, |_| manual_store(HOUR));
+    let hosts = start(1, |_| manual_store(NEVER));
     let group = range_of(&create::<Kv>(&hosts, "kv", 1), "").group;
     let seen = version(&hosts, group);
     stop(&hosts, group);
@@ -78,7 +80,7 @@ fn a_range_that_does_not_answer_is_not_deleted() {
 
 #[test]
 fn a_deletion_that_races_with_a_merge_spares_the_source() {
-    let hosts = start(1, |_| manual_store(HOUR));
+    let hosts = start(1, |_| manual_store(NEVER));
     let kv = create::<Kv>(&hosts, "kv", 1);
     kv.put("x", "kept").wait().unwrap();
     for (round, boundary) in ["b", "c", "d", "e", "f", "g"].into_iter().enumerate() {
@@ -88,8 +90,96 @@ fn a_deletion_that_races_with_a_merge_spares_the_source() {
         let merge = kv.clone().with_timeout(Duration::from_secs(1)).merge_at(boundary);
         std::thread::sleep(Duration::from_millis(round as u64));
         let deletion = delete(&hosts, target, seen);
-        assert!(deletion.is_ok() || deletion == Err(ClusterError::RangeChanged(target)), "{deletion:?}");
+        assert!(
+            matches!(deletion, Ok(()) | Err(ClusterError::RangeChanged(_) | ClusterError::Invalid(_))),
+            "{deletion:?}"
+        );
         assert!(merge.wait().is_err() || deletion.is_err());
         assert_eq!(until("the source's keys", || kv.get("x").wait().ok()), Some("kept".into()));
     }
+}
+
+#[test]
+fn a_deletion_that_loses_its_lock_spares_the_keys_of_a_later_merge() {
+    let hosts = Hosts::in_memory(3, |setup| install(setup, manual_store(NEVER)));
+    let first = create::<Kv>(&hosts, "kv", 3);
+    let catalog = await_catalog_voters(&hosts);
+    divide(&first, "m");
+    let (target, other) = (range_of(&first, "a").group, hosts.leader(catalog));
+    let (seen, deleter, kv) = (version(&hosts, target), other % 3 + 1, kv(&hosts[other]));
+    // The host is cut off from the moment at which it sends the catalog's command `DeleteLocked`.
+    let intent = postcard::to_slice(&(1u8, 17u8, target.0), &mut [0; 16]).unwrap().to_vec();
+    let is_cut = Arc::new(AtomicBool::new(false));
+    let cut = Arc::clone(&is_cut);
+    hosts.network().intercept(move |from, to, frame| {
+        cut.fetch_or(from == deleter && frame.windows(intent.len()).any(|bytes| bytes == intent), SeqCst);
+        cut.load(SeqCst) && (from == deleter || to == deleter)
+    });
+    let deletion = hosts[deleter].cluster().delete_range(target, seen, 3 * TIMEOUT);
+    wait_for("the intent", || is_cut.load(SeqCst));
+    until("the merge", || kv.merge_at("m").wait().ok());
+    until("the write", || kv.put("x", "kept").wait().ok());
+    hosts.network().intercept(|_, _, _| false);
+    assert!(deletion.wait().is_err());
+    assert!(!until("the catalog", || hosts[other].cluster().group_record(target, TIMEOUT).wait().ok()?).is_deleted());
+    assert_eq!(kv.get("x").wait().unwrap(), Some("kept".into()));
+}
+
+#[test]
+fn only_a_range_that_is_gone_or_deleted_needs_no_version() {
+    let mut hosts = start(2, |_| manual_store(NEVER));
+    hosts.connected();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let kv = kv(&hosts[1]);
+    kv.create([HostId(2)]).wait().unwrap();
+    hosts[1].cluster().set_policy(PolicyChange::default().balance(false), TIMEOUT).wait().unwrap();
+    let group = range_of(&kv, "").group;
+    let find = |hosts: &Hosts| until("the catalog", || hosts[1].cluster().find_range(group, TIMEOUT).wait().ok());
+    wait_for("its keys", || matches!(find(&hosts), FoundRange::Seen(range) if range.group == group));
+    let holder = hosts.holders(group)[0];
+    hosts[holder].stop_replica(group).unwrap();
+    wait_for("the stop", || hosts[holder].stopped_groups().contains(&group));
+    assert!(matches!(find(&hosts), FoundRange::Hidden));
+    hosts.abort(holder);
+    assert!(matches!(find(&hosts), FoundRange::Hidden));
+    until("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([HostId(holder)])).wait().ok());
+    wait_for("a gone range", || matches!(find(&hosts), FoundRange::None));
+}
+
+#[test]
+fn a_rollback_is_not_advised_beside_a_retired_range_or_while_the_range_is_stopped() {
+    let (hosts, backup) = (start(1, |_| manual_store(NEVER)), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    back_up_whole(&hosts, backup.path());
+    divide(&kv, "m");
+    let [target, source] = ["a", "x"].map(|key| range_of(&kv, key).group);
+    kv.merge_at("m").wait().unwrap();
+    at_rest(&hosts[1], RangeState::Retired);
+    let dry_run = OnlineRestoreOptions::default().groups([target]).dry_run(true);
+    let refusal = || hosts[1].cluster().restore(backup.path(), dry_run.clone()).wait().unwrap_err();
+    let recent = refusal();
+    assert!(matches!(recent, OnlineRestoreError::MergeIsRecent { retired, .. } if retired == source), "{recent}");
+
+    hosts[1].cluster().delete_group(source, TIMEOUT).wait().unwrap();
+    assert!(matches!(refusal(), OnlineRestoreError::GroupExists { version: Some(_), .. }));
+    stop(&hosts, target);
+    wait_for("the stop", || hosts[1].stopped_groups().contains(&target));
+    let stopped = refusal();
+    assert!(matches!(stopped, OnlineRestoreError::KeysUnknown(group) if group == target), "{stopped}");
+}
+
+#[test]
+fn an_incomplete_deletion_is_continued_by_its_repeat() {
+    let mut hosts = start(3, |_| manual_store(NEVER));
+    let group = range_of(&create::<Kv>(&hosts, "kv", 3), "").group;
+    await_catalog_voters(&hosts);
+    let seen = version(&hosts, group);
+    hosts.close(3);
+    let is_incomplete = || {
+        let outcome = hosts[1].cluster().delete_range(group, seen, Duration::from_secs(3)).wait();
+        assert_ne!(outcome, Err(ClusterError::RangeChanged(group)));
+        matches!(outcome, Err(ClusterError::Placement(PlacementError::Incomplete(_))))
+    };
+    wait_for("the deletion", is_incomplete);
+    wait_for("its repeat", is_incomplete);
 }

@@ -269,3 +269,36 @@ fn a_restore_does_not_overlook_a_gap_that_starts_at_a_retired_range() {
     let outcome = hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait();
     assert!(matches!(outcome, Err(OnlineRestoreError::RangeHasShrunk { .. })), "{outcome:?}");
 }
+
+#[test]
+fn a_restore_reports_the_gaps_of_every_key_space_of_its_backup() {
+    let (hosts, backup) = (start(1, |_| manual_store(NEVER).space::<Kv>("other")), temp_dir());
+    let (kv, other) = (create::<Kv>(&hosts, "kv", 1), create::<Kv>(&hosts, "other", 1));
+    back_up_whole(&hosts, backup.path());
+    divide(&other, "m");
+    [&other, &kv].into_iter().for_each(|space| delete_range(&hosts, space, "x"));
+    let report = hosts[1].cluster().restore(backup.path(), OnlineRestoreOptions::default()).wait().unwrap();
+    assert_eq!(
+        Vec::from_iter(report.gaps.iter().map(ToString::to_string)),
+        [r#"no group owns the keys "m".. of "other""#]
+    );
+}
+
+#[test]
+fn a_retired_range_that_would_cut_a_restored_one_short_is_noticed_if_no_range_is_left() {
+    let (hosts, backup) = (start(1, |_| manual_store(NEVER)), temp_dir());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    kv.put("x", "saved").wait().unwrap();
+    back_up_whole(&hosts, backup.path());
+    ["f", "m"].into_iter().for_each(|boundary| divide(&kv, boundary));
+    let retired = range_of(&kv, "f").group;
+    kv.merge_at("f").wait().unwrap();
+    at_rest(&hosts[1], RangeState::Retired);
+    ["x", "a"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
+    let restore = || hosts[1].cluster().restore(backup.path(), OnlineRestoreOptions::default()).wait();
+    let refusal = restore().unwrap_err();
+    assert!(matches!(refusal, OnlineRestoreError::KeysOwned { owner, .. } if owner == retired), "{refusal}");
+    hosts[1].cluster().delete_group(retired, TIMEOUT).wait().unwrap();
+    assert!(restore().unwrap().is_complete());
+    assert_eq!(kv.get("x").wait().unwrap(), Some("saved".into()));
+}

@@ -2,15 +2,14 @@
 
 use super::super::request::Within;
 use super::{Failure, Reply, describe_range};
-use crate::{ClusterError, GroupId, NodeHost, RangeState, RangeView};
+use crate::{ClusterError, GroupId, NodeHost, PlacementError, RangeView};
+use longboat_cluster::ownership::FoundRange;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::Instant;
 
 /// The version that deletes a range whatever keys it has.
 const ANY_VERSION: &str = "any";
-/// How long the hosts have to tell whether a group is a range.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -23,13 +22,17 @@ pub(super) struct DeleteGroup {
 pub(super) fn delete_group(host: &NodeHost, args: DeleteGroup, reply: &mut Reply) -> Result<Value, Failure> {
     let (cluster, group, timeout) = (host.cluster(), args.group, args.timeout_ms.millis());
     tracing::info!(%group, "admin request: delete a group");
-    // Ranges merge only with a catalog.
-    if args.if_version.is_none() && cluster.record().is_some() {
-        let range = reply.wait(cluster.find_range(group, SURVEY_TIMEOUT.min(timeout / 4)))?;
-        if let Some(range) = range.filter(|range| range.descriptor.state != RangeState::Retired) {
-            return Err(needs_version(&range));
+    let deadline = crate::after(timeout);
+    if args.if_version.is_none() {
+        let found = cluster.find_range(group, timeout);
+        // As `delete_group` would report it.
+        match reply.wait(async { found.await.map_err(|error| Failure::of(&PlacementError::from(error))) })? {
+            FoundRange::None => {}
+            FoundRange::Seen(range) => return Err(needs_version(&range)),
+            _ => return Err(keys_unknown(group)),
         }
     }
+    let timeout = deadline.saturating_duration_since(Instant::now());
     let deletion = match args.if_version.filter(|version| version != ANY_VERSION) {
         Some(version) => reply.wait(named(cluster.delete_range(group, version.parse()?, timeout))),
         None => reply.wait(named(cluster.delete_group(group, timeout))),
@@ -49,11 +52,21 @@ fn needs_version(RangeView { group, descriptor, version, .. }: &RangeView) -> Fa
     let key = |key: &Vec<u8>| format!("\"{}\"", key.escape_ascii());
     let (start, end) = (key(&descriptor.start), descriptor.end.as_ref().map(key).unwrap_or_default());
     let message = format!(
-        "group {group} is a range, which can take over other keys at any time, and has {start}..{end} of {:?} now; if you \
-         mean to delete all of those, add `--if-version {version}`, or `--if-version {ANY_VERSION}` if it has no quorum",
+        "group {group} is a range, which can take over other keys at any time, and was last seen with {start}..{end} \
+         of {:?}; if you mean to delete all of those, add `--if-version {version}`; without a quorum it may have more \
+         keys, so start its hosts or recover it, or give up whatever it has with `--if-version {ANY_VERSION}`",
         descriptor.space
     );
     let mut details = describe_range(*group, descriptor);
     details["version"] = json!(version.to_string());
     Failure { details, ..Failure::new("needs_version", message) }
+}
+
+fn keys_unknown(group: GroupId) -> Failure {
+    let message = format!(
+        "group {group} is a range, which may have taken over other keys, and no replica can tell its keys now; start its \
+         hosts and replicas, or run `longboat cluster recover` if they are lost; `--if-version {ANY_VERSION}` deletes it \
+         with whatever keys it has"
+    );
+    Failure { details: json!({ "group": group }), ..Failure::new("keys_unknown", message) }
 }

@@ -68,6 +68,8 @@ impl From<OnlineRestoreError> for Failure {
                 let version = version.map(|version| version.to_string());
                 ("group_exists", json!({ "group": group, "host": host, "version": version }))
             }
+            E::KeysUnknown(group) => ("keys_unknown", json!({ "group": group })),
+            E::MergeIsRecent { group, retired } => ("merge_is_recent", json!({ "group": group, "retired": retired })),
             E::RangeHasGrown { group, gap } => ("range_has_grown", json!({ "group": group, "gap": gap })),
             E::RangeHasShrunk { group, gap } => ("range_has_shrunk", json!({ "group": group, "gap": gap })),
             E::KeysOwned { group, owner } => ("keys_owned", json!({ "group": group, "owner": owner })),
