@@ -568,7 +568,8 @@ impl Attempt<'_, '_> {
         // A skipped group explains a gap, and a host's backup has only some groups.
         let mut faults = if self.cluster.is_some() { self.contents.ownership_faults() } else { Vec::new() };
         let cluster = self.cluster.as_ref().map(|cluster| self.cluster_manifest(cluster, survey));
-        faults.extend(cluster.iter().flat_map(|cluster| survey.lacking_spaces(&cluster.groups)));
+        let described = self.cluster.iter().zip(&cluster);
+        faults.extend(described.flat_map(|(scope, cluster)| survey.lacking_spaces(scope, &cluster.groups)));
         faults.retain(|fault| skipped.is_empty() || !fault.owners.is_empty());
         let unsettled = self.contents.unsettled().into_iter().filter(|_| self.cluster.is_some());
         let unsettled = unsettled.map(|group| format!("group {group} was merging, or checking its keys"));

@@ -33,7 +33,7 @@ pub(super) struct Inventory {
     /// The silent hosts whose groups no catalog lists.
     unlisted: BTreeSet<HostId>,
     is_conclusive: bool,
-    /// The key spaces whose first group is deleted, so that no record calls for an export of them.
+    /// The key spaces that the hosts expect, for a backup of the cluster.
     spaces: BTreeSet<KeySpace>,
 }
 
@@ -135,18 +135,19 @@ impl Inventory {
         waiter.one(locating).await?;
         let (silent, is_conclusive) = (survey.silent(), survey.is_conclusive(Copies::Quorum));
         let unseen = survey.unseen().into_keys().filter(|_| cluster.is_none()).collect();
-        let mut spaces = BTreeSet::new();
-        if let Some(cluster) = cluster {
-            spaces = waiter.one(KeySpace::list(&node, &survey, CALL_TIMEOUT)).await?;
-            spaces.retain(|space| cluster.record(space.first).is_some_and(GroupRecord::is_deleted));
-        }
+        let spaces = match cluster {
+            Some(_) => waiter.one(KeySpace::list(&node, &survey, CALL_TIMEOUT)).await?,
+            None => BTreeSet::new(),
+        };
         Ok(Self { groups, unseen, unlisted: survey.unlisted(&silent), silent, hiding, is_conclusive, spaces })
     }
 
-    /// The faults of the key spaces of which no range is among the `exported` groups.
-    pub(super) fn lacking_spaces(&self, exported: &[ClusterGroup]) -> Vec<OwnershipFault> {
+    /// The faults of the key spaces of which no range is among the `exported` groups, and whose first group is deleted, so
+    /// that no record calls for an export. That may have happened since the survey.
+    pub(super) fn lacking_spaces(&self, cluster: &ClusterScope, exported: &[ClusterGroup]) -> Vec<OwnershipFault> {
         let factories = BTreeSet::from_iter(exported.iter().filter_map(|group| group.factory.as_ref()));
-        let lacking = self.spaces.iter().filter(|space| !factories.contains(&space.factory));
+        let is_emptied = |space: &&KeySpace| cluster.record(space.first).is_some_and(GroupRecord::is_deleted);
+        let lacking = self.spaces.iter().filter(|space| !factories.contains(&space.factory)).filter(is_emptied);
         lacking.map(|space| OwnershipFault::whole_gap(&space.name)).collect()
     }
 
