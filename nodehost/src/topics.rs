@@ -78,7 +78,7 @@ pub mod clusters {
     };
     pub use longboat_cluster::restore::{
         OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
-        PendingRestore, RestoreOutcome, RestoredGroup,
+        PendingRestore, ReplacedGroup, RestoreOutcome, RestoredGroup,
     };
     pub use longboat_cluster::upkeep::{InitOptions, InitReport, StrayReason, StrayReplica, StrayReport};
     pub use longboat_cluster::{

@@ -3,7 +3,7 @@
 use super::Session;
 use crate::text::Out;
 use crate::{Outcome, time_within};
-use longboat::{OnlineRestoreReport, RestoreOutcome, RestoredGroup};
+use longboat::{OnlineRestoreReport, ReplacedGroup, RestoreOutcome, RestoredGroup};
 use serde_json::json;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,6 +19,9 @@ pub(super) struct Restore {
     /// Make every check and show the plan, but change nothing.
     #[arg(long)]
     dry_run: bool,
+    /// Check that the backup can replace these groups, and print the deletions that must come first. Changes nothing.
+    #[arg(long, requires = "groups")]
+    check_rollback: bool,
     /// How long the restore may take.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = time_within(1, 604_800_000))]
     timeout: Duration,
@@ -33,6 +36,7 @@ impl Restore {
             "dir": dir.to_str().ok_or_else(|| format!("the path {dir:?} is not UTF-8; use another directory"))?,
             "groups": self.groups,
             "dry_run": self.dry_run,
+            "check_rollback": self.check_rollback,
             "timeout_ms": self.timeout.as_millis() as u64,
         });
         let (groups, mut fields) = host.request_rows("restore", args)?;
@@ -72,11 +76,19 @@ fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
     if !report.gaps.is_empty() {
         out.line(
             "if `longboat cluster ranges` keeps showing them, repeat the restore without --groups, newest backup \
-             first; keys that have split off since a backup return only with a rollback of their ancestor",
+             first; keys that have split off since a backup return only with a rollback of their ancestor, which \
+             --check-rollback checks",
         )?;
     }
     if report.groups.iter().any(|group| group.voters.len() < group.voters_wanted) {
         out.line("too few hosts take replicas, so some groups lack voters; add hosts, and the controller adds them")?;
+    }
+    if !report.to_delete.is_empty() {
+        out.line("first delete these groups, which loses their writes since the backup, and then repeat this check:")?;
+    }
+    for ReplacedGroup { group, version, .. } in &report.to_delete {
+        let condition = version.map(|version| format!(" --if-version {version}")).unwrap_or_default();
+        out.line(format_args!("  longboat cluster delete-group {group}{condition}"))?;
     }
     if report.dry_run { out.line("dry run: nothing was changed") } else { Ok(()) }
 }

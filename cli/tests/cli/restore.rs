@@ -27,6 +27,9 @@ fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
         assert_eq!((output.status.code(), &crate::json_of(&output)["error"]["kind"]), (Some(1), &json!(kind)));
     }
 
+    let check = format!("{restore} --groups 1 --check-rollback");
+    assert_has(&text(&dir, &check), "\n  longboat cluster delete-group 1\n");
+    assert_eq!(json(&dir, &check)["to_delete"], json!([{ "group": 1, "version": null }]));
     text(&dir, "cluster delete-group 1 --yes");
     assert_has(&text(&dir, &format!("{restore} --dry-run")), "1 to restore, 0 restored earlier, 1 exist");
     assert!(hosts.holders(GroupId(1)).is_empty());

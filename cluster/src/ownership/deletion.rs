@@ -2,11 +2,12 @@
 //!
 //! The deletion holds the catalog's lock as a backup does, while it reads the range, and the catalog takes its intent only
 //! under that lock. The driver of a merge holds it as an operation, and goes on only if it has kept it until its target was
-//! reserved, and no deletion of that is recorded. So one of the two sees the other, however slow either is.
+//! reserved, and no deletion of either range is recorded. So one of the two sees the other, however slow either is.
 
 use super::{KeySpace, MERGED_LEVEL, RangeView, Ranges, view};
 use crate::backup::barrier;
-use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent, LockKind, REQUEST_TIMEOUT, TICK};
+use crate::catalog::state::{Query, Unfinished};
+use crate::catalog::{Catalog, Command, GroupRecord, Intent, LockKind, REQUEST_TIMEOUT, TICK};
 use crate::rpc::Method;
 use crate::survey::{Consult, Detail, Scope, Selection, Survey};
 use crate::{Cluster, ClusterError, Node, PendingCluster};
@@ -20,8 +21,9 @@ use std::time::Duration;
 
 /// One state of a range's descriptor. It changes with each split, each step of a merge, and each recovery or restore.
 ///
-/// Its text is the epoch and the generation, such as `1.7`.
+/// Its text is the epoch and the generation, such as `1.7`. It is serialized as that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
 #[non_exhaustive]
 pub struct RangeVersion {
     /// The group's epoch.
@@ -45,6 +47,20 @@ impl FromStr for RangeVersion {
         };
         let invalid = || ClusterError::Invalid("a range's version is two numbers, such as 1.7".to_owned());
         text.split_once('.').and_then(parse).ok_or_else(invalid)
+    }
+}
+
+impl From<RangeVersion> for String {
+    fn from(version: RangeVersion) -> Self {
+        version.to_string()
+    }
+}
+
+impl TryFrom<String> for RangeVersion {
+    type Error = ClusterError;
+
+    fn try_from(text: String) -> Result<Self, ClusterError> {
+        text.parse()
     }
 }
 
@@ -128,7 +144,10 @@ async fn find(node: Arc<Node>, group: GroupId, timeout: Duration) -> Result<Foun
         return Ok(FoundRange::Seen(view(group, owners)));
     }
     let may_exist = sighting.is_some() || !survey.silent().is_empty() || !survey.coverage().unanswered.is_empty();
+    // If no host with the factory answers, only its name tells.
+    let is_unknown = survey.answers().all(|(_, report)| !report.setup.machines.contains(factory));
     let is_range = node.host().factories.merges(factory)
+        || (is_unknown && factory.starts_with(KeySpace::FACTORY_PREFIX))
         || (may_exist && KeySpace::list(&node, &survey, per_host).await.iter().any(|space| space.factory == *factory));
     Ok(if may_exist && is_range { FoundRange::Hidden } else { FoundRange::None })
 }
@@ -144,18 +163,13 @@ async fn delete(
     if node.host().finalized_level() < MERGED_LEVEL {
         return Err(ClusterError::NotFinalized);
     }
-    // The first check needs no lock, so that a range which does not answer holds up nothing else.
-    let life = match catalog.group(group, left()).await? {
-        Some(record) if (record.state, record.epoch) == (GroupState::Deleting, expected.epoch) => {
-            record.identity(group)
-        }
-        Some(record) if record.is_deleted() || record.epoch > expected.epoch => {
-            return Err(ClusterError::RangeChanged(group));
-        }
-        _ => {
-            check(node, group, expected, deadline).await?;
+    let life = match begun(catalog, group, left()).await?.filter(|life| life.epoch() == expected.epoch) {
+        Some(life) => life,
+        None => {
+            // The first check needs no lock, so that a range which does not answer holds up nothing else.
+            check(catalog, group, expected, deadline).await?;
             let lock = catalog.lock(LockKind::Backup, &format!("the deletion of range {group}"), left()).await?;
-            let life = check(node, group, expected, deadline).await?;
+            let life = check(catalog, group, expected, deadline).await?;
             lock.begin_deletion(life, left()).await?.then_some(life).ok_or(ClusterError::LockLost)?
         }
     };
@@ -164,14 +178,21 @@ async fn delete(
     Ok(())
 }
 
+/// The life whose deletion a caller has begun. That of a merged range is no repeat, since its rows live on.
+async fn begun(catalog: &Catalog, group: GroupId, timeout: Duration) -> Result<Option<GroupIdentity>, ClusterError> {
+    let from_group = Query::Intents(group.0.checked_sub(1).map(GroupId));
+    let first = catalog.read::<Vec<Unfinished>>(&from_group, timeout).await?.into_iter().next();
+    Ok(first.filter(|it| it.group == group && it.intent == Intent::Delete).map(|it| it.record.identity(group)))
+}
+
 /// Returns the range's life, if it has the `expected` version.
 async fn check(
-    node: &Arc<Node>,
+    catalog: &Catalog,
     group: GroupId,
     expected: RangeVersion,
     deadline: Time,
 ) -> Result<GroupIdentity, ClusterError> {
-    let Reading { history, keys } = read(node, ReadRange { group, epoch: expected.epoch }, deadline).await?;
+    let Reading { history, keys } = read(catalog, ReadRange { group, epoch: expected.epoch }, deadline).await?;
     let life = GroupIdentity::new(group, History(history));
     match keys {
         None => Err(ClusterError::Invalid(format!("group {group} is not a range that a factory manages"))),
@@ -187,9 +208,14 @@ async fn check(
     }
 }
 
-async fn read(node: &Arc<Node>, request: ReadRange, deadline: Time) -> Result<Reading, ClusterError> {
-    let (rpc, mut turn) = (node.rpc(), TICK);
+/// Asks all hosts until a replica has read the range, or the catalog says that this life of it has ended.
+async fn read(catalog: &Catalog, request: ReadRange, deadline: Time) -> Result<Reading, ClusterError> {
+    let (node, rpc, mut turn) = (&catalog.node, catalog.node.rpc(), TICK);
     while rpc.now() < deadline {
+        let record = catalog.group(request.group, rpc.until(deadline).max(TICK)).await?;
+        if record.is_some_and(|record| record.is_deleted() || record.epoch > request.epoch) {
+            return Err(ClusterError::RangeChanged(request.group));
+        }
         let mut answers = rpc.call_all(node.hosts(), &request, turn.min(rpc.until(deadline)));
         while let Some((_, answer)) = answers.next().await {
             if let Ok(Some(reading)) = answer {

@@ -28,6 +28,9 @@ impl Method for ListSpaces {
 }
 
 impl KeySpace {
+    /// How the names of the range store's factories begin.
+    pub const FACTORY_PREFIX: &str = "ranges.";
+
     /// Tells other hosts that each of `spaces` must have ranges, once it has been created.
     pub fn announce(node: &Node, spaces: Vec<Self>) {
         node.serve(move |_, ListSpaces, _| std::future::ready(spaces.clone()));

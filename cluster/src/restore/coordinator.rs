@@ -8,7 +8,7 @@ use super::service::{Clear, Revive};
 use super::spans::Spans;
 use super::{
     OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
-    REQUEST_TIMEOUT, RETRY_PAUSE, RestoredGroup, turn,
+    REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoredGroup, turn,
 };
 use crate::backup::{BackupDir, BackupGroup, BackupManifest, check_cluster};
 use crate::catalog::{Catalog, CatalogLock, Command, GroupRecord, GroupState};
@@ -63,8 +63,7 @@ struct Turn {
 /// What a restore is to do, and what it leaves alone.
 struct Work {
     plans: Vec<Planned>,
-    /// The refusal of a named group that exists.
-    existing: Option<OnlineRestoreError>,
+    to_delete: Vec<ReplacedGroup>,
     /// See [`OnlineRestoreReport::unavailable`].
     unavailable: Vec<GroupId>,
     gaps: Vec<OwnershipFault>,
@@ -95,8 +94,8 @@ pub(super) async fn restore(
 
 impl Coordinator {
     async fn run(&self) -> Result<OnlineRestoreReport> {
-        let (node, dry_run) = (&self.node, self.options.dry_run);
-        if self.options.groups.as_ref().is_some_and(BTreeSet::is_empty) {
+        let (node, dry_run) = (&self.node, self.options.dry_run || self.options.checks_rollback);
+        if self.options.groups.as_ref().map_or(self.options.checks_rollback, BTreeSet::is_empty) {
             return Err(ClusterError::Invalid("the list of groups to restore is empty".to_owned()).into());
         }
         let manifest = Arc::new(self.on_pool(|dir, _| Ok(dir.read_finished_manifest()?)).await?);
@@ -111,18 +110,15 @@ impl Coordinator {
         let census = self.census(&catalog).await?;
         let hosts = census.offers.keys().copied().collect();
         let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
-        let Work { plans, existing, unavailable, gaps } = self.plan(Arc::clone(&manifest), census).await?;
+        let Work { plans, to_delete, unavailable, gaps } = self.plan(Arc::clone(&manifest), census).await?;
         self.verify(&plans).await?;
-        // Last, since its remedy deletes the group.
-        if let Some(refusal) = existing {
-            return Err(refusal);
-        }
         let groups = match lock {
             Some(lock) => self.carry_out(Turn { catalog, lock, hosts, stores }, &plans).await?,
             None => plans.iter().map(|plan| plan.report(plan.hosts.iter().copied())).collect(),
         };
         let existing = if self.options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
-        Ok(OnlineRestoreReport { dry_run, groups, existing: existing - unavailable.len(), unavailable, gaps })
+        let existing = existing - unavailable.len();
+        Ok(OnlineRestoreReport { dry_run, groups, existing, unavailable, gaps, to_delete })
     }
 
     async fn census(&self, catalog: &Catalog) -> Result<Census> {
@@ -137,19 +133,21 @@ impl Coordinator {
         }
     }
 
-    /// Plans as if the named groups that exist were deleted.
+    /// The check of a rollback plans as if the groups that it replaces were deleted.
     async fn plan(&self, manifest: Arc<BackupManifest>, mut census: Census) -> Result<Work> {
-        let (own, named) = (self.node.rpc().id(), self.options.groups.clone());
+        let (own, OnlineRestoreOptions { groups: named, checks_rollback, .. }) =
+            (self.node.rpc().id(), self.options.clone());
         self.on_pool(move |dir, starter| {
-            let planner = Planner { manifest: &manifest, census: &census, own };
-            let existing = named.as_ref().map(|named| planner.existing(named)).unwrap_or_default();
-            // No deletion is advised while the checks cannot cover all of them.
-            let refusals = existing.iter().map(|(group, host)| planner.exists(*group, *host));
-            let refusal = refusals.min_by_key(|error| !matches!(error, OnlineRestoreError::KeysUnknown(_)));
-            let before = Owners::of(&census);
-            existing.keys().for_each(|group| census.assume_deleted(*group));
-            let planner = Planner { manifest: &manifest, census: &census, own };
             let read = |export: &BackupGroup| read_header(starter.export_disk(), dir, export);
+            let (before, mut to_delete) = (Owners::of(&census), Vec::new());
+            if let Some(named) = named.as_ref().filter(|_| checks_rollback) {
+                let exports = manifest.groups.iter().filter(|export| named.contains(&export.group));
+                let keys = exports.filter_map(|export| read(export).map(|header| header.links.keys).transpose());
+                let keys = keys.collect::<Result<Vec<_>>>()?;
+                to_delete = Planner { manifest: &manifest, census: &census, own }.replaced(named, &keys)?;
+                to_delete.iter().for_each(|replaced| census.assume_deleted(replaced.group));
+            }
+            let planner = Planner { manifest: &manifest, census: &census, own };
             let (selected, headers) = match select(&planner, named.as_ref(), read) {
                 Err(OnlineRestoreError::NothingToRestore) => {
                     let keys = |export: &BackupGroup| Some((export.group, read(export).ok()?.links.keys?));
@@ -164,11 +162,11 @@ impl Coordinator {
             let unavailable = if named.is_none() { planner.unavailable(&plans) } else { Vec::new() };
             let imported = plans.iter().zip(headers).filter(|(plan, _)| plan.record.is_some());
             let keys = imported.filter_map(|(plan, header)| Some((plan.life.group, header.links.keys?)));
-            let after = before.clone().with(keys);
-            before.check_kept(&existing.into_keys().collect(), &after)?;
+            let after = before.clone().without(&to_delete).with(keys);
+            before.check_kept(&to_delete, &after)?;
             let others = manifest.groups.iter().map(|export| export.group).filter(|_| named.is_none());
             let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group), others);
-            Ok(Work { plans, existing: refusal, unavailable, gaps })
+            Ok(Work { plans, to_delete, unavailable, gaps })
         })
         .await
     }

@@ -2,7 +2,7 @@
 
 use crate::ClusterError;
 use crate::backup::BackupError;
-use crate::ownership::{OwnershipFault, RangeVersion};
+use crate::ownership::OwnershipFault;
 use crate::placement::PlacementError;
 use longboat_raft::{GroupId, HostId};
 
@@ -29,47 +29,31 @@ pub enum OnlineRestoreError {
     #[error(
         "every group of the backup exists, or other ranges own its keys, so there is nothing to restore; if some have \
          lost their quorum, run `longboat cluster recover`; if a merged range is gone, delete it; and to check \
-         whether the backup can replace a group, name it with --groups"
+         whether the backup can replace a group, name it with --groups and add --check-rollback"
     )]
     NothingToRestore,
-    /// A named group still has a replica with its state. Every other check has passed, as if the named groups were deleted.
+    /// A named group still has a replica with its state.
     #[error(
-        "group {group} still exists, on host {host}, and every other check has passed; if it has lost its quorum, run \
-         `longboat cluster recover`, and to replace it by the backup, first run `longboat cluster delete-group \
-         {group}{}`",
-        version.map(|version| format!(" --if-version {version}")).unwrap_or_default()
+        "group {group} still exists, on host {host}; if it has lost its quorum, run `longboat cluster recover`, and to \
+         replace it by the backup, repeat this with --check-rollback"
     )]
     GroupExists {
         /// The group.
         group: GroupId,
         /// A host that has it.
         host: HostId,
-        /// If it is a range, the version that was checked. See [`Cluster::delete_range`](crate::Cluster::delete_range).
-        version: Option<RangeVersion>,
     },
-    /// A named range still exists, but no replica can tell its keys.
+    /// A range that a rollback replaces has no replica that can tell its keys.
     #[error(
         "range {0} still exists and may have taken over other keys since the backup, but cannot tell while it does not \
          run; start it, and repeat this; if it cannot start, `longboat cluster delete-group {0} --if-version any` \
          deletes it with whatever keys it has"
     )]
     KeysUnknown(GroupId),
-    /// A named range still exists, and so does a retired one whose keys it has taken over.
+    /// A range that a rollback replaces has keys that no export of the named ranges has.
     #[error(
-        "range {group} has taken over range {retired}, which is still retired and would serve its later rows again \
-         after a rollback; repeat this once `longboat cluster ranges` no longer lists it, which takes the store's merge \
-         delay"
-    )]
-    MergeIsRecent {
-        /// The named range.
-        group: GroupId,
-        /// The retired one.
-        retired: GroupId,
-    },
-    /// A named range still exists, and has keys that neither its export nor that of another named range has.
-    #[error(
-        "range {group} has taken over keys since the backup, so after its deletion and this restore {gap}; to roll \
-         those back too, also name the ranges that had them"
+        "range {group} has other keys than those to roll back, as after a merge, so after its deletion and this restore \
+         {gap}; to roll those back too, also name the ranges that had them in the backup"
     )]
     RangeHasGrown {
         /// The range.
@@ -81,7 +65,7 @@ pub enum OnlineRestoreError {
     #[error(
         "{gap}, and the backup has them in range {group}, which still exists without them; if `longboat cluster ranges` \
          keeps showing that gap, only a rollback of that range brings them back, and its later writes are then lost; \
-         check it first with `--groups {group} --dry-run`"
+         check it first with `--groups {group} --check-rollback`"
     )]
     RangeHasShrunk {
         /// The range.
@@ -95,7 +79,7 @@ pub enum OnlineRestoreError {
          them; use a backup that has both as they are now, or leave group {group} out with --groups, which loses \
          nothing if it was merged into another; otherwise, as when group {owner} was recovered with older rows than \
          the backup has, copy what you need of its writes since the backup and all its keys outside group {group}, \
-         delete it, and repeat the restore"
+         delete it, and repeat the restore; for ranges, `--groups {group} --check-rollback` checks that first"
     )]
     KeysOwned {
         /// The group to restore.

@@ -3,9 +3,9 @@
 //! A range's span may have grown or shrunk since the backup, so having every group does not mean having every key. A
 //! retired range owns nothing here, although it may yet take its keys back.
 
-use super::OnlineRestoreError;
 use super::census::Census;
-use super::spans::{claims_any, meets};
+use super::spans::meets;
+use super::{OnlineRestoreError, ReplacedGroup};
 use crate::ownership::{FAULTS_MAX, OwnershipFault, gaps};
 use longboat_raft::GroupId;
 use longboat_rsm::{RangeDescriptor, RangeState};
@@ -52,19 +52,21 @@ impl Owners {
         self.gaps().into_iter().filter(|gap| spaces.contains(&gap.space)).take(FAULTS_MAX).collect()
     }
 
-    /// Fails if one of the `replaced` ranges has keys that nothing owns `after` the restore, or that a retired range would
-    /// take back.
-    pub(super) fn check_kept(&self, replaced: &BTreeSet<GroupId>, after: &Self) -> Result<(), OnlineRestoreError> {
-        let (gaps, named) = (after.gaps(), || self.ranges.iter().filter(|(group, _)| replaced.contains(group)));
-        if let Some((&group, gap)) = named().find_map(|(group, keys)| Some((group, first_met(&gaps, keys)?))) {
-            return Err(OnlineRestoreError::RangeHasGrown { group, gap });
+    /// Becomes what it would be after the deletion of these groups.
+    pub(super) fn without(mut self, deleted: &[ReplacedGroup]) -> Self {
+        // A key space that is left without ranges is still one gap.
+        for replaced in deleted {
+            self.ranges.entry(replaced.group).and_modify(|keys| keys.state = RangeState::Retired);
         }
-        let stays = |(group, keys): &(&GroupId, &RangeDescriptor)| {
-            keys.state == RangeState::Retired && !replaced.contains(group)
-        };
-        for (&retired, former) in self.ranges.iter().filter(stays) {
-            if let Some((&group, _)) = named().find(|(_, keys)| claims_any(keys, former)) {
-                return Err(OnlineRestoreError::MergeIsRecent { group, retired });
+        self
+    }
+
+    /// Fails if one of the `replaced` ranges has keys that nothing owns `after` the restore.
+    pub(super) fn check_kept(&self, replaced: &[ReplacedGroup], after: &Self) -> Result<(), OnlineRestoreError> {
+        let gaps = after.gaps();
+        for &ReplacedGroup { group, .. } in replaced {
+            if let Some(gap) = self.ranges.get(&group).and_then(|keys| first_met(&gaps, keys)) {
+                return Err(OnlineRestoreError::RangeHasGrown { group, gap });
             }
         }
         Ok(())

@@ -33,7 +33,9 @@ pub mod unchecked;
 pub use admission::start;
 pub(crate) use admission::{Refusals, has_waiting_member, is_waiting};
 pub use error::OnlineRestoreError;
-pub use report::{OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport, RestoreOutcome, RestoredGroup};
+pub use report::{
+    OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport, ReplacedGroup, RestoreOutcome, RestoredGroup,
+};
 pub(crate) use service::serve;
 
 use crate::Cluster;
@@ -55,12 +57,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub struct OnlineRestoreOptions {
     groups: Option<BTreeSet<GroupId>>,
     dry_run: bool,
+    checks_rollback: bool,
     timeout: Duration,
 }
 
 impl Default for OnlineRestoreOptions {
     fn default() -> Self {
-        Self { groups: None, dry_run: false, timeout: Duration::from_secs(3600) }
+        Self { groups: None, dry_run: false, checks_rollback: false, timeout: Duration::from_secs(3600) }
     }
 }
 
@@ -73,6 +76,12 @@ impl OnlineRestoreOptions {
     /// Makes every check and reports the plan, but changes nothing.
     pub fn dry_run(self, dry_run: bool) -> Self {
         Self { dry_run, ..self }
+    }
+
+    /// Makes a dry run of the named groups' rollback, and reports [what to delete](OnlineRestoreReport::to_delete) first.
+    /// The checks assume those deletions, and cover groups that this backup has restored before.
+    pub fn check_rollback(self, checks_rollback: bool) -> Self {
+        Self { checks_rollback, ..self }
     }
 
     /// Limits the whole call. The default is one hour.

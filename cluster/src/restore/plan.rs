@@ -2,7 +2,8 @@
 
 use super::census::Census;
 use super::ownership::{Backup, Family};
-use super::{OnlineRestoreError, RestoreOutcome, RestoredGroup};
+use super::spans::claims_any;
+use super::{OnlineRestoreError, ReplacedGroup, RestoreOutcome, RestoredGroup};
 use crate::backup::{BackupError, BackupGroup, BackupManifest, ClusterGroup};
 use crate::catalog::{Contents, GroupRecord, GroupState, HostState};
 use crate::survey::Links;
@@ -10,6 +11,7 @@ use longboat_engine::{EPOCH_MAX, HostedReplica, HostedState};
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Membership, ReplicaId, stable_hash,
 };
+use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
@@ -67,18 +69,19 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// The `named` groups that exist and that no earlier call has imported, each with a host that has it.
-    pub(super) fn existing(&self, named: &BTreeSet<GroupId>) -> BTreeMap<GroupId, HostId> {
-        let exports = self.manifest.groups.iter().filter(|export| named.contains(&export.group));
-        exports.filter_map(|export| Some((export.group, self.earlier_import(export).err()?))).collect()
-    }
-
-    /// The refusal to restore a group that this host has.
-    pub(super) fn exists(&self, group: GroupId, host: HostId) -> OnlineRestoreError {
-        match self.census.version(group) {
-            None if self.census.merges(group) => OnlineRestoreError::KeysUnknown(group),
-            version => OnlineRestoreError::GroupExists { group, host, version },
-        }
+    /// What a rollback of the `named` groups replaces: those that exist, also from an earlier import, and all ranges with
+    /// any of the `keys` of their exports. Retired ranges go first, since they could return with later rows.
+    pub(super) fn replaced(&self, named: &BTreeSet<GroupId>, keys: &[RangeDescriptor]) -> Result<Vec<ReplacedGroup>> {
+        let census = self.census;
+        let is_named = |group: GroupId| named.contains(&group) && !census.holders(group).is_empty();
+        let has_keys = |group| census.descriptor(group).is_some_and(|own| keys.iter().any(|it| claims_any(it, own)));
+        let mut groups = Vec::from_iter(census.groups().into_iter().filter(|it| is_named(*it) || has_keys(*it)));
+        groups.sort_by_key(|group| census.descriptor(*group).is_none_or(|own| own.state != RangeState::Retired));
+        let replace = |group| match census.version(group) {
+            None if census.merges(group) => Err(OnlineRestoreError::KeysUnknown(group)),
+            version => Ok(ReplacedGroup { group, version }),
+        };
+        groups.into_iter().map(replace).collect()
     }
 
     /// The `named` groups, or else those of the backup that do not exist.
@@ -99,7 +102,9 @@ impl Planner<'_> {
             if named.is_none_or(|named| named.contains(&export.group)) {
                 match self.earlier_import(export) {
                     Ok(imported) => selected.push(Selected { export: *export, described: described.clone(), imported }),
-                    Err(host) if named.is_some() => return Err(self.exists(export.group, host)),
+                    Err(host) if named.is_some() => {
+                        return Err(OnlineRestoreError::GroupExists { group: export.group, host });
+                    }
                     Err(_) => {}
                 }
             }

@@ -1,6 +1,6 @@
 //! The progress and the result of an online restore.
 
-use crate::ownership::OwnershipFault;
+use crate::ownership::{OwnershipFault, RangeVersion};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
 use serde::{Deserialize, Serialize};
 
@@ -19,9 +19,24 @@ pub struct OnlineRestoreReport {
     #[serde(default)]
     pub unavailable: Vec<GroupId>,
     /// The first 100 spans that still have no owner, in the key spaces of the restored ranges, or of the whole backup if no
-    /// groups were named. A retired range may yet take one back, so compare them with [`Cluster::ranges`](crate::Cluster::ranges).
+    /// groups were named. A retired range may yet take one back, so compare them with
+    /// [`Cluster::ranges`](crate::Cluster::ranges).
     #[serde(default)]
     pub gaps: Vec<OwnershipFault>,
+    /// In the [check of a rollback](crate::restore::OnlineRestoreOptions::check_rollback): the named groups that exist,
+    /// and all other ranges that have keys of their exports. They must be deleted before the restore, in this order.
+    #[serde(default)]
+    pub to_delete: Vec<ReplacedGroup>,
+}
+
+/// A group whose writes since the backup a rollback gives up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ReplacedGroup {
+    /// The group.
+    pub group: GroupId,
+    /// If it is a range, the version that was checked. Pass it to [`Cluster::delete_range`](crate::Cluster::delete_range).
+    pub version: Option<RangeVersion>,
 }
 
 impl OnlineRestoreReport {

@@ -67,7 +67,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
 
 /// The name of a key space's factory, and the one under which its groups are served.
 pub(crate) fn engine_name(space: &str) -> String {
-    format!("ranges.{space}")
+    format!("{}{space}", longboat_cluster::ownership::KeySpace::FACTORY_PREFIX)
 }
 
 /// Whether `other` is known to be below its disk reserve, where it takes only deletions.

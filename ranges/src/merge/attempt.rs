@@ -105,7 +105,7 @@ impl<M: RangeMachine> Ranges<M> {
         if reserved.state().merge() != Some(&merge) {
             return Err(Obstacle::Conflict);
         }
-        let decided = match self.check_target_stays(&lock, &merge).await {
+        let decided = match self.check_not_deleted(&lock, &merge).await {
             Ok(()) => self.freeze_and_commit(&merge).await,
             Err(obstacle) => Err(obstacle),
         };
@@ -168,15 +168,18 @@ impl<M: RangeMachine> Ranges<M> {
         Ok(())
     }
 
-    /// Checks that no deletion of the target has overlooked its Reserve. See [`Cluster::delete_range`].
-    async fn check_target_stays(&self, lock: &CatalogLock, merge: &Merge) -> Result<(), Obstacle> {
+    /// Checks that no deletion of either range has overlooked this merge. See [`Cluster::delete_range`].
+    async fn check_not_deleted(&self, lock: &CatalogLock, merge: &Merge) -> Result<(), Obstacle> {
         let failed = |error| Obstacle::Step(Error { kind: ErrorKind::Timeout, ..Error::of_cluster(error) });
-        let record = Cluster::new(Arc::clone(&self.router.node)).group_record(merge.target, merge.timeout);
+        let cluster = Cluster::new(Arc::clone(&self.router.node));
+        let records = [merge.target, merge.source].map(|group| cluster.group_record(group, merge.timeout));
         lock.check(merge.timeout).await.map_err(failed)?;
-        match record.await.map_err(failed)? {
-            Some(record) if record.is_deleted() => Err(Obstacle::Conflict),
-            _ => Ok(()),
+        for record in records {
+            if record.await.map_err(failed)?.is_some_and(|record| record.is_deleted()) {
+                return Err(Obstacle::Conflict);
+            }
         }
+        Ok(())
     }
 
     /// Returns the target's descriptor after Commit.

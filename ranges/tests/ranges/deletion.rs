@@ -3,14 +3,18 @@
 use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
 use longboat::{ClusterError, GroupId, HostId, InitOptions, OnlineRestoreError, OnlineRestoreOptions, PolicyChange};
-use longboat::{PlacementError, RangeState, RangeVersion, RecoverOptions};
+use longboat::{PlacementError, RangeState, RangeVersion, RecoverOptions, ReplacedGroup};
 use longboat_cluster::ownership::FoundRange;
-use longboat_ranges::Kv;
 use longboat_ranges::testing::MergeStep::{Commit, FinishCommit, Freeze, Reserve, Retire};
+use longboat_ranges::{Kv, Ranges};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
+use tempfile::TempDir;
 use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
+
+const KEYS: [&str; 3] = ["a", "g", "x"];
 
 fn version(hosts: &Hosts, group: GroupId) -> RangeVersion {
     let ranges = hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().ranges;
@@ -21,36 +25,108 @@ fn delete(hosts: &Hosts, group: GroupId, version: RangeVersion) -> Result<(), Cl
     hosts[1].cluster().delete_range(group, version, TIMEOUT).wait()
 }
 
-#[test]
-fn a_range_that_merges_after_the_dry_run_of_its_rollback_is_not_deleted() {
+fn check(hosts: &Hosts, backup: &Path, groups: &[GroupId]) -> Result<Vec<ReplacedGroup>, OnlineRestoreError> {
+    let options = OnlineRestoreOptions::default().groups(groups.iter().copied()).check_rollback(true);
+    hosts[1].cluster().restore(backup, options).wait().map(|report| report.to_delete)
+}
+
+/// Follows the runbook, and returns the groups that it has deleted.
+fn roll_back(hosts: &Hosts, backup: &Path, groups: &[GroupId]) -> Vec<GroupId> {
+    at_rest(&hosts[1], RangeState::Retired);
+    let replaced = check(hosts, backup, groups).unwrap();
+    replaced.iter().for_each(|it| delete(hosts, it.group, it.version.unwrap()).unwrap());
+    assert_eq!(check(hosts, backup, groups).unwrap(), []);
+    let options = OnlineRestoreOptions::default().groups(groups.iter().copied());
+    assert!(hosts[1].cluster().restore(backup, options).wait().unwrap().is_complete());
+    replaced.iter().map(|it| it.group).collect()
+}
+
+fn put_all(kv: &Ranges<Kv>, value: &str) {
+    KEYS.into_iter().for_each(|key| kv.put(key, value).wait().unwrap());
+}
+
+fn get_all(kv: &Ranges<Kv>) -> [String; 3] {
+    KEYS.map(|key| String::from_utf8(kv.get(key).wait().unwrap().unwrap()).unwrap())
+}
+
+/// A host with a range up to "m" and one from there on, and their backup.
+fn two_ranges() -> (Hosts, Ranges<Kv>, [GroupId; 2], TempDir) {
     let (hosts, backup) = (start(1, |_| manual_store(NEVER)), temp_dir());
     let kv = create::<Kv>(&hosts, "kv", 1);
     divide(&kv, "m");
-    let [target, source] = ["a", "x"].map(|key| range_of(&kv, key).group);
-    kv.put("a", "old").wait().unwrap();
+    put_all(&kv, "old");
     back_up_whole(&hosts, backup.path());
-    let only_target = OnlineRestoreOptions::default().groups([target]);
-    let restore = |options| hosts[1].cluster().restore(backup.path(), options).wait();
-    let checked = || match restore(only_target.clone().dry_run(true)) {
-        Err(error @ OnlineRestoreError::GroupExists { version: Some(version), .. }) => {
-            assert_has(&error.to_string(), &format!("delete-group {target} --if-version {version}`"));
-            version
-        }
-        other => panic!("{other:?}"),
-    };
+    put_all(&kv, "new");
+    let groups = ["a", "x"].map(|key| range_of(&kv, key).group);
+    (hosts, kv, groups, backup)
+}
 
-    let (before, of_source) = (checked(), version(&hosts, source));
+#[test]
+fn a_range_that_merges_after_the_check_of_its_rollback_is_not_deleted() {
+    let (hosts, kv, [target, source], backup) = two_ranges();
+    let checked = check(&hosts, backup.path(), &[target]).unwrap()[0].version.unwrap();
+    let of_source = version(&hosts, source);
     kv.merge_at("m").wait().unwrap();
-    ["a", "x"].into_iter().for_each(|key| kv.put(key, "new").wait().unwrap());
-    assert_eq!(delete(&hosts, target, before), Err(ClusterError::RangeChanged(target)));
+    assert_eq!(delete(&hosts, target, checked), Err(ClusterError::RangeChanged(target)));
     assert_eq!(delete(&hosts, source, of_source), Err(ClusterError::RangeChanged(source)));
+    assert_eq!(get_all(&kv), ["new"; 3]);
 
     divide(&kv, "m");
-    let after = checked();
-    assert_eq!(delete(&hosts, target, after), Ok(()));
-    assert!(restore(only_target).unwrap().is_complete());
-    assert_eq!(delete(&hosts, target, after), Err(ClusterError::RangeChanged(target)));
-    assert_eq!(collect(kv.scan(..)), [("a".into(), "old".into()), ("x".into(), "new".into())]);
+    let last = version(&hosts, target);
+    assert_eq!(roll_back(&hosts, backup.path(), &[target]), [target]);
+    assert_eq!(delete(&hosts, target, last), Err(ClusterError::RangeChanged(target)));
+    assert_eq!(get_all(&kv), ["old", "old", "new"]);
+}
+
+#[test]
+fn a_rollback_replaces_the_ranges_that_have_split_off_or_retired_also_the_second_time() {
+    let (hosts, kv, [first, _], backup) = two_ranges();
+    for has_merged in [false, true] {
+        put_all(&kv, "new");
+        divide(&kv, "f");
+        let child = range_of(&kv, "g").group;
+        if has_merged {
+            kv.merge_at("f").wait().unwrap();
+        }
+        assert_eq!(roll_back(&hosts, backup.path(), &[first]), [child, first]);
+        assert_eq!(get_all(&kv), ["old", "old", "new"]);
+    }
+}
+
+#[test]
+fn a_rollback_is_refused_if_any_range_reaches_beyond_it_or_cannot_tell() {
+    let (hosts, kv, [first, second], backup) = two_ranges();
+    roll_back(&hosts, backup.path(), &[first]);
+    divide(&kv, "f");
+    kv.merge_at("m").wait().unwrap();
+    let child = range_of(&kv, "x").group;
+    for named in [first, second] {
+        let refusal = check(&hosts, backup.path(), &[named]).unwrap_err();
+        assert!(matches!(refusal, OnlineRestoreError::RangeHasGrown { group, .. } if group == child), "{refusal}");
+    }
+    assert_eq!(roll_back(&hosts, backup.path(), &[first, second]), [second, child, first]);
+    assert_eq!(get_all(&kv), ["old"; 3]);
+
+    stop(&hosts, first);
+    wait_for("the stop", || hosts[1].stopped_groups().contains(&first));
+    let stopped = check(&hosts, backup.path(), &[first]).unwrap_err();
+    assert!(matches!(stopped, OnlineRestoreError::KeysUnknown(group) if group == first), "{stopped}");
+}
+
+#[test]
+fn the_deletion_of_a_merged_range_does_not_pass_for_a_repeat() {
+    let hosts = start(1, |_| manual_store(Duration::from_millis(10)));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    for _ in 0..3 {
+        divide(&kv, "m");
+        let source = range_of(&kv, "x").group;
+        let seen = version(&hosts, source);
+        kv.merge_at("m").wait().unwrap();
+        wait_for("its deletion", || {
+            hosts[1].cluster().group_record(source, TIMEOUT).wait().unwrap().unwrap().is_deleted()
+        });
+        assert_eq!(delete(&hosts, source, seen), Err(ClusterError::RangeChanged(source)));
+    }
 }
 
 #[test]
@@ -127,10 +203,14 @@ fn a_deletion_that_loses_its_lock_spares_the_keys_of_a_later_merge() {
 
 #[test]
 fn only_a_range_that_is_gone_or_deleted_needs_no_version() {
-    let mut hosts = start(2, |_| manual_store(NEVER));
+    // The host that is asked has no range store.
+    let mut hosts = Hosts::start(2, |setup| match setup.id {
+        1 => setup.factory::<testkit::Sum>("sum"),
+        _ => install(setup, manual_store(NEVER)),
+    });
     hosts.connected();
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
-    let kv = kv(&hosts[1]);
+    let kv = kv(&hosts[2]);
     kv.create([HostId(2)]).wait().unwrap();
     hosts[1].cluster().set_policy(PolicyChange::default().balance(false), TIMEOUT).wait().unwrap();
     let group = range_of(&kv, "").group;
@@ -144,28 +224,6 @@ fn only_a_range_that_is_gone_or_deleted_needs_no_version() {
     assert!(matches!(find(&hosts), FoundRange::Hidden));
     until("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([HostId(holder)])).wait().ok());
     wait_for("a gone range", || matches!(find(&hosts), FoundRange::None));
-}
-
-#[test]
-fn a_rollback_is_not_advised_beside_a_retired_range_or_while_the_range_is_stopped() {
-    let (hosts, backup) = (start(1, |_| manual_store(NEVER)), temp_dir());
-    let kv = create::<Kv>(&hosts, "kv", 1);
-    back_up_whole(&hosts, backup.path());
-    divide(&kv, "m");
-    let [target, source] = ["a", "x"].map(|key| range_of(&kv, key).group);
-    kv.merge_at("m").wait().unwrap();
-    at_rest(&hosts[1], RangeState::Retired);
-    let dry_run = OnlineRestoreOptions::default().groups([target]).dry_run(true);
-    let refusal = || hosts[1].cluster().restore(backup.path(), dry_run.clone()).wait().unwrap_err();
-    let recent = refusal();
-    assert!(matches!(recent, OnlineRestoreError::MergeIsRecent { retired, .. } if retired == source), "{recent}");
-
-    hosts[1].cluster().delete_group(source, TIMEOUT).wait().unwrap();
-    assert!(matches!(refusal(), OnlineRestoreError::GroupExists { version: Some(_), .. }));
-    stop(&hosts, target);
-    wait_for("the stop", || hosts[1].stopped_groups().contains(&target));
-    let stopped = refusal();
-    assert!(matches!(stopped, OnlineRestoreError::KeysUnknown(group) if group == target), "{stopped}");
 }
 
 #[test]

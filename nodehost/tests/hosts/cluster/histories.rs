@@ -219,8 +219,15 @@ fn a_restore_asks_for_the_deletion_of_a_group_only_if_it_would_then_succeed() {
     let all = hosts[1].cluster().restore(&before, OnlineRestoreOptions::default()).wait();
     assert!(matches!(all, Err(Refusal::NothingToRestore)), "{all:?}");
     split(&hosts, G, CHILD, 50);
-    assert_owned(restore(&hosts, 1, &before, &[G]), CHILD);
+    let check = || {
+        until("a decision", || match hosts[1].cluster().restore(&before, only(&[G]).check_rollback(true)).wait() {
+            Err(Refusal::RelativeUnavailable { .. }) => None,
+            outcome => Some(outcome),
+        })
+    };
+    assert_owned(check(), CHILD);
     delete(&hosts, CHILD);
+    assert_eq!(Vec::from_iter(check().unwrap().to_delete.iter().map(|it| (it.group, it.version))), [(G, None)]);
     assert!(matches!(restore(&hosts, 1, &before, &[G]), Err(Refusal::GroupExists { group: G, .. })));
     assert_eq!(hosts.read::<Counters>(1, G).to, 50);
     delete(&hosts, G);

@@ -58,7 +58,7 @@ fn needs_version(RangeView { group, descriptor, version, .. }: &RangeView) -> Fa
         descriptor.space
     );
     let mut details = describe_range(*group, descriptor);
-    details["version"] = json!(version.to_string());
+    details["version"] = json!(version);
     Failure { details, ..Failure::new("needs_version", message) }
 }
 

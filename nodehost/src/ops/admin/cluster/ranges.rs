@@ -21,7 +21,7 @@ pub(super) fn ranges(host: &NodeHost, args: Selection, reply: &mut Reply) -> Res
     let row = |RangeView { group, descriptor, version, leader, hosts, size, .. }: &RangeView| {
         let mut row = describe_range(*group, descriptor);
         (row["size"], row["leader"], row["hosts"]) = (json!(size), json!(leader), json!(hosts));
-        row["version"] = json!(version.to_string());
+        row["version"] = json!(version);
         row
     };
     reply.rows(&Vec::from_iter(ranges.iter().filter(|range| is_selected(&range.descriptor.space)).map(row)))?;

@@ -18,6 +18,8 @@ pub(super) struct Restore {
     dir: PathBuf,
     groups: Option<Vec<GroupId>>,
     dry_run: bool,
+    #[serde(default)]
+    check_rollback: bool,
     timeout_ms: ExportTimeout,
 }
 
@@ -28,7 +30,8 @@ pub(super) fn restore(host: &NodeHost, args: Restore, reply: &mut Reply) -> Resu
     }
     tracing::info!(dir = ?args.dir, dry_run = args.dry_run, "admin request: restore groups");
     let options = OnlineRestoreOptions::default().dry_run(args.dry_run).timeout(args.timeout_ms.millis());
-    let options = args.groups.into_iter().fold(options, OnlineRestoreOptions::groups);
+    let options =
+        args.groups.into_iter().fold(options.check_rollback(args.check_rollback), OnlineRestoreOptions::groups);
     let latest = Arc::new(Mutex::new(None));
     let shown = Arc::clone(&latest);
     let restore = host.cluster().restore_with_progress(args.dir, options, move |at| *latest.lock() = Some(at));
@@ -64,12 +67,8 @@ impl From<OnlineRestoreError> for Failure {
             E::Closed => ("closed", Value::Null),
             E::NotClusterBackup => ("not_cluster_backup", Value::Null),
             E::NothingToRestore => ("nothing_to_restore", Value::Null),
-            E::GroupExists { group, host, version } => {
-                let version = version.map(|version| version.to_string());
-                ("group_exists", json!({ "group": group, "host": host, "version": version }))
-            }
+            E::GroupExists { group, host } => ("group_exists", json!({ "group": group, "host": host })),
             E::KeysUnknown(group) => ("keys_unknown", json!({ "group": group })),
-            E::MergeIsRecent { group, retired } => ("merge_is_recent", json!({ "group": group, "retired": retired })),
             E::RangeHasGrown { group, gap } => ("range_has_grown", json!({ "group": group, "gap": gap })),
             E::RangeHasShrunk { group, gap } => ("range_has_shrunk", json!({ "group": group, "gap": gap })),
             E::KeysOwned { group, owner } => ("keys_owned", json!({ "group": group, "owner": owner })),
