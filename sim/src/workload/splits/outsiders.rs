@@ -108,7 +108,9 @@ impl Context {
 
         self.hold(hosts.clone()).await;
         self.wipe(hosts.clone()).await;
-        let stays_empty = hosts.len() == 1 && self.rng().chance(500);
+        // A group that was backed up with two voters needs both.
+        let mut groups = backup.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
+        let stays_empty = hosts.len() == 1 && self.rng().chance(500) && groups.all(|group| group.regrows_to.is_none());
         for host in hosts.iter().filter(|_| !stays_empty) {
             self.oracle.restored_late(*host, &self.restore_host(*host, backup, options).await);
         }
