@@ -80,6 +80,12 @@ fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
              --check-rollback checks",
         )?;
     }
+    for group in &report.returning {
+        out.line(format_args!(
+            "warning: after this restore the retired range {group} may serve again, with the rows that it had when it \
+             merged; a backup from after that merge has later ones, and should be restored first"
+        ))?;
+    }
     if report.groups.iter().any(|group| group.voters.len() < group.voters_wanted) {
         out.line("too few hosts take replicas, so some groups lack voters; add hosts, and the controller adds them")?;
     }

@@ -64,9 +64,12 @@ struct Turn {
 struct Work {
     plans: Vec<Planned>,
     to_delete: Vec<ReplacedGroup>,
+    /// One of those that is a range, and cannot tell its keys.
+    unknown: Option<GroupId>,
     /// See [`OnlineRestoreReport::unavailable`].
     unavailable: Vec<GroupId>,
     gaps: Vec<OwnershipFault>,
+    returning: Vec<GroupId>,
 }
 
 pub(super) async fn restore(
@@ -110,15 +113,20 @@ impl Coordinator {
         let census = self.census(&catalog).await?;
         let hosts = census.offers.keys().copied().collect();
         let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
-        let Work { plans, to_delete, unavailable, gaps } = self.plan(Arc::clone(&manifest), census).await?;
+        let Work { plans, to_delete, unknown, unavailable, gaps, returning } =
+            self.plan(Arc::clone(&manifest), census).await?;
         self.verify(&plans).await?;
+        // Last, since its remedy deletes the range.
+        if let Some(group) = unknown {
+            return Err(OnlineRestoreError::KeysUnknown(group));
+        }
         let groups = match lock {
             Some(lock) => self.carry_out(Turn { catalog, lock, hosts, stores }, &plans).await?,
             None => plans.iter().map(|plan| plan.report(plan.hosts.iter().copied())).collect(),
         };
         let existing = if self.options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
         let existing = existing - unavailable.len();
-        Ok(OnlineRestoreReport { dry_run, groups, existing, unavailable, gaps, to_delete })
+        Ok(OnlineRestoreReport { dry_run, groups, existing, unavailable, gaps, returning, to_delete })
     }
 
     async fn census(&self, catalog: &Catalog) -> Result<Census> {
@@ -139,12 +147,14 @@ impl Coordinator {
             (self.node.rpc().id(), self.options.clone());
         self.on_pool(move |dir, starter| {
             let read = |export: &BackupGroup| read_header(starter.export_disk(), dir, export);
-            let (before, mut to_delete) = (Owners::of(&census), Vec::new());
+            let (before, mut to_delete, mut unknown) = (Owners::of(&census), Vec::new(), None);
             if let Some(named) = named.as_ref().filter(|_| checks_rollback) {
                 let exports = manifest.groups.iter().filter(|export| named.contains(&export.group));
                 let keys = exports.filter_map(|export| read(export).map(|header| header.links.keys).transpose());
                 let keys = keys.collect::<Result<Vec<_>>>()?;
-                to_delete = Planner { manifest: &manifest, census: &census, own }.replaced(named, &keys)?;
+                to_delete = Planner { manifest: &manifest, census: &census, own }.replaced(named, &keys);
+                unknown =
+                    to_delete.iter().find(|it| it.version.is_none() && census.merges(it.group)).map(|it| it.group);
                 to_delete.iter().for_each(|replaced| census.assume_deleted(replaced.group));
             }
             let planner = Planner { manifest: &manifest, census: &census, own };
@@ -162,11 +172,13 @@ impl Coordinator {
             let unavailable = if named.is_none() { planner.unavailable(&plans) } else { Vec::new() };
             let imported = plans.iter().zip(headers).filter(|(plan, _)| plan.record.is_some());
             let keys = imported.filter_map(|(plan, header)| Some((plan.life.group, header.links.keys?)));
-            let after = before.clone().without(&to_delete).with(keys);
-            before.check_kept(&to_delete, &after)?;
+            let keys = Vec::from_iter(keys);
+            before.check_kept(&to_delete, &keys)?;
+            let returning = before.returning(&to_delete, &keys);
+            let after = before.without(&to_delete).with(keys);
             let others = manifest.groups.iter().map(|export| export.group).filter(|_| named.is_none());
             let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group), others);
-            Ok(Work { plans, to_delete, unavailable, gaps })
+            Ok(Work { plans, to_delete, unknown, unavailable, gaps, returning })
         })
         .await
     }

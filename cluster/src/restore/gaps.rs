@@ -52,6 +52,27 @@ impl Owners {
         self.gaps().into_iter().filter(|gap| spaces.contains(&gap.space)).take(FAULTS_MAX).collect()
     }
 
+    /// The first retired ranges that may serve again after the restore of these `exports`, unless they are `deleted` first.
+    /// Such a range has no successor, and begins within an older export or at its end.
+    pub(super) fn returning(&self, deleted: &[ReplacedGroup], exports: &[(GroupId, RangeDescriptor)]) -> Vec<GroupId> {
+        let gaps = self.clone().without(deleted).gaps();
+        let is_replaced = |group| deleted.iter().any(|it| it.group == group) || exports.iter().any(|it| it.0 == group);
+        let may_return = |retired: &RangeDescriptor| {
+            let (space, start) = (&retired.space, &retired.start);
+            let is_free = |gap: &OwnershipFault| {
+                gap.space == *space && gap.start <= *start && gap.end.as_ref().is_none_or(|end| end > start)
+            };
+            let reaches = |(_, keys): &(GroupId, RangeDescriptor)| {
+                let is_older = keys.space == *space && keys.generation <= retired.generation;
+                is_older && keys.start <= *start && keys.end.as_ref().is_none_or(|end| end >= start)
+            };
+            gaps.iter().any(is_free) && exports.iter().any(reaches)
+        };
+        let retired = self.ranges.iter().filter(|(_, keys)| keys.state == RangeState::Retired);
+        let returning = retired.filter(|(group, keys)| may_return(keys) && !is_replaced(**group));
+        returning.map(|(group, _)| *group).take(FAULTS_MAX).collect()
+    }
+
     /// Becomes what it would be after the deletion of these groups.
     pub(super) fn without(mut self, deleted: &[ReplacedGroup]) -> Self {
         // A key space that is left without ranges is still one gap.
@@ -61,11 +82,20 @@ impl Owners {
         self
     }
 
-    /// Fails if one of the `replaced` ranges has keys that nothing owns `after` the restore.
-    pub(super) fn check_kept(&self, replaced: &[ReplacedGroup], after: &Self) -> Result<(), OnlineRestoreError> {
-        let gaps = after.gaps();
+    /// Fails if one of the `replaced` ranges has keys outside the `exports`. Other ranges do not count: the hosts answer
+    /// at different moments, so one may since have merged into a replaced one.
+    pub(super) fn check_kept(
+        &self,
+        replaced: &[ReplacedGroup],
+        exports: &[(GroupId, RangeDescriptor)],
+    ) -> Result<(), OnlineRestoreError> {
+        let gaps = gaps(exports.iter().map(|(group, keys)| (*group, keys)));
         for &ReplacedGroup { group, .. } in replaced {
-            if let Some(gap) = self.ranges.get(&group).and_then(|keys| first_met(&gaps, keys)) {
+            if let Some(keys) = self.ranges.get(&group)
+                && let Some(mut gap) = first_met(&gaps, keys)
+            {
+                gap.start = keys.start.clone().max(gap.start);
+                gap.end = keys.end.iter().chain(&gap.end).min().cloned();
                 return Err(OnlineRestoreError::RangeHasGrown { group, gap });
             }
         }
@@ -87,4 +117,24 @@ impl Owners {
 /// The first of the `gaps` of which this range claims keys.
 fn first_met(gaps: &[OwnershipFault], keys: &RangeDescriptor) -> Option<Box<OwnershipFault>> {
     gaps.iter().find(|gap| keys.state != RangeState::Retired && meets(gap, keys)).cloned().map(Box::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_that_one_host_still_reports_does_not_excuse_the_keys_that_it_has_lost_in_a_merge() {
+        let range = |start: &str, end: Option<&str>, generation| {
+            RangeDescriptor::new("kv", start.into(), end.map(Vec::from), generation)
+        };
+        let ranges = [(GroupId(1), range("", None, 7)), (GroupId(2), range("m", None, 3))].into();
+        let (owners, replaced) = (Owners { ranges, uncertain: BTreeSet::new() }, GroupId(1));
+        let exports = [(GroupId(1), range("", Some("m"), 2)), (GroupId(2), range("m", None, 3))];
+        let check = |exports| owners.check_kept(&[ReplacedGroup { group: replaced, version: None }], exports);
+        assert!(
+            matches!(check(&exports[..1]), Err(OnlineRestoreError::RangeHasGrown { gap, .. }) if gap.start == b"m")
+        );
+        assert!(check(&exports).is_ok());
+    }
 }

@@ -71,17 +71,13 @@ pub(super) struct Planner<'a> {
 impl Planner<'_> {
     /// What a rollback of the `named` groups replaces: those that exist, also from an earlier import, and all ranges with
     /// any of the `keys` of their exports. Retired ranges go first, since they could return with later rows.
-    pub(super) fn replaced(&self, named: &BTreeSet<GroupId>, keys: &[RangeDescriptor]) -> Result<Vec<ReplacedGroup>> {
+    pub(super) fn replaced(&self, named: &BTreeSet<GroupId>, keys: &[RangeDescriptor]) -> Vec<ReplacedGroup> {
         let census = self.census;
         let is_named = |group: GroupId| named.contains(&group) && !census.holders(group).is_empty();
         let has_keys = |group| census.descriptor(group).is_some_and(|own| keys.iter().any(|it| claims_any(it, own)));
         let mut groups = Vec::from_iter(census.groups().into_iter().filter(|it| is_named(*it) || has_keys(*it)));
         groups.sort_by_key(|group| census.descriptor(*group).is_none_or(|own| own.state != RangeState::Retired));
-        let replace = |group| match census.version(group) {
-            None if census.merges(group) => Err(OnlineRestoreError::KeysUnknown(group)),
-            version => Ok(ReplacedGroup { group, version }),
-        };
-        groups.into_iter().map(replace).collect()
+        groups.into_iter().map(|group| ReplacedGroup { group, version: census.version(group) }).collect()
     }
 
     /// The `named` groups, or else those of the backup that do not exist.

@@ -23,6 +23,10 @@ pub struct OnlineRestoreReport {
     /// [`Cluster::ranges`](crate::Cluster::ranges).
     #[serde(default)]
     pub gaps: Vec<OwnershipFault>,
+    /// The first 100 retired ranges that may serve again after this restore, with the rows that they had when they merged.
+    /// If another backup has later rows of their keys, restore those first.
+    #[serde(default)]
+    pub returning: Vec<GroupId>,
     /// In the [check of a rollback](crate::restore::OnlineRestoreOptions::check_rollback): the named groups that exist,
     /// and all other ranges that have keys of their exports. They must be deleted before the restore, in this order.
     #[serde(default)]

@@ -111,6 +111,9 @@ fn a_rollback_is_refused_if_any_range_reaches_beyond_it_or_cannot_tell() {
     wait_for("the stop", || hosts[1].stopped_groups().contains(&first));
     let stopped = check(&hosts, backup.path(), &[first]).unwrap_err();
     assert!(matches!(stopped, OnlineRestoreError::KeysUnknown(group) if group == first), "{stopped}");
+    // Its remedy deletes the range, so a backup that cannot replace it is refused first.
+    let unusable = check(&hosts, backup.path(), &[first, child]).unwrap_err();
+    assert!(matches!(unusable, OnlineRestoreError::Backup(_)), "{unusable}");
 }
 
 #[test]
@@ -240,4 +243,22 @@ fn an_incomplete_deletion_is_continued_by_its_repeat() {
     };
     wait_for("the deletion", is_incomplete);
     wait_for("its repeat", is_incomplete);
+}
+
+#[test]
+fn the_check_names_a_retired_range_that_the_rollback_brings_back() {
+    let (hosts, kv, [first, second], backup) = two_ranges();
+    divide(&kv, "f");
+    kv.merge_at("m").wait().unwrap();
+    at_rest(&hosts[1], RangeState::Retired);
+    hosts[1].cluster().delete_group(range_of(&kv, "x").group, TIMEOUT).wait().unwrap();
+    let returning = |groups: &[GroupId]| {
+        let options = OnlineRestoreOptions::default().groups(groups.iter().copied()).check_rollback(true);
+        hosts[1].cluster().restore(backup.path(), options).wait().unwrap().returning
+    };
+    assert_eq!((returning(&[first]), returning(&[first, second])), (vec![second], vec![]));
+    delete(&hosts, first, version(&hosts, first)).unwrap();
+    let report = hosts[1].cluster().restore(backup.path(), OnlineRestoreOptions::default().groups([first])).wait();
+    assert_eq!(report.unwrap().returning, [second]);
+    assert_eq!(get_all(&kv), ["old", "old", "new"]);
 }
