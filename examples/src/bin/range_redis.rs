@@ -108,6 +108,11 @@ impl Server {
                     resp::write_simple(out, &format!("{} {}", range.group, range.span));
                 }
             }
+            (b"SPLIT", &[key]) => {
+                kv.split_at(key).wait()?;
+                kv.release_boundary(key).wait()?;
+                resp::write_simple(out, "OK");
+            }
             (b"MERGE", &[key]) => {
                 let start = kv.list(Span::key(key)).wait()?.remove(0).span.start().to_vec();
                 kv.merge_at(start).wait()?;

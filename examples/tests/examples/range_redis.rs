@@ -38,6 +38,7 @@ fn it_serves_redis_commands_across_ranges_and_a_restart() {
         ("INCR count", Reply::Integer(1)),
         ("INCR count", Reply::Integer(2)),
         ("INCR boat", Reply::Error("ERR value is not an integer or out of range".into())),
+        ("SPLIT c", Reply::Simple("OK".into())),
         ("DEL count", Reply::Integer(1)),
         ("DEL count", Reply::Integer(0)),
         ("KEYS b?*", Reply::Error("ERR the pattern must be a prefix and a star".into())),
@@ -46,7 +47,7 @@ fn it_serves_redis_commands_across_ranges_and_a_restart() {
         assert_eq!(ask(&mut client, command), reply, "{command}");
     }
     (1..=3).for_each(|key| drop(ask(&mut client, &format!("SET k{key} {}", "v".repeat(1_500)))));
-    wait_for("splits", || matches!(ask(&mut client, "RANGES"), Reply::Array(ranges) if ranges.len() >= 3));
+    wait_for("splits", || matches!(ask(&mut client, "RANGES"), Reply::Array(ranges) if ranges.len() >= 4));
     assert!(process.terminate().unwrap().success());
 
     let (_process, mut client) = start();
