@@ -110,12 +110,19 @@ impl Coordinator {
             true => turn::yield_to_others(node, &catalog, None).await.map(|()| None)?,
             false => Some(turn::take(node, &catalog).await?),
         };
+        if let Some(named) = self.options.groups.as_ref().filter(|_| self.options.checks_rollback) {
+            // First, since the remedies of later refusals delete groups.
+            self.verify(manifest.groups.iter().copied().filter(|export| named.contains(&export.group)).collect())
+                .await?;
+        }
         let census = self.census(&catalog).await?;
         let hosts = census.offers.keys().copied().collect();
         let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
         let Work { plans, to_delete, unknown, unavailable, gaps, returning } =
             self.plan(Arc::clone(&manifest), census).await?;
-        self.verify(&plans).await?;
+        if !self.options.checks_rollback {
+            self.verify(plans.iter().filter(|plan| plan.record.is_some()).map(|plan| plan.export).collect()).await?;
+        }
         // Last, since its remedy deletes the range.
         if let Some(group) = unknown {
             return Err(OnlineRestoreError::KeysUnknown(group));
@@ -183,8 +190,7 @@ impl Coordinator {
         .await
     }
 
-    async fn verify(&self, plans: &[Planned]) -> Result<()> {
-        let exports = Vec::from_iter(plans.iter().filter(|plan| plan.record.is_some()).map(|plan| plan.export));
+    async fn verify(&self, exports: Vec<BackupGroup>) -> Result<()> {
         for (done, &export) in exports.iter().enumerate() {
             self.report(OnlineRestorePhase::Verify, done, exports.len());
             self.on_pool(move |dir, _| Ok(dir.verify(&export)?)).await?;

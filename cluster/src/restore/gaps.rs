@@ -53,24 +53,31 @@ impl Owners {
     }
 
     /// The first retired ranges that may serve again after the restore of these `exports`, unless they are `deleted` first.
-    /// Such a range has no successor, and begins within an older export or at its end.
+    /// Such a range has no successor, and overlaps or follows an older export, or another that returns.
     pub(super) fn returning(&self, deleted: &[ReplacedGroup], exports: &[(GroupId, RangeDescriptor)]) -> Vec<GroupId> {
         let gaps = self.clone().without(deleted).gaps();
         let is_replaced = |group| deleted.iter().any(|it| it.group == group) || exports.iter().any(|it| it.0 == group);
-        let may_return = |retired: &RangeDescriptor| {
-            let (space, start) = (&retired.space, &retired.start);
+        let is_retired = |group, keys: &RangeDescriptor| keys.state == RangeState::Retired && !is_replaced(group);
+        let mut retired = Vec::from_iter(self.ranges.iter().filter(|(group, keys)| is_retired(**group, keys)));
+        retired.sort_by_key(|(_, keys)| (&keys.start, keys.generation));
+        let (mut claims, mut returning) = (Vec::from_iter(exports.iter().map(|(_, keys)| keys)), Vec::new());
+        for (group, own) in retired {
+            let (space, start) = (&own.space, &own.start);
             let is_free = |gap: &OwnershipFault| {
                 gap.space == *space && gap.start <= *start && gap.end.as_ref().is_none_or(|end| end > start)
             };
-            let reaches = |(_, keys): &(GroupId, RangeDescriptor)| {
-                let is_older = keys.space == *space && keys.generation <= retired.generation;
-                is_older && keys.start <= *start && keys.end.as_ref().is_none_or(|end| end >= start)
+            let touches = |keys: &&RangeDescriptor| {
+                keys.space == *space
+                    && keys.generation <= own.generation
+                    && own.end.as_ref().is_none_or(|end| *end > keys.start)
+                    && keys.end.as_ref().is_none_or(|end| end >= start)
             };
-            gaps.iter().any(is_free) && exports.iter().any(reaches)
-        };
-        let retired = self.ranges.iter().filter(|(_, keys)| keys.state == RangeState::Retired);
-        let returning = retired.filter(|(group, keys)| may_return(keys) && !is_replaced(**group));
-        returning.map(|(group, _)| *group).take(FAULTS_MAX).collect()
+            if returning.len() < FAULTS_MAX && gaps.iter().any(is_free) && claims.iter().any(touches) {
+                claims.push(own);
+                returning.push(*group);
+            }
+        }
+        returning
     }
 
     /// Becomes what it would be after the deletion of these groups.

@@ -113,7 +113,7 @@ impl Spans {
     }
 }
 
-/// Whether `owner` has keys of the `restored` range by a line that has begun a new epoch, and that the backup rules out.
+/// Whether `owner` has keys of the `restored` range by a line that the backup rules out.
 fn has_gone_back(census: &Census, backup: &BackupManifest, owner: GroupId, restored: GroupId) -> bool {
     let export = |group| backup.groups.binary_search_by_key(&group, |it| it.group).ok().map(|at| backup.groups[at]);
     let is_renewed = |group| census.last_epoch(group) > export(group).map_or(FIRST_EPOCH, |export| export.epoch);
@@ -135,8 +135,8 @@ fn has_gone_back(census: &Census, backup: &BackupManifest, owner: GroupId, resto
         if is_listed(group) {
             // Only a merge takes keys from one range of the backup to another.
             return has_new_epoch && group != restored && census.record(restored).is_some_and(is_lost);
-        } else if is_renewed(group) && existed(group, split) {
-            // It had merged into another by the time of the backup.
+        } else if existed(group, split) {
+            // It had merged into another by the time of the backup, and has been recovered, or has returned from retirement.
             return true;
         }
     }

@@ -28,12 +28,17 @@ impl Member<'_> {
 /// By first key.
 struct View<'a>(Vec<Member<'a>>);
 
-/// The ranges that need not wait, except those that are only to be sealed.
+/// The ranges that need not wait, except those that are sealed after their merge delay.
 pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>) -> Vec<(GroupId, Verdict)> {
     let view = View::of(ranges);
     // A stale replica of any range may claim keys whose owner was lost, so no rival in the view shows whom to outrank.
     let tenure = ranges.values().map(Descriptor::highest_tenure).fold(CHECKED_TENURE, u64::max);
+    let obsolete = view.0.iter().filter(|own| view.is_obsolete(own));
+    let obsolete = BTreeSet::from_iter(obsolete.map(|own| own.range.span.start()));
     let verdict = |own: &Member<'_>| match own.range.state() {
+        // No check may follow once it serves.
+        State::Checking if own.range.span.end().is_some_and(|end| obsolete.contains(end)) => None,
+        State::Retired if view.is_obsolete(own) => Some(Verdict::Seal),
         State::Checking => view.of_checking(own, Verdict::ResumeAbove(tenure)),
         State::Frozen(merge) if !ranges.contains_key(&merge.target) => Some(view.without_target(own, merge)),
         State::Retired => view.can_revive(own).then_some(Verdict::Revive),
@@ -111,6 +116,21 @@ impl<'a> View<'a> {
             (is_later || state.published().serves()) && before.is_in(&range.span)
         };
         if self.0.iter().any(succeeds) { Verdict::Doubt } else { Verdict::Retire }
+    }
+
+    /// Whether others serve all keys of a retired range whose neighbour has gone back. It would return with old rows if
+    /// they were lost.
+    fn is_obsolete(&self, own: &Member<'_>) -> bool {
+        if *own.range.state() != State::Retired || !own.follows_older {
+            return false;
+        }
+        let mut last = None;
+        while let Some(rest) = own.range.span.rest_after(last) {
+            let mut serving = self.rivals(own).map(|other| other.range).filter(|it| it.state().published().serves());
+            let Some(owner) = serving.find(|range| range.span.contains(rest.start())) else { return false };
+            last = Some(&owner.span);
+        }
+        true
     }
 
     fn can_revive(&self, own: &Member<'_>) -> bool {

@@ -262,3 +262,15 @@ fn the_check_names_a_retired_range_that_the_rollback_brings_back() {
     assert_eq!(report.unwrap().returning, [second]);
     assert_eq!(get_all(&kv), ["old", "old", "new"]);
 }
+
+#[test]
+fn a_retired_range_whose_keys_are_served_does_not_outlast_the_rollback_of_its_target() {
+    let (hosts, kv, [first, second], backup) = two_ranges();
+    kv.merge_at("m").wait().unwrap();
+    divide(&kv, "m");
+    kv.put("x", "newest").wait().unwrap();
+    assert_eq!(roll_back(&hosts, backup.path(), &[first]), [first]);
+    assert_eq!(get_all(&kv), ["old", "old", "newest"]);
+    // It would return if the other range were lost.
+    wait_for("its deletion", || hosts.holders(second).is_empty());
+}
