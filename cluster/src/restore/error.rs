@@ -64,9 +64,9 @@ pub enum OnlineRestoreError {
     },
     /// No groups were named, and the backup has keys without an owner only in a range that still exists.
     #[error(
-        "{gap}, and the backup has them in range {group}, which still exists without them; if `longboat cluster ranges` \
-         keeps showing that gap, only a rollback of that range brings them back, and its later writes are then lost; \
-         check it first with `--groups {group} --check-rollback`"
+        "{gap}, and the backup has them in range {group}, which still exists but does not serve them; if `longboat \
+         cluster ranges` keeps showing that gap, only a rollback of that range brings them back, and its later writes \
+         are then lost; check it first with `--groups {group} --check-rollback`"
     )]
     RangeHasShrunk {
         /// The range.

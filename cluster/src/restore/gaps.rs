@@ -4,7 +4,7 @@
 //! retired range owns nothing here, although it may yet take its keys back.
 
 use super::census::Census;
-use super::spans::meets;
+use super::spans::{Ranks, meets};
 use super::{OnlineRestoreError, ReplacedGroup};
 use crate::ownership::{FAULTS_MAX, OwnershipFault, gaps};
 use longboat_raft::GroupId;
@@ -54,7 +54,12 @@ impl Owners {
 
     /// The first retired ranges that may serve again after the restore of these `exports`, unless they are `deleted` first.
     /// Such a range has no successor, and overlaps or follows an older export, or another that returns.
-    pub(super) fn returning(&self, deleted: &[ReplacedGroup], exports: &[(GroupId, RangeDescriptor)]) -> Vec<GroupId> {
+    pub(super) fn returning(
+        &self,
+        deleted: &[ReplacedGroup],
+        exports: &[(GroupId, RangeDescriptor)],
+        ranks: Ranks,
+    ) -> Vec<GroupId> {
         let gaps = self.clone().without(deleted).gaps();
         let is_replaced = |group| deleted.iter().any(|it| it.group == group) || exports.iter().any(|it| it.0 == group);
         let is_retired = |group, keys: &RangeDescriptor| keys.state == RangeState::Retired && !is_replaced(group);
@@ -68,7 +73,7 @@ impl Owners {
             };
             let touches = |keys: &&RangeDescriptor| {
                 keys.space == *space
-                    && keys.generation <= own.generation
+                    && (keys.generation == own.generation || ranks.may_outrank(own, keys))
                     && own.end.as_ref().is_none_or(|end| *end > keys.start)
                     && keys.end.as_ref().is_none_or(|end| end >= start)
             };
@@ -99,10 +104,8 @@ impl Owners {
         let gaps = gaps(exports.iter().map(|(group, keys)| (*group, keys)));
         for &ReplacedGroup { group, .. } in replaced {
             if let Some(keys) = self.ranges.get(&group)
-                && let Some(mut gap) = first_met(&gaps, keys)
+                && let Some(gap) = first_met(&gaps, keys)
             {
-                gap.start = keys.start.clone().max(gap.start);
-                gap.end = keys.end.iter().chain(&gap.end).min().cloned();
                 return Err(OnlineRestoreError::RangeHasGrown { group, gap });
             }
         }
@@ -121,9 +124,11 @@ impl Owners {
     }
 }
 
-/// The first of the `gaps` of which this range claims keys.
+/// The keys that this range claims of the first of the `gaps` that it meets.
 fn first_met(gaps: &[OwnershipFault], keys: &RangeDescriptor) -> Option<Box<OwnershipFault>> {
-    gaps.iter().find(|gap| keys.state != RangeState::Retired && meets(gap, keys)).cloned().map(Box::new)
+    let gap = gaps.iter().find(|gap| keys.state != RangeState::Retired && meets(gap, keys))?;
+    let (start, end) = ((&keys.start).max(&gap.start).clone(), keys.end.iter().chain(&gap.end).min().cloned());
+    Some(Box::new(OwnershipFault { start, end, ..gap.clone() }))
 }
 
 #[cfg(test)]

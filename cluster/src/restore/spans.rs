@@ -4,7 +4,7 @@
 
 use super::OnlineRestoreError;
 use super::census::Census;
-use crate::backup::BackupManifest;
+use crate::backup::{BackupGroup, BackupManifest};
 use crate::catalog::GroupRecord;
 use crate::ownership::{OwnershipFault, gaps, ownership_faults};
 use crate::survey::Links;
@@ -25,6 +25,23 @@ pub(super) struct Spans {
     unknown: BTreeMap<String, GroupId>,
     /// The restored groups all of whose keys have existing owners.
     taken_over: BTreeSet<GroupId>,
+}
+
+/// Predicts which of two ranges the check of their keys will prefer.
+#[derive(Clone, Copy)]
+pub(super) struct Ranks {
+    /// A range has begun a new epoch since the backup. Generations may then have gone back, while ranks have risen.
+    is_unordered: bool,
+}
+
+impl Ranks {
+    pub(super) fn since(census: &Census, backup: Option<&BackupManifest>) -> Self {
+        Self { is_unordered: backup.is_some_and(|backup| renewed_ranges(census, backup).next().is_some()) }
+    }
+
+    pub(super) fn may_outrank(self, existing: &RangeDescriptor, restored: &RangeDescriptor) -> bool {
+        self.is_unordered || existing.generation > restored.generation
+    }
 }
 
 impl Spans {
@@ -68,8 +85,10 @@ impl Spans {
                 spans.overlaps.extend([(one, other), (other, one)]);
             }
         }
+        let ranks = Ranks::since(census, backup);
         for (group, keys) in &new {
-            let cutting = existing.iter().find(|(_, other)| would_cut_short(other, keys, &gaps));
+            let cuts = |other| ranks.may_outrank(other, keys) && would_cut_short(other, keys, &gaps);
+            let cutting = existing.iter().find(|(_, other)| cuts(other));
             spans.overlaps.extend(cutting.map(|(other, _)| (*group, *other)));
         }
         backup.into_iter().for_each(|backup| spans.refuse_outdated(census, backup, restored, &existing));
@@ -85,10 +104,16 @@ impl Spans {
         restored: &BTreeMap<GroupId, Links>,
         existing: &[(GroupId, &RangeDescriptor)],
     ) {
+        // The rows of such a range may have passed to any range before it.
+        let may_be_merged = |group| {
+            let is_retired = census.descriptor(group).is_some_and(|keys| keys.state == RangeState::Retired);
+            is_retired || census.record(group).is_some_and(GroupRecord::is_deleted)
+        };
+        let has_merged_renewed = renewed_ranges(census, backup).any(may_be_merged);
         for (&group, keys) in restored.iter().filter_map(|(group, links)| Some((group, links.keys.as_ref()?))) {
             let is_outdated = |(other, range): &&(GroupId, &RangeDescriptor)| {
                 let is_behind = range.generation <= keys.generation && census.last_epoch(*other) > FIRST_EPOCH;
-                is_behind || has_gone_back(census, backup, *other, group)
+                is_behind || has_gone_back(census, backup, *other, group, has_merged_renewed)
             };
             let mut rivals = existing.iter().filter(|(_, range)| claims_any(range, keys));
             if let Some((owner, _)) = rivals.find(is_outdated) {
@@ -113,10 +138,35 @@ impl Spans {
     }
 }
 
-/// Whether `owner` has keys of the `restored` range by a line that the backup rules out.
-fn has_gone_back(census: &Census, backup: &BackupManifest, owner: GroupId, restored: GroupId) -> bool {
-    let export = |group| backup.groups.binary_search_by_key(&group, |it| it.group).ok().map(|at| backup.groups[at]);
-    let is_renewed = |group| census.last_epoch(group) > export(group).map_or(FIRST_EPOCH, |export| export.epoch);
+fn export_of(backup: &BackupManifest, group: GroupId) -> Option<BackupGroup> {
+    backup.groups.binary_search_by_key(&group, |it| it.group).ok().map(|at| backup.groups[at])
+}
+
+/// Whether the group has begun an epoch that the backup does not have.
+fn is_renewed(census: &Census, backup: &BackupManifest, group: GroupId) -> bool {
+    census.last_epoch(group) > export_of(backup, group).map_or(FIRST_EPOCH, |export| export.epoch)
+}
+
+/// The ranges that have begun an epoch since the backup, also those that are deleted by now.
+fn renewed_ranges<'a>(census: &'a Census, backup: &'a BackupManifest) -> impl Iterator<Item = GroupId> + 'a {
+    let deleted = backup.cluster.iter().flat_map(|cluster| &cluster.deleted);
+    let ended = BTreeMap::from_iter(deleted.map(|it| (it.group, it.epoch)));
+    let had_ended = move |group: GroupId| ended.get(&group).is_some_and(|epoch| *epoch >= census.last_epoch(group));
+    let ranges = census.groups().into_iter().filter(|group| census.merges(*group));
+    ranges.filter(move |group| is_renewed(census, backup, *group) && !had_ended(*group))
+}
+
+/// Whether `owner` has keys of the `restored` range by a line that the backup rules out. With `has_new_epoch`, it may have
+/// rows of a new epoch without having had one.
+fn has_gone_back(
+    census: &Census,
+    backup: &BackupManifest,
+    owner: GroupId,
+    restored: GroupId,
+    mut has_new_epoch: bool,
+) -> bool {
+    let export = |group| export_of(backup, group);
+    let is_renewed = |group| is_renewed(census, backup, group);
     let is_listed = |group| export(group).is_some() || backup.skipped.iter().any(|skipped| skipped.group == group);
     let existed = |group: GroupId, split: Split| {
         let was_allocated = backup.cluster.as_ref().is_some_and(|cluster| group < cluster.next_id);
@@ -129,13 +179,16 @@ fn has_gone_back(census: &Census, backup: &BackupManifest, owner: GroupId, resto
     // A merge leaves no record of a first life.
     let is_lost =
         |record: &GroupRecord| !record.is_deleted() || (record.epoch == FIRST_EPOCH && record.factory.is_some());
-    let mut has_new_epoch = false;
-    for (group, split) in line_of(census, owner) {
+    let line = line_of(census, owner);
+    // A range that splits off after its ancestor's export may have got its ID before the end of the backup.
+    let follows_export = |(parent, index): (GroupId, Index)| Some(index > export(parent)?.index);
+    let is_later = line.iter().find_map(|(_, split)| split.and_then(follows_export)) == Some(true);
+    for (group, split) in line {
         has_new_epoch |= is_renewed(group);
         if is_listed(group) {
             // Only a merge takes keys from one range of the backup to another.
             return has_new_epoch && group != restored && census.record(restored).is_some_and(is_lost);
-        } else if existed(group, split) {
+        } else if (is_renewed(group) || !is_later) && existed(group, split) {
             // It had merged into another by the time of the backup, and has been recovered, or has returned from retirement.
             return true;
         }
@@ -168,7 +221,6 @@ fn would_cut_short(other: &RangeDescriptor, restored: &RangeDescriptor, gaps: &[
     };
     other.state == RangeState::Retired
         && other.space == restored.space
-        && other.generation > restored.generation
         && other.end.as_ref().is_some_and(|end| *end > restored.start && is_before(end, &restored.end))
         && gaps.iter().any(has_start)
 }

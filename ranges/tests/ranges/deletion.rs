@@ -31,7 +31,7 @@ fn check(hosts: &Hosts, backup: &Path, groups: &[GroupId]) -> Result<Vec<Replace
 }
 
 /// Follows the runbook, and returns the groups that it has deleted.
-fn roll_back(hosts: &Hosts, backup: &Path, groups: &[GroupId]) -> Vec<GroupId> {
+pub(crate) fn roll_back(hosts: &Hosts, backup: &Path, groups: &[GroupId]) -> Vec<GroupId> {
     at_rest(&hosts[1], RangeState::Retired);
     let replaced = check(hosts, backup, groups).unwrap();
     replaced.iter().for_each(|it| delete(hosts, it.group, it.version.unwrap()).unwrap());

@@ -302,26 +302,3 @@ fn a_retired_range_that_would_cut_a_restored_one_short_is_noticed_if_no_range_is
     assert!(restore().unwrap().is_complete());
     assert_eq!(kv.get("x").wait().unwrap(), Some("saved".into()));
 }
-
-#[test]
-fn a_restored_range_does_not_yield_to_one_that_has_returned_with_older_rows() {
-    let (hosts, [older, newer]) = (start(1, |_| manual_store(NEVER)), [temp_dir(), temp_dir()]);
-    let kv = create::<Kv>(&hosts, "kv", 1);
-    ["m", "t"].into_iter().for_each(|boundary| divide(&kv, boundary));
-    let [middle, last] = ["n", "x"].map(|key| range_of(&kv, key).group);
-    back_up_whole(&hosts, older.path());
-    kv.merge_at("t").wait().unwrap();
-    at_rest(&hosts[1], RangeState::Retired);
-    hosts[1].cluster().delete_group(last, TIMEOUT).wait().unwrap();
-    kv.merge_at("m").wait().unwrap();
-    at_rest(&hosts[1], RangeState::Retired);
-    kv.put("n", "newest").wait().unwrap();
-    back_up_whole(&hosts, newer.path());
-    delete_range(&hosts, &kv, "a");
-
-    let all = OnlineRestoreOptions::default;
-    assert_eq!(hosts[1].cluster().restore(older.path(), all().groups([last])).wait().unwrap().returning, [middle]);
-    assert_eq!(kv.get("n").wait().unwrap(), None);
-    let refusal = hosts[1].cluster().restore(newer.path(), all()).wait().unwrap_err();
-    assert!(matches!(refusal, OnlineRestoreError::KeysOwned { owner, .. } if owner == middle), "{refusal}");
-}

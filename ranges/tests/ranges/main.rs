@@ -17,6 +17,7 @@ mod merges;
 #[path = "../../../nodehost/tests/hosts/older_store.rs"]
 mod older_store;
 mod operations;
+mod outdated;
 mod ownership;
 mod random;
 mod seeds;
