@@ -55,6 +55,8 @@ pub(crate) enum State {
     Retired,
     /// It will never serve again, and may be deleted.
     Sealed,
+    /// It is retired, and a check has found that another range has later rows of its first key.
+    Superseded,
 }
 
 /// A recovery repeats generations, so a condition also names the epoch.
@@ -96,7 +98,7 @@ impl State {
             Self::Reserved(_) | Self::Committed(_) | Self::Aborted(_) => RangeState::Merging,
             Self::Frozen(_) => RangeState::Frozen,
             Self::Checking => RangeState::Checking,
-            Self::Retired | Self::Sealed => RangeState::Retired,
+            Self::Retired | Self::Superseded | Self::Sealed => RangeState::Retired,
         }
     }
 
@@ -109,7 +111,7 @@ impl State {
     pub(crate) fn merge(&self) -> Option<&Merge> {
         match self {
             Self::Reserved(merge) | Self::Committed(merge) | Self::Aborted(merge) | Self::Frozen(merge) => Some(merge),
-            Self::Serving | Self::Checking | Self::Retired | Self::Sealed => None,
+            Self::Serving | Self::Checking | Self::Retired | Self::Superseded | Self::Sealed => None,
         }
     }
 }

@@ -81,20 +81,22 @@ impl Descriptor {
 
     fn obey(&mut self, verdict: &Verdict) -> Option<State> {
         Some(match (verdict, self.state()) {
-            (Verdict::Doubt, State::Frozen(_)) | (Verdict::Revive, State::Retired) => State::Checking,
+            (Verdict::Doubt, State::Frozen(_)) | (Verdict::Revive, State::Retired | State::Superseded) => {
+                State::Checking
+            }
             (Verdict::Resume, State::Checking) => self.resume(0),
             (Verdict::ResumeAbove(tenure), State::Checking) => self.resume(*tenure),
             (Verdict::Retire, State::Frozen(merge)) => {
                 let target = merge.target_version;
                 self.retire(target)
             }
-            (Verdict::Yield(key), State::Checking) if key == self.span.start() => State::Retired,
+            (Verdict::Yield(key), State::Checking | State::Retired) if key == self.span.start() => State::Superseded,
             (Verdict::Yield(key), State::Checking) => {
                 self.span = self.span.before(key);
                 self.standing.annex.take_if(|(start, _)| *start >= *key);
                 State::Checking
             }
-            (Verdict::Seal, State::Retired) => State::Sealed,
+            (Verdict::Seal, State::Retired | State::Superseded) => State::Sealed,
             _ => return None,
         })
     }

@@ -56,7 +56,7 @@ impl<M: RangeMachine> Settler<M> {
                 State::Frozen(_) => STEP_TIMEOUT,
                 State::Committed(merge) | State::Aborted(merge) => merge.timeout,
                 // Clients may still retry their commands.
-                State::Retired => space.limits.merge_delay,
+                State::Retired | State::Superseded => space.limits.merge_delay,
                 State::Checking | State::Sealed => Duration::ZERO,
             };
             let age = space.now().saturating_sub(changed_at);
@@ -93,8 +93,8 @@ impl<M: RangeMachine> Settler<M> {
                     None => self.check().await,
                 }
             }
-            State::Retired if self.space.is_held() => Ok(()),
-            State::Retired => {
+            State::Retired | State::Superseded if self.space.is_held() => Ok(()),
+            State::Retired | State::Superseded => {
                 if self.confirm_served(&range).await.is_ok() {
                     return self.obey(group, &range, Verdict::Seal).await;
                 }

@@ -1,6 +1,7 @@
 //! The check: what becomes of the ranges that do not serve, given all descriptors of one moment. Makes no calls.
 //!
-//! Invariant: a range announces its claim before it looks for others, and serves only once they have withdrawn theirs.
+//! Invariants: a range announces its claim before it looks for others, and serves only once they have withdrawn theirs. A
+//! retired range revives only while another is checking.
 
 use crate::descriptor::{CHECKED_TENURE, Descriptor, Merge, State};
 use crate::machine::message::Target;
@@ -14,7 +15,7 @@ struct Member<'a> {
     range: &'a Descriptor,
     /// The places of the members whose spans or reservations meet its own.
     rivals: Vec<usize>,
-    /// A range that is not retired ends at its first key, and has no higher generation.
+    /// It was merged, and the checking range before it has gone back to before that.
     follows_older: bool,
 }
 
@@ -28,20 +29,22 @@ impl Member<'_> {
 /// By first key.
 struct View<'a>(Vec<Member<'a>>);
 
-/// The ranges that need not wait, except those that are sealed after their merge delay.
+/// The ranges that need not wait. A retired range is sealed without a view.
 pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>) -> Vec<(GroupId, Verdict)> {
     let view = View::of(ranges);
     // A stale replica of any range may claim keys whose owner was lost, so no rival in the view shows whom to outrank.
     let tenure = ranges.values().map(Descriptor::highest_tenure).fold(CHECKED_TENURE, u64::max);
-    let obsolete = view.0.iter().filter(|own| view.is_obsolete(own));
-    let obsolete = BTreeSet::from_iter(obsolete.map(|own| own.range.span.start()));
+    // Only the check of their left neighbour can revive them. A frozen range may be about to retire.
+    let undecided = view.0.iter().filter(|own| own.follows_older || matches!(own.range.state(), State::Frozen(_)));
+    let undecided = BTreeSet::from_iter(undecided.map(|own| own.range.span.start()));
     let verdict = |own: &Member<'_>| match own.range.state() {
-        // No check may follow once it serves.
-        State::Checking if own.range.span.end().is_some_and(|end| obsolete.contains(end)) => None,
-        State::Retired if view.is_obsolete(own) => Some(Verdict::Seal),
-        State::Checking => view.of_checking(own, Verdict::ResumeAbove(tenure)),
+        State::Checking => {
+            let must_wait = own.range.span.end().is_some_and(|end| undecided.contains(end));
+            view.of_checking(own, (!must_wait).then_some(Verdict::ResumeAbove(tenure)))
+        }
         State::Frozen(merge) if !ranges.contains_key(&merge.target) => Some(view.without_target(own, merge)),
-        State::Retired => view.can_revive(own).then_some(Verdict::Revive),
+        State::Retired | State::Superseded if view.can_revive(own) => Some(Verdict::Revive),
+        State::Retired if own.follows_older => Some(Verdict::Yield(own.range.span.start().to_vec())),
         _ => None,
     };
     view.0.iter().filter_map(|own| Some((own.group, verdict(own)?))).collect()
@@ -49,11 +52,12 @@ pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>) -> Vec<(GroupId, 
 
 impl<'a> View<'a> {
     fn of(ranges: &'a BTreeMap<GroupId, Descriptor>) -> Self {
-        let claiming = ranges.values().filter(|range| range.state().claims());
-        let ends = BTreeSet::from_iter(claiming.filter_map(|range| Some((range.span.end()?, range.generation))));
+        let checking = ranges.values().filter(|range| *range.state() == State::Checking);
+        let ends = BTreeSet::from_iter(checking.filter_map(|range| Some((range.span.end()?, range.generation))));
         let mut members = Vec::from_iter(ranges.iter().map(|(&group, range)| {
             let start = range.span.start();
-            let follows_older = ends.range((start, 0)..=(start, range.generation)).next().is_some();
+            let is_later = ends.range((start, 0)..=(start, range.generation)).next().is_some();
+            let follows_older = is_later && *range.state() == State::Retired;
             Member { group, range, rivals: Vec::new(), follows_older }
         }));
         members.sort_by_key(|member| member.range.span.start());
@@ -76,7 +80,7 @@ impl<'a> View<'a> {
         own.rivals.iter().map(|at| &self.0[*at])
     }
 
-    fn of_checking(&self, own: &Member<'_>, resume: Verdict) -> Option<Verdict> {
+    fn of_checking(&self, own: &Member<'_>, resume: Option<Verdict>) -> Option<Verdict> {
         let span = &own.range.span;
         let overlaps = |other: &Span| !span.intersection(other).is_empty();
         // A Commit or a Thaw may be on its way.
@@ -99,10 +103,10 @@ impl<'a> View<'a> {
         }
         let is_contested = self.rivals(own).any(|other| match other.range.state() {
             State::Checking => true,
-            State::Retired => self.can_revive(other),
+            State::Retired | State::Superseded => self.can_revive(other),
             _ => false,
         });
-        (!is_contested).then_some(resume)
+        resume.filter(|_| !is_contested)
     }
 
     /// A target that is lost may have committed, and served newer rows. One whose keys another range serves had forgotten the
@@ -116,21 +120,6 @@ impl<'a> View<'a> {
             (is_later || state.published().serves()) && before.is_in(&range.span)
         };
         if self.0.iter().any(succeeds) { Verdict::Doubt } else { Verdict::Retire }
-    }
-
-    /// Whether others serve all keys of a retired range whose neighbour has gone back. It would return with old rows if
-    /// they were lost.
-    fn is_obsolete(&self, own: &Member<'_>) -> bool {
-        if *own.range.state() != State::Retired || !own.follows_older {
-            return false;
-        }
-        let mut last = None;
-        while let Some(rest) = own.range.span.rest_after(last) {
-            let mut serving = self.rivals(own).map(|other| other.range).filter(|it| it.state().published().serves());
-            let Some(owner) = serving.find(|range| range.span.contains(rest.start())) else { return false };
-            last = Some(&owner.span);
-        }
-        true
     }
 
     fn can_revive(&self, own: &Member<'_>) -> bool {

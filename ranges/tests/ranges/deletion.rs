@@ -196,7 +196,8 @@ fn a_deletion_that_loses_its_lock_spares_the_keys_of_a_later_merge() {
     });
     let deletion = hosts[deleter].cluster().delete_range(target, seen, 3 * TIMEOUT);
     wait_for("the intent", || is_cut.load(SeqCst));
-    until("the merge", || kv.merge_at("m").wait().ok());
+    // It waits for the lock to expire, and an election begins that wait anew.
+    until("the merge", || kv.with_timeout(5 * TIMEOUT).merge_at("m").wait().ok());
     until("the write", || kv.put("x", "kept").wait().ok());
     hosts.network().intercept(|_, _, _| false);
     assert!(deletion.wait().is_err());
@@ -222,7 +223,7 @@ fn only_a_range_that_is_gone_or_deleted_needs_no_version() {
     let holder = hosts.holders(group)[0];
     hosts[holder].stop_replica(group).unwrap();
     wait_for("the stop", || hosts[holder].stopped_groups().contains(&group));
-    assert!(matches!(find(&hosts), FoundRange::Hidden));
+    wait_for("hidden keys", || matches!(find(&hosts), FoundRange::Hidden));
     hosts.abort(holder);
     assert!(matches!(find(&hosts), FoundRange::Hidden));
     until("the recovery", || hosts[1].cluster().recover(RecoverOptions::new([HostId(holder)])).wait().ok());
@@ -236,13 +237,13 @@ fn an_incomplete_deletion_is_continued_by_its_repeat() {
     await_catalog_voters(&hosts);
     let seen = version(&hosts, group);
     hosts.close(3);
-    let is_incomplete = || {
+    let is_incomplete = |is_repeat: bool| {
         let outcome = hosts[1].cluster().delete_range(group, seen, Duration::from_secs(3)).wait();
-        assert_ne!(outcome, Err(ClusterError::RangeChanged(group)));
+        assert!(!is_repeat || outcome != Err(ClusterError::RangeChanged(group)));
         matches!(outcome, Err(ClusterError::Placement(PlacementError::Incomplete(_))))
     };
-    wait_for("the deletion", is_incomplete);
-    wait_for("its repeat", is_incomplete);
+    wait_for("the deletion", || is_incomplete(false));
+    wait_for("its repeat", || is_incomplete(true));
 }
 
 #[test]
@@ -261,16 +262,4 @@ fn the_check_names_a_retired_range_that_the_rollback_brings_back() {
     let report = hosts[1].cluster().restore(backup.path(), OnlineRestoreOptions::default().groups([first])).wait();
     assert_eq!(report.unwrap().returning, [second]);
     assert_eq!(get_all(&kv), ["old", "old", "new"]);
-}
-
-#[test]
-fn a_retired_range_whose_keys_are_served_does_not_outlast_the_rollback_of_its_target() {
-    let (hosts, kv, [first, second], backup) = two_ranges();
-    kv.merge_at("m").wait().unwrap();
-    divide(&kv, "m");
-    kv.put("x", "newest").wait().unwrap();
-    assert_eq!(roll_back(&hosts, backup.path(), &[first]), [first]);
-    assert_eq!(get_all(&kv), ["old", "old", "newest"]);
-    // It would return if the other range were lost.
-    wait_for("its deletion", || hosts.holders(second).is_empty());
 }

@@ -7,7 +7,7 @@ use longboat::{OnlineRestoreReport, RangeState};
 use longboat_ranges::{Kv, Ranges};
 use std::ops::ControlFlow;
 use tempfile::TempDir;
-use testkit::{Hosts, TIMEOUT, temp_dir};
+use testkit::{Hosts, TIMEOUT, temp_dir, wait_for};
 
 /// One host, and two directories for backups.
 fn one_host() -> (Hosts, Ranges<Kv>, [TempDir; 2]) {
@@ -90,6 +90,10 @@ fn a_merge_does_not_hide_that_rows_are_older_than_the_backup() {
     restore(&hosts, &older, Some(old)).unwrap();
     assert_eq!(kv.get("n").wait().unwrap(), None);
     kv.merge_at("m").wait().unwrap();
+    wait_for("the retirement", || {
+        let ranges = hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().ranges;
+        ranges.iter().any(|it| it.group == old && it.descriptor.state == RangeState::Retired)
+    });
     assert_refused(&hosts, &newer, first);
 }
 
@@ -112,4 +116,34 @@ fn a_restored_range_yields_to_the_children_that_split_off_during_its_backup() {
     lose(&hosts, &[first]);
     assert!(restore(&hosts, &backup, None).unwrap().is_complete());
     assert_eq!(collect(kv.scan(..)), [("a".into(), "saved".into()), ("x".into(), "newest".into())]);
+}
+
+#[test]
+fn a_range_that_has_lost_a_check_does_not_return_once_the_winner_is_lost() {
+    for has_winner_retired in [false, true] {
+        let (hosts, kv, [older, newer]) = one_host();
+        divide(&kv, "m");
+        kv.put("x", "old").wait().unwrap();
+        back_up_whole(&hosts, older.path());
+        merge(&hosts, "m");
+        divide(&kv, "m");
+        kv.put("x", "new").wait().unwrap();
+        let [first, winner] = ["a", "x"].map(|key| range_of(&kv, key).group);
+        if has_winner_retired {
+            merge(&hosts, "m");
+        }
+        let take_back = || {
+            lose(&hosts, &[first]);
+            restore(&hosts, &older, Some(first)).unwrap();
+            kv.get("a").wait().unwrap();
+        };
+        take_back();
+        assert_eq!(at_rest(&hosts[1], RangeState::Retired), [first, winner]);
+        back_up_whole(&hosts, newer.path());
+
+        lose(&hosts, &[winner]);
+        take_back();
+        restore(&hosts, &newer, Some(winner)).unwrap();
+        assert_eq!(kv.get("x").wait().unwrap(), Some("new".into()));
+    }
 }

@@ -27,6 +27,7 @@
 //! | `Frozen` | no | S has the merge's ID. |
 //! | `Checking` | no | Another range may have its keys. |
 //! | `Retired` | no | Another range has taken its keys. It keeps its rows and sessions. |
+//! | `Superseded` | no | It is retired, and a check has found that another range has later rows of its first key. |
 //! | `Sealed` | no | It will never serve again, and may be deleted. |
 //!
 //! A range that does not serve refuses writes, reads, scans and `Describe`. A frozen or checking one says to retry, and the
@@ -49,7 +50,7 @@
 //! | Doubt | S | the version that was checked | `Checking` |
 //! | Retire, as a verdict | S | the same | As Retire above |
 //! | Resume, with the view's highest tenure | any | the same | `Serving`. Joins the annex. Takes the highest of that tenure, its own and a fixed floor, + 2. |
-//! | Yield, at the first key | any | the same | `Retired` |
+//! | Yield, at the first key | any | the same | `Superseded` |
 //! | Yield, at a later key | any | the same | Drops the span, rows and annex from that key on. Still `Checking`. |
 //! | Revive | any | the same | `Checking` |
 //! | Seal | any | the same | `Sealed` |
@@ -67,7 +68,7 @@
 //! | `Committed`, `Aborted` | Sends Retire or Thaw until S has applied it, with or without effect, or is known to be deleted or gone. Then sends Finish. |
 //! | `Frozen` | Sends Doubt if T has forgotten the merge, and makes the check if T is missing. It never thaws by itself. |
 //! | `Checking` | Repeats the check, and sends its verdict. |
-//! | `Retired` | Waits for as long as clients retry. Sends Seal once it has seen each of its keys in service, not necessarily at one moment. Makes the check otherwise. |
+//! | `Retired`, `Superseded` | Waits for as long as clients retry. Sends Seal once it has seen each of its keys in service, not necessarily at one moment. Makes the check otherwise. |
 //! | `Sealed` | Deletes the group, conditional on the life in which it read that state. |
 //!
 //! # Recovery and restore
@@ -82,24 +83,28 @@
 //!
 //! A range *loses* a key to another that serves it, or that is `Checking` with a higher tenure for it. The later first key
 //! breaks a tie, and then the higher group ID, so a range outranks its ancestors. A retired range *can revive* if it does not
-//! lose its first key, no frozen range has that key, and it is *missed*: a range that is not retired ends at that key and has
-//! no higher generation, or it outranks a checking range at the first key that they share. Either shows that a group has gone
-//! back to a state from before it retired. If the owner of its keys is only gone, a backup may have newer rows.
+//! lose its first key, no frozen range has that key, and it *follows an older range* or outranks a checking range at the first
+//! key that they share. The former means that it is not superseded, and that a checking range ends at its first key and has no
+//! higher generation. Either shows that a group has just gone back to a state from before it retired. If the owner of its keys
+//! is only gone, a backup may have newer rows.
 //!
 //! | A range that is | Finds, in this order | Verdict |
 //! | --- | --- | --- |
 //! | `Checking` | One of its keys is reserved, or in a frozen range. | wait |
 //! | | It loses a key. | Yield, at the first such key |
 //! | | It overlaps a range that is `Checking` or can revive. | wait |
+//! | | A range that begins at its end is frozen, or follows an older range. | wait |
 //! | | none of these | Resume |
 //! | `Frozen` | T is in the view. | wait |
 //! | | T has a *successor*: a range with the key before S that serves, or that is not retired and has a higher generation than T's decision would have. | Doubt |
 //! | | neither, so T may have committed and served newer rows | Retire |
-//! | `Retired` | It can revive. | Revive |
-//! | | It cannot. | wait |
+//! | `Retired`, `Superseded` | It can revive. | Revive |
+//! | | It follows an older range. | Yield, at its first key |
+//! | | neither | wait |
 //!
-//! So a range announces its claim before it looks for others, and serves only once they have withdrawn theirs. Keys stay
-//! without a range only if a group is gone or has gone back, and no retired range can revive. That *gap* needs an operator.
+//! So a range announces its claim before it looks for others, and serves only once they have withdrawn theirs. A retired range
+//! revives only during a check, which settles the matter: a later loss brings nothing back. Keys stay without a range only if
+//! a group is gone or has gone back, and no retired range can revive. That *gap* needs an operator.
 //!
 //! # Gaps
 //!
@@ -189,6 +194,14 @@ pub enum Rule {
     WaitForLoser,
     /// A check waits for a retired range that can revive.
     WaitForRevival,
+    /// A range that has gone back waits until its retired right neighbour has revived, or is superseded.
+    WaitForRetiredNeighbour,
+    /// It waits for a frozen right neighbour too: a Retire may be on its way.
+    WaitForFrozenNeighbour,
+    /// A retired range does not revive for a left neighbour that has passed its check.
+    RevivalNeedsCheck,
+    /// A range that yields all its keys in a check is superseded too.
+    LoserIsSuperseded,
     /// A split does not raise the tenure.
     SplitKeepsTenure,
     /// Thaw raises the tenure above that of a Commit that lost.

@@ -67,8 +67,9 @@ const LOST_DECISION: &[Action] = &[Plan(0), Apply(0, Reserve), Apply(0, Freeze),
 const LOST_FREEZE: &[Action] = &[Plan(0), Apply(0, Reserve), Lag(1), Apply(0, Freeze)];
 /// The source has passed a check.
 const RECOVERED: &[Action] = &[Lag(1), Recover(1, Tail::Empty), Check(1), Obey(1)];
-/// The middle range has forgotten a merge, whose source is frozen.
-const FORGOTTEN: &[Action] = &[Plan(1), Apply(0, Reserve), Apply(0, Freeze), Lag(1), Recover(1, Tail::Empty)];
+/// The middle range has forgotten a merge, whose Freeze is late.
+const FORGOTTEN: &[Action] =
+    &[Plan(1), Apply(0, Reserve), Lag(1), Recover(1, Tail::Empty), Check(1), Obey(1), Apply(0, Freeze)];
 /// One range is left, whose tenure a recovery and a merge have raised.
 const HIGH_TENURE: &[Action] = &[
     Lag(1),
@@ -90,6 +91,34 @@ const LOST_CHILD: &[Action] = &[Lag(0), Split(0, 1), Lag(1), Lose(1)];
 /// The source's survivor has missed a whole merge.
 const MISSED_MERGE: &[Action] =
     &[Lag(1), Plan(0), Apply(0, Reserve), Apply(0, Freeze), Apply(0, Commit), Apply(0, Retire), Apply(0, FinishCommit)];
+/// The target's survivor has missed a whole merge, and a split at the old boundary.
+const MISSED_RESPLIT: &[Action] = &[
+    Lag(0),
+    Plan(0),
+    Apply(0, Reserve),
+    Apply(0, Freeze),
+    Apply(0, Commit),
+    Apply(0, Retire),
+    Apply(0, FinishCommit),
+    Split(0, 1),
+];
+/// The same, and then a second merge.
+const MISSED_REMERGE: &[Action] = &[
+    Lag(0),
+    Plan(0),
+    Apply(0, Reserve),
+    Apply(0, Freeze),
+    Apply(0, Commit),
+    Apply(0, Retire),
+    Apply(0, FinishCommit),
+    Split(0, 1),
+    Plan(0),
+    Apply(1, Reserve),
+    Apply(1, Freeze),
+    Apply(1, Commit),
+    Apply(1, Retire),
+    Recover(0, Tail::Empty),
+];
 const COMMITTED: &[Action] = &[Plan(0), Apply(0, Reserve), Apply(0, Freeze), Apply(0, Commit)];
 
 /// Every configuration.
@@ -127,6 +156,16 @@ pub fn all() -> Vec<Config> {
             "merge-lost-freeze",
             "the same, but one loses a freeze",
             Setting { recoveries: 2, history: LOST_FREEZE, ..RESPLIT },
+        ),
+        groups(
+            "merge-lost-resplit",
+            "three losses or recoveries, of which one loses a merge and a split",
+            Setting { splits: 1, recoveries: 3, history: MISSED_RESPLIT, ..PAIR },
+        ),
+        groups(
+            "merge-lost-remerge",
+            "the same, but it loses a second merge too",
+            Setting { recoveries: 3, history: MISSED_REMERGE, ..RESPLIT },
         ),
         groups(
             "merge-lost-abort",
@@ -217,7 +256,7 @@ pub fn named(name: &str) -> Option<Config> {
 }
 
 /// Every rule, with a configuration that fails without it.
-pub const RULES: [(Rule, &str); 60] = [
+pub const RULES: [(Rule, &str); 64] = [
     (Rule::ReserveChecksGeneration, "merge-neighbours"),
     (Rule::FreezeChecksGeneration, "merge-neighbours"),
     (Rule::CommitChecksId, "merge-neighbours"),
@@ -235,7 +274,6 @@ pub const RULES: [(Rule, &str); 60] = [
     (Rule::WaitForFrozen, "merge-recovery"),
     (Rule::RetiredRangeRevives, "merge-recovery"),
     (Rule::RevivalNeedsRollback, "merge-recovery"),
-    (Rule::RevivalChecksGeneration, "merge-recovery"),
     (Rule::SealBeforeDeletion, "merge-recovery"),
     (Rule::SourceOfLostTargetRetires, "merge-recovery"),
     (Rule::CommandsCheckEpoch, "merge-recover-both"),
@@ -244,6 +282,11 @@ pub const RULES: [(Rule, &str); 60] = [
     (Rule::ThawRaisesTenure, "merge-recover-both"),
     (Rule::SealOnlyIfServed, "merge-recover-both"),
     (Rule::DeletionChecksEpoch, "merge-recover-both"),
+    (Rule::WaitForRetiredNeighbour, "merge-recovery"),
+    (Rule::LoserIsSuperseded, "merge-lost-remerge"),
+    (Rule::RevivalChecksGeneration, "merge-recover-split"),
+    (Rule::RevivalNeedsCheck, "merge-lost-resplit"),
+    (Rule::WaitForFrozenNeighbour, "merge-recovery"),
     (Rule::SplitKeepsTenure, "merge-recover-split"),
     (Rule::ResumeRaisesTenure, "merge-recover-again"),
     (Rule::RevivedRangeChecks, "merge-recover-row"),

@@ -11,7 +11,7 @@
 //! Invariants:
 //! - At most one group serves a key. It has the last acknowledged write or, if a recovery has destroyed that, the newest copy
 //!   that was left or has been restored since.
-//! - The mere loss of a group brings no older rows into service.
+//! - The mere loss of a group brings no older rows into service, even after an earlier recovery has ended.
 //! - An online restore that succeeds leaves no older rows in service than its export has.
 //! - A complete backup has every key, with the writes from before it began.
 
@@ -78,8 +78,8 @@ pub(super) struct State {
     epoch: u8,
     /// A group was lost or a split replayed, so even the only owner of some keys may stay retired.
     may_need_revival: bool,
-    /// A group has gone back to an earlier state, or an operator has given up rows.
-    may_serve_old_rows: bool,
+    /// A bit for each key that has not been in service, with all checks over, since a group went back or an operator gave up rows.
+    may_be_old: u8,
     /// The first key of an empty range that an operator has asked for.
     filler: Option<u8>,
     /// A bit for each key in the gap that it was asked for.
@@ -245,8 +245,7 @@ impl Groups {
                     Manifest::of(&state.ranges, state.groups, state.epoch).filter(|_| self.setting.has_admission);
             }
             Action::Lose(group) if state.ranges[group].is_some() && self.may_recover(state) => {
-                self.replace(state, group, None);
-                state.may_need_revival = true;
+                self.lose(state, group);
             }
             Action::Fill => self.fill(state)?,
             Action::CreateFiller => {
@@ -312,7 +311,7 @@ impl Groups {
     }
 
     fn confirm(&self, state: &mut State, group: usize) -> Option<()> {
-        let own = state.ranges[group].filter(|range| range.state == RangeState::Retired)?;
+        let own = state.ranges[group].filter(Range::is_retired)?;
         let begun = state.verdicts[group].filter(|proposal| proposal.unconfirmed > 0);
         let key = begun.map_or(own.start, |proposal| own.end - proposal.unconfirmed);
         let owner = state.ranges.iter().flatten().find(|range| range.serves(key));
@@ -502,10 +501,12 @@ impl Model for Groups {
         let (ranges, is_gap) = (state.ranges.iter().flatten(), |key| state.servers(key) == 0);
         let view = View { ranges: &state.ranges, rules: Rules { without: None } };
         let is_in_doubt = |range: &Range| {
-            state.may_need_revival || !state.has_last_writes(range) || range.start.checked_sub(1).is_some_and(is_gap)
+            let is_older = |it: &Range| it.end == range.start && it.version.generation <= range.version.generation;
+            let is_overlooked = state.epoch == 1 && range.state == RangeState::Retired && ranges.clone().any(is_older);
+            let is_outdated = !state.has_last_writes(range) && !is_overlooked;
+            state.may_need_revival || is_outdated || range.start.checked_sub(1).is_some_and(is_gap)
         };
-        let stays =
-            |range: &Range| range.state == RangeState::Retired && range.keys().any(is_gap) && is_in_doubt(range);
+        let stays = |range: &Range| range.is_retired() && range.keys().any(is_gap) && is_in_doubt(range);
         let is_lost = |key| state.required[usize::from(key)] == 0 || ranges.clone().any(|it| stays(it) && it.has(key));
         ranges.clone().all(|range| range.state == RangeState::Serving || stays(range))
             && (0..GROUPS).all(|group| view.verdict(group).is_none())

@@ -42,6 +42,7 @@ pub(super) enum State {
     Frozen { id: u8, target: Target },
     Checking,
     Retired,
+    Superseded,
     Sealed,
 }
 
@@ -112,7 +113,12 @@ impl Range {
 
     /// Whether it serves its keys or may come to without announcing it.
     pub(super) fn claims(&self) -> bool {
-        !matches!(self.state, State::Retired | State::Sealed)
+        !self.is_retired() && self.state != State::Sealed
+    }
+
+    /// Whether it has given up its keys, and keeps their rows.
+    pub(super) fn is_retired(&self) -> bool {
+        matches!(self.state, State::Retired | State::Superseded)
     }
 
     pub(super) fn tenure_of(&self, key: u8) -> u8 {
@@ -214,7 +220,10 @@ impl Range {
                 self.tenure = self.tenure.max(above);
                 self.tenure += if rules.has(Rule::ResumeRaisesTenure) { 2 } else { 0 };
             }
-            Verdict::Yield(key) if key == self.start => self.enter(State::Retired),
+            Verdict::Yield(key) if key == self.start => {
+                let is_final = self.state == State::Retired || rules.has(Rule::LoserIsSuperseded);
+                self.enter(if is_final { State::Superseded } else { State::Retired });
+            }
             Verdict::Yield(end) => {
                 *self = Self { end, annex: self.annex.filter(|annex| annex.start < end), ..*self }.trimmed();
                 self.enter(State::Checking);

@@ -25,7 +25,8 @@ impl View<'_> {
             State::Frozen { target, .. } if self.others(own).all(|(group, _)| group != usize::from(target.group)) => {
                 Some(self.without_target(own, target))
             }
-            State::Retired => self.can_revive(own).then_some(Verdict::Revive),
+            State::Retired | State::Superseded if self.can_revive(own) => Some(Verdict::Revive),
+            State::Retired if self.follows_older(own) => Some(Verdict::Yield(own.1.start)),
             _ => None,
         }
     }
@@ -63,9 +64,16 @@ impl View<'_> {
         let mut rivals = self.others(own).filter(|(_, other)| overlaps(other.start, other.end));
         let is_contested = rivals.any(|rival| match rival.1.state {
             State::Checking => self.rules.has(Rule::WaitForLoser),
-            State::Retired => self.can_revive(rival) && self.rules.has(Rule::WaitForRevival),
+            State::Retired | State::Superseded => self.can_revive(rival) && self.rules.has(Rule::WaitForRevival),
             _ => false,
         });
+        let is_undecided = |other: Member<'_>| match other.1.state {
+            State::Frozen { .. } => self.rules.has(Rule::WaitForFrozenNeighbour),
+            _ => self.follows_older(other) && self.rules.has(Rule::WaitForRetiredNeighbour),
+        };
+        if self.others(own).filter(|(_, other)| other.start == own.1.end).any(is_undecided) {
+            return None;
+        }
         let tenures = self.others(own).map(|(_, other)| other.highest_tenure());
         let above = tenures.max().filter(|_| self.rules.has(Rule::ResumeAboveView));
         (!is_contested).then_some(Verdict::Resume(above.unwrap_or(0).max(CHECKED_TENURE)))
@@ -81,14 +89,24 @@ impl View<'_> {
 
     /// Whether another range shows a state from before this one retired.
     fn is_missed(&self, own: Member<'_>) -> bool {
-        self.others(own).any(|other| {
-            let is_older = other.1.version.generation <= own.1.version.generation
-                || !self.rules.has(Rule::RevivalChecksGeneration);
+        let is_outranked = |other: Member<'_>| {
             let key = own.1.start.max(other.1.start);
             let is_rival = other.1.state == State::Checking && own.1.has(key) && other.1.has(key);
-            (other.1.claims() && other.1.end == own.1.start && is_older)
-                || (is_rival && rank(own, key) > rank(other, key))
-        })
+            is_rival && rank(own, key) > rank(other, key)
+        };
+        self.follows_older(own) || self.others(own).any(is_outranked)
+    }
+
+    /// Whether it was merged, and the checking range before it has gone back to before that.
+    fn follows_older(&self, own: Member<'_>) -> bool {
+        let is_older = |other: &Range| {
+            other.version.generation <= own.1.version.generation || !self.rules.has(Rule::RevivalChecksGeneration)
+        };
+        let checks = |other: &Range| {
+            other.state == State::Checking || (other.claims() && !self.rules.has(Rule::RevivalNeedsCheck))
+        };
+        own.1.state == State::Retired
+            && self.others(own).any(|(_, other)| checks(other) && other.end == own.1.start && is_older(other))
     }
 
     fn loses(&self, own: Member<'_>, key: u8) -> bool {

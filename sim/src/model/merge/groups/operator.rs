@@ -6,6 +6,8 @@ use crate::model::merge::admission::{Admission, Census};
 use crate::model::merge::range::{KEYS, Range, State as RangeState, Step, Verdict};
 use crate::model::merge::verdict::View;
 
+const ALL_KEYS: u8 = (1 << KEYS) - 1;
+
 impl Groups {
     /// For a group that is deleted or gone, this is a restore from an export.
     pub(super) fn recover(&self, state: &mut State, group: usize, tail: Tail) -> Option<()> {
@@ -33,6 +35,9 @@ impl Groups {
                 state.may_need_revival = true;
             }
         }
+        // A source that forgets its freeze has gone back too.
+        let is_frozen = matches!(range.state, RangeState::Frozen { .. });
+        let is_whole = matches!(tail, Tail::Empty) && state.ranges[group] == Some(range) && !is_frozen;
         range.begin_epoch(state.epoch + 1, self.rules);
         if state.ranges[group].is_none() {
             if self.setting.has_admission && self.admission(state, group)? != Admission::Admitted {
@@ -44,7 +49,9 @@ impl Groups {
             }
         }
         self.replace(state, group, Some(range));
-        state.may_serve_old_rows = true;
+        if !is_whole {
+            state.may_be_old = ALL_KEYS;
+        }
         (state.survivors[group], state.manifests[group]) = (None, None);
         state.deletions[group] |= u8::from(range.state == RangeState::Sealed) << state.epoch;
         Some(())
@@ -58,8 +65,17 @@ impl Groups {
         Some(census.decide(group, &state.survivors[group]?, manifest))
     }
 
+    /// A check that is under way cannot prefer the lost range's rows any more.
+    pub(super) fn lose(&self, state: &mut State, group: usize) {
+        if state.any(RangeState::Checking) || state.verdicts.iter().flatten().any(|it| it.verdict != Verdict::Seal) {
+            state.may_be_old = ALL_KEYS;
+        }
+        self.replace(state, group, None);
+        state.may_need_revival = true;
+    }
+
     /// A recovery gives a group this state, or finds it gone.
-    pub(super) fn replace(&self, state: &mut State, group: usize, range: Option<Range>) {
+    fn replace(&self, state: &mut State, group: usize, range: Option<Range>) {
         state.ranges[group] = range;
         state.epoch += 1;
         if self.setting.has_admission {
@@ -86,7 +102,7 @@ impl Groups {
         let attempts = state.attempts.map(|attempt| attempt.map(|attempt| Attempt { sent: 0, ..attempt }));
         let (groups, written) = (state.groups, state.written);
         *state = State { ranges: exports, groups, attempts, epoch: 1, written, required, ..State::default() };
-        state.may_serve_old_rows = true;
+        state.may_be_old = ALL_KEYS;
         Some(())
     }
 
@@ -96,7 +112,7 @@ impl Groups {
         }
         let (ranges, has_room) = (state.ranges, self.may_fill(state));
         let gap = View { ranges: &ranges, rules: self.rules }.first_gap()?;
-        let begins_in_gap = |range: Range| range.state == RangeState::Retired && gap.contains(&range.start);
+        let begins_in_gap = |range: Range| range.is_retired() && gap.contains(&range.start);
         let retired = Vec::from_iter((0..GROUPS).filter(|group| ranges[*group].is_some_and(begins_in_gap)));
         for &group in &retired {
             state.propose(group, Verdict::Revive)?;
@@ -108,7 +124,7 @@ impl Groups {
                 state.required[usize::from(key)] = 0;
             }
         }
-        state.may_serve_old_rows = true;
+        state.may_be_old = ALL_KEYS;
         Some(())
     }
 }

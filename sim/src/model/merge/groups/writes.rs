@@ -16,7 +16,7 @@ impl State {
                 if range.rows[key] < self.required[key] {
                     return Err("an acknowledged write is lost");
                 }
-                if range.rows[key] < self.written[key] && !self.may_serve_old_rows {
+                if range.rows[key] < self.written[key] && self.may_be_old & (1 << key) == 0 {
                     return Err("old rows return, although no group has gone back");
                 }
                 if has_admission && range.rows[key] > 0 {
@@ -25,6 +25,9 @@ impl State {
                 self.written[key] += 1;
                 (range.rows[key], self.required[key]) = (self.written[key], self.written[key]);
             }
+        }
+        if !self.any(RangeState::Checking) && self.filler.is_none() {
+            self.may_be_old &= (0..KEYS as u8).map(|key| u8::from(self.servers(key) == 0) << key).sum::<u8>();
         }
         Ok(())
     }
