@@ -144,12 +144,9 @@ async fn find(node: Arc<Node>, group: GroupId, timeout: Duration) -> Result<Foun
         return Ok(FoundRange::Seen(view(group, owners)));
     }
     let may_exist = sighting.is_some() || !survey.silent().is_empty() || !survey.coverage().unanswered.is_empty();
-    // If no host with the factory answers, only its name tells.
-    let is_unknown = survey.answers().all(|(_, report)| !report.setup.machines.contains(factory));
-    let is_range = node.host().factories.merges(factory)
-        || (is_unknown && factory.starts_with(KeySpace::FACTORY_PREFIX))
-        || (may_exist && KeySpace::list(&node, &survey, per_host).await.iter().any(|space| space.factory == *factory));
-    Ok(if may_exist && is_range { FoundRange::Hidden } else { FoundRange::None })
+    let is_hidden = may_exist
+        && (node.host().factories.merges(factory) || KeySpace::may_use(&node, &survey, factory, per_host).await);
+    Ok(if is_hidden { FoundRange::Hidden } else { FoundRange::None })
 }
 
 async fn delete(

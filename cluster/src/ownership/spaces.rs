@@ -3,6 +3,7 @@
 use crate::Node;
 use crate::rpc::Method;
 use crate::survey::Survey;
+use longboat_engine::calls::CallError;
 use longboat_raft::GroupId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -42,5 +43,18 @@ impl KeySpace {
         let hosts = survey.answers().filter(|(_, report)| has_factory(&report.setup.machines));
         let hosts = Vec::from_iter(hosts.map(|(host, _)| host));
         node.rpc().call_all(hosts, &ListSpaces, timeout).all().await.into_values().flatten().flatten().collect()
+    }
+
+    /// Whether `factory` may be that of a key space. Its name decides, unless a host that has it says otherwise.
+    pub(crate) async fn may_use(node: &Node, survey: &Survey, factory: &String, timeout: Duration) -> bool {
+        if !factory.starts_with(Self::FACTORY_PREFIX) {
+            return false;
+        }
+        let hosts = survey.answers().filter(|(_, report)| report.setup.machines.contains(factory));
+        let hosts = Vec::from_iter(hosts.map(|(host, _)| host));
+        node.rpc().call_all(hosts, &ListSpaces, timeout).all().await.values().all(|answer| match answer {
+            Ok(spaces) => spaces.iter().any(|space| space.factory == *factory),
+            Err(error) => !matches!(error, CallError::NoService),
+        })
     }
 }
