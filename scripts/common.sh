@@ -17,6 +17,7 @@ step() { printf '\n== %s [%s]\n' "$*" "$(elapsed)"; }
 with_progress() (
     # The loop never ends by itself, or the trap could signal another process that has its ID by then.
     while sleep 30 >/dev/null 2>&1; do
+        [ -z "${ROCKSDB_LIB_DIR:-}" ] || continue
         ! compgen -G "$target_dir/release/build/librocksdb-sys-*/out/librocksdb.a" >/dev/null || continue
         say "still compiling RocksDB ($(elapsed)): 10 to 20 minutes on 2 cores, once"
     done &
