@@ -150,7 +150,7 @@ impl Init {
             None => (self.propose(&hosts, established).await?, true),
         };
         let catalog = Catalog::new(&self.node, record);
-        let reports = FanOut::new(hosts.keys().copied(), |host| catalog.take_in(host, self.remaining()));
+        let reports = FanOut::new(hosts.keys().copied(), |host| catalog.await_report(host, self.remaining()));
         reports.all().await.into_values().collect::<Result<()>>()?;
         catalog.place_voters(&self.options.lost, self.remaining()).await?;
         for host in hosts.keys() {

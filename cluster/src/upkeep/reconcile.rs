@@ -170,8 +170,15 @@ impl Catalog {
         Ok(())
     }
 
-    /// Has a host report its replicas now. It is asked again with twice the time, in case a message was lost.
+    /// Has a host report its replicas now.
     pub(crate) async fn take_in(&self, host: HostId, timeout: Duration) -> Result<()> {
+        let answer = self.node.rpc().call(host, &Reconcile::report(self.record()), timeout).await;
+        answer.map_err(|error| ClusterError::of_call(host, error))?.map(drop)
+    }
+
+    /// Like [`Self::take_in`], but a paused host soon fails. Any other is asked again with twice the time, in case a
+    /// message was lost.
+    pub(super) async fn await_report(&self, host: HostId, timeout: Duration) -> Result<()> {
         let (rpc, request) = (self.node.rpc(), Reconcile::report(self.record()));
         let (deadline, mut turn) = (rpc.after(timeout), 2 * REQUEST_TIMEOUT);
         loop {
