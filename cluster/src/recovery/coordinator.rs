@@ -745,7 +745,10 @@ impl Coordinator {
                              {owner} and restore both with {restore}"
                         ),
                         None => {
-                            format!("run {restore}, or {delete}; if it was restored offline, wait for that to serve")
+                            format!(
+                                "run {restore}, or {delete}; if it was restored offline, see its host's log, and repeat the \
+                                 recovery"
+                            )
                         }
                     };
                     (RecoveryOutcome::Gone, Some(format!("no surviving replica has its state; {remedy}")))

@@ -58,7 +58,7 @@ impl Owners {
         &self,
         deleted: &[ReplacedGroup],
         exports: &[(GroupId, RangeDescriptor)],
-        ranks: Ranks,
+        ranks: &Ranks<'_>,
     ) -> Vec<GroupId> {
         let gaps = self.clone().without(deleted).gaps();
         let is_replaced = |group| deleted.iter().any(|it| it.group == group) || exports.iter().any(|it| it.0 == group);
@@ -73,7 +73,7 @@ impl Owners {
             };
             let touches = |keys: &&RangeDescriptor| {
                 keys.space == *space
-                    && (keys.generation == own.generation || ranks.may_outrank(own, keys))
+                    && (keys.generation == own.generation || ranks.may_outrank(*group, own, keys))
                     && own.end.as_ref().is_none_or(|end| *end > keys.start)
                     && keys.end.as_ref().is_none_or(|end| end >= start)
             };

@@ -73,7 +73,9 @@ impl Planner<'_> {
     /// any of the `keys` of their exports. Retired ranges go first, since they could return with later rows.
     pub(super) fn replaced(&self, named: &BTreeSet<GroupId>, keys: &[RangeDescriptor]) -> Vec<ReplacedGroup> {
         let census = self.census;
-        let is_named = |group: GroupId| named.contains(&group) && !census.holders(group).is_empty();
+        let is_starting = |record: &GroupRecord| matches!(record.state, GroupState::Creating | GroupState::Splitting);
+        let exists = |group| !census.holders(group).is_empty() || census.record(group).is_some_and(is_starting);
+        let is_named = |group: GroupId| named.contains(&group) && exists(group);
         let has_keys = |group| census.descriptor(group).is_some_and(|own| keys.iter().any(|it| claims_any(it, own)));
         let mut groups = Vec::from_iter(census.groups().into_iter().filter(|it| is_named(*it) || has_keys(*it)));
         groups.sort_by_key(|group| census.descriptor(*group).is_none_or(|own| own.state != RangeState::Retired));

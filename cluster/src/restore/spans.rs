@@ -28,19 +28,22 @@ pub(super) struct Spans {
 }
 
 /// Predicts which of two ranges the check of their keys will prefer.
-#[derive(Clone, Copy)]
-pub(super) struct Ranks {
-    /// A range has begun a new epoch since the backup. Generations may then have gone back, while ranks have risen.
-    is_unordered: bool,
+pub(super) struct Ranks<'a> {
+    census: &'a Census,
+    /// The factories of which a range has begun an epoch since the backup. Their generations may have gone back, while
+    /// their ranks have risen.
+    unordered: BTreeSet<Option<&'a str>>,
 }
 
-impl Ranks {
-    pub(super) fn since(census: &Census, backup: Option<&BackupManifest>) -> Self {
-        Self { is_unordered: backup.is_some_and(|backup| renewed_ranges(census, backup).next().is_some()) }
+impl<'a> Ranks<'a> {
+    pub(super) fn since(census: &'a Census, backup: Option<&'a BackupManifest>) -> Self {
+        let renewed = backup.into_iter().flat_map(|backup| renewed_ranges(census, backup));
+        Self { census, unordered: renewed.map(|group| census.factory(group)).collect() }
     }
 
-    pub(super) fn may_outrank(self, existing: &RangeDescriptor, restored: &RangeDescriptor) -> bool {
-        self.is_unordered || existing.generation > restored.generation
+    /// Whether the existing range `group`, with these `keys`, may prevail over a `restored` one.
+    pub(super) fn may_outrank(&self, group: GroupId, keys: &RangeDescriptor, restored: &RangeDescriptor) -> bool {
+        keys.generation > restored.generation || self.unordered.contains(&self.census.factory(group))
     }
 }
 
@@ -87,8 +90,9 @@ impl Spans {
         }
         let ranks = Ranks::since(census, backup);
         for (group, keys) in &new {
-            let cuts = |other| ranks.may_outrank(other, keys) && would_cut_short(other, keys, &gaps);
-            let cutting = existing.iter().find(|(_, other)| cuts(other));
+            let cutting = existing
+                .iter()
+                .find(|(id, other)| would_cut_short(other, keys, &gaps) && ranks.may_outrank(*id, other, keys));
             spans.overlaps.extend(cutting.map(|(other, _)| (*group, *other)));
         }
         backup.into_iter().for_each(|backup| spans.refuse_outdated(census, backup, restored, &existing));
@@ -109,11 +113,12 @@ impl Spans {
             let is_retired = census.descriptor(group).is_some_and(|keys| keys.state == RangeState::Retired);
             is_retired || census.record(group).is_some_and(GroupRecord::is_deleted)
         };
-        let has_merged_renewed = renewed_ranges(census, backup).any(may_be_merged);
+        let merged = renewed_ranges(census, backup).filter(|group| may_be_merged(*group));
+        let suspect = BTreeSet::from_iter(merged.map(|group| census.factory(group)));
         for (&group, keys) in restored.iter().filter_map(|(group, links)| Some((group, links.keys.as_ref()?))) {
             let is_outdated = |(other, range): &&(GroupId, &RangeDescriptor)| {
                 let is_behind = range.generation <= keys.generation && census.last_epoch(*other) > FIRST_EPOCH;
-                is_behind || has_gone_back(census, backup, *other, group, has_merged_renewed)
+                is_behind || has_gone_back(census, backup, *other, group, suspect.contains(&census.factory(*other)))
             };
             let mut rivals = existing.iter().filter(|(_, range)| claims_any(range, keys));
             if let Some((owner, _)) = rivals.find(is_outdated) {

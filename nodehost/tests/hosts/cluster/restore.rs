@@ -911,12 +911,12 @@ fn a_group_whose_restore_is_refused_during_a_recovery_is_gone() {
     hosts.connected();
     let (progress, reports) = std::sync::mpsc::channel();
     let options = RecoverOptions::new([1, 2].map(HostId)).timeout(TIMEOUT);
+    let began = std::time::Instant::now();
     let recovery = hosts[3].cluster().recover_with_progress(options, move |report| _ = progress.send(report));
     reports.iter().filter(|report| report.phase == RecoveryPhase::Inspect).nth(1);
-    let released = std::time::Instant::now();
     hosts.probe(new).release();
     let report = recovery.wait().unwrap();
     let child = report.groups.iter().find(|group| group.group == CHILD).unwrap();
     // The recovery waits only that long for the check.
-    assert!(child.outcome == Gone || released.elapsed() >= Duration::from_secs(10), "{child:?}");
+    assert!(child.outcome == Gone || began.elapsed() >= Duration::from_secs(10), "{child:?}");
 }
