@@ -84,6 +84,12 @@ pub enum BackupError {
         list(.0.iter().map(|(parent, child)| format!("group {child} was split off group {parent}")))
     )]
     SplitSinceBackup(Vec<(GroupId, GroupId)>),
+    /// This group is a range of the range store, which is restored offline only with its whole cluster.
+    #[error(
+        "group {0} is a range, and may have taken over other keys since the backup, which only a running cluster can \
+         check; use `longboat cluster restore` for it, or restore the whole cluster from a cluster backup"
+    )]
+    RangeNeedsCluster(GroupId),
     /// Replicas of these groups have moved to this host since the backup, and the restore would not replace them.
     #[error(
         "replicas of these groups have moved to this host since the backup, and would keep serving beside the restored \

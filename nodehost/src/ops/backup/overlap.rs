@@ -10,7 +10,7 @@ use super::cluster::read_intact_record;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions, RestorePlacement};
 use crate::ops::import::{Planned, outlives_deletion};
 use longboat_cluster::catalog::ClusterId;
-use longboat_cluster::ownership::ownership_faults;
+use longboat_cluster::ownership::{KeySpace, ownership_faults};
 use longboat_cluster::restore::unchecked::{List, REFUSED, SOURCES, TOGETHER, UNCHECKED};
 use longboat_engine::{PeerFile, PlacementFile, Recoveries, stored_lineage};
 use longboat_logdb::{GroupState, LogReader};
@@ -115,7 +115,27 @@ impl Overlap<'_> {
         overlap.map_or(Ok(()), |fault| Err(BackupError::KeyOwnership(fault.to_string())))
     }
 
+    /// Refuses the ranges of the range store. No lineage shows their merges, so their export may lack keys that they have.
+    fn check_merges(&self) -> Result<(), BackupError> {
+        let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
+        let factories = BTreeMap::from_iter(described.filter_map(|it| Some((it.group, it.factory.clone()?))));
+        for (&group, export) in &self.exports {
+            let factory = factories.get(&group).cloned().or_else(|| Some(self.placement.replica(group)?.machine));
+            if factory.is_some_and(|name| name.starts_with(KeySpace::FACTORY_PREFIX))
+                && self
+                    .dir
+                    .descriptor(export.name())
+                    .map_err(|error| self.dir.unusable(export.name(), error))?
+                    .is_some()
+            {
+                return Err(BackupError::RangeNeedsCluster(group));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn check(&self, allow_unknown_groups: bool) -> Result<(), BackupError> {
+        self.check_merges()?;
         let (known, catalog) = (self.manifest.known_groups(), self.placement);
         let (mut splits, mut unknown) = (BTreeSet::new(), Vec::new());
         // The oldest export whose group may have descendants that this directory does not name.

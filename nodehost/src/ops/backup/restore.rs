@@ -89,7 +89,7 @@ pub struct RestoreReport {
 /// [origin mismatch](crate::ReplicaEvent::OriginMismatch). Other groups in the data directory are left alone.
 ///
 /// The restore is refused if a group has been [split since](BackupError::SplitSinceBackup), or has changed since an earlier
-/// restore in the same [epoch](RestoreOptions::epoch).
+/// restore in the same [epoch](RestoreOptions::epoch). So is that of [single ranges](BackupError::RangeNeedsCluster).
 ///
 /// A [cluster backup](crate::Cluster::backup) also brings back the factories and, unless only some
 /// [groups](RestoreOptions::groups) are restored, the catalog. Its restore removes the replicas that no longer belong on
