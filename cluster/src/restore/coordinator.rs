@@ -5,7 +5,7 @@ use super::gaps::Owners;
 use super::grow::grow;
 use super::plan::{Header, Planned, Planner, Selected};
 use super::service::{Clear, Revive};
-use super::spans::{Ranks, Spans};
+use super::spans::Spans;
 use super::{
     OnlineRestoreError, OnlineRestoreOptions, OnlineRestorePhase, OnlineRestoreProgress, OnlineRestoreReport,
     REQUEST_TIMEOUT, RETRY_PAUSE, ReplacedGroup, RestoredGroup, turn,
@@ -181,7 +181,7 @@ impl Coordinator {
             let keys = imported.filter_map(|(plan, header)| Some((plan.life.group, header.links.keys?)));
             let keys = Vec::from_iter(keys);
             before.check_kept(&to_delete, &keys)?;
-            let returning = before.returning(&to_delete, &keys, &Ranks::since(&census, Some(&manifest)));
+            let returning = before.returning(&to_delete, &keys);
             let after = before.without(&to_delete).with(keys);
             let others = manifest.groups.iter().map(|export| export.group).filter(|_| named.is_none());
             let gaps = after.gaps_beside(plans.iter().map(|plan| plan.life.group), others);

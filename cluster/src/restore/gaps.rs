@@ -4,7 +4,7 @@
 //! retired range owns nothing here, although it may yet take its keys back.
 
 use super::census::Census;
-use super::spans::{Ranks, meets};
+use super::spans::meets;
 use super::{OnlineRestoreError, ReplacedGroup};
 use crate::ownership::{FAULTS_MAX, OwnershipFault, gaps};
 use longboat_raft::GroupId;
@@ -53,13 +53,8 @@ impl Owners {
     }
 
     /// The first retired ranges that may serve again after the restore of these `exports`, unless they are `deleted` first.
-    /// Such a range has no successor, and overlaps or follows an older export, or another that returns.
-    pub(super) fn returning(
-        &self,
-        deleted: &[ReplacedGroup],
-        exports: &[(GroupId, RangeDescriptor)],
-        ranks: &Ranks<'_>,
-    ) -> Vec<GroupId> {
+    /// Such a range has no successor, and overlaps or follows an export, or another that returns.
+    pub(super) fn returning(&self, deleted: &[ReplacedGroup], exports: &[(GroupId, RangeDescriptor)]) -> Vec<GroupId> {
         let gaps = self.clone().without(deleted).gaps();
         let is_replaced = |group| deleted.iter().any(|it| it.group == group) || exports.iter().any(|it| it.0 == group);
         let is_retired = |group, keys: &RangeDescriptor| keys.state == RangeState::Retired && !is_replaced(group);
@@ -73,7 +68,6 @@ impl Owners {
             };
             let touches = |keys: &&RangeDescriptor| {
                 keys.space == *space
-                    && (keys.generation == own.generation || ranks.may_outrank(*group, own, keys))
                     && own.end.as_ref().is_none_or(|end| *end > keys.start)
                     && keys.end.as_ref().is_none_or(|end| end >= start)
             };

@@ -27,26 +27,6 @@ pub(super) struct Spans {
     taken_over: BTreeSet<GroupId>,
 }
 
-/// Predicts which of two ranges the check of their keys will prefer.
-pub(super) struct Ranks<'a> {
-    census: &'a Census,
-    /// The factories of which a range has begun an epoch since the backup. Their generations may have gone back, while
-    /// their ranks have risen.
-    unordered: BTreeSet<Option<&'a str>>,
-}
-
-impl<'a> Ranks<'a> {
-    pub(super) fn since(census: &'a Census, backup: Option<&'a BackupManifest>) -> Self {
-        let renewed = backup.into_iter().flat_map(|backup| renewed_ranges(census, backup));
-        Self { census, unordered: renewed.map(|group| census.factory(group)).collect() }
-    }
-
-    /// Whether the existing range `group`, with these `keys`, may prevail over a `restored` one.
-    pub(super) fn may_outrank(&self, group: GroupId, keys: &RangeDescriptor, restored: &RangeDescriptor) -> bool {
-        keys.generation > restored.generation || self.unordered.contains(&self.census.factory(group))
-    }
-}
-
 impl Spans {
     /// A range from a `backup` that checks its keys may share some with existing ones, if it loses only keys that have
     /// owners: it yields all from the first of those on. Their rows must be the newer ones.
@@ -88,11 +68,8 @@ impl Spans {
                 spans.overlaps.extend([(one, other), (other, one)]);
             }
         }
-        let ranks = Ranks::since(census, backup);
         for (group, keys) in &new {
-            let cutting = existing
-                .iter()
-                .find(|(id, other)| would_cut_short(other, keys, &gaps) && ranks.may_outrank(*id, other, keys));
+            let cutting = existing.iter().find(|(_, other)| would_cut_short(other, keys, &gaps));
             spans.overlaps.extend(cutting.map(|(other, _)| (*group, *other)));
         }
         backup.into_iter().for_each(|backup| spans.refuse_outdated(census, backup, restored, &existing));
@@ -193,7 +170,7 @@ fn has_gone_back(
         if is_listed(group) {
             // Only a merge takes keys from one range of the backup to another.
             return has_new_epoch && group != restored && census.record(restored).is_some_and(is_lost);
-        } else if (is_renewed(group) || !is_later) && existed(group, split) {
+        } else if (is_renewed(group) || (!is_later && census.merges(owner))) && existed(group, split) {
             // It had merged into another by the time of the backup, and has been recovered, or has returned from retirement.
             return true;
         }
@@ -217,8 +194,8 @@ pub(super) fn claims_any(range: &RangeDescriptor, keys: &RangeDescriptor) -> boo
         && keys.end.as_ref().is_none_or(|end| *end > range.start)
 }
 
-/// Whether a retired range would leave keys of a restored one without an owner. It revives if it is the later one and its first
-/// key is free. The restored one then yields all keys from there on, also those beyond the other's end.
+/// Whether a retired range might leave keys of a restored one without an owner. It revives if its first key is free and it is the
+/// later one, which no generation shows. The restored one then yields all keys from there on, also those beyond the other's end.
 fn would_cut_short(other: &RangeDescriptor, restored: &RangeDescriptor, gaps: &[OwnershipFault]) -> bool {
     let is_before = |key: &Vec<u8>, end: &Option<Vec<u8>>| end.as_ref().is_none_or(|end| key < end);
     let has_start = |gap: &OwnershipFault| {
