@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
+/// Precedes every epoch.
+const NO_EPOCH: GroupEpoch = GroupEpoch(0);
 /// A range that passes a check gets a higher tenure than this. Merges alone would take billions to reach it.
 pub(crate) const CHECKED_TENURE: u64 = 1 << 32;
 
@@ -32,7 +34,7 @@ pub(crate) struct Standing {
     pub(crate) tenure: u64,
     /// The first key and the tenure of what a Commit has added, until that is known to be final.
     pub(crate) annex: Option<(Vec<u8>, u64)>,
-    /// The parent's epoch at their split.
+    /// The parent's epoch at their split. It is [`NO_EPOCH`] after a revival, since that split leads no watch here any more.
     parent_epoch: GroupEpoch,
     /// The child of its latest split, which no other host may know of yet.
     pub(crate) last_child: Option<GroupId>,
@@ -148,6 +150,15 @@ impl Descriptor {
     /// Its parent, and the position of their split in the parent's change stream.
     pub(crate) fn origin(&self) -> Option<(GroupId, StreamPosition)> {
         self.parent.map(|(parent, index)| (parent, StreamPosition::new(self.standing.parent_epoch, index)))
+    }
+
+    /// Whether it has come back by a restore, a recovery or a revival, which no split announces.
+    pub(crate) fn has_returned(&self) -> bool {
+        self.standing.epoch > FIRST_EPOCH || self.standing.parent_epoch == NO_EPOCH
+    }
+
+    pub(crate) fn note_revival(&mut self) {
+        self.standing.parent_epoch = NO_EPOCH;
     }
 
     /// Whether a request for `span` belongs here. An empty span belongs to the range of its start.

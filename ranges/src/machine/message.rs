@@ -132,7 +132,7 @@ pub(crate) struct Page {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// The encoded output of a command that wrote rows.
+    /// The encoded output of a command that wrote rows, or the descriptor after a revival.
     Changed(Blob),
     /// The encoded result of any other request that succeeded.
     Unchanged(Blob),

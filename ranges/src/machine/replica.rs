@@ -6,7 +6,7 @@
 use super::message::{Entry, Operation, Query, Reply};
 use super::rows::Effects;
 use super::snapshot::{self, View};
-use super::step::Step;
+use super::step::{Step, Verdict};
 use super::{KEY_BYTES_MAX, MERGE_BYTES_MAX, RangeMachine, Rows, Space, query};
 use crate::codec::{Blob, decode, encode, encode_output};
 use crate::descriptor::Descriptor;
@@ -128,6 +128,10 @@ impl<M: RangeMachine> Replica<M> {
                 tracing::info!(%group, source = %merge.source, span = %next.span, "a merge has finished");
             }
             Step::FinishAbort(merge) => tracing::info!(%group, source = %merge.source, "a merge was aborted"),
+            // Its rows may be older than those that a watch has followed.
+            Step::Obey(_, Verdict::Revive) => {
+                return self.amend(next.clone(), None, Reply::Changed(Blob(encode(&next))));
+            }
             _ => {}
         }
         let Step::Commit(merge, added) = step else { return self.amend(next, None, reply) };
@@ -317,7 +321,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
         Some(OutputCodec::new())
     }
 
-    /// Watches omit every command that wrote nothing.
+    /// Watches omit every command that wrote nothing, and every step but a revival.
     fn is_refused(output: &Self::Output) -> bool {
         !matches!(output.0, Reply::Changed(_))
     }

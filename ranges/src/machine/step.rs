@@ -81,7 +81,9 @@ impl Descriptor {
 
     fn obey(&mut self, verdict: &Verdict) -> Option<State> {
         Some(match (verdict, self.state()) {
-            (Verdict::Doubt, State::Frozen(_)) | (Verdict::Revive, State::Retired | State::Superseded) => {
+            (Verdict::Doubt, State::Frozen(_)) => State::Checking,
+            (Verdict::Revive, State::Retired | State::Superseded) => {
+                self.note_revival();
                 State::Checking
             }
             (Verdict::Resume, State::Checking) => self.resume(0),

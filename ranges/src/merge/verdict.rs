@@ -37,13 +37,14 @@ pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>) -> Vec<(GroupId, 
     // Only the check of their left neighbour can revive them. A frozen range may be about to retire.
     let undecided = view.0.iter().filter(|own| own.follows_older || matches!(own.range.state(), State::Frozen(_)));
     let undecided = BTreeSet::from_iter(undecided.map(|own| own.range.span.start()));
+    let has_revivals = view.0.iter().any(|own| view.can_revive(own));
     let verdict = |own: &Member<'_>| match own.range.state() {
         State::Checking => {
             let must_wait = own.range.span.end().is_some_and(|end| undecided.contains(end));
-            view.of_checking(own, (!must_wait).then_some(Verdict::ResumeAbove(tenure)))
+            view.of_checking(own, (!must_wait).then_some(Verdict::ResumeAbove(tenure)), has_revivals)
         }
         State::Frozen(merge) if !ranges.contains_key(&merge.target) => Some(view.without_target(own, merge)),
-        State::Retired | State::Superseded if view.can_revive(own) => Some(Verdict::Revive),
+        _ if view.can_revive(own) => Some(Verdict::Revive),
         State::Retired if own.follows_older => Some(Verdict::Yield(own.range.span.start().to_vec())),
         _ => None,
     };
@@ -80,33 +81,41 @@ impl<'a> View<'a> {
         own.rivals.iter().map(|at| &self.0[*at])
     }
 
-    fn of_checking(&self, own: &Member<'_>, resume: Option<Verdict>) -> Option<Verdict> {
-        let span = &own.range.span;
-        let overlaps = |other: &Span| !span.intersection(other).is_empty();
-        // A Commit or a Thaw may be on its way.
-        let is_in_merge = self.rivals(own).any(|other| match other.range.state() {
+    fn of_checking(&self, own: &Member<'_>, resume: Option<Verdict>, has_revivals: bool) -> Option<Verdict> {
+        if self.is_in_merge(own) {
+            return None;
+        }
+        if let Some(key) = self.first_lost(own) {
+            // A rival that loses an earlier key gives this one up too, and a range that revives may make it lose one.
+            let keeps_it = |winner: &Member<'_>| {
+                *winner.range.state() != State::Checking
+                    || !(has_revivals || self.is_in_merge(winner) || self.first_lost(winner).is_some_and(|it| it < key))
+            };
+            return self.winners(own, key).any(keeps_it).then(|| Verdict::Yield(key.to_vec()));
+        }
+        let is_contested =
+            self.rivals(own).any(|other| *other.range.state() == State::Checking || self.can_revive(other));
+        resume.filter(|_| !is_contested)
+    }
+
+    /// Whether a Commit or a Thaw of some of its keys may be on its way.
+    fn is_in_merge(&self, own: &Member<'_>) -> bool {
+        let overlaps = |other: &Span| !own.range.span.intersection(other).is_empty();
+        self.rivals(own).any(|other| match other.range.state() {
             State::Reserved(merge) => overlaps(&merge.source_span),
             State::Frozen(_) => overlaps(&other.range.span),
             _ => false,
-        });
-        if is_in_merge {
-            return None;
-        }
+        })
+    }
+
+    fn first_lost<'v>(&'v self, own: &Member<'v>) -> Option<&'v [u8]> {
         // Ranks change only at these keys.
         let mut edges = Vec::new();
         for range in self.rivals(own).map(|other| other.range).chain([own.range]) {
             edges.push(range.span.start());
             edges.extend(range.standing.annex.as_ref().map(|(start, _)| &start[..]));
         }
-        if let Some(key) = edges.into_iter().filter(|key| span.contains(key) && self.loses(own, key)).min() {
-            return Some(Verdict::Yield(key.to_vec()));
-        }
-        let is_contested = self.rivals(own).any(|other| match other.range.state() {
-            State::Checking => true,
-            State::Retired | State::Superseded => self.can_revive(other),
-            _ => false,
-        });
-        resume.filter(|_| !is_contested)
+        edges.into_iter().filter(|key| own.range.span.contains(key) && self.loses(own, key)).min()
     }
 
     /// A target that is lost may have committed, and served newer rows. One whose keys another range serves had forgotten the
@@ -126,7 +135,8 @@ impl<'a> View<'a> {
         let start = own.range.span.start();
         let freezes =
             |other: &Member<'_>| matches!(other.range.state(), State::Frozen(_)) && other.range.span.contains(start);
-        self.is_missed(own) && !self.rivals(own).any(freezes) && !self.loses(own, start)
+        let is_retired = matches!(own.range.state(), State::Retired | State::Superseded);
+        is_retired && self.is_missed(own) && !self.rivals(own).any(freezes) && !self.loses(own, start)
     }
 
     /// Whether another range shows a state from before this one retired. If the owner of its keys is only gone, a backup may
@@ -140,9 +150,16 @@ impl<'a> View<'a> {
     }
 
     fn loses(&self, own: &Member<'_>, key: &[u8]) -> bool {
-        self.rivals(own).filter(|other| other.range.span.contains(key)).any(|other| match other.range.state() {
-            State::Checking => other.rank(key) > own.rank(key),
-            state => state.published().serves(),
+        self.winners(own, key).next().is_some()
+    }
+
+    /// The ranges to which it loses `key`.
+    fn winners(&self, own: &Member<'_>, key: &[u8]) -> impl Iterator<Item = &Member<'a>> {
+        self.rivals(own).filter(move |other| other.range.span.contains(key)).filter(move |other| {
+            match other.range.state() {
+                State::Checking => other.rank(key) > own.rank(key),
+                state => state.published().serves(),
+            }
         })
     }
 }

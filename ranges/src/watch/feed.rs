@@ -6,7 +6,7 @@ use crate::handle::Ranges;
 use crate::machine::RangeMachine;
 use crate::machine::message::Entry;
 use futures_core::Stream;
-use longboat::{Change, ChangeStream, Cursor, GroupEpoch, GroupId, StreamError, StreamPosition};
+use longboat::{Change, ChangeStream, Cursor, GroupId, StreamError, StreamPosition};
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ struct Source {
     start: Vec<u8>,
     /// A position that the cursor is known to have reached.
     acked: Mutex<StreamPosition>,
-    /// Another range that a restore has given its first key.
+    /// Another range that has returned, and has its first key.
     replaced_by: Mutex<Option<GroupId>>,
 }
 
@@ -65,7 +65,7 @@ impl<M: RangeMachine> Feed<M> {
         self.stream.position(self.group()).or(self.reached)
     }
 
-    /// Whether it follows the restored range that has replaced the one of `other`.
+    /// Whether it follows the returned range that has replaced the one of `other`.
     pub(super) fn replaces(&self, other: &Self) -> bool {
         self.doubt.is_none() && *other.source.replaced_by.lock() == Some(self.group())
     }
@@ -126,8 +126,8 @@ impl Source {
     /// Fails with a gap if the keys have gone to a range without the cursor, which no merge allows.
     async fn is_merged<M: RangeMachine>(&self, ranges: &Ranges<M>) -> Result<bool> {
         let (mut owner, range) = ranges.describe(&self.start).await?;
-        // A restore has brought back an earlier range of these keys. No split leads the watch to it, so it must be reopened.
-        if range.descriptor.span.start() == self.start && range.descriptor.version().epoch > GroupEpoch(1) {
+        // An earlier range of these keys has come back. No split leads the watch to it, so it must be reopened.
+        if range.descriptor.span.start() == self.start && range.descriptor.has_returned() {
             *self.replaced_by.lock() = Some(owner).filter(|owner| *owner != self.cursor.group());
             return Ok(false);
         }

@@ -49,9 +49,9 @@ pub struct Change<C> {
     pub group: GroupId,
     /// The position in that group's stream. It rises, and is the same in every delivery.
     pub position: StreamPosition,
-    /// The command, which has written rows. `None` says that the range was restored or recovered, which may have undone
-    /// commands that were delivered before, and merges. Each such range has one. Acknowledge them, and open the watch
-    /// again.
+    /// The command, which has written rows. `None` says that the range was restored, recovered or brought back from
+    /// retirement, which may have undone commands that were delivered before, and merges. Each such range has one.
+    /// Acknowledge them, and open the watch again.
     pub command: Option<C>,
 }
 
@@ -131,7 +131,7 @@ impl<M: RangeMachine> Watch<M> {
         if has_ended { Poll::Ready(None) } else { Poll::Pending }
     }
 
-    /// Whether the watch follows a restored range in place of the one at `at`, to which a repeated split has led it.
+    /// Whether the watch follows a range that has returned in place of the one at `at`.
     fn is_replaced(&self, at: usize) -> bool {
         let waiting = self.waiting.values().flatten().map(|(_, feed)| feed);
         self.feeds.iter().chain(waiting).any(|feed| feed.replaces(&self.feeds[at]))
@@ -156,7 +156,9 @@ impl<M: RangeMachine> Watch<M> {
                 let is_inside = !self.span.intersection(&M::command_span(&command)).is_empty();
                 is_inside.then_some(Change { group, position, command: Some(command) })
             }
-            ChangeKind::NewEpoch => Some(Change { group, position, command: None }),
+            ChangeKind::NewEpoch | ChangeKind::Command(Entry { operation: Operation::Step(_), .. }) => {
+                Some(Change { group, position, command: None })
+            }
             ChangeKind::Split { child, argument: start } => {
                 let (node, timeout) = (&self.ranges.router.node, self.ranges.timeout);
                 let cursor = Cursor::at(node.rpc(), child, self.feeds[at].name()).expect("the parent's name is valid");

@@ -2,9 +2,9 @@
 
 use crate::deletion::roll_back;
 use crate::support::*;
+use longboat::{BackupError, HostId, OnlineRestoreReport, RangeState, RestoreOptions, restore_backup};
 use longboat::{BackupOptions, BackupPhase, BackupProgress, GroupId, OnlineRestoreError, OnlineRestoreOptions};
-use longboat::{OnlineRestoreReport, RangeState};
-use longboat_ranges::{Kv, Ranges};
+use longboat_ranges::{ErrorKind, Kv, KvCommand, Ranges, Watch};
 use std::ops::ControlFlow;
 use tempfile::TempDir;
 use testkit::{Hosts, TIMEOUT, temp_dir, wait_for};
@@ -146,4 +146,97 @@ fn a_range_that_has_lost_a_check_does_not_return_once_the_winner_is_lost() {
         restore(&hosts, &newer, Some(winner)).unwrap();
         assert_eq!(kv.get("x").wait().unwrap(), Some("new".into()));
     }
+}
+
+/// Merges at `key`, and deletes the source.
+fn merge_for_good(hosts: &Hosts, key: &str) {
+    let source = range_of(&kv(&hosts[1]), key).group;
+    merge(hosts, key);
+    lose(hosts, &[source]);
+}
+
+fn lose_owners(hosts: &Hosts, keys: [&str; 2]) {
+    lose(hosts, &keys.map(|key| range_of(&kv(&hosts[1]), key).group));
+}
+
+#[test]
+fn a_retired_range_that_would_cut_a_restored_one_short_is_noticed_although_a_gap_has_reset_its_generation() {
+    let (hosts, kv, [backup, _]) = one_host();
+    kv.split_at("b").wait().unwrap();
+    for _ in 0..4 {
+        divide(&kv, "k");
+        merge_for_good(&hosts, "k");
+    }
+    back_up_whole(&hosts, backup.path());
+    lose(&hosts, &[range_of(&kv, "c").group]);
+    kv.fill_gaps([HostId(1)]).wait().unwrap();
+    ["t", "m"].into_iter().for_each(|boundary| divide(&kv, boundary));
+    let retired = range_of(&kv, "m").group;
+    merge(&hosts, "m");
+    lose_owners(&hosts, ["c", "x"]);
+    assert_refused(&hosts, &backup, retired);
+}
+
+#[test]
+fn a_restored_range_does_not_yield_to_one_that_loses_its_own_first_key() {
+    let (hosts, kv, [backup, _]) = one_host();
+    ["c", "f"].into_iter().for_each(|boundary| divide(&kv, boundary));
+    kv.put("x", "saved").wait().unwrap();
+    back_up_whole(&hosts, backup.path());
+    ["f", "c"].into_iter().for_each(|boundary| merge_for_good(&hosts, boundary));
+    divide(&kv, "d");
+    merge(&hosts, "d");
+    ["f", "c"].into_iter().for_each(|boundary| divide(&kv, boundary));
+    merge(&hosts, "c");
+    lose_owners(&hosts, ["a", "x"]);
+    assert!(restore(&hosts, &backup, None).unwrap().is_complete());
+    assert_eq!(kv.get("x").wait().unwrap(), Some("saved".into()));
+}
+
+/// The next item of a watch, other than a timeout.
+fn next(watch: &mut Watch<Kv>) -> Result<Option<KvCommand>, ErrorKind> {
+    let items = watch.map(|item| item.map(|change| change.command).map_err(|error| error.kind));
+    items.take(3).find(|item| !matches!(item, Err(ErrorKind::Timeout))).unwrap()
+}
+
+#[test]
+fn a_watch_reports_a_retired_range_that_returns_in_place_of_a_restored_one() {
+    let (hosts, kv, [backup, _]) = one_host();
+    let put_in_child = |watch: &mut Watch<Kv>, value: &str| {
+        divide(&kv, "m");
+        kv.put("x", value).wait().unwrap();
+        assert!(matches!(next(watch), Ok(Some(KvCommand::Put { .. }))));
+        watch.ack().wait().unwrap();
+    };
+    let mut watch = kv.watch("w", ..).wait().unwrap();
+    put_in_child(&mut watch, "saved");
+    back_up_whole(&hosts, backup.path());
+    merge_for_good(&hosts, "m");
+    watch = kv.watch("w", ..).wait().unwrap();
+    put_in_child(&mut watch, "middle");
+    merge(&hosts, "m");
+    watch = kv.watch("w", ..).wait().unwrap();
+    put_in_child(&mut watch, "newest");
+
+    lose(&hosts, &[range_of(&kv, "x").group]);
+    restore(&hosts, &backup, None).unwrap();
+    assert_eq!(kv.get("x").wait().unwrap(), Some("middle".into()));
+    assert!(next(&mut watch).is_err());
+    assert!(matches!(next(&mut kv.watch("w", ..).wait().unwrap()), Ok(None)));
+}
+
+#[test]
+fn a_range_that_may_have_grown_is_not_restored_offline() {
+    let (mut hosts, first, [backup, _]) = one_host();
+    divide(&first, "m");
+    back_up_whole(&hosts, backup.path());
+    merge_for_good(&hosts, "m");
+    first.put("x", "new").wait().unwrap();
+    let (grown, mut options) = (range_of(&first, "").group, RestoreOptions::default());
+    options.groups = Some([grown].into());
+    hosts.close(1);
+    let outcome = restore_backup(&hosts.config(1), backup.path(), options, |_| ControlFlow::Continue(()));
+    assert!(matches!(outcome, Err(BackupError::RangeNeedsCluster(group)) if group == grown), "{outcome:?}");
+    hosts.open(1);
+    assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("new".into()));
 }

@@ -35,7 +35,8 @@
 //!
 //! # Commands
 //!
-//! A command whose condition fails changes nothing. Any of them may be delayed or repeated. Change streams omit them.
+//! A command whose condition fails changes nothing. Any of them may be delayed or repeated. Change streams omit them, except
+//! Revive, which a watch reports like a new epoch.
 //!
 //! | Command | At | Condition | Effect |
 //! | --- | --- | --- | --- |
@@ -91,6 +92,7 @@
 //! | A range that is | Finds, in this order | Verdict |
 //! | --- | --- | --- |
 //! | `Checking` | One of its keys is reserved, or in a frozen range. | wait |
+//! | | The first key that it loses goes only to checking ranges that may give it up: each loses an earlier key or waits for a merge, or some range can revive. | wait |
 //! | | It loses a key. | Yield, at the first such key |
 //! | | It overlaps a range that is `Checking` or can revive. | wait |
 //! | | A range that begins at its end is frozen, or follows an older range. | wait |

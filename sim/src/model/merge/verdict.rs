@@ -49,18 +49,18 @@ impl View<'_> {
     }
 
     fn of_checking(&self, own: Member<'_>) -> Option<Verdict> {
-        let overlaps = |start, end| start < own.1.end && own.1.start < end;
-        let is_in_merge = self.others(own).any(|(_, other)| match other.state {
-            State::Reserved { end, .. } => overlaps(other.end, end) && self.rules.has(Rule::WaitForReservation),
-            State::Frozen { .. } => overlaps(other.start, other.end) && self.rules.has(Rule::WaitForFrozen),
-            _ => false,
-        });
-        if is_in_merge {
+        if self.is_in_merge(own) {
             return None;
         }
-        if let Some(key) = own.1.keys().find(|key| self.loses(own, *key)) {
-            return Some(Verdict::Yield(key));
+        if let Some(key) = self.first_lost(own) {
+            let has_revivals = self.others(own).any(|other| other.1.is_retired() && self.can_revive(other));
+            let keeps_it = |winner: Member<'_>| {
+                winner.1.state != State::Checking
+                    || !(has_revivals || self.is_in_merge(winner) || self.first_lost(winner).is_some_and(|it| it < key))
+            };
+            return self.winners(own, key).any(keeps_it).then_some(Verdict::Yield(key));
         }
+        let overlaps = |start, end| start < own.1.end && own.1.start < end;
         let mut rivals = self.others(own).filter(|(_, other)| overlaps(other.start, other.end));
         let is_contested = rivals.any(|rival| match rival.1.state {
             State::Checking => self.rules.has(Rule::WaitForLoser),
@@ -77,6 +77,19 @@ impl View<'_> {
         let tenures = self.others(own).map(|(_, other)| other.highest_tenure());
         let above = tenures.max().filter(|_| self.rules.has(Rule::ResumeAboveView));
         (!is_contested).then_some(Verdict::Resume(above.unwrap_or(0).max(CHECKED_TENURE)))
+    }
+
+    fn is_in_merge(&self, own: Member<'_>) -> bool {
+        let overlaps = |start, end| start < own.1.end && own.1.start < end;
+        self.others(own).any(|(_, other)| match other.state {
+            State::Reserved { end, .. } => overlaps(other.end, end) && self.rules.has(Rule::WaitForReservation),
+            State::Frozen { .. } => overlaps(other.start, other.end) && self.rules.has(Rule::WaitForFrozen),
+            _ => false,
+        })
+    }
+
+    fn first_lost(&self, own: Member<'_>) -> Option<u8> {
+        own.1.keys().find(|key| self.loses(own, *key))
     }
 
     fn can_revive(&self, own: Member<'_>) -> bool {
@@ -110,8 +123,12 @@ impl View<'_> {
     }
 
     fn loses(&self, own: Member<'_>, key: u8) -> bool {
-        let outranks = |other: Member<'_>| other.1.state == State::Checking && rank(other, key) > rank(own, key);
-        self.others(own).any(|other| other.1.serves(key) || (other.1.has(key) && outranks(other)))
+        self.winners(own, key).next().is_some()
+    }
+
+    fn winners(&self, own: Member<'_>, key: u8) -> impl Iterator<Item = Member<'_>> {
+        let outranks = move |other: Member<'_>| other.1.state == State::Checking && rank(other, key) > rank(own, key);
+        self.others(own).filter(move |other| other.1.serves(key) || (other.1.has(key) && outranks(*other)))
     }
 
     /// A view omits sealed ranges.
