@@ -81,6 +81,12 @@ pub enum ImportError {
     /// `remove_data`, then import the group under a new replica ID.
     #[error("group {0} is quarantined on this host; remove its data, then import it under a new replica ID")]
     Quarantined(GroupId),
+    /// The local replica is a range of the range store, and may have keys that its export lacks.
+    #[error(
+        "group {0} is a range, and may have taken over other keys since the export, which only a running cluster can \
+         check; use `longboat cluster restore` or `longboat cluster recover` for it"
+    )]
+    RangeNeedsCluster(GroupId),
     /// Two exports belong to the same group.
     #[error("group {0} appears in more than one export; import only one of them")]
     Twice(GroupId),

@@ -4,10 +4,11 @@ use crate::deletion::roll_back;
 use crate::support::*;
 use longboat::{BackupError, HostId, OnlineRestoreReport, RangeState, RestoreOptions, restore_backup};
 use longboat::{BackupOptions, BackupPhase, BackupProgress, GroupId, OnlineRestoreError, OnlineRestoreOptions};
+use longboat::{Import, ImportError, ReplicaId};
 use longboat_ranges::{ErrorKind, Kv, KvCommand, Ranges, Watch};
 use std::ops::ControlFlow;
 use tempfile::TempDir;
-use testkit::{Hosts, TIMEOUT, temp_dir, wait_for};
+use testkit::{Hosts, TIMEOUT, temp_dir, voters, wait_for};
 
 /// One host, and two directories for backups.
 fn one_host() -> (Hosts, Ranges<Kv>, [TempDir; 2]) {
@@ -237,6 +238,11 @@ fn a_range_that_may_have_grown_is_not_restored_offline() {
     hosts.close(1);
     let outcome = restore_backup(&hosts.config(1), backup.path(), options, |_| ControlFlow::Continue(()));
     assert!(matches!(outcome, Err(BackupError::RangeNeedsCluster(group)) if group == grown), "{outcome:?}");
+    let manifest = longboat::verify_backup(backup.path(), |_| ControlFlow::Continue(())).unwrap().manifest;
+    let export = manifest.groups.iter().find(|export| export.group == grown).unwrap().export_dir(backup.path());
+    let import = Import::new(export, ReplicaId(1), voters([1]));
+    let outcome = longboat::import_snapshots(&hosts.config(1), [import]);
+    assert!(matches!(outcome, Err(ImportError::RangeNeedsCluster(_))), "{outcome:?}");
     hosts.open(1);
     assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("new".into()));
 }

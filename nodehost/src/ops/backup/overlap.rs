@@ -8,11 +8,12 @@
 use super::BackupDir;
 use super::cluster::read_intact_record;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions, RestorePlacement};
-use crate::ops::import::{Planned, outlives_deletion};
+use crate::ops::import::{Planned, may_have_grown, outlives_deletion};
 use longboat_cluster::catalog::ClusterId;
-use longboat_cluster::ownership::{KeySpace, ownership_faults};
+use longboat_cluster::ownership::ownership_faults;
 use longboat_cluster::restore::unchecked::{List, REFUSED, SOURCES, TOGETHER, UNCHECKED};
 use longboat_engine::{PeerFile, PlacementFile, Recoveries, stored_lineage};
+use longboat_io::SharedDisk;
 use longboat_logdb::{GroupState, LogReader};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Index};
 use longboat_rsm::lineage::{Lineage, Remains, SplitChild, SplitParent, nonces_agree};
@@ -25,6 +26,7 @@ const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
 
 /// A backup, and the data directory into which it is about to be restored.
 pub(super) struct Overlap<'a> {
+    pub(super) disk: &'a SharedDisk,
     pub(super) dir: &'a BackupDir,
     pub(super) manifest: &'a BackupManifest,
     /// The groups that are restored, on this host or on others.
@@ -115,19 +117,14 @@ impl Overlap<'_> {
         overlap.map_or(Ok(()), |fault| Err(BackupError::KeyOwnership(fault.to_string())))
     }
 
-    /// Refuses the ranges of the range store. No lineage shows their merges, so their export may lack keys that they have.
+    /// Refuses the ranges of the range store. Their exports may lack keys that they have.
     fn check_merges(&self) -> Result<(), BackupError> {
         let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
         let factories = BTreeMap::from_iter(described.filter_map(|it| Some((it.group, it.factory.clone()?))));
         for (&group, export) in &self.exports {
             let factory = factories.get(&group).cloned().or_else(|| Some(self.placement.replica(group)?.machine));
-            if factory.is_some_and(|name| name.starts_with(KeySpace::FACTORY_PREFIX))
-                && self
-                    .dir
-                    .descriptor(export.name())
-                    .map_err(|error| self.dir.unusable(export.name(), error))?
-                    .is_some()
-            {
+            let is_range = may_have_grown(self.disk, &export.export_dir(self.dir.path()), factory.as_deref());
+            if is_range.map_err(|error| self.dir.unusable(export.name(), error))? {
                 return Err(BackupError::RangeNeedsCluster(group));
             }
         }

@@ -418,6 +418,7 @@ impl Restore<'_> {
             None => Default::default(),
         };
         let overlap = Overlap {
+            disk,
             dir: &self.dir,
             manifest,
             exports: exports.iter().chain(elsewhere).map(|export| (export.group, export)).collect(),

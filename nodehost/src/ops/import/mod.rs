@@ -15,6 +15,7 @@ use crate::config::{ConfigError, NodeHostConfig};
 use crate::group::members::{self, InitialMembers, MemberInfo};
 pub(crate) use epochs::{UsedEpochs, end_deletions, outlives_deletion};
 pub use longboat_cluster::backup::ImportError;
+use longboat_cluster::ownership::KeySpace;
 use longboat_engine::host::FORGOTTEN;
 use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, mark_replaced, stored_lineage};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
@@ -28,8 +29,8 @@ use longboat_raft::{
 };
 use longboat_rsm::lineage::{LINEAGE_LEVEL, SplitChild, SplitParent};
 use longboat_rsm::snapshot::{
-    Keep, SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, export_digest, export_has_cursors,
-    export_lineage, inspect_export,
+    Keep, SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, export_descriptor, export_digest,
+    export_has_cursors, export_lineage, inspect_export,
 };
 use longboat_transport::FEATURE_LEVEL;
 use std::collections::{BTreeMap, BTreeSet};
@@ -184,8 +185,22 @@ pub(crate) fn import_into_host(
     let file = PeerFile::new(Arc::clone(disk), &config.data_dir);
     let placement = PlacementFile::open(file.clone()).map_err(longboat_logdb::OpenError::Io)?;
     let peers = PeerStores::open(file).map_err(longboat_logdb::OpenError::Io)?;
+    for import in &imports {
+        let group = read_header(disk, &import.dir)?.group;
+        let factory = placement.replica(group).map(|managed| managed.machine);
+        let unreadable = |source| ImportError::Snapshot { dir: import.dir.clone(), source };
+        if may_have_grown(disk, &import.dir, factory.as_deref()).map_err(unreadable)? {
+            return Err(ImportError::RangeNeedsCluster(group));
+        }
+    }
     UsedEpochs { host: config.host_id, placement: &placement, peers: &peers }.assign(disk, &mut imports)?;
     import_into(opened, &store, disk, config.host_id, imports.into_iter().map(|import| import.at_level(level)))
+}
+
+/// Whether the export in `dir` is of a range of the range store. No lineage shows whether that has merged with another since.
+pub(crate) fn may_have_grown(disk: &SharedDisk, dir: &Path, factory: Option<&str>) -> Result<bool, SnapshotError> {
+    Ok(factory.is_some_and(|name| name.starts_with(KeySpace::FACTORY_PREFIX))
+        && export_descriptor(disk, dir)?.is_some())
 }
 
 /// The highest feature level whose formats a stopped host's store may hold: the one that it has finalized, or the one that
