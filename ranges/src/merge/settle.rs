@@ -153,7 +153,8 @@ impl<M: RangeMachine> Settler<M> {
 
     async fn send_verdicts(&self) -> Result<()> {
         let view = self.ranges.view().await?;
-        for batch in verdicts(&view).chunks(VERDICTS_MAX) {
+        let unix_micros = self.ranges.router.node.host().clock.unix_nanos() / 1000;
+        for batch in verdicts(&view, unix_micros).chunks(VERDICTS_MAX) {
             let send = |(group, verdict): &(GroupId, Verdict)| {
                 tracing::info!(%group, span = %view[group].span, ?verdict, "a range has checked its keys");
                 self.ranges.step(*group, Step::Obey(view[group].version(), verdict.clone()), REQUEST_TIMEOUT)

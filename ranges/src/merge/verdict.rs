@@ -29,11 +29,12 @@ impl Member<'_> {
 /// By first key.
 struct View<'a>(Vec<Member<'a>>);
 
-/// The ranges that need not wait. A retired range is sealed without a view.
-pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>) -> Vec<(GroupId, Verdict)> {
+/// The ranges that need not wait, as of the date `unix_micros`. A retired range is sealed without a view.
+pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>, unix_micros: u64) -> Vec<(GroupId, Verdict)> {
     let view = View::of(ranges);
-    // A stale replica of any range may claim keys whose owner was lost, so no rival in the view shows whom to outrank.
-    let tenure = ranges.values().map(Descriptor::highest_tenure).fold(CHECKED_TENURE, u64::max);
+    // A stale replica of any range may claim keys whose owner was lost, so no rival in the view shows whom to outrank. The
+    // date also outranks a lost range that only a backup still has, since merges raise a tenure more slowly.
+    let tenure = ranges.values().map(Descriptor::highest_tenure).fold(CHECKED_TENURE + unix_micros, u64::max);
     // Only the check of their left neighbour can revive them. A frozen range may be about to retire.
     let undecided = view.0.iter().filter(|own| own.follows_older || matches!(own.range.state(), State::Frozen(_)));
     let undecided = BTreeSet::from_iter(undecided.map(|own| own.range.span.start()));

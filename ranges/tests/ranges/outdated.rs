@@ -1,6 +1,8 @@
 //! A restore yields keys only to ranges with later rows, also after an earlier restore has changed their ranks.
 
 use crate::deletion::roll_back;
+use crate::merge_recovery::{catch_up, lose_hosts_2_and_3, recover};
+use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
 use longboat::{BackupError, HostId, OnlineRestoreReport, RangeState, RestoreOptions, restore_backup};
 use longboat::{BackupOptions, BackupPhase, BackupProgress, GroupId, OnlineRestoreError, OnlineRestoreOptions};
@@ -245,4 +247,36 @@ fn a_range_that_may_have_grown_is_not_restored_offline() {
     assert!(matches!(outcome, Err(ImportError::RangeNeedsCluster(_))), "{outcome:?}");
     hosts.open(1);
     assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("new".into()));
+}
+
+#[test]
+fn a_restored_range_does_not_outrank_a_later_one_that_is_recovered() {
+    let ((mut hosts, _stores), [older, newer]) = (start_in_memory(3, manual_store(NEVER)), [temp_dir(), temp_dir()]);
+    hosts.connected();
+    let own = create::<Kv>(&hosts, "kv", 3);
+    own.split_at("b").wait().unwrap();
+    let (catalog, lost) = (await_catalog_voters(&hosts), range_of(&own, "c").group);
+    // A check and a merge raise its tenure.
+    back_up_whole(&hosts, older.path());
+    lose(&hosts, &[lost]);
+    restore(&hosts, &older, None).unwrap();
+    own.put("x", "saved").wait().unwrap();
+    divide(&own, "k");
+    merge_for_good(&hosts, "k");
+    back_up_whole(&hosts, newer.path());
+
+    lose(&hosts, &[lost]);
+    own.fill_gaps([1, 2, 3].map(HostId)).wait().unwrap();
+    divide(&own, "m");
+    own.put("x", "newest").wait().unwrap();
+    verify(&hosts, &own);
+    let [filler, later] = ["c", "x"].map(|key| range_of(&own, key).group);
+    lose(&hosts, &[filler]);
+    [2, 3].into_iter().for_each(|id| hosts[id].stop_replica(later).unwrap());
+    wait_for("the stop", || (2..=3).all(|id| hosts[id].replica(later).is_err()));
+    restore(&hosts, &newer, None).unwrap();
+    [lost, catalog].into_iter().for_each(|group| catch_up(&hosts, group));
+    lose_hosts_2_and_3(&mut hosts);
+    recover(&hosts);
+    assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("newest".into()));
 }

@@ -50,7 +50,7 @@
 //! | Finish, with the decision | T | that decision, for this ID | `Serving`. Joins the annex. |
 //! | Doubt | S | the version that was checked | `Checking` |
 //! | Retire, as a verdict | S | the same | As Retire above |
-//! | Resume, with the view's highest tenure | any | the same | `Serving`. Joins the annex. Takes the highest of that tenure, its own and a fixed floor, + 2. |
+//! | Resume, with the view's highest tenure | any | the same | `Serving`. Joins the annex. Takes the highest of that tenure, its own and a floor, + 2. The floor rises with the date, which the model omits. |
 //! | Yield, at the first key | any | the same | `Superseded` |
 //! | Yield, at a later key | any | the same | Drops the span, rows and annex from that key on. Still `Checking`. |
 //! | Revive | any | the same | `Checking` |
