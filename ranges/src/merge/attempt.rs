@@ -235,7 +235,9 @@ impl<M: RangeMachine> Ranges<M> {
             Some(State::Aborted(it)) => (Step::Thaw((*it).clone()), Step::FinishAbort((*it).clone()), it),
             _ => return Ok(()),
         };
-        self.step(merge.source, tell, timeout).await?;
+        if self.step(merge.source, tell, timeout).await?.is_none() {
+            self.confirm_gone(merge.source).await?;
+        }
         self.step(merge.target, finish, timeout).await.map(drop)
     }
 
@@ -246,7 +248,7 @@ impl<M: RangeMachine> Ranges<M> {
         cluster.exclude_backups(&holder, timeout).await.map_err(Error::of_cluster)
     }
 
-    /// Proposes a step at once. Resolves to the descriptor after it, or `None` if the group is deleted or gone.
+    /// Proposes a step at once. Resolves to the descriptor after it, or `None` if no known host has the group.
     pub(super) fn step(
         &self,
         group: GroupId,

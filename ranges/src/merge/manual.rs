@@ -53,6 +53,15 @@ impl ManualMerge {
         })
     }
 
+    /// Ends the merge, as the target's leader would.
+    pub fn conclude<M: RangeMachine>(&self, ranges: &Ranges<M>) -> Call<()> {
+        let (this, target) = (ranges.clone(), self.target);
+        ranges.call(Access::Write, async move {
+            let range = this.query(target, Query::Status, this.timeout).await?;
+            this.conclude(&range.ok_or(Error::new(ErrorKind::Invalid, "the target is gone"))?, this.timeout).await
+        })
+    }
+
     /// Resolves to the state of the step's group afterwards, or to `None` if that is deleted.
     pub fn send<M: RangeMachine>(&self, ranges: &Ranges<M>, step: MergeStep) -> Call<Option<RangeState>> {
         let (this, merge, rows) = (ranges.clone(), self.merge.clone(), Arc::clone(&self.rows));

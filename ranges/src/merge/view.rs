@@ -93,6 +93,14 @@ impl<M: RangeMachine> Ranges<M> {
         Err(Error::new(ErrorKind::Timeout, "the ranges keep changing"))
     }
 
+    /// Fails unless a view would leave out `group`, which no known host has. It may be on a host that is not discovered yet.
+    pub(super) async fn confirm_gone(&self, group: GroupId) -> Result<()> {
+        match self.groups(&Pass::new(), Duration::ZERO).await?.get(&group) {
+            Some(false) => Err(Error::new(ErrorKind::Timeout, format_args!("no host of group {group} answers"))),
+            _ => Ok(()),
+        }
+    }
+
     async fn pass(&self, previous: &Pass, hold: Duration) -> Result<Pass> {
         let (groups, mut pass) = (Vec::from_iter(self.groups(previous, hold).await?), Pass::new());
         for batch in groups.chunks(READS_MAX) {

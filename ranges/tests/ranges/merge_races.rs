@@ -1,12 +1,13 @@
 //! The steps of merges, interleaved with each other and with splits, moves, retries and reads.
 
+use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
 use longboat::RangeState::{Frozen, Merging, Retired, Serving};
 use longboat_ranges::Kv;
 use longboat_ranges::testing::ManualMerge;
 use longboat_ranges::testing::MergeStep::*;
 use std::time::Duration;
-use testkit::{Hosts, wait_for};
+use testkit::{Hosts, until, wait_for};
 
 #[test]
 fn the_first_decision_wins_and_late_steps_change_nothing() {
@@ -165,4 +166,32 @@ fn a_retry_gets_its_output_from_the_merged_range() {
     hosts.network().intercept(|_, _, _| false);
     assert_eq!([applied.wait().unwrap(), refused.wait().unwrap()], [2, 4]);
     assert_eq!(remote.read("x".into()).wait().unwrap(), [1, 2, 3, 4]);
+}
+
+#[test]
+fn a_merge_does_not_finish_without_a_source_whose_host_is_not_discovered() {
+    let mut hosts = Hosts::start(3, |setup| {
+        setup.options.discovery.gossip = false;
+        install(setup, manual_store(NEVER));
+    });
+    hosts.connected();
+    let first = create::<Kv>(&hosts, "kv", 1);
+    await_catalog_voters(&hosts);
+    let far = hosts.add_host();
+    hosts.connected();
+    divide(&first, "m");
+    // This waits for the new host's registration.
+    await_catalog_voters(&hosts);
+    move_replica(&hosts[1], range_of(&first, "m").group, 1, far);
+    let merge = plan(&first, "m");
+    send(&merge, &first, &[Reserve, Freeze, Commit]);
+    (1..=far).for_each(|id| hosts.abort(id));
+    (1..far).for_each(|id| hosts.open(id));
+
+    let kv = kv(&hosts[1]);
+    kv.put("x", "new").wait().unwrap();
+    assert!(merge.conclude(&kv.with_timeout(Duration::from_secs(5))).wait().is_err());
+    hosts.open(far);
+    until("the end of the merge", || merge.conclude(&kv).wait().ok());
+    assert_eq!(at_rest(&hosts[1], Retired), [merge.target]);
 }
