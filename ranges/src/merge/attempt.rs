@@ -236,7 +236,7 @@ impl<M: RangeMachine> Ranges<M> {
             _ => return Ok(()),
         };
         if self.step(merge.source, tell, timeout).await?.is_none() {
-            self.confirm_gone(merge.source).await?;
+            self.confirm_deleted(merge.source).await?;
         }
         self.step(merge.target, finish, timeout).await.map(drop)
     }

@@ -93,12 +93,13 @@ impl<M: RangeMachine> Ranges<M> {
         Err(Error::new(ErrorKind::Timeout, "the ranges keep changing"))
     }
 
-    /// Fails unless a view would leave out `group`, which no known host has. It may be on a host that is not discovered yet.
-    pub(super) async fn confirm_gone(&self, group: GroupId) -> Result<()> {
-        match self.groups(&Pass::new(), Duration::ZERO).await?.get(&group) {
-            Some(false) => Err(Error::new(ErrorKind::Timeout, format_args!("no host of group {group} answers"))),
-            _ => Ok(()),
+    /// Fails while the catalog or a host lists `group`. No host's denial is enough: it may be on one that nobody knows.
+    pub(super) async fn confirm_deleted(&self, group: GroupId) -> Result<()> {
+        if self.groups(&Pass::new(), Duration::ZERO).await?.contains_key(&group) {
+            let remedy = format!("if it is gone, restore it, or run `longboat cluster delete-group {group}`");
+            return Err(Error::new(ErrorKind::Timeout, format_args!("no replica of group {group} answers; {remedy}")));
         }
+        Ok(())
     }
 
     async fn pass(&self, previous: &Pass, hold: Duration) -> Result<Pass> {

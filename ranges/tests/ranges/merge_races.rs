@@ -7,7 +7,7 @@ use longboat_ranges::Kv;
 use longboat_ranges::testing::ManualMerge;
 use longboat_ranges::testing::MergeStep::*;
 use std::time::Duration;
-use testkit::{Hosts, until, wait_for};
+use testkit::{Hosts, TIMEOUT, until, wait_for};
 
 #[test]
 fn the_first_decision_wins_and_late_steps_change_nothing() {
@@ -194,4 +194,28 @@ fn a_merge_does_not_finish_without_a_source_whose_host_is_not_discovered() {
     hosts.open(far);
     until("the end of the merge", || merge.conclude(&kv).wait().ok());
     assert_eq!(at_rest(&hosts[1], Retired), [merge.target]);
+}
+
+#[test]
+fn a_merge_whose_source_all_hosts_deny_finishes_once_that_is_deleted() {
+    let mut hosts = start(3, |_| manual_store(NEVER));
+    hosts.connected();
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    await_catalog_voters(&hosts);
+    kv.put("x", "moved").wait().unwrap();
+    divide(&kv, "m");
+    move_replica(&hosts[1], range_of(&kv, "m").group, 1, 3);
+    let merge = plan(&kv, "m");
+    send(&merge, &kv, &[Reserve, Freeze, Commit]);
+    hosts.wipe(3);
+    hosts.open(3);
+    hosts.connected();
+
+    until("a refusal that names the remedy", || {
+        merge.conclude(&kv).wait().unwrap_err().detail.contains("delete-group").then_some(())
+    });
+    until("the deletion", || hosts[1].cluster().delete_group(merge.source, TIMEOUT).wait().ok());
+    until("the end of the merge", || merge.conclude(&kv).wait().ok());
+    assert_eq!(at_rest(&hosts[1], Serving), [merge.target]);
+    assert_eq!(kv.get("x").wait().unwrap(), Some("moved".into()));
 }
