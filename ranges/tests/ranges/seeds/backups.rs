@@ -64,10 +64,19 @@ impl Workload {
             self.sim.pause(RETRY_NANOS).await;
         }
         self.sim.remove_backup(id, &dir);
+        // A recovery that loses the catalog and every range leaves no trace of the key space.
+        let complete = complete.filter(|backup| !backup.manifest.groups.is_empty() || !self.has_lost_all(backup));
         let saved = Rc::new(self.check_backup(complete?, began));
         self.count("backups", 1);
         self.backups.borrow_mut().push(Rc::clone(&saved));
         Some(saved)
+    }
+
+    /// Whether the backup is of a rebuilt catalog, and no host has a range.
+    fn has_lost_all(&self, backup: &Backup) -> bool {
+        let owners = self.owners.borrow();
+        backup.manifest.cluster.as_ref().is_some_and(|cluster| cluster.generation > 1)
+            && owners.ranges.keys().all(|group| !owners.is_stored(*group))
     }
 
     fn check_backup(&self, backup: Backup, began: u64) -> Saved {

@@ -229,7 +229,7 @@ impl Context {
         self.facts.awaited.replace(what);
     }
 
-    async fn set_policy(&self) {
+    pub(super) async fn set_policy(&self) {
         let balances = self.has(Feature::Moves) && self.rng().chance(500);
         let change = PolicyChange::default().repair_after(Some(REPAIR_AFTER)).balance(balances);
         self.insist("a change of the policy", |host| host.cluster().set_policy(change, LONG_TIMEOUT)).await;

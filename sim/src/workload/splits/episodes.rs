@@ -241,7 +241,7 @@ impl Context {
             let ledgers = CONTESTED.into_iter().filter(|group| !self.replicas(*group).is_empty());
             let groups = self.live_groups().into_iter().chain(ledgers);
             let flaws = Vec::from_iter(groups.filter_map(|group| Some((group, self.flaw(group, lost)?))));
-            if flaws.is_empty() {
+            if flaws.is_empty() && self.sees_all_groups() {
                 return;
             }
             self.awaits(format!("groups do not regain their voters: {flaws:?}"));

@@ -3,13 +3,15 @@
 //! The extension's tasks keep the reference history. Its groups are those whose state machines have a range descriptor.
 
 use super::{Backup, Context};
+use longboat_cluster::ownership::ownership_faults;
 use longboat_logdb::SharedLog;
 use longboat_raft::{GroupId, HostId};
-use longboat_rsm::RangeState;
 use longboat_rsm::snapshot::SnapshotStore;
+use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io::Read;
+use std::sync::Arc;
 
 impl Context {
     /// The groups that have or have had keys. There is always one.
@@ -28,13 +30,24 @@ impl Context {
         range.unwrap_or_else(|| self.oracle.owner(self.any_key()))
     }
 
+    /// Whether [`Self::live_groups`] lacks none. It has no range whose hosts are all down.
+    pub(super) fn sees_all_groups(&self) -> bool {
+        let claims = self.claims();
+        let faults = ownership_faults(claims.iter().map(|(group, descriptor)| (*group, &**descriptor)));
+        !self.is_extension || (!claims.is_empty() && faults.iter().all(|fault| !fault.owners.is_empty()))
+    }
+
     /// The extension's groups of which a replica runs that is not retired.
     fn ranges(&self) -> Vec<GroupId> {
+        Vec::from_iter(BTreeSet::from_iter(self.claims().into_iter().map(|(group, _)| group)))
+    }
+
+    /// The descriptors of those replicas.
+    fn claims(&self) -> Vec<(GroupId, Arc<RangeDescriptor>)> {
         let hosts = if self.is_extension { self.hosts() } else { Vec::new() };
         let replicas = hosts.iter().flat_map(|host| host.shared.registry.running());
-        let claiming =
-            replicas.filter(|replica| replica.descriptor().is_some_and(|it| it.state != RangeState::Retired));
-        Vec::from_iter(BTreeSet::from_iter(claiming.map(|replica| replica.group)))
+        let described = replicas.filter_map(|replica| Some((replica.group, replica.descriptor()?)));
+        described.filter(|(_, descriptor)| descriptor.state != RangeState::Retired).collect()
     }
 
     /// Lets the episodes and the faults begin, once the catalog is initialized too.
@@ -57,11 +70,14 @@ impl Context {
 
     /// Restores the cluster, and calls `roll_back` while all hosts are down. Returns the hosts that were emptied later.
     pub async fn restore_cluster_from(&self, backup: &Backup, roll_back: impl FnOnce()) -> BTreeSet<HostId> {
-        self.restore_hosts(backup, true, |stores| {
+        let roll_back = |stores: &_| {
             self.oracle.restored(stores);
             roll_back();
-        })
-        .await
+        };
+        let emptied = self.restore_hosts(backup, true, roll_back).await;
+        // The backup may be older than the run's short repair delay.
+        self.set_policy().await;
+        emptied
     }
 
     /// Restores a complete backup into a new directory, and returns the saved state of each range there.

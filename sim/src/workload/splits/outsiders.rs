@@ -9,7 +9,7 @@ use super::catalog::{LEDGER, RETRY_NANOS, SUBJECT};
 use super::{Context, SECOND};
 use crate::check::timelines::Outsider;
 use crate::workload::mixed::Feature;
-use longboat::{GroupEpoch, NewGroup, RestoreOptions, TimelineId, TimelineState};
+use longboat::{ClusterManifest, GroupEpoch, NewGroup, RestoreOptions, TimelineId, TimelineState};
 use longboat_io::sim::SimDisk;
 use longboat_logdb::SharedLog;
 use longboat_raft::{GroupId, HostId, Membership};
@@ -27,8 +27,12 @@ impl Context {
     pub(super) fn draw_outsiders(&self, backup: &Backup) -> BTreeMap<HostId, Outsider> {
         let kinds = [(Feature::AbsentHosts, Outsider::Absent), (Feature::OtherPlans, Outsider::OtherPlan)];
         let kinds = Vec::from_iter(kinds.into_iter().filter(|(feature, _)| self.has(*feature)).map(|(_, kind)| kind));
-        // A minority of all hosts may be a majority of fewer.
-        if backup.manifest.cluster.as_ref().is_none_or(|cluster| cluster.hosts.len() as u64 != self.host_count) {
+        // A minority of all hosts may be a majority of fewer. A plan leaves out the idle hosts if they are most.
+        let names_all_hosts = |cluster: &ClusterManifest| {
+            let used = BTreeSet::from_iter(cluster.groups.iter().flat_map(|group| &group.hosts)).len();
+            cluster.hosts.len() as u64 == self.host_count && 2 * used > cluster.hosts.len()
+        };
+        if !backup.manifest.cluster.as_ref().is_some_and(names_all_hosts) {
             return BTreeMap::new();
         }
         let count = self.rng().between(1, (self.host_count - 1) / 2);
