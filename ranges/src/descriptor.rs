@@ -215,3 +215,38 @@ pub struct RangeInfo {
     /// The size of its keys and values when it was last measured, unless it has split since.
     pub bytes: Option<u64>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::encode;
+
+    #[test]
+    fn states_are_read_and_written_unchanged() {
+        let version = |epoch, generation| Version { epoch: GroupEpoch(epoch), generation };
+        let merge = Box::new(Merge {
+            target: GroupId(1),
+            target_version: version(2, 3),
+            source: GroupId(4),
+            source_version: version(5, 6),
+            source_span: Span::new(b"m".to_vec(), None),
+            source_tenure: 7,
+            timeout: Duration::from_secs(8),
+        });
+        let in_merge = |variant| vec![variant, 1, 2, 3, 4, 5, 6, 1, b'm', 0, 7, 8, 0];
+        for (state, stored) in [
+            (State::Serving, vec![0]),
+            (State::Reserved(merge.clone()), in_merge(1)),
+            (State::Committed(merge.clone()), in_merge(2)),
+            (State::Aborted(merge.clone()), in_merge(3)),
+            (State::Frozen(merge), in_merge(4)),
+            (State::Checking, vec![5]),
+            (State::Retired, vec![6]),
+            (State::Sealed, vec![7]),
+            (State::Superseded, vec![8]),
+        ] {
+            assert_eq!(encode(&state), stored);
+            assert_eq!(postcard::from_bytes(&stored), Ok(state));
+        }
+    }
+}
