@@ -57,34 +57,52 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     async fn remove_watch(&self, name: &str, span: &Span) -> Result<()> {
-        let timeout = self.timeout;
-        let delete = |cursor: Cursor| async move {
-            match cursor.delete(timeout).await {
-                Err(StreamError::UnknownCursor { .. }) => Ok(()),
-                deleted => deleted,
-            }
-        };
-        let last = self.each_cursor(name, span, Ends::Keep, delete).await?.pop();
+        self.each_cursor(name, span, Ends::Keep, |cursor| self.delete_cursor(cursor)).await?;
+        match span.end() {
+            Some(end) => self.remove_beyond(name, end).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn delete_cursor(&self, cursor: Cursor) -> Result<(), StreamError> {
+        match cursor.delete(self.timeout).await {
+            Err(StreamError::UnknownCursor { .. }) => Ok(()),
+            deleted => deleted,
+        }
+    }
+
+    /// Deletes the cursors that the ranges from `start` on have inherited, because a merge raced with the watch's creation.
+    pub(super) async fn remove_beyond(&self, name: &str, start: &[u8]) -> Result<()> {
         // From the right, so that a repeated call finds the rest.
-        for cursor in self.cursors_beyond(name, last.map(|(_, range, ())| range.span)).await.into_iter().rev() {
-            delete(cursor).await.map_err(Error::of_stream)?;
+        let mut found = self.cursors_from(name, start).await;
+        while let Some((cursor, span)) = found.pop() {
+            self.delete_cursor(cursor).await.map_err(Error::of_stream)?;
+            // It may have split before that.
+            let (_, range) = self.describe(span.start()).await?;
+            if let Some(child) = range.descriptor.span.end().filter(|end| span.contains(end)) {
+                found.extend(self.cursors_from(name, child).await);
+            }
         }
         Ok(())
     }
 
-    /// The cursors that the ranges after `last` have inherited, because a merge raced with the watch's creation.
-    /// Those ranges are outside its span, so one that does not answer only ends the search.
-    async fn cursors_beyond(&self, name: &str, mut last: Option<Span>) -> Vec<Cursor> {
-        let mut cursors = Vec::new();
-        while let Some(start) = last.as_ref().and_then(Span::end)
-            && let Ok((group, range)) = self.describe(start).await
+    /// The consecutive ranges from `start` on that have the cursor. They are outside the watch's span, so one that does not
+    /// answer only ends the search.
+    async fn cursors_from(&self, name: &str, start: &[u8]) -> Vec<(Cursor, Span)> {
+        let (mut found, mut next) = (Vec::new(), Some(start.to_vec()));
+        while let Some(key) = next
+            && let Ok((group, range)) = self.describe(&key).await
             && let Ok(cursor) = Cursor::at(self.router.node.rpc(), group, name)
-            && cursor.info(self.timeout).await.is_ok()
         {
-            cursors.push(cursor);
-            last = Some(range.descriptor.span);
+            let span = range.descriptor.span;
+            next = span.end().map(<[u8]>::to_vec);
+            // An earlier one has keys of the watch.
+            if span.start() >= start {
+                let Ok(_) = cursor.info(self.timeout).await else { break };
+                found.push((cursor, span));
+            }
         }
-        cursors
+        found
     }
 
     async fn open_watch(&self, name: &str, span: Span) -> Result<Watch<M>> {

@@ -161,6 +161,23 @@ fn a_retired_range_is_no_finding_while_a_frozen_one_has_its_keys() {
 }
 
 #[test]
+fn a_watch_that_began_during_a_merge_leaves_no_cursor_on_a_grandchild_beyond_its_span() {
+    let hosts = start(1, |_| manual_store(NEVER));
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    divide(&kv, "m");
+    let merge = plan(&kv, "m");
+    send(&merge, &kv, &[Reserve, Freeze]);
+    let mut watch = kv.watch("w", .."m").wait().unwrap();
+    send(&merge, &kv, &[Commit, Retire, FinishCommit]);
+    ["m", "t"].into_iter().for_each(|boundary| divide(&kv, boundary));
+    kv.put("a", "1").wait().unwrap();
+    watch.next_timeout(TIMEOUT).unwrap().unwrap();
+    let cursors = |key| hosts[1].cursors(range_of(&kv, key).group, TIMEOUT).wait().unwrap().len();
+    wait_for("the deletion of the cursors", || cursors("m") == 0);
+    assert_eq!(["a", "t"].map(cursors), [1, 0]);
+}
+
+#[test]
 fn unwatch_removes_a_watch_that_began_during_a_merge() {
     let hosts = start(1, |_| manual_store(NEVER));
     let kv = create::<Kv>(&hosts, "kv", 1);
