@@ -53,20 +53,31 @@ impl<M: RangeMachine> Ranges<M> {
             let detail = format!("all ranges of the key space {space:?} were deleted; {remedy}");
             return Err(Error::new(ErrorKind::Failed, detail));
         }
-        if report.groups == 0 {
-            let change = PolicyChange::default().balance(true);
-            cluster.set_policy(change, deadline.remaining()).await.map_err(Error::of_cluster)?;
-        }
-        // It has no replica yet, so no host can need an older build for it. Hosts that differ must finalize later.
-        match cluster.finalize_factory(&engine_name(&router.space), deadline.remaining()).await {
-            Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::NotFinalized) => {}
-            Err(error) => return Err(Error::of_cluster(error)),
+        if !catalog.groups.contains_key(&first) {
+            self.prepare_cluster(&cluster, report.groups == 0, deadline).await.map_err(Error::of_cluster)?;
         }
         let first = NewGroup::new(first, &engine_name(&router.space), hosts.iter().copied());
         let first = first.first_command::<OnDisk<Replica<M>>>(&Entry::new(&Operation::Create)?);
         match router.node.placement().create_group(first, deadline.remaining()).await {
             Ok(_) | Err(PlacementError::GroupExists { .. }) => self.describe_until(&[], deadline).await.map(drop),
             Err(error) => Err(Error::of_placement(error)),
+        }
+    }
+
+    /// Only for a key space that has never had a replica, so that no host can need an older build for it.
+    async fn prepare_cluster(
+        &self,
+        cluster: &Cluster,
+        is_empty: bool,
+        deadline: &Deadline<'_>,
+    ) -> Result<(), ClusterError> {
+        if is_empty {
+            cluster.set_policy(PolicyChange::default().balance(true), deadline.remaining()).await?;
+        }
+        match cluster.finalize_factory(&engine_name(&self.router.space), deadline.remaining()).await {
+            // Hosts that differ must finalize later.
+            Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::NotFinalized) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 }

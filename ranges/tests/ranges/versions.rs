@@ -3,6 +3,7 @@
 use crate::support::*;
 use longboat::{ClusterError, HostId, OpenError};
 use longboat_ranges::{Abort, RangeMachine, RangeStore, Ranges, Rows, Span};
+use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, assert_has, until, wait_for};
 
 /// A command is the number of the version that has introduced it. An older build panics at it.
@@ -88,4 +89,17 @@ fn a_new_command_waits_until_every_host_has_it_and_then_excludes_old_builds() {
 fn a_new_key_space_starts_at_the_version_of_its_machine() {
     let hosts = start(2, |_| build::<2>());
     create::<Versioned<2>>(&hosts, "app", 2).write(2).wait().unwrap();
+}
+
+#[test]
+fn the_creation_of_an_existing_key_space_finalizes_no_upgrade() {
+    let mut hosts = start(1, |_| build::<1>());
+    let group = range_of(&create::<Versioned<1>>(&hosts, "app", 1), "").group;
+    let new = upgrade(&mut hosts, 1);
+    new.write(1).wait().unwrap();
+    stop(&hosts, group);
+    // The stopped range gives no hint, and fails the call unless that starts it.
+    drop(new.with_timeout(Duration::from_secs(3)).create([HostId(1)]).wait());
+    hosts.close(1);
+    assert!(hosts.try_open_with(1, |_| {}).is_ok());
 }
