@@ -1,6 +1,6 @@
 //! `Call`: the result of a task that runs on the host's poller.
 
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use longboat::{Pending, RequestError};
 use longboat_cluster::Node;
 use longboat_engine::Reply;
@@ -49,7 +49,9 @@ impl<T: Send + 'static> Future for Call<T> {
     }
 }
 
-/// A closing host drops its tasks at any step.
+/// A closing host drops its tasks at any step. So does a panic, as in the closure of [`Ranges::write_across`](crate::Ranges::write_across).
 fn flatten<T>(result: Result<Result<T>, RequestError>, access: Access) -> Result<T> {
-    result.unwrap_or_else(|_| Err(Error::closed().after_effects(access == Access::Write)))
+    let dropped =
+        || Error::new(ErrorKind::Closed, "the host has closed, or a function of the application has panicked");
+    result.unwrap_or_else(|_| Err(dropped().after_effects(access == Access::Write)))
 }

@@ -7,7 +7,7 @@ use longboat::{GroupEpoch, GroupId, Index, RangeDescriptor, RangeState, StreamPo
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
+pub(crate) const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
 /// Precedes every epoch.
 const NO_EPOCH: GroupEpoch = GroupEpoch(0);
 /// A range that passes a check gets a higher tenure than this. Merges alone would take billions to reach it.

@@ -113,8 +113,9 @@ impl Error {
 
     pub(crate) fn of_stream(error: StreamError) -> Self {
         let kind = match error {
-            StreamError::Gap(_) | StreamError::UnknownCursor { .. } => {
-                return Self::new(ErrorKind::Gap, format_args!("{error}; call unwatch, watch and scan to start over"));
+            StreamError::Gap(longboat::Gap { group, .. }) | StreamError::UnknownCursor { group, .. } => {
+                let remedy = "call unwatch, watch and scan to start over";
+                return Self::new(ErrorKind::Gap, format_args!("group {group} lacks some of its changes; {remedy}"));
             }
             StreamError::Timeout { .. } => ErrorKind::Timeout,
             StreamError::Closed => ErrorKind::Closed,

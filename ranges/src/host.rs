@@ -5,9 +5,9 @@ use crate::machine::message::{Entry, Operation};
 use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_name, engine_name};
 use crate::split::Splitter;
 use crate::store::memory::MemoryStore;
-use crate::store::pairing::{Marker, pair};
-use crate::store::rocks::{self, Rocks};
-use crate::store::{Storage, Store};
+use crate::store::pairing::{Marker, Pairing};
+use crate::store::rocks::Rocks;
+use crate::store::{Freed, Storage, Store, tuning};
 use longboat::driven::ExtensionParts;
 use longboat::{
     Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHostConfig, OnDisk,
@@ -140,8 +140,8 @@ impl RangeStore {
         Self { cache_bytes: bytes, ..self }
     }
 
-    /// Changes RocksDB's options by an option string, such as `write_buffer_size=128M;max_background_jobs=8`. Leave the order
-    /// of keys and the recovery of its log as they are. It needs `rocksdb` 0.25 or later.
+    /// Changes RocksDB's options by an option string, such as `write_buffer_size=128M;max_background_jobs=8`. Only options for
+    /// memory, files, compaction and compression are accepted, since others could lose or hide rows. It needs `rocksdb` 0.25 or later.
     pub fn rocksdb_options(self, options: &str) -> Self {
         Self { rocksdb_options: options.to_owned(), ..self }
     }
@@ -198,12 +198,14 @@ impl RangeStore {
     }
 
     fn open_storage(&self, node: &Node, data_dir: &Path, options: rocksdb::Options) -> io::Result<Storage> {
-        let host = node.host();
-        let open = |store: Arc<dyn Store>, marker: Option<&Marker>| {
-            let opening = pair(&*store, host.incarnations.store(), marker)?;
+        let (host, freed) = (node.host(), Arc::<Freed>::default());
+        let open = |store: Arc<dyn Store>, marker: Option<Marker>| {
+            let pairing = Pairing::check(&*store, host.incarnations.store(), marker)?;
             // A replica is recorded as managed before a split creates its state.
             let is_managed = |group| host.factories.catalog().is_some_and(|file| file.replica(group).is_some());
-            Storage::open(store, opening, |group| is_managed(group) || host.hosted_replica(group).is_some())
+            Storage::open(store, pairing, Arc::clone(&freed), |group| {
+                is_managed(group) || host.hosted_replica(group).is_some()
+            })
         };
         let dir = match &self.location {
             Location::Custom(store) => return open(store()?, None),
@@ -214,7 +216,7 @@ impl RangeStore {
             if !Rocks::exists(&dir)? {
                 marker.allow_empty_store()?;
             }
-            open(Arc::new(Rocks::open(&dir, options)?), Some(&marker))
+            open(Arc::new(Rocks::open(&dir, options, Arc::clone(&freed))?), Some(marker))
         });
         opened.map_err(|error| {
             io::Error::other(format!("cannot open the store of the ranges in {}: {error}", dir.display()))
@@ -227,7 +229,7 @@ impl Extension for RangeStore {
         self.validate()?;
         let invalid =
             |limit| ConfigError { field: "rocksdb_options", value: format!("{:?}", self.rocksdb_options), limit };
-        let rocks_options = rocks::options(self.cache_bytes, &self.rocksdb_options).map_err(invalid)?;
+        let rocks_options = tuning::options(self.cache_bytes, &self.rocksdb_options).map_err(invalid)?;
         options.leadership.balance |= self.balances_leaders;
 
         let slots = Vec::from_iter(self.spaces.iter().map(|_| Slot::default()));

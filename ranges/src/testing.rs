@@ -7,7 +7,7 @@ use crate::host::{RangeStore, factory};
 use crate::machine::message::{Entry, Operation, Query};
 use crate::machine::{Limits, RangeMachine, Replica, Space, engine_name};
 use crate::store::logged::LoggedStore;
-use crate::store::pairing::pair;
+use crate::store::pairing::Pairing;
 use crate::store::{Storage, Store};
 use longboat::testing::{self, Cluster, ClusterError, Random, Simulation};
 use longboat::{Machine, OnDisk, Postcard, StoreId};
@@ -45,8 +45,8 @@ pub fn simulation<M: RangeMachine<Command: Debug>>(
 ) -> Simulation<impl Machine<Command: Debug, Output: Debug + PartialEq, Query: Debug, Answer: Debug + PartialEq>> {
     let build = |disk: &testing::Storage| {
         let store: Arc<dyn Store> = Arc::new(open(disk)()?);
-        let opening = pair(&*store, StoreId::default(), None)?;
-        let storage = Arc::new(Storage::open(store, opening, |_| true)?);
+        let pairing = Pairing::check(&*store, StoreId::default(), None)?;
+        let storage = Arc::new(Storage::open(store, pairing, Arc::default(), |_| true)?);
         // The simulation decides when to split and to compact.
         let limits =
             Limits { split_bytes: u32::MAX.into(), log_bytes: u64::MAX, merge_bytes: 0, merge_delay: Duration::ZERO };

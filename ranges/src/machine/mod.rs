@@ -70,7 +70,8 @@ pub trait RangeMachine: 'static {
     /// The prefix of `key` that names its *partition*. No split parts the rows of a partition, so one request can always
     /// use [all of them](Span::prefix). By default each row is a partition of its own.
     ///
-    /// It must accept any bytes, return the same prefix for every key that begins with that prefix, and never change.
+    /// It must accept any bytes, and never change. If it returns less than the key, it must return the same for every key
+    /// that begins with that prefix. A range does not split while the function panics at one of its keys.
     ///
     /// # Examples
     /// ```

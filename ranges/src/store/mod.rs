@@ -10,17 +10,22 @@ pub(crate) mod memory;
 pub(crate) mod pairing;
 mod replicas;
 pub(crate) mod rocks;
+pub(crate) mod tuning;
 
 pub(crate) use combined::{Writes, overlay};
 pub(crate) use keys::Prefix;
 pub(crate) use replicas::{Progress, Size, Storage, StoredRange};
 
+use crate::notes::Notes;
 use crate::span::Span;
 use std::io;
 use std::sync::Arc;
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
+
+/// The start and end of each span of deleted rows that is to be [reclaimed](Store::reclaim).
+pub(crate) type Freed = Notes<(Vec<u8>, Vec<u8>)>;
 
 /// The bytes of their keys and values.
 pub(crate) fn size_of_rows(rows: &[Row]) -> u64 {

@@ -1,7 +1,9 @@
 //! Keeps a store with its host's data directory. Either one beside another version of the other could serve wrong rows.
 //!
-//! The store records its host's store ID, and counts its openings. A marker file in the data directory has the same count.
-//! Whatever a crash leaves behind passes the check.
+//! The store records its host's store ID, and counts its openings and the new epochs of its ranges. A marker file in the data
+//! directory has the same count. Whatever a crash leaves behind passes the check.
+//!
+//! Invariant: a copy that passes has an earlier state of each range's present history, which the engine can continue.
 
 use super::replicas::parse;
 use super::{Mutation, Order, Store, keys};
@@ -21,7 +23,7 @@ const MARKER_NAME: &str = "ranges.paired";
 struct Owner {
     version: u8,
     store: StoreId,
-    openings: u32,
+    count: u32,
     /// The marker's count, until it has been raised.
     previous: Option<u32>,
 }
@@ -30,24 +32,31 @@ struct Owner {
 pub(crate) struct Marker {
     path: PathBuf,
     /// Zero without a file.
-    openings: u32,
+    count: u32,
+}
+
+/// A store's bond with its host.
+pub(crate) struct Pairing {
+    id: StoreId,
+    count: u32,
+    /// A store for tests has none.
+    marker: Option<Marker>,
 }
 
 impl Marker {
     pub(crate) fn read(data_dir: &Path) -> io::Result<Self> {
         let path = data_dir.join(MARKER_NAME);
-        let openings = match fs::read_to_string(&path) {
+        let count = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             text => text.and_then(|text| text.trim().parse().map_err(io::Error::other)),
         };
-        let openings =
-            openings.map_err(|error| io::Error::other(format!("cannot read {}: {error}", path.display())))?;
-        Ok(Self { path, openings })
+        let count = count.map_err(|error| io::Error::other(format!("cannot read {}: {error}", path.display())))?;
+        Ok(Self { path, count })
     }
 
     /// Fails unless the data directory may begin with an empty store.
     pub(crate) fn allow_empty_store(&self) -> io::Result<()> {
-        if self.openings == 0 { Ok(()) } else { Err(self.mismatch("it is empty, but the host has used one before")) }
+        if self.count == 0 { Ok(()) } else { Err(self.mismatch("it is empty, but the host has used one before")) }
     }
 
     fn mismatch(&self, problem: &str) -> io::Error {
@@ -55,45 +64,63 @@ impl Marker {
         io::Error::other(format!("{problem}; correct the path or, if the right store is lost, {remedy}"))
     }
 
-    fn write(&self, openings: u32) -> io::Result<()> {
+    fn write(&mut self, count: u32) -> io::Result<()> {
         let (dir, next) = (self.path.with_file_name(""), self.path.with_extension("next"));
         let replace = || {
             fs::create_dir_all(&dir)?;
             let mut file = File::create(&next)?;
-            writeln!(file, "{openings}")?;
+            writeln!(file, "{count}")?;
             file.sync_all()?;
             fs::rename(&next, &self.path)?;
             File::open(&dir)?.sync_all()
         };
-        replace().map_err(|error| io::Error::other(format!("cannot write {}: {error}", self.path.display())))
+        replace().map_err(|error| io::Error::other(format!("cannot write {}: {error}", self.path.display())))?;
+        self.count = count;
+        Ok(())
     }
 }
 
-/// Checks that the store belongs to the host, and returns the number of this opening. It is durable, and never repeats.
-pub(crate) fn pair(store: &dyn Store, id: StoreId, marker: Option<&Marker>) -> io::Result<u32> {
-    let found = read_owner(store)?;
-    match (found, marker) {
-        (Some(owner), _) if owner.store != id => {
-            let remedy = "correct the path, or move the store aside if the data directory was emptied on purpose";
-            return Err(io::Error::other(format!("it belongs to another data directory; {remedy}")));
+impl Pairing {
+    /// Checks that the store belongs to the host, and counts this opening.
+    pub(crate) fn check(store: &dyn Store, id: StoreId, marker: Option<Marker>) -> io::Result<Self> {
+        let found = read_owner(store)?;
+        match (found, &marker) {
+            (Some(owner), _) if owner.store != id => {
+                let remedy = "correct the path, or move the store aside if the data directory was emptied on purpose";
+                return Err(io::Error::other(format!("it belongs to another data directory; {remedy}")));
+            }
+            (Some(owner), Some(marker)) if ![Some(owner.count), owner.previous].contains(&Some(marker.count)) => {
+                return Err(
+                    marker.mismatch("it was not last used with this data directory, so one of them is an old copy")
+                );
+            }
+            (None, Some(marker)) => marker.allow_empty_store()?,
+            _ => {}
         }
-        (Some(owner), Some(marker)) if ![Some(owner.openings), owner.previous].contains(&Some(marker.openings)) => {
-            return Err(marker.mismatch("it was not last used with this data directory, so one of them is an old copy"));
+        let mut pairing = Self { id, count: found.map_or(0, |owner| owner.count), marker };
+        pairing.raise(store).map(|()| pairing)
+    }
+
+    /// It is durable, and no other opening has had it.
+    pub(crate) fn count(&self) -> u32 {
+        self.count
+    }
+
+    /// No copy of the store from before this call passes the check afterwards.
+    pub(crate) fn raise(&mut self, store: &dyn Store) -> io::Result<()> {
+        let (id, count) = (self.id, self.count + 1);
+        let write = |previous| {
+            let owner = Owner { version: VERSION, store: id, count, previous };
+            store.write(vec![Mutation::Put(keys::OWNER.to_vec(), encode(&owner))])?;
+            store.sync()
+        };
+        if let Some(marker) = &mut self.marker {
+            write(Some(marker.count))?;
+            marker.write(count)?;
         }
-        (None, Some(marker)) => marker.allow_empty_store()?,
-        _ => {}
+        self.count = count;
+        write(None)
     }
-    let openings = found.map_or(1, |owner| owner.openings + 1);
-    let write = |previous| {
-        let owner = Owner { version: VERSION, store: id, openings, previous };
-        store.write(vec![Mutation::Put(keys::OWNER.to_vec(), encode(&owner))])?;
-        store.sync()
-    };
-    if let Some(marker) = marker {
-        write(Some(marker.openings))?;
-        marker.write(openings)?;
-    }
-    write(None).map(|()| openings)
 }
 
 fn read_owner(store: &dyn Store) -> io::Result<Option<Owner>> {

@@ -3,10 +3,10 @@
 //! Invariants: claims never overlap, even if spans do. A claim changes only in a *switch*, which holds one lock, rereads
 //! the stored row, and deletes the rows that it gives up in the same batch. Rows outside all claims are deleted at open.
 
-use super::{Mutation, Order, Prefix, ReadStore, Row, Store, deleted_spans, keys, size_of_rows};
+use super::pairing::Pairing;
+use super::{Freed, Mutation, Order, Prefix, ReadStore, Row, Store, deleted_spans, keys, size_of_rows};
 use crate::codec::{decode, encode};
-use crate::descriptor::Descriptor;
-use crate::notes::Notes;
+use crate::descriptor::{Descriptor, FIRST_EPOCH};
 use crate::span::Span;
 use longboat::{GroupId, Index, Split};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
@@ -53,8 +53,8 @@ pub(crate) struct Storage {
     switching: Mutex<()>,
     /// Never locked during I/O, because the poller reads it.
     directory: RwLock<Directory>,
-    /// The start and end of each span of deleted rows whose space is to be reclaimed.
-    pub(crate) freed: Notes<(Vec<u8>, Vec<u8>)>,
+    pairing: Mutex<Pairing>,
+    pub(crate) freed: Arc<Freed>,
 }
 
 /// One batch that changes claims.
@@ -118,11 +118,16 @@ impl Switch {
 }
 
 impl Storage {
-    /// Opens the `opening`th time. Deletes the replicas that `is_known` denies, as a restore leaves them behind.
-    pub(crate) fn open(store: Arc<dyn Store>, opening: u32, is_known: impl Fn(GroupId) -> bool) -> io::Result<Self> {
-        let next_prefix = AtomicU64::new(u64::from(opening) << 32);
-        let (switching, directory, freed) = Default::default();
-        let storage = Self { store, next_prefix, switching, directory, freed };
+    /// Deletes the replicas that `is_known` denies, as a restore leaves them behind.
+    pub(crate) fn open(
+        store: Arc<dyn Store>,
+        pairing: Pairing,
+        freed: Arc<Freed>,
+        is_known: impl Fn(GroupId) -> bool,
+    ) -> io::Result<Self> {
+        let next_prefix = AtomicU64::new(u64::from(pairing.count()) << 32);
+        let (switching, directory) = Default::default();
+        let storage = Self { store, next_prefix, switching, directory, pairing: Mutex::new(pairing), freed };
         let (mut switch, mut claims) = (Switch::default(), Vec::new());
         for row in storage.store.scan(&keys::ranges(), Order::Bulk) {
             let (key, value) = row?;
@@ -308,10 +313,19 @@ impl Storage {
         StoredRange::read(&*self.store, group)?.ok_or_else(|| io::Error::other(format!("group {group} has no range")))
     }
 
+    /// Whether a restore or a recovery may have ended the history that this store had of the range.
+    fn begins_epoch(&self, group: GroupId, range: &StoredRange) -> bool {
+        let stored = self.directory.read().get(&range.place(group)).map(|stored| stored.standing.epoch);
+        range.descriptor.standing.epoch > stored.unwrap_or(FIRST_EPOCH)
+    }
+
     fn commit(&self, switch: Switch) -> io::Result<()> {
         let deleted = deleted_spans(&switch.batch);
         self.store.write(switch.batch)?;
         deleted.iter().filter(|span| keys::data().covers(span)).for_each(|span| self.note_freed(span));
+        if switch.added.iter().any(|(group, range)| self.begins_epoch(*group, range)) {
+            self.pairing.lock().raise(&*self.store)?;
+        }
         let mut directory = self.directory.write();
         for (group, range) in switch.removed {
             directory.remove(&range.place(group));

@@ -1,13 +1,11 @@
 //! The store on RocksDB. It uses only calls that every supported version of `rocksdb` has.
 
 use super::combined::Combined;
-use super::{Mutation, Order, ReadStore, Row, RowIter, Store};
+use super::{Freed, Mutation, Order, ReadStore, Row, RowIter, Store};
 use crate::span::Span;
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, DBWithThreadMode, FlushOptions, IngestExternalFileOptions};
-use rocksdb::{
-    CompactOptions, IteratorMode, Options, ReadOptions, SingleThreaded, SnapshotWithThreadMode, SstFileWriter,
-    WriteBatch,
-};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DBWithThreadMode, FlushOptions, IngestExternalFileOptions};
+use rocksdb::{IteratorMode, Options, PerfContext, PerfMetric, ReadOptions, SingleThreaded};
+use rocksdb::{SnapshotWithThreadMode, SstFileWriter, WriteBatch};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,10 +19,10 @@ type Snapshot<'a> = SnapshotWithThreadMode<'a, Db>;
 const SPAN_DELETIONS_MAX: u64 = 128;
 /// Fewer bytes are not worth a file of their own.
 const INGEST_BYTES_MIN: usize = 1 << 20;
-/// Pinned, so that a program can go back to any supported version of RocksDB.
-const TABLE_FORMAT: i32 = 6;
-const FILTER_BITS_PER_KEY: f64 = 10.0;
-const OPEN_FILES_MAX: i32 = 4096;
+/// The deleted rows before a scan's first row that are worth a compaction. Stepping over them takes about a millisecond.
+const SKIPPED_ROWS_MAX: u64 = 4096;
+/// No scan adds to this many spans that await their compaction.
+const FREED_SPANS_MAX: usize = 256;
 
 pub(crate) struct Rocks {
     db: Db,
@@ -33,6 +31,7 @@ pub(crate) struct Rocks {
     incoming: PathBuf,
     files: AtomicU64,
     span_deletions: AtomicU64,
+    freed: Arc<Freed>,
 }
 
 self_cell::self_cell!(
@@ -43,55 +42,18 @@ self_cell::self_cell!(
     }
 );
 
-/// The defaults, changed by the application's option string.
-pub(crate) fn options(cache_bytes: usize, overrides: &str) -> Result<Options, String> {
-    let (mut options, mut blocks) = (Options::default(), BlockBasedOptions::default());
-    blocks.set_format_version(TABLE_FORMAT);
-    blocks.set_block_cache(&Cache::new_lru_cache(cache_bytes));
-    blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
-    options.set_block_based_table_factory(&blocks);
-    options.create_if_missing(true);
-    options.set_max_open_files(OPEN_FILES_MAX);
-    // Both files grow with every flush and compaction, by default without a limit and to a gigabyte.
-    options.set_keep_log_file_num(4);
-    options.set_max_log_file_size(1 << 20);
-    options.set_max_manifest_file_size(16 << 20);
-    // The default depends on the features of `rocksdb`, and a build with fewer could not read the files.
-    options.set_compression_type(DBCompressionType::None);
-    // Otherwise the journal's syncs wait behind that of a whole SST file.
-    options.set_bytes_per_sync(1 << 20);
-    // Saves a system call per command. The Raft log has whatever a crash loses.
-    options.set_manual_wal_flush(true);
-    // With fallocate, each file reserves tens of megabytes, which may be all that the disk has left.
-    let mut options = options.get_options_from_string("allow_fallocate=false").unwrap_or(options);
-    if overrides.is_empty() {
-        Ok(options)
-    } else {
-        options.get_options_from_string(overrides).map_err(|e| e.to_string())
-    }
-}
-
-/// From `rocksdb` 0.25 on, the method of `Options` shadows this one.
-#[allow(dead_code)]
-trait OptionString {
-    fn get_options_from_string(&mut self, _text: &str) -> Result<Options, &'static str> {
-        Err("an option string needs rocksdb 0.25 or later")
-    }
-}
-
-impl OptionString for Options {}
-
 impl Rocks {
     pub(crate) fn exists(dir: &Path) -> io::Result<bool> {
         dir.join("CURRENT").try_exists()
     }
 
-    pub(crate) fn open(dir: &Path, options: Options) -> io::Result<Combined<Self>> {
+    pub(crate) fn open(dir: &Path, options: Options, freed: Arc<Freed>) -> io::Result<Combined<Self>> {
         let db = Db::open(&options, dir).map_err(io::Error::other)?;
         let incoming = dir.join("incoming");
         fs::create_dir_all(&incoming)?;
         fs::read_dir(&incoming)?.try_for_each(|leftover| fs::remove_file(leftover?.path()))?;
-        Ok(Combined::new(Self { db, options, incoming, files: AtomicU64::new(0), span_deletions: AtomicU64::new(0) }))
+        let (files, span_deletions) = Default::default();
+        Ok(Combined::new(Self { db, options, incoming, files, span_deletions, freed }))
     }
 
     fn ingest_through(&self, path: &Path, rows: Vec<Row>) -> Result<(), rocksdb::Error> {
@@ -111,8 +73,28 @@ impl Rocks {
         span.end().into_iter().for_each(|end| options.set_iterate_upper_bound(end));
         options.fill_cache(order != Order::Bulk);
         let mode = if order == Order::Descending { IteratorMode::End } else { IteratorMode::Start };
+        let (counters, skipped) = (PerfContext::default(), PerfMetric::InternalDeleteSkippedCount);
+        let before = counters.metric(skipped);
         let rows = self.db.iterator_opt(mode, options);
-        Box::new(rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(io::Error::other)))
+        let is_slow = counters.metric(skipped).wrapping_sub(before) > SKIPPED_ROWS_MAX;
+        let mut rows = rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(io::Error::other));
+        if !is_slow {
+            return Box::new(rows);
+        }
+        let first: Option<io::Result<Row>> = rows.next();
+        self.note_skipped(&match (&first, order) {
+            (Some(Ok((key, _))), Order::Descending) => span.after(key),
+            (Some(Ok((key, _))), _) => span.before(key),
+            _ => span.clone(),
+        });
+        Box::new(first.into_iter().chain(rows))
+    }
+
+    /// Otherwise each scan from the head of a queue would step over all rows that the queue has had since the last flush.
+    fn note_skipped(&self, span: &Span) {
+        if let Some(end) = span.end().filter(|_| self.freed.count() < FREED_SPANS_MAX) {
+            self.freed.add((span.start().to_vec(), end.to_vec()));
+        }
     }
 }
 
@@ -188,6 +170,38 @@ impl Store for Rocks {
     fn reclaim(&self, span: &Span) {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
+        // A file that only moves to the last level keeps its deletions.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         self.db.compact_range_opt(Some(span.start()), span.end(), &options);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tuning;
+    use longboat_cluster::blocking::block_on;
+
+    #[test]
+    fn deleted_rows_that_slow_a_scan_down_are_compacted_away() {
+        let (dir, freed) = (tempfile::tempdir().expect("is created"), Arc::<Freed>::default());
+        let options = tuning::options(1 << 20, "").expect("are valid");
+        let rocks = Rocks::open(dir.path(), options, Arc::clone(&freed)).expect("opens");
+        let (key, deleted) = (|number: u64| number.to_be_bytes().to_vec(), 2 * SKIPPED_ROWS_MAX);
+        let puts = (0..=2 * deleted).map(|number| Mutation::Put(key(number), Vec::new()));
+        let deletions = (0..=2 * deleted).filter(|number| *number != deleted).map(key).map(Mutation::Delete);
+        rocks.write(puts.chain(deletions).collect()).expect("writes");
+
+        let all = Span::from(key(0)..key(u64::MAX));
+        let scan = |order| Vec::from_iter(rocks.scan(&all, order).map(|row| row.expect("reads").0));
+        for (order, skipped) in
+            [(Order::Ascending, all.before(&key(deleted))), (Order::Descending, all.after(&key(deleted)))]
+        {
+            assert_eq!(scan(order), [key(deleted)]);
+            let noted = Vec::from_iter(block_on(freed.take()).into_iter().map(|(start, end)| Span::from(start..end)));
+            assert_eq!(noted, [skipped]);
+        }
+        rocks.reclaim(&all.before(&key(deleted)));
+        assert_eq!((scan(Order::Ascending), freed.count()), (vec![key(deleted)], 0));
     }
 }

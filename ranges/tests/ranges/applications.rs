@@ -53,9 +53,10 @@ fn a_queue_hands_each_job_to_one_of_two_consumers_while_it_shrinks() {
     (0..JOBS).for_each(|number| assert!(!jobs.write(Job::Append(number)).wait().unwrap()));
     boundaries.iter().for_each(|boundary| divide(&jobs, boundary));
     let consume = || {
-        let mut taken = Vec::new();
-        while let Some(row) = jobs.scan(..).page_rows(1).next() {
-            let number = String::from_utf8(row.unwrap().1).unwrap().parse().unwrap();
+        let (mut taken, mut last) = (Vec::new(), Vec::new());
+        while let Some((key, job)) = jobs.scan(last..).page_rows(1).next().map(Result::unwrap) {
+            let number = String::from_utf8(job).unwrap().parse().unwrap();
+            last = key;
             taken.extend(jobs.write(Job::Take(number)).wait().unwrap().then_some(number));
         }
         taken

@@ -5,7 +5,7 @@ use longboat::OpenError;
 use longboat_ranges::{Kv, RangeStore};
 use std::fs;
 use std::path::Path;
-use testkit::{Hosts, assert_has, copy_dir, temp_dir, wait_for};
+use testkit::{Hosts, TIMEOUT, assert_has, copy_dir, temp_dir, wait_for};
 
 #[test]
 fn a_large_range_moves_through_ingested_files_and_survives_a_restart() {
@@ -108,6 +108,31 @@ fn a_store_opens_only_with_its_own_data_directory() {
 }
 
 #[test]
+fn a_copy_of_a_running_store_is_refused_after_a_rollback() {
+    let dirs = temp_dir();
+    let (root, dir) = (dirs.path().to_owned(), |name: &str| dirs.path().join(name));
+    let mut hosts = start(2, move |id| store().directory(root.join(id.to_string())));
+    let own = create::<Kv>(&hosts, "kv", 2);
+    own.put("a", "saved").wait().unwrap();
+    back_up_whole(&hosts, &dir("backup"));
+    own.put("a", "rolled back").wait().unwrap();
+    for id in ["1", "2"] {
+        fs::create_dir(dir(&format!("old-{id}"))).unwrap();
+        copy_dir(&dir(id), &dir(&format!("old-{id}")));
+    }
+    hosts[1].cluster().delete_group(range_of(&own, "").group, TIMEOUT).wait().unwrap();
+    hosts[1].cluster().restore(dir("backup"), Default::default()).wait().unwrap();
+    verify(&hosts, &own);
+    hosts.close_all();
+
+    for id in 1..=2 {
+        assert_has(&refusal(&mut hosts, id, store().directory(dir(&format!("old-{id}")))), "is an old copy");
+        hosts.open(id);
+    }
+    assert_eq!(kv(&hosts[1]).get("a").wait().unwrap(), Some("saved".into()));
+}
+
+#[test]
 fn invalid_settings_are_refused_before_anything_is_written() {
     let mut hosts = start(0, |_| store());
     let id = hosts.add_closed();
@@ -117,7 +142,9 @@ fn invalid_settings_are_refused_before_anything_is_written() {
         (store().split_bytes(0), "split_bytes"),
         (store().merge_bytes(3 << 20), "merge_bytes"),
         (store().merge_delay(std::time::Duration::ZERO), "merge_delay"),
-        (store().rocksdb_options("no_such_option=1"), "no_such_option"),
+        (store().rocksdb_options("level0_no_such_option=1"), "level0_no_such_option"),
+        (store().rocksdb_options("compression=kNoCompression; prefix_extractor=fixed:12"), "\"prefix_extractor\", but"),
+        (store().rocksdb_options("{compaction_style=kCompactionStyleFIFO}"), "may only have"),
         (store().group_config(|config| config.heartbeat_interval_ms = 0), "heartbeat_interval_ms"),
     ] {
         let error = hosts.try_open_with(id, |setup| install(setup, store)).unwrap_err();
@@ -126,6 +153,7 @@ fn invalid_settings_are_refused_before_anything_is_written() {
     }
     assert!(!testkit::has_files(hosts.dir(id)));
 
-    hosts.open_with(id, |setup| install(setup, store().rocksdb_options("write_buffer_size=7M")));
+    let options = "block_based_table_factory={block_size=8K;no_block_cache=false}; write_buffer_size=7M;";
+    hosts.open_with(id, |setup| install(setup, store().rocksdb_options(options)));
     assert_has(&fs::read_to_string(hosts.dir(id).join("ranges/LOG")).unwrap(), "write_buffer_size: 7340032");
 }
