@@ -27,9 +27,9 @@ struct Queue {
     merges: u32,
 }
 
-/// The cache is small, so that it is full early in a run and hides no growth.
+/// The cache and the logs are small, so that they are full early in a run and hide no growth.
 pub(super) fn store(store: RangeStore) -> RangeStore {
-    store.split_bytes(SPLIT_BYTES).cache_bytes(1 << 20)
+    store.split_bytes(SPLIT_BYTES).cache_bytes(1 << 20).log_bytes(256 << 10)
 }
 
 /// So is the journal.
