@@ -117,6 +117,10 @@ impl Error {
                 let remedy = "call unwatch, watch and scan to start over";
                 return Self::new(ErrorKind::Gap, format_args!("group {group} lacks some of its changes; {remedy}"));
             }
+            StreamError::TooManyCursors(group) => {
+                let detail = format_args!("group {group} has as many watches as it may have; call unwatch for one");
+                return Self::new(ErrorKind::TooLarge, detail);
+            }
             StreamError::Timeout { .. } => ErrorKind::Timeout,
             StreamError::Closed => ErrorKind::Closed,
             StreamError::InvalidName { .. } | StreamError::Decode { .. } => ErrorKind::Invalid,

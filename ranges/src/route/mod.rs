@@ -119,6 +119,7 @@ impl Router {
         deadline: &mut Deadline<'_>,
         mut attempt: impl FnMut(GroupId, Duration) -> F,
     ) -> Result<(GroupId, Vec<u8>)> {
+        check_length(target)?;
         let mut refuted = Vec::new();
         loop {
             let cached = self.cache.read().find(target).map(|route| route.group);
@@ -205,6 +206,7 @@ impl Router {
 
     /// The range that probably has `target`.
     pub(crate) async fn locate(&self, target: &Target, deadline: &mut Deadline<'_>) -> Result<Route> {
+        check_length(target)?;
         let cached = self.cache.read().find(target).cloned();
         match cached {
             Some(route) => Ok(route),
@@ -215,11 +217,6 @@ impl Router {
     /// Asks the hosts until one reports a range with `target`, other than the groups that have just denied having it.
     async fn search(&self, target: &Target, refuted: &mut Vec<GroupId>, deadline: &mut Deadline<'_>) -> Result<Route> {
         let key = target.key().unwrap_or_default();
-        // One more, for the end of the longest key's span.
-        if key.len() > KEY_BYTES_MAX + 1 {
-            let detail = format!("a key has {} bytes, and the limit is {KEY_BYTES_MAX}", key.len());
-            return Err(Error::new(ErrorKind::TooLarge, detail));
-        }
         loop {
             let accepts = |route: &Route| target.is_in(&route.span) && !refuted.contains(&route.group);
             if let Some(route) = self.ask_hosts(target, accepts, deadline.attempt_timeout()).await {
@@ -262,4 +259,16 @@ impl Router {
         }
         latest
     }
+}
+
+fn check_length(target: &Target) -> Result<()> {
+    let bytes = target.key().unwrap_or_default().len();
+    // One more, for the end of the longest key's span.
+    if bytes > KEY_BYTES_MAX + 1 {
+        return Err(Error::new(
+            ErrorKind::TooLarge,
+            format_args!("a key has {bytes} bytes, and the limit is {KEY_BYTES_MAX}"),
+        ));
+    }
+    Ok(())
 }

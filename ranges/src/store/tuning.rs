@@ -79,26 +79,21 @@ pub(crate) fn options(cache_bytes: usize, overrides: &str) -> Result<Options, St
     }
 }
 
-/// Checks the names outside of braces.
+/// Checks all names but those in a value that begins with a brace.
 fn check_names(overrides: &str) -> Result<(), String> {
-    let mut depth = 0_usize;
-    let ends_option = |character| {
-        match character {
-            '{' => depth += 1,
-            '}' => depth = depth.saturating_sub(1),
-            _ => {}
-        }
-        character == ';' && depth == 0
-    };
-    let is_accepted = |name: &str| {
+    let mut depth = 0;
+    for option in overrides.split(';') {
+        let (name, value) =
+            option.split_once('=').map_or((option.trim(), ""), |(name, value)| (name.trim(), value.trim()));
         let matches = |pattern: &&str| pattern.strip_suffix('*').map_or(*pattern == name, |it| name.starts_with(it));
-        name.is_empty() || ACCEPTED.iter().any(matches)
-    };
-    let mut names = overrides.split(ends_option).map(|option| option.split('=').next().unwrap_or_default().trim());
-    match names.find(|name| !is_accepted(name)) {
-        Some(name) => Err(format!("has the option {name:?}, but may only have {}", ACCEPTED.join(", "))),
-        None => Ok(()),
+        if depth == 0 && !name.is_empty() && !ACCEPTED.iter().any(matches) {
+            return Err(format!("has the option {name:?}, but may only have {}", ACCEPTED.join(", ")));
+        }
+        if depth > 0 || value.starts_with('{') {
+            depth = (depth + option.matches('{').count()).saturating_sub(option.matches('}').count());
+        }
     }
+    Ok(())
 }
 
 /// From `rocksdb` 0.25 on, the method of `Options` shadows this one.

@@ -187,3 +187,15 @@ fn a_cold_read_from_a_host_without_a_replica_asks_the_hosts_only_once() {
         !has_searched.load(Ordering::SeqCst)
     });
 }
+
+#[test]
+fn limits_are_reported_alike_with_and_without_a_cached_route() {
+    let hosts = start(1, |_| store());
+    let warm = create::<Kv>(&hosts, "kv", 1);
+    warm.put("a", "1").wait().unwrap();
+    for kv in [kv(&hosts[1]), warm.clone()] {
+        assert_eq!(kv.get(vec![b'a'; 9_000]).wait().unwrap_err().kind, ErrorKind::TooLarge);
+    }
+    (0..64).for_each(|number| drop(warm.watch(&format!("w{number}"), ..).wait().unwrap()));
+    assert_eq!(warm.watch("more", ..).wait().unwrap_err().kind, ErrorKind::TooLarge);
+}

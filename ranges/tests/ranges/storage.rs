@@ -144,6 +144,7 @@ fn invalid_settings_are_refused_before_anything_is_written() {
         (store().merge_delay(std::time::Duration::ZERO), "merge_delay"),
         (store().rocksdb_options("level0_no_such_option=1"), "level0_no_such_option"),
         (store().rocksdb_options("compression=kNoCompression; prefix_extractor=fixed:12"), "\"prefix_extractor\", but"),
+        (store().rocksdb_options("write_buffer_size=64K{;compaction_style=kCompactionStyleFIFO"), "may only have"),
         (store().rocksdb_options("{compaction_style=kCompactionStyleFIFO}"), "may only have"),
         (store().group_config(|config| config.heartbeat_interval_ms = 0), "heartbeat_interval_ms"),
     ] {
