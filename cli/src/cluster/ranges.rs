@@ -32,6 +32,11 @@ impl Ranges {
             for silent in items(&result["unreachable"]) {
                 note(format_args!("warning: host {silent} did not answer, so ranges may be missing or outdated"));
             }
+            for group in items(&result["stopped"]) {
+                note(format_args!(
+                    "warning: range {group} is stopped, and so not listed; see `longboat cluster health`"
+                ));
+            }
             if items(&result["ranges"]).is_empty() {
                 note(format_args!("no group reports such a range; `longboat cluster groups` lists all groups"));
             }

@@ -182,7 +182,7 @@ impl fmt::Display for ControllerWait {
             }
             Self::FailedReplicas { count, groups, remaining_s: None } => write!(
                 f,
-                "replicas of group {} have failed, and are kept, because two have failed alike, one has found an \
+                "replicas of group {} have failed or are impaired, and are kept, because two are alike, one has found an \
                  invariant violation, or repair is off; `longboat cluster health` has the remedy",
                 list_first(groups, *count)
             ),

@@ -51,6 +51,8 @@ pub struct RangeMap {
     pub faults: Vec<OwnershipFault>,
     /// The hosts that did not answer. Ranges that only they have are not listed.
     pub unreachable: Vec<HostId>,
+    /// The range store's groups that are not listed because their replicas are stopped. No gap is reported while there is one.
+    pub stopped: Vec<GroupId>,
 }
 
 /// One range, as its most advanced replica knows it.
@@ -91,9 +93,18 @@ impl Cluster {
             retired.retain(|_, range| range.state == RangeState::Retired);
             let stranded = lasting(&node, retired, timeout).await?.into_keys().collect();
             let faults = confirmed_faults(&node, &survey, &stranded, timeout).await?;
-            Ok(RangeMap { ranges, faults, unreachable: survey.coverage().unanswered })
+            Ok(RangeMap { ranges, faults, unreachable: survey.coverage().unanswered, stopped: stopped(&survey) })
         })
     }
+}
+
+/// See [`RangeMap::stopped`].
+fn stopped(survey: &Survey) -> Vec<GroupId> {
+    let is_range =
+        |own: &Sighting<'_>| own.shape.machine.as_ref().is_some_and(|it| it.starts_with(KeySpace::FACTORY_PREFIX));
+    let listed = Ranges::of(survey).0;
+    let groups = survey.sightings().filter(|own| !own.runs() && is_range(own)).map(|own| own.row.group);
+    Vec::from_iter(BTreeSet::from_iter(groups.filter(|group| !listed.contains_key(group))))
 }
 
 /// The problems in a survey of ranges that later ones confirm.

@@ -127,3 +127,15 @@ fn a_recovery_after_a_restore_does_not_take_a_merged_range_for_gone() {
     }
     assert!(restored.get(key(5)).wait().unwrap().is_some());
 }
+
+#[test]
+fn the_range_map_names_a_stopped_range() {
+    let hosts = start(1, |_| store());
+    let kv = create::<Kv>(&hosts, "kv", 1);
+    kv.split_at("m").wait().unwrap();
+    let (map, group) = (|| hosts[1].cluster().ranges(TIMEOUT).wait().unwrap(), range_of(&kv, "m").group);
+    assert_eq!(map().stopped, []);
+    stop(&hosts, group);
+    wait_for("the stopped range", || map().stopped == [group]);
+    assert_eq!(map().ranges.len(), 1);
+}

@@ -16,7 +16,7 @@ pub(super) struct Selection {
 
 pub(super) fn ranges(host: &NodeHost, args: Selection, reply: &mut Reply) -> Result<Value, Failure> {
     let timeout = args.timeout_ms.map_or(DEFAULT_TIMEOUT, Timeout::millis);
-    let RangeMap { ranges, faults, unreachable, .. } = reply.wait(host.cluster().ranges(timeout))?;
+    let RangeMap { ranges, faults, unreachable, stopped, .. } = reply.wait(host.cluster().ranges(timeout))?;
     let is_selected = |space: &String| args.space.as_ref().is_none_or(|selected| selected == space);
     let row = |RangeView { group, descriptor, version, leader, hosts, size, .. }: &RangeView| {
         let mut row = describe_range(*group, descriptor);
@@ -26,7 +26,7 @@ pub(super) fn ranges(host: &NodeHost, args: Selection, reply: &mut Reply) -> Res
     };
     reply.rows(&Vec::from_iter(ranges.iter().filter(|range| is_selected(&range.descriptor.space)).map(row)))?;
     let faults = Vec::from_iter(faults.iter().filter(|fault| is_selected(&fault.space)).map(ToString::to_string));
-    Ok(json!({ "faults": faults, "unreachable": unreachable }))
+    Ok(json!({ "faults": faults, "unreachable": unreachable, "stopped": stopped }))
 }
 
 /// Keys are ASCII with escapes, such as `\x00`.
