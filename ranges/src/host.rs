@@ -2,7 +2,7 @@
 
 use crate::handle::{Ranges, first_group};
 use crate::machine::message::{Entry, Operation};
-use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_name, engine_name};
+use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_name, factory_name};
 use crate::split::Splitter;
 use crate::store::memory::MemoryStore;
 use crate::store::pairing::{Marker, Pairing};
@@ -74,6 +74,7 @@ enum Location {
 #[derive(Clone)]
 struct Registered {
     name: String,
+    factory_name: String,
     factory: fn(&str, Slot) -> Factory,
     start: fn(&Arc<Node>, Arc<Space>) -> StartResult,
 }
@@ -103,7 +104,8 @@ impl RangeStore {
 
     /// Adds a key space whose machine is `M`. Its name has 1 to 48 ASCII letters, digits, dots, hyphens and underscores.
     pub fn space<M: RangeMachine>(mut self, name: &str) -> Self {
-        self.spaces.push(Registered { name: name.to_owned(), factory: factory::<M>, start: start::<M> });
+        let (name, factory_name) = (name.to_owned(), factory_name::<M>(name));
+        self.spaces.push(Registered { name, factory_name, factory: factory::<M>, start: start::<M> });
         self
     }
 
@@ -173,8 +175,10 @@ impl RangeStore {
     }
 
     fn validate(&self) -> Result<(), ConfigError> {
-        for Registered { name, .. } in &self.spaces {
-            check_name(name).map_err(|limit| ConfigError { field: "key space", value: format!("{name:?}"), limit })?;
+        for (at, Registered { name, .. }) in self.spaces.iter().enumerate() {
+            let is_repeated = self.spaces[..at].iter().any(|earlier| earlier.name == *name);
+            let checked = if is_repeated { Err("must be added only once".to_owned()) } else { check_name(name) };
+            checked.map_err(|limit| ConfigError { field: "key space", value: format!("{name:?}"), limit })?;
         }
         let Limits { split_bytes, log_bytes, merge_bytes, merge_delay } = self.limits;
         if merge_bytes > MERGE_BYTES_MAX {
@@ -235,7 +239,7 @@ impl Extension for RangeStore {
         let slots = Vec::from_iter(self.spaces.iter().map(|_| Slot::default()));
         let factories = self.spaces.iter().zip(&slots).map(|(space, slot)| {
             let config = self.group_config.clone();
-            (space.factory)(&engine_name(&space.name), Arc::clone(slot)).config(move |_| config.clone())
+            (space.factory)(&space.factory_name, Arc::clone(slot)).config(move |_| config.clone())
         });
         let (factories, this, data_dir) = (factories.collect(), self.clone(), config.data_dir.clone());
         let start = move |cluster: &Cluster| {
@@ -243,15 +247,23 @@ impl Extension for RangeStore {
             let storage = Arc::new(this.open_storage(&node, &data_dir, rocks_options)?);
             crate::route::serve(&node, &storage);
             let mut spaces = Vec::new();
-            for (Registered { name, start, .. }, slot) in this.spaces.iter().zip(slots) {
-                let new = || Arc::new(Space::new(name, this.limits, Arc::clone(&storage), Arc::downgrade(node.host())));
+            for (Registered { name, factory_name, start, .. }, slot) in this.spaces.iter().zip(slots) {
+                let new = || {
+                    Arc::new(Space::new(
+                        name,
+                        factory_name,
+                        this.limits,
+                        Arc::clone(&storage),
+                        Arc::downgrade(node.host()),
+                    ))
+                };
                 let space = slot.get_or_init(new);
                 spaces.push(Arc::downgrade(space));
                 start(&node, Arc::clone(space))?;
             }
-            let expected = this.spaces.iter().map(|Registered { name, .. }| KeySpace {
+            let expected = this.spaces.iter().map(|Registered { name, factory_name, .. }| KeySpace {
                 name: name.clone(),
-                factory: engine_name(name),
+                factory: factory_name.clone(),
                 first: first_group(name),
             });
             KeySpace::announce(&node, expected.collect());

@@ -57,6 +57,7 @@ impl RangeMachine for Kv {
     type Query = Vec<u8>;
     /// Its value.
     type Answer = Option<Vec<u8>>;
+    const NAME: &str = "";
 
     fn frees_space(command: &KvCommand) -> bool {
         match command {

@@ -24,6 +24,7 @@
 //!     type Output = u64;
 //!     type Query = String;
 //!     type Answer = u64;
+//!     const NAME: &str = "counters";
 //!
 //!     fn command_span((name, _): &(String, u64)) -> Span {
 //!         Span::key(name)

@@ -5,7 +5,7 @@
 use crate::codec::{Blob, try_encode};
 use crate::host::{RangeStore, factory};
 use crate::machine::message::{Entry, Operation, Query};
-use crate::machine::{Limits, RangeMachine, Replica, Space, engine_name};
+use crate::machine::{Limits, RangeMachine, Replica, Space, factory_name};
 use crate::store::logged::LoggedStore;
 use crate::store::pairing::Pairing;
 use crate::store::{Storage, Store};
@@ -50,8 +50,9 @@ pub fn simulation<M: RangeMachine<Command: Debug>>(
         // The simulation decides when to split and to compact.
         let limits =
             Limits { split_bytes: u32::MAX.into(), log_bytes: u64::MAX, merge_bytes: 0, merge_delay: Duration::ZERO };
-        let space = Arc::new(Space::new(SPACE, limits, storage, Weak::new()));
-        Ok(factory::<M>(&engine_name(SPACE), Arc::new(OnceLock::from(space))))
+        let name = factory_name::<M>(SPACE);
+        let space = Arc::new(Space::new(SPACE, &name, limits, storage, Weak::new()));
+        Ok(factory::<M>(&name, Arc::new(OnceLock::from(space))))
     };
     let (command, entry) = (Rc::new(command), |operation| Entry::new(&operation).expect("a generated command"));
     let boundary = {

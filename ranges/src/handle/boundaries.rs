@@ -119,7 +119,7 @@ impl<M: RangeMachine> Ranges<M> {
             }
             let split = match range.descriptor.is_idle() {
                 true => {
-                    crate::split::split(&self.router.node, &self.router.space, group, key, deadline.remaining()).await
+                    crate::split::split(&self.router.node, &self.router.factory, group, key, deadline.remaining()).await
                 }
                 false => Err(Error::new(ErrorKind::Timeout, format_args!("group {group} is in a merge"))),
             };

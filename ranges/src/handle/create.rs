@@ -6,7 +6,7 @@ use super::Ranges;
 use crate::call::{Access, Call};
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Entry, Operation, Target};
-use crate::machine::{RangeMachine, Replica, engine_name};
+use crate::machine::{RangeMachine, Replica};
 use crate::route::Deadline;
 use longboat::{Cluster, ClusterError, GroupId, HostId, InitOptions, NewGroup, OnDisk, PlacementError, PolicyChange};
 use longboat_cluster::catalog::GroupRecord;
@@ -43,7 +43,7 @@ impl<M: RangeMachine> Ranges<M> {
         let report =
             cluster.init(InitOptions::default().timeout(deadline.remaining())).await.map_err(Error::of_cluster)?;
         // A range that is stopped or still loading gives no hint.
-        let (machine, first) = (Some(engine_name(&router.space)), first_group(&router.space));
+        let (machine, first) = (Some(router.factory.clone()), first_group(&router.space));
         let catalog = cluster.catalog(deadline.remaining()).await.map_err(Error::of_cluster)?;
         if catalog.groups.iter().any(|(group, it)| *group != first && it.factory == machine && !it.is_deleted()) {
             return Ok(());
@@ -56,7 +56,7 @@ impl<M: RangeMachine> Ranges<M> {
         if !catalog.groups.contains_key(&first) {
             self.prepare_cluster(&cluster, report.groups == 0, deadline).await.map_err(Error::of_cluster)?;
         }
-        let first = NewGroup::new(first, &engine_name(&router.space), hosts.iter().copied());
+        let first = NewGroup::new(first, &router.factory, hosts.iter().copied());
         let first = first.first_command::<OnDisk<Replica<M>>>(&Entry::new(&Operation::Create)?);
         match router.node.placement().create_group(first, deadline.remaining()).await {
             Ok(_) | Err(PlacementError::GroupExists { .. }) => self.describe_until(&[], deadline).await.map(drop),
@@ -74,7 +74,7 @@ impl<M: RangeMachine> Ranges<M> {
         if is_empty {
             cluster.set_policy(PolicyChange::default().balance(true), deadline.remaining()).await?;
         }
-        match cluster.finalize_factory(&engine_name(&self.router.space), deadline.remaining()).await {
+        match cluster.finalize_factory(&self.router.factory, deadline.remaining()).await {
             // Hosts that differ must finalize later.
             Ok(_) | Err(ClusterError::OlderBuild(_) | ClusterError::NotFinalized) => Ok(()),
             Err(error) => Err(error),

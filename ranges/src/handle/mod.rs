@@ -11,7 +11,7 @@ use crate::call::{Access, Call};
 use crate::codec::{Blob, decode_output, try_encode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Entry, Operation, Query, Target};
-use crate::machine::{RangeMachine, Replica, check_name, engine_name};
+use crate::machine::{RangeMachine, Replica, check_name, factory_name};
 use crate::route::{ATTEMPT_TIMEOUT, Deadline, Router};
 use crate::span::Span;
 use longboat::{Client, ClientErrorKind, GroupId, NodeHost, OnDisk, Postcard};
@@ -36,10 +36,10 @@ pub struct Ranges<M: RangeMachine> {
 impl<M: RangeMachine> Ranges<M> {
     /// Returns a handle to the key space `name`, which need not exist yet. Keep it, or a clone, for its routes.
     ///
-    /// Only a host that has the key space in its [`RangeStore`](crate::RangeStore) can check that `M` is its machine.
+    /// Its requests fail with [`ErrorKind::Invalid`] if the key space has a machine with another [name](RangeMachine::NAME).
     ///
     /// # Errors
-    /// Fails if the name is invalid, or this host uses it with another machine.
+    /// Fails if the name is invalid, or this host uses it with another type of the same machine.
     pub fn new(host: &NodeHost, name: &str) -> Result<Self> {
         Self::on(host.cluster().node(), name)
     }
@@ -47,9 +47,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// Like [`Ranges::new`], for the simulator. It also serves the key space's replicas to other hosts.
     #[doc(hidden)]
     pub fn on(node: &Arc<Node>, name: &str) -> Result<Self> {
-        let client = check_name(name).and_then(|()| node.clients().client_with_alias(&engine_name(name)));
+        let router = Arc::new(Router::new(Arc::clone(node), name, factory_name::<M>(name)));
+        let client = check_name(name).and_then(|()| node.clients().client_with_alias(&router.factory));
         let invalid = |limit| Error::new(ErrorKind::Invalid, format_args!("the key space's name {name:?} {limit}"));
-        let router = Arc::new(Router::new(Arc::clone(node), name));
         let client: Client<_> = client.map_err(invalid)?;
         // A group that takes no command may have given its keys away.
         client.limit_unapplied_retries(ATTEMPT_TIMEOUT);
@@ -145,6 +145,11 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     async fn apply(&self, span: &Span, command: M::Command) -> Result<M::Output> {
+        // The engine checks versions only while an upgrade is not finalized.
+        if M::command_version(&command) > M::VERSION {
+            let detail = format!("the command's version is above the machine's, {}; raise VERSION", M::VERSION);
+            return Err(Error::new(ErrorKind::Invalid, detail));
+        }
         let output = self.propose(span.start(), Operation::Write(command), &mut self.deadline()).await?;
         decode_output(&output).map_err(|error| error.after_effects(true))
     }

@@ -10,7 +10,7 @@ pub(crate) mod step;
 
 pub(crate) use replica::{Replica, check_boundary};
 pub use rows::{Abort, KEY_BYTES_MAX, Rows, VALUE_BYTES_MAX};
-pub(crate) use space::{Limits, Local, Space, check_name, engine_name, lacks_space};
+pub(crate) use space::{Limits, Local, Space, check_name, factory_name, lacks_space};
 pub use step::MERGE_BYTES_MAX;
 
 use crate::span::Span;
@@ -33,6 +33,11 @@ pub trait RangeMachine: 'static {
     type Query: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a query.
     type Answer: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Ties a key space to this machine, so that a host or a handle with another one is refused. **Never change it.**
+    ///
+    /// With the key space's name it may have 56 bytes. The empty name is that of [`Kv`](crate::Kv).
+    const NAME: &str;
 
     /// Raise it in each build that adds commands, and name it for them in [`command_version`](Self::command_version).
     const VERSION: u32 = 1;

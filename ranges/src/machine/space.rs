@@ -1,5 +1,6 @@
 //! What the replicas of one key space share on a host.
 
+use super::RangeMachine;
 use crate::descriptor::{Descriptor, State, Version};
 use crate::notes::Notes;
 use crate::store::Storage;
@@ -34,6 +35,7 @@ impl Limits {
 
 pub(crate) struct Space {
     pub(crate) name: String,
+    pub(crate) factory: String,
     pub(crate) limits: Limits,
     pub(crate) storage: Arc<Storage>,
     host: Weak<HostShared>,
@@ -65,9 +67,11 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     Err(format!("must have 1 to {NAME_BYTES_MAX} ASCII letters, digits, '.', '-' and '_'"))
 }
 
-/// The name of a key space's factory, and the one under which its groups are served.
-pub(crate) fn engine_name(space: &str) -> String {
-    format!("{}{space}", longboat_cluster::ownership::KeySpace::FACTORY_PREFIX)
+/// The name of a key space's factory, and the one under which its groups are served. It includes the machine's, so the
+/// engine lets no other machine run a replica or send it a request.
+pub(crate) fn factory_name<M: RangeMachine>(space: &str) -> String {
+    let separator = if M::NAME.is_empty() { "" } else { ":" };
+    format!("{}{space}{separator}{}", longboat_cluster::ownership::KeySpace::FACTORY_PREFIX, M::NAME)
 }
 
 /// Whether `other` is known to be below its disk reserve, where it takes only deletions.
@@ -76,9 +80,26 @@ pub(crate) fn lacks_space(host: &HostShared, other: HostId) -> bool {
 }
 
 impl Space {
-    pub(crate) fn new(name: &str, limits: Limits, storage: Arc<Storage>, host: Weak<HostShared>) -> Self {
+    pub(crate) fn new(
+        name: &str,
+        factory: &str,
+        limits: Limits,
+        storage: Arc<Storage>,
+        host: Weak<HostShared>,
+    ) -> Self {
         let (open, held_until, resized, shrunk, unsettled) = Default::default();
-        Self { name: name.to_owned(), limits, storage, host, open, held_until, resized, shrunk, unsettled }
+        Self {
+            name: name.to_owned(),
+            factory: factory.to_owned(),
+            limits,
+            storage,
+            host,
+            open,
+            held_until,
+            resized,
+            shrunk,
+            unsettled,
+        }
     }
 
     pub(super) fn host(&self) -> io::Result<Arc<HostShared>> {

@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::handle::{Ranges, first_group};
 use crate::machine::message::{Entry, Operation};
 use crate::machine::step::{Step, Verdict};
-use crate::machine::{RangeMachine, Replica, engine_name};
+use crate::machine::{RangeMachine, Replica};
 use crate::route::Deadline;
 use crate::span::Span;
 use longboat::{Cluster, GroupId, HostId, NewGroup, OnDisk};
@@ -50,7 +50,7 @@ impl<M: RangeMachine> Ranges<M> {
         if retired.is_empty() {
             let ids = cluster.allocate_group_ids(1, deadline.remaining()).await.map_err(Error::of_cluster)?;
             let first = Entry::new(&Operation::FixStart(gap.start().to_vec()))?;
-            let new = NewGroup::new(ids[0], &engine_name(&self.router.space), hosts.iter().copied());
+            let new = NewGroup::new(ids[0], &self.router.factory, hosts.iter().copied());
             // No silent host can have a group with a new ID.
             let new = new.first_command::<OnDisk<Replica<M>>>(&first).unreachable_hosts_max(usize::MAX);
             cluster.create_group(new, deadline.remaining()).await.map_err(Error::of_placement)?;
@@ -65,7 +65,7 @@ impl<M: RangeMachine> Ranges<M> {
         if view.is_empty() && !groups.contains_key(&first_group(space)) {
             return Err(Error::new(ErrorKind::Invalid, format_args!("the key space {space:?} was never created")));
         }
-        let machine = Some(engine_name(space));
+        let machine = Some(self.router.factory.clone());
         for (group, record) in groups.iter().filter(|(_, record)| record.factory == machine) {
             if !record.is_deleted() && record.state != GroupState::Reserved && !view.contains_key(group) {
                 let remedy = format!("if it is gone, restore it, or run `longboat cluster delete-group {group}`");

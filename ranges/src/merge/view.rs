@@ -7,7 +7,7 @@ use crate::descriptor::{Descriptor, State};
 use crate::error::{Error, ErrorKind, Result};
 use crate::handle::Ranges;
 use crate::machine::message::Query;
-use crate::machine::{RangeMachine, Space, engine_name};
+use crate::machine::{RangeMachine, Space};
 use longboat::{Cluster, GroupEpoch, GroupId};
 use longboat_cluster::Node;
 use longboat_cluster::catalog::{GroupState, HostState};
@@ -63,7 +63,7 @@ fn list(host: &HostShared, space: &Space) -> Vec<(GroupId, GroupEpoch)> {
         (*name == space.name).then_some((*group, range.standing.epoch))
     };
     groups.extend(space.storage.directory().iter().filter_map(stored));
-    let machine = Some(engine_name(&space.name));
+    let machine = Some(space.factory.clone());
     for group in host.factories.catalog().map(|file| file.groups()).unwrap_or_default() {
         let replica = host.hosted_replica(group).filter(|own| own.machine == machine && !own.is_blank());
         // A restore that the cluster has yet to admit serves nothing, and then makes a check of its own.
@@ -137,7 +137,7 @@ impl<M: RangeMachine> Ranges<M> {
             }
         }
         let named = BTreeSet::from_iter(previous.values().flatten().filter_map(|range| range.standing.last_child));
-        let (mut groups, machine) = (BTreeMap::new(), Some(engine_name(space)));
+        let (mut groups, machine) = (BTreeMap::new(), Some(self.router.factory.clone()));
         for (group, record) in catalog.groups.iter().filter(|(_, record)| record.factory == machine) {
             if record.state == GroupState::Live || (named.contains(group) && !record.is_deleted()) {
                 groups.insert(*group, have_all_answered);

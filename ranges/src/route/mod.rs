@@ -42,6 +42,7 @@ const LACK_OF_SPACE: Duration = Duration::from_secs(30);
 pub(crate) struct Router {
     pub(crate) node: Arc<Node>,
     pub(crate) space: String,
+    pub(crate) factory: String,
     cache: RwLock<Cache>,
     /// On the host's clock.
     lacks_space_until_nanos: AtomicU64,
@@ -107,8 +108,9 @@ impl<'a> Deadline<'a> {
 }
 
 impl Router {
-    pub(crate) fn new(node: Arc<Node>, space: &str) -> Self {
-        Self { node, space: space.to_owned(), cache: RwLock::default(), lacks_space_until_nanos: AtomicU64::new(0) }
+    pub(crate) fn new(node: Arc<Node>, space: &str, factory: String) -> Self {
+        let (cache, lacks_space_until_nanos) = Default::default();
+        Self { node, space: space.to_owned(), factory, cache, lacks_space_until_nanos }
     }
 
     /// Calls `attempt` for the owner of `target`, until a group accepts. Returns that group, and its encoded result.
@@ -253,7 +255,7 @@ impl Router {
             }
             drop(cache);
             if let Some((group, leader)) = settled {
-                self.node.clients().suggest_leader(&crate::machine::engine_name(&self.space), group, leader);
+                self.node.clients().suggest_leader(&self.factory, group, leader);
                 break;
             }
         }

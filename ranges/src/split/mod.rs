@@ -6,7 +6,7 @@ mod measure;
 
 use crate::descriptor::State as RangeState;
 use crate::error::{Error, Result};
-use crate::machine::{Space, engine_name};
+use crate::machine::Space;
 use longboat::{Cluster, GroupId};
 use longboat_cluster::Node;
 use measure::{Measured, Measurement, Partition};
@@ -24,11 +24,17 @@ const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
 const SPLITS_MAX: usize = 8;
 
 /// Splits `parent` at `key`, with a new ID from the catalog.
-pub(crate) async fn split(node: &Arc<Node>, space: &str, parent: GroupId, key: &[u8], timeout: Duration) -> Result<()> {
+pub(crate) async fn split(
+    node: &Arc<Node>,
+    factory: &str,
+    parent: GroupId,
+    key: &[u8],
+    timeout: Duration,
+) -> Result<()> {
     let deadline = node.rpc().after(timeout);
     let child = Cluster::new(Arc::clone(node)).allocate_group_ids(1, timeout).await.map_err(Error::of_cluster)?[0];
-    let arguments = (&engine_name(space)[..], key);
-    let pending = longboat_cluster::split::split_recorded(node, (parent, child), arguments, node.rpc().until(deadline));
+    let pending =
+        longboat_cluster::split::split_recorded(node, (parent, child), (factory, key), node.rpc().until(deadline));
     pending.map_err(Error::of_split)?.await.map(drop).map_err(Error::of_split)
 }
 
@@ -148,7 +154,7 @@ impl Splitter {
     }
 
     async fn split(self: Arc<Self>, group: GroupId, key: Vec<u8>) {
-        if let Err(error) = split(&self.node, &self.space.name, group, &key, SPLIT_TIMEOUT).await {
+        if let Err(error) = split(&self.node, &self.space.factory, group, &key, SPLIT_TIMEOUT).await {
             tracing::info!(%group, %error, "cannot split a large range; retrying");
             drop(self.node.sleep(SPLIT_PAUSE).await);
         }

@@ -20,6 +20,7 @@ impl RangeMachine for Jobs {
     type Output = bool;
     type Query = Span;
     type Answer = usize;
+    const NAME: &str = "jobs";
 
     fn command_span((Job::Append(number) | Job::Take(number)): &Job) -> Span {
         Span::key(key(*number))

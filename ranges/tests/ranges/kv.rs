@@ -59,7 +59,6 @@ fn key_spaces_share_a_host_and_no_key() {
     assert_eq!(collect(kv(&hosts[1]).scan(..).reverse()), [(b"a".to_vec(), b"1".to_vec())]);
     two.delete_span(..).wait().unwrap();
     assert_eq!((collect(one.scan(..)).len(), collect(two.scan(..)).len()), (1, 0));
-    assert_has(&Ranges::<Lists>::new(&hosts[1], "kv").unwrap_err().detail, "another state machine");
     assert_eq!(Ranges::<Kv>::new(&hosts[1], "a/b").unwrap_err().kind, ErrorKind::Invalid);
 }
 

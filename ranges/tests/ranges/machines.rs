@@ -1,7 +1,7 @@
 //! What a machine sees of its rows, and what happens when it misbehaves.
 
 use crate::support::*;
-use longboat_ranges::{Abort, ErrorKind, RangeMachine, Row, Rows, Span, VALUE_BYTES_MAX};
+use longboat_ranges::{Abort, ErrorKind, Kv, RangeMachine, RangeStore, Row, Rows, Span, VALUE_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use testkit::{assert_has, until};
@@ -35,6 +35,7 @@ impl RangeMachine for Scripts {
     type Output = Vec<Row>;
     type Query = (Span, Step);
     type Answer = Vec<Row>;
+    const NAME: &str = "scripts";
 
     fn command_span((span, _): &Self::Command) -> Span {
         span.clone()
@@ -153,6 +154,7 @@ fn a_command_that_replicas_could_not_decode_is_not_proposed() {
         type Output = ();
         type Query = ();
         type Answer = ();
+        const NAME: &str = "unreadable";
 
         fn command_span(_: &Untagged) -> Span {
             Span::ALL
@@ -198,4 +200,24 @@ fn no_split_parts_a_partition() {
     assert_eq!(scripts.read((partition.clone(), Step::Scan(partition))).wait().unwrap().len(), 400);
     let parts = scripts.read_across("a2".., |part| (part.clone(), Step::Scan(part))).wait().unwrap();
     assert_eq!(Vec::from_iter(parts.iter().map(Vec::len)), [2, 400, 2]);
+}
+
+#[test]
+fn another_machine_neither_runs_a_key_space_nor_sends_it_a_request() {
+    let mut hosts = start(3, |_| store());
+    let own = create::<Kv>(&hosts, "kv", 3);
+    own.put("a", "1").wait().unwrap();
+    let group = range_of(&own, "a").group;
+    hosts.close(3);
+    hosts.open_with(3, |setup| install(setup, RangeStore::new().space::<Lists>("kv")));
+    own.put("b", "2").wait().unwrap();
+    assert!(hosts[3].replica(group).is_err());
+    for other in [1, 3].map(|id| handle::<Lists>(&hosts[id], "kv")) {
+        let error = other.write(("a".into(), 1)).wait().unwrap_err();
+        assert_eq!((error.kind, error.may_have_applied), (ErrorKind::Invalid, false), "{error}");
+        assert_eq!(other.read("a".into()).wait().unwrap_err().kind, ErrorKind::Invalid);
+    }
+    hosts.restart(3);
+    verify(&hosts, &own);
+    assert_eq!(collect(kv(&hosts[3]).scan(..)).len(), 2);
 }

@@ -25,6 +25,7 @@ impl RangeMachine for Faulty {
     type Output = ();
     type Query = ();
     type Answer = ();
+    const NAME: &str = "faulty";
 
     fn command_span((key, _): &(String, bool)) -> Span {
         Span::key(key)

@@ -137,7 +137,7 @@ fn invalid_settings_are_refused_before_anything_is_written() {
     let mut hosts = start(0, |_| store());
     let id = hosts.add_closed();
     for (store, message) in [
-        (store().space::<Kv>("kv"), "each factory needs its own name"),
+        (store().space::<Lists>("kv"), "only once"),
         (store().space::<Kv>(""), "1 to 48 ASCII letters"),
         (store().split_bytes(0), "split_bytes"),
         (store().merge_bytes(3 << 20), "merge_bytes"),

@@ -20,6 +20,7 @@ impl RangeMachine for Lists {
     type Output = usize;
     type Query = String;
     type Answer = Vec<u64>;
+    const NAME: &str = "lists";
 
     fn command_span((key, _): &(String, u64)) -> Span {
         Span::key(key)

@@ -14,6 +14,7 @@ impl<const VERSION: u32> RangeMachine for Versioned<VERSION> {
     type Output = ();
     type Query = ();
     type Answer = ();
+    const NAME: &str = "versioned";
     const VERSION: u32 = VERSION;
 
     fn command_version(command: &u32) -> u32 {
@@ -68,13 +69,13 @@ fn a_new_command_waits_until_every_host_has_it_and_then_excludes_old_builds() {
     upgrade(&mut hosts, 3);
     assert!(is_refused());
     let finalized = until("the finalization", || hosts[2].cluster().finalize_factories(TIMEOUT).wait().ok());
-    assert_eq!(finalized, [("ranges.app".to_owned(), 2)].into());
+    assert_eq!(finalized, [("ranges.app:versioned".to_owned(), 2)].into());
     new.write(2).wait().unwrap();
 
     hosts.close(3);
     let error = hosts.try_open_with(3, |_| {}).unwrap_err();
     assert!(matches!(error, OpenError::OlderFactory(_)), "{error}");
-    assert_has(&error.to_string(), r#""ranges.app" has version 1, but the cluster has finalized 2"#);
+    assert_has(&error.to_string(), r#""ranges.app:versioned" has version 1, but the cluster has finalized 2"#);
     hosts.open_with(3, |setup| install(setup, build::<2>()));
     handle::<Versioned<2>>(&hosts[3], "app").write(2).wait().unwrap();
 
@@ -88,7 +89,9 @@ fn a_new_command_waits_until_every_host_has_it_and_then_excludes_old_builds() {
 #[test]
 fn a_new_key_space_starts_at_the_version_of_its_machine() {
     let hosts = start(2, |_| build::<2>());
-    create::<Versioned<2>>(&hosts, "app", 2).write(2).wait().unwrap();
+    let app = create::<Versioned<2>>(&hosts, "app", 2);
+    app.write(2).wait().unwrap();
+    assert_has(&app.write(3).wait().unwrap_err().detail, "raise VERSION");
 }
 
 #[test]

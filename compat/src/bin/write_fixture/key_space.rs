@@ -59,6 +59,7 @@ impl RangeMachine for SecondKv {
     type Output = KvOutput;
     type Query = Vec<u8>;
     type Answer = Option<Vec<u8>>;
+    const NAME: &str = "";
     const VERSION: u32 = 2;
 
     fn command_version(command: &KvCommand) -> u32 {
