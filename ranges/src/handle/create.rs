@@ -4,8 +4,9 @@
 
 use super::Ranges;
 use crate::call::{Access, Call};
+use crate::descriptor::Descriptor;
 use crate::error::{Error, ErrorKind, Result};
-use crate::machine::message::{Entry, Operation, Target};
+use crate::machine::message::{Entry, Operation, Query, Target};
 use crate::machine::{RangeMachine, Replica};
 use crate::route::Deadline;
 use longboat::{Cluster, ClusterError, GroupId, HostId, InitOptions, NewGroup, OnDisk, PlacementError, PolicyChange};
@@ -22,7 +23,7 @@ impl<M: RangeMachine> Ranges<M> {
     ///
     /// It succeeds without a change if the key space exists, so every host may call it at each start. It also creates the
     /// cluster's catalog, and turns on balancing if the cluster has no group yet. The first time, all known hosts must answer.
-    /// It fails if all ranges of the key space were deleted.
+    /// It fails if all ranges of the key space were deleted, or it has another machine.
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
         self.call(Access::Write, async move {
@@ -37,14 +38,16 @@ impl<M: RangeMachine> Ranges<M> {
     async fn try_create(&self, hosts: &[HostId], deadline: &mut Deadline<'_>) -> Result<()> {
         let (router, cluster) = (&self.router, Cluster::new(Arc::clone(&self.router.node)));
         // Any range proves that it exists. A new first range would overlap the others, even if its own predecessor is lost.
-        if router.ask_hosts(&Target::Before(None), |_| true, deadline.attempt_timeout()).await.is_some() {
-            return Ok(());
+        if let Some(route) = router.ask_hosts(&Target::Before(None), |_| true, deadline.attempt_timeout()).await {
+            // That needs no quorum, so only a refusal of the machine counts.
+            let status = self.query::<Descriptor>(route.group, Query::Status, deadline.attempt_timeout()).await;
+            return status.err().filter(|error| error.kind == ErrorKind::Invalid).map_or(Ok(()), Err);
         }
         let report =
             cluster.init(InitOptions::default().timeout(deadline.remaining())).await.map_err(Error::of_cluster)?;
         // A range that is stopped or still loading gives no hint.
         let (machine, first) = (Some(router.factory.clone()), first_group(&router.space));
-        let catalog = cluster.catalog(deadline.remaining()).await.map_err(Error::of_cluster)?;
+        let catalog = self.catalog(deadline.remaining()).await?;
         if catalog.groups.iter().any(|(group, it)| *group != first && it.factory == machine && !it.is_deleted()) {
             return Ok(());
         }

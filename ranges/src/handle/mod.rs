@@ -11,11 +11,12 @@ use crate::call::{Access, Call};
 use crate::codec::{Blob, decode_output, try_encode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::machine::message::{Entry, Operation, Query, Target};
-use crate::machine::{RangeMachine, Replica, check_name, factory_name};
+use crate::machine::{RangeMachine, Replica, check_name, factory_name, is_of_space};
 use crate::route::{ATTEMPT_TIMEOUT, Deadline, Router};
 use crate::span::Span;
-use longboat::{Client, ClientErrorKind, GroupId, NodeHost, OnDisk, Postcard};
+use longboat::{Client, ClientErrorKind, Cluster, GroupId, NodeHost, OnDisk, Postcard};
 use longboat_cluster::Node;
+use longboat_cluster::catalog::Contents;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,6 +131,22 @@ impl<M: RangeMachine> Ranges<M> {
         };
         let outputs = self.clone().across(span, Access::Write, write);
         self.call(Access::Write, async move { outputs.await.map(finish) })
+    }
+
+    /// Reads the catalog. It fails if the key space has ranges of another machine, which a search by factory would overlook.
+    pub(crate) async fn catalog(&self, timeout: Duration) -> Result<Contents> {
+        let Router { node, space, factory, .. } = &*self.router;
+        let catalog = Cluster::new(Arc::clone(node)).catalog(timeout).await.map_err(Error::of_cluster)?;
+        let mut factories =
+            catalog.groups.values().filter(|it| !it.is_deleted()).filter_map(|it| it.factory.as_deref());
+        match factories.find(|other| other != factory && is_of_space(other, space)) {
+            Some(other) => {
+                let detail =
+                    format_args!("the key space has another machine: its factory is {other:?}, not {factory:?}");
+                Err(Error::new(ErrorKind::Invalid, detail))
+            }
+            None => Ok(catalog),
+        }
     }
 
     pub(crate) fn call<T: Send + 'static>(

@@ -5,6 +5,7 @@ use crate::descriptor::{Descriptor, State, Version};
 use crate::notes::Notes;
 use crate::store::Storage;
 use longboat::{GroupId, HealthCause, HostId, Index, SnapshotOptions};
+use longboat_cluster::ownership::KeySpace;
 use longboat_engine::HostShared;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -71,7 +72,12 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
 /// engine lets no other machine run a replica or send it a request.
 pub(crate) fn factory_name<M: RangeMachine>(space: &str) -> String {
     let separator = if M::NAME.is_empty() { "" } else { ":" };
-    format!("{}{space}{separator}{}", longboat_cluster::ownership::KeySpace::FACTORY_PREFIX, M::NAME)
+    format!("{}{space}{separator}{}", KeySpace::FACTORY_PREFIX, M::NAME)
+}
+
+/// Whether `factory` is that of the key space, with any machine.
+pub(crate) fn is_of_space(factory: &str, space: &str) -> bool {
+    factory.strip_prefix(KeySpace::FACTORY_PREFIX).and_then(|names| names.split(':').next()) == Some(space)
 }
 
 /// Whether `other` is known to be below its disk reserve, where it takes only deletions.

@@ -69,7 +69,7 @@ impl Obstacle {
         let (kind, reason) = match self {
             Self::Step(error) | Self::Failed(error) => return error,
             Self::Fixed => (ErrorKind::Invalid, "the boundary is fixed; call release_boundary first".to_owned()),
-            Self::TooLarge => (ErrorKind::TooLarge, "together they exceed MERGE_BYTES_MAX".to_owned()),
+            Self::TooLarge => (ErrorKind::TooLarge, "together they exceed 2 MiB".to_owned()),
             Self::ExceedsPayload => (
                 ErrorKind::TooLarge,
                 "the right one's rows must fit into a command; raise `payload_bytes_max`".to_owned(),

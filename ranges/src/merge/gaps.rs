@@ -60,8 +60,7 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Fails if the catalog expects a range that the view lacks. If that returned, it would yield to the empty one.
     async fn check_catalog(&self, view: &BTreeMap<GroupId, Descriptor>, deadline: &Deadline<'_>) -> Result<()> {
-        let (space, cluster) = (&self.router.space, Cluster::new(Arc::clone(&self.router.node)));
-        let groups = cluster.catalog(deadline.remaining()).await.map_err(Error::of_cluster)?.groups;
+        let (space, groups) = (&self.router.space, self.catalog(deadline.remaining()).await?.groups);
         if view.is_empty() && !groups.contains_key(&first_group(space)) {
             return Err(Error::new(ErrorKind::Invalid, format_args!("the key space {space:?} was never created")));
         }

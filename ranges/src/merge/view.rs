@@ -96,7 +96,9 @@ impl<M: RangeMachine> Ranges<M> {
     /// Fails while the catalog or a host lists `group`. No host's denial is enough: it may be on one that nobody knows.
     pub(super) async fn confirm_deleted(&self, group: GroupId) -> Result<()> {
         if self.groups(&Pass::new(), Duration::ZERO).await?.contains_key(&group) {
-            let remedy = format!("if it is gone, restore it, or run `longboat cluster delete-group {group}`");
+            let remedy = format!(
+                "if it is gone, run `longboat cluster delete-group {group}`, and then restore any keys that lack an owner"
+            );
             return Err(Error::new(ErrorKind::Timeout, format_args!("no replica of group {group} answers; {remedy}")));
         }
         Ok(())
@@ -120,7 +122,7 @@ impl<M: RangeMachine> Ranges<M> {
     /// The groups that may exist, each with whether every host has denied having it.
     async fn groups(&self, previous: &Pass, hold: Duration) -> Result<BTreeMap<GroupId, bool>> {
         let (node, space) = (&self.router.node, &self.router.space);
-        let catalog = Cluster::new(Arc::clone(node)).catalog(REQUEST_TIMEOUT).await.map_err(Error::of_cluster)?;
+        let mut catalog = self.catalog(REQUEST_TIMEOUT).await?;
         // A host that has just started may not have discovered the others.
         let mut hosts = node.hosts();
         hosts.extend(catalog.summary.hosts.keys());
@@ -131,11 +133,19 @@ impl<M: RangeMachine> Ranges<M> {
         let (mut listed, mut have_all_answered) = (BTreeSet::new(), true);
         for answer in node.rpc().call_all(hosts, &request, REQUEST_TIMEOUT).all().await.into_values() {
             have_all_answered &= matches!(answer, Ok(Some(_)) | Err(CallError::NoService));
-            for (group, epoch) in answer.ok().flatten().unwrap_or_default() {
-                let is_deleted = catalog.groups.get(&group).is_some_and(|it| it.is_deleted() && it.epoch >= epoch);
-                listed.extend((!is_deleted).then_some(group));
-            }
+            listed.extend(answer.ok().flatten().unwrap_or_default());
         }
+        // The catalog's list omits the merged ranges, whose rows a host may still have.
+        let unrecorded = listed.iter().map(|(group, _)| *group).filter(|group| !catalog.groups.contains_key(group));
+        for group in BTreeSet::from_iter(unrecorded) {
+            let record = Cluster::new(Arc::clone(node)).group_record(group, REQUEST_TIMEOUT).await;
+            catalog
+                .groups
+                .extend(record.map_err(Error::of_cluster)?.filter(|it| it.is_deleted()).map(|it| (group, it)));
+        }
+        listed.retain(|(group, epoch)| {
+            !catalog.groups.get(group).is_some_and(|it| it.is_deleted() && it.epoch >= *epoch)
+        });
         let named = BTreeSet::from_iter(previous.values().flatten().filter_map(|range| range.standing.last_child));
         let (mut groups, machine) = (BTreeMap::new(), Some(self.router.factory.clone()));
         for (group, record) in catalog.groups.iter().filter(|(_, record)| record.factory == machine) {
@@ -143,7 +153,7 @@ impl<M: RangeMachine> Ranges<M> {
                 groups.insert(*group, have_all_answered);
             }
         }
-        groups.extend(listed.into_iter().map(|group| (group, false)));
+        groups.extend(listed.into_iter().map(|(group, _)| (group, false)));
         Ok(groups)
     }
 }

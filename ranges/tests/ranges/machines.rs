@@ -1,6 +1,8 @@
 //! What a machine sees of its rows, and what happens when it misbehaves.
 
+use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
+use longboat::HostId;
 use longboat_ranges::{Abort, ErrorKind, Kv, RangeMachine, RangeStore, Row, Rows, Span, VALUE_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -216,8 +218,21 @@ fn another_machine_neither_runs_a_key_space_nor_sends_it_a_request() {
         let error = other.write(("a".into(), 1)).wait().unwrap_err();
         assert_eq!((error.kind, error.may_have_applied), (ErrorKind::Invalid, false), "{error}");
         assert_eq!(other.read("a".into()).wait().unwrap_err().kind, ErrorKind::Invalid);
+        assert_eq!(other.create([HostId(3)]).wait().unwrap_err().kind, ErrorKind::Invalid);
     }
     hosts.restart(3);
     verify(&hosts, &own);
     assert_eq!(collect(kv(&hosts[3]).scan(..)).len(), 2);
+}
+
+#[test]
+fn another_machine_takes_no_keys_from_a_range_whose_host_is_down() {
+    let mut hosts = start(3, |id| if id == 3 { store() } else { RangeStore::new().space::<Lists>("kv") });
+    hosts.connected();
+    hosts[1].cluster().init(longboat::InitOptions::default()).wait().unwrap();
+    await_catalog_voters(&hosts);
+    kv(&hosts[3]).create([HostId(3)]).wait().unwrap();
+    hosts.close(3);
+    let error = handle::<Lists>(&hosts[1], "kv").fill_gaps([HostId(1)]).wait().unwrap_err();
+    assert_has(&error.detail, "another machine");
 }

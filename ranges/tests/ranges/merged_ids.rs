@@ -1,13 +1,14 @@
 //! What remains of merged ranges: only their IDs, which must do all that their records and tombstones did.
 
 use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget};
+use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
 use longboat::{
     GroupEpoch, GroupId, GroupState, HostId, InitOptions, NodeHost, OnlineRestoreOptions, RestoreOptions,
     restore_backup,
 };
 use longboat::{PolicyChange, RecoverOptions, ReplicaKind};
-use longboat_ranges::Kv;
+use longboat_ranges::{Kv, RangeStore};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -181,4 +182,21 @@ fn a_restore_does_not_take_the_stale_replica_of_a_merged_range_for_that_range() 
     hosts.connected();
     hosts[1].cluster().restore(dir.path(), OnlineRestoreOptions::default()).wait().unwrap();
     assert_eq!(kv(&hosts[1]).get("x").wait().unwrap(), Some("old".into()));
+}
+
+#[test]
+fn the_rows_of_a_merged_range_on_a_host_that_cannot_run_it_stop_no_check() {
+    let mut hosts = start(3, |_| manual_store(Duration::from_millis(10)));
+    let kv = create::<Kv>(&hosts, "kv", 3);
+    await_catalog_voters(&hosts);
+    divide(&kv, "m");
+    verify(&hosts, &kv);
+    let source = range_of(&kv, "m").group;
+    hosts.close(3);
+    kv.merge_at("m").wait().unwrap();
+    let is_listed = || hosts[1].cluster().catalog(TIMEOUT).wait().map_or(true, |it| it.groups.contains_key(&source));
+    wait_for("the end of its record", || !is_listed());
+    hosts.open_with(3, |setup| install(setup, RangeStore::new().space::<Lists>("kv")));
+    hosts.connected();
+    kv.fill_gaps([HostId(1)]).wait().unwrap();
 }
