@@ -93,7 +93,7 @@ impl<M: RangeMachine> Ranges<M> {
         Err(Error::new(ErrorKind::Timeout, "the ranges keep changing"))
     }
 
-    /// Fails while the catalog or a host lists `group`. No host's denial is enough: it may be on one that nobody knows.
+    /// Fails while a host lists `group`, or the catalog records it as live. It may be on a host that nobody knows.
     pub(super) async fn confirm_deleted(&self, group: GroupId) -> Result<()> {
         if self.groups(&Pass::new(), Duration::ZERO).await?.contains_key(&group) {
             let remedy = format!(
