@@ -81,7 +81,7 @@ class RangeStore(unittest.TestCase):
         self.assertLessEqual({"rocksdb=1", "seconds=60"}, peer)
 
     def test_the_peer_has_the_same_rocksdb_options(self) -> None:
-        ours = rocksdb_options("../../ranges/src/store/rocks.rs")
+        ours = rocksdb_options("../../ranges/src/store/tuning.rs")
         self.assertIn("    options.set_manual_wal_flush(true);", ours)
         self.assertEqual(rocksdb_options("raft-rs/src/rows.rs"), ours)
 
