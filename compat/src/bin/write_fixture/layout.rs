@@ -16,6 +16,7 @@ use longboat::{
     ClientSession, Compression, Concurrent, FirstMembers, Group, GroupConfig, GroupId, HostId, Import, Machine,
     NodeHost, NodeHostConfig, OnDisk, Replica, ReplicaId, ReplicaStart, StartError, import_snapshots,
 };
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -51,7 +52,10 @@ pub(crate) fn command(group: u64, n: u64) -> String {
 }
 
 pub(crate) fn host_config(root: &Path, host: u64) -> NodeHostConfig {
+    // Copies of a fixture have equal identities. On one address, a stale port of one could lead to a host of another.
+    let [one, two, three, ..] = BuildHasherDefault::<DefaultHasher>::default().hash_one(root).to_le_bytes();
     NodeHostConfig {
+        listen_address: ([127, one.max(1), two, three.clamp(1, 254)], 0).into(),
         data_dir: root.join(format!("host-{host}")),
         host_id: HostId(host),
         journal_segment_bytes: 1 << 20,
