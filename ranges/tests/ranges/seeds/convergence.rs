@@ -1,7 +1,7 @@
 //! The checks after the faults have healed and the clients have stopped.
 
 use super::workload::{Host, RETRY_NANOS, TIMEOUT, Workload};
-use longboat::view::Severity;
+use longboat::view::{Finding, FindingKind, Severity};
 use longboat::{RangeState, VerifyOptions, VerifyOutcome};
 
 impl Workload {
@@ -37,7 +37,10 @@ async fn check_at_rest(host: &Host) -> Result<(), String> {
         return Err(format!("{range:?}"));
     }
     let health = cluster.health(TIMEOUT).await.map_err(|error| error.to_string())?;
-    if let Some(finding) = health.findings.iter().find(|finding| finding.severity == Severity::Error) {
+    // A controller that balances has yet to spread a crowded group, which then could not quiesce.
+    let balances = cluster.catalog(TIMEOUT).await.map_err(|error| error.to_string())?.summary.policy.balance;
+    let is_open = |it: &&Finding| it.severity == Severity::Error || (balances && it.kind == FindingKind::ZoneCrowded);
+    if let Some(finding) = health.findings.iter().find(is_open) {
         return Err(format!("{finding:?}"));
     }
     let options = VerifyOptions::default().groups(map.ranges.iter().map(|range| range.group)).timeout(TIMEOUT);
