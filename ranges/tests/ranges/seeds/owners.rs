@@ -114,6 +114,8 @@ impl Workload {
                 owners.replicas.insert(host.shared.config.host, running);
             }
         }
+        // A host lists them in any order, and a child must find its parent.
+        replicas.sort_by_key(|replica| (replica.descriptor().map(|it| it.generation), replica.group));
         for replica in replicas {
             match owners.note(&replica) {
                 Some(Event::Split) => self.count("splits", 1),
