@@ -27,12 +27,11 @@ impl GroupShared {
 
     /// Counts the entries until the next periodic snapshot from `index`.
     pub(crate) fn schedule_snapshot(&self, index: Index) {
-        if self.snapshot_entries() > 0 {
-            self.triggers.snapshot_at.store(index.0.saturating_add(self.snapshot_entries()), Ordering::Relaxed);
-        }
+        let entries = Some(self.triggers.snapshot_entries).filter(|entries| *entries > 0);
+        self.triggers.snapshot_at.store(entries.map_or(NEVER, |it| index.0.saturating_add(it)), Ordering::Relaxed);
     }
 
-    /// Makes a periodic snapshot due after the next entry.
+    /// Makes a snapshot due after the next entry, also without periodic ones.
     pub(crate) fn hasten_snapshot(&self) {
         self.triggers.snapshot_at.store(0, Ordering::Relaxed);
     }

@@ -284,7 +284,7 @@ impl Simulation {
         let at = id as usize - 1;
         let (dir, storage) = self.left[at].take().unwrap();
         self.three.start_on(id, Start::Restart, dir, storage);
-        let newest = self.three.files(id).last().copied().unwrap_or_default();
+        let newest = self.snapshots(id).last().copied().unwrap_or_default();
         assert!(
             newest >= self.newest[at],
             "{}: host {id} reported snapshot {}, but its newest is {newest}",
@@ -318,11 +318,15 @@ impl Simulation {
         for id in 1..=hosts {
             let at = id as usize - 1;
             let counted = self.three.one(id).shared.published.counters.saved.load(Ordering::Relaxed);
-            assert_eq!(
-                counted, self.incarnations[at].saved,
+            // An on-disk state machine also replaces what it has received, before or since its start.
+            let installed = self.three.one(id).shared.published.counters.installed.load(Ordering::Relaxed);
+            let (reported, replaced) =
+                (self.incarnations[at].saved, if self.three.in_memory { 0 } else { installed + 1 });
+            assert!(
+                (reported..=reported + replaced).contains(&counted),
                 "{context}: host {id}'s save counter differs from the reported saves"
             );
-            let (files, start, recorded) = (self.three.files(id), self.three.start_index(id), self.three.recorded(id));
+            let (files, start, recorded) = (self.snapshots(id), self.three.start_index(id), self.three.recorded(id));
             assert_eq!(files.last().copied().unwrap_or_default(), recorded, "{context}: host {id} has {files:?}");
             assert!(recorded >= self.newest[at], "{context}: host {id} reported {}", self.newest[at]);
             assert!(files.len() as u64 <= 3, "{context}: host {id} has {files:?}");
@@ -361,8 +365,18 @@ impl Simulation {
     /// Whether the background job has deleted the obsolete snapshots.
     fn old_snapshots_are_deleted(&mut self, id: u64) -> bool {
         let recorded = self.three.recorded(id);
-        let files = self.three.files(id);
+        let files = self.snapshots(id);
         files.last().copied().unwrap_or_default() == recorded && files.len() <= 3
+    }
+
+    /// The indexes of a host's snapshots, with the one that has replaced a received file and has none itself.
+    fn snapshots(&mut self, id: u64) -> Vec<Index> {
+        let (mut files, recorded) = (self.three.files(id), self.three.recorded(id));
+        let lacks_file = self.three.one(id).shared.published.snapshot_file().is_none();
+        if !self.three.in_memory && lacks_file && files.last() < Some(&recorded) && !recorded.is_zero() {
+            files.push(recorded);
+        }
+        files
     }
 }
 

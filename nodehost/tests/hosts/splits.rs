@@ -79,7 +79,7 @@ fn a_split_under_load_loses_no_write_and_sends_no_state<M: Kind>() {
         shards.expect(i, PARENT, 0..50, &Vec::from_iter(expected.clone()));
         shards.expect(i, CHILD, 50..KEYS, &moved);
         let child = shards.group(i, split.child);
-        assert_eq!((child.info().snapshot_index, child.info().snapshots_installed), (split.index, 0));
+        assert_eq!((child.info().first_index, child.info().snapshots_installed), (split.index.next(), 0));
         assert_eq!(shards.probe(i).count(Call::SaveSplit), 1);
         assert!(child.membership().hosts.values().all(|member| !member.store.is_zero()));
     }
@@ -327,9 +327,8 @@ fn replaying_a_split_does_not_bring_back_a_removed_child() {
 #[test]
 fn an_on_disk_group_keeps_no_copy_of_its_state_after_a_split_or_a_move() {
     type Stored = Filed<Counters>;
-    let periodic =
-        |factory: Factory| factory.config(|group| GroupConfig { snapshot_entries: 1000, ..config(group, 0) });
-    let mut hosts = Hosts::start(4, move |host| host.factory_with::<Stored>(TYPE, periodic));
+    let on_request = |factory: Factory| factory.config(|group| GroupConfig { snapshot_entries: 0, ..config(group, 0) });
+    let mut hosts = Hosts::start(4, move |host| host.factory_with::<Stored>(TYPE, on_request));
     hosts.finalized();
     hosts.create(PARENT, TYPE, &[1, 2, 3]).unwrap();
     assert_eq!(hosts.put::<Stored>(1, PARENT, 70), 1);
@@ -342,6 +341,16 @@ fn an_on_disk_group_keeps_no_copy_of_its_state_after_a_split_or_a_move() {
             hosts.group::<Stored>(id, CHILD).info().snapshots_saved > 0 && count_files(&dir) == 1
         });
     }
+    // It does not keep the application from compacting the log.
+    let replica = hosts.group::<Stored>(2, CHILD);
+    let (first, options) = (replica.info().first_index, SnapshotOptions::default().with_compaction_overhead(0));
+    let outcome = replica.request_snapshot(options, TIMEOUT).unwrap().wait().unwrap();
+    assert!(matches!(outcome, SnapshotOutcome::Saved { .. }) && replica.info().first_index > first, "{outcome:?}");
+    // No further snapshot follows.
+    let saved = |hosts: &Hosts| hosts.group::<Stored>(4, CHILD).info().snapshots_saved;
+    let before = saved(&hosts);
+    (0..20).for_each(|_| assert!(hosts.put::<Stored>(4, CHILD, 60) > 1));
+    assert_eq!(saved(&hosts), before);
     hosts.restart(4);
     assert_eq!(hosts.put::<Stored>(4, CHILD, 70), 2);
 }

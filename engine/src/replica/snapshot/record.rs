@@ -46,7 +46,6 @@ impl Replica {
         Err(error)
     }
 
-    /// Writes the record, and the compaction that it allows, in one update.
     fn record_snapshot(&mut self, cx: &mut StepContext, saved: SavedSnapshot, request: SnapshotRequest) {
         let (group, replica, index) = (self.config.group, self.config.replica, saved.meta.pos.index);
         if self.snapshots.is_overtaken(index) {
@@ -56,19 +55,30 @@ impl Replica {
             return request
                 .complete(Err(RequestError::Snapshot("superseded by a snapshot from the leader".to_owned())));
         }
-        self.abort_lagging_transfers(&cx.io);
         self.keep_previous();
-        // The other members may be just behind a snapshot that only replaces a file.
-        let compacts = request.is_from_client() || !self.has_redundant_file();
-        let compact_to = compacts.then(|| self.compaction_point(index, request.options())).flatten();
         let record = SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: false };
-        self.snapshots.saved(record.clone(), self.sending.log_bytes());
+        self.finish_save(cx, index, Some(record), request);
+    }
+
+    /// Writes the `record` of a new snapshot, and the compaction that the snapshot allows, in one update.
+    pub(super) fn finish_save(
+        &mut self,
+        cx: &mut StepContext,
+        index: Index,
+        record: Option<SnapshotRecord>,
+        request: SnapshotRequest,
+    ) {
+        let (group, replica) = (self.config.group, self.config.replica);
+        self.abort_lagging_transfers(&cx.io);
+        // The other members may be just behind a snapshot that only replaces a file.
+        let compacts = !self.only_replaces_file(&request);
+        let compact_to = compacts.then(|| self.compaction_point(index, request.options())).flatten();
+        if let Some(record) = &record {
+            self.snapshots.saved(record.clone(), self.sending.log_bytes());
+        }
         tracing::debug!(%group, %replica, %index, ?compact_to, "snapshot record submitted");
-        cx.pipeline.push(Update {
-            compact_to,
-            record: Some(Box::new(Record::Snapshot(record))),
-            ..self.empty_update()
-        });
+        let record = record.map(|record| Box::new(Record::Snapshot(record)));
+        cx.pipeline.push(Update { compact_to, record, ..self.empty_update() });
         cx.pipeline.after_durable(AfterDurable::Saved { at: self.at, index, compact_to, request });
     }
 
@@ -118,11 +128,14 @@ impl Replica {
         self.replace_redundant_file();
     }
 
-    /// Whether the newest snapshot came from elsewhere, with a copy of the state that is recovered into storage. Without
-    /// periodic snapshots, the application decides when to replace it.
+    /// Whether the newest snapshot came from elsewhere, with a copy of the state that is recovered into storage.
     fn has_redundant_file(&self) -> bool {
         let is_copy = self.snapshots.newest().is_some_and(|newest| newest.resets_log);
-        is_copy && self.shared.machine.kind() == MachineKind::OnDisk && self.shared.snapshot_entries() > 0
+        is_copy && self.shared.machine.kind() == MachineKind::OnDisk
+    }
+
+    pub(super) fn only_replaces_file(&self, request: &SnapshotRequest) -> bool {
+        !request.is_from_client() && self.has_redundant_file()
     }
 
     /// Has such a snapshot replaced by one that holds only metadata. That needs a later index for its name.

@@ -39,7 +39,7 @@ impl Replica {
             tracing::debug!(group = %self.config.group, replica = %self.config.replica, freed, "snapshot save waiting for a permit");
             return false;
         }
-        if !self.snapshots.must_wait(request.export_to().is_some()) {
+        if !self.snapshots.must_wait(request.export_to().is_some(), request.is_from_client()) {
             self.queue_save(cx, request);
         } else if self.cold.next_save.is_none() {
             self.cold.next_save = Some(Box::new(request));
@@ -59,13 +59,16 @@ impl Replica {
             return request.refuse(&self.shared, RequestError::SnapshotRefused(refusal));
         }
         let export = request.export_to().is_some();
+        if !export && request.is_from_client() && self.snapshots.adopt_replacement(index) {
+            return self.finish_save(cx, index, None, request);
+        }
         if !export && self.snapshots.is_redundant(index) {
             tracing::debug!(%group, %replica, %index, "snapshot request ignored");
             return request.complete(Ok(SnapshotOutcome::Ignored));
         }
         let term = self.core.term_at(index).expect("an entry handed to apply is in the log or at its start");
         let meta = SnapshotMeta { pos: LogPos::new(term, index), membership: self.core.membership().clone() };
-        let previous = self.snapshots.begin_save(index, export);
+        let previous = self.snapshots.begin_save(index, export, self.only_replaces_file(&request));
         let unsaved = previous.max(self.snapshots.newest_index()).next();
         let earliest = if request.is_from_client() { index } else { unsaved.max(meta.membership.change_id) };
         tracing::debug!(%group, %replica, %index, export, "snapshot save queued");

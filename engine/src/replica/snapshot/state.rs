@@ -20,6 +20,8 @@ pub struct SnapshotState {
     saves: u32,
     /// The latest of them is an export.
     exporting: bool,
+    /// The last request only replaces a file, so it compacts nothing and cannot stand in for a client's.
+    only_replaces: bool,
     /// Bytes appended to the log when the newest snapshot was saved.
     log_bytes_saved: u64,
     /// The newest snapshot that the state machine has recovered from or saved.
@@ -100,15 +102,25 @@ impl SnapshotState {
     }
 
     /// Whether a request must wait for the running saves: an export and a local save cannot stand in for each other.
-    pub(super) fn must_wait(&self, export: bool) -> bool {
-        self.saves > 0 && (self.exporting || export)
+    pub(super) fn must_wait(&self, export: bool, is_from_client: bool) -> bool {
+        self.saves > 0 && (self.exporting || export || (self.only_replaces && is_from_client))
     }
 
     /// Counts a save at `index`. Returns the index of the previous request.
-    pub(super) fn begin_save(&mut self, index: Index, export: bool) -> Index {
+    pub(super) fn begin_save(&mut self, index: Index, export: bool, only_replaces: bool) -> Index {
         self.saves += 1;
         self.exporting = export;
-        if export { self.last_request } else { std::mem::replace(&mut self.last_request, index) }
+        if export {
+            return self.last_request;
+        }
+        self.only_replaces = only_replaces;
+        std::mem::replace(&mut self.last_request, index)
+    }
+
+    /// Whether the newest snapshot is at `index`, and was saved only to replace a file. It then counts as a client's.
+    pub(super) fn adopt_replacement(&mut self, index: Index) -> bool {
+        let is_own = self.intact().is_some_and(|newest| newest.meta.pos.index == index && !newest.resets_log);
+        is_own && std::mem::take(&mut self.only_replaces)
     }
 
     /// Counts the end of a save. Returns whether it was the last one running.
@@ -148,6 +160,7 @@ impl SnapshotState {
     pub(super) fn installed(&mut self, record: SnapshotRecord) {
         let index = record.meta.pos.index;
         self.last_request = if record.resets_log { index } else { self.last_request.max(index) };
+        self.only_replaces = false;
         self.set_newest(record);
     }
 
