@@ -83,6 +83,10 @@ enum Kept {
 }
 
 impl Kept {
+    const fn without_result(is_refused: bool) -> Self {
+        if is_refused { Self::Refused } else { Self::Applied }
+    }
+
     fn bytes(&self) -> &[u8] {
         if let Self::Result(bytes) = self { bytes } else { &[] }
     }
@@ -204,6 +208,27 @@ impl SessionTable {
         }
     }
 
+    /// Drops the results of the least recently used sessions, if another of `bytes` would not fit. The sessions stay.
+    pub(crate) fn make_room(slot: &mut Option<Box<Self>>, bytes: usize, is_refusal: impl Fn(&Bytes) -> bool) {
+        let (Some(table), Some(room)) = (slot, SESSION_RESULT_BYTES_MAX.checked_sub(bytes as u64)) else { return };
+        if table.result_bytes <= room {
+            return;
+        }
+        // Freeing more than is needed keeps these passes rare.
+        let target = room.min(SESSION_RESULT_BYTES_MAX / 4 * 3);
+        for id in table.by_use.values() {
+            for kept in table.sessions.get_mut(id).into_iter().flat_map(|session| session.results.values_mut()) {
+                if table.result_bytes <= target {
+                    return;
+                }
+                if let Kept::Result(result) = kept {
+                    table.result_bytes -= result.len() as u64;
+                    *kept = Kept::without_result(is_refusal(result));
+                }
+            }
+        }
+    }
+
     /// Records a command that an on-disk state machine has applied, with its result if that is known and fits.
     ///
     /// A replica that rebuilds the table from the log lacks the results. So their size must not evict a session.
@@ -217,7 +242,7 @@ impl SessionTable {
         let Some(table) = slot else { return };
         let Some(session) = table.sessions.get_mut(&id) else { return };
         let result = result.filter(|result| table.result_bytes + result.len() as u64 <= SESSION_RESULT_BYTES_MAX);
-        let kept = result.map_or(if is_refused { Kept::Refused } else { Kept::Applied }, Kept::Result);
+        let kept = result.map_or(Kept::without_result(is_refused), Kept::Result);
         table.result_bytes += kept.bytes().len() as u64;
         session.results.insert(series, kept);
     }

@@ -13,6 +13,7 @@ use crate::packed;
 use crate::session::{SessionAnswer, SessionTable, Verdict};
 use crate::slice::TimeSlice;
 use crate::split::{Split, SplitEntry};
+use bytes::Bytes;
 use longboat_raft::run::Entries;
 use longboat_raft::{EntryKind, EntryRef, Index, PayloadCodec, Run, SessionCall, SessionId, plant, sometimes};
 use std::any::Any;
@@ -318,7 +319,7 @@ impl<O: Send + 'static> Applier<O> {
                     let is_refused = machine.was_refused(entry.index)?;
                     let output = self.codec.zip(machine.stored_output(entry.index)?);
                     let encoded = output.map(|(codec, output)| codec.encode(&output));
-                    SessionTable::keep_applied(&mut self.table, session, series, encoded, is_refused);
+                    self.keep_applied::<M>(session, series, encoded, is_refused);
                     is_refused
                 }
                 Some(_) => true,
@@ -433,7 +434,7 @@ impl<O: Send + 'static> Applier<O> {
                 let output = results.outputs.pop().expect("a batch of one command has one result, that was checked");
                 let encoded = self.codec.expect("an admitted entry has a codec").encode(&output);
                 if M::HAS_STORAGE {
-                    SessionTable::keep_applied(&mut self.table, session, series, Some(encoded), M::is_refused(&output));
+                    self.keep_applied::<M>(session, series, Some(encoded), M::is_refused(&output));
                 } else {
                     SessionTable::keep_result(&mut self.table, session, series, encoded);
                 }
@@ -449,6 +450,18 @@ impl<O: Send + 'static> Applier<O> {
             results.omitted.push(entry.index);
         }
         Ok(skipped)
+    }
+
+    /// Records an on-disk state machine's command. Its result displaces older ones, which are less likely to be asked for.
+    fn keep_applied<M>(&mut self, session: SessionId, series: u64, result: Option<Bytes>, is_refused: bool)
+    where
+        M: Applies<Output = O>,
+    {
+        if let Some((codec, result)) = self.codec.zip(result.as_ref()) {
+            let is_refusal = |old: &Bytes| codec.decode(old.clone()).is_ok_and(|output| M::is_refused(&output));
+            SessionTable::make_room(&mut self.table, result.len(), is_refusal);
+        }
+        SessionTable::keep_applied(&mut self.table, session, series, result, is_refused);
     }
 
     /// Passes the session entry at `index` through the table.

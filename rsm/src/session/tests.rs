@@ -208,6 +208,23 @@ fn a_table_on_disk_drops_results_and_keeps_its_sessions() {
 }
 
 #[test]
+fn a_new_result_on_disk_displaces_those_of_the_least_recently_used_sessions() {
+    let (mut table, quarter) = (None, SESSION_RESULT_BYTES_MAX as usize / 4);
+    let sessions = [1, 2, 3, 4, 5].map(|index| SessionTable::register(&mut table, Index(index), 0, 8));
+    for (number, session) in (0..).zip(sessions) {
+        assert_eq!(SessionTable::propose(&mut table, Index(10 + u64::from(number)), session, 1, 0), Verdict::Apply);
+        SessionTable::make_room(&mut table, quarter + 1, |result| result[0] == 0);
+        SessionTable::keep_applied(&mut table, session, 1, Some(vec![number; quarter + 1].into()), number == 0);
+    }
+    let retry = |(index, session)| match SessionTable::propose(&mut table, Index(index), session, 1, 0) {
+        Verdict::Answered(result) => Ok(result[0]),
+        other => Err(other),
+    };
+    let retries = Vec::from_iter((20..).zip(sessions).map(retry));
+    assert_eq!(retries, [Err(Verdict::Refused), Err(Verdict::Unavailable), Ok(2), Ok(3), Ok(4)]);
+}
+
+#[test]
 fn a_refusal_without_its_result_is_stored_in_version_6_and_omitted_for_older_builds() {
     const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-6");
     let mut table = None;
