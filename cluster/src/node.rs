@@ -4,6 +4,7 @@ use crate::client::Clients;
 use crate::placement::Placement;
 use crate::restart::MissingReplicas;
 use crate::rpc::{self, Context, HostEntry, Method, Rpc};
+use crate::view::host_warnings::FileCheck;
 use crate::{ClusterError, PendingCluster};
 use longboat_engine::calls::{CallError, Request, Service};
 use longboat_engine::{Host, HostShared};
@@ -32,6 +33,7 @@ pub struct Node {
     pub(crate) decommissions: crate::rebalance::Decommissions,
     pub(crate) controller: crate::controller::Published,
     pub(crate) missing: MissingReplicas,
+    file_checks: Mutex<Vec<FileCheck>>,
 }
 
 impl Node {
@@ -55,6 +57,7 @@ impl Node {
             decommissions: Default::default(),
             controller: Default::default(),
             missing: MissingReplicas::default(),
+            file_checks: Mutex::default(),
         });
         node.placement.attach(&node);
         crate::controller::serve(&node);
@@ -84,6 +87,16 @@ impl Node {
     /// The hosts that may have replicas, including this one.
     pub fn hosts(&self) -> BTreeSet<HostId> {
         self.rpc.hosts()
+    }
+
+    /// Adds a check to those that health, the status and a drain make of this host's files.
+    pub fn add_file_check(&self, check: FileCheck) {
+        self.file_checks.lock().push(check);
+    }
+
+    /// The checks that were added.
+    pub fn file_checks(&self) -> Vec<FileCheck> {
+        self.file_checks.lock().clone()
     }
 
     /// Calls to other hosts.

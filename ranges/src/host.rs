@@ -7,7 +7,7 @@ use crate::split::Splitter;
 use crate::store::memory::MemoryStore;
 use crate::store::pairing::{Marker, Pairing};
 use crate::store::rocks::Rocks;
-use crate::store::{Freed, Storage, Store, tuning};
+use crate::store::{Freed, Storage, Store, damage, tuning};
 use longboat::driven::ExtensionParts;
 use longboat::{
     Cluster, ConfigError, Extension, Factory, GroupConfig, HostOptions, MachineError, NodeHostConfig, OnDisk,
@@ -220,6 +220,8 @@ impl RangeStore {
             if !Rocks::exists(&dir)? {
                 marker.allow_empty_store()?;
             }
+            let (store, marker_path) = (dir.clone(), marker.path().to_owned());
+            node.add_file_check(Arc::new(move || damage::check(&store, &marker_path)));
             open(Arc::new(Rocks::open(&dir, options, Arc::clone(&freed))?), Some(marker))
         });
         opened.map_err(|error| {

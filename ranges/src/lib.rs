@@ -89,4 +89,4 @@ pub use machine::{Abort, KEY_BYTES_MAX, MERGE_BYTES_MAX, RangeMachine, Rows, VAL
 pub use span::Span;
 pub use store::Row;
 pub use store::memory::MemoryStore;
-pub use watch::{Change, Watch};
+pub use watch::{Change, Watch, WatchInfo};

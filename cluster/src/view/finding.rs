@@ -88,6 +88,8 @@ named_enum! {
         ZoneMajority = "zone_majority",
         /// The files of running hosts were deleted or moved, so those would lose their data when they stop.
         FilesMissing = "files_missing",
+        /// The range stores of hosts have corrupt files.
+        StoreCorrupt = "store_corrupt",
     }
 }
 
@@ -103,6 +105,7 @@ impl FindingKind {
                     | Self::LinkBroken
                     | Self::RangePaused
                     | Self::FilesMissing
+                    | Self::StoreCorrupt
             )
         {
             Severity::Error

@@ -8,6 +8,7 @@ use longboat_raft::HostId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 /// A warning of a host about itself. The more urgent of two of a kind compares as less.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,7 +23,12 @@ pub enum HostWarning {
     FilesMissing(String),
     /// A check of its files has not finished in time.
     Unchecked,
+    /// The store of its ranges in this directory has returned this error.
+    RangesCorrupt(String, String),
 }
+
+/// A check of the files that an extension keeps. It runs on a thread of its own, and may block.
+pub type FileCheck = Arc<dyn Fn() -> Option<HostWarning> + Send + Sync>;
 
 /// Asks a host for its warnings. An older release has no such method.
 #[derive(Debug, Serialize, Deserialize)]
@@ -41,12 +47,13 @@ impl HostWarning {
             Self::CertificateExpired(_) | Self::CertificateExpiring(_) => FindingKind::CertificateExpiry,
             Self::FilesMissing(_) => FindingKind::FilesMissing,
             Self::Unchecked => FindingKind::HostSlow,
+            Self::RangesCorrupt(..) => FindingKind::StoreCorrupt,
         }
     }
 
     /// Whether a restart may lose the host or its data.
     pub fn forbids_restart(&self) -> bool {
-        matches!(self, Self::TlsFiles(_) | Self::FilesMissing(_) | Self::Unchecked)
+        matches!(self, Self::TlsFiles(_) | Self::FilesMissing(_) | Self::Unchecked | Self::RangesCorrupt(..))
     }
 
     /// What to do on the host.
@@ -63,6 +70,10 @@ impl HostWarning {
             Self::Unchecked => {
                 "run `longboat cluster health` with a longer --timeout; if this stays, check the host's volumes"
             }
+            Self::RangesCorrupt(..) => {
+                "check its disk; then, on one such host at a time, and only if other hosts have all its ranges: stop it, move \
+                 that directory aside, delete `ranges.paired` in the data directory, and start it"
+            }
         }
     }
 }
@@ -75,6 +86,7 @@ impl fmt::Display for HostWarning {
             Self::CertificateExpiring(at) => write!(f, "its TLS certificate or CA expires at {at}"),
             Self::FilesMissing(path) => write!(f, "{path} is gone, so it loses its data when it stops"),
             Self::Unchecked => f.write_str("the check of its data and TLS files has not finished in time"),
+            Self::RangesCorrupt(dir, error) => write!(f, "the store of its ranges in {dir} is corrupt: {error}"),
         }
     }
 }

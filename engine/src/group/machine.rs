@@ -168,7 +168,7 @@ impl GroupShared {
     }
 
     /// Stops this replica, and nothing else, because its state machine returned an error or panicked.
-    pub(crate) fn machine_failed(&self, reason: String) {
+    pub fn machine_failed(&self, reason: String) {
         self.log_machine_failure(&reason);
         self.host.counters.machine_failures.fetch_add(1, Ordering::Relaxed);
         self.close(RequestError::MachineFailed { replica: self.replica, reason: reason.clone() });

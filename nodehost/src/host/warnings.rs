@@ -106,11 +106,13 @@ impl NodeHost {
             }
         };
         let (host, snapshots, starter) = (Arc::clone(&self.inner.shared), self.inner.snapshots.clone(), self.starter());
+        let added = self.inner.node.file_checks();
         let files = self.start_check(&checks.files, move |files| {
             // Closing waits for the starter, so that is released before the snapshots are checked.
             let in_log = starter.and_then(|starter| starter.missing_log_file());
             let missing = files.missing(&host).or(in_log).or_else(|| missing_snapshot(&host, &snapshots));
-            Vec::from_iter(missing.map(|path| HostWarning::FilesMissing(path.display().to_string())))
+            let missing = missing.map(|path| HostWarning::FilesMissing(path.display().to_string()));
+            missing.into_iter().chain(added.iter().filter_map(|check| check())).collect()
         });
         [files, tls]
     }

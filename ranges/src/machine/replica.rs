@@ -237,7 +237,8 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
     }
 
     fn lookup((space, group): &Self::Reader, Postcard(query): Self::Query) -> Result<Self::Answer, MachineError> {
-        Ok(Postcard(query::answer::<M>(space, *group, query)?))
+        let answer = query::answer::<M>(space, *group, query);
+        Ok(Postcard(answer.inspect_err(|error| space.lookup_failed(*group, error))?))
     }
 
     fn apply_batch(

@@ -181,4 +181,17 @@ impl Space {
         let options = SnapshotOptions::default().with_compaction_index(through);
         replica.enqueue_snapshot(options, replica.deadline_after(SNAPSHOT_TIMEOUT)).is_ok()
     }
+
+    /// Stops a replica whose rows are corrupt, so that the others answer and the controller replaces it. One that its
+    /// group cannot spare goes on serving its other rows.
+    pub(super) fn lookup_failed(&self, group: GroupId, error: &io::Error) {
+        let Some(host) = self.host.upgrade().filter(|_| error.kind() == io::ErrorKind::InvalidData) else { return };
+        let Some(replica) = host.group(group) else { return };
+        let members = replica.membership();
+        let is_up = |id| members.host_of(id).is_some_and(|on| !host.health_of(on).is_unfit());
+        let others = members.voters.difference(&members.witnesses).filter(|id| **id != replica.replica && is_up(**id));
+        if 2 * others.count() > members.voters.len() {
+            replica.machine_failed(format!("its rows are corrupt: {error}"));
+        }
+    }
 }

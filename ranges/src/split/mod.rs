@@ -12,6 +12,8 @@ use longboat_cluster::Node;
 use measure::{Measured, Measurement, Partition};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -92,11 +94,16 @@ impl Splitter {
         let oversized = self.state.lock().oversized.get(&group).map(|range| range.generation);
         let mut measurement = Measurement::new(Arc::clone(&self.space), group, self.partition, oversized);
         let measured = loop {
-            let step = self.node.on_pool(move || (measurement.step(), measurement));
+            let step = self.node.on_pool(move || {
+                let step = catch_unwind(AssertUnwindSafe(|| measurement.step()));
+                (step.unwrap_or_else(|_| Err(io::Error::other("the machine's `partition` has panicked"))), measurement)
+            });
             match step.await {
                 Ok((Ok(Some(measured)), _)) => break measured,
                 Ok((Ok(None), unfinished)) => measurement = unfinished,
-                Ok((Err(error), _)) => return tracing::warn!(%group, %error, "cannot measure a range"),
+                Ok((Err(error), _)) => {
+                    return tracing::warn!(%group, %error, "cannot measure a range, so it does not split");
+                }
                 Err(_) => return,
             }
         };

@@ -3,6 +3,7 @@
 //! This file has what the crate needs of such a store. Nothing in this directory knows commands or other hosts.
 
 mod combined;
+pub(crate) mod damage;
 mod keys;
 #[cfg(feature = "testing")]
 pub(crate) mod logged;

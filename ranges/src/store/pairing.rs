@@ -54,6 +54,10 @@ impl Marker {
         Ok(Self { path, count })
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Fails unless the data directory may begin with an empty store.
     pub(crate) fn allow_empty_store(&self) -> io::Result<()> {
         if self.count == 0 { Ok(()) } else { Err(self.mismatch("it is empty, but the host has used one before")) }

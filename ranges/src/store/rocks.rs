@@ -1,6 +1,7 @@
 //! The store on RocksDB. It uses only calls that every supported version of `rocksdb` has.
 
 use super::combined::Combined;
+use super::damage;
 use super::{Freed, Mutation, Order, ReadStore, Row, RowIter, Store};
 use crate::span::Span;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DBWithThreadMode, FlushOptions, IngestExternalFileOptions};
@@ -48,12 +49,16 @@ impl Rocks {
     }
 
     pub(crate) fn open(dir: &Path, options: Options, freed: Arc<Freed>) -> io::Result<Combined<Self>> {
-        let db = Db::open(&options, dir).map_err(io::Error::other)?;
+        let db = Db::open(&options, dir).map_err(|error| damage::noted(dir, error))?;
         let incoming = dir.join("incoming");
         fs::create_dir_all(&incoming)?;
         fs::read_dir(&incoming)?.try_for_each(|leftover| fs::remove_file(leftover?.path()))?;
         let (files, span_deletions) = Default::default();
         Ok(Combined::new(Self { db, options, incoming, files, span_deletions, freed }))
+    }
+
+    fn failed(&self, error: rocksdb::Error) -> io::Error {
+        damage::noted(self.db.path(), error)
     }
 
     fn ingest_through(&self, path: &Path, rows: Vec<Row>) -> Result<(), rocksdb::Error> {
@@ -77,7 +82,8 @@ impl Rocks {
         let before = counters.metric(skipped);
         let rows = self.db.iterator_opt(mode, options);
         let is_slow = counters.metric(skipped).wrapping_sub(before) > SKIPPED_ROWS_MAX;
-        let mut rows = rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(io::Error::other));
+        let mut rows =
+            rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(|error| self.failed(error)));
         if !is_slow {
             return Box::new(rows);
         }
@@ -100,7 +106,7 @@ impl Rocks {
 
 impl ReadStore for Rocks {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        self.db.get(key).map_err(io::Error::other)
+        self.db.get(key).map_err(|error| self.failed(error))
     }
 
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
@@ -110,7 +116,7 @@ impl ReadStore for Rocks {
 
 impl ReadStore for View {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        self.borrow_dependent().get(key).map_err(io::Error::other)
+        self.borrow_dependent().get(key).map_err(|error| self.borrow_owner().failed(error))
     }
 
     fn scan(&self, span: &Span, order: Order) -> RowIter<'_> {
@@ -139,7 +145,7 @@ impl Store for Rocks {
             }
         }
         if !batch.is_empty() {
-            self.db.write(batch).map_err(io::Error::other)?;
+            self.db.write(batch).map_err(|error| self.failed(error))?;
         }
         if needs_flush {
             let mut options = FlushOptions::default();
@@ -157,14 +163,14 @@ impl Store for Rocks {
             return self.write(rows.into_iter().map(|(key, value)| Mutation::Put(key, value)).collect());
         }
         let path = self.incoming.join(format!("{}.sst", self.files.fetch_add(1, Ordering::Relaxed)));
-        let ingested = self.ingest_through(&path, rows).map_err(io::Error::other);
+        let ingested = self.ingest_through(&path, rows).map_err(|error| self.failed(error));
         // A success has removed it, and the next opening does if this fails.
         drop(fs::remove_file(&path));
         ingested
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.db.flush_wal(true).map_err(io::Error::other)
+        self.db.flush_wal(true).map_err(|error| self.failed(error))
     }
 
     fn reclaim(&self, span: &Span) {

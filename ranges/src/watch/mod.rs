@@ -4,7 +4,10 @@
 //! range merges only once all its changes are acknowledged. So the changes of a key come in order, and once.
 
 mod feed;
+mod list;
 mod open;
+
+pub use list::WatchInfo;
 
 use crate::call::{Access, Call};
 use crate::error::Result;

@@ -16,6 +16,7 @@ use crate::span::Span;
 use longboat::{Cursor, CursorInfo, CursorOptions, GroupId, StreamError};
 use siphasher::sip::SipHasher13;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Whether a walk over the ranges of a span splits those that exceed it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,7 +48,9 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     /// Removes a watch, and the commands that it has not acknowledged. After an error, repeat the call.
-    pub fn unwatch(&self, name: &str, span: impl Into<Span>) -> Call<()> {
+    ///
+    /// Returns whether it found a watch with this name and span. [`Ranges::watches`] lists them.
+    pub fn unwatch(&self, name: &str, span: impl Into<Span>) -> Call<bool> {
         let (span, this) = (span.into(), self.clone());
         let name = cursor_name::<M>(name, &span);
         self.call(Access::Write, async move {
@@ -56,12 +59,22 @@ impl<M: RangeMachine> Ranges<M> {
         })
     }
 
-    async fn remove_watch(&self, name: &str, span: &Span) -> Result<()> {
-        self.each_cursor(name, span, Ends::Keep, |cursor| self.delete_cursor(cursor)).await?;
-        match span.end() {
-            Some(end) => self.remove_beyond(name, end).await,
-            None => Ok(()),
+    async fn remove_watch(&self, name: &str, span: &Span) -> Result<bool> {
+        // The walk may visit a range again, and a repeated deletion does not say whether the cursor existed.
+        let is_found = &AtomicBool::new(false);
+        let remove = |cursor: Cursor| async move {
+            match cursor.info(self.timeout).await {
+                Err(StreamError::UnknownCursor { .. }) => return Ok(()),
+                found => found?,
+            };
+            is_found.store(true, Ordering::Relaxed);
+            self.delete_cursor(cursor).await
+        };
+        self.each_cursor(name, span, Ends::Keep, remove).await?;
+        if let Some(end) = span.end() {
+            self.remove_beyond(name, end).await?;
         }
+        Ok(is_found.load(Ordering::Relaxed))
     }
 
     async fn delete_cursor(&self, cursor: Cursor) -> Result<(), StreamError> {
@@ -209,4 +222,10 @@ fn cursor_name<M: RangeMachine>(name: &str, span: &Span) -> Result<String> {
     }
     std::iter::once(span.start()).chain(span.end()).try_for_each(check_boundary::<M>).map_err(invalid)?;
     Ok(format!("{name}.{:015x}", SipHasher13::new().hash(&encode(span)) >> 4))
+}
+
+/// The name of the watch that has this cursor, if it is one's.
+pub(super) fn watch_name(cursor: &str) -> Option<&str> {
+    let (name, hash) = cursor.rsplit_once('.')?;
+    (hash.len() == 15 && hash.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(name)
 }

@@ -1,9 +1,11 @@
 //! A host's store: snapshots, crashes, a full disk, and stores that belong elsewhere.
 
 use crate::support::*;
-use longboat::OpenError;
+use longboat::view::FindingKind;
+use longboat::{HostId, OpenError};
 use longboat_ranges::{Kv, RangeStore};
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use testkit::{Hosts, TIMEOUT, assert_has, copy_dir, temp_dir, wait_for};
 
@@ -157,4 +159,56 @@ fn invalid_settings_are_refused_before_anything_is_written() {
     let options = "block_based_table_factory={block_size=8K;no_block_cache=false}; write_buffer_size=7M;";
     hosts.open_with(id, |setup| install(setup, store().rocksdb_options(options)));
     assert_has(&fs::read_to_string(hosts.dir(id).join("ranges/LOG")).unwrap(), "write_buffer_size: 7340032");
+}
+
+/// Waits for an error of health that names host 3.
+fn reports(hosts: &Hosts, kind: FindingKind) {
+    wait_for(kind.name(), || {
+        let health = hosts[1].cluster().health(TIMEOUT).wait().unwrap();
+        !health.healthy && health.findings.iter().any(|found| found.kind == kind && found.hosts == [HostId(3)])
+    });
+}
+
+#[test]
+fn a_corrupt_store_is_reported_until_it_is_replaced_and_other_replicas_answer() {
+    let mut hosts = start(3, |_| store());
+    let rows = fill(&create::<Kv>(&hosts, "kv", 3), 0..100, 10_000);
+    verify(&hosts, &kv(&hosts[1]));
+    // Opening turns RocksDB's log into a table.
+    hosts.restart(3);
+    let dir = hosts.dir(3).join("ranges");
+    let tables = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
+    let tables = tables.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
+    let table = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let file = fs::File::options().write(true).open(table).unwrap();
+    file.write_all_at(&[0xFF; 64], file.metadata().unwrap().len() / 2).unwrap();
+
+    let local = kv(&hosts[3]);
+    wait_for("the replica to stop", || {
+        // The read that meets the corruption may fail.
+        assert!(local.scan(..).collect::<Result<Vec<_>, _>>().ok().is_none_or(|read| read == rows));
+        !hosts[3].stopped_groups().is_empty()
+    });
+    assert!(collect(local.scan(..)) == rows);
+    reports(&hosts, FindingKind::StoreCorrupt);
+    hosts.restart(3);
+    reports(&hosts, FindingKind::StoreCorrupt);
+
+    hosts.close(3);
+    fs::rename(&dir, dir.with_extension("old")).unwrap();
+    fs::remove_file(dir.with_extension("paired")).unwrap();
+    hosts.open(3);
+    wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
+    verify(&hosts, &kv(&hosts[3]));
+}
+
+#[test]
+fn a_store_that_is_moved_under_its_host_is_reported() {
+    let hosts = start(3, |_| store());
+    create::<Kv>(&hosts, "kv", 3);
+    let dir = hosts.dir(3).join("ranges");
+    fs::rename(&dir, dir.with_extension("moved")).unwrap();
+    reports(&hosts, FindingKind::FilesMissing);
+    fs::rename(dir.with_extension("moved"), &dir).unwrap();
+    wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
 }

@@ -58,8 +58,14 @@ fn a_watch_has_the_changes_of_its_span_and_resumes_across_splits() {
         Vec::from_iter(first.list(..).wait().unwrap().iter().map(|range| count(range.group)))
     };
     assert_eq!(cursors(), [0, 1, 1, 1, 1, 0]);
-    first.unwatch("index", "b".."x").wait().unwrap();
+    let [listed] = &first.watches().wait().unwrap()[..] else { panic!("there is one watch") };
+    assert_eq!((&*listed.name, &listed.span, listed.is_expired), ("index", &Span::from("b".."x"), false));
+    assert!(listed.lag_bytes > 0);
+    assert!(!first.unwatch("indx", "b".."x").wait().unwrap());
+    assert!(!first.unwatch("index", "b".."y").wait().unwrap());
+    assert!(first.unwatch(&listed.name, &listed.span).wait().unwrap());
     assert_eq!(cursors(), [0; 6]);
+    assert_eq!(first.watches().wait().unwrap(), []);
     assert_eq!(watch.next_timeout(TIMEOUT).unwrap().unwrap_err().kind, ErrorKind::Gap);
 }
 

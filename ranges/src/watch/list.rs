@@ -1,0 +1,57 @@
+//! Lists the watches of a key space, from the cursors of its ranges.
+
+use super::open::watch_name;
+use crate::call::{Access, Call};
+use crate::error::Error;
+use crate::handle::Ranges;
+use crate::machine::RangeMachine;
+use crate::span::Span;
+use longboat_cluster::stream::cursors;
+use std::collections::BTreeMap;
+
+/// One entry of [`Ranges::watches`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WatchInfo {
+    /// Its name.
+    pub name: String,
+    /// The keys from the first to the last range that has it. That is the span with which it was created, unless its creation
+    /// or removal has failed half way, or a range at its end was lost.
+    pub span: Span,
+    /// The size of the commands that it has not acknowledged, over all ranges.
+    pub lag_bytes: u64,
+    /// Whether a range has discarded such commands, so that the watch fails with [`ErrorKind::Gap`](crate::ErrorKind::Gap).
+    pub is_expired: bool,
+}
+
+impl<M: RangeMachine> Ranges<M> {
+    /// Lists the watches of the key space, ordered by name. It asks every range, so all need a quorum.
+    pub fn watches(&self) -> Call<Vec<WatchInfo>> {
+        let this = self.clone();
+        self.call(Access::Read, async move {
+            let (mut watches, mut rest) = (BTreeMap::<String, WatchInfo>::new(), Some(Span::ALL));
+            while let Some(keys) = &rest {
+                let (group, _) = this.describe(keys.start()).await?;
+                let found = cursors(this.router.node.rpc(), group, this.timeout).await;
+                // The range may have merged into its neighbour meanwhile.
+                let (owner, range) = this.describe(keys.start()).await?;
+                if owner != group {
+                    continue;
+                }
+                let span = range.descriptor.span;
+                for cursor in found.map_err(Error::of_stream)? {
+                    let Some(name) = watch_name(&cursor.name).map(str::to_owned) else { continue };
+                    let new = WatchInfo { name, span: span.clone(), lag_bytes: 0, is_expired: false };
+                    let watch = watches.entry(cursor.name).or_insert(new);
+                    watch.span = Span::new(watch.span.start().to_vec(), span.end().map(<[u8]>::to_vec));
+                    watch.lag_bytes += cursor.lag_bytes;
+                    watch.is_expired |= cursor.expired;
+                }
+                rest = keys.beyond(&span);
+            }
+            let mut watches = Vec::from_iter(watches.into_values());
+            watches.sort_by(|one, other| (&one.name, one.span.start()).cmp(&(&other.name, other.span.start())));
+            Ok(watches)
+        })
+    }
+}
