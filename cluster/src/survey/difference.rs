@@ -179,7 +179,9 @@ impl Difference {
             Self::Reported(host, problem) => {
                 format!("{}; `longboat group GROUP` on host {host} has the details", problem.remedy())
             }
-            Self::CatchingUp => "wait; `longboat status` on the leader's host shows the transfer".to_owned(),
+            Self::CatchingUp => "wait if `longboat status` on the leader's host shows a transfer; otherwise `longboat group \
+                                 GROUP` there shows which voter lags: check its host's log and disk, and that large \
+                                 packets reach it".to_owned(),
             Self::FewVoters { needs, .. } => {
                 format!(
                     "wait for the controller, which needs {needs} hosts, or ask for fewer with `longboat cluster set --replicas N`"
@@ -237,7 +239,9 @@ impl Difference {
                 "one zone has so many voters that its failure would stop the group".to_owned()
             }
             Self::Crowded { .. } => "the voters could be spread over more zones".to_owned(),
-            Self::CatchingUp => "a voter is catching up from a snapshot".to_owned(),
+            Self::CatchingUp => {
+                "a voter is catching up from a snapshot, or has taken no entry for 10 seconds".to_owned()
+            }
             Self::FewVoters { has, needs } => format!("only {has} of {needs} voters exist"),
             Self::Twin(host) => format!("host {host} has a different group with the same ID"),
             Self::Outsider(host) | Self::Stray(host) | Self::Reserve(host) => {

@@ -13,7 +13,7 @@ use crate::state::registry::deferrals;
 use crate::state::stalls::StalledMachine;
 use crate::status::problem::{Diagnosis, Problem};
 use crate::status::{FollowerState, FollowerStatus, GroupSummary, ReplicaRole, ReplicaStatus};
-use longboat_raft::{GroupId, Guard, HostId, Index, Progress, ProgressState, ReplicaId, Role, Time, quorum};
+use longboat_raft::{GroupId, Guard, HostId, Index, Progress, ProgressState, ReplicaId, Role, Term, Time, quorum};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -237,6 +237,14 @@ impl Replica {
         others
             .map_while(|&id| (self.core.role() == Role::Leader).then(|| Some((id, self.core.progress(id)?))))
             .flatten()
+    }
+
+    /// A leader's term, and the end of the shortest log among the voters with state, if that lacks entries.
+    pub(crate) fn slowest_voter(&self) -> Option<(Term, Index)> {
+        let members = self.core.membership();
+        let voters = self.followers().filter(|(id, _)| members.is_voter(*id) && !members.is_witness(*id));
+        let shortest = voters.map(|(_, progress)| progress.matched()).min()?;
+        (shortest < self.core.last().index).then(|| (self.core.term(), shortest))
     }
 
     fn lag_of(&self, progress: &Progress) -> u64 {

@@ -89,6 +89,7 @@ pub struct StepWorker {
     wakeups: Wakeups,
     teardown: Teardown,
     health: HealthCheck,
+    laggards: status::Laggards,
     // Buffers that are reused between rounds.
     out: Option<Box<Output>>,
     slots: Vec<u32>,
@@ -136,6 +137,7 @@ impl StepWorker {
             wakeups: Wakeups::default(),
             teardown: Teardown::default(),
             health: HealthCheck::default(),
+            laggards: status::Laggards::default(),
             out: None,
             ready: VecDeque::new(),
             convoy: Convoy::default(),

@@ -8,13 +8,15 @@
 
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
+use crate::replica::Replica;
 use crate::replica::status::HostView;
 use crate::state::problem_log::ProblemCounts;
 use crate::status::problem::Problem;
 use crate::status::{GroupSummary, ReplicaStatus};
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
-use longboat_raft::Time;
+use ahash::AHashMap;
+use longboat_raft::{GroupId, Index, Term, Time};
 use std::sync::Arc;
 
 /// The replicas examined at a time, which takes about as long as a round may.
@@ -25,6 +27,8 @@ const CHECK_NANOS: u64 = 2_000_000_000;
 const PAUSE_NANOS_PER_REPLICA: u64 = 50_000;
 /// The election timeouts for which a problem must last before it is logged, so that an ordinary failover is not.
 const GRACE_TIMEOUTS: u64 = 2;
+/// How long a voter may lack entries and take none, before its group counts as under-replicated.
+const STUCK_NANOS: u64 = 10_000_000_000;
 
 /// What the checks remember of a slot. It fits the slot's padding.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,10 +54,35 @@ pub(super) struct HealthCheck {
     examples: [Option<(u8, u32)>; Problem::ALL.len()],
 }
 
+/// For each leader that a check has found with a lagging voter: its [slowest](Replica::slowest_voter), and since when.
+#[derive(Default)]
+pub(super) struct Laggards(AHashMap<GroupId, ((Term, Index), Time)>);
+
+impl Laggards {
+    fn note(&mut self, now: Time, replica: &Replica) {
+        let group = replica.config.group;
+        match replica.slowest_voter() {
+            Some(slowest) if self.0.get(&group).is_some_and(|(seen, _)| *seen == slowest) => {}
+            Some(slowest) => drop(self.0.insert(group, (slowest, now))),
+            None => drop(self.0.remove(&group)),
+        }
+    }
+
+    /// A voter can answer heartbeats and yet get no entries, as on a link that loses large packets.
+    fn is_stuck(&self, now: Time, replica: &Replica) -> bool {
+        let noted = self.0.get(&replica.config.group).filter(|(_, since)| now.nanos_since(*since) >= STUCK_NANOS);
+        noted.is_some_and(|(seen, _)| replica.slowest_voter() == Some(*seen))
+    }
+}
+
 impl StepWorker {
     pub(super) fn report_status(&self, now: Time, shared: &Arc<GroupShared>, mut reply: Reply<ReplicaStatus>) {
         let replica = self.table.slot_of(shared).and_then(|slot| self.table.get(slot)).filter(|_| !shared.is_closed());
-        let status = replica.map(|replica| replica.status(now, &mut HostView::new(&self.cx)));
+        let status = replica.map(|replica| {
+            let mut status = replica.status(now, &mut HostView::new(&self.cx));
+            status.summary.under_replicated |= self.laggards.is_stuck(now, replica);
+            status
+        });
         shared.admin_request_dequeued();
         reply.resolve(Ok(status.unwrap_or_else(|| shared.unloaded_status())));
     }
@@ -62,12 +91,16 @@ impl StepWorker {
     pub(super) fn summarize(&self, first: u32, mut reply: Reply<(Vec<GroupSummary>, Option<u32>)>) {
         let (slots, mut view) = (self.table.slots().end, HostView::new(&self.cx));
         let end = slots.min(first.saturating_add(PAGE_REPLICAS));
-        let mut rows = Vec::with_capacity(end.saturating_sub(first) as usize);
+        let (mut rows, now) = (Vec::with_capacity(end.saturating_sub(first) as usize), self.host.clock.now());
         for from in (first..end).step_by(PREFETCH_AHEAD) {
             let batch = from..end.min(from + PREFETCH_AHEAD as u32);
             self.table.prefetch(batch.clone());
             let replicas = batch.filter_map(|slot| self.table.get(slot));
-            rows.extend(replicas.map(|replica| replica.summary(&replica.examine(&mut view))));
+            rows.extend(replicas.map(|replica| {
+                let mut summary = replica.summary(&replica.examine(&mut view));
+                summary.under_replicated |= self.laggards.is_stuck(now, replica);
+                summary
+            }));
         }
         reply.resolve(Ok((rows, (end < slots).then_some(end))));
     }
@@ -78,7 +111,7 @@ impl StepWorker {
             return false;
         }
         if self.health.cursor > 0 || self.table.take_stale() | std::mem::take(&mut self.health.found_any) {
-            self.check_page();
+            self.check_page(now);
             if self.health.cursor < self.table.slots().end {
                 return true;
             }
@@ -90,7 +123,7 @@ impl StepWorker {
         false
     }
 
-    fn check_page(&mut self) {
+    fn check_page(&mut self, now: Time) {
         let (health, mut view) = (&mut self.health, HostView::new(&self.cx));
         let limit = health.examined + u64::from(PAGE_REPLICAS);
         while health.cursor < self.table.slots().end && health.examined < limit {
@@ -100,6 +133,7 @@ impl StepWorker {
             if !checked.is_stale && checked.problem.is_none() {
                 continue;
             }
+            self.laggards.note(now, replica);
             let found = replica.examine(&mut view);
             let problem = found.problems().next();
             let repeats = if problem == checked.problem { checked.repeats.saturating_add(1) } else { 0 };

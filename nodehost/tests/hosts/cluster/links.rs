@@ -4,7 +4,8 @@ use longboat::planner::PlanOptions;
 use longboat::view::{Finding, FindingKind, Health};
 use longboat::*;
 use std::ops::ControlFlow;
-use std::sync::mpsc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use testkit::*;
@@ -229,4 +230,26 @@ fn a_drain_counts_a_member_that_is_about_to_be_the_only_voter() {
     let report = hosts[2].drain(Duration::ZERO);
     hosts.probe(2).release();
     assert_eq!(report.unwrap().quorum_at_risk, [GROUP]);
+}
+
+#[test]
+fn a_voter_that_answers_but_gets_no_entries_is_an_error() {
+    let hosts = Hosts::in_memory(3, |s| s.factory::<List>("list"));
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
+    hosts.put::<List>(1, GROUP, 1);
+    let leader = hosts.leader(GROUP);
+    let (stuck, is_lossy) = (leader % 3 + 1, Arc::new(AtomicBool::new(true)));
+    // No other frame has these bytes.
+    let (value, loses) = (0x1234_5678_9abc_def0_u64, Arc::clone(&is_lossy));
+    hosts.network().intercept(move |_, to, frame| {
+        let has_entry = frame.windows(8).any(|bytes| bytes == value.to_le_bytes() || bytes == value.to_be_bytes());
+        to == stuck && has_entry && loses.load(Ordering::Relaxed)
+    });
+    hosts.put::<List>(leader, GROUP, value);
+    let found = finding(&hosts, leader, FindingKind::UnderReplicated, "has taken no entry");
+    assert_eq!(found.groups, [GROUP]);
+    is_lossy.store(false, Ordering::Relaxed);
+    wait_for("clean health", || health(&hosts, leader).healthy);
+    assert_eq!(hosts.read::<List>(stuck, GROUP), [1, value]);
 }
