@@ -32,6 +32,7 @@ pub struct NewGroup {
     members: Vec<(HostId, ReplicaKind)>,
     unreachable_hosts_max: Option<usize>,
     first_command: Option<Vec<u8>>,
+    voters_wanted: u8,
 }
 
 /// What the attempts of one creation have learned from the catalog.
@@ -47,7 +48,8 @@ impl NewGroup {
     /// Describes a group with a voter on each of `voters`, built by the factory named `machine`.
     pub fn new(group: GroupId, machine: &str, voters: impl IntoIterator<Item = HostId>) -> Self {
         let members = voters.into_iter().map(|host| (host, ReplicaKind::Voter)).collect();
-        Self { group, machine: machine.to_owned(), members, unreachable_hosts_max: None, first_command: None }
+        let (unreachable_hosts_max, first_command, voters_wanted) = Default::default();
+        Self { group, machine: machine.to_owned(), members, unreachable_hosts_max, first_command, voters_wanted }
     }
 
     /// Adds a witness.
@@ -74,6 +76,14 @@ impl NewGroup {
         self
     }
 
+    /// Sets the voters that the group is meant to have, for one that is created while hosts are lacking. The controller then
+    /// adds voters as after a recovery, and health reports the group until it has them. This needs a catalog.
+    #[must_use]
+    pub fn grow_to(mut self, voters: u8) -> Self {
+        self.voters_wanted = voters;
+        self
+    }
+
     /// Sets how many other hosts may fail to answer whether they have a group with this ID.
     ///
     /// The default is one fewer than this group has members, so that they cannot hide a group of the same size. Pass 0
@@ -94,7 +104,7 @@ impl NewGroup {
             "that group ID or factory is reserved for the cluster's catalog".to_owned()
         } else if !(1..=NAME_BYTES_MAX).contains(&self.machine.len()) {
             format!("the factory's name must have 1 to {NAME_BYTES_MAX} bytes")
-        } else if self.members.len() > MEMBERS_MAX {
+        } else if self.members.len().max(self.voters_wanted.into()) > MEMBERS_MAX {
             format!("a new group has at most {MEMBERS_MAX} members")
         } else if self.first_command.as_ref().is_some_and(|command| command.len() > FIRST_COMMAND_BYTES_MAX) {
             format!("the first command must have at most {FIRST_COMMAND_BYTES_MAX} bytes")
@@ -191,6 +201,9 @@ impl NewGroup {
         let history = self.history()?;
         let mut record = GroupRecord::new(GroupState::Creating, Some(self.machine.clone()), history);
         record.hosts = self.members.iter().map(|(host, _)| *host).collect();
+        if usize::from(self.voters_wanted) > self.members.iter().filter(|it| it.1 != ReplicaKind::NonVoting).count() {
+            (record.voters, record.is_regrowing) = (self.voters_wanted, true);
+        }
         let (group, first) = (self.group, self.members[0].0);
         let intent = match self.first_command.clone() {
             Some(command) => Intent::CreateWith(self.members.clone(), command),
@@ -307,7 +320,14 @@ impl Placement {
         timeout: Duration,
     ) -> PendingPlacement<GroupLocation> {
         self.create_group(
-            NewGroup { group, machine, members, unreachable_hosts_max: Some(usize::MAX), first_command },
+            NewGroup {
+                group,
+                machine,
+                members,
+                unreachable_hosts_max: Some(usize::MAX),
+                first_command,
+                voters_wanted: 0,
+            },
             timeout,
         )
     }

@@ -7,7 +7,9 @@ use super::Layout;
 use super::cluster::{Cluster, READ_TIMEOUT, Survey, TIMEOUT, left};
 use super::layout::was_resharded;
 use crate::slot_map::{MAP_GROUP, is_map};
-use longboat::{CatalogLock, ClusterError, GroupId, GroupRecord, GroupState, HostId, HostedReplica, InitOptions};
+use longboat::{
+    CatalogLock, ClusterError, GroupId, GroupRecord, GroupState, HostId, HostedReplica, InitOptions, NewGroup,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -54,8 +56,15 @@ impl Inventory {
         self.records.get(&group).is_some_and(|record| record.state == GroupState::Live)
     }
 
+    /// A group on the hosts that have answered. If those are too few, as after a recovery, it grows with the others.
+    pub(super) fn new_group(&self, id: GroupId, machine: &str) -> NewGroup {
+        let has_had = self.replicas().map(|replica| replica.membership.hosts.len() + replica.membership.removed.len());
+        let voters = has_had.max().unwrap_or(0).min(VOTERS) as u8;
+        NewGroup::new(id, machine, self.hosts_for_new_group()).grow_to(voters)
+    }
+
     /// Hosts that have answered, starting with those of the lowest group.
-    pub(super) fn hosts_for_new_group(&self) -> Vec<HostId> {
+    fn hosts_for_new_group(&self) -> Vec<HostId> {
         let lowest = self.replicas().map(|replica| replica.group).min();
         let pages = self.survey.values().flatten();
         let (first, others): (Vec<_>, Vec<_>) =

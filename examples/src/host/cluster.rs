@@ -341,11 +341,11 @@ impl Cluster {
             None => self.host.cluster().locate_group(GroupId(1), left(deadline)).wait()?.membership,
         };
         let hosts = members.voters.iter().filter_map(|voter| members.host_of(*voter));
-        self.create_slot_map_on(MAP_GROUP, hosts.collect(), deadline)
+        self.create_slot_map_as(MAP_GROUP, NewGroup::new(MAP_GROUP, MAP, hosts), deadline)
     }
 
-    pub(super) fn create_slot_map_on(&self, id: GroupId, hosts: Vec<HostId>, deadline: Instant) -> Result<()> {
-        match self.host.cluster().create_group(NewGroup::new(id, MAP, hosts), left(deadline)).wait() {
+    pub(super) fn create_slot_map_as(&self, id: GroupId, group: NewGroup, deadline: Instant) -> Result<()> {
+        match self.host.cluster().create_group(group, left(deadline)).wait() {
             Ok(_) | Err(PlacementError::GroupExists { .. }) => {}
             Err(error) => return Err(error.into()),
         }

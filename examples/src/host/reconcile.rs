@@ -14,10 +14,11 @@
 use super::catalog;
 use super::claims::{Claims, overlaps};
 use super::cluster::{Cluster, Described, READ_TIMEOUT, Result, TIMEOUT, only};
+use super::machines::MAP;
 use super::reshard::DELETE_SOON;
 use crate::kv::{Command, Pair, Reshard};
 use crate::slot_map::{Boundary, MAP_GROUP, MAP_GROUP_MIN, MapCommand, NO_GROUP, Operation, SlotMap, is_map};
-use longboat::{GroupId, NewGroup};
+use longboat::GroupId;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Instant;
@@ -176,7 +177,7 @@ impl Cluster {
         } else if self.host().unrestored_groups().contains(&id) {
             return Err(format!("restore the slot map, group {id}, or run `longboat backup abandon` for it").into());
         }
-        self.create_slot_map_on(id, claims.inventory().hosts_for_new_group(), Instant::now() + TIMEOUT)
+        self.create_slot_map_as(id, claims.inventory().new_group(id, MAP), Instant::now() + TIMEOUT)
     }
 
     fn correct_map(&self, claims: &Claims) -> Result<bool> {
@@ -327,8 +328,8 @@ impl Cluster {
             self.step(id, source.operation() + 1, Reshard::Assign(slots))?;
             return self.reconcile().map(|()| id);
         }
-        let (id, hosts) = (self.new_group_id(claims)?, claims.inventory().hosts_for_new_group());
-        self.host().cluster().create_group(NewGroup::new(id, self.machine_type(), hosts), TIMEOUT).wait()?;
+        let id = self.new_group_id(claims)?;
+        self.host().cluster().create_group(claims.inventory().new_group(id, self.machine_type()), TIMEOUT).wait()?;
         // The map goes first, so that only one of two such commands succeeds.
         let mut wanted = claims.map().clone();
         wanted.assign(slots.clone(), id);

@@ -51,3 +51,17 @@ fn a_child_regrows_after_its_parent_has_left_its_host() {
     wait_for("its data to go", || !hosts[1].has_replica(PARENT));
     assert_regrow(&hosts, &[child]);
 }
+
+#[test]
+fn a_group_that_is_created_with_too_few_voters_grows() {
+    let (hosts, group) = (Hosts::in_memory(3, |s| s.factory::<Counters>("m")), GroupId(1));
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    let new = NewGroup::new(group, "m", [HostId(2)]);
+    let refusal = hosts[1].cluster().create_group(new.clone().grow_to(u8::MAX), TIMEOUT).wait();
+    assert!(matches!(refusal, Err(PlacementError::Invalid(_))), "{refusal:?}");
+    hosts[1].cluster().create_group(new.grow_to(3), TIMEOUT).wait().unwrap();
+    wait_for("three voters", || {
+        hosts[1].cluster().locate_group(group, TIMEOUT).wait().is_ok_and(|found| found.membership.voters.len() == 3)
+    });
+}
