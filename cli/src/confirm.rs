@@ -24,8 +24,8 @@ pub(crate) fn or_warn(risk: &str, may_ask: bool) -> Outcome<()> {
 /// What groups with this many voters do not survive, if it is a single failure.
 pub(crate) fn risk_of_replicas(count: u64) -> Option<String> {
     let harm = match count {
-        1 => "all other replicas are deleted, and the loss of one disk loses its groups' data",
-        2 => "all other replicas are deleted, and one host that stops halts its groups",
+        1 => "any further replicas are deleted, and the loss of one disk loses its groups' data",
+        2 => "any further replicas are deleted, and one host that stops halts its groups",
         _ => return None,
     };
     Some(format!("with --replicas {count}, {harm}"))

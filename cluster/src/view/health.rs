@@ -41,7 +41,15 @@ impl Finding {
         let is_blocked = |cause: &Difference| matches!(cause, Difference::Absent(host) if survey.report(*host).is_some_and(|it| !it.strays.is_empty()));
         let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
         let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Difference::DeclaredLost(_)));
-        let away = away.filter_map(|cause| Some(cause.host()?.to_string())).collect::<Vec<_>>().join(",");
+        let mut away = BTreeSet::from_iter(away.filter_map(|cause| cause.host()));
+        // A recovery needs all other hosts, whether or not they have these groups.
+        let is_silent = |host: &HostId| {
+            survey.report(*host).is_none()
+                && !survey.departures.has_left(*host)
+                && Difference::Unanswered(*host).link_remedy(survey).is_none()
+        };
+        away.extend(may_return.then(|| survey.hosts()).into_iter().flatten().filter(is_silent));
+        let away = Vec::from_iter(away.iter().map(HostId::to_string)).join(",");
         let has_gaps = !away.is_empty() || !emptied.is_empty() || needs_repair;
         let cause = if causes.is_empty() { "various causes".to_owned() } else { joined(&|c| c.cause(survey)) };
         let remedy = match kind {

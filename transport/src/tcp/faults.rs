@@ -40,7 +40,7 @@ impl LinkFault {
             Self::Refused(..) => "correct what the refusal names, and restart the host whose settings changed",
             Self::WrongAddress(..) => {
                 "correct its discovery.advertised_address or its entry in peers, or check the firewall; if it is a new \
-                 machine, run `longboat cluster replace HOST --address ADDRESS`"
+                 machine, run `longboat cluster replace HOST --address ADDRESS`; if it exits while it starts, see its log"
             }
             Self::NoDialBack => {
                 "correct this host's discovery.advertised_address or its entry in the others' peers, or check the firewall"

@@ -73,7 +73,11 @@ fn of_waiting((host, own): Side<'_>, (peer, theirs): Side<'_>) -> Option<(String
     let instead = format!("to restore the cluster instead, restore host {peer} too, from {}", source(&own.plan));
     let Some(record) = theirs.record.as_ref().filter(|_| !theirs.is_replaced) else {
         let cause = format!("host {host} is restored from {}, and host {peer} is not", source(&own.plan));
-        let remedy = format!("stop host {peer} and restore it alike; to give up the restore, {}", start_empty(host));
+        let remedy = format!(
+            "to keep the data of host {peer}, {}; to go on with the restore instead, which loses all writes since the \
+             backup, stop host {peer} and restore it alike",
+            start_empty(host)
+        );
         return Some((cause, remedy));
     };
     if own.has_plan_of(record) {
