@@ -111,6 +111,16 @@ impl Lineage {
         self.0.iter().flat_map(|links| links.parent.iter().chain(&links.earlier).copied())
     }
 
+    /// The [ancestors](Self::ancestors) of `group`, whose lineage this is, each with the child that it has split off.
+    pub fn descent(&self, group: GroupId) -> impl Iterator<Item = (SplitParent, GroupId)> + '_ {
+        self.ancestors().scan(group, |child, link| Some((link, std::mem::replace(child, link.parent))))
+    }
+
+    /// Whether the group has made the split `link` into `child`, and not merely one into that ID.
+    pub fn has_split(&self, link: SplitParent, child: GroupId) -> bool {
+        self.children().iter().any(|split| split.child == child && nonces_agree(split.nonce, link.nonce))
+    }
+
     /// The groups that split off this one, oldest first.
     pub fn children(&self) -> &[SplitChild] {
         self.0.as_ref().map_or(&[], |links| &links.children)

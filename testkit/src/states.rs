@@ -1,7 +1,8 @@
 //! The states of the common test machines.
 
 use crate::{InMemory, State};
-use longboat::{MachineError, SplitRefusal};
+use longboat::bytes::BytesMut;
+use longboat::{Codec, CodecError, MachineError, Payload, SplitRefusal};
 use std::collections::BTreeMap;
 
 /// Adds up its commands. A command and a query return the sum.
@@ -105,5 +106,16 @@ impl State for Shard {
             _ => return Err(SplitRefusal::rejected("outside the range")),
         };
         Ok(Self { from: at, to: std::mem::replace(&mut self.to, at), counts: self.counts.split_off(&at) })
+    }
+}
+
+/// Lets a [`Client`](longboat::Client) call [`Counters`].
+impl Codec for Shard {
+    fn encode(&self, out: &mut BytesMut) {
+        out.extend(self.to_words().into_iter().flat_map(u64::to_le_bytes));
+    }
+
+    fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
+        Ok(Self::from_words(&Vec::from_iter(payload.as_chunks().0.iter().copied().map(u64::from_le_bytes))))
     }
 }

@@ -9,7 +9,7 @@ use super::{BackupGroup, BackupManifest};
 use crate::ownership::{OwnershipFault, ownership_faults};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Membership};
-use longboat_rsm::lineage::{Lineage, SplitChild};
+use longboat_rsm::lineage::{Lineage, SplitChild, SplitParent};
 use longboat_rsm::snapshot::SnapshotError;
 use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,6 +82,17 @@ impl Contents {
     /// The keys that no export holds, or two do.
     pub(super) fn ownership_faults(&self) -> Vec<OwnershipFault> {
         ownership_faults(self.exports.iter().filter_map(|(group, export)| Some((*group, export.descriptor.as_ref()?))))
+    }
+
+    /// The groups without descriptors that are exported beside a later life of an ancestor, which has their keys again. Each
+    /// comes with that ancestor.
+    pub(super) fn undone_splits(&self) -> impl Iterator<Item = (GroupId, GroupId)> {
+        let is_undone = |&(link, child): &(SplitParent, GroupId)| {
+            let parent = self.exports.get(&link.parent).filter(|it| it.descriptor.is_none() && link.nonce != 0);
+            parent.is_some_and(|parent| parent.entry.epoch > FIRST_EPOCH && !parent.lineage.has_split(link, child))
+        };
+        let exports = self.exports.iter();
+        exports.filter_map(move |(&group, own)| Some((group, own.lineage.descent(group).find(is_undone)?.0.parent)))
     }
 
     /// The ranges that were exported in the middle of a merge or a check.

@@ -3,6 +3,8 @@
 //! Those may share no host with the imported group, and then never hear of it. So a host with imported replicas tells
 //! their epochs to every host that connects, as `Locate` requests. A host that learns of a later epoch than its replica's,
 //! in this way or from a client's search, refuses all clients of that replica until it restarts.
+//!
+//! Invariant: no client learns the epoch of a restored replica that has yet to be checked. It may never replace the group.
 
 use super::message::{Action, Request};
 use longboat_engine::calls::{CallError, Service};
@@ -43,6 +45,21 @@ impl LaterEpochs {
     }
 }
 
+/// The epoch in which the local replica supersedes earlier ones. One without members does not: its import was interrupted.
+pub(super) fn superseding(host: &HostShared, group: GroupId) -> Option<GroupEpoch> {
+    let replica = host.hosted_replica(group).filter(|_| !host.registry.unchecked.contains(group))?;
+    (!replica.is_blank()).then_some(replica.epoch)
+}
+
+/// Announces restored replicas that have passed their checks.
+pub(crate) fn announce_checked(
+    host: &Arc<HostShared>,
+    hosts: impl IntoIterator<Item = HostId>,
+    groups: Arc<[GroupId]>,
+) {
+    hosts.into_iter().for_each(|to| host.calls.spawn(announce(Arc::clone(host), to, Arc::clone(&groups))));
+}
+
 /// Announces the imported replicas to `hosts`, and to each host that connects. Imports happen while a host is closed.
 pub(super) fn announce_imports(host: &Arc<HostShared>, hosts: Vec<HostId>) {
     let is_imported = |epoch| epoch > FIRST_EPOCH;
@@ -60,10 +77,8 @@ pub(super) fn announce_imports(host: &Arc<HostShared>, hosts: Vec<HostId>) {
 async fn announce(host: Arc<HostShared>, to: HostId, groups: Arc<[GroupId]>) {
     for batch in groups.chunks(BATCH_GROUPS) {
         for attempt in 0.. {
-            // A replica without members supersedes nothing: its import was interrupted.
-            let replicas = batch.iter().filter_map(|group| host.hosted_replica(*group)).filter(|r| !r.is_blank());
-            let requests =
-                replicas.map(|replica| Request::new(Action::Locate, replica.group, replica.epoch).encode(""));
+            let request = |group| Some(Request::new(Action::Locate, group, superseding(&host, group)?).encode(""));
+            let requests = batch.iter().copied().filter_map(request);
             let calls: Vec<_> =
                 requests.map(|request| host.calls.call(to, Service::Client, request, CALL_TIMEOUT)).collect();
             let mut must_repeat = false;

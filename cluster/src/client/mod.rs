@@ -15,6 +15,8 @@ mod route;
 mod router;
 mod server;
 
+pub(crate) use epochs::announce_checked;
+
 pub use error::{ClientError, ClientErrorKind};
 pub use pending::{PendingRequest, PendingRequests};
 

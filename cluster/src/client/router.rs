@@ -266,8 +266,8 @@ impl Path {
 
     async fn search(&self, timeout: Duration) -> Result<(), Failure> {
         // An imported replica here supersedes the others, which may not have heard of it yet.
-        let local = self.host().hosted_replica(self.group).filter(|replica| !replica.is_blank());
-        self.route_after_losses().learn_epoch(local.map(|local| local.epoch).unwrap_or_default());
+        let local = super::epochs::superseding(self.host(), self.group);
+        self.route_after_losses().learn_epoch(local.unwrap_or_default());
         let found = self.choose_host(timeout).await;
         let mut route = self.route.lock();
         match &found {

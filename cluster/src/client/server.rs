@@ -134,6 +134,10 @@ impl Server {
         if replica.witness {
             return Err(Failure::new(Cause::Unavailable, "the replica is a witness"));
         }
+        // It counts as checked from its first leader on, so only one without a leader needs the lock.
+        if replica.leader().is_none() && self.host.registry.unchecked.contains(replica.group) {
+            return Err(Failure::new(Cause::Unavailable, "the replica was restored, and has yet to be checked"));
+        }
         let history = replica.history();
         let latest = self.later_epochs.latest(request, history.epoch());
         if history.epoch() < latest {

@@ -182,6 +182,7 @@ struct Admission {
 /// # Errors
 /// If the list is unreadable or corrupt.
 pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()> {
+    super::kept::start(node, &file)?;
     let (registry, mut groups) = (&node.host().registry, UNCHECKED.read(&file)?);
     let listed = groups.len();
     if listed == 0 {
@@ -272,7 +273,9 @@ impl Admission {
         if node.catalog_record().is_none() && !silent.is_empty() && !admitted.is_empty() {
             tracing::warn!(?silent, "restored groups serve without a check against the hosts that do not answer");
         }
-        self.release(admitted.iter().map(|(group, _)| *group).collect()).await;
+        let groups = || admitted.iter().map(|(group, _)| *group);
+        self.release(groups().collect()).await;
+        crate::client::announce_checked(node.host(), node.hosts(), groups().collect());
         for batch in admitted.chunks(BATCH_GROUPS) {
             let revive = Revive(batch.iter().map(|(group, record)| (*group, record.epoch)).collect());
             // A host that misses this keeps a record which names only the earlier life.

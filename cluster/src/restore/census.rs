@@ -161,6 +161,18 @@ impl Census {
         self.traces(group).filter_map(|(host, trace)| Some(Holder { host, replica: trace.replica.as_ref()?, trace }))
     }
 
+    /// The hosts that have state of any life of the group.
+    pub(super) fn hosts_with_state(&self, group: GroupId) -> BTreeSet<HostId> {
+        self.replicas(group).filter(|holder| has_state(holder.replica)).map(|holder| holder.host).collect()
+    }
+
+    /// The latest epoch that a recovery or a restore has begun for the group, or in which it has ended the earlier ones.
+    pub(super) fn begun_epoch(&self, group: GroupId) -> GroupEpoch {
+        let ordered = self.traces(group).filter_map(|(_, trace)| Some(trace.order.as_ref()?.epoch));
+        let checked = self.replicas(group).filter(|holder| has_state(holder.replica) && !holder.trace.is_unchecked);
+        ordered.chain(checked.map(|holder| holder.replica.epoch)).fold(FIRST_EPOCH, GroupEpoch::max)
+    }
+
     /// The group's replicas with state, in its latest epoch that has any.
     pub(super) fn holders(&self, group: GroupId) -> Vec<Holder<'_>> {
         let all = self.replicas(group);

@@ -298,10 +298,11 @@ impl Coordinator {
             .into());
         }
         let advanced = expected.into_iter().find(|(group, epoch)| census.last_epoch(*group) > *epoch);
-        // A group that is started by hand asks the catalog for nothing.
-        let is_started = |plan: &&&Planned| plan.is_unrecorded && !census.holders(plan.life.group).is_empty();
-        let started = || plans.iter().find(is_started).map(|plan| plan.life.group);
-        advanced.map(|(group, _)| group).or_else(started).map_or(Ok(()), |group| Err(overtaken(group)))
+        // The hosts answer at different moments, so a moving group can seem gone. One that is started by hand asks the
+        // catalog for nothing.
+        let has_appeared = |plan: &&&Planned| !census.hosts_with_state(plan.life.group).is_subset(&plan.earlier_hosts);
+        let appeared = || plans.iter().find(has_appeared).map(|plan| plan.life.group);
+        advanced.map(|(group, _)| group).or_else(appeared).map_or(Ok(()), |group| Err(overtaken(group)))
     }
 
     async fn start(&self, catalog: &Catalog, plan: &Planned, staged: StagedReplica) -> Result<()> {
@@ -391,6 +392,8 @@ fn first_batch(plans: &[Planned]) -> &[Planned] {
 }
 
 fn overtaken(group: GroupId) -> OnlineRestoreError {
-    ClusterError::Invalid(format!("group {group} was recovered, restored, created or deleted during the restore"))
-        .into()
+    ClusterError::Invalid(format!(
+        "group {group} was recovered, restored, created, moved or deleted during the restore"
+    ))
+    .into()
 }

@@ -76,11 +76,11 @@ pub enum OnlineRestoreError {
     },
     /// Some keys of a group to restore belong, or may belong, to another group.
     #[error(
-        "group {group} may own keys that group {owner} owns too, by their descriptors or for lack of a split between \
-         them; use a backup that has both as they are now, or leave group {group} out with --groups, which loses \
-         nothing if it was merged into another; otherwise, as when group {owner} was recovered with older rows than \
-         the backup has, copy what you need of its writes since the backup and all its keys outside group {group}, \
-         delete it, and repeat the restore; for ranges, `--groups {group} --check-rollback` checks that first"
+        "group {group} may own keys that group {owner} owns too, as after a split or a merge since the backup; use a \
+         backup that has both as they are now, or leave group {group} out with --groups, which loses nothing if it was \
+         merged into another; or give up group {owner}: copy what you need of its writes since the backup and all its \
+         keys outside group {group}, delete it, and repeat the restore; if these are ranges, first check that with \
+         `--groups {group} --check-rollback`"
     )]
     KeysOwned {
         /// The group to restore.

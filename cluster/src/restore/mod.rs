@@ -2,7 +2,7 @@
 //!
 //! Only the running cluster knows which epochs and keys are in use. `census` asks it, and `ownership` and `spans` decide
 //! whether a key would have two owners. `plan` and `coordinator` restore online, and `admission` checks what was
-//! restored offline.
+//! restored offline. `kept` checks what a partial rollback has left as it was.
 //!
 //! The calling host of an online restore stores nothing of its own, so repeating the call resumes it. For each batch it
 //!
@@ -22,6 +22,7 @@ mod coordinator;
 mod error;
 mod gaps;
 mod grow;
+mod kept;
 mod ownership;
 mod plan;
 mod report;

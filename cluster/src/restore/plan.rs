@@ -8,6 +8,7 @@ use crate::backup::{BackupError, BackupGroup, BackupManifest, ClusterGroup};
 use crate::catalog::{Contents, GroupRecord, GroupState, HostState};
 use crate::survey::Links;
 use longboat_engine::{EPOCH_MAX, HostedReplica, HostedState};
+use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Membership, ReplicaId, stable_hash,
 };
@@ -29,6 +30,10 @@ pub(super) struct Planned {
     /// The hosts that are to have its voters, in the order in which they get them.
     pub(super) hosts: Vec<HostId>,
     pub(super) voters_wanted: usize,
+    /// The hosts that have answered that they lack the replica of a voter which an earlier call has added.
+    pub(super) lost_voters: Vec<HostId>,
+    /// The hosts that had state of an earlier life during the checks.
+    pub(super) earlier_hosts: BTreeSet<HostId>,
     /// What is left of earlier lives.
     pub(super) leftovers: Vec<(HostId, ReplicaId, GroupEpoch)>,
     /// The ancestor that has given up the group's keys, and the last epoch that it has used.
@@ -41,6 +46,7 @@ impl Planned {
     pub(super) fn report(&self, voters: impl IntoIterator<Item = HostId>) -> RestoredGroup {
         let BackupGroup { group, index, stale, .. } = self.export;
         let outcome = if self.record.is_some() { RestoreOutcome::Restored } else { RestoreOutcome::Resumed };
+        let voters = voters.into_iter().filter(|host| !self.lost_voters.contains(host));
         let (epoch, voters) = (self.life.epoch(), Vec::from_iter(BTreeSet::from_iter(voters)));
         RestoredGroup { group, outcome, epoch, index, stale, voters, voters_wanted: self.voters_wanted }
     }
@@ -128,7 +134,8 @@ impl Planner<'_> {
         self.manifest.groups.iter().zip(described).filter(move |(_, one)| is_orphan(one)).map(|(export, _)| export)
     }
 
-    /// The replica of the life that an earlier call has begun from this export. Fails with a host of any other life.
+    /// The replica of the life that an earlier call has begun from this export. Fails with a host of any other life, or of
+    /// one that has lost its quorum since.
     fn earlier_import(&self, export: &BackupGroup) -> std::result::Result<Option<HostedReplica>, HostId> {
         let (group, holders) = (export.group, self.census.holders(export.group));
         let record = self.census.record(group);
@@ -142,10 +149,19 @@ impl Planner<'_> {
         let life = newest.replica.identity();
         let mut importers = self.catalog().summary.hosts.keys().chain(self.census.offers.keys());
         let is_import = importers.any(|host| self.life(export, life.epoch(), *host).history == life.history);
-        match is_import && record.is_none_or(|record| record.epoch <= life.epoch()) {
+        let (members, lost) = (&newest.replica.membership, self.lost_voters(newest.replica));
+        let has_quorum = !is_blocked(members, |voter| members.host_of(voter).is_some_and(|host| lost.contains(&host)));
+        match is_import && has_quorum && record.is_none_or(|record| record.epoch <= life.epoch()) {
             true => Ok(Some(newest.replica.clone())),
             false => Err(newest.host),
         }
+    }
+
+    /// The hosts of the replica's voters that have no state of its life.
+    fn lost_voters(&self, replica: &HostedReplica) -> Vec<HostId> {
+        let has_it = |host: &HostId| self.census.fellows(replica.identity()).any(|fellow| fellow.host == *host);
+        let voters = replica.membership.voters.iter().filter_map(|voter| replica.membership.host_of(*voter));
+        voters.filter(|host| !has_it(host)).collect()
     }
 
     /// Plans the selected groups. `headers` is parallel to them, and `nonces` has those of the [orphans](Self::orphans).
@@ -180,6 +196,8 @@ impl Planner<'_> {
                 is_unrecorded,
                 hosts,
                 voters_wanted,
+                lost_voters: imported.as_ref().map(|replica| self.lost_voters(replica)).unwrap_or_default(),
+                earlier_hosts: self.census.hosts_with_state(group),
                 leftovers,
                 ancestor,
                 displaced: displaced.remove(&group).unwrap_or_default(),

@@ -13,12 +13,14 @@ use std::marker::PhantomData;
 const MAGIC: &str = "longboat-unchecked";
 const VERSION: u32 = 1;
 
-/// The groups that have yet to be checked. The other lists count only for these.
+/// The groups that have yet to be checked. The next two lists and the sources count only for these.
 pub const UNCHECKED: List = List("unchecked", PhantomData);
 /// Those that a check has refused.
 pub const REFUSED: List = List("refused", PhantomData);
 /// Those that came with all their relatives, so that their keys need no check against each other.
 pub const TOGETHER: List = List("together", PhantomData);
+/// The groups that the restore of a whole cluster has skipped, until all hosts have said which of their lives are over.
+pub const KEPT: List = List("kept", PhantomData);
 /// The cluster whose backup each came from, if the data directory had none to compare it with.
 pub const SOURCES: List<(GroupId, ClusterId)> = List("sources", PhantomData);
 
@@ -28,7 +30,7 @@ pub struct List<T = GroupId>(&'static str, PhantomData<T>);
 
 impl List {
     /// Every list of mere IDs.
-    pub const ALL: [Self; 3] = [REFUSED, TOGETHER, UNCHECKED];
+    pub const ALL: [Self; 4] = [KEPT, REFUSED, TOGETHER, UNCHECKED];
 }
 
 impl<T: Copy + Ord + Serialize + DeserializeOwned> List<T> {

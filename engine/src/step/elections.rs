@@ -66,7 +66,8 @@ impl Elections {
 
     #[inline(never)]
     fn enqueue(&mut self, peers: &PeerTable, replica: &mut Replica) {
-        if replica.shared.host.registry.unchecked.contains(replica.config.group) {
+        let (registry, group) = (&replica.shared.host.registry, replica.config.group);
+        if registry.unchecked.contains(group) || registry.kept.contains(group) {
             return;
         }
         let has_quorum = may_reach_quorum(peers, replica);

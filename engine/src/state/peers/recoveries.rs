@@ -208,12 +208,15 @@ impl Recoveries {
         })
     }
 
-    /// Forgets all orders, since a restore has undone the epochs that they began.
+    /// Forgets the orders of all groups but the `kept` ones, since a restore has undone the epochs that they began.
     ///
     /// # Errors
     /// If the file cannot be written. Nothing has changed then.
-    pub fn forget_orders(&self) -> io::Result<()> {
-        self.change(|contents| (contents.orders, contents.confirmed) = Default::default())
+    pub fn forget_orders(&self, kept: &BTreeSet<GroupId>) -> io::Result<()> {
+        self.change(|contents| {
+            contents.orders.retain(|group, _| kept.contains(group));
+            contents.confirmed.retain(|group, _| kept.contains(group));
+        })
     }
 
     /// Lifts the bans of the hosts that the restore of a whole cluster brings back.

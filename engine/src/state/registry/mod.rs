@@ -53,6 +53,8 @@ pub struct ReplicaRegistry {
     failed: Mutex<BTreeMap<GroupId, Failure>>,
     /// The restored replicas that must not campaign yet.
     pub unchecked: Unchecked,
+    /// The replicas that a rollback has kept, and that must not campaign yet either.
+    pub kept: Unchecked,
 }
 
 struct Quarantined {

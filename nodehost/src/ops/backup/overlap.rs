@@ -44,31 +44,27 @@ pub(super) struct Overlap<'a> {
 impl Overlap<'_> {
     /// Checks the exports against each other and the skipped groups, for a restore that replaces all else in the directory.
     pub(super) fn check_exports(&self) -> Result<(), BackupError> {
-        let mut splits = Vec::new();
-        let predates = |link: &SplitParent| self.exports.get(&link.parent).is_some_and(|e| e.index < link.index);
+        let exported = self.exports.iter().map(|(group, export)| Ok((*group, self.exported_lineage(export)?)));
+        let mut lineages = exported.collect::<Result<BTreeMap<_, _>, BackupError>>()?;
         // The groups that a partial backup has skipped stay in the directory.
-        let skipped = self.manifest.skipped.iter().map(|skipped| skipped.group);
-        let kept = BTreeMap::from_iter(skipped.filter_map(|group| Some((group, self.live(group)?))));
-        for (&group, export) in &self.exports {
-            let is_undone = |link: &SplitParent| {
-                let parent = kept.get(&link.parent).filter(|parent| parent.bootstrap.epoch > FIRST_EPOCH);
-                let lineage = parent.and_then(|parent| self.lineage(parent));
-                let is_it = |split: &SplitChild| split.child == group && nonces_agree(split.nonce, link.nonce);
-                lineage.is_some_and(|lineage| !lineage.children().iter().any(is_it))
-            };
-            let link = self.exported_lineage(export)?.parent().filter(|link| predates(link) || is_undone(link));
-            splits.extend(link.filter(|link| !self.are_ranges([link.parent, group])).map(|link| (link.parent, group)));
-        }
-        for state in kept.values() {
-            let link = self.lineage(state).and_then(|lineage| lineage.parent());
-            // The indexes of a kept child say nothing if another life of its parent has split it off.
-            let is_foreign = |link: &SplitParent| {
-                let parent = self.exports.get(&link.parent).and_then(|export| self.exported_lineage(export).ok());
-                let is_it = |split: &SplitChild| split.child == state.group && nonces_agree(split.nonce, link.nonce);
-                link.nonce != 0 && parent.is_some_and(|parent| !parent.children().iter().any(is_it))
-            };
-            splits
-                .extend(link.filter(|link| predates(link) || is_foreign(link)).map(|link| (link.parent, state.group)));
+        let kept = self.manifest.skipped.iter().filter_map(|skipped| self.live(skipped.group));
+        lineages.extend(kept.filter_map(|state| Some((state.group, self.lineage(state)?))));
+        let has_keys = |link: SplitParent, child| {
+            let lacks_split = lineages.get(&link.parent).is_some_and(|parent| !parent.has_split(link, child));
+            match self.exports.get(&link.parent) {
+                // Indexes say nothing if another life of the parent has made the split.
+                Some(export) => export.index < link.index || (link.nonce != 0 && lacks_split),
+                None => lacks_split && self.live(link.parent).is_some_and(|it| it.bootstrap.epoch > FIRST_EPOCH),
+            }
+        };
+        let mut splits = Vec::new();
+        for (&group, lineage) in &lineages {
+            // A replica that is kept beside a kept ancestor may only be ahead of it.
+            let is_restored = |link: &SplitParent| [link.parent, group].iter().any(|it| self.exports.contains_key(it));
+            let mut owners =
+                lineage.descent(group).filter(|(link, child)| is_restored(link) && has_keys(*link, *child));
+            let owner = owners.find(|(link, _)| !self.are_ranges([link.parent, group]));
+            splits.extend(owner.map(|(link, _)| (link.parent, group)));
         }
         if splits.is_empty() { self.check_descriptors() } else { Err(BackupError::SplitSinceBackup(splits)) }
     }

@@ -15,6 +15,7 @@ use crate::host::discovery::read_table;
 use crate::ops::import::{self, Planned, UsedEpochs};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
 use longboat_cluster::backup::check_cluster;
+use longboat_cluster::restore::unchecked::KEPT;
 use longboat_engine::{PeerFile, PeerStores, PlacementFile, STORE_NOT_KNOWN, TIMELINE_LEVEL};
 use longboat_io::{Clock, MonotonicClock, NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{GroupState, LogDb, LogReader, Opened, ReadOnlyLog, SharedLog, SharedLogConfig};
@@ -523,7 +524,9 @@ impl Restore<'_> {
             // Also in a repeat, which says that the operator still wants this restore.
             peers.timeline.decide(self.unix_nanos)?;
             whole.write_record(&file, is_new)?;
-            peers.recoveries.forget_orders()?;
+            let skipped = BTreeSet::from_iter(manifest.skipped.iter().map(|skipped| skipped.group));
+            KEPT.write(&file, &skipped)?;
+            peers.recoveries.forget_orders(&skipped)?;
             import::forget(log, &leftovers).map_err(|error| self.failed(error))?;
             for plan in &mut catalog {
                 let staged = whole.export_catalog(&self.snapshots());

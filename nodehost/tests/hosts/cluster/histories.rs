@@ -2,6 +2,7 @@
 //!
 //! This file has the shared set-up, and the tests of backups and restores.
 
+mod partial;
 mod recoveries;
 
 use longboat::OnlineRestoreError as Refusal;

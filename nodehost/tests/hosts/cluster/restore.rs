@@ -6,8 +6,10 @@ use longboat::OnlineRestoreError as Refusal;
 use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, Whole};
 use longboat::RestoreOutcome::{Restored, Resumed};
 use longboat::*;
+use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
 use testkit::*;
@@ -510,4 +512,45 @@ fn a_restore_without_names_passes_over_a_deleted_range_only_if_all_its_keys_have
     assert_owned(restore(&hosts, 1, &dir, all.clone()), G, CHILD);
     own(CHILD, 0, 20);
     assert_eq!(Vec::from_iter(restore(&hosts, 1, &dir, all).unwrap().groups.iter().map(|one| one.group)), [THIRD]);
+}
+
+#[test]
+fn a_group_that_moves_while_the_hosts_answer_is_not_taken_for_gone() {
+    let hosts = start(5, &[4]);
+    hosts.create(CHILD, "m", &[1]).unwrap();
+    let dir = back_up(&hosts);
+    until("the deletion", || hosts[1].delete_group(CHILD, TIMEOUT).wait().ok());
+    assert_eq!(hosts.put::<Counters>(4, G, 70), 2);
+    // Host 5 answers before the move, and host 4 after it.
+    let held = Arc::new(Mutex::new(Some(Vec::new())));
+    let queue = Arc::clone(&held);
+    hosts.network().intercept(move |from, to, frame| {
+        (from, to) == (1, 4) && queue.lock().as_mut().map(|queue| queue.push(frame.clone())).is_some()
+    });
+    let restoring = hosts[1].cluster().restore(&dir, OnlineRestoreOptions::default().timeout(TIMEOUT));
+    std::thread::sleep(Duration::from_millis(200));
+    until("the move", || hosts[4].move_replica(G, ReplicaId(4), HostId(5), None, TIMEOUT).wait().ok());
+    wait_for("the old replica's deletion", || !hosts[4].has_replica(G));
+    let frames = held.lock().take().unwrap();
+    frames.into_iter().for_each(|frame| hosts.network().deliver(1, 4, frame));
+    let outcome = restoring.wait();
+    assert!(outcome.iter().flat_map(|report| &report.groups).all(|one| one.group != G), "{outcome:?}");
+    assert_eq!(hosts.put::<Counters>(5, G, 70), 3);
+}
+
+#[test]
+fn a_repeat_counts_no_voter_whose_host_was_wiped() {
+    let mut hosts = start(5, &[3, 4, 5]);
+    let dir = back_up(&hosts);
+    until("the deletion", || hosts[1].delete_group(G, TIMEOUT).wait().ok());
+    assert!(restore(&hosts, 3, &dir, only(&[G])).unwrap().is_complete());
+    let mut repeat_without = |id| {
+        hosts.wipe(id);
+        hosts.open(id);
+        hosts.connected();
+        restore(&hosts, 1, &dir, only(&[G]))
+    };
+    let report = repeat_without(5).unwrap();
+    assert!(!report.is_complete() && report.groups[0].voters == [3, 4].map(HostId), "{report:?}");
+    assert!(matches!(repeat_without(4), Err(Refusal::GroupExists { group: G, host: HostId(3) })));
 }

@@ -686,6 +686,7 @@ fn a_store_with_a_corrupt_file_of_the_cluster_fails_its_verification() {
         "unchecked",
         "refused",
         "together",
+        "kept",
         "unrestored",
         "versions",
         "cluster",

@@ -80,9 +80,13 @@ fn a_group_that_is_restored_on_a_minority_of_its_hosts_keeps_serving() {
         let leader = until("a leader", || [1, 2].into_iter().find(|id| hosts[*id].replica(G).unwrap().is_leader()));
         assert_eq!(hosts.put::<Counters>(leader, G, 70), count);
     }
+    hosts.iter().for_each(|host| host.serve_clients::<Counters>("m").unwrap());
+    let put = |hosts: &Hosts, id: u64| hosts[id].client::<Counters>("m").unwrap().propose(G, &70, TIMEOUT).wait();
+    assert_eq!([3, 1, 2].map(|id| put(&hosts, id)), [Ok(5), Ok(6), Ok(7)]);
     close_and_restore(&mut hosts, 2, &dir, options);
     hosts.open(2);
     assert_eq!(hosts.put::<Counters>(2, G, 70), 2);
+    assert_eq!([2, 3].map(|id| put(&hosts, id)), [Ok(3), Ok(4)]);
 }
 
 #[test]
