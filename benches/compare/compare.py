@@ -4,6 +4,9 @@ The systems take turns, so that a drift of the machine affects all of them. Each
 systems run their hosts in one process over loopback TCP, with fsync on, no snapshots, and Longboat's default heartbeat
 interval and election timeout. Dragonboat's figures are those of its faster log store in each run.
 
+Before each case, a sweep of short runs finds the fastest settings of each Rust peer. It changes one setting at a time,
+and keeps each change that raises the rate. Its runs do not count towards the figures.
+
 The range store's puts use sessions and new keys. At random hosts it is compared with the baseline's plain `DiskMachine`
 on RocksDB, which has no sessions. At leaders it is compared with the raft-rs host on RocksDB, with equal options.
 """
@@ -18,11 +21,13 @@ import sys
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 RUN_TIMEOUT_S = 300  # beyond the warm-up and the measurement
 WARMUP_S = 3
 SECONDS = 6
+SWEEP_SECONDS = 2
 RANGE_STORE_SECONDS = 60  # so that RocksDB flushes and compacts
 TAN_GROUPS_MAX = 100  # dragonboat's tan store preallocates 64 MB per replica
 PEER_GROUPS_MAX = 1_000  # dragonboat's and openraft's settings were tuned up to here
@@ -31,11 +36,25 @@ PEER_ENVIRONMENT = {"GOGC": "400"}  # trades memory for dragonboat's best throug
 LEASE_MS = 500
 # Longboat's defaults. More frequent heartbeats would cost a peer much of its rate at thousands of groups.
 TIMING = {"heartbeat_ms": 250, "election_ms": 1_000}
-RUST_PEER_SETTINGS = {
+Settings = dict[str, int]
+FIXED_SETTINGS = {
     "raft-rs": TIMING,
     # No heartbeat follows an append within `suppress_ms`. openraft requires that this, a heartbeat interval and a tick
-    # end before the election timeout. The log writer waits `linger_us` for more entries to share its sync.
-    "openraft": TIMING | {"suppress_ms": 650, "linger_us": 1_000},
+    # end before the election timeout.
+    "openraft": TIMING | {"suppress_ms": 650},
+}
+# The values that the sweep tries, in this order. It starts from the first of each. The peers' sources explain them.
+SWEPT_SETTINGS = {
+    # `hold` comes first because it matters only with a writer thread.
+    "raft-rs": {"hold": [1, 0], "writer": [1, 0]},
+    "openraft": {
+        "linger_us": [1_000, 0],
+        "threads": [0, len(os.sched_getaffinity(0))],
+        "window": [1, 4],
+        "lazy_commit": [1, 0],
+        "host_clock": [1, 0],
+        "huge_pages": [1, 0],
+    },
 }
 # Loads that only Longboat's generator has. Each is compared with the plain case.
 VARIANTS = {
@@ -142,8 +161,16 @@ class Figures:
         )
 
 
-def peer_settings(name: str) -> list[str]:
-    return [f"{key}={value}" for key, value in RUST_PEER_SETTINGS[name].items()]
+@dataclass(frozen=True)
+class System:
+    """A contestant in one case, with the settings that were chosen for that case."""
+
+    measure: Callable[[], Figures]
+    settings: str = ""
+
+
+def words(settings: Settings) -> list[str]:
+    return [f"{key}={value}" for key, value in settings.items()]
 
 
 class RunError(Exception):
@@ -174,9 +201,10 @@ class Runner:
         commands = [[*command, f"-logdb={store}", f"-exec={n}", f"-shards={n}", "-dir"] for store, n in stores]
         return max((self.run(command, PEER_ENVIRONMENT) for command in commands), key=lambda figures: figures.per_s)
 
-    def rust_peer(self, name: str, binary: Path, case: Case) -> Figures:
+    def rust_peer(self, name: str, binary: Path, case: Case, settings: Settings) -> Figures:
         command = [str(binary), *case.flags(""), f"seconds={self.seconds}", *["lease=1"] * case.leases]
-        return self.run([*command, *peer_settings(name), *RAFT_RS_ROCKSDB * bool(case.range_store)], {})
+        command += words(FIXED_SETTINGS[name] | settings) + RAFT_RS_ROCKSDB * bool(case.range_store)
+        return self.run(command, {})
 
     def run(self, command: list[str], environment: dict[str, str]) -> Figures:
         """Runs in a new directory, which is the TMPDIR, and the value of a final flag."""
@@ -194,6 +222,24 @@ class Runner:
         return Figures.parse(lines[-1])
 
 
+def sweep(name: str, start: Settings, measure: Callable[[Settings], Figures]) -> Settings:
+    """The fastest settings that were tried. A run without a result loses."""
+
+    def rate(settings: Settings) -> float:
+        try:
+            return measure(settings).per_s
+        except RunError as error:
+            print(f"{name} with {' '.join(words(settings))}: {error}", file=sys.stderr)
+            return 0
+
+    best, best_per_s = start, rate(start)
+    for key, values in SWEPT_SETTINGS[name].items():
+        for value in values[1:]:
+            if (per_s := rate(best | {key: value})) > best_per_s:
+                best, best_per_s = best | {key: value}, per_s
+    return best
+
+
 def ratio(dividend: float, divisor: float) -> str:
     return f"{dividend / divisor:.2f}" if 0 < dividend < math.inf and 0 < divisor < math.inf else "-"
 
@@ -202,13 +248,13 @@ def row(*cells: str) -> None:
     print(f"| {' | '.join(cells)} |", flush=True)
 
 
-def compare(case: Case, systems: dict[str, Callable[[Case], Figures]], runs: int) -> dict[str, Figures]:
-    """Prints a row for each system; the first is the reference of the ratios. Returns the medians, if complete."""
+def compare(case: Case, systems: dict[str, System], runs: int) -> dict[str, list[Figures]]:
+    """Prints a row for each system; the first is the reference of the ratios. Returns the runs, if complete."""
     results: dict[str, list[Figures]] = {name: [] for name in systems}
     try:
         for _ in range(runs):
-            for name, measure in systems.items():
-                results[name].append(measure(case))
+            for name, system in systems.items():
+                results[name].append(system.measure())
     except RunError as error:
         print(f"{case.name}: {error}", file=sys.stderr)
         return {}
@@ -224,31 +270,49 @@ def compare(case: Case, systems: dict[str, Callable[[Case], Figures]], runs: int
             *(f"{value:,.2f}" for value in (median.core_us, median.p50_ms, median.p99_ms)),
             *(f"{value:,.0f}" for value in (median.peak_mb, median.errors)),
             *ratios,
+            systems[name].settings,
         )
-    return medians
+    return results
 
 
-def systems_for(case: Case, runner: Runner, args: argparse.Namespace) -> dict[str, Callable[[Case], Figures]]:
-    """Longboat, and then the given systems that can run `case`."""
-    systems: dict[str, Callable[[Case], Figures]] = {"Longboat": lambda case: runner.longboat(args.ours, case)}
+def plotted(runs: list[Figures]) -> dict[str, object]:
+    """The fields that `longboat-bench plot` reads: the medians, and the same for each run."""
+
+    def fields(run: Figures) -> dict[str, object]:
+        return {"proposals_per_s": run.per_s, "p99_us": run.p99_ms * 1e3 if math.isfinite(run.p99_ms) else 0}
+
+    return fields(Figures.median(runs)) | {"runs": [fields(run) for run in runs]}
+
+
+def systems_for(case: Case, runner: Runner, args: argparse.Namespace) -> dict[str, System]:
+    """Longboat, and then the given systems that can run `case`. This runs the sweeps."""
+
+    def rust_peer(name: str, binary: Path) -> System:
+        settings = {key: values[0] for key, values in SWEPT_SETTINGS[name].items()}
+        if not args.no_sweep:
+            brief = replace(runner, seconds=min(runner.seconds, SWEEP_SECONDS))
+            settings = sweep(name, settings, partial(brief.rust_peer, name, binary, case))
+        return System(lambda: runner.rust_peer(name, binary, case, settings), " ".join(words(settings)))
+
+    systems = {"Longboat": System(lambda: runner.longboat(args.ours, case))}
     if case.range_store:
-        systems["Longboat"] = lambda case: runner.range_store(args.ours, case)
+        systems["Longboat"] = System(lambda: runner.range_store(args.ours, case))
         if args.baseline and case.range_store == "random hosts":
-            systems["baseline on RocksDB"] = lambda case: runner.longboat(args.baseline, case)
+            systems["baseline on RocksDB"] = System(lambda: runner.longboat(args.baseline, case))
         if args.raft_rs and case.range_store == "leaders":
-            systems["raft-rs on RocksDB"] = lambda case: runner.rust_peer("raft-rs", args.raft_rs, case)
+            systems["raft-rs on RocksDB"] = rust_peer("raft-rs", args.raft_rs)
         return systems
     if case.variant:
-        return systems | {"counter at leader": lambda case: runner.longboat(args.ours, replace(case, variant=""))}
+        return systems | {"counter at leader": System(lambda: runner.longboat(args.ours, replace(case, variant="")))}
     if args.baseline and not case.leases:
-        systems["baseline"] = lambda case: runner.longboat(args.baseline, case)
+        systems["baseline"] = System(lambda: runner.longboat(args.baseline, case))
     if args.raft_rs and case.clients and case.hosts == 3 and case.groups <= RAFT_RS_GROUPS_MAX:
-        systems["raft-rs"] = lambda case: runner.rust_peer("raft-rs", args.raft_rs, case)
+        systems["raft-rs"] = rust_peer("raft-rs", args.raft_rs)
     if case.hosts == 3 and case.groups <= PEER_GROUPS_MAX and not case.leases:
         if args.openraft and case.clients:
-            systems["openraft"] = lambda case: runner.rust_peer("openraft", args.openraft, case)
+            systems["openraft"] = rust_peer("openraft", args.openraft)
         if args.peer:
-            systems["dragonboat"] = lambda case: runner.dragonboat(args.peer, case)
+            systems["dragonboat"] = System(lambda: runner.dragonboat(args.peer, case))
     return systems
 
 
@@ -270,11 +334,12 @@ def main() -> None:
     parser.add_argument("--peer", type=executable, help="dragonboat-bench")
     parser.add_argument("--raft-rs", type=executable, help="raft-rs-peer")
     parser.add_argument("--openraft", type=executable, help="openraft-peer")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the medians there, for `longboat-bench plot`")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results there, for `longboat-bench plot`")
     parser.add_argument("--baseline", type=executable, help="another longboat-bench")
     parser.add_argument("--runs", type=count, default=3, help="runs of each system in each case (default: 3)")
     default = f"{SECONDS}, and {RANGE_STORE_SECONDS} for the range store"
     parser.add_argument("--seconds", type=count, help=f"measured seconds of a run (default: {default})")
+    parser.add_argument("--no-sweep", action="store_true", help="give the Rust peers the same settings in all cases")
     parser.add_argument("--only", action="append", metavar="TEXT", help="cases with TEXT in their name; $ is its end")
     parser.add_argument("--dir", type=Path, default=Path(), help="parent of the data directories (default: .)")
     args = parser.parse_args()
@@ -291,23 +356,27 @@ def main() -> None:
 
     for name, binary in [("raft-rs", args.raft_rs), ("openraft", args.openraft)]:
         if binary:
-            print(f"- {name} runs with `{' '.join(peer_settings(name))}`")
+            print(f"- {name} runs with `{' '.join(words(FIXED_SETTINGS[name]))}` and the settings in its rows")
 
     complete = True
     records: list[dict[str, object]] = []
     header = ["Case", "System", "Requests/s (range)", "Core-us", "p50, ms", "p99, ms", "Peak MB", "Errors"]
-    header += ["Longboat's rate over this", "This CPU over Longboat's"]
+    header += [
+        "Longboat's rate over this",
+        "This CPU over Longboat's",
+        "Settings" if args.no_sweep else "Best settings",
+    ]
     for title, cases in sections.items():
         print(f"\n## {title}\n")
         row(*header)
         row(*["---"] * len(header))
         for case in cases:
             runner = Runner(args.seconds or (RANGE_STORE_SECONDS if case.range_store else SECONDS), args.dir)
-            medians = compare(case, systems_for(case, runner, args), args.runs)
-            complete &= bool(medians)
-            for system, median in medians.items():
-                p99_us = median.p99_ms * 1e3 if median.per_s else 0
-                records.append(vars(case) | {"system": system, "proposals_per_s": median.per_s, "p99_us": p99_us})
+            systems = systems_for(case, runner, args)
+            results = compare(case, systems, args.runs)
+            complete &= bool(results)
+            for name, runs in results.items():
+                records.append(vars(case) | {"system": name, "settings": systems[name].settings} | plotted(runs))
     if args.json:
         args.json.write_text(json.dumps(records) + "\n")
     sys.exit(0 if complete else "some cases have no result")
