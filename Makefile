@@ -74,8 +74,8 @@ fmt: ## format the Rust and Python code
 bench: setup ## measure this machine, then run every load scenario: about ten minutes
 	@cargo run --locked --release -p longboat-bench -- all
 
-bench-report: setup ## the same, written to docs/bench with plots
-	@cargo run --locked --release -p longboat-bench -- all --out docs/bench
+bench-report: setup ## the same, written to docs/bench with plots; each plotted load runs three times
+	@cargo run --locked --release -p longboat-bench -- all --runs 3 --out docs/bench
 
 bench-compare: ## compare with raft-rs, openraft and dragonboat (needs Go 1.23): about an hour; ARGS=--help lists the options
 	@scripts/bench-compare.sh $(ARGS)

@@ -5,17 +5,35 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use std::ops::Range;
 
-/// One run.
+/// The runs of one load.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Point {
-    /// The system, which has a line of its own.
-    pub system: String,
-    /// The position on the horizontal axis. Positions are evenly spaced, whatever their values.
-    pub x: u64,
+    /// The name of its line in the legend.
+    pub line: String,
+    /// The value on the horizontal axis.
+    pub x: f64,
     /// Completed writes per second.
-    pub per_s: f64,
+    pub per_s: Spread,
     /// 99th percentile of latency, in milliseconds.
-    pub p99_ms: f64,
+    pub p99_ms: Spread,
+}
+
+/// A figure of several runs. It is drawn as a mark, with a bar from the lowest run to the highest.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Spread {
+    /// The position of the mark.
+    pub median: f64,
+    /// The figure of each run, if known.
+    pub runs: Vec<f64>,
+}
+
+/// How an axis spaces its values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scale {
+    /// Starts at zero.
+    Linear,
+    /// Covers whole powers of ten, and omits zeros.
+    Log,
 }
 
 /// The size of the picture, in pixels.
@@ -24,113 +42,146 @@ const SIZE: (u32, u32) = (960, 400);
 const COLORS: [RGBColor; 4] =
     [RGBColor(0, 114, 178), RGBColor(213, 94, 0), RGBColor(0, 158, 115), RGBColor(90, 90, 90)];
 const FONT: &str = "sans-serif";
+/// More labels than this would overlap on a horizontal axis.
+const LINEAR_TICKS_MAX: usize = 7;
+/// How far the ends of a bar extend to each side.
+const CAP_PIXELS: i32 = 5;
 
 /// One half of the picture.
-struct Panel<'a> {
-    title: &'a str,
-    range: Range<f64>,
-    ticks: usize,
-    value: fn(&Point) -> f64,
-    label: fn(f64) -> String,
+struct Panel {
+    title: &'static str,
+    scale: Scale,
+    value: fn(&Point) -> &Spread,
     has_legend: bool,
 }
 
-/// The picture of `points`. A run that completed nothing has no latency.
+/// The picture of `points`, with a horizontal axis of this label and scale. A run that completed nothing has a latency
+/// of zero, which is not drawn.
 ///
 /// # Errors
 /// If there are no points.
-pub fn throughput_and_p99(title: &str, x_label: &str, points: &[Point]) -> Result<String, BoxError> {
-    let highest = points.iter().map(|point| point.per_s).reduce(f64::max).ok_or("no results to plot")?;
-    let served: Vec<_> = points.iter().filter(|point| point.per_s > 0.0).cloned().collect();
-    let log_p99: fn(&Point) -> f64 = |point| point.p99_ms.log10();
-    let low = served.iter().map(log_p99).reduce(f64::min).unwrap_or(0.0).floor();
-    let high = served.iter().map(log_p99).fold(low + 1.0, f64::max).ceil();
-    let rate = Panel {
-        title: "Writes per second",
-        range: 0.0..highest.max(1.0) * 1.1,
-        ticks: 7,
-        value: |point| point.per_s,
-        label: |value| with_commas(value as u64),
-        has_legend: points.iter().any(|point| point.system != points[0].system),
-    };
-    let latency = Panel {
-        title: "p99 latency in ms (log scale)",
-        range: low..high,
-        ticks: (high - low) as usize + 1,
-        value: log_p99,
-        label: |log| {
-            if log < 0.0 {
-                format!("{:.*}", -log as usize, 10f64.powf(log))
-            } else {
-                with_commas(10u64.pow(log as u32))
-            }
-        },
-        has_legend: false,
-    };
-    let mut xs: Vec<_> = points.iter().map(|point| point.x).collect();
-    xs.sort_unstable();
-    xs.dedup();
+pub fn throughput_and_p99(title: &str, x_axis: (&str, Scale), points: &[Point]) -> Result<String, BoxError> {
+    let first = points.first().ok_or("no results to plot")?;
+    let has_legend = points.iter().any(|point| point.line != first.line);
+    let rate = Panel { title: "Writes per second", scale: Scale::Linear, value: |point| &point.per_s, has_legend };
+    let latency =
+        Panel { title: "p99 latency in ms", scale: Scale::Log, value: |point| &point.p99_ms, has_legend: false };
     let mut text = String::new();
     {
         let area = SVGBackend::with_string(&mut text, SIZE).into_drawing_area();
         area.fill(&WHITE)?;
-        let (left, right) = area.margin(10, 0, 0, 0).titled(title, (FONT, 22))?.split_horizontally(SIZE.0 / 2);
-        rate.draw(&left, (x_label, &xs), points)?;
-        latency.draw(&right, (x_label, &xs), &served)?;
+        let mut body = area.margin(10, 0, 0, 0).titled(title, (FONT, 22))?;
+        if let runs @ 2.. = first.per_s.runs.len() {
+            body =
+                body.titled(&format!("Medians of {runs} runs, with bars from the lowest to the highest"), (FONT, 15))?;
+        }
+        let (left, right) = body.split_horizontally(SIZE.0 / 2);
+        rate.draw(&left, x_axis, points)?;
+        latency.draw(&right, x_axis, points)?;
         area.present()?;
     }
     Ok(text)
 }
 
-impl Panel<'_> {
+impl Panel {
     fn draw(
         &self,
         area: &DrawingArea<SVGBackend<'_>, Shift>,
-        (x_label, xs): (&str, &[u64]),
+        (x_label, x_scale): (&str, Scale),
         points: &[Point],
     ) -> Result<(), BoxError> {
+        let marks = |point: &Point| Some((x_scale.position(point.x)?, (self.value)(point).positions(self.scale)?));
+        let (x_range, x_ticks) = x_scale.axis(points.iter().filter_map(|point| x_scale.position(point.x)));
+        let (y_range, y_ticks) = self.scale.axis(points.iter().filter_map(marks).flat_map(|(_, ys)| ys));
         let mut chart = ChartBuilder::on(area)
-            .caption(self.title, (FONT, 18))
+            .caption(self.scale.title(self.title), (FONT, 18))
             .margin(14)
+            .margin_right(32)
             .x_label_area_size(44)
             .y_label_area_size(72)
-            .build_cartesian_2d(-0.3..xs.len() as f64 - 0.7, self.range.clone())?;
-        let x_name = |at: &f64| xs.get(*at as usize).filter(|_| at.fract() == 0.0).map(|x| with_commas(*x));
+            .build_cartesian_2d(x_range, y_range)?;
         chart
             .configure_mesh()
-            .disable_x_mesh()
             .max_light_lines(0)
-            .x_labels(xs.len())
-            .y_labels(self.ticks)
-            .x_label_formatter(&|at| x_name(at).unwrap_or_default())
-            .y_label_formatter(&|value| (self.label)(*value))
-            .x_desc(x_label)
+            .x_labels(x_ticks)
+            .y_labels(y_ticks)
+            .x_label_formatter(&|at| x_scale.label(*at))
+            .y_label_formatter(&|at| self.scale.label(*at))
+            .x_desc(x_scale.title(x_label))
             .label_style((FONT, 15))
             .draw()?;
-        let mut systems: Vec<&str> = Vec::new();
+        let mut lines: Vec<&str> = Vec::new();
         for point in points {
-            systems.extend((!systems.contains(&&*point.system)).then_some(&*point.system));
+            lines.extend((!lines.contains(&&*point.line)).then_some(&*point.line));
         }
-        for (system, color) in systems.into_iter().zip(COLORS.into_iter().cycle()) {
-            let at = |(at, x): (usize, &u64)| {
-                let point = points.iter().find(|point| point.system == system && point.x == *x)?;
-                Some((at as f64, (self.value)(point)))
-            };
+        for (line, color) in lines.into_iter().zip(COLORS.into_iter().cycle()) {
+            let mut marks: Vec<_> = points.iter().filter(|point| point.line == line).filter_map(marks).collect();
+            marks.sort_by(|a, b| a.0.total_cmp(&b.0));
             let style = color.filled().stroke_width(2);
             chart
-                .draw_series(LineSeries::new(xs.iter().enumerate().filter_map(at), style).point_size(4))?
-                .label(system)
+                .draw_series(
+                    LineSeries::new(marks.iter().map(|&(x, [_, median, _])| (x, median)), style).point_size(3),
+                )?
+                .label(line)
                 .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], style));
+            for &(x, [low, _, high]) in marks.iter().filter(|(_, [low, _, high])| low < high) {
+                let cap = |y| EmptyElement::at((x, y)) + PathElement::new([(-CAP_PIXELS, 0), (CAP_PIXELS, 0)], color);
+                chart.draw_series([PathElement::new([(x, low), (x, high)], color)])?;
+                chart.draw_series([cap(low), cap(high)])?;
+            }
         }
         if self.has_legend {
             let mut legend = chart.configure_series_labels();
-            legend.position(SeriesLabelPosition::UpperLeft).label_font((FONT, 15)).background_style(WHITE).draw()?;
+            legend
+                .position(SeriesLabelPosition::UpperLeft)
+                .label_font((FONT, 15))
+                .background_style(WHITE.mix(0.7))
+                .draw()?;
         }
         Ok(())
     }
 }
 
-fn with_commas(number: u64) -> String {
+impl Spread {
+    /// The positions of the lowest run, the median and the highest run.
+    fn positions(&self, scale: Scale) -> Option<[f64; 3]> {
+        let (median, runs) = (scale.position(self.median)?, self.runs.iter().filter_map(|run| scale.position(*run)));
+        Some([runs.clone().fold(median, f64::min), median, runs.fold(median, f64::max)])
+    }
+}
+
+impl Scale {
+    fn position(self, value: f64) -> Option<f64> {
+        match self {
+            Self::Linear => Some(value),
+            Self::Log => (value > 0.0).then(|| value.log10()),
+        }
+    }
+
+    /// The range and the most ticks of an axis that has these positions.
+    fn axis(self, positions: impl Iterator<Item = f64> + Clone) -> (Range<f64>, usize) {
+        if self == Self::Linear {
+            return (0.0..positions.fold(1.0, f64::max) * 1.1, LINEAR_TICKS_MAX);
+        }
+        let low = positions.clone().reduce(f64::min).unwrap_or(0.0).floor();
+        let high = positions.fold(low + 1.0, f64::max).ceil();
+        (low..high, (high - low) as usize + 1)
+    }
+
+    fn label(self, position: f64) -> String {
+        match self {
+            Self::Linear => with_commas(position as u64),
+            Self::Log if position < 0.0 => format!("{:.*}", -position as usize, 10f64.powf(position)),
+            Self::Log => with_commas(10f64.powf(position).round() as u64),
+        }
+    }
+
+    fn title(self, name: &str) -> String {
+        if self == Self::Log { format!("{name} (log scale)") } else { name.to_owned() }
+    }
+}
+
+pub(super) fn with_commas(number: u64) -> String {
     if number < 1000 { number.to_string() } else { format!("{},{:03}", with_commas(number / 1000), number % 1000) }
 }
 
@@ -138,9 +189,29 @@ fn with_commas(number: u64) -> String {
 mod tests {
     use super::*;
 
-    fn draw(points: &[(&str, u64, f64)]) -> Result<String, BoxError> {
-        let point = |&(system, x, per_s): &(&str, u64, f64)| Point { system: system.to_owned(), x, per_s, p99_ms: 9.0 };
-        throughput_and_p99("title", "groups", &points.iter().map(point).collect::<Vec<_>>())
+    fn point(&(line, x, per_s): &(&str, u32, f64)) -> Point {
+        let [per_s, p99_ms] = [per_s, per_s.min(9.0)].map(|median| Spread { median, runs: Vec::new() });
+        Point { line: line.to_owned(), x: x.into(), per_s, p99_ms }
+    }
+
+    fn draw(points: &[(&str, u32, f64)]) -> Result<String, BoxError> {
+        throughput_and_p99("title", ("groups", Scale::Log), &points.iter().map(point).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn marks_are_spaced_by_their_values() {
+        for (scale, xs) in [(Scale::Linear, [100, 200, 500]), (Scale::Log, [1, 10, 10_000])] {
+            let svg = throughput_and_p99("title", ("x", scale), &xs.map(|x| point(&("ours", x, 50.0)))).expect("drawn");
+            let at: Vec<f64> = svg.split("cx=\"").filter_map(|rest| rest.split('"').next()?.parse().ok()).collect();
+            assert!(((at[2] - at[1]) / (at[1] - at[0]) - 3.0).abs() < 0.1, "{scale:?}: {at:?}");
+        }
+    }
+
+    #[test]
+    fn a_bar_spans_the_runs_that_its_scale_can_show() {
+        let spread = Spread { median: 10.0, runs: vec![100.0, 0.0, 10.0] };
+        assert_eq!(spread.positions(Scale::Linear), Some([0.0, 10.0, 100.0]));
+        assert_eq!(spread.positions(Scale::Log), Some([1.0, 1.0, 2.0]));
     }
 
     #[test]

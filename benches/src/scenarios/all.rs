@@ -2,7 +2,7 @@
 
 use crate::BoxError;
 use crate::report::figures;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -41,8 +41,10 @@ const RUNS: &[(&str, &str)] = &[
     ("gray: a decommission with a slow target", "gray --case slow-target"),
     ("gray: a rolling restart after missed splits", "gray --case missed-splits"),
     ("batch calls: one client", "throughput --groups 1 --inflight 1 --warmup 1 --duration 4"),
+    ("batch calls: one group, shallow", "throughput --groups 1 --inflight 64 --warmup 2 --duration 5"),
     ("batch calls: one group", "throughput --groups 1 --inflight 2048 --warmup 2 --duration 5"),
     ("batch calls: one group, 1 KB", "throughput --groups 1 --inflight 2048 --payload 1024 --warmup 2 --duration 5"),
+    ("batch calls: 48 groups, shallow", "throughput --groups 48 --inflight 16 --warmup 2 --duration 5"),
     ("batch calls: 48 groups", "throughput --groups 48 --inflight 256 --warmup 2 --duration 5"),
     ("batch calls: 48 groups, deep", "throughput --groups 48 --inflight 2048 --warmup 2 --duration 5"),
     ("batch calls: 48 groups, 1 KB", "throughput --groups 48 --inflight 256 --payload 1024 --warmup 2 --duration 5"),
@@ -52,6 +54,7 @@ const RUNS: &[(&str, &str)] = &[
     ),
     ("batch calls: 1,000 groups", "throughput --groups 1000 --inflight 16 --warmup 2 --duration 5"),
     ("batch calls: 1,000 groups, deep", "throughput --groups 1000 --inflight 128 --warmup 2 --duration 5"),
+    ("batch calls: 10,000 groups, shallow", "throughput --groups 10000 --inflight 1 --warmup 4 --duration 6"),
     ("batch calls: 10,000 groups", "throughput --groups 10000 --inflight 4 --warmup 4 --duration 6"),
     ("batch calls: 48 groups, reads", "throughput --groups 48 --inflight 256 --reads 100 --warmup 2 --duration 4"),
     ("batch calls: 1,000 groups, reads", "throughput --groups 1000 --inflight 16 --reads 100 --warmup 2 --duration 4"),
@@ -111,6 +114,9 @@ pub struct Options {
     /// Run only the benchmarks whose title contains this text.
     #[arg(long)]
     pub only: Option<String>,
+    /// Runs of each plotted benchmark. The report has their median rate and latencies, and the plots show their range.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub runs: u32,
 }
 
 /// One run and its line of JSON.
@@ -132,6 +138,16 @@ pub fn run(options: &Options, dir: &Path, is_json: bool) -> Result<String, BoxEr
     for (n, &&(title, arguments)) in runs.iter().enumerate() {
         progress(&format!("[{:3.0} s] {}/{}: {title}", begun.elapsed().as_secs_f64(), n + 1, runs.len()));
         outcomes.push(Outcome { title, arguments, report: one(arguments, dir)? });
+    }
+    let plotted = outcomes.iter_mut().filter(|outcome| figures::is_plotted("latest.json", &outcome.json()));
+    let mut plotted: Vec<_> = plotted.map(|outcome| (vec![outcome.report.clone()], outcome)).collect();
+    // The benchmarks take turns, so that a drift of the machine shows in the spread and not in the shape of a line.
+    for round in 2..=options.runs {
+        for (reports, outcome) in &mut plotted {
+            progress(&format!("[{:3.0} s] run {round}: {}", begun.elapsed().as_secs_f64(), outcome.title));
+            reports.push(one(outcome.arguments, dir)?);
+            outcome.report = median(reports);
+        }
     }
     progress(&format!("[{:3.0} s] done\n", begun.elapsed().as_secs_f64()));
     let json: Vec<Value> = outcomes.iter().map(Outcome::json).collect();
@@ -174,6 +190,24 @@ fn one(arguments: &str, dir: &Path) -> Result<Map<String, Value>, BoxError> {
     }
 }
 
+/// The report with the median rate, with the median of each latency, and with each run's plotted figures in `runs`.
+/// The median of an even number is the lower of the middle two.
+fn median(reports: &[Map<String, Value>]) -> Map<String, Value> {
+    let middle = |field: &str| {
+        let number = |report: &Map<String, Value>| report.get(field).and_then(Value::as_f64).unwrap_or(0.0);
+        let mut sorted = Vec::from_iter(reports);
+        sorted.sort_by(|a, b| number(a).total_cmp(&number(b)));
+        sorted[(sorted.len() - 1) / 2]
+    };
+    let mut report = middle("proposals_per_s").clone();
+    for field in ["p50_us", "p99_us", "p999_us", "max_us"] {
+        report.extend(middle(field).get(field).map(|value| (field.to_owned(), value.clone())));
+    }
+    let runs = reports.iter().map(|run| json!({ "proposals_per_s": run["proposals_per_s"], "p99_us": run["p99_us"] }));
+    report.insert("runs".to_owned(), runs.collect());
+    report
+}
+
 impl Outcome {
     fn json(&self) -> Value {
         let mut report = self.report.clone();
@@ -197,7 +231,8 @@ impl Outcome {
         let column = |&(field, name): &(&str, &'static str)| {
             self.number(field).filter(|v| !(*v == 0.0 && zero(field))).map(|v| (name, v))
         };
-        COLUMNS.iter().filter_map(column).collect()
+        let runs = self.report.get("runs").and_then(Value::as_array).map(|runs| ("median of", runs.len() as f64));
+        COLUMNS.iter().filter_map(column).chain(runs).collect()
     }
 }
 
@@ -244,6 +279,14 @@ mod tests {
     fn the_table_shows_fields_of_nested_objects() {
         let text = table(&[outcome("failover", r#"{"create":{"leaders_s":2.0},"loss":{"leaders_s":null}}"#)]);
         assert_eq!(text.trim_end(), format!("{:<40} created after s 2", "t"));
+    }
+
+    #[test]
+    fn repeated_runs_give_the_median_rate_and_the_median_latency() {
+        let runs =
+            json!([(30, 2), (10, 1), (20, 9)].map(|(rate, p99)| json!({ "proposals_per_s": rate, "p99_us": p99 })));
+        let reports: Vec<_> = serde_json::from_value(runs.clone()).expect("objects");
+        assert_eq!(Value::Object(median(&reports)), json!({ "proposals_per_s": 20, "p99_us": 2, "runs": runs }));
     }
 
     #[test]
