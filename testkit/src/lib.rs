@@ -1,7 +1,7 @@
 //! Clusters, state machines and other fixtures for the tests of `longboat` and of the crates above it.
 //!
-//! Host IDs are plain numbers from 1, and every helper panics if it fails. The crates below `longboat` do not use this
-//! one, so that their tests compile without waiting for it.
+//! Host IDs are plain numbers from 1, and every helper outside [`process`] panics if it fails. The crates below
+//! `longboat` do not use this one, so that their tests compile without waiting for it.
 #![allow(clippy::unwrap_used)]
 
 mod config;
@@ -12,6 +12,7 @@ mod hosts;
 mod machines;
 mod network;
 mod probe;
+pub mod process;
 mod requests;
 mod states;
 mod system;
@@ -25,7 +26,8 @@ pub use hosts::{Hosts, Setup, add_absent_peer, connect};
 pub use machines::{Filed, InFile, InMemory, Sink, State, TestMachine, Viewed};
 pub use network::Network;
 pub use probe::{Call, Probe};
+pub use process::Process;
 pub use requests::{export, put, put_batch, read, read_once, snapshot, start_alone, write};
 pub use states::{Counters, KEYS, List, Shard, Sum};
-pub use system::{Process, copy_dir, count_files, flip_a_bit, has_files, relay, temp_dir, tunnel};
+pub use system::{copy_dir, count_files, flip_a_bit, has_files, relay, temp_dir, tunnel};
 pub use wait::{TIMEOUT, assert_has, until, wait_for};

@@ -1,10 +1,9 @@
-//! Files, child processes and TCP relays.
+//! Files and TCP relays.
 
 use std::fs;
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command};
 use tempfile::TempDir;
 
 /// Creates a directory that is deleted on drop.
@@ -41,30 +40,6 @@ pub fn flip_a_bit(file: &Path) {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(file, bytes).unwrap();
-}
-
-/// A child process that is killed on drop.
-#[derive(Debug)]
-pub struct Process(pub Child);
-
-impl Process {
-    /// Starts `command`.
-    #[track_caller]
-    pub fn spawn(command: &mut Command) -> Self {
-        Self(command.spawn().unwrap_or_else(|error| panic!("cannot start {command:?}: {error}")))
-    }
-
-    /// Reads a line from the piped standard output, or returns `None` at its end.
-    pub fn read_line(&mut self) -> Option<String> {
-        // Unbuffered, so that the next call finds the next line.
-        BufReader::with_capacity(1, self.0.stdout.as_mut().unwrap()).lines().next().map(Result::unwrap)
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = (self.0.kill(), self.0.wait());
-    }
 }
 
 /// Listens on a free port, and calls `serve` on a new thread with each accepted connection and a new one to `target`.

@@ -7,11 +7,12 @@ use crate::BoxError;
 use crate::machines::chain::Link;
 use crossbeam_channel::{Receiver, Sender};
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{BufRead, BufReader, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use testkit::Process;
 
 /// The delay before a refused request is retried.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -52,7 +53,7 @@ pub(crate) struct WriteStats {
 }
 
 struct Host {
-    process: Child,
+    process: Process,
     reader: JoinHandle<()>,
     address: String,
 }
@@ -91,22 +92,10 @@ impl Driver {
 
     /// Starts a host and exchanges addresses between it and the running hosts.
     pub(crate) fn spawn(&mut self, id: u64) -> Result<(), BoxError> {
-        let mut process = Command::new(std::env::current_exe()?)
-            .args([self.scenario, "--child", &id.to_string(), "--dir"])
-            .arg(&self.dir)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()?;
-        let mut output = BufReader::new(process.stdout.take().expect("stdout is piped"));
-        let sender = self.sender.clone();
-        let reader = std::thread::spawn(move || {
-            let mut line = String::new();
-            // A kill may truncate the last line.
-            while output.read_line(&mut line).is_ok() && line.pop() == Some('\n') {
-                // The receiver is gone once the driver is dropped.
-                let _ = sender.send(Line(std::mem::take(&mut line)));
-            }
-        });
+        let mut process = spawn_self(&[self.scenario, "--child", &id.to_string()], &self.dir)?;
+        let (lines, sender) = (process.take_lines(), self.sender.clone());
+        // The receiver is gone once the driver is dropped.
+        let reader = std::thread::spawn(move || lines.for_each(|line| drop(sender.send(Line(line)))));
         let peers: Vec<_> = self.hosts.iter().map(|(peer, host)| (*peer, host.address.clone())).collect();
         self.hosts.insert(id, Host { process, reader, address: String::new() });
         let address = self.call(id, "address")?.word(1).to_owned();
@@ -120,9 +109,8 @@ impl Driver {
 
     /// Kills a host and moves its writers to `successor`. Replies that it sent before it died still count.
     pub(crate) fn kill(&mut self, id: u64, successor: u64) -> Result<(), BoxError> {
-        let mut host = self.hosts.remove(&id).expect("the host is running");
-        host.process.kill()?;
-        host.process.wait()?;
+        let host = self.hosts.remove(&id).expect("the host is running");
+        drop(host.process);
         host.reader.join().expect("the reader does not panic");
         self.receive(Duration::ZERO)?;
         for (group, writer) in (1..).zip(&mut self.writers).filter(|(_, writer)| writer.host == id) {
@@ -137,9 +125,9 @@ impl Driver {
 
     /// Shuts a host down by closing its input, and runs the load until it has exited. It must have no writers.
     pub(crate) fn stop(&mut self, id: u64) -> Result<(), BoxError> {
-        self.hosts.get_mut(&id).expect("the host is running").process.stdin = None;
+        self.hosts.get_mut(&id).expect("the host is running").process.0.stdin = None;
         let status = self.run_until(&format!("host {id} to exit"), Duration::ZERO, |driver| {
-            Ok(driver.hosts.get_mut(&id).expect("the host is listed").process.try_wait()?)
+            Ok(driver.hosts.get_mut(&id).expect("the host is listed").process.exit_status()?)
         })?;
         self.hosts.remove(&id);
         if status.success() { Ok(()) } else { Err(format!("host {id} failed: {status}").into()) }
@@ -147,20 +135,21 @@ impl Driver {
 
     /// Shuts the hosts down by closing their input, and removes their directories.
     pub(crate) fn finish(mut self) -> Result<WriteStats, BoxError> {
-        self.hosts.values_mut().for_each(|host| host.process.stdin = None);
+        self.hosts.values_mut().for_each(|host| host.process.0.stdin = None);
         for (id, host) in &mut self.hosts {
-            let status = host.process.wait()?;
+            let status = host.process.0.wait()?;
             if !status.success() {
                 return Err(format!("host {id} failed: {status}").into());
             }
         }
         self.hosts.keys().try_for_each(|id| std::fs::remove_dir_all(self.dir.join(format!("host-{id}"))))?;
-        Ok(std::mem::take(&mut self.stats))
+        Ok(self.stats)
     }
 
     /// Sends one command, or several separated by newlines.
     pub(crate) fn send(&mut self, id: u64, commands: &str) -> Result<(), BoxError> {
-        let input = self.hosts.get_mut(&id).and_then(|host| host.process.stdin.as_mut()).expect("the host is running");
+        let input =
+            self.hosts.get_mut(&id).and_then(|host| host.process.0.stdin.as_mut()).expect("the host is running");
         Ok(writeln!(input, "{commands}").map_err(|error| format!("cannot send a command to host {id}: {error}"))?)
     }
 
@@ -312,13 +301,10 @@ impl Driver {
     }
 }
 
-impl Drop for Driver {
-    fn drop(&mut self) {
-        for host in self.hosts.values_mut() {
-            let _ = host.process.kill();
-            let _ = host.process.wait();
-        }
-    }
+/// Starts this program with its data in `dir`, and with pipes for its input and output.
+pub(crate) fn spawn_self(arguments: &[&str], dir: &Path) -> std::io::Result<Process> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(arguments).arg("--dir").arg(dir).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map(Process)
 }
 
 /// A command or reply: words separated by spaces. The reply to a request is `VERB GROUP STATUS DETAIL`.

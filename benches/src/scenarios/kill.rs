@@ -4,14 +4,14 @@
 //! simulator covers power loss.
 
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, leader_of};
+use crate::harness::driver::spawn_self;
 use crate::machines::chain::{Chain, Link};
 use crate::report::rows;
 use longboat::PendingBatch;
 use serde::Serialize;
 use std::collections::VecDeque;
-use std::io::{BufRead, BufReader, Write as _};
+use std::io::Write as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -111,33 +111,21 @@ pub fn run(options: &Options, dir: &Path, is_json: bool) -> Result<KillReport, B
 /// Runs one child and kills it `life` after it is ready. Records each group's newest acknowledged link, and returns the
 /// number of acknowledged proposals.
 fn run_until_killed(dir: &Path, life: Duration, newest: &mut [Link]) -> Result<u64, BoxError> {
-    let mut child = Command::new(std::env::current_exe()?)
-        .args(["kill", "--child", "--dir"])
-        .arg(dir)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()?;
-    let mut lines = BufReader::new(child.stdout.take().expect("its output is a pipe"));
-    let mut line = String::new();
-    lines.read_line(&mut line)?;
-    if line.trim() != READY {
-        child.kill()?;
-        child.wait()?;
+    let mut child = spawn_self(&["kill", "--child"], dir)?;
+    let mut lines = child.take_lines();
+    let line = lines.next().unwrap_or_default();
+    if line != READY {
         return Err(format!("the process under load did not start: {line:?}").into());
     }
     let killer = thread::spawn(move || {
         thread::sleep(life);
-        child.kill().and_then(|()| child.wait())
+        drop(child);
     });
     let mut acknowledged = 0;
-    loop {
-        line.clear();
-        lines.read_line(&mut line)?;
-        // The last line may be cut off by the kill.
-        let Some(whole) = line.strip_suffix('\n') else { break };
-        let fields: Option<Vec<u64>> = whole.split(' ').map(|f| f.parse().ok()).collect();
+    for line in lines {
+        let fields: Option<Vec<u64>> = line.split(' ').map(|f| f.parse().ok()).collect();
         let Some(&[group, fresh, count, hash]) = fields.as_deref() else {
-            return Err(format!("unexpected output from the process under load: {whole:?}").into());
+            return Err(format!("unexpected output from the process under load: {line:?}").into());
         };
         acknowledged += fresh;
         let slot = &mut newest[group as usize];
@@ -145,7 +133,7 @@ fn run_until_killed(dir: &Path, life: Duration, newest: &mut [Link]) -> Result<u
             *slot = Link { count, hash };
         }
     }
-    killer.join().expect("killing does not panic")?;
+    killer.join().expect("killing does not panic");
     Ok(acknowledged)
 }
 

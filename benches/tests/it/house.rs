@@ -24,8 +24,8 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("sim", &["nodehost", "raft", "io", "rsm", "logdb", "transport", "engine", "cluster"]),
     ("cli", &["nodehost"]),
     ("docs", &["nodehost", "ranges"]),
-    ("examples", &["nodehost", "ranges"]),
-    ("compat", &["nodehost", "ranges", "examples"]),
+    ("examples", &["nodehost", "ranges", "testkit"]),
+    ("compat", &["nodehost", "ranges", "testkit", "examples"]),
     ("benches", &["raft", "io", "rsm", "logdb", "transport", "engine", "nodehost", "ranges", "testkit", "examples"]),
     ("instructions", &["raft", "io", "rsm", "logdb", "transport", "engine"]),
 ];

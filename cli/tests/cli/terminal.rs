@@ -5,14 +5,14 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Command, ExitStatus};
 use std::ptr::null_mut;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use testkit::*;
 
 pub(crate) struct Terminal {
-    child: Child,
+    child: Process,
     controller: File,
     emulator: Arc<Mutex<vt100::Parser>>,
     /// Kept open, so that the terminal's modes outlive the child.
@@ -63,7 +63,7 @@ impl Terminal {
                 screen.lock().unwrap().process(&bytes[..count]);
             }
         });
-        Self { child: command.spawn().unwrap(), controller, emulator, device }
+        Self { child: Process::spawn(&mut command), controller, emulator, device }
     }
 
     pub(crate) fn screen(&self) -> vt100::Screen {
@@ -95,7 +95,7 @@ impl Terminal {
 
     pub(crate) fn terminate(&self) {
         // SAFETY: this takes no pointer. The child has not been waited for, so the ID is still its own.
-        check(unsafe { libc::kill(self.child.id().cast_signed(), libc::SIGTERM) }).unwrap();
+        check(unsafe { libc::kill(self.child.0.id().cast_signed(), libc::SIGTERM) }).unwrap();
     }
 
     /// Whether input is neither echoed nor buffered by line.
@@ -109,16 +109,10 @@ impl Terminal {
 
     /// Waits for the exit, and checks that the terminal is as it was.
     pub(crate) fn exit_restored(&mut self) -> ExitStatus {
-        wait_for("exit", || self.child.try_wait().unwrap().is_some());
+        wait_for("exit", || self.child.0.try_wait().unwrap().is_some());
         wait_for("normal screen", || !self.screen().alternate_screen() && !self.screen().hide_cursor());
         assert!(!self.is_raw());
-        self.child.wait().unwrap()
-    }
-}
-
-impl Drop for Terminal {
-    fn drop(&mut self) {
-        let _ = self.child.kill().and_then(|()| self.child.wait());
+        self.child.0.wait().unwrap()
     }
 }
 

@@ -3,7 +3,6 @@
 use crate::network::Endpoint;
 use crate::proxy::{LinkFaults, Proxy};
 use longboat_examples::client::{Client, Reply};
-use longboat_examples::drivers::process::{Process, is_serious};
 use longboat_examples::drivers::programs::{longboat, sibling};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 use std::collections::BTreeMap;
@@ -14,6 +13,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
+use testkit::process::{Servers, is_serious};
 
 /// The number of hosts. The first three bootstrap all groups; the fourth joins and leaves them.
 pub(crate) const HOSTS: usize = 4;
@@ -45,7 +45,6 @@ struct Host {
     data: PathBuf,
     /// The stderr output of all incarnations.
     log: PathBuf,
-    process: Option<Process>,
     plugged: bool,
     /// Whether the current process is paused, and whether it is out of file descriptors.
     stopped: bool,
@@ -73,6 +72,7 @@ pub(crate) struct Hosts {
     tls_dir: Option<PathBuf>,
     /// Further flags of every server.
     flags: &'static [&'static str],
+    servers: Servers<usize>,
     hosts: Vec<Host>,
     /// Keyed by (source, destination).
     proxies: BTreeMap<(usize, usize), Proxy>,
@@ -95,7 +95,6 @@ impl Hosts {
             endpoint,
             data,
             log: dir.join(format!("host-{}.log", n + 1)),
-            process: None,
             plugged: true,
             stopped: false,
             starved: false,
@@ -107,7 +106,8 @@ impl Hosts {
         for (from, to) in pairs() {
             proxies.insert((from, to), Proxy::start(hosts[from].endpoint.proxies, hosts[to].endpoint.raft)?);
         }
-        let mut all = Self { binary, tls_dir: tls.then(|| dir.join("tls")), flags, hosts, proxies };
+        let mut all =
+            Self { binary, tls_dir: tls.then(|| dir.join("tls")), flags, servers: Servers::default(), hosts, proxies };
         for n in 0..HOSTS {
             all.start_host(n)?;
         }
@@ -132,14 +132,14 @@ impl Hosts {
             .args(["--snapshot-entries", "500", "--election-timeout", "300"])
             .args(self.flags)
             .args(self.tls_dir.iter().flat_map(|dir| [Path::new("--tls-dir"), dir]));
-        let process = Process::spawn(&mut command, Some(&host.log))?;
-        (host.process, host.stopped, host.starved) = (Some(process), false, false);
+        self.servers.start(n, &mut command, Some(&host.log))?;
+        (host.stopped, host.starved) = (false, false);
         Ok(())
     }
 
     /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self, n: usize) {
-        self.hosts[n].process = None;
+        self.servers.kill([n]);
     }
 
     /// Kills a host and deletes its data directory.
@@ -152,8 +152,8 @@ impl Hosts {
     /// SIGSTOP, or SIGCONT.
     pub(crate) fn set_stopped(&mut self, n: usize, stopped: bool) -> io::Result<()> {
         let host = &mut self.hosts[n];
-        if let Some(process) = host.process.as_mut().filter(|_| host.stopped != stopped) {
-            process.signal(if stopped { Signal::STOP } else { Signal::CONT })?;
+        if self.servers.runs(n) && host.stopped != stopped {
+            self.servers.signal(n, if stopped { Signal::STOP } else { Signal::CONT })?;
             host.stopped = stopped;
         }
         Ok(())
@@ -162,8 +162,7 @@ impl Hosts {
     /// Lowers a host's file descriptor limit to its current usage, or restores it.
     pub(crate) fn set_starved(&mut self, n: usize, starved: bool) -> io::Result<()> {
         let host = &mut self.hosts[n];
-        let Some(process) = host.process.as_ref().filter(|_| host.starved != starved) else { return Ok(()) };
-        let pid = process.pid();
+        let Some(pid) = self.servers.pid(n).filter(|_| host.starved != starved) else { return Ok(()) };
         let maximum = getrlimit(Resource::Nofile).maximum;
         let current = if starved {
             Some(std::fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()))?.count() as u64)
@@ -201,19 +200,18 @@ impl Hosts {
     }
 
     pub(crate) fn pid(&self, n: usize) -> Option<Pid> {
-        self.hosts[n].process.as_ref().map(Process::pid)
+        self.servers.pid(n)
     }
 
     pub(crate) fn runs(&self, n: usize) -> bool {
-        self.hosts[n].process.is_some()
+        self.servers.runs(n)
     }
 
     /// Returns the status of a host that exited on its own, and marks it as not running.
     pub(crate) fn ended(&mut self, n: usize) -> io::Result<Option<ExitStatus>> {
-        let Some(process) = &mut self.hosts[n].process else { return Ok(None) };
-        let status = process.exit_status()?;
+        let status = self.servers.exit_status(n)?;
         if status.is_some() {
-            self.hosts[n].process = None;
+            self.servers.kill([n]);
         }
         Ok(status)
     }

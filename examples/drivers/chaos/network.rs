@@ -3,12 +3,12 @@
 //! A proxy that holds data back still acknowledges it. A downed link sends neither ACK nor FIN, so connections hang
 //! until they time out.
 
-use longboat_examples::drivers::process::free_addresses;
 use std::ffi::OsStr;
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+use testkit::process::{Process, free_addresses};
 
 /// The flag that marks a process re-executed by [`enter`].
 pub(crate) const INSIDE: &str = "--inside";
@@ -58,8 +58,8 @@ pub(crate) struct Endpoint {
 struct Cable {
     /// The interface at the driver's end.
     name: String,
-    /// Keeps the namespace alive until its stdin closes, at the latest when this process exits.
-    holder: Child,
+    /// Keeps the namespace alive. It also ends when its stdin closes, at the latest when this process exits.
+    holder: Process,
 }
 
 impl Endpoint {
@@ -86,14 +86,15 @@ impl Endpoint {
             .args(["--net", "sh", "-c", "ip link set lo up && echo up && exec cat"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .spawn()?;
+            .spawn()
+            .map(Process)?;
         // The holder is in its new namespace only once it has printed this line.
-        let said = holder.stdout.take().map(BufReader::new).and_then(|out| out.lines().next()).transpose()?;
+        let said = holder.read_line();
         let cable = Cable { name: format!("cable{n}"), holder };
         if said.as_deref() != Some("up") {
             return Err(io::Error::other("cannot bring up loopback in a new network namespace"));
         }
-        let (name, pid) = (&cable.name, cable.holder.id());
+        let (name, pid) = (&cable.name, cable.holder.0.id());
         let plug =
             format!("ip link add {name} type veth peer name eth0 netns {pid} && ip addr add {ours}/24 dev {name}");
         sh(&[], &format!("{plug} && ip link set {name} up"))?;
@@ -125,15 +126,6 @@ impl Endpoint {
 impl Cable {
     /// Returns the `nsenter` flag for this namespace.
     fn inside(&self) -> String {
-        format!("--net=/proc/{}/ns/net", self.holder.id())
-    }
-}
-
-impl Drop for Cable {
-    fn drop(&mut self) {
-        drop(self.holder.stdin.take());
-        if let Err(error) = self.holder.wait() {
-            eprintln!("cannot reap the namespace process of {}: {error}", self.name);
-        }
+        format!("--net=/proc/{}/ns/net", self.holder.0.id())
     }
 }

@@ -10,7 +10,6 @@ use crate::proxy::{LinkFaults, Proxy};
 use fillers::Fillers;
 use longboat::driven::Rng;
 use longboat_examples::drivers::history::{self, ABSENT, OPEN, Operation};
-use longboat_examples::drivers::process::{Process, check_log, free_addresses};
 use longboat_examples::drivers::programs::sibling;
 use longboat_examples::drivers::{Result, retry};
 use parking_lot::Mutex;
@@ -21,6 +20,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use testkit::process::{Servers, check_log, free_addresses};
 
 const HOSTS: usize = 4;
 const REGISTERS: u64 = 32;
@@ -154,12 +154,12 @@ struct Hosts<'a> {
     dir: &'a Path,
     addresses: &'a [SocketAddr],
     proxies: BTreeMap<(usize, usize), Proxy>,
-    processes: Vec<Option<Process>>,
+    processes: Servers<usize>,
 }
 
 impl<'a> Hosts<'a> {
     fn start(server: Server, dir: &'a Path, addresses: &'a [SocketAddr]) -> Result<Self> {
-        let (listen, processes) = (free_addresses(HOSTS)?, (0..HOSTS).map(|_| None).collect());
+        let (listen, processes) = (free_addresses(HOSTS)?, Servers::default());
         let mut hosts = Self { server, dir, addresses, proxies: BTreeMap::new(), processes };
         for host in 0..HOSTS {
             let (id, address) = (host + 1, listen[host]);
@@ -179,15 +179,12 @@ impl<'a> Hosts<'a> {
 
     /// Kills the host if it runs, and starts it.
     fn restart(&mut self, host: usize) -> Result {
-        self.processes[host] = None;
         let (id, address, bytes) = (host + 1, self.addresses[host], KEYS_PER_RANGE * fillers::VALUE_BYTES);
         let flags = self.server.flags(id);
         let arguments = format!("--config host-{id}.toml {flags} --listen {address} --split-bytes {bytes}");
         let (mut command, log) =
             (Command::new(sibling(self.server.program())?), self.dir.join(format!("host-{id}.log")));
-        self.processes[host] =
-            Some(Process::spawn(command.args(arguments.split(' ')).current_dir(self.dir), Some(&log))?);
-        Ok(())
+        Ok(self.processes.start(host, command.args(arguments.split(' ')).current_dir(self.dir), Some(&log))?)
     }
 
     fn isolate(&self, host: usize, held: bool) {
@@ -197,27 +194,23 @@ impl<'a> Hosts<'a> {
         }
     }
 
-    fn signal(&mut self, host: usize, signal: Signal) -> Result {
-        Ok(self.processes[host].as_mut().ok_or("the host is down")?.signal(signal)?)
-    }
-
     /// Injects one fault, and ends it.
     fn fault(&mut self, rng: &mut Rng) -> Result {
         let (host, lasts) = (rng.below(HOSTS as u64) as usize, Duration::from_millis(rng.between(200, 4_000)));
         match rng.below(7) {
             0 => {
-                self.processes.fill_with(|| None);
+                self.processes.kill(0..HOSTS);
                 (0..HOSTS).try_for_each(|host| self.restart(host))
             }
             1 | 2 => {
-                self.processes[host] = None;
+                self.processes.kill([host]);
                 std::thread::sleep(lasts);
                 self.restart(host)
             }
             3 | 4 => {
-                self.signal(host, Signal::STOP)?;
+                self.processes.signal(host, Signal::STOP)?;
                 std::thread::sleep(lasts);
-                self.signal(host, Signal::CONT)
+                Ok(self.processes.signal(host, Signal::CONT)?)
             }
             _ => {
                 self.isolate(host, true);

@@ -1,15 +1,14 @@
 //! Starts, kills and monitors three server processes.
 
 use longboat_examples::client::{Client, Reply};
-use longboat_examples::drivers::process::{Process, free_addresses};
 use longboat_examples::drivers::programs::sibling;
-use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use testkit::process::{Process, Servers, free_addresses};
 
 pub(crate) const HOSTS: usize = 3;
 /// The time a cluster has to become available.
@@ -49,7 +48,6 @@ impl Stats {
 struct Host {
     id: u64,
     resp: SocketAddr,
-    process: Option<Process>,
     /// The totals of this host's earlier processes.
     before: Stats,
     /// The current process's statistics at the last poll.
@@ -66,6 +64,7 @@ pub(crate) struct Cluster {
     members: String,
     plan: Plan,
     hosts: Vec<Host>,
+    servers: Servers,
 }
 
 /// One more process, outside of a cluster. Dropping it kills it.
@@ -113,13 +112,13 @@ impl Cluster {
         let host = |(id, port): (u64, &u16)| Host {
             id,
             resp: SocketAddr::from(([127, 0, 0, 1], *port)),
-            process: None,
             before: Stats::default(),
             now: Stats::default(),
         };
         let hosts = ids.into_iter().zip(&resp).map(host).collect();
         let members = ids.map(|id| id.to_string()).join(",");
-        let mut cluster = Self { binary, dir: dir.to_owned(), peers: peers.join(","), members, plan, hosts };
+        let (peers, servers) = (peers.join(","), Servers::default());
+        let mut cluster = Self { binary, dir: dir.to_owned(), peers, members, plan, hosts, servers };
         for n in 0..HOSTS {
             cluster.start_host(n)?;
         }
@@ -132,15 +131,15 @@ impl Cluster {
 
     /// Restarts a killed host outside the cluster.
     pub(crate) fn restart_alone(&self, n: usize) -> Result<Alone, Box<dyn Error>> {
-        Ok(Alone { resp: self.hosts[n].resp, _process: self.spawn(n)? })
+        Ok(Alone { resp: self.hosts[n].resp, _process: Process::server(&mut self.command(n), None)? })
     }
 
     /// Returns any running host.
     pub(crate) fn running(&self) -> Option<usize> {
-        (0..HOSTS).find(|&n| self.hosts[n].process.is_some())
+        (0..HOSTS).find(|&n| self.servers.runs(self.hosts[n].id))
     }
 
-    fn spawn(&self, n: usize) -> std::io::Result<Process> {
+    fn command(&self, n: usize) -> Command {
         let plan = &self.plan;
         let id = self.hosts[n].id;
         let mut command = Command::new(&self.binary);
@@ -152,29 +151,20 @@ impl Cluster {
             .args(["--snapshot-entries", &plan.snapshot_entries.to_string()])
             .args(["--compaction-overhead", &plan.compaction_overhead.to_string()])
             .args(["--election-timeout", &plan.election_timeout_ms.to_string()]);
-        Process::spawn(&mut command, None)
+        command
     }
 
     pub(crate) fn start_host(&mut self, n: usize) -> Result<(), Box<dyn Error>> {
-        let process = self.spawn(n)?;
+        let mut command = self.command(n);
         let host = &mut self.hosts[n];
-        host.process = Some(process);
+        self.servers.start(host.id, &mut command, None)?;
         host.before = host.before.plus(std::mem::take(&mut host.now));
         Ok(())
     }
 
     /// Kills hosts with SIGKILL, all before any is waited for.
-    pub(crate) fn kill(&mut self, hosts: impl IntoIterator<Item = usize>) -> Result<(), Box<dyn Error>> {
-        let hosts: Vec<_> = hosts.into_iter().collect();
-        for &n in &hosts {
-            if let Some(process) = &mut self.hosts[n].process {
-                process.signal(Signal::KILL)?;
-            }
-        }
-        for &n in &hosts {
-            self.hosts[n].process = None;
-        }
-        Ok(())
+    pub(crate) fn kill(&mut self, hosts: impl IntoIterator<Item = usize>) {
+        self.servers.kill(hosts.into_iter().map(|n| self.hosts[n].id));
     }
 
     /// Waits until every host answers for every group.
@@ -199,19 +189,12 @@ impl Cluster {
 
     /// Fails if a host has exited unexpectedly.
     pub(crate) fn check_running(&mut self) -> Result<(), Box<dyn Error>> {
-        for (n, host) in self.hosts.iter_mut().enumerate() {
-            if let Some(process) = &mut host.process
-                && let Some(status) = process.exit_status()?
-            {
-                return Err(format!("host {} exited unexpectedly: {status}", n + 1).into());
-            }
-        }
-        Ok(())
+        self.servers.check_running()
     }
 
     /// Polls the statistics of every running host.
     pub(crate) fn poll_stats(&mut self) {
-        for host in self.hosts.iter_mut().filter(|host| host.process.is_some()) {
+        for host in self.hosts.iter_mut().filter(|host| self.servers.runs(host.id)) {
             if let Some(stats) = ask_figures(host.resp) {
                 host.now = stats;
             }

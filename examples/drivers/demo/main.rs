@@ -107,7 +107,7 @@ fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
 
     progress.say("killing and restarting all hosts");
     cluster.poll_stats();
-    cluster.kill(0..HOSTS)?;
+    cluster.kill(0..HOSTS);
     for n in 0..HOSTS {
         cluster.start_host(n)?;
     }
@@ -177,7 +177,7 @@ fn run_script(cluster: &mut Cluster, load: &Load, progress: &mut Progress) -> Re
         match step {
             Step::KillFirst => {
                 progress.say("kill -9 host 1");
-                cluster.kill([0])?;
+                cluster.kill([0]);
             }
             Step::RestartFirst => {
                 progress.say("restarting host 1");
@@ -187,7 +187,7 @@ fn run_script(cluster: &mut Cluster, load: &Load, progress: &mut Progress) -> Re
                 let (leader, led) = (cluster.busiest_leader(), cluster.stats(cluster.busiest_leader()).groups_led);
                 caught_up = cluster.stats(0).snapshots_installed;
                 progress.say(&format!("kill -9 host {}, which leads {led} groups", leader + 1));
-                cluster.kill([leader])?;
+                cluster.kill([leader]);
             }
             Step::End => {}
         }
@@ -209,7 +209,7 @@ fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
         // Vary the kill time relative to the hosts' periodic work.
         std::thread::sleep(Duration::from_millis(1_000 + 137 * (round as u64 % 8)));
         cluster.poll_stats();
-        cluster.kill(0..HOSTS)?;
+        cluster.kill(0..HOSTS);
         let written = load.finish();
         for n in 0..HOSTS {
             cluster.start_host(n)?;

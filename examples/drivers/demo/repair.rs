@@ -42,7 +42,7 @@ pub(crate) fn repair(options: &Options) -> Result<u64, Box<dyn Error>> {
     progress.say(&format!("verified {} exports, {bytes} bytes", exported.len()));
 
     progress.say("kill -9 all hosts; deleting host 2's directory and treating host 3 as lost");
-    old.kill(0..HOSTS)?;
+    old.kill(0..HOSTS);
     std::fs::remove_dir_all(dir.path().join("host-2"))?;
     let imported = import_all(dir.path(), &exported)?;
     progress.say(&format!("{imported} replicas imported; starting hosts 1, 4 and 5"));

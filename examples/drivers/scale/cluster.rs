@@ -4,15 +4,14 @@ use crate::connection::{Connection, integer};
 use crate::server::Server;
 use crate::{Options, ranges};
 use longboat::AdminClient;
-use longboat_examples::drivers::process::{Process, check_log, free_addresses};
 use longboat_examples::drivers::programs::{longboat, sibling};
 use longboat_examples::drivers::{DEADLINE, Result, retry};
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use testkit::process::{Servers, check_log, free_addresses};
 
 /// Frequent snapshots, so that moves and the change stream meet compacted logs.
 const SNAPSHOT_FLAGS: &str = "--snapshot-entries 100 --compaction-overhead 10";
@@ -32,7 +31,6 @@ pub(crate) enum Origin {
 struct Host {
     raft: SocketAddr,
     resp: SocketAddr,
-    process: Option<Process>,
 }
 
 /// The processes. Dropping it kills them.
@@ -45,16 +43,18 @@ pub(crate) struct Cluster {
     initial_groups: u16,
     on_disk: bool,
     hosts: BTreeMap<u64, Host>,
+    servers: Servers,
 }
 
 impl Cluster {
     /// Assigns addresses, and starts no host.
     pub(crate) fn new(dir: &Path, options: &Options, origin: Origin, founders: &[u64], others: &[u64]) -> Result<Self> {
         let addresses = free_addresses(2 * (founders.len() + others.len()))?;
-        let hosts = addresses.chunks(2).map(|at| Host { raft: at[0], resp: at[1], process: None });
+        let hosts = addresses.chunks(2).map(|at| Host { raft: at[0], resp: at[1] });
         let hosts = founders.iter().chain(others).copied().zip(hosts).collect();
         let Options { server, groups: initial_groups, on_disk, .. } = *options;
-        Ok(Self { dir: dir.to_owned(), server, origin, founders: founders.to_vec(), initial_groups, on_disk, hosts })
+        let (founders, servers) = (founders.to_vec(), Servers::default());
+        Ok(Self { dir: dir.to_owned(), server, origin, founders, initial_groups, on_disk, hosts, servers })
     }
 
     pub(crate) fn server(&self) -> Server {
@@ -74,7 +74,7 @@ impl Cluster {
             let mut command = Command::new(sibling(program)?);
             command.args(flags.split(' ')).current_dir(&self.dir);
             command.env("RUST_LOG", std::env::var_os("RUST_LOG").unwrap_or_else(|| "info".into()));
-            self.host(id).process = Some(Process::spawn(&mut command, Some(&self.log(id)))?);
+            self.servers.start(id, &mut command, Some(&self.log(id)))?;
         }
         ids.iter().try_for_each(|&id| {
             let mut connection = Connection::new(&[self.address(id)]);
@@ -83,7 +83,7 @@ impl Cluster {
     }
 
     fn sharded_kv_flags(&self, id: u64) -> String {
-        let Host { raft, resp, .. } = &self.hosts[&id];
+        let Host { raft, resp } = &self.hosts[&id];
         let common = format!("--host-id {id} --data data-{id} --resp {resp} --insecure {SNAPSHOT_FLAGS}");
         if !self.founders.contains(&id) {
             return format!("{common} --listen {raft} --join {}", self.hosts[&self.founders[0]].raft);
@@ -122,9 +122,9 @@ impl Cluster {
 
     /// Kills hosts with SIGKILL, all before any is waited for. Fails if a host had already exited.
     pub(crate) fn kill(&mut self, ids: &[u64]) -> Result {
-        self.check_running()?;
-        let mut processes: Vec<_> = ids.iter().filter_map(|&id| self.host(id).process.take()).collect();
-        Ok(processes.iter_mut().try_for_each(|process| process.signal(Signal::KILL))?)
+        self.servers.check_running()?;
+        self.servers.kill(ids.iter().copied());
+        Ok(())
     }
 
     /// Stops a decommissioned host, which must have no replica left, and deletes its data.
@@ -133,7 +133,7 @@ impl Cluster {
             replicas if replicas.is_empty() => Ok(()),
             replicas => Err(format!("it still has {replicas:?}").into()),
         })?;
-        let status = self.host(id).process.take().ok_or("the host is not running")?.terminate()?;
+        let status = self.servers.terminate(id)?;
         if !status.success() {
             return Err(format!("host {id} did not shut down cleanly: {status}").into());
         }
@@ -177,7 +177,7 @@ impl Cluster {
 
     /// Repeats `attempt` until it succeeds, but fails at once if a host exits.
     pub(crate) fn wait<T>(&mut self, goal: &str, mut attempt: impl FnMut(&Self) -> Result<T>) -> Result<T> {
-        retry(goal, || match self.check_running() {
+        retry(goal, || match self.servers.check_running() {
             Ok(()) => attempt(self).map(Ok),
             Err(error) => Ok(Err(error)),
         })?
@@ -187,20 +187,11 @@ impl Cluster {
     pub(crate) fn check_health(&mut self) -> Result {
         let logs = self.hosts.keys().map(|&id| self.log(id));
         logs.filter(|log| log.exists()).try_for_each(|log| check_log(&log))?;
-        self.check_running()
-    }
-
-    fn check_running(&mut self) -> Result {
-        for (id, host) in &mut self.hosts {
-            if let Some(status) = host.process.as_mut().map_or(Ok(None), Process::exit_status)? {
-                return Err(format!("host {id} exited unexpectedly: {status}").into());
-            }
-        }
-        Ok(())
+        self.servers.check_running()
     }
 
     pub(crate) fn running(&self) -> Vec<u64> {
-        self.hosts.iter().filter(|(_, host)| host.process.is_some()).map(|(&id, _)| id).collect()
+        self.hosts.keys().copied().filter(|&id| self.servers.runs(id)).collect()
     }
 
     /// Returns a host's address for clients.
@@ -215,10 +206,6 @@ impl Cluster {
 
     pub(crate) fn running_addresses(&self) -> Vec<SocketAddr> {
         self.running().into_iter().map(|id| self.address(id)).collect()
-    }
-
-    fn host(&mut self, id: u64) -> &mut Host {
-        self.hosts.get_mut(&id).expect("a host of this cluster")
     }
 
     fn log(&self, id: u64) -> PathBuf {

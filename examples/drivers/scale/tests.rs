@@ -12,12 +12,12 @@ use crate::slot_map;
 use crate::workload::Workload;
 use longboat_examples::client::Reply;
 use longboat_examples::drivers::history::{self, ABSENT, Operation};
-use longboat_examples::drivers::process::check_log;
 use longboat_examples::drivers::{Result, retry};
 use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
 use std::path::Path;
 use std::sync::Arc;
+use testkit::process::check_log;
 
 /// Starts a server with one host and one group.
 fn server(dir: &Path) -> Server {

@@ -28,7 +28,7 @@ fn settings(host_id: u64, peers: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Sett
 
 /// A free address for each of the hosts 1 to `count`.
 pub(crate) fn free_addresses(count: u64) -> BTreeMap<u64, SocketAddr> {
-    (1..).zip(longboat_examples::drivers::process::free_addresses(count as usize).unwrap()).collect()
+    (1..).zip(testkit::process::free_addresses(count as usize).unwrap()).collect()
 }
 
 struct Cluster {

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use longboat::{DiskMachine, Index, StopSignal};
 use longboat_examples::disk::{DiskKv, Question, Shown};
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
+use testkit::Process;
 
 const KILLS: u64 = 12;
 
@@ -39,17 +39,16 @@ fn killed_at_any_moment_it_loses_nothing_and_applies_nothing_twice() {
     let data = TempDir::new().unwrap();
     let (mut acknowledged, mut next) = (Vec::new(), 0u64);
     for _ in 0..KILLS {
-        let mut child = disk_kv(data.path()).args(["load", &next.to_string()]).stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut child = Process::spawn(disk_kv(data.path()).args(["load", &next.to_string()]).stdout(Stdio::piped()));
+        let mut lines = child.take_lines();
         // Killed after some acknowledgements, and then a moment that is not theirs; the rest of what it said counts as well.
         let count = 1 + rng.below(3_000);
         for _ in 0..count {
-            acknowledged.push(lines.next().expect("it goes on until it is killed").unwrap().parse::<u64>().unwrap());
+            acknowledged.push(lines.next().expect("it goes on until it is killed").parse::<u64>().unwrap());
         }
         std::thread::sleep(Duration::from_micros(rng.below(3_000)));
-        child.kill().unwrap();
-        acknowledged.extend(lines.map_while(Result::ok).filter_map(|line| line.parse::<u64>().ok()));
-        child.wait().unwrap();
+        drop(child);
+        acknowledged.extend(lines.filter_map(|line| line.parse::<u64>().ok()));
         next = acknowledged.iter().max().unwrap() + 1_000;
     }
     let found = dump(data.path());

@@ -2,7 +2,6 @@
 
 use crate::cluster::{TIMEOUT, free_addresses, until};
 use longboat_examples::client::{Client, Reply};
-use rustix::process::{Pid, Signal, kill_process};
 use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -20,8 +19,8 @@ fn serves_and_ends_on_sigterm(output: OwnedFd) {
         Client::connect(addresses[&2], TIMEOUT).ok()?.ask(&[b"SET", b"key", b"value"]).ok()
     };
     until("a write", write, |reply| *reply == Some(Reply::Simple("OK".into())));
-    kill_process(Pid::from_child(&host.0), Signal::TERM).unwrap();
-    assert!(until("the exit", || host.0.try_wait().unwrap(), Option::is_some).unwrap().success());
+    assert_eq!(host.exit_status().unwrap(), None);
+    assert!(host.terminate().unwrap().success());
 }
 
 #[test]

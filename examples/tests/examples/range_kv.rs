@@ -1,6 +1,5 @@
 //! `range_kv` as a process: bad requests, lack of file descriptors, signals, and the pairing of its two directories.
 
-use longboat_examples::drivers::process::{Process, free_addresses};
 use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -8,6 +7,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
+use testkit::process::{Process, free_addresses};
 use testkit::{TIMEOUT, assert_has, copy_dir, temp_dir, until, wait_for};
 
 const DONE: &str = "\"Done\"\n";
@@ -55,7 +55,7 @@ impl Site {
         command.args(["-c", &format!("{shell} && exec \"$@\""), "sh", env!("CARGO_BIN_EXE_range_kv")]);
         command.args(flags.split(' ')).args(["--split-bytes", "2000"]).current_dir(&self.dir);
         fs::write(&log, "").unwrap();
-        Process::spawn(&mut command, Some(&log)).unwrap()
+        Process::server(&mut command, Some(&log)).unwrap()
     }
 
     fn log(&self) -> String {

@@ -1,8 +1,8 @@
 //! The `range_redis` server, as a Redis client sees it.
 
 use longboat_examples::client::{Client, Reply};
-use longboat_examples::drivers::process::{Process, check_log, free_addresses};
 use std::process::Command;
+use testkit::process::{Process, check_log, free_addresses};
 use testkit::{TIMEOUT, temp_dir, until, wait_for};
 
 const CONFIG: &str =
@@ -24,7 +24,7 @@ fn it_serves_redis_commands_across_ranges_and_a_restart() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
         let arguments = format!("--config host.toml --listen {address} --create 1 --split-bytes 2000");
         let process =
-            Process::spawn(command.args(arguments.split(' ')).current_dir(&dir), Some(&dir.path().join("log")));
+            Process::server(command.args(arguments.split(' ')).current_dir(&dir), Some(&dir.path().join("log")));
         let mut client = until("the server", || Client::connect(address, TIMEOUT).ok());
         wait_for("the store", || ask(&mut client, "GET missing") == Reply::Bulk(None));
         (process.unwrap(), client)
@@ -65,7 +65,7 @@ fn a_read_that_times_out_gets_one_error_that_asks_for_a_retry() {
     let arguments = format!("--config host.toml --listen {address} --timeout-ms 10");
     let mut command = Command::new(env!("CARGO_BIN_EXE_range_redis"));
     command.args(arguments.split(' ')).current_dir(&dir);
-    let _process = Process::spawn(&mut command, Some(&dir.path().join("log"))).unwrap();
+    let _process = Process::server(&mut command, Some(&dir.path().join("log"))).unwrap();
     let mut client = until("the server", || Client::connect(address, TIMEOUT).ok());
     let reply = ask(&mut client, "MGET a b");
     assert!(matches!(&reply, Reply::Error(error) if error.starts_with("TRYAGAIN timed out")), "{reply:?}");

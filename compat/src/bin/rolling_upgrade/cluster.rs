@@ -1,6 +1,6 @@
 //! Three processes that are started and stopped one by one, and keys that show what they serve.
 
-use super::{HOSTS, Process, Result, ask, counter, expect_level, free_addresses, retry};
+use super::{HOSTS, Result, Servers, ask, counter, expect_level, free_addresses, retry, server};
 use longboat_examples::client::Reply;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,7 +10,8 @@ use tempfile::TempDir;
 const KEYS: usize = 40;
 
 pub(super) struct Cluster {
-    pub(super) processes: [Option<Process>; HOSTS],
+    pub(super) processes: Servers<usize>,
+    /// A Raft address for each host, then a client address for each.
     addresses: Vec<SocketAddr>,
     /// The value of every key.
     pub(super) value: u64,
@@ -19,7 +20,8 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new() -> Result<Self> {
-        Ok(Self { processes: Default::default(), addresses: free_addresses()?, value: 0, dir: tempfile::tempdir()? })
+        let addresses = free_addresses(2 * HOSTS)?;
+        Ok(Self { processes: Servers::default(), addresses, value: 0, dir: tempfile::tempdir()? })
     }
 
     pub(super) fn resp(&self, host: usize) -> SocketAddr {
@@ -32,10 +34,8 @@ impl Cluster {
 
     /// Kills the host if it runs, and starts it with the first `peers` hosts as its peers.
     pub(super) fn start(&mut self, host: usize, binary: &str, peers: usize) -> Result {
-        self.processes[host] = None;
-        let process = Process::spawn(binary, self.dir.path(), host, &self.addresses[..peers], self.resp(host))?;
-        self.processes[host] = Some(process);
-        Ok(())
+        let mut command = server(binary, self.dir.path(), host, &self.addresses[..peers], self.resp(host));
+        Ok(self.processes.start(host, &mut command, None)?)
     }
 
     pub(super) fn write_and_read(&mut self, writer: usize, reader: usize) -> Result {

@@ -21,7 +21,7 @@ fn finalize(old: &str, new: &str, old_level: u32) -> Result {
             cluster.expect_error(1, &command.split(' ').collect::<Vec<_>>(), "needs a finalized upgrade")?;
         }
     }
-    cluster.processes[0] = None;
+    cluster.processes.kill([0]);
     cluster.expect_error(1, &FINALIZE, "host 1 is not connected")?;
     println!("new hosts work with an old one, which blocks finalization whether it is up or down");
 
@@ -38,9 +38,8 @@ fn finalize(old: &str, new: &str, old_level: u32) -> Result {
     cluster.start(2, new, HOSTS)?;
     retry("finalization", || ask(cluster.resp(0), &FINALIZE))?;
     cluster.start(0, old, HOSTS)?;
-    let process = cluster.processes[0].as_mut().expect("started");
     retry("the old binary to refuse the store", || {
-        Ok(process.0.try_wait()?.filter(|s| !s.success()).ok_or("it has not failed")?)
+        Ok(cluster.processes.exit_status(0)?.filter(|s| !s.success()).ok_or("it has not failed")?)
     })?;
     cluster.start(0, new, HOSTS)?;
     cluster.expect_finalized(1)?;
@@ -48,14 +47,14 @@ fn finalize(old: &str, new: &str, old_level: u32) -> Result {
 
     cluster.start(2, old, HOSTS)?;
     cluster.expect_refused(2)?;
-    cluster.processes[2] = None;
+    cluster.processes.kill([2]);
     let aside = cluster.dir.path().join("aside");
     fs::remove_dir(&obstacle).and_then(|()| fs::rename(cluster.data(2), &aside))?;
     cluster.start(2, old, HOSTS)?;
     cluster.expect_refused(2)?;
     println!("the old binary is refused, both rolled back during finalization and wiped");
 
-    cluster.processes[2] = None;
+    cluster.processes.kill([2]);
     fs::remove_dir_all(cluster.data(2)).and_then(|()| fs::rename(&aside, cluster.data(2)))?;
     cluster.start(2, new, HOSTS)?;
     cluster.write_and_read(0, 2)?;

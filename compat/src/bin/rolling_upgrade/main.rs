@@ -16,14 +16,13 @@ mod rollback;
 
 use longboat::FEATURE_LEVEL;
 use longboat_examples::client::{Client, Reply};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-
-type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
+use std::time::Duration;
+use testkit::process::{DEADLINE, Result, Servers, free_addresses, retry};
 
 const HOSTS: usize = 3;
 const GROUPS: usize = 4;
@@ -33,8 +32,6 @@ const WRITES: usize = 1_000;
 /// The feature level of the catalog.
 const CATALOG_LEVEL: u32 = 2;
 const FINALIZE: [&str; 2] = ["LONGBOAT", "FINALIZE"];
-/// Turns a hang into a failure.
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().collect();
@@ -56,9 +53,9 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
         return Err(format!("{old} and {new} are the same binary").into());
     }
     let dir = tempfile::tempdir()?;
-    let addresses = free_addresses()?;
+    let addresses = free_addresses(2 * HOSTS)?;
     let (raft, resp) = addresses.split_at(HOSTS);
-    let spawn = |host: usize, binary: &str| Process::spawn(binary, dir.path(), host, raft, resp[host]);
+    let command = |host: usize, binary: &str| server(binary, dir.path(), host, raft, resp[host]);
     let load = Load::default();
     let expect_levels = |level| (0..HOSTS).try_for_each(|host| expect_level(dir.path(), host, level));
     let verify_all = || -> Result<usize> {
@@ -67,7 +64,8 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
         resp.iter().try_for_each(|&address| verify(address, &keys)).map(|()| keys.len())
     };
     let roll = || -> Result {
-        let mut processes = (0..HOSTS).map(|host| spawn(host, old)).collect::<Result<Vec<_>>>()?;
+        let mut processes = Servers::default();
+        (0..HOSTS).try_for_each(|host| processes.start(host, &mut command(host, old), None))?;
         load.wait_for_writes(None)?;
         expect_levels(old_level)?;
         if old_level >= 1 {
@@ -78,9 +76,9 @@ fn run(old: &str, new: &str, old_level: u32) -> Result {
             retry("the catalog", || longboat(old, dir.path(), "cluster init"))?;
         }
         for (step, (host, binary)) in [(0, new), (1, new), (0, old), (2, new), (0, new)].into_iter().enumerate() {
-            drop(processes.remove(host));
+            processes.kill([host]);
             load.wait_for_writes(Some(host))?;
-            processes.insert(host, spawn(host, binary)?);
+            processes.start(host, &mut command(host, binary), None)?;
             let id = (host + 1).to_string();
             retry(&format!("host {id} to install a snapshot"), || match counter(resp[host], "snapshots_installed")? {
                 0 => Err("none installed".into()),
@@ -157,36 +155,14 @@ fn longboat_at(server: &str, dir: &Path, host: usize, arguments: &str) -> Result
     if output.status.success() { Ok(said) } else { Err(format!("`longboat {arguments}` failed: {said}").into()) }
 }
 
-/// A Raft address for each host, then a client address for each.
-fn free_addresses() -> std::io::Result<Vec<SocketAddr>> {
-    let listeners = (0..2 * HOSTS).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
-    listeners.into_iter().map(|l| l.local_addr()).collect()
-}
-
-/// A server process, killed with SIGKILL when dropped.
-struct Process(Child);
-
-impl Process {
-    fn spawn(binary: &str, dir: &Path, host: usize, raft: &[SocketAddr], resp: SocketAddr) -> Result<Self> {
-        let peers: Vec<_> = raft.iter().zip(1..).map(|(address, id)| format!("{id}={address}")).collect();
-        let id = (host + 1).to_string();
-        let child = Command::new(binary)
-            .args(["--host-id", &id, "--peers", &peers.join(","), "--resp", &resp.to_string()])
-            .args(["--groups", &GROUPS.to_string(), "--snapshot-entries", "100", "--compaction-overhead", "20"])
-            .args(["--die-with-parent", "--data"])
-            .arg(dir.join(id))
-            .stdout(Stdio::null())
-            .spawn()?;
-        Ok(Self(child))
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        if let Err(error) = self.0.kill().and_then(|()| self.0.wait()) {
-            eprintln!("cannot kill process {}: {error}", self.0.id());
-        }
-    }
+/// The command that runs a host with the peers in `raft`.
+fn server(binary: &str, dir: &Path, host: usize, raft: &[SocketAddr], resp: SocketAddr) -> Command {
+    let peers: Vec<_> = raft.iter().zip(1..).map(|(address, id)| format!("{id}={address}")).collect();
+    let (id, mut command) = ((host + 1).to_string(), Command::new(binary));
+    command.args(["--host-id", &id, "--peers", &peers.join(","), "--resp", &resp.to_string()]);
+    command.args(["--groups", &GROUPS.to_string(), "--snapshot-entries", "100", "--compaction-overhead", "20"]);
+    command.arg("--data").arg(dir.join(id));
+    command
 }
 
 /// Clients that write unique keys, each with itself as the value.
@@ -202,7 +178,7 @@ impl Load {
         let mut connection = None;
         for n in (0u64..).take_while(|_| !self.stop.load(Ordering::Relaxed)) {
             let key = format!("{client}:{n}");
-            connection = connection.or_else(|| Client::connect(address, TIMEOUT).ok());
+            connection = connection.or_else(|| Client::connect(address, DEADLINE).ok());
             let reply = connection.as_mut().map(|c: &mut Client| c.ask(&[b"SET", key.as_bytes(), key.as_bytes()]));
             if matches!(reply, Some(Ok(Reply::Simple(ok))) if ok == "OK") {
                 self.acknowledged.lock().expect("not poisoned")[client % HOSTS].push(key);
@@ -264,21 +240,8 @@ fn counter(address: SocketAddr, name: &str) -> Result<u64> {
 
 fn ask(address: SocketAddr, command: &[&str]) -> Result<Reply> {
     let args: Vec<_> = command.iter().map(|word| word.as_bytes()).collect();
-    match Client::connect(address, TIMEOUT)?.ask(&args)? {
+    match Client::connect(address, DEADLINE)?.ask(&args)? {
         Reply::Error(error) => Err(error.into()),
         reply => Ok(reply),
-    }
-}
-
-fn retry<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let start = Instant::now();
-    loop {
-        match attempt() {
-            Ok(value) => return Ok(value),
-            Err(error) if start.elapsed() > TIMEOUT => {
-                return Err(format!("timed out waiting for {what}: {error}").into());
-            }
-            Err(_) => std::thread::sleep(Duration::from_millis(50)),
-        }
     }
 }

@@ -15,12 +15,12 @@ pub(super) fn run(old: &str, new: &str, old_level: u32) -> Result {
     retry("a complete backup", || longboat(new, &dir, "cluster backup --to backup"))?;
     let backed_up = cluster.value;
     let restore = |cluster: &mut Cluster, host: usize, binary: &str, epoch: u64| {
-        cluster.processes[host] = None;
+        cluster.processes.kill([host]);
         longboat_at(binary, &dir, host, &format!("restore --from backup --host-id {} --epoch {epoch}", host + 1))
     };
     let roll_back = |cluster: &mut Cluster, binaries: &[&str], epoch: u64| -> Result {
         cluster.write_and_read(0, 2)?;
-        cluster.processes.fill_with(|| None);
+        cluster.processes.kill(0..HOSTS);
         binaries.iter().enumerate().try_for_each(|(host, binary)| restore(cluster, host, binary, epoch).map(drop))?;
         binaries.iter().enumerate().try_for_each(|(host, binary)| cluster.start(host, binary, HOSTS))?;
         cluster.value = backed_up;

@@ -4,8 +4,9 @@
 use longboat::driven::Rng;
 use longboat_examples::drivers::{DEADLINE, Result};
 use rustix::process::Pid;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use testkit::Process;
 
 /// Parts of the names of the engine's worker threads.
 const WORKERS: [&str; 5] = ["-core", "-poll", "-step", "-apply", "-log"];
@@ -13,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A running `strace`. Dropping it ends the delays, also those in progress.
 #[derive(Debug)]
-pub(super) struct Tracer(Child);
+pub(super) struct Tracer(Process);
 
 impl Tracer {
     /// Delays every sync of a process.
@@ -51,21 +52,13 @@ impl Tracer {
             &format!("inject={calls}:delay_enter={}", delay.as_micros()),
         ]);
         let child = command.stdin(Stdio::null()).spawn().map_err(|error| format!("cannot run strace: {error}"))?;
-        let (mut tracer, began) = (Self(child), Instant::now());
+        let (mut tracer, began) = (Self(Process(child)), Instant::now());
         while std::fs::read_to_string(format!("/proc/{thread}/status"))?.contains("TracerPid:\t0\n") {
-            if tracer.0.try_wait()?.is_some() || began.elapsed() > DEADLINE {
+            if tracer.0.exit_status()?.is_some() || began.elapsed() > DEADLINE {
                 return Err("strace cannot attach to the server".into());
             }
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(tracer)
-    }
-}
-
-impl Drop for Tracer {
-    fn drop(&mut self) {
-        if let Err(error) = self.0.kill().and_then(|()| self.0.wait()) {
-            eprintln!("cannot kill strace: {error}");
-        }
     }
 }

@@ -2,7 +2,6 @@
 
 use crate::hosts::GROUPS;
 use longboat_examples::client::{Client, Reply};
-use longboat_examples::drivers::process::{Process, check_log, free_addresses};
 use longboat_examples::drivers::programs::{longboat, sibling};
 use longboat_examples::drivers::{DEADLINE, Result, retry};
 use rustix::process::Signal;
@@ -13,24 +12,15 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use testkit::process::{Servers, check_log, free_addresses};
 
 struct Host {
     raft: SocketAddr,
     resp: SocketAddr,
     metrics: SocketAddr,
     tls_mode: Option<&'static str>,
-    process: Option<Process>,
     /// An old build does not handle SIGTERM.
     is_old: bool,
-}
-
-impl Host {
-    fn terminate(&mut self) -> Result {
-        let Some(process) = self.process.take() else { return Ok(()) };
-        let status = process.terminate()?;
-        let expected = status.success() || (self.is_old && status.signal() == Some(Signal::TERM.as_raw()));
-        if expected { Ok(()) } else { Err(format!("a host ended with {status}").into()) }
-    }
 }
 
 /// How the configuration files name the other hosts.
@@ -44,22 +34,16 @@ pub(super) enum Addressing {
 pub(super) struct Cluster {
     dir: PathBuf,
     hosts: BTreeMap<u64, Host>,
+    servers: Servers,
     addressing: Addressing,
 }
 
 impl Cluster {
     pub(super) fn new(dir: &Path, ids: [u64; 3]) -> Result<Self> {
         let addresses = free_addresses(3 * ids.len())?;
-        let host = |at: &[SocketAddr]| Host {
-            raft: at[0],
-            resp: at[1],
-            metrics: at[2],
-            tls_mode: None,
-            process: None,
-            is_old: false,
-        };
+        let host = |at: &[SocketAddr]| Host { raft: at[0], resp: at[1], metrics: at[2], tls_mode: None, is_old: false };
         let hosts = ids.into_iter().zip(addresses.chunks(3).map(host)).collect();
-        Ok(Self { dir: dir.to_owned(), hosts, addressing: Addressing::Peers })
+        Ok(Self { dir: dir.to_owned(), hosts, servers: Servers::default(), addressing: Addressing::Peers })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -98,15 +82,22 @@ impl Cluster {
         let mut command = Command::new(program);
         command.args(flags.split(' ')).current_dir(&self.dir);
         command.args(["--resp", &self.hosts[&id].resp.to_string(), "--groups", &GROUPS.to_string()]);
-        let process = Process::spawn(&mut command, Some(&self.dir.join(format!("host-{id}.log"))))?;
-        let host = self.host(id);
-        (host.process, host.is_old) = (Some(process), is_old);
-        Ok(())
+        self.host(id).is_old = is_old;
+        Ok(self.servers.start(id, &mut command, Some(&self.dir.join(format!("host-{id}.log"))))?)
+    }
+
+    fn terminate(&mut self, id: u64) -> Result {
+        if !self.servers.runs(id) {
+            return Ok(());
+        }
+        let status = self.servers.terminate(id)?;
+        let expected = status.success() || (self.hosts[&id].is_old && status.signal() == Some(Signal::TERM.as_raw()));
+        if expected { Ok(()) } else { Err(format!("a host ended with {status}").into()) }
     }
 
     /// Stops a host with SIGTERM, starts this build, and waits until it is ready.
     pub(super) fn restart(&mut self, id: u64) -> Result {
-        self.host(id).terminate()?;
+        self.terminate(id)?;
         self.start(id)?;
         retry(&format!("host {id} to be ready"), || {
             let mut stream = TcpStream::connect(self.hosts[&id].metrics)?;
@@ -120,9 +111,9 @@ impl Cluster {
     }
 
     /// Stops all hosts, and fails if one of them has logged an error.
-    pub(super) fn stop(self) -> Result {
-        for (id, mut host) in self.hosts {
-            host.terminate()?;
+    pub(super) fn stop(mut self) -> Result {
+        for id in Vec::from_iter(self.hosts.keys().copied()) {
+            self.terminate(id)?;
             check_log(&self.dir.join(format!("host-{id}.log")))?;
         }
         Ok(())
