@@ -10,9 +10,9 @@ use longboat_bench::report::{Report, figures};
 use longboat_bench::scenarios::busy_neighbour::{self, BusyNeighbourReport};
 use longboat_bench::scenarios::clients::{self, ClientsReport};
 use longboat_bench::scenarios::contrast::Scenario;
-use longboat_bench::scenarios::create::CreateReport;
 use longboat_bench::scenarios::failover::{self, FailoverReport};
 use longboat_bench::scenarios::gray::{self, GrayReport};
+use longboat_bench::scenarios::handover::{self, RollingRestartReport, TransferReport};
 use longboat_bench::scenarios::idle::IdleReport;
 use longboat_bench::scenarios::interference::InterferenceReport;
 use longboat_bench::scenarios::kill::KillReport;
@@ -21,13 +21,11 @@ use longboat_bench::scenarios::placement::{self, PlacementReport};
 use longboat_bench::scenarios::range_store::{self, RangeStoreReport};
 use longboat_bench::scenarios::ranges::{self, RangesReport};
 use longboat_bench::scenarios::replace::ReplaceReport;
-use longboat_bench::scenarios::restart::RestartReport;
-use longboat_bench::scenarios::rolling_restart::{self, RollingRestartReport};
+use longboat_bench::scenarios::restart::{CreateReport, RestartReport};
 use longboat_bench::scenarios::snapshot::SnapshotReport;
 use longboat_bench::scenarios::split::{self, SplitReport};
-use longboat_bench::scenarios::transfer::TransferReport;
 use longboat_bench::scenarios::{
-    all, contrast, create, idle, interference, journal, kill, links, replace, restart, snapshot, throughput, transfer,
+    all, contrast, idle, interference, journal, kill, links, replace, restart, snapshot, throughput,
 };
 use longboat_io::RealDisk;
 use longboat_logdb::{SharedLog, SharedLogConfig};
@@ -91,7 +89,7 @@ enum Command {
     #[command(after_long_help = JOURNAL_FIELDS)]
     Journal(Run<journal::Options>),
     /// Time the creation of many groups on three hosts, until each has completed a write.
-    Create(Run<create::Options>),
+    Create(Run<restart::CreateOptions>),
     /// Time the creation of groups through factories, and the moves of their empty replicas.
     Placement(Run<placement::Options>),
     /// Time a clean restart of three hosts with many groups, until each group has completed a write.
@@ -99,7 +97,7 @@ enum Command {
     /// Drain and restart three hosts in turn under load, and measure the clients' pauses (three host processes and a client).
     ///
     /// Requests go to any serving host and are not retried; one in four is a linearizable read. Leader balancing is on.
-    RollingRestart(Run<rolling_restart::Options>),
+    RollingRestart(Run<handover::RollingRestartOptions>),
     /// Measure the CPU time, memory and messages of idle groups, awake or quiesced.
     Idle(Run<idle::Options>),
     /// Run all scenarios, each in its own process (about ten minutes).
@@ -122,7 +120,7 @@ enum Command {
     /// Close one host and measure the effect on throughput and memory.
     DeadFollower(Run<contrast::Options>),
     /// Transfer the leadership of all groups to another host under load (three host processes and a client).
-    Transfer(Run<transfer::Options>),
+    Transfer(Run<handover::TransferOptions>),
     /// Replace one replica of every group under load, killing the caller half-way and resuming from another host
     /// (four host processes and a client).
     Replace(Run<replace::Options>),
@@ -348,11 +346,11 @@ fn run(command: Command) -> Result<(), BoxError> {
             std::fs::remove_dir_all(&store)?;
             run.print("journal", &report, journal::JournalReport::table)
         }),
-        Command::Create(run) => run.report("create", create::run, CreateReport::table),
+        Command::Create(run) => run.report("create", restart::create, CreateReport::table),
         Command::Placement(run) => run.report("placement", placement::run, PlacementReport::table),
         Command::Restart(run) => run.report("restart", restart::run, RestartReport::table),
         Command::RollingRestart(run) => run.in_dir(|options, dir| {
-            let Some(report) = rolling_restart::run(options, dir)? else { return Ok(()) };
+            let Some(report) = handover::rolling_restart(options, dir)? else { return Ok(()) };
             run.print("rolling-restart", &report, RollingRestartReport::table)?;
             if report.requests_failed == 0 { Ok(()) } else { Err("requests failed".into()) }
         }),
@@ -383,7 +381,7 @@ fn run(command: Command) -> Result<(), BoxError> {
             if report.lost == 0 { Ok(()) } else { Err("acknowledged proposals were lost".into()) }
         }),
         Command::Transfer(run) => run.in_dir(|options, dir| {
-            let Some(report) = transfer::run(options, dir)? else { return Ok(()) };
+            let Some(report) = handover::transfer(options, dir)? else { return Ok(()) };
             run.print("transfer", &report, TransferReport::table)?;
             if report.writes_failed == 0 { Ok(()) } else { Err("writes failed".into()) }
         }),

@@ -1,11 +1,11 @@
-//! Times the restart of three hosts with many groups and retained logs, until all groups have leaders and accept
-//! writes.
+//! Times the first start of many groups on three hosts (`create`), and their restart with retained logs (`restart`),
+//! until all have leaders and each has completed a write.
 
-use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, leader_of};
+use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, HOSTS, leader_of};
 use crate::harness::process;
 use crate::machines::counter::{Counter, Load};
 use crate::report::rows;
-use longboat::{Group, PendingBatch, RequestError};
+use longboat::{Group, RequestError};
 use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ pub struct Options {
     pub entries: u64,
 }
 
-/// The results of the benchmark. All times count from opening the first host.
+/// The results of `restart`. All times count from opening the first host.
 #[derive(Clone, Debug, Serialize)]
 pub struct RestartReport {
     /// Groups, each with three replicas.
@@ -79,7 +79,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<RestartReport, BoxError> {
 
     let (begun, cpu) = (Instant::now(), process::cpu_time());
     let cluster = Cluster::<Counter>::open(&config)?;
-    write(&cluster.groups[0], 1)?.wait()?;
+    write(&cluster.groups[..1], 1)?;
     let first_write = begun.elapsed();
     write_everywhere(&cluster, 1)?;
     let (all_written, cpu) = (begun.elapsed(), process::cpu_time() - cpu);
@@ -97,34 +97,74 @@ pub fn run(options: &Options, dir: &Path) -> Result<RestartReport, BoxError> {
     Ok(report)
 }
 
-/// A write under way, which can be retried.
-struct Write<'a> {
-    group: &'a [Group<Counter>; 3],
-    count: u64,
-    results: PendingBatch<u64>,
+/// What is created.
+#[derive(Clone, Debug, clap::Args)]
+pub struct CreateOptions {
+    /// Raft groups, each with a replica on each of the three hosts.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub groups: u32,
 }
 
-impl Write<'_> {
-    fn wait(mut self) -> Result<(), RequestError> {
-        for attempt in 1.. {
-            let failed = self.results.wait().into_iter().find_map(Result::err);
-            match failed {
-                None => return Ok(()),
-                Some(error) if attempt == ATTEMPTS => return Err(error),
-                Some(_) => self.results = call(self.group, self.count)?,
-            }
-        }
-        unreachable!("the last attempt returns")
+/// The results of `create`.
+#[derive(Clone, Debug, Serialize)]
+pub struct CreateReport {
+    /// Groups, each with three replicas.
+    pub groups: u32,
+    /// From the first call until all replicas were started on all hosts.
+    pub create_s: f64,
+    /// From the first call until all groups had leaders.
+    pub leaders_s: f64,
+    /// From the first call until every group had completed a write.
+    pub all_written_s: f64,
+    /// CPU time of the process from the first call to the last write, in seconds.
+    pub cpu_s: f64,
+    /// Memory per replica once each group has completed a write, in KiB.
+    pub rss_per_replica_kb: f64,
+    /// Bytes on the disk of all three hosts together, in MB.
+    pub disk_mb: f64,
+}
+
+impl CreateReport {
+    /// The report as a table.
+    pub fn table(&self) -> String {
+        let head = format!("create: {} groups on three hosts in this process, fsync on\n", self.groups);
+        let table = [
+            ("all replicas started after", format!("{:.2} s", self.create_s)),
+            ("all leaders elected after", format!("{:.2} s", self.leaders_s)),
+            ("all groups written after", format!("{:.2} s", self.all_written_s)),
+            ("CPU time", format!("{:.2} s", self.cpu_s)),
+            ("memory per replica", format!("{:.1} KB", self.rss_per_replica_kb)),
+            ("disk, all hosts", format!("{:.1} MB", self.disk_mb)),
+        ];
+        head + &rows(&table)
     }
 }
 
-fn call(group: &[Group<Counter>; 3], count: u64) -> Result<PendingBatch<u64>, RequestError> {
-    let leader = leader_of(group).unwrap_or(0);
-    group[leader].propose_batch(std::iter::repeat_n(Load::Sent(PAYLOAD), count as usize), TIMEOUT)
-}
-
-fn write(group: &[Group<Counter>; 3], count: u64) -> Result<Write<'_>, RequestError> {
-    Ok(Write { group, count, results: call(group, count)? })
+/// Creates the groups in directories under `dir`.
+///
+/// # Errors
+/// When the cluster can't be started or closed, or a write fails.
+pub fn create(options: &CreateOptions, dir: &Path) -> Result<CreateReport, BoxError> {
+    let (before, cpu) = (process::memory(), process::cpu_time());
+    let config = ClusterConfig { dir: dir.into(), groups: options.groups as usize, ..Default::default() };
+    let cluster = Cluster::<Counter>::start(&config)?;
+    let elected = Instant::now();
+    write_everywhere(&cluster, 1)?;
+    let written = cluster.elected + elected.elapsed();
+    let (after, cpu) = (process::memory(), process::cpu_time() - cpu);
+    let since_open = |at: Duration| (at - cluster.opened).as_secs_f64();
+    let report = CreateReport {
+        groups: options.groups,
+        create_s: since_open(cluster.started),
+        leaders_s: since_open(cluster.elected),
+        all_written_s: since_open(written),
+        cpu_s: cpu.as_secs_f64(),
+        rss_per_replica_kb: after.resident_kb.saturating_sub(before.resident_kb) as f64
+            / (HOSTS as f64 * f64::from(options.groups)),
+        disk_mb: cluster.disk_bytes() as f64 / 1e6,
+    };
+    cluster.close()?;
+    Ok(report)
 }
 
 /// Writes `count` entries to every group and waits until all are completed.
@@ -132,9 +172,23 @@ fn write(group: &[Group<Counter>; 3], count: u64) -> Result<Write<'_>, RequestEr
 /// # Errors
 /// When a write fails again and again.
 pub fn write_everywhere(cluster: &Cluster<Counter>, count: u64) -> Result<(), RequestError> {
-    let writes: Result<Vec<_>, _> = cluster.groups.iter().map(|group| write(group, count)).collect();
-    for write in writes? {
-        write.wait()?;
+    write(&cluster.groups, count)
+}
+
+fn write(groups: &[[Group<Counter>; HOSTS]], count: u64) -> Result<(), RequestError> {
+    let propose = |group: &[Group<Counter>; HOSTS]| {
+        let commands = std::iter::repeat_n(Load::Sent(PAYLOAD), count as usize);
+        group[leader_of(group).unwrap_or(0)].propose_batch(commands, TIMEOUT)
+    };
+    let batches = groups.iter().map(propose).collect::<Result<Vec<_>, _>>()?;
+    for (group, mut batch) in groups.iter().zip(batches) {
+        for attempt in 1.. {
+            match batch.wait().into_iter().find_map(Result::err) {
+                None => break,
+                Some(error) if attempt == ATTEMPTS => return Err(error),
+                Some(_) => batch = propose(group)?,
+            }
+        }
     }
     Ok(())
 }
