@@ -60,7 +60,8 @@ write_fixture() {
     # A name of its own, since later commits have a write_fixture already.
     generator=$old/examples/src/bin/fixture_generator
     trap 'rm -rf "$scratch" "$generator"' EXIT
-    cp -RT compat/src/bin/write_fixture "$generator"
+    cp -RT compat/tests/fixtures "$generator"
+    mv "$generator/write_fixture.rs" "$generator/main.rs"
     cargo_old "$scratch" build --bin fixture_generator
     mkdir "$scratch/data"
     (cd "$scratch/data" && ../release/fixture_generator "$PWD")

@@ -5,7 +5,6 @@
 
 pub mod client;
 pub mod disk;
-#[path = "../drivers/common/mod.rs"]
 pub mod drivers;
 pub mod host;
 pub mod kv;

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
-#[path = "examples/power.rs"]
 mod power;
 
 use longboat::plant;

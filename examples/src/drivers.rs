@@ -1,4 +1,4 @@
-//! Code that the test programs in `drivers/` share: client loads and their checks.
+//! Code that the test programs in `examples/drivers` share: client loads and their checks.
 
 pub mod history;
 pub mod programs;
