@@ -3,8 +3,6 @@
 //! Memory must be allocated per batch, not per proposal: doubling the batch size adds almost no allocations. This is a
 //! separate binary because it counts for the whole process.
 
-mod counting_allocator;
-
 use counting_allocator::process_allocations;
 use longboat_bench::harness::cluster::{Cluster, ClusterConfig, leader_of};
 use longboat_bench::machines::counter::{Counter, Load};

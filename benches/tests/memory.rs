@@ -3,8 +3,6 @@
 //! An idle group must use little memory, even if it was once busy. RocksDB uses another allocator and is not counted;
 //! its share does not grow with quiesced groups. This is a separate binary because it counts for the whole process.
 
-mod counting_allocator;
-
 use counting_allocator::live_bytes;
 use longboat_bench::harness::cluster::{Cluster, ClusterConfig};
 use longboat_bench::machines::counter::Counter;

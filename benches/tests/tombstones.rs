@@ -1,7 +1,5 @@
 //! Measures the heap that deleted groups retain. This is a separate binary because it counts for the whole process.
 
-mod counting_allocator;
-
 use counting_allocator::live_bytes;
 use longboat::*;
 use longboat_bench::machines::counter::Counter;

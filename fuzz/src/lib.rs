@@ -1,9 +1,6 @@
 //! Memory limits and input files for the fuzz targets, and the bodies of those targets that the ordinary tests replay.
 #![allow(dead_code, reason = "the test harnesses have more than the targets use")]
 
-#[path = "../../benches/tests/counting_allocator/mod.rs"]
-mod counting_allocator;
-
 #[path = "../../raft/tests/scenarios/anything.rs"]
 mod anything;
 #[path = "../../raft/tests/scenarios/cluster.rs"]

@@ -48,6 +48,7 @@ pub(crate) fn check_size(bytes: u64) -> Result<(), String> {
     Ok(())
 }
 
-pub(crate) fn printable(text: &str) -> String {
+/// Shortens text from a file, and replaces its control characters.
+pub fn printable(text: &str) -> String {
     text.chars().take(TEXT_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -1,6 +1,5 @@
 //! Three hosts of the key-value server in one process, spoken to as a client would.
 
-use crate::journal;
 use longboat::{GroupId, HostId, NodeHost, NodeHostConfig};
 use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
@@ -159,7 +158,7 @@ fn host_with_a_corrupt_group_serves_the_others() {
     // The third host has its part of it before it goes.
     assert_eq!(cluster.settled(2, "DBSIZE"), ":100");
     cluster.servers.clear();
-    journal::damage(&cluster.dir.path().join("3/journal"), 2);
+    testkit::damage_journal(&cluster.dir.path().join("3/journal"), 2);
 
     cluster.start_hosts();
     for group in 1..=8 {

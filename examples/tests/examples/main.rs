@@ -6,8 +6,6 @@ mod chaos;
 mod clients;
 mod cluster;
 mod disk_kv;
-#[path = "../../../nodehost/tests/hosts/journal.rs"]
-mod journal;
 mod layout;
 mod output;
 mod power;

@@ -5,13 +5,12 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../cluster/src/backup/envelope.rs"]
-mod envelope;
 #[path = "../../../cluster/src/backup/manifest.rs"]
 mod manifest;
 #[path = "../../../nodehost/src/ops/backup/unrestored_format.rs"]
 mod unrestored;
 
+use longboat_cluster::backup::envelope;
 use manifest::BackupManifest;
 
 /// Bytes of memory, for any input of a few kilobytes.

@@ -1,6 +1,5 @@
 //! Journal corruption: the affected replica is quarantined and replaced while other groups continue.
 
-use crate::journal::damage;
 use longboat::*;
 use std::time::Duration;
 use testkit::*;
@@ -15,7 +14,7 @@ fn group_with_journal_corruption_is_quarantined_and_replaced_while_others_contin
     let has_all = |group| cluster.group(3, group).read((), TIMEOUT).ok()?.wait().ok().filter(|list| list.len() == 20);
     (1..=3).for_each(|group| drop(until("the log", || has_all(group))));
     cluster.close(3);
-    damage(&cluster.dir(3).join("journal"), 2);
+    damage_journal(&cluster.dir(3).join("journal"), 2);
     // The quarantine is durable from the first opening on.
     for _ in 0..2 {
         let events = Events::default();

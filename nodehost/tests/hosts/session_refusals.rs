@@ -1,6 +1,5 @@
 //! Retries of commands that an on-disk state machine has refused, after a restart has lost their outputs.
 
-use crate::older_store::older_store;
 use longboat::*;
 use std::collections::BTreeSet;
 use std::io::{Read, Write};

@@ -14,8 +14,6 @@ mod merge_recovery;
 mod merge_remedies;
 mod merged_ids;
 mod merges;
-#[path = "../../../nodehost/tests/hosts/older_store.rs"]
-mod older_store;
 mod operations;
 mod outdated;
 mod ownership;

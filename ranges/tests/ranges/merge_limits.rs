@@ -1,6 +1,5 @@
 //! What keeps two ranges apart, for a while or for good, and merges on slow and full disks.
 
-use crate::older_store::older_store;
 use crate::support::*;
 use longboat::RangeState::{Retired, Serving};
 use longboat::{BackupOptions, FileSystem, HealthCause, HostId, LockKind, OsFileSystem, ReplicaKind};
@@ -99,7 +98,7 @@ fn a_range_does_not_merge_into_one_with_fewer_replicas() {
 fn merges_wait_for_feature_level_3() {
     let mut hosts = start(0, |_| store().merge_delay(SOON));
     let id = hosts.add_closed();
-    older_store(&hosts.config(id), 2);
+    testkit::older_store(&hosts.config(id), 2);
     hosts.open(id);
     let kv = create::<Kv>(&hosts, "kv", 1);
     divide(&kv, "m");

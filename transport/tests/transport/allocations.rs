@@ -1,8 +1,5 @@
 //! Counts the allocations of sending and receiving in the steady state.
 
-#[path = "../../../benches/tests/counting_allocator/mod.rs"]
-mod counting_allocator;
-
 use crate::support::*;
 use bytes::Bytes;
 use counting_allocator::thread_allocations;

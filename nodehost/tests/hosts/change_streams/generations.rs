@@ -1,6 +1,5 @@
 //! Requests and handles of a deleted cursor do not affect the one that replaces it.
 use super::{GROUP, created, expect, kinds, next, put, single};
-use crate::older_store::older_store;
 use longboat::bytes::Bytes;
 use longboat::*;
 use parking_lot::Mutex;

@@ -1,7 +1,6 @@
 //! Proposals with preconditions, and reads with a staleness bound.
 
 use super::{GROUP, OUTSIDE, failure};
-use crate::older_store::older_store;
 use longboat::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -433,7 +433,7 @@ fn an_import_supersedes_old_replicas_and_brings_a_deleted_group_back() {
 fn an_upgraded_cluster_initializes_once_it_is_finalized() {
     let mut hosts = start(0);
     for id in [hosts.add_closed(), hosts.add_closed()] {
-        crate::older_store::older_store(&hosts.config(id), 1);
+        older_store(&hosts.config(id), 1);
         hosts.open(id);
     }
     hosts.create(GroupId(1), "sum", &[1, 2]).expect("creates");

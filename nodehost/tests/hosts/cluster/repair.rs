@@ -502,7 +502,7 @@ fn a_corrupt_replica_is_rebuilt_in_place() {
     let mut hosts = start(3, plain);
     (0..20).for_each(|value| _ = hosts.put::<List>(3, GROUPS[1], value));
     hosts.close(3);
-    crate::journal::damage(&hosts.dir(3).join("journal"), GROUPS[1].0);
+    damage_journal(&hosts.dir(3).join("journal"), GROUPS[1].0);
     hosts.open(3);
     waits(&hosts, "a replica of group 2 has failed");
     repair_after(&hosts, Some(1));
@@ -519,7 +519,7 @@ fn a_corrupt_replica_of_the_catalog_is_rebuilt_in_place() {
     (100..120).for_each(|seconds| repair_after(&hosts, Some(seconds)));
     wait_for("the entries", || own(&hosts).is_some_and(|now| now.applied.0 >= first.applied.0 + 20));
     hosts.close(3);
-    crate::journal::damage(&hosts.dir(3).join("journal"), group.0);
+    damage_journal(&hosts.dir(3).join("journal"), group.0);
     hosts.open(3);
     waits(&hosts, &format!("a replica of group {group} has failed"));
     repair_after(&hosts, Some(1));

@@ -184,7 +184,7 @@ fn a_fenced_voter_whose_host_cannot_start_another_is_replaced_elsewhere() {
 fn a_fenced_voter_that_is_also_corrupt_is_replaced_elsewhere() {
     let mut hosts = start_adopted();
     fence(&mut hosts);
-    crate::journal::damage(&hosts.dir(3).join("journal"), GROUP.0);
+    damage_journal(&hosts.dir(3).join("journal"), GROUP.0);
     hosts.open(3);
     repair(&hosts);
     await_on(&hosts, GROUP, &[1, 2, 4]);
@@ -508,7 +508,7 @@ fn a_fenced_voter_that_is_also_corrupt_is_reported_and_rebuilt_in_place() {
     let mut hosts = start_adopted();
     hosts[4].refuse_new_replicas(true);
     fence(&mut hosts);
-    crate::journal::damage(&hosts.dir(3).join("journal"), GROUP.0);
+    damage_journal(&hosts.dir(3).join("journal"), GROUP.0);
     hosts.open(3);
     let found = finding(&hosts[1], FindingKind::UnderReplicated, Problem::Quarantined.description());
     assert_has(&found.cause, "host 3 has lost its data directory");

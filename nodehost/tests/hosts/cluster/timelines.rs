@@ -1,6 +1,5 @@
 //! The restore of a whole cluster starts a timeline, which no host with another history enters.
 
-use crate::older_store::older_store;
 use longboat::TimelineState::{Replaced, Serving, Waiting};
 use longboat::view::{Finding, FindingKind};
 use longboat::*;

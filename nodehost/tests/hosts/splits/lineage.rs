@@ -2,7 +2,6 @@
 use super::shards::{CHILD, Kind, PARENT, Shards, TYPE, config};
 use super::survivors::lose_two_hosts;
 use super::with_counts;
-use crate::older_store::older_store;
 use longboat::*;
 use std::path::{Path, PathBuf};
 use testkit::*;

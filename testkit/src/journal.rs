@@ -8,7 +8,7 @@ fn word(bytes: &[u8], at: usize) -> u64 {
 
 /// Changes a byte of some entry of the group in a journal, in the middle of its frames there. The journal's format is in
 /// `docs/internals/log-format.md`.
-pub(crate) fn damage(journal: &Path, group: u64) {
+pub fn damage_journal(journal: &Path, group: u64) {
     for entry in std::fs::read_dir(journal).expect("listed") {
         let path = entry.expect("listed").path();
         let Ok(mut bytes) = std::fs::read(&path) else { continue };

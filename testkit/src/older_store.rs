@@ -6,7 +6,7 @@ use longboat_logdb::{LogDb, SharedLog, SharedLogConfig};
 use std::sync::Arc;
 
 /// Creates a store as a build of feature level 0 would, and finalizes `level` in it.
-pub(crate) fn older_store(config: &NodeHostConfig, level: u32) {
+pub fn older_store(config: &NodeHostConfig, level: u32) {
     let (disk, host): (SharedDisk, _) = (Arc::new(RealDisk), config.host_id);
     // A seeded store ID has no tag of a feature level.
     let log = SharedLogConfig {

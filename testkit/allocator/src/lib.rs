@@ -1,7 +1,6 @@
 //! The counting global allocator of the allocation tests, the memory test and the fuzz targets.
 //!
-//! Declaring this module installs the allocator for the whole binary.
-#![allow(dead_code, reason = "each binary reads only some of the counters")]
+//! Using this crate installs the allocator for the whole binary, so it is apart from `testkit`.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -16,24 +15,24 @@ thread_local! {
 }
 
 /// Allocations and reallocations by all threads so far.
-pub(crate) fn process_allocations() -> u64 {
+pub fn process_allocations() -> u64 {
     ALLOCATIONS.load(Relaxed)
 }
 
 /// Allocations and reallocations by this thread while `work` runs.
-pub(crate) fn thread_allocations(work: impl FnOnce()) -> usize {
+pub fn thread_allocations(work: impl FnOnce()) -> usize {
     let before = THREAD_ALLOCATIONS.get();
     work();
     THREAD_ALLOCATIONS.get() - before
 }
 
 /// Bytes currently allocated by the process.
-pub(crate) fn live_bytes() -> usize {
+pub fn live_bytes() -> usize {
     LIVE_BYTES.load(Relaxed)
 }
 
 /// Runs `work`, and also returns the peak growth of the process's heap meanwhile. Calls must not overlap.
-pub(crate) fn peak_bytes<T>(work: impl FnOnce() -> T) -> (T, usize) {
+pub fn peak_bytes<T>(work: impl FnOnce() -> T) -> (T, usize) {
     let before = live_bytes();
     PEAK_BYTES.store(before, Relaxed);
     (work(), PEAK_BYTES.load(Relaxed).saturating_sub(before))
