@@ -6,6 +6,7 @@ use bytes::Bytes;
 use longboat_engine::calls::{CallError, PendingCall, Service};
 use longboat_engine::{HealthCause, HostShared};
 use longboat_raft::{HostId, Time};
+use longboat_transport::tcp::gossip::AwaitedSeeds;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,13 +75,13 @@ pub struct HostEntry {
     pub retired: bool,
     /// The address of another machine that claims its ID.
     pub claimed_at: Option<String>,
-    /// The seeds of the local host, while none has answered. Any number of hosts may then be unknown.
-    pub awaited_seeds: Vec<String>,
+    /// Set for the local host, while none of its seeds has answered. Any number of hosts may then be unknown.
+    pub awaited_seeds: Option<AwaitedSeeds>,
 }
 
 impl From<HostId> for HostEntry {
     fn from(host: HostId) -> Self {
-        Self { host, zone: None, retired: false, claimed_at: None, awaited_seeds: Vec::new() }
+        Self { host, zone: None, retired: false, claimed_at: None, awaited_seeds: None }
     }
 }
 
@@ -111,10 +112,9 @@ impl Rpc {
         (self.directory)()
     }
 
-    /// The seeds of this host, as a list for a message, while it has reached none.
-    pub(crate) fn awaited_seeds(&self) -> Option<String> {
-        let own = self.directory().into_iter().find(|entry| !entry.awaited_seeds.is_empty());
-        own.map(|entry| entry.awaited_seeds.join(", "))
+    /// The seeds of this host, while it has reached none.
+    pub(crate) fn awaited_seeds(&self) -> Option<AwaitedSeeds> {
+        self.directory().into_iter().find_map(|entry| entry.awaited_seeds)
     }
 
     /// The hosts that may have replicas: those that discovery knows or that share a group with this one, unless they

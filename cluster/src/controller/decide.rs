@@ -60,9 +60,10 @@ pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decisio
     }
     for (id, differences) in differences.iter() {
         let Some(group) = layout.groups.get_mut(id) else { continue };
-        group.wanted = Wanted::ending(differences);
+        group.wanted = Wanted { by_policy: policy.replicas.filter(|_| id != catalog), ..Wanted::ending(differences) };
     }
     let failed = failed::give_up(layout, differences, (policy, &inputs.failures), &mut waiting);
+    failed::mark_rebuildable(layout, differences, &failed);
     // The catalog is no load, and does not wait for its turn.
     let own = layout.groups.remove(catalog);
     let mut plan = plan_groups(layout, inputs, &mut waiting)?;
@@ -83,7 +84,7 @@ pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decisio
         plan.pending.extend(own.pending);
         plan.skipped.extend(own.skipped);
     }
-    let discards = failed::to_discard(layout, differences, &plan, &failed);
+    let discards = failed::to_discard(layout, differences, &plan);
     Ok(Decision { plan, replacing, failed, discards, waiting, is_outage: false })
 }
 

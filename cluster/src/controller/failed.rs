@@ -87,6 +87,11 @@ pub(super) fn give_up(
             ([], _) | ([_], Some(_)) => {}
             _ => kept.push(*id),
         }
+        let stalled = group.members.iter().find(|it| group.stalled == Some(it.host) && group.is_dispensable(it));
+        if let Some(host) = stalled.map(|member| member.host).filter(|_| others_serve) {
+            let unreliable = unreliable_for(group, &layout.hosts);
+            evict(group, host, &unreliable);
+        }
         // A new member is there because no better host was free.
         let mut on_crashing = group.members.iter().filter(|it| it.change.is_none() && crashing.contains(&it.host));
         if let (Some(only), None) = (on_crashing.next().copied(), on_crashing.next()) {
@@ -109,22 +114,22 @@ fn evict(group: &mut GroupLayout, host: HostId, excluded: &[HostId]) {
     group.strays.extend(excluded.iter().chain([&host]));
 }
 
-/// The failed replicas that no other host can replace, in groups whose other members all seem to have the state. Once such a
-/// replica is deleted, it is repaired in place like any that its host has lost.
+fn unreliable_for(group: &GroupLayout, hosts: &BTreeMap<HostId, HostLayout>) -> Vec<HostId> {
+    let machine = group.machine_type.as_deref().unwrap_or_default();
+    hosts.iter().filter(|(_, host)| host.is_unreliable(machine)).map(|(id, _)| *id).collect()
+}
+
+/// Marks the failed replicas that could be deleted, and then repaired in place like any that its host has lost.
 ///
-/// That needs the host's factory, which may be what has failed. So no more are deleted until the last ones are rebuilt. Of
-/// those that could not start, one is deleted at a time, and only if the factory runs another replica there.
-pub(super) fn to_discard(
-    layout: &Layout,
+/// That needs the host's factory, which may be what has failed. So none is marked until the last ones are rebuilt, and one
+/// that could not start only if the factory runs another replica there.
+pub(super) fn mark_rebuildable(
+    layout: &mut Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,
-    plan: &Plan,
     given_up: &[(GroupId, HostId)],
-) -> Vec<(HostId, Discard)> {
-    let is_short = |reason| matches!(reason, SkipReason::TooFewHosts | SkipReason::StrayReplica);
-    let short: BTreeSet<_> = plan.skipped.iter().filter(|skipped| is_short(skipped.reason)).map(|s| s.group).collect();
-    let moving: BTreeSet<_> = plan.steps.iter().map(|step| step.group).collect();
+) {
     let (mut working, mut rebuilding) = (BTreeSet::new(), BTreeSet::new());
-    for (id, group) in layout.groups.iter().filter(|(_, group)| !short.is_empty() && !group.is_leaderless) {
+    for (id, group) in layout.groups.iter().filter(|(_, group)| !given_up.is_empty() && !group.is_leaderless) {
         for member in &group.members {
             let is_deleted = || differences.get(id).is_some_and(|all| all.contains(&Difference::Absent(member.host)));
             match member.state {
@@ -134,8 +139,49 @@ pub(super) fn to_discard(
             }
         }
     }
-    let discard = |&(id, host): &(GroupId, HostId)| {
-        let group = layout.groups.get(&id).filter(|_| short.contains(&id) && !moving.contains(&id))?;
+    let rebuildable = |&(id, host): &(GroupId, HostId)| {
+        let (group, own, found) = (layout.groups.get(&id)?, layout.hosts.get(&host)?, differences.get(&id)?);
+        let machine = group.machine_type.as_ref()?;
+        let mut others = group.members.iter().filter(|other| other.host != host && other.change.is_none());
+        let can_rebuild = !group.is_leaderless
+            && others.all(|other| other.state == MemberState::Running)
+            && !found.contains(&Difference::Absent(host))
+            && own.takes(machine)
+            && !own.record.is_crashing
+            && !rebuilding.contains(&(host, Some(machine)))
+            && (!may_lack_factory(group, found, host) || working.contains(&(host, Some(machine))));
+        // Otherwise two spares that both fail would take turns for ever.
+        let has_move_failed = layout.hosts.values().any(|other| other.record.barred.contains(machine));
+        let excluded = if has_move_failed { unreliable_for(group, &layout.hosts) } else { Vec::new() };
+        can_rebuild.then_some((id, host, excluded))
+    };
+    for (id, host, excluded) in Vec::from_iter(given_up.iter().filter_map(rebuildable)) {
+        layout.groups.entry(id).and_modify(|group| {
+            group.rebuildable = Some(host);
+            group.strays.extend(excluded);
+        });
+    }
+}
+
+/// Whether the application's factory may be why the member on `host` has failed.
+fn may_lack_factory(group: &GroupLayout, found: &[Difference], host: HostId) -> bool {
+    group.machine_type.as_deref() != Some(FACTORY) && found.contains(&Difference::Failed(host, Fault::Start))
+}
+
+/// The rebuildable replicas that no other host can replace, in groups whose other members all seem to have the state. Of a
+/// factory's replicas that could not start on a host, one is deleted at a time.
+pub(super) fn to_discard(
+    layout: &Layout,
+    differences: &BTreeMap<GroupId, Vec<Difference>>,
+    plan: &Plan,
+) -> Vec<(HostId, Discard)> {
+    let is_short = |reason| matches!(reason, SkipReason::TooFewHosts | SkipReason::StrayReplica);
+    let short: BTreeSet<_> = plan.skipped.iter().filter(|skipped| is_short(skipped.reason)).map(|s| s.group).collect();
+    let moving: BTreeSet<_> = plan.steps.iter().map(|step| step.group).collect();
+    let mut tried = BTreeSet::new();
+    let discard = |&id: &GroupId| {
+        let (group, found) = (layout.groups.get(&id)?, differences.get(&id)?);
+        let host = group.rebuildable?;
         let replica = group.members.iter().find(|member| member.host == host)?.replica;
         let is_harmless = |difference: &Difference| match difference {
             Difference::Failed(on, _) | Difference::Lost(on) => *on == host,
@@ -143,18 +189,11 @@ pub(super) fn to_discard(
         };
         let others_run =
             group.members.iter().all(|other| other.replica == replica || other.state == MemberState::Running);
-        let is_safe = others_run && !group.is_leaderless && differences.get(&id)?.iter().all(is_harmless);
-        let (own, machine) = (layout.hosts.get(&host)?, group.machine_type.as_ref()?);
-        let can_rebuild = own.takes(machine) && !own.record.is_crashing;
-        let factory = (host, Some(machine));
-        if !is_safe || !can_rebuild || rebuilding.contains(&factory) {
-            return None;
-        }
-        let may_be_broken = machine != FACTORY && differences[&id].contains(&Difference::Failed(host, Fault::Start));
-        (!may_be_broken || (working.contains(&factory) && rebuilding.insert(factory)))
+        let is_safe = others_run && found.iter().all(is_harmless);
+        (is_safe && (!may_lack_factory(group, found, host) || tried.insert((host, &group.machine_type))))
             .then_some((host, Discard(Abandoned { group: id, epoch: group.epoch, replica })))
     };
-    given_up.iter().filter_map(discard).collect()
+    short.difference(&moving).filter_map(discard).collect()
 }
 
 /// Has a host delete a managed replica, if that has still failed and the other voters hold everything.

@@ -188,8 +188,9 @@ impl fmt::Display for ControllerWait {
             ),
             Self::Spread { count, groups } => write!(
                 f,
-                "spreads group {} over the zones again once a host there has been up for the repair delay; `longboat \
-                 rebalance` does it now, unless that host has a non-voting or stray replica of the group",
+                "spreads group {} over the zones again once a host there has been up for the repair delay, and has \
+                 restarted if the group failed on it; `longboat rebalance` needs only a host there that is up, and has no \
+                 non-voting or stray replica of the group",
                 list_first(groups, *count)
             ),
         }

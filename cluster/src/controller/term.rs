@@ -8,7 +8,7 @@ use crate::Node;
 use crate::catalog::{Catalog, Policy};
 use crate::planner::{Hindrance, HostLayout, MemberLayout, MemberState, SkipReason};
 use crate::rebalance::{Handovers, PATIENCE_MIN, RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
-use crate::survey::{Arrangement, CatalogAccess, Consult, Departures, Difference, Scope, service};
+use crate::survey::{Arrangement, CatalogAccess, Consult, Departures, Difference, Fault, Scope, service};
 use longboat_engine::Problem;
 use longboat_engine::group::admin::AdminRequest;
 use longboat_io::Spawner;
@@ -214,7 +214,7 @@ impl Controller {
             let (crashing, is_off) = (self.history.crashing_for(id, delay), policy.repair_after.is_none());
             host.record.is_unsettled = if is_off { !policy.balance } else { !self.history.is_stable(id, delay) };
             host.record.is_crashing = crashing.is_some_and(|elapsed| decide::is_overdue(&policy, elapsed));
-            if (host.record.is_crashing || (is_off && crashing.is_some())) && self.departures.stays(id) {
+            if crashing.is_some() && self.departures.stays(id) {
                 self.status.troubles.push(Trouble::Crashing(id));
             }
         }
@@ -251,7 +251,7 @@ impl Controller {
             Some(Hindrance::Waiting) | None => policy.repair_after.map(|delay| delay.max(PATIENCE_MIN)),
         });
         self.steps.overlay(layout);
-        self.steps.targets.mark_hung(layout, time);
+        self.steps.targets.mark_evicted(layout, time);
         let (downtimes, mut unseen) = (self.history.downtimes(&self.departures), survey.unseen());
         let is_awaited = |host| downtimes.get(host).is_some_and(|downtime| *downtime < Duration::MAX);
         unseen.retain(|group, hosts| !layout.groups.contains_key(group) && hosts.iter().any(is_awaited));
@@ -274,8 +274,13 @@ impl Controller {
         }
         for (id, all) in differences {
             let evicted = layout.groups.get(id).into_iter().flat_map(|group| &group.evicted);
-            for host in evicted.filter(|host| all.contains(&Difference::Reported(**host, Problem::MachineStalled))) {
-                self.steps.targets.note_hung_replica(*id, *host, time);
+            // A move back would succeed, since these show only with a later command.
+            let may_recur = |host: HostId| {
+                all.contains(&Difference::Reported(host, Problem::MachineStalled))
+                    || all.contains(&Difference::Failed(host, Fault::Machine))
+            };
+            for host in evicted.filter(|host| may_recur(**host)) {
+                self.steps.targets.note_evicted(*id, *host, time);
             }
         }
         if !decision.is_outage {

@@ -61,6 +61,8 @@ struct Changer {
     /// The host of the member to remove, once known.
     old_host: Option<HostId>,
     if_displaced: IfDisplaced,
+    /// The non-voting member that is removed by the change that adds the new one.
+    swapped: Option<ReplicaId>,
 }
 
 impl Placement {
@@ -98,6 +100,20 @@ impl Placement {
         self.run(timeout, move |op| {
             let changer = Changer { if_displaced: IfDisplaced::Delete, ..Changer::new(op, group, after) };
             changer.place(Some(Wanted::InPlaceOf(old)), host)
+        })
+    }
+
+    /// Replaces a non-voting member by one on another host in a single change, so that an interruption cannot leave both.
+    pub(crate) fn swap_replica(
+        self: &Arc<Self>,
+        group: GroupId,
+        old: ReplicaId,
+        to: HostId,
+        after: Basis,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaChange> {
+        self.run(timeout, move |op| {
+            Changer { swapped: Some(old), ..Changer::new(op, group, after) }.place(Some(Wanted::InPlaceOf(old)), to)
         })
     }
 
@@ -159,7 +175,16 @@ impl Placement {
 
 impl Changer {
     fn new(op: Operation, group: GroupId, Basis { epoch, change_id }: Basis) -> Self {
-        Self { op, group, epoch, after: change_id, new: None, old_host: None, if_displaced: IfDisplaced::Keep }
+        Self {
+            op,
+            group,
+            epoch,
+            after: change_id,
+            new: None,
+            old_host: None,
+            if_displaced: IfDisplaced::Keep,
+            swapped: None,
+        }
     }
 
     /// Finds the leader, which must be in the request's epoch. A superseded one may still run beside its successor.
@@ -237,7 +262,10 @@ impl Changer {
             self.new = begun.map(|new| (new, target.store)).or(self.new);
         }
         match step? {
-            Step::Add(new, change) => {
+            Step::Add(new, mut change) => {
+                if let Some(old) = self.swapped.filter(|old| m.learners.contains(old)) {
+                    change.changes.extend(ConfigChange::remove(old).changes);
+                }
                 self.check_quorum(group, &change, Some(new)).await?;
                 self.propose(leader, group, change).await?;
                 self.new = Some((new, target.store));
@@ -313,7 +341,8 @@ impl Changer {
                 | NoFactory { .. }
                 | Quarantined(_)
         );
-        if let Some((new, _)) = self.new.filter(|_| is_final) {
+        // After a swap, only the new member records that the group is to have one. A repair moves it on.
+        if let Some((new, _)) = self.new.filter(|_| is_final && self.swapped.is_none()) {
             (self.after, self.old_host) = (None, None);
             if let Err(error) = self.remove(new, false).await {
                 tracing::warn!(group = %self.group, replica = %new, %error, "cannot remove a new member that does not run");

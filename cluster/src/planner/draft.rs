@@ -27,11 +27,13 @@ pub(super) struct Draft<'a> {
     size: Option<u64>,
     strays: &'a [HostId],
     ailing: &'a [HostId],
-    hung_on: &'a [HostId],
+    failed_on: &'a [HostId],
     /// It needs more hosts than it can get.
     is_short: bool,
     /// Its further moves go only to hosts that have been stable.
     is_cautious: bool,
+    /// It crowds a zone rather than take a host that is unsound or has failed it. The controller spreads it again later.
+    may_crowd: bool,
     /// It takes hosts that cannot reach each other, as a new group does if there are no others.
     ignores_links: bool,
     seats: Vec<Seat>,
@@ -80,9 +82,10 @@ impl<'a> Draft<'a> {
             size,
             strays: &[],
             ailing: &[],
-            hung_on: &[],
+            failed_on: &[],
             is_short: false,
             is_cautious: false,
+            may_crowd: false,
             ignores_links: false,
             seats: Vec::new(),
             removals: Vec::new(),
@@ -101,7 +104,8 @@ impl<'a> Draft<'a> {
         let mut draft = Self {
             strays: &group.strays,
             ailing: &group.ailing,
-            hung_on: &group.hung_on,
+            failed_on: &group.failed_on,
+            may_crowd: matches!(goal, Goal::Maintain | Goal::Catalog),
             ..Self::new(id, machine_type.unwrap_or(""), group.size)
         };
         let is_pending = draft.read(group, goal, options, hosts);
@@ -166,7 +170,9 @@ impl<'a> Draft<'a> {
             let is_slow = host.is_impaired() || group.stalled == Some(member.host);
             let is_misplaced = || {
                 blocks_refill(group, member, goal, hosts)
-                    || (is_slow && !matches!(goal, Goal::Repair(_)) && can_spare(group, member, options, hosts))
+                    || (is_slow
+                        && !matches!(goal, Goal::Repair(_))
+                        && can_spare(group, member, self.may_crowd, options, hosts))
             };
             if matches!(member.change, Some(MemberChange::Promotion(_))) && (is_stuck || is_misplaced()) {
                 self.removals.push((member.replica, at, Reason::Abort));
@@ -288,7 +294,8 @@ impl<'a> Draft<'a> {
 
     /// Returns the best other host for a seat, or for a new voter.
     fn best(&self, seat: Option<usize>, hosts: &Hosts) -> Option<HostIndex> {
-        self.best_among(seat, hosts, |_| true)
+        let reliable = || self.best_among(seat, hosts, |at| !hosts.layout(at).is_unreliable(self.machine_type));
+        self.may_crowd.then(reliable).flatten().or_else(|| self.best_among(seat, hosts, |_| true))
     }
 
     fn best_among(&self, seat: Option<usize>, hosts: &Hosts, is_fit: impl Fn(HostIndex) -> bool) -> Option<HostIndex> {
@@ -315,7 +322,7 @@ impl<'a> Draft<'a> {
     /// Like `best`, for a move that can wait until an impaired host has recovered.
     fn best_fit(&self, seat: usize, hosts: &Hosts) -> Option<HostIndex> {
         self.best_among(Some(seat), hosts, |to| {
-            !hosts.is_impaired(to) && !hosts.layout(to).record.is_crashing && !self.hung_on.contains(&hosts.id(to))
+            !hosts.is_impaired(to) && !hosts.layout(to).record.is_crashing && !self.failed_on.contains(&hosts.id(to))
         })
     }
 
@@ -411,7 +418,7 @@ impl Seat {
 fn blocks_refill(group: &GroupLayout, new: &MemberLayout, goal: Goal, hosts: &Hosts) -> bool {
     let Some(machine_type) = &group.machine_type else { return false };
     let awaits_refill = |lost: &MemberLayout| {
-        lost.state == MemberState::Lost
+        (lost.state == MemberState::Lost || group.rebuildable == Some(lost.host))
             && lost.host != new.host
             && !matches!(goal, Goal::Repair(repaired) if repaired != lost.host)
             && hosts.accepts(hosts.index(lost.host), machine_type)
@@ -421,14 +428,19 @@ fn blocks_refill(group: &GroupLayout, new: &MemberLayout, goal: Goal, hosts: &Ho
 
 /// Whether the next plan would do without the host of `new`, a member that awaits its promotion. The host is impaired, or
 /// the member has stalled, which bars the host once the move is aborted.
-fn can_spare(group: &GroupLayout, new: &MemberLayout, options: &PlanOptions, hosts: &Hosts) -> bool {
+fn can_spare(group: &GroupLayout, new: &MemberLayout, may_crowd: bool, options: &PlanOptions, hosts: &Hosts) -> bool {
     let Some(machine_type) = &group.machine_type else { return false };
     let old = group.members.iter().find(|old| new.change == Some(MemberChange::Promotion(Some(old.replica))));
     let has_stalled = group.stalled == Some(new.host);
     let needs_repair = group.members.iter().any(|member| group.gives_up(member));
+    let wanted = options.replicas.or(group.wanted.voters);
+    let present = group.members.iter().filter(|member| member.kind != ReplicaKind::NonVoting).count();
     match old {
+        None if has_stalled && wanted.or(group.wanted.by_policy).is_some_and(|wanted| wanted <= present) => {
+            return true;
+        }
         // Nothing else records that the group is to grow. A repair comes first.
-        None if options.replicas.or(group.wanted.voters).is_none() && !(has_stalled && needs_repair) => return false,
+        None if wanted.is_none() && !(has_stalled && needs_repair) => return false,
         // A repair stays on its host.
         Some(old) if old.host == new.host && !has_stalled => return false,
         Some(old) if group.gives_up(old) => {}
@@ -445,7 +457,9 @@ fn can_spare(group: &GroupLayout, new: &MemberLayout, options: &PlanOptions, hos
     let is_free = |at| is_free(at) && !group.strays.contains(&hosts.id(at));
     // A recovery that is merely slow must not go round the hosts.
     let is_worse = |at| hosts.is_impaired(at) || (has_stalled && hosts.is_last_resort(at, machine_type));
-    hosts.best(machine_type, voters, is_free).is_some_and(|at| !is_worse(at))
+    let takes_any_zone = may_crowd && has_stalled && (needs_repair || old.is_none());
+    let is_candidate = |at| is_free(at) && !(takes_any_zone && is_worse(at));
+    hosts.best(machine_type, voters, is_candidate).is_some_and(|at| !is_worse(at))
 }
 
 fn count_zones<'a>(seats: impl Iterator<Item = &'a Seat>, hosts: &Hosts) -> usize {

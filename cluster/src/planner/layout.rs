@@ -56,6 +56,8 @@ pub(crate) struct TrackRecord {
 pub(crate) struct Wanted {
     /// Its number of voters, if that is to change.
     pub(crate) voters: Option<usize>,
+    /// The policy's number of voters, even if it has them.
+    pub(crate) by_policy: Option<usize>,
     /// Whether it is to regain its spread over the zones.
     pub(crate) spread: bool,
 }
@@ -82,21 +84,23 @@ pub struct GroupLayout {
     pub(crate) dissenters: Vec<HostId>,
     /// The hosts whose member is to be replaced although it is not lost. It counts for the quorum while it runs.
     pub(crate) evicted: Vec<HostId>,
-    /// The members that await their promotion.
+    /// The host of a failed member that can be deleted and rebuilt in place.
+    pub(crate) rebuildable: Option<HostId>,
+    /// The non-voting members that have no state yet, and then those that await their promotion.
     pub(crate) joiners: Vec<Joiner>,
     /// The host of one that has made no progress for too long.
     pub(crate) stalled: Option<HostId>,
     /// The hosts whose member runs, but does not serve or lacks its state.
     pub(crate) ailing: Vec<HostId>,
-    /// The hosts on which its state machine has hung. It returns there only if it must.
-    pub(crate) hung_on: Vec<HostId>,
+    /// The hosts on which its state machine has hung or failed. It returns there only if it must.
+    pub(crate) failed_on: Vec<HostId>,
     /// Its last step has failed.
     pub(crate) is_failing: bool,
     /// The survey has found no leader with a quorum.
     pub(crate) is_leaderless: bool,
 }
 
-/// How far a member that awaits its promotion has got.
+/// How far a new member has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Joiner {
     pub(crate) replica: ReplicaId,
@@ -226,6 +230,11 @@ impl HostLayout {
         self.health.is_unfit() || self.health.cause() == Some(HealthCause::LowDiskSpace) || self.record.is_crashing
     }
 
+    /// Whether it is unsound, or a move or a replica of this machine type has failed there.
+    pub(crate) fn is_unreliable(&self, machine_type: &str) -> bool {
+        self.is_unsound() || self.record.avoided.contains(machine_type)
+    }
+
     /// Sets the zone.
     #[must_use]
     pub fn in_zone(self, zone: impl Into<String>) -> Self {
@@ -243,6 +252,12 @@ impl GroupLayout {
     /// Whether a repair is to replace the member.
     pub(crate) fn gives_up(&self, member: &MemberLayout) -> bool {
         member.state == MemberState::Lost || self.evicted.contains(&member.host)
+    }
+
+    /// Whether a member is non-voting and serves nothing, so that it need not wait for its replacement.
+    pub(crate) fn is_dispensable(&self, member: &MemberLayout) -> bool {
+        (member.kind, member.change) == (ReplicaKind::NonVoting, None)
+            && (member.state != MemberState::Running || self.stalled == Some(member.host))
     }
 
     /// Whether its steps may never succeed, so that no other group should wait for them.

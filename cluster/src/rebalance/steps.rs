@@ -48,6 +48,8 @@ struct Planned {
     /// What it was planned from.
     basis: Basis,
     machine: String,
+    /// It replaces a member that need not wait for the new one.
+    is_swap: bool,
 }
 
 struct Running {
@@ -116,11 +118,13 @@ impl Steps {
             if basis_of(group) == *basis {
                 layout.apply(step);
             } else if let Action::Move { replica, to, .. } = step.action
-                && group.members.iter().any(|member| member.host == to && member.replica != replica)
+                && group.members.iter().any(|old| old.replica == replica && old.kind == ReplicaKind::NonVoting)
             {
                 // The membership does not record that a non-voting member is being replaced.
-                let old = group.members.iter_mut().find(|m| m.replica == replica && m.kind == ReplicaKind::NonVoting);
-                old.into_iter().for_each(|old| old.change = Some(MemberChange::Removal));
+                let there = group.members.iter_mut().filter(|new| new.host == to && new.replica != replica);
+                for new in there.filter(|new| new.kind == ReplicaKind::NonVoting) {
+                    new.change = Some(MemberChange::Promotion(Some(replica)));
+                }
             }
         }
     }
@@ -140,14 +144,23 @@ impl Steps {
         (self.queued, self.remaining) = (BTreeMap::new(), plan.steps.len() + resumed.len());
         for (rank, step) in firsts.into_iter().enumerate() {
             let group = &layout.groups[&step.group];
-            if let (Action::Remove { from, .. }, Reason::Abort) = (step.action, step.reason) {
+            let is_dispensable = |old| group.members.iter().any(|it| it.replica == old && group.is_dispensable(it));
+            let is_swap = step.reason == Reason::Repair
+                && matches!(step.action, Action::Move { replica, from, to } if from != to && is_dispensable(replica));
+            let given_up = match step.action {
+                Action::Remove { from, .. } if step.reason == Reason::Abort => Some(from),
+                Action::Move { from, .. } if is_swap => Some(from),
+                _ => None,
+            };
+            if let Some(from) = given_up.filter(|from| !is_swap || group.stalled == Some(*from)) {
                 self.targets.note_abort(from, step.group, group, now);
             }
-            let planned =
-                Planned { step, basis: basis_of(group), machine: group.machine_type.clone().unwrap_or_default() };
-            // An abort overtakes the move that it ends.
-            let is_superseded = |running: &Running| {
-                running.step.group == step.group && step.reason == Reason::Abort && running.step.reason != Reason::Abort
+            let machine = group.machine_type.clone().unwrap_or_default();
+            let planned = Planned { step, basis: basis_of(group), machine, is_swap };
+            // An abort or a swap overtakes the move that it ends.
+            let is_superseded = |Running { step: earlier, .. }: &Running| {
+                let is_ended = if is_swap { earlier.action.target() == given_up } else { given_up.is_some() };
+                earlier.group == step.group && earlier.reason != Reason::Abort && is_ended
             };
             if !busy.contains(&step.group) || self.running.extract_if(.., |running| is_superseded(running)).count() > 0
             {
@@ -186,12 +199,15 @@ impl Steps {
     pub(crate) fn start(&mut self, placement: &Arc<Placement>, options: &RebalanceOptions, now: Duration) {
         self.next_start = self.next_start.max(now.saturating_sub(TICK));
         while self.next_start <= now
-            && let Some((_, Planned { step, basis, machine })) = self.next(options)
+            && let Some((_, Planned { step, basis, machine, is_swap })) = self.next(options)
         {
             tracing::info!(reason = ?step.reason, "starting to {step}");
             let result = match step.action {
                 Action::Move { replica, to, .. } if self.repaired == Some(to) => {
                     placement.rebuild_replica(step.group, replica, to, basis, options.stall_timeout)
+                }
+                Action::Move { replica, to, .. } if is_swap => {
+                    placement.swap_replica(step.group, replica, to, basis, options.stall_timeout)
                 }
                 _ => begin_step(placement, &step, basis, options.stall_timeout),
             };

@@ -146,6 +146,11 @@ impl Surveyor {
                 if host.up { (machine_types, host.health) } else { (BTreeSet::new(), health) };
             (host.up, host.leaving) = (up, host.leaving || leaving);
         }
+        // The catalog keeps a host whose address has been dropped, until that is decommissioned.
+        for &id in survey.listing.hosts.keys().filter(|id| !survey.departures.is_retired(**id)) {
+            let HostLayout { zone, leaving, .. } = survey.host_layout(id);
+            hosts.entry(id).or_insert(HostLayout { zone, leaving, ..HostLayout::default() });
+        }
         let up = hosts.iter().filter(|(_, host)| host.up).map(|(id, _)| *id).collect();
         let (sizes, mut found) = (sizes::collect(self.node.rpc(), up).await, survey.arrange(hosts).await);
         found.layout.groups.iter_mut().for_each(|(id, group)| group.size = sizes.get(id).copied());

@@ -17,8 +17,8 @@ const MEMORY: Duration = Duration::from_secs(3600);
 pub(crate) struct Targets {
     /// By host and factory.
     records: BTreeMap<(HostId, String), Record>,
-    /// When each replica whose state machine hangs was last evicted.
-    hung: BTreeMap<(GroupId, HostId), Duration>,
+    /// When each replica whose state machine hangs or has failed was last evicted.
+    evicted: BTreeMap<(GroupId, HostId), Duration>,
     is_commanded: bool,
 }
 
@@ -58,8 +58,8 @@ impl Targets {
         self.records.entry((host, machine)).or_insert(Record { failed_at: now, ..Record::default() });
     }
 
-    pub(crate) fn note_hung_replica(&mut self, group: GroupId, host: HostId, now: Duration) {
-        self.hung.insert((group, host), now);
+    pub(crate) fn note_evicted(&mut self, group: GroupId, host: HostId, now: Duration) {
+        self.evicted.insert((group, host), now);
     }
 
     pub(super) fn note_success(&mut self, host: HostId, machine: String) {
@@ -69,14 +69,14 @@ impl Targets {
     /// Keeps only the records of these hosts.
     pub(crate) fn retain(&mut self, is_kept: impl Fn(HostId) -> bool) {
         self.records.retain(|(host, _), _| is_kept(*host));
-        self.hung.retain(|(_, host), _| is_kept(*host));
+        self.evicted.retain(|(_, host), _| is_kept(*host));
     }
 
-    /// Tells each group where its replicas have hung.
-    pub(crate) fn mark_hung(&mut self, layout: &mut Layout, now: Duration) {
-        self.hung.retain(|_, evicted_at| now < *evicted_at + MEMORY);
-        for (id, host) in self.hung.keys() {
-            layout.groups.entry(*id).and_modify(|group| group.hung_on.push(*host));
+    /// Tells each group where its state machine has hung or failed.
+    pub(crate) fn mark_evicted(&mut self, layout: &mut Layout, now: Duration) {
+        self.evicted.retain(|_, evicted_at| now < *evicted_at + MEMORY);
+        for (id, host) in self.evicted.keys() {
+            layout.groups.entry(*id).and_modify(|group| group.failed_on.push(*host));
         }
     }
 

@@ -93,10 +93,7 @@ impl Survey {
     /// The live groups that only the catalog lists, with their hosts.
     pub(crate) fn unseen(&self) -> BTreeMap<GroupId, &[HostId]> {
         let records = self.unseen.iter().filter_map(|group| Some((*group, self.listing.expected(*group)?)));
-        records
-            .filter(|(_, record)| record.state == GroupState::Live)
-            .map(|(id, record)| (id, &record.hosts[..]))
-            .collect()
+        records.filter(|(_, record)| record.has_begun).map(|(id, record)| (id, &record.hosts[..])).collect()
     }
 
     /// Those of `hosts` whose groups the catalog may not all list.

@@ -1,6 +1,7 @@
 //! The ways in which a group differs from the policy. Health prints them, and the controller works them off.
 
 use super::{BrokenLink, Fault, Survey};
+use crate::upkeep::StrayReason;
 use longboat_engine::Problem;
 use longboat_raft::HostId;
 use longboat_transport::LinkFault;
@@ -54,7 +55,11 @@ pub(crate) enum Difference {
     Outsider(HostId),
     /// The same, and the catalog has confirmed it.
     Stray(HostId),
-    /// Either of the two, while the members may lack the state that it has.
+    /// The same, and the host will delete it, because it was removed and a factory manages it.
+    Leftover(HostId),
+    /// The host has a replica from an offline restore that was refused, or waits for the other members' hosts.
+    Restored(HostId, StrayReason),
+    /// Any of these, while the members may lack the state that it has.
     Reserve(HostId),
     /// The host has a former member that has fenced every quorum of the voters that it knows.
     OnlyCopy {
@@ -108,6 +113,7 @@ impl Difference {
             Self::CatchingUp | Self::FewVoters { .. } | Self::Resize { .. } | Self::Crowded { .. } | Self::Electing => {
                 None
             }
+            Self::Leftover(host) | Self::Restored(host, _) => Some(host),
             Self::Lopsided(refusing) => refusing,
             Self::Creating | Self::Deleting | Self::Joint => None,
         }
@@ -170,7 +176,8 @@ impl Difference {
             Self::Failed(host, Fault::Corrupt | Fault::Violation) => Self::Reported(host, Problem::Quarantined).remedy(),
             Self::Resize { .. } => "wait for the controller, and remove what it says it waits for".to_owned(),
             Self::Crowded { is_lost: true, .. } => {
-                "wait for the controller, which needs a host in another zone that has been up for the repair delay, or run \
+                "start or add a host in another zone, or fix and restart the one on which the group has failed; then \
+                 wait for the controller, which needs it to be up for the repair delay, or run \
                  `longboat rebalance`; if the only host there has a non-voting member, add a host or remove that member; if \
                  that zone is gone for good, run `longboat decommission` for its hosts"
                     .to_owned()
@@ -195,6 +202,14 @@ impl Difference {
                 "on host {host}, run `longboat stop-replica GROUP` if it runs, and `longboat remove-data GROUP --yes`"
             ),
             Self::Stray(_) => "run `longboat cluster cleanup --yes`, or leave out --yes to list them".to_owned(),
+            Self::Leftover(host) => format!(
+                "wait, since host {host} deletes it by itself; if this stays for minutes, check its log, and {}",
+                Self::Outsider(host).remedy()
+            ),
+            Self::Restored(host, _) => format!(
+                "to finish the restore, do what the log of host {host} names; to give it up, {}",
+                Self::Stray(host).remedy()
+            ),
             Self::Electing => Problem::NoLeader.remedy().to_owned(),
             Self::Lopsided(None) => "add a host in another zone, and run `longboat rebalance`".to_owned(),
             Self::Lopsided(Some(host)) => format!(
@@ -244,7 +259,8 @@ impl Difference {
             }
             Self::FewVoters { has, needs } => format!("only {has} of {needs} voters exist"),
             Self::Twin(host) => format!("host {host} has a different group with the same ID"),
-            Self::Outsider(host) | Self::Stray(host) | Self::Reserve(host) => {
+            Self::Restored(host, reason) => format!("host {host} keeps a replica that does not serve: {reason}"),
+            Self::Outsider(host) | Self::Stray(host) | Self::Leftover(host) | Self::Reserve(host) => {
                 format!("host {host} keeps a replica that is not a member")
             }
             Self::OnlyCopy { host, .. } => format!(

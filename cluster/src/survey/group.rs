@@ -182,8 +182,12 @@ impl<'a> Judged<'a> {
             None => judged.judge_unseen(survey, expected),
         };
         // A creation that is stuck can leave a group that serves.
-        let has_begun = || sightings.iter().any(|sighting| !sighting.row.applied.is_zero() || !sighting.runs());
-        if let Some(record) = expected.filter(|it| it.is_changing && !(it.state == GroupState::Creating && has_begun()))
+        let has_begun = |record: &Expected| match sightings {
+            [] => record.has_begun,
+            _ => sightings.iter().any(|sighting| !sighting.row.applied.is_zero() || !sighting.runs()),
+        };
+        if let Some(record) =
+            expected.filter(|it| it.is_changing && !(it.state == GroupState::Creating && has_begun(it)))
         {
             let unfinished = match record.state {
                 GroupState::Creating => Some(Difference::Creating),
@@ -242,10 +246,12 @@ impl<'a> Judged<'a> {
         } else if self.may_need(outsider) {
             let is_contested = self.members.iter().any(|member| shape.fenced.contains(&member.replica));
             Difference::OnlyCopy { host, is_contested }
-        } else if self.has_state_everywhere() {
-            Difference::Outsider(host)
-        } else {
+        } else if !self.has_state_everywhere() {
             Difference::Reserve(host)
+        } else if shape.machine.is_some() && self.has_removed(outsider) {
+            Difference::Leftover(host)
+        } else {
+            Difference::Outsider(host)
         }
     }
 

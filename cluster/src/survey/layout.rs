@@ -146,7 +146,13 @@ impl Survey {
         };
         strays.extend(judged.outsiders().filter(|outsider| !is_leftover(outsider)).map(|outsider| outsider.host));
         strays.retain(|host| members.iter().all(|member| member.host != *host));
-        let joining = judged.members.iter().filter(|member| membership.promotions.contains_key(&member.replica));
+        let is_promoted = |member: &&MemberView| membership.promotions.contains_key(&member.replica);
+        let is_empty = |member: &&MemberView| {
+            member.kind == ReplicaKind::NonVoting
+                && !is_promoted(member)
+                && judged.differences.contains(&Difference::Joining(member.host))
+        };
+        let joining = judged.members.iter().filter(is_empty).chain(judged.members.iter().filter(is_promoted));
         GroupLayout {
             joiners: joining.map(|member| self.joiner(judged, member)).collect(),
             ailing: judged.ailing().collect(),
@@ -252,7 +258,7 @@ impl Wanted {
             _ => None,
         });
         let is_lost = |difference: &Difference| matches!(difference, Difference::Crowded { is_lost: true, .. });
-        Self { voters, spread: differences.iter().any(is_lost) }
+        Self { voters, by_policy: None, spread: differences.iter().any(is_lost) }
     }
 }
 
@@ -264,7 +270,7 @@ fn is_accounted_for(judged: &Judged<'_>, sighting: &Sighting<'_>) -> bool {
     match judged.outsider_difference(sighting) {
         // One that runs has yet to join. Any other may be corrupt.
         _ if sighting.is_blank() => sighting.runs() || !judged.is_fragile(),
-        Difference::Outsider(_) => true,
+        Difference::Outsider(_) | Difference::Leftover(_) => true,
         // The members decide when a removed one is deleted, and its host waits for that.
         Difference::Reserve(_) => judged.has_removed(sighting) || !judged.is_fragile(),
         _ => false,

@@ -12,7 +12,7 @@ use std::time::Duration;
 pub(crate) struct Listing {
     pub(crate) access: CatalogAccess,
     pub(super) policy: Option<Policy>,
-    pub(super) hosts: BTreeMap<HostId, HostRecord>,
+    pub(crate) hosts: BTreeMap<HostId, HostRecord>,
     /// Sorted by group.
     pub(super) groups: Vec<(GroupId, Expected)>,
 }
@@ -20,11 +20,13 @@ pub(crate) struct Listing {
 /// What the catalog says of a group that is not deleted.
 pub(super) struct Expected {
     pub(super) state: GroupState,
-    pub(super) hosts: Vec<HostId>,
+    pub(crate) hosts: Vec<HostId>,
     pub(super) parent: Option<GroupId>,
     pub(super) is_managed: bool,
     /// It is being created or deleted.
     pub(super) is_changing: bool,
+    /// See [`GroupRecord::has_begun`].
+    pub(super) has_begun: bool,
     age: (GroupEpoch, Index),
     former_voters: Option<u8>,
     is_regrowing: bool,
@@ -37,6 +39,7 @@ impl Expected {
             parent: record.parent,
             is_managed: record.factory.is_some(),
             is_changing: record.state != GroupState::Live,
+            has_begun: record.has_begun(),
             age: (record.epoch, record.change_id),
             former_voters: record.former_voters(),
             is_regrowing: record.is_regrowing,

@@ -114,7 +114,7 @@ pub(crate) struct Survey {
     catalog: Option<GroupId>,
     pub(crate) directory: Vec<HostEntry>,
     /// See [`Rpc::awaited_seeds`].
-    pub(crate) awaited_seeds: Option<String>,
+    pub(crate) awaited_seeds: Option<longboat_transport::tcp::gossip::AwaitedSeeds>,
     pub(crate) departures: Departures,
     pub(crate) reports: BTreeMap<HostId, Result<Report, CallError>>,
     pub(crate) listing: Listing,

@@ -102,7 +102,7 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
     }
     let (grace, deadline) = (rpc.after(GRACE.min(options.timeout / 2)), rpc.after(options.timeout));
     // The cluster of the seeds may have a catalog.
-    while let Some(seeds) = rpc.awaited_seeds().filter(|_| node.catalog_record().is_none()) {
+    while let Some(seeds) = rpc.awaited_seeds().filter(|seeds| !seeds.may_be_first && node.catalog_record().is_none()) {
         if rpc.now() >= grace {
             let reason = format!("it has reached none of its seeds, {seeds}, so it would found a second cluster");
             return Err(ClusterError::Failed { host: rpc.id(), reason });

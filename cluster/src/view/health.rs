@@ -220,6 +220,9 @@ impl Health {
             for &(group, reason) in &report.strays {
                 let (kind, difference) = match reason {
                     StrayReason::Clash => (FindingKind::Clash, Difference::Twin(host)),
+                    StrayReason::RestoreRefused | StrayReason::RestoreWaiting => {
+                        (FindingKind::StaleReplica, Difference::Restored(host, reason))
+                    }
                     _ if tally.fragile.contains(&group) => (FindingKind::StaleReplica, Difference::Reserve(host)),
                     _ => (FindingKind::StaleReplica, Difference::Stray(host)),
                 };

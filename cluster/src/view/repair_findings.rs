@@ -32,8 +32,12 @@ fn of_trouble(trouble: &Trouble) -> Finding {
         Trouble::Crashing(host) => Finding::new(
             FindingKind::HostCrashing,
             [*host],
-            format!("host {host} keeps restarting; unless repair is off, the controller moves its replicas away"),
-            format!("fix what the log of host {host} names; this ends once it stays up"),
+            format!(
+                "host {host} keeps restarting; unless repair is off, the controller moves its replicas away after the repair delay"
+            ),
+            format!(
+                "fix what the log of host {host} names; this ends once it has stayed up for the repair delay, and at least 30 s"
+            ),
         ),
         Trouble::Failing(host, machine, error) => Finding::new(
             FindingKind::TargetFails,

@@ -78,7 +78,6 @@ impl Discovery {
     /// Lists the known hosts for the cluster layer, which outlives the transport and must not keep it open.
     pub(super) fn lister(&self, local: HostId, network: &Network) -> impl Fn() -> Vec<HostEntry> + use<> {
         let (directory, labels) = (Arc::clone(&self.directory), self.labels.clone());
-        let seeds = Vec::from_iter(self.options.seeds.iter().map(ToString::to_string));
         let (tcp, custom) = match network {
             Network::Tcp(tcp) => (Arc::downgrade(tcp), Weak::new()),
             Network::Custom(adapter, _) => (Weak::new(), Arc::downgrade(adapter)),
@@ -96,8 +95,7 @@ impl Discovery {
                 let zone = labels.and_then(Labels::zone).map(str::to_owned);
                 let claimed_at =
                     conflicts.iter().find(|claim| claim.host == host).map(|claim| claim.address.to_string());
-                let awaits_seed = host == local && tcp.upgrade().is_some_and(|tcp| tcp.awaits_seed());
-                let awaited_seeds = if awaits_seed { seeds.clone() } else { Vec::new() };
+                let awaited_seeds = tcp.upgrade().filter(|_| host == local).and_then(|tcp| tcp.awaited_seeds());
                 HostEntry { host, zone, retired: table.retired().contains(&host), claimed_at, awaited_seeds }
             };
             hosts.into_iter().map(entry).collect()

@@ -48,7 +48,7 @@ impl NodeHost {
             Some("retired")
         } else if self.cluster().fenced().is_some() {
             Some("fenced")
-        } else if tcp.is_some_and(|tcp| tcp.awaits_seed()) {
+        } else if tcp.and_then(|tcp| tcp.awaited_seeds()).is_some_and(|seeds| !seeds.may_be_first) {
             Some("seed not reached")
         } else {
             (shared.registry.running_count() == 0 && self.awaits_admission()).then_some("not admitted")

@@ -9,8 +9,11 @@
 //! - Gossip frames never reach the [`FrameSink`], which would count them as signs of life.
 //! - The state's lock is taken before the directory's, and is never held together with a lane's.
 
+mod awaited;
 mod rounds;
 mod seed;
+
+pub use awaited::AwaitedSeeds;
 
 use super::hello::{Hello, HelloError};
 use super::sockets::{Connection, Sockets};
@@ -113,8 +116,7 @@ pub(super) struct Gossip {
     is_dirty: AtomicBool,
     /// A peer has refused this host as retired. It is not stored, because the peers say so at every handshake.
     is_refused_as_retired: AtomicBool,
-    /// One of the seeds is this host, which may therefore be the cluster's first.
-    is_own_seed: AtomicBool,
+    awaited: Mutex<AwaitedSeeds>,
     /// Serializes writes, so that the newest table is written last.
     saving: Mutex<()>,
     /// Held by the gossip thread while it runs.
@@ -162,7 +164,7 @@ impl TcpTransport {
         }
         let gossip = Gossip {
             is_refused_as_retired: AtomicBool::new(false),
-            is_own_seed: AtomicBool::new(config.seeds.contains(&config.address)),
+            awaited: Mutex::new(AwaitedSeeds::new(&config)),
             config,
             directory,
             store: Box::new(store),
@@ -192,12 +194,12 @@ impl TcpTransport {
         self.gossip().is_ok_and(|gossip| gossip.is_refused_as_retired.load(SeqCst) || is_listed(gossip))
     }
 
-    /// Whether this host has seeds, is none of them, and has never heard of another host by gossip.
-    pub fn awaits_seed(&self) -> bool {
-        let Ok(gossip) = self.gossip() else { return false };
+    /// The seeds other than this host, if it has any and has never heard of another host by gossip.
+    pub fn awaited_seeds(&self) -> Option<AwaitedSeeds> {
+        let gossip = self.gossip().ok()?;
         let table = &gossip.state.lock().table;
         let is_alone = table.retired().is_empty() && table.records().all(|r| r.host == self.shared.config.host_id);
-        is_alone && !gossip.config.seeds.is_empty() && !gossip.is_own_seed.load(SeqCst)
+        is_alone.then(|| gossip.awaited.lock().clone()).filter(|seeds| !seeds.is_empty())
     }
 
     /// Whether the control lane to `host` is connected and not stalled.

@@ -127,6 +127,16 @@ fn waits(hosts: &Hosts, text: &str) {
     wait_for(text, || waiting().iter().any(|wait| wait.to_string().contains(text)));
 }
 
+/// Makes the commands on a host fail, until its replica of the first group has stopped.
+fn fail_replica(hosts: &Hosts, id: u64) {
+    GROUPS.into_iter().for_each(|group| drop(hosts.read::<List>(id, group)));
+    hosts.probe(id).fail(Call::Apply);
+    wait_for("the failure", || {
+        drop(hosts.group::<List>(1, GROUPS[0]).propose(7, Duration::from_secs(1)).map(Pending::wait));
+        hosts[id].stopped_groups().contains(&GROUPS[0])
+    });
+}
+
 fn decommission(hosts: &Hosts, id: u64, options: &RebalanceOptions) -> Result<RebalanceReport, RebalanceError> {
     hosts[1].decommission(HostId(id), options, |_| ControlFlow::Continue(()))
 }
@@ -607,9 +617,27 @@ fn the_replicas_of_a_host_that_keeps_crashing_are_moved_away() {
 }
 
 #[test]
-fn a_host_that_keeps_crashing_is_reported_although_repair_is_off() {
+fn a_group_is_not_spread_back_to_the_host_on_which_it_has_failed_until_that_restarts() {
+    let mut hosts = start(4, in_zones("abca"));
+    repair_after(&hosts, Some(1));
+    fail_replica(&hosts, 3);
+    await_on(&hosts, &GROUPS[..1], &[1, 2, 4]);
+    waits(&hosts, "over the zones again");
+    std::thread::sleep(Duration::from_secs(3));
+    assert_eq!(hosts[1].locate_group(GROUPS[0], TIMEOUT).wait().unwrap().membership.removed.len(), 1);
+    hosts.probe(3).clear();
+    hosts.restart(3);
+    await_clean(&hosts);
+}
+
+#[test]
+fn a_host_that_keeps_crashing_is_reported_before_the_delay_and_while_repair_is_off() {
+    [Some(3600), None].into_iter().for_each(is_reported_as_crashing);
+}
+
+fn is_reported_as_crashing(delay_s: Option<u64>) {
     let mut hosts = start(4, plain);
-    repair_after(&hosts, None);
+    repair_after(&hosts, delay_s);
     wait_for("the finding", || {
         hosts.restart(3);
         std::thread::sleep(Duration::from_secs(1));
@@ -695,4 +723,18 @@ fn a_replacement_that_awaits_approval_is_shown_on_every_host() {
     assert_has(&finding(&hosts[1], "replacement_pending").remedy, "`longboat cluster replace 3`");
     wait_for("the approval", || hosts[1].cluster().replace_host(HostId(3), None, TIMEOUT).wait().is_ok());
     await_no(&hosts[1], "replacement_pending");
+}
+
+#[test]
+fn a_dead_host_can_be_decommissioned_after_its_address_was_dropped() {
+    let mut hosts = start(4, plain);
+    repair_after(&hosts, Some(1));
+    hosts.abort(3);
+    await_on(&hosts, &[&GROUPS[..], &[catalog(&hosts)]].concat(), &[1, 2, 4]);
+    for host in hosts.iter() {
+        host.remove_peer(HostId(3));
+    }
+    finding(&hosts[1], "host_down");
+    decommission(&hosts, 3, &RebalanceOptions::default()).unwrap();
+    await_clean(&hosts);
 }

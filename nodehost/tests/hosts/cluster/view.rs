@@ -186,6 +186,32 @@ fn readiness(host: &NodeHost) -> String {
 }
 
 #[test]
+fn a_host_that_is_one_of_its_seeds_is_unhealthy_until_it_has_met_another() {
+    let (dirs, mute) = ([temp_dir(), temp_dir()], std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    // An address of its own keeps other tests from taking the port in between.
+    let own = std::net::TcpListener::bind("127.0.55.1:0").unwrap().local_addr().unwrap();
+    let open = |seeds: &[std::net::SocketAddr]| {
+        let mut options = HostOptions::default();
+        (options.discovery.gossip, options.discovery.insecure) = (true, true);
+        options.discovery.seeds = seeds.iter().copied().map(Into::into).collect();
+        let config = NodeHostConfig { listen_address: own, ..host_config(dirs[0].path(), 1) };
+        NodeHost::builder(config).options(options).open().unwrap()
+    };
+    let examine = |host: &NodeHost| host.cluster().health(TIMEOUT).wait().unwrap();
+    let alone = open(&[own]);
+    assert!(examine(&alone).healthy);
+    alone.close(TIMEOUT).unwrap();
+    drop(alone);
+
+    let first = open(&[own, mute.local_addr().unwrap()]);
+    let found = examine(&first);
+    assert!(!found.healthy);
+    assert_has(&found.findings[0].cause, &format!("none of its seeds, {}", mute.local_addr().unwrap()));
+    let _second = gossiping(dirs[1].path(), 2, Some(own));
+    wait_for("clean health", || examine(&first).healthy);
+}
+
+#[test]
 fn a_host_is_not_ready_before_it_reaches_a_seed_or_after_it_is_retired() {
     let dirs = [(); 3].map(|()| temp_dir());
     let mute = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -32,6 +32,8 @@ struct Rounds<'a> {
     shared: &'a Shared,
     gossip: &'a Gossip,
     seeds: Vec<Arc<Endpoint>>,
+    /// The addresses that lead to this host.
+    own: BTreeSet<SocketAddr>,
     /// The queries in flight, by event token.
     queries: BTreeMap<u64, Query>,
     next_token: u64,
@@ -65,6 +67,7 @@ pub(super) fn run(transport: &TcpTransport) {
         shared,
         gossip,
         seeds: gossip.config.seeds.iter().cloned().map(seed).collect(),
+        own: [transport.local_address].into(),
         queries: BTreeMap::new(),
         next_token: 0,
         answered: BTreeMap::new(),
@@ -159,14 +162,20 @@ impl Rounds<'_> {
     fn query_seeds(&mut self) {
         let mut known = self.addresses(true);
         known.push(self.transport.local_address);
-        if self.seeds.iter().any(|seed| seed.all().contains(&self.transport.local_address)) {
-            self.gossip.is_own_seed.store(true, SeqCst);
-        }
+        self.find_own_seeds();
         let mut seeds: Vec<_> = self.seeds.iter().flat_map(|seed| seed.all()).filter(|a| !known.contains(a)).collect();
         // They may exceed the limit of queries.
         let first = self.rng.below(seeds.len() as u64 + 1);
         seeds.rotate_left(first as usize);
         seeds.into_iter().for_each(|address| self.query(address));
+    }
+
+    fn find_own_seeds(&self) {
+        let config = &self.gossip.config;
+        for (seed, endpoint) in config.seeds.iter().zip(&self.seeds).filter(|(seed, _)| **seed != config.address) {
+            let addresses = endpoint.all();
+            self.gossip.awaited.lock().resolved(seed, &addresses, &self.own);
+        }
     }
 
     fn query(&mut self, address: SocketAddr) {
@@ -201,7 +210,8 @@ impl Rounds<'_> {
         } else if (claim.store, claim.incarnation) != (local.store_id, local.incarnation) {
             self.failed(address, "another process has this host's ID");
         } else {
-            self.gossip.is_own_seed.store(true, SeqCst);
+            self.own.insert(address);
+            self.find_own_seeds();
         }
     }
 
@@ -209,7 +219,11 @@ impl Rounds<'_> {
         if self.warned_at.elapsed() >= WARNING_INTERVAL {
             (self.warned, self.warned_at) = (BTreeSet::new(), Instant::now());
         }
-        if self.seeds.iter().any(|seed| seed.all().contains(&address)) && self.warned.insert(address) {
+        if !self.seeds.iter().any(|seed| seed.all().contains(&address)) {
+            return;
+        }
+        self.gossip.awaited.lock().failed(address, why);
+        if self.warned.insert(address) {
             tracing::warn!(%address, why, "cannot use seed; retrying");
         }
     }

@@ -53,7 +53,13 @@ impl From<rustls::Error> for Refusal {
                 CertificateError::NotValidYetContext { .. } => Self::Early,
                 CertificateError::InvalidPurposeContext { .. } => Self::Usage,
                 CertificateError::NotValidForNameContext { expected, presented } => {
-                    Self::Name { expected: expected.to_str().into_owned(), found: presented }
+                    // webpki lists them in their debug format.
+                    let plain =
+                        |name: &String| name.trim_start_matches("DnsName(\"").trim_end_matches("\")").to_owned();
+                    Self::Name {
+                        expected: expected.to_str().into_owned(),
+                        found: presented.iter().map(plain).collect(),
+                    }
                 }
                 CertificateError::UnsupportedSignatureAlgorithmContext { .. }
                 | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => Self::Algorithm,

@@ -99,3 +99,101 @@ fn a_decommission_that_is_undone_while_the_catalog_moves_retires_no_host() {
     running.wait().unwrap_err();
     assert!(health(&hosts[1]).hosts.iter().all(|host| host.condition != view::HostCondition::Retired));
 }
+
+#[test]
+fn a_stalled_growth_of_the_catalog_does_not_block_its_repair() {
+    let disk = SlowDisk::default();
+    let mut hosts = start(4, on_disk(5, &disk));
+    disk.set_free_bytes(hosts.config(1).disk_reserve_bytes);
+    hosts.open(5);
+    wait_for("the new member", || hosts[5].has_replica(catalog(&hosts)));
+    repair_after(&hosts, Some(1));
+    hosts.abort(3);
+    await_on(&hosts, &[catalog(&hosts)], &[1, 2, 4]);
+}
+
+#[test]
+fn a_stalled_move_of_a_non_voting_member_goes_to_another_spare() {
+    let mut hosts = start_with_small_spare();
+    hosts[1].cluster().add_replica(GROUPS[0], HostId(5), ReplicaKind::NonVoting, None, TIMEOUT).wait().unwrap();
+    repair_after(&hosts, Some(1));
+    hosts.abort(5);
+    wait_for("the new member", || hosts[4].has_replica(GROUPS[0]));
+    hosts.open(6);
+    wait_for("its replacement", || hosts.holders(GROUPS[0]) == [1, 2, 3, 6]);
+}
+
+#[test]
+fn a_failed_replica_is_rebuilt_in_place_if_the_only_spare_makes_no_progress() {
+    let disk = SlowDisk::default();
+    let hosts = start(4, on_disk(4, &disk));
+    disk.set_free_bytes(hosts.config(4).disk_reserve_bytes);
+    fail_replica(&hosts, 3);
+    hosts.probe(3).clear();
+    repair_after(&hosts, Some(1));
+    wait_for("the move", || hosts[4].has_replica(GROUPS[0]));
+    await_no(&hosts[1], "under_replicated");
+    await_on(&hosts, &GROUPS, &[1, 2, 3]);
+}
+
+#[test]
+fn full_spares_in_the_lost_zone_do_not_keep_a_repair_from_another_zone() {
+    let disk = SlowDisk::default();
+    let (full, zones) = (Arc::new(disk.clone()), in_zones("abccca"));
+    let mut hosts = start(3, move |s| {
+        zones(s);
+        let full = Arc::clone(&full);
+        if [4, 5].contains(&s.id) {
+            s.builder(|builder| builder.file_system(full));
+        }
+    });
+    disk.set_free_bytes(hosts.config(1).disk_reserve_bytes);
+    [4, 5].into_iter().for_each(|id| hosts.open(id));
+    repair_after(&hosts, Some(1));
+    hosts.abort(3);
+    wait_for("the move", || [4, 5].iter().any(|id| hosts[*id].has_replica(GROUP)));
+    hosts.open(6);
+    await_on(&hosts, &[GROUP], &[1, 2, 6]);
+}
+
+#[test]
+fn a_slow_repair_goes_on_if_the_failed_replica_cannot_be_rebuilt_in_place() {
+    let mut hosts = start_impatient();
+    hosts.probe(4).hold(Call::Recover);
+    hosts.abort(3);
+    hosts.open_with(3, |s| {
+        s.factories.clear();
+        broken_on(3, &Arc::default())(s);
+    });
+    repair_after(&hosts, Some(1));
+    hosts.probe(4).wait_until_held();
+    std::thread::sleep(Duration::from_secs(6));
+    hosts.probe(4).release();
+    await_on(&hosts, &[GROUP], &[1, 2, 4]);
+    assert_eq!(hosts[1].locate_group(GROUP, TIMEOUT).wait().unwrap().membership.removed.len(), 1);
+}
+
+#[test]
+fn a_stalled_growth_is_aborted_when_the_policy_is_set_back() {
+    let hosts = start_impatient();
+    hosts.probe(4).hold(Call::Recover);
+    grow_to_four(&hosts);
+    hosts.probe(4).wait_until_held();
+    repair_after(&hosts, Some(1));
+    hosts[1].cluster().set_policy(PolicyChange::default().replicas(Some(3)), TIMEOUT).wait().unwrap();
+    await_on(&hosts, &[GROUP], &[1, 2, 3]);
+    hosts.probe(4).release();
+}
+
+#[test]
+fn the_repair_of_a_non_voting_member_leaves_nothing_for_the_next_controller_to_know() {
+    let mut hosts = start(5, plain);
+    hosts[1].cluster().add_replica(GROUP, HostId(4), ReplicaKind::NonVoting, None, TIMEOUT).wait().unwrap();
+    hosts.probe(5).hold(Call::Recover);
+    repair_after(&hosts, Some(1));
+    hosts.abort(4);
+    hosts.probe(5).wait_until_held();
+    let members = hosts[1].locate_group(GROUP, TIMEOUT).wait().unwrap().membership;
+    hosts.probe(5).release();
+    assert_eq!(Vec::from_iter(members.hosts.values().map(|member| member.host.0)), [1, 2, 3, 5]);
+}
