@@ -26,6 +26,11 @@ impl Replace {
             .request("replace", json!({ "host": id, "address": address, "timeout_ms": timeout.as_millis() as u64 }))?;
         let is_complete = result["complete"] == true;
         host.print(&result, |out| match is_complete {
+            true if result["steps"] == 0 && !result["already_at"].is_null() => out.line(format!(
+                "nothing was replaced: host {id} already answers at {}, with all its replicas; if that is the old \
+                 machine, stop it and run this again",
+                cell(&result["already_at"])
+            )),
             true => out.line(format!("host {id} has all its replicas; steps done: {}", cell(&result["steps"]))),
             false => out.line(format!(
                 "host {id} is accepted, but some groups are not repaired; see `longboat cluster health`"

@@ -43,6 +43,7 @@ fn a_wiped_host_says_that_it_is_fenced_until_it_is_replaced() {
     wait_for("the status names the fence", || status().contains("host 3 is fenced in 1 of its groups"));
     assert_has(&refusal(hosts.dir(1), "cluster replace 9"), "unknown");
     assert_has(&text(hosts.dir(1), "cluster replace 3"), "host 3 has all its replicas; steps done: 1");
+    assert_has(&text(hosts.dir(1), "cluster replace 2"), "nothing was replaced: host 2 already answers at 127.");
     wait_for("the fence has ended", || !status().contains("fenced"));
 }
 

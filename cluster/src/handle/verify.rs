@@ -87,6 +87,7 @@ pub struct UnverifiedGroup {
     /// The hosts whose replicas differ from a majority of the group's. Empty if there is no such majority.
     pub differing: Vec<HostId>,
     /// Whether there are such hosts, and the equal voters are a quorum. Only then may their replicas be deleted and repaired.
+    /// The equal voters may be copies of one wrong replica, so back up the others first.
     pub repairable: bool,
     /// The details, for people.
     pub cause: String,

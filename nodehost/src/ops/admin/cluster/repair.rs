@@ -62,6 +62,8 @@ pub(super) struct Replace {
 
 pub(super) fn replace(host: &NodeHost, args: Replace, reply: &mut Reply) -> Result<Value, Failure> {
     tracing::info!(host = args.host, "admin request: replace a host");
+    let running = host.hosts().into_iter().find(|known| known.host == HostId(args.host) && known.connected);
+    let running_at = running.and_then(|known| known.address);
     reply.wait(host.cluster().replace_host(HostId(args.host), args.address, args.timeout_ms.millis()))?;
     let progress = |steps: &RebalanceProgress| {
         let total = steps.done + steps.running + steps.remaining;
@@ -73,7 +75,11 @@ pub(super) fn replace(host: &NodeHost, args: Replace, reply: &mut Reply) -> Resu
     let report =
         block_on(host.cluster().pursue(Goal::Repair(HostId(args.host)), RebalanceOptions::default(), progress));
     let report = report.map_err(|error| Failure::new("repair_failed", error.to_string()))?;
-    Ok(
-        json!({ "host": args.host, "complete": report.complete, "steps": report.steps.len(), "skipped": report.skipped }),
-    )
+    Ok(json!({
+        "host": args.host,
+        "already_at": running_at,
+        "complete": report.complete,
+        "steps": report.steps.len(),
+        "skipped": report.skipped,
+    }))
 }
