@@ -56,9 +56,15 @@ pub(crate) struct Limits {
 
 impl Limits {
     /// Returns the absolute path of `to`, since the host has another working directory, and the request's fields.
-    pub(crate) fn request(&self, to: &Path) -> Outcome<(PathBuf, Value)> {
+    pub(crate) fn request(&self, data_dir: &Path, to: &Path) -> Outcome<(PathBuf, Value)> {
         longboat::check_local_path(to)?;
         let dir = std::path::absolute(to).map_err(|error| format!("invalid path {to:?}: {error}"))?;
+        let is_in = |outer: &Path| std::path::absolute(outer).is_ok_and(|outer| dir.starts_with(outer));
+        if let Some(own) = ["exports", "snapshots"].map(|name| data_dir.join(name)).iter().find(|own| is_in(own)) {
+            return Err(format!("the host deletes what it does not need in {own:?}; use another directory").into());
+        } else if is_in(data_dir) {
+            text::note("warning: the backup is inside the data directory, and would be lost with it; move it away");
+        }
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let request = json!({
             "dir": dir.to_str().ok_or_else(|| format!("the path {dir:?} is not UTF-8; use another directory"))?,
@@ -110,7 +116,7 @@ pub(crate) fn run(backup: &Backup) -> Outcome<bool> {
 
 fn create(backup: &Backup) -> Outcome<bool> {
     let (data_dir, to) = backup.data_dir.as_ref().zip(backup.to.as_ref()).expect("required without a subcommand");
-    let (dir, mut request) = backup.limits.request(to)?;
+    let (dir, mut request) = backup.limits.request(data_dir, to)?;
     request["command"] = "backup".into();
     let mut bar = Bar::default();
     let result = crate::admin::request(data_dir, &request, SILENCE_MAX, |progress| {

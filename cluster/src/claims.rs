@@ -28,7 +28,7 @@ impl Branches {
         branches
     }
 
-    fn has(&self, parent: GroupId, child: GroupId) -> bool {
+    pub(crate) fn has(&self, parent: GroupId, child: GroupId) -> bool {
         self.0.get(&parent).is_some_and(|children| children.contains_key(&child))
     }
 
@@ -89,8 +89,20 @@ impl Claims {
     ) -> Option<GroupId> {
         // Whatever took the keys back would have ended the claims below `child`.
         if !self.renewed.contains(&parent) || self.certain.has(parent, child) {
-            None
-        } else if self.epochs.get(&parent).is_some_and(|epoch| Some(*epoch) != with_split) {
+            return None;
+        }
+        self.nearest(parent, child, with_split, is_of_same_life)
+    }
+
+    /// Like [`Self::rival`], without assuming that the catalog has seen the life of `parent` which split off `child`.
+    pub(crate) fn nearest(
+        &self,
+        parent: GroupId,
+        child: GroupId,
+        with_split: Option<GroupEpoch>,
+        is_of_same_life: impl Fn(GroupId) -> bool,
+    ) -> Option<GroupId> {
+        if self.epochs.get(&parent).is_some_and(|epoch| Some(*epoch) != with_split) {
             Some(parent)
         } else {
             self.all.beside(parent, child, is_of_same_life)

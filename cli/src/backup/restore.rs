@@ -57,7 +57,7 @@ pub(crate) struct Restore {
 pub(crate) fn run(restore: Restore) -> Outcome<()> {
     let Restore { host, from, hosts, members, epoch, groups, allow_partial, allow_unknown_groups, json, .. } = restore;
     let onto = restore.onto.map(|hosts| RestorePlacement::Onto(hosts.into_iter().map(HostId).collect()));
-    let mut options = RestoreOptions::default();
+    let (mut options, is_onto) = (RestoreOptions::default(), onto.is_some());
     options.placement =
         hosts.map(RestorePlacement::Hosts).or(members.map(RestorePlacement::Members)).or(onto).unwrap_or_default();
     options.zones = restore.zones.into_iter().collect();
@@ -68,11 +68,12 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
     options.allow_unknown_groups = allow_unknown_groups;
     options.remove_unknown_groups = restore.remove_unknown_groups;
     options.dry_run = restore.dry_run;
+    let is_new = !host.data_dir.join("store").exists();
     let report = longboat::restore_backup(&host.config(), &from, options, Bar::callback()).map_err(|error| {
         if let BackupError::Partial(skipped) = &error {
             super::warn_of_skipped(skipped);
         }
-        remedy(&error).map_or_else(|| error.to_string(), |flag| format!("{error} ({flag})"))
+        remedy(&error, is_onto).map_or_else(|| error.to_string(), |flag| format!("{error} ({flag})"))
     })?;
     super::warn_of_gaps(&report.manifest);
     for Imported { group, .. } in report.restored.iter().filter(|imported| imported.prevents_rollback) {
@@ -100,21 +101,33 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
             fields["elsewhere"] = report.elsewhere.iter().map(|group| group.0).collect();
             fields["unrestored"] = report.unrestored.iter().map(|group| group.0).collect();
             fields["removed"] = report.removed.iter().map(|group| group.0).collect();
+            fields["moved_away"] = report.moved_away.iter().map(|group| group.0).collect();
             fields["hosts"] = report.hosts.iter().map(|host| host.0).collect();
             fields["starts_timeline"] = report.starts_timeline.into();
+            fields["new_directory"] = is_new.into();
             fields["dry_run"] = restore.dry_run.into();
             return out.json(&fields);
         }
         out.line(super::summary(&from, &report.manifest))?;
         let verb = if restore.dry_run { "would restore" } else { "restored" };
         out.line(format_args!("{verb} {restored} groups to {} as host {}", host.data_dir.display(), host.host_id))?;
+        if is_new {
+            out.line(
+                "that directory had no host's data, so nothing is rolled back; if you expected some, check --data-dir",
+            )?;
+        }
         if earlier > 0 {
             out.line(format_args!("{earlier} of them had already been restored and were left as they are"))?;
         }
-        if !report.removed.is_empty() {
+        for (groups, reason) in
+            [(&report.removed, "the backup lacks them"), (&report.moved_away, "other hosts get them")]
+        {
+            if groups.is_empty() {
+                continue;
+            }
             let verb = if restore.dry_run { "would remove" } else { "removed" };
-            let groups = Vec::from_iter(report.removed.iter().map(GroupId::to_string)).join(",");
-            out.line(format_args!("{verb} these groups with their data, since the backup lacks them: {groups}"))?;
+            let groups = Vec::from_iter(groups.iter().map(GroupId::to_string)).join(",");
+            out.line(format_args!("{verb} these groups with their data, since {reason}: {groups}"))?;
         }
         if !report.elsewhere.is_empty() {
             out.line(format_args!("{} other groups have no member on this host", report.elsewhere.len()))?;
@@ -145,7 +158,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
 }
 
 /// The flag that an error's message alludes to, or a remedy that only a restore has.
-fn remedy(error: &BackupError) -> Option<String> {
+fn remedy(error: &BackupError, is_onto: bool) -> Option<String> {
     Some(match error {
         BackupError::Partial(_) | BackupError::Unreachable(_) => "--allow-partial".to_owned(),
         BackupError::UnknownGroups(_) => "--allow-unknown-groups".to_owned(),
@@ -153,6 +166,7 @@ fn remedy(error: &BackupError) -> Option<String> {
         BackupError::SplitSinceBackup(_) => "if this backup has both, --groups without the child".to_owned(),
         BackupError::TooFewHosts { .. } => "--onto HOST,.., or --members for smaller groups".to_owned(),
         BackupError::LostMembers { .. } => "--onto HOST,..".to_owned(),
+        BackupError::NothingToRestore(_) | BackupError::HostMap(_) if is_onto => "--onto HOST,..".to_owned(),
         BackupError::NothingToRestore(_) | BackupError::HostMap(_) => "--hosts OLD=NEW,..".to_owned(),
         BackupError::Import { source, .. } => match **source {
             ImportError::EpochTaken { found, .. } => format!(

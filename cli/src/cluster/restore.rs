@@ -89,6 +89,18 @@ fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
     if report.groups.iter().any(|group| group.voters.len() < group.voters_wanted) {
         out.line("too few hosts take replicas, so some groups lack voters; add hosts, and the controller adds them")?;
     }
+    if report.other_timeline {
+        out.line(
+            "warning: the backup is of another timeline: it precedes a restore of this cluster, or was taken from a copy \
+             of it",
+        )?;
+    }
+    if report.to_delete.iter().any(|replaced| replaced.version.is_none()) {
+        out.line(
+            "warning: only the splits of these groups were checked; if the application has merged them or moved their \
+             keys since the backup, name every group that had those keys then, and also delete those that have them now",
+        )?;
+    }
     if !report.to_delete.is_empty() {
         out.line("first delete these groups, which loses their writes since the backup, and then repeat this check:")?;
     }

@@ -25,6 +25,10 @@ impl Session {
         Self { data_dir, json }
     }
 
+    pub(super) fn data_dir(&self) -> &std::path::Path {
+        &self.data_dir
+    }
+
     pub(super) fn is_json(&self) -> bool {
         self.json
     }

@@ -13,7 +13,7 @@ use super::exports::{ExportSpec, Exporter, Site, Task};
 use super::inventory::Inventory;
 use super::manifest::{ClusterGroup, ClusterManifest};
 use super::progress::Reporter;
-use super::remote::nowhere;
+use super::remote::{Sources, nowhere};
 use super::scope::{ClusterScope, check_cluster};
 use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
@@ -123,6 +123,9 @@ impl BackupSource {
         progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
     ) -> Result<BackupReport, BackupError> {
         check_running(&self.host)?;
+        if self.host.factories.names().iter().any(|name| self.host.factories.merges(name)) {
+            return Err(BackupError::RangeStoreNeedsCluster);
+        }
         self.attempt(None, path, options, Waiter::new(&self.host, Reporter::new(progress))).await
     }
 
@@ -439,7 +442,10 @@ impl Attempt<'_, '_> {
         self.factories.extend(groups.iter().filter_map(|group| Some((*group, survey.factory(*group)?))));
         let barriers = groups.iter().filter_map(|&group| {
             let site = match cluster {
-                Some(cluster) => Site::Cluster(&cluster.remote, survey.holders(group, source.host.config.host, false)),
+                Some(cluster) => {
+                    let holders = survey.holders(group, source.host.config.host, false);
+                    Site::Cluster(&cluster.remote, Sources { holders, life: cluster.life(group) })
+                }
                 None => Site::Local(source.exportable(group)?),
             };
             let epoch = survey.epoch(group).max(cluster.and_then(|c| Some(c.record(group)?.epoch))).unwrap_or_default();
@@ -461,8 +467,8 @@ impl Attempt<'_, '_> {
                 Err(SkippedGroup { cause: SkipCause::NoQuorum | SkipCause::Lagging, .. })
                     if options.allow_stale && earlier.is_none_or(|entry| entry.stale) =>
                 {
-                    if let Site::Cluster(_, hosts) = &mut task.site {
-                        *hosts = survey.holders(group, source.host.config.host, true);
+                    if let Site::Cluster(_, sources) = &mut task.site {
+                        sources.holders = survey.holders(group, source.host.config.host, true);
                     }
                     tasks.push(task);
                 }
@@ -605,10 +611,10 @@ async fn pass(mut task: Task<'_>) -> (Task<'_>, Result<(Index, Option<String>), 
             spec.epoch = replica.epoch();
             barrier::pass(replica, spec.barrier_timeout).await.map(|index| (index, None))
         }
-        Site::Cluster(remote, hosts) => {
-            remote.barrier((spec.group, spec.epoch), hosts, spec.barrier_timeout).await.map(|(host, passed)| {
-                hosts.retain(|other| *other != host);
-                hosts.insert(0, host);
+        Site::Cluster(remote, sources) => {
+            remote.barrier((spec.group, spec.epoch), sources, spec.barrier_timeout).await.map(|(host, passed)| {
+                sources.holders.retain(|other| *other != host);
+                sources.holders.insert(0, host);
                 spec.epoch = passed.epoch;
                 (passed.index, passed.factory)
             })

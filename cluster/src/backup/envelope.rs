@@ -1,7 +1,5 @@
 //! The frame of the manifest and of the list of unrestored groups: a line with the kind of file, its version and a
 //! checksum, then one line of JSON. See `docs/internals/backup-format.md`.
-//!
-//! The fuzz target includes this file, so it depends on no other module of the crate.
 
 use longboat_raft::crc::crc32c;
 use serde::Serialize;

@@ -90,6 +90,9 @@ pub enum BackupError {
          check; use `longboat cluster restore` for it, or restore the whole cluster from a cluster backup"
     )]
     RangeNeedsCluster(GroupId),
+    /// The host has a range store, whose ranges start only from a backup of the cluster.
+    #[error("this host has a range store, which a host's backup cannot restore; use `longboat cluster backup`")]
+    RangeStoreNeedsCluster,
     /// Replicas of these groups have moved to this host since the backup, and the restore would not replace them.
     #[error(
         "replicas of these groups have moved to this host since the backup, and would keep serving beside the restored \

@@ -3,12 +3,12 @@
 use super::barrier;
 use super::contents::Export;
 use super::directory::{BackupDir, ExportName};
-use super::remote::Remote;
+use super::remote::{Remote, Sources};
 use super::wait::{RETRY_DELAY, Waiter};
 use super::{BackupError, BackupPhase, SkipCause, SkippedGroup};
 use longboat_engine::{GroupShared, HostShared};
 use longboat_engine::{SnapshotOptions, SnapshotOutcome};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
+use longboat_raft::{GroupEpoch, GroupId, Index};
 use longboat_rsm::RequestError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -38,8 +38,8 @@ pub(super) struct ExportSpec {
 #[derive(Clone)]
 pub(super) enum Site<'a> {
     Local(Arc<GroupShared>),
-    /// On any host, of which these are asked first.
-    Cluster(&'a Remote, Vec<HostId>),
+    /// On any host.
+    Cluster(&'a Remote, Sources),
 }
 
 /// A group to export.
@@ -96,7 +96,7 @@ impl<'a> Exporter<'a> {
             match &task.site {
                 Site::Local(replica) => drop(replica.abort_snapshots()),
                 // Another host aborts its export when the fetch ends.
-                Site::Cluster(_, hosts) if hosts.first() != Some(&self.host.config.host) => {}
+                Site::Cluster(_, sources) if sources.holders.first() != Some(&self.host.config.host) => {}
                 Site::Cluster(..) => drop(self.host.group(task.spec.group).map(|replica| replica.abort_snapshots())),
             }
         }
@@ -113,7 +113,7 @@ impl<'a> Exporter<'a> {
             Site::Local(replica) => {
                 export(replica, *spec, &self.dir.exports(spec.barrier.is_none()), &self.cancelled).await
             }
-            Site::Cluster(remote, hosts) => remote.export(*spec, hosts, self.dir, &self.cancelled).await,
+            Site::Cluster(remote, sources) => remote.export(*spec, sources, self.dir, &self.cancelled).await,
         }
     }
 

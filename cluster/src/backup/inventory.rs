@@ -116,7 +116,8 @@ impl Inventory {
         let mut groups = BTreeMap::new();
         // A host that was away may still have a replica of a deleted group.
         let exists = |Sighting { row, .. }: &Sighting<'_>| {
-            cluster.is_none_or(|cluster| !cluster.is_deleted(GroupIdentity::new(row.group, row.history())))
+            let life = GroupIdentity::new(row.group, row.history());
+            cluster.is_none_or(|cluster| !cluster.is_deleted(life) && !cluster.is_twin(life))
         };
         let locating = survey.each_group(|judged| {
             let mut replicas: Vec<_> =

@@ -65,7 +65,7 @@ pub struct ClusterManifest {
     pub catalog: GroupId,
     /// That group's epoch.
     pub catalog_epoch: GroupEpoch,
-    /// How often an operation has taken the catalog's lock.
+    /// How often an operation has taken the catalog's lock, counted from the ID of the timeline.
     pub(crate) operations: u64,
     /// The hosts that were neither retired nor declared lost.
     pub hosts: Vec<HostId>,
@@ -86,6 +86,11 @@ pub struct ClusterManifest {
 }
 
 impl ClusterManifest {
+    /// Whether the backup was taken on this timeline. IDs are random, so they are much further apart than any count.
+    pub(crate) fn is_of(&self, timeline: longboat_engine::TimelineId) -> bool {
+        u32::try_from(self.operations.wrapping_sub(timeline.bits())).is_ok()
+    }
+
     /// Returns the groups that had been deleted, whose IDs stay used.
     pub fn deleted_groups(&self) -> impl Iterator<Item = GroupId> {
         self.deleted.iter().map(|deleted| deleted.group)

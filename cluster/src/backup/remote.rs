@@ -8,7 +8,8 @@ use super::service::{Barrier, CHUNK_BYTES, Chunk, FILES, Passed, Read, Release, 
 use super::wait::TICK;
 use super::{SkipCause, SkippedGroup};
 use crate::Node;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, stable_hash};
+use crate::placement::Inspect;
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, Relation, stable_hash};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::error::Error;
@@ -27,6 +28,15 @@ const WINDOW: usize = 4;
 pub(super) struct Remote {
     node: Arc<Node>,
     last_token: Cell<Token>,
+}
+
+/// Where to look for a group.
+#[derive(Clone)]
+pub(super) struct Sources {
+    /// The hosts that are known to have it, in the order in which they are asked.
+    pub(super) holders: Vec<HostId>,
+    /// The life that the catalog records.
+    pub(super) life: Option<GroupIdentity>,
 }
 
 /// Releases a spool when dropped. If that request is lost, the spool expires.
@@ -48,22 +58,32 @@ impl Remote {
         first.iter().copied().chain(self.node.hosts().into_iter().filter(|host| !first.contains(host))).collect()
     }
 
+    /// Whether the host's replica may be the wanted group, and not another with its ID. An export does not tell them apart.
+    async fn may_have(&self, host: HostId, sources: &Sources, timeout: Duration) -> bool {
+        let Some(life) = sources.life.filter(|_| !sources.holders.contains(&host)) else { return true };
+        let reply = self.node.rpc().call(host, &Inspect { group: life.group, machine: None }, timeout).await;
+        let replica = reply.ok().and_then(Result::ok).and_then(|inspection| inspection.replica);
+        replica.is_some_and(|replica| replica.identity().relation_to(life) != Relation::Unrelated)
+    }
+
     /// Asks the hosts in turn until one's replica has passed a barrier.
     pub(super) async fn barrier(
         &self,
         (group, epoch): (GroupId, GroupEpoch),
-        holders: &[HostId],
+        sources: &Sources,
         timeout: Duration,
     ) -> Result<(HostId, Passed), SkippedGroup> {
         let (rpc, mut turn, mut failure) = (self.node.rpc(), FIRST_TURN, nowhere(group));
         let deadline = rpc.after(timeout);
         loop {
-            let hosts = self.hosts(holders);
+            let hosts = self.hosts(&sources.holders);
             // Every holder gets a turn, however short the timeout.
-            let share = timeout / u32::try_from(holders.len().max(1)).unwrap_or(u32::MAX);
+            let share = timeout / u32::try_from(sources.holders.len().max(1)).unwrap_or(u32::MAX);
             for host in hosts {
                 if rpc.now() >= deadline {
                     return Err(failure);
+                } else if !self.may_have(host, sources, turn.min(share)).await {
+                    continue;
                 }
                 match rpc.call(host, &Barrier { group, epoch }, turn.min(share)).await {
                     Ok(Ok(passed)) => return Ok((host, passed)),
@@ -90,12 +110,15 @@ impl Remote {
     pub(super) async fn export(
         &self,
         spec: ExportSpec,
-        holders: &[HostId],
+        sources: &Sources,
         dir: &BackupDir,
         cancelled: &AtomicBool,
     ) -> Result<Index, SkippedGroup> {
         let mut failure = None;
-        for host in self.hosts(holders).into_iter().take_while(|_| !cancelled.load(Ordering::Relaxed)) {
+        for host in self.hosts(&sources.holders).into_iter().take_while(|_| !cancelled.load(Ordering::Relaxed)) {
+            if !self.may_have(host, sources, CALL_TIMEOUT).await {
+                continue;
+            }
             let outcome = match host == self.node.rpc().id() {
                 true => export_here(self.node.host(), spec, &dir.exports(spec.barrier.is_none()), cancelled).await,
                 false => self.fetch(host, spec, dir, cancelled).await,

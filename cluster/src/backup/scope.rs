@@ -9,7 +9,7 @@ use super::{BackupError, BackupManifest, left_out};
 use crate::catalog::{self, Catalog, CatalogLock, ClusterId, ClusterRecord, GroupRecord, GroupState, LockKind, Policy};
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId};
+use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Relation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,14 +64,22 @@ impl ClusterScope {
     }
 
     pub(super) fn is_live(&self, group: GroupId) -> bool {
-        match self.record(group).map(|record| record.state) {
-            None | Some(GroupState::Reserved) => self.left_out.contains(&group),
-            Some(state) => state == GroupState::Live,
-        }
+        let record = self.record(group).filter(|record| record.state != GroupState::Reserved);
+        record.map_or_else(|| self.left_out.contains(&group), GroupRecord::has_begun)
     }
 
     pub(super) fn live(&self) -> impl Iterator<Item = GroupId> {
         self.contents.groups.keys().chain(&self.left_out).copied().filter(|group| self.is_live(*group))
+    }
+
+    /// Whether the catalog has given the ID of this life to another group.
+    pub(super) fn is_twin(&self, life: GroupIdentity) -> bool {
+        self.life(life.group).is_some_and(|recorded| life.relation_to(recorded) == Relation::Unrelated)
+    }
+
+    /// The life that the catalog records, unless it was deleted.
+    pub(super) fn life(&self, group: GroupId) -> Option<GroupIdentity> {
+        self.record(group).filter(|record| !record.is_deleted()).map(|record| record.identity(group))
     }
 
     /// Whether the catalog records a deletion that has ended this life.

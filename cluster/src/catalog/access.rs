@@ -1,7 +1,7 @@
 //! Reads and changes the catalog from any host.
 
 use super::machine::{CatalogMachine, versioned};
-use super::state::{Command, Intent, Query};
+use super::state::{Command, Intent, Query, Unfinished};
 use super::{
     ClusterRecord, Contents, GroupPage, GroupRecord, HostState, Policy, PolicyChange, RETRY_PAUSE, Result, Summary,
 };
@@ -98,6 +98,18 @@ impl Catalog {
                 // Last, so that `next_id` is above the IDs of these groups.
                 return Ok(Contents { summary: self.summary(rpc.until(deadline)).await?, groups });
             }
+        }
+    }
+
+    /// Reads the operations that have begun. The timeout is that of each page.
+    pub(crate) async fn unfinished(&self, timeout: Duration) -> Result<Vec<Unfinished>> {
+        let mut all = Vec::<Unfinished>::new();
+        loop {
+            let page: Vec<Unfinished> = self.read(&Query::Intents(all.last().map(|last| last.group)), timeout).await?;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page);
         }
     }
 

@@ -56,6 +56,18 @@ pub(crate) enum Intent {
     CreateWith(Vec<(HostId, ReplicaKind)>, Vec<u8>),
     /// A deletion after which only the group's ID is kept. Needs feature level 3.
     DeleteMerged,
+    /// A creation with the store of each member, and any first command. Needs feature level 3.
+    CreateOn(Vec<(HostId, ReplicaKind)>, BTreeMap<HostId, StoreId>, Option<Vec<u8>>),
+}
+
+impl Intent {
+    /// Whether it is a creation whose group may have served on other stores than these. The first members serve before
+    /// the outcome is recorded, so such a group must not begin again.
+    pub(crate) fn may_have_served_without(&self, present: &BTreeMap<HostId, StoreId>) -> bool {
+        let Self::CreateOn(members, stores, _) = self else { return false };
+        let voters = members.iter().filter(|(_, kind)| *kind != ReplicaKind::NonVoting);
+        2 * voters.clone().filter(|(host, _)| present.get(host) != stores.get(host)).count() > voters.count()
+    }
 }
 
 /// A log entry. Its output is the type named here, or `()`.
@@ -326,10 +338,10 @@ impl State {
         use GroupState::{Creating, Deleted, Reserved, Splitting};
         let (mut record, intent) = match (self.known(group), intent) {
             (None, intent) => (new, intent),
-            (Some(old), Intent::Create(_) | Intent::CreateWith(..))
+            (Some(old), intent @ (Intent::Create(_) | Intent::CreateWith(..) | Intent::CreateOn(..)))
                 if (old.state, old.history(), &old.factory) == (Creating, new.history(), &new.factory) =>
             {
-                return None;
+                return self.repeat_creation(group, intent);
             }
             (Some(old), Intent::Split { token, timeout })
                 if matches!(old.state, Splitting | Reserved) && old.parent == new.parent =>
@@ -356,6 +368,18 @@ impl State {
         self.set(group, Some(record));
         self.intents.insert(group, (index, intent));
         None
+    }
+
+    /// Moves a creation to the stores of its repeat, or else ends it and returns the record of the lost group.
+    fn repeat_creation(&mut self, group: GroupId, repeat: Intent) -> Option<GroupRecord> {
+        let Intent::CreateOn(_, stores, _) = &repeat else { return None };
+        let (_, earlier) = self.intents.get_mut(&group)?;
+        if !earlier.may_have_served_without(stores) {
+            *earlier = repeat;
+            return None;
+        }
+        self.set_state(group, GroupState::Live);
+        self.groups.get(&group).cloned()
     }
 
     fn finish(&mut self, group: GroupId, history: History, state: GroupState) {
@@ -680,6 +704,19 @@ mod tests {
         state.apply(Index(1), postcard::from_bytes(ENTRY).expect("decodes"));
         assert_eq!(state.groups[&GroupId(7)], record);
         assert_eq!(&output(Command::MirrorLines(vec![(GroupId(7), record)]))[..], ENTRY);
+    }
+
+    #[test]
+    fn a_creation_is_repeated_only_while_no_quorum_of_its_stores_is_gone() {
+        let hosts = [1, 2, 3].map(HostId);
+        let members = hosts.map(|host| (host, ReplicaKind::Voter));
+        let on =
+            |ids: [_; 3]| Intent::CreateOn(members.into(), hosts.into_iter().zip(ids.map(StoreId)).collect(), None);
+        assert_eq!(output(on([7, 8, 9]))[..], [5, 3, 1, 0, 2, 0, 3, 0, 3, 1, 7, 2, 8, 3, 9, 0]);
+        let state = &mut State::default();
+        let attempts = [[1, 2, 3], [1, 2, 4], [1, 5, 4], [1, 2, 3], [1, 5, 4]];
+        let accepted = attempts.map(|stores| begin(state, 1, record(Creating, 1, 5), on(stores)));
+        assert_eq!((accepted, state.groups[&GROUP].state), ([true, true, true, false, false], Live));
     }
 
     #[test]

@@ -84,6 +84,11 @@ impl GroupRecord {
             && self.hosts.is_empty()
     }
 
+    /// Whether the group exists, or is being created and a member has reported it. It may have taken writes then.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.state == GroupState::Live || (self.state == GroupState::Creating && self.voters > 0)
+    }
+
     /// Whether the life that it records may exist, and would serve. A split whose outcome is unknown may have happened.
     pub(crate) fn claims_keys(&self) -> bool {
         let may_exist = match self.state {

@@ -1,7 +1,8 @@
 //! Creates a group on chosen hosts.
 //!
 //! The initial membership names each host's store, and a repeated call takes it from a replica that exists. So a host
-//! that has lost its disk meanwhile is never bootstrapped again under a replica ID that may have voted.
+//! that has lost its disk meanwhile is never bootstrapped again under a replica ID that may have voted. The catalog
+//! records the stores too, so a group whose members are all lost does not begin again.
 
 use super::invitation::first_history;
 use super::operation::{GroupLocation, Operation, PendingPlacement};
@@ -23,6 +24,8 @@ const NAME_BYTES_MAX: usize = 64;
 /// The largest encoded first command, and the feature level that one needs.
 const FIRST_COMMAND_BYTES_MAX: usize = 64 << 10;
 const FIRST_COMMAND_LEVEL: u32 = 2;
+/// The feature level from which the intent of a creation names its stores.
+const STORES_LEVEL: u32 = 3;
 
 /// A group to create. Its replicas are numbered from 1, in the order of their hosts' IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -195,6 +198,7 @@ impl NewGroup {
         &self,
         op: &Operation,
         catalog: &Catalog,
+        membership: &Membership,
         has_replica: bool,
         decision: &mut Decision,
     ) -> Result<()> {
@@ -206,6 +210,10 @@ impl NewGroup {
         }
         let (group, first) = (self.group, self.members[0].0);
         let intent = match self.first_command.clone() {
+            command if op.placement.host.finalized_level() >= STORES_LEVEL => {
+                let stores = membership.hosts.values().map(|member| (member.host, member.store)).collect();
+                Intent::CreateOn(self.members.clone(), stores, command)
+            }
             Some(command) => Intent::CreateWith(self.members.clone(), command),
             None => Intent::Create(self.members.clone()),
         };
@@ -237,7 +245,7 @@ impl NewGroup {
             && let Some(catalog) = op.placement.catalog_after(&found, op.remaining() / 4).await?
         {
             let has_replica = found.replicas().next().is_some();
-            self.decide(op, &catalog, has_replica, decision).await?;
+            self.decide(op, &catalog, &membership, has_replica, decision).await?;
         }
         op.has_begun = true;
         // The lowest host goes first, so that it decides between concurrent requests.

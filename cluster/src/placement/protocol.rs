@@ -99,8 +99,8 @@ impl Invitation {
 
 /// [`Ask::Inspect`], as a survey sends it.
 pub(crate) struct Inspect {
-    pub(super) group: GroupId,
-    pub(super) machine: Option<String>,
+    pub(crate) group: GroupId,
+    pub(crate) machine: Option<String>,
 }
 
 impl Inspect {

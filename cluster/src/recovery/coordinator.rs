@@ -137,6 +137,9 @@ impl Coordinator {
                 }
                 if is_recorded {
                     self.complete_catalog(&listing).await?;
+                    if self.end_lost_creations(&listing).await? {
+                        continue;
+                    }
                 }
                 if !has_waited && self.unadmitted(&listing).next().is_some() {
                     self.await_admissions(&listing).await?;
@@ -153,10 +156,8 @@ impl Coordinator {
                 }
                 return self.finish(&listing, steps).await;
             }
-            // Before their parents serve, and can repeat those splits.
             if is_recorded {
-                let records = self.planner(&listing).reserved_absorptions(&orders, &steps);
-                self.mirror(&self.node.catalog()?, &records).await?;
+                self.displace(&listing, &orders, &steps).await?;
             }
             self.carry_out_in_batches(&orders).await?;
         }
@@ -177,6 +178,31 @@ impl Coordinator {
             }
         }
         Ok(())
+    }
+
+    /// Records as live the groups that were being created on stores which are lost now, so that they are missing until they
+    /// are restored or deleted. Returns whether there were any.
+    async fn end_lost_creations(&self, listing: &Listing) -> Result<bool> {
+        if listing.records().into_iter().flatten().all(|(_, record)| record.state != GroupState::Creating) {
+            return Ok(false);
+        }
+        let (catalog, timeout) = (self.node.catalog()?, || self.node.rpc().until(self.deadline).min(CATALOG_TIMEOUT));
+        let mut lost = catalog.unfinished(timeout()).await?;
+        lost.retain(|open| open.intent.may_have_served_without(&listing.stores));
+        for open in &lost {
+            catalog.propose::<()>(&Command::Created(open.group, open.record.history().0), timeout()).await?;
+        }
+        Ok(!lost.is_empty())
+    }
+
+    /// Ends the lives of the absent groups whose keys these orders give back to an ancestor. That comes before the ancestor
+    /// serves, since this call may be interrupted, and their directories may return.
+    async fn displace(&self, listing: &Listing, orders: &[EpochOrder], steps: &BTreeMap<GroupId, Step>) -> Result<()> {
+        let mut records = self.planner(listing).displacements(orders, steps);
+        let live = records.iter().filter(|(_, record)| record.state == GroupState::Live);
+        let found = self.plan(listing, live.map(|(group, _)| (*group, None)).collect()).await?;
+        records.retain(|(group, _)| found.get(group).is_none_or(|step| matches!(step, Step::Gone)));
+        self.mirror(&self.node.catalog()?, &records).await
     }
 
     async fn find_minorities(&self) -> Result<BTreeSet<(GroupId, HostId)>> {
@@ -381,8 +407,9 @@ impl Coordinator {
         let scope = Scope { grace, detail: Detail::Survivors, hosts, ..Scope::new(timeout, Consult::Never) };
         let mut listing = Listing::default();
         for (host, report) in Survey::take(&self.node, &scope).await?.reports {
-            let traces = report.map_err(|error| self.failure(host, error))?.traces;
-            traces.into_iter().for_each(|(group, trace)| listing.add(host, group, trace));
+            let report = report.map_err(|error| self.failure(host, error))?;
+            listing.stores.insert(host, report.facts.store);
+            report.traces.into_iter().for_each(|(group, trace)| listing.add(host, group, trace));
         }
         (listing.cut_off, listing.is_minority) = (self.cut_off.clone(), listing.is_outnumbered_by(&self.options.lost));
         Ok(listing)
@@ -652,8 +679,8 @@ impl Coordinator {
         let records = listing.records()?;
         let exists = |record: &GroupRecord| match record.state {
             // The first members serve before the others have started, and before the outcome is recorded.
-            GroupState::Creating => record.hosts.iter().any(|host| self.lost.contains(host)),
-            state => state == GroupState::Live,
+            GroupState::Creating if !record.has_begun() => record.hosts.iter().any(|host| self.lost.contains(host)),
+            _ => record.has_begun(),
         };
         Some(records.iter().filter(|(_, record)| exists(record)).map(|(group, _)| *group).collect())
     }

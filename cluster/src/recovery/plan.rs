@@ -9,7 +9,7 @@ use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EPOCH_MAX, EpochOrder, HostedReplica, HostedState, ReplicaLog, STORE_NOT_KNOWN};
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
-    Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Index, LogPos, Relation, ReplicaId,
+    Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Index, LogPos, Relation, ReplicaId, StoreId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -54,6 +54,8 @@ pub(super) struct Listing {
     ancestors: BTreeMap<GroupId, Option<GroupId>>,
     /// The catalog may have lost writes in a recovery or a rebuild, such as the record of a later epoch.
     pub(super) is_catalog_behind: bool,
+    /// The survivors' stores.
+    pub(super) stores: BTreeMap<HostId, StoreId>,
     /// The survivors that have missed a start of a lost host, which another has seen.
     pub(super) cut_off: BTreeSet<HostId>,
     /// See [`Self::is_outnumbered_by`].
@@ -353,7 +355,7 @@ impl Listing {
             };
             let is_absent = |id| !self.replicas(group).any(|(host, replica)| is_member(id, host, replica));
             self.has_leader(group, newest.epoch)
-                && self.recorded_life(group).is_none_or(|recorded| recorded.epoch() <= newest.epoch)
+                && self.recorded_life(group).is_none_or(|recorded| is_current(newest.identity(), recorded))
                 && !is_blocked(&newest.membership, |id| is_absent(id) || newest.fenced.contains(&id))
         };
         let children = self.groups.values().flatten().flat_map(|(_, listed)| {
@@ -423,6 +425,22 @@ fn precedence(order: &EpochOrder) -> (GroupEpoch, bool) {
     (order.epoch, order.has_replica() && !order.is_whole)
 }
 
+fn is_current(life: GroupIdentity, recorded: GroupIdentity) -> bool {
+    matches!(life.relation_to(recorded), Relation::Same | Relation::Supersedes)
+}
+
+/// Refuses a group that lacks a quorum while another group has its ID. Its next epoch would end that one, or continue it.
+fn refuse_beside_twin(recorded: GroupIdentity, survivors: Survivors<'_>) -> Option<Step> {
+    let is_twin = |log: &&ReplicaLog| identity(recorded.group, log).relation_to(recorded) == Relation::Unrelated;
+    let host = survivors.latest().find(is_twin)?.host;
+    let logs = Vec::from_iter(survivors.logs.iter().filter(|log| !is_twin(log)).cloned());
+    let reason = format!(
+        "it has no quorum, and host {host} has an unrelated group with its ID; resolve the clash that \
+         `longboat cluster health` reports, and repeat the recovery"
+    );
+    (!Survivors { logs: &logs, ..survivors }.has_quorum()).then_some(Step::Refuse(reason))
+}
+
 fn identity(group: GroupId, log: &ReplicaLog) -> GroupIdentity {
     GroupIdentity::new(group, History::new(log.epoch, Fingerprint::from_bits(log.origin)))
 }
@@ -481,19 +499,25 @@ impl Planner<'_> {
         match open {
             // Also if it is deferred: it could still begin that epoch, and acknowledge writes.
             Some(order) if chosen.is_some_and(|log| log.is_intact) => return Step::Finish(order.clone()),
-            None if is_latest && stopped <= latest && survivors.has_quorum() => return Step::Nothing,
+            None if is_latest && stopped <= latest && survivors.has_quorum() => {
+                return recorded.and_then(|recorded| refuse_beside_twin(recorded, survivors)).unwrap_or(Step::Nothing);
+            }
             _ => {}
         }
         let Some(choice) = survivors.choose_avoiding(is_deferred) else { return Step::Gone };
+        // Two origins of a later epoch both continue the recorded group.
+        let first = recorded.filter(|recorded| recorded.epoch() == FIRST_EPOCH);
+        let other = first.filter(|first| identity(group, choice.log).relation_to(*first) == Relation::Unrelated);
+        if let Some(refusal) = other.and_then(|recorded| refuse_beside_twin(recorded, survivors)) {
+            return refusal;
+        }
         let used = logs.iter().map(|log| log.epoch).chain(order.iter().map(|order| order.epoch));
         let used = used.chain(self.listing.record(group).map(|record| record.epoch));
         let epoch = GroupEpoch(used.fold(choice.log.epoch, GroupEpoch::max).0 + 1);
         // An order whose replica has vanished may have been carried out, and have acknowledged writes.
         let has_lost_an_epoch = open.is_some() && chosen.is_none();
-        let is_current = !has_lost_an_epoch
-            && recorded.is_none_or(|recorded| {
-                matches!(identity(group, choice.log).relation_to(recorded), Relation::Same | Relation::Supersedes)
-            });
+        let is_current =
+            !has_lost_an_epoch && recorded.is_none_or(|recorded| is_current(identity(group, choice.log), recorded));
         let refusal = Self::refusal(choice.log, survivors, epoch);
         let refusal = refusal.or_else(|| self.other_split(group, choice.log));
         if let Some(reason) = refusal.or_else(|| self.missing_split(group, choice.log)) {
@@ -598,9 +622,9 @@ impl Planner<'_> {
         (!has_split).then(|| EpochOrder::absorbed(gone, unused, GroupIdentity::new(owner, epoch)))
     }
 
-    /// The records that displace the children which the catalog only reserves, if these orders continue an ancestor from
-    /// before their splits. They get no order: they may never have existed, and a split into their IDs can be repeated.
-    pub(super) fn reserved_absorptions(
+    /// The records that displace the absent groups, if these orders continue an ancestor from before their splits. A reserved
+    /// child never gets an order too: it may not have existed, and a split into its ID can be repeated.
+    pub(super) fn displacements(
         &self,
         orders: &[EpochOrder],
         steps: &BTreeMap<GroupId, Step>,
@@ -608,13 +632,13 @@ impl Planner<'_> {
         let continued = orders.iter().flat_map(|order| order.children.keys().copied().chain([order.group]));
         let continued = BTreeSet::from_iter(continued);
         let records = self.listing.records().into_iter().flatten();
-        let reserved = records.filter(|(_, record)| record.state == GroupState::Reserved && record.claims_keys());
+        let claims = records.filter(|(_, record)| record.state != GroupState::Splitting && record.claims_keys());
         let displace = |(&group, record): (&GroupId, &GroupRecord)| {
             let order = self.absorption(group, steps)?;
             let is_now = continued.contains(&order.absorbed_by()?.group);
             is_now.then(|| (group, record.to_displaced(order.epoch, record.parent)))
         };
-        reserved.filter(|(group, _)| !self.listing.has_state(**group)).filter_map(displace).collect()
+        claims.filter(|(group, _)| !self.listing.has_state(**group)).filter_map(displace).collect()
     }
 
     fn refusal(log: &ReplicaLog, survivors: Survivors<'_>, epoch: GroupEpoch) -> Option<String> {

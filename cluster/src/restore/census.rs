@@ -7,7 +7,7 @@ use crate::survey::{Consult, Departures, Detail, Report, Scope, Selection, Surve
 use crate::{ClusterError, Node};
 use longboat_engine::calls::CallError;
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_engine::{EpochOrder, HostedReplica, HostedState};
+use longboat_engine::{EpochOrder, HostedReplica, HostedState, TimelineId};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, History, HostId, Relation};
 use longboat_rsm::RangeDescriptor;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +22,7 @@ pub(super) struct Census {
     pub(super) unreachable: BTreeSet<HostId>,
     pub(super) older: BTreeSet<HostId>,
     pub(super) departures: Departures,
+    pub(super) timeline: TimelineId,
     traces: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
     /// The last epoch that a recovery has chosen for each group, also as the child of another.
     ordered: BTreeMap<GroupId, GroupEpoch>,
@@ -64,6 +65,8 @@ impl Census {
         hosts.retain(|host| *host == node.rpc().id() || !departures.has_left(*host));
         let census = Self::of_hosts(node, hosts, None).await?;
         if let (Some(catalog), Some(contents)) = (catalog, &mut contents) {
+            // A new epoch on a host of another cluster would supersede that cluster's group.
+            node.check_one_cluster(REQUEST_TIMEOUT).await?;
             let ranges = Vec::from_iter(census.traces.keys().copied().filter(|group| census.merges(*group)));
             catalog.add_merged(&mut contents.groups, ranges, REQUEST_TIMEOUT).await?;
         }
@@ -81,7 +84,8 @@ impl Census {
             Scope { only, detail: Detail::Lives, hosts: Some(hosts), ..Scope::new(REQUEST_TIMEOUT, Consult::Never) };
         let factories = &node.host().factories;
         let merging = factories.names().into_iter().filter(|name| factories.merges(name)).collect();
-        let mut census = Self { merging, ..Self::default() };
+        let timeline = node.host().timeline_status().id.unwrap_or_default();
+        let mut census = Self { timeline, merging, ..Self::default() };
         for (host, report) in Survey::take(node, &scope).await?.reports {
             match report {
                 Ok(mut report) => {

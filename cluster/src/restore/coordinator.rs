@@ -102,7 +102,7 @@ impl Coordinator {
             return Err(ClusterError::Invalid("the list of groups to restore is empty".to_owned()).into());
         }
         let manifest = Arc::new(self.on_pool(|dir, _| Ok(dir.read_finished_manifest()?)).await?);
-        manifest.cluster.as_ref().ok_or(OnlineRestoreError::NotClusterBackup)?;
+        let cluster = manifest.cluster.as_ref().ok_or(OnlineRestoreError::NotClusterBackup)?;
         self.report(OnlineRestorePhase::Check, 0, manifest.groups.len());
         let catalog = node.find_catalog(REQUEST_TIMEOUT).await?;
         check_cluster(&manifest, catalog.record().cluster)?;
@@ -116,6 +116,7 @@ impl Coordinator {
                 .await?;
         }
         let census = self.census(&catalog).await?;
+        let other_timeline = !cluster.is_of(census.timeline);
         let hosts = census.offers.keys().copied().collect();
         let stores = census.offers.iter().map(|(host, offer)| (*host, offer.facts.store)).collect();
         let Work { plans, to_delete, unknown, unavailable, gaps, returning } =
@@ -133,7 +134,7 @@ impl Coordinator {
         };
         let existing = if self.options.groups.is_some() { 0 } else { manifest.groups.len() - plans.len() };
         let existing = existing - unavailable.len();
-        Ok(OnlineRestoreReport { dry_run, groups, existing, unavailable, gaps, returning, to_delete })
+        Ok(OnlineRestoreReport { dry_run, groups, existing, unavailable, gaps, returning, to_delete, other_timeline })
     }
 
     async fn census(&self, catalog: &Catalog) -> Result<Census> {

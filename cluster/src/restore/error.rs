@@ -28,7 +28,8 @@ pub enum OnlineRestoreError {
     /// No groups were named, and all of the backup's exist, or are ranges whose keys others own.
     #[error(
         "every group of the backup exists, or other ranges own its keys, so there is nothing to restore; if some have \
-         lost their quorum, run `longboat cluster recover`; if a merged range is gone, delete it; and to check \
+         lost their quorum, run `longboat cluster recover`; if a merged range is gone, delete it; if health \
+         reports a gap, this backup lacks those keys too, so use an older one; and to check \
          whether the backup can replace a group, name it with --groups and add --check-rollback"
     )]
     NothingToRestore,
@@ -79,8 +80,8 @@ pub enum OnlineRestoreError {
         "group {group} may own keys that group {owner} owns too, as after a split or a merge since the backup; use a \
          backup that has both as they are now, or leave group {group} out with --groups, which loses nothing if it was \
          merged into another; or give up group {owner}: copy what you need of its writes since the backup and all its \
-         keys outside group {group}, delete it, and repeat the restore; if these are ranges, first check that with \
-         `--groups {group} --check-rollback`"
+         keys outside group {group}, delete it, and repeat the restore; first check the backup with \
+         `longboat backup verify` and, only for ranges, with `--groups {group} --check-rollback`"
     )]
     KeysOwned {
         /// The group to restore.

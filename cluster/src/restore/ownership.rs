@@ -15,8 +15,8 @@ use crate::backup::BackupManifest;
 use crate::catalog::GroupRecord;
 use crate::claims::{Branches, Claims};
 use crate::survey::Links;
-use longboat_engine::EPOCH_MAX;
 use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::{EPOCH_MAX, TimelineId};
 use longboat_raft::{GroupEpoch, GroupId, Index};
 use longboat_rsm::lineage::nonces_agree;
 use std::collections::{BTreeMap, BTreeSet};
@@ -170,6 +170,12 @@ impl<'a> Family<'a> {
                 return Err(OnlineRestoreError::KeysOwned { group, owner });
             }
             let is_of_same_life = |sibling| self.are_of_one_life(parent, [child, sibling]);
+            let is_checked = |sibling| self.branches.has(parent, sibling) || is_of_same_life(sibling);
+            if self.may_be_foreign()
+                && let Some(gone) = self.claims.nearest(parent, child, None, is_checked)
+            {
+                return Err(conflict(group, gone, false));
+            }
             if let Some(other) = self.claims.rival(parent, child, self.exported_epoch(parent), is_of_same_life) {
                 return Err(conflict(group, other, !self.census.current_holders(other).is_empty()));
             }
@@ -195,7 +201,10 @@ impl<'a> Family<'a> {
             let line = std::iter::successors(Some(gone), parent).take(self.parents.len());
             let nearest = line.filter_map(|child| Some((child, parent(&child)?))).find(|(_, above)| is_owner(*above));
             if let Some((child, owner)) = nearest
-                && self.restored.get(&owner).is_some_and(|links| !self.has_split(links, child))
+                && self
+                    .restored
+                    .get(&owner)
+                    .is_some_and(|links| !self.has_split(links, child) || self.is_unproven(child))
             {
                 let epoch = GroupEpoch(census.last_epoch(gone).0 + 1).min(EPOCH_MAX);
                 displaced.entry(owner).or_default().push((gone, record.to_displaced(epoch, parent(&gone))));
@@ -234,6 +243,18 @@ impl<'a> Family<'a> {
         Err(conflict(group, ancestor, holders.iter().any(is_current)))
     }
 
+    /// Whether the exports may be of another timeline, which may have used the same epochs, and split into the same IDs at
+    /// other keys. An offline restore keeps no manifest that would tell.
+    fn may_be_foreign(&self) -> bool {
+        let cluster = self.backup.and_then(|backup| backup.manifest.cluster.as_ref());
+        cluster.map_or(self.census.timeline != TimelineId::ZERO, |cluster| !cluster.is_of(self.census.timeline))
+    }
+
+    /// Whether only its ID suggests that a group is the child which the exports know.
+    fn is_unproven(&self, child: GroupId) -> bool {
+        self.may_be_foreign() && !self.nonces.contains_key(&child)
+    }
+
     fn exported_epoch(&self, group: GroupId) -> Option<GroupEpoch> {
         let exports = &self.backup?.manifest.groups;
         exports.binary_search_by_key(&group, |export| export.group).ok().map(|at| exports[at].epoch)
@@ -257,7 +278,9 @@ impl<'a> Family<'a> {
     fn are_of_one_life(&self, parent: GroupId, children: [GroupId; 2]) -> bool {
         let is_backed_up = |child: &GroupId| {
             let exported = self.backup.and_then(|backup| backup.nonces.get(child).copied());
-            self.backed_up.contains(child) && nonces_agree(exported.unwrap_or(0), self.nonce(*child))
+            self.backed_up.contains(child)
+                && !self.is_unproven(*child)
+                && nonces_agree(exported.unwrap_or(0), self.nonce(*child))
         };
         let mut lives = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
         children.iter().all(is_backed_up)

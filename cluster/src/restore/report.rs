@@ -31,6 +31,9 @@ pub struct OnlineRestoreReport {
     /// and all other ranges that have keys of their exports. They must be deleted before the restore, in this order.
     #[serde(default)]
     pub to_delete: Vec<ReplacedGroup>,
+    /// Whether the backup is of another timeline: it precedes a restore of this cluster, or was taken from a copy of it.
+    #[serde(default)]
+    pub other_timeline: bool,
 }
 
 /// A group whose writes since the backup a rollback gives up.

@@ -5,7 +5,7 @@
 
 use crate::Node;
 use crate::catalog::lock::LEASE;
-use crate::catalog::state::{Command, Intent, Query, Unfinished};
+use crate::catalog::state::{Command, Intent, Unfinished};
 use crate::catalog::{Catalog, HostState, REQUEST_TIMEOUT, Result, TICK};
 use crate::placement::PlacementError;
 use longboat_raft::{GroupId, HostId, Index, Term, Time};
@@ -56,12 +56,9 @@ impl Duties {
                 catalog.propose::<()>(&Command::Unlock(lock.token, lock.renewed), REQUEST_TIMEOUT).await?;
             }
         }
-        let (earlier, mut after) = (std::mem::take(&mut self.intents), None);
-        let mut has_more = summary.unfinished > 0;
-        while has_more {
-            let page: Vec<Unfinished> = catalog.read(&Query::Intents(after), REQUEST_TIMEOUT).await?;
-            (has_more, after) = (!page.is_empty(), page.last().map(|last| last.group));
-            for unfinished in page {
+        let earlier = std::mem::take(&mut self.intents);
+        if summary.unfinished > 0 {
+            for unfinished in catalog.unfinished(REQUEST_TIMEOUT).await? {
                 // Nothing is gained by giving up a split while its caller may be waiting for it.
                 let first = match unfinished.intent {
                     Intent::Split { timeout, .. } => timeout.clamp(DELAY_MIN, DELAY_MAX),
@@ -97,18 +94,24 @@ async fn cannot_begin(catalog: &Catalog, group: GroupId, hosts: &[HostId]) -> bo
 
 async fn finish(catalog: Catalog, Unfinished { group, record, since, intent }: Unfinished) {
     let (placement, history) = (catalog.node.placement(), record.history());
-    let command = if let Intent::CreateWith(_, command) = &intent { Some(command.clone()) } else { None };
+    let command = match &intent {
+        Intent::CreateWith(_, command) | Intent::CreateOn(.., Some(command)) => Some(command.clone()),
+        _ => None,
+    };
     let outcome = match intent {
-        Intent::Create(members) | Intent::CreateWith(members, _) => {
+        Intent::Create(members) | Intent::CreateWith(members, _) | Intent::CreateOn(members, ..) => {
             let created = placement.finish_creation(
                 group,
-                record.factory.unwrap_or_default(),
+                record.factory.clone().unwrap_or_default(),
                 (members, command),
                 ATTEMPT_TIMEOUT,
             );
             match created.await {
                 // Deleting it, rather than freeing its ID, also removes a member whose invitation is late.
                 Err(_) if cannot_begin(&catalog, group, &record.hosts).await => {
+                    if record.has_begun() {
+                        return catalog.finish(Command::Created(group, history.0)).await;
+                    }
                     tracing::warn!(%group, "giving up a creation that names a retired host");
                     placement.delete_group(group, ATTEMPT_TIMEOUT).await.map(|()| Command::Deleted(group, history.0))
                 }

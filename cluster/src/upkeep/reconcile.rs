@@ -40,7 +40,7 @@ const ENDING_LEVEL: u32 = 3;
 const LINES_LEVEL: u32 = 3;
 
 /// Why a replica does not belong to the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum StrayReason {

@@ -229,6 +229,13 @@ fn a_watch_reports_a_retired_range_that_returns_in_place_of_a_restored_one() {
 }
 
 #[test]
+fn the_backup_of_a_host_is_refused_since_its_ranges_could_not_start() {
+    let (hosts, _, [backup, _]) = one_host();
+    let outcome = hosts[1].backup(backup.path(), Default::default(), |_| ControlFlow::Continue(()));
+    assert!(matches!(outcome, Err(BackupError::RangeStoreNeedsCluster)), "{outcome:?}");
+}
+
+#[test]
 fn a_range_that_may_have_grown_is_not_restored_offline() {
     let (mut hosts, first, [backup, _]) = one_host();
     divide(&first, "m");

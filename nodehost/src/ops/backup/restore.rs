@@ -75,6 +75,8 @@ pub struct RestoreReport {
     pub unrestored: Vec<GroupId>,
     /// The groups that the backup does not know and that were [removed](RestoreOptions::remove_unknown_groups), sorted.
     pub removed: Vec<GroupId>,
+    /// The groups of [`Self::elsewhere`] whose replicas in this directory were deleted, sorted.
+    pub moved_away: Vec<GroupId>,
     /// The hosts on which to run the restore of a whole cluster. Empty for any other restore.
     pub hosts: Vec<HostId>,
     /// Whether the host will refuse one that has missed this restore. It takes the restore of a whole cluster, into a new
@@ -149,14 +151,15 @@ pub fn restore_into(
     // An unreadable table is reported when the host opens.
     let table = read_table(&file).unwrap_or_default();
     let selection = select(&restore.dir, &manifest, options, config, record.is_some(), table.retired())?;
-    let Outcome { restored, unrestored, removed, level } = restore.run(log, &manifest, &selection)?;
+    let Outcome { restored, unrestored, removed, deleted, level } = restore.run(log, &manifest, &selection)?;
     if !options.dry_run {
         tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
     }
-    let elsewhere = selection.elsewhere.iter().map(|export| export.group).collect();
+    let elsewhere = Vec::from_iter(selection.elsewhere.iter().map(|export| export.group));
+    let moved_away = elsewhere.iter().copied().filter(|group| deleted.contains(group)).collect();
     let starts_timeline = selection.whole.is_some() && level >= TIMELINE_LEVEL;
     let hosts = selection.whole.into_iter().flat_map(|whole| whole.hosts).collect();
-    Ok(RestoreReport { manifest, restored, elsewhere, unrestored, removed, hosts, starts_timeline })
+    Ok(RestoreReport { manifest, restored, elsewhere, unrestored, removed, moved_away, hosts, starts_timeline })
 }
 
 /// Returns the marker of an interrupted restore in `data_dir`, if there is one.
@@ -247,8 +250,9 @@ fn select(
     if let Some(cluster) = manifest.cluster.as_ref().filter(|_| options.groups.is_none()) {
         let idle = options.placement.hosts(&cluster.hosts);
         let whole = WholeCluster::new(config, (manifest.id, cluster), (layout, members_digest), idle, options);
-        // A host that has joined since the backup must lose its replicas.
-        if !whole.hosts.contains(&host) && !is_in_cluster {
+        // A host that has joined since the backup must lose its replicas. The old hosts of a restore on new ones keep theirs.
+        let is_replaced = cluster.hosts.contains(&host) && !cluster.hosts.iter().any(|old| whole.hosts.contains(old));
+        if !whole.hosts.contains(&host) && (!is_in_cluster || is_replaced) {
             return Err(BackupError::NothingToRestore(host));
         }
         return Ok(Selection { whole: Some(whole), ..selection });
@@ -330,7 +334,8 @@ impl Plan {
     fn outcome(&self) -> Outcome {
         let restored = self.groups.iter().map(Planned::done).collect();
         let unrestored = self.unrestored.iter().copied().collect();
-        Outcome { restored, unrestored, removed: self.removed.clone(), level: self.level }
+        let deleted = self.leftovers.iter().filter(|state| !state.removed).map(|state| state.group).collect();
+        Outcome { restored, unrestored, removed: self.removed.clone(), deleted, level: self.level }
     }
 }
 
@@ -339,6 +344,8 @@ struct Outcome {
     restored: Vec<Imported>,
     unrestored: Vec<GroupId>,
     removed: Vec<GroupId>,
+    /// All groups that lose a replica.
+    deleted: BTreeSet<GroupId>,
     level: u32,
 }
 

@@ -2,8 +2,10 @@
 //!
 //! This file has the shared set-up, and the tests of backups and restores.
 
+mod creations;
 mod partial;
 mod recoveries;
+mod same_ids;
 
 use longboat::OnlineRestoreError as Refusal;
 use longboat::RecoveryOutcome::{MayHaveLostWrites, NotRecovered};
@@ -99,6 +101,59 @@ fn split(hosts: &Hosts, parent: GroupId, child: GroupId, key: u8) {
     assert_eq!(hosts.read::<Counters>(1, child).from, u64::from(key));
 }
 
+fn delete_whole(hosts: &Hosts, group: GroupId) {
+    until("the deletion", || hosts[1].delete_group(group, TIMEOUT).wait().ok());
+    wait_for("its data to go", || hosts.holders(group).is_empty());
+}
+
+fn await_reports(hosts: &Hosts) {
+    until("the reports", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().ok());
+}
+
+/// Waits until the replica has stopped, and checks that it answers no read until then.
+fn never_serves(hosts: &Hosts, id: u64, group: GroupId) {
+    wait_for("the replica to stop", || {
+        let Ok(replica) = hosts[id].group::<Counters>(group) else { return true };
+        let answer = replica.read((), Duration::from_millis(200)).and_then(Pending::wait);
+        assert!(answer.is_err(), "host {id} serves {answer:?}");
+        false
+    });
+}
+
+fn split_on(hosts: &Hosts, at: u64, parent: GroupId, child: GroupId, key: u8) {
+    until("the split", || {
+        let done = hosts[at].cluster().split_group(parent, child, "m", &[key], TIMEOUT).wait();
+        (done.is_ok() || hosts[at].has_replica(child)).then_some(())
+    });
+    hosts.read::<Counters>(at, child);
+}
+
+/// Hosts without groups, of which the first three are a quorum of the catalog.
+fn start_beside_catalog(count: u64) -> Hosts {
+    let mut hosts = Hosts::in_memory(3, setup);
+    hosts.connected();
+    hosts.finalized();
+    hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
+    (4..=count).for_each(|id| hosts.open(id));
+    hosts.connected();
+    hosts.finalized();
+    hosts
+}
+
+/// Restarts hosts on empty directories, and keeps their own.
+fn misdirect(hosts: &mut Hosts, ids: &[u64]) -> TempDir {
+    let wrong = temp_dir();
+    ids.iter().for_each(|id| hosts.abort(*id));
+    ids.iter().for_each(|id| hosts.open_with(*id, |s| s.config.data_dir = wrong.path().join(id.to_string())));
+    hosts.connected();
+    wrong
+}
+
+fn recover_without(hosts: &Hosts, lost: &[u64]) -> RecoveryReport {
+    let options = RecoverOptions::new(lost.iter().copied().map(HostId)).timeout(TIMEOUT);
+    until("the recovery", || hosts[1].cluster().recover(options.clone()).wait().ok())
+}
+
 pub(super) fn outcome(report: &RecoveryReport, group: GroupId) -> Option<RecoveryOutcome> {
     report.groups.iter().find(|one| one.group == group).map(|one| one.outcome)
 }
@@ -120,7 +175,7 @@ pub(super) fn roll_back(hosts: &mut Hosts, dir: &TempDir, is_empty: bool) {
 
 /// Has every host report its groups, and every replica of the catalog apply that.
 pub(super) fn reconcile(hosts: &Hosts) {
-    until("the reports", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().ok());
+    await_reports(hosts);
     let catalog = hosts[1].cluster().record().unwrap().group;
     let applied =
         || hosts.iter().filter_map(|host| Some(host.cluster().node().host().hosted_replica(catalog)?.applied));
@@ -730,4 +785,18 @@ fn a_restore_of_all_groups_names_one_whose_only_replica_is_superseded() {
     delete(&hosts, OTHER);
     let report = until("the restore", || hosts[1].cluster().restore(&dir, OnlineRestoreOptions::default()).wait().ok());
     assert_eq!((report.is_complete(), report.existing, report.unavailable), (false, 0, vec![G]));
+}
+
+#[test]
+fn a_restore_names_the_replicas_that_it_deletes_and_spares_the_old_hosts_of_one_on_new_hosts() {
+    let mut hosts = start(2, &[1]);
+    let dir = back_up(&hosts);
+    hosts.close_all();
+    let onto = |host| {
+        let mut options = in_place();
+        options.placement = RestorePlacement::Onto([HostId(host)].into());
+        restore_backup(&hosts.config(1), &dir, options, proceed)
+    };
+    assert!(matches!(onto(7), Err(BackupError::NothingToRestore(HostId(1)))));
+    assert_eq!(onto(2).unwrap().moved_away, [G]);
 }

@@ -529,7 +529,7 @@ fn a_group_that_moves_while_the_hosts_answer_is_not_taken_for_gone() {
     });
     let restoring = hosts[1].cluster().restore(&dir, OnlineRestoreOptions::default().timeout(TIMEOUT));
     std::thread::sleep(Duration::from_millis(200));
-    until("the move", || hosts[4].move_replica(G, ReplicaId(4), HostId(5), None, TIMEOUT).wait().ok());
+    until("the move", || hosts[4].move_replica(G, ReplicaId(1), HostId(5), None, TIMEOUT).wait().ok());
     wait_for("the old replica's deletion", || !hosts[4].has_replica(G));
     let frames = held.lock().take().unwrap();
     frames.into_iter().for_each(|frame| hosts.network().deliver(1, 4, frame));
@@ -544,6 +544,7 @@ fn a_repeat_counts_no_voter_whose_host_was_wiped() {
     let dir = back_up(&hosts);
     until("the deletion", || hosts[1].delete_group(G, TIMEOUT).wait().ok());
     assert!(restore(&hosts, 3, &dir, only(&[G])).unwrap().is_complete());
+    hosts[1].cluster().set_policy(PolicyChange::default().repair_after(None), TIMEOUT).wait().unwrap();
     let mut repeat_without = |id| {
         hosts.wipe(id);
         hosts.open(id);

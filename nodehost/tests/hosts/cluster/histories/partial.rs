@@ -17,32 +17,8 @@ fn restore_in_place(hosts: &Hosts, id: u64, dir: &TempDir) -> Result<RestoreRepo
 
 /// Splits `THIRD` off `CHILD` and that off `G`, all on host `at`.
 fn split_twice(hosts: &Hosts, at: u64) {
-    for (parent, child, key) in [(G, CHILD, 50), (CHILD, THIRD, 80)] {
-        until("the split", || {
-            let done = hosts[at].cluster().split_group(parent, child, "m", &[key], TIMEOUT).wait();
-            (done.is_ok() || hosts[at].has_replica(child)).then_some(())
-        });
-        hosts.read::<Counters>(at, child);
-    }
-}
-
-fn delete_whole(hosts: &Hosts, group: GroupId) {
-    until("the deletion", || hosts[1].delete_group(group, TIMEOUT).wait().ok());
-    wait_for("its data to go", || hosts.holders(group).is_empty());
-}
-
-fn report(hosts: &Hosts) {
-    until("the reports", || hosts[1].cluster().stray_replicas(TIMEOUT).wait().ok());
-}
-
-/// Waits until the replica has stopped, and checks that it answers no read until then.
-fn never_serves(hosts: &Hosts, id: u64) {
-    wait_for("the replica to stop", || {
-        let Ok(replica) = hosts[id].group::<Counters>(G) else { return true };
-        let answer = replica.read((), Duration::from_millis(200)).and_then(Pending::wait);
-        assert!(answer.is_err(), "host {id} serves {answer:?}");
-        false
-    });
+    split_on(hosts, at, G, CHILD, 50);
+    split_on(hosts, at, CHILD, THIRD, 80);
 }
 
 #[test]
@@ -66,7 +42,7 @@ fn a_restored_ancestor_from_before_the_splits_refuses_a_kept_grandchild() {
     let (mut hosts, wrong) = (start(4, &[4]), temp_dir());
     let before = back_up(&hosts);
     split_twice(&hosts, 4);
-    report(&hosts);
+    await_reports(&hosts);
     delete_whole(&hosts, CHILD);
     hosts.close(4);
     hosts.open_with(4, |s| s.config.data_dir = wrong.path().into());
@@ -75,7 +51,7 @@ fn a_restored_ancestor_from_before_the_splits_refuses_a_kept_grandchild() {
     hosts.close(4);
     hosts.open(4);
     hosts.connected();
-    report(&hosts);
+    await_reports(&hosts);
     let partial = back_up_without(&hosts, THIRD);
     hosts.close_all();
     let refusal = restore_in_place(&hosts, 4, &partial).unwrap_err();
@@ -102,7 +78,7 @@ fn a_kept_replica_that_was_superseded_stays_stopped() {
     (1..=5).for_each(|id| drop(restore_in_place(&hosts, id, &partial).unwrap()));
     (1..=5).for_each(|id| hosts.open(id));
     hosts.read::<Counters>(1, OTHER);
-    never_serves(&hosts, 4);
+    never_serves(&hosts, 4, G);
     assert!(!hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
 }
 
@@ -110,7 +86,7 @@ fn a_kept_replica_that_was_superseded_stays_stopped() {
 fn the_lost_quorum_of_a_kept_group_does_not_serve_beside_its_recovery() {
     let mut hosts = start(5, &[3, 4, 5]);
     hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
-    report(&hosts);
+    await_reports(&hosts);
     [4, 5].into_iter().for_each(|id| hosts.abort(id));
     let partial = back_up_without(&hosts, G);
     let options = RecoverOptions::new([HostId(4), HostId(5)]).timeout(TIMEOUT);
@@ -119,7 +95,7 @@ fn the_lost_quorum_of_a_kept_group_does_not_serve_beside_its_recovery() {
     hosts.close_all();
     (1..=5).for_each(|id| drop(restore_in_place(&hosts, id, &partial).unwrap()));
     [4, 5, 1].into_iter().for_each(|id| hosts.open(id));
-    [4, 5].into_iter().for_each(|id| never_serves(&hosts, id));
+    [4, 5].into_iter().for_each(|id| never_serves(&hosts, id, G));
     [2, 3].into_iter().for_each(|id| hosts.open(id));
     assert_eq!(hosts.put::<Counters>(3, G, 70), count + 1);
 }

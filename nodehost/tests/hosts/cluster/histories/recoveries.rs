@@ -389,3 +389,24 @@ fn a_recovery_does_not_go_on_without_a_catalog_that_has_a_quorum() {
         error.to_string().contains("the catalog has a quorum, but does not answer")
     });
 }
+
+#[test]
+fn a_gone_child_is_ended_before_its_parent_serves_its_keys_again() {
+    let mut hosts = prepare(start_beside_catalog(5), false, &[1, 4, 5]);
+    stop(&hosts, 1, G);
+    split_on(&hosts, 4, G, CHILD, 50);
+    until("the removal", || hosts[4].remove_replica(CHILD, ReplicaId(1), None, TIMEOUT).wait().ok());
+    wait_for("its data to go", || !hosts[1].has_replica(CHILD));
+    await_reports(&hosts);
+    let _wrong = misdirect(&mut hosts, &[4, 5]);
+    let (probe, options) = (hosts.probe(1), RecoverOptions::new([]).timeout(Duration::from_secs(5)));
+    let saves = probe.count(Call::Save);
+    probe.hold(Call::Save);
+    wait_for("an interrupted recovery", || {
+        hosts[1].cluster().recover(options.clone()).wait().is_err() && probe.count(Call::Save) > saves
+    });
+    probe.release();
+    assert_eq!(hosts.read::<Counters>(1, G).to, KEYS);
+    [4, 5].into_iter().for_each(|id| hosts.restart(id));
+    wait_for("the child to stop", || [4, 5].into_iter().all(|id| hosts[id].stopped_groups().contains(&CHILD)));
+}

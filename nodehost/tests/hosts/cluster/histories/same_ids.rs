@@ -1,0 +1,134 @@
+//! A group that was started by hand, or belongs to another cluster or timeline, is not taken for the one with its ID.
+
+use super::*;
+
+fn start_on(count: u64, on: &[u64]) -> Hosts {
+    let hosts = prepare(start_beside_catalog(count), false, on);
+    await_reports(&hosts);
+    hosts
+}
+
+fn start_twin(hosts: &Hosts, id: u64) {
+    let alone = ReplicaStart::bootstrap([(ReplicaId(9), HostId(id))]);
+    hosts[id].start_replica(alone, group_config(G.0, 9), Counters::default).unwrap();
+    hosts.read::<Counters>(id, G);
+    await_reports(hosts);
+}
+
+#[test]
+fn a_backup_does_not_export_a_twin_while_the_group_is_down() {
+    let (mut hosts, dir) = (start_on(5, &[5]), temp_dir());
+    start_twin(&hosts, 4);
+    hosts.abort(5);
+    assert_eq!(until("a backup", || attempt(&hosts, &dir).ok()).groups, []);
+    hosts.open(5);
+    wait_for("a complete backup", || attempt(&hosts, &dir).is_ok_and(|manifest| manifest.is_complete()));
+    roll_back(&mut hosts, &dir, true);
+    assert_eq!(hosts.put::<Counters>(5, G, 70), 2);
+}
+
+#[test]
+fn the_quorum_of_a_twin_does_not_make_a_group_healthy() {
+    let mut hosts = start_on(6, &[1, 4, 5]);
+    start_twin(&hosts, 6);
+    assert_eq!(outcome(&recover_without(&hosts, &[]), G), None);
+    [4, 5].into_iter().for_each(|id| hosts.abort(id));
+    assert_eq!(outcome(&recover_without(&hosts, &[4, 5]), G), Some(NotRecovered));
+    stop(&hosts, 6, G);
+    hosts[6].remove_data(G).unwrap().wait().unwrap();
+    assert!(recover_without(&hosts, &[4, 5]).is_complete());
+    assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+}
+
+#[test]
+fn a_restore_is_refused_while_a_host_runs_on_the_directory_of_another_cluster() {
+    let (mut other, mut hosts) = (start(3, &[1, 2]), start(3, &[1, 2, 3]));
+    other.close_all();
+    let dir = back_up(&hosts);
+    delete_whole(&hosts, G);
+    hosts.close(3);
+    hosts.open_with(3, |s| s.config.data_dir = other.dir(3).into());
+    wait_for("the refusal", || {
+        let refusal = restore(&hosts, 1, &dir, &[G]).unwrap_err();
+        matches!(refusal, Refusal::Cluster(ClusterError::ClusterMismatch { .. }))
+    });
+    assert!(hosts.holders(G).is_empty());
+}
+
+/// `G` is whole again on host 4. Also returns the backup of an abandoned timeline, in whose same epoch it has split off
+/// `CHILD` at 80 and `THIRD` at 50.
+fn abandon_split() -> (Hosts, TempDir) {
+    let mut hosts = start_on(4, &[4]);
+    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
+    let whole = back_up(&hosts);
+    roll_back(&mut hosts, &whole, true);
+    split_on(&hosts, 4, G, CHILD, 80);
+    split_on(&hosts, 4, G, THIRD, 50);
+    let abandoned = back_up(&hosts);
+    roll_back(&mut hosts, &whole, true);
+    hosts.read::<Counters>(4, G);
+    await_reports(&hosts);
+    (hosts, abandoned)
+}
+
+#[test]
+fn a_child_from_another_timeline_is_refused_while_its_parent_is_gone() {
+    let (mut hosts, abandoned) = abandon_split();
+    let _wrong = misdirect(&mut hosts, &[4]);
+    wait_for("the refusal", || {
+        let refusal = hosts[1].cluster().restore(&abandoned, only(&[CHILD])).wait().unwrap_err();
+        matches!(refusal, Refusal::RelativeUnavailable { group: CHILD, relative: G })
+    });
+}
+
+#[test]
+fn a_parent_from_another_timeline_ends_a_gone_child_with_the_id_of_its_own() {
+    let (mut hosts, abandoned) = abandon_split();
+    split_on(&hosts, 4, G, CHILD, 30);
+    await_reports(&hosts);
+    let _wrong = misdirect(&mut hosts, &[4]);
+    assert!(restore(&hosts, 1, &abandoned, &[G]).unwrap().other_timeline);
+    hosts.restart(4);
+    wait_for("the child to stop", || hosts[4].stopped_groups().contains(&CHILD));
+    assert_eq!(outcome(&recover_without(&hosts, &[]), CHILD), Some(NotRecovered));
+}
+
+#[test]
+fn a_child_from_another_timeline_is_refused_while_a_group_with_the_id_of_its_sibling_is_gone() {
+    let (mut hosts, abandoned) = abandon_split();
+    split_on(&hosts, 4, G, CHILD, 30);
+    await_reports(&hosts);
+    delete_whole(&hosts, G);
+    let _wrong = misdirect(&mut hosts, &[4]);
+    wait_for("the refusal", || {
+        let refusal = hosts[1].cluster().restore(&abandoned, only(&[THIRD])).wait().unwrap_err();
+        matches!(refusal, Refusal::RelativeUnavailable { group: THIRD, relative: CHILD })
+    });
+}
+
+#[test]
+fn a_child_from_another_timeline_is_not_admitted_offline_while_its_parent_is_gone() {
+    let (mut hosts, abandoned) = abandon_split();
+    split_on(&hosts, 4, G, CHILD, 90);
+    await_reports(&hosts);
+    let _wrong = misdirect(&mut hosts, &[4]);
+    hosts.close(1);
+    restore_backup(&hosts.config(1), &abandoned, with_members(CHILD, &[1]), proceed).unwrap();
+    hosts.open(1);
+    assert!(hosts.group::<Counters>(1, CHILD).read((), Duration::from_secs(5)).and_then(Pending::wait).is_err());
+    hosts.restart(4);
+    assert_eq!(hosts.read::<Counters>(4, CHILD).from, 90);
+}
+
+#[test]
+fn a_twin_without_a_quorum_is_not_recovered_in_place_of_a_gone_group() {
+    let mut hosts = start_on(6, &[5]);
+    for id in [4, 6] {
+        let members = ReplicaStart::bootstrap([4, 6].map(|id| (ReplicaId(id), HostId(id))));
+        hosts[id].start_replica(members, group_config(G.0, id), Counters::default).unwrap();
+    }
+    hosts.put::<Counters>(4, G, 11);
+    hosts.restart(4);
+    [5, 6].into_iter().for_each(|id| hosts.abort(id));
+    assert_eq!(outcome(&recover_without(&hosts, &[5, 6]), G), Some(NotRecovered));
+}
