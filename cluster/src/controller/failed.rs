@@ -12,7 +12,7 @@ use super::decide::named;
 use crate::Node;
 use crate::catalog::{FACTORY, Policy};
 use crate::placement::Abandoned;
-use crate::planner::{GroupLayout, HostLayout, Layout, MemberState, Plan, SkipReason};
+use crate::planner::{GroupLayout, HostLayout, Layout, MemberLayout, MemberState, Plan, SkipReason};
 use crate::rebalance::PATIENCE_MIN;
 use crate::rpc::Method;
 use crate::survey::{Difference, Fault, fault_here};
@@ -53,18 +53,22 @@ pub(super) fn give_up(
     for (id, group) in layout.groups.iter_mut().filter(|(_, group)| group.machine_type.is_some()) {
         let found = differences.get(id).map_or(&[][..], Vec::as_slice);
         let faults = Vec::from_iter(found.iter().filter_map(|difference| difference.fault()));
-        // A member that is lost is repaired at once.
+        // A member that is lost is repaired at once, and its absence is not that of its replacement.
+        let has_lost = |host| group.members.iter().any(|it| it.host == host && it.state == MemberState::Lost);
         let unavailable = group.members.iter().filter(|it| it.state == MemberState::Unavailable && is_up(it.host));
-        let absent = unavailable.map(|member| member.host).filter(|host| found.contains(&Difference::Absent(*host)));
+        let absent = unavailable
+            .map(|member| member.host)
+            .filter(|host| found.contains(&Difference::Absent(*host)) && !has_lost(*host));
         let failing = Vec::from_iter(faults.iter().map(|(host, _)| *host).chain(absent));
         let is_suspect = faults.iter().any(|(_, fault)| *fault == Fault::Violation)
             || BTreeSet::from_iter(faults.iter().map(|(_, fault)| fault)).len() < faults.len();
         let stuck = Vec::from_iter(group.members.iter().map(|it| it.host).filter(|on| all_stuck.contains(&(*id, *on))));
-        // A member that does not run is replaced first, on any host. A move needs another member to copy from.
+        // A voter that does not run is replaced first, on any host. A move needs another member to copy from.
         let settled = || group.members.iter().filter(|member| member.change.is_none());
+        let runs = |member: &MemberLayout| member.state == MemberState::Running && is_up(member.host);
         let others_serve = !group.is_leaderless
-            && settled().count() > 1
-            && settled().all(|member| member.state == MemberState::Running && is_up(member.host));
+            && settled().filter(|member| runs(member)).count() > 1
+            && settled().all(|member| runs(member) || group.is_dispensable(member));
         let stuck = if others_serve { stuck } else { Vec::new() };
         if is_suspect || (policy.repair_after.is_none() && !failing.is_empty()) {
             kept.push(*id);
@@ -144,7 +148,7 @@ pub(super) fn mark_rebuildable(
         let machine = group.machine_type.as_ref()?;
         let mut others = group.members.iter().filter(|other| other.host != host && other.change.is_none());
         let can_rebuild = !group.is_leaderless
-            && others.all(|other| other.state == MemberState::Running)
+            && others.all(|other| other.state == MemberState::Running || group.is_dispensable(other))
             && !found.contains(&Difference::Absent(host))
             && own.takes(machine)
             && !own.record.is_crashing
@@ -168,7 +172,7 @@ fn may_lack_factory(group: &GroupLayout, found: &[Difference], host: HostId) -> 
     group.machine_type.as_deref() != Some(FACTORY) && found.contains(&Difference::Failed(host, Fault::Start))
 }
 
-/// The rebuildable replicas that no other host can replace, in groups whose other members all seem to have the state. Of a
+/// The rebuildable replicas that no other host can replace, in groups whose other voters all seem to have the state. Of a
 /// factory's replicas that could not start on a host, one is deleted at a time.
 pub(super) fn to_discard(
     layout: &Layout,
@@ -183,12 +187,13 @@ pub(super) fn to_discard(
         let (group, found) = (layout.groups.get(&id)?, differences.get(&id)?);
         let host = group.rebuildable?;
         let replica = group.members.iter().find(|member| member.host == host)?.replica;
+        let others = || group.members.iter().filter(|other| other.replica != replica);
         let is_harmless = |difference: &Difference| match difference {
+            _ if others().any(|other| Some(other.host) == difference.host() && group.is_dispensable(other)) => true,
             Difference::Failed(on, _) | Difference::Lost(on) => *on == host,
             other => other.is_warning() || matches!(other, Difference::FewVoters { .. }),
         };
-        let others_run =
-            group.members.iter().all(|other| other.replica == replica || other.state == MemberState::Running);
+        let others_run = others().all(|other| other.state == MemberState::Running || group.is_dispensable(other));
         let is_safe = others_run && found.iter().all(is_harmless);
         (is_safe && (!may_lack_factory(group, found, host) || tried.insert((host, &group.machine_type))))
             .then_some((host, Discard(Abandoned { group: id, epoch: group.epoch, replica })))
@@ -198,7 +203,7 @@ pub(super) fn to_discard(
 
 /// Has a host delete a managed replica, if that has still failed and the other voters hold everything.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Discard(Abandoned);
+pub(super) struct Discard(pub(super) Abandoned);
 
 impl Method for Discard {
     const ID: u8 = 86;

@@ -22,14 +22,14 @@ mod status;
 mod term;
 
 pub use fenced::Fenced;
-pub use replace::serve_replacements;
+pub use replace::{UndoAddress, serve_replacements};
 pub(crate) use status::Trouble;
 pub use status::{ControllerStatus, ControllerWait};
 
 use crate::Node;
 use longboat_io::Spawner;
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// How often a host checks whether it leads the catalog.
@@ -38,6 +38,7 @@ const LEADER_POLL: Duration = Duration::from_millis(500);
 /// What this host's tasks publish.
 #[derive(Default)]
 pub(crate) struct Published {
+    admitter: OnceLock<Arc<replace::Admitter>>,
     fenced: fenced::Latest,
     status: Mutex<ControllerStatus>,
     /// That of this host's last term.

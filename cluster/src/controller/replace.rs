@@ -1,6 +1,8 @@
 //! Hands a host ID to a replacement machine at a new address, on all hosts at once.
 //!
-//! Invariant: a host that is connected to the old machine changes nothing.
+//! Invariants:
+//! - A host that is connected to the old machine changes nothing.
+//! - No host keeps an address at which no machine has answered under that ID.
 
 use crate::rpc::Method;
 use crate::{Cluster, ClusterError, Node, PendingCluster};
@@ -15,7 +17,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks a host to accept the machine at `address`, or else the one that claims the ID by gossip.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Admit {
     host: HostId,
     address: Option<Address>,
@@ -26,16 +28,34 @@ impl Method for Admit {
     type Reply = Result<(), ClusterError>;
 }
 
+/// Gives a peer its former address again.
+pub type UndoAddress = Box<dyn FnOnce() + Send>;
+
+pub(super) type Admitter = dyn Fn(HostId, Option<Address>) -> Result<Option<UndoAddress>, ClusterError> + Send + Sync;
+
 /// Sets how this host accepts a replacement. `admit` may block.
 pub fn serve_replacements(
     node: &Node,
-    admit: impl Fn(HostId, Option<Address>) -> Result<(), ClusterError> + Send + Sync + 'static,
+    admit: impl Fn(HostId, Option<Address>) -> Result<Option<UndoAddress>, ClusterError> + Send + Sync + 'static,
 ) {
-    let admit = Arc::new(admit);
-    node.serve(move |node, Admit { host, address }, _| {
-        let admit = Arc::clone(&admit);
-        async move { node.placement().on_pool(move |_, _| Ok(admit(host, address))).await? }
-    });
+    node.controller.admitter.get_or_init(|| Arc::new(admit));
+    node.serve(|node, request: Admit, _| async move { admit_here(&node, request).await.map(drop) });
+}
+
+async fn admit_here(node: &Node, Admit { host, address }: Admit) -> Result<Option<UndoAddress>, ClusterError> {
+    let admit = Arc::clone(node.controller.admitter.get().ok_or(ClusterError::Closed)?);
+    node.placement().on_pool(move |_, _| Ok(admit(host, address))).await?
+}
+
+/// Undoes a change of an address when it is dropped.
+struct Trial(Option<UndoAddress>);
+
+impl Drop for Trial {
+    fn drop(&mut self) {
+        if let Some(undo) = self.0.take() {
+            undo();
+        }
+    }
 }
 
 impl Cluster {
@@ -46,7 +66,7 @@ impl Cluster {
     /// and also update the hosts' configuration, since they do not store it. Repeating the call is harmless.
     ///
     /// Fails with [`ClusterError::Invalid`] if `host` is this host, unknown or retired, or the old machine is still
-    /// connected, and with [`ClusterError::Timeout`] if the new one does not answer.
+    /// connected, and with [`ClusterError::Timeout`] if the new one does not answer. The old address then stays.
     pub fn replace_host(&self, host: HostId, address: Option<Address>, timeout: Duration) -> PendingCluster<()> {
         let node = Arc::clone(&self.node);
         self.node.run(async move {
@@ -56,20 +76,20 @@ impl Cluster {
                 return Err(ClusterError::Invalid(problem));
             }
             let answers = async || node.placement().list_replicas(host, None, CALL_TIMEOUT).await.is_ok();
+            let mut trial = Trial(None);
             // Without an address, a host that answers has been accepted already, or needs no replacement.
             while request.address.is_some() || !answers().await {
-                let local = rpc.call(rpc.id(), &request, CALL_TIMEOUT).await;
-                local.map_err(|error| ClusterError::of_call(rpc.id(), error))??;
-                let others = node.hosts().into_iter().filter(|other| ![host, rpc.id()].contains(other));
-                // A host that is down learns of the change by gossip, or from its configuration.
-                rpc.call_all(others, &request, CALL_TIMEOUT)
-                    .all()
-                    .await
-                    .into_values()
-                    .flatten()
-                    .try_for_each(|reply| reply)?;
-                if answers().await {
-                    break;
+                let undo = admit_here(&node, request.clone()).await?;
+                trial.0 = trial.0.take().or(undo);
+                if request.address.is_none() || answers().await {
+                    let others = node.hosts().into_iter().filter(|other| ![host, rpc.id()].contains(other));
+                    // A host that is down learns of the change by gossip, or from its configuration.
+                    let replies = rpc.call_all(others, &request, CALL_TIMEOUT).all().await;
+                    replies.into_values().flatten().try_for_each(|reply| reply)?;
+                    if request.address.is_some() || answers().await {
+                        trial.0 = None;
+                        break;
+                    }
                 }
                 if rpc.until(deadline) <= RETRY_PAUSE {
                     return Err(ClusterError::Timeout(format!(

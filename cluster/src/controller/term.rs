@@ -165,6 +165,7 @@ impl Controller {
         // A replica is deleted only when its replacement can begin.
         let room = RebalanceOptions::default().concurrent_moves_per_host.saturating_sub(progress.remaining);
         for (host, discard) in discards.iter().take(room) {
+            self.steps.targets.note_rebuilt(discard.0.group, *host, started);
             drop(self.node.rpc().ask(*host, discard, CALL_TIMEOUT));
         }
         self.surveyed = Some(probe);

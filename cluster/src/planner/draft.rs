@@ -417,8 +417,9 @@ impl Seat {
 /// Whether `new`, a member that awaits its promotion, has stalled and holds up a repair that needs no free host.
 fn blocks_refill(group: &GroupLayout, new: &MemberLayout, goal: Goal, hosts: &Hosts) -> bool {
     let Some(machine_type) = &group.machine_type else { return false };
+    let rebuildable = group.rebuildable.filter(|host| !group.rebuilt_on.contains(host));
     let awaits_refill = |lost: &MemberLayout| {
-        (lost.state == MemberState::Lost || group.rebuildable == Some(lost.host))
+        (lost.state == MemberState::Lost || rebuildable == Some(lost.host))
             && lost.host != new.host
             && !matches!(goal, Goal::Repair(repaired) if repaired != lost.host)
             && hosts.accepts(hosts.index(lost.host), machine_type)

@@ -86,6 +86,8 @@ pub struct GroupLayout {
     pub(crate) evicted: Vec<HostId>,
     /// The host of a failed member that can be deleted and rebuilt in place.
     pub(crate) rebuildable: Option<HostId>,
+    /// The hosts on which that has been tried. No move is aborted to try it again.
+    pub(crate) rebuilt_on: Vec<HostId>,
     /// The non-voting members that have no state yet, and then those that await their promotion.
     pub(crate) joiners: Vec<Joiner>,
     /// The host of one that has made no progress for too long.

@@ -19,6 +19,8 @@ pub(crate) struct Targets {
     records: BTreeMap<(HostId, String), Record>,
     /// When each replica whose state machine hangs or has failed was last evicted.
     evicted: BTreeMap<(GroupId, HostId), Duration>,
+    /// When each failed replica was last deleted, to be rebuilt in place.
+    rebuilt: BTreeMap<(GroupId, HostId), Duration>,
     is_commanded: bool,
 }
 
@@ -62,6 +64,10 @@ impl Targets {
         self.evicted.insert((group, host), now);
     }
 
+    pub(crate) fn note_rebuilt(&mut self, group: GroupId, host: HostId, now: Duration) {
+        self.rebuilt.insert((group, host), now);
+    }
+
     pub(super) fn note_success(&mut self, host: HostId, machine: String) {
         self.records.remove(&(host, machine));
     }
@@ -70,13 +76,18 @@ impl Targets {
     pub(crate) fn retain(&mut self, is_kept: impl Fn(HostId) -> bool) {
         self.records.retain(|(host, _), _| is_kept(*host));
         self.evicted.retain(|(_, host), _| is_kept(*host));
+        self.rebuilt.retain(|(_, host), _| is_kept(*host));
     }
 
-    /// Tells each group where its state machine has hung or failed.
+    /// Tells each group where its state machine has hung or failed, and where it was rebuilt.
     pub(crate) fn mark_evicted(&mut self, layout: &mut Layout, now: Duration) {
         self.evicted.retain(|_, evicted_at| now < *evicted_at + MEMORY);
         for (id, host) in self.evicted.keys() {
             layout.groups.entry(*id).and_modify(|group| group.failed_on.push(*host));
+        }
+        self.rebuilt.retain(|_, rebuilt_at| now < *rebuilt_at + MEMORY);
+        for (id, host) in self.rebuilt.keys() {
+            layout.groups.entry(*id).and_modify(|group| group.rebuilt_on.push(*host));
         }
     }
 

@@ -240,9 +240,10 @@ impl Survey {
             {
                 true
             }
-            // Without a recorded store, it cannot be invited either.
+            // Without a recorded store, it cannot be invited either. Its replacement in place hides its tombstone.
             MemberCondition::Absent => {
                 recorded_store(membership, member.replica).is_none()
+                    || membership.hosts.iter().any(|(id, other)| *id > member.replica && other.host == member.host)
                     || self.tombstones.contains(&(judged.group, member.replica))
             }
             _ => false,

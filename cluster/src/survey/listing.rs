@@ -20,7 +20,7 @@ pub(crate) struct Listing {
 /// What the catalog says of a group that is not deleted.
 pub(super) struct Expected {
     pub(super) state: GroupState,
-    pub(crate) hosts: Vec<HostId>,
+    pub(super) hosts: Vec<HostId>,
     pub(super) parent: Option<GroupId>,
     pub(super) is_managed: bool,
     /// It is being created or deleted.

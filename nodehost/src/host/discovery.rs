@@ -3,6 +3,7 @@
 use super::network::{Network, NetworkParts};
 use super::{NodeHost, OpenError};
 use crate::{DiscoveryOptions, NodeHostConfig, StoreError};
+use longboat_cluster::controller::UndoAddress;
 use longboat_cluster::rpc::HostEntry;
 use longboat_engine::{HostShared, PeerFile};
 use longboat_raft::{HostId, StoreId};
@@ -290,22 +291,34 @@ impl NodeHost {
     }
 
     /// This host's part of [`Cluster::replace_host`](crate::Cluster::replace_host).
-    pub(super) fn admit_replacement(&self, host: HostId, address: Option<Address>) -> Result<(), crate::ClusterError> {
-        let Some(known) = self.hosts().into_iter().find(|known| known.host == host) else { return Ok(()) };
+    pub(super) fn admit_replacement(
+        &self,
+        host: HostId,
+        address: Option<Address>,
+    ) -> Result<Option<UndoAddress>, crate::ClusterError> {
+        let Some(known) = self.hosts().into_iter().find(|known| known.host == host) else { return Ok(None) };
         let address = address.filter(|address| Some(address) != known.address.as_ref());
-        if let Some(old) = known.address.filter(|_| known.connected && address.is_some()) {
+        if let Some(old) = known.address.as_ref().filter(|_| known.connected && address.is_some()) {
             return Err(crate::ClusterError::Invalid(format!(
                 "host {host} is still connected at {old}; stop it first"
             )));
         }
         match (address, known.conflict.filter(|_| !known.connected)) {
-            (Some(address), _) => self.set_peer(host, address),
+            (Some(address), _) => {
+                self.set_peer(host, address);
+                let former = known.address.filter(|_| known.source == Some(AddressSource::Static));
+                let directory = Arc::clone(&self.inner.discovery.directory);
+                return Ok(Some(Box::new(move || match former {
+                    Some(former) => directory.set_static(host, former),
+                    None => directory.remove_static(host),
+                })));
+            }
             (None, Some(claim)) => self
                 .approve_store(host, claim.store)
                 .map_err(|error| crate::ClusterError::Failed { host: self.id(), reason: error.to_string() })?,
             (None, None) => {}
         }
-        Ok(())
+        Ok(None)
     }
 
     fn gossip(&self) -> Result<&Arc<TcpTransport>, DiscoveryError> {

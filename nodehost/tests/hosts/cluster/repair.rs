@@ -738,3 +738,15 @@ fn a_dead_host_can_be_decommissioned_after_its_address_was_dropped() {
     decommission(&hosts, 3, &RebalanceOptions::default()).unwrap();
     await_clean(&hosts);
 }
+
+#[test]
+fn a_replacement_that_does_not_answer_changes_no_address() {
+    let (mut hosts, silent) = (Hosts::start(3, plain), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    hosts.abort(3);
+    wait_for("the disconnection", || hosts.iter().all(|host| !host.hosts()[2].connected));
+    let addresses = || Vec::from_iter(hosts.iter().map(|host| host.hosts().remove(2).address));
+    let (before, wrong) = (addresses(), silent.local_addr().unwrap().into());
+    let error = hosts[1].cluster().replace_host(HostId(3), Some(wrong), Duration::from_secs(1)).wait().unwrap_err();
+    assert!(matches!(error, ClusterError::Timeout(_)), "{error}");
+    assert_eq!(addresses(), before);
+}

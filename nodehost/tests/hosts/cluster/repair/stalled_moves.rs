@@ -197,3 +197,29 @@ fn the_repair_of_a_non_voting_member_leaves_nothing_for_the_next_controller_to_k
     hosts.probe(5).release();
     assert_eq!(Vec::from_iter(members.hosts.values().map(|member| member.host.0)), [1, 2, 3, 5]);
 }
+
+#[test]
+fn a_rebuild_in_place_may_take_longer_than_a_survey() {
+    let hosts = start(3, plain);
+    fail_replica(&hosts, 3);
+    hosts.probe(3).clear();
+    hosts.probe(3).hold(Call::Recover);
+    repair_after(&hosts, Some(1));
+    hosts.probe(3).wait_until_held();
+    std::thread::sleep(Duration::from_secs(4));
+    hosts.probe(3).release();
+    await_clean(&hosts);
+    assert_eq!(hosts[1].locate_group(GROUP, TIMEOUT).wait().unwrap().membership.removed.len(), 1);
+}
+
+#[test]
+fn a_dead_non_voting_member_does_not_block_the_rebuild_of_a_voter() {
+    let mut hosts = start(4, plain);
+    hosts[1].cluster().add_replica(GROUP, HostId(4), ReplicaKind::NonVoting, None, TIMEOUT).wait().unwrap();
+    hosts.abort(4);
+    fail_replica(&hosts, 3);
+    hosts.probe(3).clear();
+    repair_after(&hosts, Some(1));
+    wait_for("the rebuild", || hosts[3].group::<List>(GROUP).is_ok());
+    assert!(hosts.read::<List>(3, GROUP).contains(&1));
+}
