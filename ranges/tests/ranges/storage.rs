@@ -187,6 +187,8 @@ fn a_corrupt_store_is_reported_until_it_is_replaced_and_other_replicas_answer() 
     wait_for("the replica to stop", || {
         // The read that meets the corruption may fail.
         assert!(local.scan(..).collect::<Result<Vec<_>, _>>().ok().is_none_or(|read| read == rows));
+        // A linearizable read passes over a follower whose disk seems slow.
+        local.with_staleness(TIMEOUT).scan(..).take_while(Result::is_ok).for_each(drop);
         !hosts[3].stopped_groups().is_empty()
     });
     assert!(collect(local.scan(..)) == rows);
