@@ -52,7 +52,8 @@ pub enum ClusterError {
     },
     /// The operation needs an answer from every host, and these gave none.
     #[error(
-        "every host must answer, and hosts {hosts:?} do not; start them, or give them up with `longboat decommission`, or with `longboat cluster recover` if groups have lost their quorum"
+        "every host must answer, and hosts {hosts:?} do not; start them, or give them up with \
+         `longboat decommission`, or with `longboat cluster recover` if groups have lost their quorum"
     )]
     HostsUnreachable {
         /// The hosts.

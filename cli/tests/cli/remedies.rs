@@ -296,8 +296,10 @@ fn a_replica_that_differs_is_found_and_rebuilt() {
             .filter(|report| report.contains("1 equal, 0 with a single replica, 1 differs"))
     });
     assert_eq!(report.lines().nth(1).unwrap().split_whitespace().nth(3), Some("2"), "{report}");
+    let backup = temp_dir();
     for command in commands(&report) {
-        run_until_done(hosts.dir(2), &command.replace("GROUP", "1").replace("HOST", "2"));
+        let command = command.replace("GROUP", "1").replace("HOST", "2");
+        run_until_done(hosts.dir(2), &command.replace("DIR", backup.path().to_str().unwrap()));
     }
     wait_for("equal replicas", || said(&on(hosts.dir(1), "cluster verify")).starts_with("verified: 2 equal"));
     assert_has(&refusal(hosts.dir(1), "cluster verify 9"), "no host that answers has group 9");
