@@ -78,6 +78,10 @@ impl Claims {
         }
     }
 
+    pub(crate) fn branches(&self) -> &Branches {
+        &self.all
+    }
+
     /// A group that may claim keys which `parent` has given to `child`, if no host has the present life of `parent`.
     /// That is `parent` itself, unless it is in the epoch `with_split`, or a group below a sibling from another life.
     pub(crate) fn rival(

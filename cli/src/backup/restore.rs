@@ -138,6 +138,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
                 "restore hosts {} with the same flags, check that each prints this list, then start them in any order",
                 hosts.join(",")
             ))?;
+            out.line("if the cluster still serves and only this disk was lost, start the host empty instead")?;
         }
         if is_selective {
             out.line(

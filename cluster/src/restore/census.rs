@@ -40,7 +40,7 @@ pub(super) struct Holder<'a> {
 
 impl Holder<'_> {
     /// Whether the replica has stopped for good, because its host knows of a later life.
-    fn has_ended(self) -> bool {
+    pub(super) fn has_ended(self) -> bool {
         let ends = |order: &EpochOrder| !order.has_replica() && order.epoch > self.replica.epoch;
         self.replica.state != HostedState::Running && self.trace.order.as_ref().is_some_and(ends)
     }

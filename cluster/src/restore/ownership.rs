@@ -21,7 +21,7 @@ use longboat_raft::{GroupEpoch, GroupId, Index};
 use longboat_rsm::lineage::nonces_agree;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A cluster backup, and the nonces of the splits that created its groups, as far as they were read.
+/// A cluster backup, and the nonces of the splits that created its groups and their ancestors, as far as they were read.
 #[derive(Clone, Copy)]
 pub(super) struct Backup<'a> {
     pub(super) manifest: &'a BackupManifest,
@@ -47,7 +47,7 @@ pub(super) struct Family<'a> {
     backed_up: BTreeSet<GroupId>,
     /// The groups that a lineage shows to have had no parent.
     roots: BTreeSet<GroupId>,
-    /// For each factory, an owner whose known ancestors end at a group that may have split off any export.
+    /// For each factory, an owner or a gone group whose known ancestors end at a group that may have split off any export.
     untraced: BTreeMap<Option<&'a str>, GroupId>,
     spans: Spans,
 }
@@ -97,7 +97,10 @@ impl<'a> Family<'a> {
                 || is_root(group)
                 || self.census.exists(group))
         };
-        let owners = self.branches.parents().filter(|group| is_untraced(*group)).flat_map(|it| self.branches.of(it));
+        // A restored catalog has forgotten the parents of deleted groups, so a gone group below one could not be displaced.
+        let owners = [self.claims.branches(), &self.branches]
+            .into_iter()
+            .flat_map(|all| all.parents().filter(|group| is_untraced(*group)).flat_map(|group| all.of(group)));
         owners.map(|(_, owner)| (self.census.factory(owner), owner)).collect()
     }
 
@@ -267,7 +270,7 @@ impl<'a> Family<'a> {
         let is_first = self.census.last_epoch(parent).max(exported.unwrap_or(FIRST_EPOCH)) == FIRST_EPOCH;
         // Each timeline can have a first life with this ID, and nonces tell them apart.
         let mut deleted = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
-        let has_one_life = is_first && deleted.all(|life| life.nonces.is_empty());
+        let has_one_life = is_first && !self.may_be_foreign() && deleted.all(|life| life.nonces.is_empty());
         if self.inhabited.contains(&child) || has_one_life {
             return None;
         }
@@ -280,6 +283,7 @@ impl<'a> Family<'a> {
             let exported = self.backup.and_then(|backup| backup.nonces.get(child).copied());
             self.backed_up.contains(child)
                 && !self.is_unproven(*child)
+                && (exported.is_some() || !self.may_be_foreign())
                 && nonces_agree(exported.unwrap_or(0), self.nonce(*child))
         };
         let mut lives = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());

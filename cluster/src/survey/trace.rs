@@ -90,6 +90,11 @@ impl Links {
         below.zip(&self.earlier).map(|(group, &(parent, index, nonce))| (group, (parent, index), nonce))
     }
 
+    /// Like [`Self::ancestry`], beginning with the `group` itself.
+    pub(crate) fn line(&self, group: GroupId) -> impl Iterator<Item = (GroupId, (GroupId, Index), u32)> + '_ {
+        self.parent.map(|parent| (group, parent, self.nonce)).into_iter().chain(self.ancestry())
+    }
+
     /// Whether the last of the ancestors is known to have had no parent.
     pub(crate) fn reaches_root(&self) -> bool {
         self.earlier.len() < ANCESTORS_MAX && self.earlier.last().map_or(self.nonce, |(.., nonce)| *nonce) != 0

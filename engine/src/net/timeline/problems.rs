@@ -115,7 +115,12 @@ fn missed(host: HostId, peer: HostId, record: &Record) -> (String, String) {
         return (format!("host {host} has missed {restore}"), join(host, record));
     }
     let apart = "if the two are meant to be separate clusters, take each out of the other's peers and seeds";
-    (format!("host {host} is no part of {restore}"), format!("{}; {apart}", start_empty(host)))
+    let remedy = format!(
+        "both sides may have writes that the other lacks; to keep the restored side, {}; to keep the side of host {host}, \
+         stop the restored hosts and start those empty instead; {apart}",
+        start_empty(host)
+    );
+    (format!("host {host} is no part of {restore}"), remedy)
 }
 
 fn difference((host, own): (HostId, &RestorePlan), (peer, theirs): (HostId, &RestorePlan)) -> String {

@@ -559,6 +559,7 @@ fn an_empty_host_joins_the_timeline_unless_it_has_met_the_old_one() {
     for (at, peer) in [(1, 4), (4, 1)] {
         let problem = until("the refusal", || refused(at, peer));
         assert_has(&problem.cause, "host 4 is no part of the restore");
+        assert_has(&problem.remedy, "to keep the side of host 4, stop the restored hosts");
         assert_has(&problem.remedy, "keep it, start the host with an empty one");
     }
 

@@ -99,3 +99,21 @@ fn the_lost_quorum_of_a_kept_group_does_not_serve_beside_its_recovery() {
     [2, 3].into_iter().for_each(|id| hosts.open(id));
     assert_eq!(hosts.put::<Counters>(3, G, 70), count + 1);
 }
+
+#[test]
+fn a_kept_child_stays_stopped_if_its_kept_parent_has_taken_its_keys_back() {
+    let mut hosts = start(4, &[4]);
+    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
+    let before = back_up(&hosts);
+    split_on(&hosts, 4, G, CHILD, 50);
+    await_reports(&hosts);
+    hosts.abort(4);
+    let partial = back_up_without(&hosts, CHILD);
+    recover_without(&hosts, &[4]);
+    restore(&hosts, 1, &before, &[G]).unwrap();
+    hosts.close_all();
+    (1..=4).for_each(|id| drop(restore_in_place(&hosts, id, &partial).unwrap()));
+    (1..=4).for_each(|id| hosts.open(id));
+    never_serves(&hosts, 4, CHILD);
+    assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+}

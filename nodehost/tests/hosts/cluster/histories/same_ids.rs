@@ -132,3 +132,52 @@ fn a_twin_without_a_quorum_is_not_recovered_in_place_of_a_gone_group() {
     [5, 6].into_iter().for_each(|id| hosts.abort(id));
     assert_eq!(outcome(&recover_without(&hosts, &[5, 6]), G), Some(NotRecovered));
 }
+
+#[test]
+fn children_of_two_lives_of_a_deleted_parent_do_not_meet_on_new_disks() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    let whole = back_up(&hosts);
+    split(&hosts, G, CHILD, 50);
+    delete_whole(&hosts, G);
+    let first = back_up(&hosts);
+    delete_whole(&hosts, CHILD);
+    restore(&hosts, 1, &whole, &[G]).unwrap();
+    split(&hosts, G, THIRD, 30);
+    delete_whole(&hosts, G);
+    let second = back_up(&hosts);
+    roll_back(&mut hosts, &first, true);
+    let refusal = restore(&hosts, 1, &second, &[THIRD]).unwrap_err();
+    assert!(matches!(refusal, Refusal::KeysOwned { group: THIRD, owner: CHILD }), "{refusal}");
+}
+
+#[test]
+fn a_sibling_that_a_backup_knows_only_as_an_ancestor_is_not_matched_by_its_id() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    let whole = back_up(&hosts);
+    split(&hosts, G, CHILD, 80);
+    split(&hosts, CHILD, OTHER, 90);
+    split(&hosts, G, THIRD, 50);
+    delete_whole(&hosts, CHILD);
+    let abandoned = back_up(&hosts);
+    roll_back(&mut hosts, &whole, false);
+    split(&hosts, G, CHILD, 30);
+    delete_whole(&hosts, G);
+    let refusal = restore(&hosts, 1, &abandoned, &[THIRD]).unwrap_err();
+    assert!(matches!(refusal, Refusal::KeysOwned { group: THIRD, owner: CHILD }), "{refusal}");
+}
+
+#[test]
+fn a_gone_group_whose_ancestry_a_restored_catalog_has_forgotten_keeps_its_keys() {
+    let mut hosts = start_on(4, &[4]);
+    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
+    let whole = back_up(&hosts);
+    split_on(&hosts, 4, G, CHILD, 30);
+    split_on(&hosts, 4, CHILD, THIRD, 60);
+    delete_whole(&hosts, CHILD);
+    let later = back_up(&hosts);
+    roll_back(&mut hosts, &later, true);
+    let _wrong = misdirect(&mut hosts, &[4]);
+    let refusal = restore(&hosts, 1, &whole, &[G]).unwrap_err();
+    assert!(matches!(refusal, Refusal::KeysOwned { group: G, owner: THIRD }), "{refusal}");
+    assert!(restore(&hosts, 1, &later, &[G, THIRD]).unwrap().is_complete());
+}
