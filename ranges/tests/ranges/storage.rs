@@ -169,26 +169,32 @@ fn reports(hosts: &Hosts, kind: FindingKind) {
     });
 }
 
+/// Overwrites a part of one row in each large table.
+fn corrupt_tables(dir: &Path) {
+    const OFFSET: u64 = 500_000;
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let tables = paths.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
+    let files = tables.filter_map(|table| fs::File::options().write(true).open(table).ok());
+    for file in files.filter(|file| file.metadata().unwrap().len() > 2 * OFFSET) {
+        file.write_all_at(&[0xFF; 64], OFFSET).unwrap();
+    }
+}
+
 #[test]
 fn a_corrupt_store_is_reported_until_it_is_replaced_and_other_replicas_answer() {
     let mut hosts = start(3, |_| store());
-    let rows = fill(&create::<Kv>(&hosts, "kv", 3), 0..100, 10_000);
+    // More than the block cache holds.
+    let rows = fill(&create::<Kv>(&hosts, "kv", 3), 0..300, 10_000);
     verify(&hosts, &kv(&hosts[1]));
     // Opening turns RocksDB's log into a table.
     hosts.restart(3);
     let dir = hosts.dir(3).join("ranges");
-    let tables = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
-    let tables = tables.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
-    let table = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
-    let file = fs::File::options().write(true).open(table).unwrap();
-    file.write_all_at(&[0xFF; 64], file.metadata().unwrap().len() / 2).unwrap();
-
     let local = kv(&hosts[3]);
     wait_for("the replica to stop", || {
+        // A compaction can replace a table that it has read before the damage.
+        corrupt_tables(&dir);
         // The read that meets the corruption may fail.
         assert!(local.scan(..).collect::<Result<Vec<_>, _>>().ok().is_none_or(|read| read == rows));
-        // A linearizable read passes over a follower whose disk seems slow.
-        local.with_staleness(TIMEOUT).scan(..).take_while(Result::is_ok).for_each(drop);
         !hosts[3].stopped_groups().is_empty()
     });
     assert!(collect(local.scan(..)) == rows);
