@@ -61,8 +61,6 @@ impl Connection {
         match reply.map_err(|error| Failure::Unknown(error.to_string()))? {
             Reply::Error(error) if error.starts_with("TRYAGAIN") => Err(Failure::Refused(error)),
             Reply::Error(error) if error.starts_with("UNKNOWN") => Err(Failure::Unknown(error)),
-            // A change stream can say this while all hosts restart.
-            Reply::Error(error) if error.contains("no known host has a running") => Err(Failure::Refused(error)),
             reply => Ok(reply),
         }
     }
