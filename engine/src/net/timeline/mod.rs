@@ -310,22 +310,24 @@ impl Gatekeeper {
         self.peers.iter().filter_map(|(host, peer)| is_fellow(*host, peer)).collect()
     }
 
-    /// Whether to begin a ballot: the lowest host of a majority does at once, and any host when the agreement is stuck.
-    /// A host of the plan that has said nothing gets time to connect, since it may have another plan.
+    fn is_outnumbered(&self, own: &Record) -> bool {
+        let connected = self.heard().into_iter().filter(|(peer, _)| self.peers[peer].is_connected);
+        agreement::is_outnumbered(own, &Vec::from_iter(connected))
+    }
+
+    /// Whether to begin a ballot: the lowest host of a majority does first, and any host when the agreement is stuck.
+    /// The other hosts get time to connect, since they may have another plan, or serve.
     fn proposes(&mut self, now: Time) -> bool {
         let Some((own, vote)) = self.record.as_ref().and_then(|own| Some((own, agreement::vote_of(own)?))) else {
             return false;
         };
         let fellows = self.fellows();
-        if !own.plan.is_majority(fellows.iter().copied().chain([self.host.config.host])) {
+        if !own.plan.is_majority(fellows.iter().copied().chain([self.host.config.host])) || self.is_outnumbered(own) {
             self.progress_at = now;
             return false;
         }
         let (rank, round) = (fellows.range(..self.host.config.host).count() as u64, u64::from(vote.promised.round));
-        let has_stated =
-            |host: &HostId| *host == self.host.config.host || self.peers.get(host).is_some_and(|p| p.said.is_some());
-        let for_others = u64::from(round == 0 && !own.plan.hosts.iter().all(has_stated));
-        now.nanos_since(self.progress_at) >= PATIENCE_NANOS.saturating_mul(rank + round + for_others)
+        now.nanos_since(self.progress_at) >= PATIENCE_NANOS.saturating_mul(rank + round.max(1))
     }
 
     /// Tells the senders and the engine which peers are on the host's timeline.
@@ -366,6 +368,11 @@ impl Gatekeeper {
         let refused: Vec<_> = strangers.filter_map(refusal).collect();
         let (state, problem) = match (&self.successor, &self.record) {
             (Some((peer, said)), _) => (TimelineState::Replaced, Some(problems::replaced(host, (*peer, said)))),
+            (None, Some(record))
+                if record.timeline().is_none() && self.is_outnumbered(record) && !refused.is_empty() =>
+            {
+                (TimelineState::Waiting, Some(problems::outnumbered(host, &refused[0])))
+            }
             (None, Some(record)) if record.timeline().is_none() => {
                 (TimelineState::Waiting, Some(problems::waiting(host, &record.plan, &self.fellows(), &refused)))
             }

@@ -68,6 +68,16 @@ pub(super) fn waiting(
     TimelineProblem { host, cause, remedy }
 }
 
+/// Why `host` starts no timeline beside the serving cluster, of which it has `refused` a host.
+pub(super) fn outnumbered(host: HostId, refused: &TimelineProblem) -> TimelineProblem {
+    let cause = format!(
+        "host {host} waits, because its cluster serves on at least as many hosts as are restored; {}",
+        refused.cause
+    );
+    let remedy = format!("{}; for a separate copy, take each side out of the other's peers and seeds", refused.remedy);
+    TimelineProblem { host, cause, remedy }
+}
+
 fn of_waiting((host, own): Side<'_>, (peer, theirs): Side<'_>) -> Option<(String, String)> {
     let own = own.record.as_ref()?;
     let instead = format!("to restore the cluster instead, restore host {peer} too, from {}", source(&own.plan));

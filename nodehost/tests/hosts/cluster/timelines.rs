@@ -439,6 +439,27 @@ fn a_host_that_is_restored_alone_serves_nothing_and_stops_no_other() {
 }
 
 #[test]
+fn a_majority_of_a_restore_waits_while_the_cluster_serves_on_as_many_other_hosts() {
+    for is_empty in [true, false] {
+        let (mut hosts, dir) = start(6, &[1, 2, 3]);
+        create(&hosts, OTHER, &[4, 5, 6]);
+        [1, 2].into_iter().for_each(|id| if is_empty { hosts.wipe(id) } else { hosts.abort(id) });
+        restore(&hosts, &[1, 2], &dir, &in_place());
+        // They meet only after they have heard all serving hosts, however slow the machine is.
+        hosts.network().intercept(|from, to, _| from <= 2 && to <= 2);
+        open(&mut hosts, &[1, 2]);
+        wait_for("all statements", || [1, 2].iter().all(|id| status(&hosts, *id).refused.len() == 4));
+        hosts.network().intercept(|_, _, _| false);
+        problem(&hosts, 1, Waiting, "its cluster serves on at least as many hosts");
+        (0..5).for_each(|_| assert_serves_nothing(&hosts, 1, G));
+        assert_eq!((agreed(&hosts, &[4, 5, 6]), hosts.put::<Sum>(4, OTHER, 7)), (TimelineId::ZERO, 7));
+
+        (3..=6).for_each(|id| hosts.abort(id));
+        assert_eq!(hosts.put::<Sum>(1, G, 1), 2);
+    }
+}
+
+#[test]
 fn the_hosts_with_replicas_serve_although_most_hosts_of_the_backup_stay_off() {
     let (mut hosts, dir) = start(5, &[4, 5]);
     hosts.close_all();
@@ -687,6 +708,8 @@ fn a_store_with_a_corrupt_file_of_the_cluster_fails_its_verification() {
         "refused",
         "together",
         "kept",
+        "sources",
+        "source-timelines",
         "unrestored",
         "versions",
         "cluster",
