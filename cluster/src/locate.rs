@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// Hosts answer at different moments, so one pass can miss a replica that is moving.
 pub(crate) const ABSENT_PASSES: u32 = 3;
+/// Why a search proves nothing on a host that [is outside its cluster](Rpc::is_outside_cluster).
+pub(crate) const OUTSIDE_CLUSTER: &str = "this host has reached none of its seeds";
 /// The hosts that are asked have just answered twice.
 const KNOWN_HOSTS_TIMEOUT: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);

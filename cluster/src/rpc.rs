@@ -117,6 +117,11 @@ impl Rpc {
         self.directory().into_iter().find_map(|entry| entry.awaited_seeds)
     }
 
+    /// Whether this host is to join a cluster of which it knows no host yet.
+    pub(crate) fn is_outside_cluster(&self) -> bool {
+        self.awaited_seeds().is_some_and(|seeds| !seeds.may_be_first)
+    }
+
     /// The hosts that may have replicas: those that discovery knows or that share a group with this one, unless they
     /// are retired or a recovery has declared them lost.
     pub fn hosts(&self) -> BTreeSet<HostId> {

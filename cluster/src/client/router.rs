@@ -3,7 +3,7 @@
 use super::message::{Action, Cause, Failure, Reply, Request};
 use super::route::{HeldLease, Losses, Route, SharedRoute};
 use super::server::{Server, decode, leader_host};
-use crate::locate::{IsDeleted, Located, locate};
+use crate::locate::{IsDeleted, Located, OUTSIDE_CLUSTER, locate};
 use crate::placement::Placement;
 use crate::rpc::{Call, Rpc};
 use ahash::AHashMap;
@@ -302,6 +302,7 @@ impl Path {
             }
             Located::Unavailable
         };
+        let was_outside = self.router.rpc.is_outside_cluster();
         if let Located::Found(found) = locate(&self.router.rpc, ask, judge).await {
             return found;
         }
@@ -316,6 +317,7 @@ impl Path {
         let hosts = rpc.hosts().len();
         Err(match failures.iter().find(|failure| failure.cause == Cause::NotServed).or(failures.first()) {
             Some(failure) => Failure::new(failure.cause, format!("no replica is available; {}", failure.detail)),
+            None if was_outside => Failure::new(Cause::Unavailable, OUTSIDE_CLUSTER),
             None => Failure::new(Cause::UnknownGroup, format!("none of the {hosts} known hosts has a replica")),
         })
     }

@@ -19,8 +19,8 @@ pub enum StreamError {
         /// The cursor's name.
         name: String,
     },
-    /// The group was deleted, or no known host has a running replica of it.
-    #[error("no known host has a running replica of group {0}")]
+    /// The group was deleted, or every known host denies having a replica of it.
+    #[error("no known host has a replica of group {0}")]
     UnknownGroup(GroupId),
     /// The name is empty or too long, or has a character that is not allowed.
     #[error("invalid cursor name {name:?}; use 1 to {NAME_BYTES_MAX} ASCII letters, digits, '.', '-' and '_'")]

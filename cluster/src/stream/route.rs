@@ -4,7 +4,7 @@
 //! name the state that they were prepared on. Below feature level 2 they cannot, and such a deletion is not repeated.
 
 use super::{CursorCall, Gap, StreamError};
-use crate::locate::{ABSENT_PASSES, backoff};
+use crate::locate::{ABSENT_PASSES, OUTSIDE_CLUSTER, backoff};
 use crate::rpc::{Call, Rpc};
 use bytes::Bytes;
 use longboat_engine::calls::{CallError, Service};
@@ -65,6 +65,11 @@ impl Pass {
             }
             _ => self.is_found = true,
         }
+    }
+
+    /// Why the group may exist although no host has served it.
+    fn doubt(&self) -> Option<&'static str> {
+        (self.is_found && self.remains.is_none()).then_some("none of its replicas is running")
     }
 
     /// The remains of a deleted group. A minority of the `hosts` may not know how far its log got.
@@ -227,6 +232,10 @@ impl Route {
                 if attempts.is_single && attempts.may_have_applied {
                     return Err(timeout(attempts));
                 }
+            }
+            let doubt = pass.doubt().or_else(|| self.rpc.is_outside_cluster().then_some(OUTSIDE_CLUSTER));
+            if let Some(doubt) = doubt.filter(|_| attempts.absent_passes > 0) {
+                (attempts.absent_passes, attempts.last_error) = (0, doubt.to_owned());
             }
             let remains = pass.deleted(hosts.len());
             let is_deleted = remains.is_some();

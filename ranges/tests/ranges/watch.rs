@@ -101,7 +101,10 @@ fn an_ack_fails_while_a_parent_with_unacknowledged_changes_is_stopped() {
     stop(&hosts, parent);
     wait_for("the watch's error", || matches!(watch.next_timeout(BRIEF), Some(Err(_))));
     watch.ack().wait().unwrap_err();
-    wait_for("the stream's error", || matches!(stream.next_timeout(BRIEF), Some(Err(StreamError::UnknownGroup(_)))));
+    let error = until("the stream's error", || stream.next_timeout(BRIEF)?.err());
+    assert!(matches!(error, StreamError::Timeout { .. }), "{error}");
+    let listed = hosts[1].cursors(parent, BRIEF).wait();
+    assert!(matches!(listed, Err(StreamError::Timeout { .. })), "{listed:?}");
     stream.ack().wait().unwrap_err();
     drop((watch, stream));
     hosts.restart(1);

@@ -236,6 +236,10 @@ fn a_host_that_has_reached_no_seed_is_unhealthy_and_founds_no_cluster() {
     let refused = host.cluster().init(InitOptions::default().timeout(Duration::from_millis(200))).wait();
     assert_has(&refused.unwrap_err().to_string(), &seed);
     assert!(!host.cluster().verify(VerifyOptions::default()).wait().unwrap().verified);
+    let briefly = Duration::from_millis(300);
+    assert!(matches!(host.cursors(GroupId(1), briefly).wait(), Err(StreamError::Timeout { .. })));
+    let read = host.client::<Sum>("sum").unwrap().read(GroupId(1), &(), briefly).wait();
+    assert_eq!(read.unwrap_err().kind, ClientErrorKind::Timeout);
 }
 
 #[test]
