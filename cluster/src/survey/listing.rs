@@ -52,6 +52,10 @@ impl Expected {
         self.former_voters.filter(|_| self.is_regrowing || epoch > self.age.0).map(usize::from)
     }
 
+    pub(super) fn is_older_than(&self, sighting: &Sighting<'_>) -> bool {
+        !sighting.is_blank() && self.age < (sighting.row.epoch(), sighting.row.change_id)
+    }
+
     /// Whether one of these replicas is the recorded group, and neither blank nor left behind by a move or an epoch.
     pub(super) fn is_among(&self, sightings: &[Sighting<'_>]) -> bool {
         let is_current = |Sighting { host, row, .. }: &Sighting<'_>| {

@@ -134,6 +134,8 @@ pub(crate) struct Survey {
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
     /// The groups whose tombstones are not all known.
     untraced: BTreeSet<GroupId>,
+    /// The crowded groups that have lost a zone, or descend from one. Empty if no group has a parent.
+    unspread: BTreeSet<GroupId>,
 }
 
 pub(crate) fn serve(node: &Arc<Node>) {
@@ -164,6 +166,7 @@ impl Survey {
             unseen: BTreeSet::new(),
             tombstones: BTreeSet::new(),
             untraced: BTreeSet::new(),
+            unspread: BTreeSet::new(),
         }
     }
 
@@ -194,6 +197,7 @@ impl Survey {
         let linked = survey.ready_hosts().filter(|_| scope.checks_links).collect();
         let mesh = Mesh::ask(node, linked, (scope.timeout / 8).min(LINK_PATIENCE_MAX), false);
         survey.inquire(node, scope.timeout / 4).await;
+        survey.unspread = survey.find_unspread().await;
         survey.mesh = mesh.await;
         Ok(survey)
     }

@@ -358,6 +358,12 @@ impl Report {
         self.rows.iter().filter_map(move |row| Some(Sighting { host, row, shape: self.shapes.get(row.shape)? }))
     }
 
+    /// Its replica of one group.
+    pub(super) fn sighting(&self, host: HostId, group: GroupId) -> Option<Sighting<'_>> {
+        let row = &self.rows[self.rows.binary_search_by_key(&group, |row| row.group).ok()?];
+        Some(Sighting { host, row, shape: self.shapes.get(row.shape)? })
+    }
+
     /// Adds the next replica. Returns the bytes that its range and a new shape count.
     pub(super) fn push(&mut self, row: Row, shape: Shape) -> usize {
         let size = |keys: &RangeDescriptor| keys.space.len() + keys.start.len() + keys.end.as_ref().map_or(0, Vec::len);

@@ -2,7 +2,7 @@
 
 use super::listing::Expected;
 use super::{Difference, Judged, Survey};
-use longboat_raft::{HostId, ReplicaId};
+use longboat_raft::{GroupId, HostId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The voters of a group in each zone.
@@ -99,13 +99,14 @@ impl Judged<'_> {
             survey.tombstones.contains(&(self.group, *replica))
                 || self.sightings.iter().any(|left| left.row.replica == *replica && is_near(&left.host))
         };
-        let is_as_crowded = |parent: &Expected| {
-            let in_zone = |zone| parent.hosts.iter().filter(|host| survey.zones.get(host) == Some(zone)).count();
+        let is_as_crowded = |hosts: Vec<HostId>| {
+            let in_zone = |zone| hosts.iter().filter(|host| survey.zones.get(host) == Some(zone)).count();
             let is_among = |host| survey.zones.get(host).is_some_and(|zone| counts.contains_key(zone));
-            parent.hosts.iter().all(is_among)
+            hosts.iter().all(is_among)
                 && counts.keys().map(|zone| in_zone(*zone)).max() >= counts.values().copied().max()
         };
-        let is_parent_near = |parent| survey.listing.expected(parent).is_some_and(is_as_crowded);
+        let is_parent_near =
+            |parent| !survey.unspread.contains(&parent) && survey.hosts_of(parent).is_some_and(is_as_crowded);
         let parent = survey.listing.expected(self.group).and_then(|own| own.parent);
         let has_left_zone = self.membership().is_some_and(|members| !members.removed.iter().all(was_near));
         survey.listing.policy.is_some() && (has_left_zone || !parent.is_none_or(is_parent_near))
@@ -122,6 +123,41 @@ impl Judged<'_> {
 
     fn voter_hosts(&self) -> impl Iterator<Item = HostId> + '_ {
         self.membership().into_iter().flat_map(|members| members.voters.iter().filter_map(|id| members.host_of(*id)))
+    }
+}
+
+impl Survey {
+    /// Finds the crowded groups that have lost a zone, and their descendants.
+    pub(super) async fn find_unspread(&self) -> BTreeSet<GroupId> {
+        if self.zones.is_empty() || self.listing.groups.iter().all(|(_, own)| own.parent.is_none()) {
+            return BTreeSet::new();
+        }
+        let (mut lost, mut children) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let listing = self.each_group(|judged| {
+            let Some(counts) = judged.zone_counts(self) else { return };
+            if judged.has_lost_zone(self, &counts) && !self.untraced.contains(&judged.group) {
+                lost.push(judged.group);
+            } else if let Some(parent) = self.listing.expected(judged.group).and_then(|own| own.parent) {
+                children.entry(parent).or_default().push(judged.group);
+            }
+        });
+        listing.await;
+        let mut unspread = BTreeSet::new();
+        while let Some(group) = lost.pop() {
+            unspread.insert(group);
+            lost.extend(children.remove(&group).unwrap_or_default());
+        }
+        unspread
+    }
+
+    /// The hosts of a recorded group. The catalog hears of a change later than the replicas.
+    fn hosts_of(&self, group: GroupId) -> Option<Vec<HostId>> {
+        let expected = self.listing.expected(group)?;
+        let sightings = self.answers().filter_map(|(host, report)| report.sighting(host, group));
+        let newest =
+            sightings.filter(|own| expected.is_older_than(own)).max_by_key(|own| (own.row.epoch(), own.row.change_id));
+        let hosts = newest.map(|own| own.shape.members.hosts.values().map(|member| member.host).collect());
+        Some(hosts.unwrap_or_else(|| expected.hosts.clone()))
     }
 }
 

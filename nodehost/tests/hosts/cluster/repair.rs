@@ -411,6 +411,11 @@ fn a_child_that_split_off_while_a_zone_was_away_regains_it_with_its_parent() {
         split().map(drop).or(hosts[1].has_replica(child).then_some(()))
     });
     await_on(&hosts, &[child], &[1, 2, 4]);
+    wait_for("an error for both", || {
+        let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
+        let mut lost = findings.iter().filter(|found| found.kind == FindingKind::SpreadLost);
+        lost.any(|found| found.groups.contains(&parent) && found.groups.contains(&child))
+    });
     hosts.open(3);
     wait_for("the child's spread", || voters(&hosts, child).is_some_and(|on| on.contains(&2) && on.contains(&3)));
 }
