@@ -88,7 +88,7 @@ named_enum! {
         ZoneMajority = "zone_majority",
         /// The files of running hosts were deleted or moved, so those would lose their data when they stop.
         FilesMissing = "files_missing",
-        /// The range stores of hosts have corrupt files.
+        /// Hosts have corrupt snapshots, or corrupt files in their range stores.
         StoreCorrupt = "store_corrupt",
     }
 }

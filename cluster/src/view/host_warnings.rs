@@ -4,7 +4,7 @@ use super::finding::{Finding, FindingKind};
 use crate::rpc;
 use crate::survey::Survey;
 use longboat_engine::calls::CallError;
-use longboat_raft::HostId;
+use longboat_raft::{GroupId, HostId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,6 +25,8 @@ pub enum HostWarning {
     Unchecked,
     /// The store of its ranges in this directory has returned this error.
     RangesCorrupt(String, String),
+    /// The snapshot from which this group would restart gives this error.
+    SnapshotCorrupt(GroupId, String),
 }
 
 /// A check of the files that an extension keeps. It runs on a thread of its own, and may block.
@@ -47,13 +49,13 @@ impl HostWarning {
             Self::CertificateExpired(_) | Self::CertificateExpiring(_) => FindingKind::CertificateExpiry,
             Self::FilesMissing(_) => FindingKind::FilesMissing,
             Self::Unchecked => FindingKind::HostSlow,
-            Self::RangesCorrupt(..) => FindingKind::StoreCorrupt,
+            Self::RangesCorrupt(..) | Self::SnapshotCorrupt(..) => FindingKind::StoreCorrupt,
         }
     }
 
     /// Whether a restart may lose the host or its data.
     pub fn forbids_restart(&self) -> bool {
-        matches!(self, Self::TlsFiles(_) | Self::FilesMissing(_) | Self::Unchecked | Self::RangesCorrupt(..))
+        !matches!(self, Self::CertificateExpired(_) | Self::CertificateExpiring(_))
     }
 
     /// What to do on the host.
@@ -69,6 +71,9 @@ impl HostWarning {
             }
             Self::Unchecked => {
                 "run `longboat cluster health` with a longer --timeout; if this stays, check the host's volumes"
+            }
+            Self::SnapshotCorrupt(..) => {
+                "check its disk; before it stops, write to the group, and run `longboat compact` for it on that host"
             }
             Self::RangesCorrupt(..) => {
                 "check its disk; then, on one such host at a time, and only if other hosts have all its ranges: stop it, move \
@@ -86,6 +91,7 @@ impl fmt::Display for HostWarning {
             Self::CertificateExpiring(at) => write!(f, "its TLS certificate or CA expires at {at}"),
             Self::FilesMissing(path) => write!(f, "{path} is gone, so it loses its data when it stops"),
             Self::Unchecked => f.write_str("the check of its data and TLS files has not finished in time"),
+            Self::SnapshotCorrupt(group, error) => write!(f, "its replica of group {group} could not restart: {error}"),
             Self::RangesCorrupt(dir, error) => write!(f, "the store of its ranges in {dir} is corrupt: {error}"),
         }
     }

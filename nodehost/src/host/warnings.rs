@@ -9,8 +9,10 @@ use longboat_engine::util::NEVER;
 use longboat_engine::{GroupShared, HostShared, Reply};
 use longboat_io::SharedDisk;
 use longboat_logdb::SharedLogConfig;
+use longboat_raft::{GroupId, Index};
 use longboat_rsm::Pending;
-use longboat_rsm::snapshot::SnapshotStore;
+use longboat_rsm::snapshot::{SnapshotError, SnapshotStore};
+use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
@@ -20,6 +22,8 @@ use std::time::Duration;
 
 /// The most checks of one kind that may wait for the files.
 const CHECKS_MAX: usize = 16;
+/// The most snapshots that one check opens.
+const OPENED_MAX: usize = 256;
 /// How long a local caller waits for the files.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -37,12 +41,14 @@ struct StoreFiles {
     disk: SharedDisk,
     identity: PathBuf,
     journal: PathBuf,
+    /// The group at whose snapshot the next check begins.
+    last_opened: Mutex<GroupId>,
 }
 
 impl Checks {
     pub(super) fn new(disk: SharedDisk, log: &SharedLogConfig) -> Self {
         let journal = log.journal_dir.clone().unwrap_or_else(|| log.data_dir.join("journal"));
-        let files = StoreFiles { disk, identity: log.data_dir.join("store"), journal };
+        let files = StoreFiles { disk, identity: log.data_dir.join("store"), journal, last_opened: Mutex::default() };
         Self { files: Arc::new(files), tls: Arc::default() }
     }
 }
@@ -59,19 +65,35 @@ impl StoreFiles {
             .cloned()
             .or_else(placement)
     }
+
+    /// Checks the length, header and footer of the next snapshots. It stays at a corrupt one, so every check reports that.
+    fn corrupt_snapshot(&self, host: &HostShared, snapshots: &SnapshotStore) -> Option<HostWarning> {
+        let (first, mut replicas) = (*self.last_opened.lock(), host.registry.running());
+        replicas.retain(|own| needed_snapshot(own).is_some());
+        replicas.sort_unstable_by_key(|own| (own.group < first, own.group));
+        replicas.iter().take(OPENED_MAX).find_map(|own| {
+            *self.last_opened.lock() = own.group;
+            let error = check_snapshot(own, |index| snapshots.open(own.group, own.replica, index).err())?;
+            let is_corrupt = error.is_unusable() && !matches!(error, SnapshotError::Io(_));
+            is_corrupt.then(|| HostWarning::SnapshotCorrupt(own.group, error.to_string()))
+        })
+    }
 }
 
-/// Returns the file of a snapshot that a running replica would restart from, if it is gone.
+/// The snapshot that a running replica would restart from. One that has lost its state reports that itself.
+fn needed_snapshot(replica: &GroupShared) -> Option<Index> {
+    replica.published.snapshot_file().filter(|_| !replica.is_closed() && !replica.published.needs_snapshot())
+}
+
+/// Returns what `check` finds in that snapshot, unless the replica has replaced it or was removed meanwhile.
+fn check_snapshot<T>(replica: &GroupShared, check: impl FnOnce(Index) -> Option<T>) -> Option<T> {
+    let index = needed_snapshot(replica)?;
+    check(index).filter(|_| needed_snapshot(replica) == Some(index))
+}
+
 fn missing_snapshot(host: &HostShared, snapshots: &SnapshotStore) -> Option<PathBuf> {
-    // One that has lost its state reports that itself.
-    let needed = |replica: &GroupShared| {
-        replica.published.snapshot_file().filter(|_| !replica.is_closed() && !replica.published.needs_snapshot())
-    };
-    host.registry.running().iter().find_map(|replica| {
-        let index = needed(replica)?;
-        // The replica may have replaced the snapshot meanwhile, or have been removed.
-        snapshots.missing_file(replica.group, replica.replica, index).filter(|_| needed(replica) == Some(index))
-    })
+    let running = host.registry.running();
+    running.iter().find_map(|own| check_snapshot(own, |index| snapshots.missing_file(own.group, own.replica, index)))
 }
 
 impl NodeHost {
@@ -112,7 +134,8 @@ impl NodeHost {
             let in_log = starter.and_then(|starter| starter.missing_log_file());
             let missing = files.missing(&host).or(in_log).or_else(|| missing_snapshot(&host, &snapshots));
             let missing = missing.map(|path| HostWarning::FilesMissing(path.display().to_string()));
-            missing.into_iter().chain(added.iter().filter_map(|check| check())).collect()
+            let corrupt = files.corrupt_snapshot(&host, &snapshots);
+            missing.into_iter().chain(corrupt).chain(added.iter().filter_map(|check| check())).collect()
         });
         [files, tls]
     }

@@ -102,3 +102,18 @@ fn the_files_that_a_host_deletes_itself_are_not_missing() {
         }
     });
 }
+
+#[test]
+fn a_truncated_snapshot_is_reported_until_the_next_one() {
+    let hosts = Hosts::start(1, plain);
+    hosts.create(GROUP, "list", &[1]).unwrap();
+    hosts.put::<List>(1, GROUP, 1);
+    let index = snapshot(&hosts[1].replica(GROUP).unwrap());
+    let file = hosts.dir(1).join(format!("snapshots/{GROUP}/1/snapshot-{index}/snapshot.bin"));
+    let bytes = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
+    finding(&hosts[1], FindingKind::StoreCorrupt, &format!("group {GROUP} could not restart"));
+    hosts.put::<List>(1, GROUP, 2);
+    snapshot(&hosts[1].replica(GROUP).unwrap());
+    wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
+}
