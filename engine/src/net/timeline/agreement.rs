@@ -75,10 +75,10 @@ fn is_contested(host: HostId, own: &Record, alike: &[(HostId, &Record)], heard: 
     })
 }
 
-/// Whether the cluster has outgrown the plan, and serves on as many of the `connected` hosts as wait with this one. A
+/// Whether the cluster has outgrown the plan, and serves on as many of the `running` hosts as wait with this one. A
 /// majority of the plan's hosts then shows nothing: they may only have lost their disks.
-pub(super) fn is_outnumbered(own: &Record, connected: &Heard<'_>) -> bool {
-    let present = || connected.iter().filter(|(_, said)| !said.is_replaced && said.cluster == Some(own.plan.cluster));
+pub(super) fn is_outnumbered(own: &Record, running: &Heard<'_>) -> bool {
+    let present = || running.iter().filter(|(_, said)| !said.is_replaced && said.cluster == Some(own.plan.cluster));
     let serving = || present().filter(|(_, said)| said.timeline().is_some());
     let records = present().filter_map(|(_, said)| said.record.as_ref());
     let waiting = 1 + records.filter(|record| record.timeline().is_none() && record.has_plan_of(own)).count();

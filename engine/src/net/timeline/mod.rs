@@ -35,6 +35,8 @@ pub const TIMELINE_LEVEL: u32 = 3;
 const REPEAT_NANOS: u64 = 250_000_000;
 /// How long the lowest host waits for the first ballot to progress. Higher hosts and later ballots wait multiples.
 const PATIENCE_NANOS: u64 = 1_000_000_000;
+/// How long a peer counts as running after its last statement. Not every transport reports a disconnection.
+const PRESENCE_NANOS: u64 = 5_000_000_000;
 /// The earlier timelines in a notice that had to be shortened.
 const EARLIER_SHORT: usize = 4;
 
@@ -74,11 +76,19 @@ struct Peer {
     /// Zero until it says otherwise.
     timeline: Option<TimelineId>,
     said: Option<Notice>,
+    said_at: Time,
 }
 
 impl Default for Peer {
     fn default() -> Self {
-        Self { process: None, is_connected: false, is_reported: false, timeline: Some(TimelineId::ZERO), said: None }
+        Self {
+            process: None,
+            is_connected: false,
+            is_reported: false,
+            timeline: Some(TimelineId::ZERO),
+            said: None,
+            said_at: Time::default(),
+        }
     }
 }
 
@@ -311,8 +321,10 @@ impl Gatekeeper {
     }
 
     fn is_outnumbered(&self, own: &Record) -> bool {
-        let connected = self.heard().into_iter().filter(|(peer, _)| self.peers[peer].is_connected);
-        agreement::is_outnumbered(own, &Vec::from_iter(connected))
+        let now = self.host.clock.now();
+        let present =
+            self.heard().into_iter().filter(|(peer, _)| now.nanos_since(self.peers[peer].said_at) < PRESENCE_NANOS);
+        agreement::is_outnumbered(own, &Vec::from_iter(present))
     }
 
     /// Whether to begin a ballot: the lowest host of a majority does first, and any host when the agreement is stuck.
@@ -408,6 +420,7 @@ impl Filter<'_> {
         self.keeper.heed(from, self.keeper.store_of(from), &said);
         let peer = self.keeper.peers.entry(from).or_default();
         (peer.timeline, peer.said, peer.is_connected) = (said.statement.timeline(), Some(said), true);
+        peer.said_at = self.keeper.host.clock.now();
         self.keeper.report(self.sink);
         if wants_reply {
             self.keeper.state(from, false);

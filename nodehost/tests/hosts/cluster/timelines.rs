@@ -276,6 +276,7 @@ fn a_host_that_misses_a_second_restore_onto_fewer_hosts_stops() {
     agreed(&hosts, &[1, 2, 3, 4, 5]);
     hosts.put::<Sum>(3, G, 100);
     healthy(&hosts);
+    [4, 5].into_iter().for_each(|id| hosts.abort(id));
     restore_empty(&mut hosts, &[1, 2], &dir, &onto(&[1, 2, 3]));
     open(&mut hosts, &[1, 2]);
     problem(&hosts, 3, Replaced, "with `--onto 1,2,3`");
