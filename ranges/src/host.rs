@@ -221,8 +221,10 @@ impl RangeStore {
                 marker.allow_empty_store()?;
             }
             let (store, marker_path) = (dir.clone(), marker.path().to_owned());
-            node.add_file_check(Arc::new(move || damage::check(&store, &marker_path)));
-            open(Arc::new(Rocks::open(&dir, options, Arc::clone(&freed))?), Some(marker))
+            let files = Arc::<damage::Files>::default();
+            let rocks = Rocks::open(&dir, options, Arc::clone(&freed), Arc::clone(&files))?;
+            node.add_file_check(Arc::new(move || damage::check(&files, &store, &marker_path)));
+            open(Arc::new(rocks), Some(marker))
         });
         opened.map_err(|error| {
             io::Error::other(format!("cannot open the store of the ranges in {}: {error}", dir.display()))

@@ -89,7 +89,7 @@ impl fmt::Display for HostWarning {
             Self::TlsFiles(why) => write!(f, "its TLS files do not load, so it could not start again: {why}"),
             Self::CertificateExpired(at) => write!(f, "its TLS certificate or CA has expired at {at}"),
             Self::CertificateExpiring(at) => write!(f, "its TLS certificate or CA expires at {at}"),
-            Self::FilesMissing(path) => write!(f, "{path} is gone, so it loses its data when it stops"),
+            Self::FilesMissing(path) => write!(f, "{path} is gone or empty, so it loses its data when it stops"),
             Self::Unchecked => f.write_str("the check of its data and TLS files has not finished in time"),
             Self::SnapshotCorrupt(group, error) => write!(f, "its replica of group {group} could not restart: {error}"),
             Self::RangesCorrupt(dir, error) => write!(f, "the store of its ranges in {dir} is corrupt: {error}"),

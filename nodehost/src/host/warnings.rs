@@ -24,6 +24,8 @@ use std::time::Duration;
 const CHECKS_MAX: usize = 16;
 /// The most snapshots that one check opens.
 const OPENED_MAX: usize = 256;
+/// Files of the data directory that are only ever replaced as a whole. A host does not open if one is empty.
+const SMALL_FILES: [&str; 7] = ["store", "cluster", "hosts", "peers", "recovery", "timeline", "versions"];
 /// How long a local caller waits for the files.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -64,6 +66,12 @@ impl StoreFiles {
             .or_else(|| Some(&self.journal).filter(|dir| is_gone(dir) || is_emptied(dir)))
             .cloned()
             .or_else(placement)
+            .or_else(|| self.emptied())
+    }
+
+    fn emptied(&self) -> Option<PathBuf> {
+        let is_empty = |path: &PathBuf| self.disk.open_read(path).and_then(|file| file.len()).is_ok_and(|len| len == 0);
+        SMALL_FILES.into_iter().map(|name| self.identity.with_file_name(name)).find(is_empty)
     }
 
     /// Checks the length, header and footer of the next snapshots. It stays at a corrupt one, so every check reports that.

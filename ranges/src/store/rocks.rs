@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
 
 /// `rocksdb::DB` becomes another type when any crate in the build enables `multi-threaded-cf`.
-type Db = DBWithThreadMode<SingleThreaded>;
+pub(super) type Db = DBWithThreadMode<SingleThreaded>;
 type Snapshot<'a> = SnapshotWithThreadMode<'a, Db>;
 
 /// The span deletions after which the memtable is flushed. Nested ones need memory quadratic in their number.
@@ -26,7 +26,8 @@ const SKIPPED_ROWS_MAX: u64 = 4096;
 const FREED_SPANS_MAX: usize = 256;
 
 pub(crate) struct Rocks {
-    db: Db,
+    db: Arc<Db>,
+    listing: Arc<damage::Files>,
     options: Options,
     /// The directory for files that are about to be ingested.
     incoming: PathBuf,
@@ -48,13 +49,19 @@ impl Rocks {
         dir.join("CURRENT").try_exists()
     }
 
-    pub(crate) fn open(dir: &Path, options: Options, freed: Arc<Freed>) -> io::Result<Combined<Self>> {
-        let db = Db::open(&options, dir).map_err(|error| damage::noted(dir, error))?;
+    pub(crate) fn open(
+        dir: &Path,
+        options: Options,
+        freed: Arc<Freed>,
+        listing: Arc<damage::Files>,
+    ) -> io::Result<Combined<Self>> {
+        let db = Arc::new(Db::open(&options, dir).map_err(|error| damage::noted(dir, error))?);
         let incoming = dir.join("incoming");
         fs::create_dir_all(&incoming)?;
         fs::read_dir(&incoming)?.try_for_each(|leftover| fs::remove_file(leftover?.path()))?;
         let (files, span_deletions) = Default::default();
-        Ok(Combined::new(Self { db, options, incoming, files, span_deletions, freed }))
+        listing.set_store(Some(Arc::clone(&db)));
+        Ok(Combined::new(Self { db, listing, options, incoming, files, span_deletions, freed }))
     }
 
     fn failed(&self, error: rocksdb::Error) -> io::Error {
@@ -101,6 +108,12 @@ impl Rocks {
         if let Some(end) = span.end().filter(|_| self.freed.count() < FREED_SPANS_MAX) {
             self.freed.add((span.start().to_vec(), end.to_vec()));
         }
+    }
+}
+
+impl Drop for Rocks {
+    fn drop(&mut self) {
+        self.listing.set_store(None);
     }
 }
 
@@ -192,7 +205,7 @@ mod tests {
     fn deleted_rows_that_slow_a_scan_down_are_compacted_away() {
         let (dir, freed) = (tempfile::tempdir().expect("is created"), Arc::<Freed>::default());
         let options = tuning::options(1 << 20, "").expect("are valid");
-        let rocks = Rocks::open(dir.path(), options, Arc::clone(&freed)).expect("opens");
+        let rocks = Rocks::open(dir.path(), options, Arc::clone(&freed), Arc::default()).expect("opens");
         let (key, deleted) = (|number: u64| number.to_be_bytes().to_vec(), 2 * SKIPPED_ROWS_MAX);
         let puts = (0..=2 * deleted).map(|number| Mutation::Put(key(number), Vec::new()));
         let deletions = (0..=2 * deleted).filter(|number| *number != deleted).map(key).map(Mutation::Delete);

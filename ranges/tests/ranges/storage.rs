@@ -220,3 +220,20 @@ fn a_store_that_is_moved_under_its_host_is_reported() {
     fs::rename(dir.with_extension("moved"), &dir).unwrap();
     wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
 }
+
+#[test]
+fn files_that_are_deleted_from_a_running_store_are_reported() {
+    let (aside, mut hosts) = (temp_dir(), start(3, |_| store()));
+    verify(&hosts, &create::<Kv>(&hosts, "kv", 3));
+    // RocksDB turns its log into a table when it opens.
+    hosts.restart(3);
+    let dir = hosts.dir(3).join("ranges");
+    for part in [".log", "MANIFEST", ".sst"] {
+        let names = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name());
+        let names = Vec::from_iter(names.filter(|name| name.to_string_lossy().contains(part)));
+        names.iter().for_each(|name| fs::rename(dir.join(name), aside.path().join(name)).unwrap());
+        reports(&hosts, FindingKind::FilesMissing);
+        names.iter().for_each(|name| fs::rename(aside.path().join(name), dir.join(name)).unwrap());
+        wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
+    }
+}

@@ -16,6 +16,8 @@ fn health_fails_while_the_files_of_a_running_host_are_gone() {
         Some(health).filter(|health| health.findings.iter().any(|found| found.kind == FindingKind::FilesMissing))
     });
     assert_eq!((health.healthy, &health.findings[0].hosts[..]), (false, &[HostId(2)][..]));
+    std::fs::write(&file, "").unwrap();
+    finding(&hosts[1], FindingKind::FilesMissing, "store is gone or empty");
     std::fs::rename(&moved, &file).unwrap();
     wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
 }
