@@ -100,15 +100,9 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
     if let Some(host) = options.lost.difference(&node.hosts()).find(|host| !node.host().is_banned(**host)) {
         return Err(PlacementError::UnknownHost(*host).into());
     }
-    let (grace, deadline) = (rpc.after(GRACE.min(options.timeout / 2)), rpc.after(options.timeout));
-    // The cluster of the seeds may have a catalog.
-    while let Some(seeds) = rpc.awaited_seeds().filter(|seeds| !seeds.may_be_first && node.catalog_record().is_none()) {
-        if rpc.now() >= grace {
-            let reason = format!("it has reached none of its seeds, {seeds}, so it would found a second cluster");
-            return Err(ClusterError::Failed { host: rpc.id(), reason });
-        }
-        node.sleep(RETRY_PAUSE).await?;
-    }
+    let deadline = rpc.after(options.timeout);
+    await_seeds(&node, rpc.after(GRACE.min(options.timeout / 2))).await?;
+    let grace = rpc.after(GRACE.min(rpc.until(deadline) / 2));
     let mut init = Init { node: Arc::clone(&node), options, grace, deadline, has_begun: false };
     loop {
         let error = match init.attempt().await {
@@ -130,6 +124,22 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
         }
         node.sleep(RETRY_PAUSE).await?;
     }
+}
+
+/// Waits for a seed, whose cluster may have a catalog. Only a host that is one of its own seeds goes on without.
+async fn await_seeds(node: &Node, until: Time) -> Result<()> {
+    while let Some(seeds) = node.rpc().awaited_seeds().filter(|_| node.catalog_record().is_none()) {
+        if node.rpc().now() >= until {
+            let reason = format!("it has reached none of its seeds, {seeds}, so it would found a second cluster");
+            return if seeds.may_be_first {
+                Ok(())
+            } else {
+                Err(ClusterError::Failed { host: node.rpc().id(), reason })
+            };
+        }
+        node.sleep(RETRY_PAUSE).await?;
+    }
+    Ok(())
 }
 
 impl Init {

@@ -14,15 +14,20 @@ use longboat_cluster::catalog::GroupRecord;
 use siphasher::sip::SipHasher13;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The IDs of first groups: above those that the catalog allocates, and exact as JSON numbers.
 const FIRST_GROUPS: Range<u64> = 1_000_000_000_000_000..2_000_000_000_000_000;
+/// How long the first hosts may take to find each other, and the time between two looks.
+const DISCOVERY_WAIT: Duration = Duration::from_secs(5);
+const DISCOVERY_PAUSE: Duration = Duration::from_millis(50);
 
 impl<M: RangeMachine> Ranges<M> {
     /// Creates the key space as one range, with a replica on each of `hosts`. Its later ranges have as many replicas.
     ///
     /// It succeeds without a change if the key space exists, so every host may call it at each start. It also creates the
-    /// cluster's catalog, and turns on balancing if the cluster has no group yet. The first time, all known hosts must answer.
+    /// cluster's catalog, and turns on balancing if the cluster has no group yet. The first time, `hosts` and all other known
+    /// hosts must answer.
     /// It fails if all ranges of the key space were deleted, or it has another machine.
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         let (hosts, this) = (Vec::from_iter(hosts), self.clone());
@@ -43,6 +48,7 @@ impl<M: RangeMachine> Ranges<M> {
             let status = self.query::<Descriptor>(route.group, Query::Status, deadline.attempt_timeout()).await;
             return status.err().filter(|error| error.kind == ErrorKind::Invalid).map_or(Ok(()), Err);
         }
+        self.await_discovery(hosts, deadline).await?;
         let report =
             cluster.init(InitOptions::default().timeout(deadline.remaining())).await.map_err(Error::of_cluster)?;
         // A range that is stopped or still loading gives no hint.
@@ -65,6 +71,21 @@ impl<M: RangeMachine> Ranges<M> {
             Ok(_) | Err(PlacementError::GroupExists { .. }) => self.describe_until(&[], deadline).await.map(drop),
             Err(error) => Err(Error::of_placement(error)),
         }
+    }
+
+    /// A catalog is created by the hosts that are known, so one that has yet to meet the others would found its own.
+    async fn await_discovery(&self, hosts: &[HostId], deadline: &Deadline<'_>) -> Result<()> {
+        let node = &self.router.node;
+        let until = node.rpc().after(DISCOVERY_WAIT.min(deadline.remaining() / 2));
+        while let Some(&unknown) =
+            hosts.iter().find(|host| node.catalog_record().is_none() && !node.rpc().hosts().contains(host))
+        {
+            if node.rpc().now() >= until {
+                return Err(Error::of_placement(PlacementError::UnknownHost(unknown)));
+            }
+            node.sleep(DISCOVERY_PAUSE).await.map_err(Error::of_cluster)?;
+        }
+        Ok(())
     }
 
     /// Only for a key space that has never had a replica, so that no host can need an older build for it.

@@ -198,3 +198,10 @@ fn limits_are_reported_alike_with_and_without_a_cached_route() {
     (0..64).for_each(|number| drop(warm.watch(&format!("w{number}"), ..).wait().unwrap()));
     assert_eq!(warm.watch("more", ..).wait().unwrap_err().kind, ErrorKind::TooLarge);
 }
+
+#[test]
+fn a_host_that_has_not_met_the_others_founds_no_catalog() {
+    let hosts = start(1, |_| store());
+    assert_has(&kv(&hosts[1]).create([1, 2, 3].map(HostId)).wait().unwrap_err().to_string(), "host 2");
+    assert_eq!(hosts[1].cluster().record(), None);
+}
