@@ -4,9 +4,11 @@ use super::ControllerWait;
 use super::failed::{self, Discard, Failures};
 use super::history::Downtimes;
 use crate::catalog::Policy;
-use crate::planner::{Action, Goal, Layout, MemberState, Plan, PlanError, PlanOptions, Reason, SkipReason, Wanted};
+use crate::planner::{
+    Action, Goal, Layout, MemberLayout, MemberState, Plan, PlanError, PlanOptions, Reason, SkipReason, Wanted,
+};
 use crate::survey::Difference;
-use longboat_raft::{GroupId, HostId};
+use longboat_raft::{GroupId, HostId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -88,10 +90,12 @@ pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decisio
     Ok(Decision { plan, replacing, failed, discards, waiting, is_outage: false })
 }
 
-/// The hosts that are down, if they are at least half of those that have replicas.
+/// The hosts that are down, if they are at least half of those that have replicas. One with only non-voting members
+/// is no sign of an outage.
 fn outage(layout: &Layout, Inputs { catalog, downtimes, unseen, .. }: &Inputs<'_>) -> Option<Vec<HostId>> {
     let is_gone = |host: &HostId| layout.hosts[host].leaving || downtimes.get(host) == Some(&Duration::MAX);
-    let mut expected = hosts_with(layout, Some(*catalog), |_| true);
+    let mut expected =
+        hosts_with(layout, Some(*catalog), |it| it.kind != ReplicaKind::NonVoting || layout.hosts[&it.host].up);
     expected.extend(unseen.values().copied().flatten().filter(|host| layout.hosts.contains_key(host)));
     let expected = expected.into_iter().filter(|host| layout.hosts[host].up || !is_gone(host));
     let (up, down): (Vec<_>, Vec<_>) = expected.partition(|host| layout.hosts[host].up);
@@ -102,7 +106,7 @@ fn outage(layout: &Layout, Inputs { catalog, downtimes, unseen, .. }: &Inputs<'_
 fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<ControllerWait>) -> Result<Plan, PlanError> {
     let (Inputs { policy, downtimes, .. }, holders) = (inputs, hosts_with(layout, None, |_| true));
     if policy.repair_after.is_none() {
-        let wiped = hosts_with(layout, None, |state| state == MemberState::Lost);
+        let wiped = hosts_with(layout, None, |member| member.state == MemberState::Lost);
         set_state(layout, &wiped, |state| if state == MemberState::Lost { MemberState::Unavailable } else { state });
         let answering = wiped.into_iter().filter(|host| !downtimes.contains_key(host));
         waiting.extend(answering.map(|host| ControllerWait::RepairOff { host }));
@@ -171,9 +175,9 @@ fn being_replaced(layout: &Layout, plan: &Plan) -> BTreeSet<HostId> {
     planned.chain(given_up.map(|member| member.host)).collect()
 }
 
-fn hosts_with(layout: &Layout, except: Option<GroupId>, is_wanted: impl Fn(MemberState) -> bool) -> BTreeSet<HostId> {
+fn hosts_with(layout: &Layout, except: Option<GroupId>, is_wanted: impl Fn(&MemberLayout) -> bool) -> BTreeSet<HostId> {
     let members = layout.groups.iter().filter(|(id, _)| Some(**id) != except).flat_map(|(_, group)| &group.members);
-    members.filter(|member| is_wanted(member.state)).map(|member| member.host).collect()
+    members.filter(|member| is_wanted(member)).map(|member| member.host).collect()
 }
 
 fn set_state(layout: &mut Layout, hosts: &BTreeSet<HostId>, change: impl Fn(MemberState) -> MemberState) {

@@ -125,20 +125,23 @@ fn unreliable_for(group: &GroupLayout, hosts: &BTreeMap<HostId, HostLayout>) -> 
 
 /// Marks the failed replicas that could be deleted, and then repaired in place like any that its host has lost.
 ///
-/// That needs the host's factory, which may be what has failed. So none is marked until the last ones are rebuilt, and one
-/// that could not start only if the factory runs another replica there.
+/// That needs the host's factory, which may be what has failed. So none is marked while others are being rebuilt. If it
+/// could not start, or another's rebuild has failed, the factory must run a replica there. If both, it is kept.
 pub(super) fn mark_rebuildable(
     layout: &mut Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,
     given_up: &[(GroupId, HostId)],
 ) {
-    let (mut working, mut rebuilding) = (BTreeSet::new(), BTreeSet::new());
+    let (mut working, mut rebuilding, mut retrying) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (id, group) in layout.groups.iter().filter(|(_, group)| !given_up.is_empty() && !group.is_leaderless) {
         for member in &group.members {
             let is_deleted = || differences.get(id).is_some_and(|all| all.contains(&Difference::Absent(member.host)));
             match member.state {
                 MemberState::Running => _ = working.insert((member.host, group.machine_type.as_ref())),
-                MemberState::Lost if is_deleted() => _ = rebuilding.insert((member.host, group.machine_type.as_ref())),
+                MemberState::Lost if is_deleted() => {
+                    let factories = if group.is_failing { &mut retrying } else { &mut rebuilding };
+                    factories.insert((member.host, group.machine_type.as_ref()));
+                }
                 _ => {}
             }
         }
@@ -153,7 +156,11 @@ pub(super) fn mark_rebuildable(
             && own.takes(machine)
             && !own.record.is_crashing
             && !rebuilding.contains(&(host, Some(machine)))
-            && (!may_lack_factory(group, found, host) || working.contains(&(host, Some(machine))));
+            && match (may_lack_factory(group, found, host), retrying.contains(&(host, Some(machine)))) {
+                (false, false) => true,
+                (true, true) => false,
+                _ => working.contains(&(host, Some(machine))),
+            };
         // Otherwise two spares that both fail would take turns for ever.
         let has_move_failed = layout.hosts.values().any(|other| other.record.barred.contains(machine));
         let excluded = if has_move_failed { unreliable_for(group, &layout.hosts) } else { Vec::new() };

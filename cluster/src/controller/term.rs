@@ -7,7 +7,7 @@ use super::{ControllerStatus, ControllerWait, Trouble, failed, pace};
 use crate::Node;
 use crate::catalog::{Catalog, Policy};
 use crate::planner::{Hindrance, HostLayout, MemberLayout, MemberState, SkipReason};
-use crate::rebalance::{Handovers, PATIENCE_MIN, RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
+use crate::rebalance::{PATIENCE_MIN, RebalanceOptions, Steps, Surveyed, Surveyor, TICK, now};
 use crate::survey::{Arrangement, CatalogAccess, Consult, Departures, Difference, Fault, Scope, service};
 use longboat_engine::Problem;
 use longboat_engine::group::admin::AdminRequest;
@@ -41,7 +41,6 @@ pub(super) struct Controller {
     catalog: Catalog,
     surveyor: Surveyor,
     steps: Steps,
-    handovers: Handovers,
     /// The last plan had work, so a step that has failed will be tried again.
     has_work: bool,
     /// The probe before the last survey.
@@ -72,7 +71,6 @@ impl Controller {
             node,
             catalog,
             steps: Steps::default(),
-            handovers: Handovers::default(),
             has_work: false,
             surveyed: None,
             survey_due: Duration::ZERO,
@@ -285,7 +283,7 @@ impl Controller {
             }
         }
         if !decision.is_outage {
-            self.handovers.review(&self.node, layout, time);
+            self.steps.handovers.review(&self.node, layout, time);
         }
         self.steps.follow(&decision.plan, layout, time);
         self.has_work = !decision.plan.steps.is_empty() || !decision.plan.pending.is_empty();

@@ -3,7 +3,7 @@
 use super::report::{self, HostState};
 use super::steps::{Steps, TICK};
 use super::surveyor::{Surveyed, Surveyor};
-use super::{Handovers, Joiners, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
+use super::{Joiners, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
 use super::{now, patience_within};
 use crate::ClusterError;
 use crate::catalog::{self, Catalog};
@@ -41,7 +41,6 @@ pub struct Executor {
     is_recorded: bool,
     steps: Steps,
     joiners: Joiners,
-    handovers: Handovers,
     /// The leftover replicas whose deletion was requested.
     cleaned: BTreeSet<(GroupId, ReplicaId)>,
     /// The least work that any survey has found. Less is progress, even if another executor made it.
@@ -68,7 +67,6 @@ impl Executor {
             steps: Steps::towards(goal, &options),
             options,
             joiners: Joiners::default(),
-            handovers: Handovers::default(),
             is_resuming: false,
             is_recorded: false,
             cleaned: BTreeSet::new(),
@@ -242,7 +240,7 @@ impl Executor {
         survey.delete_leftovers(&self.surveyor.node, self.options.concurrent_moves, is_new);
         self.steps.overlay(&mut survey.found.layout);
         let time = now(&self.host);
-        self.handovers.review(&self.surveyor.node, &survey.found.layout, time);
+        self.steps.handovers.review(&self.surveyor.node, &survey.found.layout, time);
         let plan = match self.plan(&mut survey.found.layout, time) {
             Ok(plan) => plan,
             Err(error) => {

@@ -24,20 +24,32 @@ pub(crate) struct Handovers(BTreeMap<GroupId, Record>);
 struct Record {
     /// As of the last survey.
     source: Option<Source>,
+    /// A leader could not save, and no new member has received anything since.
+    is_blocked: bool,
     pause: Duration,
     due: Duration,
 }
 
 impl Handovers {
+    /// Whether the group's move transfers nothing, because its snapshot cannot be saved.
+    pub(super) fn is_blocked(&self, group: GroupId) -> bool {
+        self.0.get(&group).is_some_and(|record| record.is_blocked)
+    }
+
     /// Takes note of a survey, and asks the leaders whose saves hang or fail to hand over.
     pub(crate) fn review(&mut self, node: &Node, layout: &Layout, now: Duration) {
         self.0.retain(|id, _| layout.groups.get(id).is_some_and(|group| !group.joiners.is_empty()));
         for (&id, group) in layout.groups.iter().filter(|(_, group)| group.machine_type.is_some()) {
+            if group.joiners.iter().all(|joiner| joiner.received_bytes > 0 || !joiner.applied.is_zero()) {
+                self.0.entry(id).and_modify(|record| record.is_blocked = false);
+            }
             let Some(source) = group.joiners.iter().find_map(|joiner| joiner.source) else { continue };
             let record = self.0.entry(id).or_default();
             let earlier = record.source.replace(source).filter(|earlier| earlier.host == source.host);
             let failures = earlier.and_then(|earlier| earlier.failed_saves.zip(source.failed_saves));
-            if (source.is_stalled || failures.is_some_and(|(before, after)| after > before))
+            let cannot_save = source.is_stalled || failures.is_some_and(|(before, after)| after > before);
+            record.is_blocked |= cannot_save;
+            if cannot_save
                 && now >= record.due
                 && let Some(to) = successor(layout, group, source.host)
             {

@@ -3,6 +3,7 @@
 //! Invariant: only the first step of a group is queued, under the epoch and change ID that it was planned from. The
 //! next plan holds the rest.
 
+use super::handovers::Handovers;
 use super::targets::Targets;
 use super::{RebalanceOptions, RebalanceProgress};
 use crate::placement::{Basis, PendingPlacement, Placement, PlacementError, ReplicaChange};
@@ -34,6 +35,7 @@ pub(crate) struct Steps {
     /// For each group whose new member has not started although no step drives it, the plans in a row that found it so.
     abandoned: BTreeMap<GroupId, u32>,
     pub(crate) targets: Targets,
+    pub(crate) handovers: Handovers,
     next_start: Duration,
     done: Vec<Step>,
     problem: Option<String>,
@@ -168,8 +170,9 @@ impl Steps {
             }
         }
         let target = |group: &GroupId| {
-            // A move in a group without a leader transfers nothing, so it takes no other's place.
-            let mut members = layout.groups[group].members.iter().filter(|_| !layout.groups[group].is_leaderless);
+            // A move that transfers nothing takes no other's place.
+            let transfers = !layout.groups[group].is_leaderless && !self.handovers.is_blocked(*group);
+            let mut members = layout.groups[group].members.iter().filter(|_| transfers);
             members.find(|member| matches!(member.change, Some(MemberChange::Promotion(_)))).map(|member| member.host)
         };
         let others = plan.pending.iter().filter(|group| !busy.contains(group) && !resumed.contains_key(group));
@@ -220,7 +223,8 @@ impl Steps {
     /// Takes the most urgent step that the limits allow. Removals have a limit of their own, because they free the
     /// places of stuck moves.
     fn next(&mut self, options: &RebalanceOptions) -> Option<(usize, Planned)> {
-        let under_way = || self.running.iter().map(|running| running.step.action.target());
+        let active = || self.running.iter().filter(|running| !self.handovers.is_blocked(running.step.group));
+        let under_way = || active().map(|running| running.step.action.target());
         let moves = || under_way().chain(self.others.iter().copied()).flatten();
         let may_move = moves().count() < options.concurrent_moves;
         let has_room = |target: Option<HostId>| match target {

@@ -109,7 +109,18 @@ impl Judged<'_> {
             |parent| !survey.unspread.contains(&parent) && survey.hosts_of(parent).is_some_and(is_as_crowded);
         let parent = survey.listing.expected(self.group).and_then(|own| own.parent);
         let has_left_zone = self.membership().is_some_and(|members| !members.removed.iter().all(was_near));
-        survey.listing.policy.is_some() && (has_left_zone || !parent.is_none_or(is_parent_near))
+        survey.listing.policy.is_some()
+            && (has_left_zone || self.has_outgrown_spread(survey) || !parent.is_none_or(is_parent_near))
+    }
+
+    /// Whether the group's older voters outlasted the failure of any zone, and further ones have ended that.
+    fn has_outgrown_spread(&self, survey: &Survey) -> bool {
+        let zones = Vec::from_iter(self.voter_hosts().map(|host| survey.zones.get(&host)));
+        let is_tolerant = |zones: &[Option<&Option<String>>]| {
+            zones.iter().all(|own| 2 * zones.iter().filter(|zone| *zone == own).count() < zones.len())
+        };
+        let has_changed = self.sightings.iter().any(|own| !own.row.change_id.is_zero());
+        has_changed && !is_tolerant(&zones) && (3..zones.len()).any(|older| is_tolerant(&zones[..older]))
     }
 
     /// `None` if no two voters share a zone, or if a voter's host is leaving or its zone is unknown.

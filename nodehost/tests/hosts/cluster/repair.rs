@@ -413,7 +413,7 @@ fn a_child_that_split_off_while_a_zone_was_away_regains_it_with_its_parent() {
     await_on(&hosts, &[child], &[1, 2, 4]);
     wait_for("an error for both", || {
         let findings = hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
-        let mut lost = findings.iter().filter(|found| found.kind == FindingKind::SpreadLost);
+        let mut lost = findings.iter().filter(|found| found.kind.name() == "spread_lost");
         lost.any(|found| found.groups.contains(&parent) && found.groups.contains(&child))
     });
     hosts.open(3);

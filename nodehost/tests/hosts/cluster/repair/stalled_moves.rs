@@ -223,3 +223,63 @@ fn a_dead_non_voting_member_does_not_block_the_rebuild_of_a_voter() {
     wait_for("the rebuild", || hosts[3].group::<List>(GROUP).is_ok());
     assert!(hosts.read::<List>(3, GROUP).contains(&1));
 }
+
+/// On `hosts`, the state machines of the `faulty` groups report to `probe`.
+fn with_faulty(
+    faulty: &'static [GroupId],
+    hosts: &'static [u64],
+    probe: &Probe,
+) -> impl Fn(&mut Setup) + Send + Sync + use<> {
+    let probe = probe.clone();
+    move |s| {
+        let (own, other, id) = (probe.clone(), s.probe.clone(), s.id);
+        let build = move |group, _| {
+            Ok(List::new(if faulty.contains(&group) && hosts.contains(&id) { &own } else { &other }, None))
+        };
+        s.factories.push(Factory::new("list", build).config(|group| group_config(group.0, 0)));
+    }
+}
+
+#[test]
+fn groups_that_cannot_save_leave_their_places_to_others() {
+    let (probe, mut options) = (Probe::default(), RebalanceOptions::default());
+    let hosts = start(4, with_faulty(&[GROUP, GROUPS[3]], &[1, 2, 3], &probe));
+    probe.fail(Call::Save);
+    (options.plan.replicas, options.concurrent_moves_per_host) = (Some(4), 1);
+    let _running = hosts[1].cluster().rebalance(&options, |_| ControlFlow::Continue(()));
+    await_on(&hosts, &GROUPS[1..3], &[1, 2, 3, 4]);
+}
+
+#[test]
+fn a_rebuild_that_keeps_failing_holds_up_no_other() {
+    let probe = Probe::default();
+    let hosts = start(3, with_faulty(&[GROUP], &[3], &probe));
+    [Call::Apply, Call::Recover].into_iter().for_each(|call| probe.fail(call));
+    drop(hosts.group::<List>(1, GROUP).propose(7, TIMEOUT).map(Pending::wait));
+    repair_after(&hosts, Some(1));
+    probe.wait_for(Call::Recover, 1);
+    fail(&hosts, GROUPS[1], &[3]);
+    wait_for("the rebuild", || hosts[3].replica(GROUPS[1]).is_ok());
+    assert!(hosts.read::<List>(3, GROUPS[1]).contains(&7));
+}
+
+#[test]
+fn a_group_that_has_grown_into_one_zone_is_spread_again() {
+    let mut hosts = start(5, in_zones("abcaab"));
+    for id in [4, 5] {
+        hosts[1].cluster().add_replica(GROUP, HostId(id), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
+    }
+    hosts.open(6);
+    wait_for("the error", || finding(&hosts[1], "spread_lost").groups.contains(&GROUP));
+    repair_after(&hosts, Some(1));
+    wait_for("the spread", || voters(&hosts, GROUP).is_some_and(|on| on.len() == 5 && on.contains(&6)));
+}
+
+#[test]
+fn the_host_of_a_non_voting_member_does_not_make_a_failed_zone_an_outage() {
+    let mut hosts = start(6, in_zones("abccab"));
+    hosts[1].cluster().add_replica(GROUP, HostId(4), ReplicaKind::NonVoting, None, TIMEOUT).wait().unwrap();
+    repair_after(&hosts, Some(1));
+    [3, 4].into_iter().for_each(|id| hosts.abort(id));
+    wait_for("a repair", || voters(&hosts, GROUPS[1]).is_some_and(|on| !on.contains(&3)));
+}
