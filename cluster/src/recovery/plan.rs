@@ -491,8 +491,11 @@ impl Planner<'_> {
         let survivors = Survivors { logs: &logs, lost: self.lost, destroyed: &destroyed };
         let latest = survivors.latest().next().map(|log| log.epoch);
         let open = order.as_ref().filter(|order| Some(order.epoch) > latest);
-        let chosen =
-            open.and_then(|order| logs.iter().find(|log| (log.host, log.replica) == (order.host, order.replica)));
+        let chosen = open.and_then(|order| {
+            let named = logs.iter().find(|log| (log.host, log.replica) == (order.host, order.replica));
+            // An empty replica may have joined under its ID.
+            named.filter(|log| !log.memberships.is_empty() || log.epoch == order.epoch || !log.is_intact)
+        });
         let recorded = self.listing.recorded_life(group);
         let is_latest = recorded.map(GroupIdentity::epoch) <= latest;
         let is_deferred = |log: &ReplicaLog| self.listing.trace(group, log.host).is_some_and(|own| own.is_deferred);

@@ -244,7 +244,17 @@ impl Recoveries {
             let Some(snapshot) = (state.bootstrap.epoch <= new.epoch).then_some(&state.snapshot) else { return false };
             // A crash may separate the epoch's bootstrap record from that of its snapshot.
             let has_begun = state.bootstrap.epoch == new.epoch && snapshot.is_some();
-            !has_begun && !state.removed && state.quarantined.is_none() && state.bootstrap.replica == new.replica
+            // It has joined under the ID of the chosen replica, whose data is gone.
+            let is_empty = !new.is_child
+                && state.bootstrap.epoch < new.epoch
+                && snapshot.is_none()
+                && state.last.index.is_zero()
+                && state.bootstrap.membership.voters.is_empty();
+            !has_begun
+                && !is_empty
+                && !state.removed
+                && state.quarantined.is_none()
+                && state.bootstrap.replica == new.replica
         };
         state.map_or(new.is_child, is_pending).then_some(new)
     }
