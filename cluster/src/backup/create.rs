@@ -495,6 +495,9 @@ impl Attempt<'_, '_> {
                 let reason = "a restore left it out; restore it from another backup, or delete it";
                 return SkippedGroup::new(group, SkipCause::Missing, reason);
             }
+            if cluster.record(group).is_some_and(|record| record.is_displaced() && record.parent.is_some()) {
+                return SkippedGroup::new(group, SkipCause::Missing, SkippedGroup::DISPLACED);
+            }
             return self.failures.get(&group).cloned().unwrap_or_else(|| nowhere(group));
         }
         let host = &self.source.host;

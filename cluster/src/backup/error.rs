@@ -181,6 +181,13 @@ pub enum BackupError {
         list(.0.iter().map(|(ancestor, group)| format!("group {group} descends from group {ancestor}")))
     )]
     SplitOffSkipped(Vec<(GroupId, GroupId)>),
+    /// These groups were merged or deleted after a partial backup, which lacks them or their left neighbours.
+    #[error(
+        "groups {} were merged or deleted since, so keys may have moved between the ranges that the backup has and those \
+         that it lacks; restore a complete backup, or restore into empty directories and keep these",
+        list(.0.iter())
+    )]
+    MergedSinceBackup(Vec<GroupId>),
     /// The data directory names no cluster, and its replicas of these groups are not those that the backup knows.
     #[error(
         "this data directory was no part of the backup's cluster, and has other groups with these IDs: {}; check the backup \

@@ -86,9 +86,14 @@ pub struct ClusterManifest {
 }
 
 impl ClusterManifest {
-    /// Whether the backup was taken on this timeline. IDs are random, so they are much further apart than any count.
+    /// Whether the backup was taken on this timeline.
     pub(crate) fn is_of(&self, timeline: longboat_engine::TimelineId) -> bool {
-        u32::try_from(self.operations.wrapping_sub(timeline.bits())).is_ok()
+        Self::counts_on(self.operations, timeline)
+    }
+
+    /// Whether an operation counter began at this timeline's ID. IDs are random, so they are much further apart than any count.
+    pub(crate) fn counts_on(operations: u64, timeline: longboat_engine::TimelineId) -> bool {
+        u32::try_from(operations.wrapping_sub(timeline.bits())).is_ok()
     }
 
     /// Returns the groups that had been deleted, whose IDs stay used.
@@ -195,6 +200,16 @@ impl SkipCause {
 }
 
 impl SkippedGroup {
+    /// Part of the format, since release 0.1.2 refuses a new cause.
+    pub(crate) const DISPLACED: &str =
+        "a restore or a recovery may have returned its keys to an ancestor; see `longboat cluster health`";
+
+    /// Whether other groups had the keys of this one.
+    #[doc(hidden)]
+    pub fn is_displaced(&self) -> bool {
+        self.reason == Self::DISPLACED
+    }
+
     pub(crate) fn new(group: GroupId, cause: SkipCause, reason: impl std::fmt::Display) -> Self {
         Self { group, cause, reason: printable(&reason.to_string()) }
     }

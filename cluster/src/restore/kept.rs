@@ -3,26 +3,27 @@
 //! The rollback brings lost hosts back, and its catalog knows nothing of these groups. So only the other hosts can say that
 //! a recovery or a restore has ended the life of such a replica, or has given its keys back to an ancestor.
 //!
-//! Invariant: a kept replica does not campaign until the hosts that are up have been asked.
+//! Invariant: a kept replica does not campaign until every host has answered, is retired or was declared lost.
 
 use super::REQUEST_TIMEOUT;
 use super::census::{Census, Holder};
 use super::service::End;
 use super::unchecked::KEPT;
+use crate::catalog::{Command, GroupRecord};
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{AdminRequest, EPOCH_MAX, PeerFile};
-use longboat_raft::{GroupEpoch, GroupId, Index};
-use std::collections::BTreeSet;
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the replicas wait for hosts that do not answer, once this one is on its timeline.
+/// How long the other hosts may take to become known and to connect, once this one is on its timeline.
 const CONNECT_GRACE: Duration = Duration::from_secs(3);
-/// The pauses between two attempts, while the replicas wait and afterwards.
-const PAUSE_WAITING: Duration = Duration::from_millis(100);
-const PAUSE_SERVING: Duration = Duration::from_secs(1);
+/// The pauses between two attempts, within that time and afterwards.
+const PAUSE_FIRST: Duration = Duration::from_millis(100);
+const PAUSE_LATER: Duration = Duration::from_secs(1);
 
 /// Holds back the replicas that the data directory lists as kept, and checks them in the background.
 pub(super) fn start(node: &Arc<Node>, file: &PeerFile) -> io::Result<()> {
@@ -39,21 +40,34 @@ pub(super) fn start(node: &Arc<Node>, file: &PeerFile) -> io::Result<()> {
 /// Fails only if the host closes.
 async fn run(node: Arc<Node>, file: PeerFile, groups: BTreeSet<GroupId>) -> Result<(), ClusterError> {
     while node.host().timeline_status().id.is_none() {
-        node.sleep(PAUSE_WAITING).await?;
+        node.sleep(PAUSE_FIRST).await?;
     }
-    let (grace, mut pause) = (node.rpc().after(CONNECT_GRACE), PAUSE_WAITING);
+    let (grace, mut awaited) = (node.rpc().after(CONNECT_GRACE), BTreeSet::new());
+    let mut displaced = BTreeMap::new();
     loop {
         let is_late = node.rpc().now() >= grace;
-        match end_superseded(&node, &groups).await {
-            // Gossip may not have named every host before.
-            Ok(Checked { is_complete: true, undecided }) if is_late && undecided.is_empty() => break,
-            Ok(Checked { undecided, .. }) if is_late => {
+        let checked = end_superseded(&node, &groups, &mut displaced).await;
+        let is_recorded = displaced.is_empty() || record(&node, &displaced).await.is_ok();
+        match checked {
+            Ok(Checked { silent, undecided }) if is_late && silent.is_empty() => {
+                if is_recorded && undecided.is_empty() {
+                    break;
+                }
                 release(&node, &undecided);
-                pause = PAUSE_SERVING;
+            }
+            Ok(Checked { silent, .. }) if is_late && silent != awaited => {
+                let remedy =
+                    "restore and start them, or run `longboat cluster recover --lost` if they are gone for good";
+                tracing::warn!(
+                    ?silent,
+                    remedy,
+                    "the groups that the backup lacks wait for hosts that may have continued them"
+                );
+                awaited = silent;
             }
             _ => {}
         }
-        node.sleep(pause).await?;
+        node.sleep(if is_late { PAUSE_LATER } else { PAUSE_FIRST }).await?;
     }
     release(&node, &BTreeSet::new());
     if let Err(error) = node.on_pool(move || KEPT.write(&file, &BTreeSet::new())).await? {
@@ -62,15 +76,34 @@ async fn run(node: Arc<Node>, file: PeerFile, groups: BTreeSet<GroupId>) -> Resu
     Ok(())
 }
 
+/// Tells the catalog of displaced groups, so that no recovery continues one beside the heir of its keys.
+async fn record(node: &Arc<Node>, displaced: &BTreeMap<GroupId, GroupRecord>) -> Result<(), ClusterError> {
+    let (catalog, mut records) = (node.find_catalog(REQUEST_TIMEOUT).await?, Vec::new());
+    for (&group, record) in displaced {
+        if catalog
+            .group(group, REQUEST_TIMEOUT)
+            .await?
+            .is_none_or(|known| !known.is_deleted() && known.epoch < record.epoch)
+        {
+            records.push((group, record.clone()));
+        }
+    }
+    if records.is_empty() { Ok(()) } else { catalog.propose(&Command::Mirror(records), REQUEST_TIMEOUT).await }
+}
+
 struct Checked {
-    /// All hosts have answered.
-    is_complete: bool,
+    /// The hosts that have not answered.
+    silent: BTreeSet<HostId>,
     /// The groups whose keys an ancestor seems to have. They wait until that has a leader.
     undecided: BTreeSet<GroupId>,
 }
 
-/// Stops the replicas whose lives some host knows to be over.
-async fn end_superseded(node: &Arc<Node>, groups: &BTreeSet<GroupId>) -> Result<Checked, ClusterError> {
+/// Stops the replicas whose lives some host knows to be over. Adds the records of those whose keys an ancestor has.
+async fn end_superseded(
+    node: &Arc<Node>,
+    groups: &BTreeSet<GroupId>,
+    displaced: &mut BTreeMap<GroupId, GroupRecord>,
+) -> Result<Checked, ClusterError> {
     let id = node.rpc().id();
     let local = Census::of_hosts(node, [id].into(), Some(groups)).await?;
     let own = Vec::from_iter(groups.iter().flat_map(|group| local.replicas(*group)));
@@ -84,7 +117,10 @@ async fn end_superseded(node: &Arc<Node>, groups: &BTreeSet<GroupId>) -> Result<
         if census.begun_epoch(group) > epoch {
             end.0.push((group, census.begun_epoch(group)));
         } else if undone.contains(&Some(true)) {
-            end.0.push((group, GroupEpoch(epoch.0 + 1).min(EPOCH_MAX)));
+            let next = GroupEpoch(epoch.0 + 1).min(EPOCH_MAX);
+            let parent = own.trace.links.as_ref().and_then(|links| Some(links.parent?.0));
+            displaced.insert(group, GroupRecord::displaced(next, parent));
+            end.0.push((group, next));
         } else if undone.contains(&None) {
             undecided.insert(group);
         }
@@ -92,7 +128,7 @@ async fn end_superseded(node: &Arc<Node>, groups: &BTreeSet<GroupId>) -> Result<
     if !end.0.is_empty() {
         node.rpc().ask(id, &end, REQUEST_TIMEOUT).await.map_err(|error| ClusterError::of_call(id, error))??;
     }
-    Ok(Checked { is_complete: census.unreachable.is_empty(), undecided })
+    Ok(Checked { silent: census.unreachable, undecided })
 }
 
 /// A child, its parent with the index of their split, and its nonce.

@@ -11,7 +11,8 @@
 use super::OnlineRestoreError;
 use super::census::{Census, Holder};
 use super::spans::Spans;
-use crate::backup::BackupManifest;
+use super::unchecked::SourceTimeline;
+use crate::backup::{BackupManifest, ClusterManifest};
 use crate::catalog::GroupRecord;
 use crate::claims::{Branches, Claims};
 use crate::survey::Links;
@@ -32,6 +33,9 @@ pub(super) struct Backup<'a> {
 pub(super) struct Family<'a> {
     census: &'a Census,
     backup: Option<Backup<'a>>,
+    /// The exports may be of another timeline, which may have used the same epochs, and split into the same IDs at other keys.
+    may_be_foreign: bool,
+    timelines: &'a BTreeMap<GroupId, SourceTimeline>,
     /// The groups to restore, with the lineages that replace any others of theirs.
     restored: &'a BTreeMap<GroupId, Links>,
     /// Each group's parent, and the index of their split if it is known.
@@ -53,12 +57,23 @@ pub(super) struct Family<'a> {
 }
 
 impl<'a> Family<'a> {
-    pub(super) fn new(census: &'a Census, backup: Option<Backup<'a>>, restored: &'a BTreeMap<GroupId, Links>) -> Self {
+    pub(super) fn new(
+        census: &'a Census,
+        backup: Option<Backup<'a>>,
+        timelines: &'a BTreeMap<GroupId, SourceTimeline>,
+        restored: &'a BTreeMap<GroupId, Links>,
+    ) -> Self {
+        // A host's backup does not name its timeline, so it counts as one of a cluster that was never restored.
+        let operations = |group| timelines.get(group).map_or(0, |source| source.operations);
         let (parents, nonces, branches, claims, inhabited, backed_up, roots, untraced) = Default::default();
         let spans = Spans::new(census, restored, backup.map(|backup| backup.manifest));
         let mut family = Self {
             census,
             backup,
+            may_be_foreign: restored
+                .keys()
+                .any(|group| !ClusterManifest::counts_on(operations(group), census.timeline)),
+            timelines,
             restored,
             parents,
             nonces,
@@ -80,7 +95,7 @@ impl<'a> Family<'a> {
         let branches = Branches::new(existing.into_iter().chain(restored.keys().copied()), parent);
         let claims = census.catalog.as_ref().map(|catalog| Claims::new(&catalog.groups, parent)).unwrap_or_default();
         (family.branches, family.claims) = (branches, claims);
-        if backup.is_some() {
+        if backup.is_some() || family.has_timelines() {
             family.untraced = family.find_untraced();
         }
         family
@@ -174,8 +189,9 @@ impl<'a> Family<'a> {
             }
             let is_of_same_life = |sibling| self.are_of_one_life(parent, [child, sibling]);
             let is_checked = |sibling| self.branches.has(parent, sibling) || is_of_same_life(sibling);
-            if self.may_be_foreign()
-                && let Some(gone) = self.claims.nearest(parent, child, None, is_checked)
+            let with_split = self.exported_epoch(parent).filter(|_| !self.may_be_foreign);
+            if (self.may_be_foreign || (self.has_timelines() && !self.claims.branches().has(parent, child)))
+                && let Some(gone) = self.claims.nearest(parent, child, with_split, is_checked)
             {
                 return Err(conflict(group, gone, false));
             }
@@ -207,7 +223,7 @@ impl<'a> Family<'a> {
                 && self
                     .restored
                     .get(&owner)
-                    .is_some_and(|links| !self.has_split(links, child) || self.is_unproven(child))
+                    .is_some_and(|links| !self.has_split(links, child) || self.is_unproven(owner, child))
             {
                 let epoch = GroupEpoch(census.last_epoch(gone).0 + 1).min(EPOCH_MAX);
                 displaced.entry(owner).or_default().push((gone, record.to_displaced(epoch, parent(&gone))));
@@ -246,16 +262,17 @@ impl<'a> Family<'a> {
         Err(conflict(group, ancestor, holders.iter().any(is_current)))
     }
 
-    /// Whether the exports may be of another timeline, which may have used the same epochs, and split into the same IDs at
-    /// other keys. An offline restore keeps no manifest that would tell.
-    fn may_be_foreign(&self) -> bool {
-        let cluster = self.backup.and_then(|backup| backup.manifest.cluster.as_ref());
-        cluster.map_or(self.census.timeline != TimelineId::ZERO, |cluster| !cluster.is_of(self.census.timeline))
+    /// Whether the exports, or the groups that earlier restores have brought into the cluster, may be of different timelines.
+    fn has_timelines(&self) -> bool {
+        self.may_be_foreign || self.census.timeline != TimelineId::ZERO
     }
 
-    /// Whether only its ID suggests that a group is the child which the exports know.
-    fn is_unproven(&self, child: GroupId) -> bool {
-        self.may_be_foreign() && !self.nonces.contains_key(&child)
+    /// Whether only its ID suggests that a group is the child of `parent` which the exports know.
+    fn is_unproven(&self, parent: GroupId, child: GroupId) -> bool {
+        let exported =
+            self.exported_epoch(child).or_else(|| self.timelines.get(&parent)?.children.get(&child).copied());
+        let is_renewed = self.census.record(child).is_some_and(|it| it.epoch > exported.unwrap_or(FIRST_EPOCH));
+        (self.may_be_foreign || (self.has_timelines() && is_renewed)) && !self.nonces.contains_key(&child)
     }
 
     fn exported_epoch(&self, group: GroupId) -> Option<GroupEpoch> {
@@ -270,7 +287,7 @@ impl<'a> Family<'a> {
         let is_first = self.census.last_epoch(parent).max(exported.unwrap_or(FIRST_EPOCH)) == FIRST_EPOCH;
         // Each timeline can have a first life with this ID, and nonces tell them apart.
         let mut deleted = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
-        let has_one_life = is_first && !self.may_be_foreign() && deleted.all(|life| life.nonces.is_empty());
+        let has_one_life = is_first && !self.has_timelines() && deleted.all(|life| life.nonces.is_empty());
         if self.inhabited.contains(&child) || has_one_life {
             return None;
         }
@@ -282,8 +299,8 @@ impl<'a> Family<'a> {
         let is_backed_up = |child: &GroupId| {
             let exported = self.backup.and_then(|backup| backup.nonces.get(child).copied());
             self.backed_up.contains(child)
-                && !self.is_unproven(*child)
-                && (exported.is_some() || !self.may_be_foreign())
+                && !self.is_unproven(parent, *child)
+                && (exported.is_some() || !self.may_be_foreign)
                 && nonces_agree(exported.unwrap_or(0), self.nonce(*child))
         };
         let mut lives = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());

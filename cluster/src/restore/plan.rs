@@ -3,6 +3,7 @@
 use super::census::Census;
 use super::ownership::{Backup, Family};
 use super::spans::claims_any;
+use super::unchecked::SourceTimeline;
 use super::{OnlineRestoreError, ReplacedGroup, RestoreOutcome, RestoredGroup};
 use crate::backup::{BackupError, BackupGroup, BackupManifest, ClusterGroup};
 use crate::catalog::{Contents, GroupRecord, GroupState, HostState};
@@ -172,8 +173,9 @@ impl Planner<'_> {
         nonces: &BTreeMap<GroupId, u32>,
     ) -> Result<Vec<Planned>> {
         let new = selected.iter().zip(headers).filter(|(one, _)| one.imported.is_none());
-        let restored = new.map(|(one, header)| (one.export.group, header.links.clone())).collect();
-        let family = Family::new(self.census, Some(Backup { manifest: self.manifest, nonces }), &restored);
+        let restored: BTreeMap<_, _> = new.map(|(one, header)| (one.export.group, header.links.clone())).collect();
+        let timelines = SourceTimeline::of(self.manifest, restored.keys().copied());
+        let family = Family::new(self.census, Some(Backup { manifest: self.manifest, nonces }), &timelines, &restored);
         let (mut loads, mut displaced) = (BTreeMap::new(), family.displaced());
         for group in self.census.groups() {
             self.census.holders(group).iter().for_each(|holder| *loads.entry(holder.host).or_default() += 1);

@@ -1,12 +1,13 @@
 //! The lists of a data directory about the groups that were restored there offline. Older builds ignore them.
 
+use crate::backup::BackupManifest;
 use crate::backup::envelope::{self, FILE_BYTES_MAX};
 use crate::catalog::ClusterId;
 use longboat_engine::PeerFile;
-use longboat_raft::GroupId;
-use serde::Serialize;
+use longboat_raft::{GroupEpoch, GroupId};
 use serde::de::DeserializeOwned;
-use std::collections::BTreeSet;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::marker::PhantomData;
 
@@ -23,6 +24,32 @@ pub const TOGETHER: List = List("together", PhantomData);
 pub const KEPT: List = List("kept", PhantomData);
 /// The cluster whose backup each came from, if the data directory had none to compare it with.
 pub const SOURCES: List<(GroupId, ClusterId)> = List("sources", PhantomData);
+/// The timeline of the cluster backup that each came from.
+pub const SOURCE_TIMELINES: List<(GroupId, SourceTimeline)> = List("source-timelines", PhantomData);
+
+/// What a cluster backup says about the timeline of one of its groups.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SourceTimeline {
+    /// The manifest's counter, which begins at the timeline's ID.
+    pub(super) operations: u64,
+    /// The epochs of the group's children in the backup.
+    pub(super) children: BTreeMap<GroupId, GroupEpoch>,
+}
+
+impl SourceTimeline {
+    /// Describes these groups, unless the backup is a host's.
+    pub fn of(manifest: &BackupManifest, groups: impl Iterator<Item = GroupId>) -> BTreeMap<GroupId, Self> {
+        let Some(cluster) = &manifest.cluster else { return BTreeMap::new() };
+        let childless = Self { operations: cluster.operations, children: BTreeMap::new() };
+        let mut all = BTreeMap::from_iter(groups.map(|group| (group, childless.clone())));
+        for (described, export) in cluster.groups.iter().zip(&manifest.groups) {
+            if let Some(parent) = described.parent.and_then(|parent| all.get_mut(&parent)) {
+                parent.children.insert(export.group, export.epoch);
+            }
+        }
+        all
+    }
+}
 
 /// A file that lists groups.
 #[derive(Clone, Copy, Debug)]
@@ -33,12 +60,12 @@ impl List {
     pub const ALL: [Self; 4] = [KEPT, REFUSED, TOGETHER, UNCHECKED];
 }
 
-impl<T: Copy + Ord + Serialize + DeserializeOwned> List<T> {
+impl<T: Ord + Serialize + DeserializeOwned> List<T> {
     /// Reads the list, which is empty if there is no file.
     ///
     /// # Errors
     /// If the file is unreadable or corrupt.
-    pub fn read(self, file: &PeerFile) -> io::Result<BTreeSet<T>> {
+    pub fn read(&self, file: &PeerFile) -> io::Result<BTreeSet<T>> {
         let Some(bytes) = file.read_bytes(self.0, FILE_BYTES_MAX)? else { return Ok(BTreeSet::new()) };
         envelope::decode(MAGIC, VERSION, &bytes).map(|(_, groups)| groups).map_err(|why| self.invalid(file, &why))
     }
@@ -47,14 +74,29 @@ impl<T: Copy + Ord + Serialize + DeserializeOwned> List<T> {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn write(self, file: &PeerFile, groups: &BTreeSet<T>) -> io::Result<()> {
+    pub fn write(&self, file: &PeerFile, groups: &BTreeSet<T>) -> io::Result<()> {
         if self.read(file).is_ok_and(|earlier| earlier == *groups) {
             return Ok(());
         }
         file.write(self.0, &envelope::encode(MAGIC, VERSION, groups).map_err(|why| self.invalid(file, &why))?)
     }
 
-    fn invalid(self, file: &PeerFile, why: &str) -> io::Error {
+    fn invalid(&self, file: &PeerFile, why: &str) -> io::Error {
         io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", file.path(self.0).display()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+    use std::sync::Arc;
+
+    #[test]
+    fn a_stored_list_of_source_timelines_is_read() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
+        let items = SOURCE_TIMELINES.read(&PeerFile::new(Arc::new(longboat_io::RealDisk), &dir)).unwrap();
+        let source = SourceTimeline { operations: u64::MAX - 1, children: [(GroupId(7), GroupEpoch(3))].into() };
+        assert_eq!(items, [(GroupId(2), source)].into());
     }
 }

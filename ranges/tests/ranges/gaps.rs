@@ -302,3 +302,36 @@ fn a_retired_range_that_would_cut_a_restored_one_short_is_noticed_if_no_range_is
     assert!(restore().unwrap().is_complete());
     assert_eq!(kv.get("x").wait().unwrap(), Some("saved".into()));
 }
+
+#[test]
+fn a_partial_rollback_is_refused_after_a_merge_with_a_range_that_it_lacks() {
+    for (lacked, held) in [("a", "x"), ("x", "a")] {
+        let (mut hosts, proceed) =
+            (start(1, |_| manual_store(Duration::from_millis(10))), |_| ControlFlow::Continue(()));
+        let first = create::<Kv>(&hosts, "kv", 1);
+        first.split_at("k").wait().unwrap();
+        first.put(lacked, "only copy").wait().unwrap();
+        let [lacked_group, held_group, source] = [lacked, held, "x"].map(|key| range_of(&first, key).group);
+        stop(&hosts, lacked_group);
+        let mut options = BackupOptions::default();
+        options.barrier_timeout = BRIEF;
+        let backup = until("a backup of the other range", || {
+            let dir = temp_dir();
+            let manifest = hosts[1].cluster().backup(dir.path(), options.clone(), proceed).wait().ok()?.manifest;
+            manifest.groups.iter().any(|export| export.group == held_group).then_some(dir)
+        });
+        hosts.restart(1);
+        kv(&hosts[1]).release_boundary("k").wait().unwrap();
+        merge_and_forget(&hosts, 1, "k");
+        hosts.close(1);
+        let mut options = RestoreOptions::default();
+        options.allow_partial = true;
+        let refusal = restore_backup(&hosts.config(1), backup.path(), options, proceed).unwrap_err();
+        assert!(
+            matches!(&refusal, longboat::BackupError::MergedSinceBackup(groups) if *groups == [source]),
+            "{refusal}"
+        );
+        hosts.open(1);
+        assert_eq!(collect(kv(&hosts[1]).scan(..)), [(lacked.into(), "only copy".into())]);
+    }
+}

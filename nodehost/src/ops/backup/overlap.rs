@@ -10,12 +10,15 @@ use super::cluster::read_intact_record;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions, RestorePlacement};
 use crate::ops::import::{Planned, may_have_grown, outlives_deletion};
 use longboat_cluster::catalog::ClusterId;
-use longboat_cluster::ownership::ownership_faults;
-use longboat_cluster::restore::unchecked::{List, REFUSED, SOURCES, TOGETHER, UNCHECKED};
+use longboat_cluster::ownership::{KeySpace, ownership_faults};
+use longboat_cluster::restore::unchecked::{
+    List, REFUSED, SOURCE_TIMELINES, SOURCES, SourceTimeline, TOGETHER, UNCHECKED,
+};
 use longboat_engine::{PeerFile, PlacementFile, Recoveries, stored_lineage};
 use longboat_io::SharedDisk;
 use longboat_logdb::{GroupState, LogReader};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Index};
+use longboat_rsm::RangeDescriptor;
 use longboat_rsm::lineage::{Lineage, Remains, SplitChild, SplitParent, nonces_agree};
 use longboat_rsm::snapshot::SnapshotStore;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,7 +69,35 @@ impl Overlap<'_> {
             let owner = owners.find(|(link, _)| !self.are_ranges([link.parent, group]));
             splits.extend(owner.map(|(link, _)| (link.parent, group)));
         }
-        if splits.is_empty() { self.check_descriptors() } else { Err(BackupError::SplitSinceBackup(splits)) }
+        if splits.is_empty() {
+            // The restored catalog would not know that the life of such a replica is over.
+            let displaced = self.manifest.skipped.iter().filter(|skipped| skipped.is_displaced());
+            let links =
+                displaced.filter_map(|skipped| Some((lineages.get(&skipped.group)?.parent()?.parent, skipped.group)));
+            splits.extend(links.filter(|(parent, _)| !self.exports.contains_key(parent)));
+        }
+        if !splits.is_empty() {
+            return Err(BackupError::SplitSinceBackup(splits));
+        }
+        self.check_kept_ranges(&self.check_descriptors()?)
+    }
+
+    /// Refuses a partial backup if keys may have moved between its ranges and the skipped ones, which stay as they are.
+    /// A range merges into its left neighbour, and is deleted then.
+    fn check_kept_ranges(&self, ranges: &[(GroupId, RangeDescriptor)]) -> Result<(), BackupError> {
+        let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
+        let can_merge =
+            described.filter_map(|it| it.factory.as_ref()).any(|name| name.starts_with(KeySpace::FACTORY_PREFIX));
+        let gaps = ownership_faults(ranges.iter().map(|(group, descriptor)| (*group, descriptor)));
+        if !can_merge || gaps.is_empty() || self.manifest.skipped.is_empty() {
+            return Ok(());
+        }
+        let ends = BTreeSet::from_iter(gaps.iter().filter_map(|gap| Some((&gap.space, gap.end.as_ref()?))));
+        let after_gap =
+            ranges.iter().filter(|(_, keys)| ends.contains(&(&keys.space, &keys.start))).map(|(group, _)| *group);
+        let bordering = self.manifest.skipped.iter().map(|skipped| skipped.group).chain(after_gap);
+        let merged = Vec::from_iter(bordering.filter(|group| self.placement.is_deleted(*group)));
+        if merged.is_empty() { Ok(()) } else { Err(BackupError::MergedSinceBackup(merged)) }
     }
 
     /// Refuses to remove a group whose keys no restored ancestor has.
@@ -100,8 +131,8 @@ impl Overlap<'_> {
         groups.iter().all(|group| self.exports.get(group).is_some_and(has_descriptor))
     }
 
-    /// Refuses exports that hold the same keys.
-    fn check_descriptors(&self) -> Result<(), BackupError> {
+    /// Refuses exports that hold the same keys, and returns their descriptors.
+    fn check_descriptors(&self) -> Result<Vec<(GroupId, RangeDescriptor)>, BackupError> {
         let mut ranges = Vec::new();
         for (&group, export) in &self.exports {
             let descriptor =
@@ -110,7 +141,7 @@ impl Overlap<'_> {
         }
         let faults = ownership_faults(ranges.iter().map(|(group, descriptor)| (*group, descriptor)));
         let overlap = faults.into_iter().find(|fault| !fault.owners.is_empty());
-        overlap.map_or(Ok(()), |fault| Err(BackupError::KeyOwnership(fault.to_string())))
+        overlap.map_or(Ok(ranges), |fault| Err(BackupError::KeyOwnership(fault.to_string())))
     }
 
     /// Refuses the ranges of the range store. Their exports may lack keys that they have.
@@ -302,6 +333,7 @@ pub(super) fn record_unchecked(
 ) -> io::Result<()> {
     if is_whole {
         SOURCES.write(file, &BTreeSet::new())?;
+        SOURCE_TIMELINES.write(file, &BTreeSet::new())?;
         return List::ALL.into_iter().try_for_each(|list| list.write(file, &BTreeSet::new()));
     }
     let all = BTreeSet::from_iter(planned.iter().map(|plan| plan.done().group));
@@ -315,6 +347,10 @@ pub(super) fn record_unchecked(
         sources.extend(all.iter().map(|group| (*group, ClusterId(cluster.id))));
     }
     SOURCES.write(file, &sources)?;
+    let mut timelines = SOURCE_TIMELINES.read(file)?;
+    timelines.retain(|(group, _)| !all.contains(group));
+    timelines.extend(SourceTimeline::of(manifest, all.iter().copied()));
+    SOURCE_TIMELINES.write(file, &timelines)?;
     let joins_others =
         options.groups.is_some() || matches!(options.placement, RestorePlacement::Onto(_)) || is_in_cluster;
     let together = TOGETHER.read(file)?;

@@ -116,4 +116,76 @@ fn a_kept_child_stays_stopped_if_its_kept_parent_has_taken_its_keys_back() {
     (1..=4).for_each(|id| hosts.open(id));
     never_serves(&hosts, 4, CHILD);
     assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+
+    let record = || hosts[1].cluster().group_record(CHILD, TIMEOUT).wait().ok().flatten();
+    wait_for("the catalog to hear of it", || record().is_some_and(|record| record.hosts.is_empty()));
+    split_on(&hosts, 1, G, THIRD, 30);
+    delete(&hosts, G);
+    assert_eq!(outcome(&recover_without(&hosts, &[]), CHILD), Some(NotRecovered));
+}
+
+#[test]
+fn a_displaced_child_of_a_deleted_parent_is_not_kept() {
+    let mut hosts = start(4, &[4]);
+    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
+    let before = back_up(&hosts);
+    split_on(&hosts, 4, G, CHILD, 50);
+    await_reports(&hosts);
+    let _wrong = misdirect(&mut hosts, &[4]);
+    restore(&hosts, 1, &before, &[G]).unwrap();
+    split_on(&hosts, 1, G, THIRD, 30);
+    delete_whole(&hosts, G);
+    let partial = back_up_without(&hosts, CHILD);
+    hosts.close_all();
+    let refusal = restore_in_place(&hosts, 4, &partial).unwrap_err();
+    assert!(matches!(&refusal, BackupError::SplitSinceBackup(splits) if splits[..] == [(G, CHILD)]), "{refusal}");
+}
+
+/// Stopped hosts that are rolled back to a backup without `CHILD`, which host 3 had recovered alone since.
+fn roll_back_after_recovery(on_survivor: impl FnOnce(&Hosts)) -> Hosts {
+    let mut hosts = start(3, &[1, 2, 3]);
+    split(&hosts, G, CHILD, 50);
+    (1..=3).for_each(|id| drop(hosts.read::<Counters>(id, CHILD)));
+    reconcile(&hosts);
+    [1, 2].into_iter().for_each(|id| stop(&hosts, id, CHILD));
+    let partial = back_up_without(&hosts, CHILD);
+    [1, 2].into_iter().for_each(|id| hosts.abort(id));
+    try_recover(&hosts, 3, &[1, 2]).unwrap();
+    on_survivor(&hosts);
+    hosts.close(3);
+    let mut options = in_place();
+    (options.allow_partial, options.epoch) = (true, Some(GroupEpoch(5)));
+    (1..=3).for_each(|id| drop(restore_backup(&hosts.config(id), &partial, options.clone(), proceed).unwrap()));
+    hosts
+}
+
+#[test]
+fn a_kept_quorum_waits_for_the_host_that_has_continued_its_group() {
+    let mut hosts = roll_back_after_recovery(|hosts| assert_eq!(hosts.put::<Counters>(3, CHILD, 70), 2));
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    hosts.read::<Counters>(1, G);
+    assert!(hosts.group::<Counters>(1, CHILD).read((), Duration::from_secs(6)).and_then(Pending::wait).is_err());
+    hosts.open(3);
+    assert_eq!(hosts.put::<Counters>(3, CHILD, 70), 3);
+}
+
+#[test]
+fn a_kept_quorum_serves_once_the_silent_host_is_declared_lost() {
+    let mut hosts = roll_back_after_recovery(|_| {});
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    hosts.read::<Counters>(1, G);
+    recover_without(&hosts, &[3]);
+    assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
+}
+
+#[test]
+fn an_empty_replica_does_not_carry_out_the_order_of_a_deleted_one() {
+    let mut hosts = roll_back_after_recovery(|hosts| {
+        until("the deletion", || hosts[3].delete_group(CHILD, TIMEOUT).wait().ok());
+        wait_for("its data to go", || !hosts[3].has_replica(CHILD));
+    });
+    (1..=3).for_each(|id| hosts.open(id));
+    [1, 2].into_iter().for_each(|id| never_serves(&hosts, id, CHILD));
+    assert_eq!(outcome(&recover_without(&hosts, &[]), CHILD), Some(MayHaveLostWrites));
+    assert_eq!(hosts.put::<Counters>(hosts.leader(CHILD), CHILD, 70), 2);
 }

@@ -148,6 +148,12 @@ fn children_of_two_lives_of_a_deleted_parent_do_not_meet_on_new_disks() {
     roll_back(&mut hosts, &first, true);
     let refusal = restore(&hosts, 1, &second, &[THIRD]).unwrap_err();
     assert!(matches!(refusal, Refusal::KeysOwned { group: THIRD, owner: CHILD }), "{refusal}");
+
+    let present = back_up(&hosts);
+    delete_whole(&hosts, CHILD);
+    restore(&hosts, 1, &second, &[THIRD]).unwrap();
+    let refusal = restore(&hosts, 1, &present, &[CHILD]).unwrap_err();
+    assert!(matches!(refusal, Refusal::KeysOwned { group: CHILD, owner: THIRD }), "{refusal}");
 }
 
 #[test]
@@ -180,4 +186,59 @@ fn a_gone_group_whose_ancestry_a_restored_catalog_has_forgotten_keeps_its_keys()
     let refusal = restore(&hosts, 1, &whole, &[G]).unwrap_err();
     assert!(matches!(refusal, Refusal::KeysOwned { group: G, owner: THIRD }), "{refusal}");
     assert!(restore(&hosts, 1, &later, &[G, THIRD]).unwrap().is_complete());
+}
+
+#[test]
+fn relatives_from_the_present_timeline_are_admitted_offline_on_different_hosts() {
+    let mut hosts = start_on(4, &[4]);
+    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
+    split_on(&hosts, 4, G, CHILD, 50);
+    let earlier = back_up(&hosts);
+    roll_back(&mut hosts, &earlier, true);
+    let dir = back_up(&hosts);
+    hosts.wipe(4);
+    hosts.open(4);
+    for (id, group) in [(1, G), (2, CHILD)] {
+        hosts.close(id);
+        restore_backup(&hosts.config(id), &dir, with_members(group, &[id]), proceed).unwrap();
+        hosts.open(id);
+        hosts.read::<Counters>(id, group);
+    }
+    assert_eq!(hosts.put::<Counters>(2, CHILD, 70), 2);
+}
+
+#[test]
+fn a_parent_from_the_present_timeline_ends_a_gone_child_that_came_from_another() {
+    let (mut hosts, abandoned) = abandon_split();
+    split_on(&hosts, 4, G, CHILD, 90);
+    let present = back_up(&hosts);
+    [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
+    restore(&hosts, 4, &abandoned, &[G, CHILD]).unwrap();
+    await_reports(&hosts);
+    let _wrong = misdirect(&mut hosts, &[4]);
+    restore(&hosts, 1, &present, &[G]).unwrap();
+    hosts.restart(4);
+    wait_for("the child to stop", || hosts[4].stopped_groups().contains(&CHILD));
+}
+
+#[test]
+fn a_gone_group_whose_ancestry_is_forgotten_keeps_its_keys_from_an_offline_restore() {
+    let mut hosts = start_on(4, &[4]);
+    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
+    let whole = back_up(&hosts);
+    split_on(&hosts, 4, G, CHILD, 30);
+    split_on(&hosts, 4, CHILD, THIRD, 60);
+    delete_whole(&hosts, CHILD);
+    let later = back_up(&hosts);
+    roll_back(&mut hosts, &later, true);
+    let _wrong = misdirect(&mut hosts, &[4]);
+    hosts.close(1);
+    let mut options = with_members(G, &[1]);
+    options.epoch = Some(GroupEpoch(5));
+    restore_backup(&hosts.config(1), &whole, options, proceed).unwrap();
+    hosts.open(1);
+    wait_for("the refusal", || {
+        let strays = hosts[1].cluster().stray_replicas(TIMEOUT).wait();
+        strays.is_ok_and(|report| report.remaining.iter().any(|stray| stray.reason == StrayReason::RestoreRefused))
+    });
 }
