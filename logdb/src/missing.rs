@@ -4,11 +4,12 @@ use longboat_io::Disk;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-/// Returns a file that is `needed` both before and after it is found to be gone.
+/// Returns a file that is `needed` both before and after it is found to be gone, or to have fewer than `bytes_min`.
 ///
 /// The store deletes a file only once it is not needed, and reuses no name, so its own deletions are never reported.
-pub(crate) fn find(disk: &dyn Disk, needed: impl Fn() -> BTreeSet<PathBuf>) -> Option<PathBuf> {
+pub(crate) fn find(disk: &dyn Disk, bytes_min: u64, needed: impl Fn() -> BTreeSet<PathBuf>) -> Option<PathBuf> {
     let mut gone = needed();
-    gone.retain(|path| disk.exists(path).is_ok_and(|exists| !exists));
+    let is_short = |path: &PathBuf| disk.open_read(path).and_then(|file| file.len()).is_ok_and(|len| len < bytes_min);
+    gone.retain(|path| disk.exists(path).is_ok_and(|exists| !exists) || (bytes_min > 0 && is_short(path)));
     gone.intersection(&needed()).next().cloned()
 }

@@ -75,7 +75,7 @@ impl LogReader for SharedReader {
 
     fn missing_file(&self) -> Option<PathBuf> {
         let shared = &self.shared;
-        missing::find(&*shared.disk, || shared.segment_paths()).or_else(|| shared.kv.missing_file())
+        missing::find(&*shared.disk, 0, || shared.segment_paths()).or_else(|| shared.kv.missing_file())
     }
 }
 

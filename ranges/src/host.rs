@@ -14,6 +14,7 @@ use longboat::{
 };
 use longboat_cluster::Node;
 use longboat_cluster::ownership::KeySpace;
+use longboat_cluster::view::host_warnings::OpenDirectory;
 use std::error::Error;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -223,7 +224,10 @@ impl RangeStore {
             let (store, marker_path) = (dir.clone(), marker.path().to_owned());
             let files = Arc::<damage::Files>::default();
             let rocks = Rocks::open(&dir, options, Arc::clone(&freed), Arc::clone(&files))?;
-            node.add_file_check(Arc::new(move || damage::check(&files, &store, &marker_path)));
+            let opened = OpenDirectory::new(dir.clone());
+            node.add_file_check(Arc::new(move || {
+                damage::check(&files, &store, &marker_path).or_else(|| opened.check())
+            }));
             open(Arc::new(rocks), Some(marker))
         });
         opened.map_err(|error| {

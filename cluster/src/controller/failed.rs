@@ -126,7 +126,7 @@ fn unreliable_for(group: &GroupLayout, hosts: &BTreeMap<HostId, HostLayout>) -> 
 /// Marks the failed replicas that could be deleted, and then repaired in place like any that its host has lost.
 ///
 /// That needs the host's factory, which may be what has failed. So none is marked while others are being rebuilt. If it
-/// could not start, or another's rebuild has failed, the factory must run a replica there. If both, it is kept.
+/// could not start, or another's rebuild fails or hangs, the factory must run a replica there. If both, it is kept.
 pub(super) fn mark_rebuildable(
     layout: &mut Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,
@@ -139,7 +139,8 @@ pub(super) fn mark_rebuildable(
             match member.state {
                 MemberState::Running => _ = working.insert((member.host, group.machine_type.as_ref())),
                 MemberState::Lost if is_deleted() => {
-                    let factories = if group.is_failing { &mut retrying } else { &mut rebuilding };
+                    let is_stuck = group.is_failing || group.stalled == Some(member.host);
+                    let factories = if is_stuck { &mut retrying } else { &mut rebuilding };
                     factories.insert((member.host, group.machine_type.as_ref()));
                 }
                 _ => {}

@@ -100,8 +100,8 @@ impl Finding {
             FindingKind::NoLeader if causes.iter().any(|it| matches!(it, Difference::Reported(_, Problem::StateLost))) => {
                 "wait for the election; if none succeeds because every voter has lost its state, put their storage back and \
                  restart them, or else run `longboat cluster delete-group GROUP` and `longboat cluster restore` with a \
-                 backup; if they have logged that their state is obsolete, delete the other group that has their keys and \
-                 restart one host".to_owned()
+                 backup, or for the catalog `longboat cluster init --rebuild`; if they have logged that their state is \
+                 obsolete, delete the other group that has their keys and restart one host".to_owned()
             }
             FindingKind::NoLeader if needs_repair => {
                 format!("delete no data of these groups; {}", Difference::Electing.remedy())

@@ -8,6 +8,8 @@ use longboat_raft::{GroupId, HostId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// A warning of a host about itself. The more urgent of two of a kind compares as less.
@@ -31,6 +33,29 @@ pub enum HostWarning {
 
 /// A check of the files that an extension keeps. It runs on a thread of its own, and may block.
 pub type FileCheck = Arc<dyn Fn() -> Option<HostWarning> + Send + Sync>;
+
+/// A directory in which a host has files open. A copy that takes its place misses their later writes.
+#[derive(Debug)]
+pub struct OpenDirectory {
+    path: PathBuf,
+    inode: Option<(u64, u64)>,
+}
+
+impl OpenDirectory {
+    /// Notes which directory has this path now. Blocks.
+    pub fn new(path: PathBuf) -> Self {
+        Self { inode: inode(&path), path }
+    }
+
+    /// Warns if another one has that path. Blocks.
+    pub fn check(&self) -> Option<HostWarning> {
+        (self.inode? != inode(&self.path)?).then(|| HostWarning::FilesMissing(self.path.display().to_string()))
+    }
+}
+
+fn inode(path: &Path) -> Option<(u64, u64)> {
+    std::fs::metadata(path).ok().map(|found| (found.dev(), found.ino()))
+}
 
 /// Asks a host for its warnings. An older release has no such method.
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,14 +91,15 @@ impl HostWarning {
                 "install a new certificate, and run `longboat cert reload` on the host"
             }
             Self::FilesMissing(_) => {
-                "if the files were moved, move them back; otherwise back up the cluster before any host stops, then start \
-                 one such host at a time on an empty directory, and repair it"
+                "if the files were renamed within their volume, rename them back, since a copy does not help; otherwise \
+                 back up the cluster before any host stops, then start one such host at a time on an empty directory, and repair it"
             }
             Self::Unchecked => {
                 "run `longboat cluster health` with a longer --timeout; if this stays, check the host's volumes"
             }
             Self::SnapshotCorrupt(..) => {
-                "check its disk; before it stops, write to the group, and run `longboat compact` for it on that host"
+                "check its disk; before it stops, write to the group, and run `longboat compact` for it on that host; \
+                 any `longboat cluster set` writes to the catalog"
             }
             Self::RangesCorrupt(..) => {
                 "check its disk; then, on one such host at a time, and only if other hosts have all its ranges: stop it, move \
@@ -89,7 +115,9 @@ impl fmt::Display for HostWarning {
             Self::TlsFiles(why) => write!(f, "its TLS files do not load, so it could not start again: {why}"),
             Self::CertificateExpired(at) => write!(f, "its TLS certificate or CA has expired at {at}"),
             Self::CertificateExpiring(at) => write!(f, "its TLS certificate or CA expires at {at}"),
-            Self::FilesMissing(path) => write!(f, "{path} is gone or empty, so it loses its data when it stops"),
+            Self::FilesMissing(path) => {
+                write!(f, "{path} is gone, truncated or replaced, so it loses its data when it stops")
+            }
             Self::Unchecked => f.write_str("the check of its data and TLS files has not finished in time"),
             Self::SnapshotCorrupt(group, error) => write!(f, "its replica of group {group} could not restart: {error}"),
             Self::RangesCorrupt(dir, error) => write!(f, "the store of its ranges in {dir} is corrupt: {error}"),

@@ -205,7 +205,7 @@ impl Kv for RebuildingKv {
         // The lock keeps a rebuild from replacing the files. Another environment may keep them anywhere.
         let db = self.db.read();
         let db = db.as_ref().ok().filter(|_| self.env.is_none())?;
-        missing::find(&RealDisk, || db.needed_files())
+        missing::find(&RealDisk, 1, || db.needed_files())
     }
 }
 

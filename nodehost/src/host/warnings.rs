@@ -4,7 +4,7 @@
 
 use crate::NodeHost;
 use longboat_cluster::Node;
-use longboat_cluster::view::host_warnings::{HostWarning, ListWarnings};
+use longboat_cluster::view::host_warnings::{HostWarning, ListWarnings, OpenDirectory};
 use longboat_engine::util::NEVER;
 use longboat_engine::{GroupShared, HostShared, Reply};
 use longboat_io::SharedDisk;
@@ -14,7 +14,7 @@ use longboat_rsm::Pending;
 use longboat_rsm::snapshot::{SnapshotError, SnapshotStore};
 use parking_lot::Mutex;
 use std::future::poll_fn;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
@@ -25,7 +25,7 @@ const CHECKS_MAX: usize = 16;
 /// The most snapshots that one check opens.
 const OPENED_MAX: usize = 256;
 /// Files of the data directory that are only ever replaced as a whole. A host does not open if one is empty.
-const SMALL_FILES: [&str; 7] = ["store", "cluster", "hosts", "peers", "recovery", "timeline", "versions"];
+const SMALL_FILES: [&str; 6] = ["cluster", "hosts", "peers", "recovery", "timeline", "versions"];
 /// How long a local caller waits for the files.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,6 +43,7 @@ struct StoreFiles {
     disk: SharedDisk,
     identity: PathBuf,
     journal: PathBuf,
+    directories: [OpenDirectory; 2],
     /// The group at whose snapshot the next check begins.
     last_opened: Mutex<GroupId>,
 }
@@ -50,7 +51,14 @@ struct StoreFiles {
 impl Checks {
     pub(super) fn new(disk: SharedDisk, log: &SharedLogConfig) -> Self {
         let journal = log.journal_dir.clone().unwrap_or_else(|| log.data_dir.join("journal"));
-        let files = StoreFiles { disk, identity: log.data_dir.join("store"), journal, last_opened: Mutex::default() };
+        let directories = [journal.clone(), log.data_dir.join("kv")].map(OpenDirectory::new);
+        let files = StoreFiles {
+            directories,
+            disk,
+            identity: log.data_dir.join("store"),
+            journal,
+            last_opened: Mutex::default(),
+        };
         Self { files: Arc::new(files), tls: Arc::default() }
     }
 }
@@ -58,20 +66,23 @@ impl Checks {
 impl StoreFiles {
     /// A disk that fails or hangs shows in the host's health instead.
     fn missing(&self, host: &HostShared) -> Option<PathBuf> {
-        let is_gone = |path: &PathBuf| self.disk.exists(path).is_ok_and(|exists| !exists);
+        let is_gone = |path: &PathBuf| self.disk.exists(path).is_ok_and(|exists| !exists) || self.is_empty(path);
         let is_emptied = |dir: &PathBuf| self.disk.list(dir).is_ok_and(|files| files.is_empty());
         let placement = || host.factories.catalog()?.written_path().filter(is_gone);
         let missing = Some(&self.identity).filter(|file| is_gone(file));
         missing
-            .or_else(|| Some(&self.journal).filter(|dir| is_gone(dir) || is_emptied(dir)))
+            .or_else(|| {
+                Some(&self.journal).filter(|dir| self.disk.exists(dir).is_ok_and(|exists| !exists) || is_emptied(dir))
+            })
             .cloned()
             .or_else(placement)
-            .or_else(|| self.emptied())
+            .or_else(|| {
+                SMALL_FILES.map(|name| self.identity.with_file_name(name)).into_iter().find(|it| self.is_empty(it))
+            })
     }
 
-    fn emptied(&self) -> Option<PathBuf> {
-        let is_empty = |path: &PathBuf| self.disk.open_read(path).and_then(|file| file.len()).is_ok_and(|len| len == 0);
-        SMALL_FILES.into_iter().map(|name| self.identity.with_file_name(name)).find(is_empty)
+    fn is_empty(&self, path: &Path) -> bool {
+        self.disk.open_read(path).and_then(|file| file.len()).is_ok_and(|len| len == 0)
     }
 
     /// Checks the length, header and footer of the next snapshots. It stays at a corrupt one, so every check reports that.
@@ -142,6 +153,7 @@ impl NodeHost {
             let in_log = starter.and_then(|starter| starter.missing_log_file());
             let missing = files.missing(&host).or(in_log).or_else(|| missing_snapshot(&host, &snapshots));
             let missing = missing.map(|path| HostWarning::FilesMissing(path.display().to_string()));
+            let missing = missing.or_else(|| files.directories.iter().find_map(OpenDirectory::check));
             let corrupt = files.corrupt_snapshot(&host, &snapshots);
             missing.into_iter().chain(corrupt).chain(added.iter().filter_map(|check| check())).collect()
         });

@@ -38,30 +38,46 @@ impl Files {
         *self.0.lock() = db;
     }
 
-    /// Those without which the store in `dir` would not open again, except for its write-ahead log.
-    fn needed(&self, dir: &Path) -> Vec<PathBuf> {
+    /// Those without which the store in `dir` would not open again, with their least lengths. The log is not among them.
+    fn needed(&self, dir: &Path) -> Vec<(PathBuf, u64)> {
         let (current, tables) = (dir.join("CURRENT"), self.0.lock().as_ref().and_then(|db| db.live_files().ok()));
-        let manifest = fs::read_to_string(&current).ok().map(|name| dir.join(name.trim_end()));
-        let tables = tables.into_iter().flatten().map(|file| dir.join(file.name.trim_start_matches('/')));
-        [current].into_iter().chain(manifest).chain(tables).collect()
+        let manifest = fs::read_to_string(&current).ok().map(|name| (dir.join(name.trim_end()), 1));
+        let tables = tables.into_iter().flatten();
+        let tables = tables.map(|file| (dir.join(file.name.trim_start_matches('/')), file.size as u64));
+        [(current, 1)].into_iter().chain(manifest).chain(tables).collect()
+    }
+
+    /// Whether the write-ahead log is deleted or was emptied. Writes to an emptied file leave zeros at its start.
+    fn lacks_log(&self, dir: &Path) -> bool {
+        let has_records = self.0.lock().as_ref().is_some_and(|db| {
+            let entries = db.property_int_value("rocksdb.num-entries-active-mem-table");
+            entries.is_ok_and(|entries| entries > Some(0)) && db.flush_wal(false).is_ok()
+        });
+        let is_emptied = |path: &Path| {
+            let mut header = [0; 8];
+            fs::File::open(path).and_then(|mut file| file.read(&mut header)).is_ok() && header == [0; 8]
+        };
+        let is_log =
+            |path: PathBuf| path.extension().is_some_and(|end| end == "log") && !(has_records && is_emptied(&path));
+        fs::read_dir(dir).is_ok_and(|entries| !entries.flatten().map(|entry| entry.path()).any(is_log))
     }
 
     /// RocksDB replaces its files at any time, so one counts only if a second look agrees.
     fn missing(&self, dir: &Path) -> Option<PathBuf> {
-        let is_log = |entry: fs::DirEntry| entry.path().extension().is_some_and(|end| end == "log");
-        let lacks_log = |_| fs::read_dir(dir).is_ok_and(|entries| !entries.flatten().any(is_log));
-        let gone = self.needed(dir).into_iter().find(|path| is_gone(path) && self.needed(dir).contains(path));
-        gone.or_else(|| (0..2).all(lacks_log).then(|| dir.join("*.log")))
+        let cut =
+            self.needed(dir).into_iter().find(|file| is_shorter(&file.0, file.1) && self.needed(dir).contains(file));
+        cut.map(|(path, _)| path).or_else(|| (0..2).all(|_| self.lacks_log(dir)).then(|| dir.join("*.log")))
     }
 }
 
-fn is_gone(path: &Path) -> bool {
-    path.try_exists().is_ok_and(|exists| !exists)
+/// Whether a file is gone, or has fewer bytes.
+fn is_shorter(path: &Path, bytes: u64) -> bool {
+    fs::metadata(path).map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() < bytes)
 }
 
 /// Checks the store in `dir`, and its `marker` in the data directory. Blocks.
 pub(crate) fn check(files: &Files, dir: &Path, marker: &Path) -> Option<HostWarning> {
-    if let Some(gone) = files.missing(dir).or_else(|| is_gone(marker).then(|| marker.to_owned())) {
+    if let Some(gone) = files.missing(dir).or_else(|| is_shorter(marker, 0).then(|| marker.to_owned())) {
         return Some(HostWarning::FilesMissing(gone.display().to_string()));
     }
     let (record, mut error) = (fs::File::open(dir.join(RECORD_NAME)).ok()?, Vec::new());

@@ -227,11 +227,15 @@ fn files_that_are_deleted_from_a_running_store_are_reported() {
     verify(&hosts, &create::<Kv>(&hosts, "kv", 3));
     // RocksDB turns its log into a table when it opens.
     hosts.restart(3);
+    fill(&kv(&hosts[3]), 0..4, 100_000);
+    verify(&hosts, &kv(&hosts[3]));
     let dir = hosts.dir(3).join("ranges");
     for part in [".log", "MANIFEST", ".sst"] {
         let names = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name());
         let names = Vec::from_iter(names.filter(|name| name.to_string_lossy().contains(part)));
         names.iter().for_each(|name| fs::rename(dir.join(name), aside.path().join(name)).unwrap());
+        reports(&hosts, FindingKind::FilesMissing);
+        names.iter().for_each(|name| fs::write(dir.join(name), "").unwrap());
         reports(&hosts, FindingKind::FilesMissing);
         names.iter().for_each(|name| fs::rename(aside.path().join(name), dir.join(name)).unwrap());
         wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);

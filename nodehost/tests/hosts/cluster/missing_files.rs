@@ -17,7 +17,7 @@ fn health_fails_while_the_files_of_a_running_host_are_gone() {
     });
     assert_eq!((health.healthy, &health.findings[0].hosts[..]), (false, &[HostId(2)][..]));
     std::fs::write(&file, "").unwrap();
-    finding(&hosts[1], FindingKind::FilesMissing, "store is gone or empty");
+    finding(&hosts[1], FindingKind::FilesMissing, "store is gone, truncated");
     std::fs::rename(&moved, &file).unwrap();
     wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
 }
@@ -82,6 +82,10 @@ fn health_names_a_single_file_that_is_gone_from_the_snapshots_or_the_log_store()
         let moved = aside.path().join("file");
         std::fs::rename(&file, &moved).unwrap();
         assert_has(&until("the finding", || missing_files(&hosts[1]).pop()), &file.display().to_string());
+        if file.starts_with(dir.join("kv")) {
+            std::fs::write(&file, "").unwrap();
+            assert_has(&until("the finding", || missing_files(&hosts[1]).pop()), &file.display().to_string());
+        }
         std::fs::rename(&moved, &file).unwrap();
         assert_eq!(missing_files(&hosts[1]), [""; 0]);
     }
@@ -118,4 +122,17 @@ fn a_truncated_snapshot_is_reported_until_the_next_one() {
     hosts.put::<List>(1, GROUP, 2);
     snapshot(&hosts[1].replica(GROUP).unwrap());
     wait_for("clean health", || hosts[1].cluster().health(TIMEOUT).wait().unwrap().healthy);
+}
+
+#[test]
+fn a_copy_does_not_pass_for_the_directory_that_a_host_has_open() {
+    let hosts = Hosts::start(1, plain);
+    hosts.create(GROUP, "list", &[1]).unwrap();
+    let (dir, moved) = (hosts.dir(1).join("kv"), hosts.dir(1).join("moved"));
+    std::fs::rename(&dir, &moved).unwrap();
+    assert!(std::process::Command::new("cp").arg("-R").args([&moved, &dir]).status().unwrap().success());
+    finding(&hosts[1], FindingKind::FilesMissing, "kv is gone");
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(&moved, &dir).unwrap();
+    assert_eq!(missing_files(&hosts[1]), [""; 0]);
 }

@@ -252,15 +252,30 @@ fn groups_that_cannot_save_leave_their_places_to_others() {
 
 #[test]
 fn a_rebuild_that_keeps_failing_holds_up_no_other() {
+    rebuilds_beside_one_that(Probe::fail);
+}
+
+#[test]
+fn a_rebuild_that_hangs_holds_up_no_other() {
+    rebuilds_beside_one_that(Probe::hold);
+}
+
+fn rebuilds_beside_one_that(fault: fn(&Probe, Call)) {
     let probe = Probe::default();
-    let hosts = start(3, with_faulty(&[GROUP], &[3], &probe));
-    [Call::Apply, Call::Recover].into_iter().for_each(|call| probe.fail(call));
+    let factory = with_faulty(&[GROUP], &[3], &probe);
+    let hosts = start(3, move |s| {
+        factory(s);
+        s.config.snapshot_stall_ms = 1000;
+    });
+    probe.fail(Call::Apply);
+    fault(&probe, Call::Recover);
     drop(hosts.group::<List>(1, GROUP).propose(7, TIMEOUT).map(Pending::wait));
     repair_after(&hosts, Some(1));
     probe.wait_for(Call::Recover, 1);
     fail(&hosts, GROUPS[1], &[3]);
     wait_for("the rebuild", || hosts[3].replica(GROUPS[1]).is_ok());
     assert!(hosts.read::<List>(3, GROUPS[1]).contains(&7));
+    probe.release();
 }
 
 #[test]
