@@ -491,12 +491,12 @@ impl Attempt<'_, '_> {
     /// Says why a known group has no export.
     fn explain(&self, survey: &Inventory, group: GroupId) -> SkippedGroup {
         if let Some(cluster) = &self.cluster {
+            if cluster.record(group).is_some_and(|record| record.is_displaced() && record.parent.is_some()) {
+                return SkippedGroup::new(group, SkipCause::Missing, SkippedGroup::DISPLACED);
+            }
             if cluster.left_out.contains(&group) && !survey.has(group) {
                 let reason = "a restore left it out; restore it from another backup, or delete it";
                 return SkippedGroup::new(group, SkipCause::Missing, reason);
-            }
-            if cluster.record(group).is_some_and(|record| record.is_displaced() && record.parent.is_some()) {
-                return SkippedGroup::new(group, SkipCause::Missing, SkippedGroup::DISPLACED);
             }
             return self.failures.get(&group).cloned().unwrap_or_else(|| nowhere(group));
         }

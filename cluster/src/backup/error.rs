@@ -181,13 +181,19 @@ pub enum BackupError {
         list(.0.iter().map(|(ancestor, group)| format!("group {group} descends from group {ancestor}")))
     )]
     SplitOffSkipped(Vec<(GroupId, GroupId)>),
-    /// These groups were merged or deleted after a partial backup, which lacks them or their left neighbours.
+    /// The backup lacks these keys of a range store, and the data directory has ranges that may have merged since.
     #[error(
-        "groups {} were merged or deleted since, so keys may have moved between the ranges that the backup has and those \
-         that it lacks; restore a complete backup, or restore into empty directories and keep these",
+        "in the backup, {0}, and the ranges in this directory may have the only copy; restore a complete backup, or restore \
+         into empty directories and keep these, or delete single ranges and run `longboat cluster restore`"
+    )]
+    PartialRanges(String),
+    /// The backup lacks these groups, and the data directory has them from another timeline.
+    #[error(
+        "the backup lacks groups {}, and this directory has them from another timeline; move it away and keep it, and \
+         restore into an empty one",
         list(.0.iter())
     )]
-    MergedSinceBackup(Vec<GroupId>),
+    OtherTimeline(Vec<GroupId>),
     /// The data directory names no cluster, and its replicas of these groups are not those that the backup knows.
     #[error(
         "this data directory was no part of the backup's cluster, and has other groups with these IDs: {}; check the backup \

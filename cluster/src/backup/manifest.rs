@@ -87,7 +87,8 @@ pub struct ClusterManifest {
 
 impl ClusterManifest {
     /// Whether the backup was taken on this timeline.
-    pub(crate) fn is_of(&self, timeline: longboat_engine::TimelineId) -> bool {
+    #[doc(hidden)]
+    pub fn is_of(&self, timeline: longboat_engine::TimelineId) -> bool {
         Self::counts_on(self.operations, timeline)
     }
 

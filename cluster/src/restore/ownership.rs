@@ -218,12 +218,15 @@ impl<'a> Family<'a> {
             }
             // Imports can make the ancestors form a cycle.
             let line = std::iter::successors(Some(gone), parent).take(self.parents.len());
-            let nearest = line.filter_map(|child| Some((child, parent(&child)?))).find(|(_, above)| is_owner(*above));
-            if let Some((child, owner)) = nearest
-                && self
-                    .restored
-                    .get(&owner)
-                    .is_some_and(|links| !self.has_split(links, child) || self.is_unproven(owner, child))
+            let splits = line.filter_map(|child| Some((child, parent(&child)?)));
+            // A restore may have brought a descendant of another timeline's child.
+            let below = splits.clone().take_while(|(_, above)| !is_owner(*above));
+            if let Some((child, owner)) = splits.clone().find(|(_, above)| is_owner(*above))
+                && self.restored.get(&owner).is_some_and(|links| {
+                    !self.has_split(links, child)
+                        || self.is_unproven(owner, child)
+                        || below.clone().any(|(own, _)| self.is_unproven(owner, own))
+                })
             {
                 let epoch = GroupEpoch(census.last_epoch(gone).0 + 1).min(EPOCH_MAX);
                 displaced.entry(owner).or_default().push((gone, record.to_displaced(epoch, parent(&gone))));
@@ -267,10 +270,10 @@ impl<'a> Family<'a> {
         self.may_be_foreign || self.census.timeline != TimelineId::ZERO
     }
 
-    /// Whether only its ID suggests that a group is the child of `parent` which the exports know.
+    /// Whether only its ID suggests that a group is the descendant of `parent` which the exports know.
     fn is_unproven(&self, parent: GroupId, child: GroupId) -> bool {
         let exported =
-            self.exported_epoch(child).or_else(|| self.timelines.get(&parent)?.children.get(&child).copied());
+            self.exported_epoch(child).or_else(|| self.timelines.get(&parent)?.descendants.get(&child).copied());
         let is_renewed = self.census.record(child).is_some_and(|it| it.epoch > exported.unwrap_or(FIRST_EPOCH));
         (self.may_be_foreign || (self.has_timelines() && is_renewed)) && !self.nonces.contains_key(&child)
     }

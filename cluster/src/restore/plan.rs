@@ -174,7 +174,7 @@ impl Planner<'_> {
     ) -> Result<Vec<Planned>> {
         let new = selected.iter().zip(headers).filter(|(one, _)| one.imported.is_none());
         let restored: BTreeMap<_, _> = new.map(|(one, header)| (one.export.group, header.links.clone())).collect();
-        let timelines = SourceTimeline::of(self.manifest, restored.keys().copied());
+        let timelines = SourceTimeline::of(self.manifest, &restored.keys().copied().collect());
         let family = Family::new(self.census, Some(Backup { manifest: self.manifest, nonces }), &timelines, &restored);
         let (mut loads, mut displaced) = (BTreeMap::new(), family.displaced());
         for group in self.census.groups() {

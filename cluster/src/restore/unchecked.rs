@@ -32,22 +32,29 @@ pub const SOURCE_TIMELINES: List<(GroupId, SourceTimeline)> = List("source-timel
 pub struct SourceTimeline {
     /// The manifest's counter, which begins at the timeline's ID.
     pub(super) operations: u64,
-    /// The epochs of the group's children in the backup.
-    pub(super) children: BTreeMap<GroupId, GroupEpoch>,
+    /// The epochs of the group's descendants in the backup, down to those that are restored with it.
+    pub(super) descendants: BTreeMap<GroupId, GroupEpoch>,
 }
 
 impl SourceTimeline {
     /// Describes these groups, unless the backup is a host's.
-    pub fn of(manifest: &BackupManifest, groups: impl Iterator<Item = GroupId>) -> BTreeMap<GroupId, Self> {
+    pub fn of(manifest: &BackupManifest, groups: &BTreeSet<GroupId>) -> BTreeMap<GroupId, Self> {
         let Some(cluster) = &manifest.cluster else { return BTreeMap::new() };
-        let childless = Self { operations: cluster.operations, children: BTreeMap::new() };
-        let mut all = BTreeMap::from_iter(groups.map(|group| (group, childless.clone())));
+        let mut children = BTreeMap::<_, Vec<_>>::new();
         for (described, export) in cluster.groups.iter().zip(&manifest.groups) {
-            if let Some(parent) = described.parent.and_then(|parent| all.get_mut(&parent)) {
-                parent.children.insert(export.group, export.epoch);
-            }
+            children.entry(described.parent).or_default().push(export);
         }
-        all
+        let describe = |&group: &GroupId| {
+            let (mut descendants, mut open) = (BTreeMap::new(), vec![group]);
+            while let Some(parent) = open.pop() {
+                for child in children.remove(&Some(parent)).unwrap_or_default() {
+                    descendants.insert(child.group, child.epoch);
+                    open.extend((!groups.contains(&child.group)).then_some(child.group));
+                }
+            }
+            (group, Self { operations: cluster.operations, descendants })
+        };
+        groups.iter().map(describe).collect()
     }
 }
 
@@ -96,7 +103,7 @@ mod tests {
     fn a_stored_list_of_source_timelines_is_read() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
         let items = SOURCE_TIMELINES.read(&PeerFile::new(Arc::new(longboat_io::RealDisk), &dir)).unwrap();
-        let source = SourceTimeline { operations: u64::MAX - 1, children: [(GroupId(7), GroupEpoch(3))].into() };
+        let source = SourceTimeline { operations: u64::MAX - 1, descendants: [(GroupId(7), GroupEpoch(3))].into() };
         assert_eq!(items, [(GroupId(2), source)].into());
     }
 }

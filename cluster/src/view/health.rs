@@ -106,6 +106,10 @@ impl Finding {
             FindingKind::NoLeader if needs_repair => {
                 format!("delete no data of these groups; {}", Difference::Electing.remedy())
             }
+            FindingKind::NoLeader if causes[..] == [Difference::Electing] && !survey.silent().is_empty() => format!(
+                "{}; after a rollback, the groups that its backup lacks wait until every host answers or is declared lost",
+                Difference::Electing.remedy()
+            ),
             FindingKind::UnderReplicated if causes.iter().any(is_blocked) => {
                 format!(
                     "first resolve the findings of kind `{}`; {}",

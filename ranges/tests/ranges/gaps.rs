@@ -311,7 +311,7 @@ fn a_partial_rollback_is_refused_after_a_merge_with_a_range_that_it_lacks() {
         let first = create::<Kv>(&hosts, "kv", 1);
         first.split_at("k").wait().unwrap();
         first.put(lacked, "only copy").wait().unwrap();
-        let [lacked_group, held_group, source] = [lacked, held, "x"].map(|key| range_of(&first, key).group);
+        let [lacked_group, held_group] = [lacked, held].map(|key| range_of(&first, key).group);
         stop(&hosts, lacked_group);
         let mut options = BackupOptions::default();
         options.barrier_timeout = BRIEF;
@@ -327,10 +327,7 @@ fn a_partial_rollback_is_refused_after_a_merge_with_a_range_that_it_lacks() {
         let mut options = RestoreOptions::default();
         options.allow_partial = true;
         let refusal = restore_backup(&hosts.config(1), backup.path(), options, proceed).unwrap_err();
-        assert!(
-            matches!(&refusal, longboat::BackupError::MergedSinceBackup(groups) if *groups == [source]),
-            "{refusal}"
-        );
+        assert!(matches!(&refusal, longboat::BackupError::PartialRanges(_)), "{refusal}");
         hosts.open(1);
         assert_eq!(collect(kv(&hosts[1]).scan(..)), [(lacked.into(), "only copy".into())]);
     }

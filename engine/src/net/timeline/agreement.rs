@@ -75,14 +75,15 @@ fn is_contested(host: HostId, own: &Record, alike: &[(HostId, &Record)], heard: 
     })
 }
 
-/// Whether the cluster has outgrown the plan, and serves on as many of the `running` hosts as wait with this one. A
-/// majority of the plan's hosts then shows nothing: they may only have lost their disks.
-pub(super) fn is_outnumbered(own: &Record, running: &Heard<'_>) -> bool {
+/// Whether the cluster still serves on `running` hosts outside the plan, and a new timeline would either leave one of them
+/// serving, or stop as many hosts as wait with this one. The plan's hosts may only have lost their disks.
+pub(super) fn is_outgrown(own: &Record, running: &Heard<'_>) -> bool {
     let present = || running.iter().filter(|(_, said)| !said.is_replaced && said.cluster == Some(own.plan.cluster));
-    let serving = || present().filter(|(_, said)| said.timeline().is_some());
-    let records = present().filter_map(|(_, said)| said.record.as_ref());
-    let waiting = 1 + records.filter(|record| record.timeline().is_none() && record.has_plan_of(own)).count();
-    serving().any(|(peer, _)| !own.plan.hosts.contains(peer)) && serving().count() >= waiting
+    let serving = || present().filter_map(|(peer, said)| Some((peer, said.timeline()?)));
+    let records = present().filter_map(|(_, said)| said.record.as_ref()).chain([own]);
+    let waiting = Vec::from_iter(records.filter(|record| record.timeline().is_none() && record.has_plan_of(own)));
+    let may_stop = |id| waiting.len() > serving().count() && waiting.iter().any(|record| record.earlier.contains(&id));
+    serving().any(|(peer, id)| !own.plan.hosts.contains(peer) && !may_stop(id))
 }
 
 fn take_part(

@@ -320,11 +320,11 @@ impl Gatekeeper {
         self.peers.iter().filter_map(|(host, peer)| is_fellow(*host, peer)).collect()
     }
 
-    fn is_outnumbered(&self, own: &Record) -> bool {
+    fn is_outgrown(&self, own: &Record) -> bool {
         let now = self.host.clock.now();
         let present =
             self.heard().into_iter().filter(|(peer, _)| now.nanos_since(self.peers[peer].said_at) < PRESENCE_NANOS);
-        agreement::is_outnumbered(own, &Vec::from_iter(present))
+        agreement::is_outgrown(own, &Vec::from_iter(present))
     }
 
     /// Whether to begin a ballot: the lowest host of a majority does first, and any host when the agreement is stuck.
@@ -334,7 +334,7 @@ impl Gatekeeper {
             return false;
         };
         let fellows = self.fellows();
-        if !own.plan.is_majority(fellows.iter().copied().chain([self.host.config.host])) || self.is_outnumbered(own) {
+        if !own.plan.is_majority(fellows.iter().copied().chain([self.host.config.host])) || self.is_outgrown(own) {
             self.progress_at = now;
             return false;
         }
@@ -380,10 +380,8 @@ impl Gatekeeper {
         let refused: Vec<_> = strangers.filter_map(refusal).collect();
         let (state, problem) = match (&self.successor, &self.record) {
             (Some((peer, said)), _) => (TimelineState::Replaced, Some(problems::replaced(host, (*peer, said)))),
-            (None, Some(record))
-                if record.timeline().is_none() && self.is_outnumbered(record) && !refused.is_empty() =>
-            {
-                (TimelineState::Waiting, Some(problems::outnumbered(host, &refused[0])))
+            (None, Some(record)) if record.timeline().is_none() && self.is_outgrown(record) && !refused.is_empty() => {
+                (TimelineState::Waiting, Some(problems::outgrown(host, &refused[0])))
             }
             (None, Some(record)) if record.timeline().is_none() => {
                 (TimelineState::Waiting, Some(problems::waiting(host, &record.plan, &self.fellows(), &refused)))

@@ -69,11 +69,9 @@ pub(super) fn waiting(
 }
 
 /// Why `host` starts no timeline beside the serving cluster, of which it has `refused` a host.
-pub(super) fn outnumbered(host: HostId, refused: &TimelineProblem) -> TimelineProblem {
-    let cause = format!(
-        "host {host} waits, because its cluster serves on at least as many hosts as are restored; {}",
-        refused.cause
-    );
+pub(super) fn outgrown(host: HostId, refused: &TimelineProblem) -> TimelineProblem {
+    let cause =
+        format!("host {host} waits, because its cluster serves on hosts outside the restore; {}", refused.cause);
     let remedy = format!("{}; for a separate copy, take each side out of the other's peers and seeds", refused.remedy);
     TimelineProblem { host, cause, remedy }
 }

@@ -10,15 +10,14 @@ use super::cluster::read_intact_record;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOptions, RestorePlacement};
 use crate::ops::import::{Planned, may_have_grown, outlives_deletion};
 use longboat_cluster::catalog::ClusterId;
-use longboat_cluster::ownership::{KeySpace, ownership_faults};
+use longboat_cluster::ownership::{KeySpace, OwnershipFault, ownership_faults};
 use longboat_cluster::restore::unchecked::{
     List, REFUSED, SOURCE_TIMELINES, SOURCES, SourceTimeline, TOGETHER, UNCHECKED,
 };
-use longboat_engine::{PeerFile, PlacementFile, Recoveries, stored_lineage};
+use longboat_engine::{PeerFile, PeerStores, PlacementFile, Recoveries, stored_lineage};
 use longboat_io::SharedDisk;
 use longboat_logdb::{GroupState, LogReader};
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, Index};
-use longboat_rsm::RangeDescriptor;
 use longboat_rsm::lineage::{Lineage, Remains, SplitChild, SplitParent, nonces_agree};
 use longboat_rsm::snapshot::SnapshotStore;
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,25 +78,34 @@ impl Overlap<'_> {
         if !splits.is_empty() {
             return Err(BackupError::SplitSinceBackup(splits));
         }
-        self.check_kept_ranges(&self.check_descriptors()?)
+        self.check_gaps(&self.check_descriptors()?)
     }
 
-    /// Refuses a partial backup if keys may have moved between its ranges and the skipped ones, which stay as they are.
-    /// A range merges into its left neighbour, and is deleted then.
-    fn check_kept_ranges(&self, ranges: &[(GroupId, RangeDescriptor)]) -> Result<(), BackupError> {
-        let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
-        let can_merge =
-            described.filter_map(|it| it.factory.as_ref()).any(|name| name.starts_with(KeySpace::FACTORY_PREFIX));
-        let gaps = ownership_faults(ranges.iter().map(|(group, descriptor)| (*group, descriptor)));
-        if !can_merge || gaps.is_empty() || self.manifest.skipped.is_empty() {
-            return Ok(());
-        }
-        let ends = BTreeSet::from_iter(gaps.iter().filter_map(|gap| Some((&gap.space, gap.end.as_ref()?))));
-        let after_gap =
-            ranges.iter().filter(|(_, keys)| ends.contains(&(&keys.space, &keys.start))).map(|(group, _)| *group);
-        let bordering = self.manifest.skipped.iter().map(|skipped| skipped.group).chain(after_gap);
-        let merged = Vec::from_iter(bordering.filter(|group| self.placement.is_deleted(*group)));
-        if merged.is_empty() { Ok(()) } else { Err(BackupError::MergedSinceBackup(merged)) }
+    /// Refuses to overwrite ranges with exports that leave a gap. The keys of the gap may have been merged into them since,
+    /// or a range that stays may have taken theirs. Only the running cluster knows the present descriptors.
+    fn check_gaps(&self, faults: &[OwnershipFault]) -> Result<(), BackupError> {
+        let is_range = |state: &&GroupState| {
+            self.placement.replica(state.group).is_some_and(|own| own.machine.starts_with(KeySpace::FACTORY_PREFIX))
+        };
+        let has_ranges = self
+            .found
+            .values()
+            .filter(is_range)
+            .any(|state| !state.removed && (is_used(state) || self.is_past_export(state)));
+        faults.first().filter(|_| has_ranges).map_or(Ok(()), |gap| Err(BackupError::PartialRanges(gap.to_string())))
+    }
+
+    fn is_past_export(&self, state: &GroupState) -> bool {
+        self.exports.get(&state.group).is_none_or(|export| export.index != state.last.index)
+    }
+
+    /// Refuses to keep replicas of the skipped groups if they are of another timeline, where an ID may mean another group.
+    pub(super) fn check_kept_timeline(&self, peers: &PeerStores) -> Result<(), BackupError> {
+        let kept = self.manifest.skipped.iter().filter_map(|skipped| self.live(skipped.group));
+        let kept = Vec::from_iter(kept.map(|state| state.group));
+        let has_taken_it = |timeline| self.manifest.cluster.as_ref().is_some_and(|cluster| cluster.is_of(timeline));
+        let is_own = kept.is_empty() || peers.timeline.continues(self.manifest.id, has_taken_it);
+        if is_own { Ok(()) } else { Err(BackupError::OtherTimeline(kept)) }
     }
 
     /// Refuses to remove a group whose keys no restored ancestor has.
@@ -117,10 +125,9 @@ impl Overlap<'_> {
         if self.manifest.cluster.as_ref().is_some_and(|cluster| self.live(cluster.catalog).is_some()) {
             return Ok(());
         }
-        let has_run = |state: &&GroupState| state.snapshot.as_ref().is_none_or(|at| at.meta.pos != state.last);
-        let is_own = |state: &&GroupState| state.bootstrap.epoch == FIRST_EPOCH || has_run(state);
-        let groups =
-            Vec::from_iter(self.exports.keys().filter_map(|group| self.live(*group)).filter(is_own).map(|s| s.group));
+        let groups = Vec::from_iter(
+            self.exports.keys().filter_map(|group| self.live(*group)).filter(|s| is_used(s)).map(|s| s.group),
+        );
         if groups.is_empty() { Ok(()) } else { Err(BackupError::ForeignDirectory(groups)) }
     }
 
@@ -131,8 +138,8 @@ impl Overlap<'_> {
         groups.iter().all(|group| self.exports.get(group).is_some_and(has_descriptor))
     }
 
-    /// Refuses exports that hold the same keys, and returns their descriptors.
-    fn check_descriptors(&self) -> Result<Vec<(GroupId, RangeDescriptor)>, BackupError> {
+    /// Refuses exports that hold the same keys, and returns the gaps between them.
+    fn check_descriptors(&self) -> Result<Vec<OwnershipFault>, BackupError> {
         let mut ranges = Vec::new();
         for (&group, export) in &self.exports {
             let descriptor =
@@ -140,8 +147,8 @@ impl Overlap<'_> {
             ranges.extend(descriptor.map(|descriptor| (group, descriptor)));
         }
         let faults = ownership_faults(ranges.iter().map(|(group, descriptor)| (*group, descriptor)));
-        let overlap = faults.into_iter().find(|fault| !fault.owners.is_empty());
-        overlap.map_or(Ok(ranges), |fault| Err(BackupError::KeyOwnership(fault.to_string())))
+        let overlap = faults.iter().find(|fault| !fault.owners.is_empty()).map(ToString::to_string);
+        overlap.map_or(Ok(faults), |fault| Err(BackupError::KeyOwnership(fault)))
     }
 
     /// Refuses the ranges of the range store. Their exports may lack keys that they have.
@@ -323,6 +330,11 @@ impl Overlap<'_> {
     }
 }
 
+/// Whether a replica is more than an import that has never run.
+fn is_used(state: &GroupState) -> bool {
+    state.bootstrap.epoch == FIRST_EPOCH || state.snapshot.as_ref().is_none_or(|at| at.meta.pos != state.last)
+}
+
 /// Lists the replicas that the running cluster must check. A timeline does that for the restore of a whole cluster.
 pub(super) fn record_unchecked(
     file: &PeerFile,
@@ -349,7 +361,7 @@ pub(super) fn record_unchecked(
     SOURCES.write(file, &sources)?;
     let mut timelines = SOURCE_TIMELINES.read(file)?;
     timelines.retain(|(group, _)| !all.contains(group));
-    timelines.extend(SourceTimeline::of(manifest, all.iter().copied()));
+    timelines.extend(SourceTimeline::of(manifest, &all));
     SOURCE_TIMELINES.write(file, &timelines)?;
     let joins_others =
         options.groups.is_some() || matches!(options.placement, RestorePlacement::Onto(_)) || is_in_cluster;

@@ -444,6 +444,7 @@ impl Restore<'_> {
                 overlap.check_foreign()?;
             }
             overlap.check_exports()?;
+            overlap.check_kept_timeline(&peers)?;
             overlap.check_removals(leftovers.iter().filter(|state| removed.binary_search(&state.group).is_ok()))?;
         } else {
             unrestored = unrestored::read(&file)?;

@@ -440,7 +440,7 @@ fn a_host_that_is_restored_alone_serves_nothing_and_stops_no_other() {
 }
 
 #[test]
-fn a_majority_of_a_restore_waits_while_the_cluster_serves_on_as_many_other_hosts() {
+fn a_majority_of_a_restore_waits_while_the_cluster_serves_on_other_hosts() {
     for is_empty in [true, false] {
         let (mut hosts, dir) = start(6, &[1, 2, 3]);
         create(&hosts, OTHER, &[4, 5, 6]);
@@ -451,11 +451,15 @@ fn a_majority_of_a_restore_waits_while_the_cluster_serves_on_as_many_other_hosts
         open(&mut hosts, &[1, 2]);
         wait_for("all statements", || [1, 2].iter().all(|id| status(&hosts, *id).refused.len() == 4));
         hosts.network().intercept(|_, _, _| false);
-        problem(&hosts, 1, Waiting, "its cluster serves on at least as many hosts");
+        problem(&hosts, 1, Waiting, "its cluster serves on hosts outside the restore");
         (0..5).for_each(|_| assert_serves_nothing(&hosts, 1, G));
         assert_eq!((agreed(&hosts, &[4, 5, 6]), hosts.put::<Sum>(4, OTHER, 7)), (TimelineId::ZERO, 7));
 
-        (3..=6).for_each(|id| hosts.abort(id));
+        (3..=5).for_each(|id| hosts.abort(id));
+        if is_empty {
+            (0..16).for_each(|_| assert_serves_nothing(&hosts, 1, G));
+            hosts.abort(6);
+        }
         assert_eq!(hosts.put::<Sum>(1, G, 1), 2);
     }
 }

@@ -172,7 +172,14 @@ impl Context {
             let outcome = backup.restore(&disk, &log, &options);
             self.say(format!("host {id}: the restore of {} in place gave {outcome:?}", backup.dir.display()));
             if !matches!(outcome, Ok(()) | Err(BackupError::NothingToRestore(_))) {
-                if self.has(Feature::Catalog) && !matches!(outcome, Err(BackupError::SplitOffSkipped(_))) {
+                if self.has(Feature::Catalog)
+                    && !matches!(
+                        outcome,
+                        Err(BackupError::SplitOffSkipped(_)
+                            | BackupError::PartialRanges(_)
+                            | BackupError::OtherTimeline(_))
+                    )
+                {
                     return Err(format!("host {id} refuses the restore of its cluster: {outcome:?}").into());
                 }
                 is_refused = true;

@@ -104,6 +104,14 @@ impl Timeline {
         self.successor.is_none() && self.record.as_ref().is_some_and(|record| record.plan.digest == plan.digest)
     }
 
+    /// Whether a stopped host was last restored from this backup, or is on a timeline that `has_taken_it`.
+    pub fn continues(&self, backup: u64, has_taken_it: impl Fn(TimelineId) -> bool) -> bool {
+        match &self.record {
+            Some(record) => record.plan.backup == backup || record.timeline().is_some_and(has_taken_it),
+            None => has_taken_it(TimelineId::ZERO),
+        }
+    }
+
     /// Records a restore in the store of a stopped host. Unless it `starts_timeline`, the host serves on timeline zero.
     /// If the store has belonged to the cluster, [bind](Self::bind) it first.
     ///

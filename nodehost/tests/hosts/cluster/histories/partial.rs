@@ -189,3 +189,21 @@ fn an_empty_replica_does_not_carry_out_the_order_of_a_deleted_one() {
     assert_eq!(outcome(&recover_without(&hosts, &[]), CHILD), Some(MayHaveLostWrites));
     assert_eq!(hosts.put::<Counters>(hosts.leader(CHILD), CHILD, 70), 2);
 }
+
+#[test]
+fn a_replica_that_has_missed_a_restore_is_not_kept_by_a_later_one() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    hosts.create(OTHER, "m", &[1, 2]).unwrap();
+    hosts.read::<Counters>(3, G);
+    let whole = back_up(&hosts);
+    hosts.close_all();
+    [1, 2].into_iter().for_each(|id| drop(restore_in_place(&hosts, id, &whole).unwrap()));
+    [1, 2].into_iter().for_each(|id| hosts.open(id));
+    hosts.read::<Counters>(2, G);
+    stop(&hosts, 2, G);
+    let partial = back_up_without(&hosts, G);
+    hosts.close_all();
+    let refusal = restore_in_place(&hosts, 3, &partial).unwrap_err();
+    assert!(matches!(&refusal, BackupError::OtherTimeline(groups) if groups[..] == [G]), "{refusal}");
+    [1, 2, 1].into_iter().for_each(|id| drop(restore_in_place(&hosts, id, &partial).unwrap()));
+}

@@ -242,3 +242,23 @@ fn a_gone_group_whose_ancestry_is_forgotten_keeps_its_keys_from_an_offline_resto
         strays.is_ok_and(|report| report.remaining.iter().any(|stray| stray.reason == StrayReason::RestoreRefused))
     });
 }
+
+#[test]
+fn a_parent_from_the_present_timeline_ends_a_gone_grandchild_that_came_from_another() {
+    let mut hosts = start_on(4, &[4]);
+    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
+    let whole = back_up(&hosts);
+    split_on(&hosts, 4, G, CHILD, 30);
+    split_on(&hosts, 4, CHILD, THIRD, 40);
+    let abandoned = back_up(&hosts);
+    roll_back(&mut hosts, &whole, false);
+    split_on(&hosts, 4, G, CHILD, 80);
+    let present = back_up(&hosts);
+    [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
+    restore(&hosts, 4, &abandoned, &[THIRD]).unwrap();
+    await_reports(&hosts);
+    let _wrong = misdirect(&mut hosts, &[4]);
+    restore(&hosts, 1, &present, &[G]).unwrap();
+    hosts.restart(4);
+    wait_for("the grandchild to stop", || hosts[4].stopped_groups().contains(&THIRD));
+}
