@@ -164,8 +164,12 @@ impl From<&Frame> for Change {
 }
 
 /// The number of entries that an update appends.
+#[inline]
 pub(crate) fn entries(u: &Update) -> u32 {
-    u.runs.iter().map(|run| run.count() as u32).sum()
+    match &u.runs[..] {
+        [run] => run.count() as u32,
+        runs => runs.iter().map(|run| run.count() as u32).sum(),
+    }
 }
 
 /// A frame of the active segment, chained to the group's frame before it.

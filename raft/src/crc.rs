@@ -65,12 +65,21 @@ fn short_through(first: &[u8], then: [&[u8]; 2]) -> (u32, u32) {
 #[inline]
 fn short(sum: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64};
-    let mut state = u64::from(!sum);
-    let (words, mut rest) = bytes.as_chunks::<8>();
-    for word in words {
-        state = _mm_crc32_u64(state, u64::from_le_bytes(*word));
+    let word = |state, word: &[u8; 8]| _mm_crc32_u64(state, u64::from_le_bytes(*word));
+    let (mut state, mut rest) = (u64::from(!sum), bytes);
+    // Pieces of fixed sizes need no loop over their words, which would take more instructions than the sum.
+    while let Some((piece, after)) = rest.split_first_chunk::<64>() {
+        (state, rest) = (piece.as_chunks().0.iter().fold(state, word), after);
+    }
+    for piece_bytes in [32, 16, 8] {
+        if let Some((piece, after)) = rest.split_at_checked(piece_bytes) {
+            (state, rest) = (piece.as_chunks().0.iter().fold(state, word), after);
+        }
     }
     let mut state = state as u32;
+    if rest.is_empty() {
+        return !state;
+    }
     if let Some((half, after)) = rest.split_first_chunk::<4>() {
         state = _mm_crc32_u32(state, u32::from_le_bytes(*half));
         rest = after;

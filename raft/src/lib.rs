@@ -18,6 +18,7 @@ pub mod crc;
 mod identity;
 pub mod ids;
 mod ids_serde;
+pub mod in_place;
 pub mod lazy_box;
 pub mod membership;
 pub mod message;

@@ -71,20 +71,20 @@ pub struct Completion<T> {
 }
 
 impl<T: Send + 'static> Completion<T> {
-    /// Creates a completion. Slots are created on first use, so adding a request to a chunk takes no lock here.
+    /// Creates a completion. Slots after the first are created on use, so adding a request to a chunk takes no lock here.
     pub fn new() -> Arc<Self> {
         Self::measured(None)
     }
 
     /// Like [`Completion::new`], for requests that may count in the host's metrics.
     pub fn measured(measured: Option<Measured>) -> Arc<Self> {
-        let inner = Mutex::new(Slots { slots: SmallVec::new(), blocked: 0 });
+        let inner = Mutex::new(Slots { slots: SmallVec::from_buf([Slot::Waiting(None)]), blocked: 0 });
         Arc::new(Self { inner, ready: Condvar::new(), measured })
     }
 
     /// Resolves consecutive slots, starting at `first`, under one lock. Resolved slots keep their outcome.
     pub fn complete(&self, first: u32, results: impl ExactSizeIterator<Item = Result<T, RequestError>>) {
-        let mut wakers: SmallVec<[Waker; 2]> = SmallVec::new();
+        let (mut first_waker, mut wakers) = (None, Vec::new());
         let before = plant::is("waiters-counted-too-early").then(|| self.inner.lock().blocked > 0);
         let blocked = {
             let mut inner = self.inner.lock();
@@ -94,7 +94,10 @@ impl<T: Send + 'static> Completion<T> {
                 }
                 if let Slot::Waiting(waker) = slot {
                     if let Some(waker) = waker.take().filter(|_| !plant::is("waker-forgotten")) {
-                        wakers.push(waker);
+                        match first_waker {
+                            None => first_waker = Some(waker),
+                            Some(_) => wakers.push(waker),
+                        }
                     }
                     if let (Err(error), Some(measured)) = (&result, &self.measured) {
                         measured.failures.add(error, 1);
@@ -107,10 +110,9 @@ impl<T: Send + 'static> Completion<T> {
         if blocked {
             self.ready.notify_all();
         }
-        for waker in wakers {
-            if catch_unwind(AssertUnwindSafe(|| waker.wake())).is_err() {
-                tracing::error!("a request's waker panicked; its task may not be polled again");
-            }
+        first_waker.into_iter().for_each(wake);
+        if !wakers.is_empty() {
+            wakers.into_iter().for_each(wake);
         }
     }
 
@@ -190,6 +192,12 @@ impl<T> Completion<T> {
 impl<T> fmt::Debug for Completion<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Completion").field("slots", &self.inner.lock().slots.len()).finish()
+    }
+}
+
+fn wake(waker: Waker) {
+    if catch_unwind(AssertUnwindSafe(|| waker.wake())).is_err() {
+        tracing::error!("a request's waker panicked; its task may not be polled again");
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 impl ApplyWorker {
     /// Applies the control entry in `run`. Returns the item that continues it.
+    #[inline(never)]
     pub(super) fn apply_control(
         &self,
         shared: &Arc<GroupShared>,

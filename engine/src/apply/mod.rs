@@ -18,7 +18,7 @@ use crate::events::ReplicaEvent;
 use crate::group::snapshot::{NotSaved, SaveTask};
 use crate::group::{GroupShared, reason};
 use crate::mailbox::apply_queue::{ApplyQueue, Next, ReplicaKey};
-use crate::mailbox::{ApplyItem, ApplyItems, Command, Recovery, Waiter};
+use crate::mailbox::{ApplyItem, ApplyItems, ApplyTask, Command, Recovery, Waiter};
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::save::content_of;
 use crate::state::HostShared;
@@ -31,7 +31,6 @@ use longboat_rsm::measure::Measured;
 use longboat_rsm::snapshot::{Content, Prepared, SavedSnapshot, SnapshotHeader};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, TimeSlice, panic_text};
 use parking_lot::MutexGuard;
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -69,6 +68,8 @@ type Locked<'a> = Option<MutexGuard<'a, Box<dyn DynMachine>>>;
 /// What an item has done.
 #[derive(Default)]
 struct Outcome {
+    /// Another item has taken its place.
+    continues: bool,
     starts_job: bool,
     reads_answered: u64,
 }
@@ -115,29 +116,24 @@ impl ApplyWorker {
 
     /// Runs one group's items. A panic affects only that group.
     fn run(&self, shared: &Arc<GroupShared>, items: &mut ApplyItems, round: &mut Round) {
-        let run = || {
-            self.run_items(shared, items, round);
-            items.clear();
-        };
+        let run = || self.run_items(shared, items, round);
         if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(run)) {
             shared.machine_failed(format!("invariant violation in an apply task: {}", panic_text(&*panic)));
         }
     }
 
-    /// Leaves only a finished item in `task`.
-    fn run_items(&self, shared: &Arc<GroupShared>, task: &mut ApplyItems, round: &mut Round) {
-        // Items are large, and most tasks have one. So the current one stays in the task, and only later ones are queued.
-        let mut items = if task.len() > 1 { task.drain(1..).collect() } else { VecDeque::new() };
-        let Some(item) = task.first_mut() else { return };
-        let (machine, start) = (&shared.machine, round.now);
-        let mut guard = Some(machine.lock());
-        loop {
+    /// Runs the items where they are, since they are large, until all are finished or parked.
+    fn run_items(&self, shared: &Arc<GroupShared>, items: &mut ApplyItems, round: &mut Round) {
+        let (machine, start, mut guard) = (&shared.machine, round.now, None);
+        while let Some(mut item) = items.front_mut() {
+            if guard.is_none() {
+                guard = Some(machine.lock());
+            }
             let failed = shared.refusal().or_else(|| state_lost(shared, item));
             if needs_no_views(shared, item, failed.is_none()) {
-                items.push_front(take_item(item));
-                let Some(back) = self.queue().wait_for_views(shared, items) else { return };
-                items = back;
-                *item = items.pop_front().expect("the item was put back");
+                let Some(back) = self.queue().wait_for_views(shared, items.take()) else { return };
+                *items = back.into();
+                item = items.front_mut().expect("the item was put back");
             }
             let applied = shared.published.applied.load(Ordering::Relaxed);
             let applies = matches!(item, ApplyItem::Run(..) | ApplyItem::Resume(_));
@@ -146,7 +142,10 @@ impl ApplyWorker {
             if item.is_lookup() {
                 self.host.stalls.watch_lookups();
             }
-            let outcome = self.run_item(shared, &mut guard, item, failed, &mut items);
+            let outcome = self.run_item(shared, &mut guard, item, failed);
+            if !outcome.continues {
+                items.drop_front();
+            }
             let began = std::mem::replace(&mut round.now, self.host.clock.now());
             let (operation, requests) = if applies {
                 let entries = shared.published.applied.load(Ordering::Relaxed) - applied;
@@ -163,22 +162,17 @@ impl ApplyWorker {
                 shared.backlog.finish(requests);
             }
             if outcome.starts_job {
-                let Some(back) = self.queue().wait_for_job(shared, items) else { return };
-                items = back;
+                let Some(back) = self.queue().wait_for_job(shared, items.take()) else { return };
+                *items = back.into();
             }
             if round.preempts(start) {
-                let Some(back) = self.queue().preempt(self.runner, shared, items) else { return };
-                items = back;
-            }
-            let Some(next) = items.pop_front() else { return };
-            *item = next;
-            if guard.is_none() {
-                guard = Some(machine.lock());
+                let Some(back) = self.queue().preempt(self.runner, shared, items.take()) else { return };
+                *items = back.into();
             }
         }
     }
 
-    /// Runs one item, or a slice of it. What is left of it goes to the front of `items`.
+    /// Runs one item, or a slice of it. What is left of it takes its place.
     #[inline]
     fn run_item(
         &self,
@@ -186,7 +180,6 @@ impl ApplyWorker {
         guard: &mut Locked<'_>,
         item: &mut ApplyItem,
         failed: Option<RequestError>,
-        items: &mut VecDeque<ApplyItem>,
     ) -> Outcome {
         let locked = &mut ***guard.as_mut().expect("the state machine is locked between jobs");
         let rest = match item {
@@ -196,19 +189,9 @@ impl ApplyWorker {
             ApplyItem::Run(run, waiter) => {
                 self.apply(shared, locked, (run, waiter.as_ref(), run.first().prev()), failed)
             }
-            ApplyItem::Resume(part) => {
-                let rest = self.apply(shared, locked, (&part.0, part.1.as_ref(), part.2), failed);
-                if !matches!(rest, Some(ApplyItem::Defer(_))) {
-                    self.snapshots.end_deferral(shared);
-                }
-                rest
-            }
-            _ => return self.consume_item(shared, guard, take_item(item), failed, items),
+            _ => return self.consume_item(shared, guard, item, failed),
         };
-        if let Some(rest) = rest {
-            items.push_front(rest);
-        }
-        Outcome::default()
+        Outcome { continues: rest.map(|rest| *item = rest).is_some(), ..Outcome::default() }
     }
 
     /// The part of [`Self::run_item`] for the items that are passed on.
@@ -217,14 +200,20 @@ impl ApplyWorker {
         &self,
         shared: &Arc<GroupShared>,
         guard: &mut Locked<'_>,
-        item: ApplyItem,
+        item: &mut ApplyItem,
         failed: Option<RequestError>,
-        items: &mut VecDeque<ApplyItem>,
     ) -> Outcome {
         let locked = &mut ***guard.as_mut().expect("the state machine is locked between jobs");
         let (mut rest, mut reads_answered) = (None, 0);
-        let starts_job = match item {
-            ApplyItem::Run(..) | ApplyItem::Resume(_) => unreachable!("runs are applied in place"),
+        let starts_job = match take_item(item) {
+            ApplyItem::Run(..) => unreachable!("runs are applied in place"),
+            ApplyItem::Resume(part) => {
+                rest = self.apply(shared, locked, (&part.0, part.1.as_ref(), part.2), failed);
+                if !matches!(rest, Some(ApplyItem::Defer(_))) {
+                    self.snapshots.end_deferral(shared);
+                }
+                false
+            }
             ApplyItem::Defer(deferred) => {
                 let (part, reason) = *deferred;
                 (*guard, rest) = (None, Some(ApplyItem::Resume(Box::new(part))));
@@ -290,10 +279,7 @@ impl ApplyWorker {
                 false
             }
         };
-        if let Some(rest) = rest {
-            items.push_front(rest);
-        }
-        Outcome { starts_job, reads_answered }
+        Outcome { continues: rest.map(|rest| *item = rest).is_some(), starts_job, reads_answered }
     }
 
     /// Whether the state machine has all that the snapshot has. One that has lost its state needs any snapshot.
@@ -303,6 +289,7 @@ impl ApplyWorker {
 
     /// Streams a view to a follower, if the state machine is ready and not already streaming. Otherwise the ticket is
     /// dropped, which reports the failure.
+    #[inline(never)]
     fn stream(
         &self,
         shared: &Arc<GroupShared>,
@@ -340,6 +327,7 @@ impl ApplyWorker {
 
     /// Starts a save. Returns whether the group must wait for it, because its state machine cannot apply while it is
     /// saved.
+    #[inline(never)]
     fn save(
         &self,
         shared: &Arc<GroupShared>,
@@ -399,6 +387,7 @@ impl ApplyWorker {
     }
 
     /// Applies one slice of the entries of `run` that follow `after`. Returns the item that continues it.
+    #[inline(always)]
     fn apply(
         &self,
         shared: &Arc<GroupShared>,
@@ -440,17 +429,32 @@ impl ApplyWorker {
                 return Some(ApplyItem::Resume(Box::new((run.clone(), waiter.cloned(), last))));
             }
             Ok(Ok(last)) => shared.check_snapshot_due(last),
-            Ok(Err(MachineError::RecoveryDeferred(reason))) if shared.machine.kind() == MachineKind::OnDisk => {
+            Ok(Err(error)) => return self.not_applied(shared, (run, waiter, after), error),
+            Err(panic) => self.apply_failed(shared, &panic_text(&*panic), waiter, run),
+        }
+        None
+    }
+
+    /// Handles the state machine's error. Returns the item that tries again.
+    #[cold]
+    #[inline(never)]
+    fn not_applied(
+        &self,
+        shared: &Arc<GroupShared>,
+        (run, waiter, after): (&Run, Option<&Waiter>, Index),
+        error: MachineError,
+    ) -> Option<ApplyItem> {
+        match error {
+            MachineError::RecoveryDeferred(reason) if shared.machine.kind() == MachineKind::OnDisk => {
                 return Some(ApplyItem::Defer(Box::new(((run.clone(), waiter.cloned(), after), reason))));
             }
-            Ok(Err(MachineError::StateObsolete(reason))) if shared.machine.kind() == MachineKind::OnDisk => {
+            MachineError::StateObsolete(reason) if shared.machine.kind() == MachineKind::OnDisk => {
                 tracing::info!(group = %shared.group, replica = %shared.replica, reason, "obsolete state; requesting a snapshot");
                 fail_waiter(waiter, run.count() as u32, &RequestError::StateLost);
                 shared.machine.set_lost(true);
                 shared.command(Command::Recovered(Arc::clone(shared), after, Recovery::Lost));
             }
-            Ok(Err(error)) => self.apply_failed(shared, &error.to_string(), waiter, run),
-            Err(panic) => self.apply_failed(shared, &panic_text(&*panic), waiter, run),
+            error => self.apply_failed(shared, &error.to_string(), waiter, run),
         }
         None
     }
@@ -484,8 +488,8 @@ fn needs_no_views(shared: &GroupShared, item: &ApplyItem, sound: bool) -> bool {
 
 /// The error for any item but a recovery while the state is lost.
 fn state_lost(shared: &GroupShared, item: &ApplyItem) -> Option<RequestError> {
-    let recovers = matches!(item, ApplyItem::Recover(_) | ApplyItem::Close);
-    (shared.machine.is_lost() && !recovers).then_some(RequestError::StateLost)
+    let recovers = || matches!(item, ApplyItem::Recover(_) | ApplyItem::Close);
+    if shared.machine.is_lost() && !recovers() { Some(RequestError::StateLost) } else { None }
 }
 
 /// A committed entry that was not applied here may be applied elsewhere, and the error must allow for that.
@@ -561,10 +565,10 @@ impl Worker for ApplyWorker {
         let mut before: Option<Arc<GroupShared>> = None;
         // Bounded, because the thread may also have sockets to poll and groups to step.
         while !round.is_over()
-            && let Next::Task(mut task) = inbox.next(self.runner)
+            && let Next::Task(ApplyTask { shared, ref mut items }) = inbox.next(self.runner)
         {
-            self.run(&task.shared, &mut task.items, &mut round);
-            before = Some(task.shared);
+            self.run(&shared, items, &mut round);
+            before = Some(shared);
         }
         match inbox.queue.next_preempted(self.runner) {
             Next::Nothing => return Work { did: any, again: round.is_over(), next: None },

@@ -59,6 +59,7 @@ impl GroupShared {
     ///
     /// # Errors
     /// If the replica is closed, or its host has failed or is closing.
+    #[inline]
     pub fn check_open(&self) -> Result<(), RequestError> {
         if let Some(error) = self.refusal() {
             return Err(error);
@@ -193,6 +194,7 @@ impl GroupShared {
     }
 
     /// Checks the host's memory and disk budgets.
+    #[inline]
     pub(crate) fn check_takes_commands(&self) -> Result<(), RequestError> {
         if self.host.is_out_of_memory() {
             return Err(RequestError::Busy);
@@ -201,6 +203,7 @@ impl GroupShared {
     }
 
     /// Refuses commands and reads while the replica is overloaded. Administrative requests are exempt.
+    #[inline]
     pub(crate) fn admit(&self, requests: usize) -> Result<(), RequestError> {
         if self.backlog.admit(requests) { Ok(()) } else { Err(RequestError::Busy) }
     }
@@ -243,6 +246,7 @@ impl GroupShared {
     }
 
     /// Checks that the queue and the host's memory budget have room for commands.
+    #[inline]
     pub(crate) fn check_capacity(&self, inbox: &Inbox, entries: usize) -> Result<(), RequestError> {
         self.check_queue_limits(inbox, entries)?;
         if self.host.budgets.memory().refuses_queueing(inbox.bytes, || self.leader().is_some()) {
@@ -253,6 +257,7 @@ impl GroupShared {
         Ok(())
     }
 
+    #[inline]
     fn check_queue_limits(&self, inbox: &Inbox, entries: usize) -> Result<(), RequestError> {
         let config = &self.host.config;
         if entries > config.queue_entries_max {
@@ -336,6 +341,7 @@ impl GroupShared {
     }
 
     /// Reserves space in the open chunk for the rest of the batch, up to the chunk's limit.
+    #[inline]
     fn expect_more(&self, inbox: &mut Inbox, commands: usize) {
         if commands > 0
             && let Some(chunk) = inbox.chunks.last_mut()
@@ -360,6 +366,7 @@ impl GroupShared {
         });
     }
 
+    #[inline]
     pub(crate) fn mark(&self, inbox: &Inbox) -> Mark {
         Mark {
             chunks: inbox.chunks.len(),

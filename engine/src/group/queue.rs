@@ -46,7 +46,10 @@ impl Deadlines {
     /// The earliest deadline that has not passed; `Time(u64::MAX)` when all have.
     #[inline]
     pub fn earliest(&self) -> Time {
-        self.from.iter().map(|d| d.1).min().unwrap_or(NEVER)
+        match self.from[..] {
+            [(_, at)] => at,
+            _ => self.from.iter().map(|d| d.1).min().unwrap_or(NEVER),
+        }
     }
 
     /// Whether some deadline is later than `now`.
@@ -101,7 +104,19 @@ pub struct Chunk {
 }
 
 impl Chunk {
+    /// Moves the proposals to a new chunk, and leaves this one empty.
+    pub(crate) fn take(&mut self) -> Self {
+        Self {
+            builder: std::mem::take(&mut self.builder),
+            completion: Arc::clone(&self.completion),
+            deadlines: std::mem::take(&mut self.deadlines),
+            charge: std::mem::replace(&mut self.charge, QueueCharge::NONE),
+            ..*self
+        }
+    }
+
     /// Charges the host for a chunk that a client has added to.
+    #[inline]
     pub(crate) fn charge_growth(&mut self, memory: &LogMemory) {
         self.charge.raise(memory, self.builder.encoded_len(), UNCHARGED_BYTES_MAX);
     }

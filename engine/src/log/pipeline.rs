@@ -18,11 +18,16 @@ use crate::state::HostShared;
 use crate::state::flow::budgets::Budgets;
 use crate::state::registry::Settled;
 use crate::util::SlotRef;
-use longboat_logdb::{GroupState, Update};
-use longboat_raft::{GroupId, History, HostId, Index, LogPos, Message, PersistToken, ReplicaId, SnapshotMeta};
+use longboat_logdb::{GroupState, Record, Update};
+use longboat_raft::in_place::push_with;
+use longboat_raft::run::encoded_len;
+use longboat_raft::{GroupId, History, HostId, Index, LogPos, Message, Persist, PersistToken, ReplicaId, SnapshotMeta};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+
+/// About what an update takes in the journal besides its runs.
+const UPDATE_BYTES: u64 = 64;
 
 /// The batches of one step worker.
 pub(crate) struct WritePipeline {
@@ -82,8 +87,23 @@ impl WritePipeline {
     }
 
     pub(crate) fn push(&mut self, update: Update) {
-        self.open.bytes += 64 + update.runs.iter().map(|r| r.encoded_len() as u64).sum::<u64>();
+        self.open.bytes += UPDATE_BYTES + encoded_len(&update.runs) as u64;
         self.updates.push(update);
+    }
+
+    /// Adds the update for a core's writes, and takes their runs.
+    #[inline]
+    pub(crate) fn push_writes(&mut self, group: GroupId, writes: &mut Persist, record: Option<Box<Record>>) {
+        let Persist { hard_state, cut_tail, ref mut runs, .. } = *writes;
+        self.open.bytes += UPDATE_BYTES + encoded_len(runs) as u64;
+        push_with(&mut self.updates, || Update {
+            group,
+            hard_state,
+            cut_tail,
+            runs: std::mem::take(runs),
+            compact_to: None,
+            record,
+        });
     }
 
     pub(crate) fn push_token(&mut self, at: SlotRef, token: PersistToken) {

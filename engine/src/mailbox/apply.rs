@@ -58,6 +58,7 @@ impl ApplyInbox {
         self.queue.rest(runner)
     }
 
+    #[inline(always)]
     pub(crate) fn next(&self, runner: u64) -> Next {
         self.queue.next(runner)
     }

@@ -214,25 +214,27 @@ impl ApplyQueue {
     }
 
     /// Finishes the previous task and takes the next.
+    #[inline(always)]
     pub(crate) fn next(&self, runner: u64) -> Next {
         let mut queue = self.0.lock();
         if queue.owner != runner && !plant::is("replaced-runner-goes-on") {
             return Next::Replaced;
         }
         queue.progress += u64::from(queue.current.is_some());
-        while let Some(mut task) = queue.tasks.pop_front() {
+        while let Some(task) = queue.tasks.front() {
             let who = ReplicaKey::of(&task.shared);
             if let Some(at) = queue.busy_at(who)
                 && !plant::is("task-during-recover")
             {
-                queue.busy[at].waiting.extend(task.items.drain(..));
+                let task = queue.tasks.pop_front().expect("the queue is not empty");
+                queue.busy[at].waiting.extend(task.items);
                 continue;
             }
-            ApplyTask::prefetch(&queue.tasks);
+            let has_lookup = task.items.iter().any(ApplyItem::is_lookup);
             queue.begun += 1;
-            queue.current = Some(who);
-            queue.has_lookup = task.items.iter().any(ApplyItem::is_lookup);
-            return Next::Task(task);
+            (queue.current, queue.has_lookup) = (Some(who), has_lookup);
+            ApplyTask::prefetch(&queue.tasks);
+            return queue.tasks.pop_front().map_or(Next::Nothing, Next::Task);
         }
         queue.current = None;
         queue.progress += 1;
@@ -254,7 +256,7 @@ impl ApplyQueue {
         queue.tasks.retain_mut(|task| {
             let is_own = Arc::ptr_eq(&task.shared, shared);
             if is_own {
-                items.extend(task.items.drain(..));
+                items.extend(std::mem::take(&mut task.items));
             }
             !is_own
         });

@@ -13,17 +13,20 @@ use crate::state::peers::leadership::DrainSurvey;
 use crate::state::registry::splits::{SplitOutcome, SplitTask};
 use crate::state::snapshots::send_permits::SendTicket;
 use crate::status::{GroupSummary, ReplicaStatus};
+use crate::util::ShortQueue;
 use bytes::Bytes;
-use longboat_raft::prefetch::prefetch;
+use longboat_raft::prefetch::{prefetch, prefetch_range};
 use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Term};
 use longboat_rsm::measure::Measured;
 use longboat_rsm::{AnyCompletion, AnyReads};
 use longboat_transport::Lane;
 use longboat_transport::wire::{OriginNotice, QuiescedGroup, QuiescedSum, ReadCheck, Side, StoppedReplica};
-use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+
+/// About the size of a completion with one small result.
+const COMPLETION_BYTES: usize = 128;
 
 /// Infrequent work for a step worker. Commands carry the replica's handle, so they never reach a later incarnation.
 pub enum Command {
@@ -192,27 +195,30 @@ pub struct ApplyTask {
 }
 
 impl ApplyTask {
-    /// Prefetches for the tasks that follow the current one: the group of a later one, and the state machine of the next.
+    /// Prefetches for the tasks that follow the first one: the group of a later one, and the state machine of the next.
+    #[inline]
     pub(crate) fn prefetch(upcoming: &VecDeque<Self>) {
-        if let Some(later) = upcoming.get(3) {
+        if let Some(later) = upcoming.get(4) {
             prefetch(&*later.shared);
-            match later.items.first() {
+            match later.items.front() {
                 Some(ApplyItem::Run(run, waiter)) => {
                     run.prefetch();
-                    waiter.iter().for_each(|waiter| prefetch(&*waiter.results));
+                    waiter
+                        .iter()
+                        .for_each(|waiter| prefetch_range(Arc::as_ptr(&waiter.results).addr(), COMPLETION_BYTES));
                 }
                 Some(ApplyItem::Reads(_, reads)) => prefetch(&**reads),
                 _ => {}
             }
         }
-        if let Some(next) = upcoming.front() {
+        if let Some(next) = upcoming.get(1) {
             next.shared.machine.prefetch();
         }
     }
 }
 
 /// The items of a task. Most tasks have one.
-pub type ApplyItems = SmallVec<[ApplyItem; 1]>;
+pub type ApplyItems = ShortQueue<ApplyItem>;
 
 /// A run, its waiter, and the index through which it is applied.
 pub type RunPart = (Run, Option<Waiter>, Index);

@@ -9,6 +9,7 @@ use crate::util::NEVER;
 use ahash::AHashMap;
 use longboat_raft::{Body, GroupId, History, Index, Message, ReplicaId, Term, Time};
 use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
 
 /// The delay of a single commit index, what each further one adds to it, and its bound.
 pub(super) const DELAY_NANOS_MIN: u64 = 2_000_000;
@@ -57,14 +58,19 @@ impl CommitQueue {
     }
 
     /// Queues `commit`. If its group has one already, takes its place and returns it.
+    #[inline(always)]
     pub(super) fn insert(&mut self, commit: Commit) -> Option<Commit> {
-        let position = *self.positions.entry(commit.group).or_insert_with(|| {
-            self.queue.push_back((NEVER, None));
-            self.popped + self.queue.len() - 1
-        });
-        self.queue[position - self.popped].1.replace(commit)
+        match self.positions.entry(commit.group) {
+            Entry::Occupied(position) => self.queue[position.get() - self.popped].1.replace(commit),
+            Entry::Vacant(position) => {
+                position.insert(self.popped + self.queue.len());
+                self.queue.push_back((NEVER, Some(commit)));
+                None
+            }
+        }
     }
 
+    #[inline(always)]
     pub(super) fn remove(&mut self, group: GroupId) -> Option<Commit> {
         let commit = self.queue[self.positions.remove(&group)? - self.popped].1.take();
         while self.queue.front().is_some_and(|(_, commit)| commit.is_none()) {

@@ -3,6 +3,7 @@
 mod commit_queue;
 pub(crate) mod failure_detector;
 pub(crate) mod health;
+mod host_numbers;
 pub(crate) mod leadership;
 pub(crate) mod origin;
 pub(crate) mod outbound;

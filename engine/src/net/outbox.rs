@@ -8,6 +8,7 @@
 //! dropped too, and all are reported.
 
 use crate::net::commit_queue::{Commit, CommitQueue, DELAY_NANOS_MAX, DELAY_NANOS_MIN};
+use crate::net::host_numbers::HostNumbers;
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_raft::{
@@ -80,17 +81,20 @@ pub(crate) enum Unsent {
 }
 
 impl Unsent {
+    #[inline(always)]
     pub(crate) fn of(message: &Message) -> Option<Self> {
         match &message.body {
             Body::Append { prev, runs, .. } if !runs.is_empty() => {
                 Some(Self::Append { to: message.to, prev: prev.index })
             }
-            Body::Forward(run) => {
-                let (first_sequence, count) = (run.entries().next()?.sequence, run.count() as u32);
-                Some(Self::Forward(RefusedForward { first_sequence, count, reason: RefusedReason::NotLeader }))
-            }
+            Body::Forward(run) => Self::of_forward(run),
             _ => None,
         }
+    }
+
+    fn of_forward(run: &Run) -> Option<Self> {
+        let (first_sequence, count) = (run.entries().next()?.sequence, run.count() as u32);
+        Some(Self::Forward(RefusedForward { first_sequence, count, reason: RefusedReason::NotLeader }))
     }
 }
 
@@ -156,6 +160,7 @@ impl HostOut {
     }
 
     /// Accounts for a message with `commit`. Returns whether it has been queued instead, which needs it to be `is_bare`.
+    #[inline(always)]
     fn delays(&mut self, commit: Commit, is_bare: bool) -> bool {
         let awaited = self.awaited.get(&commit.group).copied();
         if awaited.is_some_and(|index| index <= commit.index) {
@@ -193,15 +198,20 @@ impl HostOut {
 /// Batches messages by host and lane. Hosts are flushed in order of first use.
 pub struct Outbox {
     hosts: Vec<HostOut>,
-    /// Their positions, sorted by host.
-    index: Vec<(HostId, usize)>,
+    /// Their positions.
+    numbers: HostNumbers,
     full: Vec<OutFrame>,
     commit_delay_nanos_max: u64,
 }
 
 impl Default for Outbox {
     fn default() -> Self {
-        Self { hosts: Vec::new(), index: Vec::new(), full: Vec::new(), commit_delay_nanos_max: DELAY_NANOS_MAX }
+        Self {
+            hosts: Vec::new(),
+            numbers: HostNumbers::default(),
+            full: Vec::new(),
+            commit_delay_nanos_max: DELAY_NANOS_MAX,
+        }
     }
 }
 
@@ -217,19 +227,19 @@ impl Outbox {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn host(&mut self, host: HostId) -> &mut HostOut {
-        let nth = self.index.binary_search_by_key(&host, |&(host, _)| host).unwrap_or_else(|nth| self.add(nth, host));
-        &mut self.hosts[self.index[nth].1]
+        let at = self.numbers.of(host);
+        if at == self.hosts.len() {
+            self.add(host);
+        }
+        &mut self.hosts[at]
     }
 
-    /// Adds a host at `nth` in the index, and returns that.
     #[cold]
     #[inline(never)]
-    fn add(&mut self, nth: usize, host: HostId) -> usize {
-        self.index.insert(nth, (host, self.hosts.len()));
+    fn add(&mut self, host: HostId) {
         self.hosts.push(HostOut::new(host));
-        nth
     }
 
     /// Adds a message for `host`.

@@ -6,6 +6,7 @@
 //!
 //! Invariant: an exchange is sent after the reads that carry its number have arrived.
 
+use crate::net::host_numbers::HostNumbers;
 use crate::net::outbox::Outbox;
 use crate::util::SlotRef;
 use longboat_raft::HostId;
@@ -21,14 +22,16 @@ pub(crate) struct ReadChecks {
     open: ReadCheck,
     /// The hosts that it goes to.
     due: Vec<HostId>,
-    /// The replicas that wait for each host, by ascending exchange number. Sorted by host.
-    waiting: Vec<(HostId, VecDeque<(u64, SlotRef)>)>,
+    /// The replicas that wait for each host, by ascending exchange number.
+    waiting: Vec<VecDeque<(u64, SlotRef)>>,
+    /// The hosts' positions there.
+    numbers: HostNumbers,
 }
 
 impl ReadChecks {
     pub(crate) fn new(incarnation: u64, worker: usize) -> Self {
         let open = ReadCheck { incarnation, worker: worker as u64, number: 1 };
-        Self { open, due: Vec::new(), waiting: Vec::new() }
+        Self { open, due: Vec::new(), waiting: Vec::new(), numbers: HostNumbers::default() }
     }
 
     /// The number of the exchange that reads join now.
@@ -39,8 +42,8 @@ impl ReadChecks {
     /// Includes `host` in that exchange, for the replica.
     #[inline]
     pub(crate) fn ask(&mut self, host: HostId, at: SlotRef) {
-        let nth = self.find(host).unwrap_or_else(|nth| self.add(nth, host));
-        let (_, waiting) = &mut self.waiting[nth];
+        let nth = self.position(host);
+        let waiting = &mut self.waiting[nth];
         if waiting.back().is_none_or(|&(number, _)| number != self.open.number) {
             self.due.push(host);
         }
@@ -61,26 +64,22 @@ impl ReadChecks {
     /// The next replica for which `host`'s reply to exchange `number` counts. It also counts for earlier exchanges.
     #[inline]
     pub(crate) fn next_answered(&mut self, host: HostId, number: u64) -> Option<SlotRef> {
-        let nth = self.find(host).ok().filter(|_| number < self.open.number)?;
-        let (_, waiting) = &mut self.waiting[nth];
-        waiting.front().filter(|&&(asked, _)| asked <= number)?;
+        let nth = self.position(host);
+        let waiting = &mut self.waiting[nth];
+        waiting.front().filter(|&&(asked, _)| asked <= number && number < self.open.number)?;
         waiting.pop_front().map(|(_, at)| at)
     }
 
-    /// Adds a host at `nth`, and returns that.
-    #[cold]
-    #[inline(never)]
-    fn add(&mut self, nth: usize, host: HostId) -> usize {
-        self.waiting.insert(nth, (host, VecDeque::new()));
+    #[inline]
+    fn position(&mut self, host: HostId) -> usize {
+        let nth = self.numbers.of(host);
+        if nth == self.waiting.len() {
+            self.waiting.push(VecDeque::new());
+        }
         nth
     }
 
-    #[inline]
-    fn find(&self, host: HostId) -> Result<usize, usize> {
-        self.waiting.binary_search_by_key(&host, |&(host, _)| host)
-    }
-
     pub(crate) fn shrink(&mut self) {
-        self.waiting.retain(|(_, waiting)| !waiting.is_empty());
+        self.waiting.iter_mut().for_each(VecDeque::shrink_to_fit);
     }
 }

@@ -10,7 +10,7 @@ use crate::group::queue::Inbox;
 use crate::group::snapshot::{SaveOutcome, SnapshotRequest};
 use crate::log::inbox::WriterInbox;
 use crate::log::pipeline::WritePipeline;
-use crate::mailbox::{ApplyItems, ApplyTask};
+use crate::mailbox::{ApplyItem, ApplyItems, ApplyTask};
 use crate::net::outbound::Outbound;
 use crate::net::read_checks::ReadChecks;
 use crate::replica::Replica;
@@ -18,6 +18,7 @@ use crate::replica::pending::PendingRequests;
 use crate::replica::tracker::Tracker;
 use crate::snapshot::SnapshotIo;
 use crate::util::SlotRef;
+use longboat_raft::in_place::push_with;
 use longboat_raft::lazy_box::BoxPool;
 use std::sync::Arc;
 
@@ -63,11 +64,13 @@ impl StepContext {
         Self { outbound, io, pipeline, apply, deferred: Vec::new(), spares: Spares::default() }
     }
 
-    /// Queues work for the replica's state machine.
+    /// Queues work for the replica's state machine. Consecutive items share a task.
     #[inline(always)]
-    pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, items: ApplyItems) {
-        if !items.is_empty() {
-            self.apply[shared.apply_worker()].push(ApplyTask { shared: Arc::clone(shared), items });
+    pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, item: ApplyItem) {
+        let tasks = &mut self.apply[shared.apply_worker()];
+        match tasks.last_mut().filter(|task| Arc::ptr_eq(&task.shared, shared)) {
+            Some(task) => task.items.push_back(item),
+            None => push_with(tasks, || ApplyTask { shared: Arc::clone(shared), items: ApplyItems::of(item) }),
         }
     }
 

@@ -50,7 +50,6 @@ use longboat_raft::lazy_box::LazyBox;
 use longboat_raft::prefetch::prefetch;
 use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Membership, Origin, Time};
 use longboat_rsm::RequestError;
-use smallvec::smallvec;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -138,7 +137,7 @@ impl Replica {
         cx.outbound.limit_commit_delay(self.heartbeat_nanos() / 2);
         if let Some(meta) = self.cold.get_mut().and_then(|s| s.recover_first.take()) {
             self.core.recover_first();
-            cx.apply(&self.shared, smallvec![ApplyItem::Recover(meta)]);
+            cx.apply(&self.shared, ApplyItem::Recover(meta));
         }
         self.publish();
     }
@@ -153,6 +152,7 @@ impl Replica {
     }
 
     /// Frees request buffers and applied entries after the group has quiesced.
+    #[inline(never)]
     pub(crate) fn shrink(&mut self) {
         self.take_applied();
         self.core.shrink();
@@ -167,6 +167,7 @@ impl Replica {
     }
 
     /// Frees the entries that nobody needs, and gives up the buffers of finished requests.
+    #[inline(always)]
     pub(crate) fn release(&mut self, spares: &mut Spares) {
         self.core.trim();
         spares.trackers.recycle(&mut self.tracker);
@@ -187,29 +188,31 @@ impl Replica {
     }
 
     /// When the replica next needs ready handling.
+    #[inline(always)]
     pub fn deadline(&self) -> Time {
         self.core.deadline().min(self.requests_deadline())
     }
 
     /// Like [`Replica::deadline`], excluding the core.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn requests_deadline(&self) -> Time {
-        let deadline = self.tracker.deadline().min(self.queued_until);
-        let mut deadline = deadline.min(self.retention.deadline()).min(self.reads.retry_at());
+        let tracked = self.tracker.get().map_or(NEVER, Tracker::deadline);
+        let mut deadline = tracked.min(self.queued_until).min(self.reads.retry_at());
         if !self.waiting.is_empty() {
             deadline = deadline.min(self.waiting.deadline(self.read_timeout_nanos()));
         }
-        if self.admin.is_some() || self.cold.get().is_some() || self.flow.awaits_turn {
+        if self.admin.is_some() || self.cold.get().is_some() || self.flow.awaits_turn || self.retention.has_postponed()
+        {
             deadline = deadline.min(self.cold_deadline());
         }
         deadline
     }
 
-    /// The deadlines of admin requests, of the cold state, and of a turn to propose.
+    /// The deadlines of admin requests, of the cold state, of a turn to propose, and of log pins.
     #[inline(never)]
     fn cold_deadline(&self) -> Time {
         let cold = self.removal_deadline().min(self.comparisons_deadline()).min(self.splits_deadline());
-        cold.min(self.admin_deadline()).min(self.turn_deadline())
+        cold.min(self.admin_deadline()).min(self.turn_deadline()).min(self.retention.deadline())
     }
 
     /// Time between a leader's heartbeats.
@@ -299,7 +302,7 @@ impl Replica {
     }
 
     /// Prefetches what stepping a message needs, once the replica itself is in the cache.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn prefetch_heap(&self) {
         self.core.prefetch_heap();
         self.tracker.prefetch();
@@ -310,16 +313,15 @@ impl Replica {
     /// Prefetches what ready handling needs besides, once that is in the cache.
     #[inline]
     pub(crate) fn prefetch_requests(&self) {
-        self.tracker.get().into_iter().for_each(Tracker::prefetch_queues);
-        self.core.prefetch_entries();
+        // Only a run that was sealed here has its reference count next to its bytes.
+        if self.tracker.get().is_some() {
+            self.core.prefetch_entries();
+        }
     }
 
     /// Prefetches what the reply to a read check needs, after [`Replica::prefetch_heap`].
     pub(crate) fn prefetch_reads(&self) {
-        if let Some(asked) = self.waiting.asked.front() {
-            prefetch(asked);
-            self.liveness.as_deref().into_iter().for_each(prefetch);
-        }
+        self.liveness.as_deref().into_iter().for_each(prefetch);
     }
 
     /// Fails the requests not yet given to the core, which will never be applied.

@@ -5,6 +5,7 @@
 use crate::group::admin::Timeout;
 use crate::group::queue::{Chunk, ReadChunk};
 use crate::replica::wait_applied::AppliedWaiters;
+use crate::util::ShortQueue;
 use longboat_raft::lazy_box::Emptied;
 use longboat_raft::{Core, Index, ReplicaId, Term, Time};
 use longboat_rsm::{RequestError, Stage};
@@ -51,7 +52,7 @@ pub(crate) struct PendingRequests {
     /// Chunks that wait for a leader.
     pub(crate) parked: VecDeque<Chunk>,
     /// Reads that wait for a read index, oldest first.
-    pub(crate) asked: VecDeque<Asked>,
+    pub(crate) asked: ShortQueue<Asked>,
     /// Reads whose index is known and not yet handed to apply.
     pub(crate) confirmed: Vec<(Index, ReadChunk)>,
     /// Reads that need a new read index request.
@@ -65,7 +66,7 @@ pub(crate) struct PendingRequests {
 impl Emptied for PendingRequests {
     const EMPTY: &'static Self = &Self {
         parked: VecDeque::new(),
-        asked: VecDeque::new(),
+        asked: ShortQueue::new(),
         confirmed: Vec::new(),
         unasked: Vec::new(),
 
@@ -98,11 +99,11 @@ impl PendingRequests {
     /// The earliest request deadline or read retry.
     pub(crate) fn deadline(&self, read_timeout_nanos: u64) -> Time {
         let mut earliest = self.waits.deadline();
-        for asked in &self.asked {
+        for asked in self.asked.iter() {
             earliest = earliest.min(asked.chunk.deadlines.earliest()).min(asked.since.plus_nanos(read_timeout_nanos));
         }
-        for chunk in &self.parked {
-            earliest = earliest.min(chunk.deadlines.earliest());
+        if !self.parked.is_empty() {
+            earliest = self.parked.iter().map(|chunk| chunk.deadlines.earliest()).fold(earliest, Time::min);
         }
         let earliest = self.unasked.iter().map(|r| r.deadlines.earliest()).fold(earliest, Time::min);
         let earliest = self.confirmed.iter().map(|r| r.1.deadlines.earliest()).fold(earliest, Time::min);
@@ -147,7 +148,7 @@ impl PendingRequests {
 
     pub(crate) fn fail(&mut self, error: &RequestError) {
         self.fail_parked(error);
-        let reads = self.asked.drain(..).map(|r| r.chunk).chain(self.unasked.drain(..));
+        let reads = self.asked.take().into_iter().map(|r| r.chunk).chain(self.unasked.drain(..));
         for r in reads.chain(self.confirmed.drain(..).map(|r| r.1)) {
             r.reads.fail(error);
         }

@@ -6,9 +6,11 @@ use crate::group::snapshot::SnapshotRequest;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::tracker::{Kept, Ticket};
+use crate::state::flow::memory::QueueCharge;
 use crate::util::NEVER;
 use longboat_raft::{Proposed, RefusedReason, RefusedWhy, ReplicaId, Time};
 use longboat_rsm::RequestError;
+use std::sync::Arc;
 
 /// The proposal bytes drained from a group per pass: one journal record. Each record costs a disk flush and, for new
 /// blocks, a file system commit; with 2 MiB in flight, 512 KiB per pass was 20% slower. A full pass delays the worker's
@@ -76,19 +78,7 @@ impl Replica {
             self.put_back(cx, inbox);
             return Some((snapshot, only_reads));
         }
-        let mut bytes = 0;
-        let fits = |chunk: &&Chunk| {
-            let before = bytes;
-            bytes += chunk.builder.encoded_len();
-            before < bytes_max
-        };
-        let count = inbox.chunks.iter().take_while(fits).count();
-        let Inbox { chunks, entries, bytes, .. } = &mut *inbox;
-        for chunk in chunks.drain(..count) {
-            *entries -= chunk.builder.count();
-            *bytes -= chunk.builder.payload_bytes();
-            self.propose(now, chunk);
-        }
+        self.propose_queued(now, &mut inbox, bytes_max);
         let has_more = !inbox.chunks.is_empty();
         self.put_back(cx, inbox);
         if has_more {
@@ -121,7 +111,23 @@ impl Replica {
         self.shared.inbox.put_back(inbox, Inbox::join);
     }
 
-    fn propose(&mut self, now: Time, chunk: Chunk) {
+    /// Proposes or parks the first chunks of `inbox`, until they have reached `bytes_max`.
+    fn propose_queued(&mut self, now: Time, inbox: &mut Inbox, bytes_max: usize) {
+        let (mut count, mut bytes) = (0, 0);
+        for chunk in &mut inbox.chunks {
+            (count, bytes) = (count + 1, bytes + chunk.builder.encoded_len());
+            inbox.entries -= chunk.builder.count();
+            inbox.bytes -= chunk.builder.payload_bytes();
+            self.propose(now, chunk);
+            if bytes >= bytes_max {
+                break;
+            }
+        }
+        if count == inbox.chunks.len() { inbox.chunks.clear() } else { drop(inbox.chunks.drain(..count)) }
+    }
+
+    /// Proposes, parks or fails the chunk's entries. The caller drops what is left of it, which is too large to move.
+    fn propose(&mut self, now: Time, chunk: &mut Chunk) {
         if chunk.builder.is_empty() {
             return;
         }
@@ -129,7 +135,7 @@ impl Replica {
             return chunk.fail(&RequestError::NoLeader);
         }
         if !self.waiting.parked.is_empty() || self.awaits_term() {
-            return self.park(chunk);
+            return self.park(chunk.take());
         }
         // The disk may have filled up while the chunk was queued.
         if self.shared.host.budgets.disk().refuses_commands().is_some() && !chunk.deletes {
@@ -138,52 +144,28 @@ impl Replica {
         if let Some(why) = self.refuses_split(chunk.builder.control()) {
             return chunk.fail(&RequestError::ConfigRefused(why));
         }
-        let Chunk {
-            builder,
-            completion,
-            first_sequence,
-            deadlines,
-            options,
-            closed,
-            deletes,
-            notifies,
-            is_repeat,
-            charge,
-        } = chunk;
-        let count = builder.count() as u32;
-        match self.core.propose(now, builder, self.origin, options) {
-            Ok(proposed) => {
-                completion.measurement().inspect(|measured| measured.start(now));
-                let ticket = Ticket { results: completion, first_sequence, count, deadlines, notifies };
-                match proposed {
-                    Proposed::Appended { term, first, .. } => self.tracker.appended(ticket, term, first),
-                    Proposed::Forwarded { .. } => {
-                        let ask_at = now.plus_nanos(self.forward_timeout_nanos());
-                        self.tracker.forwarded(ticket, self.core.term(), ask_at);
-                        if let Some(run) = self.core.last_forwarded().filter(|_| options.expected_term.is_none()) {
-                            let kept = Kept { run: run.clone(), deletes, charge };
-                            self.tracker.keep_forwarded(self.shared.host.budgets.memory(), kept, is_repeat);
-                        }
-                    }
-                }
-            }
-            Err(refused) => {
-                let chunk = Chunk {
-                    builder: *refused.chunk,
-                    completion,
-                    first_sequence,
-                    deadlines,
-                    options,
-                    closed,
-                    deletes,
-                    notifies,
-                    is_repeat,
-                    charge,
-                };
-                match refusal_of(refused.reason, self.core.leader()) {
-                    // Retried when a leader is known or the transfer ends.
-                    Refusal::Later => self.park(chunk),
-                    Refusal::Final(error) => chunk.fail(&error),
+        let Chunk { first_sequence, options, deletes, notifies, is_repeat, .. } = *chunk;
+        let count = chunk.builder.count() as u32;
+        let proposed = match self.core.propose_from(now, &mut chunk.builder, self.origin, options) {
+            Ok(proposed) => proposed,
+            Err(why) => match refusal_of(why, self.core.leader()) {
+                // Retried when a leader is known or the transfer ends.
+                Refusal::Later => return self.park(chunk.take()),
+                Refusal::Final(error) => return chunk.fail(&error),
+            },
+        };
+        chunk.completion.measurement().inspect(|measured| measured.start(now));
+        let (results, deadlines) = (Arc::clone(&chunk.completion), std::mem::take(&mut chunk.deadlines));
+        let ticket = Ticket { results, first_sequence, count, deadlines, notifies };
+        let charge = std::mem::replace(&mut chunk.charge, QueueCharge::NONE);
+        match proposed {
+            Proposed::Appended { term, first, .. } => self.tracker.appended(ticket, term, first),
+            Proposed::Forwarded { .. } => {
+                let ask_at = now.plus_nanos(self.forward_timeout_nanos());
+                self.tracker.forwarded(ticket, self.core.term(), ask_at);
+                if let Some(run) = self.core.last_forwarded().filter(|_| options.expected_term.is_none()) {
+                    let kept = Kept { run: run.clone(), deletes, charge };
+                    self.tracker.keep_forwarded(self.shared.host.budgets.memory(), kept, is_repeat);
                 }
             }
         }
@@ -198,8 +180,8 @@ impl Replica {
     /// parked, or when they expire.
     pub(super) fn unpark(&mut self, now: Time) {
         if self.core.leader().is_some() && !self.waiting.parked.is_empty() {
-            for chunk in std::mem::take(&mut self.waiting.parked) {
-                self.propose(now, chunk);
+            for mut chunk in std::mem::take(&mut self.waiting.parked) {
+                self.propose(now, &mut chunk);
             }
             self.waiting.shrink();
         }

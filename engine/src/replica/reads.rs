@@ -1,7 +1,7 @@
 //! Linearizable reads: they share a read index request, retry on timeout, and run once that index is applied.
 
 use crate::group::queue::ReadChunk;
-use crate::mailbox::{ApplyItem, ApplyItems};
+use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::replica::liveness::PeerRole;
@@ -108,14 +108,14 @@ impl Replica {
 
     /// Handles the leader's response to a request that bypassed the core. Returns whether it was one.
     pub(crate) fn on_leader_response(&mut self, now: Time, context: u64, index: Option<Index>) -> bool {
-        let at = self.waiting.asked.iter().position(|asked| asked.via == Via::Leader(context));
+        let at = self.waiting.asked.position(|asked| asked.via == Via::Leader(context));
         at.map(|at| self.read_answered(now, at, index)).is_some()
     }
 
     /// Withdraws those requests after the leader has changed.
     pub(super) fn withdraw_leader_reads(&mut self) {
         let Some(waiting) = self.waiting.get_mut() else { return };
-        while let Some(at) = waiting.asked.iter().position(|asked| matches!(asked.via, Via::Leader(_))) {
+        while let Some(at) = waiting.asked.position(|asked| matches!(asked.via, Via::Leader(_))) {
             waiting.unasked.extend(waiting.asked.remove(at).map(|asked| asked.chunk));
         }
     }
@@ -189,6 +189,7 @@ impl Replica {
     }
 
     /// Records that a quorum has confirmed the reads, which asked for it at `since`.
+    #[inline]
     fn confirm_reads(&mut self, index: Index, since: Time, chunk: ReadChunk) {
         self.core.renew_lease(since);
         self.waiting.confirmed.push((index, chunk));
@@ -242,7 +243,7 @@ impl Replica {
 
     pub(crate) fn read_ready(&mut self, now: Time, context: u64, index: Option<Index>) {
         let is_answered = |asked: &Asked| asked.via == Via::Core(context);
-        let Some(at) = self.waiting.asked.iter().position(is_answered) else {
+        let Some(at) = self.waiting.asked.position(is_answered) else {
             return self.admin_read_ready(context, index);
         };
         while self.waiting.asked.get(at).is_some_and(is_answered) {
@@ -269,24 +270,23 @@ impl Replica {
     }
 
     /// Hands the confirmed reads to apply outside of ready handling. Returns whether there were any.
+    #[inline]
     pub(crate) fn serve_reads(&mut self, cx: &mut StepContext, now: Time) -> bool {
-        let mut items = ApplyItems::new();
-        self.hand_reads(now, &mut items);
+        let before = self.reads.handed;
+        self.hand_reads(cx, now);
         self.publish();
-        let any = !items.is_empty();
-        cx.apply(&self.shared, items);
-        any
+        self.reads.handed != before
     }
 
     /// Queues the reads whose index has been handed to apply.
     #[inline]
-    pub(crate) fn hand_reads(&mut self, now: Time, items: &mut ApplyItems) {
+    pub(crate) fn hand_reads(&mut self, cx: &mut StepContext, now: Time) {
         if self.waiting.get().is_some_and(|waiting| !waiting.confirmed.is_empty() || !waiting.waits.is_empty()) {
-            self.hand_reached_reads(now, items);
+            self.hand_reached_reads(cx, now);
         }
     }
 
-    fn hand_reached_reads(&mut self, now: Time, items: &mut ApplyItems) {
+    fn hand_reached_reads(&mut self, cx: &mut StepContext, now: Time) {
         // With the state lost, entries handed to apply earlier do not count as applied.
         let lost = self.core.guard() != Guard::None;
         if self.cold.installing.is_some() || lost {
@@ -299,7 +299,7 @@ impl Replica {
             self.reads.handed += 1;
             chunk.reads.measurement().inspect(|measured| measured.hand_over(now));
             self.tracker.handed_reads(chunk.reads.results(), count, (handed, self.reads.handed), chunk.deadlines);
-            items.push(ApplyItem::Reads(index, chunk.reads));
+            cx.apply(&self.shared, ApplyItem::Reads(index, chunk.reads));
         };
         if !waiting.waits.is_empty() {
             waiting.waits.reached(handed).into_iter().for_each(&mut hand);

@@ -7,45 +7,42 @@
 //!   commit only through that output.
 
 use crate::events::ReplicaEvent;
-use crate::mailbox::{ApplyItem, ApplyItems};
+use crate::mailbox::{ApplyItem, Waiter};
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::removal::RemovalNotice;
 use longboat_logdb::Update;
-use longboat_raft::{Body, Event, LogPos, Output, Persist, Run, SnapshotMeta, Time};
+use longboat_raft::run::encoded_len;
+use longboat_raft::{Body, Event, LogPos, Output, Run, SnapshotMeta, Time};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl Replica {
     /// Handles the core's output, using `out` as a buffer. Returns whether there may be more.
+    #[inline]
     pub(crate) fn handle_ready(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
         self.sync_suspicions(now, &cx.io.host.peers);
         self.take_applied();
         self.core.take_output(now, out);
         self.publish_commit();
         self.keep_routes(out);
-        self.withhold_commit_from_fenced(&cx.io.host.stores, out);
         // First, so that a panic further down cannot separate acknowledgements and votes from the writes that they
         // depend on.
         self.persist(cx, now, out);
         let (group, history) = (self.config.group, self.history);
-        for message in &out.early {
+        for message in &mut out.early {
+            self.withhold_commit_from_fenced(&cx.io.host.stores, message);
             cx.outbound.push(self.host_of(message.to), group, history, message);
         }
         let mut again = self.pace(cx, now, out);
         self.begin_turn(now);
-        let mut items = ApplyItems::new();
-        again |= self.digest(now, out, &mut items);
-        again |= self.drive_splits(cx, now);
-        if self.admin.is_some() || !self.cold.comparisons.is_empty() {
-            for message in self.admin_messages().into_iter().chain(self.drive_comparisons(now)) {
-                cx.outbound.push(self.host_of(message.to), group, history, &message);
+        if out.has_notices() || !self.is_plain() || out.committed.iter().any(concerns_engine) {
+            again |= self.handle_all(cx, now, out);
+        } else if !out.committed.is_empty() {
+            for run in out.committed.drain(..) {
+                let waiter = self.waiter_of(now, &run);
+                cx.apply(&self.shared, ApplyItem::Run(run, waiter));
             }
-        }
-        self.discard_uninstalled(&cx.io);
-        self.serve_snapshots(cx, out, &mut items);
-        for &fetch in &out.fetches {
-            self.fetch(&cx.io, fetch);
         }
         self.core.trim();
         if let Some(index) = self.core.reads_on_when_applied() {
@@ -53,7 +50,6 @@ impl Replica {
         }
         self.publish_catch_up();
         self.publish();
-        cx.apply(&self.shared, items);
         if self.can_resume_compaction() {
             cx.defer(self.at, Deferred::Compact);
         }
@@ -61,15 +57,44 @@ impl Replica {
         again
     }
 
+    /// Whether none of the state exists that [`Replica::handle_all`] acts on, apart from proposals of the current term.
+    #[inline]
+    fn is_plain(&self) -> bool {
+        self.waiting.get().is_none()
+            && self.cold.get().is_none()
+            && self.admin.is_none()
+            && self.closed.is_none()
+            && self.sending.is_unused()
+            && !self.has_new_input
+            && !self.awaits_term()
+    }
+
+    /// Handles all output other than messages and writes, and drives the operations in progress. Returns whether the
+    /// core needs another pass.
+    #[inline(never)]
+    fn handle_all(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
+        let again = self.digest(cx, now, out) | self.drive_splits(cx, now);
+        if self.admin.is_some() || !self.cold.comparisons.is_empty() {
+            for message in self.admin_messages().into_iter().chain(self.drive_comparisons(now)) {
+                cx.outbound.push(self.host_of(message.to), self.config.group, self.history, &message);
+            }
+        }
+        self.discard_uninstalled(&cx.io);
+        self.serve_snapshots(cx, out);
+        for &fetch in &out.fetches {
+            self.fetch(&cx.io, fetch);
+        }
+        again
+    }
+
     /// Adds the core's writes to the open batch, with the messages that must wait for them.
     fn persist(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) {
         let group = self.config.group;
         cx.pipeline.wake_when_durable(self.core.awaits_disk());
-        if let Some(&mut Persist { hard_state, cut_tail, ref mut runs, ref install }) = out.persist.as_mut() {
-            self.sending.logged(runs.iter().map(|r| r.encoded_len() as u64).sum());
-            let record = install.as_ref().map(|meta| self.record_install(cx, SnapshotMeta::clone(meta), true));
-            let runs = std::mem::take(runs);
-            cx.pipeline.push(Update { group, hard_state, cut_tail, runs, compact_to: None, record });
+        if let Some(writes) = &mut out.persist {
+            self.sending.logged(encoded_len(&writes.runs) as u64);
+            let record = writes.install.as_ref().map(|meta| self.record_install(cx, SnapshotMeta::clone(meta), true));
+            cx.pipeline.push_writes(group, writes, record);
         }
         if let Some(token) = out.token.take() {
             cx.pipeline.push_token(self.at, token);
@@ -79,7 +104,8 @@ impl Replica {
             let record = Some(self.record_install(cx, meta.clone(), false));
             cx.pipeline.push(Update { record, ..self.empty_update() });
         }
-        for message in &out.held {
+        for message in &mut out.held {
+            self.withhold_commit_from_fenced(&cx.io.host.stores, message);
             let Some(host) = self.host_of(message.to) else { continue };
             if matches!(message.body, Body::TimeoutNow) {
                 // The target should know the latest commit index when it campaigns.
@@ -94,9 +120,9 @@ impl Replica {
         }
     }
 
-    /// Handles the core's output other than messages and writes, and appends apply work to `items` in order. Returns
-    /// whether the core got new input and needs another pass.
-    fn digest(&mut self, now: Time, out: &mut Output, items: &mut ApplyItems) -> bool {
+    /// Passes the core's output to the requests that wait for it, and queues apply work in order. Returns whether the core
+    /// got new input and needs another pass.
+    fn digest(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
         let awaited_term = self.awaits_term();
         let retries_reads = !self.waiting.unasked.is_empty() && self.begins_term(&out.committed);
         for refused in &out.refused {
@@ -108,10 +134,10 @@ impl Replica {
         }
         if let Some(meta) = &out.recover {
             self.skipped(meta.pos);
-            items.push(ApplyItem::Recover(Box::new(meta.clone())));
+            cx.apply(&self.shared, ApplyItem::Recover(Box::new(meta.clone())));
         }
         if !out.committed.is_empty() {
-            self.hand_runs(now, &mut out.committed, items);
+            self.hand_runs(cx, now, &mut out.committed);
         }
         for &closed in &out.closed {
             self.forwards_closed(closed);
@@ -120,7 +146,7 @@ impl Replica {
         for ready in &out.reads {
             self.read_ready(now, ready.context, ready.index);
         }
-        self.hand_reads(now, items);
+        self.hand_reads(cx, now);
         let (moved, mut ended) = if out.events.is_empty() { (false, false) } else { self.handle_events(now, out) };
         if (moved || retries_reads) && !self.waiting.unasked.is_empty() {
             self.ask_reads(now);
@@ -137,11 +163,8 @@ impl Replica {
         moved || ended || has_new_input
     }
 
-    /// Moves committed runs to `items`, with their waiters.
-    fn hand_runs(&mut self, now: Time, committed: &mut Vec<Run>, items: &mut ApplyItems) {
-        if committed.len() > 1 {
-            items.reserve(committed.len());
-        }
+    /// Queues committed runs for apply, with their waiters.
+    fn hand_runs(&mut self, cx: &mut StepContext, now: Time, committed: &mut Vec<Run>) {
         for run in committed.drain(..) {
             self.park_outlived(run.term());
             let split = if run.is_control() || run.has_config() { self.split_committed(&run) } else { None };
@@ -151,19 +174,24 @@ impl Replica {
                 self.check_committed(now, &run);
                 None
             } else {
-                self.tracker.get_mut().and_then(|tracker| tracker.handed(&run, self.origin))
+                self.waiter_of(now, &run)
             };
-            if let Some(measured) = waiter.as_ref().and_then(|waiter| waiter.results.measurement()) {
-                measured.hand_over(now);
-            }
             if self.admin.is_some() {
                 self.admin_committed(&run);
             }
             match split {
-                Some(split) => items.push(split),
-                None => items.push(ApplyItem::Run(run, waiter)),
+                Some(split) => cx.apply(&self.shared, split),
+                None => cx.apply(&self.shared, ApplyItem::Run(run, waiter)),
             }
         }
+    }
+
+    /// The destination of the results of a run that is handed to apply, if it was proposed here.
+    #[inline(always)]
+    fn waiter_of(&mut self, now: Time, run: &Run) -> Option<Waiter> {
+        let waiter = self.tracker.get_mut()?.handed(run, self.origin)?;
+        waiter.results.measurement().inspect(|measured| measured.hand_over(now));
+        Some(waiter)
     }
 
     /// Handles the core's events. Returns whether the leader has changed, and whether a transfer has ended.
@@ -224,4 +252,9 @@ impl Replica {
         self.admin_skipped(through);
         self.splits_skipped();
     }
+}
+
+/// Whether the step worker itself acts on the run once it is committed.
+fn concerns_engine(run: &Run) -> bool {
+    run.is_control() || run.has_config() || run.is_check()
 }

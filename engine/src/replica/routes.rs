@@ -4,7 +4,7 @@ use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::state::peers::fencing::PeerStores;
 use longboat_logdb::{Record, Update};
-use longboat_raft::{Body, Event, History, HostId, Index, Output, ReplicaId};
+use longboat_raft::{Body, Event, History, HostId, Index, Message, Output, ReplicaId};
 use std::sync::Arc;
 
 /// The most routes kept to future and former members.
@@ -51,15 +51,12 @@ impl Replica {
 
     /// A heartbeat commits what its addressee has acknowledged. A fenced member's host may run another replica under that
     /// ID, which lacks those entries and would take that for an invariant violation.
-    pub(crate) fn withhold_commit_from_fenced(&mut self, stores: &PeerStores, out: &mut Output) {
-        for messages in [&mut out.early, &mut out.held] {
-            for message in messages {
-                if let Body::Heartbeat { commit, .. } = &mut message.body
-                    && self.is_fenced(stores, message.to)
-                {
-                    *commit = Index::ZERO;
-                }
-            }
+    #[inline]
+    pub(crate) fn withhold_commit_from_fenced(&mut self, stores: &PeerStores, message: &mut Message) {
+        if let Body::Heartbeat { commit, .. } = &mut message.body
+            && self.is_fenced(stores, message.to)
+        {
+            *commit = Index::ZERO;
         }
     }
 

@@ -12,8 +12,8 @@
 use crate::group::queue::{Chunk, Deadlines};
 use crate::mailbox::Waiter;
 use crate::state::flow::memory::{LogMemory, QueueCharge, UNCHARGED_BYTES_MAX};
+use crate::util::ShortQueue;
 use longboat_raft::lazy_box::Emptied;
-use longboat_raft::prefetch::{prefetch, prefetch_range};
 use longboat_raft::{Index, LogPos, Origin, ProposeOptions, Run, RunBuilder, Term, Time, sometimes};
 use longboat_rsm::{AnyCompletion, RequestError, Stage};
 use std::collections::VecDeque;
@@ -124,29 +124,22 @@ struct Handed {
     reads: Option<u64>,
 }
 
-/// Reserves exactly one slot at first, since most groups have one chunk in flight.
-fn reserve_first<T>(queue: &mut VecDeque<T>) {
-    if queue.capacity() == 0 {
-        queue.reserve_exact(1);
-    }
-}
-
 /// A replica's requests in flight.
 #[derive(Debug, Default)]
 pub struct Tracker {
-    local: VecDeque<Local>,
+    local: ShortQueue<Local>,
     forwarded: VecDeque<Forwarded>,
-    handed: VecDeque<Handed>,
+    handed: ShortQueue<Handed>,
     /// No deadline is earlier than this.
     deadline: Option<Time>,
 }
 
 impl Emptied for Tracker {
     const EMPTY: &'static Self =
-        &Self { local: VecDeque::new(), forwarded: VecDeque::new(), handed: VecDeque::new(), deadline: None };
+        &Self { local: ShortQueue::new(), forwarded: VecDeque::new(), handed: ShortQueue::new(), deadline: None };
 
     fn is_emptied(&self) -> bool {
-        self.under_way() == 0
+        self.local.is_empty() && self.handed.is_empty() && self.forwarded.is_empty()
     }
 }
 
@@ -156,15 +149,6 @@ impl Tracker {
         self.local.shrink_to_fit();
         self.forwarded.shrink_to_fit();
         self.handed.shrink_to_fit();
-    }
-
-    /// Prefetches the oldest chunk, and the place where it goes next.
-    #[inline]
-    pub(super) fn prefetch_queues(&self) {
-        if self.under_way() > 0 {
-            self.local.front().into_iter().for_each(prefetch);
-            prefetch_range(self.handed.as_slices().0.as_ptr().addr(), size_of::<Handed>());
-        }
     }
 
     /// When to call [`Tracker::expire`].
@@ -177,9 +161,9 @@ impl Tracker {
     }
 
     /// Tracks a chunk that this leader appended at `first`.
+    #[inline]
     pub fn appended(&mut self, ticket: Ticket, term: Term, first: Index) {
         self.note(ticket.deadlines.earliest());
-        reserve_first(&mut self.local);
         self.local.push_back(Local { term, first, next_slot: 0, ticket });
     }
 
@@ -314,6 +298,7 @@ impl Tracker {
     }
 
     /// Passes the waiter and deadlines of a committed run to the caller. `own` is this replica's origin.
+    #[inline(always)]
     pub(crate) fn claim(&mut self, run: &Run, own: Origin) -> Option<(Waiter, Deadlines)> {
         self.match_local(run).or_else(|| self.match_forwarded(run, own))
     }
@@ -322,7 +307,6 @@ impl Tracker {
     pub fn handed(&mut self, run: &Run, own: Origin) -> Option<Waiter> {
         let (waiter, deadlines) = self.claim(run, own)?;
         let slots = waiter.first_slot..waiter.first_slot + run.count() as u32;
-        reserve_first(&mut self.handed);
         self.handed.push_back(Handed {
             through: run.last(),
             results: Arc::clone(&waiter.results),
@@ -334,6 +318,7 @@ impl Tracker {
     }
 
     /// Tracks reads that are handed to apply after index `through`, as the replica's read chunk `number`.
+    #[inline]
     pub fn handed_reads(
         &mut self,
         results: Arc<dyn AnyCompletion>,
@@ -343,10 +328,10 @@ impl Tracker {
     ) {
         self.note(deadlines.earliest());
         let reads = Some(number);
-        reserve_first(&mut self.handed);
         self.handed.push_back(Handed { through, results, slots: 0..count, deadlines, reads });
     }
 
+    #[inline(always)]
     fn match_local(&mut self, run: &Run) -> Option<(Waiter, Deadlines)> {
         while let Some(front) = self.local.front_mut() {
             if front.first > run.last() && front.term >= run.term() {
@@ -373,22 +358,25 @@ impl Tracker {
                 );
                 let first_slot = (run.first().0 - front.first.0) as u32;
                 let waiter = front.ticket.committed(first_slot, run);
-                let deadlines = front.ticket.deadlines.clone();
-                front.next_slot = first_slot + run.count() as u32;
-                if run.last() == front.last() {
-                    self.local.pop_front();
+                if run.last() < front.last() {
+                    front.next_slot = first_slot + run.count() as u32;
+                    return Some((waiter, front.ticket.deadlines.clone()));
                 }
+                let deadlines = std::mem::take(&mut front.ticket.deadlines);
+                self.local.drop_front();
                 return Some((waiter, deadlines));
             }
         }
         None
     }
 
+    #[inline(never)]
     fn pop_local(&mut self, error: &RequestError) {
         let local = self.local.pop_front().expect("the caller checked that the queue is not empty");
         local.ticket.fail(local.next_slot, error);
     }
 
+    #[inline(never)]
     fn match_forwarded(&mut self, run: &Run, own: Origin) -> Option<(Waiter, Deadlines)> {
         // Membership changes have sequence numbers of their own.
         if self.forwarded.is_empty() || run.origin() != own || run.has_config() {
@@ -433,13 +421,10 @@ impl Tracker {
             Some(number) => number <= reads_done,
         };
         while self.handed.front().is_some_and(over) {
-            self.handed.pop_front();
+            self.handed.drop_front();
         }
-        if self.under_way() == 0 {
+        if self.is_emptied() {
             self.deadline = None;
-            // Rewinds the rings, so that those which a backlog has enlarged stay in the CPU cache.
-            self.local.clear();
-            self.handed.clear();
         }
     }
 
@@ -472,7 +457,7 @@ impl Tracker {
             return;
         }
         let quorum = RequestError::Timeout { stage: Stage::Quorum, may_have_applied: true };
-        for local in &mut self.local {
+        for local in self.local.iter_mut() {
             local.ticket.expire(now, &quorum);
         }
         for f in &mut self.forwarded {
@@ -480,7 +465,7 @@ impl Tracker {
         }
         // A fully expired forwarded chunk is forgotten, though its entries may still be applied.
         self.forwarded.retain(|f| f.ticket.deadlines.earliest() != Time(u64::MAX));
-        for h in &mut self.handed {
+        for h in self.handed.iter_mut() {
             let error = RequestError::Timeout { stage: Stage::Apply, may_have_applied: h.reads.is_none() };
             h.deadlines.expire_within(now, h.slots.clone(), &*h.results, &error);
         }
@@ -491,13 +476,13 @@ impl Tracker {
 
     /// Fails all requests because the replica stops.
     pub fn fail_all(&mut self, error: &RequestError) {
-        for local in self.local.drain(..) {
+        for local in self.local.take() {
             local.ticket.fail(local.next_slot, error);
         }
         for f in self.forwarded.drain(..) {
             f.ticket.fail(f.next_slot, error);
         }
-        for h in self.handed.drain(..) {
+        for h in self.handed.take() {
             h.results.fail(h.slots.start, h.slots.end - h.slots.start, error);
         }
     }

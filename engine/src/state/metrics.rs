@@ -138,6 +138,7 @@ impl Metrics {
     }
 
     /// Records a state machine call that applied `entries`.
+    #[inline]
     pub(crate) fn record_apply(&self, worker: usize, nanos: u64, entries: u64) {
         if entries > 0 && self.is_recording() {
             self.apply[worker].calls.record(nanos, 1);

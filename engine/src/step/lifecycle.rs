@@ -13,7 +13,6 @@ use crate::step::StepWorker;
 use crate::step::teardown::Teardown;
 use longboat_raft::{Index, Time, sometimes};
 use longboat_rsm::RequestError;
-use smallvec::smallvec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -86,7 +85,7 @@ impl StepWorker {
         // Handles outlive the replica, and must not keep reporting its last leader.
         shared.published.set_leader(shared.published.term(), None);
         self.host.machine_closes.expect(shared);
-        self.cx.apply(shared, smallvec![ApplyItem::Close]);
+        self.cx.apply(shared, ApplyItem::Close);
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica stopped");
     }
 

@@ -282,15 +282,8 @@ impl StepWorker {
     }
 
     /// Updates the index and the sums after ready handling, before the round's messages leave.
-    #[inline]
-    pub(super) fn update_liveness_index(&mut self, now: Time, slot: u32) {
-        if self.table.replica(slot).core.take_liveness_change() {
-            self.reindex(now, slot);
-        }
-    }
-
     #[inline(never)]
-    fn reindex(&mut self, now: Time, slot: u32) {
+    pub(super) fn update_liveness_index(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
         let leads = replica.core.role() == Role::Leader;
         self.handover.count_leader(&self.host, replica, leads);

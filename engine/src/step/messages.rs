@@ -24,8 +24,6 @@ pub(super) struct Inbound {
     bulk: VecDeque<(Time, InFrame)>,
     /// The buffer that is swapped with the mailbox's.
     taken: Vec<InFrame>,
-    /// The buffer for decoded messages whose replicas are being prefetched.
-    ahead: Vec<wire::Incoming>,
 }
 
 impl Inbound {
@@ -54,7 +52,6 @@ impl Inbound {
 
     pub(super) fn shrink(&mut self) {
         self.taken.shrink_to_fit();
-        self.ahead.shrink_to_fit();
     }
 }
 
@@ -86,19 +83,19 @@ impl StepWorker {
         let (index, workers) = (self.index, self.host.mailboxes.all_step().len());
         let is_own = |group| workers == 1 || GroupShared::worker_among(workers, group) == index;
         let mut messages = wire::messages_for(frame.frame, is_own);
-        let mut ahead = std::mem::take(&mut self.inbound.ahead);
+        let mut ahead = [const { None }; PREFETCH_AHEAD];
         let mut slots = [None; PREFETCH_AHEAD];
         loop {
-            if messages.read(PREFETCH_AHEAD, |incoming| ahead.push(incoming)).is_err() {
+            if messages.read(&mut ahead).is_err() {
                 self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             }
-            if ahead.is_empty() {
-                break;
-            }
+            let (decoded, mut count) = (ahead.iter().map_while(Option::as_ref), 0);
             // A loop of its own lets the lookups' cache misses overlap.
-            slots.iter_mut().zip(&ahead).for_each(|(slot, incoming)| *slot = self.table.find(incoming.group));
-            self.table.prefetch(slots[..ahead.len()].iter().flatten().copied());
-            for (&slot, incoming) in slots.iter().zip(&ahead) {
+            for (slot, incoming) in slots.iter_mut().zip(decoded.clone()) {
+                (*slot, count) = (self.table.find(incoming.group), count + 1);
+            }
+            self.table.prefetch(slots[..count].iter().flatten().copied());
+            for (&slot, incoming) in slots.iter().zip(decoded) {
                 // Snapshot messages are valid only from the snapshot receiver, once the files are durable.
                 if matches!(incoming.message.body, Body::Snapshot(_)) {
                     self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
@@ -117,9 +114,10 @@ impl StepWorker {
                     None => {}
                 }
             }
-            ahead.clear();
+            if count < PREFETCH_AHEAD {
+                return;
+            }
         }
-        self.inbound.ahead = ahead;
     }
 
     /// Delivers a snapshot message from the snapshot receiver.

@@ -315,6 +315,7 @@ impl StepWorker {
             for slots in active.chunks(PREFETCH_AHEAD) {
                 slots.iter().for_each(|&slot| self.timers.wheel.prefetch(slot));
                 self.table.prefetch_again(slots.iter().copied(), active.len());
+                self.table.each(slots.iter().copied(), Replica::prefetch_requests);
                 for &slot in slots {
                     self.table.deactivate(slot);
                     if self.table.get(slot).is_some() {
@@ -358,10 +359,13 @@ impl StepWorker {
         self.timers.wheel.schedule(slot, replica.deadline());
         self.elections.note(&self.host.peers, replica);
         self.backpressure.charge(now, &self.host.budgets, replica);
+        let has_changed = replica.core.take_liveness_change();
         if again {
             self.table.activate(slot);
         }
-        self.update_liveness_index(now, slot);
+        if has_changed {
+            self.update_liveness_index(now, slot);
+        }
     }
 
     /// Runs the deferred work of the replicas that have no ready handling left. That of an unloaded replica is dropped.

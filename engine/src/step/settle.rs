@@ -24,14 +24,17 @@ impl StepWorker {
             if (waiting - self.applying.len()) % PREFETCH_AHEAD == 1 {
                 self.table.prefetch_again(self.applying.iter().take(PREFETCH_AHEAD).map(|(at, _)| at.slot), waiting);
             }
-            if self.table.replica_at(at).is_some() {
-                self.guarded(at.slot, |w| w.table.replica(at.slot).take_applied());
-            }
-            if let Some(replica) = self.table.replica_at(at) {
-                if replica.awaits_apply() && now.nanos_since(since) < APPLY_WAIT_NANOS {
-                    return;
+            let mut waits = false;
+            self.guarded(at.slot, |w| {
+                let Some(replica) = w.table.replica_at(at) else { return };
+                replica.take_applied();
+                waits = replica.awaits_apply() && now.nanos_since(since) < APPLY_WAIT_NANOS;
+                if !waits {
+                    w.settle(now, at.slot);
                 }
-                self.guarded(at.slot, |w| w.settle(now, at.slot));
+            });
+            if waits {
+                return;
             }
             self.applying.pop_front();
         }

@@ -44,6 +44,11 @@ impl Slot {
     }
 }
 
+fn prefetch_replicas(replicas: &[Option<&Replica>]) {
+    replicas.iter().flatten().for_each(|replica| prefetch(*replica));
+    replicas.iter().flatten().for_each(|replica| replica.prefetch_heap());
+}
+
 impl ReplicaTable {
     pub(super) fn insert(&mut self, replica: Box<Replica>) -> SlotRef {
         let slot = self.free.pop().unwrap_or_else(|| {
@@ -144,19 +149,23 @@ impl ReplicaTable {
         self.by_group.shrink_to_fit();
     }
 
-    /// Prefetches these replicas, and the memory that they point to.
-    pub(super) fn prefetch(&self, slots: impl Iterator<Item = u32> + Clone) {
-        slots.clone().filter_map(|slot| self.slots.get(slot as usize)).for_each(prefetch);
-        self.each(slots.clone(), prefetch);
-        self.each(slots, Replica::prefetch_heap);
+    /// Prefetches the first [`PREFETCH_AHEAD`] of these replicas, and the memory that they point to.
+    #[inline]
+    pub(super) fn prefetch(&self, slots: impl Iterator<Item = u32>) {
+        // Each level of pointers has its own loop, so that its cache misses overlap.
+        let mut replicas = [None; PREFETCH_AHEAD];
+        let mut count = 0;
+        for (replica, slot) in replicas.iter_mut().zip(slots) {
+            (*replica, count) = (self.get(slot), count + 1);
+        }
+        prefetch_replicas(&replicas[..count]);
     }
 
     /// Like [`ReplicaTable::prefetch`], for replicas that were visited earlier in the round. `visits` is their number.
-    pub(super) fn prefetch_again(&self, slots: impl Iterator<Item = u32> + Clone, visits: usize) {
+    pub(super) fn prefetch_again(&self, slots: impl Iterator<Item = u32>, visits: usize) {
         if visits > CACHED_REPLICAS {
-            self.prefetch(slots.clone());
+            self.prefetch(slots);
         }
-        self.each(slots, Replica::prefetch_requests);
     }
 
     /// Calls `visit` for the replicas in these slots.

@@ -9,6 +9,7 @@ pub mod intern;
 pub mod notify;
 pub(crate) mod rate_limit;
 pub mod ready;
+pub mod short_queue;
 pub(crate) mod sync;
 pub mod wheel;
 pub mod worker;
@@ -21,6 +22,7 @@ pub(crate) use intern::Interner;
 pub(crate) use notify::Notifier;
 pub(crate) use rate_limit::RateLimit;
 pub(crate) use ready::{ReadyFlags, SlotRef};
+pub(crate) use short_queue::ShortQueue;
 pub(crate) use wheel::TimingWheel;
 pub(crate) use worker::{Work, Worker};
 

@@ -223,7 +223,7 @@ fn an_assertion_in_an_apply_worker_stops_one_replica() {
     let meta = SnapshotMeta { pos: LogPos::new(Term(1), Index(999)), membership: Default::default() };
     let request = SnapshotRequest::periodic(&shared);
     let save = Box::new(SaveTask { earliest: meta.pos.index, meta, previous: Index::ZERO, request });
-    let task = ApplyTask { shared: Arc::clone(&shared), items: [ApplyItem::Save(save)].into() };
+    let task = ApplyTask { shared: Arc::clone(&shared), items: [ApplyItem::Save(save)].into_iter().collect() };
     single.host.shared.mailboxes.apply(0).push(&mut vec![task]);
     single.host.applies[0].run_round(single.clock.now());
     single.pass(10);

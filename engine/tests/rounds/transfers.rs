@@ -110,7 +110,7 @@ fn a_state_is_not_replaced_by_an_older_one() {
     let items = vec![ApplyItem::Recover(Box::new(meta))];
     // Queue another recovery from the installed snapshot, which is now older than the state.
     let shared = Arc::clone(&one.shared);
-    one.host.shared.mailboxes.apply(0).push(&mut vec![ApplyTask { shared, items: items.into() }]);
+    one.host.shared.mailboxes.apply(0).push(&mut vec![ApplyTask { shared, items: items.into_iter().collect() }]);
     three.pass(20);
     let recovered = three.one(2).storage.lock().recovered;
     three.put(310..320);

@@ -10,6 +10,7 @@
 //! each).
 
 use crate::codec::{Malformed, put_record, whole_record};
+use crate::index::Change;
 use crate::journal::arena::{Arena, Chain, Unpacked};
 use crate::journal::frame::Frame;
 use crate::{Record, Update};
@@ -214,20 +215,22 @@ impl Summary {
     }
 
     /// Like [`Summary::add`], for an update that is about to be written.
+    #[inline(always)]
     fn add_update(&mut self, next: &Update, arena: &mut Arena) -> usize {
-        if !self.last.takes(next.record.is_some(), next.cut_tail.is_some()) {
-            return self.add(Effect::from(next), arena);
-        }
-        if let ([run], [.., last], None) = (&next.runs[..], &mut self.last.spans[..], next.compact_to)
+        if let ([run], [.., last], None) = (&next.runs[..], &mut self.last.spans[..], &self.last.record)
+            && Change::is_plain(next)
             && run.term() == last.term
         {
             // Fast path: an append in the same term.
             (self.last.hard_state, last.last) = (next.hard_state, run.last());
             return 0;
         }
-        let before = self.last.joinable_len();
-        self.last.join(next.hard_state, next.runs.iter().map(span_of), next.compact_to);
-        self.last.joinable_len() - before
+        self.add_other(next, arena)
+    }
+
+    #[inline(never)]
+    fn add_other(&mut self, next: &Update, arena: &mut Arena) -> usize {
+        self.add(Effect::from(next), arena)
     }
 
     fn encode(&self, closed: &mut Unpacked, out: &mut Vec<u8>) {
@@ -284,6 +287,7 @@ impl Summaries {
     }
 
     /// Like [`Summaries::add`], for an update that is about to be written.
+    #[inline(always)]
     pub(crate) fn add_update(&mut self, slot: u32, next: &Update) {
         match *self.place(slot) {
             0 => self.begin(slot, Effect::from(next)),

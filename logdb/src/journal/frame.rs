@@ -62,8 +62,9 @@ pub(crate) struct RunAt {
 }
 
 /// Bytes that the runs of an update's frame take.
+#[inline]
 pub(crate) fn runs_len(update: &Update) -> usize {
-    update.runs.iter().map(Run::encoded_len).sum()
+    longboat_raft::run::encoded_len(&update.runs)
 }
 
 /// Bytes of an update's frame before the first run.
@@ -86,6 +87,7 @@ fn record_len(record: &Record) -> usize {
 
 /// Encodes an update into a slice of exactly the frame's length. This is the only copy of a payload on its way to the
 /// disk.
+#[inline(always)]
 pub(crate) fn encode(update: &Update, seed: u32, out: &mut [u8]) {
     let flags = [(update.cut_tail.is_some(), CUT), (update.compact_to.is_some(), COMPACT)];
     let flags = flags.iter().map(|(set, flag)| if *set { *flag } else { 0 }).sum::<u32>();
@@ -93,7 +95,7 @@ pub(crate) fn encode(update: &Update, seed: u32, out: &mut [u8]) {
     let start = u64::from(seed) | u64::from(flags) << 32;
     // Store word by word, in place: the checksum loads words and would stall on wider copies.
     let fields = [start, update.group.0, term.0, vote.0, commit.0, update.runs.len() as u64];
-    for (place, field) in out.as_chunks_mut::<8>().0.iter_mut().zip(fields) {
+    for (place, field) in out[..FRAME_HEADER_BYTES].as_chunks_mut::<8>().0.iter_mut().zip(fields) {
         *place = field.to_le_bytes();
     }
     let mut at = FRAME_HEADER_BYTES;

@@ -117,7 +117,8 @@ impl Core {
     /// Stops or restarts a leader's timers. Follows every input that can change [`Core::may_rest`].
     #[inline]
     pub(super) fn update_rest(&mut self) {
-        if self.role == Role::Leader && self.config.delegates {
+        let may_change = || self.delegation.resting || self.apply.handed == self.log.last().index;
+        if self.role == Role::Leader && may_change() && self.config.delegates {
             self.update_leader_rest();
         }
     }
@@ -142,6 +143,7 @@ impl Core {
     }
 
     /// When a delegated follower stops waiting for a commit index.
+    #[inline]
     pub(super) fn delegated_deadline(&self) -> Time {
         if self.commit == self.log.last().index || plant::is("lost-commit-not-noticed") {
             return Time(u64::MAX);

@@ -116,6 +116,7 @@ impl Durability {
     }
 
     /// Whether a batch is in progress.
+    #[inline]
     pub(super) fn in_flight(&self) -> bool {
         !self.batches.is_empty()
     }
@@ -144,12 +145,13 @@ impl Durability {
     }
 
     /// Whether there is anything to write: entries, a cut, a reset, or a new term or vote. A commit index is not.
+    #[inline]
     pub(super) fn is_dirty(&self, last: Index, ballot: Ballot) -> bool {
         self.reset || self.cut.is_some() || last != self.sealed_last || ballot != self.sealed_ballot
     }
 
     /// Seals all changes so far into a new batch, which may be empty.
-    #[inline]
+    #[inline(always)]
     pub(super) fn seal(&mut self, now: Time, last: Index, ballot: Ballot) -> (Unsealed, PersistToken) {
         assert!(last >= self.sealed_last, "log ends at {last}, before what was sealed, {}", self.sealed_last);
         let unsealed = Unsealed { cut_tail: self.cut, append_from: self.sealed_last.next() };
@@ -166,9 +168,14 @@ impl Durability {
     }
 
     /// The oldest batch is durable. Returns the term and vote that it made durable.
+    #[inline]
     pub(super) fn complete(&mut self, token: &PersistToken) -> Ballot {
-        let batch = if self.batches.len() > 1 { Some(self.batches.remove(0)) } else { self.batches.pop() };
-        let batch = batch.expect("got a persist token, but no batch is in flight");
+        let batch = self.batches.first().expect("got a persist token, but no batch is in flight").clone();
+        if self.batches.len() > 1 {
+            self.batches.remove(0);
+        } else {
+            self.batches.pop();
+        }
         assert_eq!(batch.sequence, token.sequence, "batches must complete in the order they were sealed");
         let pending = if self.reset { Some(Index(1)) } else { self.cut };
         let lowest_cut = if self.in_flight() { self.lowest_cut(pending) } else { pending };

@@ -102,14 +102,18 @@ impl Core {
     }
 
     /// When to call [`Core::advance`] next; `Time(u64::MAX)` when there is nothing to wait for.
+    #[inline]
     pub fn deadline(&self) -> Time {
-        self.timers_deadline().min(self.lease_wait_end().unwrap_or(Time(u64::MAX)))
+        let timers = self.timers_deadline();
+        self.lease_wait_end().map_or(timers, |end| timers.min(end))
     }
 
+    #[inline]
     fn timers_deadline(&self) -> Time {
-        if let Some(deadline) = self.quiesce_deadline() {
-            return deadline;
-        }
+        self.quiesce_deadline().unwrap_or_else(|| self.running_timers_deadline())
+    }
+
+    fn running_timers_deadline(&self) -> Time {
         match self.role {
             Role::Leader => {
                 let heartbeat = self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos);

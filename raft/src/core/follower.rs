@@ -94,6 +94,7 @@ impl Core {
     }
 
     /// Appends the new entries of `runs`, truncating any conflicting tail.
+    #[inline(always)]
     fn take_entries(&mut self, from: ReplicaId, runs: &[Run]) -> Result<(), Violation> {
         for run in runs {
             let Some(new_from) = self.first_new(run) else {
@@ -112,7 +113,7 @@ impl Core {
                 self.log.cut_tail(new_from);
                 self.durability.cut_tail(new_from);
             }
-            self.log.append(run.slice(new_from..=run.last()));
+            self.log.append_from(run, new_from);
         }
         Ok(())
     }
@@ -127,6 +128,7 @@ impl Core {
     }
 
     /// Queues an acknowledgement, held until the log is durable. Consecutive ones to the same leader are merged.
+    #[inline(always)]
     fn accept(&mut self, to: ReplicaId, matched: Index) {
         let term = self.term;
         match &mut self.outbox.ack {
@@ -139,6 +141,7 @@ impl Core {
     }
 
     /// Adopts the leader's commit index, as far as the local log is known to match the leader's.
+    #[inline(always)]
     fn learn_commit(&mut self, commit: Index) {
         self.leader_commit = self.leader_commit.max(commit);
         sometimes!(self.leader_commit > self.verified, "commit-beyond-the-verified");
@@ -151,6 +154,7 @@ impl Core {
         Ok(())
     }
 
+    #[inline(never)]
     pub(super) fn on_heartbeat(
         &mut self,
         from: ReplicaId,
@@ -187,6 +191,7 @@ impl Core {
     }
 
     /// Requests a snapshot that covers all acknowledged entries, or from which the local log continues.
+    #[inline(never)]
     pub(super) fn ask_for_snapshot(&mut self, leader: ReplicaId) {
         if self.outbox.held.iter().any(|m| m.to == leader && matches!(m.body, Body::SnapshotNeeded { .. })) {
             return;
@@ -200,6 +205,7 @@ impl Core {
     }
 
     /// `bare` marks a witness snapshot, which has only a position and a membership.
+    #[inline(never)]
     pub(super) fn on_snapshot(&mut self, from: ReplicaId, meta: SnapshotMeta, bare: bool) -> Result<(), Violation> {
         let bad_pos = meta.pos.term > self.term || meta.pos.term.is_zero() || meta.pos.index.is_zero();
         if bad_pos || !meta.membership.is_consistent() || bare != self.is_witness || self.is_of_other_kind(&meta) {

@@ -80,6 +80,7 @@ impl Core {
     }
 
     /// Reports that a read index which was requested at `since` has been confirmed.
+    #[inline]
     pub fn renew_lease(&mut self, since: Time) {
         if self.role == Role::Leader && self.lease.nanos > 0 {
             self.lease.confirmed_at = self.lease.confirmed_at.max(Some(since));
@@ -98,7 +99,7 @@ impl Core {
             let mut chunk = RunBuilder::new();
             // No request has this origin and sequence number.
             chunk.push_control(ControlKind::Lease, u64::MAX, &self.config.lease_nanos.to_le_bytes());
-            self.lease.appended = self.append_own(chunk, Origin { replica: self.id, start: 0 });
+            self.lease.appended = self.append_own(&mut chunk, Origin { replica: self.id, start: 0 });
         }
     }
 
@@ -165,8 +166,9 @@ impl Core {
     }
 
     /// When the wait for earlier leaders' leases ends, if there is one.
+    #[inline]
     pub(super) fn lease_wait_end(&self) -> Option<Time> {
-        self.lease.wait.map(|(_, end)| end)
+        self.lease.get()?.wait.map(|(_, end)| end)
     }
 
     /// Shortens the wait if more settings are known, and commits if it is over.

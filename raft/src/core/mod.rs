@@ -39,6 +39,7 @@ mod witness_hold;
 
 use crate::error::Violation;
 use crate::ids::{HardState, Index, LogPos, ReplicaId, Term, Time};
+use crate::in_place::push_with;
 use crate::lazy_box::{Emptied, LazyBox};
 use crate::log::Log;
 use crate::log::run::Run;
@@ -508,6 +509,7 @@ impl Core {
     ///
     /// # Errors
     /// Currently none. Reserved for violations that show only when a batch completes.
+    #[inline]
     pub fn persisted(&mut self, token: PersistToken) -> Result<(), Violation> {
         let ballot = self.durability.complete(&token);
         // A candidate counts its own vote only now. Had it counted it before, it could win, crash, forget that it voted
@@ -549,9 +551,13 @@ impl Core {
     }
 
     /// Prefetches the memory that a message or proposal needs, other than the core itself.
-    #[inline]
+    #[inline(always)]
     pub fn prefetch_heap(&self) {
-        self.peers.iter().for_each(crate::prefetch::prefetch);
+        if !self.peers.is_empty() {
+            // A constant length needs no loop.
+            crate::prefetch::prefetch_range(self.peers.as_ptr().addr(), MEMBERS_USUAL * size_of::<Progress>());
+            self.peers.iter().skip(MEMBERS_USUAL).for_each(crate::prefetch::prefetch);
+        }
         self.log.prefetch();
         self.durability.prefetch();
     }
@@ -578,11 +584,12 @@ impl Core {
         let present = self.peers.iter().filter(|p| !self.is_absent(p.id));
         self.log.evict(present.map(|p| p.matched).fold(evictable, Index::min), 0);
         if self.log.cached_bytes() > self.config.log_cache_bytes_max {
-            self.log.evict(evictable, self.config.log_cache_bytes_max);
+            self.trim_to(self.config.log_cache_bytes_max);
         }
     }
 
     /// Like [`Core::trim`], with an explicit limit.
+    #[inline(never)]
     pub fn trim_to(&mut self, bytes_max: usize) {
         self.log.evict(self.needed_after(), bytes_max);
     }
@@ -683,7 +690,7 @@ impl Core {
     #[inline(always)]
     fn send_early(&mut self, to: ReplicaId, term: Term, body: Body) {
         reserve_first(&mut self.outbox.early, MEMBERS_USUAL - 1);
-        self.outbox.early.push(Message { from: self.id, to, term, body });
+        push_with(&mut self.outbox.early, || Message { from: self.id, to, term, body });
     }
 
     fn send_held(&mut self, to: ReplicaId, body: Body) {
@@ -693,8 +700,11 @@ impl Core {
     }
 
     /// Queues the open acknowledgement, so that other held messages can follow it.
+    #[inline]
     fn queue_ack(&mut self) {
-        self.outbox.held.extend(self.outbox.ack.take().map(|ack| ack.into_message(self.id)));
+        if let Some(ack) = self.outbox.ack.take() {
+            self.outbox.held.push(ack.into_message(self.id));
+        }
     }
 
     fn ballot(&self) -> Ballot {

@@ -61,6 +61,28 @@ impl Output {
         (self.install, self.recover) = (None, None);
     }
 
+    /// Whether it has more than messages, writes and committed entries.
+    #[inline]
+    pub fn has_notices(&self) -> bool {
+        let Self {
+            early: _,
+            held: _,
+            persist: _,
+            token: _,
+            committed: _,
+            install,
+            recover,
+            reads,
+            refused,
+            closed,
+            snapshots_wanted,
+            fetches,
+            events,
+        } = self;
+        let listed = reads.len() | refused.len() | closed.len() | snapshots_wanted.len() | fetches.len() | events.len();
+        listed != 0 || install.is_some() || recover.is_some()
+    }
+
     /// Whether there is nothing in it.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()

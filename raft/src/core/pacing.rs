@@ -10,9 +10,9 @@
 use super::Core;
 use super::output::{Event, Fetch};
 use super::progress::{Progress, ProgressState};
-use super::replication::encoded_len;
 use crate::ids::ReplicaId;
 use crate::log::Slice;
+use crate::log::run::encoded_len;
 use crate::message::Message;
 use smallvec::SmallVec;
 
@@ -135,6 +135,7 @@ impl Core {
     }
 
     /// Counts a response. A member that returns may have been repaired, so it is retried at once.
+    #[inline]
     pub(super) fn count_response(&mut self, at: usize) {
         if self.is_unresponsive(&self.peers[at]) {
             (self.peers[at].failures, self.peers[at].backoff) = (0, 0);
@@ -144,6 +145,7 @@ impl Core {
     }
 
     /// Whether the member has ignored heartbeats for an election timeout.
+    #[inline]
     pub(super) fn is_unresponsive(&self, peer: &Progress) -> bool {
         peer.unanswered > 0 && u64::from(peer.unanswered) > self.heartbeats_per_timeout()
     }

@@ -54,17 +54,19 @@ struct Inflights {
 }
 
 impl Inflights {
+    #[inline]
     fn add(&mut self, last: Index, bytes: usize) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.sent.push((last, bytes));
         self.bytes += u64::from(bytes);
     }
 
+    #[inline]
     fn free_through(&mut self, index: Index) {
-        let acknowledged = self.sent.iter().take_while(|(last, _)| *last <= index).count();
-        if acknowledged == self.sent.len() {
+        if self.sent.last().is_none_or(|(last, _)| *last <= index) {
             self.clear();
         } else {
+            let acknowledged = self.sent.iter().take_while(|(last, _)| *last <= index).count();
             self.bytes -= self.sent.drain(..acknowledged).map(|(_, bytes)| u64::from(bytes)).sum::<u64>();
         }
         // After a backlog, return to inline storage, which costs no cache miss.
@@ -317,6 +319,7 @@ impl Progress {
     }
 
     /// Records that an append was sent.
+    #[inline(always)]
     pub(super) fn sent(&mut self, entries: u64, bytes: usize, bounds: InflightBounds) {
         match self.state {
             ProgressState::Replicate => {
@@ -362,6 +365,7 @@ impl Progress {
     }
 
     /// Updates the state after an acknowledgement that advanced `matched` or answered a probe.
+    #[inline(always)]
     pub(super) fn settle(&mut self, start: Index) {
         match self.state {
             ProgressState::Probe => self.become_replicate(),

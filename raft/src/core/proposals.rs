@@ -21,31 +21,46 @@ impl Core {
     pub fn propose(
         &mut self,
         now: Time,
-        chunk: RunBuilder,
-        origin: Origin,
-        options: ProposeOptions,
-    ) -> Result<Proposed, Refused> {
-        self.note_request(now);
-        assert!(!chunk.is_empty(), "cannot propose an empty chunk");
-        // Requests complete when they are applied locally, and a witness applies nothing.
-        if self.is_witness {
-            return Err(Refused { reason: RefusedWhy::Witness, chunk: Box::new(chunk) });
-        }
-        self.send_or_append(chunk, origin, options)
-    }
-
-    fn send_or_append(
-        &mut self,
         mut chunk: RunBuilder,
         origin: Origin,
         options: ProposeOptions,
     ) -> Result<Proposed, Refused> {
+        self.propose_from(now, &mut chunk, origin, options).map_err(|reason| Refused { reason, chunk: Box::new(chunk) })
+    }
+
+    /// Like [`Core::propose`], but empties the chunk instead of moving it.
+    ///
+    /// # Errors
+    /// The same, and the chunk is unchanged.
+    pub fn propose_from(
+        &mut self,
+        now: Time,
+        chunk: &mut RunBuilder,
+        origin: Origin,
+        options: ProposeOptions,
+    ) -> Result<Proposed, RefusedWhy> {
+        self.note_request(now);
+        assert!(!chunk.is_empty(), "cannot propose an empty chunk");
+        // Requests complete when they are applied locally, and a witness applies nothing.
+        if self.is_witness {
+            return Err(RefusedWhy::Witness);
+        }
+        self.send_or_append(chunk, origin, options)
+    }
+
+    #[inline(always)]
+    fn send_or_append(
+        &mut self,
+        chunk: &mut RunBuilder,
+        origin: Origin,
+        options: ProposeOptions,
+    ) -> Result<Proposed, RefusedWhy> {
         if let Some(reason) = self.refuses_options(options) {
-            return Err(Refused { reason, chunk: Box::new(chunk) });
+            return Err(reason);
         }
         if self.role == Role::Leader {
             return match self.refuses_entries() {
-                Some(reason) => Err(Refused { reason, chunk: Box::new(chunk) }),
+                Some(reason) => Err(reason),
                 None => {
                     let count = chunk.count() as u32;
                     let first = self.append_own(chunk, origin);
@@ -60,7 +75,7 @@ impl Core {
                 self.send_early(to, Term::ZERO, Body::Forward(run));
                 Ok(Proposed::Forwarded { to })
             }
-            None => Err(Refused { reason: RefusedWhy::NoLeader, chunk: Box::new(chunk) }),
+            None => Err(RefusedWhy::NoLeader),
         }
     }
 
@@ -81,8 +96,7 @@ impl Core {
         let mut chunk = RunBuilder::new();
         chunk.push(EntryKind::Config, sequence, &change.encode());
         if self.role != Role::Leader {
-            let sent = self.send_or_append(chunk, origin, options);
-            return sent.map_err(|refused| Refused { chunk: Box::default(), ..refused });
+            return self.send_or_append(&mut chunk, origin, options).or_else(refused);
         }
         if let Some(reason) = self.refuses_options(options).or_else(|| self.refuses_change()) {
             return refused(reason);
@@ -90,7 +104,7 @@ impl Core {
         match self.check_change(&change) {
             Err(why) => refused(RefusedWhy::ConfigChange(why)),
             Ok(()) => {
-                let first = self.append_own(chunk, origin);
+                let first = self.append_own(&mut chunk, origin);
                 self.pending_change = first;
                 Ok(Proposed::Appended { term: self.term, first, count: 1 })
             }
@@ -217,7 +231,7 @@ impl Core {
             let mut chunk = RunBuilder::new();
             chunk.push(EntryKind::Config, 0, &ConfigChange::leave_joint().encode());
             let origin = Origin { replica: self.id, start: 0 };
-            self.pending_change = self.append_own(chunk, origin);
+            self.pending_change = self.append_own(&mut chunk, origin);
         }
     }
 }

@@ -347,6 +347,7 @@ impl Core {
     }
 
     /// The deadline imposed by quiescing or delegation; `None` while the normal timers apply.
+    #[inline]
     pub(super) fn quiesce_deadline(&self) -> Option<Time> {
         match self.quiesce.phase {
             Phase::Quiesced => Some(Time(u64::MAX)),
@@ -361,6 +362,7 @@ impl Core {
     }
 
     /// When a resting leader next tries to quiesce.
+    #[inline]
     fn idle_deadline(&self) -> Time {
         let idle = match self.config.quiesce_after_nanos {
             0 => Time(u64::MAX),

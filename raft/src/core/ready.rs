@@ -5,9 +5,10 @@
 //! takes effect exactly when its entry is handed out; a held message is tied to a batch that contains or follows
 //! everything accepted before the message was created.
 
-use super::output::{Event, Fetch, Output, Persist};
+use super::output::{Event, Fetch, Output};
 use super::{ApplyCursor, Core, Guard, Role};
 use crate::ids::{Index, ReplicaId, Time};
+use crate::in_place::push_with;
 use crate::lazy_box::Emptied;
 use crate::log::Slice;
 use crate::log::run::{EntryKind, Run};
@@ -30,6 +31,12 @@ fn move_all(from: &mut Vec<Message>, to: &mut Vec<Message>) {
     if !from.is_empty() {
         to.append(&mut std::mem::take(from));
     }
+}
+
+/// Whether the core itself acts on the run once it is committed.
+#[inline]
+fn concerns_protocol(run: &Run) -> bool {
+    run.has_config() || run.is_empty_entry() || run.is_control()
 }
 
 /// Entries read back from disk to be applied. Rarely used.
@@ -72,7 +79,9 @@ impl Core {
         self.hand_out(&mut out.committed);
         self.scan();
         self.resume_deferred_campaign();
-        self.announce();
+        if self.has_news() {
+            self.announce();
+        }
         let install = self.outbox.cold.get_mut().and_then(|cold| cold.install.take());
         if let Some(meta) = &install {
             out.install = Some(SnapshotMeta::clone(meta));
@@ -104,6 +113,7 @@ impl Core {
     }
 
     /// Whether [`Core::take_output`] would do anything.
+    #[inline(always)]
     pub fn has_output(&self) -> bool {
         let o = &self.outbox;
         self.dirty
@@ -116,7 +126,7 @@ impl Core {
             || self.must_scan()
             || self.durability.is_dirty(self.log.last().index, self.ballot())
             || self.quiesce.save_commit
-            || self.announced != (self.role, self.leader, self.term)
+            || self.has_news()
             || (self.role == Role::Leader && self.membership.auto_leave && self.pending_change <= self.apply.handed)
     }
 
@@ -148,9 +158,11 @@ impl Core {
         while left > 0 && self.apply.handed < self.may_hand_out() {
             let (lo, hi) = (self.apply.handed.next(), self.may_hand_out());
             let is_from_memory = self.apply.cold.get().is_none() && !self.spills();
-            if let Some(run) = self.log.whole_run(lo, hi, left).filter(|_| is_from_memory).cloned() {
+            if let Some(run) = self.log.whole_run(lo, hi, left).filter(|run| is_from_memory && !concerns_protocol(run))
+            {
                 left -= run.encoded_len();
-                self.hand_out_run(run, committed);
+                self.apply.handed = run.last();
+                push_with(committed, || run.clone());
                 continue;
             }
             let Some(runs) = self.next_committed(lo, hi, left) else { break };
@@ -166,6 +178,7 @@ impl Core {
 
     /// The committed runs from `lo` on, from a cold read, of which all are handed out, or from memory. `None` when they
     /// must be read first.
+    #[inline(never)]
     pub(super) fn next_committed(&mut self, lo: Index, hi: Index, bytes_max: usize) -> Option<SmallVec<[Run; 1]>> {
         let fetched = self.apply.cold.get_mut().map(|cold| std::mem::take(&mut cold.fetched)).unwrap_or_default();
         self.apply.cold.shrink();
@@ -189,10 +202,10 @@ impl Core {
         }
     }
 
-    #[inline(always)]
+    #[inline(never)]
     fn hand_out_run(&mut self, run: Run, committed: &mut Vec<Run>) {
         assert_eq!(run.first(), self.apply.handed.next(), "entries are handed out in order, each once");
-        if run.has_config() || run.is_empty_entry() || run.is_control() {
+        if concerns_protocol(&run) {
             self.interpret(&run);
         }
         self.apply.handed = run.last();
@@ -248,6 +261,13 @@ impl Core {
         self.end_round();
     }
 
+    /// Whether the role, the leader or the term has changed since the last output.
+    #[inline]
+    fn has_news(&self) -> bool {
+        self.announced != (self.role, self.leader, self.term)
+    }
+
+    #[cold]
     fn announce(&mut self) {
         let (role, leader, term) = self.announced;
         self.announced = (self.role, self.leader, self.term);
@@ -293,15 +313,19 @@ impl Core {
         }
         let (unsealed, token) = self.durability.seal(self.now, last, ballot);
         if dirty {
-            let runs = self.log.tail_from(unsealed.append_from).expect("entries stay cached until they are durable");
-            let hard_state = self.hard_state();
+            let (hard_state, from) = (self.hard_state(), unsealed.append_from);
             self.quiesce.sealed(hard_state.commit);
-            out.persist = Some(Persist { hard_state, cut_tail: unsealed.cut_tail, runs, install });
+            let persist = out.persist.get_or_insert_default();
+            (persist.hard_state, persist.cut_tail, persist.install) = (hard_state, unsealed.cut_tail, install);
+            match self.log.whole_run(from, last, usize::MAX).filter(|_| persist.runs.is_empty()) {
+                Some(run) => persist.runs.push(run.clone()),
+                None => persist.runs = self.log.tail_from(from).expect("entries stay cached until they are durable"),
+            }
         }
         out.token = Some(token);
         move_all(&mut self.outbox.held, &mut out.held);
         if let Some(ack) = self.outbox.ack.take() {
-            out.held.push(ack.into_message(self.id));
+            push_with(&mut out.held, || ack.into_message(self.id));
         }
     }
 

@@ -203,7 +203,7 @@ impl Core {
         }
         let mut empty = RunBuilder::new();
         empty.push(EntryKind::Empty, change.0, b"");
-        self.append_own(empty, Origin { replica: self.id, start: 0 });
+        self.append_own(&mut empty, Origin { replica: self.id, start: 0 });
     }
 
     /// Transfers leadership from a removed leader to the voter with the longest log, to save an election timeout.

@@ -13,10 +13,11 @@ use super::progress::{Progress, ProgressState};
 use super::ready::ColdRead;
 use super::{Core, Role};
 use crate::ids::{Index, LogPos, ReplicaId, Term};
-use crate::log::run::{ControlKind, Origin, Run, RunBuilder};
+use crate::in_place::push_with;
+use crate::log::run::{ControlKind, Origin, Run, RunBuilder, encoded_len};
 use crate::log::{Slice, configs_decode};
 use crate::membership::quorum::{self, Stance};
-use crate::message::{Body, SnapshotMeta};
+use crate::message::{Body, Message, SnapshotMeta};
 use crate::plant;
 use crate::sometimes;
 use smallvec::SmallVec;
@@ -33,12 +34,13 @@ impl Core {
 
     fn send_all_due(&mut self) {
         self.start_read_round();
-        let (members, first) = (self.peers.len(), self.first_peer);
-        for i in 0..members {
-            let at = (first + i) % members;
+        let members = self.peers.len();
+        let mut at = self.first_peer.checked_rem(members).unwrap_or(0);
+        for _ in 0..members {
             if self.peers[at].id != self.id {
                 self.send_due(at);
             }
+            at = if at + 1 == members { 0 } else { at + 1 };
         }
         // A replica that helps out leads only until a quorum of the voters knows the commit index, and one can lead.
         if self.helps_out && self.log.term_at(self.commit) == Some(self.term) && !self.has_more_to_supply() {
@@ -147,12 +149,13 @@ impl Core {
     }
 
     /// Appends to the leader's own log; returns the index of the first entry.
-    pub(super) fn append_own(&mut self, mut chunk: RunBuilder, origin: Origin) -> Index {
+    pub(super) fn append_own(&mut self, chunk: &mut RunBuilder, origin: Origin) -> Index {
         let first = self.log.last().index.next();
         self.append_own_run(chunk.seal(self.term, first, origin));
         first
     }
 
+    #[inline]
     pub(super) fn append_own_run(&mut self, run: Run) {
         assert_eq!(self.role, Role::Leader, "only a leader appends new entries");
         if let Some((ControlKind::Split, _)) = run.control() {
@@ -190,7 +193,16 @@ impl Core {
     }
 
     /// Advances the commit index to the quorum's matched index.
+    #[inline]
     pub(super) fn maybe_commit(&mut self) {
+        // Of the calls for one entry, only one finds a new quorum. Counting costs less than sorting.
+        let is_open = self.commit < self.log.last().index;
+        if is_open && (self.is_quorum(|p| p.matched > self.commit) || plant::is("two-of-five")) {
+            self.commit_matched();
+        }
+    }
+
+    fn commit_matched(&mut self) {
         let index = quorum::joint_index(
             self.peers.iter().filter(|p| p.incoming).map(|p| p.matched),
             self.peers.iter().filter(|p| p.outgoing).map(|p| p.matched),
@@ -238,7 +250,8 @@ impl Core {
             let commit_due = peer.commit_due(commit);
             let probes = peer.state == ProgressState::Probe || self.config.commit_by_append;
             if has_entries || peer.owes_empty || (commit_due && probes) {
-                if !self.append_to(at, has_entries) || !has_entries {
+                let goes_on = (has_entries && self.append_whole_run(at, last)) || self.append_to(at, has_entries);
+                if !(goes_on && has_entries && self.is_due(at)) {
                     return;
                 }
                 continue;
@@ -247,13 +260,15 @@ impl Core {
                 // The follower itself limits the commit index to its matched prefix.
                 peer.sent_commit = commit;
                 let to = peer.id;
-                self.send_early(to, self.term, Body::Commit { commit });
+                let (from, term) = (self.id, self.term);
+                push_with(&mut self.outbox.early, || Message { from, to, term, body: Body::Commit { commit } });
             }
             return;
         }
     }
 
     /// Whether [`Core::send_due`] might have something for this member.
+    #[inline]
     fn is_due(&self, at: usize) -> bool {
         let peer = &self.peers[at];
         peer.next <= self.last_for(at) || peer.owes_empty || peer.commit_due(self.commit) || self.helps_out
@@ -273,8 +288,28 @@ impl Core {
         self.witnesses_held_at().unwrap_or(last).min(last).min(self.durability.durable())
     }
 
+    /// Does what [`Core::append_to`] would if the member lacks exactly one small run, which ends at `last`, without moving
+    /// that run. Returns whether it did.
+    #[inline]
+    fn append_whole_run(&mut self, at: usize, last: Index) -> bool {
+        let peer = &self.peers[at];
+        let index = peer.next.prev();
+        let Some(run) = self.log.whole_run(peer.next, last, self.config.append_bytes_max) else { return false };
+        let (entries, bytes) = (run.count() as u64, run.encoded_len());
+        let is_plain = !peer.witness && peer.inflight_bytes() + bytes as u64 <= EXEMPT_BYTES_MAX;
+        let Some(term) = self.log.term_at(index).filter(|_| is_plain) else { return false };
+        let (prev, commit) = (LogPos::new(term, index), self.commit);
+        push_with(&mut self.outbox.early, || {
+            let body = Body::Append { prev, commit, runs: SmallVec::from_buf([run.clone()]) };
+            Message { from: self.id, to: peer.id, term: self.term, body }
+        });
+        self.count_append(at, entries, bytes);
+        true
+    }
+
     /// Sends one append, with entries or without, or leaves the entries to pacing. Returns false if the member must
     /// wait for a read or a snapshot.
+    #[inline(never)]
     fn append_to(&mut self, at: usize, with_entries: bool) -> bool {
         let next = self.peers[at].next;
         if self.log.term_at(next.prev()).is_none() {
@@ -315,7 +350,6 @@ impl Core {
     }
 
     pub(super) fn append_runs(&mut self, at: usize, mut runs: SmallVec<[Run; 1]>) {
-        let (commit, bounds) = (self.commit, self.bounds());
         let index = self.peers[at].next.prev();
         // An append without its predecessor's term could never be checked against the follower's log.
         let Some(term) = self.log.term_at(index) else {
@@ -326,7 +360,15 @@ impl Core {
         if self.peers[at].witness && !plant::is("payload-to-witness") {
             runs.iter_mut().for_each(|run| *run = run.strip());
         }
-        let bytes = encoded_len(&runs);
+        self.count_append(at, entries, encoded_len(&runs));
+        let body = Body::Append { prev: LogPos::new(term, index), commit: self.commit, runs };
+        self.send_early(self.peers[at].id, self.term, body);
+    }
+
+    /// Records an append in the member's progress and in the round's budget.
+    #[inline(always)]
+    fn count_append(&mut self, at: usize, entries: u64, bytes: usize) {
+        let (commit, bounds) = (self.commit, self.bounds());
         self.round_bytes = self.round_bytes.saturating_add(bytes);
         let peer = &mut self.peers[at];
         peer.sent(entries, bytes, bounds);
@@ -335,8 +377,6 @@ impl Core {
         if entries > 0 || (peer.is_paced() && peer.state == ProgressState::Probe && peer.failures <= 1) {
             peer.sent_at = self.now;
         }
-        let to = peer.id;
-        self.send_early(to, self.term, Body::Append { prev: LogPos::new(term, index), commit, runs });
     }
 
     /// Requests a snapshot for a member that needs compacted entries: once, and only if the member is active.
@@ -500,7 +540,7 @@ impl Core {
         if self.peers[at].witness {
             self.witness_acknowledged();
         } else {
-            self.dirty |= self.has_witness_peer();
+            self.dirty |= !self.membership.witnesses.is_empty() && self.has_witness_peer();
         }
         if self.transferee == Some(from) {
             self.maybe_send_timeout_now();
@@ -548,8 +588,4 @@ impl Core {
             }
         }
     }
-}
-
-pub(super) fn encoded_len(runs: &[Run]) -> usize {
-    runs.iter().map(Run::encoded_len).sum()
 }

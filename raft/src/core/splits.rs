@@ -41,7 +41,7 @@ impl Core {
         let origin = Origin { replica: self.id, start: 0 };
         if self.role == Role::Leader {
             if self.refuses_change().is_none() {
-                self.append_own(chunk, origin);
+                self.append_own(&mut chunk, origin);
             }
         } else if let Some(to) = self.leader {
             let run = chunk.seal(self.term, crate::Index::ZERO, origin);

@@ -40,6 +40,8 @@ pub(crate) struct Log {
     last: LogPos,
     terms: SmallVec<[LogPos; 2]>,
     runs: VecDeque<Run>,
+    /// The first index of `runs`, or the one after `last`. Every visit asks for it, and most need no run.
+    cached_from: Index,
     bytes: usize,
     /// No entry after this index that is only on disk is a config entry. Zero if none at all is.
     cold_config_to: Index,
@@ -81,6 +83,7 @@ impl Log {
             log.bytes += run.encoded_len();
             log.runs.push_back(run);
         }
+        log.find_cached_from();
         if log.cached_from() > start.index.next() {
             log.cold_config_to = log.cached_from().prev();
             log.cold_lease_to = log.cold_config_to;
@@ -90,7 +93,16 @@ impl Log {
 
     fn empty(pos: LogPos) -> Self {
         let (terms, runs) = Default::default();
-        Self { start: pos, last: pos, terms, runs, bytes: 0, cold_config_to: Index::ZERO, cold_lease_to: Index::ZERO }
+        Self {
+            start: pos,
+            last: pos,
+            terms,
+            runs,
+            cached_from: pos.index.next(),
+            bytes: 0,
+            cold_config_to: Index::ZERO,
+            cold_lease_to: Index::ZERO,
+        }
     }
 
     /// The position just before the first entry.
@@ -104,7 +116,7 @@ impl Log {
     }
 
     /// Prefetches the oldest cached runs, and the place of the next one. Most logs cache few.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn prefetch(&self) {
         let (front, back) = self.runs.as_slices();
         if self.runs.capacity() > 1 {
@@ -136,7 +148,11 @@ impl Log {
     /// The first index that is in memory; one after the last when none is.
     #[inline]
     pub(crate) fn cached_from(&self) -> Index {
-        self.runs.front().map_or(self.last.index.next(), Run::first)
+        self.cached_from
+    }
+
+    fn find_cached_from(&mut self) {
+        self.cached_from = self.runs.front().map_or(self.last.index.next(), Run::first);
     }
 
     /// The term of the entry at `index`; the start position counts as one. `None` outside of the log.
@@ -153,6 +169,7 @@ impl Log {
     }
 
     /// The term of the entry at `index`, and the last index of the log that has this term. `None` outside of the log.
+    #[inline]
     pub(crate) fn term_end(&self, index: Index) -> Option<(Term, Index)> {
         if index <= self.start.index || index > self.last.index {
             return None;
@@ -187,9 +204,25 @@ impl Log {
 
     /// Appends a run right after the last entry.
     pub(crate) fn append(&mut self, run: Run) {
-        assert_eq!(run.first(), self.last.index.next(), "appending {run:?} to a log that ends at {:?}", self.last);
-        assert!(run.term() >= self.last.term, "appending {run:?} to a log that ends at {:?}", self.last);
-        if self.terms.last().is_none_or(|t| t.term < run.term()) {
+        self.prepare_append(&run);
+        self.runs.push_back(run);
+    }
+
+    /// Like [`Log::append`], for the part of `run` that begins at `from`.
+    #[inline]
+    pub(crate) fn append_from(&mut self, run: &Run, from: Index) {
+        if from != run.first() {
+            return self.append(run.slice(from..=run.last()));
+        }
+        self.prepare_append(run);
+        self.runs.push_back(run.clone());
+    }
+
+    #[inline(always)]
+    fn prepare_append(&mut self, run: &Run) {
+        let follows = run.first() == self.last.index.next() && run.term() >= self.last.term;
+        assert!(follows, "appending {run:?} to a log that ends at {:?}", self.last);
+        if run.term() > self.last.term || self.last.index == self.start.index {
             self.terms.push(LogPos::new(run.term(), run.first()));
         }
         self.last = LogPos::new(run.term(), run.last());
@@ -198,7 +231,6 @@ impl Log {
             // The default capacity of four runs is far more than a briefly woken group needs.
             self.runs.reserve_exact(1);
         }
-        self.runs.push_back(run);
     }
 
     /// Removes the entries from `from` on.
@@ -222,6 +254,7 @@ impl Log {
                 break;
             }
         }
+        self.find_cached_from();
     }
 
     /// Forgets everything: the log starts after `pos` and is empty.
@@ -260,6 +293,7 @@ impl Log {
     }
 
     /// Drops the oldest runs that end at or before `limit` while more than `bytes_max` are held.
+    #[inline(always)]
     pub(crate) fn evict(&mut self, limit: Index, bytes_max: usize) {
         self.drop_front(|run, held| held > bytes_max && run.last() <= limit);
     }
@@ -271,6 +305,7 @@ impl Log {
     }
 
     /// Drops the oldest runs while `drops` holds for them and the bytes in memory.
+    #[inline(always)]
     fn drop_front(&mut self, drops: impl Fn(&Run, usize) -> bool) {
         while let Some(run) = self.runs.front().filter(|run| drops(run, self.bytes)) {
             self.bytes -= run.encoded_len();
@@ -279,6 +314,7 @@ impl Log {
             } else if run.lease_nanos().is_some() {
                 self.cold_lease_to = self.cold_lease_to.max(run.last());
             }
+            self.cached_from = run.last().next();
             self.runs.pop_front();
         }
         if self.runs.is_empty() {
@@ -310,10 +346,11 @@ impl Log {
         self.runs.partition_point(|r| r.last() < lo)
     }
 
-    /// The result of [`Log::entries`] if that is one whole run, as it is for a group with one request at a time.
-    #[inline]
+    /// The result of [`Log::entries`] if that is the oldest or newest run, as it is for a group with one request at a time.
+    #[inline(always)]
     pub(crate) fn whole_run(&self, lo: Index, hi: Index, bytes_max: usize) -> Option<&Run> {
-        let run = self.runs.get(self.run_of(lo)).filter(|_| lo > self.start.index)?;
+        let run = if lo == self.cached_from { self.runs.front() } else { self.runs.back() };
+        let run = run.filter(|_| lo > self.start.index)?;
         (run.first() == lo && run.last() == hi && run.encoded_len() <= bytes_max).then_some(run)
     }
 
@@ -355,7 +392,7 @@ impl Log {
     }
 
     /// All runs from `lo` on, or `None` when some are not in memory.
-    #[inline]
+    #[inline(never)]
     pub(crate) fn tail_from(&self, lo: Index) -> Option<SmallVec<[Run; 1]>> {
         match self.entries(lo, self.last.index, usize::MAX) {
             Slice::Runs(runs) => Some(runs),
@@ -390,12 +427,16 @@ impl Log {
 }
 
 /// Whether every config entry of the run can be read. Looks at entries only where there is one.
+#[inline]
 pub(crate) fn configs_decode(run: &Run) -> bool {
-    !run.has_config()
-        || run
-            .entries()
-            .filter(|e| e.kind == EntryKind::Config)
-            .all(|e| crate::changer::ConfigChange::decode(e.payload).is_ok())
+    !run.has_config() || each_config_decodes(run)
+}
+
+#[cold]
+fn each_config_decodes(run: &Run) -> bool {
+    run.entries()
+        .filter(|e| e.kind == EntryKind::Config)
+        .all(|e| crate::changer::ConfigChange::decode(e.payload).is_ok())
 }
 
 /// The part of `run` from `lo` through `hi` that fits into `bytes_max`; at least one entry if `force`.

@@ -59,15 +59,16 @@ pub struct Stance {
 /// Whether those that agree are a quorum. This equals a won [`joint_vote`], and takes one pass.
 #[inline]
 pub fn is_quorum(members: impl IntoIterator<Item = Stance>) -> bool {
-    let (mut voters, mut agreeing) = ([0usize; 2], [0usize; 2]);
+    // Each count has the incoming half in its low 32 bits, and the outgoing half above them.
+    let (mut voters, mut agreeing) = (0u64, 0u64);
     for Stance { incoming, outgoing, agrees } in members {
-        for (half, votes) in [incoming, outgoing].into_iter().enumerate() {
-            voters[half] += usize::from(votes);
-            agreeing[half] += usize::from(votes & agrees);
-        }
+        let votes = u64::from(incoming) | u64::from(outgoing) << 32;
+        voters += votes;
+        agreeing += if agrees { votes } else { 0 };
     }
-    let wins = |half: usize| voters[half] == 0 || agreeing[half] > voters[half] / 2;
-    wins(0) && (wins(1) || plant::is("joint-by-one-half"))
+    let wins = |voters: u32, agreeing: u32| voters == 0 || agreeing > voters / 2;
+    wins(voters as u32, agreeing as u32)
+        && (wins((voters >> 32) as u32, (agreeing >> 32) as u32) || plant::is("joint-by-one-half"))
 }
 
 /// Whether no quorum exists without the voters that are `excluded`.

@@ -40,6 +40,7 @@ pub struct Commands<'a, C> {
 }
 
 impl<'a, C: Codec> Commands<'a, C> {
+    #[inline(always)]
     fn new(run: &'a Run, entries: Option<Entries<'a>>, slice: TimeSlice<'a>) -> Self {
         Self { run, entries, ahead: None, session: None, error: None, slice, given: 0, last: run.first().prev() }
     }
@@ -95,9 +96,16 @@ impl<'a, C: Codec> Commands<'a, C> {
 
     #[inline]
     fn advance(&mut self) -> Option<(Index, C)> {
-        if self.entries_left() > 0 { self.decode_next() } else { None }
+        if self.entries_left() > 0 { self.decode_later() } else { None }
     }
 
+    /// Out of line, because most batches have one command.
+    #[inline(never)]
+    fn decode_later(&mut self) -> Option<(Index, C)> {
+        self.decode_next()
+    }
+
+    #[inline(always)]
     fn decode_next(&mut self) -> Option<(Index, C)> {
         while self.session.is_none() && self.error.is_none() && self.entries_left() > 0 && self.slice.admit() {
             let entry = self.entries.as_mut()?.next()?;
@@ -114,6 +122,7 @@ impl<'a, C: Codec> Commands<'a, C> {
 impl<C: Codec> Iterator for Commands<'_, C> {
     type Item = (Index, C);
 
+    #[inline]
     fn next(&mut self) -> Option<(Index, C)> {
         if self.ahead.is_some() {
             self.start_slice();
@@ -124,6 +133,7 @@ impl<C: Codec> Iterator for Commands<'_, C> {
 }
 
 /// Decodes a command that its proposer compressed.
+#[inline(never)]
 fn decode_packed<C: Codec>(entry: &EntryRef<'_>) -> Result<C, CodecError> {
     let unpacked = packed::unpack(entry)?.expect("the payload is compressed");
     sometimes!("payload-unpacked");
@@ -206,6 +216,7 @@ impl<O: Send + 'static> Results<O> {
         })
     }
 
+    #[inline(never)]
     fn complete(&mut self, completion: &dyn AnyCompletion, first: u32) {
         if let Some(completion) = completion.as_any().downcast_ref::<Completion<O>>() {
             if self.mixed.is_empty() {
@@ -233,7 +244,7 @@ impl<O: Send + 'static> Results<O> {
         self.omitted.clear();
         self.last_command = Index::ZERO;
         self.updated = None;
-        BUFFERS.set(Some(self));
+        BUFFERS.with(|buffers| buffers.set(Some(self)));
     }
 }
 
@@ -255,6 +266,7 @@ impl<O: Send + 'static> Applier<O> {
 
     /// See [`DynMachine::apply_slice`](super::DynMachine::apply_slice). Skips the entries through `stored`, which the
     /// state machine already has. Results are held until [`Applier::complete`].
+    #[inline]
     pub(super) fn apply<M>(
         &mut self,
         machine: &mut M,
@@ -266,14 +278,14 @@ impl<O: Send + 'static> Applier<O> {
     where
         M: Applies<Output = O>,
     {
-        let (mut results, mut entries) = (Results::empty(), run.entries());
+        let mut results = Results::empty();
+        let mut commands = Commands::new(run, Some(run.entries()), slice);
         let skipped = stored.clamp(after, run.last());
         if skipped >= run.first() {
-            entries.nth((skipped.0 - run.first().0) as usize);
+            commands.entries.as_mut().and_then(|entries| entries.nth((skipped.0 - run.first().0) as usize));
             results.mixed.extend((after.0..skipped.0).map(|_| Err(RequestError::OutcomeUnknown)));
             self.replay(machine, run, (after, skipped), &mut results.omitted)?;
         }
-        let mut commands = Commands::new(run, Some(entries), slice);
         let applied = self.apply_to(machine, &mut commands, &mut results).and_then(|()| {
             let last = Index(run.last().0 - commands.entries_left() as u64);
             // Including the skipped entries: cursors follow the log, not the state machine's storage.
@@ -304,6 +316,7 @@ impl<O: Send + 'static> Applier<O> {
 
     /// Updates the session table with the entries in `(after, last]`, which the state machine already stores, and lists
     /// those that change streams omit.
+    #[inline(never)]
     fn replay<M: Applies<Output = O>>(
         &mut self,
         machine: &M,
@@ -334,6 +347,7 @@ impl<O: Send + 'static> Applier<O> {
 
     /// Updates the lineage if `run` is an entry of a split. Storage that has reached the split is assumed to have accepted
     /// it, until the second entry says otherwise.
+    #[inline(never)]
     fn note_split(&mut self, run: &Run, stored: Index) {
         match SplitEntry::of(run) {
             Some(SplitEntry::Begin(begin)) if stored >= run.first() => {
@@ -344,6 +358,7 @@ impl<O: Send + 'static> Applier<O> {
         }
     }
 
+    #[inline(always)]
     fn apply_to<M>(
         &mut self,
         machine: &mut M,
@@ -355,7 +370,7 @@ impl<O: Send + 'static> Applier<O> {
     {
         loop {
             commands.given = 0;
-            commands.ahead = commands.advance();
+            commands.ahead = commands.decode_next();
             self.batch(machine, commands, results)?;
             let Some(entry) = commands.session.take() else { return Ok(()) };
             commands.start_slice();
@@ -366,6 +381,7 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     /// Applies one batch, which ends at a session's entry or with the slice.
+    #[inline(always)]
     fn batch<M>(
         &self,
         machine: &mut M,
@@ -398,6 +414,7 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     /// Lists the refused commands among those from `first` on, which have these outputs.
+    #[inline(never)]
     fn omit_refused<M: Applies<Output = O>>(
         machine: &M,
         run: &Run,
@@ -418,6 +435,7 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     /// Applies one session entry.
+    #[inline(never)]
     fn session_entry<M>(
         &mut self,
         machine: &mut M,

@@ -10,6 +10,8 @@ pub type Parts = SmallVec<[Bytes; 4]>;
 
 /// The initial capacity of a frame's head.
 const HEAD_BYTES_START: usize = 4 << 10;
+/// The most that is reserved because of the frame before.
+const HEAD_BYTES_START_MAX: usize = 64 << 10;
 
 /// Gathers the messages of one round that go to one host on one lane.
 ///
@@ -22,6 +24,8 @@ pub struct FrameBuilder {
     tail_bytes: usize,
     /// Where in `head` the last record starts, if that is a record of packed commits.
     open_commits: Option<usize>,
+    /// The length of the last frame's head. The next is likely to be as long, and growing it would copy it.
+    last_head_bytes: usize,
 }
 
 impl FrameBuilder {
@@ -54,11 +58,10 @@ impl FrameBuilder {
         let before = self.len_bytes();
         self.begin();
         if let Body::Commit { commit } = message.body {
-            self.push_commit(group, history, message, commit.0);
-        } else {
-            self.open_commits = None;
-            self.push_record(group, history, message);
+            return self.push_commit(group, history, message, commit.0);
         }
+        self.open_commits = None;
+        self.push_record(group, history, message);
         let len = self.len_bytes() - before;
         assert!(len <= MESSAGE_BYTES_MAX, "message of {len} bytes from {} of group {group}", message.from);
     }
@@ -83,6 +86,7 @@ impl FrameBuilder {
         self.head[4..8].copy_from_slice(&records.to_le_bytes());
         self.head[8..12].copy_from_slice(&(self.tail_bytes as u32).to_le_bytes());
         let head = self.head.split().freeze();
+        self.last_head_bytes = head.len();
         self.tail_bytes = 0;
         self.open_commits = None;
         let mut parts = std::mem::take(&mut self.parts);
@@ -93,10 +97,15 @@ impl FrameBuilder {
     #[inline]
     fn begin(&mut self) {
         if self.head.is_empty() {
-            self.head.reserve(HEAD_BYTES_START);
-            self.parts.push(Bytes::new());
-            self.head.put_slice(&[BODY_MESSAGES, WIRE_VERSION, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+            self.push_header();
         }
+    }
+
+    #[inline(never)]
+    fn push_header(&mut self) {
+        self.head.reserve((self.last_head_bytes / 2 * 3).clamp(HEAD_BYTES_START, HEAD_BYTES_START_MAX));
+        self.parts.push(Bytes::new());
+        self.head.put_slice(&[BODY_MESSAGES, WIRE_VERSION, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     fn push_commit(&mut self, group: GroupId, history: History, message: &Message, commit: u64) {
@@ -118,39 +127,36 @@ impl FrameBuilder {
         ]);
     }
 
+    #[inline(always)]
     fn push_record(&mut self, group: GroupId, history: History, message: &Message) {
-        let start = self.head.len();
-        self.push_u64s::<{ RECORD_HEADER_BYTES / 8 }>([
-            0,
-            group.0,
-            history.0,
-            message.from.0,
-            message.to.0,
-            message.term.0,
-        ]);
-        let (kind, flags, count) = self.push_body(&message.body);
-        let len = (self.head.len() - start - RECORD_HEADER_BYTES) as u32;
-        let header = &mut self.head[start..start + 8];
-        header[0] = kind;
-        header[1] = flags;
-        header[2..4].copy_from_slice(&count.to_le_bytes());
-        header[4..8].copy_from_slice(&len.to_le_bytes());
-    }
-
-    /// Writes what is particular to a kind; returns kind, flags and count.
-    fn push_body(&mut self, body: &Body) -> (u8, u8, u16) {
-        let on = |set: bool, flag: u8| if set { flag } else { 0 };
-        match body {
+        let (start, Message { from, to, term, body }) = (self.head.len(), message);
+        // The two messages of a write share one copy with their header.
+        let (kind, flags, count) = match body {
             Body::Append { prev, commit, runs } => {
                 assert!(runs.len() <= APPEND_RUNS_MAX, "append of {} runs", runs.len());
-                self.push_u64s([prev.term.0, prev.index.0, commit.0]);
+                self.push_u64s([0, group.0, history.0, from.0, to.0, term.0, prev.term.0, prev.index.0, commit.0]);
                 self.push_runs(runs);
                 (kind::APPEND, 0, runs.len() as u16)
             }
             Body::AppendAccepted { matched } => {
-                self.push_u64s([matched.0]);
+                self.push_u64s([0, group.0, history.0, from.0, to.0, term.0, matched.0]);
                 (kind::APPEND_ACCEPTED, 0, 0)
             }
+            _ => {
+                self.push_u64s::<{ RECORD_HEADER_BYTES / 8 }>([0, group.0, history.0, from.0, to.0, term.0]);
+                self.push_body(body)
+            }
+        };
+        let len = (self.head.len() - start - RECORD_HEADER_BYTES) as u64;
+        let word = u64::from(kind) | u64::from(flags) << 8 | u64::from(count) << 16 | len << 32;
+        self.head[start..start + 8].copy_from_slice(&word.to_le_bytes());
+    }
+
+    /// Writes what is particular to a kind; returns kind, flags and count.
+    #[inline(never)]
+    fn push_body(&mut self, body: &Body) -> (u8, u8, u16) {
+        let on = |set: bool, flag: u8| if set { flag } else { 0 };
+        match body {
             Body::AppendRejected { rejected, hint } => {
                 self.push_u64s([rejected.0, hint.term.0, hint.index.0]);
                 (kind::APPEND_REJECTED, 0, 0)
@@ -167,7 +173,9 @@ impl FrameBuilder {
                 self.push_u64s([*read_round]);
                 (kind::HEARTBEAT_RESPONSE, on(*overloaded, flag::OVERLOADED) | on(*delegated, flag::DELEGATE), 0)
             }
-            Body::Commit { .. } => unreachable!("commits are packed by push_commit"),
+            Body::Append { .. } | Body::AppendAccepted { .. } | Body::Commit { .. } => {
+                unreachable!("the callers encode these")
+            }
             Body::RequestVote { pre, transfer, last } => {
                 self.push_u64s([last.term.0, last.index.0]);
                 (kind::REQUEST_VOTE, on(*pre, flag::PRE) | on(*transfer, flag::TRANSFER), 0)
@@ -253,6 +261,7 @@ impl FrameBuilder {
     }
 
     /// A table of lengths, then the small runs; the large ones go to the tail.
+    #[inline(always)]
     fn push_runs(&mut self, runs: &[Run]) {
         for run in runs {
             let len = run.encoded_len();
@@ -261,18 +270,26 @@ impl FrameBuilder {
             self.head.extend_from_slice(&(len as u32 | place).to_le_bytes());
         }
         for run in runs {
-            let len = run.encoded_len();
-            if len < RUN_INLINE_BYTES_MAX {
-                run.encode(&mut self.head);
-                continue;
+            if run.encoded_len() < RUN_INLINE_BYTES_MAX {
+                let [bytes, apart] = run.parts();
+                self.head.extend_from_slice(bytes);
+                if !apart.is_empty() {
+                    self.head.put_slice(apart);
+                }
+            } else {
+                self.push_to_tail(run);
             }
-            self.tail_bytes += len;
-            self.parts.extend(run.shared_parts().into_iter().filter(|part| !part.is_empty()));
         }
     }
 
+    #[inline(never)]
+    fn push_to_tail(&mut self, run: &Run) {
+        self.tail_bytes += run.encoded_len();
+        self.parts.extend(run.shared_parts().into_iter().filter(|part| !part.is_empty()));
+    }
+
     /// Unlike the `put` methods, `extend_from_slice` is inlined, so a constant length needs no call.
-    #[inline]
+    #[inline(always)]
     fn push_u64s<const N: usize>(&mut self, values: [u64; N]) {
         self.head.extend_from_slice(values.map(u64::to_le_bytes).as_flattened());
     }

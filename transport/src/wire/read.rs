@@ -148,30 +148,42 @@ impl<F: FnMut(GroupId) -> bool> Iterator for Messages<F> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut next = None;
-        self.read(1, |incoming| next = Some(incoming)).map(|()| next).transpose()
+        self.read(std::slice::from_mut(&mut next)).map(|()| next).transpose()
     }
 }
 
 impl<F: FnMut(GroupId) -> bool> Messages<F> {
-    /// Passes the next `count` messages to `emit`, or fewer at the end. They are large, and this moves each only once.
+    /// Decodes the next messages into `places`, since they are too large to move. If there are fewer, a `None` follows
+    /// them, and the places after that are unchanged.
     ///
     /// # Errors
-    /// If the frame is malformed. It then has no further messages.
-    pub fn read(&mut self, count: usize, emit: impl FnMut(Incoming)) -> Result<(), WireError> {
-        self.advance(count, emit).inspect_err(|_| self.state = State::Over)
+    /// If the frame is malformed after those messages. It then has no further ones.
+    pub fn read(&mut self, places: &mut [Option<Incoming>]) -> Result<(), WireError> {
+        for place in places {
+            *place = None;
+            if let Err(error) = self.advance(place) {
+                (*place, self.state) = (None, State::Over);
+                return Err(error);
+            }
+            if place.is_none() {
+                break;
+            }
+        }
+        Ok(())
     }
 
-    fn advance(&mut self, mut count: usize, mut emit: impl FnMut(Incoming)) -> Result<(), WireError> {
+    /// Fills the empty `place`, unless the frame is over.
+    fn advance(&mut self, place: &mut Option<Incoming>) -> Result<(), WireError> {
         if self.state == State::Unopened {
             self.records_end = open(&self.frame)?;
             self.at = BODY_HEADER_BYTES;
             self.tail_at = self.records_end;
             self.state = State::Open;
         }
-        while count > 0 && self.state == State::Open {
+        while place.is_none() && self.state == State::Open {
             if self.commits_left > 0 {
                 self.commits_left -= 1;
-                count -= usize::from(self.commit(&mut emit)?);
+                self.commit(place)?;
             } else if self.at == self.records_end {
                 if self.tail_at != self.frame.len() {
                     return Err(WireError::Malformed("bytes after the last run"));
@@ -181,65 +193,74 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
                 self.commits_left = commits_header(&mut Fields(&self.frame[self.at..self.records_end]))?;
                 self.at += COMMITS_HEADER_BYTES;
             } else {
-                count -= usize::from(self.record(&mut emit)?);
+                self.record(place)?;
             }
         }
         Ok(())
     }
 
-    /// Emits the next packed commit if it is wanted, and returns whether it is.
-    fn commit(&mut self, emit: &mut impl FnMut(Incoming)) -> Result<bool, WireError> {
+    /// Decodes the next packed commit if it is wanted.
+    fn commit(&mut self, place: &mut Option<Incoming>) -> Result<(), WireError> {
         let mut fields = Fields(&self.frame[self.at..self.at + COMMIT_BYTES]);
         self.at += COMMIT_BYTES;
         let group = GroupId(fields.u64()?);
         if !(self.wanted)(group) {
-            return Ok(false);
+            return Ok(());
         }
         let history = History(fields.u64()?);
         let (from, to) = (ReplicaId(fields.u64()?), ReplicaId(fields.u64()?));
         let term = Term(fields.u64()?);
         let body = Body::Commit { commit: Index(fields.u64()?) };
-        emit(Incoming { group, history, message: Message { from, to, term, body } });
-        Ok(true)
+        *place = Some(Incoming { group, history, message: Message { from, to, term, body } });
+        Ok(())
     }
 
     /// The same for the next record.
-    fn record(&mut self, emit: &mut impl FnMut(Incoming)) -> Result<bool, WireError> {
+    fn record(&mut self, place: &mut Option<Incoming>) -> Result<(), WireError> {
         let mut fields = Fields(&self.frame[self.at..self.records_end]);
         let header = Header::read(&mut fields)?;
         let start = self.at + RECORD_HEADER_BYTES;
-        fields.take(header.len)?;
+        let mut fields = Fields(fields.take(header.len)?);
         self.at = start + header.len;
         if !(self.wanted)(header.group) {
-            self.skip_tail(&header, start)?;
-            return Ok(false);
+            return self.skip_tail(&header, start);
         }
-        let body = self.body(&header, start)?;
-        let message = Message { from: header.from, to: header.to, term: header.term, body };
-        emit(Incoming { group: header.group, history: header.history, message });
-        Ok(true)
+        let Header { group, history, from, to, term, .. } = header;
+        let incoming = |body| Incoming { group, history, message: Message { from, to, term, body } };
+        match header.kind {
+            kind::APPEND => {
+                let prev = LogPos::new(Term(fields.u64()?), Index(fields.u64()?));
+                let commit = Index(fields.u64()?);
+                let append =
+                    place.get_or_insert_with(|| incoming(Body::Append { prev, commit, runs: SmallVec::new() }));
+                let Body::Append { runs, .. } = &mut append.message.body else { unreachable!("the place was empty") };
+                self.runs(&header, start + APPEND_FIXED_BYTES, runs)
+            }
+            kind::APPEND_ACCEPTED => {
+                let matched = Index(fields.u64()?);
+                place.get_or_insert_with(|| incoming(Body::AppendAccepted { matched }));
+                fields.end()
+            }
+            _ => self.body(&header, start).map(|body| *place = Some(incoming(body))),
+        }
     }
 
+    /// Decodes a message other than an append or its acknowledgement.
+    #[inline(never)]
     fn body(&mut self, header: &Header, start: usize) -> Result<Body, WireError> {
         let mut fields = Fields(&self.frame[start..start + header.len]);
         let on = |flag: u8| header.flags & flag != 0;
         let body = match header.kind {
-            kind::APPEND => {
-                let prev = LogPos::new(Term(fields.u64()?), Index(fields.u64()?));
-                let commit = Index(fields.u64()?);
-                let runs = self.runs(header, start + APPEND_FIXED_BYTES)?;
-                return Ok(Body::Append { prev, commit, runs });
-            }
             kind::FORWARD => {
                 if header.count != 1 {
                     return Err(WireError::Malformed("a forward must carry exactly one run"));
                 }
-                let mut runs = self.runs(header, start)?;
+                let mut runs = SmallVec::new();
+                self.runs(header, start, &mut runs)?;
                 return Ok(Body::Forward(runs.pop().expect("runs returned as many as the header counts, one")));
             }
             kind::SNAPSHOT => return Ok(Body::Snapshot(Box::new(meta::decode(fields.0)?))),
             kind::WITNESS_SNAPSHOT => return Ok(Body::WitnessSnapshot(Box::new(meta::decode(fields.0)?))),
-            kind::APPEND_ACCEPTED => Body::AppendAccepted { matched: Index(fields.u64()?) },
             kind::APPEND_REJECTED => Body::AppendRejected {
                 rejected: Index(fields.u64()?),
                 hint: LogPos::new(Term(fields.u64()?), Index(fields.u64()?)),
@@ -315,12 +336,15 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
         Ok(body)
     }
 
-    /// The runs of a record whose table of lengths starts at `table`.
-    fn runs(&mut self, header: &Header, table: usize) -> Result<SmallVec<[Run; 1]>, WireError> {
+    /// Decodes the runs of a record whose table of lengths starts at `table`.
+    #[inline(always)]
+    fn runs(&mut self, header: &Header, table: usize, runs: &mut SmallVec<[Run; 1]>) -> Result<(), WireError> {
         let lengths = self.run_lengths(header, table)?;
         let end = self.at;
         let mut inline_at = lengths.end;
-        let mut runs = SmallVec::with_capacity(usize::from(header.count));
+        if header.count > 1 {
+            runs.reserve_exact(usize::from(header.count));
+        }
         for entry in lengths.step_by(4) {
             let (len, in_tail) = self.run_length(entry);
             let (at, limit) = if in_tail { (self.tail_at, self.frame.len()) } else { (inline_at, end) };
@@ -341,7 +365,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
         if inline_at != end {
             return Err(WireError::Malformed("bytes after a record's runs"));
         }
-        Ok(runs)
+        Ok(())
     }
 
     /// Passes over the runs that an unwanted record has in the tail.

@@ -53,7 +53,7 @@ impl Replica {
         let (group, replica, index) = (self.config.group, self.config.replica, meta.pos.index);
         if resets_log && self.cold.installing == Some(index) {
             self.cold.installing = None;
-            cx.apply(&self.shared, smallvec::smallvec![ApplyItem::Recover(meta)]);
+            cx.apply(&self.shared, ApplyItem::Recover(meta));
         }
         let shared = &self.shared;
         shared.host.metrics.count(Counted::SnapshotInstalled);

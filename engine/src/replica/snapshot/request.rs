@@ -73,7 +73,7 @@ impl Replica {
         let earliest = if request.is_from_client() { index } else { unsaved.max(meta.membership.change_id) };
         tracing::debug!(%group, %replica, %index, export, "snapshot save queued");
         let task = SaveTask { meta, previous, earliest, request };
-        cx.apply(&self.shared, smallvec::smallvec![ApplyItem::Save(Box::new(task))]);
+        cx.apply(&self.shared, ApplyItem::Save(Box::new(task)));
     }
 }
 

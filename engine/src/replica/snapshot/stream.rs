@@ -4,7 +4,7 @@
 
 use crate::events::ReplicaEvent;
 use crate::group::snapshot::SnapshotRequest;
-use crate::mailbox::{ApplyItem, ApplyItems};
+use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::snapshot::SnapshotIo;
@@ -16,24 +16,18 @@ use std::sync::Arc;
 
 impl Replica {
     /// Starts the transfers that the core has asked for, and those that waited for a permit. An on-disk state machine
-    /// is streamed after the applies in `items`.
+    /// is streamed after the applies queued so far.
     #[inline]
-    pub(crate) fn serve_snapshots(&mut self, cx: &mut StepContext, out: &mut Output, items: &mut ApplyItems) {
+    pub(crate) fn serve_snapshots(&mut self, cx: &mut StepContext, out: &mut Output) {
         let turn = self.sending.take_turn();
         if turn.is_some() || !out.snapshots_wanted.is_empty() {
-            self.start_transfers(cx, out, turn, items);
+            self.start_transfers(cx, out, turn);
         }
     }
 
     #[cold]
     #[inline(never)]
-    fn start_transfers(
-        &mut self,
-        cx: &mut StepContext,
-        out: &mut Output,
-        turn: Option<Vec<ReplicaId>>,
-        items: &mut ApplyItems,
-    ) {
+    fn start_transfers(&mut self, cx: &mut StepContext, out: &mut Output, turn: Option<Vec<ReplicaId>>) {
         let mut missing = false;
         for to in out.snapshots_wanted.drain(..).chain(turn.iter().flatten().copied()) {
             // A follower that waited for a permit may have been removed or become unreachable.
@@ -42,7 +36,7 @@ impl Replica {
             if !is_active || is_hung || cx.io.is_backing_off(self.config.group, to) {
                 self.core.snapshot_finished(to, false);
             } else if self.shared.machine.kind() == MachineKind::OnDisk {
-                self.stream_state(&cx.io, to, items);
+                self.stream_state(cx, to);
             } else {
                 missing |= !self.send_newest(&cx.io, to);
             }
@@ -71,7 +65,8 @@ impl Replica {
     }
 
     /// Streams the state machine as of the last entry handed to apply, without a local file.
-    fn stream_state(&mut self, io: &SnapshotIo, to: ReplicaId, items: &mut ApplyItems) {
+    fn stream_state(&mut self, cx: &mut StepContext, to: ReplicaId) {
+        let io = &*cx.io;
         let index = self.core.handed();
         let is_useful =
             self.core.membership().contains(to) && index >= self.core.snapshot_floor(to) && !index.is_zero();
@@ -85,7 +80,9 @@ impl Replica {
         let target = self.host_of(to).zip(self.core.term_at(index)).filter(|_| is_useful && is_ready);
         let Some((host, term)) = target else { return self.core.snapshot_finished(to, false) };
         let meta = SnapshotMeta { pos: LogPos::new(term, index), membership: self.core.membership().clone() };
-        items.extend(self.begin_transfer(io, to, host, (meta, None)).map(|ticket| ApplyItem::Stream(Box::new(ticket))));
+        if let Some(ticket) = self.begin_transfer(io, to, host, (meta, None)) {
+            cx.apply(&self.shared, ApplyItem::Stream(Box::new(ticket)));
+        }
     }
 
     /// Takes a send permit, or queues the follower for one.

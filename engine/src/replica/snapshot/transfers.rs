@@ -81,6 +81,11 @@ impl OutgoingSnapshots {
         (transfers.queued, transfers.has_turn) = (false, true);
     }
 
+    /// Whether no transfer is running or waiting.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.transfers.get().is_none()
+    }
+
     /// The followers that waited, if it is their turn.
     pub(crate) fn take_turn(&mut self) -> Option<Vec<ReplicaId>> {
         let transfers = self.transfers.get_mut()?;

@@ -70,6 +70,7 @@ impl Default for Payloads {
 }
 
 impl Payloads {
+    #[inline]
     fn as_slice(&self) -> &[u8] {
         match self {
             Self::Few { len, bytes } => &bytes[..usize::from(*len)],
@@ -84,7 +85,20 @@ impl Payloads {
         }
     }
 
+    /// Empties it, and returns its memory if it has any of its own.
+    #[inline]
+    fn take(&mut self) -> Option<BytesMut> {
+        if let Self::Few { len, .. } = self {
+            *len = 0;
+            return None;
+        }
+        let many = std::mem::take(self.many());
+        *self = Self::default();
+        Some(many)
+    }
+
     /// Takes the payload of a first entry, copied if it is short.
+    #[inline]
     fn set_first(&mut self, written: &mut BytesMut) {
         if let Self::Few { len, bytes } = self
             && let Some(few) = bytes.get_mut(..written.len())
@@ -136,6 +150,7 @@ impl RunBuilder {
     }
 
     /// The payloads of its entries.
+    #[inline]
     pub(super) fn payload(&self) -> &[u8] {
         self.payloads.as_slice()
     }
@@ -356,7 +371,7 @@ impl RunBuilder {
             return one(words, bytes, len, LogPos::new(term, first), origin);
         }
         let run = self.seal_many(LogPos::new(term, first), origin);
-        *self = Self::default();
+        (self.descriptors, self.sessions) = Default::default();
         run
     }
 
@@ -365,7 +380,11 @@ impl RunBuilder {
         let (session_bytes, payload_len) = (self.sessions.len(), parts[2].len());
         let head_len = RUN_HEADER_BYTES + parts[0].len() + session_bytes;
         let (has_config, bytes) = match head_len + payload_len {
-            len if len <= SMALL_BYTES => return small(parts, at, origin),
+            len if len <= SMALL_BYTES => {
+                let run = small(parts, at, origin);
+                self.payloads.take();
+                return run;
+            }
             len if len <= MEDIUM_BYTES => together::<MEDIUM_BYTES>(parts, at, origin),
             len if len <= LARGE_BYTES => together::<LARGE_BYTES>(parts, at, origin),
             len => {
@@ -377,10 +396,7 @@ impl RunBuilder {
                 (has_config, Bytes::from(bytes))
             }
         };
-        let apart = match std::mem::take(&mut self.payloads) {
-            Payloads::Many(payload) if payload_len > 0 && bytes.len() == head_len => Some(payload.freeze()),
-            _ => None,
-        };
+        let apart = self.payloads.take().filter(|_| payload_len > 0 && bytes.len() == head_len).map(BytesMut::freeze);
         Run { memory: Memory::shared(head_len, has_config, bytes, apart) }
     }
 }

@@ -38,7 +38,7 @@ mod builder;
 mod control;
 mod memory;
 
-use crate::crc::crc32c;
+use crate::crc::{crc32c, crc32c_through};
 use crate::ids::{Index, LogPos, ReplicaId, Term};
 use crate::log::payload::PayloadCodec;
 use crate::log::session::{self, FLAG_SESSION, SESSION_BYTES, SessionCall};
@@ -311,6 +311,7 @@ impl Run {
     }
 
     /// Takes one run off the front of `input`, sharing its memory unless it is a small one, after checking both checksums.
+    #[inline(always)]
     pub fn decode(input: &mut Bytes) -> Result<Self, RunError> {
         let (head_len, payload_len) = Self::measure(input)?;
         let needed = head_len + payload_len;
@@ -396,7 +397,7 @@ impl Run {
     /// The part of this run whose indexes lie in `range`, sharing the payload's memory.
     ///
     /// Panics if the range is empty or reaches outside of the run: a caller's mistake.
-    #[inline]
+    #[inline(always)]
     pub fn slice(&self, range: RangeInclusive<Index>) -> Self {
         let (lo, hi) = range.into_inner();
         if lo == self.first() && hi == self.last() { self.clone() } else { self.part(lo, hi) }
@@ -441,6 +442,15 @@ impl Run {
             false => Bytes::copy_from_slice(self.payload()),
         };
         Self { memory: Memory::shared(head_len, self.has_config(), head.freeze(), Some(apart)) }
+    }
+}
+
+/// Bytes of these runs on the wire and in the journal.
+#[inline]
+pub fn encoded_len(runs: &[Run]) -> usize {
+    match runs {
+        [run] => run.encoded_len(),
+        _ => runs.iter().map(Run::encoded_len).sum(),
     }
 }
 
@@ -525,11 +535,9 @@ impl ExactSizeIterator for Entries<'_> {}
 
 /// Checks everything of a run but the lengths in its header, and tells whether a config entry is among the entries.
 fn check(head: &[u8], payload: &[u8]) -> Result<bool, RunError> {
-    if le32(head, 52) != head_crc(head) {
-        return Err(RunError::Checksum("head"));
-    }
-    if le32(head, 48) != crc32c(0, payload) {
-        return Err(RunError::Checksum("payload"));
+    let sums = crc32c_through(payload, [&head[..SUMMED_BYTES], &head[RUN_HEADER_BYTES..]]);
+    if sums != (le32(head, 48), le32(head, 52)) {
+        return Err(RunError::Checksum(if le32(head, 52) == head_crc(head) { "payload" } else { "head" }));
     }
     if head[1] & !STRIPPED != 0 {
         return Err(RunError::Malformed("unknown run flags"));
@@ -574,6 +582,7 @@ fn check(head: &[u8], payload: &[u8]) -> Result<bool, RunError> {
 }
 
 /// Continues from the payload's checksum instead of summing that field: what is left are whole words.
+#[inline(never)]
 fn head_crc(head: &[u8]) -> u32 {
     let crc = crc32c(le32(head, SUMMED_BYTES), &head[..SUMMED_BYTES]);
     crc32c(crc, &head[RUN_HEADER_BYTES..])
