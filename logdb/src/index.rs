@@ -246,6 +246,13 @@ impl LogIndex {
         slot
     }
 
+    /// Frees the room that the tables have for further groups and frames.
+    pub(crate) fn shrink(&mut self) {
+        self.groups.shrink_to_fit();
+        self.frames.shrink_to_fit();
+        self.touched.shrink_to_fit();
+    }
+
     /// The number of groups, including removed ones.
     pub(crate) fn group_count(&self) -> usize {
         self.groups.len() + self.tombstones.len()

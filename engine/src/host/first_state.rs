@@ -41,12 +41,10 @@ impl Starter {
     }
 }
 
-/// The first write of a new or rejoining replica. A bootstrap record replaces all that the store knows of it.
-pub(super) fn first_update(replica: &Replica, hard_state: HardState, run: Option<Run>, record: Record) -> Update {
-    let precedes_snapshot = matches!(record, Record::Bootstrap(_)) && replica.snapshots().newest().is_some();
-    let hard_state = if precedes_snapshot { HardState { commit: Index::ZERO, ..hard_state } } else { hard_state };
-    let runs = run.into_iter().collect();
-    Update { group: replica.config.group, hard_state, runs, record: Some(Box::new(record)), ..Update::default() }
+/// The second write of a new replica, if it starts from a snapshot.
+pub(super) fn snapshot_update(replica: &Replica, hard_state: HardState) -> Option<Update> {
+    let record = Record::Snapshot(replica.snapshots().newest()?.clone());
+    Some(Update { group: replica.config.group, hard_state, record: Some(Box::new(record)), ..Update::default() })
 }
 
 /// The state of a new replica.

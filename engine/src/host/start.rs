@@ -5,11 +5,12 @@ use crate::error::{HOW_TO_GROW, StartError};
 use crate::events::ReplicaEvent;
 use crate::group::admin::Reply;
 use crate::group::{GroupParts, GroupShared};
-use crate::host::first_state::{first_run, first_update, initial_state};
+use crate::host::first_state::{first_run, initial_state, snapshot_update};
 use crate::host::load_log::read_log;
 use crate::host::open_machine::{NewStorage, Opened, StartPoint};
 use crate::host::restart_check::check_members;
 use crate::host::stored::{QuarantinedReplica, is_blank};
+use crate::log::first_write::FIRST_WRITES_MAX;
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
 use crate::mailbox::Command;
@@ -22,7 +23,7 @@ use crate::util::NEVER;
 use ahash::{AHashMap, AHashSet};
 use bytes::Bytes;
 use crossbeam_channel::Sender;
-use longboat_logdb::{GroupState, LogReader, Record, SnapshotRecord};
+use longboat_logdb::{GroupState, LogReader, SnapshotRecord};
 use longboat_raft::{
     Core, CoreConfig, Fingerprint, GroupId, Guard, HardState, History, Index, LogPos, Membership, ReplicaId,
     ReplicaKind, Restored, Run, SnapshotMeta,
@@ -117,7 +118,7 @@ pub struct Starter {
 }
 
 /// A new replica's hard state, and its first entry if it begins with one.
-type FirstState = (HardState, Option<Run>);
+type FirstState = (HardState, Option<Box<Run>>);
 
 /// Groups that one call is about to start.
 struct Claim<'a> {
@@ -238,18 +239,16 @@ impl Starter {
         }
         let started: Vec<_> = built.iter().map(|r| Arc::clone(&r.shared)).collect();
         self.host.registry.start(&started, &continued, &self.host.lifecycle)?;
-        // Allocated after all replicas: interleaved with thousands of them, these would fragment the heap.
-        let first = |record: fn(&Replica) -> Option<Record>| {
-            let records = new.iter().filter_map(|(at, first)| Some((&built[*at], first.clone(), record(&built[*at])?)));
-            records
-                .map(|(replica, (hard_state, run), record)| first_update(replica, hard_state, run, record))
-                .collect::<Vec<_>>()
-        };
-        let updates = first(|replica| Some(Record::Bootstrap(replica.bootstrap())));
-        let snapshots = first(|replica| replica.snapshots().newest().cloned().map(Record::Snapshot));
         // Submitted before the replicas are loaded, so that their writes follow their bootstrap records.
-        for updates in [updates, snapshots].into_iter().filter(|u| !u.is_empty()) {
-            self.writer.push(SealedBatch { updates, ..SealedBatch::default() });
+        for part in new.chunks_mut(FIRST_WRITES_MAX) {
+            let first_writes =
+                part.iter_mut().map(|(at, (state, run))| built[*at].first_write(*state, run.take())).collect();
+            self.writer.push(SealedBatch { first_writes, ..SealedBatch::default() });
+            let updates =
+                Vec::from_iter(part.iter().filter_map(|(at, (state, _))| snapshot_update(&built[*at], *state)));
+            if !updates.is_empty() {
+                self.writer.push(SealedBatch { updates, ..SealedBatch::default() });
+            }
         }
         for replica in built {
             let worker = replica.shared.worker();
@@ -429,7 +428,7 @@ impl Starter {
         replica.restore_snapshots(&self.snapshots, state.snapshot, &older, start_point.recover, start_point.is_current);
         // Makes the initial state visible before the worker's first round.
         replica.publish();
-        Ok((Box::new(replica), new.then_some((state.hard_state, first_run))))
+        Ok((Box::new(replica), new.then_some((state.hard_state, first_run.map(Box::new)))))
     }
 
     /// The older snapshots that the log continues from, in ascending order: the fallbacks for the first recovery.

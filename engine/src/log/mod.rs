@@ -1,6 +1,7 @@
 //! Access to the log store: the write pipeline, the log writer, and reads that run off the step workers.
 
 pub(crate) mod fetch;
+pub mod first_write;
 pub mod inbox;
 pub(crate) mod pipeline;
 pub(crate) mod query;

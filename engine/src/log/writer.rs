@@ -7,6 +7,7 @@
 
 use crate::config::{HOUSEKEEPING_NANOS, UNSYNCED_BYTES_MAX};
 use crate::group::reason;
+use crate::log::first_write::{FIRST_WRITES_MAX, FirstWrite};
 use crate::log::inbox::WriterInbox;
 use crate::log::rewrite::RewriteJob;
 use crate::log::sync_pace::{SyncPace, Synced};
@@ -49,6 +50,8 @@ pub struct SealedBatch {
     pub bytes: u64,
     /// The writes. Empty if the batch only holds messages that wait for earlier batches.
     pub updates: Vec<Update>,
+    /// The writes of new replicas, which follow those.
+    pub first_writes: Vec<FirstWrite>,
     /// The frames to send once the batch is durable.
     pub held: Vec<OutFrame>,
 }
@@ -72,6 +75,8 @@ pub struct LogWriter<L: LogDb> {
     inbox: Arc<WriterInbox>,
     spawner: Arc<dyn Spawner>,
     taken: Vec<SealedBatch>,
+    /// The batches that were taken and are left for the next round, behind many first writes.
+    unsubmitted: VecDeque<SealedBatch>,
     waiting: VecDeque<Waiting>,
     submitted: Seq,
     last_submit: Time,
@@ -102,6 +107,7 @@ impl<L: LogDb> LogWriter<L> {
             inbox,
             spawner,
             taken: Vec::new(),
+            unsubmitted: VecDeque::new(),
             waiting: VecDeque::new(),
             submitted: Seq(0),
             last_submit: Time::ZERO,
@@ -118,8 +124,15 @@ impl<L: LogDb> LogWriter<L> {
 
     fn submit(&mut self, now: Time) -> bool {
         self.inbox.take(&mut self.taken, || self.log.spare());
-        let any = !self.taken.is_empty();
-        for batch in self.taken.drain(..) {
+        self.unsubmitted.extend(self.taken.drain(..));
+        let (any, mut first_writes) = (!self.unsubmitted.is_empty(), 0);
+        while first_writes < FIRST_WRITES_MAX
+            && let Some(mut batch) = self.unsubmitted.pop_front()
+        {
+            if !batch.first_writes.is_empty() {
+                first_writes += batch.first_writes.len();
+                batch.updates.extend(batch.first_writes.into_iter().map(FirstWrite::into_update));
+            }
             // A batch without updates waits for the preceding ones.
             let groups = batch.updates.first().zip(batch.updates.last()).map(|(first, last)| [first.group, last.group]);
             if groups.is_some() {
@@ -270,12 +283,13 @@ impl<L: LogDb> LogWriter<L> {
             self.host.mailboxes.wake_step_workers();
             self.inbox.shrink();
             self.taken.shrink_to_fit();
+            self.unsubmitted.shrink_to_fit();
             self.waiting.shrink_to_fit();
         }
         // A host that refuses proposals until housekeeping catches up writes nothing, but is not idle.
         let is_idle = self.stated && !self.host.budgets.is_journal_overfull();
         let next = if is_idle { now.plus_nanos(IDLE_NANOS * 10) } else { self.next_housekeeping };
-        Ok(Work { did: any, again: progress.in_flight, next: Some(next) })
+        Ok(Work { did: any, again: progress.in_flight || !self.unsubmitted.is_empty(), next: Some(next) })
     }
 
     /// Writes the remaining batches and seals the log.
@@ -284,6 +298,9 @@ impl<L: LogDb> LogWriter<L> {
     /// If the store fails or has failed.
     pub fn close(mut self, now: Time) -> Result<(), LogError> {
         self.submit(now);
+        while !self.unsubmitted.is_empty() {
+            self.submit(now);
+        }
         self.log.close()?;
         self.release(self.submitted);
         self.inbox.set_stats(self.log.stats());
@@ -308,6 +325,7 @@ impl<L: LogDb> Worker for LogWriter<L> {
                 // Permanent: no waiting batch is ever released.
                 self.failed = true;
                 self.waiting.clear();
+                self.unsubmitted.clear();
                 self.host.fail(&error.to_string());
                 Work::idle()
             }

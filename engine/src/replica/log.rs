@@ -3,13 +3,14 @@
 use crate::group::admin::Reply;
 use crate::group::log::{EntryLimits, LogEntries, LogInfo, LogPin, LogRequest};
 use crate::log::fetch::FetchJob;
+use crate::log::first_write::FirstWrite;
 use crate::log::query::QueryJob;
 use crate::mailbox::Command;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::snapshot::SnapshotIo;
 use longboat_logdb::{Bootstrap, GroupState, Update};
-use longboat_raft::{Fetch, Index, Role, Run, Time, sometimes};
+use longboat_raft::{Fetch, HardState, Index, Role, Run, Time, sometimes};
 use longboat_rsm::RequestError;
 use std::ops::Range;
 use std::sync::Arc;
@@ -113,6 +114,17 @@ impl Replica {
             removed: false,
             quarantined: None,
         }
+    }
+
+    /// The write of [`Replica::bootstrap`] for a new or rejoining replica.
+    pub(crate) fn first_write(&self, mut hard_state: HardState, run: Option<Box<Run>>) -> FirstWrite {
+        if self.snapshots.newest().is_some() {
+            // Nothing is committed until the snapshot's record follows.
+            hard_state.commit = Index::ZERO;
+        }
+        let (group, replica, history) = (self.config.group, self.config.replica, self.history);
+        let (members, gone) = (Arc::clone(&self.initial_membership), self.cold.gone.clone());
+        FirstWrite { group, replica, history, members, gone, hard_state, run }
     }
 
     /// The replica's first record.

@@ -29,8 +29,8 @@ pub(crate) struct Arena {
 }
 
 impl Arena {
-    /// Appends an item to a chain.
-    pub(crate) fn push(&mut self, chain: &mut Chain, item: impl FnOnce(&mut Vec<u8>)) {
+    /// Appends an item to a chain, and returns its length.
+    pub(crate) fn push(&mut self, chain: &mut Chain, item: impl FnOnce(&mut Vec<u8>)) -> usize {
         let at = self.open.len();
         // All of it fits into a segment's footer, and a segment is far smaller than this.
         let place = u32::try_from(self.blocks_bytes + at).expect("a segment's summaries are smaller than the segment");
@@ -45,6 +45,7 @@ impl Arena {
             self.blocks_bytes += self.open.len();
             self.open.clear();
         }
+        len as usize
     }
 
     /// Removes all items, invalidating existing chains.
@@ -72,18 +73,21 @@ pub(crate) struct Unpacked {
 }
 
 impl Unpacked {
-    /// Appends the items of a chain, oldest first.
-    pub(crate) fn copy(&mut self, chain: Chain, out: &mut Vec<u8>) {
+    /// Appends the items of a chain, oldest first. Returns where the newest begins in `out`.
+    pub(crate) fn copy(&mut self, chain: Chain, out: &mut Vec<u8>) -> usize {
         let word = |at: usize| u32::from_le_bytes(self.raw[at..at + 4].try_into().expect("four bytes"));
         let mut next = chain.0;
         while let Some(place) = next.checked_sub(1) {
             self.places.push(place as usize);
             next = word(place as usize);
         }
+        let mut newest = out.len();
         for place in self.places.drain(..).rev() {
+            newest = out.len();
             let from = place + HEAD_BYTES;
             out.extend_from_slice(&self.raw[from..from + word(place + 4) as usize]);
         }
+        newest
     }
 }
 

@@ -193,49 +193,99 @@ impl From<&Frame> for Effect {
 struct Summary {
     /// Finished effects, encoded, oldest first.
     closed: Chain,
-    last: Effect,
+    last: Open,
+}
+
+/// The effect to which a group's next one may be joined. Every group has one, so the usual kinds are stored compactly.
+#[derive(Clone, Debug)]
+enum Open {
+    /// The last effect has a record, and is finished.
+    None,
+    HardState(HardState),
+    Append(HardState, TermSpan),
+    Other(Box<Effect>),
+}
+
+impl Open {
+    fn of(effect: Effect) -> Self {
+        let is_plain = effect.cut_tail.is_none() && effect.compact_to.is_none() && effect.record.is_none();
+        match effect.spans[..] {
+            [] if is_plain => Self::HardState(effect.hard_state),
+            [span] if is_plain => Self::Append(effect.hard_state, span),
+            _ => Self::Other(Box::new(effect)),
+        }
+    }
+
+    fn into_effect(self) -> Option<Effect> {
+        match self {
+            Self::None => None,
+            Self::HardState(hard_state) => Some(Effect { hard_state, ..Effect::default() }),
+            Self::Append(hard_state, span) => Some(Effect { hard_state, spans: [span].into(), ..Effect::default() }),
+            Self::Other(effect) => Some(*effect),
+        }
+    }
+
+    /// Its hard state and last span, if an append can be joined to them.
+    #[inline]
+    fn end(&mut self) -> Option<(&mut HardState, &mut TermSpan)> {
+        match self {
+            Self::Append(hard_state, span) => Some((hard_state, span)),
+            Self::Other(effect) if effect.record.is_none() => Some((&mut effect.hard_state, effect.spans.last_mut()?)),
+            _ => None,
+        }
+    }
 }
 
 impl Summary {
+    #[cfg(test)]
     fn new(first: Effect) -> Self {
-        Self { closed: Chain::default(), last: first }
+        Self { closed: Chain::default(), last: Open::of(first) }
     }
 
     /// Adds the effect of the group's next frame. Returns the footer's growth in bytes.
+    #[inline(never)]
     fn add(&mut self, next: Effect, arena: &mut Arena) -> usize {
-        if !self.last.takes(next.record.is_some(), next.cut_tail.is_some()) {
-            let bytes = next.encoded_len();
-            let closed = std::mem::replace(&mut self.last, next);
-            arena.push(&mut self.closed, |out| closed.encode(false, out));
-            return bytes;
+        if let Some(mut last) = std::mem::replace(&mut self.last, Open::None).into_effect() {
+            if last.takes(next.record.is_some(), next.cut_tail.is_some()) {
+                let before = last.joinable_len();
+                last.join(next.hard_state, next.spans.into_iter(), next.compact_to);
+                let growth = last.joinable_len() - before;
+                self.last = Open::of(last);
+                return growth;
+            }
+            arena.push(&mut self.closed, |out| last.encode(false, out));
         }
-        let before = self.last.joinable_len();
-        self.last.join(next.hard_state, next.spans.into_iter(), next.compact_to);
-        self.last.joinable_len() - before
+        if next.record.is_some() {
+            // Nothing can be joined to it, and a decoded membership takes most of a kilobyte.
+            return arena.push(&mut self.closed, |out| next.encode(false, out));
+        }
+        let bytes = next.encoded_len();
+        self.last = Open::of(next);
+        bytes
     }
 
     /// Like [`Summary::add`], for an update that is about to be written.
     #[inline(always)]
     fn add_update(&mut self, next: &Update, arena: &mut Arena) -> usize {
-        if let ([run], [.., last], None) = (&next.runs[..], &mut self.last.spans[..], &self.last.record)
+        if let (Some((hard_state, span)), [first, ..], [.., last]) = (self.last.end(), &next.runs[..], &next.runs[..])
             && Change::is_plain(next)
-            && run.term() == last.term
+            && first.term() == span.term
+            && last.term() == span.term
         {
             // Fast path: an append in the same term.
-            (self.last.hard_state, last.last) = (next.hard_state, run.last());
+            (*hard_state, span.last) = (next.hard_state, last.last());
             return 0;
         }
-        self.add_other(next, arena)
-    }
-
-    #[inline(never)]
-    fn add_other(&mut self, next: &Update, arena: &mut Arena) -> usize {
         self.add(Effect::from(next), arena)
     }
 
     fn encode(&self, closed: &mut Unpacked, out: &mut Vec<u8>) {
-        closed.copy(self.closed, out);
-        self.last.encode(true, out);
+        let newest = closed.copy(self.closed, out);
+        match self.last.clone().into_effect() {
+            Some(last) => last.encode(true, out),
+            // An effect begins with the low byte of its flags.
+            None => out[newest] |= LAST as u8,
+        }
     }
 }
 
@@ -256,6 +306,12 @@ impl Summaries {
         self.all.clear();
         self.closed.clear();
         self.bytes = 0;
+    }
+
+    /// Frees unused capacity.
+    pub(crate) fn shrink(&mut self) {
+        self.places.shrink_to_fit();
+        self.all.shrink_to_fit();
     }
 
     /// Bytes that all of them take in a footer.
@@ -298,8 +354,9 @@ impl Summaries {
     #[cold]
     #[inline(never)]
     fn begin(&mut self, slot: u32, first: Effect) {
-        self.bytes += first.encoded_len();
-        self.all.push(Summary::new(first));
+        let mut summary = Summary { closed: Chain::default(), last: Open::None };
+        self.bytes += summary.add(first, &mut self.closed);
+        self.all.push(summary);
         *self.place(slot) = self.all.len() as u32;
     }
 

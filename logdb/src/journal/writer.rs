@@ -133,17 +133,15 @@ impl SlotTable {
     fn admit(&mut self, index: &RwLock<LogIndex>, gathered: &mut Gathered) {
         let Gathered { batches, frames, .. } = gathered;
         let mut index = index.upgradable_read();
-        for (update, frame) in batches.iter().flatten().zip(&mut *frames) {
+        each_update(batches, frames, |update, frame| {
             frame.slot = index.slot(update.group).unwrap_or_else(|| {
                 let slot = index.with_upgraded(|index| index.slot_or_insert(update.group));
                 self.slots.push(Slot::of(&index.groups[slot as usize]));
                 slot
             });
-        }
+        });
         drop(index);
-        for (update, frame) in batches.iter().flatten().zip(&*frames) {
-            check_update(&mut self.slots[frame.slot as usize].tail, update);
-        }
+        each_update(batches, frames, |update, frame| check_update(&mut self.slots[frame.slot as usize].tail, update));
     }
 }
 
@@ -256,6 +254,9 @@ impl Writer {
         assert!(g.frames.is_empty() && g.batches.is_empty(), "idle journal writer has gathered updates");
         (g.frames, g.batches) = (Vec::new(), Vec::new());
         (g.changes, self.spares) = (Vec::new(), Vec::new());
+        self.slots.slots.shrink_to_fit();
+        self.summaries.shrink();
+        self.shared.index.write().shrink();
     }
 
     pub(crate) fn in_flight(&self) -> bool {
@@ -419,9 +420,7 @@ impl Writer {
             frame.offset = self.active.position as u32 + offset;
             (rest, offset) = (after, offset + length);
         }
-        for (update, frame) in batches.iter().flatten().zip(&*frames) {
-            self.summaries.add_update(frame.slot, update);
-        }
+        each_update(batches, frames, |update, frame| self.summaries.add_update(frame.slot, update));
         // Zero the padding, which still holds an earlier write.
         rest.fill(0);
         // Drop the updates now, so that freeing them does not delay completion after the sync.
@@ -546,6 +545,15 @@ impl Writer {
         }
         self.summaries.clear();
         self.active = next;
+    }
+}
+
+/// Visits the gathered updates with their frames.
+#[inline(always)]
+fn each_update(batches: &[Vec<Update>], mut frames: &mut [Append], mut visit: impl FnMut(&Update, &mut Append)) {
+    for batch in batches {
+        let own = frames.split_off_mut(..batch.len()).expect("each update that was gathered has a frame");
+        batch.iter().zip(own).for_each(|(update, frame)| visit(update, frame));
     }
 }
 
