@@ -137,8 +137,8 @@ impl ApplyWorker {
             }
             let applied = shared.published.applied.load(Ordering::Relaxed);
             let applies = matches!(item, ApplyItem::Run(..) | ApplyItem::Resume(_));
-            let times = item.measurement().filter(|_| failed.is_none()).map(Measured::times);
             let has_clients = item.has_clients();
+            let times = if has_clients && failed.is_none() { item.measurement().map(Measured::times) } else { None };
             if item.is_lookup() {
                 self.host.stalls.watch_lookups();
             }
@@ -182,15 +182,18 @@ impl ApplyWorker {
         failed: Option<RequestError>,
     ) -> Outcome {
         let locked = &mut ***guard.as_mut().expect("the state machine is locked between jobs");
-        let rest = match item {
-            ApplyItem::Run(run, waiter) if run.is_control() => {
-                self.apply_control(shared, locked, (run, waiter.as_ref()), failed)
-            }
+        let part = match item {
             ApplyItem::Run(run, waiter) => {
-                self.apply(shared, locked, (run, waiter.as_ref(), run.first().prev()), failed)
+                let waiter = if run.is_control() { control::waiter_of(run, waiter.as_ref()) } else { waiter.as_ref() };
+                (&*run, waiter, run.first().prev())
             }
+            ApplyItem::Resume(part) => (&part.0, part.1.as_ref(), part.2),
             _ => return self.consume_item(shared, guard, item, failed),
         };
+        let rest = self.apply(shared, locked, part, failed);
+        if matches!(item, ApplyItem::Resume(_)) && !matches!(rest, Some(ApplyItem::Defer(_))) {
+            self.snapshots.end_deferral(shared);
+        }
         Outcome { continues: rest.map(|rest| *item = rest).is_some(), ..Outcome::default() }
     }
 
@@ -206,14 +209,7 @@ impl ApplyWorker {
         let locked = &mut ***guard.as_mut().expect("the state machine is locked between jobs");
         let (mut rest, mut reads_answered) = (None, 0);
         let starts_job = match take_item(item) {
-            ApplyItem::Run(..) => unreachable!("runs are applied in place"),
-            ApplyItem::Resume(part) => {
-                rest = self.apply(shared, locked, (&part.0, part.1.as_ref(), part.2), failed);
-                if !matches!(rest, Some(ApplyItem::Defer(_))) {
-                    self.snapshots.end_deferral(shared);
-                }
-                false
-            }
+            ApplyItem::Run(..) | ApplyItem::Resume(_) => unreachable!("runs are applied in place"),
             ApplyItem::Defer(deferred) => {
                 let (part, reason) = *deferred;
                 (*guard, rest) = (None, Some(ApplyItem::Resume(Box::new(part))));

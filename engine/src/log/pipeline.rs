@@ -21,7 +21,9 @@ use crate::util::SlotRef;
 use longboat_logdb::{GroupState, Record, Update};
 use longboat_raft::in_place::push_with;
 use longboat_raft::run::encoded_len;
-use longboat_raft::{GroupId, History, HostId, Index, LogPos, Message, Persist, PersistToken, ReplicaId, SnapshotMeta};
+use longboat_raft::{
+    Body, GroupId, History, HostId, Index, LogPos, Message, Persist, PersistToken, ReplicaId, SnapshotMeta,
+};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -115,8 +117,12 @@ impl WritePipeline {
     }
 
     /// Holds a message until the open batch is durable.
+    #[inline]
     pub(crate) fn hold(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
-        self.held.push(host, group, history, message);
+        match message.body {
+            Body::AppendAccepted { .. } => self.held.push_control(host, group, history, message),
+            _ => self.held.push(host, group, history, message),
+        }
     }
 
     /// Has the worker woken for the batches sealed up to the end of this round, if `wanted`.

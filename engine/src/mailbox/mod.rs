@@ -25,8 +25,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// About the size of a completion with one small result.
+/// About the sizes of a completion with one small result, and of a batch of reads. Constants need no loop.
 const COMPLETION_BYTES: usize = 128;
+const READS_BYTES: usize = 48;
 
 /// Infrequent work for a step worker. Commands carry the replica's handle, so they never reach a later incarnation.
 pub enum Command {
@@ -207,7 +208,7 @@ impl ApplyTask {
                         .iter()
                         .for_each(|waiter| prefetch_range(Arc::as_ptr(&waiter.results).addr(), COMPLETION_BYTES));
                 }
-                Some(ApplyItem::Reads(_, reads)) => prefetch(&**reads),
+                Some(ApplyItem::Reads(_, reads)) => prefetch_range(std::ptr::from_ref(&**reads).addr(), READS_BYTES),
                 _ => {}
             }
         }

@@ -264,6 +264,18 @@ impl Outbox {
         }
     }
 
+    /// Like [`Outbox::push`], for a message that is neither a commit index nor a read index, and has no entries.
+    #[inline]
+    pub(crate) fn push_control(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
+        let out = self.host(host);
+        out.needs_control = true;
+        out.control.push(group, history, message);
+        if out.control.len_bytes() >= FRAME_FLUSH_BYTES {
+            let frame = out.finish(Lane::Control, FRAME_FLUSH_BYTES);
+            self.full.extend(frame);
+        }
+    }
+
     /// Adds a message from this host to `host`.
     pub(crate) fn push_host_message(&mut self, host: HostId, message: &HostMessage) {
         let out = self.host(host);

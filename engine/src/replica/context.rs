@@ -67,10 +67,16 @@ impl StepContext {
     /// Queues work for the replica's state machine. Consecutive items share a task.
     #[inline(always)]
     pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, item: ApplyItem) {
+        self.apply_with(shared, || item);
+    }
+
+    /// The same for an item that is built in its place.
+    #[inline(always)]
+    pub(crate) fn apply_with(&mut self, shared: &Arc<GroupShared>, item: impl FnOnce() -> ApplyItem) {
         let tasks = &mut self.apply[shared.apply_worker()];
         match tasks.last_mut().filter(|task| Arc::ptr_eq(&task.shared, shared)) {
-            Some(task) => task.items.push_back(item),
-            None => push_with(tasks, || ApplyTask { shared: Arc::clone(shared), items: ApplyItems::of(item) }),
+            Some(task) => task.items.push_back(item()),
+            None => push_with(tasks, || ApplyTask { shared: Arc::clone(shared), items: ApplyItems::of(item()) }),
         }
     }
 

@@ -53,6 +53,9 @@ use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// The most bytes of entries that a follower keeps until its next message instead of being visited to free them.
+const UNSETTLED_BYTES_MAX: usize = 4 << 10;
+
 /// A replica in its worker's table.
 pub struct Replica {
     /// The state visible to other threads.
@@ -179,7 +182,21 @@ impl Replica {
 
     /// Whether the apply worker has work of this replica, as of [`Replica::take_applied`].
     pub(crate) fn awaits_apply(&self) -> bool {
-        self.core.applied_index() != self.core.handed() || self.tracker.awaits_apply()
+        self.core.applied_index() != self.core.handed() || self.tracker.get().is_some_and(Tracker::awaits_apply)
+    }
+
+    /// Whether the worker should come back to free what the apply worker finishes. A follower that waits for a commit
+    /// index gets ready handling soon anyway, from its leader or its timer, and may keep a few entries until then.
+    #[inline]
+    pub(crate) fn needs_settling(&self) -> bool {
+        let core = &self.core;
+        let can_wait = || {
+            core.is_delegated()
+                && core.commit() < core.last().index
+                && core.cached_bytes() <= UNSETTLED_BYTES_MAX
+                && self.tracker.get().is_none()
+        };
+        self.awaits_apply() && !can_wait()
     }
 
     /// Whether a client waits for this replica's group.

@@ -75,7 +75,8 @@ impl Emptied for PendingRequests {
     };
 
     fn is_emptied(&self) -> bool {
-        self.count() == 0 && self.waits.is_empty() && self.timeouts.is_empty()
+        let has_reads = !(self.asked.is_empty() && self.confirmed.is_empty() && self.unasked.is_empty());
+        !has_reads && self.parked.is_empty() && self.waits.is_empty() && self.timeouts.is_empty()
     }
 }
 

@@ -299,7 +299,7 @@ impl Replica {
             self.reads.handed += 1;
             chunk.reads.measurement().inspect(|measured| measured.hand_over(now));
             self.tracker.handed_reads(chunk.reads.results(), count, (handed, self.reads.handed), chunk.deadlines);
-            cx.apply(&self.shared, ApplyItem::Reads(index, chunk.reads));
+            cx.apply_with(&self.shared, || ApplyItem::Reads(index, chunk.reads));
         };
         if !waiting.waits.is_empty() {
             waiting.waits.reached(handed).into_iter().for_each(&mut hand);

@@ -23,6 +23,7 @@ impl Replica {
     pub(crate) fn handle_ready(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
         self.sync_suspicions(now, &cx.io.host.peers);
         self.take_applied();
+        self.core.trim();
         self.core.take_output(now, out);
         self.publish_commit();
         self.keep_routes(out);
@@ -38,11 +39,13 @@ impl Replica {
         self.begin_turn(now);
         if out.has_notices() || !self.is_plain() || out.committed.iter().any(concerns_engine) {
             again |= self.handle_all(cx, now, out);
-        } else if !out.committed.is_empty() {
-            for run in out.committed.drain(..) {
-                let waiter = self.waiter_of(now, &run);
-                cx.apply(&self.shared, ApplyItem::Run(run, waiter));
+        } else {
+            out.committed.reverse();
+            while let Some(run) = out.committed.last() {
+                let waiter = self.waiter_of(now, run);
+                cx.apply_with(&self.shared, || ApplyItem::Run(out.committed.pop().expect("it has a last run"), waiter));
             }
+            out.clear_sent();
         }
         self.core.trim();
         if let Some(index) = self.core.reads_on_when_applied() {
@@ -53,7 +56,6 @@ impl Replica {
         if self.can_resume_compaction() {
             cx.defer(self.at, Deferred::Compact);
         }
-        out.clear();
         again
     }
 
@@ -69,8 +71,8 @@ impl Replica {
             && !self.awaits_term()
     }
 
-    /// Handles all output other than messages and writes, and drives the operations in progress. Returns whether the
-    /// core needs another pass.
+    /// Handles all output other than messages and writes, drives the operations in progress, and empties `out`. Returns
+    /// whether the core needs another pass.
     #[inline(never)]
     fn handle_all(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
         let again = self.digest(cx, now, out) | self.drive_splits(cx, now);
@@ -84,10 +86,12 @@ impl Replica {
         for &fetch in &out.fetches {
             self.fetch(&cx.io, fetch);
         }
+        out.clear();
         again
     }
 
     /// Adds the core's writes to the open batch, with the messages that must wait for them.
+    #[inline(always)]
     fn persist(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) {
         let group = self.config.group;
         cx.pipeline.wake_when_durable(self.core.awaits_disk());

@@ -135,7 +135,7 @@ impl Replica {
 
     /// Whether new proposals must wait for those that were forwarded in an earlier term.
     pub(super) fn awaits_term(&self) -> bool {
-        self.tracker.has_forwarded_before(self.core.term())
+        self.tracker.get().is_some_and(|tracker| tracker.has_forwarded_before(self.core.term()))
     }
 
     /// Parks the proposals that the committed `term` has left out, ahead of newer ones.

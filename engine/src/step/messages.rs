@@ -24,6 +24,8 @@ pub(super) struct Inbound {
     bulk: VecDeque<(Time, InFrame)>,
     /// The buffer that is swapped with the mailbox's.
     taken: Vec<InFrame>,
+    /// The places for decoded messages whose replicas are being prefetched. Empty between frames.
+    ahead: Option<Box<[Option<wire::Incoming>; PREFETCH_AHEAD]>>,
 }
 
 impl Inbound {
@@ -83,10 +85,10 @@ impl StepWorker {
         let (index, workers) = (self.index, self.host.mailboxes.all_step().len());
         let is_own = |group| workers == 1 || GroupShared::worker_among(workers, group) == index;
         let mut messages = wire::messages_for(frame.frame, is_own);
-        let mut ahead = [const { None }; PREFETCH_AHEAD];
+        let mut ahead = self.inbound.ahead.take().unwrap_or_default();
         let mut slots = [None; PREFETCH_AHEAD];
         loop {
-            if messages.read(&mut ahead).is_err() {
+            if messages.read(&mut *ahead).is_err() {
                 self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             }
             let (decoded, mut count) = (ahead.iter().map_while(Option::as_ref), 0);
@@ -94,7 +96,7 @@ impl StepWorker {
             for (slot, incoming) in slots.iter_mut().zip(decoded.clone()) {
                 (*slot, count) = (self.table.find(incoming.group), count + 1);
             }
-            self.table.prefetch(slots[..count].iter().flatten().copied());
+            self.table.prefetch(slots[..count].iter().map(|slot| slot.unwrap_or(u32::MAX)));
             for (&slot, incoming) in slots.iter().zip(decoded) {
                 // Snapshot messages are valid only from the snapshot receiver, once the files are durable.
                 if matches!(incoming.message.body, Body::Snapshot(_)) {
@@ -114,10 +116,12 @@ impl StepWorker {
                     None => {}
                 }
             }
+            ahead[..count].iter_mut().for_each(|place| *place = None);
             if count < PREFETCH_AHEAD {
-                return;
+                break;
             }
         }
+        self.inbound.ahead = Some(ahead);
     }
 
     /// Delivers a snapshot message from the snapshot receiver.

@@ -353,7 +353,7 @@ impl StepWorker {
         let replica = self.table.replica(slot);
         let again = replica.handle_ready(&mut self.cx, now, &mut out);
         self.out = Some(out);
-        if replica.awaits_apply() {
+        if replica.needs_settling() {
             self.applying.push_back((replica.at(), now));
         }
         self.timers.wheel.schedule(slot, replica.deadline());

@@ -23,7 +23,7 @@ impl StepWorker {
     fn complete_tokens(&mut self, now: Time, tokens: Vec<(SlotRef, PersistToken)>) {
         let mut tokens = tokens.into_iter();
         while !tokens.as_slice().is_empty() {
-            let ahead = tokens.as_slice().iter().take(PREFETCH_AHEAD).map(|(at, _)| at.slot);
+            let ahead = tokens.as_slice()[..tokens.len().min(PREFETCH_AHEAD)].iter().map(|(at, _)| at.slot);
             self.table.each(ahead.clone(), |replica| prefetch(&replica.core));
             self.table.each(ahead, |replica| replica.core.prefetch_heap());
             for (at, token) in tokens.by_ref().take(PREFETCH_AHEAD) {

@@ -1,7 +1,8 @@
 //! Releases what a replica no longer needs, without ready handling.
 //!
 //! The apply worker does not report back, and a delegated replica may get no other ready handling for seconds. So each
-//! replica is checked again shortly after it handed work to apply, while its memory is still in the CPU cache.
+//! replica is checked again shortly after it handed work to apply, while its memory is still in the CPU cache. A
+//! follower that expects a message is left until then (`Replica::needs_settling`).
 
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;

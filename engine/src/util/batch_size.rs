@@ -37,6 +37,11 @@ impl BatchSize {
 
     /// Records a batch of `entries` that took `nanos`.
     pub(crate) fn record(&self, entries: u32, nanos: u64) {
+        // A fast batch far below the limit changes nothing.
+        if nanos < UNIT_NANOS && self.fixed_nanos() == 0 && u64::from(entries) * GROWTH_MAX <= self.entries_max().into()
+        {
+            return;
+        }
         let fixed = if entries == 1 { nanos } else { nanos.min(self.fixed_nanos()) };
         let (entries, target) = (u64::from(entries), TARGET_NANOS + 2 * fixed);
         let fitting = if nanos <= target / GROWTH_MAX { entries * GROWTH_MAX } else { entries * target / nanos };

@@ -170,24 +170,25 @@ impl Durability {
     /// The oldest batch is durable. Returns the term and vote that it made durable.
     #[inline]
     pub(super) fn complete(&mut self, token: &PersistToken) -> Ballot {
-        let batch = self.batches.first().expect("got a persist token, but no batch is in flight").clone();
+        let batch = self.batches.first().expect("got a persist token, but no batch is in flight");
+        assert_eq!(batch.sequence, token.sequence, "batches must complete in the order they were sealed");
+        let Batch { last, ballot, .. } = *batch;
         if self.batches.len() > 1 {
             self.batches.remove(0);
         } else {
             self.batches.pop();
         }
-        assert_eq!(batch.sequence, token.sequence, "batches must complete in the order they were sealed");
         let pending = if self.reset { Some(Index(1)) } else { self.cut };
         let lowest_cut = if self.in_flight() { self.lowest_cut(pending) } else { pending };
-        sometimes!(lowest_cut.is_some_and(|cut| cut <= batch.last), "written-entries-overwritten-since");
+        sometimes!(lowest_cut.is_some_and(|cut| cut <= last), "written-entries-overwritten-since");
         let durable = match lowest_cut {
-            Some(cut) if !plant::is("aba-token") => batch.last.min(cut.prev()),
-            _ => batch.last,
+            Some(cut) if !plant::is("aba-token") => last.min(cut.prev()),
+            _ => last,
         };
         // A batch ends no lower than its predecessor or its own cut, so the durable index cannot decrease.
         assert!(durable >= self.durable, "durable index goes back from {} to {durable}", self.durable);
         self.durable = durable;
-        batch.ballot
+        ballot
     }
 
     /// The lowest of `pending` and the cuts of the batches in flight.

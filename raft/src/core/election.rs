@@ -668,7 +668,8 @@ impl Core {
     /// A removed leader sends `TimeoutNow` together with the commit of its removal. The target campaigns once that
     /// change is in effect locally.
     pub(super) fn resume_deferred_campaign(&mut self) {
-        if self.transfer.deferred_until > self.now && !self.waits_for_a_change() {
+        if self.transfer.get().is_some_and(|transfer| transfer.deferred_until > self.now) && !self.waits_for_a_change()
+        {
             self.transfer.deferred_until = Time::ZERO;
             self.hup(true);
         }

@@ -61,6 +61,14 @@ impl Output {
         (self.install, self.recover) = (None, None);
     }
 
+    /// Like [`Output::clear`], for only the messages and writes.
+    #[inline]
+    pub fn clear_sent(&mut self) {
+        self.early.clear();
+        self.held.clear();
+        (self.persist, self.token) = (None, None);
+    }
+
     /// Whether it has more than messages, writes and committed entries.
     #[inline]
     pub fn has_notices(&self) -> bool {

@@ -108,6 +108,7 @@ impl Core {
     /// The index at which reads can be served if the members for which `confirmed` holds have followed this leader, in
     /// its current term, at some time after those reads arrived. `None` if that is no quorum, or if this replica is not a
     /// leader that knows the commit index.
+    #[inline(always)]
     pub fn confirmed_read_index(&self, confirmed: impl Fn(ReplicaId) -> bool) -> Option<Index> {
         let is_confirmed = self.role == Role::Leader && self.is_quorum(|p| p.id == self.id || confirmed(p.id));
         (is_confirmed && self.knows_commit()).then_some(self.commit)

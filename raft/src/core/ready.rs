@@ -5,7 +5,7 @@
 //! takes effect exactly when its entry is handed out; a held message is tied to a batch that contains or follows
 //! everything accepted before the message was created.
 
-use super::output::{Event, Fetch, Output};
+use super::output::{Event, Fetch, Output, Persist};
 use super::{ApplyCursor, Core, Guard, Role};
 use crate::ids::{Index, ReplicaId, Time};
 use crate::in_place::push_with;
@@ -162,7 +162,7 @@ impl Core {
             {
                 left -= run.encoded_len();
                 self.apply.handed = run.last();
-                push_with(committed, || run.clone());
+                committed.push(run.clone());
                 continue;
             }
             let Some(runs) = self.next_committed(lo, hi, left) else { break };
@@ -315,11 +315,20 @@ impl Core {
         if dirty {
             let (hard_state, from) = (self.hard_state(), unsealed.append_from);
             self.quiesce.sealed(hard_state.commit);
-            let persist = out.persist.get_or_insert_default();
-            (persist.hard_state, persist.cut_tail, persist.install) = (hard_state, unsealed.cut_tail, install);
-            match self.log.whole_run(from, last, usize::MAX).filter(|_| persist.runs.is_empty()) {
-                Some(run) => persist.runs.push(run.clone()),
-                None => persist.runs = self.log.tail_from(from).expect("entries stay cached until they are durable"),
+            let cut_tail = unsealed.cut_tail;
+            match self.log.whole_run(from, last, usize::MAX) {
+                Some(run) if out.persist.is_none() => {
+                    out.persist.get_or_insert_with(|| Persist {
+                        hard_state,
+                        cut_tail,
+                        runs: SmallVec::from_buf([run.clone()]),
+                        install,
+                    });
+                }
+                _ => {
+                    let runs = self.log.tail_from(from).expect("entries stay cached until they are durable");
+                    out.persist = Some(Persist { hard_state, cut_tail, runs, install });
+                }
             }
         }
         out.token = Some(token);

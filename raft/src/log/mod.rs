@@ -118,12 +118,16 @@ impl Log {
     /// Prefetches the oldest cached runs, and the place of the next one. Most logs cache few.
     #[inline(always)]
     pub(crate) fn prefetch(&self) {
+        // The second slice starts with the ring's memory even if it is empty, so a small ring needs no search for its front.
         let (front, back) = self.runs.as_slices();
-        if self.runs.capacity() > 1 {
-            prefetch_range(front.as_ptr().addr(), 2 * size_of::<Run>());
-            prefetch_range(back.as_ptr().addr(), size_of::<Run>());
-        } else if self.runs.capacity() == 1 {
-            prefetch_range(front.as_ptr().addr(), size_of::<Run>());
+        match self.runs.capacity() {
+            0 => {}
+            1 => prefetch_range(back.as_ptr().addr(), size_of::<Run>()),
+            2..=NEAR_RUNS => prefetch_range(back.as_ptr().addr(), NEAR_RUNS * size_of::<Run>()),
+            _ => {
+                prefetch_range(front.as_ptr().addr(), 2 * size_of::<Run>());
+                prefetch_range(back.as_ptr().addr(), size_of::<Run>());
+            }
         }
     }
 
@@ -268,7 +272,7 @@ impl Log {
             return;
         }
         (self.start, self.terms) = self.without(to);
-        self.drop_front(|run, _| run.last() <= to);
+        self.evict(to, 0);
         if self.cold_config_to <= to {
             self.cold_config_to = Index::ZERO;
         }
@@ -292,22 +296,19 @@ impl Log {
         (LogPos::new(term, to), terms)
     }
 
-    /// Drops the oldest runs that end at or before `limit` while more than `bytes_max` are held.
-    #[inline(always)]
-    pub(crate) fn evict(&mut self, limit: Index, bytes_max: usize) {
-        self.drop_front(|run, held| held > bytes_max && run.last() <= limit);
-    }
-
     /// Releases unused capacity.
     pub(crate) fn shrink(&mut self) {
         self.runs.shrink_to_fit();
         self.terms.shrink_to_fit();
     }
 
-    /// Drops the oldest runs while `drops` holds for them and the bytes in memory.
+    /// Drops the oldest runs that end at or before `limit` while more than `bytes_max` are held.
     #[inline(always)]
-    fn drop_front(&mut self, drops: impl Fn(&Run, usize) -> bool) {
-        while let Some(run) = self.runs.front().filter(|run| drops(run, self.bytes)) {
+    pub(crate) fn evict(&mut self, limit: Index, bytes_max: usize) {
+        while self.cached_from <= limit
+            && self.bytes > bytes_max
+            && let Some(run) = self.runs.front().filter(|run| run.last() <= limit)
+        {
             self.bytes -= run.encoded_len();
             if run.has_config() {
                 self.cold_config_to = self.cold_config_to.max(run.last());
@@ -330,7 +331,7 @@ impl Log {
     }
 
     /// Which of the runs in memory is the first that does not end before `lo`. Nearly always it is one of the newest.
-    #[inline]
+    #[inline(never)]
     fn run_of(&self, lo: Index) -> usize {
         for at in (self.runs.len().saturating_sub(NEAR_RUNS)..self.runs.len()).rev() {
             let run = &self.runs[at];
@@ -346,10 +347,16 @@ impl Log {
         self.runs.partition_point(|r| r.last() < lo)
     }
 
-    /// The result of [`Log::entries`] if that is the oldest or newest run, as it is for a group with one request at a time.
+    /// The result of [`Log::entries`] if that is one whole run, as it is for a group with one request at a time.
     #[inline(always)]
     pub(crate) fn whole_run(&self, lo: Index, hi: Index, bytes_max: usize) -> Option<&Run> {
-        let run = if lo == self.cached_from { self.runs.front() } else { self.runs.back() };
+        let run = if lo == self.cached_from {
+            self.runs.front()
+        } else if hi == self.last.index {
+            self.runs.back()
+        } else {
+            self.runs.get(self.run_of(lo))
+        };
         let run = run.filter(|_| lo > self.start.index)?;
         (run.first() == lo && run.last() == hi && run.encoded_len() <= bytes_max).then_some(run)
     }

@@ -52,6 +52,7 @@ impl<'a, C: Codec> Commands<'a, C> {
     }
 
     /// Creates a single-entry batch.
+    #[inline(always)]
     fn only(run: &'a Run, entry: &EntryRef<'a>) -> Self {
         let mut commands = Self::new(run, None, TimeSlice::UNLIMITED);
         commands.ahead = commands.decode(entry);
@@ -96,16 +97,9 @@ impl<'a, C: Codec> Commands<'a, C> {
 
     #[inline]
     fn advance(&mut self) -> Option<(Index, C)> {
-        if self.entries_left() > 0 { self.decode_later() } else { None }
+        if self.entries_left() > 0 { self.decode_next() } else { None }
     }
 
-    /// Out of line, because most batches have one command.
-    #[inline(never)]
-    fn decode_later(&mut self) -> Option<(Index, C)> {
-        self.decode_next()
-    }
-
-    #[inline(always)]
     fn decode_next(&mut self) -> Option<(Index, C)> {
         while self.session.is_none() && self.error.is_none() && self.entries_left() > 0 && self.slice.admit() {
             let entry = self.entries.as_mut()?.next()?;
@@ -202,6 +196,7 @@ thread_local! {
 
 impl<O: Send + 'static> Results<O> {
     /// Returns empty buffers, reusing this thread's if they have the same type.
+    #[inline(always)]
     fn empty() -> Box<Self> {
         let buffers = BUFFERS.take().and_then(|buffers| buffers.downcast().ok());
         buffers.unwrap_or_else(|| {
@@ -244,7 +239,8 @@ impl<O: Send + 'static> Results<O> {
         self.omitted.clear();
         self.last_command = Index::ZERO;
         self.updated = None;
-        BUFFERS.with(|buffers| buffers.set(Some(self)));
+        // Fails only while the thread ends.
+        let _ = BUFFERS.try_with(|buffers| buffers.set(Some(self)));
     }
 }
 
@@ -278,6 +274,29 @@ impl<O: Send + 'static> Applier<O> {
     where
         M: Applies<Output = O>,
     {
+        // With many groups most runs are one command, which needs neither the slice nor the tables.
+        let is_alone = run.count() == 1 && after.max(stored) < run.first() && self.cursors.is_none();
+        if is_alone
+            && let Some(entry) = run.entries().next()
+            && entry.kind == EntryKind::Command
+            && entry.session.is_none()
+        {
+            let mut results = Results::empty();
+            let applied = self.batch(machine, &mut Commands::only(run, &entry), &mut results);
+            self.results = Some(results);
+            return applied.map(|()| entry.index);
+        }
+        self.apply_entries(machine, run, (after, stored), slice)
+    }
+
+    #[inline(never)]
+    fn apply_entries<M: Applies<Output = O>>(
+        &mut self,
+        machine: &mut M,
+        run: &Run,
+        (after, stored): (Index, Index),
+        slice: TimeSlice<'_>,
+    ) -> Result<Index, MachineError> {
         let mut results = Results::empty();
         let mut commands = Commands::new(run, Some(run.entries()), slice);
         let skipped = stored.clamp(after, run.last());
@@ -358,7 +377,6 @@ impl<O: Send + 'static> Applier<O> {
         }
     }
 
-    #[inline(always)]
     fn apply_to<M>(
         &mut self,
         machine: &mut M,
@@ -370,7 +388,7 @@ impl<O: Send + 'static> Applier<O> {
     {
         loop {
             commands.given = 0;
-            commands.ahead = commands.decode_next();
+            commands.ahead = commands.advance();
             self.batch(machine, commands, results)?;
             let Some(entry) = commands.session.take() else { return Ok(()) };
             commands.start_slice();

@@ -153,14 +153,13 @@ impl<F: FnMut(GroupId) -> bool> Iterator for Messages<F> {
 }
 
 impl<F: FnMut(GroupId) -> bool> Messages<F> {
-    /// Decodes the next messages into `places`, since they are too large to move. If there are fewer, a `None` follows
-    /// them, and the places after that are unchanged.
+    /// Decodes the next messages into the empty `places`, from the first on. They are too large to move.
     ///
     /// # Errors
     /// If the frame is malformed after those messages. It then has no further ones.
     pub fn read(&mut self, places: &mut [Option<Incoming>]) -> Result<(), WireError> {
         for place in places {
-            *place = None;
+            assert!(place.is_none(), "the place holds an earlier message");
             if let Err(error) = self.advance(place) {
                 (*place, self.state) = (None, State::Over);
                 return Err(error);

@@ -38,6 +38,7 @@ impl Replica {
     }
 
     /// Returns the record of a snapshot that the core has accepted, for the caller to add to the open batch.
+    #[cold]
     pub(crate) fn record_install(&mut self, cx: &mut StepContext, meta: SnapshotMeta, resets_log: bool) -> Box<Record> {
         let Received { bytes, lease_nanos } =
             cx.io.take_received(self.config.group, meta.pos.index).unwrap_or_default();
