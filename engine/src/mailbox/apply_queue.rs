@@ -234,7 +234,7 @@ impl ApplyQueue {
             queue.begun += 1;
             (queue.current, queue.has_lookup) = (Some(who), has_lookup);
             ApplyTask::prefetch(&queue.tasks);
-            return queue.tasks.pop_front().map_or(Next::Nothing, Next::Task);
+            return Next::Task(queue.tasks.pop_front().expect("the queue is not empty"));
         }
         queue.current = None;
         queue.progress += 1;

@@ -67,17 +67,17 @@ impl StepContext {
     /// Queues work for the replica's state machine. Consecutive items share a task.
     #[inline(always)]
     pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, item: ApplyItem) {
-        self.apply_with(shared, || item);
+        self.items_for(shared).push_back(item);
     }
 
-    /// The same for an item that is built in its place.
+    /// The items of the replica's task, to which the caller adds one.
     #[inline(always)]
-    pub(crate) fn apply_with(&mut self, shared: &Arc<GroupShared>, item: impl FnOnce() -> ApplyItem) {
+    pub(super) fn items_for(&mut self, shared: &Arc<GroupShared>) -> &mut ApplyItems {
         let tasks = &mut self.apply[shared.apply_worker()];
-        match tasks.last_mut().filter(|task| Arc::ptr_eq(&task.shared, shared)) {
-            Some(task) => task.items.push_back(item()),
-            None => push_with(tasks, || ApplyTask { shared: Arc::clone(shared), items: ApplyItems::of(item()) }),
+        if !tasks.last().is_some_and(|task| Arc::ptr_eq(&task.shared, shared)) {
+            push_with(tasks, || ApplyTask { shared: Arc::clone(shared), items: ApplyItems::new() });
         }
+        &mut tasks.last_mut().expect("the replica has the last task").items
     }
 
     /// Hands each apply worker its tasks.

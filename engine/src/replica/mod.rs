@@ -262,6 +262,7 @@ impl Replica {
     }
 
     /// Whether ready handling is needed after a durability notice or an acknowledgement, which affect only the core.
+    #[inline]
     pub fn has_ready(&self) -> bool {
         self.core.has_output()
             || self.core.is_quiescing()
@@ -299,6 +300,7 @@ impl Replica {
     }
 
     /// Publishes the replica's status to clients.
+    #[inline]
     pub fn publish(&self) {
         let (p, core) = (&self.shared.published, &self.core);
         if p.set_leader(core.term(), core.leader()) && core.leader().is_some() {

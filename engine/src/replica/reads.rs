@@ -299,11 +299,14 @@ impl Replica {
             self.reads.handed += 1;
             chunk.reads.measurement().inspect(|measured| measured.hand_over(now));
             self.tracker.handed_reads(chunk.reads.results(), count, (handed, self.reads.handed), chunk.deadlines);
-            cx.apply_with(&self.shared, || ApplyItem::Reads(index, chunk.reads));
+            cx.items_for(&self.shared).push_back(ApplyItem::Reads(index, chunk.reads));
         };
         if !waiting.waits.is_empty() {
             waiting.waits.reached(handed).into_iter().for_each(&mut hand);
         }
-        waiting.confirmed.extract_if(.., |(index, _)| *index <= handed).for_each(hand);
+        match waiting.confirmed[..] {
+            [(index, _)] if index <= handed => waiting.confirmed.pop().into_iter().for_each(hand),
+            _ => waiting.confirmed.extract_if(.., |(index, _)| *index <= handed).for_each(hand),
+        }
     }
 }

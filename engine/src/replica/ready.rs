@@ -23,6 +23,7 @@ impl Replica {
     pub(crate) fn handle_ready(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
         self.sync_suspicions(now, &cx.io.host.peers);
         self.take_applied();
+        // What a follower has left unsettled goes first, so that the run to hand out is the oldest.
         self.core.trim();
         self.core.take_output(now, out);
         self.publish_commit();
@@ -43,7 +44,8 @@ impl Replica {
             out.committed.reverse();
             while let Some(run) = out.committed.last() {
                 let waiter = self.waiter_of(now, run);
-                cx.apply_with(&self.shared, || ApplyItem::Run(out.committed.pop().expect("it has a last run"), waiter));
+                let items = cx.items_for(&self.shared);
+                items.push_back(ApplyItem::Run(out.committed.pop().expect("it has a last run"), waiter));
             }
             out.clear_sent();
         }

@@ -96,6 +96,7 @@ impl StepWorker {
             for (slot, incoming) in slots.iter_mut().zip(decoded.clone()) {
                 (*slot, count) = (self.table.find(incoming.group), count + 1);
             }
+            // No replica has the highest slot.
             self.table.prefetch(slots[..count].iter().map(|slot| slot.unwrap_or(u32::MAX)));
             for (&slot, incoming) in slots.iter().zip(decoded) {
                 // Snapshot messages are valid only from the snapshot receiver, once the files are durable.
@@ -134,6 +135,7 @@ impl StepWorker {
         self.deliver(now, slot, history, from, &message);
     }
 
+    #[inline(always)]
     fn deliver(&mut self, now: Time, slot: u32, history: History, from: HostId, message: &Message) {
         let replica = self.table.replica(slot);
         if history != replica.history && !self.on_other_history(now, slot, history, from, message) {

@@ -295,6 +295,7 @@ impl StepWorker {
     }
 
     /// Hands confirmed reads to apply. If the core has output, such as a snapshot to install, they follow that output.
+    #[inline]
     fn serve_reads(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
         if replica.has_ready() {

@@ -16,10 +16,6 @@ impl<T> ShortQueue<T> {
         Self { first: None, later: None }
     }
 
-    pub(crate) fn of(item: T) -> Self {
-        Self { first: Some(item), later: None }
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
         self.first.is_none()
     }
@@ -168,7 +164,7 @@ mod tests {
     #[test]
     fn behaves_like_a_deque() {
         let (mut rng, mut queue, mut model) = (Rng::new(1), ShortQueue::new(), VecDeque::new());
-        for step in 0..5_000 {
+        for step in 0..5_000_usize {
             let at = rng.below(4) as usize;
             match rng.below(10) {
                 0 => assert_eq!(queue.pop_front(), model.pop_front()),

@@ -1,18 +1,18 @@
 //! Snapshot requests that are refused or ignored, races with stopping a replica, and joint configurations in snapshots.
 
-use crate::fixtures::{heartbeat, request_change, request_snapshot, submit};
+use crate::fixtures::{append_one, heartbeat, request_change, request_snapshot, submit};
 use crate::guards::SoleLeader;
 use crate::list::{List, Open};
-use crate::single_host::{GROUP, MILLI, SingleHost, outcome, voters};
+use crate::single_host::{GROUP, MILLI, SingleHost, outcome, spec, voters};
 use crate::three_hosts::ThreeHosts;
 use crate::transfers::led;
 use longboat_engine::config::UNSYNCED_BYTES_MAX;
 use longboat_engine::mailbox::Command;
-use longboat_engine::{Changed, EngineConfig, SnapshotOptions, SnapshotOutcome, Start};
+use longboat_engine::{Changed, EngineConfig, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start};
 use longboat_io::Clock;
 use longboat_raft::{
-    Body, Change, ChangeKind, ConfigChange, GroupEpoch, HostId, Index, LogPos, Member, Promotion, ProposeOptions,
-    ReplicaId, StoreId, Term, Time, Transition,
+    Body, Change, ChangeKind, ConfigChange, EntryKind, GroupEpoch, HostId, Index, LogPos, Member, Promotion,
+    ProposeOptions, ReplicaId, StoreId, Term, Time, Transition,
 };
 use longboat_rsm::{Concurrent, Pending, RequestError, SnapshotRefusal};
 use std::collections::VecDeque;
@@ -265,4 +265,41 @@ fn reads_complete_when_responses_are_slower_than_heartbeats() {
         }
     }
     panic!("the read never completed");
+}
+
+/// The log writer takes several rounds for their bootstrap records, each of which discards what precedes it.
+#[test]
+fn writes_of_a_large_start_follow_its_bootstrap_records() {
+    const GROUPS: u64 = 10_000;
+    let dir = TempDir::new().unwrap();
+    let mut single = SingleHost::open(dir.path());
+    let specs = (1..=GROUPS).rev().map(|group| spec(SingleHost::config_of(group), voters(3), List::default()));
+    let last = single.host.starter.start(specs.collect()).expect("starts").pop().unwrap();
+    assert_eq!(last.group, GROUP);
+    single.step();
+    single.hear(2, last.epoch(), 2, 5, heartbeat(0));
+    single.poll();
+    single.step();
+    single.write();
+    drop((last, single));
+    let found = SingleHost::open(dir.path()).found.clone();
+    assert_eq!(found.iter().filter(|state| state.bootstrap.membership.voters.len() == 3).count() as u64, GROUPS);
+    assert_eq!(found.iter().find(|state| state.group == GROUP).unwrap().hard_state.term.0, 5);
+}
+
+#[test]
+fn follower_frees_applied_entries_if_no_further_message_comes() {
+    let mut single = SingleHost::temporary();
+    let config = ReplicaConfig { quiesce_after_nanos: 5_000 * MILLI, ..SingleHost::config(1) };
+    let shared = single.start_with(config, voters(3)).expect("starts");
+    single.hear(2, shared.epoch(), 2, 1, Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: true });
+    for index in [1, 2] {
+        single.hear(2, shared.epoch(), 2, 1, append_one(1, index, index - 1, EntryKind::Empty, b""));
+        single.listen(3);
+    }
+    let cached = |single: &SingleHost| single.host.steps[0].replicas().next().unwrap().core.cached_bytes();
+    let both = cached(&single);
+    assert_eq!(shared.published.applied(), Index(1));
+    single.pass(80);
+    assert_eq!(cached(&single), both / 2);
 }

@@ -156,7 +156,6 @@ pub struct EntryRef<'a> {
 }
 
 /// A contiguous span of log entries of one term, encoded. Cheap to clone.
-#[derive(Clone)]
 pub struct Run {
     memory: Memory,
 }
@@ -451,6 +450,14 @@ pub fn encoded_len(runs: &[Run]) -> usize {
     match runs {
         [run] => run.encoded_len(),
         _ => runs.iter().map(Run::encoded_len).sum(),
+    }
+}
+
+impl Clone for Run {
+    /// Inlined, it would split the run into the fields of both forms, which the caller then moves one by one.
+    #[inline(never)]
+    fn clone(&self) -> Self {
+        Self { memory: self.memory.clone() }
     }
 }
 
