@@ -164,8 +164,12 @@ impl From<&Frame> for Change {
 }
 
 /// The number of entries that an update appends.
+#[inline]
 pub(crate) fn entries(u: &Update) -> u32 {
-    u.runs.iter().map(|run| run.count() as u32).sum()
+    match &u.runs[..] {
+        [run] => run.count() as u32,
+        runs => runs.iter().map(|run| run.count() as u32).sum(),
+    }
 }
 
 /// A frame of the active segment, chained to the group's frame before it.
@@ -240,6 +244,13 @@ impl LogIndex {
             self.groups.push(Group { id, newest: NO_FRAME, removed, replica, cuts, ..Group::default() });
         }
         slot
+    }
+
+    /// Frees the room that the tables have for further groups and frames.
+    pub(crate) fn shrink(&mut self) {
+        self.groups.shrink_to_fit();
+        self.frames.shrink_to_fit();
+        self.touched.shrink_to_fit();
     }
 
     /// The number of groups, including removed ones.

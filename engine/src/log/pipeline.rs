@@ -18,11 +18,18 @@ use crate::state::HostShared;
 use crate::state::flow::budgets::Budgets;
 use crate::state::registry::Settled;
 use crate::util::SlotRef;
-use longboat_logdb::{GroupState, Update};
-use longboat_raft::{GroupId, History, HostId, Index, LogPos, Message, PersistToken, ReplicaId, SnapshotMeta};
+use longboat_logdb::{GroupState, Record, Update};
+use longboat_raft::in_place::push_with;
+use longboat_raft::run::encoded_len;
+use longboat_raft::{
+    Body, GroupId, History, HostId, Index, LogPos, Message, Persist, PersistToken, ReplicaId, SnapshotMeta,
+};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+
+/// About what an update takes in the journal besides its runs.
+const UPDATE_BYTES: u64 = 64;
 
 /// The batches of one step worker.
 pub(crate) struct WritePipeline {
@@ -82,8 +89,23 @@ impl WritePipeline {
     }
 
     pub(crate) fn push(&mut self, update: Update) {
-        self.open.bytes += 64 + update.runs.iter().map(|r| r.encoded_len() as u64).sum::<u64>();
+        self.open.bytes += UPDATE_BYTES + encoded_len(&update.runs) as u64;
         self.updates.push(update);
+    }
+
+    /// Adds the update for a core's writes, and takes their runs.
+    #[inline]
+    pub(crate) fn push_writes(&mut self, group: GroupId, writes: &mut Persist, record: Option<Box<Record>>) {
+        let Persist { hard_state, cut_tail, ref mut runs, .. } = *writes;
+        self.open.bytes += UPDATE_BYTES + encoded_len(runs) as u64;
+        push_with(&mut self.updates, || Update {
+            group,
+            hard_state,
+            cut_tail,
+            runs: std::mem::take(runs),
+            compact_to: None,
+            record,
+        });
     }
 
     pub(crate) fn push_token(&mut self, at: SlotRef, token: PersistToken) {
@@ -95,8 +117,12 @@ impl WritePipeline {
     }
 
     /// Holds a message until the open batch is durable.
+    #[inline]
     pub(crate) fn hold(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
-        self.held.push(host, group, history, message);
+        match message.body {
+            Body::AppendAccepted { .. } => self.held.push_control(host, group, history, message),
+            _ => self.held.push(host, group, history, message),
+        }
     }
 
     /// Has the worker woken for the batches sealed up to the end of this round, if `wanted`.
@@ -127,7 +153,8 @@ impl WritePipeline {
         let next = Batch { seq: seq + 1, tokens: Vec::with_capacity(self.open.tokens.len()), ..Batch::default() };
         self.sealed.push_back(std::mem::replace(&mut self.open, next));
         let (updates, held) = (std::mem::take(&mut self.updates), self.held.take());
-        self.updates = self.writer.exchange(SealedBatch { worker: Some(self.worker), seq, bytes, updates, held });
+        let batch = SealedBatch { worker: Some(self.worker), seq, bytes, updates, first_writes: Vec::new(), held };
+        self.updates = self.writer.exchange(batch);
     }
 
     /// Publishes the round's wake request. Called after [`WritePipeline::seal`].

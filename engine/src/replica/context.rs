@@ -10,7 +10,7 @@ use crate::group::queue::Inbox;
 use crate::group::snapshot::{SaveOutcome, SnapshotRequest};
 use crate::log::inbox::WriterInbox;
 use crate::log::pipeline::WritePipeline;
-use crate::mailbox::{ApplyItems, ApplyTask};
+use crate::mailbox::{ApplyItem, ApplyItems, ApplyTask};
 use crate::net::outbound::Outbound;
 use crate::net::read_checks::ReadChecks;
 use crate::replica::Replica;
@@ -18,6 +18,7 @@ use crate::replica::pending::PendingRequests;
 use crate::replica::tracker::Tracker;
 use crate::snapshot::SnapshotIo;
 use crate::util::SlotRef;
+use longboat_raft::in_place::push_with;
 use longboat_raft::lazy_box::BoxPool;
 use std::sync::Arc;
 
@@ -63,12 +64,20 @@ impl StepContext {
         Self { outbound, io, pipeline, apply, deferred: Vec::new(), spares: Spares::default() }
     }
 
-    /// Queues work for the replica's state machine.
+    /// Queues work for the replica's state machine. Consecutive items share a task.
     #[inline(always)]
-    pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, items: ApplyItems) {
-        if !items.is_empty() {
-            self.apply[shared.apply_worker()].push(ApplyTask { shared: Arc::clone(shared), items });
+    pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, item: ApplyItem) {
+        self.items_for(shared).push_back(item);
+    }
+
+    /// The items of the replica's task, to which the caller adds one.
+    #[inline(always)]
+    pub(super) fn items_for(&mut self, shared: &Arc<GroupShared>) -> &mut ApplyItems {
+        let tasks = &mut self.apply[shared.apply_worker()];
+        if !tasks.last().is_some_and(|task| Arc::ptr_eq(&task.shared, shared)) {
+            push_with(tasks, || ApplyTask { shared: Arc::clone(shared), items: ApplyItems::new() });
         }
+        &mut tasks.last_mut().expect("the replica has the last task").items
     }
 
     /// Hands each apply worker its tasks.

@@ -24,8 +24,8 @@ pub(super) struct Inbound {
     bulk: VecDeque<(Time, InFrame)>,
     /// The buffer that is swapped with the mailbox's.
     taken: Vec<InFrame>,
-    /// The buffer for decoded messages whose replicas are being prefetched.
-    ahead: Vec<wire::Incoming>,
+    /// The places for decoded messages whose replicas are being prefetched. Empty between frames.
+    ahead: Option<Box<[Option<wire::Incoming>; PREFETCH_AHEAD]>>,
 }
 
 impl Inbound {
@@ -54,7 +54,6 @@ impl Inbound {
 
     pub(super) fn shrink(&mut self) {
         self.taken.shrink_to_fit();
-        self.ahead.shrink_to_fit();
     }
 }
 
@@ -86,19 +85,20 @@ impl StepWorker {
         let (index, workers) = (self.index, self.host.mailboxes.all_step().len());
         let is_own = |group| workers == 1 || GroupShared::worker_among(workers, group) == index;
         let mut messages = wire::messages_for(frame.frame, is_own);
-        let mut ahead = std::mem::take(&mut self.inbound.ahead);
+        let mut ahead = self.inbound.ahead.take().unwrap_or_default();
         let mut slots = [None; PREFETCH_AHEAD];
         loop {
-            if messages.read(PREFETCH_AHEAD, |incoming| ahead.push(incoming)).is_err() {
+            if messages.read(&mut *ahead).is_err() {
                 self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             }
-            if ahead.is_empty() {
-                break;
-            }
+            let (decoded, mut count) = (ahead.iter().map_while(Option::as_ref), 0);
             // A loop of its own lets the lookups' cache misses overlap.
-            slots.iter_mut().zip(&ahead).for_each(|(slot, incoming)| *slot = self.table.find(incoming.group));
-            self.table.prefetch(slots[..ahead.len()].iter().flatten().copied());
-            for (&slot, incoming) in slots.iter().zip(&ahead) {
+            for (slot, incoming) in slots.iter_mut().zip(decoded.clone()) {
+                (*slot, count) = (self.table.find(incoming.group), count + 1);
+            }
+            // No replica has the highest slot.
+            self.table.prefetch(slots[..count].iter().map(|slot| slot.unwrap_or(u32::MAX)));
+            for (&slot, incoming) in slots.iter().zip(decoded) {
                 // Snapshot messages are valid only from the snapshot receiver, once the files are durable.
                 if matches!(incoming.message.body, Body::Snapshot(_)) {
                     self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
@@ -117,9 +117,12 @@ impl StepWorker {
                     None => {}
                 }
             }
-            ahead.clear();
+            ahead[..count].iter_mut().for_each(|place| *place = None);
+            if count < PREFETCH_AHEAD {
+                break;
+            }
         }
-        self.inbound.ahead = ahead;
+        self.inbound.ahead = Some(ahead);
     }
 
     /// Delivers a snapshot message from the snapshot receiver.
@@ -132,6 +135,7 @@ impl StepWorker {
         self.deliver(now, slot, history, from, &message);
     }
 
+    #[inline(always)]
     fn deliver(&mut self, now: Time, slot: u32, history: History, from: HostId, message: &Message) {
         let replica = self.table.replica(slot);
         if history != replica.history && !self.on_other_history(now, slot, history, from, message) {

@@ -295,6 +295,7 @@ impl StepWorker {
     }
 
     /// Hands confirmed reads to apply. If the core has output, such as a snapshot to install, they follow that output.
+    #[inline]
     fn serve_reads(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
         if replica.has_ready() {
@@ -315,6 +316,7 @@ impl StepWorker {
             for slots in active.chunks(PREFETCH_AHEAD) {
                 slots.iter().for_each(|&slot| self.timers.wheel.prefetch(slot));
                 self.table.prefetch_again(slots.iter().copied(), active.len());
+                self.table.each(slots.iter().copied(), Replica::prefetch_requests);
                 for &slot in slots {
                     self.table.deactivate(slot);
                     if self.table.get(slot).is_some() {
@@ -352,16 +354,19 @@ impl StepWorker {
         let replica = self.table.replica(slot);
         let again = replica.handle_ready(&mut self.cx, now, &mut out);
         self.out = Some(out);
-        if replica.awaits_apply() {
+        if replica.needs_settling() {
             self.applying.push_back((replica.at(), now));
         }
         self.timers.wheel.schedule(slot, replica.deadline());
         self.elections.note(&self.host.peers, replica);
         self.backpressure.charge(now, &self.host.budgets, replica);
+        let has_changed = replica.core.take_liveness_change();
         if again {
             self.table.activate(slot);
         }
-        self.update_liveness_index(now, slot);
+        if has_changed {
+            self.update_liveness_index(now, slot);
+        }
     }
 
     /// Runs the deferred work of the replicas that have no ready handling left. That of an unloaded replica is dropped.

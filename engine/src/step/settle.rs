@@ -1,7 +1,8 @@
 //! Releases what a replica no longer needs, without ready handling.
 //!
 //! The apply worker does not report back, and a delegated replica may get no other ready handling for seconds. So each
-//! replica is checked again shortly after it handed work to apply, while its memory is still in the CPU cache.
+//! replica is checked again shortly after it handed work to apply, while its memory is still in the CPU cache. A
+//! follower that expects a message is left until then (`Replica::needs_settling`).
 
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
@@ -24,14 +25,17 @@ impl StepWorker {
             if (waiting - self.applying.len()) % PREFETCH_AHEAD == 1 {
                 self.table.prefetch_again(self.applying.iter().take(PREFETCH_AHEAD).map(|(at, _)| at.slot), waiting);
             }
-            if self.table.replica_at(at).is_some() {
-                self.guarded(at.slot, |w| w.table.replica(at.slot).take_applied());
-            }
-            if let Some(replica) = self.table.replica_at(at) {
-                if replica.awaits_apply() && now.nanos_since(since) < APPLY_WAIT_NANOS {
-                    return;
+            let mut waits = false;
+            self.guarded(at.slot, |w| {
+                let Some(replica) = w.table.replica_at(at) else { return };
+                replica.take_applied();
+                waits = replica.awaits_apply() && now.nanos_since(since) < APPLY_WAIT_NANOS;
+                if !waits {
+                    w.settle(now, at.slot);
                 }
-                self.guarded(at.slot, |w| w.settle(now, at.slot));
+            });
+            if waits {
+                return;
             }
             self.applying.pop_front();
         }

@@ -102,14 +102,18 @@ impl Core {
     }
 
     /// When to call [`Core::advance`] next; `Time(u64::MAX)` when there is nothing to wait for.
+    #[inline]
     pub fn deadline(&self) -> Time {
-        self.timers_deadline().min(self.lease_wait_end().unwrap_or(Time(u64::MAX)))
+        let timers = self.timers_deadline();
+        self.lease_wait_end().map_or(timers, |end| timers.min(end))
     }
 
+    #[inline]
     fn timers_deadline(&self) -> Time {
-        if let Some(deadline) = self.quiesce_deadline() {
-            return deadline;
-        }
+        self.quiesce_deadline().unwrap_or_else(|| self.running_timers_deadline())
+    }
+
+    fn running_timers_deadline(&self) -> Time {
         match self.role {
             Role::Leader => {
                 let heartbeat = self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos);
@@ -664,7 +668,8 @@ impl Core {
     /// A removed leader sends `TimeoutNow` together with the commit of its removal. The target campaigns once that
     /// change is in effect locally.
     pub(super) fn resume_deferred_campaign(&mut self) {
-        if self.transfer.deferred_until > self.now && !self.waits_for_a_change() {
+        if self.transfer.get().is_some_and(|transfer| transfer.deferred_until > self.now) && !self.waits_for_a_change()
+        {
             self.transfer.deferred_until = Time::ZERO;
             self.hup(true);
         }

@@ -40,6 +40,7 @@ pub struct Commands<'a, C> {
 }
 
 impl<'a, C: Codec> Commands<'a, C> {
+    #[inline(always)]
     fn new(run: &'a Run, entries: Option<Entries<'a>>, slice: TimeSlice<'a>) -> Self {
         Self { run, entries, ahead: None, session: None, error: None, slice, given: 0, last: run.first().prev() }
     }
@@ -51,6 +52,7 @@ impl<'a, C: Codec> Commands<'a, C> {
     }
 
     /// Creates a single-entry batch.
+    #[inline(always)]
     fn only(run: &'a Run, entry: &EntryRef<'a>) -> Self {
         let mut commands = Self::new(run, None, TimeSlice::UNLIMITED);
         commands.ahead = commands.decode(entry);
@@ -114,6 +116,7 @@ impl<'a, C: Codec> Commands<'a, C> {
 impl<C: Codec> Iterator for Commands<'_, C> {
     type Item = (Index, C);
 
+    #[inline]
     fn next(&mut self) -> Option<(Index, C)> {
         if self.ahead.is_some() {
             self.start_slice();
@@ -124,6 +127,7 @@ impl<C: Codec> Iterator for Commands<'_, C> {
 }
 
 /// Decodes a command that its proposer compressed.
+#[inline(never)]
 fn decode_packed<C: Codec>(entry: &EntryRef<'_>) -> Result<C, CodecError> {
     let unpacked = packed::unpack(entry)?.expect("the payload is compressed");
     sometimes!("payload-unpacked");
@@ -192,6 +196,7 @@ thread_local! {
 
 impl<O: Send + 'static> Results<O> {
     /// Returns empty buffers, reusing this thread's if they have the same type.
+    #[inline(always)]
     fn empty() -> Box<Self> {
         let buffers = BUFFERS.take().and_then(|buffers| buffers.downcast().ok());
         buffers.unwrap_or_else(|| {
@@ -206,6 +211,7 @@ impl<O: Send + 'static> Results<O> {
         })
     }
 
+    #[inline(never)]
     fn complete(&mut self, completion: &dyn AnyCompletion, first: u32) {
         if let Some(completion) = completion.as_any().downcast_ref::<Completion<O>>() {
             if self.mixed.is_empty() {
@@ -233,7 +239,8 @@ impl<O: Send + 'static> Results<O> {
         self.omitted.clear();
         self.last_command = Index::ZERO;
         self.updated = None;
-        BUFFERS.set(Some(self));
+        // Fails only while the thread ends.
+        let _ = BUFFERS.try_with(|buffers| buffers.set(Some(self)));
     }
 }
 
@@ -255,6 +262,7 @@ impl<O: Send + 'static> Applier<O> {
 
     /// See [`DynMachine::apply_slice`](super::DynMachine::apply_slice). Skips the entries through `stored`, which the
     /// state machine already has. Results are held until [`Applier::complete`].
+    #[inline]
     pub(super) fn apply<M>(
         &mut self,
         machine: &mut M,
@@ -266,14 +274,37 @@ impl<O: Send + 'static> Applier<O> {
     where
         M: Applies<Output = O>,
     {
-        let (mut results, mut entries) = (Results::empty(), run.entries());
+        // With many groups most runs are one command, which needs neither the slice nor the tables.
+        let is_alone = run.count() == 1 && after.max(stored) < run.first() && self.cursors.is_none();
+        if is_alone
+            && let Some(entry) = run.entries().next()
+            && entry.kind == EntryKind::Command
+            && entry.session.is_none()
+        {
+            let mut results = Results::empty();
+            let applied = self.batch(machine, &mut Commands::only(run, &entry), &mut results);
+            self.results = Some(results);
+            return applied.map(|()| entry.index);
+        }
+        self.apply_entries(machine, run, (after, stored), slice)
+    }
+
+    #[inline(never)]
+    fn apply_entries<M: Applies<Output = O>>(
+        &mut self,
+        machine: &mut M,
+        run: &Run,
+        (after, stored): (Index, Index),
+        slice: TimeSlice<'_>,
+    ) -> Result<Index, MachineError> {
+        let mut results = Results::empty();
+        let mut commands = Commands::new(run, Some(run.entries()), slice);
         let skipped = stored.clamp(after, run.last());
         if skipped >= run.first() {
-            entries.nth((skipped.0 - run.first().0) as usize);
+            commands.entries.as_mut().and_then(|entries| entries.nth((skipped.0 - run.first().0) as usize));
             results.mixed.extend((after.0..skipped.0).map(|_| Err(RequestError::OutcomeUnknown)));
             self.replay(machine, run, (after, skipped), &mut results.omitted)?;
         }
-        let mut commands = Commands::new(run, Some(entries), slice);
         let applied = self.apply_to(machine, &mut commands, &mut results).and_then(|()| {
             let last = Index(run.last().0 - commands.entries_left() as u64);
             // Including the skipped entries: cursors follow the log, not the state machine's storage.
@@ -304,6 +335,7 @@ impl<O: Send + 'static> Applier<O> {
 
     /// Updates the session table with the entries in `(after, last]`, which the state machine already stores, and lists
     /// those that change streams omit.
+    #[inline(never)]
     fn replay<M: Applies<Output = O>>(
         &mut self,
         machine: &M,
@@ -334,6 +366,7 @@ impl<O: Send + 'static> Applier<O> {
 
     /// Updates the lineage if `run` is an entry of a split. Storage that has reached the split is assumed to have accepted
     /// it, until the second entry says otherwise.
+    #[inline(never)]
     fn note_split(&mut self, run: &Run, stored: Index) {
         match SplitEntry::of(run) {
             Some(SplitEntry::Begin(begin)) if stored >= run.first() => {
@@ -366,6 +399,7 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     /// Applies one batch, which ends at a session's entry or with the slice.
+    #[inline(always)]
     fn batch<M>(
         &self,
         machine: &mut M,
@@ -398,6 +432,7 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     /// Lists the refused commands among those from `first` on, which have these outputs.
+    #[inline(never)]
     fn omit_refused<M: Applies<Output = O>>(
         machine: &M,
         run: &Run,
@@ -418,6 +453,7 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     /// Applies one session entry.
+    #[inline(never)]
     fn session_entry<M>(
         &mut self,
         machine: &mut M,

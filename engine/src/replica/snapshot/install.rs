@@ -38,6 +38,7 @@ impl Replica {
     }
 
     /// Returns the record of a snapshot that the core has accepted, for the caller to add to the open batch.
+    #[cold]
     pub(crate) fn record_install(&mut self, cx: &mut StepContext, meta: SnapshotMeta, resets_log: bool) -> Box<Record> {
         let Received { bytes, lease_nanos } =
             cx.io.take_received(self.config.group, meta.pos.index).unwrap_or_default();
@@ -53,7 +54,7 @@ impl Replica {
         let (group, replica, index) = (self.config.group, self.config.replica, meta.pos.index);
         if resets_log && self.cold.installing == Some(index) {
             self.cold.installing = None;
-            cx.apply(&self.shared, smallvec::smallvec![ApplyItem::Recover(meta)]);
+            cx.apply(&self.shared, ApplyItem::Recover(meta));
         }
         let shared = &self.shared;
         shared.host.metrics.count(Counted::SnapshotInstalled);
