@@ -188,7 +188,7 @@ impl Starter {
         found
     }
 
-    /// Starts all of the replicas or none, and writes their new records in one journal batch.
+    /// Starts all of the replicas or none, and writes their new records in batches.
     ///
     /// # Errors
     /// The error of the first replica that cannot start.

@@ -70,6 +70,12 @@ impl StepContext {
         self.items_for(shared).push_back(item);
     }
 
+    /// Queues the close as a task of its own, since a panic discards the rest of a task.
+    pub(crate) fn close_machine(&mut self, shared: &Arc<GroupShared>) {
+        self.apply[shared.apply_worker()].push(ApplyTask { shared: Arc::clone(shared), items: ApplyItems::new() });
+        self.apply(shared, ApplyItem::Close);
+    }
+
     /// The items of the replica's task, to which the caller adds one.
     #[inline(always)]
     pub(super) fn items_for(&mut self, shared: &Arc<GroupShared>) -> &mut ApplyItems {

@@ -5,7 +5,6 @@
 use crate::events::ReplicaEvent;
 use crate::group::status::Failure;
 use crate::log::pipeline::AfterDurable;
-use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
 use crate::state::peers::counted_timeout;
 use crate::state::registry::Settled;
@@ -85,7 +84,7 @@ impl StepWorker {
         // Handles outlive the replica, and must not keep reporting its last leader.
         shared.published.set_leader(shared.published.term(), None);
         self.host.machine_closes.expect(shared);
-        self.cx.apply(shared, ApplyItem::Close);
+        self.cx.close_machine(shared);
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica stopped");
     }
 

@@ -400,7 +400,7 @@ impl NodeHost {
         Ok(started.pop().expect("one was started"))
     }
 
-    /// Starts several replicas with one journal batch.
+    /// Starts several replicas with batched journal writes.
     ///
     /// Either all replicas start or none does, with one exception. If an on-disk state machine cannot open its storage
     /// during a restart or join, its replica stops with [`MachineFailed`](crate::ReplicaEvent::MachineFailed) and the
@@ -412,9 +412,9 @@ impl NodeHost {
         &self,
         replicas: impl IntoIterator<Item = ReplicaSpec<S>>,
     ) -> Result<Vec<Group<S>>, StartError> {
-        let replicas: Vec<_> = replicas.into_iter().collect();
-        self.await_stops(replicas.iter().map(|(_, config, _)| config.group));
-        self.start_now(replicas)
+        // One at a time, since each has its own copy of the members until those are interned.
+        let mut await_stop = self.stop_waiter();
+        self.start_now(replicas.into_iter().inspect(|(_, config, _)| await_stop(config.group)))
     }
 
     fn start_now<S: Machine>(

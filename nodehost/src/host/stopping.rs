@@ -20,12 +20,17 @@ const MEMBERSHIP_WAIT: Duration = Duration::from_secs(5);
 impl NodeHost {
     /// Waits until those of `groups` that are stopping have stopped.
     pub(crate) fn await_stops(&self, groups: impl IntoIterator<Item = GroupId>) {
-        if is_worker_thread() {
-            return;
-        }
-        let deadline = after(STOP_WAIT);
-        for group in groups {
-            wait_until(deadline, || !self.inner.shared.is_about_to_stop(group));
+        groups.into_iter().for_each(self.stop_waiter());
+    }
+
+    /// Returns a function that does so for one group. Its calls share a time limit, which begins with the first wait.
+    pub(super) fn stop_waiter(&self) -> impl FnMut(GroupId) {
+        let mut deadline = None;
+        move |group| {
+            let has_stopped = || !self.inner.shared.is_about_to_stop(group);
+            if !is_worker_thread() && !has_stopped() {
+                wait_until(*deadline.get_or_insert_with(|| after(STOP_WAIT)), has_stopped);
+            }
         }
     }
 }
