@@ -75,10 +75,10 @@ fn is_contested(host: HostId, own: &Record, alike: &[(HostId, &Record)], heard: 
     })
 }
 
-/// Whether the cluster still serves on `running` hosts outside the plan, and a new timeline would either leave one of them
+/// Whether the cluster still serves on hosts outside the plan, and a new timeline would either leave one of them
 /// serving, or stop as many hosts as wait with this one. The plan's hosts may only have lost their disks.
-pub(super) fn is_outgrown(own: &Record, running: &Heard<'_>) -> bool {
-    let present = || running.iter().filter(|(_, said)| !said.is_replaced && said.cluster == Some(own.plan.cluster));
+pub(super) fn is_outgrown(own: &Record, heard: &Heard<'_>) -> bool {
+    let present = || heard.iter().filter(|(_, said)| !said.is_replaced && said.cluster == Some(own.plan.cluster));
     let serving = || present().filter_map(|(peer, said)| Some((peer, said.timeline()?)));
     let records = present().filter_map(|(_, said)| said.record.as_ref()).chain([own]);
     let waiting = Vec::from_iter(records.filter(|record| record.timeline().is_none() && record.has_plan_of(own)));

@@ -35,8 +35,6 @@ pub const TIMELINE_LEVEL: u32 = 3;
 const REPEAT_NANOS: u64 = 250_000_000;
 /// How long the lowest host waits for the first ballot to progress. Higher hosts and later ballots wait multiples.
 const PATIENCE_NANOS: u64 = 1_000_000_000;
-/// How long a peer counts as running after its last statement. Not every transport reports a disconnection.
-const PRESENCE_NANOS: u64 = 5_000_000_000;
 /// The earlier timelines in a notice that had to be shortened.
 const EARLIER_SHORT: usize = 4;
 
@@ -76,19 +74,11 @@ struct Peer {
     /// Zero until it says otherwise.
     timeline: Option<TimelineId>,
     said: Option<Notice>,
-    said_at: Time,
 }
 
 impl Default for Peer {
     fn default() -> Self {
-        Self {
-            process: None,
-            is_connected: false,
-            is_reported: false,
-            timeline: Some(TimelineId::ZERO),
-            said: None,
-            said_at: Time::default(),
-        }
+        Self { process: None, is_connected: false, is_reported: false, timeline: Some(TimelineId::ZERO), said: None }
     }
 }
 
@@ -320,11 +310,9 @@ impl Gatekeeper {
         self.peers.iter().filter_map(|(host, peer)| is_fellow(*host, peer)).collect()
     }
 
+    /// A peer that has fallen silent still counts, since it may only be restarting.
     fn is_outgrown(&self, own: &Record) -> bool {
-        let now = self.host.clock.now();
-        let present =
-            self.heard().into_iter().filter(|(peer, _)| now.nanos_since(self.peers[peer].said_at) < PRESENCE_NANOS);
-        agreement::is_outgrown(own, &Vec::from_iter(present))
+        agreement::is_outgrown(own, &self.heard())
     }
 
     /// Whether to begin a ballot: the lowest host of a majority does first, and any host when the agreement is stuck.
@@ -418,7 +406,6 @@ impl Filter<'_> {
         self.keeper.heed(from, self.keeper.store_of(from), &said);
         let peer = self.keeper.peers.entry(from).or_default();
         (peer.timeline, peer.said, peer.is_connected) = (said.statement.timeline(), Some(said), true);
-        peer.said_at = self.keeper.host.clock.now();
         self.keeper.report(self.sink);
         if wants_reply {
             self.keeper.state(from, false);

@@ -72,7 +72,11 @@ pub(super) fn waiting(
 pub(super) fn outgrown(host: HostId, refused: &TimelineProblem) -> TimelineProblem {
     let cause =
         format!("host {host} waits, because its cluster serves on hosts outside the restore; {}", refused.cause);
-    let remedy = format!("{}; for a separate copy, take each side out of the other's peers and seeds", refused.remedy);
+    let remedy = format!(
+        "{}; if the serving hosts are stopped for good, restart host {host}; for a separate copy, first take each side \
+         out of the other's peers and seeds",
+        refused.remedy
+    );
     TimelineProblem { host, cause, remedy }
 }
 

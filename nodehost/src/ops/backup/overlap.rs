@@ -45,7 +45,8 @@ pub(super) struct Overlap<'a> {
 
 impl Overlap<'_> {
     /// Checks the exports against each other and the skipped groups, for a restore that replaces all else in the directory.
-    pub(super) fn check_exports(&self) -> Result<(), BackupError> {
+    /// Returns the gaps between the exported ranges.
+    pub(super) fn check_exports(&self) -> Result<Vec<OwnershipFault>, BackupError> {
         let exported = self.exports.iter().map(|(group, export)| Ok((*group, self.exported_lineage(export)?)));
         let mut lineages = exported.collect::<Result<BTreeMap<_, _>, BackupError>>()?;
         // The groups that a partial backup has skipped stay in the directory.
@@ -78,12 +79,12 @@ impl Overlap<'_> {
         if !splits.is_empty() {
             return Err(BackupError::SplitSinceBackup(splits));
         }
-        self.check_gaps(&self.check_descriptors()?)
+        self.check_descriptors()
     }
 
     /// Refuses to overwrite ranges with exports that leave a gap. The keys of the gap may have been merged into them since,
     /// or a range that stays may have taken theirs. Only the running cluster knows the present descriptors.
-    fn check_gaps(&self, faults: &[OwnershipFault]) -> Result<(), BackupError> {
+    pub(super) fn check_gaps(&self, faults: &[OwnershipFault]) -> Result<(), BackupError> {
         let is_range = |state: &&GroupState| {
             self.placement.replica(state.group).is_some_and(|own| own.machine.starts_with(KeySpace::FACTORY_PREFIX))
         };

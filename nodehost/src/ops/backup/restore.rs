@@ -443,7 +443,10 @@ impl Restore<'_> {
             if !is_resumed && stores.as_ref().is_some_and(|stores| !stores.iter().any(may_be_this)) {
                 overlap.check_foreign()?;
             }
-            overlap.check_exports()?;
+            let gaps = overlap.check_exports()?;
+            if !is_resumed {
+                overlap.check_gaps(&gaps)?;
+            }
             overlap.check_kept_timeline(&peers)?;
             overlap.check_removals(leftovers.iter().filter(|state| removed.binary_search(&state.group).is_ok()))?;
         } else {

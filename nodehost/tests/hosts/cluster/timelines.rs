@@ -455,11 +455,9 @@ fn a_majority_of_a_restore_waits_while_the_cluster_serves_on_other_hosts() {
         (0..5).for_each(|_| assert_serves_nothing(&hosts, 1, G));
         assert_eq!((agreed(&hosts, &[4, 5, 6]), hosts.put::<Sum>(4, OTHER, 7)), (TimelineId::ZERO, 7));
 
-        (3..=5).for_each(|id| hosts.abort(id));
-        if is_empty {
-            (0..16).for_each(|_| assert_serves_nothing(&hosts, 1, G));
-            hosts.abort(6);
-        }
+        (3..=6).for_each(|id| hosts.abort(id));
+        (0..5).for_each(|_| assert_serves_nothing(&hosts, 1, G));
+        hosts.restart(1);
         assert_eq!(hosts.put::<Sum>(1, G, 1), 2);
     }
 }

@@ -106,10 +106,10 @@ impl Timeline {
 
     /// Whether a stopped host was last restored from this backup, or is on a timeline that `has_taken_it`.
     pub fn continues(&self, backup: u64, has_taken_it: impl Fn(TimelineId) -> bool) -> bool {
-        match &self.record {
-            Some(record) => record.plan.backup == backup || record.timeline().is_some_and(has_taken_it),
-            None => has_taken_it(TimelineId::ZERO),
-        }
+        let Some(record) = &self.record else { return has_taken_it(TimelineId::ZERO) };
+        // A store that waits has not run since it left a timeline, but does not record which of several was the last.
+        let left = record.earlier.first().copied().filter(|_| record.earlier.len() == 1);
+        record.plan.backup == backup || record.timeline().or(left).is_some_and(has_taken_it)
     }
 
     /// Records a restore in the store of a stopped host. Unless it `starts_timeline`, the host serves on timeline zero.

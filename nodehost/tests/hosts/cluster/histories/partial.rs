@@ -207,3 +207,18 @@ fn a_replica_that_has_missed_a_restore_is_not_kept_by_a_later_one() {
     assert!(matches!(&refusal, BackupError::OtherTimeline(groups) if groups[..] == [G]), "{refusal}");
     [1, 2, 1].into_iter().for_each(|id| drop(restore_in_place(&hosts, id, &partial).unwrap()));
 }
+
+#[test]
+fn a_rollback_that_never_started_does_not_make_its_kept_replicas_foreign() {
+    let mut hosts = start(1, &[1]);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    stop(&hosts, 1, G);
+    let [wrong, right] = [(); 2].map(|()| back_up_without(&hosts, G));
+    hosts.close_all();
+    restore_in_place(&hosts, 1, &wrong).unwrap();
+    let mut options = in_place();
+    (options.allow_partial, options.epoch) = (true, Some(GroupEpoch(9)));
+    restore_backup(&hosts.config(1), &right, options, proceed).unwrap();
+    hosts.open(1);
+    assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
+}
