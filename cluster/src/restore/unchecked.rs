@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn a_stored_list_of_source_timelines_is_read() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
-        let items = SOURCE_TIMELINES.read(&PeerFile::new(Arc::new(longboat_io::RealDisk), &dir)).unwrap();
+        let items = SOURCE_TIMELINES.read(&PeerFile::new(Arc::new(longboat_io::RealDisk), &dir)).expect("is intact");
         let source = SourceTimeline { operations: u64::MAX - 1, descendants: [(GroupId(7), GroupEpoch(3))].into() };
         assert_eq!(items, [(GroupId(2), source)].into());
     }
