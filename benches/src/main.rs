@@ -221,6 +221,9 @@ Fields of the JSON line. Counts and times cover the measured interval unless not
   roles                         per kind of thread (core, poll, step, apply, log, housekeeping, read, snapshot,
                                 rocksdb, clients, relay and others): threads, cores, system_cores (the part in the kernel),
                                 busiest_cores (of one thread) and cpu_us_per_op
+  serial_threads                per host and role (log, housekeeping, and poll with --threads separate), for each operation
+                                that passes through that host: cpu_us_per_op, disk_us_per_op (the elapsed time of writes
+                                and syncs), and ceiling_per_s (the rate at which that CPU time would fill a core)
   surge                         null without --surge; it follows the measured interval
     offered_per_s, ops_per_s    requests per second that were due, and that completed, during the surge
     recovered_s                 from the end of the surge to the end of the first second in which the ordinary load

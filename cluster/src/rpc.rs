@@ -184,17 +184,6 @@ impl Rpc {
     ) -> FanOut<impl Future<Output = Result<C::Reply, CallError>> + Send + use<C, H>> {
         FanOut::new(hosts, |to| self.ask(to, request, timeout))
     }
-
-    /// Like [`Rpc::ask`], but waits for up to `limit` while the link from `to` is congested.
-    pub(crate) fn attempt<C: Call>(
-        &self,
-        to: HostId,
-        request: &C,
-        timeout: Duration,
-        limit: Duration,
-    ) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
-        reply::<C>(self.host.calls.call_attempt(to, C::SERVICE, request.encode(), timeout, limit))
-    }
 }
 
 impl std::fmt::Debug for Rpc {

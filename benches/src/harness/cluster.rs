@@ -225,6 +225,11 @@ impl<S: Machine> Cluster<S> {
         sum
     }
 
+    /// The time that each host's log writer has spent in writes and syncs so far.
+    pub fn sync_times(&self) -> Vec<Duration> {
+        self.hosts.iter().map(|host| Duration::from_micros(host.activity().fsyncs.sum_micros)).collect()
+    }
+
     /// The counters of the running hosts.
     pub fn host_figures(&self) -> HostFigures {
         let mut sum = HostFigures::default();

@@ -9,6 +9,7 @@ pub struct ThreadTimes(BTreeMap<u64, ThreadTime>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ThreadTime {
+    host: Option<u32>,
     role: String,
     user_ticks: u64,
     system_ticks: u64,
@@ -36,6 +37,11 @@ impl ThreadTimes {
         Self(tasks.filter_map(|task| parse(&std::fs::read_to_string(task.path().join("stat")).ok()?)).collect())
     }
 
+    /// The times of one host's threads.
+    pub fn of_host(&self, host: u32) -> Self {
+        Self(self.0.iter().filter(|(_, time)| time.host == Some(host)).map(|(id, time)| (*id, time.clone())).collect())
+    }
+
     /// The use since `earlier`, which was `elapsed_s` and `operations` ago.
     pub fn since(&self, earlier: &Self, elapsed_s: f64, operations: u64) -> BTreeMap<String, RoleUse> {
         let cores = |ticks: u64| ticks as f64 / rustix::param::clock_ticks_per_second() as f64 / elapsed_s;
@@ -60,7 +66,9 @@ fn parse(stat: &str) -> Option<(u64, ThreadTime)> {
     let (id, rest) = stat.split_once(" (")?;
     let (name, rest) = rest.rsplit_once(") ")?;
     let mut times = rest.split(' ').skip(11).map(|field| field.parse().ok());
-    let time = ThreadTime { role: role(name).to_owned(), user_ticks: times.next()??, system_ticks: times.next()?? };
+    let host = name.strip_prefix("lb").and_then(|rest| rest.split_once('-')?.0.parse().ok());
+    let time =
+        ThreadTime { host, role: role(name).to_owned(), user_ticks: times.next()??, system_ticks: times.next()?? };
     Some((id.parse().ok()?, time))
 }
 

@@ -14,7 +14,7 @@ use crate::machines::stored::Stored;
 use crate::scenarios::throughput::{rate, seconds};
 use clap::value_parser;
 use longboat::{GroupId, Machine, OnDisk};
-use report::Surge;
+use report::{SerialThread, Surge};
 use rocksdb::DB;
 use std::path::Path;
 use std::sync::Arc;
@@ -193,6 +193,14 @@ impl Options {
         }
     }
 
+    /// A write passes through the hosts of all its replicas, and a read through one. All pass through the client's host.
+    fn operations_through(&self, host: u32, tally: &Tally) -> u64 {
+        if host > self.hosts {
+            return tally.completed();
+        }
+        (HOSTS as u64 * tally.proposals + tally.reads) / u64::from(self.hosts)
+    }
+
     fn client_threads(&self) -> usize {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         self.client_threads.map_or((cores / 4).max(1), |threads| threads as usize)
@@ -227,7 +235,7 @@ impl<'a, S: Loadable> Loaded<'a, S> {
     fn measure(&self, report: &mut ClientsReport) {
         // These two visit every group, so they stay outside the interval whose CPU time is measured.
         let (terms, log) = (self.cluster.terms(), self.cluster.log_figures());
-        let (threads, cpu) = (ThreadTimes::read(), process::cpu_time());
+        let (threads, cpu, syncs) = (ThreadTimes::read(), process::cpu_time(), self.cluster.sync_times());
         self.generator.take();
         let (begun, mut sum) = (Instant::now(), Tally::default());
         for (tally, elapsed_s) in self.each_second(self.options.duration) {
@@ -237,7 +245,13 @@ impl<'a, S: Loadable> Loaded<'a, S> {
             sum.merge(&tally);
         }
         let (elapsed_s, cpu_s) = (begun.elapsed().as_secs_f64(), (process::cpu_time() - cpu).as_secs_f64());
-        report.roles = ThreadTimes::read().since(&threads, elapsed_s, sum.completed());
+        let threads_after = ThreadTimes::read();
+        report.roles = threads_after.since(&threads, elapsed_s, sum.completed());
+        for (host, (after, before)) in (1..).zip(self.cluster.sync_times().into_iter().zip(syncs)) {
+            let operations = self.options.operations_through(host, &sum);
+            let roles = threads_after.of_host(host).since(&threads, elapsed_s, operations);
+            report.serial_threads.extend(SerialThread::of_host(host, &roles, after - before, operations));
+        }
         let (memory, log_after) = (process::memory(), self.cluster.log_figures());
         (report.rss_mb, report.peak_rss_mb) = (megabytes(memory.resident_kb), megabytes(memory.peak_kb));
         report.elections = self.cluster.terms() - terms;

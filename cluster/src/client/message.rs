@@ -163,6 +163,12 @@ impl Request {
         out.freeze()
     }
 
+    /// Reads only the group of an encoded request.
+    pub(super) fn group_of(input: &[u8]) -> Option<GroupId> {
+        let (&[_, name_bytes], rest) = input.split_first_chunk()?;
+        rest.get(usize::from(name_bytes)..)?.try_get_u64_le().ok().map(GroupId)
+    }
+
     /// Returns the type's name and the request, or `None` if `input` is malformed.
     pub fn decode(input: &Bytes) -> Option<(&str, Self)> {
         let (&[code, name_bytes], rest) = input.split_first_chunk()?;

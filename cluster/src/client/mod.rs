@@ -12,6 +12,7 @@ pub mod message;
 mod operation;
 mod pending;
 mod route;
+mod route_cache;
 mod router;
 mod server;
 

@@ -91,7 +91,7 @@ impl Operation {
                 self.path.route.lock().failed(own, self.path.now());
             }
         }
-        Arc::clone(&self.path.host().calls).spawn(self.run(failed));
+        Arc::clone(&self.path.host().calls).spawn_for(self.request.group, self.run(failed));
     }
 
     /// Makes attempts until all items are final. `failed` is the outcome of one that has been made.

@@ -2,30 +2,23 @@
 
 use super::message::{Action, Cause, Failure, Reply, Request};
 use super::route::{HeldLease, Losses, Route, SharedRoute};
+use super::route_cache::RouteCache;
 use super::server::{Server, decode, leader_host};
 use crate::locate::{IsDeleted, Located, OUTSIDE_CLUSTER, locate};
 use crate::placement::Placement;
-use crate::rpc::{Call, Rpc};
-use ahash::AHashMap;
-use bytes::Bytes;
+use crate::rpc::Rpc;
 use longboat_engine::HealthCause;
-use longboat_engine::calls::Service;
 use longboat_engine::group::GroupShared;
 use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
 use longboat_rsm::Pending;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::MutexGuard;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-/// The most cached routes. When there are more, those without a request in flight are dropped.
-const ROUTES_MAX: usize = 256 << 10;
-/// The number of routes at which those of deleted groups are first dropped. It is then twice what remains.
-const SWEEP_ROUTES_MIN: usize = 128;
 /// The bounds of the timeout of a search or registration, whatever that of the request which starts it.
 const SHARED_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const SHARED_TIMEOUT_MAX: Duration = Duration::from_secs(16);
@@ -36,9 +29,7 @@ pub(super) struct Router {
     server: Arc<Server>,
     rpc: Rpc,
     placement: Weak<Placement>,
-    routes: Mutex<AHashMap<GroupId, SharedRoute>>,
-    /// The number of routes at which the next new one sweeps. Changed only with `routes` locked.
-    sweep_at: AtomicUsize,
+    routes: RouteCache,
     /// See [`Client::limit_unapplied_retries`](super::Client::limit_unapplied_retries).
     pub(super) patience: OnceLock<Duration>,
 }
@@ -55,11 +46,10 @@ impl Router {
     pub(super) fn new(name: &str, server: Arc<Server>, rpc: Rpc, placement: Weak<Placement>) -> Self {
         Self {
             name: name.to_owned(),
+            routes: RouteCache::new(server.host.mailboxes.all_step().len()),
             server,
             rpc,
             placement,
-            routes: Mutex::default(),
-            sweep_at: SWEEP_ROUTES_MIN.into(),
             patience: OnceLock::new(),
         }
     }
@@ -74,21 +64,17 @@ impl Router {
 
     /// Gets or creates a route.
     pub(super) fn route(&self, group: GroupId) -> SharedRoute {
-        let mut routes = self.routes.lock();
-        if routes.len() >= self.sweep_at.load(Ordering::Relaxed) && !routes.contains_key(&group) {
-            let (is_full, factories) = (routes.len() >= ROUTES_MAX, &self.host().factories);
-            // The route of a later life keeps its clients away from superseded replicas.
-            let is_over = |group, route: &SharedRoute| {
-                factories.deleted(group).is_some_and(|deleted| deleted.history().epoch() >= route.lock().epoch())
-            };
-            routes.retain(|group, route| Arc::strong_count(route) > 1 || !(is_full || is_over(*group, route)));
-            self.sweep_at.store((2 * routes.len()).clamp(SWEEP_ROUTES_MIN, ROUTES_MAX), Ordering::Relaxed);
-        }
-        Arc::clone(routes.entry(group).or_default())
+        // The route of a later life keeps its clients away from superseded replicas.
+        self.routes.get_or_add(group, |group, route| {
+            self.host()
+                .factories
+                .deleted(group)
+                .is_some_and(|deleted| deleted.history().epoch() >= route.lock().epoch())
+        })
     }
 
     pub(super) fn known_route(&self, group: GroupId) -> Option<SharedRoute> {
-        self.routes.lock().get(&group).cloned()
+        self.routes.get(group)
     }
 
     fn losses(&self) -> Losses {
@@ -248,15 +234,15 @@ impl Path {
 
     /// Returns a reply with one outcome per result, or with one failure.
     async fn ask(&self, target: HostId, request: Request, timeout: Duration, limit: Duration) -> Reply {
-        let Router { name, server, rpc, .. } = &*self.router;
+        let Router { name, server, .. } = &*self.router;
         let mut reply = if target == server.host.config.host {
             server.execute(name, request, timeout).await
         } else {
             let results = request.items.len().max(1);
             let is_complete = |reply: &Reply| reply.outcomes.len() == results || matches!(reply.outcomes[..], [Err(_)]);
             let malformed = || Failure { may_have_applied: true, ..Failure::new(Cause::Failed, "malformed reply") };
-            match rpc.attempt(target, &(name.as_str(), &request), timeout, limit).await {
-                Ok(reply) => reply.filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),
+            match server.host.calls.call_attempt(target, self.group, request.encode(name), timeout, limit).await {
+                Ok(reply) => Reply::decode(&reply).filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),
                 Err(error) => Reply::failure(Failure::of_call(error)),
             }
         };
@@ -320,19 +306,5 @@ impl Path {
             None if was_outside => Failure::new(Cause::Unavailable, OUTSIDE_CLUSTER),
             None => Failure::new(Cause::UnknownGroup, format!("none of the {hosts} known hosts has a replica")),
         })
-    }
-}
-
-/// A request for the state machine type of this name. Its reply is `None` if it is malformed.
-impl Call for (&str, &Request) {
-    const SERVICE: Service = Service::Client;
-    type Reply = Option<Reply>;
-
-    fn encode(&self) -> Bytes {
-        self.1.encode(self.0)
-    }
-
-    fn decode_reply(bytes: Bytes) -> Option<Self::Reply> {
-        Some(Reply::decode(&bytes))
     }
 }

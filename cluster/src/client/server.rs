@@ -61,7 +61,7 @@ impl Server {
         let server =
             Arc::new(Self { host: Arc::clone(host), types: RwLock::default(), later_epochs: LaterEpochs::default() });
         let serving = Arc::clone(&server);
-        host.calls.serve(Service::Client, move |call| serving.answer(call));
+        host.calls.serve_by_group(Service::Client, Request::group_of, move |call| serving.answer(call));
         server
     }
 
@@ -83,7 +83,7 @@ impl Server {
         match admit() {
             Ok((replica, machine, request)) => {
                 let host = Arc::clone(&self.host);
-                self.host.calls.spawn(async move {
+                self.host.calls.spawn_for(request.group, async move {
                     let call = match request.action {
                         Action::Locate | Action::Register => Some(call),
                         Action::Read => call.in_turn(Access::Read).await,

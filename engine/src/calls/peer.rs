@@ -3,11 +3,11 @@
 use super::backlog::Backlog;
 use super::pings::Pings;
 use super::turns::{Access, Turn, Turns};
-use super::{CallError, Service};
+use super::{CallError, PendingCall, Service};
 use crate::util::NEVER;
 use bytes::Bytes;
-use longboat_raft::Time;
-use longboat_rsm::Completion;
+use longboat_raft::{GroupId, Time};
+use longboat_rsm::{Completion, Pending};
 use longboat_transport::wire::{CallId, CallKind, CallRecord};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,28 @@ const BYTES_MAX: usize = 64 << 20;
 const LATE_BYTES: usize = 64 << 10;
 const LATE_NANOS: u64 = 250_000_000;
 
-pub(super) type Caller = Arc<Completion<Result<Bytes, CallError>>>;
+/// The receiver of a call's outcome.
+#[derive(Clone)]
+pub(super) struct Caller {
+    completion: Arc<Completion<Result<Bytes, CallError>>>,
+    group: Option<GroupId>,
+}
+
+impl Caller {
+    pub(super) fn new(group: Option<GroupId>) -> (PendingCall, Self) {
+        let (pending, completion) = Pending::single();
+        (PendingCall(pending), Self { completion, group })
+    }
+
+    /// The group whose step worker passes the reply on. Without one, the poller does.
+    pub(super) fn group(&self) -> Option<GroupId> {
+        self.group
+    }
+
+    pub(super) fn resolve(self, outcome: Result<Bytes, CallError>) {
+        self.completion.complete(0, std::iter::once(Ok(outcome)));
+    }
+}
 
 /// How long a call waits for its reply.
 #[derive(Clone, Copy)]
@@ -29,6 +50,8 @@ pub(super) struct Wait {
     pub(super) timeout_nanos: u64,
     /// Until when a congested link may extend the timeout.
     pub(super) limit: Time,
+    /// Whether it ends when the peer stops answering pings.
+    pub(super) is_watched: bool,
 }
 
 impl Wait {
@@ -43,7 +66,6 @@ struct Call {
     wait: Wait,
     bytes: usize,
     is_client: bool,
-    is_watched: bool,
 }
 
 #[derive(Default)]
@@ -76,13 +98,7 @@ pub(super) struct Peer {
 
 impl Peer {
     /// Queues a request, unless the peer is silent or too many are in flight.
-    pub(super) fn call(
-        &mut self,
-        request: CallRecord,
-        caller: &Caller,
-        wait: Wait,
-        is_watched: bool,
-    ) -> Result<(), CallError> {
+    pub(super) fn call(&mut self, request: CallRecord, caller: &Caller, wait: Wait) -> Result<(), CallError> {
         let bytes = request.payload.len();
         if self.is_silent() {
             return Err(CallError::Unreachable);
@@ -93,8 +109,8 @@ impl Peer {
         let is_client = matches!(request.kind, CallKind::Request { service, .. } if service == Service::Client as u8);
         self.call_bytes += bytes;
         self.client_calls += usize::from(is_client);
-        self.watched_calls += usize::from(is_watched);
-        let call = Call { caller: Arc::clone(caller), wait, bytes, is_client, is_watched };
+        self.watched_calls += usize::from(wait.is_watched);
+        let call = Call { caller: caller.clone(), wait, bytes, is_client };
         self.calls.insert(request.id.number, call);
         self.unsent.push(request);
         Ok(())
@@ -107,11 +123,15 @@ impl Peer {
 
     /// Ends a call, unless it has ended.
     pub(super) fn end(&mut self, number: u64) -> Option<Caller> {
+        self.remove(number).map(|call| call.caller)
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Call> {
         let call = self.calls.remove(&number)?;
         self.call_bytes -= call.bytes;
         self.client_calls -= usize::from(call.is_client);
-        self.watched_calls -= usize::from(call.is_watched);
-        Some(call.caller)
+        self.watched_calls -= usize::from(call.wait.is_watched);
+        Some(call)
     }
 
     /// Lets a call wait longer, because its reply is on the way. Half of its time is left for a repeat, if the reply is lost.
@@ -123,14 +143,15 @@ impl Peer {
 
     /// Ends the call that a reply answers, if any.
     pub(super) fn replied(&mut self, now: Time, number: u64, bytes: usize) -> Option<Caller> {
-        if self.calls.get(&number).is_none_or(|call| now.nanos_since(call.wait.made_at) >= LATE_NANOS) {
+        self.pings.replied(self.watched_calls > 0);
+        let call = self.remove(number);
+        if call.as_ref().is_none_or(|call| now.nanos_since(call.wait.made_at) >= LATE_NANOS) {
             self.late_bytes += bytes;
             if self.late_bytes >= LATE_BYTES {
                 (self.congested_at, self.late_bytes) = (now, 0);
             }
         }
-        self.pings.replied(self.watched_calls > 0);
-        self.end(number)
+        call.map(|call| call.caller)
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -145,7 +166,8 @@ impl Peer {
     pub(super) fn tick(&mut self, is_suspected: bool, ended: &mut Vec<Caller>) -> bool {
         let pings = self.pings.tick(self.has_watched_calls(), is_suspected);
         if self.is_silent() && self.has_watched_calls() {
-            let watched: Vec<_> = self.calls.iter().filter(|(_, call)| call.is_watched).map(|(at, _)| *at).collect();
+            let watched: Vec<_> =
+                self.calls.iter().filter(|(_, call)| call.wait.is_watched).map(|(at, _)| *at).collect();
             ended.extend(watched.into_iter().filter_map(|number| self.end(number)));
         }
         pings

@@ -186,7 +186,7 @@ impl GroupShared {
     }
 
     /// The same, on a host with this many step workers.
-    pub(crate) fn worker_among(workers: usize, group: GroupId) -> usize {
+    pub fn worker_among(workers: usize, group: GroupId) -> usize {
         spread(group) % workers
     }
 

@@ -146,7 +146,13 @@ impl<L: LogDb> Host<L> {
         let config = EngineConfig { incarnation: incarnations.incarnation(), ..config };
         let identity = (config.host, incarnations.store(), config.incarnation);
         let shared = Arc::new(HostShared {
-            calls: Calls::new(identity, Arc::clone(&clock), Arc::downgrade(&transport), config.log_memory_bytes_max),
+            calls: Calls::new(
+                identity,
+                Arc::clone(&clock),
+                Arc::downgrade(&transport),
+                config.log_memory_bytes_max,
+                &notifiers.step,
+            ),
             budgets: Budgets::new(&config),
             registry: ReplicaRegistry::default(),
             leases: std::sync::OnceLock::new(),

@@ -1,5 +1,6 @@
 //! The transport poller: reads sockets and hands each frame to the workers that it concerns.
 
+use crate::group::GroupShared;
 use crate::mailbox::InFrame;
 use crate::net::failure_detector::FailureDetector;
 use crate::net::timeline::{Gate, Gatekeeper};
@@ -78,30 +79,20 @@ impl Sink {
             self.give(0, frame);
             return;
         }
-        for (worker, concerned) in self.concerned(frame.from, &frame.frame).into_iter().enumerate() {
+        for (worker, concerned) in self.concerned(&frame.frame).into_iter().enumerate() {
             if concerned {
                 self.give(worker, frame.clone());
             }
         }
     }
 
-    fn concerned(&self, from: HostId, frame: &Bytes) -> Vec<bool> {
-        let mut concerned = vec![false; self.touched.len()];
-        let mut unknown = Vec::new();
-        let worker_of = self.host.registry.router();
-        let walked = wire::for_each_group(frame, |group| match worker_of(group) {
-            Some(worker) => concerned[worker] = true,
-            None => {
-                self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
-                unknown.push(group);
-            }
-        });
-        drop(worker_of);
-        if walked.is_err() {
+    /// Whether a frame has a message for each step worker. That worker also answers those for unknown groups.
+    fn concerned(&self, frame: &Bytes) -> Vec<bool> {
+        let workers = self.touched.len();
+        let mut concerned = vec![false; workers];
+        if wire::for_each_group(frame, |group| concerned[GroupShared::worker_among(workers, group)] = true).is_err() {
             self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             concerned.fill(false);
-        } else if !unknown.is_empty() {
-            self.detector.unknown(from, frame, &unknown);
         }
         concerned
     }

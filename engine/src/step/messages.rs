@@ -109,8 +109,7 @@ impl StepWorker {
                     Some(slot) => {
                         self.guarded(slot, |w| w.deliver(now, slot, incoming.history, frame.from, &incoming.message))
                     }
-                    // With several workers the poller has done this.
-                    None if slot.is_none() && workers == 1 => {
+                    None if slot.is_none() => {
                         self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
                         self.on_unknown_group(frame.from, incoming);
                     }

@@ -25,6 +25,7 @@ mod timers;
 
 use crate::log::inbox::WriterInbox;
 
+use crate::calls::Runner;
 use crate::group::reason;
 use crate::mailbox::Command;
 use crate::mailbox::step::WorkerInbox;
@@ -73,6 +74,8 @@ pub struct StepWorker {
     host: Arc<HostShared>,
     /// Started replicas, each announced by a `Command::Start`.
     arrivals: Receiver<Box<Replica>>,
+    /// The requests of clients to its groups, which may be on other hosts.
+    client_jobs: Runner,
     table: ReplicaTable,
     timers: Timers,
     elections: Elections,
@@ -100,12 +103,14 @@ pub struct StepWorker {
 impl Worker for StepWorker {
     fn run_round(&mut self, now: Time) -> Work {
         self.inbox().set_in_round(true);
+        self.client_jobs.run();
         let work = self.round(now);
         self.inbox().set_in_round(false);
         work
     }
 
     fn after_apply(&mut self, now: Time) {
+        self.client_jobs.run();
         if !self.applying.is_empty() {
             self.settle_applied(now);
             self.backpressure.publish_memory(&self.host.budgets);
@@ -124,6 +129,7 @@ impl StepWorker {
             index,
             host: Arc::clone(&io.host),
             arrivals,
+            client_jobs: io.host.calls.runner(index),
             table: ReplicaTable::default(),
             timers: Timers::new(io.host.clock.now()),
             elections: Elections::new(io.host.mailboxes.all_step().len()),

@@ -4,7 +4,7 @@ use crate::single_host::SingleHost;
 use bytes::Bytes;
 use longboat_engine::EngineConfig;
 use longboat_engine::calls::{Access, CallError, Request, Service};
-use longboat_raft::{HostId, StoreId};
+use longboat_raft::{GroupId, HostId, StoreId};
 use longboat_transport::Lane;
 use longboat_transport::wire::{CallId, CallKind, CallRecord};
 use parking_lot::Mutex;
@@ -108,7 +108,7 @@ fn small_replies_and_requests_that_take_long_both_let_more_begin() {
 fn an_attempt_outlasts_its_timeout_only_while_late_replies_arrive() {
     let mut server = Server::with_requests(0, 0);
     let (calls, [timeout, limit]) = (Arc::clone(&server.single.host.shared.calls), [1, 5].map(Duration::from_secs));
-    let call = |limit| Box::pin(calls.call_attempt(HostId(PEER), Service::Client, Bytes::new(), timeout, limit));
+    let call = |limit| Box::pin(calls.call_attempt(HostId(PEER), GroupId(1), Bytes::new(), timeout, limit));
     let (mut short, mut long, _others) = (call(timeout * 2), call(limit), [(); 3].map(|()| call(limit)));
     let mut ended = || {
         let timed_out = Poll::Ready(Err(CallError::Timeout));

@@ -14,14 +14,14 @@ const CALL_HEADER_BYTES: usize = 46;
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
 
-/// Identifies a call among all that a host ever makes.
+/// Identifies a call among all that a host ever makes to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallId {
     /// The caller's store.
     pub store: StoreId,
     /// The caller's incarnation.
     pub incarnation: u64,
-    /// Increases with each call of that incarnation.
+    /// Increases with each such call of that incarnation.
     pub number: u64,
 }
 

@@ -6,6 +6,7 @@ use crate::harness::roles::RoleUse;
 use crate::report::{rows, time_or};
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// One run. `longboat-bench clients --help` describes the fields.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -45,7 +46,38 @@ pub struct ClientsReport {
     pub(super) rss_per_replica_kb: f64,
     pub(super) series: Series,
     pub(super) roles: BTreeMap<String, RoleUse>,
+    pub(super) serial_threads: Vec<SerialThread>,
     pub(super) surge: Option<Surge>,
+}
+
+/// Work that a host cannot spread over more cores, per operation that passes through that host.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct SerialThread {
+    host: u32,
+    role: &'static str,
+    cpu_us_per_op: f64,
+    /// The elapsed time of writes and syncs, which overlaps their CPU time. It shrinks as batches grow.
+    disk_us_per_op: f64,
+    /// The rate at which its CPU time would fill a core.
+    ceiling_per_s: f64,
+}
+
+impl SerialThread {
+    /// Those of a host that have used any CPU time. Its writes and syncs took `synced`.
+    pub(super) fn of_host(
+        host: u32,
+        roles: &BTreeMap<String, RoleUse>,
+        synced: Duration,
+        operations: u64,
+    ) -> Vec<Self> {
+        let describe = |(role, disk): (&'static str, Duration)| {
+            let cpu_us_per_op = roles.get(role).map(|used| used.cpu_us_per_op).filter(|us| *us > 0.0)?;
+            let disk_us_per_op = disk.as_secs_f64() * 1e6 / operations as f64;
+            Some(Self { host, role, cpu_us_per_op, disk_us_per_op, ceiling_per_s: 1e6 / cpu_us_per_op })
+        };
+        let serial = [("poll", Duration::ZERO), ("log", synced), ("housekeeping", Duration::ZERO)];
+        serial.into_iter().filter_map(describe).collect()
+    }
 }
 
 /// One value for each second of the measurement.
@@ -138,6 +170,11 @@ impl ClientsReport {
         for (role, used) in self.roles.iter().filter(|(_, used)| used.cores > 0.0) {
             out += &rows(&[(&format!("  {role}"), format!("{:.2}", used.cores))]);
         }
+        for SerialThread { host, role, cpu_us_per_op, disk_us_per_op, ceiling_per_s } in &self.serial_threads {
+            let disk = if *disk_us_per_op > 0.0 { format!("; {disk_us_per_op:.2} us on disk") } else { String::new() };
+            let cost = format!("{cpu_us_per_op:.2} us, a full core at {ceiling_per_s:.0}/s{disk}");
+            out += &rows(&[(&format!("per request: host {host} {role}"), cost)]);
+        }
         if let Some(surge) = &self.surge {
             out += &rows(&[
                 ("surge: offered", format!("{:.0}/s", surge.offered_per_s)),
@@ -159,4 +196,18 @@ impl ClientsReport {
 fn errors(by_cause: &BTreeMap<&'static str, u64>) -> String {
     let counts: Vec<_> = by_cause.iter().map(|(cause, count)| format!("{count} {cause}")).collect();
     if counts.is_empty() { "0".to_owned() } else { counts.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_serial_threads_have_a_ceiling_and_only_the_log_writer_waits_for_the_disk() {
+        let roles = [("poll", 0.5), ("log", 0.25), ("step", 4.0), ("housekeeping", 0.0)]
+            .map(|(role, cpu_us_per_op)| (role.to_owned(), RoleUse { cpu_us_per_op, ..RoleUse::default() }));
+        let threads = SerialThread::of_host(1, &roles.into(), Duration::from_secs(2), 1_000_000);
+        let figures = Vec::from_iter(threads.iter().map(|it| (it.role, it.ceiling_per_s, it.disk_us_per_op)));
+        assert_eq!(figures, [("poll", 2e6, 0.0), ("log", 4e6, 2.0)]);
+    }
 }

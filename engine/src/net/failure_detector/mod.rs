@@ -29,13 +29,12 @@ use crate::state::peers::incarnations::StorePosition;
 use crate::state::peers::{Peer, QuiesceSums};
 use crate::util::NEVER;
 use ahash::AHashMap;
-use bytes::Bytes;
 use longboat_raft::{Body, GroupId, HostId, StoreId, Time, plant};
+use longboat_transport::Transport;
 use longboat_transport::wire::{
     Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, Incoming, QuiescedGroup, QuiescedSum, ReadCheck, Side, Starts,
     StoppedReplica,
 };
-use longboat_transport::{Transport, wire};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -422,25 +421,6 @@ impl FailureDetector {
             as_of,
         });
         send_gone(&*self.transport, from, gone.collect());
-    }
-
-    /// Handles messages for groups that do not run here.
-    pub(crate) fn unknown(&self, from: HostId, frame: &Bytes, groups: &[GroupId]) {
-        if self.host.lifecycle.has_failed() {
-            return;
-        }
-        // One frame may cover thousands of groups.
-        let mut groups = groups.to_vec();
-        groups.sort_unstable();
-        let messages = wire::messages_for(frame.clone(), |group| groups.binary_search(&group).is_ok());
-        let (mut notices, mut gone) = (Vec::new(), Vec::new());
-        for incoming in messages.flatten() {
-            self.host.hooks.stray_message(from, incoming.group);
-            notices.extend(stored_notice(&self.host, incoming.group, incoming.history));
-            gone.extend(gone_of(&self.host, &incoming));
-        }
-        send_notices(&*self.transport, from, &notices);
-        send_gone(&*self.transport, from, gone);
     }
 
     /// Routes items to their groups' workers. Returns those whose group does not run here.

@@ -1,0 +1,200 @@
+//! A minimal executor: the requests, replies and woken tasks that one worker runs, in the order in which they were queued.
+//!
+//! A task is owned by its wakers. Its future holds those in turn, so closing the executor must cancel it.
+//!
+//! Invariant: every job is run or cancelled, and either resolves its call.
+
+use super::peer::Caller;
+use super::{CallError, Handler, Request};
+use bytes::Bytes;
+use longboat_rsm::panic_text;
+use parking_lot::Mutex;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Wake, Waker};
+
+/// Finished tasks are not removed from a shorter list.
+const PRUNE_TASKS_MIN: usize = 64;
+
+type BoxedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+pub(super) enum Job {
+    Request(Arc<Handler>, Request),
+    Reply(Caller, Result<Bytes, CallError>),
+    Task(Arc<Task>),
+}
+
+impl Job {
+    pub(super) fn run(self) {
+        match self {
+            Self::Request(handler, request) => {
+                if let Err(panic) = catch_unwind(AssertUnwindSafe(|| (handler.handle)(request))) {
+                    tracing::error!(reason = panic_text(&*panic), "a call handler panicked");
+                }
+            }
+            Self::Reply(caller, outcome) => caller.resolve(outcome),
+            Self::Task(task) => task.run(),
+        }
+    }
+
+    fn cancel(self) {
+        match self {
+            Self::Request(_, request) => request.refuse(CallError::Busy),
+            Self::Reply(caller, outcome) => caller.resolve(outcome),
+            // `Executor::close` drops its future.
+            Self::Task(_) => {}
+        }
+    }
+}
+
+pub(super) struct Executor {
+    /// Whether jobs are queued or running. Changed only with `state` locked.
+    is_busy: AtomicBool,
+    /// Asks the worker for a round.
+    wake: Box<dyn Fn() + Send + Sync>,
+    /// `None` once it is closed.
+    state: Mutex<Option<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    jobs: Vec<Job>,
+    /// The tasks that may be unfinished, and how many the last pruning left.
+    tasks: Vec<Weak<Task>>,
+    pruned: usize,
+}
+
+impl Executor {
+    pub(super) fn new(wake: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
+        let state = Mutex::new(Some(State::default()));
+        Arc::new(Self { is_busy: AtomicBool::new(false), wake: Box::new(wake), state })
+    }
+
+    /// Polls `future` on this thread, and queues it whenever it is woken.
+    pub(super) fn spawn(self: &Arc<Self>, future: impl Future<Output = ()> + Send + 'static) {
+        let future = Mutex::new(Some(Box::pin(future) as BoxedFuture));
+        let task = Arc::new(Task { future, is_queued: AtomicBool::new(false), executor: Arc::clone(self) });
+        task.run();
+        let added = self.state.lock().as_mut().map(|state| state.add(&task));
+        if added.is_none() {
+            task.cancel();
+        }
+    }
+
+    pub(super) fn queue(&self, jobs: impl IntoIterator<Item = Job>) {
+        let mut locked = self.state.lock();
+        let Some(state) = &mut *locked else {
+            drop(locked);
+            return jobs.into_iter().for_each(Job::cancel);
+        };
+        state.jobs.extend(jobs);
+        if self.is_idle() {
+            self.is_busy.store(true, Ordering::SeqCst);
+            drop(locked);
+            (self.wake)();
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_busy.load(Ordering::SeqCst)
+    }
+
+    /// Runs the jobs that are queued. Those that are added meanwhile wake nobody: check [`Self::is_idle`] afterwards.
+    pub(super) fn run(&self) {
+        if self.is_idle() {
+            return;
+        }
+        let jobs = self.state.lock().as_mut().map(|state| std::mem::take(&mut state.jobs));
+        jobs.into_iter().flatten().for_each(Job::run);
+        let state = self.state.lock();
+        self.is_busy.store(state.as_ref().is_some_and(|state| !state.jobs.is_empty()), Ordering::SeqCst);
+    }
+
+    /// Cancels all jobs and tasks, also later ones.
+    pub(super) fn close(&self) {
+        let mut locked = self.state.lock();
+        let Some(state) = locked.take() else { return };
+        self.is_busy.store(false, Ordering::SeqCst);
+        drop(locked);
+        state.jobs.into_iter().for_each(Job::cancel);
+        state.tasks.iter().filter_map(Weak::upgrade).for_each(|task| task.cancel());
+    }
+}
+
+impl State {
+    fn add(&mut self, task: &Arc<Task>) {
+        if self.tasks.len() >= PRUNE_TASKS_MIN.max(2 * self.pruned) {
+            self.tasks.retain(|task| task.strong_count() > 0);
+            self.pruned = self.tasks.len();
+        }
+        self.tasks.push(Arc::downgrade(task));
+    }
+}
+
+/// A step worker's executor. Dropping it closes that, since nothing else would run its jobs.
+pub(crate) struct Runner(Arc<Executor>);
+
+impl Runner {
+    pub(super) fn new(executor: Arc<Executor>) -> Self {
+        Self(executor)
+    }
+
+    /// Runs the queued jobs, and then the tasks that their replies have woken. Asks for another round if more are left.
+    pub(crate) fn run(&self) {
+        self.0.run();
+        self.0.run();
+        if !self.0.is_idle() {
+            (self.0.wake)();
+        }
+    }
+}
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+pub(super) struct Task {
+    future: Mutex<Option<BoxedFuture>>,
+    is_queued: AtomicBool,
+    executor: Arc<Executor>,
+}
+
+impl Task {
+    /// Drops the future.
+    fn cancel(&self) {
+        let future = self.future.lock().take();
+        drop(future);
+    }
+
+    /// Polls the future. A panic ends only this task.
+    fn run(self: &Arc<Self>) {
+        let waker = Waker::from(Arc::clone(self));
+        let mut slot = self.future.lock();
+        self.is_queued.store(false, Ordering::SeqCst);
+        let poll = || {
+            let Some(mut future) = slot.take() else { return };
+            if future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+                *slot = Some(future);
+            }
+        };
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(poll)) {
+            tracing::error!(reason = panic_text(&*panic), "a task panicked and was dropped");
+        }
+    }
+}
+
+impl Wake for Task {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if !self.is_queued.swap(true, Ordering::SeqCst) {
+            self.executor.queue([Job::Task(Arc::clone(self))]);
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! The calls to and from some of a host's peers, under one lock, and the sending of their records.
+//!
+//! Invariant: a peer's requests are numbered in the order in which they are sent.
+
+use super::linger::Linger;
+use super::peer::{Caller, Peer, Wait};
+use super::pings::{PING_NANOS, PING_SERVICE};
+use super::{CallError, Service};
+use crate::util::NEVER;
+use bytes::Bytes;
+use longboat_raft::{HostId, StoreId, Time};
+use longboat_transport::wire::{CallId, CallKind, CallRecord};
+use longboat_transport::{Lane, Sent, Transport};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// A reply of this size is announced on the control lane, so that its caller does not take a slow link for a loss.
+const ANNOUNCED_BYTES: usize = 256 << 10;
+/// The status of that announcement, and the feature level that understands it.
+pub(super) const ANNOUNCED: u8 = 5;
+const ANNOUNCED_LEVEL: u32 = 3;
+/// A frame ends at this size, so that the transport can refuse part of a backlog and appends can interleave.
+const FRAME_BYTES: usize = 1 << 20;
+/// The minimum interval between scans for expired calls, and between attempts to send a reply.
+const TICK_NANOS: u64 = 10_000_000;
+/// The minimum interval between two warnings about replies that were not sent.
+const WARNING_NANOS: u64 = 30_000_000_000;
+
+/// Aligned, so that two locks share no cache line.
+#[repr(align(64))]
+pub(super) struct Stripe {
+    /// This host's store and incarnation, with a number that no call has.
+    ping_id: CallId,
+    /// Whether any peer was silent at the last ping.
+    has_silent: AtomicBool,
+    /// `None` once the host has closed.
+    state: Mutex<Option<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The last number given to a call.
+    number: u64,
+    peers: BTreeMap<HostId, Peer>,
+    /// When to scan for expired calls.
+    expire_at: Option<Time>,
+    /// When to ping the peers that have not replied.
+    ping_at: Option<Time>,
+    linger: Linger,
+    /// When to offer the refused replies to the transport again.
+    resend_at: Time,
+    warn_at: Time,
+}
+
+impl Stripe {
+    pub(super) fn new(store: StoreId, incarnation: u64) -> Self {
+        Self {
+            ping_id: CallId { store, incarnation, number: 0 },
+            has_silent: AtomicBool::new(false),
+            state: Mutex::new(Some(State::default())),
+        }
+    }
+
+    fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> Option<T> {
+        self.state.lock().as_mut().map(f)
+    }
+
+    /// Locks the calls of a peer. Returns `None` once the host has closed.
+    pub(super) fn with_peer<T>(&self, host: HostId, f: impl FnOnce(&mut Peer) -> T) -> Option<T> {
+        self.with(|state| f(state.peers.entry(host).or_default()))
+    }
+
+    /// The same, but also `None` if there has been no call to or from the peer.
+    pub(super) fn with_known<T>(&self, host: HostId, f: impl FnOnce(&mut Peer) -> T) -> Option<T> {
+        self.with(|state| state.peers.get_mut(&host).map(f))?
+    }
+
+    /// Whether a call is one of this incarnation.
+    pub(super) fn has_made(&self, id: CallId) -> bool {
+        CallId { number: 0, ..id } == self.ping_id
+    }
+
+    pub(super) fn is_silent(&self, host: HostId) -> bool {
+        self.has_silent.load(Ordering::Relaxed) && self.with_known(host, |peer| peer.is_silent()) == Some(true)
+    }
+
+    /// The peers whose clients use this host.
+    pub(super) fn users(&self) -> Vec<HostId> {
+        self.with(|state| state.peers.iter().filter(|(_, peer)| peer.has_clients()).map(|(host, _)| *host).collect())
+            .unwrap_or_default()
+    }
+
+    /// Queues a request. Returns whether it may linger until the poller's next round.
+    pub(super) fn call(
+        &self,
+        to: HostId,
+        service: Service,
+        payload: Bytes,
+        caller: &Caller,
+        wait: Wait,
+    ) -> Result<bool, CallError> {
+        let (now, deadline) = (wait.made_at, wait.made_at.plus_nanos(wait.timeout_nanos));
+        let queue = |state: &mut State| {
+            state.number += 1;
+            let id = CallId { number: state.number, ..self.ping_id };
+            let kind = CallKind::Request { service: service as u8, timeout_nanos: wait.timeout_nanos };
+            state.expire_at = Some(state.expire_at.map_or(deadline, |at| at.min(deadline)));
+            let peer = state.peers.entry(to).or_default();
+            if service == Service::Client && peer.is_closing(now) {
+                return Err(CallError::Unreachable);
+            }
+            peer.call(CallRecord { id, kind, payload }, caller, wait)?;
+            if wait.is_watched {
+                state.ping_at.get_or_insert(now.plus_nanos(PING_NANOS));
+            }
+            Ok(service == Service::Client && state.linger.admits())
+        };
+        self.with(queue).unwrap_or(Err(CallError::Closed))
+    }
+
+    /// Pings the peers that have not replied, if that is due, and fails the watched calls to the silent ones.
+    pub(super) fn ping(&self, now: Time, transport: &dyn Transport, suspected: impl FnOnce() -> Vec<HostId>) {
+        if self.with(|state| state.ping_at.take_if(|at| *at <= now)).flatten().is_none() {
+            return;
+        }
+        let suspected = suspected();
+        let (mut pinged, mut ended) = (Vec::new(), Vec::new());
+        self.with(|state| {
+            for (host, peer) in &mut state.peers {
+                pinged.extend(peer.tick(suspected.contains(host), &mut ended).then_some(*host));
+            }
+            self.has_silent.store(state.peers.values().any(Peer::is_silent), Ordering::Relaxed);
+            if !pinged.is_empty() || state.peers.values().any(Peer::has_watched_calls) {
+                state.ping_at = Some(now.plus_nanos(PING_NANOS));
+            }
+        });
+        let ping = CallKind::Request { service: PING_SERVICE, timeout_nanos: 0 };
+        for to in pinged {
+            if send_control(transport, to, self.ping_id, ping) == Sent::Unreachable {
+                self.with_known(to, Peer::reset_pings);
+            }
+        }
+        fail(ended, CallError::Disconnected);
+    }
+
+    /// Fails the calls whose deadline has passed.
+    pub(super) fn expire(&self, now: Time) {
+        let mut callers = Vec::new();
+        self.with(|state| {
+            if state.expire_at.is_some_and(|at| at <= now) {
+                let mut next = NEVER;
+                for (ended, deadline) in state.peers.values_mut().map(|peer| peer.end_due(now)) {
+                    callers.extend(ended);
+                    next = next.min(deadline);
+                }
+                state.expire_at = (next != NEVER).then(|| next.max(now.plus_nanos(TICK_NANOS)));
+            }
+        });
+        fail(callers, CallError::Timeout);
+    }
+
+    /// Sends what is queued, and passes the records for the host `own` to `deliver`. Returns when the next round is due.
+    pub(super) fn flush(
+        &self,
+        now: Time,
+        transport: &dyn Transport,
+        own: HostId,
+        deliver: impl Fn(Vec<CallRecord>),
+    ) -> Option<Time> {
+        self.resend_replies(now, transport);
+        let mut linger_at = None;
+        let take = |state: &mut State| {
+            linger_at = state.linger.renew(now, state.peers.values().map(Peer::client_calls).sum());
+            let unsent = state.peers.iter_mut().map(|(host, peer)| (*host, peer.take_unsent()));
+            unsent.filter(|(_, records)| !records.is_empty()).collect::<Vec<_>>()
+        };
+        for (to, records) in self.with(take)? {
+            if to == own {
+                deliver(records);
+            } else {
+                frames(&records).for_each(|records| self.send(now, transport, to, records));
+            }
+        }
+        self.decide_turns(now);
+        self.with(|state| {
+            let resend = state.peers.values().any(Peer::is_waiting).then_some(state.resend_at);
+            [resend, linger_at, state.expire_at, state.ping_at].into_iter().flatten().min()
+        })?
+    }
+
+    /// Sends one frame. If the transport refuses it, its requests fail and its replies join the backlog.
+    fn send(&self, now: Time, transport: &dyn Transport, to: HostId, records: &[CallRecord]) {
+        let is_large = |record: &&CallRecord| record.payload.len() >= ANNOUNCED_BYTES;
+        for reply in records.iter().filter(is_large).filter(|record| matches!(record.kind, CallKind::Reply { .. })) {
+            if transport.peer_level(to) >= Some(ANNOUNCED_LEVEL) {
+                send_control(transport, to, reply.id, CallKind::Reply { status: ANNOUNCED });
+            }
+        }
+        let frame = CallRecord::encode(records);
+        let sent = transport.send(to, Lane::Bulk, std::slice::from_ref(&frame));
+        let error = match sent {
+            Sent::Queued => return,
+            Sent::Full => CallError::Busy,
+            Sent::Unreachable if transport.peer_level(to) == Some(0) => CallError::OlderBuild,
+            Sent::Unreachable => CallError::Unreachable,
+        };
+        let (requests, replies): (Vec<_>, Vec<_>) =
+            records.iter().cloned().partition(|record| matches!(record.kind, CallKind::Request { .. }));
+        fail(requests.iter().filter_map(|request| self.with_known(to, |peer| peer.end(request.id.number))?), error);
+        if !replies.is_empty() {
+            let frame = if requests.is_empty() { frame } else { CallRecord::encode(&replies) };
+            self.with_peer(to, |peer| peer.backlog.push(now, frame, sent));
+        }
+    }
+
+    fn resend_replies(&self, now: Time, transport: &dyn Transport) {
+        let due = |state: &mut State| {
+            (state.resend_at <= now).then(|| {
+                state.resend_at = now.plus_nanos(TICK_NANOS);
+                let waiting = state.peers.iter().filter(|(_, peer)| peer.backlog.bytes() > 0);
+                waiting.map(|(host, _)| *host).collect::<Vec<_>>()
+            })
+        };
+        for to in self.with(due).flatten().into_iter().flatten() {
+            while let Some(frame) = self.with(|state| state.peers.get(&to)?.backlog.first()).flatten() {
+                let sent = transport.send(to, Lane::Bulk, &[frame]);
+                let dropped = self.with_peer(to, |peer| peer.backlog.attempted(now, sent));
+                match (sent, dropped.unwrap_or(0)) {
+                    (Sent::Queued, _) => continue,
+                    (_, 0) => {}
+                    (Sent::Full, frames) => tracing::warn!(host = %to, frames, "dropped replies: the link takes none"),
+                    (_, frames) => tracing::debug!(host = %to, frames, "dropped replies: the host is not connected"),
+                }
+                break;
+            }
+        }
+    }
+
+    /// Begins or refuses the requests that wait for their turn, and reports the replies that did not fit.
+    fn decide_turns(&self, now: Time) {
+        let (mut decided, mut replaced) = (Vec::new(), Vec::new());
+        self.with(|state| {
+            for (host, peer) in &mut state.peers {
+                peer.decide_turns(now, &mut decided);
+                if peer.replaced_replies > 0 && state.warn_at <= now {
+                    state.warn_at = now.plus_nanos(WARNING_NANOS);
+                    replaced.push((*host, std::mem::take(&mut peer.replaced_replies)));
+                }
+            }
+        });
+        decided.into_iter().for_each(|(turn, may_begin)| turn.complete(0, std::iter::once(Ok(may_begin))));
+        for (host, replies) in replaced {
+            tracing::warn!(%host, replies, "too many replies wait for the link; sent errors in place of further ones");
+        }
+    }
+
+    /// Fails all calls, also later ones.
+    pub(super) fn close(&self) {
+        let Some(mut state) = self.state.lock().take() else { return };
+        state.peers.values_mut().for_each(|peer| fail(peer.end_due(NEVER).0, CallError::Closed));
+    }
+}
+
+pub(super) fn fail(callers: impl IntoIterator<Item = Caller>, error: CallError) {
+    callers.into_iter().for_each(|caller| caller.resolve(Err(error)));
+}
+
+/// Sends a ping or its reply, on the lane that a backlog does not delay.
+pub(super) fn send_control(transport: &dyn Transport, to: HostId, id: CallId, kind: CallKind) -> Sent {
+    transport.send(to, Lane::Control, &[CallRecord::encode(&[CallRecord { id, kind, payload: Bytes::new() }])])
+}
+
+/// Divides records into frames.
+fn frames(mut records: &[CallRecord]) -> impl Iterator<Item = &[CallRecord]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let is_full = |record: &CallRecord| {
+            bytes += record.encoded_len();
+            bytes >= FRAME_BYTES
+        };
+        let count = records.iter().position(is_full).map_or(records.len(), |last| last + 1);
+        records.split_off(..count).filter(|frame| !frame.is_empty())
+    })
+}
