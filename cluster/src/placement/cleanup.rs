@@ -389,7 +389,7 @@ impl Placement {
     /// Flushes the catalog, and deletes a managed replica with its storage. The caller has claimed the group.
     pub(super) async fn purge(self: &Arc<Self>, group: GroupId, hosted: Option<HostedReplica>) -> Result<()> {
         let Some(catalog) = self.host.factories.catalog() else { return Ok(()) };
-        let has_replica = hosted.is_some();
+        let own = hosted.as_ref().map(|hosted| hosted.replica);
         if let Some(HostedReplica { replica, epoch, machine: Some(machine), membership, .. }) = hosted {
             let recorded = self.host.factories.record_of(group, replica);
             let witness = recorded.map_or(membership.is_witness(replica), |managed| managed.witness);
@@ -400,7 +400,8 @@ impl Placement {
             if this.host.registry.is_quarantined(group) {
                 return Err(this.failed("the replica is quarantined, and is deleted when the host restarts"));
             }
-            Ok(has_replica.then(|| {
+            Ok(own.map(|replica| {
+                this.note_unstarted_children(starter, group, replica);
                 starter.stop(group);
                 starter.remove_data(group)
             }))

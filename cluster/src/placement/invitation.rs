@@ -3,7 +3,7 @@
 //! The host that creates a group or adds a member sends the invitation. In case it dies first, a host that receives a
 //! message for a group that it lacks also fetches an invitation from the sender.
 //!
-//! Invariant: an invitation counts only on the store that its membership names, or else on the one that has the same
+//! Invariant: an invitation counts only on the store that its membership names, or else on the one that has or had the same
 //! replica of its parent. That store has either never had the replica, or has it or its tombstone. So a stale or
 //! repeated invitation cannot make a replica forget a vote.
 
@@ -33,6 +33,8 @@ const STRAY_ATTEMPTS: usize = 20;
 const STRAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most groups that are followed up at a time.
 const STRAYS_MAX: usize = 1024;
+/// The most children of removed replicas that are remembered.
+const UNSTARTED_CHILDREN_MAX: usize = 16 << 10;
 
 /// The history of a group that is bootstrapped with these members, and this first command if any.
 pub(super) fn first_history(members: &Membership, command: Option<&[u8]>) -> History {
@@ -125,10 +127,25 @@ impl Placement {
         let is_parent = |local: &Arc<GroupShared>| {
             local.replica == replica && local.lineage().children().iter().any(|split| split.child == group)
         };
+        let had_parent = || self.unstarted_children.lock().contains(&(group, replica));
         let is_unnamed = member.store == STORE_NOT_KNOWN && history.epoch() == FIRST_EPOCH;
         member.host == self.id()
             && (member.store == self.host.incarnations.store()
-                || (is_unnamed && self.host.registry.running().iter().any(is_parent)))
+                || (is_unnamed && (had_parent() || self.host.registry.running().iter().any(is_parent))))
+    }
+
+    /// Notes the children that a replica has not started, before it is deleted. Blocks.
+    pub(super) fn note_unstarted_children(&self, starter: &Starter, parent: GroupId, replica: ReplicaId) {
+        let lineage = starter.readable_lineage(parent).unwrap_or_default();
+        let children = lineage.children().iter().map(|split| split.child);
+        for child in children.filter(|child| matches!(self.host.registry.find(*child), (None, None))) {
+            let mut unstarted = self.unstarted_children.lock();
+            unstarted.insert((child, replica));
+            // Most were split off before the replica joined. The lowest IDs tend to be the oldest.
+            if unstarted.len() > UNSTARTED_CHILDREN_MAX {
+                unstarted.pop_first();
+            }
+        }
     }
 
     /// Builds and records the invited replica. Returns `None` if the host has it.

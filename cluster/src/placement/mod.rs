@@ -70,6 +70,8 @@ pub struct Placement {
     strays: Mutex<BTreeMap<GroupId, HostId>>,
     /// The groups whose adopted replica has not been resumed, because only a member can tell whether it is a witness.
     of_unknown_kind: Mutex<BTreeSet<GroupId>>,
+    /// The members that belong here if they exist, because the same replica of their parent was here.
+    unstarted_children: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
     unsettled: Mutex<cleanup::Unsettled>,
     deleting: Mutex<BTreeMap<GroupId, cleanup::Deleting>>,
     /// A task repeats the unfinished deletions.
@@ -97,6 +99,7 @@ impl Placement {
             claimed: Mutex::default(),
             strays: Mutex::default(),
             of_unknown_kind: Mutex::default(),
+            unstarted_children: Mutex::default(),
             unsettled: Mutex::default(),
             deleting: Mutex::default(),
             is_spreading: AtomicBool::new(false),

@@ -47,3 +47,33 @@ fn a_recovery_ends_the_creation_of_a_gone_group_so_that_it_can_be_restored() {
     restore(&hosts, 1, &dir, &[G]).unwrap();
     assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
 }
+
+#[test]
+fn a_childs_member_without_a_named_store_starts_after_its_parents_replica_is_removed() {
+    let mut hosts = start(3, &[1, 2, 3]);
+    let dir = back_up(&hosts);
+    for id in 1..=3 {
+        hosts.wipe(id);
+        restore_backup(&hosts.config(id), &dir, in_place(), proceed).unwrap();
+    }
+    (1..=2).for_each(|id| hosts.open(id));
+    split_on(&hosts, 1, G, CHILD, 50);
+    assert_eq!(hosts.put::<Counters>(2, CHILD, 70), 2);
+    let members = hosts[1].replica(CHILD).unwrap().membership();
+    let (absent, member) = members.hosts.iter().find(|(_, member)| member.host == HostId(3)).unwrap();
+    assert_eq!(member.store, StoreId(u128::MAX), "the split names no store");
+    for id in 1..=2 {
+        let parent = hosts[id].replica(G).unwrap();
+        hosts.put::<Counters>(id, G, 1);
+        let options = || SnapshotOptions::default().with_compaction_overhead(0);
+        until("the snapshot", || parent.request_snapshot(options(), TIMEOUT).ok()?.wait().ok());
+    }
+    (1..=2).for_each(|id| stop(&hosts, id, CHILD));
+    hosts.open(3);
+    hosts.read::<Counters>(3, G);
+    until("the removal", || hosts[1].remove_replica(G, *absent, None, TIMEOUT).wait().ok());
+    wait_for("the parent's data to go", || !hosts[3].has_replica(G));
+    assert!(!hosts[3].has_replica(CHILD));
+    hosts.restart(1);
+    assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 3);
+}
