@@ -59,6 +59,13 @@ impl<'a> Survivors<'a> {
         is_complete || self.latest().any(|log| log.has_leader || can_win(log))
     }
 
+    /// Whether every voter has survived, but none has a leader or the state to become one.
+    pub(super) fn have_all_lost_state(self) -> bool {
+        let members = self.latest().max_by_key(|log| log.last).and_then(|log| log.memberships.last());
+        members.is_some_and(|members| members.all_voters().all(|id| self.latest().any(|log| log.replica == id)))
+            && self.latest().all(|log| !log.is_intact && !log.has_leader)
+    }
+
     /// Whether a quorum of survivors has a leader, whatever the fences of the others say.
     fn is_served(self, members: &Membership) -> bool {
         let led = || self.latest().filter(|log| log.has_leader && members.host_of(log.replica) == Some(log.host));

@@ -503,6 +503,12 @@ impl Planner<'_> {
             // Also if it is deferred: it could still begin that epoch, and acknowledge writes.
             Some(order) if chosen.is_some_and(|log| log.is_intact) => return Step::Finish(order.clone()),
             None if is_latest && stopped <= latest && survivors.has_quorum() => {
+                if survivors.have_all_lost_state() {
+                    return Step::Refuse(
+                        "all its voters have lost their state; put their files back, or delete and restore it"
+                            .to_owned(),
+                    );
+                }
                 return recorded.and_then(|recorded| refuse_beside_twin(recorded, survivors)).unwrap_or(Step::Nothing);
             }
             _ => {}

@@ -136,3 +136,26 @@ fn a_copy_does_not_pass_for_the_directory_that_a_host_has_open() {
     std::fs::rename(&moved, &dir).unwrap();
     assert_eq!(missing_files(&hosts[1]), [""; 0]);
 }
+
+#[test]
+fn a_recovery_does_not_count_a_group_as_healthy_whose_voters_have_all_lost_their_state() {
+    let mut hosts = Hosts::start(3, plain);
+    hosts.connected();
+    hosts.finalized();
+    hosts.create(GROUP, "list", &[1, 2]).unwrap();
+    for id in 1..=2 {
+        hosts.put::<List>(id, GROUP, id);
+        let options = SnapshotOptions::default().with_compaction_overhead(0);
+        hosts[id].replica(GROUP).unwrap().request_snapshot(options, TIMEOUT).unwrap().wait().unwrap();
+    }
+    (1..=3).for_each(|id| hosts.close(id));
+    for id in 1..=2 {
+        std::fs::remove_dir_all(hosts.dir(id).join("snapshots")).unwrap();
+        hosts.open(id);
+    }
+    let report = until("the recovery", || {
+        hosts[1].cluster().recover(RecoverOptions::new([HostId(3)]).timeout(TIMEOUT)).wait().ok()
+    });
+    let outcomes = Vec::from_iter(report.groups.iter().map(|one| (one.group, one.outcome)));
+    assert_eq!((report.healthy, outcomes), (0, vec![(GROUP, RecoveryOutcome::NotRecovered)]));
+}
