@@ -2,8 +2,8 @@
 
 use crate::single_host::SingleHost;
 use bytes::Bytes;
-use longboat_engine::EngineConfig;
 use longboat_engine::calls::{Access, CallError, Request, Service};
+use longboat_engine::{EngineConfig, GroupShared};
 use longboat_raft::{GroupId, HostId, StoreId};
 use longboat_transport::Lane;
 use longboat_transport::wire::{CallId, CallKind, CallRecord};
@@ -125,4 +125,34 @@ fn an_attempt_outlasts_its_timeout_only_while_late_replies_arrive() {
     }
     server.pass(1000);
     assert_eq!(long.as_mut().poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Err(CallError::Timeout)));
+}
+
+/// A host with two step workers that has received a request for each of twenty groups, and one that names none.
+fn with_requests_to_groups() -> Server {
+    let mut single = SingleHost::temporary_with(EngineConfig { step_workers: 2, ..SingleHost::engine() });
+    single.connect(PEER, StoreId(2));
+    let group_of = |payload: &[u8]| payload.first().map(|group| GroupId(u64::from(*group)));
+    single.host.shared.calls.serve_by_group(Service::Client, group_of, |request| request.reply(Bytes::new()));
+    let request = |number| CallRecord {
+        id: CallId { store: StoreId(2), incarnation: 1, number },
+        kind: CallKind::Request { service: Service::Client as u8, timeout_nanos: SECOND },
+        payload: Bytes::from_iter((number <= 20).then_some(number as u8)),
+    };
+    single.arrive_on(PEER, Lane::Bulk, CallRecord::encode(&Vec::from_iter((1..=21).map(request))));
+    single.poll();
+    Server { single, begun: Arc::default() }
+}
+
+#[test]
+fn a_request_waits_for_its_groups_step_worker_and_is_refused_if_that_has_ended() {
+    let mut server = with_requests_to_groups();
+    let calls = Arc::clone(&server.single.host.shared.calls);
+    assert_eq!(server.sent(), [1, 0, 0]);
+    server.single.step();
+    server.single.poll();
+    let first = (1..=20).filter(|group| GroupShared::worker_among(2, GroupId(*group)) == 0).count();
+    assert_eq!((server.sent(), calls.are_workers_idle()), ([first, 0, 0], false));
+    server.single.host.steps.pop();
+    server.single.poll();
+    assert_eq!((server.sent(), calls.are_workers_idle()), ([0, 20 - first, 0], true));
 }

@@ -227,7 +227,16 @@ fn closing_the_host_resolves_a_request_at_its_own_replica() {
 /// Without sessions, a request that its host does not answer has an unknown outcome.
 #[test]
 fn closing_the_leaders_host_leaves_no_outcome_unknown() {
-    let (mut cluster, clients) = start();
+    [Threads::Compact, Threads::Separate].into_iter().for_each(close_leader_under_load);
+}
+
+fn close_leader_under_load(threads: Threads) {
+    let mut cluster = Groups::start_with(0, move |host| (host.config.threads, host.config.step_workers) = (threads, 3));
+    cluster.add_host();
+    for id in 1..=3 {
+        cluster.host(id).start_replica(bootstrap(1..=3), cluster.config(id, 1), Bag::default).unwrap();
+    }
+    let clients = clients::<Bag>(&cluster);
     let (client, stop) = (clients[3].without_sessions(), AtomicBool::new(false));
     let write = || {
         let outcomes = (0..).map_while(|_| {
