@@ -159,8 +159,10 @@ impl BackupSource {
     /// Claims the directory with an unfinished manifest, or returns the manifest of the backup to resume. That one stays
     /// in place, so that an incomplete backup remains usable if this attempt fails.
     fn begin(&self, dir: &BackupDir, cluster: Option<&ClusterScope>) -> Result<BackupManifest, BackupError> {
+        // A host's backup has no other field that could show its timeline, and older releases refuse new fields.
+        let timeline = self.host.timeline_status().id.filter(|id| cluster.is_none() && id.bits() != 0);
         let new = BackupManifest {
-            id: self.new_id,
+            id: timeline.map_or(self.new_id, |timeline| timeline.bits().wrapping_add(self.new_id >> 32)),
             host: self.host.config.host,
             store: self.store,
             started_unix_s: (self.unix_s)(),

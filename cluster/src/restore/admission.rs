@@ -17,7 +17,7 @@
 use super::census::{Census, Holder};
 use super::ownership::Family;
 use super::service::{End, Revive};
-use super::unchecked::{REFUSED, SOURCE_TIMELINES, SOURCES, SourceTimeline, TOGETHER, UNCHECKED};
+use super::unchecked::{REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED};
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, turn};
 use crate::catalog::{Catalog, ClusterId, Command, GroupRecord};
 use crate::survey::{Condition, Consult, Scope, Selection, Survey, loaded};
@@ -158,7 +158,7 @@ struct Provenance {
     together: BTreeSet<GroupId>,
     /// The clusters whose backups they came from.
     sources: BTreeMap<GroupId, ClusterId>,
-    timelines: BTreeMap<GroupId, SourceTimeline>,
+    backups: Vec<SourceBackup>,
     /// The groups whose lives it has recorded in the catalog since it started.
     recorded: BTreeSet<GroupId>,
 }
@@ -196,8 +196,8 @@ pub fn start(node: &Arc<Node>, file: PeerFile, has_seeds: bool) -> io::Result<()
     let is_single = |group: &GroupId| registry.membership(*group).is_some_and(|(_, members)| members.hosts.len() == 1);
     let needs_no_peer = groups.iter().all(|group| together.contains(group) && is_single(group));
     let sources = SOURCES.read(&file)?.into_iter().collect();
-    let timelines = SOURCE_TIMELINES.read(&file)?.into_iter().collect();
-    let provenance = Provenance { together, sources, timelines, recorded: BTreeSet::new() };
+    let backups = SOURCE_BACKUPS.read(&file)?.into_iter().collect();
+    let provenance = Provenance { together, sources, backups, recorded: BTreeSet::new() };
     registry.unchecked.extend(groups);
     let grace = node.rpc().after(CONNECT_GRACE);
     let expects_peers = has_seeds || !node.host().stores.hosts().is_empty();
@@ -510,7 +510,7 @@ fn used_epoch(census: &Census, life: GroupIdentity) -> Option<GroupEpoch> {
 }
 
 /// Judges this host's unchecked replicas.
-fn judge(node: &Node, census: &Census, Provenance { together, sources, timelines, recorded }: &Provenance) -> Findings {
+fn judge(node: &Node, census: &Census, Provenance { together, sources, backups, recorded }: &Provenance) -> Findings {
     let (mut obstacles, mut restored, mut records) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
     let (host, cluster, mut awaiting) = (node.host(), node.catalog_record().map(|record| record.cluster), Vec::new());
     for group in host.registry.unchecked.groups() {
@@ -544,7 +544,7 @@ fn judge(node: &Node, census: &Census, Provenance { together, sources, timelines
     }
     // A refused group's earlier life stays in place, so the others are checked again without it.
     loop {
-        let family = Family::new(census, None, timelines, &restored);
+        let family = Family::new(census, None, backups, &restored);
         let check = |group: &GroupId| {
             let error = family.check(*group, census.factory(*group)).err()?;
             // Their restore has compared them with each other, and a range does not wait for all others to start.

@@ -174,12 +174,7 @@ impl Coordinator {
                 selection => selection?,
             };
             // The backup need not be intact in what is not restored.
-            let line = |export: &BackupGroup| {
-                let links = Links::new(&dir.lineage(export.name()).ok()?, None);
-                Some(Vec::from_iter(links.line(export.group).map(|(group, _, nonce)| (group, nonce))))
-            };
-            let nonces = planner.orphans().filter_map(line).flatten().collect();
-            let plans = planner.plan(&selected, &headers, &nonces)?;
+            let plans = planner.plan(&selected, &headers, |export| dir.lineage(export.name()).ok())?;
             let unavailable = if named.is_none() { planner.unavailable(&plans) } else { Vec::new() };
             let imported = plans.iter().zip(headers).filter(|(plan, _)| plan.record.is_some());
             let keys = imported.filter_map(|(plan, header)| Some((plan.life.group, header.links.keys?)));

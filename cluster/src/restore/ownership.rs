@@ -11,8 +11,8 @@
 use super::OnlineRestoreError;
 use super::census::{Census, Holder};
 use super::spans::Spans;
-use super::unchecked::SourceTimeline;
-use crate::backup::{BackupManifest, ClusterManifest};
+use super::unchecked::SourceBackup;
+use crate::backup::BackupManifest;
 use crate::catalog::GroupRecord;
 use crate::claims::{Branches, Claims};
 use crate::survey::Links;
@@ -22,20 +22,21 @@ use longboat_raft::{GroupEpoch, GroupId, Index};
 use longboat_rsm::lineage::nonces_agree;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A cluster backup, and the nonces of the splits that created its groups and their ancestors, as far as they were read.
-#[derive(Clone, Copy)]
-pub(super) struct Backup<'a> {
-    pub(super) manifest: &'a BackupManifest,
-    pub(super) nonces: &'a BTreeMap<GroupId, u32>,
+/// The backup of some of the groups to restore.
+struct Source<'a> {
+    backup: &'a SourceBackup,
+    /// Its groups, and their ancestors.
+    backed_up: BTreeSet<GroupId>,
 }
 
 /// The splits among all groups that the cluster, the backup or a restored group knows.
 pub(super) struct Family<'a> {
     census: &'a Census,
-    backup: Option<Backup<'a>>,
+    /// That of an online restore.
+    manifest: Option<&'a BackupManifest>,
     /// The exports may be of another timeline, which may have used the same epochs, and split into the same IDs at other keys.
     may_be_foreign: bool,
-    timelines: &'a BTreeMap<GroupId, SourceTimeline>,
+    sources: Vec<Source<'a>>,
     /// The groups to restore, with the lineages that replace any others of theirs.
     restored: &'a BTreeMap<GroupId, Links>,
     /// Each group's parent, and the index of their split if it is known.
@@ -47,8 +48,6 @@ pub(super) struct Family<'a> {
     claims: Claims,
     /// The groups that exist, and their ancestors.
     inhabited: BTreeSet<GroupId>,
-    /// The groups of the backup, and their ancestors.
-    backed_up: BTreeSet<GroupId>,
     /// The groups that a lineage shows to have had no parent.
     roots: BTreeSet<GroupId>,
     /// For each factory, an owner or a gone group whose known ancestors end at a group that may have split off any export.
@@ -59,28 +58,28 @@ pub(super) struct Family<'a> {
 impl<'a> Family<'a> {
     pub(super) fn new(
         census: &'a Census,
-        backup: Option<Backup<'a>>,
-        timelines: &'a BTreeMap<GroupId, SourceTimeline>,
+        manifest: Option<&'a BackupManifest>,
+        backups: &'a [SourceBackup],
         restored: &'a BTreeMap<GroupId, Links>,
     ) -> Self {
-        // A host's backup does not name its timeline, so it counts as one of a cluster that was never restored.
-        let operations = |group| timelines.get(group).map_or(0, |source| source.operations);
-        let (parents, nonces, branches, claims, inhabited, backed_up, roots, untraced) = Default::default();
-        let spans = Spans::new(census, restored, backup.map(|backup| backup.manifest));
+        // An export without a backup counts as one of a cluster that was never restored.
+        let is_of_this_timeline = |group| match backups.iter().find(|backup| backup.groups.contains(group)) {
+            Some(backup) => backup.is_of(census.timeline),
+            None => census.timeline == TimelineId::ZERO,
+        };
+        let (parents, nonces, branches, claims, inhabited, sources, roots, untraced) = Default::default();
+        let spans = Spans::new(census, restored, manifest);
         let mut family = Self {
             census,
-            backup,
-            may_be_foreign: restored
-                .keys()
-                .any(|group| !ClusterManifest::counts_on(operations(group), census.timeline)),
-            timelines,
+            manifest,
+            may_be_foreign: !restored.keys().all(is_of_this_timeline),
+            sources,
             restored,
             parents,
             nonces,
             branches,
             claims,
             inhabited,
-            backed_up,
             roots,
             untraced,
             spans,
@@ -89,13 +88,16 @@ impl<'a> Family<'a> {
         family.link(&groups);
         let existing = Vec::from_iter(groups.into_iter().filter(|group| census.exists(*group)));
         family.inhabited = family.with_ancestors(existing.iter().copied());
-        family.backed_up =
-            family.with_ancestors(backup.iter().flat_map(|backup| &backup.manifest.groups).map(|e| e.group));
+        family.sources = backups
+            .iter()
+            .filter(|backup| backup.groups.iter().any(|group| restored.contains_key(group)))
+            .map(|backup| Source { backup, backed_up: family.with_ancestors(backup.epochs.keys().copied()) })
+            .collect();
         let parent = |group: GroupId| family.parents.get(&group).map(|(parent, _)| *parent);
         let branches = Branches::new(existing.into_iter().chain(restored.keys().copied()), parent);
         let claims = census.catalog.as_ref().map(|catalog| Claims::new(&catalog.groups, parent)).unwrap_or_default();
         (family.branches, family.claims) = (branches, claims);
-        if backup.is_some() || family.has_timelines() {
+        if manifest.is_some() || family.has_timelines() {
             family.untraced = family.find_untraced();
         }
         family
@@ -105,9 +107,11 @@ impl<'a> Family<'a> {
     fn find_untraced(&self) -> BTreeMap<Option<&'a str>, GroupId> {
         // A record without hosts is only that of a deletion.
         let is_root = |group| self.census.record(group).is_some_and(|record| !record.hosts.is_empty());
+        let has_sources = self.restored.keys().all(|group| self.source_of(*group).is_some());
+        let is_backed_up = |group| has_sources && self.sources.iter().all(|source| source.backed_up.contains(&group));
         let is_untraced = |group: GroupId| {
             !(self.parents.contains_key(&group)
-                || self.backed_up.contains(&group)
+                || is_backed_up(group)
                 || self.roots.contains(&group)
                 || is_root(group)
                 || self.census.exists(group))
@@ -140,8 +144,7 @@ impl<'a> Family<'a> {
                 self.parents.extend(children.into_iter().map(|child| (*child, (group, None))));
             }
         }
-        let exported =
-            self.backup.iter().flat_map(|backup| &backup.manifest.cluster).flat_map(|cluster| &cluster.groups);
+        let exported = self.manifest.iter().flat_map(|manifest| &manifest.cluster).flat_map(|cluster| &cluster.groups);
         self.parents.extend(exported.filter_map(|export| Some((export.group, (export.parent?, None)))));
         self.parents.extend(groups.iter().filter_map(|group| Some((*group, (census.record(*group)?.parent?, None)))));
         known.extend(self.restored.iter().map(|(group, links)| (*group, links)));
@@ -224,8 +227,8 @@ impl<'a> Family<'a> {
             if let Some((child, owner)) = splits.clone().find(|(_, above)| is_owner(*above))
                 && self.restored.get(&owner).is_some_and(|links| {
                     !self.has_split(links, child)
-                        || self.is_unproven(owner, child)
-                        || below.clone().any(|(own, _)| self.is_unproven(owner, own))
+                        || self.is_unproven(self.source_of(owner), child)
+                        || below.clone().any(|(own, _)| self.is_unproven(self.source_of(owner), own))
                 })
             {
                 let epoch = GroupEpoch(census.last_epoch(gone).0 + 1).min(EPOCH_MAX);
@@ -237,7 +240,7 @@ impl<'a> Family<'a> {
 
     /// An existing group that may have split off `last` in an earlier life, if this timeline has never heard of that.
     fn possible_ancestor(&self, last: GroupId, factory: Option<&str>) -> Option<GroupId> {
-        let (census, mut exports) = (self.census, self.backup.iter().flat_map(|backup| &backup.manifest.groups));
+        let (census, mut exports) = (self.census, self.manifest.iter().flat_map(|manifest| &manifest.groups));
         let is_known = self.roots.contains(&last)
             || census.catalog.is_none()
             || census.record(last).is_some()
@@ -270,16 +273,19 @@ impl<'a> Family<'a> {
         self.may_be_foreign || self.census.timeline != TimelineId::ZERO
     }
 
-    /// Whether only its ID suggests that a group is the descendant of `parent` which the exports know.
-    fn is_unproven(&self, parent: GroupId, child: GroupId) -> bool {
-        let exported =
-            self.exported_epoch(child).or_else(|| self.timelines.get(&parent)?.descendants.get(&child).copied());
+    fn source_of(&self, restored: GroupId) -> Option<&'a SourceBackup> {
+        self.sources.iter().map(|source| source.backup).find(|backup| backup.groups.contains(&restored))
+    }
+
+    /// Whether only its ID suggests that a group is the one which the backup knows.
+    fn is_unproven(&self, backup: Option<&SourceBackup>, child: GroupId) -> bool {
+        let exported = backup.and_then(|backup| backup.epochs.get(&child).copied());
         let is_renewed = self.census.record(child).is_some_and(|it| it.epoch > exported.unwrap_or(FIRST_EPOCH));
         (self.may_be_foreign || (self.has_timelines() && is_renewed)) && !self.nonces.contains_key(&child)
     }
 
     fn exported_epoch(&self, group: GroupId) -> Option<GroupEpoch> {
-        let exports = &self.backup?.manifest.groups;
+        let exports = &self.manifest?.groups;
         exports.binary_search_by_key(&group, |export| export.group).ok().map(|at| exports[at].epoch)
     }
 
@@ -297,17 +303,17 @@ impl<'a> Family<'a> {
         self.branches.beside(parent, child, |sibling| self.are_of_one_life(parent, [child, sibling]))
     }
 
-    /// Whether the backup, or a deleted life of `parent` that a host remembers, has both children.
+    /// Whether one backup, or a deleted life of `parent` that a host remembers, has both children.
     fn are_of_one_life(&self, parent: GroupId, children: [GroupId; 2]) -> bool {
-        let is_backed_up = |child: &GroupId| {
-            let exported = self.backup.and_then(|backup| backup.nonces.get(child).copied());
-            self.backed_up.contains(child)
-                && !self.is_unproven(parent, *child)
+        let is_backed_up = |Source { backup, backed_up }: &Source<'_>, child: &GroupId| {
+            let exported = backup.nonces.get(child).copied();
+            backed_up.contains(child)
+                && !self.is_unproven(Some(backup), *child)
                 && (exported.is_some() || !self.may_be_foreign)
                 && nonces_agree(exported.unwrap_or(0), self.nonce(*child))
         };
         let mut lives = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
-        children.iter().all(is_backed_up)
+        self.sources.iter().any(|source| children.iter().all(|child| is_backed_up(source, child)))
             || lives.any(|life| {
                 let has_nonce = |nonce| nonce == 0 || life.nonces.is_empty() || life.nonces.contains(&nonce);
                 children.iter().all(|child| life.children.contains(child) && has_nonce(self.nonce(*child)))

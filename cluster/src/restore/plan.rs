@@ -1,9 +1,9 @@
 //! Decides which groups an online restore brings back, in which epochs and on which hosts. Makes no calls.
 
 use super::census::Census;
-use super::ownership::{Backup, Family};
+use super::ownership::Family;
 use super::spans::claims_any;
-use super::unchecked::SourceTimeline;
+use super::unchecked::SourceBackup;
 use super::{OnlineRestoreError, ReplacedGroup, RestoreOutcome, RestoredGroup};
 use crate::backup::{BackupError, BackupGroup, BackupManifest, ClusterGroup};
 use crate::catalog::{Contents, GroupRecord, GroupState, HostState};
@@ -13,6 +13,7 @@ use longboat_raft::quorum::is_blocked;
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, GroupIdentity, History, HostId, Membership, ReplicaId, stable_hash,
 };
+use longboat_rsm::lineage::Lineage;
 use longboat_rsm::{RangeDescriptor, RangeState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -129,7 +130,7 @@ impl Planner<'_> {
     }
 
     /// The exports whose parents do not exist, so that only they can say which life of it has split them off.
-    pub(super) fn orphans(&self) -> impl Iterator<Item = &BackupGroup> {
+    fn orphans(&self) -> impl Iterator<Item = &BackupGroup> {
         let described = self.manifest.cluster.iter().flat_map(|cluster| &cluster.groups);
         let is_orphan = |one: &ClusterGroup| one.parent.is_some_and(|parent| !self.census.exists(parent));
         self.manifest.groups.iter().zip(described).filter(move |(_, one)| is_orphan(one)).map(|(export, _)| export)
@@ -165,17 +166,19 @@ impl Planner<'_> {
         voters.filter(|host| !has_it(host)).collect()
     }
 
-    /// Plans the selected groups. `headers` is parallel to them, and `nonces` has those of the [orphans](Self::orphans).
+    /// Plans the selected groups. `headers` is parallel to them, and `lineage` reads that of any export.
     pub(super) fn plan(
         &self,
         selected: &[Selected],
         headers: &[Header],
-        nonces: &BTreeMap<GroupId, u32>,
+        lineage: impl Fn(&BackupGroup) -> Option<Lineage>,
     ) -> Result<Vec<Planned>> {
         let new = selected.iter().zip(headers).filter(|(one, _)| one.imported.is_none());
         let restored: BTreeMap<_, _> = new.map(|(one, header)| (one.export.group, header.links.clone())).collect();
-        let timelines = SourceTimeline::of(self.manifest, &restored.keys().copied().collect());
-        let family = Family::new(self.census, Some(Backup { manifest: self.manifest, nonces }), &timelines, &restored);
+        let orphans = BTreeSet::from_iter(self.orphans().map(|export| export.group));
+        let lineage = |export: &BackupGroup| orphans.contains(&export.group).then(|| lineage(export))?;
+        let sources = [SourceBackup::new(self.manifest, restored.keys().copied().collect(), lineage)];
+        let family = Family::new(self.census, Some(self.manifest), &sources, &restored);
         let (mut loads, mut displaced) = (BTreeMap::new(), family.displaced());
         for group in self.census.groups() {
             self.census.holders(group).iter().for_each(|holder| *loads.entry(holder.host).or_default() += 1);

@@ -1,10 +1,11 @@
 //! The lists of a data directory about the groups that were restored there offline. Older builds ignore them.
 
-use crate::backup::BackupManifest;
 use crate::backup::envelope::{self, FILE_BYTES_MAX};
+use crate::backup::{BackupGroup, BackupManifest, ClusterManifest};
 use crate::catalog::ClusterId;
-use longboat_engine::PeerFile;
+use longboat_engine::{PeerFile, TimelineId};
 use longboat_raft::{GroupEpoch, GroupId};
+use longboat_rsm::lineage::Lineage;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,37 +25,65 @@ pub const TOGETHER: List = List("together", PhantomData);
 pub const KEPT: List = List("kept", PhantomData);
 /// The cluster whose backup each came from, if the data directory had none to compare it with.
 pub const SOURCES: List<(GroupId, ClusterId)> = List("sources", PhantomData);
-/// The timeline of the cluster backup that each came from.
-pub const SOURCE_TIMELINES: List<(GroupId, SourceTimeline)> = List("source-timelines", PhantomData);
+/// The backups that they came from.
+pub const SOURCE_BACKUPS: List<SourceBackup> = List("source-backups", PhantomData);
 
-/// What a cluster backup says about the timeline of one of its groups.
+/// What the check of restored groups needs to know of their backup, which may be out of reach by then.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SourceTimeline {
-    /// The manifest's counter, which begins at the timeline's ID.
-    pub(super) operations: u64,
-    /// The epochs of the group's descendants in the backup, down to those that are restored with it.
-    pub(super) descendants: BTreeMap<GroupId, GroupEpoch>,
+pub struct SourceBackup {
+    /// The groups that were restored from it.
+    pub(super) groups: BTreeSet<GroupId>,
+    timeline: TimelineMark,
+    /// The epochs of its exports.
+    pub(super) epochs: BTreeMap<GroupId, GroupEpoch>,
+    /// The nonces of the splits that created those groups and their ancestors, as far as they were read.
+    pub(super) nonces: BTreeMap<GroupId, u32>,
 }
 
-impl SourceTimeline {
-    /// Describes these groups, unless the backup is a host's.
-    pub fn of(manifest: &BackupManifest, groups: &BTreeSet<GroupId>) -> BTreeMap<GroupId, Self> {
-        let Some(cluster) = &manifest.cluster else { return BTreeMap::new() };
-        let mut children = BTreeMap::<_, Vec<_>>::new();
-        for (described, export) in cluster.groups.iter().zip(&manifest.groups) {
-            children.entry(described.parent).or_default().push(export);
+/// The number in a manifest that counts from the ID of its timeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum TimelineMark {
+    /// Of a cluster's backup.
+    Operations(u64),
+    /// Of a host's backup. It is random in a cluster that was never restored.
+    BackupId(u64),
+}
+
+impl SourceBackup {
+    /// Describes the backup from which `groups` are restored. `lineage` may skip any export.
+    pub fn new(
+        manifest: &BackupManifest,
+        groups: BTreeSet<GroupId>,
+        lineage: impl Fn(&BackupGroup) -> Option<Lineage>,
+    ) -> Self {
+        let cluster = manifest.cluster.as_ref();
+        // Nothing has checked which life a host's stale export is of.
+        let exports = manifest.groups.iter().filter(|export| cluster.is_some() || !export.stale);
+        let mut nonces = BTreeMap::new();
+        for (group, lineage) in exports.clone().filter_map(|export| Some((export.group, lineage(export)?))) {
+            nonces.extend(lineage.descent(group).map(|(split, child)| (child, split.nonce)));
         }
-        let describe = |&group: &GroupId| {
-            let (mut descendants, mut open) = (BTreeMap::new(), vec![group]);
-            while let Some(parent) = open.pop() {
-                for child in children.remove(&Some(parent)).unwrap_or_default() {
-                    descendants.insert(child.group, child.epoch);
-                    open.extend((!groups.contains(&child.group)).then_some(child.group));
-                }
-            }
-            (group, Self { operations: cluster.operations, descendants })
-        };
-        groups.iter().map(describe).collect()
+        Self {
+            groups,
+            timeline: cluster.map_or(TimelineMark::BackupId(manifest.id), |it| TimelineMark::Operations(it.operations)),
+            epochs: exports.map(|export| (export.group, export.epoch)).collect(),
+            nonces,
+        }
+    }
+
+    /// Keeps only these of its restored groups. Returns `None` if none is left.
+    pub fn restricted_to(mut self, groups: &BTreeSet<GroupId>) -> Option<Self> {
+        self.groups.retain(|group| groups.contains(group));
+        (!self.groups.is_empty()).then_some(self)
+    }
+
+    /// Whether it was taken on this timeline.
+    pub(super) fn is_of(&self, timeline: TimelineId) -> bool {
+        match self.timeline {
+            TimelineMark::BackupId(_) if timeline == TimelineId::ZERO => true,
+            TimelineMark::BackupId(mark) | TimelineMark::Operations(mark) => ClusterManifest::counts_on(mark, timeline),
+        }
     }
 }
 
@@ -100,10 +129,18 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn a_stored_list_of_source_timelines_is_read() {
+    fn a_stored_list_of_source_backups_is_read() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
-        let items = SOURCE_TIMELINES.read(&PeerFile::new(Arc::new(longboat_io::RealDisk), &dir)).expect("is intact");
-        let source = SourceTimeline { operations: u64::MAX - 1, descendants: [(GroupId(7), GroupEpoch(3))].into() };
-        assert_eq!(items, [(GroupId(2), source)].into());
+        let items = SOURCE_BACKUPS.read(&PeerFile::new(Arc::new(longboat_io::RealDisk), &dir)).expect("is intact");
+        let source = |group, timeline| SourceBackup {
+            groups: [GroupId(group)].into(),
+            timeline,
+            epochs: [(GroupId(7), GroupEpoch(3))].into(),
+            nonces: [(GroupId(7), 9)].into(),
+        };
+        assert_eq!(
+            items,
+            [source(2, TimelineMark::Operations(u64::MAX - 1)), source(4, TimelineMark::BackupId(5))].into()
+        );
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::group::members::{self, MemberInfo};
 use bytes::Bytes;
-use longboat_cluster::restore::unchecked::{List, SOURCE_TIMELINES, SOURCES};
+use longboat_cluster::restore::unchecked::{List, SOURCE_BACKUPS, SOURCES};
 use longboat_engine::{Incarnations, PeerFile, stored_lineage};
 use longboat_io::ReadOnlyDisk;
 use longboat_logdb::{GroupState, OpenError, REPLICA_NOT_KNOWN, ReadError, ReadOnlyLog};
@@ -309,7 +309,7 @@ impl StoreReader {
         longboat_engine::Recoveries::open(file.clone())?;
         super::backup::read_unrestored(file)?;
         SOURCES.read(file)?;
-        SOURCE_TIMELINES.read(file)?;
+        SOURCE_BACKUPS.read(file)?;
         List::ALL.into_iter().try_for_each(|list| list.read(file).map(drop))
     }
 

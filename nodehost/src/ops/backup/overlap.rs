@@ -11,9 +11,7 @@ use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOpti
 use crate::ops::import::{Planned, may_have_grown, outlives_deletion};
 use longboat_cluster::catalog::ClusterId;
 use longboat_cluster::ownership::{KeySpace, OwnershipFault, ownership_faults};
-use longboat_cluster::restore::unchecked::{
-    List, REFUSED, SOURCE_TIMELINES, SOURCES, SourceTimeline, TOGETHER, UNCHECKED,
-};
+use longboat_cluster::restore::unchecked::{List, REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED};
 use longboat_engine::{PeerFile, PeerStores, PlacementFile, Recoveries, stored_lineage};
 use longboat_io::SharedDisk;
 use longboat_logdb::{GroupState, LogReader};
@@ -339,6 +337,7 @@ fn is_used(state: &GroupState) -> bool {
 /// Lists the replicas that the running cluster must check. A timeline does that for the restore of a whole cluster.
 pub(super) fn record_unchecked(
     file: &PeerFile,
+    dir: &BackupDir,
     manifest: &BackupManifest,
     is_whole: bool,
     options: &RestoreOptions,
@@ -346,7 +345,7 @@ pub(super) fn record_unchecked(
 ) -> io::Result<()> {
     if is_whole {
         SOURCES.write(file, &BTreeSet::new())?;
-        SOURCE_TIMELINES.write(file, &BTreeSet::new())?;
+        SOURCE_BACKUPS.write(file, &BTreeSet::new())?;
         return List::ALL.into_iter().try_for_each(|list| list.write(file, &BTreeSet::new()));
     }
     let all = BTreeSet::from_iter(planned.iter().map(|plan| plan.done().group));
@@ -360,10 +359,11 @@ pub(super) fn record_unchecked(
         sources.extend(all.iter().map(|group| (*group, ClusterId(cluster.id))));
     }
     SOURCES.write(file, &sources)?;
-    let mut timelines = SOURCE_TIMELINES.read(file)?;
-    timelines.retain(|(group, _)| !all.contains(group));
-    timelines.extend(SourceTimeline::of(manifest, &all));
-    SOURCE_TIMELINES.write(file, &timelines)?;
+    let others = &UNCHECKED.read(file)? - &all;
+    let earlier = SOURCE_BACKUPS.read(file)?.into_iter().filter_map(|backup| backup.restricted_to(&others));
+    // The backup need not be intact in what is not restored.
+    let backup = SourceBackup::new(manifest, all, |export| dir.lineage(export.name()).ok());
+    SOURCE_BACKUPS.write(file, &earlier.chain([backup]).collect())?;
     let joins_others =
         options.groups.is_some() || matches!(options.placement, RestorePlacement::Onto(_)) || is_in_cluster;
     let together = TOGETHER.read(file)?;

@@ -517,7 +517,7 @@ impl Restore<'_> {
         }
         self.disk.sync_dir(data_dir)?;
         unrestored::write(&file, &unrestored)?;
-        record_unchecked(&file, manifest, whole.is_some(), self.options, &groups)?;
+        record_unchecked(&file, &self.dir, manifest, whole.is_some(), self.options, &groups)?;
         if let Some(cluster) = &manifest.cluster {
             let files = (&placement, &self.snapshots());
             record_factories(files, cluster, whole.is_some(), groups.iter().chain(&catalog), &leftovers)?;

@@ -712,7 +712,7 @@ fn a_store_with_a_corrupt_file_of_the_cluster_fails_its_verification() {
         "together",
         "kept",
         "sources",
-        "source-timelines",
+        "source-backups",
         "unrestored",
         "versions",
         "cluster",

@@ -188,14 +188,46 @@ fn a_gone_group_whose_ancestry_a_restored_catalog_has_forgotten_keeps_its_keys()
     assert!(restore(&hosts, 1, &later, &[G, THIRD]).unwrap().is_complete());
 }
 
+fn back_up_host_4(hosts: &Hosts) -> TempDir {
+    until("the backup", || {
+        let dir = temp_dir();
+        let manifest = hosts[4].backup(&dir, BackupOptions::default(), proceed).ok()?.manifest;
+        (manifest.groups.iter().filter(|export| [G, CHILD].contains(&export.group)).count() == 2).then_some(dir)
+    })
+}
+
+#[test]
+fn a_child_of_a_forgotten_parent_is_admitted_offline_beside_its_sibling() {
+    let mut hosts = start_on(4, &[4]);
+    hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
+    split_on(&hosts, 4, G, CHILD, 60);
+    split_on(&hosts, 4, G, THIRD, 30);
+    delete_whole(&hosts, G);
+    let earlier = back_up(&hosts);
+    roll_back(&mut hosts, &earlier, true);
+    let dir = back_up(&hosts);
+    delete_whole(&hosts, CHILD);
+    restore_offline(&mut hosts, 1, &dir, CHILD);
+    assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
+}
+
 #[test]
 fn relatives_from_the_present_timeline_are_admitted_offline_on_different_hosts() {
+    restore_relatives_apart(back_up);
+}
+
+#[test]
+fn relatives_from_a_hosts_backup_of_the_present_timeline_are_admitted_offline_on_different_hosts() {
+    restore_relatives_apart(back_up_host_4);
+}
+
+fn restore_relatives_apart(take_backup: fn(&Hosts) -> TempDir) {
     let mut hosts = start_on(4, &[4]);
     hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
     split_on(&hosts, 4, G, CHILD, 50);
     let earlier = back_up(&hosts);
     roll_back(&mut hosts, &earlier, true);
-    let dir = back_up(&hosts);
+    let dir = take_backup(&hosts);
     hosts.wipe(4);
     hosts.open(4);
     for (id, group) in [(1, G), (2, CHILD)] {
