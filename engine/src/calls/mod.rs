@@ -11,7 +11,6 @@
 mod backlog;
 mod error;
 mod executor;
-mod linger;
 mod peer;
 mod pings;
 mod request;
@@ -174,9 +173,7 @@ impl Calls {
             _ => self.stripe(to).call(to, service, payload, &caller, wait),
         };
         match queued {
-            // It lingers until the next round.
-            Ok(true) => {}
-            Ok(false) => self.signal(),
+            Ok(()) => self.signal(),
             Err(error) => caller.resolve(Err(error)),
         }
         pending

@@ -65,7 +65,6 @@ struct Call {
     caller: Caller,
     wait: Wait,
     bytes: usize,
-    is_client: bool,
 }
 
 #[derive(Default)]
@@ -73,7 +72,6 @@ pub(super) struct Peer {
     /// The calls to the peer that await a reply, by number.
     calls: BTreeMap<u64, Call>,
     call_bytes: usize,
-    client_calls: usize,
     watched_calls: usize,
     pings: Pings,
     /// When the link from the peer was last seen to be congested, and the bytes of late replies since.
@@ -106,19 +104,12 @@ impl Peer {
         if self.calls.len() >= CALLS_MAX || self.call_bytes + bytes > BYTES_MAX {
             return Err(CallError::Busy);
         }
-        let is_client = matches!(request.kind, CallKind::Request { service, .. } if service == Service::Client as u8);
         self.call_bytes += bytes;
-        self.client_calls += usize::from(is_client);
         self.watched_calls += usize::from(wait.is_watched);
-        let call = Call { caller: caller.clone(), wait, bytes, is_client };
+        let call = Call { caller: caller.clone(), wait, bytes };
         self.calls.insert(request.id.number, call);
         self.unsent.push(request);
         Ok(())
-    }
-
-    /// The calls to the client service that await a reply.
-    pub(super) fn client_calls(&self) -> usize {
-        self.client_calls
     }
 
     /// Ends a call, unless it has ended.
@@ -129,7 +120,6 @@ impl Peer {
     fn remove(&mut self, number: u64) -> Option<Call> {
         let call = self.calls.remove(&number)?;
         self.call_bytes -= call.bytes;
-        self.client_calls -= usize::from(call.is_client);
         self.watched_calls -= usize::from(call.wait.is_watched);
         Some(call)
     }

@@ -2,7 +2,6 @@
 //!
 //! Invariant: a peer's requests are numbered in the order in which they are sent.
 
-use super::linger::Linger;
 use super::peer::{Caller, Peer, Wait};
 use super::pings::{PING_NANOS, PING_SERVICE};
 use super::{CallError, Service};
@@ -47,7 +46,6 @@ struct State {
     expire_at: Option<Time>,
     /// When to ping the peers that have not replied.
     ping_at: Option<Time>,
-    linger: Linger,
     /// When to offer the refused replies to the transport again.
     resend_at: Time,
     warn_at: Time,
@@ -91,7 +89,7 @@ impl Stripe {
             .unwrap_or_default()
     }
 
-    /// Queues a request. Returns whether it may linger until the poller's next round.
+    /// Queues a request.
     pub(super) fn call(
         &self,
         to: HostId,
@@ -99,7 +97,7 @@ impl Stripe {
         payload: Bytes,
         caller: &Caller,
         wait: Wait,
-    ) -> Result<bool, CallError> {
+    ) -> Result<(), CallError> {
         let (now, deadline) = (wait.made_at, wait.made_at.plus_nanos(wait.timeout_nanos));
         let queue = |state: &mut State| {
             state.number += 1;
@@ -114,7 +112,7 @@ impl Stripe {
             if wait.is_watched {
                 state.ping_at.get_or_insert(now.plus_nanos(PING_NANOS));
             }
-            Ok(service == Service::Client && state.linger.admits())
+            Ok(())
         };
         self.with(queue).unwrap_or(Err(CallError::Closed))
     }
@@ -169,9 +167,7 @@ impl Stripe {
         deliver: impl Fn(Vec<CallRecord>),
     ) -> Option<Time> {
         self.resend_replies(now, transport);
-        let mut linger_at = None;
         let take = |state: &mut State| {
-            linger_at = state.linger.renew(now, state.peers.values().map(Peer::client_calls).sum());
             let unsent = state.peers.iter_mut().map(|(host, peer)| (*host, peer.take_unsent()));
             unsent.filter(|(_, records)| !records.is_empty()).collect::<Vec<_>>()
         };
@@ -185,7 +181,7 @@ impl Stripe {
         self.decide_turns(now);
         self.with(|state| {
             let resend = state.peers.values().any(Peer::is_waiting).then_some(state.resend_at);
-            [resend, linger_at, state.expire_at, state.ping_at].into_iter().flatten().min()
+            [resend, state.expire_at, state.ping_at].into_iter().flatten().min()
         })?
     }
 

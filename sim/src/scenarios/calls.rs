@@ -1,6 +1,6 @@
 //! Calls between hosts: their outcomes, limits and batching, and replies that outlive their caller.
 
-use super::cluster::{Cluster, MILLI, SECOND};
+use super::cluster::{Cluster, SECOND};
 use bytes::Bytes;
 use longboat_engine::calls::{CALL_BYTES_MAX, CallError, Calls, PendingCall, Request, Service};
 use longboat_raft::HostId;
@@ -114,24 +114,4 @@ pub fn concurrent_calls_share_frames_and_are_bounded() {
     }
     let frames = cluster.world.around.network.sent() - sent;
     cluster.finish(&[("frames", frames, 50)]);
-}
-
-/// Under load, client requests that trickle in share frames, and the last one waits at most a millisecond.
-pub fn client_requests_linger_only_under_load() {
-    let mut cluster = Cluster::start(1, 1, |swarm| swarm.network.jitter_nanos = 0);
-    let held = Arc::new(Mutex::new(Vec::new()));
-    let hold = Arc::clone(&held);
-    cluster.calls(SERVER).serve(Service::Client, move |request| hold.lock().push(request));
-    let mut send = |count: usize| {
-        let (sent, total) = (cluster.world.around.network.sent(), held.lock().len() + count);
-        for _ in 0..count {
-            cluster.pass(MILLI / 20);
-            drop(cluster.calls(CALLER).call(SERVER, Service::Client, Bytes::new(), TIMEOUT));
-        }
-        let millis = cluster.wait("the requests arrive", |_| held.lock().len() == total);
-        (cluster.world.around.network.sent() - sent, millis)
-    };
-    let (idle_ms, _, (frames, loaded_ms)) = (send(1).1, send(100), send(100));
-    held.lock().clear();
-    cluster.finish(&[("idle delay in ms", idle_ms, 0), ("frames", frames, 15), ("delay in ms", loaded_ms, 1)]);
 }

@@ -13,7 +13,6 @@ scenario_tests! {
     calls::every_call_resolves_with_its_reply_or_a_typed_error,
     calls::a_late_reply_does_not_answer_a_call_made_after_a_restart,
     calls::concurrent_calls_share_frames_and_are_bounded,
-    calls::client_requests_linger_only_under_load,
     catch_up::groups_with_a_witness_fail_over_like_those_with_three_voters,
     catch_up::a_witness_stands_in_for_a_stalled_voter_until_it_has_caught_up,
     catch_up::a_follower_that_loads_a_snapshot_for_long_needs_no_other,
