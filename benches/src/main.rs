@@ -223,7 +223,8 @@ Fields of the JSON line. Counts and times cover the measured interval unless not
                                 busiest_cores (of one thread) and cpu_us_per_op
   serial_threads                per host and role (log, housekeeping, and poll with --threads separate), for each operation
                                 that passes through that host: cpu_us_per_op, disk_us_per_op (the elapsed time of writes
-                                and syncs), and ceiling_per_s (the rate at which that CPU time would fill a core)
+                                and syncs), and ceiling_per_s (the rate at which that CPU time would fill a core);
+                                a role that has used no measurable CPU time is left out
   surge                         null without --surge; it follows the measured interval
     offered_per_s, ops_per_s    requests per second that were due, and that completed, during the surge
     recovered_s                 from the end of the surge to the end of the first second in which the ordinary load

@@ -29,6 +29,7 @@ pub struct Tuning {
     #[arg(long, value_name = "MS")]
     pub backlog_ms: Option<u64>,
     /// Use mutual TLS, with the files of `longboat cert init --dir DIR --hosts 1,2,3 --deployment-id 1`.
+    /// Every host needs a certificate, also the one that --remote adds.
     #[arg(long, value_name = "DIR")]
     pub tls_dir: Option<PathBuf>,
     /// Do not record request metrics, to measure their cost.

@@ -6,9 +6,13 @@
 
 use super::peer::Caller;
 use super::{CallError, Handler, Request};
+use crate::config::ROUND_NANOS_MAX;
 use bytes::Bytes;
+use longboat_io::Clock;
+use longboat_raft::Time;
 use longboat_rsm::panic_text;
 use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +21,8 @@ use std::task::{Context, Wake, Waker};
 
 /// Finished tasks are not removed from a shorter list.
 const PRUNE_TASKS_MIN: usize = 64;
+/// The jobs between two readings of the clock.
+const JOBS_PER_CHECK: usize = 4;
 
 type BoxedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -60,7 +66,7 @@ pub(super) struct Executor {
 
 #[derive(Default)]
 struct State {
-    jobs: Vec<Job>,
+    jobs: VecDeque<Job>,
     /// The tasks that may be unfinished, and how many the last pruning left.
     tasks: Vec<Weak<Task>>,
     pruned: usize,
@@ -101,15 +107,37 @@ impl Executor {
         !self.is_busy.load(Ordering::SeqCst)
     }
 
-    /// Runs the jobs that are queued. Those that are added meanwhile wake nobody: check [`Self::is_idle`] afterwards.
-    pub(super) fn run(&self) {
+    /// Whether no job is queued or running, and no task waits for anything.
+    pub(super) fn has_finished(&self) -> bool {
+        // In this order, because a job may spawn a task.
+        let is_idle = self.is_idle();
+        let tasks = self.state.lock().as_ref().map(|state| state.tasks.clone()).unwrap_or_default();
+        let is_done = |task: Arc<Task>| task.future.try_lock().is_some_and(|future| future.is_none());
+        is_idle && tasks.iter().filter_map(Weak::upgrade).all(is_done)
+    }
+
+    /// Runs the queued jobs while `has_time`, and at least a few. Those that are left, or added meanwhile, wake nobody:
+    /// check [`Self::is_idle`] afterwards.
+    pub(super) fn run(&self, has_time: impl Fn() -> bool) {
         if self.is_idle() {
             return;
         }
-        let jobs = self.state.lock().as_mut().map(|state| std::mem::take(&mut state.jobs));
-        jobs.into_iter().flatten().for_each(Job::run);
-        let state = self.state.lock();
-        self.is_busy.store(state.as_ref().is_some_and(|state| !state.jobs.is_empty()), Ordering::SeqCst);
+        let taken = self.state.lock().as_mut().map(|state| std::mem::take(&mut state.jobs));
+        let mut jobs = taken.unwrap_or_default();
+        loop {
+            jobs.drain(..JOBS_PER_CHECK.min(jobs.len())).for_each(Job::run);
+            if jobs.is_empty() || !has_time() {
+                break;
+            }
+        }
+        if let Some(state) = &mut *self.state.lock() {
+            if !jobs.is_empty() {
+                jobs.append(&mut state.jobs);
+                state.jobs = std::mem::take(&mut jobs);
+            }
+            self.is_busy.store(!state.jobs.is_empty(), Ordering::SeqCst);
+        }
+        jobs.into_iter().for_each(Job::cancel);
     }
 
     /// Cancels all jobs and tasks, also later ones.
@@ -141,13 +169,19 @@ impl Runner {
         Self(executor)
     }
 
-    /// Runs the queued jobs, and then the tasks that their replies have woken. Asks for another round if more are left.
-    pub(crate) fn run(&self) {
-        self.0.run();
-        self.0.run();
+    /// Runs the queued jobs, and then the tasks that their replies have woken. They call the application's codecs, so they
+    /// get one time slice, and another round for the rest. Returns the time afterwards.
+    pub(crate) fn run(&self, now: Time, clock: &dyn Clock) -> Time {
+        if self.0.is_idle() {
+            return now;
+        }
+        let has_time = || clock.now().nanos_since(now) < ROUND_NANOS_MAX;
+        self.0.run(has_time);
+        self.0.run(has_time);
         if !self.0.is_idle() {
             (self.0.wake)();
         }
+        clock.now().max(now)
     }
 }
 

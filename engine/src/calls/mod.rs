@@ -226,9 +226,9 @@ impl Calls {
         self.signalled.load(Ordering::SeqCst)
     }
 
-    /// Whether the step workers have run all their handlers and woken tasks, so that the poller has their replies.
-    pub fn are_workers_idle(&self) -> bool {
-        self.workers.iter().all(|worker| worker.is_idle())
+    /// Whether all requests of this host's clients have ended, and the poller has the replies to those of other hosts.
+    pub fn have_clients_finished(&self) -> bool {
+        self.workers.iter().all(|worker| worker.has_finished())
     }
 
     /// The handlers and tasks of a step worker, for that worker to run.
@@ -376,7 +376,7 @@ impl Calls {
         self.stripes.iter().for_each(|stripe| stripe.ping(now, transport, &suspected));
         self.fire_timers(now);
         self.stripes.iter().for_each(|stripe| stripe.expire(now));
-        self.poller.run();
+        self.poller.run(|| true);
         // Whatever is queued from here on signals again.
         self.signalled.store(false, Ordering::SeqCst);
         let deliver = |records| self.deliver(now, self.host, records);

@@ -103,14 +103,14 @@ pub struct StepWorker {
 impl Worker for StepWorker {
     fn run_round(&mut self, now: Time) -> Work {
         self.inbox().set_in_round(true);
-        self.client_jobs.run();
+        let now = self.client_jobs.run(now, &*self.host.clock);
         let work = self.round(now);
         self.inbox().set_in_round(false);
         work
     }
 
     fn after_apply(&mut self, now: Time) {
-        self.client_jobs.run();
+        self.client_jobs.run(now, &*self.host.clock);
         if !self.applying.is_empty() {
             self.settle_applied(now);
             self.backpressure.publish_memory(&self.host.budgets);

@@ -151,8 +151,40 @@ fn a_request_waits_for_its_groups_step_worker_and_is_refused_if_that_has_ended()
     server.single.step();
     server.single.poll();
     let first = (1..=20).filter(|group| GroupShared::worker_among(2, GroupId(*group)) == 0).count();
-    assert_eq!((server.sent(), calls.are_workers_idle()), ([first, 0, 0], false));
+    assert_eq!((server.sent(), calls.have_clients_finished()), ([first, 0, 0], false));
     server.single.host.steps.pop();
     server.single.poll();
-    assert_eq!((server.sent(), calls.are_workers_idle()), ([0, 20 - first, 0], true));
+    assert_eq!((server.sent(), calls.have_clients_finished()), ([0, 20 - first, 0], true));
+}
+
+#[test]
+fn a_task_that_waits_keeps_the_clients_unfinished() {
+    let mut server = Server::with_requests(0, 0);
+    let calls = Arc::clone(&server.single.host.shared.calls);
+    let timer = calls.sleep(Duration::from_millis(5));
+    calls.spawn_for(GroupId(1), async move { timer.await.unwrap() });
+    server.single.step();
+    assert!(!calls.have_clients_finished());
+    server.pass(5);
+    server.single.step();
+    assert!(calls.have_clients_finished());
+}
+
+#[test]
+fn costly_tasks_are_spread_over_rounds_and_keep_their_order() {
+    let (mut server, done) = (Server::with_requests(0, 0), Arc::new(Mutex::new(Vec::new())));
+    let calls = Arc::clone(&server.single.host.shared.calls);
+    for number in 0..100 {
+        let (timer, clock, done) = (calls.sleep(Duration::ZERO), Arc::clone(&server.single.clock), Arc::clone(&done));
+        calls.spawn_for(GroupId(1), async move {
+            timer.await.unwrap();
+            clock.0.fetch_add(SECOND, Relaxed);
+            done.lock().push(number);
+        });
+    }
+    server.pass(0);
+    server.single.step();
+    assert!((1..20).contains(&done.lock().len()));
+    (0..100).for_each(|_| _ = server.single.step());
+    assert_eq!(*done.lock(), Vec::from_iter(0..100));
 }

@@ -115,7 +115,7 @@ impl Inner {
     fn drained(&self) -> bool {
         // Polls every replica, so that all refresh their status in one round.
         let busy = self.shared.registry.running().iter().filter(|replica| !replica.poll_drained()).count();
-        (busy == 0 && self.shared.calls.are_workers_idle()) || self.shared.lifecycle.has_failed()
+        (busy == 0 && self.shared.calls.have_clients_finished()) || self.shared.lifecycle.has_failed()
     }
 }
 

@@ -224,6 +224,18 @@ fn closing_the_host_resolves_a_request_at_its_own_replica() {
     assert_eq!(failure(pending).0, ClientErrorKind::Closed);
 }
 
+#[test]
+fn a_closing_host_waits_for_its_requests_to_other_hosts() {
+    let (mut cluster, clients) = start();
+    let client = clients[3].without_sessions();
+    count(&client, ALL);
+    let pending = [(); 64].map(|()| client.propose(GROUP, &1, TIMEOUT));
+    cluster.close(OUTSIDE);
+    let outcomes = pending.map(PendingRequest::wait);
+    assert_eq!(outcomes.iter().find(|outcome| outcome.as_ref().is_err_and(|error| error.may_have_applied)), None);
+    assert_eq!(count(&clients[0], ALL), outcomes.iter().flatten().count() as u64);
+}
+
 /// Without sessions, a request that its host does not answer has an unknown outcome.
 #[test]
 fn closing_the_leaders_host_leaves_no_outcome_unknown() {
