@@ -22,9 +22,11 @@ use super::{
 use crate::catalog::{ClusterId, GroupRecord};
 use crate::placement::Placement;
 use crate::{ClusterError, Node};
+use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{GroupShared, HostShared, HostedState};
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, HostId, Index, StoreId};
+use longboat_rsm::lineage::Lineage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -230,11 +232,19 @@ impl BackupSource {
                 }
                 None => self.host.group(name.group).is_some_and(|here| here.epoch() != epoch),
             };
-            match read {
-                Ok(export) if is_superseded(export.entry.epoch) => {
-                    let reason = format!("group {} has been imported or restored since it began", name.group);
-                    return Err(BackupError::CannotResume { dir: dir.path().to_owned(), reason });
+            let restored = match &read {
+                Ok(export) if is_superseded(export.entry.epoch) => Some(name.group),
+                Ok(_) if cluster.is_none() && self.host.group(name.group).is_none() => {
+                    let lineage = dir.lineage(name).map_err(|error| dir.unusable(name, error))?;
+                    self.ancestor_without_split(name.group, &lineage)
                 }
+                _ => None,
+            };
+            if let Some(group) = restored {
+                let reason = format!("group {group} has been imported or restored since it began");
+                return Err(BackupError::CannotResume { dir: dir.path().to_owned(), reason });
+            }
+            match read {
                 Ok(export) => drop(found.insert(name.group, export)),
                 Err(error) if error.is_unusable() => {
                     tracing::warn!(dir = %dir.export(name).display(), %error, "removing a corrupt export from the backup");
@@ -247,6 +257,14 @@ impl BackupSource {
             reporter.group_done(bytes)?;
         }
         Ok(found)
+    }
+
+    /// An ancestor of `group` that runs here in a life from before their split, and so has taken its keys back.
+    fn ancestor_without_split(&self, group: GroupId, lineage: &Lineage) -> Option<GroupId> {
+        lineage.descent(group).find_map(|(split, child)| {
+            let here = self.exportable(split.parent).filter(|here| here.epoch() > FIRST_EPOCH)?;
+            (!here.lineage().has_split(split, child)).then_some(split.parent)
+        })
     }
 
     /// The group's running replica, unless that is a witness.

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The backup of some of the groups to restore.
 struct Source<'a> {
     backup: &'a SourceBackup,
-    /// Its groups, and their ancestors.
+    /// Its [contemporaries](SourceBackup::contemporaries), and their ancestors.
     backed_up: BTreeSet<GroupId>,
 }
 
@@ -91,7 +91,7 @@ impl<'a> Family<'a> {
         family.sources = backups
             .iter()
             .filter(|backup| backup.groups.iter().any(|group| restored.contains_key(group)))
-            .map(|backup| Source { backup, backed_up: family.with_ancestors(backup.epochs.keys().copied()) })
+            .map(|backup| Source { backup, backed_up: family.with_ancestors(backup.contemporaries()) })
             .collect();
         let parent = |group: GroupId| family.parents.get(&group).map(|(parent, _)| *parent);
         let branches = Branches::new(existing.into_iter().chain(restored.keys().copied()), parent);

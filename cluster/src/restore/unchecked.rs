@@ -36,7 +36,8 @@ pub struct SourceBackup {
     timeline: TimelineMark,
     /// The epochs of its exports.
     pub(super) epochs: BTreeMap<GroupId, GroupEpoch>,
-    /// The nonces of the splits that created those groups and their ancestors, as far as they were read.
+    /// The nonces of the splits that created those groups and their ancestors, as far as they were read. Empty for a
+    /// host's backup.
     pub(super) nonces: BTreeMap<GroupId, u32>,
 }
 
@@ -61,7 +62,9 @@ impl SourceBackup {
         // Nothing has checked which life a host's stale export is of.
         let exports = manifest.groups.iter().filter(|export| cluster.is_some() || !export.stale);
         let mut nonces = BTreeMap::new();
-        for (group, lineage) in exports.clone().filter_map(|export| Some((export.group, lineage(export)?))) {
+        for (group, lineage) in
+            exports.clone().filter(|_| cluster.is_some()).filter_map(|export| Some((export.group, lineage(export)?)))
+        {
             nonces.extend(lineage.descent(group).map(|(split, child)| (child, split.nonce)));
         }
         Self {
@@ -76,6 +79,12 @@ impl SourceBackup {
     pub fn restricted_to(mut self, groups: &BTreeSet<GroupId>) -> Option<Self> {
         self.groups.retain(|group| groups.contains(group));
         (!self.groups.is_empty()).then_some(self)
+    }
+
+    /// The groups that it proves to have existed side by side. A host's backup proves nothing: it does not name its
+    /// cluster, and no lock keeps restores away while it is taken.
+    pub(super) fn contemporaries(&self) -> impl Iterator<Item = GroupId> + '_ {
+        self.epochs.keys().copied().filter(|_| matches!(self.timeline, TimelineMark::Operations(_)))
     }
 
     /// Whether it was taken on this timeline.

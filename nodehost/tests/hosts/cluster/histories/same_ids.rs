@@ -197,6 +197,20 @@ fn back_up_host_4(hosts: &Hosts) -> TempDir {
 }
 
 #[test]
+fn a_hosts_backup_of_a_child_is_not_resumed_after_its_parent_has_taken_the_keys_back() {
+    let (hosts, dir) = (start(1, &[1]), temp_dir());
+    let whole = back_up(&hosts);
+    split_on(&hosts, 1, G, CHILD, 60);
+    stop(&hosts, 1, G);
+    let attempt = || hosts[1].backup(&dir, BackupOptions::default(), proceed);
+    assert!(!attempt().unwrap().manifest.is_complete());
+    [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
+    restore(&hosts, 1, &whole, &[G]).unwrap();
+    let refusal = attempt().unwrap_err();
+    assert!(matches!(refusal, BackupError::CannotResume { .. }), "{refusal}");
+}
+
+#[test]
 fn a_child_of_a_forgotten_parent_is_admitted_offline_beside_its_sibling() {
     let mut hosts = start_on(4, &[4]);
     hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();
