@@ -27,8 +27,12 @@ impl Inner {
         let deadline = after(deadline);
         let Some(threads) = self.begin_closing() else { return Ok(()) };
         self.drain_for_close(deadline);
-        self.dismiss_clients(deadline);
+        let have_answered = self.dismiss_clients(deadline);
         wait_until(deadline, || self.drained());
+        if have_answered {
+            // This notice follows the last replies, which closing the connections would otherwise discard.
+            self.dismiss_clients(deadline);
+        }
         self.stop(threads, deadline)
     }
 
@@ -38,15 +42,17 @@ impl Inner {
         self.stop(threads, after(ABORT_DEADLINE))
     }
 
-    /// Waits until the clients on other hosts have stopped sending requests here.
-    fn dismiss_clients(&self, deadline: Instant) {
-        let timeout = NOTICE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-        let (mut notices, until) = (self.shared.calls.announce_closing(timeout), after(timeout));
+    /// Waits until the clients on other hosts have stopped sending requests here. Returns whether that took less than
+    /// the timeout.
+    fn dismiss_clients(&self, deadline: Instant) -> bool {
+        let until = deadline.min(after(NOTICE_TIMEOUT));
+        let mut notices = self.shared.calls.announce_closing(NOTICE_TIMEOUT);
         // A failed or stalled poller would never resolve them.
         wait_until(until, || {
             notices.retain_mut(|notice| Pin::new(notice).poll(&mut Context::from_waker(Waker::noop())).is_pending());
             notices.is_empty()
         });
+        Instant::now() < until
     }
 
     /// Refuses new requests. Only the first call returns the threads.
