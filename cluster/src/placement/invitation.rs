@@ -4,10 +4,11 @@
 //! message for a group that it lacks also fetches an invitation from the sender.
 //!
 //! Invariant: an invitation counts only on the store that its membership names, or else on the one that has or had the same
-//! replica of its parent. That store has either never had the replica, or has it or its tombstone. So a stale or
+//! replica of an ancestor (`inheritance`). That store has either never had the replica, or has it or its tombstone. So a stale or
 //! repeated invitation cannot make a replica forget a vote.
 
 use super::delete::send;
+use super::inheritance::is_unnamed;
 use super::operation::CALL_TIMEOUT;
 use super::protocol::{Ask, Inspection, Invitation, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
@@ -18,8 +19,7 @@ use longboat_engine::host::start::{Start, StartSpec, Starter};
 use longboat_engine::state::registry::factories::RecordedReplica;
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
 use longboat_engine::state::registry::placement_file::Managed;
-use longboat_engine::{GroupShared, STORE_NOT_KNOWN};
-use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, Time};
+use longboat_raft::{GroupId, History, HostId, Membership, ReplicaId, ReplicaKind, Time};
 use longboat_rsm::lineage::MemberStores;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,8 +33,6 @@ const STRAY_ATTEMPTS: usize = 20;
 const STRAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most groups that are followed up at a time.
 const STRAYS_MAX: usize = 1024;
-/// The most children of removed replicas that are remembered.
-const UNSTARTED_CHILDREN_MAX: usize = 16 << 10;
 
 /// The history of a group that is bootstrapped with these members, and this first command if any.
 pub(super) fn first_history(members: &Membership, command: Option<&[u8]>) -> History {
@@ -118,33 +116,6 @@ impl Placement {
                 PlacementError::Busy(self.id())
             }
             error => self.failed(error),
-        }
-    }
-
-    /// Whether a member belongs on this store. A split names no store for a host that its proposer has never met. The
-    /// member then belongs with the parent's replica of the same ID, which may have skipped the split by a snapshot.
-    fn is_own(&self, (group, history): (GroupId, History), replica: ReplicaId, member: Member) -> bool {
-        let is_parent = |local: &Arc<GroupShared>| {
-            local.replica == replica && local.lineage().children().iter().any(|split| split.child == group)
-        };
-        let had_parent = || self.unstarted_children.lock().contains(&(group, replica));
-        let is_unnamed = member.store == STORE_NOT_KNOWN && history.epoch() == FIRST_EPOCH;
-        member.host == self.id()
-            && (member.store == self.host.incarnations.store()
-                || (is_unnamed && (had_parent() || self.host.registry.running().iter().any(is_parent))))
-    }
-
-    /// Notes the children that a replica has not started, before it is deleted. Blocks.
-    pub(super) fn note_unstarted_children(&self, starter: &Starter, parent: GroupId, replica: ReplicaId) {
-        let lineage = starter.readable_lineage(parent).unwrap_or_default();
-        let children = lineage.children().iter().map(|split| split.child);
-        for child in children.filter(|child| matches!(self.host.registry.find(*child), (None, None))) {
-            let mut unstarted = self.unstarted_children.lock();
-            unstarted.insert((child, replica));
-            // Most were split off before the replica joined. The lowest IDs tend to be the oldest.
-            if unstarted.len() > UNSTARTED_CHILDREN_MAX {
-                unstarted.pop_first();
-            }
         }
     }
 
@@ -251,9 +222,14 @@ impl Placement {
         if newest.is_some_and(|(id, _)| tombstones.contains(id)) {
             return op.ask(from, &Ask::Watch { group }).await;
         }
-        let member =
-            newest.filter(|(id, member)| self.is_own((group, sender.history()), **id, **member)).map(|(id, _)| *id);
-        let Some(replica) = member else { return Ok(()) };
+        let Some((&replica, &member)) = newest else { return Ok(()) };
+        let is_own = || self.is_own((group, sender.history()), replica, member);
+        if is_unnamed(sender.history(), member) && !is_own() {
+            self.note_if_inherited(group, replica, &op.ask(from, &Ask::Links { group }).await?);
+        }
+        if !is_own() {
+            return Ok(());
+        }
         // An initial member must not join before the first commit: it would wait for a snapshot, which may need its log.
         let members = &sender.membership;
         let may_have_command = members.change_id.is_zero() && sender.history() != first_history(members, None);

@@ -17,6 +17,7 @@ mod cleanup;
 mod create;
 mod delete;
 mod error;
+mod inheritance;
 mod invitation;
 mod operation;
 mod protocol;
@@ -70,8 +71,7 @@ pub struct Placement {
     strays: Mutex<BTreeMap<GroupId, HostId>>,
     /// The groups whose adopted replica has not been resumed, because only a member can tell whether it is a witness.
     of_unknown_kind: Mutex<BTreeSet<GroupId>>,
-    /// The members that belong here if they exist, because the same replica of their parent was here.
-    unstarted_children: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
+    inherited: inheritance::InheritedMembers,
     unsettled: Mutex<cleanup::Unsettled>,
     deleting: Mutex<BTreeMap<GroupId, cleanup::Deleting>>,
     /// A task repeats the unfinished deletions.
@@ -99,7 +99,7 @@ impl Placement {
             claimed: Mutex::default(),
             strays: Mutex::default(),
             of_unknown_kind: Mutex::default(),
-            unstarted_children: Mutex::default(),
+            inherited: Default::default(),
             unsettled: Mutex::default(),
             deleting: Mutex::default(),
             is_spreading: AtomicBool::new(false),

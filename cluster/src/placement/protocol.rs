@@ -50,6 +50,8 @@ pub(super) enum Ask {
     Abandon(Abandoned, IfDisplaced),
     /// The [`Remains`] of a deleted group. Releases up to 0.1.2 refuse it as malformed.
     Remains { group: GroupId },
+    /// The `Links` of a running replica, without its keys. Those releases refuse it too.
+    Links { group: GroupId },
 }
 
 /// Tells a host that a group is deleted. It never affects a replica of a later epoch.

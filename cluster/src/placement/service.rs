@@ -3,6 +3,7 @@
 use super::operation::SETTLE_WAIT;
 use super::protocol::{Ask, Inspection, Notice, Receipt, Role, View, decode, encode};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
+use crate::survey::{Links, loaded};
 use bytes::Bytes;
 use longboat_engine::calls::Request;
 use longboat_engine::group::admin::AdminRequest;
@@ -56,6 +57,10 @@ impl Placement {
             }
             Ask::Notify(notice) => self.delete_as_told(from, *notice, deadline).await.map(ok)?,
             Ask::Remains { group } => ok(self.remains(group)),
+            Ask::Links { group } => {
+                let running = loaded(&self.host, group).ok_or(PlacementError::Busy(self.id()))?;
+                ok(Links::new(&running.lineage(), None))
+            }
             Ask::Settle { group, member } => ok(self.settle(group, member).await),
             Ask::Elect { group } => ok(self.elect(group, deadline).await?),
             Ask::FirstCommand { group } => ok(self

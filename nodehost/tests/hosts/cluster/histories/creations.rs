@@ -48,8 +48,8 @@ fn a_recovery_ends_the_creation_of_a_gone_group_so_that_it_can_be_restored() {
     assert_eq!(hosts.put::<Counters>(1, G, 70), 2);
 }
 
-#[test]
-fn a_childs_member_without_a_named_store_starts_after_its_parents_replica_is_removed() {
+/// Hosts 1 and 2 have split `G` and compacted its log without meeting host 3, which is closed. Also returns its member.
+fn split_without_meeting_host_3() -> (Hosts, ReplicaId) {
     let mut hosts = start(3, &[1, 2, 3]);
     let dir = back_up(&hosts);
     for id in 1..=3 {
@@ -68,12 +68,31 @@ fn a_childs_member_without_a_named_store_starts_after_its_parents_replica_is_rem
         let options = || SnapshotOptions::default().with_compaction_overhead(0);
         until("the snapshot", || parent.request_snapshot(options(), TIMEOUT).ok()?.wait().ok());
     }
+    (hosts, *absent)
+}
+
+#[test]
+fn a_grandchilds_member_without_a_named_store_starts_although_that_of_the_child_never_has() {
+    let (mut hosts, absent) = split_without_meeting_host_3();
+    split_on(&hosts, 1, CHILD, THIRD, 60);
+    until("the removal", || hosts[1].remove_replica(CHILD, absent, None, TIMEOUT).wait().ok());
+    hosts.read::<Counters>(2, THIRD);
+    stop(&hosts, 2, THIRD);
+    hosts.open(3);
+    hosts.read::<Counters>(1, THIRD);
+    assert_eq!(hosts.put::<Counters>(1, THIRD, 70), 3);
+}
+
+#[test]
+fn a_childs_member_without_a_named_store_starts_after_its_parents_replica_is_removed() {
+    let (mut hosts, absent) = split_without_meeting_host_3();
     (1..=2).for_each(|id| stop(&hosts, id, CHILD));
     hosts.open(3);
     hosts.read::<Counters>(3, G);
-    until("the removal", || hosts[1].remove_replica(G, *absent, None, TIMEOUT).wait().ok());
+    until("the removal", || hosts[1].remove_replica(G, absent, None, TIMEOUT).wait().ok());
     wait_for("the parent's data to go", || !hosts[3].has_replica(G));
     assert!(!hosts[3].has_replica(CHILD));
     hosts.restart(1);
+    hosts.read::<Counters>(1, CHILD);
     assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 3);
 }

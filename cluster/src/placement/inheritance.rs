@@ -1,0 +1,76 @@
+//! Decides whether the member of a split's child belongs on this store.
+//!
+//! A split names no store for a host that its proposer has never met. The member then belongs with the parent's replica of
+//! the same ID. That one may have skipped the split by a snapshot, have been removed since, or never have started.
+
+use super::Placement;
+use crate::survey::{Links, recorded_store};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::{GroupShared, STORE_NOT_KNOWN, Starter};
+use longboat_raft::{GroupId, History, Member, ReplicaId};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The most members that are remembered.
+const MEMBERS_MAX: usize = 16 << 10;
+
+/// The unnamed members that belong here if they exist, although no replica of their parent runs here.
+#[derive(Default)]
+pub(super) struct InheritedMembers(Mutex<BTreeSet<(GroupId, ReplicaId)>>);
+
+impl InheritedMembers {
+    fn insert(&self, group: GroupId, replica: ReplicaId) {
+        let mut members = self.0.lock();
+        // Most were split off before their parent's replica joined. The lowest IDs tend to be the oldest.
+        if members.len() >= MEMBERS_MAX {
+            members.pop_first();
+        }
+        members.insert((group, replica));
+    }
+
+    fn contains(&self, group: GroupId, replica: ReplicaId) -> bool {
+        self.0.lock().contains(&(group, replica))
+    }
+}
+
+/// Whether a split has named no store for this member of a group.
+pub(super) fn is_unnamed(history: History, member: Member) -> bool {
+    member.store == STORE_NOT_KNOWN && history.epoch() == FIRST_EPOCH
+}
+
+impl Placement {
+    /// Whether a member belongs on this store.
+    pub(super) fn is_own(&self, (group, history): (GroupId, History), replica: ReplicaId, member: Member) -> bool {
+        let is_parent = |local: &Arc<GroupShared>| {
+            local.replica == replica && local.lineage().children().iter().any(|split| split.child == group)
+        };
+        let is_inherited =
+            || self.inherited.contains(group, replica) || self.host.registry.running().iter().any(is_parent);
+        member.host == self.id()
+            && (member.store == self.host.incarnations.store() || (is_unnamed(history, member) && is_inherited()))
+    }
+
+    /// Notes the children that a replica has not started, before it is deleted. Blocks.
+    pub(super) fn note_unstarted_children(&self, starter: &Starter, parent: GroupId, replica: ReplicaId) {
+        for split in starter.readable_lineage(parent).unwrap_or_default().children() {
+            if matches!(self.host.registry.find(split.child), (None, None)) {
+                self.inherited.insert(split.child, replica);
+            }
+        }
+    }
+
+    /// Notes a member if the same member of a further ancestor runs here, and has made the split towards it. `links` are
+    /// those of another replica of `group`.
+    pub(super) fn note_if_inherited(&self, group: GroupId, replica: ReplicaId, links: &Links) {
+        let is_inherited = links.ancestry().any(|(child, (parent, index), nonce)| {
+            let Some(local) = self.host.group(parent).filter(|local| local.replica == replica) else { return false };
+            // A named store would have been passed on, so such a member only happens to have the same ID.
+            recorded_store(&local.membership(), replica).is_none()
+                && Links::new(&local.lineage(), None).has_split(child, index, nonce)
+        });
+        if is_inherited {
+            self.inherited.insert(group, replica);
+        }
+    }
+}
