@@ -214,7 +214,9 @@ impl Survey {
         let Some(Report { rows, .. }) = self.report(host).filter(|_| is_unnamed) else { return false };
         let parent = |group: &GroupId| {
             let parent = self.listing.expected(*group)?.parent?;
-            self.listing.expected(parent)?.hosts.contains(&host).then_some(parent)
+            // A group that has just split off has yet to report its hosts.
+            let hosts = &self.listing.expected(parent)?.hosts;
+            (hosts.is_empty() || hosts.contains(&host)).then_some(parent)
         };
         // Imports can make them form a cycle.
         let mut ancestors = std::iter::successors(parent(&judged.group), parent).take(self.listing.groups.len());
