@@ -149,6 +149,12 @@ impl PeerFile {
         file.sync_data()
     }
 
+    /// Makes an existing file and its name durable.
+    pub(crate) fn sync(&self, name: &str) -> io::Result<()> {
+        self.disk.open(&self.path(name))?.sync_data()?;
+        self.disk.sync_dir(&self.dir)
+    }
+
     /// Deletes a file durably, if it exists.
     pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
         if self.disk.exists(&self.path(name))? {

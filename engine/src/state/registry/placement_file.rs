@@ -174,10 +174,12 @@ impl State {
     }
 }
 
-/// What is durable.
+/// What is in the file.
 struct Written {
     /// Zero while there is no file.
     version: u64,
+    /// False for a file that was only read: the process that wrote it may have been killed before its sync.
+    is_synced: bool,
     /// Where the next record goes and the file must end, if this process has written the file and no write has failed.
     room: Option<std::ops::Range<u64>>,
 }
@@ -204,7 +206,8 @@ impl PlacementFile {
         };
         let corrupt = || format!("{} is corrupt or has an unknown version", file.path(FILE).display());
         let records = records.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, corrupt()))?;
-        let (state, written) = (State { records, version, ..State::default() }, Written { version, room: None });
+        let (state, written) =
+            (State { records, version, ..State::default() }, Written { version, is_synced: version == 0, room: None });
         Ok(Self { file, state: Mutex::new(state), written: Mutex::new(written) })
     }
 
@@ -389,11 +392,13 @@ impl PlacementFile {
     /// Makes the changes through a [`version`](Self::version) durable, unless an earlier write has.
     pub(crate) fn flush_through(&self, wanted: u64) -> io::Result<()> {
         let mut written = self.written.lock();
-        if written.version >= wanted {
-            return Ok(());
-        }
         let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", self.file.path(FILE).display()));
-        *written = self.write(written.room.take()).map_err(with_path)?;
+        if written.version < wanted {
+            *written = self.write(written.room.take()).map_err(with_path)?;
+        } else if !written.is_synced {
+            self.file.sync(FILE).map_err(with_path)?;
+            written.is_synced = true;
+        }
         Ok(())
     }
 
@@ -409,14 +414,18 @@ impl PlacementFile {
             if end <= room.end {
                 drop(state);
                 self.file.write_at(FILE, room.start, &record)?;
-                return Ok(Written { version, room: Some(end..room.end) });
+                return Ok(Written { version, is_synced: true, room: Some(end..room.end) });
             }
         }
         let bytes = if may_append { format::encode_first_record(records) } else { format::encode(records) }?;
         drop(state);
         self.file.write(FILE, &bytes)?;
         let first = bytes.len() as u64;
-        Ok(Written { version, room: may_append.then(|| first..GROWTH_MAX * first.max(FIRST_BYTES_MIN)) })
+        Ok(Written {
+            version,
+            is_synced: true,
+            room: may_append.then(|| first..GROWTH_MAX * first.max(FIRST_BYTES_MIN)),
+        })
     }
 }
 
@@ -439,6 +448,30 @@ fn set<T: PartialEq>(map: &mut BTreeMap<GroupId, T>, group: GroupId, value: Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+    use longboat_io::sim::{SimDisk, SimDiskConfig};
+
+    #[test]
+    fn a_flush_makes_a_record_durable_that_a_killed_process_has_left_unsynced() -> io::Result<()> {
+        let managed = Managed { replica: ReplicaId(1), machine: "m".to_owned(), witness: false, deleting: None };
+        let record = |file: &PlacementFile, group| {
+            file.allow_appends();
+            file.set_replica(GroupId(group), Some(managed.clone()));
+            file.flush()
+        };
+        for seed in 0..64 {
+            let disk = SimDisk::new(seed, SimDiskConfig::default());
+            let open = || PlacementFile::open(PeerFile::new(disk.process(), "/"));
+            let file = open()?;
+            record(&file, 1)?;
+            disk.stop_after(1);
+            assert!(record(&file, 2).is_err());
+            disk.kill();
+            record(&open()?, 2)?;
+            disk.power_loss();
+            assert_eq!(open()?.groups(), [GroupId(1), GroupId(2)], "seed {seed}");
+        }
+        Ok(())
+    }
 
     #[test]
     fn merged_records_keep_the_later_epoch_and_what_either_has_ruled_out() {
