@@ -23,8 +23,7 @@ pub use longboat_transport::wire::CALL_BYTES_MAX;
 pub use request::{PendingCall, Request};
 pub use turns::Access;
 
-use crate::group::GroupShared;
-use crate::util::{NEVER, Notifier};
+use crate::util::{NEVER, Notifier, spread};
 use bytes::Bytes;
 use executor::{Executor, Job};
 use longboat_io::Clock;
@@ -245,7 +244,7 @@ impl Calls {
     }
 
     fn worker_of(&self, group: GroupId) -> usize {
-        GroupShared::worker_among(self.workers.len(), group)
+        spread(group) % self.workers.len()
     }
 
     fn signal(&self) {

@@ -33,7 +33,7 @@ use crate::group::queue::Inbox;
 use crate::group::triggers::Triggers;
 use crate::mailbox::{Command, MachineJob};
 use crate::state::HostShared;
-use crate::util::{ClientQueue, ReadyFlags, SlotRef};
+use crate::util::{ClientQueue, ReadyFlags, SlotRef, spread};
 use longboat_raft::prefetch::prefetch;
 use longboat_raft::{GroupEpoch, GroupId, History, Index, Membership, ReplicaId, Term};
 use longboat_rsm::snapshot::Compression;
@@ -101,11 +101,6 @@ pub struct GroupShared {
     triggers: Triggers,
     /// The host.
     pub host: Arc<HostShared>,
-}
-
-/// Spreads groups over workers, regardless of patterns in their IDs.
-const fn spread(group: GroupId) -> usize {
-    (group.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as usize
 }
 
 /// State allocated only while snapshots, consistency checks, cursors, splits or bounded reads need it.

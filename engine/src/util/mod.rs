@@ -24,7 +24,7 @@ pub(crate) use rate_limit::RateLimit;
 pub(crate) use ready::{ReadyFlags, SlotRef};
 pub(crate) use short_queue::ShortQueue;
 pub(crate) use wheel::TimingWheel;
-pub(crate) use worker::{Work, Worker};
+pub(crate) use worker::{Work, Worker, spread};
 
 use longboat_raft::Time;
 

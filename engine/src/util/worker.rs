@@ -1,6 +1,6 @@
 //! The worker interface that threads and the simulator drive.
 
-use longboat_raft::Time;
+use longboat_raft::{GroupId, Time};
 
 /// The result of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,4 +33,9 @@ pub trait Worker: Send {
     /// Called after an apply round on the same thread, while its memory is in the CPU cache. Anything that it does must
     /// otherwise be done by the next round, and it may only postpone deadlines.
     fn after_apply(&mut self, _now: Time) {}
+}
+
+/// Spreads groups over workers, regardless of patterns in their IDs.
+pub(crate) const fn spread(group: GroupId) -> usize {
+    (group.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as usize
 }
