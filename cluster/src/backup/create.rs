@@ -21,6 +21,7 @@ use super::{
 };
 use crate::catalog::{ClusterId, GroupRecord};
 use crate::placement::Placement;
+use crate::survey::loaded;
 use crate::{ClusterError, Node};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{GroupShared, HostShared, HostedState};
@@ -241,8 +242,7 @@ impl BackupSource {
                 _ => None,
             };
             if let Some(group) = restored {
-                let reason = format!("group {group} has been imported or restored since it began");
-                return Err(BackupError::CannotResume { dir: dir.path().to_owned(), reason });
+                return Err(restored_since(dir, group));
             }
             match read {
                 Ok(export) => drop(found.insert(name.group, export)),
@@ -262,7 +262,7 @@ impl BackupSource {
     /// An ancestor of `group` that runs here in a life from before their split, and so has taken its keys back.
     fn ancestor_without_split(&self, group: GroupId, lineage: &Lineage) -> Option<GroupId> {
         lineage.descent(group).find_map(|(split, child)| {
-            let here = self.exportable(split.parent).filter(|here| here.epoch() > FIRST_EPOCH)?;
+            let here = loaded(&self.host, split.parent).filter(|here| !here.witness && here.epoch() > FIRST_EPOCH)?;
             (!here.lineage().has_split(split, child)).then_some(split.parent)
         })
     }
@@ -585,13 +585,16 @@ impl Attempt<'_, '_> {
             self.contents.remove_covered(|group| factory(group).filter(|name| factories.merges(name)));
         }
         let mut skipped: Vec<_> = self.contents.lacking().map(|g| self.explain(survey, g)).chain(added).collect();
-        // A host's backup keeps both, and its restore takes either. That of a cluster must be restorable as a whole.
+        // A host's backup keeps two groups that exist and share keys, and its restore takes either. That of a cluster
+        // must be restorable as a whole.
         if let Some(cluster) = &self.cluster {
             let recorded_parent = |group| cluster.record(group)?.parent;
             for (group, ancestor) in self.contents.remove_overlapping(recorded_parent, |group| survey.has(group)) {
                 let reason = format!("the export of group {ancestor} predates its split, and still holds its keys");
                 skipped.push(SkippedGroup::new(group, SkipCause::Added, reason));
             }
+        } else if let Some((_, ancestor)) = self.contents.undone_splits().find(|(group, _)| !survey.has(*group)) {
+            return Err(restored_since(self.dir, ancestor));
         }
         skipped.sort_unstable_by_key(|skipped| skipped.group);
         // A skipped group explains a gap, and a host's backup has only some groups.
@@ -644,6 +647,11 @@ async fn pass(mut task: Task<'_>) -> (Task<'_>, Result<(Index, Option<String>), 
         }
     };
     (task, outcome)
+}
+
+fn restored_since(dir: &BackupDir, group: GroupId) -> BackupError {
+    let reason = format!("group {group} has been imported or restored since it began");
+    BackupError::CannotResume { dir: dir.path().to_owned(), reason }
 }
 
 fn log(dir: &BackupDir, manifest: &BackupManifest) {

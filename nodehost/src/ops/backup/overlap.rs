@@ -45,28 +45,11 @@ impl Overlap<'_> {
     /// Checks the exports against each other and the skipped groups, for a restore that replaces all else in the directory.
     /// Returns the gaps between the exported ranges.
     pub(super) fn check_exports(&self) -> Result<Vec<OwnershipFault>, BackupError> {
-        let exported = self.exports.iter().map(|(group, export)| Ok((*group, self.exported_lineage(export)?)));
-        let mut lineages = exported.collect::<Result<BTreeMap<_, _>, BackupError>>()?;
+        let mut lineages = self.exported_lineages()?;
         // The groups that a partial backup has skipped stay in the directory.
         let kept = self.manifest.skipped.iter().filter_map(|skipped| self.live(skipped.group));
         lineages.extend(kept.filter_map(|state| Some((state.group, self.lineage(state)?))));
-        let has_keys = |link: SplitParent, child| {
-            let lacks_split = lineages.get(&link.parent).is_some_and(|parent| !parent.has_split(link, child));
-            match self.exports.get(&link.parent) {
-                // Indexes say nothing if another life of the parent has made the split.
-                Some(export) => export.index < link.index || (link.nonce != 0 && lacks_split),
-                None => lacks_split && self.live(link.parent).is_some_and(|it| it.bootstrap.epoch > FIRST_EPOCH),
-            }
-        };
-        let mut splits = Vec::new();
-        for (&group, lineage) in &lineages {
-            // A replica that is kept beside a kept ancestor may only be ahead of it.
-            let is_restored = |link: &SplitParent| [link.parent, group].iter().any(|it| self.exports.contains_key(it));
-            let mut owners =
-                lineage.descent(group).filter(|(link, child)| is_restored(link) && has_keys(*link, *child));
-            let owner = owners.find(|(link, _)| !self.are_ranges([link.parent, group]));
-            splits.extend(owner.map(|(link, _)| (link.parent, group)));
-        }
+        let mut splits = self.undone_splits(&lineages);
         if splits.is_empty() {
             // The restored catalog would not know that the life of such a replica is over.
             let displaced = self.manifest.skipped.iter().filter(|skipped| skipped.is_displaced());
@@ -78,6 +61,28 @@ impl Overlap<'_> {
             return Err(BackupError::SplitSinceBackup(splits));
         }
         self.check_descriptors()
+    }
+
+    /// The pairs of an ancestor and a descendant in `lineages` that would share keys, because the ancestor lacks their split.
+    fn undone_splits(&self, lineages: &BTreeMap<GroupId, Lineage>) -> Vec<(GroupId, GroupId)> {
+        let has_keys = |link: SplitParent, child| {
+            let lacks_split = lineages.get(&link.parent).is_some_and(|parent| !parent.has_split(link, child));
+            match self.exports.get(&link.parent) {
+                // Indexes say nothing if another life of the parent has made the split.
+                Some(export) => export.index < link.index || (link.nonce != 0 && lacks_split),
+                None => lacks_split && self.live(link.parent).is_some_and(|it| it.bootstrap.epoch > FIRST_EPOCH),
+            }
+        };
+        let mut splits = Vec::new();
+        for (&group, lineage) in lineages {
+            // A replica that is kept beside a kept ancestor may only be ahead of it.
+            let is_restored = |link: &SplitParent| [link.parent, group].iter().any(|it| self.exports.contains_key(it));
+            let mut owners =
+                lineage.descent(group).filter(|(link, child)| is_restored(link) && has_keys(*link, *child));
+            let owner = owners.find(|(link, _)| !self.are_ranges([link.parent, group]));
+            splits.extend(owner.map(|(link, _)| (link.parent, group)));
+        }
+        splits
     }
 
     /// Refuses to overwrite ranges with exports that leave a gap. The keys of the gap may have been merged into them since,
@@ -167,11 +172,12 @@ impl Overlap<'_> {
     pub(super) fn check(&self, allow_unknown_groups: bool) -> Result<(), BackupError> {
         self.check_merges()?;
         let (known, catalog) = (self.manifest.known_groups(), self.placement);
-        let (mut splits, mut unknown) = (BTreeSet::new(), Vec::new());
+        let lineages = self.exported_lineages()?;
+        let (mut splits, mut unknown) = (BTreeSet::from_iter(self.undone_splits(&lineages)), Vec::new());
         // The oldest export whose group may have descendants that this directory does not name.
         let mut oldest_uncertain = None::<Index>;
         for (&group, export) in &self.exports {
-            let exported = self.exported_lineage(export)?;
+            let exported = &lineages[&group];
             let parent = exported.parent().filter(|link| self.precedes(link.parent, link.index));
             let parent = parent.filter(|link| !self.are_ranges([link.parent, group]));
             splits.extend(parent.map(|link| (link.parent, group)));
@@ -284,6 +290,10 @@ impl Overlap<'_> {
     fn export(&self, group: GroupId) -> Option<&BackupGroup> {
         let groups = &self.manifest.groups;
         groups.binary_search_by_key(&group, |export| export.group).ok().map(|at| &groups[at])
+    }
+
+    fn exported_lineages(&self) -> Result<BTreeMap<GroupId, Lineage>, BackupError> {
+        self.exports.iter().map(|(group, export)| Ok((*group, self.exported_lineage(export)?))).collect()
     }
 
     fn exported_lineage(&self, export: &BackupGroup) -> Result<Lineage, BackupError> {

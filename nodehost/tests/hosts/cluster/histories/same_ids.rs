@@ -205,9 +205,17 @@ fn a_hosts_backup_of_a_child_is_not_resumed_after_its_parent_has_taken_the_keys_
     let attempt = || hosts[1].backup(&dir, BackupOptions::default(), proceed);
     assert!(!attempt().unwrap().manifest.is_complete());
     [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
-    restore(&hosts, 1, &whole, &[G]).unwrap();
-    let refusal = attempt().unwrap_err();
-    assert!(matches!(refusal, BackupError::CannotResume { .. }), "{refusal}");
+    // The parent returns during the next attempt, and has returned before the last.
+    let mut restored = None;
+    let during = hosts[1].backup(&dir, BackupOptions::default(), |progress| {
+        if progress.groups_done == progress.groups_total {
+            restored.get_or_insert_with(|| restore(&hosts, 1, &whole, &[G]).unwrap());
+        }
+        proceed(progress)
+    });
+    for refusal in [during, attempt()] {
+        assert!(matches!(refusal, Err(BackupError::CannotResume { .. })), "{refusal:?}");
+    }
 }
 
 #[test]
