@@ -1,7 +1,7 @@
-//! `Call`: the result of a task that runs on the host's poller.
+//! `Call`: the result of a task that runs on the host's threads.
 
 use crate::error::{Error, ErrorKind, Result};
-use longboat::{Pending, RequestError};
+use longboat::{GroupId, Pending, RequestError};
 use longboat_cluster::Node;
 use longboat_engine::Reply;
 use longboat_engine::util::NEVER;
@@ -26,9 +26,19 @@ pub(crate) enum Access {
 }
 
 impl<T: Send + 'static> Call<T> {
-    pub(crate) fn spawn(node: &Node, access: Access, task: impl Future<Output = Result<T>> + Send + 'static) -> Self {
+    /// Runs `task` on the step worker of `group`, or else on the poller.
+    pub(crate) fn spawn(
+        node: &Node,
+        group: Option<GroupId>,
+        access: Access,
+        task: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Self {
         let (result, mut reply) = Reply::new(NEVER);
-        node.spawn(async move { reply.resolve(Ok(task.await)) });
+        let task = async move { reply.resolve(Ok(task.await)) };
+        match group {
+            Some(group) => node.host().calls.spawn_for(group, task),
+            None => node.spawn(task),
+        }
         Self { result, access }
     }
 

@@ -23,7 +23,7 @@ impl<M: RangeMachine> Ranges<M> {
             checked?;
             let deadline = &mut this.deadline();
             while !this.divide_at(&key, deadline).await?.descriptor.is_fixed {
-                match this.propose(&key, Operation::FixStart(key.clone()), deadline).await {
+                match this.propose(&Target::Key(key.clone()), Operation::FixStart(key.clone()), deadline).await {
                     // A merge has removed the boundary.
                     Err(error) if error.kind == ErrorKind::CrossesRanges => {}
                     fixed => return fixed.map(drop).map_err(|error| error.after_effects(true)),
@@ -38,7 +38,10 @@ impl<M: RangeMachine> Ranges<M> {
         let (key, this) = (key.into(), self.clone());
         self.call(Access::Write, async move {
             check_inner(&key)?;
-            match this.propose(&key, Operation::ReleaseStart(key.clone()), &mut this.deadline()).await {
+            match this
+                .propose(&Target::Key(key.clone()), Operation::ReleaseStart(key.clone()), &mut this.deadline())
+                .await
+            {
                 Err(error) if error.kind == ErrorKind::CrossesRanges => Ok(()),
                 released => released.map(drop),
             }

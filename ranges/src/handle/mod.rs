@@ -78,8 +78,10 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Answers a query in the range that has its span.
     pub fn read(&self, query: M::Query) -> Call<M::Answer> {
-        let (span, this) = (M::query_span(&query), self.clone());
-        self.call(Access::Read, async move { this.lookup(&span, try_encode(&query)?).await })
+        let (target, this) = (Target::of(&M::query_span(&query), false), self.clone());
+        let group = self.router.cached_group(&target);
+        let task = async move { this.lookup(&target, try_encode(&query)?).await };
+        Call::spawn(&self.router.node, group, Access::Read, task)
     }
 
     /// Applies one command in each range of `span`, in ascending order. `command` gets the part that is in that range, and
@@ -102,8 +104,8 @@ impl<M: RangeMachine> Ranges<M> {
     ) -> Call<Vec<M::Answer>> {
         let read = move |this: Self, part: Span| {
             let query = query(part.clone());
-            let span = check_within(M::query_span(&query), &part);
-            async move { this.lookup(&span?, try_encode(&query)?).await }
+            let target = target_within(&M::query_span(&query), &part);
+            async move { this.lookup(&target?, try_encode(&query)?).await }
         };
         self.call(Access::Read, self.clone().across(span.into(), Access::Read, read))
     }
@@ -114,8 +116,10 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     pub(crate) fn write_then<T: Send + 'static>(&self, command: M::Command, finish: fn(M::Output) -> T) -> Call<T> {
-        let (span, this) = (M::command_span(&command), self.clone());
-        self.call(Access::Write, async move { this.apply(&span, command).await.map(finish) })
+        let (target, this) = (Target::of(&M::command_span(&command), false), self.clone());
+        let group = self.router.cached_group(&target);
+        let task = async move { this.apply(&target, command).await.map(finish) };
+        Call::spawn(&self.router.node, group, Access::Write, task)
     }
 
     pub(crate) fn write_across_then<T: Send + 'static>(
@@ -126,8 +130,8 @@ impl<M: RangeMachine> Ranges<M> {
     ) -> Call<T> {
         let write = move |this: Self, part: Span| {
             let command = command(part.clone());
-            let span = check_within(M::command_span(&command), &part);
-            async move { this.apply(&span?, command).await }
+            let target = target_within(&M::command_span(&command), &part);
+            async move { this.apply(&target?, command).await }
         };
         let outputs = self.clone().across(span, Access::Write, write);
         self.call(Access::Write, async move { outputs.await.map(finish) })
@@ -154,31 +158,32 @@ impl<M: RangeMachine> Ranges<M> {
         access: Access,
         task: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Call<T> {
-        Call::spawn(&self.router.node, access, task)
+        Call::spawn(&self.router.node, None, access, task)
     }
 
     pub(crate) fn deadline(&self) -> Deadline<'_> {
         Deadline::after(&self.router.node, self.timeout)
     }
 
-    async fn apply(&self, span: &Span, command: M::Command) -> Result<M::Output> {
+    async fn apply(&self, target: &Target, command: M::Command) -> Result<M::Output> {
         // The engine checks versions only while an upgrade is not finalized.
         if M::command_version(&command) > M::VERSION {
             let detail = format!("the command's version is above the machine's, {}; raise VERSION", M::VERSION);
             return Err(Error::new(ErrorKind::Invalid, detail));
         }
-        let output = self.propose(span.start(), Operation::Write(command), &mut self.deadline()).await?;
+        let output = self.propose(target, Operation::Write(command), &mut self.deadline()).await?;
         decode_output(&output).map_err(|error| error.after_effects(true))
     }
 
     async fn propose(
         &self,
-        key: &[u8],
+        target: &Target,
         operation: Operation<M::Command>,
         deadline: &mut Deadline<'_>,
     ) -> Result<Vec<u8>> {
         let entry = Entry::new(&operation)?;
         let frees_space = matches!(&operation, Operation::Write(command) if M::frees_space(command));
+        drop(operation);
         let attempt = move |group, timeout| {
             let pending = if frees_space && self.router.may_lack_space(group) {
                 self.client.propose_deletion(group, &entry, timeout)
@@ -193,7 +198,7 @@ impl<M: RangeMachine> Ranges<M> {
                 result
             }
         };
-        Ok(self.router.send(&Target::Key(key.to_vec()), Access::Write, deadline, attempt).await?.1)
+        Ok(self.router.send(target, Access::Write, deadline, attempt).await?.1)
     }
 
     /// Finds out, for later attempts, whether the group's host is below its disk reserve.
@@ -207,9 +212,8 @@ impl<M: RangeMachine> Ranges<M> {
         });
     }
 
-    async fn lookup(&self, span: &Span, query: Vec<u8>) -> Result<M::Answer> {
-        let (target, query) = (Target::of(span, false), Query::Lookup(Blob(query)));
-        Ok(self.ask(&target, query, self.staleness_max, &mut self.deadline()).await?.1)
+    async fn lookup(&self, target: &Target, query: Vec<u8>) -> Result<M::Answer> {
+        Ok(self.ask(target, Query::Lookup(Blob(query)), self.staleness_max, &mut self.deadline()).await?.1)
     }
 
     /// Returns the group that has answered, and its answer.
@@ -254,9 +258,9 @@ impl<M: RangeMachine> Ranges<M> {
     }
 }
 
-fn check_within(span: Span, part: &Span) -> Result<Span> {
-    if part.contains(span.start()) && part.covers(&span) {
-        return Ok(span);
+fn target_within(span: &Span, part: &Span) -> Result<Target> {
+    if part.contains(span.start()) && part.covers(span) {
+        return Ok(Target::of(span, false));
     }
     Err(Error::new(ErrorKind::OutsideSpan, format_args!("the request for the part {part} has the span {span}")))
 }

@@ -144,7 +144,7 @@ impl<'a> Rows<'a> {
         self.check_key(&key)?;
         self.written += key.len() + value.as_ref().map_or(0, Vec::len) + WRITE_BYTES;
         self.check_size("what the command writes", self.written, WRITTEN_BYTES_MAX)?;
-        self.writes.insert(key, value);
+        self.writes.insert(key.into(), value);
         Ok(())
     }
 

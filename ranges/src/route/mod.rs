@@ -83,6 +83,10 @@ impl<'a> Deadline<'a> {
         if error.kind != ErrorKind::Timeout {
             return Err(error);
         }
+        // `close` waits for the requests on step workers.
+        if self.node.host().lifecycle.is_closing() {
+            return Err(Error::closed().after_effects(error.may_have_applied));
+        }
         let error = match self.reason.take() {
             Some(reason) => reason.after_effects(error.may_have_applied),
             None => error,
@@ -124,11 +128,11 @@ impl Router {
         check_length(target)?;
         let mut refuted = Vec::new();
         loop {
-            let cached = self.cache.read().find(target).map(|route| route.group);
-            let cached = cached.filter(|group| access != Access::Write || !self.has_retired(*group));
+            let cached = self.cached_group(target).filter(|group| access != Access::Write || !self.has_retired(*group));
             let group = match cached.filter(|group| !refuted.contains(group)) {
                 Some(group) => group,
-                None => self.search(target, &mut refuted, deadline).await?.group,
+                // The rare steps are boxed, because every request copies this future several times.
+                None => Box::pin(self.search(target, &mut refuted, deadline)).await?.group,
             };
             // Once a write may have been applied it cannot go elsewhere, so it gets all the time.
             let timeout = if access == Access::Write { deadline.remaining() } else { deadline.attempt_timeout() };
@@ -140,7 +144,7 @@ impl Router {
                     refuted.push(group);
                 }
                 Ok(Reply::Paused) => {
-                    self.wait_for_paused(target, group, deadline).await?;
+                    Box::pin(self.wait_for_paused(target, group, deadline)).await?;
                     refuted.clear();
                 }
                 Err(error) if matches!(error.kind, ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup) => {
@@ -152,11 +156,16 @@ impl Router {
                     if error.kind == ClientErrorKind::Timeout {
                         deadline.extend_attempts();
                     }
-                    deadline.retry(Error { kind: ErrorKind::Timeout, ..Error::of_client(error) }).await?;
+                    Box::pin(deadline.retry(Error { kind: ErrorKind::Timeout, ..Error::of_client(error) })).await?;
                 }
                 Err(error) => return Err(Error::of_client(error)),
             }
         }
+    }
+
+    /// The group that last had `target`, if that is known.
+    pub(crate) fn cached_group(&self, target: &Target) -> Option<GroupId> {
+        self.cache.read().find(target).map(|route| route.group)
     }
 
     /// Pauses, and then learns whether another group has taken over from a frozen or checking one. A silent host delays that

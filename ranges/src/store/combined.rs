@@ -7,18 +7,19 @@
 use super::{Mutation, Order, ReadStore, Row, RowIter, Store};
 use crate::span::Span;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// The most that is held: about a thousand small commands. More would delay the command that has to write them.
-const HELD_BYTES_MAX: usize = 256 << 10;
+/// The most that is held: about four thousand small commands. More would delay the command that has to write them.
+const HELD_BYTES_MAX: usize = 1 << 20;
 /// What a mutation counts besides its key and value.
 const MUTATION_BYTES: usize = 32;
 
-/// Rows that hide stored ones. `None` is a deletion.
-pub(crate) type Writes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+/// Rows that hide stored ones. `None` is a deletion. Short keys are inline, so that a search stays in the tree's nodes.
+pub(crate) type Writes = BTreeMap<SmallVec<[u8; 32]>, Option<Vec<u8>>>;
 
 pub(crate) struct Combined<S: Store> {
     store: Arc<S>,
@@ -41,11 +42,7 @@ impl<S: Store> Combined<S> {
     fn write_held(&self, held_bytes: &mut usize) -> io::Result<()> {
         let held = Arc::clone(&self.held.lock());
         if !held.is_empty() {
-            let batch = held.iter().map(|(key, value)| match value {
-                Some(value) => Mutation::Put(key.clone(), value.clone()),
-                None => Mutation::Delete(key.clone()),
-            });
-            self.store.write(batch.collect())?;
+            self.store.write_sorted(&held)?;
             (*self.held.lock(), *held_bytes) = Default::default();
         }
         Ok(())
@@ -85,8 +82,8 @@ impl<S: Store> Store for Combined<S> {
         }
         *held_bytes += bytes;
         Arc::make_mut(&mut self.held.lock()).extend(batch.into_iter().map(|mutation| match mutation {
-            Mutation::Put(key, value) => (key, Some(value)),
-            Mutation::Delete(key) => (key, None),
+            Mutation::Put(key, value) => (SmallVec::from_slice(&key), Some(value)),
+            Mutation::Delete(key) => (SmallVec::from_slice(&key), None),
             Mutation::DeleteSpan(_) => unreachable!("such a batch is not held"),
         }));
         Ok(())
@@ -154,7 +151,7 @@ pub(crate) fn overlay<'a>(
             let mut written = writes.range::<[u8], _>(rest.bounds());
             let written = if is_descending { written.next_back() } else { written.next() };
             let Some((key, value)) = written else { return stored.next() };
-            let precedes = |(other, _): &Row| if is_descending { other > key } else { other < key };
+            let precedes = |(other, _): &Row| if is_descending { other[..] > key[..] } else { other[..] < key[..] };
             if let Some(row) = stored.next_if(|row| row.as_ref().map_or(true, precedes)) {
                 // An error is the last item.
                 if row.is_err() {
@@ -162,10 +159,10 @@ pub(crate) fn overlay<'a>(
                 }
                 return Some(row);
             }
-            stored.next_if(|row| row.as_ref().is_ok_and(|(other, _)| other == key));
+            stored.next_if(|row| row.as_ref().is_ok_and(|(other, _)| other[..] == key[..]));
             rest = if is_descending { rest.before(key) } else { rest.after(key) };
             if let Some(value) = value {
-                return Some(Ok((key.clone(), value.clone())));
+                return Some(Ok((key.to_vec(), value.clone())));
             }
         }
     }))

@@ -77,6 +77,15 @@ pub(crate) trait Store: ReadStore + Sync {
     /// Applies the mutations atomically, in order.
     fn write(&self, batch: Vec<Mutation>) -> io::Result<()>;
 
+    /// Like [`Store::write`], for rows that the caller keeps.
+    fn write_sorted(&self, rows: &Writes) -> io::Result<()> {
+        let batch = rows.iter().map(|(key, value)| match value {
+            Some(value) => Mutation::Put(key.to_vec(), value.clone()),
+            None => Mutation::Delete(key.to_vec()),
+        });
+        self.write(batch.collect())
+    }
+
     /// Adds many ascending rows whose keys were never used. A crash may keep them although it loses earlier batches.
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
         self.write(rows.into_iter().map(|(key, value)| Mutation::Put(key, value)).collect())

@@ -2,7 +2,7 @@
 
 use super::combined::Combined;
 use super::damage;
-use super::{Freed, Mutation, Order, ReadStore, Row, RowIter, Store};
+use super::{Freed, Mutation, Order, ReadStore, Row, RowIter, Store, Writes};
 use crate::span::Span;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DBWithThreadMode, FlushOptions, IngestExternalFileOptions};
 use rocksdb::{IteratorMode, Options, PerfContext, PerfMetric, ReadOptions, SingleThreaded};
@@ -169,6 +169,17 @@ impl Store for Rocks {
             }
         }
         Ok(())
+    }
+
+    fn write_sorted(&self, rows: &Writes) -> io::Result<()> {
+        let mut batch = WriteBatch::default();
+        for (key, value) in rows {
+            match value {
+                Some(value) => batch.put(key, value),
+                None => batch.delete(key),
+            }
+        }
+        self.db.write(batch).map_err(|error| self.failed(error))
     }
 
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
