@@ -41,7 +41,7 @@ type Table = BTreeMap<String, Recorded>;
 
 /// Asks for the version of each of a host's factories, and the finalized one.
 #[derive(Serialize, Deserialize)]
-struct ListVersions;
+pub(crate) struct ListVersions;
 
 impl Method for ListVersions {
     const ID: u8 = 162;

@@ -1,7 +1,7 @@
 //! `RangeStore`: the settings of a host's ranges, and what they add to its opening.
 
 use crate::handle::{Ranges, first_group};
-use crate::machine::message::{Entry, Operation};
+use crate::machine::message::Entry;
 use crate::machine::{Limits, MERGE_BYTES_MAX, RangeMachine, Replica, Space, check_name, factory_name};
 use crate::split::Splitter;
 use crate::store::memory::MemoryStore;
@@ -286,11 +286,8 @@ pub(crate) fn factory<M: RangeMachine>(name: &str, slot: Slot) -> Factory {
     let space =
         move || slot.get().cloned().ok_or_else(|| MachineError::user("the store of the ranges is not open yet"));
     let to_delete = space.clone();
-    let version = |entry: &Entry<M>| {
-        if let Operation::Write(command) = &entry.operation { M::command_version(command) } else { 1 }
-    };
     let factory = Factory::new(name, move |group, _| Ok(OnDisk(Replica::<M>::new(space()?, group))));
-    factory.version(M::VERSION, version).on_delete(move |group, _| {
+    factory.version(M::VERSION, Entry::<M>::version).on_delete(move |group, _| {
         let space = to_delete()?;
         space.storage.replace(group, None)?;
         space.resized.add(group);

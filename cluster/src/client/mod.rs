@@ -15,6 +15,7 @@ mod route;
 mod route_cache;
 mod router;
 mod server;
+mod versions;
 
 pub(crate) use epochs::announce_checked;
 
@@ -162,6 +163,17 @@ impl<S: RemoteMachine> Client<S> {
         Self { uses_sessions: false, ..self.clone() }
     }
 
+    /// Gives a host that lacks the groups' `factory` the arguments of its `Factory::version`. The host's clients of this
+    /// type then refuse the commands that are not finalized. Only the first call has an effect.
+    pub fn declare_version(
+        &self,
+        factory: &str,
+        version: u32,
+        needs: impl Fn(&S::Command) -> u32 + Send + Sync + 'static,
+    ) {
+        self.router.versions.declare(factory, version, needs);
+    }
+
     /// Has a command in a session time out after `limit` already, if no attempt can have been applied. Its caller
     /// can then try another group. This holds for all clients of this name on the host, and only the first call counts.
     #[doc(hidden)]
@@ -263,7 +275,7 @@ impl Clients {
             None => {
                 self.server.add(name, MachineType::of::<S, Started>());
                 let (server, placement) = (Arc::clone(&self.server), Weak::clone(&self.placement));
-                let router = Arc::new(Router::new(name, server, self.rpc.clone(), placement));
+                let router = Arc::new(Router::new(name, id, server, self.rpc.clone(), placement));
                 routers.push((id, Arc::clone(&router)));
                 router
             }

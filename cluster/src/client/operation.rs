@@ -161,7 +161,7 @@ impl Operation {
         if self.may_have_applied && self.request.condition == Some(Condition::UnlessRetired) {
             self.request.condition = None;
         }
-        let mut has_searched = false;
+        let (mut has_searched, mut confirmed_by) = (false, None);
         loop {
             if self.path.host().lifecycle.is_closing() {
                 return Err(Failure::closed());
@@ -189,6 +189,13 @@ impl Operation {
                 failure.at(target);
                 failure
             })?;
+            if confirmed_by != Some(target)
+                && let Some(needs) = self.path.unconfirmed(target, &self.request)
+            {
+                Box::pin(self.path.confirm(target, needs, timeout)).await?;
+                confirmed_by = Some(target);
+                continue;
+            }
             if self.in_session && self.lease.is_none() {
                 self.lease = self.path.lease(target, timeout).await?;
                 if self.lease.is_none() {

@@ -4,6 +4,7 @@ use super::message::{Action, Cause, Failure, Reply, Request};
 use super::route::{HeldLease, Losses, Route, SharedRoute};
 use super::route_cache::RouteCache;
 use super::server::{Server, decode, leader_host};
+use super::versions::{CommandVersions, Needs};
 use crate::locate::{IsDeleted, Located, OUTSIDE_CLUSTER, locate};
 use crate::placement::Placement;
 use crate::rpc::Rpc;
@@ -13,6 +14,7 @@ use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, History, HostId, SessionId, Time};
 use longboat_rsm::Pending;
 use parking_lot::MutexGuard;
+use std::any::TypeId;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
@@ -32,6 +34,7 @@ pub(super) struct Router {
     routes: RouteCache,
     /// See [`Client::limit_unapplied_retries`](super::Client::limit_unapplied_retries).
     pub(super) patience: OnceLock<Duration>,
+    pub(super) versions: CommandVersions,
 }
 
 /// The way to one group.
@@ -43,7 +46,13 @@ pub(super) struct Path {
 }
 
 impl Router {
-    pub(super) fn new(name: &str, server: Arc<Server>, rpc: Rpc, placement: Weak<Placement>) -> Self {
+    pub(super) fn new(
+        name: &str,
+        machine_type: TypeId,
+        server: Arc<Server>,
+        rpc: Rpc,
+        placement: Weak<Placement>,
+    ) -> Self {
         Self {
             name: name.to_owned(),
             routes: RouteCache::new(server.host.mailboxes.all_step().len()),
@@ -51,6 +60,7 @@ impl Router {
             rpc,
             placement,
             patience: OnceLock::new(),
+            versions: CommandVersions::of_type(machine_type),
         }
     }
 
@@ -148,6 +158,22 @@ impl Path {
             });
         }
         self.within(outcome, timeout, "searching for the group").await.map(|()| None)
+    }
+
+    /// What `target` must confirm before it gets `request`. This host's own replica checks for itself.
+    pub(super) fn unconfirmed(&self, target: HostId, request: &Request) -> Option<Needs> {
+        let host = Some(self.host()).filter(|host| host.config.host != target)?;
+        self.router.versions.unconfirmed(&host.factories, request)
+    }
+
+    pub(super) async fn confirm(&self, target: HostId, needs: Needs, timeout: Duration) -> Result<(), Failure> {
+        needs.confirm(&self.router.rpc, target, timeout).await.map_err(|mut failure| {
+            if failure.cause.blames_host() {
+                self.route.lock().failed(target, self.now());
+            }
+            failure.at(target);
+            failure
+        })
     }
 
     /// Leases a sequence number. If none is free, registers a session at `target` and returns `None`.

@@ -134,6 +134,10 @@ impl MachineFactory for Registered {
         self.0.merges
     }
 
+    fn builds(&self, machine_type: TypeId) -> bool {
+        self.0.machine_type == machine_type
+    }
+
     fn version(&self) -> u32 {
         self.0.version.as_ref().map_or(FIRST_VERSION, |version| version.latest)
     }

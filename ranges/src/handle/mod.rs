@@ -51,9 +51,10 @@ impl<M: RangeMachine> Ranges<M> {
         let router = Arc::new(Router::new(Arc::clone(node), name, factory_name::<M>(name)));
         let client = check_name(name).and_then(|()| node.clients().client_with_alias(&router.factory));
         let invalid = |limit| Error::new(ErrorKind::Invalid, format_args!("the key space's name {name:?} {limit}"));
-        let client: Client<_> = client.map_err(invalid)?;
+        let client: Client<OnDisk<Replica<M>>> = client.map_err(invalid)?;
         // A group that takes no command may have given its keys away.
         client.limit_unapplied_retries(ATTEMPT_TIMEOUT);
+        client.declare_version(&router.factory, M::VERSION, Entry::<M>::version);
         Ok(Self { router, client, timeout: DEFAULT_TIMEOUT, staleness_max: None })
     }
 

@@ -36,6 +36,11 @@ impl<M: RangeMachine> Entry<M> {
         let bytes = Bytes::from(try_encode(operation)?);
         Ok(Self { operation: decode(&bytes)?, bytes })
     }
+
+    /// The version of the machine that it needs.
+    pub(crate) fn version(&self) -> u32 {
+        if let Operation::Write(command) = &self.operation { M::command_version(command) } else { 1 }
+    }
 }
 
 impl<M: RangeMachine<Command: std::fmt::Debug>> std::fmt::Debug for Entry<M> {

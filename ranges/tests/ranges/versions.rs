@@ -1,10 +1,10 @@
 //! Commands that only a later version of a machine has, during a rolling upgrade.
 
 use crate::support::*;
-use longboat::{ClusterError, HostId, OpenError};
+use longboat::{ClusterError, Factory, GroupId, HostId, OpenError};
 use longboat_ranges::{Abort, RangeMachine, RangeStore, Ranges, Rows, Span};
 use std::time::Duration;
-use testkit::{Hosts, TIMEOUT, assert_has, until, wait_for};
+use testkit::{Hosts, Sum, TIMEOUT, assert_has, until, wait_for};
 
 /// A command is the number of the version that has introduced it. An older build panics at it.
 struct Versioned<const VERSION: u32>;
@@ -84,6 +84,39 @@ fn a_new_command_waits_until_every_host_has_it_and_then_excludes_old_builds() {
     wait_for("the old build to fail", || hosts[old].info().failed.is_some());
     hosts.abort(old);
     assert!(matches!(hosts.try_open_with(old, |_| {}), Err(OpenError::OlderFactory(_))));
+}
+
+#[test]
+fn a_host_without_a_replica_sends_no_new_command_to_an_old_build() {
+    let mut hosts = start(2, |_| build::<1>());
+    create::<Versioned<1>>(&hosts, "app", 1);
+    for store in [build::<2>(), store()] {
+        hosts.close(2);
+        hosts.open_with(2, |setup| install(setup, store));
+        let new = handle::<Versioned<2>>(&hosts[2], "app");
+        let refusal = new.write(2).wait().unwrap_err();
+        assert!(!refusal.may_have_applied && refusal.detail.contains("finalize"), "{refusal}");
+        new.write(1).wait().unwrap();
+    }
+    upgrade(&mut hosts, 1);
+    until("the finalization", || hosts[1].cluster().finalize_factories(TIMEOUT).wait().ok());
+    handle::<Versioned<2>>(&hosts[2], "app").write(2).wait().unwrap();
+}
+
+#[test]
+fn a_client_learns_the_versions_of_its_commands_from_its_hosts_factory() {
+    let factory = |version: u32| {
+        let needs = move |amount: &u64| version.min(*amount as u32);
+        Factory::new("sums", |_, _| Ok(Sum::default())).version(version, needs)
+    };
+    // Each host's version is its ID.
+    let hosts = Hosts::in_memory(2, move |setup| setup.factories.push(factory(setup.config.host_id.0 as u32)));
+    hosts.connected();
+    let [_, client] = [1, 2].map(|id| hosts[id].client::<Sum>("sum").unwrap());
+    hosts.create(GroupId(1), "sums", &[1]).unwrap();
+    let refusal = client.propose(GroupId(1), &2, TIMEOUT).wait().unwrap_err();
+    assert!(!refusal.may_have_applied && refusal.detail.contains("finalize"), "{refusal}");
+    assert_eq!(client.propose(GroupId(1), &1, TIMEOUT).wait(), Ok(1));
 }
 
 #[test]

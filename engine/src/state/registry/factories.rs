@@ -35,6 +35,11 @@ pub trait MachineFactory: Send + Sync {
         false
     }
 
+    /// Whether it builds state machines of this type. Only a factory with versions must know.
+    fn builds(&self, _machine_type: TypeId) -> bool {
+        false
+    }
+
     /// The latest version whose commands it knows.
     fn version(&self) -> u32 {
         FIRST_VERSION
@@ -123,6 +128,22 @@ impl Factories {
         self.finalized.read().get(machine).copied().unwrap_or(FIRST_VERSION)
     }
 
+    /// Whether this host knows that the commands of `machine` are accepted through `version`.
+    pub fn is_finalized(&self, machine: &str, version: u32) -> bool {
+        version <= FIRST_VERSION || version <= self.finalized_version(machine)
+    }
+
+    /// The factories of a state machine type by which an encoded command is not finalized, and the versions that it needs.
+    pub fn unfinalized_needs(&self, machine_type: TypeId, payload: &[u8]) -> Vec<(String, u32)> {
+        if !self.has_unfinalized() {
+            return Vec::new();
+        }
+        let all = self.all();
+        let needs = all.iter().filter(|it| it.builds(machine_type)).map(|it| (it.name(), it.command_version(payload)));
+        let unfinalized = needs.filter(|(name, needed)| !self.is_finalized(name, *needed));
+        unfinalized.map(|(name, needed)| (name.to_owned(), needed)).collect()
+    }
+
     /// Accepts the commands of `machine` through `version` from now on.
     pub fn finalize_version(&self, machine: &str, version: u32) {
         let mut finalized = self.finalized.write();
@@ -143,7 +164,7 @@ impl Factories {
     /// [`RequestError::NotFinalized`] if it needs a version that is not finalized.
     pub fn check_version(&self, machine: &str, payload: &[u8]) -> Result<(), RequestError> {
         match self.find(machine).map(|factory| factory.command_version(payload)) {
-            Some(needed) if needed > self.finalized_version(machine) => {
+            Some(needed) if !self.is_finalized(machine, needed) => {
                 Err(RequestError::NotFinalized { waiting_for: None })
             }
             _ => Ok(()),
