@@ -113,6 +113,11 @@ impl Error {
 
     pub(crate) fn of_stream(error: StreamError) -> Self {
         let kind = match error {
+            StreamError::Gap(longboat::Gap { group, resume: Some(_), .. }) => {
+                let cause = "an earlier consumer has acknowledged them, or the watch was removed and created again";
+                let remedy = "it continues, so scan the span only in the second case";
+                return Self::new(ErrorKind::Gap, format_args!("group {group} has skipped changes: {cause}; {remedy}"));
+            }
             StreamError::Gap(longboat::Gap { group, .. }) | StreamError::UnknownCursor { group, .. } => {
                 let remedy = "call unwatch, watch and scan to start over";
                 return Self::new(ErrorKind::Gap, format_args!("group {group} lacks some of its changes; {remedy}"));

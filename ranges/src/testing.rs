@@ -9,10 +9,12 @@ use crate::machine::{Limits, RangeMachine, Replica, Space, factory_name};
 use crate::store::logged::LoggedStore;
 use crate::store::pairing::Pairing;
 use crate::store::{Storage, Store};
+use crate::{Abort, Rows, Span};
 use longboat::testing::{self, Cluster, ClusterError, Random, Simulation};
 use longboat::{Machine, OnDisk, Postcard, StoreId};
 use std::fmt::Debug;
 use std::io;
+use std::marker::PhantomData;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -23,7 +25,7 @@ pub use crate::merge::manual::{ManualMerge, MergeStep};
 const SPACE: &str = "simulated";
 
 /// Returns a simulation of `M`, through crashes, power losses, partitions, snapshots and splits. It finds a machine that
-/// is not deterministic, that panics, or whose commands never change a row.
+/// is not deterministic, that panics, that leaves its span, or whose commands never change a row.
 ///
 /// Ranges split at the keys of generated commands, so draw those from a small set.
 ///
@@ -52,14 +54,14 @@ pub fn simulation<M: RangeMachine<Command: Debug>>(
             Limits { split_bytes: u32::MAX.into(), log_bytes: u64::MAX, merge_bytes: 0, merge_delay: Duration::ZERO };
         let name = factory_name::<M>(SPACE);
         let space = Arc::new(Space::new(SPACE, &name, limits, storage, Weak::new()));
-        Ok(factory::<M>(&name, Arc::new(OnceLock::from(space))))
+        Ok(factory::<Strict<M>>(&name, Arc::new(OnceLock::from(space))))
     };
     let (command, entry) = (Rc::new(command), |operation| Entry::new(&operation).expect("a generated command"));
     let boundary = {
         let command = Rc::clone(&command);
         move |random: &mut Random| M::partition(M::command_span(&command(random)).start()).to_vec()
     };
-    Simulation::<OnDisk<Replica<M>>>::with_factory(
+    Simulation::<OnDisk<Replica<Strict<M>>>>::with_factory(
         build,
         move |random| entry(Operation::Write(command(random))),
         move |random| Postcard(Query::Lookup(Blob(try_encode(&query(random)).expect("a generated query")))),
@@ -80,4 +82,39 @@ pub fn cluster(hosts: u64, store: RangeStore) -> Result<Cluster<impl Machine>, C
 fn open(disk: &testing::Storage) -> impl Fn() -> io::Result<LoggedStore> + Send + Sync + use<> {
     let (files, dir) = (disk.file_system(), disk.simulated_dir());
     move || LoggedStore::open(&*files, dir)
+}
+
+/// `M`, but a request that leaves its span fails the run, and not merely itself.
+struct Strict<M>(PhantomData<M>);
+
+impl<M: RangeMachine> RangeMachine for Strict<M> {
+    type Command = M::Command;
+    type Output = M::Output;
+    type Query = M::Query;
+    type Answer = M::Answer;
+    const NAME: &str = M::NAME;
+
+    fn command_span(command: &M::Command) -> Span {
+        M::command_span(command)
+    }
+
+    fn query_span(query: &M::Query) -> Span {
+        M::query_span(query)
+    }
+
+    fn apply(rows: &mut Rows<'_>, command: M::Command) -> Result<M::Output, Abort> {
+        let output = M::apply(rows, command);
+        rows.assert_within_span();
+        output
+    }
+
+    fn lookup(rows: &Rows<'_>, query: M::Query) -> Result<M::Answer, Abort> {
+        let answer = M::lookup(rows, query);
+        rows.assert_within_span();
+        answer
+    }
+
+    fn partition(key: &[u8]) -> &[u8] {
+        M::partition(key)
+    }
 }

@@ -34,7 +34,8 @@ impl<M: RangeMachine> Ranges<M> {
         self.call(Access::Write, async move {
             let deadline = &mut this.deadline();
             while let Err(error) = this.try_create(&hosts, deadline).await {
-                deadline.retry(error.after_effects(true)).await?;
+                let has_effects = error.kind != ErrorKind::Invalid;
+                deadline.retry(error.after_effects(has_effects)).await?;
             }
             Ok(())
         })
@@ -69,6 +70,10 @@ impl<M: RangeMachine> Ranges<M> {
         let first = first.first_command::<OnDisk<Replica<M>>>(&Entry::new(&Operation::Create)?);
         match router.node.placement().create_group(first, deadline.remaining()).await {
             Ok(_) | Err(PlacementError::GroupExists { .. }) => self.describe_until(&[], deadline).await.map(drop),
+            Err(PlacementError::NoFactory { host, .. }) => {
+                let (space, remedy) = (&router.space, "check its name and machine in `RangeStore::space`");
+                Err(Error::new(ErrorKind::Failed, format_args!("host {host} lacks the key space {space:?}; {remedy}")))
+            }
             Err(error) => Err(Error::of_placement(error)),
         }
     }

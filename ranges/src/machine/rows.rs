@@ -102,7 +102,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Iterates over the rows of `span` in ascending order.
+    /// Iterates over the rows of `span` in ascending order. For all rows of the request, pass [`Rows::span`].
     pub fn scan<S: Into<Span>>(&self, span: S) -> impl Iterator<Item = Result<Row, Abort>> + use<'_, 'a, S> {
         self.rows(span.into(), Order::Ascending)
     }
@@ -187,6 +187,14 @@ impl<'a> Rows<'a> {
         let abort = Abort::new(&error);
         self.fault.get_or_init(|| Fault::Store(error));
         abort
+    }
+
+    /// Panics if the machine has used a key outside its span.
+    #[cfg(feature = "testing")]
+    pub(crate) fn assert_within_span(&self) {
+        if let Some(Fault::Request(error)) = self.fault.get() {
+            assert!(error.kind != ErrorKind::OutsideSpan, "{}", error.detail);
+        }
     }
 
     /// Combines the machine's result with any fault. The outer error is this replica's alone.

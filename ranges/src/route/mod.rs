@@ -235,7 +235,7 @@ impl Router {
                 return Ok(route);
             }
             let (space, key, remedy) =
-                (&self.space, Shown(key), "create it if it is new, or see `longboat cluster health`");
+                (&self.space, Shown(key), "see `longboat cluster health`, or create the key space if it is new");
             let detail = format!("no host reports a range of the key space {space:?} at {key}; {remedy}");
             deadline.extend_attempts();
             deadline.retry(Error::new(ErrorKind::Timeout, detail)).await?;

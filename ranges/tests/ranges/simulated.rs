@@ -3,7 +3,7 @@
 use crate::support::*;
 use longboat::HostId;
 use longboat::testing::{FailureKind, Random};
-use longboat_ranges::{Abort, RangeMachine, Rows, Span, testing};
+use longboat_ranges::{Abort, Kv, KvCommand, RangeMachine, Rows, Span, testing};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 fn random_key(random: &mut Random) -> String {
@@ -46,11 +46,18 @@ impl RangeMachine for Faulty {
 }
 
 #[test]
-fn a_machine_that_diverges_or_applies_nothing_fails() {
-    for (is_beside, kind) in [(false, FailureKind::Apply), (true, FailureKind::NothingApplied)] {
+fn a_machine_that_diverges_or_leaves_its_span_fails() {
+    for (is_beside, kind) in [(false, FailureKind::Apply), (true, FailureKind::Error)] {
         let simulation = testing::simulation::<Faulty>(move |random| (random_key(random), is_beside), |_| ());
         assert_eq!(simulation.seeds(0..1).commands(30).try_run().unwrap_err().kind, kind);
     }
+}
+
+#[test]
+fn a_run_that_applies_nothing_fails() {
+    let delete = |random: &mut Random| KvCommand::Delete { key: random_key(random).into() };
+    let simulation = testing::simulation::<Kv>(delete, |_| Vec::new());
+    assert_eq!(simulation.seeds(0..1).commands(30).try_run().unwrap_err().kind, FailureKind::NothingApplied);
 }
 
 #[test]
