@@ -132,6 +132,11 @@ impl History {
         self.failed_since.keys().copied()
     }
 
+    /// How long a replica has been failed, stuck or absent.
+    pub(super) fn failed_for(&self, group: GroupId, host: HostId) -> Duration {
+        self.failed_since.get(&(group, host)).map_or(Duration::ZERO, |since| self.now.saturating_sub(*since))
+    }
+
     /// Returns how long each of the failed or stuck replicas has been so.
     pub(super) fn note_failures(
         &mut self,

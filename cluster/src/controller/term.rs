@@ -238,11 +238,12 @@ impl Controller {
             let is_unprobed = !host.up || self.cut_off.contains(id);
             host.zone = host.zone.take().or_else(|| survey.zone(*id).filter(|_| is_unprobed).map(str::to_owned));
         }
-        // Such a member can start and vote without a quorum, and its replacement could not.
+        // Such a member can start and vote without a quorum, and its replacement could not. Its host may never start it, though.
+        let patience = delay_of(policy).max(PATIENCE_MIN);
         for (id, replica) in &found.inherited {
             let members = layout.groups.get_mut(id).into_iter().flat_map(|group| &mut group.members);
             members
-                .filter(|member| member.replica == *replica)
+                .filter(|member| member.replica == *replica && self.history.failed_for(*id, member.host) < patience)
                 .for_each(|member| member.state = MemberState::Unavailable);
         }
         self.history.note_joiners(layout, |hindrance| match hindrance {

@@ -2,11 +2,14 @@
 //!
 //! A split names no store for a host that its proposer has never met. The member then belongs with the parent's replica of
 //! the same ID. That one may have skipped the split by a snapshot, have been removed since, or never have started.
+//!
+//! Ranges that merge forget their splits. But only the restore of a whole cluster leaves their members unnamed, so those
+//! belong on the store that it has written.
 
 use super::Placement;
 use crate::survey::{Links, recorded_store};
 use longboat_engine::config::FIRST_EPOCH;
-use longboat_engine::{GroupShared, STORE_NOT_KNOWN, Starter};
+use longboat_engine::{GroupShared, HostedReplica, STORE_NOT_KNOWN, Starter};
 use longboat_raft::{GroupId, History, Member, ReplicaId};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -60,17 +63,28 @@ impl Placement {
         }
     }
 
-    /// Notes a member if the same member of a further ancestor runs here, and has made the split towards it. `links` are
-    /// those of another replica of `group`.
-    pub(super) fn note_if_inherited(&self, group: GroupId, replica: ReplicaId, links: &Links) {
+    /// Notes a member of the group of `other`, whose `links` these are, if the same member of a further ancestor runs here
+    /// and has made the split towards it, or if it is a range's and this store was restored.
+    pub(super) fn note_if_inherited(&self, other: &HostedReplica, replica: ReplicaId, links: &Links) {
         let is_inherited = links.ancestry().any(|(child, (parent, index), nonce)| {
             let Some(local) = self.host.group(parent).filter(|local| local.replica == replica) else { return false };
             // A named store would have been passed on, so such a member only happens to have the same ID.
             recorded_store(&local.membership(), replica).is_none()
                 && Links::new(&local.lineage(), None).has_split(child, index, nonce)
         });
-        if is_inherited {
-            self.inherited.insert(group, replica);
+        if is_inherited || other.machine.as_ref().is_some_and(|machine| self.has_restored_range(machine)) {
+            self.inherited.insert(other.group, replica);
         }
+    }
+
+    /// Whether a range of this factory runs here as a restore has imported it. The first of a key space never merges away.
+    fn has_restored_range(&self, machine: &str) -> bool {
+        let factories = &self.host.factories;
+        let is_restored = |local: &Arc<GroupShared>| {
+            local.epoch() > FIRST_EPOCH
+                && local.membership().hosts.get(&local.replica).is_some_and(|own| own.store == STORE_NOT_KNOWN)
+                && factories.machine_of(local.group, local.replica).is_some_and(|own| own == machine)
+        };
+        factories.merges(machine) && self.host.registry.running().iter().any(is_restored)
     }
 }

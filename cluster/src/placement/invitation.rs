@@ -225,7 +225,7 @@ impl Placement {
         let Some((&replica, &member)) = newest else { return Ok(()) };
         let is_own = || self.is_own((group, sender.history()), replica, member);
         if is_unnamed(sender.history(), member) && !is_own() {
-            self.note_if_inherited(group, replica, &op.ask(from, &Ask::Links { group }).await?);
+            self.note_if_inherited(&sender, replica, &op.ask(from, &Ask::Links { group }).await?);
         }
         if !is_own() {
             return Ok(());

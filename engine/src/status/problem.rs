@@ -82,8 +82,10 @@ impl Problem {
                 "keep a copy of the data for a bug report; then run `longboat remove-data GROUP --yes` on its host, and \
                  `longboat repair HOST`"
             }
-            Self::MachineFailed => "read the error in `longboat group GROUP` on its host; fix the state machine or its storage, such as a \
-                 full disk, then restart the application there",
+            Self::MachineFailed => {
+                "read the error in `longboat group GROUP` on its host; fix the state machine or its storage, such as a \
+                 full disk, then restart the application there"
+            }
             Self::OriginMismatch => {
                 "if the group has added the replica and it is empty, have the application start it as a joining \
                  replica; otherwise run `longboat remove-data GROUP --yes` on its host, and `longboat repair HOST`"

@@ -1,7 +1,9 @@
 //! Backup, restore and recovery of a cluster of ranges.
 
 use crate::support::*;
-use longboat::{ClusterError, HostId, RecoverOptions, RestoreOptions, RestorePlacement, restore_backup};
+use longboat::{
+    ClusterError, HostId, RecoverOptions, RestoreOptions, RestorePlacement, SnapshotOptions, restore_backup,
+};
 use longboat_ranges::{Kv, KvCommand};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -138,4 +140,28 @@ fn the_range_map_names_a_stopped_range() {
     stop(&hosts, group);
     wait_for("the stopped range", || map().stopped == [group]);
     assert_eq!(map().ranges.len(), 1);
+}
+
+#[test]
+fn a_host_that_starts_late_after_a_restore_joins_a_range_whose_split_is_forgotten() {
+    let (mut hosts, dir) = (start(3, |_| manual_store(NEVER)), temp_dir());
+    let parent = range_of(&create::<Kv>(&hosts, "kv", 3), "").group;
+    back_up_whole(&hosts, dir.path());
+    (1..=3).for_each(|id| hosts.wipe(id));
+    for id in 1..=3 {
+        let proceed = |_| ControlFlow::Continue(());
+        restore_backup(&hosts.config(id), &dir, RestoreOptions::default(), proceed).unwrap();
+    }
+    (1..=2).for_each(|id| hosts.open(id));
+    // A range remembers 64 children.
+    let kv = kv(&hosts[1]);
+    (0..=64).rev().for_each(|number| kv.split_at(key(number)).wait().unwrap());
+    kv.put("", "after the splits").wait().unwrap();
+    kv.put(key(64), "old").wait().unwrap();
+    let options = || SnapshotOptions::default().with_compaction_overhead(0);
+    until("the snapshot", || hosts[1].replica(parent).ok()?.request_snapshot(options(), TIMEOUT).ok()?.wait().ok());
+
+    hosts.abort(2);
+    hosts.open(3);
+    assert_eq!(kv.get(key(64)).wait().unwrap(), Some("old".into()));
 }
