@@ -44,13 +44,14 @@ pub(crate) fn remove_orphans(
             // Kept until the replica's data is removed, since they may be the only copy.
             continue;
         }
-        if snapshots.host.stores.recoveries.pending(group, states.get(&group)).is_some() {
-            // One may be the first snapshot of a recovery's epoch, which has no record yet.
-            continue;
-        }
+        let is_recovering = snapshots.host.stores.recoveries.pending(group, states.get(&group)).is_some();
         let state = states.get(&group).filter(|s| s.bootstrap.replica == replica && !s.removed);
         // A removed replica's directory is deleted too: a power loss may have restored it.
         let removed = match state {
+            // Any finished one may be the first snapshot of the recovery's epoch, which has no record yet.
+            _ if is_recovering => {
+                store.list(group, replica).and_then(|all| store.remove_orphans(group, replica, &all).map(drop))
+            }
             None if may_be_replaced(store, group, replica) => {
                 replaced.push((group, replica));
                 continue;
