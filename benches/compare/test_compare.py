@@ -53,7 +53,7 @@ def rocksdb_options(path: str) -> set[str]:
     """The calls in a file's function `options`, with the values of constants."""
     source = (HERE / path).read_text()
     body = source.split("fn options(")[1].split("\n}")[0]
-    for name, value in re.findall(r"const (\w+): \S+ = (.*);", source):
+    for name, value in re.findall(r"const (\w+): \w+ = (.*);", source):
         body = re.sub(rf"\b{name}\b", value, body)
     return set(re.findall(r"(?m)^ +(?:options|blocks)\.\w+\(.*\);$", body) + re.findall(r'"\w+=.*?"', body))
 

@@ -13,8 +13,8 @@ use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// The most that is held: about four thousand small commands. More would delay the command that has to write them.
-const HELD_BYTES_MAX: usize = 1 << 20;
+/// The most that is held: about a thousand small commands. More would delay the command that has to write them.
+const HELD_BYTES_MAX: usize = 256 << 10;
 /// What a mutation counts besides its key and value.
 const MUTATION_BYTES: usize = 32;
 

@@ -6,9 +6,6 @@ use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Options};
 const TABLE_FORMAT: i32 = 6;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 const OPEN_FILES_MAX: i32 = 4096;
-/// With fallocate, each file reserves tens of megabytes, which may be all that the disk has left. The hint starts the search
-/// for a row's place in the memtable at the row before it, which suits sorted batches.
-const WITHOUT_SETTERS: &str = "allow_fallocate=false;memtable_insert_with_hint_prefix_extractor=fixed:1";
 
 /// These change only speed and space. Others can hide rows from scans, as `prefix_extractor` does, or delete them, as
 /// `compaction_style` does. A star stands for any ending.
@@ -72,7 +69,8 @@ pub(crate) fn options(cache_bytes: usize, overrides: &str) -> Result<Options, St
     options.set_bytes_per_sync(1 << 20);
     // Saves a system call per command. The Raft log has whatever a crash loses.
     options.set_manual_wal_flush(true);
-    let mut options = options.get_options_from_string(WITHOUT_SETTERS).unwrap_or(options);
+    // With fallocate, each file reserves tens of megabytes, which may be all that the disk has left.
+    let mut options = options.get_options_from_string("allow_fallocate=false").unwrap_or(options);
     if overrides.is_empty() {
         Ok(options)
     } else {

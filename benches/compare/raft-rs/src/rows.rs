@@ -13,7 +13,6 @@ const CACHE_BYTES: usize = 256 << 20;
 const TABLE_FORMAT: i32 = 6;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 const OPEN_FILES_MAX: i32 = 4096;
-const WITHOUT_SETTERS: &str = "allow_fallocate=false;memtable_insert_with_hint_prefix_extractor=fixed:1";
 
 pub struct Rows {
     db: DB,
@@ -59,5 +58,5 @@ fn options(cache_bytes: usize) -> Options {
     options.set_compression_type(DBCompressionType::None);
     options.set_bytes_per_sync(1 << 20);
     options.set_manual_wal_flush(true);
-    options.get_options_from_string(WITHOUT_SETTERS).unwrap()
+    options.get_options_from_string("allow_fallocate=false").unwrap()
 }
