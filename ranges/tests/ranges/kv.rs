@@ -123,7 +123,7 @@ fn a_missing_key_space_times_out_and_a_closed_host_fails() {
     let kv = kv(&hosts[1]);
     let error = kv.with_timeout(Duration::from_millis(50)).put("a", "b").wait().unwrap_err();
     assert_eq!((error.kind, error.may_have_applied), (ErrorKind::Timeout, false));
-    assert_has(&error.to_string(), "create it");
+    assert_has(&error.to_string(), "create the key space");
     let unknown_host = kv.create([HostId(9)]).wait().unwrap_err();
     assert_eq!((unknown_host.kind, unknown_host.may_have_applied), (ErrorKind::Invalid, false));
 
