@@ -246,10 +246,6 @@ impl Health {
                 .for_each(|finding| finding.remedy = "first resolve the clash of two clusters".to_owned());
             findings.insert(0, clash);
         }
-        if survey.departures.is_retired(survey.local) && !survey.silent().is_empty() {
-            // Its peers refuse it, so they only seem to be down.
-            findings = vec![Finding::of_own_retirement(survey.local)];
-        }
         let healthy = findings.iter().all(|finding| finding.severity != Severity::Error);
         Self { healthy, coverage: survey.coverage(), findings, groups, hosts, controller }
     }

@@ -115,12 +115,6 @@ impl Finding {
         (!hosts.is_empty()).then(|| Self::new(FindingKind::Clash, hosts, cause, remedy.to_owned()))
     }
 
-    pub(super) fn of_own_retirement(host: HostId) -> Self {
-        let cause = format!("this host, {host}, is retired, so it does not see its cluster");
-        let remedy = "stop it, and run `longboat cluster health` on another host";
-        Self::new(FindingKind::HostDown, [host], cause, remedy.to_owned())
-    }
-
     fn of_slowness(host: HostId, unexamined: u64) -> Self {
         let cause = format!("host {host} was too busy to examine {unexamined} replicas");
         let remedy = "run `longboat cluster health` with a longer --timeout".to_owned();

@@ -97,15 +97,7 @@ impl Discovery {
                 let claimed_at =
                     conflicts.iter().find(|claim| claim.host == host).map(|claim| claim.address.to_string());
                 let awaited_seeds = tcp.upgrade().filter(|_| host == local).and_then(|tcp| tcp.awaited_seeds());
-                // Peers tell a retired host only by refusing it.
-                let is_refused = host == local && tcp.upgrade().is_some_and(|tcp| tcp.is_retired());
-                HostEntry {
-                    host,
-                    zone,
-                    retired: is_refused || table.retired().contains(&host),
-                    claimed_at,
-                    awaited_seeds,
-                }
+                HostEntry { host, zone, retired: table.retired().contains(&host), claimed_at, awaited_seeds }
             };
             hosts.into_iter().map(entry).collect()
         }

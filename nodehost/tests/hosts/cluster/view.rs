@@ -222,7 +222,6 @@ fn a_host_is_not_ready_before_it_reaches_a_seed_or_after_it_is_retired() {
     wait_for("readiness", || readiness(&second) == "200 ok" && first.hosts().len() == 2);
     first.retire_host(HostId(2)).unwrap();
     wait_for("the retired host to learn it", || readiness(&second) == "503 retired");
-    assert_has(&health(&second, &[FindingKind::HostDown]).findings[0].cause, "is retired");
     assert_eq!(readiness(&first), "200 ok");
     assert_eq!(health(&first, &[]).hosts[1].condition, HostCondition::Retired);
 }
