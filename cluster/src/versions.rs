@@ -11,7 +11,7 @@ use crate::{Cluster, ClusterError, Node, PendingCluster};
 use longboat_engine::PeerFile;
 use longboat_engine::calls::CallError;
 use longboat_engine::state::registry::factories::FIRST_VERSION;
-use longboat_raft::HostId;
+use longboat_raft::{GroupId, HostId};
 use longboat_rsm::RequestError;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -41,11 +41,27 @@ type Table = BTreeMap<String, Recorded>;
 
 /// Asks for the version of each of a host's factories, and the finalized one.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ListVersions;
+struct ListVersions;
 
 impl Method for ListVersions {
     const ID: u8 = 162;
     type Reply = BTreeMap<String, (u32, u32)>;
+}
+
+/// Asks for the factory of a host's replica of the group, and its finalized version.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct AskGroupVersion(pub(crate) GroupId);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum GroupVersion {
+    NoReplica,
+    Unmanaged,
+    Managed { factory: String, finalized: u32 },
+}
+
+impl Method for AskGroupVersion {
+    const ID: u8 = 165;
+    type Reply = GroupVersion;
 }
 
 /// Raises a host's table to this one.
@@ -77,6 +93,14 @@ pub fn start(node: &Arc<Node>, file: PeerFile) -> io::Result<Result<(), String>>
     let versions = Arc::new(Versions { file, writing: Mutex::default(), table: Mutex::new(table) });
 
     node.serve(|node, ListVersions, _| async move { node.host().factories.versions() });
+    node.serve(|node, AskGroupVersion(group), _| async move {
+        let factories = &node.host().factories;
+        match node.host().group(group).map(|own| factories.machine_of(group, own.replica)) {
+            Some(Some(factory)) => GroupVersion::Managed { finalized: factories.finalized_version(&factory), factory },
+            Some(None) => GroupVersion::Unmanaged,
+            None => GroupVersion::NoReplica,
+        }
+    });
     let raised = Arc::clone(&versions);
     node.serve(move |node, RaiseVersions(table), _| Arc::clone(&raised).raise(node, table));
     let weak = Arc::downgrade(node);

@@ -164,7 +164,7 @@ impl<S: RemoteMachine> Client<S> {
     }
 
     /// Gives a host that lacks the groups' `factory` the arguments of its `Factory::version`. The host's clients of this
-    /// type then refuse the commands that are not finalized. Only the first call has an effect.
+    /// type then refuse the commands that are not finalized. Call it once for each such factory.
     pub fn declare_version(
         &self,
         factory: &str,

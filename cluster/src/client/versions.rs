@@ -3,11 +3,13 @@
 use super::message::{Action, Cause, Failure, Request};
 use crate::ClusterError;
 use crate::rpc::Rpc;
-use crate::versions::ListVersions;
-use longboat_engine::state::registry::factories::Factories;
-use longboat_raft::HostId;
+use crate::versions::{AskGroupVersion, GroupVersion};
+use longboat_engine::state::registry::factories::{FIRST_VERSION, Factories};
+use longboat_raft::{GroupId, HostId};
 use longboat_rsm::{Codec, Payload, RequestError};
+use parking_lot::RwLock;
 use std::any::TypeId;
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -15,19 +17,22 @@ type CommandVersion = dyn Fn(&[u8]) -> Option<u32> + Send + Sync;
 
 /// Where the clients of one state machine type learn the versions of their commands.
 pub(super) struct CommandVersions {
-    /// Unless one is declared, the host's factories of this type know them.
+    /// The host's factories of this type know them.
     machine_type: TypeId,
-    declared: OnceLock<Declared>,
+    /// So do these, by the name of their factory. Most clients have none, and take no lock.
+    declared: OnceLock<RwLock<BTreeMap<String, Declared>>>,
 }
 
 struct Declared {
-    factory: String,
     latest: u32,
     of_command: Box<CommandVersion>,
 }
 
-/// The versions that a request needs, with the names of their factories.
-pub(super) struct Needs(Vec<(String, u32)>);
+/// The versions that a request needs, by each factory that its group may have.
+pub(super) struct Needs {
+    group: GroupId,
+    versions: Vec<(String, u32)>,
+}
 
 impl CommandVersions {
     pub(super) fn of_type(machine_type: TypeId) -> Self {
@@ -40,38 +45,53 @@ impl CommandVersions {
         latest: u32,
         needs: impl Fn(&C) -> u32 + Send + Sync + 'static,
     ) {
-        let of_command = Box::new(move |payload: &[u8]| Some(needs(&C::decode(Payload::borrowed(payload)).ok()?)));
-        self.declared.get_or_init(|| Declared { factory: factory.to_owned(), latest, of_command });
+        if latest > FIRST_VERSION {
+            let of_command = Box::new(move |payload: &[u8]| Some(needs(&C::decode(Payload::borrowed(payload)).ok()?)));
+            self.declared
+                .get_or_init(RwLock::default)
+                .write()
+                .insert(factory.to_owned(), Declared { latest, of_command });
+        }
     }
 
-    /// What `request` needs beyond the versions that this host knows to be finalized.
+    /// What `request` needs, unless this host knows all of that to be finalized.
     pub(super) fn unconfirmed(&self, factories: &Factories, request: &Request) -> Option<Needs> {
-        let commands = request.items.iter().filter(|_| request.action == Action::Propose);
-        let needs = match self.declared.get() {
-            Some(Declared { factory, latest, .. }) if factories.is_finalized(factory, *latest) => return None,
-            Some(Declared { factory, of_command, .. }) => {
-                let needed = commands.filter_map(|command| of_command(command)).max()?;
-                Vec::from_iter((!factories.is_finalized(factory, needed)).then(|| (factory.clone(), needed)))
-            }
-            None => commands.flat_map(|command| factories.unfinalized_needs(self.machine_type, command)).collect(),
-        };
-        (!needs.is_empty()).then_some(Needs(needs))
+        if request.action != Action::Propose {
+            return None;
+        }
+        let locked = self.declared.get().map(RwLock::read);
+        let declared = || locked.iter().flat_map(|all| all.iter());
+        if !factories.has_unfinalized() && declared().all(|(name, it)| factories.is_finalized(name, it.latest)) {
+            return None;
+        }
+        let mut versions = Vec::new();
+        for command in &request.items {
+            versions.extend(factories.needed_versions(self.machine_type, command));
+            versions.extend(declared().filter_map(|(name, it)| Some((name.clone(), (it.of_command)(command)?))));
+        }
+        let is_open = versions.iter().any(|(name, needed)| !factories.is_finalized(name, *needed));
+        is_open.then_some(Needs { group: request.group, versions })
     }
 }
 
 impl Needs {
-    /// Fails unless `host` knows that they are finalized. A host that has just joined may not have been told yet.
+    /// Fails unless the group's replica on `host` may take the request. Only that knows its factory, and a host that has
+    /// just joined may not have been told of a finalization yet.
     pub(super) async fn confirm(self, rpc: &Rpc, host: HostId, timeout: Duration) -> Result<(), Failure> {
-        let is_finalized = match rpc.call(host, &ListVersions, timeout).await {
-            // A factory that the host lacks is not that of the group.
-            Ok(known) => self
-                .0
-                .iter()
-                .all(|(factory, needed)| known.get(factory).is_none_or(|(_, finalized)| finalized >= needed)),
+        let is_finalized = match rpc.call(host, &AskGroupVersion(self.group), timeout).await {
+            Ok(GroupVersion::Managed { factory, finalized }) => self.are_met(&factory, finalized),
+            Ok(GroupVersion::Unmanaged) => true,
+            Ok(GroupVersion::NoReplica) => return Err(Failure::new(Cause::Unavailable, "it runs no replica")),
             Err(error) if ClusterError::of_call(host, error) == ClusterError::OlderBuild(host) => false,
             Err(error) => return Err(Failure { may_have_applied: false, ..Failure::of_call(error) }),
         };
         let refusal = || Failure::new(Cause::Failed, RequestError::NotFinalized { waiting_for: None });
         is_finalized.then_some(()).ok_or_else(refusal)
+    }
+
+    /// All count for a factory that this host does not know, since a declaration may have misnamed it.
+    fn are_met(&self, factory: &str, finalized: u32) -> bool {
+        let is_known = self.versions.iter().any(|(name, _)| name == factory);
+        self.versions.iter().filter(|(name, _)| !is_known || name == factory).all(|(_, needed)| *needed <= finalized)
     }
 }

@@ -683,8 +683,9 @@ impl NodeHost {
     /// Shuts the host down, blocking until it has stopped.
     ///
     /// New requests are rejected. Leaders move to replicas that can take over at once, for at most
-    /// [`close_drain_ms`](crate::LeadershipOptions::close_drain_ms). In-flight requests have until `deadline` to complete and then fail. The
-    /// host then seals its log and joins its threads. Only the first call does this; other calls return `Ok` immediately.
+    /// [`close_drain_ms`](crate::LeadershipOptions::close_drain_ms). In-flight requests have until `deadline` to complete and then fail. A
+    /// client's request that still needs a search, a session or a retry fails at once. The host
+    /// then seals its log and joins its threads. Only the first call does this; other calls return `Ok` immediately.
     ///
     /// After a clean shutdown, the data directory and listen address can be reused immediately, and the state machines
     /// and [factories](crate::Factory) have been dropped, whichever handles remain.

@@ -34,6 +34,7 @@ impl<M: RangeMachine> Ranges<M> {
         self.call(Access::Write, async move {
             let deadline = &mut this.deadline();
             while let Err(error) = this.try_create(&hosts, deadline).await {
+                // Invalid hosts may leave a catalog, but never a key space.
                 let has_effects = error.kind != ErrorKind::Invalid;
                 deadline.retry(error.after_effects(has_effects)).await?;
             }

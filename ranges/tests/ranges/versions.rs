@@ -114,8 +114,12 @@ fn a_client_learns_the_versions_of_its_commands_from_its_hosts_factory() {
     hosts.connected();
     let [_, client] = [1, 2].map(|id| hosts[id].client::<Sum>("sum").unwrap());
     hosts.create(GroupId(1), "sums", &[1]).unwrap();
-    let refusal = client.propose(GroupId(1), &2, TIMEOUT).wait().unwrap_err();
-    assert!(!refusal.may_have_applied && refusal.detail.contains("finalize"), "{refusal}");
+    for _ in 0..2 {
+        let refusal = client.propose(GroupId(1), &2, TIMEOUT).wait().unwrap_err();
+        assert!(!refusal.may_have_applied && refusal.detail.contains("finalize"), "{refusal}");
+        // Another factory of the type neither admits a command nor refuses one.
+        client.declare_version("other", 2, |amount| if *amount == 1 { 2 } else { 1 });
+    }
     assert_eq!(client.propose(GroupId(1), &1, TIMEOUT).wait(), Ok(1));
 }
 

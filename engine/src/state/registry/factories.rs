@@ -124,7 +124,8 @@ impl Factories {
         self.all().iter().map(|factory| (factory.name().to_owned(), versions(&**factory))).collect()
     }
 
-    fn finalized_version(&self, machine: &str) -> u32 {
+    /// The latest version of `machine` that this host knows to be finalized.
+    pub fn finalized_version(&self, machine: &str) -> u32 {
         self.finalized.read().get(machine).copied().unwrap_or(FIRST_VERSION)
     }
 
@@ -133,15 +134,11 @@ impl Factories {
         version <= FIRST_VERSION || version <= self.finalized_version(machine)
     }
 
-    /// The factories of a state machine type by which an encoded command is not finalized, and the versions that it needs.
-    pub fn unfinalized_needs(&self, machine_type: TypeId, payload: &[u8]) -> Vec<(String, u32)> {
-        if !self.has_unfinalized() {
-            return Vec::new();
-        }
+    /// The factories of a state machine type, each with the version that an encoded command needs by it.
+    pub fn needed_versions(&self, machine_type: TypeId, payload: &[u8]) -> Vec<(String, u32)> {
         let all = self.all();
-        let needs = all.iter().filter(|it| it.builds(machine_type)).map(|it| (it.name(), it.command_version(payload)));
-        let unfinalized = needs.filter(|(name, needed)| !self.is_finalized(name, *needed));
-        unfinalized.map(|(name, needed)| (name.to_owned(), needed)).collect()
+        let of_type = all.iter().filter(|factory| factory.builds(machine_type));
+        of_type.map(|factory| (factory.name().to_owned(), factory.command_version(payload))).collect()
     }
 
     /// Accepts the commands of `machine` through `version` from now on.
@@ -154,7 +151,8 @@ impl Factories {
         self.has_unfinalized.store(self.all().iter().any(is_ahead), Ordering::SeqCst);
     }
 
-    pub(crate) fn has_unfinalized(&self) -> bool {
+    /// Whether some factory has a later version than is finalized.
+    pub fn has_unfinalized(&self) -> bool {
         self.has_unfinalized.load(Ordering::Relaxed)
     }
 
