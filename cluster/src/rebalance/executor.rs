@@ -7,7 +7,7 @@ use super::{Joiners, RebalanceError, RebalanceOptions, RebalanceProgress, Rebala
 use super::{now, patience_within};
 use crate::ClusterError;
 use crate::catalog::{self, Catalog};
-use crate::planner::{Goal, Hindrance, Layout, Plan, PlanError, PlanOptions, Reason, SkipReason};
+use crate::planner::{Goal, Hindrance, Layout, MemberState, Plan, PlanError, PlanOptions, Reason, SkipReason};
 use crate::survey::CatalogAccess;
 use crate::survey::service::{CALL_TIMEOUT, Call, call};
 use longboat_engine::HostShared;
@@ -305,6 +305,14 @@ impl Executor {
         // A group that is deleted during a survey looks missing.
         let is_clean = is_clean && survey.skipped(self.goal).next().is_none();
         if !self.has_settled() && !is_clean {
+            return Ok(None);
+        }
+        if let (Goal::Repair(host), Some((_, catalog))) = (self.goal, &survey.found.catalog)
+            && is_clean
+            && survey.survey.listing.access == CatalogAccess::Available
+            && catalog.members.iter().any(|member| member.host == host && member.state == MemberState::Lost)
+        {
+            self.awaited = format!("the controller has not replaced the catalog's member on host {host}");
             return Ok(None);
         }
         if let Some(host) = self.leaving() {

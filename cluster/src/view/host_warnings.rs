@@ -92,7 +92,8 @@ impl HostWarning {
             }
             Self::FilesMissing(_) => {
                 "if the files were renamed within their volume, rename them back, since a copy does not help; otherwise \
-                 back up the cluster before any host stops, then start one such host at a time on an empty directory, and repair it"
+                 back up the cluster before any host stops, then start one such host at a time on an empty directory, \
+                 repair it, and wait until no group is under-replicated"
             }
             Self::Unchecked => {
                 "run `longboat cluster health` with a longer --timeout; if this stays, check the host's volumes"

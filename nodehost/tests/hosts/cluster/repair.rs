@@ -755,3 +755,16 @@ fn a_replacement_that_does_not_answer_changes_no_address() {
     assert!(matches!(error, ClusterError::Timeout(_)), "{error}");
     assert_eq!(addresses(), before);
 }
+
+#[test]
+fn the_repair_of_a_host_waits_for_its_member_of_the_catalog() {
+    let mut hosts = start(3, plain);
+    let group = catalog(&hosts);
+    await_on(&hosts, &[group], &[1, 2, 3]);
+    hosts.wipe(3);
+    hosts.open(3);
+    hosts.connected();
+    let repair = || hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    wait_for("the repair", || repair().is_ok_and(|report| report.complete));
+    assert!(hosts[3].has_replica(group));
+}
