@@ -549,7 +549,10 @@ fn judge(node: &Node, census: &Census, Provenance { together, sources, backups, 
             let error = family.check(*group, census.factory(*group)).err()?;
             // Their restore has compared them with each other, and a range does not wait for all others to start.
             let is_excused = match &error {
-                OnlineRestoreError::KeysOwned { owner, .. } => together.contains(owner),
+                OnlineRestoreError::KeysOwned { owner, .. } => {
+                    let source = backups.iter().find(|backup| backup.groups.contains(group));
+                    together.contains(owner) && source.is_none_or(|backup| backup.epochs.contains_key(owner))
+                }
                 _ => restored[group].keys.is_some(),
             };
             (!(is_excused && together.contains(group))).then_some((*group, Obstacle::Keys(error)))

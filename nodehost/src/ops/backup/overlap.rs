@@ -172,7 +172,13 @@ impl Overlap<'_> {
     pub(super) fn check(&self, allow_unknown_groups: bool) -> Result<(), BackupError> {
         self.check_merges()?;
         let (known, catalog) = (self.manifest.known_groups(), self.placement);
-        let lineages = self.exported_lineages()?;
+        let mut lineages = self.exported_lineages()?;
+        if self.manifest.cluster.is_none() && self.exports.len() == self.manifest.groups.len() {
+            // An ancestor that the backup does not know was deleted by then, so a replica of it does not merely lag.
+            let links = lineages.values().flat_map(Lineage::ancestors).filter(|link| link.nonce != 0);
+            let deleted = &BTreeSet::from_iter(links.map(|link| link.parent)) - &known;
+            lineages.extend(deleted.into_iter().filter_map(|group| Some((group, self.lineage(self.live(group)?)?))));
+        }
         let (mut splits, mut unknown) = (BTreeSet::from_iter(self.undone_splits(&lineages)), Vec::new());
         // The oldest export whose group may have descendants that this directory does not name.
         let mut oldest_uncertain = None::<Index>;

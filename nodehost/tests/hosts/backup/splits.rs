@@ -115,6 +115,20 @@ fn a_backup_that_is_resumed_after_a_split_exports_the_parent_again() {
 }
 
 #[test]
+fn a_grandchild_is_not_restored_beside_an_earlier_restore_of_its_deleted_ancestor() {
+    let (shards, dir) = (with_counts(), temp_dir());
+    let earlier = back_up(shards.host(1));
+    shards.split(1, PARENT, CHILD, 50).unwrap();
+    shards.split(1, CHILD, GRANDCHILD, 60).unwrap();
+    for group in [CHILD, PARENT] {
+        shards.host(1).delete_group(group, TIMEOUT).wait().unwrap();
+    }
+    let later = back_up(shards.host(1));
+    restore_backup(&host_config(&dir, 9), &earlier, on_host_9(), proceed).unwrap();
+    assert_refused(restore_backup(&host_config(&dir, 9), &later, on_host_9(), proceed), GRANDCHILD);
+}
+
+#[test]
 fn a_deleted_child_is_not_missed_but_its_descendants_are() {
     let mut shards = with_counts();
     shards.split(1, PARENT, CHILD, 50).unwrap();
