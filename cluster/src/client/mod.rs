@@ -246,6 +246,12 @@ impl Clients {
         Self { server: Server::start(rpc.host()), rpc: rpc.clone(), placement, routers: Mutex::default() }
     }
 
+    /// The version that an encoded command of `factory` needs, if a client has [declared](Client::declare_version) it.
+    pub(crate) fn declared_version(&self, factory: &str, command: &[u8]) -> Option<u32> {
+        let routers = self.routers.lock().clone();
+        routers.iter().filter_map(|(_, router)| router.versions.declared(factory, command)).max()
+    }
+
     /// Serves the replicas that are started as `Started` under `name`, and returns a client for them. `Started` is `S`,
     /// or a wrapper with the same commands, queries and results.
     ///

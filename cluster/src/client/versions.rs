@@ -4,7 +4,7 @@ use super::message::{Action, Cause, Failure, Request};
 use crate::ClusterError;
 use crate::rpc::Rpc;
 use crate::versions::{AskGroupVersion, GroupVersion};
-use longboat_engine::state::registry::factories::{FIRST_VERSION, Factories};
+use longboat_engine::state::registry::factories::Factories;
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::{Codec, Payload, RequestError};
 use parking_lot::RwLock;
@@ -45,13 +45,13 @@ impl CommandVersions {
         latest: u32,
         needs: impl Fn(&C) -> u32 + Send + Sync + 'static,
     ) {
-        if latest > FIRST_VERSION {
-            let of_command = Box::new(move |payload: &[u8]| Some(needs(&C::decode(Payload::borrowed(payload)).ok()?)));
-            self.declared
-                .get_or_init(RwLock::default)
-                .write()
-                .insert(factory.to_owned(), Declared { latest, of_command });
-        }
+        let of_command = Box::new(move |payload: &[u8]| Some(needs(&C::decode(Payload::borrowed(payload)).ok()?)));
+        self.declared.get_or_init(RwLock::default).write().insert(factory.to_owned(), Declared { latest, of_command });
+    }
+
+    /// The version that an encoded command needs, if that was declared for `factory`.
+    pub(super) fn declared(&self, factory: &str, command: &[u8]) -> Option<u32> {
+        (self.declared.get()?.read().get(factory)?.of_command)(command)
     }
 
     /// What `request` needs, unless this host knows all of that to be finalized.

@@ -300,7 +300,7 @@ impl Placement {
             let new = group.checked(is_catalog)?;
             new.members.iter().try_for_each(|(host, _)| op.check_known(*host))?;
             if let Some(command) = &new.first_command {
-                let checked = op.placement.host.factories.check_version(&new.machine, command);
+                let checked = op.placement.check_version(&new.machine, command);
                 checked.map_err(|error| PlacementError::Invalid(format!("the first command: {error}")))?;
                 op.require_level(FIRST_COMMAND_LEVEL).await?;
             }
@@ -317,6 +317,15 @@ impl Placement {
             }
             Ok(location)
         })
+    }
+
+    /// Checks an encoded command by this host's factory, and by what its clients have declared.
+    fn check_version(&self, machine: &str, command: &[u8]) -> std::result::Result<(), RequestError> {
+        let declared = self.node().and_then(|node| node.clients().declared_version(machine, command));
+        if declared.is_some_and(|needed| !self.host.factories.is_finalized(machine, needed)) {
+            return Err(RequestError::NotFinalized { waiting_for: None });
+        }
+        self.host.factories.check_version(machine, command)
     }
 
     /// Repeats a creation whose ID the catalog has decided.

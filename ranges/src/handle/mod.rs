@@ -54,7 +54,10 @@ impl<M: RangeMachine> Ranges<M> {
         let client: Client<OnDisk<Replica<M>>> = client.map_err(invalid)?;
         // A group that takes no command may have given its keys away.
         client.limit_unapplied_retries(ATTEMPT_TIMEOUT);
-        client.declare_version(&router.factory, M::VERSION, Entry::<M>::version);
+        // A declaration costs each request a lock.
+        if M::VERSION > 1 {
+            client.declare_version(&router.factory, M::VERSION, Entry::<M>::version);
+        }
         Ok(Self { router, client, timeout: DEFAULT_TIMEOUT, staleness_max: None })
     }
 

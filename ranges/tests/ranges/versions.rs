@@ -124,6 +124,28 @@ fn a_client_learns_the_versions_of_its_commands_from_its_hosts_factory() {
 }
 
 #[test]
+fn a_host_without_the_factory_checks_commands_by_its_declarations() {
+    let needs = |amount: &u64| *amount as u32;
+    let hosts = Hosts::in_memory(2, move |setup| {
+        if setup.config.host_id == HostId(1) {
+            setup.factories.push(Factory::new("new", |_, _| Ok(Sum::default())).version(2, needs));
+            setup.factories.push(Factory::new("plain", |_, _| Ok(Sum::default())));
+        }
+    });
+    hosts.connected();
+    let [_, client] = [1, 2].map(|id| hosts[id].client::<Sum>("sum").unwrap());
+    client.declare_version("new", 2, needs);
+    client.declare_version("plain", 1, |_| 1);
+    let create = |factory: &str| {
+        let group = longboat::NewGroup::new(GroupId(1), factory, [HostId(1)]).first_command::<Sum>(&2);
+        hosts[2].cluster().create_group(group, TIMEOUT).wait()
+    };
+    assert_has(&create("new").unwrap_err().to_string(), "finalize");
+    create("plain").unwrap();
+    assert_eq!(client.propose(GroupId(1), &2, TIMEOUT).wait(), Ok(4));
+}
+
+#[test]
 fn a_new_key_space_starts_at_the_version_of_its_machine() {
     let hosts = start(2, |_| build::<2>());
     let app = create::<Versioned<2>>(&hosts, "app", 2);
