@@ -104,7 +104,7 @@ check_release() {
 check_releases() {
     step "build this checkout"
     write_api . "$scratch"
-    RUSTC_WORKSPACE_WRAPPER=$root/scripts/rustc-quick.sh cargo_in . "$scratch" build --bins
+    RUSTC_WORKSPACE_WRAPPER=${RUSTC_WORKSPACE_WRAPPER:-$root/scripts/rustc-quick.sh} cargo_in . "$scratch" build --bins
 
     step "stored data"
     scripts/cargo.sh test --test fixtures
