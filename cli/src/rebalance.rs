@@ -207,7 +207,7 @@ fn warn(report: &Value) {
     let unsurveyed: Vec<_> = items(&report["unsurveyed"]).iter().map(cell).collect();
     if !unsurveyed.is_empty() {
         note(format_args!(
-            "warning: hosts {} did not answer, or the catalog did not; a group that was only on them is not listed",
+            "warning: groups may be missing from this list, because the catalog or one of these hosts did not answer: {}",
             unsurveyed.join(", ")
         ));
     }

@@ -77,11 +77,13 @@ pub struct HostEntry {
     pub claimed_at: Option<String>,
     /// Set for the local host, while none of its seeds has answered. Any number of hosts may then be unknown.
     pub awaited_seeds: Option<AwaitedSeeds>,
+    /// Set for the local host, if a peer refuses it as retired. That peer may be of another cluster.
+    pub is_refused: bool,
 }
 
 impl From<HostId> for HostEntry {
     fn from(host: HostId) -> Self {
-        Self { host, zone: None, retired: false, claimed_at: None, awaited_seeds: None }
+        Self { host, zone: None, retired: false, claimed_at: None, awaited_seeds: None, is_refused: false }
     }
 }
 

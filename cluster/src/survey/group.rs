@@ -19,7 +19,7 @@ const IMPAIRMENTS: &[Problem] =
 named_enum! {
     /// The condition of a group. The more serious of two compares as less.
     Condition {
-        /// The catalog lists it, but no host that answered has a replica.
+        /// The catalog lists it or it was restored offline, but no host that answered has a replica that may serve.
         Missing = "missing",
         /// Too few of its voters run, or they cannot reach each other.
         NoQuorum = "no_quorum",
@@ -399,7 +399,10 @@ impl<'a> Judged<'a> {
         let blank =
             |s: &Sighting<'_>| s.row.problem.map_or(Difference::Stopped(s.host), |p| Difference::Reported(s.host, p));
         let away = |&host: &HostId| survey.report(host).map_or(absence(survey, host), |_| Difference::Absent(host));
+        let held_back = || survey.held_back.get(&self.group).into_iter().flatten();
+        self.differences.extend(held_back().map(|&(host, reason)| Difference::Restored(host, reason)));
         let hosts = expected.into_iter().flat_map(|expected| &expected.hosts);
+        let hosts = hosts.filter(|host| held_back().all(|(other, _)| other != *host));
         self.differences.extend(hosts.filter(|host| self.sightings.iter().all(|s| s.host != **host)).map(away));
         self.differences.extend(self.sightings.iter().map(blank));
         if self.sightings.is_empty() { Condition::Missing } else { Condition::NoQuorum }

@@ -90,6 +90,8 @@ named_enum! {
         FilesMissing = "files_missing",
         /// Hosts have corrupt snapshots, or corrupt files in their range stores.
         StoreCorrupt = "store_corrupt",
+        /// Some hosts have a zone, and others have none.
+        ZoneMissing = "zone_missing",
     }
 }
 

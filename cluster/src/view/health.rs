@@ -39,6 +39,7 @@ impl Finding {
         let needs_repair = !lacking.is_empty() || causes.iter().any(|cause| cause.is_quarantine());
         // A stray replica is in the way of a new one.
         let is_blocked = |cause: &Difference| matches!(cause, Difference::Absent(host) if survey.report(*host).is_some_and(|it| !it.strays.is_empty()));
+        let restored = causes.iter().find(|cause| matches!(cause, Difference::Restored(..)));
         let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
         let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Difference::DeclaredLost(_)));
         let mut away = BTreeSet::from_iter(away.filter_map(|cause| cause.host()));
@@ -60,9 +61,10 @@ impl Finding {
                 "check `data_dir` on {lacking}, and restart on the right path; if the data is lost for good, run \
                  `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`"
             ),
-            FindingKind::Missing if !may_return => {
-                "run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`".to_owned()
-            }
+            FindingKind::Missing if !may_return => match restored {
+                Some(restored) => restored.remedy(),
+                None => "run `longboat cluster restore` with a backup, or `longboat cluster delete-group GROUP`".to_owned(),
+            },
             FindingKind::NoQuorum if is_declared => {
                 "run `longboat cluster recover`, which says what is left of them".to_owned()
             }
@@ -99,9 +101,9 @@ impl Finding {
             ),
             FindingKind::NoLeader if causes.iter().any(|it| matches!(it, Difference::Reported(_, Problem::StateLost))) => {
                 "wait for the election; if none succeeds because every voter has lost its state, put their storage back and \
-                 restart them, or else run `longboat cluster delete-group GROUP` and `longboat cluster restore` with a \
-                 backup, or for the catalog `longboat cluster init --rebuild`; if they have logged that their state is \
-                 obsolete, delete the other group that has their keys and restart one host".to_owned()
+                 restart them, or else run `longboat cluster delete-group GROUP --if-version any` and `longboat cluster \
+                 restore` with a backup, or for the catalog `longboat cluster init --rebuild`; if they have logged that \
+                 their state is obsolete, delete the other group that has their keys and restart one host".to_owned()
             }
             FindingKind::NoLeader if needs_repair => {
                 format!("delete no data of these groups; {}", Difference::Electing.remedy())
@@ -239,12 +241,12 @@ impl Health {
         findings.extend(host_findings::list(survey, &hosts));
         findings.extend(repair_findings::list(survey, controller.as_ref()));
         findings.sort_by_key(|finding| (finding.severity, finding.kind, std::cmp::Reverse(finding.group_count)));
-        if let Some(clash) = Finding::of_foreign(foreign) {
-            // They mix the replicas of both clusters, so their remedies could destroy the wanted ones.
-            findings
-                .iter_mut()
-                .for_each(|finding| finding.remedy = "first resolve the clash of two clusters".to_owned());
-            findings.insert(0, clash);
+        let retirement = Finding::of_retirement(survey).map(|finding| (finding, "ask another host"));
+        let clash = Finding::of_foreign(foreign).map(|finding| (finding, "first resolve the clash of two clusters"));
+        if let Some((first, remedy)) = retirement.or(clash) {
+            // The others are not about one cluster as it is now, so their remedies could destroy the wanted replicas.
+            findings.iter_mut().for_each(|finding| finding.remedy = remedy.to_owned());
+            findings.insert(0, first);
         }
         let healthy = findings.iter().all(|finding| finding.severity != Severity::Error);
         Self { healthy, coverage: survey.coverage(), findings, groups, hosts, controller }

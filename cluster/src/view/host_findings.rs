@@ -18,6 +18,7 @@ pub(super) fn list(survey: &Survey, hosts: &[HostView]) -> Vec<Finding> {
     let of_link =
         |link: &BrokenLink| Finding::new(FindingKind::LinkBroken, [link.from, link.to], link.cause(), link.remedy());
     findings.extend(survey.mesh.broken().take(LINKS_MAX).map(of_link));
+    findings.extend(Finding::of_missing_zones(survey.hosts_without_zone()));
     if survey.listing.access == CatalogAccess::Unavailable {
         let cause = "the catalog does not answer, so no group can be created, split, deleted or repaired";
         let remedy = match survey.sightings().any(|it| it.shape.is_catalog()) {
@@ -113,6 +114,25 @@ impl Finding {
                       that is not wanted, and start them on their right directories or on empty ones, or run \
                       `longboat decommission HOST` for those that are to stay off; follow no other remedy until then";
         (!hosts.is_empty()).then(|| Self::new(FindingKind::Clash, hosts, cause, remedy.to_owned()))
+    }
+
+    /// The finding of a retired host about itself, once no other host answers it.
+    pub(super) fn of_retirement(survey: &Survey) -> Option<Self> {
+        let host = survey.local;
+        let is_refused = survey.directory.iter().any(|entry| entry.is_refused);
+        (is_refused && survey.answers().all(|(other, _)| other == host)).then(|| {
+            let cause = format!("host {host} is retired, so the others refuse it and it does not see the cluster");
+            let remedy = "ask another host; stop this one, or start it with a new host ID and an empty directory";
+            Self::new(FindingKind::HostDown, [host], cause, remedy.to_owned())
+        })
+    }
+
+    fn of_missing_zones(hosts: Vec<HostId>) -> Option<Self> {
+        let names = Vec::from_iter(hosts.iter().map(|host| format!("host {host}"))).join(" and ");
+        let cause =
+            format!("no zone is set on {names}, so a group that seems spread may have its majority in one zone");
+        let remedy = "set `discovery.zone` there, restart one host at a time, and run `longboat rebalance`";
+        (!hosts.is_empty()).then(|| Self::new(FindingKind::ZoneMissing, hosts, cause, remedy.to_owned()))
     }
 
     fn of_slowness(host: HostId, unexamined: u64) -> Self {

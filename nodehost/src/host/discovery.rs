@@ -96,8 +96,17 @@ impl Discovery {
                 let zone = labels.and_then(Labels::zone).map(str::to_owned);
                 let claimed_at =
                     conflicts.iter().find(|claim| claim.host == host).map(|claim| claim.address.to_string());
-                let awaited_seeds = tcp.upgrade().filter(|_| host == local).and_then(|tcp| tcp.awaited_seeds());
-                HostEntry { host, zone, retired: table.retired().contains(&host), claimed_at, awaited_seeds }
+                let own = tcp.upgrade().filter(|_| host == local);
+                let awaited_seeds = own.as_ref().and_then(|tcp| tcp.awaited_seeds());
+                let is_refused = own.is_some_and(|tcp| tcp.is_retired());
+                HostEntry {
+                    host,
+                    zone,
+                    retired: table.retired().contains(&host),
+                    claimed_at,
+                    awaited_seeds,
+                    is_refused,
+                }
             };
             hosts.into_iter().map(entry).collect()
         }

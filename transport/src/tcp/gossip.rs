@@ -290,6 +290,11 @@ impl Gossip {
         }
     }
 
+    /// An earlier refusal was that of another cluster, or will be repeated once the retirement has spread.
+    pub(super) fn learn_of_acceptance(&self) {
+        self.is_refused_as_retired.store(false, SeqCst);
+    }
+
     /// Registers the address in an authenticated inbound handshake, or refuses its sender.
     pub(super) fn admit(&self, shared: &Shared, hello: &Hello) -> Result<(), HelloError> {
         let host = hello.host();

@@ -462,6 +462,9 @@ impl Outbound {
                     shared.notices.lock().push((self.host, answer.process().0, notice));
                 }
                 let greeting = answer.check_answer(&shared.config, self.host, self.lane);
+                if let Some(gossip) = gossip.filter(|_| greeting.is_ok()) {
+                    gossip.learn_of_acceptance();
+                }
                 greeting.map(|greeting| Greeting { gossips: gossip.is_some() && answer.offers_gossip(), ..greeting })
             }
             Err(error) => Err(error),

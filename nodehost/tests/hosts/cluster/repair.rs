@@ -226,6 +226,15 @@ fn a_decommission_passes_over_a_spare_that_makes_no_progress() {
 }
 
 #[test]
+fn a_host_without_a_zone_is_reported_until_it_has_one() {
+    let mut hosts = start(3, |s| if s.id == 3 { plain(s) } else { in_zones("ab")(s) });
+    assert_eq!(finding(&hosts[1], "zone_missing").hosts, [HostId(3)]);
+    hosts.close(3);
+    hosts.open_with(3, |s| s.options.discovery.zone = Some("c".to_owned()));
+    await_no(&hosts[3], "zone_missing");
+}
+
+#[test]
 fn the_catalog_shrinks_if_that_lets_it_outlast_any_zone() {
     let mut hosts = start(5, in_zones("aaaabc"));
     await_on(&hosts, &[catalog(&hosts)], &[1, 2, 3, 4, 5]);

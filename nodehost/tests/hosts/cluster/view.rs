@@ -224,6 +224,7 @@ fn a_host_is_not_ready_before_it_reaches_a_seed_or_after_it_is_retired() {
     wait_for("the retired host to learn it", || readiness(&second) == "503 retired");
     assert_eq!(readiness(&first), "200 ok");
     assert_eq!(health(&first, &[]).hosts[1].condition, HostCondition::Retired);
+    wait_for("its health to say so", || finding(&second, FindingKind::HostDown).cause.contains("host 2 is retired"));
 }
 
 #[test]
