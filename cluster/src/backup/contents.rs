@@ -6,6 +6,7 @@
 
 use super::directory::{BackupDir, ExportName};
 use super::{BackupGroup, BackupManifest};
+use crate::claims::Branches;
 use crate::ownership::{OwnershipFault, ownership_faults};
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupId, Membership};
@@ -93,6 +94,22 @@ impl Contents {
         };
         let exports = self.exports.iter();
         exports.filter_map(move |(&group, own)| Some((group, own.lineage.descent(group).find(is_undone)?.0.parent)))
+    }
+
+    /// An export whose life `is_over`, with that of a restored group which descends from another child of one of its
+    /// ancestors. That ancestor has no export to show that one life of it has made both splits.
+    pub(super) fn possible_heir(&self, is_over: impl Fn(BackupGroup) -> bool) -> Option<(GroupId, GroupId)> {
+        let exports = || self.exports().filter(|export| export.descriptor.is_none() && !export.entry.stale);
+        let splits = exports().flat_map(|export| export.lineage.descent(export.entry.group));
+        let parents = BTreeMap::from_iter(splits.map(|(link, child)| (child, link.parent)));
+        let over = exports().filter(|export| is_over(export.entry)).map(|export| export.entry.group);
+        let over = Branches::new(over, |group| parents.get(&group).copied());
+        exports().filter(|export| export.entry.epoch > FIRST_EPOCH).find_map(|export| {
+            let heir = export.entry.group;
+            let mut unproven =
+                export.lineage.descent(heir).filter(|(link, _)| !self.exports.contains_key(&link.parent));
+            unproven.find_map(|(link, child)| Some((over.beside(link.parent, child, |_| false)?, heir)))
+        })
     }
 
     /// The ranges that were exported in the middle of a merge or a check.

@@ -17,7 +17,8 @@ use super::remote::{Sources, nowhere};
 use super::scope::{ClusterScope, check_cluster};
 use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
-    BackupError, BackupManifest, BackupPhase, BackupProgress, LINEAGE_LEVEL, SkipCause, SkippedGroup, barrier,
+    BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, LINEAGE_LEVEL, SkipCause, SkippedGroup,
+    barrier,
 };
 use crate::catalog::{ClusterId, GroupRecord};
 use crate::placement::Placement;
@@ -281,8 +282,11 @@ impl BackupSource {
         let is_deleted = |deleted| recorded.is_none_or(|life| life.ends_with(deleted));
         let is_listed = self.unrestored.binary_search(&group).is_ok() || cluster.is_some_and(|c| c.is_live(group));
         let is_nowhere = || survey.is_exhaustive() && !is_listed && !survey.unseen().contains(&group);
-        let is_absent = !survey.has(group) && self.host.hosted_replica(group).is_none();
-        is_absent && (self.host.deleted_life(group).is_some_and(is_deleted) || is_nowhere())
+        self.is_absent(survey, group) && (self.host.deleted_life(group).is_some_and(is_deleted) || is_nowhere())
+    }
+
+    fn is_absent(&self, survey: &Inventory, group: GroupId) -> bool {
+        !survey.has(group) && self.host.hosted_replica(group).is_none()
     }
 
     /// Like [`Self::is_gone`], for a child that an export names. The catalog keeps no record of a merged range, and the
@@ -575,6 +579,20 @@ impl Attempt<'_, '_> {
         cluster.manifest(self.contents.exports().map(describe).collect(), merged)
     }
 
+    /// Fails if an exported life is over, and another export may have got its keys by a restore. No lock keeps restores
+    /// away from a host's backup.
+    fn check_lives(&self, survey: &Inventory) -> Result<(), BackupError> {
+        if let Some((_, ancestor)) = self.contents.undone_splits().find(|(group, _)| !survey.has(*group)) {
+            return Err(restored_since(self.dir, ancestor));
+        }
+        let is_over = |entry: BackupGroup| {
+            self.source.is_absent(survey, entry.group) || survey.epoch(entry.group) > Some(entry.epoch)
+        };
+        let Some((over, heir)) = self.contents.possible_heir(is_over) else { return Ok(()) };
+        let reason = format!("group {over} has ended since its export, and group {heir} may have its keys");
+        Err(BackupError::CannotResume { dir: self.dir.path().to_owned(), reason })
+    }
+
     fn finish(mut self, survey: &Inventory, added: Vec<GroupId>) -> Result<BackupManifest, BackupError> {
         let reason = "it appeared during the backup, and the earlier exports could not be renewed; repeat the backup";
         let added = added.into_iter().map(|group| SkippedGroup::new(group, SkipCause::Added, reason));
@@ -593,10 +611,15 @@ impl Attempt<'_, '_> {
                 let reason = format!("the export of group {ancestor} predates its split, and still holds its keys");
                 skipped.push(SkippedGroup::new(group, SkipCause::Added, reason));
             }
-        } else if let Some((_, ancestor)) = self.contents.undone_splits().find(|(group, _)| !survey.has(*group)) {
-            return Err(restored_since(self.dir, ancestor));
+        } else {
+            self.check_lives(survey)?;
+            // They may share keys with an export, so they become known only once they serve and that is renewed.
+            let held_back = survey.held_back().iter().filter(|group| !self.contents.is_known(**group));
+            let reason = "its offline restore is refused or waits; see `longboat cluster health`";
+            skipped.extend(held_back.map(|group| SkippedGroup::new(*group, SkipCause::Added, reason)));
         }
-        skipped.sort_unstable_by_key(|skipped| skipped.group);
+        skipped.sort_by_key(|skipped| skipped.group);
+        skipped.dedup_by_key(|skipped| skipped.group);
         // A skipped group explains a gap, and a host's backup has only some groups.
         let mut faults = if self.cluster.is_some() { self.contents.ownership_faults() } else { Vec::new() };
         let cluster = self.cluster.as_ref().map(|cluster| self.cluster_manifest(cluster, survey));

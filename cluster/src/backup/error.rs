@@ -181,6 +181,18 @@ pub enum BackupError {
         list(.0.iter().map(|(ancestor, group)| format!("group {group} descends from group {ancestor}")))
     )]
     SplitOffSkipped(Vec<(GroupId, GroupId)>),
+    /// A host's backup has descendants of two lives of one group, and both would be in the data directory.
+    #[error(
+        "groups {} and {} were split off different lives of group {ancestor}, so both may own the same keys; leave one out \
+         with --groups, or restore into empty data directories on all hosts",
+        groups[0], groups[1]
+    )]
+    SplitOffTwoLives {
+        /// The group that was restored or recovered between the splits.
+        ancestor: GroupId,
+        /// A descendant of each life.
+        groups: [GroupId; 2],
+    },
     /// The backup lacks these keys of a range store, and the data directory has ranges that may have merged since.
     #[error(
         "in the backup, {0}, and the ranges in this directory may have the only copy; restore a complete backup, or restore \

@@ -7,7 +7,7 @@ use super::wait::{TICK, Waiter, deadline};
 use super::{BackupError, BackupSource, SkipCause, SkippedGroup};
 use crate::catalog::GroupRecord;
 use crate::ownership::{KeySpace, OwnershipFault};
-use crate::survey::{Consult, Copies, Scope, Sighting, Survey};
+use crate::survey::{Consult, Copies, Difference, Scope, Sighting, Survey};
 use longboat_engine::ReplicaRole;
 use longboat_engine::calls::CallError;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, stable_hash};
@@ -26,6 +26,8 @@ pub(super) struct Inventory {
     groups: BTreeMap<GroupId, Location>,
     /// The groups that the catalog lists, and no host that answered has.
     unseen: BTreeSet<GroupId>,
+    /// The groups that have no replicas but those of an offline restore which may not serve.
+    held_back: BTreeSet<GroupId>,
     /// The hosts that did not answer.
     silent: BTreeSet<HostId>,
     /// The hosts that could hide a group, or have lost one unnoticed.
@@ -113,7 +115,7 @@ impl Inventory {
             }
             drop(waiter.one(host.calls.sleep(TICK)).await?);
         };
-        let mut groups = BTreeMap::new();
+        let (mut groups, mut held_back) = (BTreeMap::new(), BTreeSet::new());
         // A host that was away may still have a replica of a deleted group.
         let exists = |Sighting { row, .. }: &Sighting<'_>| {
             let life = GroupIdentity::new(row.group, row.history());
@@ -125,6 +127,9 @@ impl Inventory {
             // An offline restore replaces nothing until it has been checked.
             if replicas.iter().any(|replica| !replica.row.is_unchecked) {
                 replicas.retain(|replica| !replica.row.is_unchecked);
+            }
+            if judged.differences.iter().any(|difference| matches!(difference, Difference::Restored(..))) {
+                held_back.insert(judged.group);
             }
             let Some(mut location) = Location::of(&replicas) else { return };
             let own = snapshots.get(&judged.group).copied().unwrap_or_default();
@@ -140,7 +145,16 @@ impl Inventory {
             Some(_) => waiter.one(KeySpace::list(&node, &survey, CALL_TIMEOUT)).await?,
             None => BTreeSet::new(),
         };
-        Ok(Self { groups, unseen, unlisted: survey.unlisted(&silent), silent, hiding, is_conclusive, spaces })
+        Ok(Self {
+            groups,
+            unseen,
+            held_back,
+            unlisted: survey.unlisted(&silent),
+            silent,
+            hiding,
+            is_conclusive,
+            spaces,
+        })
     }
 
     /// The faults of the key spaces of which no range is among the `exported` groups, and whose first group is deleted, so
@@ -158,6 +172,10 @@ impl Inventory {
 
     pub(super) fn unseen(&self) -> &BTreeSet<GroupId> {
         &self.unseen
+    }
+
+    pub(super) fn held_back(&self) -> &BTreeSet<GroupId> {
+        &self.held_back
     }
 
     pub(super) fn has(&self, group: GroupId) -> bool {

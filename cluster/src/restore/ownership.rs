@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The backup of some of the groups to restore.
 struct Source<'a> {
     backup: &'a SourceBackup,
-    /// Its [contemporaries](SourceBackup::contemporaries), and their ancestors.
+    /// The groups that it proves to have existed side by side, and their ancestors.
     backed_up: BTreeSet<GroupId>,
 }
 
@@ -91,7 +91,7 @@ impl<'a> Family<'a> {
         family.sources = backups
             .iter()
             .filter(|backup| backup.groups.iter().any(|group| restored.contains_key(group)))
-            .map(|backup| Source { backup, backed_up: family.with_ancestors(backup.contemporaries()) })
+            .map(|backup| Source { backup, backed_up: family.with_ancestors(backup.epochs.keys().copied()) })
             .collect();
         let parent = |group: GroupId| family.parents.get(&group).map(|(parent, _)| *parent);
         let branches = Branches::new(existing.into_iter().chain(restored.keys().copied()), parent);
@@ -291,7 +291,7 @@ impl<'a> Family<'a> {
 
     /// An owner below a sibling of `child`, if their absent `parent` may have split them off in different lives.
     fn rival(&self, parent: GroupId, child: GroupId) -> Option<GroupId> {
-        let exported = self.exported_epoch(parent);
+        let exported = self.sources.iter().filter_map(|source| source.backup.epochs.get(&parent).copied()).max();
         // A sibling may come from a life before that of the export, as well as from a later one.
         let is_first = self.census.last_epoch(parent).max(exported.unwrap_or(FIRST_EPOCH)) == FIRST_EPOCH;
         // Each timeline can have a first life with this ID, and nonces tell them apart.

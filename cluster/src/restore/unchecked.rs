@@ -5,7 +5,7 @@ use crate::backup::{BackupGroup, BackupManifest, ClusterManifest};
 use crate::catalog::ClusterId;
 use longboat_engine::{PeerFile, TimelineId};
 use longboat_raft::{GroupEpoch, GroupId};
-use longboat_rsm::lineage::Lineage;
+use longboat_rsm::lineage::{Lineage, SplitParent};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,10 +34,9 @@ pub struct SourceBackup {
     /// The groups that were restored from it.
     pub(super) groups: BTreeSet<GroupId>,
     timeline: TimelineMark,
-    /// The epochs of its exports.
+    /// The epochs of the exports that it proves to have existed side by side.
     pub(super) epochs: BTreeMap<GroupId, GroupEpoch>,
-    /// The nonces of the splits that created those groups and their ancestors, as far as they were read. Empty for a
-    /// host's backup.
+    /// The nonces of the splits that created those groups and their ancestors, as far as they were read.
     pub(super) nonces: BTreeMap<GroupId, u32>,
 }
 
@@ -61,17 +60,21 @@ impl SourceBackup {
         let cluster = manifest.cluster.as_ref();
         // Nothing has checked which life a host's stale export is of.
         let exports = manifest.groups.iter().filter(|export| cluster.is_some() || !export.stale);
-        let mut nonces = BTreeMap::new();
-        for (group, lineage) in
-            exports.clone().filter(|_| cluster.is_some()).filter_map(|export| Some((export.group, lineage(export)?)))
-        {
-            nonces.extend(lineage.descent(group).map(|(split, child)| (child, split.nonce)));
+        let mut lineages =
+            BTreeMap::from_iter(exports.clone().filter_map(|export| Some((export.group, lineage(export)?))));
+        let mut epochs = BTreeMap::from_iter(exports.map(|export| (export.group, export.epoch)));
+        if cluster.is_none() {
+            for group in disowned(&lineages).into_keys() {
+                epochs.remove(&group);
+                lineages.remove(&group);
+            }
         }
+        let splits = lineages.iter().flat_map(|(group, lineage)| lineage.descent(*group));
         Self {
             groups,
             timeline: cluster.map_or(TimelineMark::BackupId(manifest.id), |it| TimelineMark::Operations(it.operations)),
-            epochs: exports.map(|export| (export.group, export.epoch)).collect(),
-            nonces,
+            epochs,
+            nonces: splits.map(|(split, child)| (child, split.nonce)).collect(),
         }
     }
 
@@ -81,12 +84,6 @@ impl SourceBackup {
         (!self.groups.is_empty()).then_some(self)
     }
 
-    /// The groups that it proves to have existed side by side. A host's backup proves nothing: it does not name its
-    /// cluster, and no lock keeps restores away while it is taken.
-    pub(super) fn contemporaries(&self) -> impl Iterator<Item = GroupId> + '_ {
-        self.epochs.keys().copied().filter(|_| matches!(self.timeline, TimelineMark::Operations(_)))
-    }
-
     /// Whether it was taken on this timeline.
     pub(super) fn is_of(&self, timeline: TimelineId) -> bool {
         match self.timeline {
@@ -94,6 +91,15 @@ impl SourceBackup {
             TimelineMark::BackupId(mark) | TimelineMark::Operations(mark) => ClusterManifest::counts_on(mark, timeline),
         }
     }
+}
+
+/// The groups that descend from another life of an ancestor than the one in `lineages`, each with that ancestor. A host's
+/// backup can have both.
+pub fn disowned(lineages: &BTreeMap<GroupId, Lineage>) -> BTreeMap<GroupId, GroupId> {
+    let is_undone = |&(link, child): &(SplitParent, GroupId)| {
+        lineages.get(&link.parent).is_some_and(|parent| !parent.has_split(link, child))
+    };
+    lineages.iter().filter_map(|(&group, own)| Some((group, own.descent(group).find(is_undone)?.0.parent))).collect()
 }
 
 /// A file that lists groups.

@@ -11,7 +11,9 @@ use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL, RestoreOpti
 use crate::ops::import::{Planned, may_have_grown, outlives_deletion};
 use longboat_cluster::catalog::ClusterId;
 use longboat_cluster::ownership::{KeySpace, OwnershipFault, ownership_faults};
-use longboat_cluster::restore::unchecked::{List, REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED};
+use longboat_cluster::restore::unchecked::{
+    List, REFUSED, SOURCE_BACKUPS, SOURCES, SourceBackup, TOGETHER, UNCHECKED, disowned,
+};
 use longboat_engine::{PeerFile, PeerStores, PlacementFile, Recoveries, stored_lineage};
 use longboat_io::SharedDisk;
 use longboat_logdb::{GroupState, LogReader};
@@ -169,8 +171,33 @@ impl Overlap<'_> {
         Ok(())
     }
 
+    /// Refuses descendants of two lives of a group that is not restored, if its export in a host's backup tells them apart.
+    /// One of them may be in the directory already.
+    fn check_siblings(&self) -> Result<(), BackupError> {
+        let is_plain = |export: &&BackupGroup| matches!(self.dir.descriptor(export.name()), Ok(None));
+        let all = self.manifest.groups.iter().filter(|export| self.manifest.cluster.is_none() && !export.stale);
+        // The backup need not be intact in what is not restored.
+        let all = all.filter(is_plain).filter_map(|export| Some((export.group, self.exported_lineage(export).ok()?)));
+        let lineages = BTreeMap::from_iter(all);
+        let disowned = disowned(&lineages);
+        let is_restored = |group: GroupId| self.exports.contains_key(&group);
+        let will_exist = |group: GroupId| is_restored(group) || self.live(group).is_some();
+        for (&group, &ancestor) in disowned.iter().filter(|(group, it)| will_exist(**group) && !is_restored(**it)) {
+            let is_rival = |&(&other, lineage): &(&GroupId, &Lineage)| {
+                disowned.get(&other) != Some(&ancestor)
+                    && lineage.ancestors().any(|link| link.parent == ancestor)
+                    && (is_restored(other) || (is_restored(group) && will_exist(other)))
+            };
+            if let Some((other, _)) = lineages.iter().find(is_rival) {
+                return Err(BackupError::SplitOffTwoLives { ancestor, groups: [group, *other] });
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn check(&self, allow_unknown_groups: bool) -> Result<(), BackupError> {
         self.check_merges()?;
+        self.check_siblings()?;
         let (known, catalog) = (self.manifest.known_groups(), self.placement);
         let mut lineages = self.exported_lineages()?;
         if self.manifest.cluster.is_none() && self.exports.len() == self.manifest.groups.len() {

@@ -3,6 +3,7 @@
 //! This file has the shared set-up, and the tests of backups and restores.
 
 mod creations;
+mod host_backups;
 mod partial;
 mod recoveries;
 mod same_ids;

@@ -1,0 +1,117 @@
+//! A host's backup is taken without a lock, and is restored without a new timeline.
+
+use super::*;
+
+fn attempt_of_host(hosts: &Hosts, dir: &TempDir) -> Result<BackupManifest, BackupError> {
+    Ok(hosts[1].backup(dir, BackupOptions::default(), proceed)?.manifest)
+}
+
+fn back_up_host(hosts: &Hosts) -> TempDir {
+    until("a complete backup", || {
+        let dir = temp_dir();
+        attempt_of_host(hosts, &dir).ok()?.is_complete().then_some(dir)
+    })
+}
+
+/// `CHILD` and `THIRD` serve in a cluster that was restored on an empty disk, and so has forgotten their deleted parent.
+fn with_orphans() -> Hosts {
+    let mut hosts = start(1, &[1]);
+    hosts.create(OTHER, "m", &[1]).unwrap();
+    split_on(&hosts, 1, G, CHILD, 60);
+    split_on(&hosts, 1, G, THIRD, 30);
+    delete_whole(&hosts, G);
+    let earlier = back_up(&hosts);
+    roll_back(&mut hosts, &earlier, true);
+    hosts
+}
+
+#[test]
+fn siblings_of_a_forgotten_parent_are_restored_in_place() {
+    let mut hosts = with_orphans();
+    let dir = back_up_host(&hosts);
+    assert_eq!(hosts.put::<Counters>(1, CHILD, 70), 2);
+    hosts.close(1);
+    restore_backup(&hosts.config(1), &dir, RestoreOptions::default(), proceed).unwrap();
+    hosts.open(1);
+    let counts = [(CHILD, 70), (THIRD, 40), (OTHER, 1)].map(|(group, key)| hosts.put::<Counters>(1, group, key));
+    assert_eq!(counts, [2, 1, 1]);
+}
+
+#[test]
+fn a_backup_is_not_resumed_if_a_restored_sibling_may_have_the_keys_of_a_deleted_export() {
+    let (hosts, dir) = (with_orphans(), temp_dir());
+    hosts.read::<Counters>(1, THIRD);
+    stop(&hosts, 1, THIRD);
+    wait_for("the other exports", || attempt_of_host(&hosts, &dir).is_ok_and(|manifest| manifest.groups.len() == 2));
+    delete_whole(&hosts, CHILD);
+    assert!(hosts[1].resume_managed().is_empty());
+    let refusal = until("the refusal", || attempt_of_host(&hosts, &dir).err());
+    assert_has(&refusal.to_string(), "group 3 may have its keys");
+}
+
+#[test]
+fn a_group_with_only_refused_replicas_is_missing_from_health_and_from_a_backup() {
+    let mut hosts = prepare(Hosts::in_memory(2, setup), false, &[1]);
+    let before = back_up_host(&hosts);
+    split(&hosts, G, CHILD, 50);
+    stop(&hosts, 1, G);
+    hosts[1].remove_data(G).unwrap().wait().unwrap();
+    hosts.close(2);
+    restore_backup(&hosts.config(2), &before, with_members(G, &[2]), proceed).unwrap();
+    // The check begins only once it can see the child.
+    hosts.probe(2).hold(Call::Recover);
+    hosts.open(2);
+    hosts.connected();
+    hosts.probe(2).release();
+
+    let findings = || hosts[1].cluster().health(TIMEOUT).wait().unwrap().findings;
+    let missing = until("the finding", || findings().into_iter().find(|it| it.kind == FindingKind::Missing));
+    assert_eq!(missing.groups, [G]);
+    assert_has(&missing.remedy, "the log of host 2");
+    let manifest = attempt_of_host(&hosts, &temp_dir()).unwrap();
+    assert!(!manifest.is_complete() && manifest.skipped[0].group == G, "{manifest:?}");
+
+    delete_whole(&hosts, CHILD);
+    assert_eq!(hosts.put::<Counters>(2, G, 70), 2);
+}
+
+/// Adds the second export of `from` to `to`, as release 0.1.2 could when it resumed a backup.
+fn mix(from: &TempDir, to: &TempDir) {
+    let export = inspect_backup(from).unwrap().groups[1];
+    std::fs::rename(export.export_dir(from.path()), export.export_dir(to.path())).unwrap();
+    let [from_body, mut body] = [from, to].map(|dir| {
+        let text = std::fs::read_to_string(dir.path().join("manifest")).unwrap();
+        serde_json::from_str::<serde_json::Value>(text.split_once('\n').unwrap().1).unwrap()
+    });
+    body["groups"].as_array_mut().unwrap().insert(1, from_body["groups"][1].clone());
+    let body = body.to_string();
+    let checksum = longboat_raft::crc::crc32c(0, body.as_bytes());
+    std::fs::write(to.path().join("manifest"), format!("longboat-backup 2 {checksum:08x}\n{body}")).unwrap();
+}
+
+#[test]
+fn children_of_two_lives_in_one_backup_are_not_both_restored() {
+    let hosts = start(1, &[1]);
+    let whole = back_up(&hosts);
+    split_on(&hosts, 1, G, CHILD, 60);
+    let first = back_up_host(&hosts);
+    [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
+    restore(&hosts, 1, &whole, &[G]).unwrap();
+    split_on(&hosts, 1, G, THIRD, 30);
+    let mixed = back_up_host(&hosts);
+    mix(&first, &mixed);
+
+    let restore_into = |dir: &TempDir, groups: &[GroupId]| {
+        let mut options = RestoreOptions::default();
+        options.groups = Some(groups.iter().copied().collect());
+        restore_backup(&host_config(dir, 1), &mixed, options, proceed)
+    };
+    let is_refused = |outcome| matches!(outcome, Err(BackupError::SplitOffTwoLives { ancestor: G, .. }));
+    assert!(matches!(restore_into(&temp_dir(), &[G, CHILD, THIRD]), Err(BackupError::SplitSinceBackup(_))));
+    assert!(is_refused(restore_into(&temp_dir(), &[CHILD, THIRD])));
+    for (one, other) in [(CHILD, THIRD), (THIRD, CHILD)] {
+        let dir = temp_dir();
+        restore_into(&dir, &[one]).unwrap();
+        assert!(is_refused(restore_into(&dir, &[other])), "{other} after {one}");
+    }
+}
