@@ -301,18 +301,19 @@ impl Executor {
         if let Err(error) = self.check_none_kept(&survey) {
             return self.blocked(error);
         }
-        let is_clean = plan.skipped.is_empty() && plan.unhealthy.is_empty() && survey.found.leftovers.is_empty();
         // A group that is deleted during a survey looks missing.
-        let is_clean = is_clean && survey.skipped(self.goal).next().is_none();
+        let has_all =
+            plan.skipped.is_empty() && plan.unhealthy.is_empty() && survey.skipped(self.goal).next().is_none();
+        let catalog_with = |state| survey.catalog_with(self.goal, state).is_some();
+        let (is_lost, is_unavailable) = (catalog_with(MemberState::Lost), catalog_with(MemberState::Unavailable));
+        let is_clean = has_all && !is_unavailable && survey.found.leftovers.is_empty();
         if !self.has_settled() && !is_clean {
             return Ok(None);
         }
-        if let (Goal::Repair(host), Some((_, catalog))) = (self.goal, &survey.found.catalog)
-            && is_clean
-            && survey.survey.listing.access == CatalogAccess::Available
-            && catalog.members.iter().any(|member| member.host == host && member.state == MemberState::Lost)
-        {
-            self.awaited = format!("the controller has not replaced the catalog's member on host {host}");
+        if has_all && is_lost && survey.survey.listing.access == CatalogAccess::Available {
+            self.awaited =
+                "the controller has not replaced the host's member of the catalog; see `longboat cluster health`"
+                    .to_owned();
             return Ok(None);
         }
         if let Some(host) = self.leaving() {
@@ -421,8 +422,10 @@ impl Executor {
     }
 
     fn report(&self, before: &BTreeMap<HostId, usize>, survey: &Surveyed, plan: Plan) -> RebalanceReport {
-        let (dry_run, Plan { steps, mut skipped, unhealthy, .. }) = (self.options.dry_run, plan);
+        let (dry_run, Plan { steps, mut skipped, mut unhealthy, .. }) = (self.options.dry_run, plan);
         skipped.extend(survey.skipped(self.goal));
+        let lost = survey.catalog_with(self.goal, MemberState::Lost).filter(|_| !dry_run);
+        unhealthy.extend(lost.or(survey.catalog_with(self.goal, MemberState::Unavailable)));
         let subject = self.leaving().map(|host| (host, if dry_run { HostState::Leaving } else { HostState::Retired }));
         let unsurveyed =
             Vec::from_iter(survey.unconfirmed(self.goal).chain(survey.unsurveyed(self.goal)).collect::<BTreeSet<_>>());

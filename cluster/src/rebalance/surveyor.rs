@@ -6,7 +6,7 @@ use super::{RebalanceError, now, sizes};
 use crate::Node;
 use crate::catalog::{Catalog, HostState};
 use crate::placement::Basis;
-use crate::planner::{Goal, HostLayout, Layout, PlanError, SkipReason, Skipped};
+use crate::planner::{Goal, HostLayout, Layout, MemberLayout, MemberState, PlanError, SkipReason, Skipped};
 use crate::rpc::{FanOut, HostEntry};
 use crate::survey::service::{Answer, CALL_TIMEOUT, Call, call};
 use crate::survey::{Arrangement, Consult, Copies, Departures, Marks, Scope, Survey};
@@ -65,6 +65,20 @@ impl Surveyed {
         };
         let missing = self.found.missing.iter().filter(move |(_, hosts)| is_left_out(hosts));
         missing.map(|(group, _)| Skipped { group: *group, reason: SkipReason::NoQuorum })
+    }
+
+    /// The catalog's group, if a member that `goal` is about is in this state. No plan has it, since only the controller
+    /// changes its members.
+    pub(super) fn catalog_with(&self, goal: Goal, state: MemberState) -> Option<GroupId> {
+        let (group, catalog) = self.found.catalog.as_ref()?;
+        let is_meant = |member: &MemberLayout| match goal {
+            Goal::Repair(host) => member.host == host,
+            Goal::Rebalance => {
+                state != MemberState::Lost && member.change.is_none() && self.survey.ready(member.host).is_some()
+            }
+            _ => false,
+        };
+        catalog.members.iter().any(|member| member.state == state && is_meant(member)).then_some(*group)
     }
 
     /// The hosts that `goal` is about, and that may have lost a group which only the unavailable catalog knows.

@@ -5,6 +5,7 @@ use super::host::{HostCondition, HostView};
 use crate::survey::{BrokenLink, CatalogAccess, Difference, Survey};
 use longboat_engine::{HealthCause, Problem};
 use longboat_raft::HostId;
+use longboat_transport::LinkFault;
 use std::collections::BTreeSet;
 
 /// The most broken links that are reported.
@@ -116,11 +117,12 @@ impl Finding {
         (!hosts.is_empty()).then(|| Self::new(FindingKind::Clash, hosts, cause, remedy.to_owned()))
     }
 
-    /// The finding of a retired host about itself, once no other host answers it.
+    /// The finding of a retired host about itself, once no other host answers it but those that were retired with it.
     pub(super) fn of_retirement(survey: &Survey) -> Option<Self> {
         let host = survey.local;
         let is_refused = survey.directory.iter().any(|entry| entry.is_refused);
-        (is_refused && survey.answers().all(|(other, _)| other == host)).then(|| {
+        let refusals = survey.link_faults.values().filter(|fault| matches!(fault, LinkFault::Refused(..))).count();
+        (is_refused && survey.answers().count() <= refusals.max(1)).then(|| {
             let cause = format!("host {host} is retired, so the others refuse it and it does not see the cluster");
             let remedy = "ask another host; stop this one, or start it with a new host ID and an empty directory";
             Self::new(FindingKind::HostDown, [host], cause, remedy.to_owned())

@@ -777,3 +777,13 @@ fn the_repair_of_a_host_waits_for_its_member_of_the_catalog() {
     wait_for("the repair", || repair().is_ok_and(|report| report.complete));
     assert!(hosts[3].has_replica(group));
 }
+
+#[test]
+fn a_repair_is_incomplete_while_the_hosts_member_of_the_catalog_does_not_run() {
+    let hosts = start(3, plain);
+    let group = catalog(&hosts);
+    await_on(&hosts, &[group], &[1, 2, 3]);
+    hosts[3].cluster().node().host().group(group).unwrap().machine_failed("no storage".to_owned());
+    let repair = || hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
+    wait_for("the report", || repair().is_ok_and(|report| !report.complete && report.unhealthy == [group]));
+}
