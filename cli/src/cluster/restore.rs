@@ -87,7 +87,7 @@ fn print(out: &mut Out, report: &OnlineRestoreReport) -> Outcome<()> {
         ))?;
     }
     if report.groups.iter().any(|group| group.voters.len() < group.voters_wanted) {
-        out.line("too few hosts take replicas, so some groups lack voters; add hosts, and the controller adds them")?;
+        out.line("some groups lack voters, which the controller adds; if too few hosts take replicas, add hosts")?;
     }
     if report.other_timeline {
         out.line(

@@ -42,6 +42,8 @@ pub(crate) enum Difference {
     /// one that does not take it.
     Lopsided(Option<HostId>),
     Electing,
+    /// A restore or a recovery of an ancestor has ended it.
+    Displaced,
     /// The catalog records that it is being created, and it has not served yet.
     Creating,
     Deleting,
@@ -115,7 +117,7 @@ impl Difference {
             }
             Self::Leftover(host) | Self::Restored(host, _) => Some(host),
             Self::Lopsided(refusing) => refusing,
-            Self::Creating | Self::Deleting | Self::Joint => None,
+            Self::Creating | Self::Deleting | Self::Joint | Self::Displaced => None,
         }
     }
 
@@ -210,6 +212,8 @@ impl Difference {
                 "to finish the restore, do what the log of host {host} names; to give it up, {}",
                 Self::Stray(host).remedy()
             ),
+            Self::Displaced => "if that ancestor serves its keys, run `longboat cluster delete-group GROUP`; otherwise run \
+                                `longboat cluster restore` with a backup".to_owned(),
             Self::Electing => Problem::NoLeader.remedy().to_owned(),
             Self::Lopsided(None) => "add a host in another zone, and run `longboat rebalance`".to_owned(),
             Self::Lopsided(Some(host)) => format!(
@@ -259,6 +263,7 @@ impl Difference {
             }
             Self::FewVoters { has, needs } => format!("only {has} of {needs} voters exist"),
             Self::Twin(host) => format!("host {host} has a different group with the same ID"),
+            Self::Displaced => "a restore or a recovery may have returned its keys to an ancestor".to_owned(),
             Self::Restored(host, reason) => format!("host {host} keeps a replica that does not serve: {reason}"),
             Self::Outsider(host) | Self::Stray(host) | Self::Leftover(host) | Self::Reserve(host) => {
                 format!("host {host} keeps a replica that is not a member")

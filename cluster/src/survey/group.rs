@@ -405,6 +405,7 @@ impl<'a> Judged<'a> {
         let hosts = hosts.filter(|host| held_back().all(|(other, _)| other != *host));
         self.differences.extend(hosts.filter(|host| self.sightings.iter().all(|s| s.host != **host)).map(away));
         self.differences.extend(self.sightings.iter().map(blank));
+        self.differences.extend(expected.is_some_and(|it| it.is_displaced).then_some(Difference::Displaced));
         if self.sightings.is_empty() { Condition::Missing } else { Condition::NoQuorum }
     }
 

@@ -27,6 +27,8 @@ pub(super) struct Expected {
     pub(super) is_changing: bool,
     /// See [`GroupRecord::has_begun`].
     pub(super) has_begun: bool,
+    /// A restore or a recovery of an ancestor has ended it.
+    pub(super) is_displaced: bool,
     age: (GroupEpoch, Index),
     former_voters: Option<u8>,
     is_regrowing: bool,
@@ -40,6 +42,7 @@ impl Expected {
             is_managed: record.factory.is_some(),
             is_changing: record.state != GroupState::Live,
             has_begun: record.has_begun(),
+            is_displaced: record.is_displaced() && record.parent.is_some(),
             age: (record.epoch, record.change_id),
             former_voters: record.former_voters(),
             is_regrowing: record.is_regrowing,

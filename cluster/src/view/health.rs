@@ -39,7 +39,7 @@ impl Finding {
         let needs_repair = !lacking.is_empty() || causes.iter().any(|cause| cause.is_quarantine());
         // A stray replica is in the way of a new one.
         let is_blocked = |cause: &Difference| matches!(cause, Difference::Absent(host) if survey.report(*host).is_some_and(|it| !it.strays.is_empty()));
-        let restored = causes.iter().find(|cause| matches!(cause, Difference::Restored(..)));
+        let restored = causes.iter().find(|cause| matches!(cause, Difference::Displaced | Difference::Restored(..)));
         let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
         let is_declared = !may_return && causes.iter().any(|cause| matches!(cause, Difference::DeclaredLost(_)));
         let mut away = BTreeSet::from_iter(away.filter_map(|cause| cause.host()));

@@ -225,6 +225,10 @@ fn a_gone_grandchild_is_not_restored_beside_a_parent_that_a_recovery_has_created
     let report = recover(&hosts, 3, &[1, 2]);
     assert_eq!(outcomes(&report), [(G, MayHaveLostWrites), (CHILD, MayHaveLostWrites), (THIRD, Gone)]);
     assert_has(report[2].reason.as_ref().unwrap(), "group 2 owns its keys again");
+    wait_for("health to say so", || {
+        let findings = hosts[3].cluster().health(Duration::from_secs(2)).wait().unwrap().findings;
+        findings.iter().any(|it| it.groups == [THIRD] && it.cause.contains("returned its keys to an ancestor"))
+    });
     assert_owned(restore(&hosts, 3, &dir, only(&[THIRD])), THIRD, CHILD);
     let new = hosts.add_host();
     hosts.connected();
