@@ -183,8 +183,8 @@ pub enum BackupError {
     SplitOffSkipped(Vec<(GroupId, GroupId)>),
     /// A host's backup has descendants of two lives of one group, and both would be in the data directory.
     #[error(
-        "groups {} and {} were split off different lives of group {ancestor}, so both may own the same keys; leave one out \
-         with --groups, or restore into empty data directories on all hosts",
+        "groups {} and {} were split off different lives of group {ancestor}, so both may own the same keys; use --groups to \
+         restore one of them, into a directory that lacks the other",
         groups[0], groups[1]
     )]
     SplitOffTwoLives {

@@ -15,6 +15,7 @@ use super::unchecked::SourceBackup;
 use crate::backup::BackupManifest;
 use crate::catalog::GroupRecord;
 use crate::claims::{Branches, Claims};
+use crate::split::nonce::is_of_later_life;
 use crate::survey::Links;
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::{EPOCH_MAX, TimelineId};
@@ -27,6 +28,8 @@ struct Source<'a> {
     backup: &'a SourceBackup,
     /// The groups that it proves to have existed side by side, and their ancestors.
     backed_up: BTreeSet<GroupId>,
+    /// The groups that other hosts had then, and their ancestors. It knows only their IDs.
+    elsewhere: BTreeSet<GroupId>,
 }
 
 /// The splits among all groups that the cluster, the backup or a restored group knows.
@@ -43,11 +46,15 @@ pub(super) struct Family<'a> {
     parents: BTreeMap<GroupId, (GroupId, Option<Index>)>,
     /// The nonce of that split, by the group's own state.
     nonces: BTreeMap<GroupId, u32>,
+    /// For a parent and a child, the nonces of the splits between those IDs from which owners descend, each with such an owner.
+    repeats: BTreeMap<(GroupId, GroupId), BTreeMap<u32, GroupId>>,
     /// Those of the owners.
     branches: Branches,
     claims: Claims,
     /// The groups that exist, and their ancestors.
     inhabited: BTreeSet<GroupId>,
+    /// Those of them that [vouch](Self::vouches) for their splits, and their ancestors.
+    vouched: BTreeSet<GroupId>,
     /// The groups that a lineage shows to have had no parent.
     roots: BTreeSet<GroupId>,
     /// For each factory, an owner or a gone group whose known ancestors end at a group that may have split off any export.
@@ -67,7 +74,8 @@ impl<'a> Family<'a> {
             Some(backup) => backup.is_of(census.timeline),
             None => census.timeline == TimelineId::ZERO,
         };
-        let (parents, nonces, branches, claims, inhabited, sources, roots, untraced) = Default::default();
+        let (parents, nonces, repeats, branches, claims, inhabited, vouched, sources, roots, untraced) =
+            Default::default();
         let spans = Spans::new(census, restored, manifest);
         let mut family = Self {
             census,
@@ -77,9 +85,11 @@ impl<'a> Family<'a> {
             restored,
             parents,
             nonces,
+            repeats,
             branches,
             claims,
             inhabited,
+            vouched,
             roots,
             untraced,
             spans,
@@ -88,10 +98,15 @@ impl<'a> Family<'a> {
         family.link(&groups);
         let existing = Vec::from_iter(groups.into_iter().filter(|group| census.exists(*group)));
         family.inhabited = family.with_ancestors(existing.iter().copied());
+        family.vouched = family.with_ancestors(existing.iter().copied().filter(|group| family.vouches(*group)));
         family.sources = backups
             .iter()
             .filter(|backup| backup.groups.iter().any(|group| restored.contains_key(group)))
-            .map(|backup| Source { backup, backed_up: family.with_ancestors(backup.epochs.keys().copied()) })
+            .map(|backup| Source {
+                backup,
+                backed_up: family.with_ancestors(backup.epochs.keys().copied()),
+                elsewhere: family.with_ancestors(backup.elsewhere.iter().copied()),
+            })
             .collect();
         let parent = |group: GroupId| family.parents.get(&group).map(|(parent, _)| *parent);
         let branches = Branches::new(existing.into_iter().chain(restored.keys().copied()), parent);
@@ -101,6 +116,16 @@ impl<'a> Family<'a> {
             family.untraced = family.find_untraced();
         }
         family
+    }
+
+    /// Whether a life of the group has passed these checks, or needed none, and descends from the same splits as the restored
+    /// groups. Those splits then conflict with no existing group.
+    fn vouches(&self, group: GroupId) -> bool {
+        let agrees = |links: &Links| links.line(group).all(|(child, _, nonce)| nonces_agree(nonce, self.nonce(child)));
+        self.census.holders(group).iter().any(|Holder { replica, trace, .. }| {
+            let has_passed = !trace.is_unchecked || self.census.record_of(replica.identity()).is_some();
+            has_passed && trace.links.as_ref().is_some_and(agrees)
+        })
     }
 
     /// Looks for absent groups that are younger than the backup, and of which nothing says whether they had a parent.
@@ -147,7 +172,13 @@ impl<'a> Family<'a> {
         let exported = self.manifest.iter().flat_map(|manifest| &manifest.cluster).flat_map(|cluster| &cluster.groups);
         self.parents.extend(exported.filter_map(|export| Some((export.group, (export.parent?, None)))));
         self.parents.extend(groups.iter().filter_map(|group| Some((*group, (census.record(*group)?.parent?, None)))));
-        known.extend(self.restored.iter().map(|(group, links)| (*group, links)));
+        let restored = Vec::from_iter(self.restored.iter().map(|(group, links)| (*group, links)));
+        for &(owner, links) in known.iter().filter(|(group, _)| !self.restored.contains_key(group)).chain(&restored) {
+            for (child, (parent, _), nonce) in links.line(owner).filter(|_| links.keys.is_none()) {
+                self.repeats.entry((parent, child)).or_default().insert(nonce, owner);
+            }
+        }
+        known.extend(restored);
         let complete = known.iter().filter(|(_, links)| links.reaches_root());
         self.roots.extend(
             complete
@@ -175,6 +206,9 @@ impl<'a> Family<'a> {
         if let Some((_, owner)) = self.branches.of(group).find(|(child, _)| !self.has_split(own, *child)) {
             let is_certain = self.restored.contains_key(&owner) || !self.census.holders(owner).is_empty();
             return Err(conflict(group, owner, is_certain));
+        }
+        if let Some(owner) = self.below_repeated_split(group, own) {
+            return Err(OnlineRestoreError::KeysOwned { group, owner });
         }
         // A group to restore may be unknown here, and so may its factory.
         if let Some(&owner) = self.untraced.get(&factory).or_else(|| self.untraced.get(&None)) {
@@ -207,6 +241,14 @@ impl<'a> Family<'a> {
             Some(owner) => Err(OnlineRestoreError::KeysOwned { group, owner }),
             None => Ok(None),
         }
+    }
+
+    /// An owner that descends from another split between the same two IDs as `group` does.
+    fn below_repeated_split(&self, group: GroupId, own: &Links) -> Option<GroupId> {
+        own.line(group).find_map(|(child, (parent, _), nonce)| {
+            let mut all = self.repeats.get(&(parent, child))?.iter();
+            all.find(|(other, _)| !nonces_agree(**other, nonce)).map(|(_, owner)| *owner)
+        })
     }
 
     /// For each restored group, the records that end the gone descendants whose keys it takes back. Ranges that merge
@@ -291,21 +333,28 @@ impl<'a> Family<'a> {
 
     /// An owner below a sibling of `child`, if their absent `parent` may have split them off in different lives.
     fn rival(&self, parent: GroupId, child: GroupId) -> Option<GroupId> {
-        let exported = self.sources.iter().filter_map(|source| source.backup.epochs.get(&parent).copied()).max();
-        // A sibling may come from a life before that of the export, as well as from a later one.
-        let is_first = self.census.last_epoch(parent).max(exported.unwrap_or(FIRST_EPOCH)) == FIRST_EPOCH;
-        // Each timeline can have a first life with this ID, and nonces tell them apart.
-        let mut deleted = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
-        let has_one_life = is_first && !self.has_timelines() && deleted.all(|life| life.nonces.is_empty());
-        if self.inhabited.contains(&child) || has_one_life {
+        if self.vouched.contains(&child) {
             return None;
         }
-        self.branches.beside(parent, child, |sibling| self.are_of_one_life(parent, [child, sibling]))
+        // Each timeline can have a first life with this ID, and nonces tell them apart.
+        let mut deleted = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
+        let needs_proof = self.has_timelines() || deleted.any(|life| !life.nonces.is_empty());
+        // A sibling may come from a life before that of the export, as well as from a later one.
+        let mut exported = self.sources.iter().filter_map(|source| source.backup.epochs.get(&parent));
+        let is_renewed = self.census.last_epoch(parent) > FIRST_EPOCH || exported.any(|epoch| *epoch > FIRST_EPOCH);
+        let is_late = |group| is_renewed || is_of_later_life(self.nonce(group));
+        let is_beside = |sibling| {
+            self.sources.iter().any(|source| source.backed_up.contains(&child) && source.elsewhere.contains(&sibling))
+        };
+        let seems_of_one_life = |sibling| !(is_late(child) || is_late(sibling)) || is_beside(sibling);
+        self.branches.beside(parent, child, |sibling| {
+            (!needs_proof && seems_of_one_life(sibling)) || self.are_of_one_life(parent, [child, sibling])
+        })
     }
 
     /// Whether one backup, or a deleted life of `parent` that a host remembers, has both children.
     fn are_of_one_life(&self, parent: GroupId, children: [GroupId; 2]) -> bool {
-        let is_backed_up = |Source { backup, backed_up }: &Source<'_>, child: &GroupId| {
+        let is_backed_up = |Source { backup, backed_up, .. }: &Source<'_>, child: &GroupId| {
             let exported = backup.nonces.get(child).copied();
             backed_up.contains(child)
                 && !self.is_unproven(Some(backup), *child)

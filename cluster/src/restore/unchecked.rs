@@ -38,6 +38,9 @@ pub struct SourceBackup {
     pub(super) epochs: BTreeMap<GroupId, GroupEpoch>,
     /// The nonces of the splits that created those groups and their ancestors, as far as they were read.
     pub(super) nonces: BTreeMap<GroupId, u32>,
+    /// The groups that a host's backup has left to those of other hosts.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) elsewhere: BTreeSet<GroupId>,
 }
 
 /// The number in a manifest that counts from the ID of its timeline.
@@ -58,13 +61,12 @@ impl SourceBackup {
         lineage: impl Fn(&BackupGroup) -> Option<Lineage>,
     ) -> Self {
         let cluster = manifest.cluster.as_ref();
-        // Nothing has checked which life a host's stale export is of.
-        let exports = manifest.groups.iter().filter(|export| cluster.is_some() || !export.stale);
+        let exports = manifest.groups.iter();
         let mut lineages =
             BTreeMap::from_iter(exports.clone().filter_map(|export| Some((export.group, lineage(export)?))));
         let mut epochs = BTreeMap::from_iter(exports.map(|export| (export.group, export.epoch)));
         if cluster.is_none() {
-            for group in disowned(&lineages).into_keys() {
+            for group in disowned(manifest, &lineages).into_keys() {
                 epochs.remove(&group);
                 lineages.remove(&group);
             }
@@ -75,6 +77,7 @@ impl SourceBackup {
             timeline: cluster.map_or(TimelineMark::BackupId(manifest.id), |it| TimelineMark::Operations(it.operations)),
             epochs,
             nonces: splits.map(|(split, child)| (child, split.nonce)).collect(),
+            elsewhere: manifest.skipped.iter().filter(|it| it.cause.needs_other_host()).map(|it| it.group).collect(),
         }
     }
 
@@ -95,9 +98,11 @@ impl SourceBackup {
 
 /// The groups that descend from another life of an ancestor than the one in `lineages`, each with that ancestor. A host's
 /// backup can have both.
-pub fn disowned(lineages: &BTreeMap<GroupId, Lineage>) -> BTreeMap<GroupId, GroupId> {
+pub fn disowned(manifest: &BackupManifest, lineages: &BTreeMap<GroupId, Lineage>) -> BTreeMap<GroupId, GroupId> {
+    // These may merely lag.
+    let stale = BTreeSet::from_iter(manifest.groups.iter().filter(|export| export.stale).map(|export| export.group));
     let is_undone = |&(link, child): &(SplitParent, GroupId)| {
-        lineages.get(&link.parent).is_some_and(|parent| !parent.has_split(link, child))
+        !stale.contains(&link.parent) && lineages.get(&link.parent).is_some_and(|parent| !parent.has_split(link, child))
     };
     lineages.iter().filter_map(|(&group, own)| Some((group, own.descent(group).find(is_undone)?.0.parent))).collect()
 }
@@ -152,6 +157,7 @@ mod tests {
             timeline,
             epochs: [(GroupId(7), GroupEpoch(3))].into(),
             nonces: [(GroupId(7), 9)].into(),
+            elsewhere: BTreeSet::new(),
         };
         assert_eq!(
             items,

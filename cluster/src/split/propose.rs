@@ -9,7 +9,7 @@ use longboat_engine::group::GroupShared;
 use longboat_engine::group::admin::Reply;
 use longboat_engine::state::peers::fencing::STORE_NOT_KNOWN;
 use longboat_raft::{ChangeError, ControlKind, GroupId, HostId, Membership, Time};
-use longboat_rsm::lineage::{CHILDREN_MAX, NONCE_LEVEL};
+use longboat_rsm::lineage::CHILDREN_MAX;
 use longboat_rsm::split::{SplitBegin, SplitEntry};
 use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
 use std::collections::BTreeSet;
@@ -92,7 +92,7 @@ async fn attempt_split(
     check_hosts(parent, request, &members, deadline, reserved).await?;
     let SplitRequest { child, machine_type, argument, .. } = request;
     let (machine_type, argument) = (machine_type.clone(), Bytes::clone(argument));
-    let nonce = if parent.host.finalized_level() >= NONCE_LEVEL { (parent.host.nonce() as u32).max(1) } else { 0 };
+    let nonce = super::nonce::draw(parent);
     // Built after the check, which makes the stores of all reachable hosts known.
     let begin = SplitBegin { child: *child, machine_type, argument, members: child_members(parent, &members)?, nonce };
     let proposed = parent.enqueue_control(ControlKind::Split, &SplitEntry::Begin(Box::new(begin)).encode(), deadline);

@@ -175,11 +175,11 @@ impl Overlap<'_> {
     /// One of them may be in the directory already.
     fn check_siblings(&self) -> Result<(), BackupError> {
         let is_plain = |export: &&BackupGroup| matches!(self.dir.descriptor(export.name()), Ok(None));
-        let all = self.manifest.groups.iter().filter(|export| self.manifest.cluster.is_none() && !export.stale);
+        let all = self.manifest.groups.iter().filter(|_| self.manifest.cluster.is_none());
         // The backup need not be intact in what is not restored.
         let all = all.filter(is_plain).filter_map(|export| Some((export.group, self.exported_lineage(export).ok()?)));
         let lineages = BTreeMap::from_iter(all);
-        let disowned = disowned(&lineages);
+        let disowned = disowned(self.manifest, &lineages);
         let is_restored = |group: GroupId| self.exports.contains_key(&group);
         let will_exist = |group: GroupId| is_restored(group) || self.live(group).is_some();
         for (&group, &ancestor) in disowned.iter().filter(|(group, it)| will_exist(**group) && !is_restored(**it)) {

@@ -75,6 +75,111 @@ fn a_group_with_only_refused_replicas_is_missing_from_health_and_from_a_backup()
     assert_eq!(hosts.put::<Counters>(2, G, 70), 2);
 }
 
+fn restore_on_empty_disk(hosts: &mut Hosts, id: u64, dir: &TempDir) {
+    let mut options = RestoreOptions::default();
+    options.allow_partial = true;
+    hosts.wipe(id);
+    restore_backup(&hosts.config(id), dir, options, proceed).unwrap();
+}
+
+fn start_anew(hosts: &mut Hosts, dir: &TempDir) {
+    restore_on_empty_disk(hosts, 1, dir);
+    hosts.open(1);
+    hosts.finalized();
+}
+
+/// Restores a group on a stopped host, and waits for the running one to refuse it.
+#[track_caller]
+fn assert_refused(hosts: &mut Hosts, id: u64, dir: &TempDir, group: GroupId) {
+    let mut options = with_members(group, &[id]);
+    options.allow_unknown_groups = true;
+    hosts.close(id);
+    restore_backup(&hosts.config(id), dir, options, proceed).unwrap();
+    hosts.open(id);
+    let node = hosts[id].cluster().node().clone();
+    let has_leader = || node.host().hosted_replica(group).unwrap().leader.is_some();
+    let is_refused = |stray: &StrayReplica| stray.reason == StrayReason::RestoreRefused;
+    wait_for("the check", || node.stray_replicas().iter().any(is_refused) || has_leader());
+    assert!(!has_leader(), "group {group} serves");
+}
+
+#[test]
+fn without_a_catalog_a_child_is_refused_beside_a_sibling_from_another_life_of_their_deleted_parent() {
+    for forgets_parent in [false, true] {
+        let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+        let before = back_up_host(&hosts);
+        split(&hosts, G, CHILD, 60);
+        let abandoned = back_up_host(&hosts);
+        start_anew(&mut hosts, &before);
+        split(&hosts, G, THIRD, 30);
+        delete_whole(&hosts, G);
+        if forgets_parent {
+            let later = back_up_host(&hosts);
+            start_anew(&mut hosts, &later);
+            hosts.put::<Counters>(1, THIRD, 70);
+        }
+        assert_refused(&mut hosts, 1, &abandoned, CHILD);
+    }
+}
+
+#[test]
+fn without_a_catalog_grandchildren_of_two_splits_into_one_id_do_not_both_serve() {
+    let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+    let before = back_up_host(&hosts);
+    let [abandoned, later] = [THIRD, OTHER].map(|grandchild| {
+        start_anew(&mut hosts, &before);
+        split(&hosts, G, CHILD, 30);
+        split(&hosts, CHILD, grandchild, 60);
+        [CHILD, G].into_iter().for_each(|group| delete_whole(&hosts, group));
+        back_up_host(&hosts)
+    });
+    start_anew(&mut hosts, &later);
+    hosts.put::<Counters>(1, OTHER, 70);
+    assert_refused(&mut hosts, 1, &abandoned, THIRD);
+}
+
+#[test]
+fn a_live_group_does_not_vouch_for_another_split_into_its_id() {
+    let mut hosts = start(2, &[1]);
+    let before = back_up(&hosts);
+    split_on(&hosts, 1, G, CHILD, 60);
+    let abandoned = back_up(&hosts);
+    roll_back(&mut hosts, &before, true);
+    split_on(&hosts, 1, G, CHILD, 80);
+    split_on(&hosts, 1, G, THIRD, 30);
+    delete_whole(&hosts, G);
+    reconcile(&hosts);
+    assert_refused(&mut hosts, 2, &abandoned, CHILD);
+}
+
+#[test]
+fn siblings_of_a_forgotten_parent_are_restored_from_the_backups_of_their_two_hosts() {
+    let mut hosts = prepare(Hosts::in_memory(1, setup), false, &[1]);
+    let before = back_up_host(&hosts);
+    start_anew(&mut hosts, &before);
+    split(&hosts, G, CHILD, 60);
+    split(&hosts, G, THIRD, 30);
+    delete_whole(&hosts, G);
+    hosts.open(2);
+    hosts.connected();
+    let own = hosts.group::<Counters>(1, THIRD).replica();
+    hosts[1].move_replica(THIRD, own, HostId(2), None, TIMEOUT).wait().unwrap();
+    wait_for("the removal", || !hosts[1].has_replica(THIRD));
+    let backups = [1, 2].map(|id| (id, temp_dir()));
+    for (id, dir) in &backups {
+        let attempt = || hosts[*id].backup(dir, BackupOptions::default(), proceed);
+        wait_for("the export", || attempt().is_ok_and(|report| report.manifest.groups.len() == 1));
+    }
+    backups.iter().for_each(|(id, dir)| restore_on_empty_disk(&mut hosts, *id, dir));
+    hosts.open(1);
+    // The check begins only once it can see the sibling.
+    hosts.probe(2).hold(Call::Recover);
+    hosts.open(2);
+    hosts.connected();
+    hosts.probe(2).release();
+    assert_eq!([hosts.put::<Counters>(1, CHILD, 70), hosts.put::<Counters>(2, THIRD, 40)], [2, 1]);
+}
+
 /// Adds the second export of `from` to `to`, as release 0.1.2 could when it resumed a backup.
 fn mix(from: &TempDir, to: &TempDir) {
     let export = inspect_backup(from).unwrap().groups[1];

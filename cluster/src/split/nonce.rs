@@ -1,0 +1,22 @@
+//! The nonce of a split. It is random, but for its highest bit, which says that the parent was in a later life than its first.
+//!
+//! A group has one first life, so the children that lack this bit have different keys, even if their parent is forgotten.
+
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::group::GroupShared;
+use longboat_rsm::lineage::NONCE_LEVEL;
+
+const LATER_LIFE: u32 = 1 << 31;
+
+/// Zero, if the feature level has no nonces.
+pub(super) fn draw(parent: &GroupShared) -> u32 {
+    if parent.host.finalized_level() < NONCE_LEVEL {
+        return 0;
+    }
+    let random = (parent.host.nonce() as u32 & !LATER_LIFE).max(1);
+    if parent.epoch() > FIRST_EPOCH { random | LATER_LIFE } else { random }
+}
+
+pub(crate) fn is_of_later_life(nonce: u32) -> bool {
+    nonce & LATER_LIFE != 0
+}
