@@ -7,7 +7,7 @@ use crate::rpc::{self, Context, HostEntry, Method, Rpc};
 use crate::view::host_warnings::FileCheck;
 use crate::{ClusterError, PendingCluster};
 use longboat_engine::calls::{CallError, Request, Service};
-use longboat_engine::{Host, HostShared};
+use longboat_engine::{Host, HostShared, HostedState};
 use longboat_logdb::LogDb;
 use longboat_raft::{GroupId, HostId, ReplicaId};
 use parking_lot::Mutex;
@@ -112,6 +112,17 @@ impl Node {
     /// The replicas that this host lacks after its start.
     pub fn missing_replicas(&self) -> &MissingReplicas {
         &self.missing
+    }
+
+    /// The groups whose managed replica could not be restarted, and is still stopped and needed.
+    pub fn unstarted_groups(&self) -> BTreeSet<GroupId> {
+        let is_stopped = |(group, replica): &(GroupId, ReplicaId)| {
+            let hosted = self.host().hosted_replica(*group);
+            hosted.is_some_and(|it| it.replica == *replica && it.state != HostedState::Running)
+        };
+        let unstarted = self.unstarted.lock().clone();
+        let stopped = BTreeSet::from_iter(unstarted.into_iter().filter(is_stopped).map(|(group, _)| group));
+        &stopped - &self.stray_replicas().iter().map(|stray| stray.group).collect()
     }
 
     /// The client service, which the first call starts.

@@ -60,8 +60,9 @@ impl NodeHost {
     /// Returns whether every running replica has applied all that its group had committed when the replica started.
     ///
     /// This does not block, and is cheap enough for a readiness probe. It is `false` while replicas are being started,
-    /// until the first is started on a host that has stored ones, while one is stopped by a failure, and once the host has
-    /// failed or is closing. A replica that has caught up counts as such even if it later lags or loses its leader.
+    /// until the first is started on a host that has stored ones, while one has failed, is quarantined or could not be
+    /// restarted by its factory, and once the host has failed or is closing. A replica that has caught up counts as such even
+    /// if it later lags or loses its leader.
     ///
     /// After a restart it also waits for the [managed](crate::Factory) replicas that the host gained while it was down,
     /// such as the children of splits.
@@ -100,7 +101,7 @@ impl NodeHost {
             }
         }
         if found == 0 && (is_stale || was_behind || state.has_failed) {
-            (state.behind, state.has_failed) = (Vec::new(), !self.failed_groups().is_empty());
+            (state.behind, state.has_failed) = (Vec::new(), !self.broken_groups().is_empty());
         }
         found == 0 && !state.has_failed
     }
@@ -121,7 +122,7 @@ impl NodeHost {
                 groups.extend(
                     running.iter().filter(|replica| !replica.published.has_caught_up()).map(|replica| replica.group),
                 );
-                groups.extend(self.failed_groups());
+                groups.extend(self.broken_groups());
                 groups.extend(self.inner.node.missing_replicas().groups());
                 groups.sort_unstable();
                 groups.dedup();
@@ -130,6 +131,13 @@ impl NodeHost {
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
+    }
+
+    /// The groups whose replica a failure has stopped, or has kept from starting.
+    fn broken_groups(&self) -> Vec<GroupId> {
+        let corrupt = self.inner.starter().map_or_else(Vec::new, |starter| starter.quarantined());
+        let unstarted = corrupt.into_iter().map(|replica| replica.group).chain(self.inner.node.unstarted_groups());
+        unstarted.filter(|group| !self.is_catalog(*group)).chain(self.failed_groups()).collect()
     }
 
     /// Marks a call that starts replicas, until the guard is dropped.

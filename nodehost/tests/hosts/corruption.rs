@@ -36,6 +36,8 @@ fn group_with_journal_corruption_is_quarantined_and_replaced_while_others_contin
     let resumed = cluster.host(3).resume_all(&template, |_, _| List::default());
     assert_eq!(resumed.groups.iter().map(|g| g.id().0).collect::<Vec<_>>(), [1, 3]);
     assert!(matches!(resumed.failed[..], [(GroupId(2), StartError::Rotten { .. })]), "{resumed:?}");
+    wait_for("the others to catch up", || cluster.host(3).wait_caught_up(Duration::ZERO) == Err(vec![GroupId(2)]));
+    assert!(!cluster.host(3).is_caught_up());
     let again = cluster.join(3, 2, 4).expect_err("what is quarantined has to go first");
     assert!(matches!(again, StartError::Rotten { .. }), "{again}");
     // The group goes on without it, and then with another one in its place.
