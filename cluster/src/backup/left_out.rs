@@ -10,19 +10,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Those that no host of the survey has. It names none unless the catalog answers.
+/// Those that no host of the survey has. It names none unless the catalog answers or, without one, every host does.
 pub(crate) async fn find(node: &Arc<Node>, survey: &Survey, timeout: Duration) -> BTreeSet<GroupId> {
-    let Some(catalog) = node.catalog().ok().filter(|_| survey.coverage().catalog == CatalogAccess::Available) else {
-        return BTreeSet::new();
+    let coverage = survey.coverage();
+    let catalog = match (coverage.catalog, node.catalog()) {
+        (CatalogAccess::Available, Ok(catalog)) => Some(catalog),
+        (CatalogAccess::Absent, Err(_)) if coverage.unanswered.is_empty() => None,
+        _ => return BTreeSet::new(),
     };
     let hosts = Vec::from_iter(survey.answers().map(|(host, _)| host));
     let mut groups = listed(node, hosts, timeout).await;
     for sighting in survey.sightings() {
         groups.remove(&sighting.row.group);
     }
-    if groups.is_empty() {
-        return groups;
-    }
+    let Some(catalog) = catalog.filter(|_| !groups.is_empty()) else { return groups };
     let Ok(contents) = catalog.contents(timeout).await else { return BTreeSet::new() };
     unrecorded(&catalog, &contents, groups, timeout).await.unwrap_or_default()
 }

@@ -7,9 +7,12 @@ use super::{ControllerWait, decide, pooled};
 use crate::Node;
 use crate::catalog::{HostState, Summary};
 use crate::planner::{Goal, HostLayout, PlanError, SkipReason};
-use crate::rebalance::{Executor, RebalanceError, RebalanceOptions, Surveyor, now, running_decommissions};
+use crate::rebalance::{
+    Executor, RebalanceError, RebalanceOptions, RebalanceProgress, Surveyor, now, running_decommissions,
+};
 use longboat_io::Spawner;
 use longboat_raft::HostId;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -20,8 +23,8 @@ pub(super) struct Interrupted {
     pool: Arc<dyn Spawner>,
     /// When each unfinished decommission was first found without an executor.
     since: BTreeMap<HostId, Duration>,
-    /// The task that ends one holds a clone.
-    task: Arc<()>,
+    /// The task that ends one holds a clone, and keeps its last failure there.
+    task: Arc<Mutex<Option<String>>>,
 }
 
 impl Interrupted {
@@ -43,7 +46,9 @@ impl Interrupted {
             HostState::Retired => false,
         });
         let mut unfinished: BTreeMap<_, _> = unfinished.map(|(id, host)| (*id, host.state)).collect();
-        if !unfinished.is_empty() {
+        if unfinished.is_empty() {
+            *self.task.lock() = None;
+        } else {
             let up = hosts.iter().filter(|(_, host)| host.up).map(|(id, _)| *id).collect();
             let running = running_decommissions(self.node.rpc(), up).await;
             unfinished.retain(|host, _| !running.contains(host));
@@ -64,6 +69,11 @@ impl Interrupted {
         waiting
     }
 
+    /// The last failure of a decommission that was taken over, and is unfinished.
+    pub(super) fn problem(&self) -> Option<String> {
+        self.task.lock().clone()
+    }
+
     fn take_over(&self, host: HostId, state: HostState) {
         let (node, task) = (Arc::clone(&self.node), Arc::clone(&self.task));
         let entry = node.decommissions.enter(host);
@@ -74,20 +84,32 @@ impl Interrupted {
             };
             match outcome {
                 Ok(()) | Err(RebalanceError::Cancelled | RebalanceError::Closed | RebalanceError::Undone(_)) => {}
-                Err(error) => tracing::warn!(%host, %error, "cannot end an interrupted decommission; will retry"),
+                Err(error) => {
+                    tracing::warn!(%host, %error, "cannot end an interrupted decommission; will retry");
+                    *task.lock() = Some(failure(host, &error.to_string()));
+                }
             }
             drop(entry);
         }));
     }
 }
 
+fn failure(host: HostId, cause: &str) -> String {
+    format!("the decommission of host {host} is held up: {cause}")
+}
+
 /// Stops once the controller has dropped its clone of `task`.
-async fn finish(node: &Arc<Node>, host: HostId, task: &Arc<()>) -> Result<(), RebalanceError> {
+async fn finish(node: &Arc<Node>, host: HostId, task: &Arc<Mutex<Option<String>>>) -> Result<(), RebalanceError> {
     tracing::warn!(%host, "resuming an interrupted decommission");
     let mut options = RebalanceOptions::default();
     options.plan.balance = false;
     let executor = Executor::new(Surveyor::new(node), Goal::Decommission(host), options).resuming();
-    let proceed = |_: &_| if Arc::strong_count(task) > 1 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
+    let proceed = |progress: &RebalanceProgress| {
+        if let Some(problem) = &progress.problem {
+            *task.lock() = Some(failure(host, problem));
+        }
+        if Arc::strong_count(task) > 1 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
     let Err(error) = executor.run(proceed).await else { return Ok(()) };
     let RebalanceError::Plan(PlanError::Group { reason: SkipReason::TooFewHosts | SkipReason::TooFewZones, .. }) =
         error

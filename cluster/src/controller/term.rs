@@ -310,6 +310,7 @@ impl Controller {
             (progress.running, progress.remaining, problem);
         let mut status = self.status.clone();
         status.waiting.extend_from_slice(&self.decommissions);
+        status.problem = status.problem.or_else(|| self.interrupted.problem());
         let failing = self.steps.targets.failing();
         status
             .troubles

@@ -26,6 +26,8 @@ pub(crate) enum Difference {
         has: usize,
         needs: usize,
     },
+    /// A recovery or a restore has left it one voter, and no catalog says how many it needs.
+    SoleSurvivor,
     /// It has voters to spare, or is a catalog that can have five.
     Resize {
         has: usize,
@@ -117,7 +119,7 @@ impl Difference {
             }
             Self::Leftover(host) | Self::Restored(host, _) => Some(host),
             Self::Lopsided(refusing) => refusing,
-            Self::Creating | Self::Deleting | Self::Joint | Self::Displaced => None,
+            Self::Creating | Self::Deleting | Self::Joint | Self::Displaced | Self::SoleSurvivor => None,
         }
     }
 
@@ -191,6 +193,7 @@ impl Difference {
             Self::CatchingUp => "wait if `longboat status` on the leader's host shows a transfer; otherwise `longboat group \
                                  GROUP` there shows which voter lags: check its host's log and disk, and that large \
                                  packets reach it".to_owned(),
+            Self::SoleSurvivor => "once three hosts run, run `longboat rebalance --replicas 3`, or `longboat cluster init`".to_owned(),
             Self::FewVoters { needs, .. } => {
                 format!(
                     "wait for the controller, which needs {needs} hosts, or ask for fewer with `longboat cluster set --replicas N`"
@@ -209,7 +212,7 @@ impl Difference {
                 Self::Outsider(host).remedy()
             ),
             Self::Restored(host, _) => format!(
-                "to finish the restore, do what the log of host {host} names; to give it up, {}",
+                "to finish the restore, do what the log of host {host} names; to give it up, which needs a catalog, {}",
                 Self::Stray(host).remedy()
             ),
             Self::Displaced => "if that ancestor serves its keys, run `longboat cluster delete-group GROUP`; otherwise run \
@@ -261,6 +264,7 @@ impl Difference {
             Self::CatchingUp => {
                 "a voter is catching up from a snapshot, or has taken no entry for 10 seconds".to_owned()
             }
+            Self::SoleSurvivor => "a recovery or a restore has left only one voter".to_owned(),
             Self::FewVoters { has, needs } => format!("only {has} of {needs} voters exist"),
             Self::Twin(host) => format!("host {host} has a different group with the same ID"),
             Self::Displaced => "a restore or a recovery may have returned its keys to an ancestor".to_owned(),

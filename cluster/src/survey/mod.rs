@@ -42,6 +42,7 @@ pub(crate) use links::{BrokenLink, Mesh};
 pub(crate) use marks::Marks;
 pub(crate) use report::{Detail, Fault, Range, Report, Selection, fault_here};
 pub(crate) use trace::{Links, Trace, loaded};
+pub(crate) use wanted::is_sole_survivor;
 
 use crate::rpc::{FanOut, HostEntry, Rpc};
 use crate::upkeep::StrayReason;
@@ -125,7 +126,7 @@ pub(crate) struct Survey {
     pub(crate) mesh: Mesh,
     /// The hosts that were asked in vain, because they have no address.
     unaddressed: BTreeSet<HostId>,
-    /// The zone of each host that stays, if it is known. Empty unless there are two zones.
+    /// The zone of each host that has not left, if it is known. Empty unless two zones stay.
     zones: BTreeMap<HostId, Option<String>>,
     /// The members of the smallest group that was found.
     smallest_group: Option<usize>,
@@ -197,7 +198,7 @@ impl Survey {
         }
         let unanswered = survey.coverage().unanswered.into_iter();
         survey.link_faults = unanswered.filter_map(|host| Some((host, node.host().link_fault(host)?))).collect();
-        survey.zones = survey.staying_zones();
+        survey.zones = survey.find_zones();
         survey.held_back = survey.find_held_back();
         let linked = survey.ready_hosts().filter(|_| scope.checks_links).collect();
         let mesh = Mesh::ask(node, linked, (scope.timeout / 8).min(LINK_PATIENCE_MAX), false);
@@ -328,17 +329,22 @@ impl Survey {
         reported.or_else(|| self.listing.hosts.get(&host)?.zone.as_deref()).or_else(gossiped)
     }
 
-    fn staying_zones(&self) -> BTreeMap<HostId, Option<String>> {
-        let staying = self.hosts().into_iter().filter(|host| self.departures.stays(*host));
-        let zones = staying.map(|host| (host, self.zone(host).map(str::to_owned)));
+    fn find_zones(&self) -> BTreeMap<HostId, Option<String>> {
+        let present = self.hosts().into_iter().filter(|host| !self.departures.has_left(*host));
+        let zones = present.map(|host| (host, self.zone(host).map(str::to_owned)));
         let zones: BTreeMap<_, _> =
             zones.filter(|(host, zone)| zone.is_some() || self.report(*host).is_some()).collect();
-        if BTreeSet::from_iter(zones.values()).len() > 1 { zones } else { BTreeMap::new() }
+        let staying = zones.iter().filter(|(host, _)| self.departures.stays(**host)).map(|(_, zone)| zone);
+        if BTreeSet::from_iter(staying).len() > 1 { zones } else { BTreeMap::new() }
+    }
+
+    fn staying_zones(&self) -> impl Iterator<Item = (&HostId, &Option<String>)> + Clone {
+        self.zones.iter().filter(|(host, _)| self.departures.stays(**host))
     }
 
     /// The hosts without a zone, if others have one.
     pub(crate) fn hosts_without_zone(&self) -> Vec<HostId> {
-        self.zones.iter().filter(|(_, zone)| zone.is_none()).map(|(host, _)| *host).collect()
+        self.staying_zones().filter(|(_, zone)| zone.is_none()).map(|(host, _)| *host).collect()
     }
 
     fn find_held_back(&self) -> BTreeMap<GroupId, Vec<(HostId, StrayReason)>> {

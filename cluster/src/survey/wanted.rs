@@ -1,8 +1,9 @@
 //! Compares a group that has a leader with the policy: its number of voters, and their spread over the zones.
 
 use super::listing::Expected;
-use super::{Difference, Judged, Survey};
-use longboat_raft::{GroupId, HostId, ReplicaId};
+use super::{CatalogAccess, Difference, Judged, Survey};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The voters of a group in each zone.
@@ -25,6 +26,11 @@ impl Judged<'_> {
         // Only a factory can add a replica, and a group with a witness keeps its size.
         if self.is_catalog() || !members.witnesses.is_empty() || (self.machine().is_none() && !expected?.is_managed) {
             return None;
+        }
+        if survey.listing.access == CatalogAccess::Absent {
+            let has_other_host =
+                || survey.directory.iter().filter(|entry| !survey.departures.is_retired(entry.host)).count() > 1;
+            return (is_sole_survivor(epoch, members) && has_other_host()).then_some(Difference::SoleSurvivor);
         }
         let policy = survey.listing.policy?.replicas;
         let needs = policy.or_else(|| expected?.voters_to_regain(epoch))?;
@@ -52,9 +58,9 @@ impl Judged<'_> {
         let most = staying.len().min(voters);
         let kept = odd(most).max(most.min(2));
         // None of three zones is to have the majority. No voter is given up for that while a host is away.
-        let zones = BTreeSet::from_iter(survey.zones.values());
+        let (zoned, zones): (Vec<&HostId>, BTreeSet<&Option<String>>) = survey.staying_zones().unzip();
         let room = |zone| up.iter().filter(|host| survey.zones.get(host) == Some(zone)).count().min(2);
-        let may_shrink = zones.len() >= 3 && staying.iter().chain(survey.zones.keys()).all(|host| up.contains(host));
+        let may_shrink = zones.len() >= 3 && staying.iter().chain(zoned).all(|host| up.contains(host));
         let usable = if zones.len() < 3 { up.len() } else { zones.into_iter().map(room).sum() };
         let fitting = odd(usable).max(odd(up.len().min(3)));
         if may_shrink { fitting } else { fitting.max(kept) }
@@ -67,7 +73,7 @@ impl Judged<'_> {
         let is_lost = Some(self.group) == survey.catalog || self.has_lost_zone(survey, &counts);
         let is_free = |host: HostId| self.voter_hosts().all(|own| own != host);
         let could_take = |host| survey.ready(host).map_or(is_lost, |_| survey.host_layout(host).takes(machine));
-        let emptier = survey.zones.iter().filter(|(_, zone)| counts.get(zone).copied().unwrap_or(0) + 1 < most);
+        let emptier = survey.staying_zones().filter(|(_, zone)| counts.get(zone).copied().unwrap_or(0) + 1 < most);
         let mut free = emptier.map(|(host, _)| *host).filter(|host| is_free(*host));
         let is_fatal = 2 * most >= self.voter_hosts().count();
         if free.clone().any(could_take) {
@@ -123,7 +129,7 @@ impl Judged<'_> {
         has_changed && !is_tolerant(&zones) && (3..zones.len()).any(|older| is_tolerant(&zones[..older]))
     }
 
-    /// `None` if no two voters share a zone, or if a voter's host is leaving or its zone is unknown.
+    /// `None` if no two voters share a zone, or if a voter's host has left or its zone is unknown.
     fn zone_counts<'a>(&self, survey: &'a Survey) -> Option<Counts<'a>> {
         let mut counts = Counts::new();
         for host in self.voter_hosts() {
@@ -170,6 +176,11 @@ impl Survey {
         let hosts = newest.map(|own| own.shape.members.hosts.values().map(|member| member.host).collect());
         Some(hosts.unwrap_or_else(|| expected.hosts.clone()))
     }
+}
+
+/// Whether a recovery or a restore has left a group with one member, in place of others.
+pub(crate) fn is_sole_survivor(epoch: GroupEpoch, members: &Membership) -> bool {
+    epoch > FIRST_EPOCH && members.hosts.len() == 1 && !members.removed.is_empty()
 }
 
 /// Whether a zone has voters, and at most one fewer than any other. A move out of it cannot have crowded the group.

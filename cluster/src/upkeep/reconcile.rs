@@ -306,7 +306,7 @@ fn version(hosted: &HostedReplica) -> Version {
 pub(crate) fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
     let members = &hosted.membership;
     let split = host.group(hosted.group).and_then(|shared| shared.lineage().parent());
-    let is_sole_survivor = hosted.epoch > FIRST_EPOCH && members.hosts.len() == 1 && !members.removed.is_empty();
+    let is_sole_survivor = crate::survey::is_sole_survivor(hosted.epoch, members);
     // The catalog may have no intent of the split, and the parent may have regained its voters since.
     let has_regrown =
         |parent: HostedReplica| parent.epoch > FIRST_EPOCH && parent.membership.voters.len() > members.voters.len();

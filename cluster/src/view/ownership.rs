@@ -25,8 +25,9 @@ const RETIRED: [&str; 2] = [
 ];
 const LEFT_OUT: [&str; 2] = [
     "a restore has left these groups out, since its backup lacks them",
-    "run `longboat cluster restore` with another backup, or `longboat cluster delete-group GROUP`; to create one \
-     again, stop the hosts and run `longboat backup abandon` on each",
+    "run `longboat cluster restore` with another backup, or `longboat cluster delete-group GROUP`, which both need a \
+     catalog; a host's backup takes `longboat restore --groups` on the stopped hosts; to create a group again, \
+     stop the hosts and run `longboat backup abandon` on each",
 ];
 
 impl Health {

@@ -302,6 +302,23 @@ fn start_without_zone() -> Hosts {
     hosts
 }
 
+#[test]
+fn a_decommission_that_cannot_finish_hides_no_lost_spread() {
+    let (mut hosts, broken) = (start_without_zone(), broken_on(3, &Arc::default()));
+    hosts.wipe(3);
+    hosts.open_with(3, |s| {
+        s.factories.clear();
+        broken(s);
+    });
+    hosts.connected();
+    wait_for("the interruption", || {
+        let outcome = hosts[1].decommission(HostId(4), &RebalanceOptions::default(), |_| ControlFlow::Break(()));
+        matches!(outcome, Err(RebalanceError::Cancelled))
+    });
+    assert_eq!(finding(&hosts[1], "host_leaving").hosts, [HostId(4)]);
+    wait_for("the groups' finding", || finding(&hosts[1], "spread_lost").groups.contains(&GROUPS[0]));
+}
+
 fn rebalance_until_clean(hosts: &Hosts) {
     wait_for("no finding", || {
         drop(hosts[1].rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())));
@@ -786,4 +803,17 @@ fn a_repair_is_incomplete_while_the_hosts_member_of_the_catalog_does_not_run() {
     hosts[3].cluster().node().host().group(group).unwrap().machine_failed("no storage".to_owned());
     let repair = || hosts[1].repair(HostId(3), &RebalanceOptions::default(), |_| ControlFlow::Continue(()));
     wait_for("the report", || repair().is_ok_and(|report| !report.complete && report.unhealthy == [group]));
+}
+
+#[test]
+fn a_host_whose_factory_cannot_restart_its_replicas_has_not_caught_up() {
+    let (mut hosts, broken) = (start(3, plain), broken_on(3, &Arc::default()));
+    hosts.close(3);
+    hosts.open_with(3, |s| {
+        s.factories.clear();
+        broken(s);
+    });
+    assert_eq!(hosts[3].wait_caught_up(Duration::from_secs(1)), Err(GROUPS.to_vec()));
+    hosts.restart(3);
+    hosts[3].wait_caught_up(TIMEOUT).unwrap();
 }
